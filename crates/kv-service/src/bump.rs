@@ -48,7 +48,7 @@ impl PendingBump {
     pub fn prepare(opened: &Opened, amount: u64) -> Result<Option<PendingBump>, StartError> {
         let (settings, data_dir) = (&opened.settings, opened.settings.data_dir.clone());
         let step = match read_step(&data_dir)? {
-            None | Some(Step::By(_)) if amount > 0 && settings.will_force_new_cluster()? => {
+            None | Some(Step::By(_)) if amount > 0 && opened.will_force_new_cluster() => {
                 if settings.peer_options.format_version < FORMAT_WITH_BUMP {
                     let why = Error::NeedsUpgrade { format_version: FORMAT_WITH_BUMP };
                     return Err(failed(why));

@@ -19,7 +19,7 @@ use raft_core::{Index, NodeId};
 use raft_net::grpc::{
     ApplicationCall, ApplicationError, DialError, GrpcTransport, Options, dial_and_call,
 };
-use raft_net::{HandshakeError, Peer};
+use raft_net::{HandshakeError, Lineage, Peer};
 
 const LEASES: &str = "Leases";
 const HASH: &str = "Hash";
@@ -122,14 +122,14 @@ pub async fn forward_leases(
 pub async fn fetch_hash(
     options: &Options,
     peer: &Peer,
-    cluster: u64,
+    lineage: Lineage,
     request: HashRequest,
     timeout: Duration,
 ) -> Result<DataHash, DialError> {
     let request =
         encode(&wire::HashRequest { revision: request.revision, applied: request.applied.0 });
     let call = ApplicationCall { method: HASH, request, timeout };
-    hash_from(peer.id, dial_and_call(options, &peer.addresses, cluster, call).await?)
+    hash_from(peer.id, dial_and_call(options, &peer.addresses, lineage, call).await?)
 }
 
 /// Fetches a member's encoded status.

@@ -26,6 +26,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::node::Node;
 
+/// The name by which members and data directories of the store are recognized.
+const APPLICATION: &str = "balsa-kv";
+
 /// Configures a [`Node`]. Every setting has etcd's default: a single node `default` of the cluster
 /// `etcd-cluster`. The stores, the transport and the observer can be replaced.
 ///
@@ -119,7 +122,7 @@ impl Default for NodeBuilder {
     fn default() -> NodeBuilder {
         let names = &SettingNames::LIBRARY;
         NodeBuilder {
-            replica: Builder::new().setting_names(&names.replica),
+            replica: Builder::new().application(APPLICATION).setting_names(&names.replica),
             kv: KvSettings::default(),
             etcd_data_dir: None,
             disk_space_source: None,

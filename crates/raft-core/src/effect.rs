@@ -147,6 +147,9 @@ pub enum Rejection {
     Transferring,
     /// A limit was reached: too many bytes of entries or too many reads are pending.
     Overloaded,
+    /// The leader's state machine cannot apply commands of this format. The caller checks this
+    /// before it proposes a command.
+    UnknownFormat,
     /// A membership change is still under way, or the leader has not yet
     /// committed an entry of its own term.
     ChangeInProgress,
@@ -222,6 +225,11 @@ pub enum Ignored {
 pub enum StopReason {
     /// Its removal from the cluster is committed.
     Removed,
+    /// A new cluster was forced without this member. The core never reports this itself, since it
+    /// receives no message from that cluster.
+    Superseded,
+    /// Its log lacks entries that it has acknowledged, so it may have forgotten a vote too.
+    RolledBack,
     /// The kind of an entry, or the format of a membership, is unknown. This node must be upgraded.
     UnknownEntry(Position),
 }
@@ -230,6 +238,13 @@ impl fmt::Display for StopReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             StopReason::Removed => f.write_str("this member was removed from the cluster"),
+            StopReason::Superseded => {
+                f.write_str("a new cluster was forced from another member, without this one")
+            }
+            StopReason::RolledBack => f.write_str(
+                "the data directory was rolled back: it lacks entries that this member has \
+                 acknowledged",
+            ),
             StopReason::UnknownEntry(position) => write!(
                 f,
                 "the log's entry {position} is of a kind or format that this version does not \
@@ -285,6 +300,9 @@ impl fmt::Display for Rejection {
             Rejection::LeadershipLost => f.write_str("leadership lost"),
             Rejection::Transferring => f.write_str("leadership is being transferred"),
             Rejection::Overloaded => f.write_str("overloaded"),
+            Rejection::UnknownFormat => {
+                f.write_str("the leader does not know the command's format")
+            }
             Rejection::ChangeInProgress => {
                 f.write_str("an earlier change or the leader's first entry is not committed yet")
             }

@@ -59,6 +59,9 @@ pub struct PeerStatus {
     /// For how many whole election timeouts the peer has not responded. The count starts when this
     /// node becomes the leader, or the peer a member.
     pub silent_timeouts: u32,
+    /// Whether the peer responds to heartbeats while it accepts no entries, or is being sent a
+    /// snapshot once more. The former is briefly true of a healthy peer too.
+    pub is_stalled: bool,
 }
 
 /// What a leader sends to a peer.
@@ -162,6 +165,7 @@ impl Raft {
             next: peer.next,
             state: peer.state(),
             silent_timeouts: timeouts(self.now.since(peer.contact)),
+            is_stalled: peer.is_stalled(),
         })
     }
 }

@@ -12,10 +12,11 @@
 //!
 //! - **Entries 6 and 7 are kept.** The lost majority may have acknowledged them. If it did
 //!   not, their clients got the error that the outcome is unknown.
-//! - **The cluster id and the member's id are kept.** The other members' ids are never reused: a
-//!   node that comes back with an old directory is rejected as removed.
+//! - **The cluster id and the member's id are kept.** The caller must have made a new
+//!   [`Epoch`](raft_net::Epoch) durable, which keeps out all nodes of the old history, including
+//!   those that this member has never heard of.
 //! - **The change is atomic.** After a crash the log either has the entry or not. Without it, the
-//!   node is still a member of the old cluster, and the start can be repeated.
+//!   start can be repeated.
 
 use raft_core::{Entry, EntryKind, HardState, Membership, NodeId, Saved};
 use raft_storage::{LogStore, LogWrite};

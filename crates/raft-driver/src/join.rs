@@ -14,86 +14,164 @@
 //! A node always sends the same request: "this is my id, name, directory and address". The leader
 //! compares it with the membership and makes the next change that is missing. So a crash on either
 //! side, or a lost response, only means that the request is repeated.
+//!
+//! A sole voter needs no leader's consent, so [`find_conflict`] compares it with the other nodes.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_core::{NodeId, PeerState, RoleName, Status, Step, Time, planted};
-use raft_net::{JoinRequest, JoinStatus, MemberStatus};
+use raft_core::{Index, NodeId, PeerState, RoleName, Status, Step, Time, planted};
+use raft_net::{
+    Application, ClusterView, HandshakeError, JoinRequest, JoinStatus, MemberStatus, Newcomer,
+    NodeReport,
+};
 
 /// A member counts as gone after this many election timeouts without a response to the leader.
 pub const GONE_TIMEOUTS: u32 = 5;
 
-/// What a node with an empty directory finds at one of the addresses that it was given.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Probe {
-    /// No response. A member may be there all the same.
-    Unreachable,
-    /// A node that has no data either.
-    Empty,
-    /// A member of a cluster.
-    Member {
-        /// The id of its cluster.
-        cluster: u64,
-        /// The members that it knows.
-        members: Vec<MemberStatus>,
-    },
-}
+/// What a node finds at one of the addresses that it was given. `None` without a response; a member
+/// may be there all the same.
+pub type Probe = Option<NodeReport>;
 
 /// What a node with an empty directory does next.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Discovery {
-    /// Create a directory for this member of this cluster, and ask to join.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Discovery<'a> {
+    /// Create a directory for this member of this cluster. Then ask to join, unless the cluster was
+    /// bootstrapped with the member.
     Join {
         /// The cluster.
-        cluster: u64,
+        cluster: &'a ClusterView,
         /// The node's member id.
         member: NodeId,
     },
-    /// Bootstrap a cluster with only this node.
-    Bootstrap,
+    /// Bootstrap a cluster with these voters.
+    Bootstrap(Vec<&'a Newcomer>),
     /// No cluster is running: probe again.
     NotFound,
     /// The addresses lead to more than one cluster: probe again.
     Ambiguous,
+    /// The settings are wrong: give up.
+    Mistake(Mistake<'a>),
 }
 
-/// A node with an empty directory.
-#[derive(Clone, Copy, Debug)]
-pub struct Newcomer<'a> {
-    /// Its name.
-    pub name: &'a str,
-    /// A random member id. Even a node that replaces its former self takes a new one, since it has
-    /// forgotten the votes and entries of the old one (docs/rules.md, rule 13).
-    pub new_id: NodeId,
-    /// Whether the operator chose this node to bootstrap the cluster.
-    pub may_bootstrap: bool,
+/// What is wrong with the addresses that a node with an empty directory was given.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mistake<'a> {
+    /// They lead to nodes of this other application.
+    OtherApplication(Application),
+    /// They lead to nodes with this other cluster token.
+    OtherToken(&'a str),
+    /// They do not lead to one node each, with distinct names and URLs, and with the node itself
+    /// among them.
+    NotOneUrlEach,
 }
 
-/// Decides from the probes of all given addresses whether to join a cluster.
+/// Decides from the probes of all given addresses whether to join a cluster. `may_bootstrap` says
+/// that the operator chose this node to bootstrap it.
 ///
 /// A node bootstraps only if every address has reported that it has no data. Silence proves
 /// nothing: the cluster may be down or cut off, and there would be two once it returns.
-pub fn find_cluster(node: Newcomer<'_>, probes: &[Probe]) -> Discovery {
-    let mut clusters = probes.iter().filter_map(|probe| match probe {
-        Probe::Member { cluster, .. } => Some(*cluster),
-        Probe::Unreachable | Probe::Empty => None,
-    });
-    let Some(cluster) = clusters.next() else {
-        let are_empty = probes.iter().all(|probe| *probe == Probe::Empty);
-        planted!(BootstrapsWhenAlone, let are_empty = true);
-        return if node.may_bootstrap && are_empty {
-            Discovery::Bootstrap
-        } else {
-            Discovery::NotFound
-        };
-    };
-    if clusters.any(|other| other != cluster) {
-        return Discovery::Ambiguous;
+pub fn find_cluster<'a>(
+    node: &Newcomer,
+    may_bootstrap: bool,
+    probes: &'a [Probe],
+) -> Discovery<'a> {
+    let mut views = Vec::new();
+    let mut newcomers = Vec::new();
+    let mut mistake = None;
+    for report in probes.iter().flatten() {
+        match report {
+            NodeReport::Empty(newcomer) => newcomers.push(newcomer),
+            NodeReport::Waiting(_) => {}
+            NodeReport::Running(view) => match compare(node, view.lineage.application, &view.token)
+            {
+                None => views.push(view),
+                found => mistake = found,
+            },
+        }
     }
-    let member = node.new_id;
-    planted!(WipedKeepsId, let member = planted::id_by_name(node.name, probes).unwrap_or(member));
-    Discovery::Join { cluster, member }
+
+    // A member that has just joined knows no membership yet, so prefer one that lists this node.
+    let lists_node = |view: &&ClusterView| view.membership.members.contains_key(&node.id);
+    if let Some(cluster) = views.iter().copied().max_by_key(lists_node) {
+        if views.iter().any(|other| other.lineage != cluster.lineage) {
+            return Discovery::Ambiguous;
+        }
+        let member = node.id;
+        planted!(WipedKeepsId, let member = planted::id_by_name(&node.name, &views).unwrap_or(member));
+        return Discovery::Join { cluster, member };
+    }
+    if let Some(mistake) = mistake {
+        return Discovery::Mistake(mistake);
+    }
+
+    let are_empty = newcomers.len() == probes.len();
+    planted!(BootstrapsWhenAlone, let are_empty = true);
+    if may_bootstrap && are_empty { bootstrap(node, newcomers) } else { Discovery::NotFound }
+}
+
+/// All nodes vote from the start. If the first one began alone, it would acknowledge writes that are
+/// on a single disk, and after losing that disk it would find only empty nodes again.
+fn bootstrap<'a>(node: &Newcomer, voters: Vec<&'a Newcomer>) -> Discovery<'a> {
+    let mut ids = BTreeSet::new();
+    let mut names = BTreeSet::new();
+    let mut urls = BTreeSet::new();
+    for voter in &voters {
+        if let Some(mistake) = compare(node, voter.application, &voter.token) {
+            return Discovery::Mistake(mistake);
+        }
+        if !ids.insert(voter.id) || !names.insert(&voter.name) || !urls.insert(&voter.peer_urls) {
+            return Discovery::Mistake(Mistake::NotOneUrlEach);
+        }
+    }
+    if !ids.contains(&node.id) {
+        return Discovery::Mistake(Mistake::NotOneUrlEach);
+    }
+    Discovery::Bootstrap(voters)
+}
+
+fn compare<'a>(node: &Newcomer, application: Application, token: &'a str) -> Option<Mistake<'a>> {
+    if application != node.application {
+        return Some(Mistake::OtherApplication(application));
+    }
+    (token != node.token).then_some(Mistake::OtherToken(token))
+}
+
+/// Why a sole voter must not serve.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Conflict {
+    /// The other node belongs to another cluster.
+    OtherCluster,
+    /// The other node belongs to a cluster that was forced without this one.
+    ForcedElsewhere,
+    /// The other node knows a later state of the same cluster.
+    Outdated,
+}
+
+/// Compares a sole voter, whose log ends at `log_end`, with a node that is meant to be in its
+/// cluster. `own` and `log_end` must not be older than `other`.
+pub fn find_conflict(own: &ClusterView, log_end: Index, other: &ClusterView) -> Option<Conflict> {
+    match own.lineage.check(&other.lineage) {
+        Ok(()) => {}
+        Err(HandshakeError::Cluster { .. }) => return Some(Conflict::OtherCluster),
+        Err(HandshakeError::Epoch { expected, found }) if !expected.supersedes(found) => {
+            return Some(Conflict::ForcedElsewhere);
+        }
+        // Another application cannot serve this one's clients, and an earlier epoch was abandoned.
+        Err(_) => return None,
+    }
+    let removed = &own.membership.removed;
+    if removed.contains(&other.responder) {
+        return None;
+    }
+
+    // A leader sends an entry before it is on its own disk. So after a crash, a learner may well
+    // have a change that the sole voter lacks. Only a committed change proves anything.
+    let is_committed = other.commit >= other.membership_index;
+    let is_unknown = |id: &NodeId| !own.membership.voters.contains(id) && !removed.contains(id);
+    let has_other_voters = is_committed && other.membership.voters.iter().any(is_unknown);
+    (has_other_voters || other.commit > log_end).then_some(Conflict::Outdated)
 }
 
 /// What the leader knows.
@@ -101,6 +179,8 @@ pub fn find_cluster(node: Newcomer<'_>, probes: &[Probe]) -> Discovery {
 pub struct Cluster<'a> {
     /// Its status.
     pub status: &'a Status,
+    /// The cluster token.
+    pub token: &'a str,
     /// The members of its membership, with their names and URLs.
     pub members: &'a [MemberStatus],
     /// Whether the context of the member that asks has no name, as after an operator has added it.
@@ -142,11 +222,24 @@ pub fn decide(request: &JoinRequest, context: Bytes, cluster: Cluster<'_>) -> De
 impl Cluster<'_> {
     /// Adds a node as a learner, in place of its former self if there is one.
     fn add(&self, request: &JoinRequest, context: Bytes) -> Result<Vec<Step>, JoinStatus> {
+        self.check_token(request)?;
+        // No leader of this cluster has sent the node its entries, but they would pass for the
+        // cluster's own wherever index and term agree.
+        if request.log_end != Some(Index::ZERO) {
+            return Err(JoinStatus::UnknownMember);
+        }
         self.check_urls_are_free(request)?;
-        // A member without a name was added by an operator, and has never started.
-        let is_former = |member: &&MemberStatus| match member.name.as_str() {
-            "" => shares_url(member, request),
-            name => name == request.name,
+
+        // A node with a known name replaces that member, and another member at its address may be
+        // about to move. With a new name, it is the machine at that address, rebuilt. A member
+        // without a name was added by an operator, and has never started.
+        let has_namesake = self.members.iter().any(|member| member.name == request.name);
+        let is_former = |member: &&MemberStatus| {
+            if has_namesake && !member.name.is_empty() {
+                member.name == request.name
+            } else {
+                shares_url(member, request)
+            }
         };
         let former: Vec<NodeId> = self.members.iter().filter(is_former).map(|it| it.id).collect();
         former.iter().try_for_each(|id| self.check_is_gone(*id))?;
@@ -162,10 +255,11 @@ impl Cluster<'_> {
         if former.len() > 1 {
             return Ok(steps);
         }
-        // Learners that are down or have caught up cost nothing, and must not block a replacement.
+        // Learners that are down, stalled or up to date must not block a replacement.
         let catching_up = self.status.peers.iter().filter(|peer| {
             self.status.membership.is_learner(peer.id)
                 && peer.silent_timeouts == 0
+                && !peer.is_stalled
                 && peer.state != PeerState::Replicate
         });
         if catching_up.count() as u64 >= self.max_learners.max(1) {
@@ -189,11 +283,16 @@ impl Cluster<'_> {
             return Err(JoinStatus::OtherDirectory);
         }
         if known.peer_urls != request.peer_urls {
+            self.check_token(request)?;
             // A copy of a directory looks like the original, and the two could vote in the same
             // term. So the original must be gone, unless the operator vouches for that.
             if !request.is_relocated {
                 self.check_is_gone(id)?;
                 self.check_urls_are_free(request)?;
+            }
+            let peer = self.status.peers.iter().find(|peer| peer.id == id);
+            if peer.zip(request.log_end).is_some_and(|(peer, log_end)| log_end < peer.matched) {
+                return Err(JoinStatus::RolledBack);
             }
             return Ok(vec![Step::SetContext { id, context }]);
         }
@@ -207,6 +306,10 @@ impl Cluster<'_> {
             true if request.wants_vote && self.silence(id) == 0 => Ok(vec![Step::Promote(id)]),
             true => Err(JoinStatus::Learner),
         }
+    }
+
+    fn check_token(&self, request: &JoinRequest) -> Result<(), JoinStatus> {
+        if request.token == self.token { Ok(()) } else { Err(JoinStatus::OtherToken) }
     }
 
     /// The address of a member that is gone is free, since members may swap addresses.
@@ -286,9 +389,12 @@ impl Joiner {
                 self.may_run_unconfirmed = false;
                 Next::Wait
             }
-            JoinStatus::Removed | JoinStatus::OtherDirectory | JoinStatus::Invalid => {
-                Next::Fail(status)
-            }
+            JoinStatus::Removed
+            | JoinStatus::OtherDirectory
+            | JoinStatus::Invalid
+            | JoinStatus::OtherToken
+            | JoinStatus::UnknownMember
+            | JoinStatus::RolledBack => Next::Fail(status),
         }
     }
 }

@@ -2,10 +2,10 @@
 //! `planted-bugs`; see [`raft_core::plant`].
 
 use raft_core::{HardState, NodeId, SnapshotMeta, TransferId};
+use raft_net::ClusterView;
 use raft_storage::LogWrite;
 
 use crate::error::Fatal;
-use crate::join::Probe;
 use crate::log_worker::LogWorker;
 
 /// A bug in the writes to the disks, or in joining. Each copies a failure of a real system, or of a design for
@@ -67,11 +67,8 @@ pub(crate) fn without_vote(hard_state: HardState) -> HardState {
 }
 
 /// [`Bug::WipedKeepsId`].
-pub(crate) fn id_by_name(name: &str, probes: &[Probe]) -> Option<NodeId> {
-    probes.iter().find_map(|probe| match probe {
-        Probe::Member { members, .. } => Some(members.iter().find(|it| it.name == name)?.id),
-        Probe::Unreachable | Probe::Empty => None,
-    })
+pub(crate) fn id_by_name(name: &str, views: &[&ClusterView]) -> Option<NodeId> {
+    views.iter().find_map(|view| Some(view.members.iter().find(|it| it.name == name)?.id))
 }
 
 impl LogWorker {

@@ -26,6 +26,7 @@
 //! work while the apply worker is stalled.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -52,6 +53,7 @@ pub struct RaftWorker {
     /// This node's id and incarnation.
     own: (NodeId, Incarnation),
     election_timeout: Duration,
+    command_formats: RangeInclusive<u8>,
     role: RoleName,
     /// The leader of the current term, if known.
     leader: Option<NodeId>,
@@ -74,8 +76,13 @@ pub struct RaftWorker {
 
 impl RaftWorker {
     /// A worker for a freshly restored core. `storage_id` identifies this node's data directory, if
-    /// it has one.
-    pub fn new(raft: Raft, config: &raft_core::Config, storage_id: Option<u64>) -> RaftWorker {
+    /// it has one. `command_formats` are those that its state machine can apply.
+    pub fn new(
+        raft: Raft,
+        config: &raft_core::Config,
+        storage_id: Option<u64>,
+        command_formats: RangeInclusive<u8>,
+    ) -> RaftWorker {
         let Status { role, leader, hard_state, membership, applied, .. } = raft.status();
         let core_wakeup = raft.next_wakeup();
         let mut storage_ids = StorageIds::default();
@@ -87,6 +94,7 @@ impl RaftWorker {
             effects: Effects::new(),
             own: (config.id, config.incarnation),
             election_timeout: config.election_timeout,
+            command_formats,
             role,
             leader,
             term: hard_state.term,
@@ -144,7 +152,7 @@ impl RaftWorker {
         while let Some(event) = inbox.peers.pop_front() {
             self.on_transport(now, event, &mut forwarded, out);
         }
-        let proposals = self.reject_other_terms(now, forwarded, out);
+        let proposals = self.check_forwarded(now, forwarded, out);
         self.handle_requests(now, inbox, proposals, out);
         self.expire(now, out);
         self.record_storage_ids(now, out);
@@ -239,9 +247,9 @@ impl RaftWorker {
         }
     }
 
-    /// Rejects forwarded writes from any term but the current one, and returns the rest. Call this
-    /// after all messages of a run, since they can change the term.
-    fn reject_other_terms<R>(
+    /// Rejects forwarded writes of another term or of an unknown format, and returns the rest. Call
+    /// this after all messages of a run, since they can change the term.
+    fn check_forwarded<R>(
         &mut self,
         now: Time,
         forwarded: Vec<(Term, Proposal)>,
@@ -249,12 +257,16 @@ impl RaftWorker {
     ) -> Vec<Proposal> {
         let mut proposals = Vec::with_capacity(forwarded.len());
         for (term, proposal) in forwarded {
-            if term == self.term {
-                proposals.push(proposal);
+            let reason = if term != self.term {
+                Rejection::NotLeader
+            } else if !self.command_formats.contains(&proposal.format) {
+                Rejection::UnknownFormat
             } else {
-                let reply = Reply::Rejected { reason: Rejection::NotLeader, leader: self.leader };
-                self.on_reply(now, proposal.ticket, reply, out);
-            }
+                proposals.push(proposal);
+                continue;
+            };
+            let reply = Reply::Rejected { reason, leader: self.leader };
+            self.on_reply(now, proposal.ticket, reply, out);
         }
         proposals
     }
@@ -294,6 +306,11 @@ impl RaftWorker {
             let rejection = match &body {
                 _ if self.is_stopping => Some(NotDone::Stopping),
                 _ if deadline <= now => Some(NotDone::TimedOut),
+                RequestBody::Write { format, .. } | RequestBody::Commit { format, .. }
+                    if !self.command_formats.contains(format) =>
+                {
+                    Some(NotDone::Rejected(Rejection::UnknownFormat))
+                }
                 RequestBody::Write { payload, .. } if payload.len() > MAX_COMMAND_BYTES => {
                     Some(NotDone::TooLarge)
                 }
@@ -590,6 +607,7 @@ fn rejection_of(rejection: ForwardRejection) -> Rejection {
         ForwardRejection::LeadershipLost => Rejection::LeadershipLost,
         ForwardRejection::Transferring => Rejection::Transferring,
         ForwardRejection::Overloaded => Rejection::Overloaded,
+        ForwardRejection::UnknownFormat => Rejection::UnknownFormat,
     }
 }
 

@@ -71,7 +71,7 @@ impl<S: RawStateMachine> Workers<S> {
         let unflushed = config.limits.unflushed_bytes;
         let log = LogWorker::new(log, snapshots.clone(), purge_bound, unflushed);
         let workers = Workers {
-            raft: RaftWorker::new(raft, &config.raft, config.storage_id),
+            raft: RaftWorker::new(raft, &config.raft, config.storage_id, machine.command_formats()),
             log,
             apply: ApplyWorker::new(machine, snapshots.clone(), own),
             fetch: FetchWorker::new(reader, snapshots.clone(), config.limits.clone()),

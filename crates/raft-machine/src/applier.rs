@@ -3,6 +3,7 @@
 //! A snapshot has two files: the machine's own stream, and the rows of the [`Ledger`].
 
 use std::io::{self, BufWriter, Read, Write};
+use std::ops::RangeInclusive;
 
 use bytes::{Buf, Bytes};
 use raft_core::{Entry, EntryKind, Index, Position, SnapshotMeta, planted};
@@ -10,7 +11,7 @@ use raft_storage::{RawStateMachine, SnapshotJob, SnapshotSink, SnapshotSource, S
 
 use crate::decode;
 use crate::ledger::{Ledger, Outcome};
-use crate::session::Proposal;
+use crate::session::{BARE_FORMAT, FORMAT, Proposal};
 use crate::state_machine::{Batch, BoxError, Row, SnapshotWriter, StateMachine};
 
 const STATE_FILE: &str = "replicated-state";
@@ -88,6 +89,10 @@ impl<S: StateMachine> Applier<S> {
 
 impl<S: StateMachine> RawStateMachine for Applier<S> {
     type Reply = Outcome<S::Reply>;
+
+    fn command_formats(&self) -> RangeInclusive<u8> {
+        BARE_FORMAT..=FORMAT
+    }
 
     fn applied(&self) -> SnapshotMeta {
         self.ledger.applied.clone()

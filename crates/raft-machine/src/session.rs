@@ -16,7 +16,7 @@ use crate::state_machine::BoxError;
 /// The format of entries with a [`PendingWrite::payload`].
 pub const FORMAT: u8 = 101;
 /// The format of entries with one command and no header, which version 0.1 wrote.
-const BARE_FORMAT: u8 = 100;
+pub(crate) const BARE_FORMAT: u8 = 100;
 
 /// Encoded commands, which are applied together and in order.
 #[derive(Clone, Debug, Default)]

@@ -102,6 +102,8 @@ pub enum ForwardRejection {
     Transferring,
     /// The leader is overloaded.
     Overloaded,
+    /// The leader cannot apply commands of this format.
+    UnknownFormat,
 }
 
 impl ForwardRejection {
@@ -113,6 +115,7 @@ impl ForwardRejection {
             Rejection::LeadershipLost => Some(ForwardRejection::LeadershipLost),
             Rejection::Transferring => Some(ForwardRejection::Transferring),
             Rejection::Overloaded => Some(ForwardRejection::Overloaded),
+            Rejection::UnknownFormat => Some(ForwardRejection::UnknownFormat),
             Rejection::ChangeInProgress
             | Rejection::InvalidChange(_)
             | Rejection::BadTransferTarget
@@ -211,6 +214,7 @@ impl fmt::Display for ForwardRejection {
             ForwardRejection::LeadershipLost => "leadership lost",
             ForwardRejection::Transferring => "leadership is being transferred",
             ForwardRejection::Overloaded => "overloaded",
+            ForwardRejection::UnknownFormat => "unknown-format",
         })
     }
 }

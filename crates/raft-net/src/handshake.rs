@@ -8,6 +8,7 @@
 use raft_core::{Incarnation, NodeId};
 
 use crate::frame::Lane;
+use crate::lineage::{Application, Epoch, Lineage};
 
 /// The newest format version that this release knows. A release that adds something to the messages
 /// between nodes, to the log or to the state raises it by one (docs/upgrades.md).
@@ -20,8 +21,8 @@ pub const PROTOCOL_VERSION: u32 = FORMAT_VERSION - 1;
 /// The identity of a node's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster it belongs to.
-    pub cluster: u64,
+    /// The history that its log belongs to.
+    pub lineage: Lineage,
     /// The node.
     pub node: NodeId,
     /// The incarnation: the id of this run of its process.
@@ -73,16 +74,38 @@ pub enum HandshakeError {
         /// The peer's version.
         found: u32,
     },
+    /// The two nodes replicate different state machines.
+    #[error(
+        "the peer runs the application {found:?}, this node {expected:?}: use the peer addresses \
+         of this application's own cluster"
+    )]
+    Application {
+        /// This node's application.
+        expected: Application,
+        /// The peer's application.
+        found: Application,
+    },
     /// The two nodes belong to different clusters.
     #[error(
         "the peer belongs to cluster {found:x}, this node to cluster {expected:x}: \
-         look for a wrong peer address, or a data directory of another cluster"
+         look for a wrong peer address or cluster token, or a data directory of another cluster"
     )]
     Cluster {
         /// This node's cluster.
         expected: u64,
         /// The peer's cluster.
         found: u64,
+    },
+    /// A new cluster was forced on one side, or on both.
+    #[error(
+        "the peer is in epoch {found}, this node in epoch {expected}, because a new cluster was \
+         forced: keep one side, and let the other join it with empty data directories"
+    )]
+    Epoch {
+        /// This node's epoch.
+        expected: Epoch,
+        /// The peer's epoch.
+        found: Epoch,
     },
     /// Another member has this address.
     #[error(
@@ -124,6 +147,11 @@ impl HandshakeError {
     pub fn is_wrong_address(&self) -> bool {
         matches!(self, HandshakeError::Receiver { .. })
     }
+
+    /// Whether the peer's cluster was forced, and has left this node's history behind.
+    pub fn is_superseded(&self) -> bool {
+        matches!(self, HandshakeError::Epoch { expected, found } if found.supersedes(*expected))
+    }
 }
 
 impl Identity {
@@ -146,7 +174,7 @@ impl Identity {
     /// The first reason to reject it.
     pub fn check_hello(&self, hello: &Hello, recorded: Option<u64>) -> Result<(), HandshakeError> {
         check_version(hello.protocol_version)?;
-        check_cluster(self.cluster, hello.sender.cluster)?;
+        self.lineage.check(&hello.sender.lineage)?;
         if hello.receiver != self.node {
             let (expected, found) = (self.node.0, hello.receiver.0);
             return Err(HandshakeError::Receiver { expected, found });
@@ -166,7 +194,7 @@ impl Identity {
         recorded: Option<u64>,
     ) -> Result<(), HandshakeError> {
         check_version(welcome.protocol_version)?;
-        check_cluster(self.cluster, welcome.sender.cluster)?;
+        self.lineage.check(&welcome.sender.lineage)?;
         if welcome.sender.node != peer {
             let (expected, found) = (peer.0, welcome.sender.node.0);
             return Err(HandshakeError::Receiver { expected, found });
@@ -179,13 +207,6 @@ impl Identity {
 pub(crate) fn check_version(found: u32) -> Result<(), HandshakeError> {
     if found.abs_diff(PROTOCOL_VERSION) > 1 {
         return Err(HandshakeError::ProtocolVersion { expected: PROTOCOL_VERSION, found });
-    }
-    Ok(())
-}
-
-fn check_cluster(expected: u64, found: u64) -> Result<(), HandshakeError> {
-    if found != expected {
-        return Err(HandshakeError::Cluster { expected, found });
     }
     Ok(())
 }
@@ -203,7 +224,7 @@ mod tests {
 
     fn identity(node: u64) -> Identity {
         Identity {
-            cluster: 7,
+            lineage: Lineage::new("test", 7),
             node: NodeId(node),
             incarnation: Incarnation(node + 100),
             storage_id: node + 200,
@@ -239,7 +260,7 @@ mod tests {
         );
         assert!(rejected.to_string().contains(&format!("version 1, this node {PROTOCOL_VERSION}")));
 
-        let other = Identity { cluster: 8, ..two };
+        let other = Identity { lineage: Lineage::new("test", 8), ..two };
         let rejected = other.check_hello(&hello, None).unwrap_err();
         assert_eq!(rejected, HandshakeError::Cluster { expected: 8, found: 7 });
         assert!(rejected.to_string().contains("cluster 7, this node to cluster 8"));
@@ -262,7 +283,7 @@ mod tests {
             one.check_welcome(&older, NodeId(2), None),
             Err(HandshakeError::ProtocolVersion { expected: PROTOCOL_VERSION, found: 1 })
         );
-        let other = Identity { cluster: 8, ..two };
+        let other = Identity { lineage: Lineage::new("test", 8), ..two };
         assert_eq!(
             one.check_welcome(&other.welcome(), NodeId(2), None),
             Err(HandshakeError::Cluster { expected: 7, found: 8 })

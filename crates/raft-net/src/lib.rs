@@ -79,6 +79,7 @@ mod frame;
 #[cfg(feature = "grpc")]
 pub mod grpc;
 mod handshake;
+mod lineage;
 #[cfg(feature = "grpc")]
 pub mod listener;
 pub mod local;
@@ -98,9 +99,11 @@ pub use frame::{
     SnapshotHeader, SnapshotProgress, TraceContext, TracedWrite,
 };
 pub use handshake::{FORMAT_VERSION, HandshakeError, Hello, Identity, PROTOCOL_VERSION, Welcome};
+pub use lineage::{Application, Epoch, Lineage};
 pub use members::{
-    ChangeFailure, ChangeFuture, ChangeOutcome, ChangeRejection, Changed, JoinFuture, JoinRequest,
-    JoinStatus, MemberChange, MemberService, MemberStatus, member_label,
+    ChangeFailure, ChangeFuture, ChangeOutcome, ChangeRejection, Changed, ClusterView, JoinFuture,
+    JoinRequest, JoinStatus, MemberChange, MemberService, MemberStatus, Newcomer, NodeReport,
+    member_label,
 };
 pub use transport::{Peer, Transport, TransportEvent};
 

@@ -8,7 +8,9 @@ use std::fmt;
 use std::pin::Pin;
 use std::time::Duration;
 
-use raft_core::NodeId;
+use raft_core::{Index, Membership, NodeId};
+
+use crate::lineage::{Application, Lineage};
 
 /// A member of the cluster, as shown to clients and joining nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,6 +25,60 @@ pub struct MemberStatus {
     pub client_urls: Vec<String>,
     /// Whether it is a non-voting member.
     pub is_learner: bool,
+}
+
+/// How a node describes itself to any caller.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NodeReport {
+    /// It has no data, and is looking for its cluster.
+    Empty(Newcomer),
+    /// It has data, and is checking whether it may start.
+    Waiting(ClusterView),
+    /// Its replica is running.
+    Running(ClusterView),
+}
+
+/// A node with an empty data directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Newcomer {
+    /// What it replicates.
+    pub application: Application,
+    /// Its cluster token.
+    pub token: String,
+    /// The random member id that it will have. Even a node that replaces its former self takes a new
+    /// one, since it has forgotten the votes and entries of the old one (docs/rules.md, rule 13).
+    pub id: NodeId,
+    /// Its name.
+    pub name: String,
+    /// Its URLs for peers.
+    pub peer_urls: Vec<String>,
+}
+
+/// What one member knows of its cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClusterView {
+    /// The history of its log.
+    pub lineage: Lineage,
+    /// The cluster token.
+    pub token: String,
+    /// The member itself.
+    pub responder: NodeId,
+    /// Its commit index.
+    pub commit: Index,
+    /// The last membership in its log, committed or not: the change that adds a second voter commits
+    /// only after that voter has joined.
+    pub membership: Membership,
+    /// The index of that membership; 0 for the initial one.
+    pub membership_index: Index,
+    /// The same members with their published names and URLs; empty if the state cannot be read.
+    pub members: Vec<MemberStatus>,
+}
+
+impl ClusterView {
+    /// Whether the cluster has committed anything yet.
+    pub fn has_committed(&self) -> bool {
+        self.commit > Index::ZERO
+    }
 }
 
 /// The member for log messages: its id as in the list of members, with its name if known.
@@ -140,8 +196,12 @@ pub type ChangeFuture = Pin<Box<dyn Future<Output = ChangeOutcome> + Send>>;
 /// leader decides.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinRequest {
-    /// The cluster that the node's data directory belongs to.
-    pub cluster: u64,
+    /// The history that the node's data directory belongs to.
+    pub lineage: Lineage,
+    /// The node's cluster token. It guards against mistakes, and is no secret.
+    pub token: String,
+    /// The last index of its log; `None` while its replica is running, and the log may grow.
+    pub log_end: Option<Index>,
     /// The member that the directory belongs to.
     pub member: NodeId,
     /// The id of the directory.
@@ -181,6 +241,12 @@ pub enum JoinStatus {
     OtherDirectory,
     /// The name or a URL is invalid.
     Invalid,
+    /// The cluster has another token.
+    OtherToken,
+    /// The node has log entries, but the cluster has never had its member.
+    UnknownMember,
+    /// The node's log lacks entries that its member has acknowledged.
+    RolledBack,
 }
 
 /// For the log of the node that asks.
@@ -197,7 +263,8 @@ impl fmt::Display for JoinStatus {
             }
             JoinStatus::NoQuorum => "too few other members are running to replace this one",
             JoinStatus::InUse => {
-                "a member with this node's name, address or data directory is running"
+                "a member with this node's name, address or data directory is running; give this node \
+                 its own name and address, and an empty directory instead of a copy"
             }
             JoinStatus::Removed => {
                 "this member was removed from the cluster permanently; to join as a new member, \
@@ -208,6 +275,18 @@ impl fmt::Display for JoinStatus {
                  this one"
             }
             JoinStatus::Invalid => "the name or a peer URL is invalid",
+            JoinStatus::OtherToken => {
+                "the cluster has another cluster token; correct the token, or the addresses if \
+                 this is the wrong cluster"
+            }
+            JoinStatus::UnknownMember => {
+                "the data directory holds entries of a member that this cluster has never had; to \
+                 join as a new member, empty it"
+            }
+            JoinStatus::RolledBack => {
+                "the data directory is an outdated copy, which lacks entries that its member has \
+                 acknowledged; use the original, or empty this one to replace the member"
+            }
         })
     }
 }
@@ -217,11 +296,8 @@ pub type JoinFuture = Pin<Box<dyn Future<Output = JoinStatus> + Send>>;
 
 /// Serves membership requests from other members on the peer port.
 pub trait MemberService: Send + Sync {
-    /// All members of this node's current membership.
-    fn members(&self) -> Vec<MemberStatus>;
-
-    /// Whether the cluster has committed anything yet.
-    fn has_committed(&self) -> bool;
+    /// What this node knows of its cluster; `None` once it has shut down.
+    fn view(&self) -> Option<ClusterView>;
 
     /// Whether the removal of the node is committed.
     fn is_removed(&self, id: NodeId) -> bool;

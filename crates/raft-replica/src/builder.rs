@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use raft_core::{Limits, SnapshotMeta};
 use raft_driver::DriverLimits;
+use raft_net::Application;
 use raft_net::listener::Encryption;
 use raft_net::socket::ListenAddress;
 use raft_net::tls::Tls;
@@ -81,7 +82,19 @@ impl<S> Builder<S> {
         self
     }
 
-    /// The token that distinguishes clusters with the same addresses.
+    /// The name of what is replicated, of which the first 32 bytes are significant. A node rejects
+    /// the peers and the data directories of other applications, whose commands it could not apply.
+    ///
+    /// For a [`ReplicatedNode`](crate::ReplicatedNode), the default is the name of the crate that
+    /// defines the state machine. Set it if that crate has several, or when the crate is renamed.
+    pub fn application(mut self, name: &str) -> Self {
+        self.settings.application = Application::new(name);
+        self
+    }
+
+    /// The token that distinguishes clusters of the same application, such as staging and
+    /// production. A node can [join](Builder::join) or move only with its cluster's token. It guards
+    /// against mistakes, and is no secret.
     pub fn cluster_token(mut self, token: impl Into<String>) -> Self {
         self.settings.token = token.into();
         self
@@ -134,8 +147,8 @@ impl<S> Builder<S> {
     /// [its own address](Builder::address), and ignores the initial members.
     ///
     /// - With an empty directory, the node is added as a learner, catches up and is promoted.
-    /// - If a member has its name but has been silent for five election timeouts, the node replaces
-    ///   that member. If the member is running, the start fails.
+    /// - If a member has its name, or else its address, but has been silent for five election timeouts,
+    ///   the node replaces that member. If the member is running, the start fails.
     /// - With data and a new address, the node changes its member's address on the same conditions.
     ///
     /// The start waits for as long as there is no such cluster, or it has no quorum.
@@ -146,9 +159,10 @@ impl<S> Builder<S> {
     }
 
     /// Lets the node with this name bootstrap the cluster if the nodes at all addresses of
-    /// [`Builder::join`] report an empty directory. Give all nodes the same name and addresses, so
-    /// that they can share one configuration. The addresses must cover a node with data for as long
-    /// as the cluster exists.
+    /// [`Builder::join`] report an empty directory. All of them are voters from the start, so the
+    /// list needs one address for each node, including this one. Give all nodes the same name and
+    /// addresses, so that they can share one configuration. The addresses must cover a node with
+    /// data for as long as the cluster exists.
     pub fn bootstrap_member(mut self, name: impl Into<String>) -> Self {
         self.settings.bootstrap_member = Some(name.into());
         self
@@ -347,7 +361,7 @@ impl<S> Builder<S> {
     /// log in the data directory, the other members detect this and reject the member; with a
     /// custom store they cannot.
     pub fn log_store(mut self, store: impl LogStore + 'static) -> Self {
-        self.settings.log = LogLocation::Custom(Box::new(store));
+        self.settings.log = LogLocation::Custom(Some(Box::new(store)));
         self
     }
 

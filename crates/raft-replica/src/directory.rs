@@ -167,12 +167,18 @@ impl Drop for Restore<'_> {
     }
 }
 
+/// The path of the file that [`write_note`] writes.
+pub fn note_path(data_dir: &Path, name: &str) -> PathBuf {
+    data_dir.join(name)
+}
+
 /// Writes a small file in a data directory, durably. A crash leaves the old text or the new one.
 ///
 /// # Errors
 ///
 /// If the directory cannot be written.
 pub fn write_note(data_dir: &Path, name: &str, text: &str) -> Result<(), StorageError> {
+    files(data_dir)?;
     let (path, part) = (data_dir.join(name), data_dir.join(format!("{name}.part")));
     let write = || {
         fs::write(&part, text)?;

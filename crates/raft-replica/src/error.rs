@@ -1,8 +1,9 @@
 //! Startup errors.
 
 use std::io;
+use std::path::PathBuf;
 
-use raft_core::NodeId;
+use raft_core::{NodeId, StopReason};
 use raft_driver::OpenError;
 use raft_net::InvalidAddress;
 use raft_net::socket::ListenAddress;
@@ -55,6 +56,22 @@ pub enum StartError {
     /// The cluster to join does not know this node, or is unreachable.
     #[error("{0}")]
     Join(String),
+    /// The node would take the place of a member that it is not, or has data that the cluster must
+    /// not accept.
+    #[error("{0}")]
+    NotAdmitted(String),
+    /// The member has learned that it must not run again.
+    #[error(
+        "{reason}: to rejoin as a new member, start with an empty data directory. Only if this \
+         directory has the data to keep, stop all other members and delete {}",
+        record.display()
+    )]
+    Dismissed {
+        /// Why.
+        reason: StopReason,
+        /// The file that keeps the member from starting.
+        record: PathBuf,
+    },
     /// The start was [cancelled](crate::Builder::cancel_start_with) while the node was waiting for
     /// its cluster.
     #[error("cancelled while waiting for the cluster")]
@@ -83,4 +100,19 @@ pub enum StartError {
         /// The error of the operating system.
         error: io::Error,
     },
+}
+
+impl StartError {
+    /// Whether the start must not be retried automatically. A retry could succeed while the node
+    /// that has objected is unreachable, and do the harm that this error has prevented.
+    pub fn needs_operator(&self) -> bool {
+        matches!(
+            self,
+            StartError::DataDirectoryLost { .. }
+                | StartError::NotAdmitted(_)
+                | StartError::Dismissed { .. }
+                | StartError::NotForced(_)
+                | StartError::Removed { .. }
+        )
+    }
 }

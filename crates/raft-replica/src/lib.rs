@@ -93,6 +93,7 @@
 mod builder;
 pub mod directory;
 mod error;
+pub mod identity;
 pub mod membership;
 mod node;
 mod replica;

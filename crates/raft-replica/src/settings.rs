@@ -10,7 +10,7 @@ use raft_driver::DriverLimits;
 use raft_net::grpc::Options;
 use raft_net::listener::Encryption;
 use raft_net::socket::ListenAddress;
-use raft_net::{Identity, PeerAddress, Transport};
+use raft_net::{Application, Identity, PeerAddress, Transport};
 use raft_storage::{LogStore, SnapshotStore, StorageError};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
@@ -37,6 +37,7 @@ pub struct Settings {
     pub disk_reserve: DiskReserve,
     /// The settings of all connections to peers.
     pub peer_options: Options,
+    pub(crate) application: Application,
     pub(crate) token: String,
     pub(crate) join_urls: Vec<String>,
     pub(crate) bootstrap_member: Option<String>,
@@ -72,15 +73,13 @@ pub type TransportFactory =
     Box<dyn FnOnce(Identity, EventSink, &Handle) -> io::Result<Arc<dyn Transport>> + Send>;
 
 /// Where a node keeps its log.
-#[derive(Default)]
 pub(crate) enum LogLocation {
     /// In the data directory.
-    #[default]
     Directory,
     /// In memory, like the snapshots.
     Memory,
-    /// In a custom store.
-    Custom(Box<dyn LogStore>),
+    /// In a custom store, which is taken when the node starts.
+    Custom(Option<Box<dyn LogStore>>),
 }
 
 /// How messages refer to settings. A message that tells an operator what to change must use the
@@ -90,6 +89,7 @@ pub(crate) enum LogLocation {
 #[allow(missing_docs, reason = "the fields are named after the methods that document them")]
 pub struct SettingNames {
     pub name: &'static str,
+    pub cluster_token: &'static str,
     pub initial_members: &'static str,
     pub advertise_peer: &'static str,
     pub join: &'static str,
@@ -106,6 +106,7 @@ impl SettingNames {
     /// The default: the methods of the builder.
     pub const BUILDER_METHODS: SettingNames = SettingNames {
         name: "`Builder::name`",
+        cluster_token: "`Builder::cluster_token`",
         initial_members: "`Builder::initial_members`",
         advertise_peer: "`Builder::advertise_peer`",
         join: "`Builder::join`",
@@ -124,6 +125,7 @@ impl Default for Settings {
         Settings {
             name: "default".to_owned(),
             data_dir: PathBuf::from("default.balsa"),
+            application: Application::new("default"),
             token: "etcd-cluster".to_owned(),
             join_urls: Vec::new(),
             bootstrap_member: None,
@@ -181,6 +183,11 @@ impl Settings {
             self.initial_members = vec![own];
         }
         Ok(())
+    }
+
+    /// The URLs for joining, without those that this node advertises itself.
+    pub(crate) fn other_join_urls(&self) -> Vec<String> {
+        self.join_urls.iter().filter(|url| !self.advertised.contains(url)).cloned().collect()
     }
 
     /// Whether the node needs a peer port from the start.

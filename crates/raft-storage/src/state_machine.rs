@@ -1,5 +1,7 @@
 //! The trait for the replicated state machine, which applies log entries.
 
+use std::ops::RangeInclusive;
+
 use raft_core::{Entry, EntryKind, Index, Membership, SnapshotMeta};
 
 use crate::error::StorageError;
@@ -16,6 +18,12 @@ use crate::snapshot_store::{SnapshotSink, SnapshotSource};
 pub trait RawStateMachine: Send + 'static {
     /// The result of a command, for the client that proposed it.
     type Reply: Send + 'static;
+
+    /// The values of [`Entry::format`] that this machine can apply; all by default. A leader rejects
+    /// other commands, since a committed one would stop every member, again at every start.
+    fn command_formats(&self) -> RangeInclusive<u8> {
+        0..=u8::MAX
+    }
 
     /// The position of the last applied entry, and the membership at that position.
     fn applied(&self) -> SnapshotMeta;

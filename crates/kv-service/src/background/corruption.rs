@@ -23,6 +23,7 @@ use std::time::{Duration, Instant};
 
 use kv_statemachine::{Alarm, AlarmKind, HashKv, KvView, ReadError};
 use raft_core::{Membership, NodeId};
+use raft_net::Lineage;
 use raft_net::grpc::{DialError, Options};
 use raft_replica::membership::peers;
 use raft_replica::{Opened, RETRY_BACKOFF, StartError};
@@ -86,10 +87,12 @@ async fn check_regularly(client: Client, interval: Duration, is_for_compactions:
 async fn compare(client: &Client) -> Result<(), Error> {
     let inner = &client.inner;
     let (view, membership) = (inner.reader.view(), inner.replica.status().membership);
-    let (member, cluster, revision) = (inner.handle.member, inner.handle.cluster, view.revision());
+    let member = inner.handle.member;
+    let lineage = inner.handle.lineage;
+    let revision = view.revision();
     let (runtime, options) = (&inner.runtime, &inner.handle.peer_options);
     let others =
-        request_hashes(runtime, options, &membership, member, cluster, &view, HASH_TIMEOUT);
+        request_hashes(runtime, options, &membership, member, lineage, &view, HASH_TIMEOUT);
     let own = client.hash_view(view, revision).await?;
     let hashes = hashes(member, own, others).await;
     for member in corrupt(&hashes) {
@@ -137,9 +140,11 @@ pub async fn find_inconsistency(
         return Ok(None);
     }
     tracing::info!(revision, "starting initial corruption check");
-    let (member, cluster, handle) = (owner.node, owner.cluster, runtime.handle());
+    let member = owner.node;
+    let lineage = opened.lineage();
+    let handle = runtime.handle();
     let others =
-        request_hashes(&handle, options, &membership, member, cluster, &view, START_TIMEOUT);
+        request_hashes(&handle, options, &membership, member, lineage, &view, START_TIMEOUT);
     let hash = move || match view.hash_kv(revision, &|| false) {
         Err(ReadError::Storage(error)) => Err(error),
         hash => Ok(hash.expect("the revision is that of the view")),
@@ -194,7 +199,7 @@ fn request_hashes(
     options: &Options,
     membership: &Membership,
     member: NodeId,
-    cluster: u64,
+    lineage: Lineage,
     view: &KvView,
     timeout: Duration,
 ) -> Responses {
@@ -203,7 +208,7 @@ fn request_hashes(
     for peer in peers(membership).into_iter().filter(|peer| peer.id != member) {
         let options = options.clone();
         let fetch =
-            async move { (peer.id, fetch_hash(&options, &peer, cluster, request, timeout).await) };
+            async move { (peer.id, fetch_hash(&options, &peer, lineage, request, timeout).await) };
         responses.spawn_on(fetch, runtime);
     }
     responses

@@ -580,7 +580,11 @@ impl Client {
     }
 
     fn header_in(&self, term: Term) -> Header {
-        Header { cluster: self.inner.handle.cluster, member: self.inner.handle.member, term }
+        Header {
+            cluster: self.inner.handle.lineage.cluster,
+            member: self.inner.handle.member,
+            term,
+        }
     }
 
     /// The latest revision that this node has applied.

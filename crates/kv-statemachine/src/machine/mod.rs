@@ -5,6 +5,7 @@ pub(crate) mod activity;
 pub(crate) mod reader;
 
 use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -201,6 +202,10 @@ impl KvStateMachine {
 
 impl RawStateMachine for KvStateMachine {
     type Reply = Reply;
+
+    fn command_formats(&self) -> RangeInclusive<u8> {
+        codec::FORMAT..=codec::FORMAT
+    }
 
     fn applied(&self) -> SnapshotMeta {
         self.applied.clone()

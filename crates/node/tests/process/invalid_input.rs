@@ -146,7 +146,11 @@ async fn record_peer_request() -> Vec<u8> {
     record_request("value", |address| async move {
         let hello = wire::Hello {
             protocol_version: raft_net::PROTOCOL_VERSION,
-            cluster: 1,
+            lineage: Some(wire::Lineage {
+                application: "balsa-kv".to_owned(),
+                cluster: 1,
+                epoch: 0,
+            }),
             sender: 2,
             receiver: 3,
             incarnation: 4,

@@ -9,11 +9,11 @@ use proto::etcdserverpb::{Member, RangeRequest};
 use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster};
 
 /// A member counts as gone after five election timeouts, so these are short.
-const TIMEOUTS: [&str; 2] = ["--election-timeout=500", "--heartbeat-interval=50"];
+pub const TIMEOUTS: [&str; 2] = ["--election-timeout=500", "--heartbeat-interval=50"];
 
 /// Sets up nodes with empty directories. The first `seeds` of them are given to `--join`, and the
 /// first one bootstraps the cluster.
-fn joining_nodes(nodes: usize, seeds: usize) -> TestCluster {
+pub fn joining_nodes(nodes: usize, seeds: usize) -> TestCluster {
     let mut cluster = TestCluster::unstarted(nodes, &TIMEOUTS, &[]);
     let urls: Vec<String> = (0..seeds).map(|node| cluster.peer_url(node)).collect();
     for node in 0..nodes {
@@ -27,38 +27,54 @@ fn joining_nodes(nodes: usize, seeds: usize) -> TestCluster {
 }
 
 /// Starts the first three nodes, and waits until they are voters.
-async fn three_voters(nodes: usize) -> TestCluster {
+pub async fn three_voters(nodes: usize) -> TestCluster {
     let mut cluster = joining_nodes(nodes, 3);
     start(&mut cluster, &[0, 1, 2]);
     wait_for_voters(&mut cluster, 3).await;
     cluster
 }
 
-fn unset(cluster: &mut TestCluster, node: usize, flag: &str) {
+pub fn unset(cluster: &mut TestCluster, node: usize, flag: &str) {
     let args = &mut cluster.process(node).spec_mut().args;
     if let Some(at) = args.iter().position(|arg| arg == flag) {
         args.drain(at..at + 2);
     }
 }
 
-fn set(cluster: &mut TestCluster, node: usize, flag: &str, value: &str) {
+pub fn set(cluster: &mut TestCluster, node: usize, flag: &str, value: &str) {
     unset(cluster, node, flag);
     cluster.process(node).spec_mut().args.extend([flag.into(), value.into()]);
 }
 
-fn start(cluster: &mut TestCluster, nodes: &[usize]) {
+pub fn start(cluster: &mut TestCluster, nodes: &[usize]) {
     nodes.iter().for_each(|node| cluster.process(*node).start().expect("start the process"));
 }
 
-fn wipe(cluster: &mut TestCluster, node: usize) {
+pub fn wipe(cluster: &mut TestCluster, node: usize) {
     cluster.kill_node(node);
     fs::remove_dir_all(cluster.directory().join(format!("n{}", node + 1))).expect("wipe");
 }
 
-fn copy_directory(cluster: &TestCluster, from: &str, to: &str) {
+pub fn copy_directory(cluster: &TestCluster, from: &str, to: &str) {
     let copied =
         Command::new("cp").args(["-a", from, to]).current_dir(cluster.directory()).status();
     assert!(copied.expect("run cp").success());
+}
+
+/// The exit code after which a supervisor must not restart a node.
+pub const NEEDS_OPERATOR: i32 = 78;
+
+/// Starts a node unless it is running, and checks that it exits with this code and logs all `words`.
+#[track_caller]
+pub fn assert_exits(cluster: &mut TestCluster, node: usize, code: i32, words: &[&str]) {
+    if !cluster.process(node).is_started() {
+        fs::write(&cluster.process(node).spec().log, "").expect("empty the log");
+        start(cluster, &[node]);
+    }
+    let status = cluster.process(node).wait(STEP_TIMEOUT).expect("the node exits");
+    let log = cluster.log(node);
+    assert_eq!(status.code(), Some(code), "{log}");
+    assert!(words.iter().all(|word| log.contains(word)), "{words:?} are not all in {log}");
 }
 
 /// Gives a stopped node the peer address of the slot `to`, and returns its URL.
@@ -70,7 +86,7 @@ fn move_node(cluster: &mut TestCluster, node: usize, to: usize) -> String {
 }
 
 /// Waits until all running nodes list `count` members, all of them started voters.
-async fn wait_for_voters(cluster: &mut TestCluster, count: usize) -> Vec<Member> {
+pub async fn wait_for_voters(cluster: &mut TestCluster, count: usize) -> Vec<Member> {
     let all_agree = async |cluster: &bench::process::Cluster| {
         let mut members = Vec::new();
         for node in cluster.running() {
@@ -135,7 +151,7 @@ async fn a_wiped_bootstrap_member_waits_while_the_others_are_down() {
     wipe(&mut cluster, 0);
     fs::remove_file(cluster.directory().join("n1.log")).expect("remove the old log");
     start(&mut cluster, &[0]);
-    cluster.wait_for_log(0, &["the node has no data yet", "connection refused"]).await;
+    cluster.wait_for_log(0, &["has no data yet", "connection refused"]).await;
     let stopped = cluster.process(0).stop(STEP_TIMEOUT).expect("SIGTERM ends the wait");
     assert!(stopped.success(), "{stopped}");
     start(&mut cluster, &[0, 1, 2]);
@@ -227,11 +243,7 @@ async fn a_namesake_and_a_copy_of_a_running_member_are_rejected() {
             copy_directory(&cluster, "n2", "n4");
             cluster.start_node(1).await;
         }
-        start(&mut cluster, &[3]);
-        let status = cluster.process(3).wait(STEP_TIMEOUT).expect("the second process exits");
-        let log = cluster.process(3).log_end();
-        assert_eq!(status.code(), Some(1), "{log}");
-        assert!(log.lines().last().is_some_and(|line| line.contains("is running")), "{log}");
+        assert_exits(&mut cluster, 3, NEEDS_OPERATOR, &["is running", "empty directory"]);
         assert_eq!(wait_for_voters(&mut cluster, 3).await, before);
     }
     finish(&mut cluster, load).await;
@@ -241,12 +253,6 @@ async fn a_namesake_and_a_copy_of_a_running_member_are_rejected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_directory_that_would_serve_alone_is_rejected() {
     let mut cluster = joining_nodes(4, 1);
-    let is_rejected = |cluster: &mut TestCluster, why: &str| {
-        start(cluster, &[3]);
-        let status = cluster.process(3).wait(STEP_TIMEOUT).expect("the node exits");
-        let log = cluster.process(3).log_end();
-        assert!(status.code() == Some(1) && log.contains(why), "{log}");
-    };
     // A sole member can move without a quorum of others.
     cluster.start_node(0).await;
     cluster.kill_node(0);
@@ -258,20 +264,20 @@ async fn a_directory_that_would_serve_alone_is_rejected() {
 
     set(&mut cluster, 3, "--join", &first);
     set(&mut cluster, 3, "--name", "n1");
-    is_rejected(&mut cluster, "the directory is outdated");
+    assert_exits(&mut cluster, 3, NEEDS_OPERATOR, &["the directory is outdated"]);
 
     wipe(&mut cluster, 3);
     ["--join", "--bootstrap-member"].iter().for_each(|flag| unset(&mut cluster, 3, flag));
     set(&mut cluster, 3, "--name", "n4");
     let own = format!("n4={}", cluster.peer_url(3));
     set(&mut cluster, 3, "--relocate", &own);
-    is_rejected(&mut cluster, "--relocate needs a member's data");
+    assert_exits(&mut cluster, 3, 1, &["--relocate needs a member's data"]);
 
     unset(&mut cluster, 3, "--relocate");
     cluster.start_node(3).await;
     cluster.kill_node(3);
     set(&mut cluster, 3, "--join", &first);
-    is_rejected(&mut cluster, "--join leads elsewhere");
+    assert_exits(&mut cluster, 3, NEEDS_OPERATOR, &["--join leads to another cluster"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

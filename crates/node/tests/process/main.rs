@@ -31,6 +31,7 @@ mod crashes;
 mod discovery;
 mod durability;
 mod failover;
+mod identity;
 mod isolation;
 mod joining;
 mod leases;

@@ -7,7 +7,7 @@ use bench::process::ProcessError;
 use proto::etcdserverpb::RangeRequest;
 use raft_core::{Incarnation, NodeId};
 use raft_net::grpc::{Options, check_lost_data_directory};
-use raft_net::{Identity, PeerAddress};
+use raft_net::{Identity, Lineage, PeerAddress};
 use tonic::{Code, Status};
 
 use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster, run_alone};
@@ -102,7 +102,7 @@ async fn a_lost_directory_is_replaced_by_another_member() {
     fs::remove_dir_all(&directory).expect("wipe data directory");
     cluster.process(lost).start().expect("start process");
     let status = cluster.process(lost).wait(STEP_TIMEOUT).expect("node exits");
-    assert_eq!(status.code(), Some(1));
+    assert_eq!(status.code(), Some(78));
     let log = cluster.process(lost).log_end();
     assert!(log.contains("remove the member and add it again"), "{log}");
     assert!(!directory.join("log").exists(), "a log was created in the empty directory");
@@ -145,7 +145,7 @@ async fn the_last_member_makes_a_new_cluster() {
     cluster.process(last).spec_mut().env.push(force);
     cluster.process(last).start().expect("start process");
     let status = cluster.process(last).wait(STEP_TIMEOUT).expect("node exits");
-    assert_eq!(status.code(), Some(1), "the node must fail while a quorum is running");
+    assert_eq!(status.code(), Some(78), "the node must fail while a quorum is running");
     assert!(log(&mut cluster).contains("a majority of the members is running"));
 
     cluster.kill_node(lost);
@@ -184,7 +184,7 @@ async fn wait_until_recorded(cluster: &mut TestCluster, node: usize, by: usize) 
     let header =
         cluster.status(node).await.expect("get node status").header.expect("response header");
     let identity = Identity {
-        cluster: header.cluster_id,
+        lineage: Lineage::new("balsa-kv", header.cluster_id),
         node: NodeId(header.member_id),
         incarnation: Incarnation(0),
         storage_id: 0,

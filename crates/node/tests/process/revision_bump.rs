@@ -23,7 +23,7 @@ async fn the_revision_is_bumped_once_and_on_members_that_join_later() {
     cluster.kill_node(0);
     set_forced(&mut cluster, true);
     cluster.process(0).start().expect("start the process");
-    assert_eq!(cluster.process(0).wait(STEP_TIMEOUT).expect("the node exits").code(), Some(1));
+    assert_eq!(cluster.process(0).wait(STEP_TIMEOUT).expect("the node exits").code(), Some(78));
     set_forced(&mut cluster, false);
     cluster.start_all().await;
     assert_eq!(put(&cluster).await, revision + 1);
@@ -74,7 +74,7 @@ async fn an_interrupted_bump_is_completed_exactly_once() {
             };
             fs::write(data_dir.join("revision-bump"), text).expect("write the file");
             // The forced start is not recorded yet.
-            let _ = fs::remove_file(data_dir.join("new-cluster-forced"));
+            let _ = fs::remove_file(data_dir.join("cluster"));
             set_forced(&mut cluster, is_forced);
             cluster.start_node(0).await;
             assert_eq!(cluster.revision(0).await, revision + expected, "{step}, {is_forced}");

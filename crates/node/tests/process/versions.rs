@@ -34,7 +34,7 @@ async fn another_protocol_version_is_rejected_by_both_sides() {
     let endpoints = [leader, other].map(|node| cluster.endpoints()[node].clone());
     let load = Load::start("versions", &endpoints, 4);
     load.wait_for_writes(500).await;
-    let (term, cluster_id) = (cluster.term().await, cluster.cluster_id(leader).await);
+    let term = cluster.term().await;
     let (upgraded_id, leader_id) = (cluster.id(upgraded).await, cluster.id(leader).await);
     cluster.kill_node(upgraded);
 
@@ -46,7 +46,7 @@ async fn another_protocol_version_is_rejected_by_both_sides() {
     let upgrade = tokio::spawn(Server::builder().add_service(service).serve(address));
     let hello = wire::Hello {
         protocol_version: OTHER_VERSION,
-        cluster: cluster_id,
+        lineage: None,
         sender: upgraded_id,
         receiver: leader_id,
         incarnation: 1,
@@ -122,6 +122,7 @@ impl Peer for Upgraded {
             reason: wire::rejection::Reason::ProtocolVersion.into(),
             expected: OTHER_VERSION.into(),
             found: PROTOCOL_VERSION.into(),
+            ..wire::Rejection::default()
         };
         let reply = wire::LaneReply { message: Some(Reply::Rejection(rejection)) };
         Ok(Response::new(iter([Ok(reply)])))

@@ -75,6 +75,8 @@ pub(crate) enum SendMode {
         index: Index,
         /// When the peer finished receiving the snapshot.
         delivered_at: Option<Time>,
+        /// Whether an earlier snapshot has failed to bring the peer up to date.
+        is_retry: bool,
     },
 }
 
@@ -233,7 +235,8 @@ impl Raft {
         let term = self.hard_state.term;
         let Role::Leader(leader) = &mut self.role else { return };
         let Some(peer) = leader.peers.get_mut(&id) else { return };
-        peer.mode = SendMode::Snapshot { id: transfer, index, delivered_at: None };
+        let is_retry = peer.is_catching_up;
+        peer.mode = SendMode::Snapshot { id: transfer, index, delivered_at: None, is_retry };
         peer.fetch = None;
         peer.is_catching_up = true;
         fx.push(Effect::SendSnapshot { to: id, term, id: transfer });
@@ -690,6 +693,15 @@ impl Progress {
     /// second snapshot.
     fn can_install(&self) -> bool {
         self.health.is_some() && self.can_lead()
+    }
+
+    /// See [`PeerStatus::is_stalled`](crate::PeerStatus::is_stalled).
+    pub(crate) fn is_stalled(&self) -> bool {
+        match self.mode {
+            SendMode::Probe { .. } => self.health.is_some(),
+            SendMode::Replicate(_) => false,
+            SendMode::Snapshot { is_retry, .. } => is_retry,
+        }
     }
 
     /// Whether the peer needs a snapshot. The log begins at `first`.

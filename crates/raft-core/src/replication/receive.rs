@@ -65,6 +65,13 @@ impl Raft {
     ) {
         let Some(follower) = self.follower() else { return };
         let verified = follower.verified;
+        // A heartbeat's commit index is at most what this node has acknowledged in this term. The
+        // leader never sends those entries again, so a node that has lost them would not catch up,
+        // and could help to elect a leader that lacks them too (docs/rules.md, rule 13).
+        if commit > self.log.last_index() {
+            fx.push(Effect::Stop(StopReason::RolledBack));
+            return;
+        }
         self.snapshots.keep_log_from = keep_log_from;
         self.follow_commit(commit, verified);
         let (health, applied) = (self.health(), self.apply.applied());

@@ -7,11 +7,19 @@ use raft_core::{
     Time,
 };
 use raft_driver::join::{
-    Cluster, Decision, Discovery, GONE_TIMEOUTS, Joiner, Newcomer, Next, Probe, decide,
-    find_cluster,
+    Cluster, Conflict, Decision, Discovery, GONE_TIMEOUTS, Joiner, Mistake, Next, Probe, decide,
+    find_cluster, find_conflict,
 };
 use raft_driver::leader_priority::LeaderPriority;
-use raft_net::{JoinRequest, JoinStatus, MemberStatus};
+use raft_net::{
+    ClusterView, Epoch, JoinRequest, JoinStatus, Lineage, MemberStatus, Newcomer, NodeReport,
+};
+
+const TOKEN: &str = "prod";
+
+fn lineage(cluster: u64) -> Lineage {
+    Lineage::new("test", cluster)
+}
 
 /// The status of node 1 as the leader of the voters 2, 3 and so on, which are silent this long.
 fn leader(silences: &[u32]) -> Status {
@@ -21,6 +29,7 @@ fn leader(silences: &[u32]) -> Status {
         next: Index(10),
         state: PeerState::Replicate,
         silent_timeouts: *silent_timeouts,
+        is_stalled: false,
     };
     Status {
         id: NodeId(1),
@@ -44,7 +53,10 @@ fn leader(silences: &[u32]) -> Status {
 
 fn request(id: u64, name: &str, url: &str) -> JoinRequest {
     JoinRequest {
-        cluster: 7,
+        lineage: lineage(7),
+        token: TOKEN.to_owned(),
+        // Member 9 is new, and the others have all entries.
+        log_end: Some(Index(if id == 9 { 0 } else { 9 })),
         member: NodeId(id),
         storage_id: 50,
         name: name.to_owned(),
@@ -66,7 +78,7 @@ fn decided(status: &Status, request: &JoinRequest) -> Result<String, JoinStatus>
     let members: Vec<_> = status.membership.members.keys().map(member).collect();
     let recorded = status.membership.members.get(&request.member);
     let is_unnamed = recorded.is_some_and(|member| member.context == "unnamed");
-    let cluster = Cluster { status, members: &members, is_unnamed, max_learners: 1 };
+    let cluster = Cluster { status, token: TOKEN, members: &members, is_unnamed, max_learners: 1 };
     match decide(request, request.name.clone().into(), cluster) {
         Decision::Change(steps) => {
             Ok(steps.iter().map(Step::to_string).collect::<Vec<_>>().join(", "))
@@ -75,18 +87,127 @@ fn decided(status: &Status, request: &JoinRequest) -> Result<String, JoinStatus>
     }
 }
 
+fn newcomer(id: u64) -> Newcomer {
+    Newcomer {
+        application: lineage(7).application,
+        token: TOKEN.to_owned(),
+        id: NodeId(id),
+        name: format!("n{id}"),
+        peer_urls: vec![format!("u{id}")],
+    }
+}
+
+/// What a member of cluster 7 reports if these voters are committed.
+fn view(responder: u64, voters: &[u64]) -> ClusterView {
+    ClusterView {
+        lineage: lineage(7),
+        token: TOKEN.to_owned(),
+        responder: NodeId(responder),
+        commit: Index(5),
+        membership: Membership::of_voters(voters.iter().copied().map(NodeId)),
+        membership_index: Index(5),
+        members: Vec::new(),
+    }
+}
+
+fn empty(id: u64) -> Probe {
+    Some(NodeReport::Empty(newcomer(id)))
+}
+
+fn running(lineage: Lineage) -> Probe {
+    Some(NodeReport::Running(ClusterView { lineage, ..view(1, &[1]) }))
+}
+
+/// What node 9 does as the bootstrap member.
+fn found(probes: &[Probe]) -> Discovery<'_> {
+    find_cluster(&newcomer(9), true, probes)
+}
+
 #[test]
 fn a_node_bootstraps_only_if_chosen_and_all_are_empty() {
-    let member = |cluster| Probe::Member { cluster, members: Vec::new() };
-    let found = |may_bootstrap, probes: &[Probe]| {
-        find_cluster(Newcomer { name: "n", new_id: NodeId(9), may_bootstrap }, probes)
-    };
-    assert_eq!(found(true, &[Probe::Empty, Probe::Empty]), Discovery::Bootstrap);
-    assert_eq!(found(false, &[Probe::Empty, Probe::Empty]), Discovery::NotFound);
-    assert_eq!(found(true, &[Probe::Empty, Probe::Unreachable]), Discovery::NotFound);
-    let join = Discovery::Join { cluster: 7, member: NodeId(9) };
-    assert_eq!(found(true, &[Probe::Empty, member(7), Probe::Unreachable]), join);
-    assert_eq!(found(true, &[member(7), member(8)]), Discovery::Ambiguous);
+    let all_empty = [empty(8), empty(9)];
+    assert_eq!(found(&all_empty), Discovery::Bootstrap(vec![&newcomer(8), &newcomer(9)]));
+    assert_eq!(find_cluster(&newcomer(9), false, &all_empty), Discovery::NotFound);
+    assert_eq!(found(&[empty(9), None]), Discovery::NotFound);
+    assert_eq!(found(&[empty(9), Some(NodeReport::Waiting(view(1, &[1])))]), Discovery::NotFound);
+
+    let join = Discovery::Join { cluster: &view(1, &[1]), member: NodeId(9) };
+    assert_eq!(found(&[empty(9), running(lineage(7)), None]), join);
+    for other in [lineage(8), Lineage { epoch: Epoch::FIRST.next(1), ..lineage(7) }] {
+        assert_eq!(found(&[running(lineage(7)), running(other)]), Discovery::Ambiguous);
+    }
+}
+
+#[test]
+fn wrong_addresses_are_recognized() {
+    let foreign = Lineage::new("counter", 7);
+    let namesake = Newcomer { name: "n9".to_owned(), ..newcomer(8) };
+    let staging = Newcomer { token: "staging".to_owned(), ..newcomer(8) };
+    for (probes, mistake) in [
+        ([empty(9), empty(9)], Mistake::NotOneUrlEach),
+        ([empty(7), empty(8)], Mistake::NotOneUrlEach),
+        ([empty(9), Some(NodeReport::Empty(namesake))], Mistake::NotOneUrlEach),
+        ([empty(9), Some(NodeReport::Empty(staging))], Mistake::OtherToken("staging")),
+        ([empty(9), running(foreign)], Mistake::OtherApplication(foreign.application)),
+    ] {
+        assert_eq!(found(&probes), Discovery::Mistake(mistake));
+    }
+}
+
+#[test]
+fn a_sole_voter_conflicts_only_with_nodes_that_know_better() {
+    let epoch = Epoch::FIRST.next(1);
+    let in_epoch = |epoch, view| ClusterView { lineage: Lineage { epoch, ..lineage(7) }, ..view };
+    let mut own = in_epoch(epoch, view(1, &[1]));
+    own.membership.removed.insert(NodeId(2));
+    let promoted = in_epoch(epoch, view(3, &[1, 3]));
+    for (what, other, conflict) in [
+        ("a removed member", in_epoch(epoch, view(2, &[1, 2, 4])), None),
+        ("a lagging learner", in_epoch(epoch, view(3, &[1, 2])), None),
+        ("a promotion lost in a crash", ClusterView { commit: Index(4), ..promoted.clone() }, None),
+        ("an abandoned epoch", view(3, &[3, 4]), None),
+        ("a committed promotion", promoted, Some(Conflict::Outdated)),
+        (
+            "later entries",
+            ClusterView { commit: Index(6), ..in_epoch(epoch, view(3, &[1])) },
+            Some(Conflict::Outdated),
+        ),
+        (
+            "a second force",
+            in_epoch(Epoch::FIRST.next(2), view(2, &[2])),
+            Some(Conflict::ForcedElsewhere),
+        ),
+        (
+            "another cluster",
+            ClusterView { lineage: lineage(8), ..view(3, &[3]) },
+            Some(Conflict::OtherCluster),
+        ),
+    ] {
+        assert_eq!(find_conflict(&own, Index(5), &other), conflict, "{what}");
+    }
+}
+
+#[test]
+fn joining_and_moving_need_the_token_and_a_log_that_fits() {
+    let status = leader(&[0, GONE_TIMEOUTS]);
+    let with_token = |request| JoinRequest { token: "staging".to_owned(), ..request };
+    let with_old_log = |request| JoinRequest { log_end: Some(Index(8)), ..request };
+    for (request, response) in [
+        (with_token(request(9, "n9", "u9")), JoinStatus::OtherToken),
+        (with_token(request(3, "n3", "u9")), JoinStatus::OtherToken),
+        (with_token(request(3, "n3", "u3")), JoinStatus::Voter),
+        (with_old_log(request(9, "n9", "u9")), JoinStatus::UnknownMember),
+        (with_old_log(request(3, "n3", "u9")), JoinStatus::RolledBack),
+    ] {
+        assert_eq!(decided(&status, &request), Err(response), "{request:?}");
+    }
+}
+
+#[test]
+fn a_new_node_replaces_its_namesake_or_else_the_member_at_its_address() {
+    let status = leader(&[0, 0, GONE_TIMEOUTS, GONE_TIMEOUTS]);
+    assert!(decided(&status, &request(9, "n9", "u4")).unwrap().starts_with("remove n4, add"));
+    assert!(decided(&status, &request(9, "n5", "u4")).unwrap().starts_with("remove n5, add"));
 }
 
 #[test]
@@ -97,6 +218,9 @@ fn a_new_node_becomes_a_learner_and_then_a_voter() {
     assert_eq!(decided(&status, &request(3, "n3", "u3")), Err(JoinStatus::Learner));
     status.peers[1].state = PeerState::Snapshot;
     assert_eq!(decided(&status, &new), Err(JoinStatus::OtherLearners));
+    status.peers[1].is_stalled = true;
+    assert!(decided(&status, &new).is_ok(), "a learner that makes no progress blocks nobody");
+    status.peers[1].is_stalled = false;
     status.peers[1].silent_timeouts = 1;
     assert!(decided(&status, &new).is_ok(), "a learner that is down blocks nobody");
     new = JoinRequest { wants_vote: true, ..request(3, "n3", "u3") };

@@ -21,6 +21,8 @@ const NODE: NodeId = NodeId(1);
 const PEER: NodeId = NodeId(2);
 /// The node's current incarnation.
 const INCARNATION: Incarnation = Incarnation(7);
+/// A command format that the state machine cannot apply.
+const UNKNOWN_FORMAT: u8 = 200;
 
 /// The Raft worker of node 1 of three. It has received no messages yet.
 fn worker() -> RaftWorker {
@@ -28,7 +30,7 @@ fn worker() -> RaftWorker {
     let saved = Saved::bootstrap(SnapshotMeta::bootstrap(voters));
     let config = Config { pre_vote: false, ..Config::new(NODE, INCARNATION) };
     let raft = Raft::restore(config.clone(), saved, Time(0)).expect("restore core");
-    RaftWorker::new(raft, &config, None)
+    RaftWorker::new(raft, &config, None, 0..=UNKNOWN_FORMAT - 1)
 }
 
 fn run(worker: &mut RaftWorker, now: Time, mut inbox: RaftInbox) -> Output<Reply> {
@@ -108,6 +110,29 @@ fn a_message_in_the_name_of_another_peer_is_ignored() {
     let out = receive(&mut worker, message(NodeId(3), Body::HigherTerm));
     assert_eq!(ignored(&out), [Ignored::Misdirected]);
     assert_eq!(worker.status().hard_state.term, Term(0));
+}
+
+#[test]
+fn a_leader_appends_no_command_that_it_cannot_apply() {
+    let (mut worker, now) = leader();
+    let format = UNKNOWN_FORMAT;
+    let out =
+        submit(&mut worker, now, Time::NEVER, RequestBody::Write { format, payload: "x".into() });
+    assert_eq!(
+        results(out),
+        [Err(RequestError::NotDone(NotDone::Rejected(Rejection::UnknownFormat)))]
+    );
+
+    let request = RequestId { node: PEER, incarnation: Incarnation(1), counter: 1 };
+    let forward = FrameBody::Forward { term: Term(1), request, format, payload: "x".into() };
+    let out = receive_at(&mut worker, now, frame(forward));
+    let outcome =
+        ForwardOutcome::Rejected { reason: ForwardRejection::UnknownFormat, leader: Some(NODE) };
+    assert_eq!(
+        out.outgoing.frames,
+        [(PEER, Frame::new(FrameBody::ForwardReply { request, outcome }))]
+    );
+    assert_eq!(worker.status().last.index, Index(1));
 }
 
 #[test]

@@ -1,17 +1,34 @@
 //! Converts handshake messages and membership requests to and from the generated types.
 
 use proto::balsa::raft::v1 as wire;
-use raft_core::{Incarnation, NodeId};
+use raft_core::{Incarnation, Index, Membership, NodeId, Position};
 use wire::change_members_reply::{Done, Outcome, Rejection};
 use wire::change_members_request::{Add, Change, Update};
+use wire::members_reply::Report;
 
-use super::{DecodeError, node, required};
+use super::{DecodeError, byte, membership, node, required};
 use crate::frame::Lane;
 use crate::handshake::{HandshakeError, Hello, Identity, PROTOCOL_VERSION, Welcome, check_version};
+use crate::lineage::{Application, Epoch, Lineage};
 use crate::members::{
-    ChangeFailure, ChangeOutcome, ChangeRejection, Changed, JoinRequest, JoinStatus, MemberChange,
-    MemberStatus,
+    ChangeFailure, ChangeOutcome, ChangeRejection, Changed, ClusterView, JoinRequest, JoinStatus,
+    MemberChange, MemberStatus, Newcomer, NodeReport,
 };
+
+pub(crate) fn lineage_to_wire(lineage: &Lineage) -> wire::Lineage {
+    wire::Lineage {
+        application: lineage.application.to_string(),
+        cluster: lineage.cluster,
+        epoch: lineage.epoch.0,
+    }
+}
+
+/// A missing lineage is not an error here, so that a handshake can report a wrong protocol version
+/// first. It matches no cluster.
+pub(crate) fn lineage_from_wire(lineage: Option<&wire::Lineage>) -> Lineage {
+    let Some(lineage) = lineage else { return Lineage::new("", 0) };
+    Lineage { epoch: Epoch(lineage.epoch), ..Lineage::new(&lineage.application, lineage.cluster) }
+}
 
 pub(crate) fn hello_to_wire(hello: &Hello) -> wire::Hello {
     let lane = match hello.lane {
@@ -21,7 +38,7 @@ pub(crate) fn hello_to_wire(hello: &Hello) -> wire::Hello {
     };
     wire::Hello {
         protocol_version: hello.protocol_version,
-        cluster: hello.sender.cluster,
+        lineage: Some(lineage_to_wire(&hello.sender.lineage)),
         sender: hello.sender.node.0,
         receiver: hello.receiver.0,
         incarnation: hello.sender.incarnation.0,
@@ -45,7 +62,7 @@ pub(crate) fn hello_from_wire(hello: Option<wire::Hello>) -> Result<Hello, Decod
     Ok(Hello {
         protocol_version: hello.protocol_version,
         sender: Identity {
-            cluster: hello.cluster,
+            lineage: lineage_from_wire(hello.lineage.as_ref()),
             node: node(hello.sender)?,
             incarnation: Incarnation(hello.incarnation),
             storage_id: hello.storage_id,
@@ -58,7 +75,7 @@ pub(crate) fn hello_from_wire(hello: Option<wire::Hello>) -> Result<Hello, Decod
 pub(crate) fn welcome_to_wire(welcome: &Welcome) -> wire::Welcome {
     wire::Welcome {
         protocol_version: welcome.protocol_version,
-        cluster: welcome.sender.cluster,
+        lineage: Some(lineage_to_wire(&welcome.sender.lineage)),
         sender: welcome.sender.node.0,
         incarnation: welcome.sender.incarnation.0,
         storage_id: welcome.sender.storage_id,
@@ -77,7 +94,7 @@ pub(crate) fn welcome_from_wire(welcome: &wire::Welcome) -> Result<Welcome, Deco
         },
         leader_priority: welcome.leader_priority,
         sender: Identity {
-            cluster: welcome.cluster,
+            lineage: lineage_from_wire(welcome.lineage.as_ref()),
             node: node(welcome.sender)?,
             incarnation: Incarnation(welcome.incarnation),
             storage_id: welcome.storage_id,
@@ -92,11 +109,20 @@ pub(crate) fn rejection_to_wire(error: &HandshakeError) -> wire::Rejection {
             (Reason::ProtocolVersion, u64::from(expected), u64::from(found))
         }
         HandshakeError::Cluster { expected, found } => (Reason::Cluster, expected, found),
+        HandshakeError::Epoch { expected, found } => (Reason::Epoch, expected.0, found.0),
+        HandshakeError::Application { expected, found } => {
+            return wire::Rejection {
+                reason: Reason::Application.into(),
+                expected_application: expected.to_string(),
+                found_application: found.to_string(),
+                ..wire::Rejection::default()
+            };
+        }
         HandshakeError::Receiver { expected, found } => (Reason::Receiver, expected, found),
         HandshakeError::Storage { expected, found } => (Reason::Storage, expected, found),
         HandshakeError::Removed { member } => (Reason::Removed, 0, member),
     };
-    wire::Rejection { reason: reason.into(), expected, found }
+    wire::Rejection { reason: reason.into(), expected, found, ..wire::Rejection::default() }
 }
 
 /// The rejection as the rejected node sees it: `expected` and `found` are swapped where the two
@@ -116,9 +142,70 @@ pub(crate) fn rejection_from_wire(
             HandshakeError::ProtocolVersion { expected: version(found)?, found: version(expected)? }
         }
         Reason::Cluster => HandshakeError::Cluster { expected: found, found: expected },
+        Reason::Epoch => HandshakeError::Epoch { expected: Epoch(found), found: Epoch(expected) },
+        Reason::Application => HandshakeError::Application {
+            expected: Application::new(&rejection.found_application),
+            found: Application::new(&rejection.expected_application),
+        },
         Reason::Receiver => HandshakeError::Receiver { expected, found },
         Reason::Storage => HandshakeError::Storage { expected, found },
         Reason::Removed => HandshakeError::Removed { member: found },
+    })
+}
+
+pub(crate) fn report_to_wire(report: NodeReport) -> wire::MembersReply {
+    let report = match report {
+        NodeReport::Empty(newcomer) => Report::Empty(wire::members_reply::Newcomer {
+            application: newcomer.application.to_string(),
+            token: newcomer.token,
+            id: newcomer.id.0,
+            name: newcomer.name,
+            peer_urls: newcomer.peer_urls,
+        }),
+        NodeReport::Waiting(view) => Report::Waiting(view_to_wire(view)),
+        NodeReport::Running(view) => Report::Running(view_to_wire(view)),
+    };
+    wire::MembersReply { report: Some(report) }
+}
+
+pub(crate) fn report_from_wire(reply: wire::MembersReply) -> Result<NodeReport, DecodeError> {
+    Ok(match required(reply.report, "the node's report")? {
+        Report::Empty(newcomer) => NodeReport::Empty(Newcomer {
+            application: Application::new(&newcomer.application),
+            token: newcomer.token,
+            id: node(newcomer.id)?,
+            name: newcomer.name,
+            peer_urls: newcomer.peer_urls,
+        }),
+        Report::Waiting(view) => NodeReport::Waiting(view_from_wire(view)?),
+        Report::Running(view) => NodeReport::Running(view_from_wire(view)?),
+    })
+}
+
+fn view_to_wire(view: ClusterView) -> wire::members_reply::ClusterView {
+    wire::members_reply::ClusterView {
+        lineage: Some(lineage_to_wire(&view.lineage)),
+        token: view.token,
+        sender: view.responder.0,
+        commit: view.commit.0,
+        membership_index: view.membership_index.0,
+        membership_format: Membership::FORMAT.into(),
+        membership: view.membership.encode(),
+        members: members_to_wire(view.members),
+    }
+}
+
+fn view_from_wire(view: wire::members_reply::ClusterView) -> Result<ClusterView, DecodeError> {
+    let at = Position::new(0, view.membership_index);
+    let format = byte(view.membership_format, "a membership's format")?;
+    Ok(ClusterView {
+        lineage: lineage_from_wire(view.lineage.as_ref()),
+        token: view.token,
+        responder: node(view.sender)?,
+        commit: Index(view.commit),
+        membership: membership(at, format, &view.membership)?,
+        membership_index: at.index,
+        members: members_from_wire(view.members)?,
     })
 }
 
@@ -239,7 +326,9 @@ fn failure_from_wire(rejection: Rejection) -> Result<ChangeFailure, DecodeError>
 pub(crate) fn join_to_wire(request: JoinRequest) -> wire::JoinRequest {
     wire::JoinRequest {
         protocol_version: PROTOCOL_VERSION,
-        cluster: request.cluster,
+        lineage: Some(lineage_to_wire(&request.lineage)),
+        token: request.token,
+        log_end: request.log_end.map(|index| index.0),
         member: request.member.0,
         storage_id: request.storage_id,
         name: request.name,
@@ -251,7 +340,9 @@ pub(crate) fn join_to_wire(request: JoinRequest) -> wire::JoinRequest {
 
 pub(crate) fn join_from_wire(request: wire::JoinRequest) -> Result<JoinRequest, DecodeError> {
     Ok(JoinRequest {
-        cluster: request.cluster,
+        lineage: lineage_from_wire(request.lineage.as_ref()),
+        token: request.token,
+        log_end: request.log_end.map(Index),
         member: node(request.member)?,
         storage_id: request.storage_id,
         name: request.name,
@@ -275,6 +366,9 @@ pub(crate) fn join_status_to_wire(status: JoinStatus) -> wire::join_reply::Statu
         JoinStatus::Removed => Status::Removed,
         JoinStatus::OtherDirectory => Status::OtherDirectory,
         JoinStatus::Invalid => Status::Invalid,
+        JoinStatus::OtherToken => Status::OtherToken,
+        JoinStatus::UnknownMember => Status::UnknownMember,
+        JoinStatus::RolledBack => Status::RolledBack,
     }
 }
 
@@ -295,6 +389,9 @@ pub(crate) fn join_status_from_wire(
         Status::Removed => JoinStatus::Removed,
         Status::OtherDirectory => JoinStatus::OtherDirectory,
         Status::Invalid => JoinStatus::Invalid,
+        Status::OtherToken => JoinStatus::OtherToken,
+        Status::UnknownMember => JoinStatus::UnknownMember,
+        Status::RolledBack => JoinStatus::RolledBack,
     })
 }
 

@@ -26,9 +26,9 @@ use crate::frame::{
 #[cfg(feature = "grpc")]
 pub(crate) use calls::{
     change_from_wire, change_to_wire, hello_from_wire, hello_to_wire, join_from_wire,
-    join_status_from_wire, join_status_to_wire, join_to_wire, members_from_wire, members_to_wire,
-    outcome_from_wire, outcome_to_wire, rejection_from_wire, rejection_to_wire, welcome_from_wire,
-    welcome_to_wire,
+    join_status_from_wire, join_status_to_wire, join_to_wire, lineage_from_wire, lineage_to_wire,
+    members_from_wire, members_to_wire, outcome_from_wire, outcome_to_wire, rejection_from_wire,
+    rejection_to_wire, report_from_wire, report_to_wire, welcome_from_wire, welcome_to_wire,
 };
 pub use proto::append::MAX_ENTRIES;
 
@@ -303,6 +303,7 @@ fn forward_outcome_to_wire(outcome: ForwardOutcome) -> wire::forward_reply::Outc
         ForwardRejection::LeadershipLost => Rejection::LeadershipLost,
         ForwardRejection::Transferring => Rejection::Transferring,
         ForwardRejection::Overloaded => Rejection::Overloaded,
+        ForwardRejection::UnknownFormat => Rejection::UnknownFormat,
     };
     let leader = leader.unwrap_or(NodeId(0)).0;
     Outcome::Rejected(Rejected { reason: reason.into(), leader })
@@ -496,6 +497,7 @@ fn forward_outcome_from_wire(
         Rejection::LeadershipLost => ForwardRejection::LeadershipLost,
         Rejection::Transferring => ForwardRejection::Transferring,
         Rejection::Overloaded => ForwardRejection::Overloaded,
+        Rejection::UnknownFormat => ForwardRejection::UnknownFormat,
     };
     let leader = Some(NodeId(rejected.leader)).filter(|leader| *leader != NodeId(0));
     Ok(ForwardOutcome::Rejected { reason, leader })

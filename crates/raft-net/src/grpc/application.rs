@@ -3,7 +3,7 @@
 //! An application may need to talk to another member outside the log, for example to ask the leader
 //! for something that only the leader tracks. It defines methods by name, with protobuf messages
 //! that the transport does not interpret. The transport adds what all peer traffic has: TLS, a
-//! checksum, and a check of the cluster and the protocol version.
+//! checksum, and a check of the lineage and the protocol version.
 //!
 //! ```text
 //!   POST /balsa.raft.v1.Peer/METHOD    CallHeader (fields 1, 2) + the application's fields (3…)
@@ -30,7 +30,9 @@ use tonic::{Request, Response, Status};
 use super::Options;
 use super::dial::{DialError, from_status, no_address, open_channel};
 use crate::address::PeerAddress;
+use crate::codec;
 use crate::handshake::{self, HandshakeError, PROTOCOL_VERSION};
+use crate::lineage::Lineage;
 
 /// Serves the application's methods on the peer port.
 pub trait ApplicationService: Send + Sync {
@@ -83,7 +85,7 @@ pub struct ApplicationCall {
 pub async fn dial_and_call(
     options: &Options,
     addresses: &[PeerAddress],
-    cluster: u64,
+    lineage: Lineage,
     call: ApplicationCall,
 ) -> Result<Bytes, DialError> {
     let options = &options.clone().bounded();
@@ -94,16 +96,17 @@ pub async fn dial_and_call(
             break;
         }
     }
-    call_on(channel?, options, cluster, call).await
+    call_on(channel?, options, lineage, call).await
 }
 
 pub(super) async fn call_on(
     channel: Channel,
     options: &Options,
-    cluster: u64,
+    lineage: Lineage,
     call: ApplicationCall,
 ) -> Result<Bytes, DialError> {
-    let mut request = CallHeader { protocol_version: PROTOCOL_VERSION, cluster }.encode_to_vec();
+    let lineage = Some(codec::lineage_to_wire(&lineage));
+    let mut request = CallHeader { protocol_version: PROTOCOL_VERSION, lineage }.encode_to_vec();
     request.extend_from_slice(&call.request);
     let path = format!("/{}/{}", peer_server::SERVICE_NAME, call.method);
     let path = path.try_into().expect("the name of a method is a valid path segment");
@@ -123,7 +126,7 @@ pub(super) async fn call_on(
 pub(super) struct Method {
     application: Arc<dyn ApplicationService>,
     name: String,
-    cluster: u64,
+    lineage: Lineage,
 }
 
 impl Method {
@@ -131,14 +134,14 @@ impl Method {
     pub fn find(
         application: &Arc<dyn ApplicationService>,
         path: &str,
-        cluster: u64,
+        lineage: Lineage,
     ) -> Option<Method> {
         let (service, name) = path.strip_prefix('/')?.split_once('/')?;
         let exists = service == peer_server::SERVICE_NAME && application.methods().contains(&name);
         exists.then(|| Method {
             application: Arc::clone(application),
             name: name.to_owned(),
-            cluster,
+            lineage,
         })
     }
 
@@ -146,7 +149,7 @@ impl Method {
         let header = CallHeader::decode(request)
             .map_err(|error| Status::invalid_argument(format!("not a peer's message: {error}")))?;
         check_version(header.protocol_version)?;
-        check_cluster(self.cluster, header.cluster)
+        self.lineage.check(&codec::lineage_from_wire(header.lineage.as_ref())).map_err(rejected)
     }
 }
 
@@ -169,15 +172,12 @@ impl UnaryService<Opaque> for Method {
 
 /// Rejects a unary request from a node of an incompatible protocol version.
 pub(super) fn check_version(found: u32) -> Result<(), Status> {
-    handshake::check_version(found).map_err(|error| Status::failed_precondition(error.to_string()))
+    handshake::check_version(found).map_err(rejected)
 }
 
-/// Rejects a unary request from a node of another cluster.
-pub(super) fn check_cluster(expected: u64, found: u64) -> Result<(), Status> {
-    if found == expected {
-        return Ok(());
-    }
-    Err(Status::failed_precondition(HandshakeError::Cluster { expected, found }.to_string()))
+/// The status for a unary request from a node that a handshake would reject.
+pub(super) fn rejected(error: HandshakeError) -> Status {
+    Status::failed_precondition(error.to_string())
 }
 
 pub(super) type OpaqueCodec = ChecksumCodec<Opaque, Opaque>;

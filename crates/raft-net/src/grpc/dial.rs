@@ -40,9 +40,9 @@ pub enum DialError {
     /// The connection was refused, so no process is listening there.
     #[error("connection refused")]
     ConnectionRefused,
-    /// The node there has an empty data directory, and is looking for its cluster.
-    #[error("the node has no data yet")]
-    NoData,
+    /// The node there is still looking for its cluster.
+    #[error("the node is waiting to start")]
+    NotStarted,
     /// The connection failed or broke.
     #[error("{0}")]
     Unreachable(String),
@@ -198,7 +198,7 @@ impl Call<'_> {
     ) -> Result<wire::InquireReply, DialError> {
         let request = wire::InquireRequest {
             protocol_version: PROTOCOL_VERSION,
-            cluster: self.identity.cluster,
+            cluster: self.identity.lineage.cluster,
             member: member.0,
         };
         let reply = async { Ok(client.inquire(request).await.map_err(from_status)?.into_inner()) };
@@ -363,8 +363,8 @@ pub(super) fn no_address() -> DialError {
 }
 
 pub(super) fn from_status(status: Status) -> DialError {
-    if (status.code(), status.message()) == super::empty::NO_DATA {
-        return DialError::NoData;
+    if (status.code(), status.message()) == super::waiting::NOT_STARTED {
+        return DialError::NotStarted;
     }
     // If the connection failed, the source says why; for example, a certificate was rejected.
     let cause = status.source().map(|source| format!(" ({})", why_unreachable(source)));

@@ -12,8 +12,9 @@ use super::dial::{Call, DialError, connect, from_status};
 use crate::address::PeerAddress;
 use crate::codec;
 use crate::handshake::{Identity, PROTOCOL_VERSION};
+use crate::lineage::Lineage;
 use crate::members::{
-    ChangeFailure, ChangeOutcome, JoinRequest, JoinStatus, MemberChange, MemberStatus,
+    ChangeFailure, ChangeOutcome, JoinRequest, JoinStatus, MemberChange, MemberStatus, NodeReport,
 };
 
 /// The caller waits this much longer for the outcome of a change than the leader.
@@ -53,41 +54,22 @@ pub async fn check_lost_data_directory(
     })
 }
 
-/// The members of a cluster, as one member reports them.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClusterMembers {
-    /// The cluster.
-    pub cluster: u64,
-    /// The member that responded.
-    pub responder: NodeId,
-    /// Whether the cluster has committed anything yet.
-    pub has_committed: bool,
-    /// The members.
-    pub members: Vec<MemberStatus>,
-}
-
-/// Fetches the member list from the node at an address. A joining node knows neither the cluster's
-/// id nor its own.
+/// Asks the node at an address to describe itself. The caller needs no identity, since a joining
+/// node does not know its cluster yet.
 ///
 /// # Errors
 ///
 /// If no node responds, or the response is invalid.
-pub async fn fetch_members(
+pub async fn fetch_report(
     options: &Options,
     address: &PeerAddress,
-) -> Result<ClusterMembers, DialError> {
+) -> Result<NodeReport, DialError> {
     let options = &options.clone().bounded();
     let request = async {
         let mut client = connect(address, options).await?;
         let request = wire::MembersRequest { protocol_version: PROTOCOL_VERSION };
         let reply = client.members(request).await.map_err(from_status)?.into_inner();
-        let responder = codec::required(
-            Some(reply.sender).filter(|id| *id != 0),
-            "the id of the responding member",
-        )?;
-        let members = codec::members_from_wire(reply.members)?;
-        let (cluster, has_committed) = (reply.cluster, reply.has_committed);
-        Ok(ClusterMembers { cluster, responder: NodeId(responder), has_committed, members })
+        Ok(codec::report_from_wire(reply)?)
     };
     let limit = options.handshake_timeout;
     timeout(limit, request).await.unwrap_or(Err(DialError::TimedOut(limit.as_millis())))
@@ -110,6 +92,10 @@ pub async fn request_join(
         let mut client = connect(address, options).await?;
         let reply = client.join(codec::join_to_wire(request)).await.map_err(from_status)?;
         let reply = reply.into_inner();
+        if let Some(rejection) = &reply.rejection {
+            let error = codec::rejection_from_wire(rejection)?;
+            return Err(DialError::Rejected { by_peer: true, error });
+        }
         Ok((
             codec::join_status_from_wire(reply.status())?,
             codec::members_from_wire(reply.members)?,
@@ -121,8 +107,8 @@ pub async fn request_join(
 /// A request to the leader to change the membership.
 #[derive(Clone, Debug)]
 pub struct ChangeCall {
-    /// The expected cluster.
-    pub cluster: u64,
+    /// The caller's lineage.
+    pub lineage: Lineage,
     /// What to change.
     pub change: MemberChange,
     /// The timeout on the leader.
@@ -141,12 +127,12 @@ pub async fn request_change(
     call: ChangeCall,
 ) -> ChangeOutcome {
     let options = &options.clone().bounded();
-    let ChangeCall { cluster, change, timeout: limit } = call;
+    let ChangeCall { lineage, change, timeout: limit } = call;
     for address in addresses {
         let Ok(Ok(mut client)) = timeout(limit, connect(address, options)).await else { continue };
         let request = wire::ChangeMembersRequest {
             protocol_version: PROTOCOL_VERSION,
-            cluster,
+            lineage: Some(codec::lineage_to_wire(&lineage)),
             timeout_ms: u64::try_from(limit.as_millis()).unwrap_or(u64::MAX),
             change: Some(codec::change_to_wire(change)),
         };

@@ -30,7 +30,6 @@
 mod application;
 mod counters;
 mod dial;
-mod empty;
 mod headers;
 mod lane;
 mod link;
@@ -38,6 +37,7 @@ mod member_calls;
 mod processes;
 mod server;
 mod shared;
+mod waiting;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -64,12 +64,12 @@ pub use application::{
 };
 pub use counters::PeerCounts;
 pub use dial::{DialError, connect_as_client};
-pub use empty::EmptyPort;
 pub use member_calls::{
-    ChangeCall, ClusterMembers, LostDataDirectory, check_lost_data_directory, fetch_members,
-    request_change, request_join,
+    ChangeCall, LostDataDirectory, check_lost_data_directory, fetch_report, request_change,
+    request_join,
 };
 pub use shared::EventSink;
+pub use waiting::WaitingPort;
 
 use link::Link;
 use server::PeerPort;
@@ -236,7 +236,7 @@ impl GrpcTransport {
         let channel = self.shared.link(member).and_then(|link| link.channel());
         let no_connection = || DialError::Unreachable("there is no connection to it".to_owned());
         let Shared { options, identity, .. } = &*self.shared;
-        application::call_on(channel.ok_or_else(no_connection)?, options, identity.cluster, call)
+        application::call_on(channel.ok_or_else(no_connection)?, options, identity.lineage, call)
             .await
     }
 

@@ -29,9 +29,7 @@ use tonic::server::Grpc;
 use tonic::{Code, Request, Response, Status, Streaming};
 use tower_service::Service as _;
 
-use super::application::{
-    ApplicationService, Method, OpaqueCodec, Page, check_cluster, check_version,
-};
+use super::application::{ApplicationService, Method, OpaqueCodec, Page, check_version, rejected};
 use super::counters::PeerCounters;
 use super::headers::CheckedHeaders;
 use super::shared::{OpenStream, Shared};
@@ -40,7 +38,7 @@ use crate::codec::{self, DecodeError};
 use crate::frame::{Frame, FrameBody, Lane};
 use crate::handshake::{HandshakeError, Hello, Identity, Welcome};
 use crate::listener::{Connection, remote_address, socket_of};
-use crate::members::MemberService;
+use crate::members::{MemberService, NodeReport};
 use crate::transport::TransportEvent;
 
 /// The maximum timeout of a membership change.
@@ -119,8 +117,13 @@ impl peer_server::Peer for PeerService {
     ) -> Result<Response<wire::InquireReply>, Status> {
         let request = request.into_inner();
         check_version(request.protocol_version)?;
-        check_cluster(self.shared.identity.cluster, request.cluster)?;
-        let Identity { node, incarnation, .. } = self.shared.identity;
+        let Identity { lineage, node, incarnation, .. } = self.shared.identity;
+        // The epoch is not compared, since a node that has lost its directory does not know it.
+        if request.cluster != lineage.cluster {
+            let error =
+                HandshakeError::Cluster { expected: lineage.cluster, found: request.cluster };
+            return Err(rejected(error));
+        }
         Ok(Response::new(wire::InquireReply {
             sender: node.0,
             incarnation: incarnation.0,
@@ -134,10 +137,9 @@ impl peer_server::Peer for PeerService {
         request: Request<wire::MembersRequest>,
     ) -> Result<Response<wire::MembersReply>, Status> {
         check_version(request.get_ref().protocol_version)?;
-        let Identity { cluster, node, .. } = self.shared.identity;
-        let members = codec::members_to_wire(self.member_service.members());
-        let has_committed = self.member_service.has_committed();
-        Ok(Response::new(wire::MembersReply { cluster, sender: node.0, members, has_committed }))
+        let view = self.member_service.view();
+        let view = view.ok_or_else(|| Status::unavailable("the node has shut down"))?;
+        Ok(Response::new(codec::report_to_wire(NodeReport::Running(view))))
     }
 
     async fn change_members(
@@ -146,7 +148,8 @@ impl peer_server::Peer for PeerService {
     ) -> Result<Response<wire::ChangeMembersReply>, Status> {
         let request = request.into_inner();
         check_version(request.protocol_version)?;
-        check_cluster(self.shared.identity.cluster, request.cluster)?;
+        let lineage = codec::lineage_from_wire(request.lineage.as_ref());
+        self.shared.identity.lineage.check(&lineage).map_err(rejected)?;
         let change = codec::change_from_wire(request.change).map_err(invalid)?;
         let timeout = Duration::from_millis(request.timeout_ms).min(MAX_CHANGE_TIMEOUT);
         let outcome = self.member_service.change(change, timeout).await;
@@ -159,11 +162,15 @@ impl peer_server::Peer for PeerService {
     ) -> Result<Response<wire::JoinReply>, Status> {
         let request = request.into_inner();
         check_version(request.protocol_version)?;
-        check_cluster(self.shared.identity.cluster, request.cluster)?;
         let request = codec::join_from_wire(request).map_err(invalid)?;
+        if let Err(error) = self.shared.identity.lineage.check(&request.lineage) {
+            let rejection = Some(codec::rejection_to_wire(&error));
+            return Ok(Response::new(wire::JoinReply { rejection, ..wire::JoinReply::default() }));
+        }
         let status = codec::join_status_to_wire(self.member_service.join(request).await).into();
-        let members = codec::members_to_wire(self.member_service.members());
-        Ok(Response::new(wire::JoinReply { status, members }))
+        let members = self.member_service.view().map(|view| view.members).unwrap_or_default();
+        let members = codec::members_to_wire(members);
+        Ok(Response::new(wire::JoinReply { status, members, rejection: None }))
     }
 }
 
@@ -330,9 +337,10 @@ impl PeerPort {
             return Box::pin(async move { Ok(page.map(Body::new)) });
         }
         let request = request.map(CheckedHeaders::new);
-        let (path, cluster) = (request.uri().path(), self.shared.identity.cluster);
+        let path = request.uri().path();
+        let lineage = self.shared.identity.lineage;
         let application = self.application.as_ref();
-        let Some(method) = application.and_then(|service| Method::find(service, path, cluster))
+        let Some(method) = application.and_then(|service| Method::find(service, path, lineage))
         else {
             return self.service.clone().call(request);
         };

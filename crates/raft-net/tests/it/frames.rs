@@ -95,6 +95,7 @@ fn forward_outcome() -> impl Strategy<Value = ForwardOutcome> {
         ForwardRejection::LeadershipLost,
         ForwardRejection::Transferring,
         ForwardRejection::Overloaded,
+        ForwardRejection::UnknownFormat,
     ]);
     prop_oneof![
         position().prop_map(ForwardOutcome::Accepted),

@@ -38,7 +38,7 @@ pub(crate) fn peer_url(address: impl ToString) -> String {
 pub fn member_id(peer_urls: &[String], token: &str) -> NodeId {
     let mut urls = peer_urls.to_vec();
     urls.sort();
-    NodeId(first_bytes(urls.iter().map(String::as_bytes).chain([token.as_bytes()])))
+    NodeId(short_hash(urls.iter().map(String::as_bytes).chain([token.as_bytes()])))
 }
 
 /// The id of a member that is added to a running cluster: the first 8 bytes of the SHA-1 hash of
@@ -53,17 +53,18 @@ pub fn cluster_id(members: impl IntoIterator<Item = NodeId>) -> u64 {
     let mut ids: Vec<u64> = members.into_iter().map(|id| id.0).collect();
     ids.sort_unstable();
     let ids: Vec<[u8; 8]> = ids.into_iter().map(u64::to_be_bytes).collect();
-    first_bytes(ids.iter().map(<[u8; 8]>::as_slice))
+    short_hash(ids.iter().map(<[u8; 8]>::as_slice))
 }
 
 /// The id of a cluster that is bootstrapped from restored data. `empty_id` is the id that it would
 /// have without data. Raft assumes that all members start from the same state, and never compares
 /// them. With this id, members with different states reject each other.
 pub fn restored_cluster_id(empty_id: u64, state_hash: u128) -> u64 {
-    first_bytes([&empty_id.to_be_bytes()[..], &state_hash.to_be_bytes()].into_iter())
+    short_hash([&empty_id.to_be_bytes()[..], &state_hash.to_be_bytes()].into_iter())
 }
 
-fn first_bytes<'a>(parts: impl Iterator<Item = &'a [u8]>) -> u64 {
+/// The first 8 bytes of the SHA-1 hash of all parts.
+pub(crate) fn short_hash<'a>(parts: impl Iterator<Item = &'a [u8]>) -> u64 {
     let mut hash = Sha1::new();
     parts.for_each(|part| hash.update(part));
     let hash: [u8; 20] = hash.finalize().into();

@@ -16,14 +16,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use raft_core::{Change, Index, InvalidChange, Leave, NodeId, Rejection, RoleName, Status, Step};
+use raft_core::{Change, InvalidChange, Leave, NodeId, Rejection, RoleName, Status, Step};
 use raft_driver::join::{self, Decision};
 use raft_driver::leader_priority::LeaderPriority;
 use raft_driver::request::{NotDone, RequestError};
 use raft_net::grpc::{ChangeCall, request_change, request_join};
 use raft_net::{
-    ChangeFailure, ChangeFuture, ChangeOutcome, ChangeRejection, Changed, JoinFuture, JoinRequest,
-    JoinStatus, MemberChange, MemberService, MemberStatus,
+    ChangeFailure, ChangeFuture, ChangeOutcome, ChangeRejection, Changed, ClusterView, JoinFuture,
+    JoinRequest, JoinStatus, MemberChange, MemberService,
 };
 
 use super::handle::{NodeHandle, RETRY_BACKOFF};
@@ -66,7 +66,7 @@ impl<R: Send + 'static> NodeHandle<R> {
         let membership = self.replica.status().membership;
         let addresses = peers(&membership).into_iter().find(|peer| peer.id == leader);
         let addresses = addresses.map(|peer| peer.addresses).unwrap_or_default();
-        let call = ChangeCall { cluster: self.cluster, change: change.clone(), timeout: left };
+        let call = ChangeCall { lineage: self.lineage, change: change.clone(), timeout: left };
         let options = self.peer_options.clone();
         let request = async move { request_change(&options, &addresses, call).await };
         self.runtime.spawn(request).await.unwrap_or(Err(ChangeFailure::Unknown))
@@ -143,8 +143,13 @@ impl<R: Send + 'static> NodeHandle<R> {
             let max_learners = self.policy.max_learners;
             let recorded = membership::members(&status.membership).remove(&request.member);
             let is_unnamed = recorded.is_some_and(|member| member.name.is_empty());
-            let cluster =
-                join::Cluster { status: &status, members: &members, is_unnamed, max_learners };
+            let cluster = join::Cluster {
+                status: &status,
+                token: &self.token,
+                members: &members,
+                is_unnamed,
+                max_learners,
+            };
             let steps = match join::decide(&request, membership::encode(&own), cluster) {
                 Decision::Respond(status) => return status,
                 Decision::Change(steps) => steps,
@@ -173,6 +178,21 @@ impl<R: Send + 'static> NodeHandle<R> {
         }
     }
 
+    /// What this node knows of its cluster.
+    pub(crate) fn view(&self) -> ClusterView {
+        let Status { commit, membership, membership_index, .. } = self.replica.status();
+        ClusterView {
+            lineage: self.lineage,
+            token: self.token.clone(),
+            responder: self.member,
+            commit,
+            // After a read error, a joining node tries another member.
+            members: self.records.members(&membership).unwrap_or_default(),
+            membership,
+            membership_index,
+        }
+    }
+
     /// Records this node's name in the membership, if it was added by its address alone.
     pub(crate) async fn publish_name(self: Arc<Self>, name: String) {
         while !self.replica.has_ended() && self.transport.strong_count() > 0 {
@@ -188,7 +208,9 @@ impl<R: Send + 'static> NodeHandle<R> {
             let leader = peers(&membership).into_iter().find(|peer| Some(peer.id) == leader);
             if let (Some(storage_id), Some(leader)) = (storage_id, leader) {
                 let request = JoinRequest {
-                    cluster: self.cluster,
+                    lineage: self.lineage,
+                    token: self.token.clone(),
+                    log_end: None,
                     member: self.member,
                     storage_id,
                     name: name.clone(),
@@ -296,16 +318,8 @@ fn convert_change_error(error: CallError) -> Result<(), ChangeFailure> {
 pub struct NodeMemberService<R>(pub Weak<NodeHandle<R>>);
 
 impl<R: Send + 'static> MemberService for NodeMemberService<R> {
-    fn members(&self) -> Vec<MemberStatus> {
-        let Some(node) = self.0.upgrade() else { return Vec::new() };
-        // The latest membership, committed or not: the change that adds a second voter commits only
-        // after that voter has joined. On a read error the list is empty, and the joining node
-        // tries another member.
-        node.records.members(&node.replica.status().membership).unwrap_or_default()
-    }
-
-    fn has_committed(&self) -> bool {
-        self.0.upgrade().is_some_and(|node| node.replica.status().commit > Index::ZERO)
+    fn view(&self) -> Option<ClusterView> {
+        Some(self.0.upgrade()?.view())
     }
 
     fn is_removed(&self, id: NodeId) -> bool {

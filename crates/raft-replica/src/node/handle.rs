@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use raft_core::{Membership, NodeId, Rejection};
 use raft_driver::request::{NotDone, RequestError};
-use raft_net::MemberStatus;
 use raft_net::grpc::{GrpcTransport, Options};
+use raft_net::{Lineage, MemberStatus};
 use raft_storage::StorageError;
 use tokio::runtime::Handle;
 
@@ -32,8 +32,10 @@ pub struct NodeHandle<R> {
     pub timeout: Duration,
     /// The id of this node.
     pub member: NodeId,
-    /// The id of the cluster.
-    pub cluster: u64,
+    /// The application, the id and the epoch of the cluster.
+    pub lineage: Lineage,
+    /// The cluster token.
+    pub(crate) token: String,
     /// Which membership changes this node accepts as the leader.
     pub(crate) policy: ChangePolicy,
     /// Held by the leader during a membership change.

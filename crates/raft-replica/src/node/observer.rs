@@ -1,6 +1,7 @@
 //! The observer of every node: it logs events and updates the transport's list of peers.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -8,9 +9,11 @@ use raft_core::{Membership, NodeId};
 use raft_driver::Worker;
 use raft_driver::queues::Notice;
 use raft_net::{Peer, PeerAddress, Transport, member_label};
+use tokio_util::sync::CancellationToken;
 
+use crate::identity::record_dismissal;
 use crate::membership::{InitialMember, peers};
-use crate::replica::{Observer, Span, lock};
+use crate::replica::{Ending, Observer, Span, lock};
 use crate::settings::{SettingNames, Settings};
 
 /// Logs the replica's notices, updates the transport's peers, and forwards each notice to the
@@ -26,6 +29,10 @@ pub struct NodeObserver {
     setting_names: &'static SettingNames,
     /// Addresses that the membership may not have yet.
     relocated: Vec<InitialMember>,
+    /// Where a dismissal is recorded; `None` if the log is elsewhere.
+    data_dir: Option<PathBuf>,
+    /// Cancelled once a peer turns out to be in a later epoch.
+    pub(crate) superseded: CancellationToken,
 }
 
 /// A snapshot offer from the leader.
@@ -52,6 +59,8 @@ impl NodeObserver {
             user_observer: Arc::clone(&settings.observer),
             setting_names: settings.names,
             relocated: settings.relocated.clone(),
+            data_dir: settings.has_log_in_data_dir().then(|| settings.data_dir.clone()),
+            superseded: CancellationToken::new(),
         }
     }
 
@@ -133,6 +142,9 @@ impl Observer for NodeObserver {
                 let from = from.map(|from| format!("{from:x}"));
                 tracing::debug!(from, ?reason, "input ignored");
             }
+            Notice::PeerRejected { by_peer: true, error, .. } if error.is_superseded() => {
+                self.superseded.cancel();
+            }
             Notice::PeerRejected { .. } | Notice::RoundBegun(_) | Notice::RoundTrip { .. } => {}
             Notice::SnapshotTaken(meta) => {
                 tracing::info!(position = %meta.position, "snapshot taken");
@@ -164,6 +176,16 @@ impl Observer for NodeObserver {
 
     fn worker_ran(&self, worker: Worker, took: Duration) {
         self.user_observer.worker_ran(worker, took);
+    }
+
+    fn ended(&self, ending: &Ending) {
+        if let Ending::Dismissed(reason) = ending
+            && let Some(data_dir) = &self.data_dir
+            && let Err(error) = record_dismissal(data_dir, reason)
+        {
+            tracing::error!(%error, "cannot record that this member must not start again");
+        }
+        self.user_observer.ended(ending);
     }
 
     fn wants_spans(&self) -> bool {

@@ -38,6 +38,7 @@ pub(crate) use shared::lock;
 pub use shared::{Leadership, Threads};
 pub use traces::{Span, Trace};
 
+use crate::error::StartError;
 use shared::{Clock, Shared, Started, WorkerThread, panic_message};
 
 /// Handles a transport event synchronously. It may call `send` on the same transport, so the caller
@@ -61,6 +62,8 @@ pub enum Ending {
     Stopped,
     /// The protocol required it. The node must not be started again with the same data.
     Dismissed(StopReason),
+    /// Another node has reported something that would have kept this one from starting.
+    Conflict(Arc<StartError>),
     /// A disk failed.
     Failed(Arc<Fatal>),
     /// A worker panicked because of a broken invariant.
@@ -72,6 +75,7 @@ impl fmt::Display for Ending {
         match self {
             Ending::Stopped => f.write_str("stopped"),
             Ending::Dismissed(reason) => write!(f, "{reason}"),
+            Ending::Conflict(error) => write!(f, "{error}"),
             Ending::Failed(fatal) => write!(f, "{fatal}"),
             Ending::Panicked(message) => write!(f, "a broken invariant: {message}"),
         }
@@ -334,9 +338,9 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         self.shared.is_stopping()
     }
 
-    /// Like [`Replica::stop`], but does not wait.
-    pub(crate) fn begin_stop(&self) {
-        self.shared.stop();
+    /// Like [`Replica::stop`], but does not wait, and makes the replica end with this reason.
+    pub(crate) fn stop_because(&self, reason: Ending) {
+        self.shared.stop_because(reason);
     }
 
     /// Takes a snapshot even if none is due, and purges the log up to it. That frees the disk space
@@ -446,7 +450,8 @@ fn supervise<R>(
     if let Some(message) = shared.panicked.get() {
         failure = Some(Ending::Panicked(message.clone()));
     }
-    let dismissed = || shared.stop_reason.get().cloned().map(Ending::Dismissed);
+    let dismissed = || shared.stop_reason.get().cloned();
     let how = failure.or_else(dismissed).unwrap_or(Ending::Stopped);
+    shared.observer.ended(&how);
     ending.send_replace(Some(how));
 }

@@ -13,7 +13,7 @@ use raft_driver::Worker;
 use raft_driver::queues::{Notice, Output};
 use tracing::{Level, enabled, trace};
 
-use super::Span;
+use super::{Ending, Span};
 
 /// The target of the trace events. Their level is `trace`.
 pub const TRACE_TARGET: &str = "balsa::turns";
@@ -29,6 +29,12 @@ pub trait Observer: Send + Sync {
     /// Called after each run of a worker that had work.
     fn worker_ran(&self, worker: Worker, took: Duration) {
         let _ = (worker, took);
+    }
+
+    /// Called once, when all workers have ended and before [`Replica::wait`](super::Replica::wait)
+    /// returns. Unlike the other methods, it may block.
+    fn ended(&self, ending: &Ending) {
+        let _ = ending;
     }
 
     /// Whether the replica records spans for [traced](super::Trace) requests. Called once, at

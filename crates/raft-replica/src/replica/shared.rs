@@ -23,7 +23,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, TryLockError};
 use std::thread::{self, JoinHandle, Thread};
 use std::time::{Duration, Instant, SystemTime};
 
-use raft_core::{Event, Index, NodeId, RoleName, Status, StopReason, Term, Time};
+use raft_core::{Event, Index, NodeId, RoleName, Status, Term, Time};
 use raft_driver::queues::{Inboxes, Notice, Outgoing, Output, RaftInbox};
 use raft_driver::raft_worker::RaftWorker;
 use raft_driver::request::{
@@ -33,6 +33,7 @@ use raft_driver::{AnyWorker, DriverLimits, Fatal, Worker};
 use raft_net::{Transport, TransportEvent};
 use tokio::sync::{oneshot, watch};
 
+use super::Ending;
 use super::observer::{self, Observer};
 use super::traces::Tracer;
 use super::{CallError, Guard};
@@ -150,8 +151,8 @@ pub struct Shared<R> {
     pub leadership: watch::Sender<Leadership>,
     /// The index of the newest snapshot since the start, or why the last attempt failed.
     pub last_snapshot: watch::Sender<Result<Index, String>>,
-    /// Why the protocol requires the node to stop.
-    pub stop_reason: OnceLock<StopReason>,
+    /// Why the node must stop, if nobody has asked it to.
+    pub stop_reason: OnceLock<Ending>,
     /// The message of a panic in the Raft worker.
     pub panicked: OnceLock<String>,
     threads: [OnceLock<Thread>; Worker::ALL.len()],
@@ -159,7 +160,7 @@ pub struct Shared<R> {
     is_apply_scheduled: AtomicBool,
     is_stopping: AtomicBool,
     transport: OnceLock<Arc<dyn Transport>>,
-    observer: Arc<dyn Observer>,
+    pub observer: Arc<dyn Observer>,
     /// `None` unless the observer wants spans.
     tracer: Option<Mutex<Tracer>>,
 }
@@ -471,10 +472,14 @@ impl<R> Shared<R> {
             }
         }
         if let Some(reason) = outgoing.stop.take() {
-            // The first reason wins.
-            let _ = self.stop_reason.set(reason);
-            self.stop();
+            self.stop_because(Ending::Dismissed(reason));
         }
+    }
+
+    /// Begins to stop. The first reason wins.
+    pub fn stop_because(&self, reason: Ending) {
+        let _ = self.stop_reason.set(reason);
+        self.stop();
     }
 }
 

@@ -1,5 +1,6 @@
 //! Shares a state machine between the apply worker and readers.
 
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta};
@@ -70,6 +71,10 @@ impl<S: StateMachine> Machine<S> {
 
 impl<S: StateMachine> RawStateMachine for Machine<S> {
     type Reply = Outcome<S::Reply>;
+
+    fn command_formats(&self) -> RangeInclusive<u8> {
+        self.read(Applier::command_formats)
+    }
 
     fn applied(&self) -> SnapshotMeta {
         self.read(Applier::applied)

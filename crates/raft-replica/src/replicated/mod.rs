@@ -108,7 +108,9 @@ const STOPPED: ReplicationError =
 impl<S: StateMachine> ReplicatedNode<S> {
     /// A builder with the default settings.
     pub fn builder() -> Builder<S> {
-        Builder::default()
+        let type_name = std::any::type_name::<S>();
+        let crate_name = type_name.split("::").next().unwrap_or(type_name);
+        Builder::default().application(crate_name)
     }
 
     /// Replicates a command through the leader. Returns its reply when it is durable on a majority

@@ -104,7 +104,7 @@ impl<S: StateMachine> Builder<S> {
         tracing::info!(
             name,
             member = format!("{:x}", node.member),
-            cluster = format!("{:x}", node.cluster),
+            cluster = format!("{:x}", node.lineage.cluster),
             data_dir = %settings.data_dir.display(),
             ?report,
             "node opened"

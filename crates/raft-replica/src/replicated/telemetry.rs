@@ -8,7 +8,7 @@ use raft_core::{Index, RoleName};
 use raft_driver::Worker;
 use raft_driver::queues::Notice;
 
-use crate::replica::{Observer, Span};
+use crate::replica::{Ending, Observer, Span};
 
 /// Handles of the recorder that was installed when the node started.
 pub struct Metrics {
@@ -88,6 +88,10 @@ impl Observer for Metrics {
             Worker::Raft | Worker::Fetch | Worker::Snapshot => {}
         }
         self.next.worker_ran(worker, took);
+    }
+
+    fn ended(&self, ending: &Ending) {
+        self.next.ended(ending);
     }
 
     fn wants_spans(&self) -> bool {

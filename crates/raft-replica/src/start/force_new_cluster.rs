@@ -1,125 +1,180 @@
-//! Forces a single-member cluster after a loss of quorum. This module has the checks and log
-//! messages; the [driver](raft_driver) changes the membership.
+//! Forces a single-member cluster after a loss of quorum, and stops the members that it leaves behind.
+//!
+//! ```text
+//!   1. ask the other nodes      a quorum is running, or another member was forced: fail
+//!   2. record a new epoch       from here on, any start completes the force
+//!   3. remove the others        the driver appends the entry
+//!   4. record that it is done
+//! ```
+//!
+//! The epoch comes first, so that the entry can never reach a log of the old history. A sole member
+//! takes a new epoch too, since its directory may be a copy from before the cluster grew.
 //!
 //! Operators often leave the setting in a unit file or a manifest, where it would remove newly
-//! added members on a later start. So a marker file in the data directory records that a new
-//! cluster was forced, and the setting is ignored while the file exists. Only a start without the
-//! setting deletes the file.
+//! added members on a later start. So after step 4 it is ignored, until a start without it.
 
-use std::fs;
-use std::io::{self, ErrorKind};
-use std::path::Path;
+use std::sync::Arc;
 
-use raft_core::{Membership, NodeId, SnapshotMeta};
-use raft_net::{Identity, member_label};
+use raft_core::{Membership, NodeId, SnapshotMeta, StopReason};
+use raft_driver::OpenError;
+use raft_driver::join::GONE_TIMEOUTS;
+use raft_net::{HandshakeError, Identity, NodeReport, member_label};
 use raft_storage::StorageError;
-use raft_storage::files::{Files as _, OsFiles};
+use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
 
-use super::initial_members::query_peers;
+use super::checks::dismiss;
+use super::random;
+use super::survey::Survey;
 use crate::error::StartError;
-use crate::membership::{self, peers};
+use crate::identity::{ClusterRecord, Force};
+use crate::membership;
 use crate::node::NodeHandle;
-use crate::runtime::NodeRuntime;
+use crate::replica::Ending;
 use crate::settings::Settings;
 
-/// The marker file.
-const MARKER: &str = "new-cluster-forced";
-
-impl Settings {
-    /// Whether [`Builder::force_new_cluster`](crate::Builder::force_new_cluster) is set, and has
-    /// not taken effect at an earlier start.
-    ///
-    /// # Errors
-    ///
-    /// If the data directory cannot be read.
-    pub fn will_force_new_cluster(&self) -> Result<bool, StorageError> {
-        let done = self.data_dir.join(MARKER);
-        Ok(self.forces_new_cluster
-            && !done.try_exists().map_err(|error| failed("look for", &done, error))?)
+impl ClusterRecord {
+    /// Whether a start with these settings forces a new cluster.
+    pub(super) fn will_force(&self, settings: &Settings) -> bool {
+        match self.force {
+            Force::Off => settings.forces_new_cluster,
+            Force::Begun => true,
+            Force::Done => false,
+        }
     }
 }
 
-/// Returns whether this start must force a new cluster, and logs which members will be removed.
-/// Without the setting, deletes the marker file. `found` is the node's last log position, with the
-/// membership at that position.
-///
-/// # Errors
-///
-/// If a quorum of the members is running, since then nothing is lost.
+/// Takes steps 1 and 2 if this start forces a new cluster. `found` is the node's last log position,
+/// with the membership at that position.
 pub async fn begin(
-    runtime: &NodeRuntime,
+    runtime: &Handle,
     settings: &Settings,
     identity: &Identity,
     found: &SnapshotMeta,
-) -> Result<bool, StartError> {
-    let (done, setting) = (settings.data_dir.join(MARKER), settings.names.force_new_cluster);
-    if !settings.forces_new_cluster {
-        remove(&done).map_err(|error| failed("remove", &done, error))?;
-        return Ok(false);
+    record: &mut ClusterRecord,
+) -> Result<(), StartError> {
+    match record.force {
+        Force::Off if settings.forces_new_cluster => {
+            check_is_needed(runtime, settings, identity, &found.membership).await?;
+            tracing::warn!(
+                removed = list(&found.membership, |id| id != identity.node),
+                last_entry = %found.position,
+                "forcing a new cluster with only this member. The other members are removed \
+                 permanently, and can return only as new members with empty directories. \
+                 Acknowledged writes that are not in this member's log are lost; everything in its \
+                 log is kept, acknowledged or not"
+            );
+            let epoch = record.epoch.next(random()?);
+            *record = ClusterRecord { epoch, force: Force::Begun, ..ClusterRecord::new(settings) };
+        }
+        Force::Off => return Ok(()),
+        Force::Begun => {
+            tracing::warn!("completing the new cluster that an earlier start has forced")
+        }
+        Force::Done if settings.forces_new_cluster => tracing::warn!(
+            "a new cluster was already forced at an earlier start: remove {}. If quorum was lost \
+             again, start once without it and then with it",
+            settings.names.force_new_cluster
+        ),
+        Force::Done => record.force = Force::Off,
     }
-    if !settings.will_force_new_cluster()? {
-        tracing::warn!(
-            "a new cluster was already forced at an earlier start: remove {setting}. If quorum \
-             was lost again, start once without it and then with it"
-        );
-        return Ok(false);
-    }
-    let SnapshotMeta { position, membership } = found;
-    if !membership.members.contains_key(&identity.node) {
-        // The driver rejects this with an error.
-        return Ok(true);
-    }
-    let is_other = |id| id != identity.node;
-    if !membership.members.keys().copied().any(is_other) {
-        record_done(&settings.data_dir)?;
-        return Ok(false);
-    }
-    let responders = match settings.transport {
-        Some(_) => Vec::new(),
-        None => query_peers(runtime, settings, identity, peers(membership)).await,
-    };
-    let responders: Vec<NodeId> = responders.into_iter().map(|(id, _)| id).collect();
-    let runs = |id| !is_other(id) || responders.contains(&id);
-    if !responders.is_empty() && membership.has_quorum(runs) {
-        return Err(StartError::NotForced(format!(
-            "a majority of the members is running ({} responded), so nothing is lost: start \
-             without {setting}. To abandon them anyway, stop them first",
-            list(membership, |id| responders.contains(&id))
-        )));
-    }
-    tracing::warn!(
-        removed = list(membership, is_other),
-        last_entry = %position,
-        "forcing a new cluster with only this member. The other members are removed permanently, \
-         and can return only as new members with empty directories. Acknowledged writes that are \
-         not in this member's log are lost; everything in its log is kept, acknowledged or not"
-    );
-    Ok(true)
+    Ok(record.save(&settings.data_dir)?)
 }
 
-/// Creates the marker file, and waits until the other members are removed. From then on they are
-/// rejected if they return with their old data.
-pub async fn finish<R: Send + 'static>(
-    settings: &Settings,
-    node: &NodeHandle<R>,
-) -> Result<(), StartError> {
-    record_done(&settings.data_dir)?;
-    let ready = node.read_index().await;
-    ready.map_err(|error| StartError::NotForced(error.to_string()))?;
+/// Takes step 4, once the entry is durable.
+pub fn finish(settings: &Settings, record: ClusterRecord) -> Result<(), StorageError> {
+    if record.force != Force::Begun {
+        return Ok(());
+    }
+    let record = ClusterRecord { force: Force::Done, ..record };
+    record.save(&settings.data_dir)?;
     tracing::warn!(
-        "the new cluster is ready: start without {} from now on",
+        epoch = %record.epoch,
+        "the new cluster is in place: start without {} from now on",
         settings.names.force_new_cluster
     );
     Ok(())
 }
 
-fn record_done(data_dir: &Path) -> Result<(), StorageError> {
-    let note = || {
-        let files = OsFiles::new(data_dir)?;
-        files.create(MARKER)?.sync()?;
-        files.sync_dir("")
+/// Stops this member once it is `superseded` by a forced cluster, so that it cannot revive the old
+/// one when another member returns. A member that still has a quorum keeps serving: then the force
+/// was the mistake.
+pub async fn stop_if_left_behind<R: Send + 'static>(
+    node: Arc<NodeHandle<R>>,
+    superseded: CancellationToken,
+) {
+    let mut leadership = node.replica.leadership();
+    let first_leader = leadership.wait_for(|leadership| leadership.leader.is_some());
+    let has_had_leader = superseded.run_until_cancelled(first_leader).await.is_some();
+    superseded.cancelled().await;
+
+    if has_had_leader && has_quorum(&node).await {
+        tracing::error!(
+            "another member has forced a new cluster, but this one still has its quorum, so both \
+             accept writes: stop that member and replace it, before you restart any other"
+        );
+    } else {
+        node.replica.stop_because(Ending::Dismissed(StopReason::Superseded));
+    }
+}
+
+/// Whether a leader confirms its quorum, allowing time for an election.
+async fn has_quorum<R: Send + 'static>(node: &NodeHandle<R>) -> bool {
+    let confirmed = async {
+        // Unlike a read, this does not wait for the state machine.
+        let last = node.replica.status().last.index;
+        while node.replica.read_log(last, node.election_timeout).await.is_err() {
+            node.wait_for_leader_change().await;
+        }
     };
-    note().map_err(|error| failed("create", &data_dir.join(MARKER), error))
+    tokio::time::timeout(node.election_timeout * GONE_TIMEOUTS, confirmed).await.is_ok()
+}
+
+async fn check_is_needed(
+    runtime: &Handle,
+    settings: &Settings,
+    identity: &Identity,
+    membership: &Membership,
+) -> Result<(), StartError> {
+    let mut others = membership::members(membership);
+    if others.remove(&identity.node).is_none() {
+        return Err(OpenError::NotAMember(identity.node).into());
+    }
+    if settings.transport.is_some() {
+        return Ok(());
+    }
+
+    let mut urls = settings.other_join_urls();
+    urls.extend(others.into_values().flat_map(|member| member.peer_urls));
+    let survey = Survey::take(runtime, &settings.peer_options, &urls).await;
+    let mut running = Vec::new();
+    for report in survey.reports() {
+        let NodeReport::Running(view) = report else { continue };
+        match identity.lineage.check(&view.lineage) {
+            Ok(()) => running.push(view),
+            Err(HandshakeError::Epoch { expected, found }) if !expected.supersedes(found) => {
+                return Err(dismiss(settings, StopReason::Superseded));
+            }
+            Err(_) => {}
+        }
+    }
+
+    // The members may have changed since this node last heard of them.
+    let responds = |id| running.iter().any(|view| view.responder == id);
+    let newest = running.iter().max_by_key(|view| view.membership_index);
+    let Some(newest) = newest.map(|view| &view.membership) else { return Ok(()) };
+    for membership in [membership, newest] {
+        let responders = list(membership, |id| responds(id) && membership.voters.contains(&id));
+        if !responders.is_empty() && membership.has_quorum(|id| id == identity.node || responds(id))
+        {
+            return Err(StartError::NotForced(format!(
+                "a majority of the members is running ({responders} responded), so nothing is \
+                 lost: start without {}. To abandon them anyway, stop them first",
+                settings.names.force_new_cluster
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// The names and ids of the members for which `is_listed` is true.
@@ -127,15 +182,4 @@ fn list(membership: &Membership, is_listed: impl Fn(NodeId) -> bool) -> String {
     let members = membership::members(membership).into_iter().filter(|(id, _)| is_listed(*id));
     let members = members.map(|(id, initial_member)| member_label(id, &initial_member.name));
     members.collect::<Vec<_>>().join(", ")
-}
-
-fn remove(file: &Path) -> io::Result<()> {
-    match fs::remove_file(file) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
-}
-
-fn failed(operation: &'static str, file: &Path, error: io::Error) -> StorageError {
-    StorageError::io(operation, file.display().to_string(), error)
 }

@@ -17,9 +17,9 @@ use std::time::{Duration, Instant};
 
 use raft_core::{Index, NodeId, SnapshotMeta};
 use raft_net::grpc::{
-    ClusterMembers, DialError, LostDataDirectory, Options, check_lost_data_directory, fetch_members,
+    DialError, LostDataDirectory, Options, check_lost_data_directory, fetch_report,
 };
-use raft_net::{Identity, Peer, PeerAddress};
+use raft_net::{Application, ClusterView, HandshakeError, Identity, NodeReport, Peer, PeerAddress};
 use tokio::net::lookup_host;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
@@ -42,7 +42,7 @@ pub async fn wait_for_own_id(
     runtime: &Handle,
     settings: &Settings,
     own: &InitialMember,
-) -> Result<(Owner, ClusterMembers), StartError> {
+) -> Result<(Owner, ClusterView), StartError> {
     let began = Instant::now();
     let (owner, reported) = loop {
         let mut may_be_slow = false;
@@ -58,7 +58,7 @@ pub async fn wait_for_own_id(
     // membership.
     let initial = settings.bootstrap_owner()?;
     let is_forming =
-        !reported.has_committed && (initial.cluster, initial.node) == (owner.cluster, owner.node);
+        !reported.has_committed() && (initial.cluster, initial.node) == (owner.cluster, owner.node);
     Ok((if is_forming { initial } else { owner }, reported))
 }
 
@@ -69,7 +69,7 @@ async fn find_own_id(
     settings: &Settings,
     own: &InitialMember,
     may_be_slow: &mut bool,
-) -> Result<(Owner, ClusterMembers), StartError> {
+) -> Result<(Owner, ClusterView), StartError> {
     let options =
         Options { handshake_timeout: SLOW_RESPONSE_TIMEOUT, ..settings.peer_options.clone() };
     let mut responses = query_initial_members(runtime, &options, &settings.initial_members, own);
@@ -78,6 +78,7 @@ async fn find_own_id(
     while let Some(response) = responses.join_next().await {
         match response {
             Ok((Ok(reported), _)) => {
+                check_application(settings.application, &reported)?;
                 match find_own(runtime, &reported, &settings.initial_members, own).await {
                     Ok(owner) => return Ok((owner, reported)),
                     // Another member may have applied more entries.
@@ -113,24 +114,38 @@ fn query_initial_members(
     options: &Options,
     initial_members: &[InitialMember],
     own: &InitialMember,
-) -> JoinSet<(Result<ClusterMembers, DialError>, PeerAddress)> {
+) -> JoinSet<(Result<ClusterView, DialError>, PeerAddress)> {
     let mut responses = JoinSet::new();
     let others = initial_members.iter().filter(|initial_member| initial_member.name != own.name);
     for url in others.flat_map(|initial_member| &initial_member.peer_urls) {
         // All URLs are valid: the settings were checked.
         let Ok(address) = url.parse::<PeerAddress>() else { continue };
         let options = options.clone();
-        let request = async move { (fetch_members(&options, &address).await, address) };
+        let request = async move {
+            let view = fetch_report(&options, &address).await.and_then(|report| match report {
+                NodeReport::Running(view) => Ok(view),
+                NodeReport::Empty(_) | NodeReport::Waiting(_) => Err(DialError::NotStarted),
+            });
+            (view, address)
+        };
         responses.spawn_on(request, runtime);
     }
     responses
+}
+
+fn check_application(expected: Application, reported: &ClusterView) -> Result<(), StartError> {
+    let found = reported.lineage.application;
+    if found != expected {
+        return Err(StartError::Join(HandshakeError::Application { expected, found }.to_string()));
+    }
+    Ok(())
 }
 
 /// Finds this node among the members, which may know it by another host name. `given` are the
 /// members in the settings.
 async fn find_own(
     runtime: &Handle,
-    reported: &ClusterMembers,
+    reported: &ClusterView,
     given: &[InitialMember],
     own: &InitialMember,
 ) -> Result<Owner, String> {
@@ -148,7 +163,7 @@ async fn find_own(
 /// members. URLs are equal if they have the same address in `resolved`.
 fn find_own_by(
     resolved: &ResolvedUrls,
-    reported: &ClusterMembers,
+    reported: &ClusterView,
     given: &[InitialMember],
     own: &InitialMember,
 ) -> Result<Owner, String> {
@@ -185,7 +200,11 @@ fn find_own_by(
     let node = found.ok_or_else(|| {
         format!("no member of the cluster is at {}: add it first", own.peer_urls.join(","))
     })?;
-    Ok(Owner { node: node.id, cluster: reported.cluster, bootstrap: SnapshotMeta::default() })
+    Ok(Owner {
+        node: node.id,
+        cluster: reported.lineage.cluster,
+        bootstrap: SnapshotMeta::default(),
+    })
 }
 
 /// The interval between checks while an initial member waits for a leader.
@@ -226,6 +245,7 @@ pub async fn check_bootstrap(
 
 /// The cluster that this node bootstraps.
 pub struct Bootstrap {
+    application: Application,
     options: Options,
     initial_members: Vec<InitialMember>,
     own: InitialMember,
@@ -236,8 +256,14 @@ pub struct Bootstrap {
 
 impl Bootstrap {
     pub fn new(settings: &Settings, own: InitialMember, owner: Owner) -> Bootstrap {
-        let (options, names) = (settings.peer_options.clone(), settings.names);
-        Bootstrap { options, initial_members: settings.initial_members.clone(), own, owner, names }
+        Bootstrap {
+            application: settings.application,
+            options: settings.peer_options.clone(),
+            initial_members: settings.initial_members.clone(),
+            own,
+            owner,
+            names: settings.names,
+        }
     }
 
     /// Logs an error while another cluster is running, until this one has committed an entry.
@@ -255,25 +281,28 @@ impl Bootstrap {
     }
 
     async fn check_no_running_cluster(&self, runtime: &Handle) -> Result<(), StartError> {
-        let Bootstrap { options, initial_members, own, owner, names } = self;
+        let Bootstrap { application, options, initial_members, own, owner, names } = self;
         let mut responses = query_initial_members(runtime, options, initial_members, own);
         while let Some(response) = responses.join_next().await {
             let Ok((Ok(reported), address)) = response else { continue };
+            check_application(*application, &reported)?;
             if is_replaced_in_place(&reported, own, owner) {
                 tracing::warn!(
-                    other_cluster = format!("{:x}", reported.cluster),
+                    other_cluster = format!("{:x}", reported.lineage.cluster),
+                    other_token = reported.token,
                     at = address.url(),
                     "another cluster runs at the address of an initial member. This node \
                      bootstraps a new, empty one, which is ready once a majority of the initial \
                      members has done the same. To keep the old cluster instead, start this node \
-                     with an empty data directory and {}",
+                     with an empty data directory, that cluster's {} and {}",
+                    names.cluster_token,
                     names.join
                 );
             } else if let Some(first) = steps_before_joining(&reported, own, owner, names) {
                 return Err(StartError::Join(format!(
                     "the cluster {:x} is already running, as its member at {} reports: \
                      {first}start this member with {}",
-                    reported.cluster,
+                    reported.lineage.cluster,
                     address.url(),
                     names.join_existing
                 )));
@@ -285,9 +314,9 @@ impl Bootstrap {
 
 /// Whether an operator is replacing the cluster in `reported` with a new one at the same addresses:
 /// the ids differ, and its member at this node's address is not one that waits for its first start.
-fn is_replaced_in_place(reported: &ClusterMembers, own: &InitialMember, owner: &Owner) -> bool {
+fn is_replaced_in_place(reported: &ClusterView, own: &InitialMember, owner: &Owner) -> bool {
     let is_own = |urls: &[String]| ResolvedUrls::default().are_same(urls, &own.peer_urls);
-    reported.cluster != owner.cluster
+    reported.lineage.cluster != owner.cluster
         && reported.members.iter().any(|it| is_own(&it.peer_urls) && !it.name.is_empty())
 }
 
@@ -301,20 +330,22 @@ fn is_replaced_in_place(reported: &ClusterMembers, own: &InitialMember, owner: &
 /// `None` if the cluster is not running yet, if it knows this node as one of its initial members,
 /// or if it has removed this node.
 fn steps_before_joining(
-    reported: &ClusterMembers,
+    reported: &ClusterView,
     own: &InitialMember,
     owner: &Owner,
     names: &SettingNames,
 ) -> Option<String> {
-    if !reported.has_committed {
+    if !reported.has_committed() {
         return None;
     }
     let is_own = |urls: &[String]| ResolvedUrls::default().are_same(urls, &own.peer_urls);
     match reported.members.iter().find(|member| is_own(&member.peer_urls)) {
-        Some(member) if (reported.cluster, member.id) == (owner.cluster, owner.node) => None,
+        Some(member) if (reported.lineage.cluster, member.id) == (owner.cluster, owner.node) => {
+            None
+        }
         Some(_) => Some(String::new()),
         // This member was removed. [`check_unknown_to_peers`] reports that.
-        None if reported.cluster == owner.cluster => None,
+        None if reported.lineage.cluster == owner.cluster => None,
         None => Some(format!("add it ({}), then ", (names.add_member)(own))),
     }
 }
@@ -336,14 +367,15 @@ pub async fn is_dir_abandoned(
     else {
         return false;
     };
-    if !reported.has_committed || (joined.node, joined.cluster) == (identity.node, identity.cluster)
+    if !reported.has_committed()
+        || (joined.node, joined.cluster) == (identity.node, identity.lineage.cluster)
     {
         return false;
     }
     // The responder may be lagging and report an earlier member at this URL. The directory may then
     // hold the vote of a new member that is still waiting for its first entries. So it is cleared
     // only if a peer knows that its member was removed.
-    if joined.cluster == identity.cluster {
+    if joined.cluster == identity.lineage.cluster {
         let responses = query_peers(runtime, settings, identity, peers_of(&reported.members)).await;
         if !responses.iter().any(|(_, directory)| directory.is_removed) {
             return false;
@@ -397,7 +429,7 @@ pub async fn check_unknown_to_peers(
 
 /// Asks the other members whether this node had another data directory, and whether it was removed.
 /// Skips unreachable members.
-pub async fn query_peers(
+async fn query_peers(
     runtime: &NodeRuntime,
     settings: &Settings,
     identity: &Identity,
@@ -475,7 +507,8 @@ async fn look_up(urls: Vec<String>) -> ResolvedUrls {
 
 #[cfg(test)]
 mod tests {
-    use raft_net::MemberStatus;
+    use raft_core::Membership;
+    use raft_net::{Lineage, MemberStatus};
 
     use super::*;
 
@@ -484,7 +517,7 @@ mod tests {
     }
 
     /// Cluster 77 with members 1, 2 and so on at these URLs.
-    fn reported(urls: &[&str]) -> ClusterMembers {
+    fn reported(urls: &[&str]) -> ClusterView {
         let member = |(id, url): (u64, &&str)| MemberStatus {
             id: NodeId(id),
             name: String::new(),
@@ -493,7 +526,15 @@ mod tests {
             is_learner: false,
         };
         let members = (1..).zip(urls).map(member).collect();
-        ClusterMembers { cluster: 77, responder: NodeId(1), has_committed: true, members }
+        ClusterView {
+            lineage: Lineage::new("test", 77),
+            token: String::new(),
+            responder: NodeId(1),
+            commit: Index(1),
+            membership: Membership::default(),
+            membership_index: Index::ZERO,
+            members,
+        }
     }
 
     fn found(urls: &[&str]) -> Result<Owner, String> {
@@ -541,7 +582,7 @@ mod tests {
             assert_eq!(found.is_some(), steps.is_some(), "{expected:?}");
             assert!(found.unwrap_or_default().contains(steps.unwrap_or_default()));
         }
-        let not_running = ClusterMembers { has_committed: false, ..without_own };
+        let not_running = ClusterView { commit: Index::ZERO, ..without_own };
         assert_eq!(steps_before_joining(&not_running, &own, &owner(5, 78), names), None);
     }
 

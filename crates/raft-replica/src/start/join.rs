@@ -8,89 +8,108 @@
 //! ```
 
 use std::collections::BTreeSet;
-use std::fmt::Display;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use raft_core::{Membership, NodeId, RoleName, SnapshotMeta, Time};
-use raft_driver::join::{Discovery, Joiner, Newcomer, Next, Probe, find_cluster};
-use raft_net::grpc::{
-    ClusterMembers, DialError, EmptyPort, Options, check_lost_data_directory, fetch_members,
-    request_join,
+use raft_core::{Index, LogSummary, NodeId, RoleName, SnapshotMeta, StopReason, Time};
+use raft_driver::join::{Discovery, Joiner, Mistake, Next, find_cluster};
+use raft_net::grpc::{DialError, Options, request_join};
+use raft_net::{
+    ClusterView, HandshakeError, Identity, JoinRequest, JoinStatus, MemberStatus, Newcomer,
+    NodeReport, PeerAddress, member_label,
 };
-use raft_net::{Identity, JoinRequest, JoinStatus, MemberStatus, PeerAddress, member_label};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
-use super::{PeerSockets, random};
+use super::sole_voter::is_sole_voter;
+use super::survey::{Survey, WaitLog, may_share_join_url, poll_interval, respond_with};
 use crate::directory::Owner;
 use crate::error::StartError;
+use crate::identity::{ClusterRecord, newcomer_id};
 use crate::membership::{self, InitialMember};
 use crate::node::NodeHandle;
-use crate::settings::Settings;
+use crate::replica::Ending;
+use crate::settings::{SettingNames, Settings};
 
-/// How often a node logs that it is still waiting for the same reason.
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Waits until there is a cluster to join, or until this node may bootstrap one. Returns the owner
-/// of the new data directory.
-pub async fn find_owner(runtime: &Handle, settings: &mut Settings) -> Result<Owner, StartError> {
-    let port = EmptyPort::default();
-    if settings.bootstrap_member.is_some() {
-        PeerSockets::bind(settings)?.listen(
-            settings.peer_options.tls.as_ref(),
-            runtime,
-            |socket| port.serve(socket, &settings.peer_options, runtime),
-        )?;
-    }
+/// Waits until there is a cluster to join, or until this node may bootstrap one. Returns what the
+/// new data directory will belong to.
+pub async fn find_owner(
+    runtime: &Handle,
+    settings: &Settings,
+) -> Result<(Owner, ClusterRecord), StartError> {
+    let node = Newcomer {
+        application: settings.application,
+        token: settings.token.clone(),
+        id: newcomer_id(settings)?,
+        name: settings.name.clone(),
+        peer_urls: settings.advertised.clone(),
+    };
     let may_bootstrap = settings.bootstrap_member.as_ref() == Some(&settings.name);
-    let node = Newcomer { name: &settings.name, new_id: NodeId(random()?.max(1)), may_bootstrap };
+    let port = respond_with(runtime, settings, NodeReport::Empty(node.clone()))?;
+
     let mut log = WaitLog::default();
     let found = loop {
-        let (probes, report) = probe_all(runtime, settings).await?;
-        match find_cluster(node, &probes) {
-            Discovery::Join { cluster, member } => break Some((cluster, member)),
-            Discovery::Bootstrap => break None,
-            Discovery::NotFound => log.waits(format!("no cluster is running: {report}")),
-            Discovery::Ambiguous => log.waits(format!("there are several clusters: {report}")),
+        let survey = Survey::take(runtime, &settings.peer_options, &settings.join_urls).await;
+        match find_cluster(&node, may_bootstrap, &survey.probes) {
+            Discovery::Join { cluster, member } => break Ok(join(cluster, member)),
+            Discovery::Bootstrap(voters) => {
+                break Ok((bootstrap(node.id, &voters), ClusterRecord::new(settings)));
+            }
+            Discovery::Mistake(mistake) => break Err(explain(settings, mistake, &survey)),
+            Discovery::NotFound if may_bootstrap && may_share_join_url(settings) => {
+                break Err(explain(settings, Mistake::NotOneUrlEach, &survey));
+            }
+            Discovery::NotFound => log.waits(format!("no cluster is running: {survey}")),
+            Discovery::Ambiguous => log.waits(format!("there are several clusters: {survey}")),
         }
         settings.wait(runtime, poll_interval(settings.election_timeout)).await?;
     };
     port.close().await;
-    if let Some((cluster, node)) = found {
-        return Ok(Owner { node, cluster, bootstrap: SnapshotMeta::default() });
-    }
-    tracing::warn!("no node has any data: bootstrapping a new cluster");
-    // An earlier cluster at the same addresses must not have the same id.
-    settings.token = random()?.to_string();
-    settings.bootstrap_owner()
+    found
 }
 
-/// Probes all given addresses concurrently. Also returns the results as text.
-async fn probe_all(
-    runtime: &Handle,
-    settings: &Settings,
-) -> Result<(Vec<Probe>, String), StartError> {
-    let mut probes = JoinSet::new();
-    for url in &settings.join_urls {
-        let (address, options) = (url.parse::<PeerAddress>()?, settings.peer_options.clone());
-        let probe = async move {
-            let (probe, text) = match fetch_members(&options, &address).await {
-                Ok(ClusterMembers { cluster, members, .. }) => {
-                    (Probe::Member { cluster, members }, format!("cluster {cluster:x}"))
-                }
-                Err(error @ DialError::NoData) => (Probe::Empty, error.to_string()),
-                Err(DialError::Unreachable(why)) if why.starts_with("Unimplemented") => {
-                    (Probe::Unreachable, "this is not a peer port (2380 by default)".to_owned())
-                }
-                Err(error) => (Probe::Unreachable, error.to_string()),
-            };
-            (probe, format!("{}: {text}", address.url()))
-        };
-        probes.spawn_on(probe, runtime);
-    }
-    let (probes, texts): (_, BTreeSet<_>) = probes.join_all().await.into_iter().unzip();
-    Ok((probes, Vec::from_iter(texts).join("; ")))
+fn join(cluster: &ClusterView, node: NodeId) -> (Owner, ClusterRecord) {
+    let is_initial_voter = cluster.membership.voters.contains(&node);
+    // Any later membership is an entry, which the node gets from the leader.
+    let bootstrap = if is_initial_voter && cluster.membership_index == Index::ZERO {
+        SnapshotMeta::bootstrap(cluster.membership.clone())
+    } else {
+        SnapshotMeta::default()
+    };
+    let owner = Owner { node, cluster: cluster.lineage.cluster, bootstrap };
+    (owner, ClusterRecord { is_initial_voter, ..ClusterRecord::joining(cluster) })
+}
+
+/// The member ids are random, so an earlier cluster at the same addresses had another cluster id.
+fn bootstrap(node: NodeId, voters: &[&Newcomer]) -> Owner {
+    tracing::warn!(voters = voters.len(), "no node has any data: bootstrapping a new cluster");
+    let ids = voters.iter().map(|voter| voter.id);
+    let members: Vec<InitialMember> = voters
+        .iter()
+        .map(|voter| InitialMember { name: voter.name.clone(), peer_urls: voter.peer_urls.clone() })
+        .collect();
+    let cluster = membership::cluster_id(ids.clone());
+    Owner { node, cluster, bootstrap: membership::bootstrap_with_ids(ids.zip(&members)) }
+}
+
+fn explain(settings: &Settings, mistake: Mistake<'_>, survey: &Survey) -> StartError {
+    let SettingNames { join, cluster_token, .. } = settings.names;
+    let why = match mistake {
+        Mistake::OtherApplication(found) => {
+            HandshakeError::Application { expected: settings.application, found }.to_string()
+        }
+        Mistake::OtherToken(found) => format!(
+            "{join} leads to a node with the cluster token {found:?}, but this node has {:?}: \
+             correct {join} or {cluster_token}",
+            settings.token
+        ),
+        Mistake::NotOneUrlEach => format!(
+            "to bootstrap a cluster, {join} needs one URL for each node, including this one at {}, \
+             and each node needs its own name and peer URL",
+            settings.advertised.join(",")
+        ),
+    };
+    StartError::Join(format!("{why} ({survey})"))
 }
 
 /// A node that asks the leader to be a voter at its current address.
@@ -99,14 +118,16 @@ pub struct Applicant {
     joiner: Joiner,
     /// Whether the node wants to be promoted. Otherwise it only changes its address.
     joins: bool,
-    /// Whether the node's own log has no other voter.
-    is_sole_voter: bool,
+    /// Whether the cluster does not count on the node yet, so that it may give up its id.
+    is_dispensable: bool,
+    /// Whether a node of a later epoch has rejected the last request.
+    is_superseded: bool,
     /// Why addresses did not respond to the last request.
     errors: String,
     /// Where the leader may be.
     urls: BTreeSet<String>,
-    /// What the log has as this member's addresses, followed by the current ones.
-    own_addresses: Vec<PeerAddress>,
+    /// The members whose recorded URLs are known to be outdated.
+    relocated: Vec<InitialMember>,
     options: Options,
     election_timeout: Duration,
     began: Instant,
@@ -117,30 +138,46 @@ pub struct Applicant {
 pub enum Admission {
     /// The replica may start.
     Granted,
-    /// The directory has never been used, and its member or its cluster is gone. Clear it.
+    /// The directory has never been used, and its cluster is gone. Clear it.
     StartOver,
+    /// The member must not run again.
+    Dismissed(StopReason),
 }
 
 impl Applicant {
-    /// `known` is the last membership in the node's log.
-    pub fn new(settings: &Settings, identity: &Identity, known: &Membership) -> Applicant {
+    pub fn new(
+        settings: &Settings,
+        identity: &Identity,
+        record: &ClusterRecord,
+        log: &LogSummary,
+    ) -> Applicant {
         let sorted = |urls: &[String]| Vec::from_iter(BTreeSet::from_iter(urls.iter().cloned()));
         let peer_urls = sorted(&settings.advertised);
-        let members = membership::members(known);
+        let members = membership::members(log.membership());
         let recorded = members.get(&identity.node).map(|own| own.peer_urls.clone());
         let is_own =
             |it: &InitialMember| it.name == settings.name && sorted(&it.peer_urls) == peer_urls;
         let is_relocated = settings.relocated.iter().any(is_own);
-        let is_sole_voter = known.has_quorum(|id| id == identity.node) && recorded.is_some();
-        let may_run_unconfirmed =
-            is_relocated || is_sole_voter || recorded.as_ref() == Some(&peer_urls);
-        let member_urls = members.values().chain(&settings.relocated).flat_map(|it| &it.peer_urls);
-        let urls = member_urls.chain(&settings.join_urls).chain(&peer_urls).cloned().collect();
-        let own_urls: BTreeSet<_> = recorded.iter().flatten().chain(&peer_urls).collect();
+        let is_at_recorded_address = recorded.as_ref() == Some(&peer_urls);
+        let may_run_unconfirmed = is_at_recorded_address
+            || is_relocated
+            || is_sole_voter(log.membership(), identity.node)
+            || (record.is_initial_voter && recorded.is_none());
+
+        let relocated_urls = settings.relocated.iter().flat_map(|member| &member.peer_urls);
+        let mut urls: BTreeSet<_> = relocated_urls.chain(&settings.join_urls).cloned().collect();
+        // At a new address, the directory may be a clone in another installation. Through the URLs
+        // in its log, it would take the original's place as soon as that one restarts.
+        if is_at_recorded_address {
+            urls.extend(members.values().flat_map(|member| member.peer_urls.clone()));
+        }
+
+        let log_end = log.last().index;
         Applicant {
-            own_addresses: own_urls.into_iter().filter_map(|url| url.parse().ok()).collect(),
             request: JoinRequest {
-                cluster: identity.cluster,
+                lineage: identity.lineage,
+                token: settings.token.clone(),
+                log_end: Some(log_end),
                 member: identity.node,
                 storage_id: identity.storage_id,
                 name: settings.name.clone(),
@@ -150,7 +187,11 @@ impl Applicant {
             },
             joiner: Joiner::new(settings.election_timeout, may_run_unconfirmed),
             joins: !settings.join_urls.is_empty(),
-            is_sole_voter,
+            is_dispensable: log_end == Index::ZERO
+                && members.is_empty()
+                && !record.is_initial_voter,
+            is_superseded: false,
+            relocated: settings.relocated.clone(),
             errors: String::new(),
             urls,
             options: settings.peer_options.clone(),
@@ -160,51 +201,48 @@ impl Applicant {
         }
     }
 
-    /// Asks until the replica may start. `is_unused` means that the directory has neither entries
-    /// nor a membership.
+    /// Asks until the replica may start.
     pub async fn admit(
         &mut self,
         runtime: &Handle,
         settings: &Settings,
-        identity: Identity,
-        is_unused: bool,
     ) -> Result<Admission, StartError> {
-        let rejected = |why| StartError::Join(format!("cannot join as {}: {why}", settings.name));
-        tracing::debug!(member = format!("{:x}", identity.node), "asking to join");
-        // This node does not listen yet, so whatever responds as its member runs on a copy.
-        let (options, addresses) = (self.options.clone(), self.own_addresses.clone());
-        let twin = runtime.spawn(async move {
-            check_lost_data_directory(&identity, &options, identity.node, &addresses).await
-        });
-        let (twin, mut response) = tokio::join!(twin, self.ask(runtime));
-        if matches!(twin, Ok(Ok(_))) {
-            return Err(rejected(JoinStatus::InUse));
-        }
-        if self.is_sole_voter {
-            check_is_alone(runtime, settings, identity.cluster, response).await?;
-        }
+        tracing::debug!(member = format!("{:x}", self.request.member), "asking to join");
         loop {
+            let response = self.ask(runtime).await;
+            if response.is_none() && self.is_superseded {
+                return Ok(Admission::Dismissed(StopReason::Superseded));
+            }
             match self.on_response(response) {
                 Next::Run | Next::Done => return Ok(Admission::Granted),
-                Next::Fail(JoinStatus::Removed) if is_unused => return Ok(Admission::StartOver),
-                Next::Fail(why) => return Err(rejected(why)),
+                Next::Fail(JoinStatus::Removed) => {
+                    return Ok(Admission::Dismissed(StopReason::Removed));
+                }
+                Next::Fail(JoinStatus::RolledBack) => {
+                    return Ok(Admission::Dismissed(StopReason::RolledBack));
+                }
+                Next::Fail(why) => return Err(self.rejection(why)),
                 Next::Wait => settings.wait(runtime, poll_interval(self.election_timeout)).await?,
             }
-            if is_unused && response.is_none() {
+            if self.is_dispensable && response.is_none() {
                 return Ok(Admission::StartOver);
             }
+
             let has_no_leader = matches!(response, None | Some(JoinStatus::NotLeader));
-            if has_no_leader && !is_unused && self.log.is_fresh {
-                let setting = settings.names.relocate;
-                tracing::warn!("if most members have new addresses, see {setting}");
+            if has_no_leader && !self.is_dispensable && self.log.is_fresh {
+                tracing::warn!(
+                    "if most members have new addresses, see {}. To make a second cluster from \
+                     copies of their directories, restore a backup instead",
+                    settings.names.relocate
+                );
             }
-            response = self.ask(runtime).await;
         }
     }
 
     /// Asks until this node is a voter. Stops the node if another process turns out to be its
     /// member.
     pub async fn finish<R: Send + 'static>(mut self, node: Arc<NodeHandle<R>>) {
+        self.request.log_end = None;
         while !node.replica.has_ended() {
             // A learner has caught up if it applies all committed entries within an election
             // timeout (Raft thesis, section 4.2.1).
@@ -214,7 +252,8 @@ impl Applicant {
             let response = match role {
                 // A leader knows its own address, and is never silent.
                 RoleName::Leader => {
-                    let own = JoinRequest { is_relocated: true, ..self.request.clone() };
+                    let token = node.token.clone();
+                    let own = JoinRequest { token, is_relocated: true, ..self.request.clone() };
                     Some(node.join_as_leader(own).await)
                 }
                 _ => self.ask(&node.runtime).await,
@@ -226,7 +265,9 @@ impl Applicant {
                 Next::Fail(JoinStatus::Removed) => return,
                 Next::Fail(why) => {
                     tracing::error!(%why, "stopping: this node is not a member");
-                    return node.replica.begin_stop();
+                    return node
+                        .replica
+                        .stop_because(Ending::Conflict(Arc::new(self.rejection(why))));
                 }
                 Next::Run | Next::Wait => node.sleep(poll_interval(self.election_timeout)).await,
             }
@@ -242,14 +283,23 @@ impl Applicant {
             let (options, request) = (self.options.clone(), self.request.clone());
             let ask = async move {
                 let response = request_join(&options, &address, request, limit).await;
-                response.map_err(|error| format!("{}: {error}", address.url()))
+                response.map_err(|error| (address, error))
             };
             responses.spawn_on(ask, runtime);
         }
-        let (mut best, mut errors) = (None, BTreeSet::new());
+
+        let mut best = None;
+        let mut errors = BTreeSet::new();
+        self.is_superseded = false;
         while let Some(Ok(response)) = responses.join_next().await {
-            let Ok((status, members)) = response.map_err(|error| errors.insert(error)) else {
-                continue;
+            let (status, members) = match response {
+                Ok(response) => response,
+                Err((address, error)) => {
+                    self.is_superseded |=
+                        matches!(error, DialError::Rejected { error, .. } if error.is_superseded());
+                    errors.insert(format!("{}: {error}", address.url()));
+                    continue;
+                }
             };
             members.iter().for_each(|member| self.learn_urls(member));
             match status {
@@ -263,7 +313,14 @@ impl Applicant {
         best
     }
 
+    fn rejection(&self, why: JoinStatus) -> StartError {
+        StartError::NotAdmitted(format!("cannot join as {}: {why}", self.request.name))
+    }
+
     fn learn_urls(&mut self, member: &MemberStatus) {
+        if self.relocated.iter().any(|relocated| relocated.name == member.name) {
+            return;
+        }
         let is_local = |urls: &[String]| urls.iter().all(|url| url.contains("://localhost:"));
         let known = self.urls.len();
         self.urls.extend(member.peer_urls.iter().cloned());
@@ -289,58 +346,5 @@ impl Applicant {
             _ => {}
         }
         next
-    }
-}
-
-/// A sole voter elects itself and acknowledges writes without asking anybody. So it must not start
-/// if its directory is an old copy, or was created by a start without the other members' addresses.
-async fn check_is_alone(
-    runtime: &Handle,
-    settings: &Settings,
-    own_cluster: u64,
-    response: Option<JoinStatus>,
-) -> Result<(), StartError> {
-    let (probes, report) = probe_all(runtime, settings).await?;
-    let is_foreign =
-        |probe: &Probe| matches!(probe, Probe::Member { cluster, .. } if *cluster != own_cluster);
-    let why = match response {
-        _ if probes.iter().any(is_foreign) => {
-            format!("{} leads elsewhere ({report})", settings.names.join)
-        }
-        None | Some(JoinStatus::NotLeader) => return Ok(()),
-        Some(_) => "another member leads that cluster, so the directory is outdated".to_owned(),
-    };
-    Err(StartError::Join(format!(
-        "{} holds the only voter of cluster {own_cluster:x}, but {why}: to join and get the \
-         others' data, start with an empty directory",
-        settings.data_dir.display()
-    )))
-}
-
-fn poll_interval(election_timeout: Duration) -> Duration {
-    election_timeout / 4
-}
-
-/// Logs why a node waits, when the reason changes and at intervals.
-#[derive(Default)]
-struct WaitLog {
-    last: Option<(String, Instant)>,
-    /// Whether the last call wrote a line.
-    is_fresh: bool,
-}
-
-impl WaitLog {
-    fn waits(&mut self, why: impl Display) {
-        let why = why.to_string();
-        let is_stale = |(last, at): &(_, Instant)| *last != why || at.elapsed() >= LOG_INTERVAL;
-        self.is_fresh = self.last.as_ref().is_none_or(is_stale);
-        if self.is_fresh {
-            tracing::info!(why, "waiting to join the cluster");
-            self.last = Some((why, Instant::now()));
-        }
-    }
-
-    fn has_waited(&self) -> bool {
-        self.last.is_some()
     }
 }

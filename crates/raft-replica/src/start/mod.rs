@@ -8,9 +8,12 @@
 //!   Started::listen   open the peer port
 //! ```
 
+mod checks;
 mod force_new_cluster;
 mod initial_members;
 mod join;
+mod sole_voter;
+mod survey;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,14 +22,14 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use raft_core::{Config, Incarnation, Index, Membership, NodeId, Position, SnapshotMeta};
+use raft_core::{Config, Incarnation, Index, NodeId, Position, SnapshotMeta};
 use raft_driver::recovery::{Stores, install_newest_snapshot};
 use raft_driver::{DriverConfig, Found};
 use raft_net::grpc::{ApplicationService, GrpcTransport};
 use raft_net::listener::{Encryption, Listener};
 use raft_net::socket::{BoundSocket, ListenAddress};
 use raft_net::tls::Tls;
-use raft_net::{Identity, MemberService, PeerAddress};
+use raft_net::{Identity, Lineage, MemberService, Peer, PeerAddress};
 use raft_storage::memory::{MemoryFiles, MemoryLog, MemoryLogDisk};
 use raft_storage::snapshots::FileSnapshots;
 use raft_storage::{LogStore, RawStateMachine, SnapshotStore, StorageError};
@@ -34,12 +37,15 @@ use tokio::runtime::Handle;
 
 use crate::directory::{self, Owner};
 use crate::error::StartError;
+use crate::identity::{self, ClusterRecord};
 use crate::membership::{self, InitialMember, peers, peers_of};
 use crate::node::{MemberRecords, Net, NodeHandle, NodeMemberService, NodeObserver, RunningNode};
 use crate::replica::Replica;
 use crate::runtime::NodeRuntime;
 use crate::settings::{DEFAULT_PEER_URL, LogLocation, Settings};
+use checks::{check_directory, check_not_dismissed, dismiss};
 use join::{Admission, Applicant};
+use sole_voter::SoleVoterCheck;
 
 /// The log retained for members that are catching up is capped at the disk size divided by this
 /// number.
@@ -58,6 +64,7 @@ pub struct Opened {
     /// This node's name and URLs in the list of initial members.
     own: InitialMember,
     identity: Identity,
+    record: ClusterRecord,
     /// The id of the log directory; `None` for a custom log store.
     storage_id: Option<u64>,
     sockets: PeerSockets,
@@ -77,8 +84,7 @@ pub struct Started<R> {
     own: InitialMember,
     owner: Owner,
     applicant: Option<Applicant>,
-    /// Whether this start forces a new single-member cluster.
-    is_forced: bool,
+    record: ClusterRecord,
 }
 
 /// What a node found when it started, for the application's log.
@@ -121,34 +127,14 @@ async fn try_open(
         listen_by_default(&mut settings, &runtime, &own.peer_urls).await?;
     }
     // The incarnation identifies this run of the process.
-    let (incarnation, seed) = (Incarnation(random()?), random()?);
+    let incarnation = Incarnation(random()?);
+    let seed = random()?;
     let is_new = settings.needs_initial_members()?;
-    let joins_by_itself = !settings.join_urls.is_empty();
-    if is_new && !joins_by_itself && !settings.relocated.is_empty() {
-        return Err(StartError::Config(format!(
-            "{} needs a member's data, but {} is empty",
-            settings.names.relocate,
-            settings.data_dir.display()
-        )));
-    }
-    let (owner, others) = match is_new && settings.joins {
-        true if joins_by_itself => {
-            (join::find_owner(&runtime.handle(), &mut settings).await?, Vec::new())
-        }
-        true => {
-            let (owner, reported) =
-                initial_members::wait_for_own_id(&runtime.handle(), &settings, &own).await?;
-            (owner, peers_of(&reported.members))
-        }
-        false => {
-            let owner = identify_owner(&settings)?;
-            let others = peers(&owner.bootstrap.membership);
-            (owner, others)
-        }
-    };
-    let mut identity =
-        Identity { cluster: owner.cluster, node: owner.node, incarnation, storage_id: 0 };
-    let mut sockets = PeerSockets::bind(&settings)?;
+    let (owner, record, others) = find_owner(&runtime.handle(), &settings, &own, is_new).await?;
+    let lineage = record.lineage(owner.cluster);
+    let mut identity = Identity { lineage, node: owner.node, incarnation, storage_id: 0 };
+    // Fail on an address that is in use before the directory is created.
+    drop(PeerSockets::bind(&settings)?);
     if is_new {
         let handle = runtime.handle();
         let (bootstrap_check, peer_check) = tokio::join!(
@@ -158,39 +144,35 @@ async fn try_open(
         bootstrap_check.and(peer_check)?;
     }
 
-    let location = std::mem::take(&mut settings.log);
-    let is_in_memory = matches!(location, LogLocation::Memory);
-    if is_in_memory {
-        settings.log = LogLocation::Memory;
-    }
-    let (log, storage_id) = match location {
+    let (log, storage_id) = match &mut settings.log {
         LogLocation::Directory => {
-            let (data_dir, owner) = (settings.data_dir.clone(), owner.clone());
+            if is_new {
+                identity::begin_member(&settings.data_dir, &record)?;
+            }
+            let data_dir = settings.data_dir.clone();
+            let owner = owner.clone();
             let open = move || directory::open_log(&data_dir, &owner, seed);
             let (log, storage_id) = runtime.blocking(open).await?;
+            identity::forget_newcomer_id(&settings.data_dir)?;
             (log, Some(storage_id))
         }
         LogLocation::Memory => {
             let log = MemoryLog::open(&MemoryLogDisk::new(), owner.bootstrap.clone());
             (Box::new(log) as Box<dyn LogStore>, Some(seed))
         }
-        LogLocation::Custom(log) => (log, None),
+        LogLocation::Custom(log) => (log.take().expect("a custom log is opened once"), None),
     };
-    if storage_id.is_some() && directory::is_just_restored(&settings.data_dir)? {
-        check_restored_members(&settings, log.recovered().log.membership(), identity.node)?;
-        directory::use_restored(&settings.data_dir)?;
-    }
-    let is_unused = storage_id.is_some() && log.recovered().log.last().index == Index::ZERO;
-    let first_membership = &log.recovered().log.membership().clone();
+    let is_in_memory = matches!(settings.log, LogLocation::Memory);
+    let recovered = &log.recovered().clone();
+    let is_unused = storage_id.is_some() && recovered.log.last().index == Index::ZERO;
+    let first_membership = recovered.log.membership();
     // A member that restarts without its settings must still be reachable.
-    if sockets.is_empty()
-        && !settings.forces_new_cluster
+    if !settings.forces_new_cluster
         && let Some(recorded) = membership::members(first_membership).remove(&owner.node)
         && (first_membership.members.len() > 1
             || settings.listens_at_own_urls && recorded.peer_urls != [DEFAULT_PEER_URL])
     {
         listen_by_default(&mut settings, &runtime, &recorded.peer_urls).await?;
-        sockets = PeerSockets::bind(&settings)?;
     }
     if is_unused
         && !settings.stores_initial_member_names
@@ -208,17 +190,23 @@ async fn try_open(
     }
     // A custom log store has no id, so use the member id instead.
     identity.storage_id = storage_id.unwrap_or(identity.node.0);
-    let applies = joins_by_itself || !settings.relocated.is_empty();
-    let mut applicant = applies.then(|| Applicant::new(&settings, &identity, first_membership));
+    let will_force = record.will_force(&settings);
+    if !is_new {
+        check_directory(&runtime.handle(), &settings, identity, &record, recovered).await?;
+    }
+
+    let sockets = PeerSockets::bind(&settings)?;
+    let applies = !settings.join_urls.is_empty() || !settings.relocated.is_empty();
+    let mut applicant =
+        applies.then(|| Applicant::new(&settings, &identity, &record, &recovered.log));
     let starts_over = match &mut applicant {
         // There is nobody to ask. The node changes its address once it leads.
-        Some(_) if settings.will_force_new_cluster()? => false,
-        Some(applicant) => {
-            let is_unused = is_unused && first_membership.members.is_empty();
-            let admission =
-                applicant.admit(&runtime.handle(), &settings, identity, is_unused).await?;
-            matches!(admission, Admission::StartOver)
-        }
+        Some(_) if will_force => false,
+        Some(applicant) => match applicant.admit(&runtime.handle(), &settings).await? {
+            Admission::Granted => false,
+            Admission::Dismissed(reason) if !is_unused => return Err(dismiss(&settings, reason)),
+            Admission::Dismissed(_) | Admission::StartOver => true,
+        },
         None if is_new || !is_unused => false,
         None => initial_members::is_dir_abandoned(&runtime, &settings, &own, &identity).await,
     };
@@ -231,6 +219,10 @@ async fn try_open(
         }
         return Ok(ControlFlow::Continue((settings, runtime)));
     }
+    if is_unused {
+        check_not_dismissed(&settings)?;
+    }
+
     let snapshots = match settings.snapshot_store.take() {
         Some(snapshots) => snapshots,
         None if is_in_memory => Arc::new(FileSnapshots::open(Arc::new(MemoryFiles::new()))?),
@@ -246,6 +238,7 @@ async fn try_open(
         seed,
         own,
         identity,
+        record,
         storage_id,
         sockets,
         applicant,
@@ -290,6 +283,17 @@ fn listen_address(url: &str) -> Result<ListenAddress, StartError> {
 }
 
 impl Opened {
+    /// The history that the node's log belongs to, before any force.
+    pub fn lineage(&self) -> Lineage {
+        self.identity.lineage
+    }
+
+    /// Whether this start forces a new cluster: [`Builder::force_new_cluster`](crate::Builder::force_new_cluster)
+    /// is set and has not taken effect yet, or a crash has interrupted it.
+    pub fn will_force_new_cluster(&self) -> bool {
+        self.record.will_force(&self.settings)
+    }
+
     /// Where the newest snapshot ends.
     pub(crate) fn newest_snapshot(&self) -> Option<Position> {
         self.snapshots.newest().map(|newest| newest.position)
@@ -330,7 +334,17 @@ impl Opened {
         records: Arc<dyn MemberRecords>,
         member_names: impl FnOnce() -> Result<BTreeMap<NodeId, String>, StorageError>,
     ) -> Result<Started<S::Reply>, StartError> {
-        let Opened { mut settings, runtime, owner, own, identity, storage_id, sockets, .. } = self;
+        let Opened {
+            mut settings,
+            runtime,
+            owner,
+            own,
+            mut identity,
+            mut record,
+            storage_id,
+            sockets,
+            ..
+        } = self;
         let mut stores = Stores { log: self.log, machine, snapshots: self.snapshots };
         let install =
             move || install_newest_snapshot(&mut stores).map(|installed| (stores, installed));
@@ -338,11 +352,18 @@ impl Opened {
         if let Some(SnapshotMeta { position, .. }) = installed {
             tracing::info!(%position, "the state was read from the newest snapshot");
         }
+
+        // A restored directory gets its record only now that its snapshot has proved readable.
+        if settings.has_log_in_data_dir() {
+            record.save(&settings.data_dir)?;
+        }
+        let last = members_found(&stores);
+        force_new_cluster::begin(&runtime.handle(), &settings, &identity, &last, &mut record)
+            .await?;
+        identity.lineage = record.lineage(owner.cluster);
+
         let mut config = driver_config(&settings, &identity, storage_id);
-        let is_forced =
-            force_new_cluster::begin(&runtime, &settings, &identity, &members_found(&stores))
-                .await?;
-        config.force_new_cluster = is_forced;
+        config.force_new_cluster = record.will_force(&settings);
         let (applied, mut names) = (stores.machine.applied().position.index, member_names()?);
         names.insert(identity.node, settings.name.clone());
         let observer = Arc::new(NodeObserver::new(names, &settings));
@@ -370,7 +391,8 @@ impl Opened {
             runtime: runtime.handle(),
             timeout: settings.request_timeout,
             member: identity.node,
-            cluster: identity.cluster,
+            lineage: identity.lineage,
+            token: record.token.clone(),
             policy: settings.policy,
             change_lock: tokio::sync::Mutex::new(()),
             transport: net.grpc(),
@@ -382,6 +404,10 @@ impl Opened {
             replica.connect(Arc::clone(&transport));
             observer.connect(transport, &replica.handle().status().membership);
         }
+        let superseded = observer.superseded.clone();
+        handle
+            .runtime
+            .spawn(force_new_cluster::stop_if_left_behind(Arc::clone(&handle), superseded));
         let node = RunningNode { replica, handle, observer, net, runtime };
         Ok(Started {
             node,
@@ -391,7 +417,7 @@ impl Opened {
             own,
             owner,
             applicant: self.applicant,
-            is_forced,
+            record,
         })
     }
 }
@@ -412,11 +438,9 @@ impl<R: Send + 'static> Started<R> {
         self,
         application: Option<Arc<dyn ApplicationService>>,
     ) -> Result<RunningNode<R>, StartError> {
-        let Started { node, settings, sockets, own, owner, applicant, is_forced, .. } = self;
+        let Started { node, settings, sockets, own, owner, applicant, record, .. } = self;
         let listening = async {
-            if is_forced {
-                force_new_cluster::finish(&settings, &node.handle).await?;
-            }
+            force_new_cluster::finish(&settings, record)?;
             if let Net::Grpc(transport) = &node.net {
                 let (runtime, tls) = (node.runtime.handle(), settings.peer_options.tls.as_ref());
                 let members: Arc<dyn MemberService> =
@@ -425,6 +449,10 @@ impl<R: Send + 'static> Started<R> {
                     transport.serve(listener, Arc::clone(&members), application.clone())
                 })?;
                 runtime.spawn(Arc::clone(&node.handle).follow_leader_priorities());
+                let membership = node.handle.replica.status().membership;
+                if let Some(check) = SoleVoterCheck::new(&settings, &membership, owner.node) {
+                    runtime.spawn(check.while_running(Arc::clone(&node.handle)));
+                }
                 let bootstrap = initial_members::Bootstrap::new(&settings, own, owner);
                 match applicant {
                     Some(applicant) => runtime.spawn(applicant.finish(Arc::clone(&node.handle))),
@@ -445,8 +473,37 @@ impl<R: Send + 'static> Started<R> {
     }
 }
 
-/// The node and cluster that own the data directory. For a new directory they are computed from the
-/// settings.
+/// What the data directory belongs to, or will belong to. Also returns the members that may know a
+/// new directory's member id from an earlier one.
+async fn find_owner(
+    runtime: &Handle,
+    settings: &Settings,
+    own: &InitialMember,
+    is_new: bool,
+) -> Result<(Owner, ClusterRecord, Vec<Peer>), StartError> {
+    if !is_new {
+        Ok((identify_owner(settings)?, ClusterRecord::load(settings)?, Vec::new()))
+    } else if !settings.join_urls.is_empty() {
+        let (owner, record) = join::find_owner(runtime, settings).await?;
+        Ok((owner, record, Vec::new()))
+    } else if !settings.relocated.is_empty() {
+        Err(StartError::Config(format!(
+            "{} needs a member's data, but {} is empty",
+            settings.names.relocate,
+            settings.data_dir.display()
+        )))
+    } else if settings.joins {
+        let (owner, cluster) = initial_members::wait_for_own_id(runtime, settings, own).await?;
+        Ok((owner, ClusterRecord::joining(&cluster), peers_of(&cluster.members)))
+    } else {
+        let owner = settings.bootstrap_owner()?;
+        let others = peers(&owner.bootstrap.membership);
+        Ok((owner, ClusterRecord::new(settings), others))
+    }
+}
+
+/// The node and cluster that own the data directory. For a custom log store they are computed from
+/// the settings.
 fn identify_owner(settings: &Settings) -> Result<Owner, StartError> {
     let initial = settings.bootstrap_owner()?;
     let found = match settings.log {
@@ -457,40 +514,6 @@ fn identify_owner(settings: &Settings) -> Result<Owner, StartError> {
         Some(found) => Owner { node: found.node, cluster: found.cluster, ..initial },
         None => initial,
     })
-}
-
-/// Rejects the first start of a restored directory if the settings list different members than the
-/// restore did. Later starts ignore these settings, since members change. Without this check, three
-/// directories restored without the initial members would run as three clusters.
-fn check_restored_members(
-    settings: &Settings,
-    restored: &Membership,
-    own: NodeId,
-) -> Result<(), StartError> {
-    let restored = membership::members(restored);
-    let given =
-        membership::members(&membership::bootstrap(&settings.initial_members, "").membership);
-    let is_same = given.len() == restored.len()
-        && given
-            .values()
-            .all(|initial_member| restored.values().any(|other| other == initial_member))
-        && restored.get(&own).is_some_and(|own| own.name == settings.name);
-    // A single initial member is the default, for a start without a list of members.
-    if given.len() == 1 || is_same {
-        return Ok(());
-    }
-    let describe = |initial_member: &InitialMember| {
-        format!("{}={}", initial_member.name, initial_member.peer_urls.join(","))
-    };
-    Err(StartError::Config(format!(
-        "{} was restored for the member {} of {}, but {} and {} do not match: correct them, or \
-         delete the directory and restore it with these settings",
-        settings.data_dir.display(),
-        restored.get(&own).map_or("", |own| &own.name),
-        restored.values().map(describe).collect::<Vec<_>>().join(","),
-        settings.names.name,
-        settings.names.initial_members
-    )))
 }
 
 /// This node's last position and membership: the log's, or the state's if a crash interrupted a

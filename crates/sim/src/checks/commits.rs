@@ -313,6 +313,7 @@ mod tests {
             next: Index(matched + 1),
             state: PeerState::Replicate,
             silent_timeouts: 0,
+            is_stalled: false,
         };
         Status { peers: vec![peer], ..status(1, RoleName::Leader, 2, 2) }
     }

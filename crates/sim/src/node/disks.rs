@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use kv_statemachine::KvStateMachine;
 use raft_core::{NodeId, SnapshotMeta};
+use raft_net::Lineage;
 use raft_storage::StorageError;
 use raft_storage::files::Files;
 use raft_storage::memory::{MemoryDisk, MemoryState};
@@ -19,7 +20,12 @@ const SEGMENT_BYTES: u64 = 8 * 1024;
 /// The snapshot directory.
 const SNAPSHOT_DIR: &str = "snapshots/";
 /// The id of the cluster that all nodes of a run belong to.
-pub const CLUSTER: u64 = 1;
+const CLUSTER: u64 = 1;
+
+/// The lineage of all nodes.
+pub fn lineage() -> Lineage {
+    Lineage::new("sim", CLUSTER)
+}
 
 /// A node's disks: one for the log and snapshot files, and one for the state machine's store.
 pub struct Disks {

@@ -37,7 +37,7 @@ use crate::workload::{LeaseOutcome, OpId, Outcome, Request};
 use observed::{DurableIndex, ObservedLog, ObservedMachine};
 
 pub use clock::Clock;
-pub use disks::{CLUSTER, DiskFailure, Disks};
+pub use disks::{DiskFailure, Disks, lineage};
 pub use observed::{Observation, Observations};
 pub use raft_driver::Worker;
 pub use watches::{WatchThread, Woken};

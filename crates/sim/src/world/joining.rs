@@ -5,18 +5,19 @@
 //! cause go through the leader's log like any others.
 
 use raft_core::{Change, Index, Leave, Membership, NodeId, RoleName, SnapshotMeta, Status, Time};
-use raft_driver::join::{
-    Cluster, Decision, Discovery, Joiner, Newcomer, Next, Probe, decide, find_cluster,
-};
-use raft_net::{JoinRequest, JoinStatus, MemberStatus};
+use raft_driver::join::{Cluster, Decision, Discovery, Joiner, Next, Probe, decide, find_cluster};
+use raft_net::{ClusterView, JoinRequest, JoinStatus, MemberStatus, Newcomer, NodeReport};
 
 use super::nodes::DiskState;
 use super::{Phase, World, WorldEvent};
 use crate::counts::Counter;
+use crate::node::lineage;
 use crate::rng::Rng;
 
 /// After this many requests, the operator takes over.
 const MAX_ATTEMPTS: u32 = 60;
+/// The cluster token of all nodes.
+const TOKEN: &str = "sim";
 
 /// A machine that starts with an empty directory.
 #[derive(Debug)]
@@ -75,14 +76,23 @@ impl World {
     /// Returns whether the applicant goes on.
     fn discover(&mut self, applicant: &mut Applicant) -> bool {
         let machine = applicant.former.unwrap_or(applicant.id);
-        let probe = |id: &NodeId| match self.reachable_status(machine, *id, &mut applicant.rng) {
-            Some(status) => Probe::Member { cluster: 1, members: members(&status.membership) },
-            None => Probe::Unreachable,
+        let probe = |id: &NodeId| {
+            let status = self.reachable_status(machine, *id, &mut applicant.rng)?;
+            Some(NodeReport::Running(view(status)))
         };
-        let probes: Vec<Probe> = self.committed_membership.1.members.keys().map(probe).collect();
-        let node = Newcomer { name: &applicant.name, new_id: applicant.id, may_bootstrap: true };
-        match find_cluster(node, &probes) {
+        let mut probes: Vec<Probe> =
+            self.committed_membership.1.members.keys().map(probe).collect();
+        let node = Newcomer {
+            application: lineage().application,
+            token: TOKEN.to_owned(),
+            id: applicant.id,
+            name: applicant.name.clone(),
+            peer_urls: vec![applicant.id.to_string()],
+        };
+        probes.push(Some(NodeReport::Empty(node.clone())));
+        match find_cluster(&node, true, &probes) {
             Discovery::NotFound | Discovery::Ambiguous => true,
+            Discovery::Mistake(mistake) => panic!("all nodes have the same settings: {mistake:?}"),
             Discovery::Join { member, .. } if member == applicant.id => {
                 self.trace_node(member, "joins", &format_args!("as {}", applicant.name));
                 self.add_node(member, self.admin.bootstrap.clone());
@@ -99,7 +109,7 @@ impl World {
                 applicant.former = None;
                 false
             }
-            Discovery::Bootstrap => {
+            Discovery::Bootstrap(_) => {
                 let alone = Membership::of_voters([applicant.id]);
                 self.add_node(applicant.id, SnapshotMeta::bootstrap(alone));
                 false
@@ -113,7 +123,10 @@ impl World {
         let Some(node) = self.nodes.get(&id).filter(|node| !node.is_wiped) else { return false };
         let (Some(process), Some(own)) = (&node.process, &node.last_status) else { return true };
         let request = JoinRequest {
-            cluster: 1,
+            lineage: lineage(),
+            token: TOKEN.to_owned(),
+            // A real node starts its replica only after its admission, so its log is empty until then.
+            log_end: Some(Index::ZERO),
             member: id,
             storage_id: process.storage_id(),
             name: applicant.name.clone(),
@@ -130,8 +143,13 @@ impl World {
             let members = members(&status.membership);
             let is_unnamed =
                 status.membership.members.get(&id).is_some_and(|it| it.context.is_empty());
-            let cluster =
-                Cluster { status: &status, members: &members, is_unnamed, max_learners: 1 };
+            let cluster = Cluster {
+                status: &status,
+                token: TOKEN,
+                members: &members,
+                is_unnamed,
+                max_learners: 1,
+            };
             match decide(&request, request.name.clone().into(), cluster) {
                 Decision::Respond(response) => response,
                 Decision::Change(steps) => {
@@ -164,6 +182,18 @@ fn name_of(membership: &Membership, id: NodeId) -> String {
     match membership.members.get(&id).filter(|member| !member.context.is_empty()) {
         Some(member) => String::from_utf8_lossy(&member.context).into_owned(),
         None => id.to_string(),
+    }
+}
+
+fn view(status: &Status) -> ClusterView {
+    ClusterView {
+        lineage: lineage(),
+        token: TOKEN.to_owned(),
+        responder: status.id,
+        commit: status.commit,
+        membership: status.membership.clone(),
+        membership_index: status.membership_index,
+        members: members(&status.membership),
     }
 }
 

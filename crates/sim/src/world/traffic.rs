@@ -12,7 +12,7 @@ use crate::faults::Trigger;
 #[cfg(feature = "planted-bugs")]
 use crate::mutation::TransportBug;
 use crate::network::{Delivery, Lane};
-use crate::node::CLUSTER;
+use crate::node::lineage;
 use crate::report::Failure;
 
 /// The maximum time a transport takes to detect an unreachable peer, in microseconds.
@@ -389,5 +389,5 @@ impl Node {
 
 fn identity(id: NodeId, node: &Node) -> Option<Identity> {
     let storage_id = node.process.as_ref()?.storage_id();
-    Some(Identity { cluster: CLUSTER, node: id, incarnation: node.incarnation, storage_id })
+    Some(Identity { lineage: lineage(), node: id, incarnation: node.incarnation, storage_id })
 }

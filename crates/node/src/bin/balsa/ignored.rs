@@ -82,7 +82,7 @@ fn find(
         return ignored;
     }
 
-    // The token is not stored, but if the same members have different ids, it must have differed.
+    // If the same members have different ids, the token must have differed.
     let token = &settings.token;
     let ids = settings.initial_members.iter().map(|member| member_id(&member.peer_urls, token));
     let ids: Vec<_> = ids.collect();

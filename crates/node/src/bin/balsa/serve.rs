@@ -11,7 +11,7 @@ use std::{env, io};
 
 use balsa::api::{Listener, Listeners, Metrics, Options, ServeError, Server, Traces};
 use balsa::config::{ClientLimits, Encryption, ListenAddress, Tls, TlsError};
-use balsa::replica::{Ending, directory};
+use balsa::replica::{self, Ending, directory};
 use balsa::{Client, Error, Node, StartError};
 use raft_core::StopReason;
 use raft_driver::Fatal;
@@ -27,6 +27,8 @@ pub const READY: &str = "ready to serve client requests";
 pub const EXIT_FAILURE: u8 = 1;
 /// The exit code after a disk failure: `EX_IOERR`.
 const EXIT_DISK: u8 = 74;
+/// The exit code if the node must not be restarted before an operator has acted: `EX_CONFIG`.
+const EXIT_NEEDS_OPERATOR: u8 = 78;
 /// The shutdown timeout. A longer shutdown means that a disk is hanging.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// A signal within this time of the first one is treated as a duplicate.
@@ -75,7 +77,10 @@ pub fn run(settings: Settings) -> ExitCode {
         Ok(code) => code,
         Err(error) => {
             tracing::error!(%error, "the node failed to start");
-            ExitCode::from(EXIT_FAILURE)
+            match error {
+                RunError::Start(StartError::Replica(error)) => start_exit_code(&error),
+                _ => ExitCode::from(EXIT_FAILURE),
+            }
         }
     }
 }
@@ -385,6 +390,16 @@ fn raise_file_limit() {
     }
 }
 
+fn start_exit_code(error: &replica::StartError) -> ExitCode {
+    match error {
+        replica::StartError::Dismissed { reason, .. } => {
+            exit_code(&Ending::Dismissed(reason.clone()))
+        }
+        error if error.needs_operator() => ExitCode::from(EXIT_NEEDS_OPERATOR),
+        _ => ExitCode::from(EXIT_FAILURE),
+    }
+}
+
 fn exit_code(ended: &Ending) -> ExitCode {
     match ended {
         Ending::Stopped => {
@@ -396,13 +411,23 @@ fn exit_code(ended: &Ending) -> ExitCode {
             ExitCode::from(EXIT_DISK)
         }
         // As in etcd, this is a success, because an operator asked for the removal.
-        Ending::Dismissed(StopReason::Removed) => {
+        Ending::Dismissed(reason @ (StopReason::Removed | StopReason::Superseded)) => {
             tracing::warn!(
+                %reason,
                 "the member has been permanently removed from the cluster; \
                  the data-dir used by this member must be removed"
             );
             ExitCode::SUCCESS
         }
+        Ending::Dismissed(reason @ StopReason::RolledBack) => {
+            tracing::error!(
+                %reason,
+                "the node is exiting: put its current data directory back, or replace the member \
+                 by starting it with an empty one and --join"
+            );
+            ExitCode::from(EXIT_NEEDS_OPERATOR)
+        }
+        Ending::Conflict(error) => start_exit_code(error),
         Ending::Failed(_) | Ending::Dismissed(_) | Ending::Panicked(_) => {
             tracing::error!(reason = %ended, "the node is exiting");
             ExitCode::from(EXIT_FAILURE)

@@ -3,11 +3,15 @@
 use proto::balsa::raft::v1 as wire;
 use raft_core::NodeId;
 use raft_net::grpc::{DialError, LostDataDirectory, Options, check_lost_data_directory};
-use raft_net::{HandshakeError, Identity, PROTOCOL_VERSION, Peer, Transport, TransportEvent};
+use raft_net::{
+    Epoch, HandshakeError, Identity, Lineage, PROTOCOL_VERSION, Peer, Transport, TransportEvent,
+};
 use tokio::runtime::Runtime;
 
 use super::limits::{RawPeer, hello};
-use super::support::{CLUSTER, STREAMS_ONE_WAY, TestNode, heartbeat, identity, listen, until};
+use super::support::{
+    CLUSTER, STREAMS_ONE_WAY, TestNode, heartbeat, identity, lineage, listen, until,
+};
 
 /// The next rejected handshake: the peer, whether the peer rejected it, and why.
 fn rejection(node: &TestNode) -> (NodeId, bool, HandshakeError) {
@@ -25,7 +29,7 @@ fn two_nodes(first: Identity, second: Identity) -> (TestNode, TestNode) {
 
 #[test]
 fn a_node_of_another_cluster_is_rejected_and_both_sides_report_it() {
-    let stranger = Identity { cluster: 0xbad, ..identity(2, 102) };
+    let stranger = Identity { lineage: lineage(0xbad), ..identity(2, 102) };
     let (one, two) = two_nodes(identity(1, 101), stranger);
     one.knows(&[&two]);
     let seen_by_two = HandshakeError::Cluster { expected: 0xbad, found: CLUSTER };
@@ -35,6 +39,25 @@ fn a_node_of_another_cluster_is_rejected_and_both_sides_report_it() {
     assert!(seen_by_one.to_string().contains("cluster bad, this node to cluster c1"));
     one.send(&two, heartbeat(1));
     assert_eq!(one.counts_of(&two).frames_sent, 0);
+}
+
+#[test]
+fn nodes_of_another_application_or_epoch_are_rejected() {
+    let own = lineage(CLUSTER);
+    let foreign = Lineage::new("counter", CLUSTER);
+    let forced = Lineage { epoch: Epoch::FIRST.next(5), ..own };
+    for (other, error) in [
+        (
+            foreign,
+            HandshakeError::Application { expected: own.application, found: foreign.application },
+        ),
+        (forced, HandshakeError::Epoch { expected: own.epoch, found: forced.epoch }),
+    ] {
+        let (one, two) =
+            two_nodes(identity(1, 101), Identity { lineage: other, ..identity(2, 102) });
+        one.knows(&[&two]);
+        assert_eq!(rejection(&one), (NodeId(2), true, error));
+    }
 }
 
 #[test]
@@ -121,7 +144,7 @@ fn a_member_reports_the_lost_data_directory_of_another_one() {
     let error = HandshakeError::Receiver { expected: 9, found: 1 };
     let rejected = DialError::Rejected { by_peer: false, error };
     assert_eq!(ask(identity(3, 203), NodeId(9)), Err(rejected));
-    let stranger = Identity { cluster: 0xbad, ..identity(3, 203) };
+    let stranger = Identity { lineage: lineage(0xbad), ..identity(3, 203) };
     let rejected = ask(stranger, NodeId(1)).expect_err("another cluster").to_string();
     assert!(rejected.contains("cluster bad") && rejected.contains("cluster c1"), "{rejected}");
 

@@ -16,8 +16,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 use super::support::{
-    CLUSTER, MAX_WAIT, STREAMS_BOTH_WAYS, TestNode, append, appended, connect, heartbeat, identity,
-    listen, pair, until,
+    MAX_WAIT, STREAMS_BOTH_WAYS, TestNode, append, appended, connect, heartbeat, identity, listen,
+    pair, until, wire_lineage,
 };
 
 /// A client that can send any message. It connects when the test waits for the first reply.
@@ -33,7 +33,7 @@ pub struct RawPeer {
 pub fn hello(sender: u64, receiver: u64) -> wire::Hello {
     wire::Hello {
         protocol_version: PROTOCOL_VERSION,
-        cluster: CLUSTER,
+        lineage: wire_lineage(),
         sender,
         receiver,
         incarnation: 900,

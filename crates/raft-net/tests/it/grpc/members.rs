@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use raft_core::NodeId;
+use raft_core::{Index, Membership, NodeId};
 use raft_net::grpc::{
     ApplicationCall, ApplicationError, ApplicationFuture, ApplicationService, ChangeCall,
-    ClusterMembers, LostDataDirectory, Options, check_lost_data_directory, dial_and_call,
-    fetch_members, request_change,
+    LostDataDirectory, Options, check_lost_data_directory, dial_and_call, fetch_report,
+    request_change,
 };
 use raft_net::{
-    ChangeFailure, ChangeFuture, ChangeRejection, Changed, HandshakeError, MemberChange,
-    MemberService, MemberStatus, PeerAddress, Transport, TransportEvent,
+    ChangeFailure, ChangeFuture, ChangeRejection, Changed, ClusterView, HandshakeError,
+    MemberChange, MemberService, MemberStatus, NodeReport, PeerAddress, Transport, TransportEvent,
 };
 use tokio::runtime::Runtime;
 
-use super::support::{CLUSTER, MAX_WAIT, TestNode, heartbeat, identity, listen};
+use super::support::{CLUSTER, MAX_WAIT, TestNode, heartbeat, identity, lineage, listen};
 
 /// The members of a cluster with one member, which removed another one.
 #[derive(Default)]
@@ -38,12 +38,16 @@ fn member() -> MemberStatus {
 }
 
 impl MemberService for TestMembers {
-    fn members(&self) -> Vec<MemberStatus> {
-        vec![member()]
-    }
-
-    fn has_committed(&self) -> bool {
-        true
+    fn view(&self) -> Option<ClusterView> {
+        Some(ClusterView {
+            lineage: lineage(CLUSTER),
+            token: "token".to_owned(),
+            responder: NodeId(1),
+            commit: Index(7),
+            membership: Membership::of_voters([NodeId(1)]),
+            membership_index: Index(3),
+            members: vec![member()],
+        })
     }
 
     fn is_removed(&self, id: NodeId) -> bool {
@@ -115,7 +119,7 @@ fn an_application_is_called_on_a_new_connection() {
     let dial = |addresses: &[PeerAddress], cluster, method| {
         let options = Options::default();
         let response =
-            runtime.block_on(dial_and_call(&options, addresses, cluster, call_to(method)));
+            runtime.block_on(dial_and_call(&options, addresses, lineage(cluster), call_to(method)));
         response.map_err(|error| error.to_string())
     };
     let mut addresses = one.as_peer().addresses;
@@ -176,7 +180,7 @@ fn rejection_of(node: &TestNode) -> (NodeId, bool, HandshakeError) {
 }
 
 fn call(change: MemberChange) -> ChangeCall {
-    ChangeCall { cluster: CLUSTER, change, timeout: Duration::from_secs(3) }
+    ChangeCall { lineage: lineage(CLUSTER), change, timeout: Duration::from_secs(3) }
 }
 
 #[test]
@@ -185,11 +189,8 @@ fn membership_requests_are_served() {
     let service = Arc::new(TestMembers::default());
     let one = start_with(&service);
     let (options, address) = (Options::default(), one.address.into());
-    let response = runtime.block_on(fetch_members(&options, &address));
-    let members = vec![member()];
-    let expected =
-        ClusterMembers { cluster: CLUSTER, responder: NodeId(1), has_committed: true, members };
-    assert_eq!(response, Ok(expected));
+    let response = runtime.block_on(fetch_report(&options, &address));
+    assert_eq!(response.ok(), service.view().map(NodeReport::Running));
 
     let ask =
         |call| runtime.block_on(request_change(&options, std::slice::from_ref(&address), call));
@@ -198,7 +199,7 @@ fn membership_requests_are_served() {
     assert_eq!(ask(call(remove.clone())), done);
     let promote = MemberChange::Promote(NodeId(9));
     assert_eq!(ask(call(promote.clone())), Err(ChangeRejection::Unhealthy.into()));
-    let stranger = ChangeCall { cluster: 0xbad, ..call(remove.clone()) };
+    let stranger = ChangeCall { lineage: lineage(0xbad), ..call(remove.clone()) };
     assert_eq!(ask(stranger), Err(ChangeFailure::NotMade), "another cluster's change");
     let received = service.received.lock().expect("lock is not poisoned").clone();
     assert_eq!(received, [remove, promote]);

@@ -7,13 +7,14 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use proto::balsa::raft::v1 as wire;
 use raft_core::{
     Body, Entry, EntryKind, Incarnation, Index, Message, NodeId, Position, Round, Term,
 };
 use raft_net::grpc::{GrpcTransport, Options, PeerCounts};
 use raft_net::{
-    ChangeFailure, ChangeFuture, Frame, FrameBody, Identity, MemberChange, MemberService,
-    MemberStatus, Peer, Transport, TransportEvent,
+    ChangeFailure, ChangeFuture, ClusterView, Frame, FrameBody, Identity, Lineage, MemberChange,
+    MemberService, Peer, Transport, TransportEvent,
 };
 use tokio::runtime::{Builder, Runtime};
 
@@ -40,9 +41,18 @@ pub struct TestNode {
     events: Receiver<TransportEvent>,
 }
 
+pub fn lineage(cluster: u64) -> Lineage {
+    Lineage::new("test", cluster)
+}
+
+/// The lineage of [`CLUSTER`], for handwritten messages.
+pub fn wire_lineage() -> Option<wire::Lineage> {
+    Some(wire::Lineage { application: "test".to_owned(), cluster: CLUSTER, epoch: 0 })
+}
+
 pub fn identity(node: u64, incarnation: u64) -> Identity {
     Identity {
-        cluster: CLUSTER,
+        lineage: lineage(CLUSTER),
         node: NodeId(node),
         incarnation: Incarnation(incarnation),
         storage_id: 0x5000 + node,
@@ -61,12 +71,8 @@ pub fn listen() -> TcpListener {
 struct NoMembers;
 
 impl MemberService for NoMembers {
-    fn members(&self) -> Vec<MemberStatus> {
-        Vec::new()
-    }
-
-    fn has_committed(&self) -> bool {
-        false
+    fn view(&self) -> Option<ClusterView> {
+        None
     }
 
     fn is_removed(&self, _: NodeId) -> bool {

@@ -11,6 +11,7 @@ pub fn node_builder() -> NodeBuilder {
 const FLAGS: SettingNames = SettingNames {
     replica: replica::SettingNames {
         name: "--name",
+        cluster_token: "--initial-cluster-token",
         initial_members: "--initial-cluster",
         advertise_peer: "--initial-advertise-peer-urls",
         join: "--join",

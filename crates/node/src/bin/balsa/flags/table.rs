@@ -160,7 +160,7 @@ pub const FLAGS: &[Flag] = &[
         "initial-cluster-token",
         Text,
         "etcd-cluster",
-        "distinguishes clusters with the same addresses",
+        "distinguishes clusters; with --join, a node joins or moves only with the token of its cluster",
     ),
     implemented("pre-vote", Bool, "true", "run a PreVote round before each election"),
     implemented(
@@ -445,7 +445,7 @@ pub const FLAGS: &[Flag] = &[
         "bootstrap-member",
         Text,
         "",
-        "name of the node that bootstraps the cluster if the nodes at all --join URLs have no data",
+        "name of the node that bootstraps a cluster of all nodes in --join, if none of them has data",
     ),
     implemented(
         "relocate",

@@ -1,0 +1,329 @@
+//! Operators' mistakes that could fork a cluster. Each must end in an error that names it, and harm
+//! no running member (docs/adr/0033-identity.md).
+
+use std::fs;
+use std::process::Command;
+
+use balsa::replica::{Replicated, ReplicatedNode};
+use proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use proto::etcdserverpb::{PutRequest, RangeRequest, SnapshotRequest};
+use raft_net::NodeReport;
+use raft_net::grpc::{Options, fetch_report};
+
+use super::harness::{CALL_TIMEOUT, STEP_TIMEOUT, TestCluster, balsa, connect};
+use super::joining::{
+    NEEDS_OPERATOR, TIMEOUTS, assert_exits, copy_directory, joining_nodes, set, start,
+    three_voters, unset, wait_for_voters, wipe,
+};
+
+const FORCED_ELSEWHERE: &str = "a new cluster was forced from another member";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_with_another_token_is_not_admitted() {
+    let mut cluster = joining_nodes(2, 1);
+    set(&mut cluster, 0, "--initial-cluster-token", "prod");
+    cluster.start_node(0).await;
+    // As in etcd, only the first start needs the flag.
+    cluster.kill_node(0);
+    unset(&mut cluster, 0, "--initial-cluster-token");
+    cluster.start_node(0).await;
+
+    set(&mut cluster, 1, "--initial-cluster-token", "staging");
+    assert_exits(&mut cluster, 1, 1, &["prod", "staging", "--initial-cluster-token"]);
+    wait_for_voters(&mut cluster, 1).await;
+
+    set(&mut cluster, 1, "--initial-cluster-token", "prod");
+    start(&mut cluster, &[1]);
+    wait_for_voters(&mut cluster, 2).await;
+}
+
+#[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+struct Counter(u64);
+
+impl Replicated for Counter {
+    type Command = u64;
+    type Reply = ();
+
+    fn apply(&mut self, amount: u64) {
+        self.0 += amount;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_application_is_kept_out_of_the_cluster_and_its_directories() {
+    let mut cluster = joining_nodes(1, 1);
+    cluster.start_node(0).await;
+    let joining = ReplicatedNode::<Counter>::builder()
+        .name("counter")
+        .data_dir(cluster.directory().join("counter"))
+        .address(cluster.peer_url(1))
+        .join([cluster.peer_url(0)]);
+    let error = joining.start().await.map(drop).expect_err("the counter must not join");
+    assert!(error.to_string().contains(r#"runs the application "balsa-kv""#), "{error}");
+    wait_for_voters(&mut cluster, 1).await;
+
+    cluster.kill_node(0);
+    let opening = ReplicatedNode::<Counter>::builder().data_dir(cluster.directory().join("n1"));
+    let error = opening.start().await.map(drop).expect_err("the counter must not start");
+    assert!(error.to_string().contains(r#"data of the application "balsa-kv""#), "{error}");
+    cluster.start_node(0).await;
+}
+
+/// The forced member has never heard of the one that returns, so it has not removed it either.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_that_is_forced_from_an_old_copy_rejects_later_members() {
+    let mut cluster = joining_nodes(2, 1);
+    cluster.start_node(0).await;
+    let cluster_id = cluster.cluster_id(0).await;
+    save_copy(&mut cluster, 0, "copy").await;
+    cluster.start_node(1).await;
+    put(&mut cluster, 1, "old").await;
+
+    cluster.kill_node(1);
+    roll_back(&mut cluster, 0, "copy");
+    force(&mut cluster, 0);
+    cluster.start_node(0).await;
+    put(&mut cluster, 0, "new").await;
+    assert_exits(&mut cluster, 1, 0, &[FORCED_ELSEWHERE, "empty data directory"]);
+
+    wipe(&mut cluster, 1);
+    cluster.start_node(1).await;
+    cluster.kill().expect("kill all nodes");
+    cluster.start_all().await;
+    assert_eq!(get(&mut cluster, 1).await, "new");
+    assert_eq!(cluster.cluster_id(1).await, cluster_id);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_second_member_cannot_be_forced() {
+    let mut cluster = TestCluster::start(4, &TIMEOUTS).await;
+    for node in [0, 2, 3] {
+        cluster.kill_node(node);
+    }
+    force(&mut cluster, 0);
+    cluster.start_node(0).await;
+    assert_exits(&mut cluster, 1, 0, &[FORCED_ELSEWHERE]);
+    force(&mut cluster, 2);
+    assert_exits(&mut cluster, 2, NEEDS_OPERATOR, &["a second cluster", FORCED_ELSEWHERE]);
+    put(&mut cluster, 0, "new").await;
+
+    // Both remember what they have learned.
+    cluster.kill_node(0);
+    for node in [1, 2] {
+        force(&mut cluster, node);
+        assert_exits(&mut cluster, node, NEEDS_OPERATOR, &["a second cluster", "delete"]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_needless_force_does_not_stop_the_majority() {
+    let mut cluster = TestCluster::start(3, &[]).await;
+    cluster.kill_node(0);
+    for node in [1, 2] {
+        cluster.process(node).pause().expect("pause the member");
+    }
+    force(&mut cluster, 0);
+    cluster.start_node(0).await;
+    for node in [1, 2] {
+        cluster.process(node).resume().expect("resume the member");
+    }
+
+    for node in [1, 2] {
+        cluster.wait_for_log(node, &["still has its quorum"]).await;
+    }
+    put(&mut cluster, 1, "majority").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_that_are_restored_without_their_list_do_not_serve() {
+    let mut cluster = three_voters(3).await;
+    put(&mut cluster, 0, "saved").await;
+    let backup = cluster.directory().join("backup");
+    fs::write(&backup, download_backup(&cluster).await).expect("write the backup");
+    for node in 0..3 {
+        wipe(&mut cluster, node);
+        let name = format!("n{}", node + 1);
+        let restored = Command::new(balsa())
+            .args(["restore", "backup", "--name", &name, "--data-dir", &name])
+            .args(["--initial-advertise-peer-urls", &cluster.peer_url(node)])
+            .current_dir(cluster.directory())
+            .output()
+            .expect("run balsa restore");
+        assert!(restored.status.success(), "{restored:?}");
+    }
+
+    start(&mut cluster, &[0]);
+    cluster.wait_for_log(0, &["restored as the only member"]).await;
+    // The first node may not look while the second is there, so only the second is sure to exit.
+    assert_exits(&mut cluster, 1, NEEDS_OPERATOR, &["a restore without --initial-cluster"]);
+    let _ = cluster.process(0).kill();
+
+    // The remedy that the error gives.
+    wipe(&mut cluster, 1);
+    wipe(&mut cluster, 2);
+    cluster.start_all().await;
+    wait_for_voters(&mut cluster, 3).await;
+    assert_eq!(get(&mut cluster, 2).await, "saved");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sole_voter_stops_when_the_cluster_that_it_should_join_returns() {
+    let mut cluster = three_voters(4).await;
+    cluster.kill().expect("kill all nodes");
+    unset(&mut cluster, 3, "--join");
+    unset(&mut cluster, 3, "--bootstrap-member");
+    cluster.start_node(3).await;
+    cluster.kill_node(3);
+    let first = cluster.peer_url(0);
+    set(&mut cluster, 3, "--join", &first);
+    cluster.start_node(3).await;
+
+    start(&mut cluster, &[0, 1, 2]);
+    assert_exits(&mut cluster, 3, NEEDS_OPERATOR, &["--join leads to another cluster"]);
+    wait_for_voters(&mut cluster, 3).await;
+}
+
+/// The second and third node announce their ids, but look for their cluster at a dead address.
+#[tokio::test(flavor = "multi_thread")]
+async fn all_nodes_of_a_bootstrap_vote_even_after_a_crash() {
+    let mut cluster = joining_nodes(3, 3);
+    for node in [1, 2] {
+        let blind = format!("{},{}", cluster.peer_url(node), cluster.peer_url(9));
+        set(&mut cluster, node, "--join", &blind);
+    }
+    start(&mut cluster, &[0, 1, 2]);
+    let address = cluster.peer_url(0).parse().expect("parse the URL");
+    let bootstrapped =
+        cluster.until("the bootstrap", STEP_TIMEOUT, async |_| {
+            match fetch_report(&Options::default(), &address).await {
+                Ok(NodeReport::Running(view)) => Ok(Some(view)),
+                _ => Ok(None),
+            }
+        });
+    let view = bootstrapped.await.expect("the first node bootstraps");
+    assert_eq!(view.membership.voters.len(), 3);
+
+    let all = [0, 1, 2].map(|node| cluster.peer_url(node)).join(",");
+    for node in [1, 2] {
+        cluster.kill_node(node);
+        set(&mut cluster, node, "--join", &all);
+    }
+    cluster.start_node(1).await;
+    put(&mut cluster, 0, "acknowledged").await;
+
+    // Now there is no leader without the vote of a node that has never had an entry.
+    cluster.kill_node(1);
+    wipe(&mut cluster, 0);
+    start(&mut cluster, &[0, 1, 2]);
+    wait_for_voters(&mut cluster, 3).await;
+    assert_eq!(get(&mut cluster, 0).await, "acknowledged");
+}
+
+/// A DNS name for all members may resolve to the node itself, like this alias of its address.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_does_not_bootstrap_on_its_own_word() {
+    let mut cluster = joining_nodes(1, 1);
+    let alias = cluster.peer_url(1);
+    let both = format!("{},{alias}", cluster.peer_url(0));
+    set(&mut cluster, 0, "--listen-peer-urls", &both);
+    for urls in [alias, both] {
+        set(&mut cluster, 0, "--join", &urls);
+        assert_exits(&mut cluster, 0, 1, &["--join needs one URL for each node"]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_on_a_rolled_back_volume_stops_for_good() {
+    let mut cluster = joining_nodes(3, 1);
+    // The first node leads throughout. Another leader would not know what was acknowledged.
+    for node in 0..3 {
+        cluster.process(node).spec_mut().args.push("--election-timeout=5000".into());
+    }
+    cluster.start_all().await;
+    save_copy(&mut cluster, 1, "copy").await;
+    // Without the third member, the leader needs the second one's acknowledgement.
+    cluster.process(2).pause().expect("pause the member");
+    put(&mut cluster, 0, "acknowledged").await;
+    cluster.process(2).resume().expect("resume the member");
+
+    roll_back(&mut cluster, 1, "copy");
+    assert_exits(&mut cluster, 1, NEEDS_OPERATOR, &["was rolled back", "replace the member"]);
+    put(&mut cluster, 0, "later").await;
+
+    cluster.kill().expect("kill all nodes");
+    assert_exits(&mut cluster, 1, NEEDS_OPERATOR, &["was rolled back"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_clone_never_takes_the_place_of_its_original() {
+    let mut cluster = three_voters(4).await;
+    let members = wait_for_voters(&mut cluster, 3).await;
+    save_copy(&mut cluster, 2, "n4").await;
+    set(&mut cluster, 3, "--name", "n3");
+    unset(&mut cluster, 3, "--bootstrap-member");
+    unset(&mut cluster, 3, "--join");
+    assert_exits(&mut cluster, 3, NEEDS_OPERATOR, &["is a copy", "restore a backup"]);
+
+    // While the original reboots, the clone looks only at its own installation, and finds nobody.
+    cluster.kill_node(2);
+    let elsewhere = cluster.peer_url(4);
+    set(&mut cluster, 3, "--join", &elsewhere);
+    start(&mut cluster, &[3]);
+    cluster.wait_for_log(3, &["waiting to join", &elsewhere, "connection refused"]).await;
+    cluster.kill_node(3);
+    cluster.start_node(2).await;
+    assert_eq!(wait_for_voters(&mut cluster, 3).await, members);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rebuilt_machine_with_a_new_name_replaces_the_member_at_its_address() {
+    let mut cluster = three_voters(3).await;
+    wipe(&mut cluster, 2);
+    set(&mut cluster, 2, "--name", "rebuilt");
+    start(&mut cluster, &[2]);
+    let members = wait_for_voters(&mut cluster, 3).await;
+    assert!(members.iter().all(|member| member.name != "n3"), "{members:?}");
+}
+
+fn force(cluster: &mut TestCluster, node: usize) {
+    cluster.process(node).spec_mut().env.push(("ETCD_FORCE_NEW_CLUSTER".into(), "true".into()));
+}
+
+/// Copies a node's directory as a crash leaves it, and starts the node again.
+async fn save_copy(cluster: &mut TestCluster, node: usize, to: &str) {
+    cluster.kill_node(node);
+    copy_directory(cluster, &format!("n{}", node + 1), to);
+    cluster.start_node(node).await;
+}
+
+fn roll_back(cluster: &mut TestCluster, node: usize, copy: &str) {
+    wipe(cluster, node);
+    copy_directory(cluster, copy, &format!("n{}", node + 1));
+}
+
+async fn put(cluster: &mut TestCluster, node: usize, value: &'static str) {
+    let put = PutRequest { key: "key".into(), value: value.into(), ..PutRequest::default() };
+    let done = cluster.until("a put", STEP_TIMEOUT, async |cluster| {
+        cluster.connection(node).put(put.clone(), CALL_TIMEOUT).await.map(Some)
+    });
+    done.await.expect("the put is acknowledged");
+}
+
+async fn get(cluster: &mut TestCluster, node: usize) -> bytes::Bytes {
+    let get = RangeRequest { key: "key".into(), ..RangeRequest::default() };
+    let found = cluster.until("a get", STEP_TIMEOUT, async |cluster| {
+        cluster.connection(node).range(get.clone(), CALL_TIMEOUT).await.map(Some)
+    });
+    found.await.expect("the get succeeds").kvs.pop().expect("the key exists").value
+}
+
+async fn download_backup(cluster: &TestCluster) -> Vec<u8> {
+    let mut client = MaintenanceClient::new(connect(&cluster.endpoints()[0]).await);
+    let mut chunks =
+        client.snapshot(SnapshotRequest {}).await.expect("begin a backup").into_inner();
+    let mut backup = Vec::new();
+    while let Some(chunk) = chunks.message().await.expect("receive the backup") {
+        backup.extend_from_slice(&chunk.blob);
+    }
+    backup
+}

@@ -1,0 +1,144 @@
+//! Which history a log belongs to (docs/adr/0033-identity.md).
+//!
+//! Raft takes two entries with the same index and term to be the same entry (Log Matching, Raft
+//! paper, section 5.3). That holds only within one history. Two clusters both have an entry 7 of
+//! term 2, and so may a forced cluster and the cluster that it has left behind:
+//!
+//! ```text
+//!   epoch 0      1 2 3 4 5 6 7 8      the lost majority
+//!                        └─ 6 7 8 9   epoch 1, forced from a member that had 5 entries
+//! ```
+//!
+//! So nodes compare their [`Lineage`] before they exchange anything.
+
+use std::fmt;
+
+use crate::handshake::HandshakeError;
+
+/// Identifies one history of one cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Lineage {
+    /// What the entries mean.
+    pub application: Application,
+    /// The cluster id, which clients see too.
+    pub cluster: u64,
+    /// Changes whenever a new cluster is forced.
+    pub epoch: Epoch,
+}
+
+impl Lineage {
+    /// The lineage of a cluster that was never forced.
+    pub fn new(application: &str, cluster: u64) -> Lineage {
+        Lineage { application: Application::new(application), cluster, epoch: Epoch::FIRST }
+    }
+
+    /// Checks that a peer's log has the same history.
+    ///
+    /// # Errors
+    ///
+    /// The first part that differs.
+    pub fn check(&self, peer: &Lineage) -> Result<(), HandshakeError> {
+        if peer.application != self.application {
+            Err(HandshakeError::Application { expected: self.application, found: peer.application })
+        } else if peer.cluster != self.cluster {
+            Err(HandshakeError::Cluster { expected: self.cluster, found: peer.cluster })
+        } else if peer.epoch != self.epoch {
+            Err(HandshakeError::Epoch { expected: self.epoch, found: peer.epoch })
+        } else {
+            Ok(())
+        }
+    }
+}
+
+/// The name of a replicated state machine.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Application([u8; Application::MAX_BYTES]);
+
+impl Application {
+    /// How much of a name is significant.
+    pub const MAX_BYTES: usize = 32;
+
+    /// Truncates the name to [`Application::MAX_BYTES`], and replaces every byte that is not
+    /// printable ASCII with `_`, so that a peer's name can be logged as it is.
+    pub fn new(name: &str) -> Application {
+        let mut padded = [0; Application::MAX_BYTES];
+        for (slot, byte) in padded.iter_mut().zip(name.bytes()) {
+            *slot = if byte.is_ascii_graphic() { byte } else { b'_' };
+        }
+        Application(padded)
+    }
+}
+
+impl fmt::Display for Application {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(String::from_utf8_lossy(&self.0).trim_end_matches('\0'))
+    }
+}
+
+impl fmt::Debug for Application {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "\"{self}\"")
+    }
+}
+
+/// Distinguishes the histories that share a cluster id.
+///
+/// The upper 16 bits count the forces, which shows which of two histories was abandoned. The rest
+/// is random, so that two members that were forced independently reject each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Epoch(pub u64);
+
+impl Epoch {
+    /// The epoch of a new cluster.
+    pub const FIRST: Epoch = Epoch(0);
+
+    const RANDOM_BITS: u32 = 48;
+    const RANDOM_MASK: u64 = (1 << Epoch::RANDOM_BITS) - 1;
+
+    /// The epoch of a cluster that is forced from this one.
+    pub fn next(self, random: u64) -> Epoch {
+        let forces = u64::from(self.forces().saturating_add(1));
+        Epoch((forces << Epoch::RANDOM_BITS) | (random & Epoch::RANDOM_MASK))
+    }
+
+    /// Whether this epoch is the result of more forces than `other`.
+    pub fn supersedes(self, other: Epoch) -> bool {
+        self.forces() > other.forces()
+    }
+
+    fn forces(self) -> u16 {
+        (self.0 >> Epoch::RANDOM_BITS) as u16
+    }
+}
+
+impl fmt::Display for Epoch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if *self == Epoch::FIRST {
+            return f.write_str("0");
+        }
+        write!(f, "{}-{:012x}", self.forces(), self.0 & Epoch::RANDOM_MASK)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn independent_forces_differ_and_neither_supersedes_the_other() {
+        let one = Epoch::FIRST.next(0);
+        let other = Epoch::FIRST.next(u64::MAX);
+        assert_ne!(one, other);
+        assert!(!one.supersedes(other) && !other.supersedes(one));
+        assert!(one.supersedes(Epoch::FIRST) && one.next(0).supersedes(other));
+        assert_eq!(other.to_string(), "1-ffffffffffff");
+    }
+
+    #[test]
+    fn any_name_survives_being_printed() {
+        for name in ["", "counter", "two\nlines\0", &"é".repeat(40)] {
+            let application = Application::new(name);
+            assert_eq!(Application::new(&application.to_string()), application);
+        }
+    }
+}

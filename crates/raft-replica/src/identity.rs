@@ -1,0 +1,252 @@
+//! What a data directory records about its place in a cluster, besides the ids in its log
+//! (docs/adr/0033-identity.md). Each of these is a small text file:
+//!
+//! | File | Exists | Holds |
+//! |---|---|---|
+//! | `newcomer` | while an empty node waits for its cluster | the member id that it has announced |
+//! | `cluster` | from the first start | the [`ClusterRecord`] |
+//! | `dismissed` | once the member must not run again | why |
+
+use std::path::{Path, PathBuf};
+
+use raft_core::{NodeId, StopReason};
+use raft_net::{Application, ClusterView, Epoch, Lineage};
+use raft_storage::StorageError;
+
+use crate::directory::{note_path, read_note, remove_note, write_note};
+use crate::error::StartError;
+use crate::membership::short_hash;
+use crate::settings::Settings;
+use crate::start::random;
+
+const NEWCOMER: &str = "newcomer";
+const CLUSTER: &str = "cluster";
+const DISMISSED: &str = "dismissed";
+
+/// The reasons for which a member must not run again, as they are written in [`DISMISSED`].
+const DISMISSALS: [(StopReason, &str); 3] = [
+    (StopReason::Removed, "removed\n"),
+    (StopReason::Superseded, "superseded\n"),
+    (StopReason::RolledBack, "rolled back\n"),
+];
+
+/// The facts about a member's cluster that are not in the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClusterRecord {
+    /// What the cluster replicates.
+    pub application: Application,
+    /// The epoch of the member's log.
+    pub epoch: Epoch,
+    /// The token that a node must present to join or move. As in etcd, a member needs the setting
+    /// only at its first start.
+    pub token: String,
+    /// Whether another node has bootstrapped the cluster with this one as a voter. An election may
+    /// then need its vote before it has received any entry.
+    pub(crate) is_initial_voter: bool,
+    pub(crate) force: Force,
+}
+
+/// The progress of [`Builder::force_new_cluster`](crate::Builder::force_new_cluster).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Force {
+    /// The last start did not have the setting.
+    Off,
+    /// The epoch is new, but the log may still have the other members.
+    Begun,
+    /// The setting has taken effect.
+    Done,
+}
+
+impl ClusterRecord {
+    /// Reads the record of a data directory; `None` if no node has started on it.
+    ///
+    /// # Errors
+    ///
+    /// If the file is corrupt or cannot be read.
+    pub fn read(data_dir: &Path) -> Result<Option<ClusterRecord>, StorageError> {
+        let Some(text) = read_note(data_dir, CLUSTER)? else { return Ok(None) };
+        ClusterRecord::decode(&text).map(Some).ok_or_else(|| corrupt(data_dir, CLUSTER))
+    }
+
+    /// The record of a new cluster.
+    pub(crate) fn new(settings: &Settings) -> ClusterRecord {
+        ClusterRecord {
+            application: settings.application,
+            epoch: Epoch::FIRST,
+            token: settings.token.clone(),
+            is_initial_voter: false,
+            force: Force::Off,
+        }
+    }
+
+    /// The record of a node that joins this cluster.
+    pub(crate) fn joining(cluster: &ClusterView) -> ClusterRecord {
+        ClusterRecord {
+            application: cluster.lineage.application,
+            epoch: cluster.lineage.epoch,
+            token: cluster.token.clone(),
+            is_initial_voter: false,
+            force: Force::Off,
+        }
+    }
+
+    /// The record of a directory that has a log, unless it belongs to another application.
+    pub(crate) fn load(settings: &Settings) -> Result<ClusterRecord, StartError> {
+        let record = ClusterRecord::read(&settings.data_dir)?;
+        let record = record.unwrap_or_else(|| ClusterRecord::new(settings));
+        if record.application != settings.application {
+            return Err(StartError::Config(format!(
+                "{} holds the data of the application {:?}, but this is {:?}: use another data \
+                 directory. A program that was only renamed keeps its name with \
+                 `Builder::application`",
+                settings.data_dir.display(),
+                record.application,
+                settings.application
+            )));
+        }
+        Ok(record)
+    }
+
+    /// Durably writes the record, if it has changed.
+    pub(crate) fn save(&self, data_dir: &Path) -> Result<(), StorageError> {
+        let text = self.encode();
+        if read_note(data_dir, CLUSTER)?.as_ref() == Some(&text) {
+            return Ok(());
+        }
+        write_note(data_dir, CLUSTER, &text)
+    }
+
+    pub(crate) fn lineage(&self, cluster: u64) -> Lineage {
+        Lineage { application: self.application, cluster, epoch: self.epoch }
+    }
+
+    /// The token comes last, since it may contain line breaks. Without the checksum, a damaged
+    /// epoch could tell other members that they were left behind.
+    fn encode(&self) -> String {
+        let force = match self.force {
+            Force::Off => "off",
+            Force::Begun => "begun",
+            Force::Done => "done",
+        };
+        let body = format!(
+            "application {}\nepoch {:x}\ninitial-voter {}\nforce {force}\ntoken {}\n",
+            self.application, self.epoch.0, self.is_initial_voter, self.token
+        );
+        format!("checksum {:016x}\n{body}", short_hash([body.as_bytes()].into_iter()))
+    }
+
+    fn decode(text: &str) -> Option<ClusterRecord> {
+        let mut lines = text.strip_suffix('\n')?.splitn(6, '\n').skip(1);
+        let mut value = || lines.next()?.split_once(' ').map(|(_name, value)| value);
+        let record = ClusterRecord {
+            application: Application::new(value()?),
+            epoch: Epoch(u64::from_str_radix(value()?, 16).ok()?),
+            is_initial_voter: value()?.parse().ok()?,
+            force: match value()? {
+                "begun" => Force::Begun,
+                "done" => Force::Done,
+                _ => Force::Off,
+            },
+            token: value()?.to_owned(),
+        };
+        // This compares the checksum and the names too.
+        (record.encode() == text).then_some(record)
+    }
+}
+
+/// Why the member of a data directory must not run again; `None` if it may.
+///
+/// # Errors
+///
+/// If the file is corrupt or cannot be read.
+pub fn dismissal(data_dir: &Path) -> Result<Option<StopReason>, StorageError> {
+    let Some(text) = read_note(data_dir, DISMISSED)? else { return Ok(None) };
+    match DISMISSALS.into_iter().find(|(_, written)| *written == text) {
+        Some((reason, _)) => Ok(Some(reason)),
+        None => Err(corrupt(data_dir, DISMISSED)),
+    }
+}
+
+/// The file that holds a [`dismissal`].
+pub(crate) fn dismissal_path(data_dir: &Path) -> PathBuf {
+    note_path(data_dir, DISMISSED)
+}
+
+/// Keeps the member from starting again, if the reason is permanent. A supervisor would otherwise
+/// restart it until the node that knows better happens to be unreachable.
+pub(crate) fn record_dismissal(data_dir: &Path, reason: &StopReason) -> Result<(), StorageError> {
+    match DISMISSALS.iter().find(|(permanent, _)| permanent == reason) {
+        Some((_, text)) => write_note(data_dir, DISMISSED, text),
+        None => Ok(()),
+    }
+}
+
+/// The member id of a node with an empty directory. It survives a restart, since another node may
+/// already have made it a voter. A copy of the directory under another name gets its own id.
+pub(crate) fn newcomer_id(settings: &Settings) -> Result<NodeId, StartError> {
+    let new_id = NodeId(random()?.max(1));
+    if !settings.has_log_in_data_dir() {
+        return Ok(new_id);
+    }
+
+    let suffix = format!(" {}\n", settings.name);
+    let text = read_note(&settings.data_dir, NEWCOMER)?.unwrap_or_default();
+    if let Some(Ok(id)) = text.strip_suffix(&suffix).map(|id| u64::from_str_radix(id, 16)) {
+        return Ok(NodeId(id));
+    }
+    write_note(&settings.data_dir, NEWCOMER, &format!("{new_id:x}{suffix}"))?;
+    Ok(new_id)
+}
+
+/// Prepares a directory for the log of a new member.
+pub(crate) fn begin_member(data_dir: &Path, record: &ClusterRecord) -> Result<(), StorageError> {
+    remove_if_present(data_dir, DISMISSED)?;
+    record.save(data_dir)
+}
+
+/// Leaves the member id to the log, so that a node that loses its log loses its id too.
+pub(crate) fn forget_newcomer_id(data_dir: &Path) -> Result<(), StorageError> {
+    remove_if_present(data_dir, NEWCOMER)
+}
+
+fn remove_if_present(data_dir: &Path, name: &str) -> Result<(), StorageError> {
+    match read_note(data_dir, name)? {
+        Some(_) => remove_note(data_dir, name),
+        None => Ok(()),
+    }
+}
+
+fn corrupt(data_dir: &Path, name: &str) -> StorageError {
+    StorageError::Corrupt {
+        file: note_path(data_dir, name).display().to_string(),
+        offset: 0,
+        index: None,
+        what: "its contents are invalid".to_owned(),
+        advice: StorageError::REPLACE_MEMBER,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_is_read_back_unless_it_is_damaged() {
+        let record = ClusterRecord {
+            application: Application::new("counter"),
+            epoch: Epoch::FIRST.next(77),
+            token: "two\nlines ".to_owned(),
+            is_initial_voter: true,
+            force: Force::Begun,
+        };
+        let text = record.encode();
+        assert_eq!(ClusterRecord::decode(&text), Some(record));
+
+        for at in 0..text.len() {
+            let mut damaged = text.clone().into_bytes();
+            damaged[at] ^= 1;
+            assert_eq!(ClusterRecord::decode(&String::from_utf8_lossy(&damaged)), None);
+            assert_eq!(ClusterRecord::decode(&text[..at]), None);
+        }
+    }
+}

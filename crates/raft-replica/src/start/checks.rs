@@ -1,0 +1,156 @@
+//! The checks of an existing data directory, before its node asks a leader for anything. They catch
+//! a member that was dismissed, a restore with the wrong members, and a copy of a running member.
+
+use raft_core::{Index, Membership, NodeId, StopReason};
+use raft_net::grpc::check_lost_data_directory;
+use raft_net::{ClusterView, Identity};
+use raft_storage::RecoveredLog;
+use tokio::runtime::Handle;
+
+use super::sole_voter::SoleVoterCheck;
+use crate::directory;
+use crate::error::StartError;
+use crate::identity::{self, ClusterRecord};
+use crate::membership::{self, InitialMember};
+use crate::settings::Settings;
+
+/// Runs all checks. The peer port must not be bound.
+pub async fn check_directory(
+    runtime: &Handle,
+    settings: &Settings,
+    identity: Identity,
+    record: &ClusterRecord,
+    recovered: &RecoveredLog,
+) -> Result<(), StartError> {
+    let membership = recovered.log.membership();
+    let log_end = recovered.log.last().index;
+    // A directory without entries may be cleared instead.
+    if log_end > Index::ZERO {
+        check_not_dismissed(settings)?;
+    }
+    let is_restored =
+        settings.has_log_in_data_dir() && directory::is_just_restored(&settings.data_dir)?;
+    if is_restored {
+        check_restored_members(settings, membership, identity.node)?;
+    }
+
+    // A force takes a new epoch, and has its own checks.
+    if !record.will_force(settings) {
+        check_is_no_copy(runtime, settings, identity, membership).await?;
+        if let Some(check) = SoleVoterCheck::new(settings, membership, identity.node) {
+            let own = ClusterView {
+                lineage: identity.lineage,
+                token: record.token.clone(),
+                responder: identity.node,
+                commit: recovered.committed.min(log_end),
+                membership: membership.clone(),
+                membership_index: recovered.log.membership_index(),
+                members: Vec::new(),
+            };
+            check.before_start(runtime, settings, own, log_end, is_restored).await?;
+        }
+    }
+
+    if is_restored {
+        directory::use_restored(&settings.data_dir)?;
+    }
+    Ok(())
+}
+
+/// Fails if an earlier run has learned that the member must not run again.
+pub fn check_not_dismissed(settings: &Settings) -> Result<(), StartError> {
+    if settings.has_log_in_data_dir()
+        && let Some(reason) = identity::dismissal(&settings.data_dir)?
+    {
+        return Err(dismissed(settings, reason));
+    }
+    Ok(())
+}
+
+/// Records that the member must not run again, and returns the error for this start.
+pub fn dismiss(settings: &Settings, reason: StopReason) -> StartError {
+    match identity::record_dismissal(&settings.data_dir, &reason) {
+        Ok(()) => dismissed(settings, reason),
+        Err(error) => error.into(),
+    }
+}
+
+fn dismissed(settings: &Settings, reason: StopReason) -> StartError {
+    let error =
+        StartError::Dismissed { reason, record: identity::dismissal_path(&settings.data_dir) };
+    if settings.forces_new_cluster {
+        let setting = settings.names.force_new_cluster;
+        return StartError::NotForced(format!(
+            "{setting} would create a second cluster, since {error}"
+        ));
+    }
+    error
+}
+
+/// This node does not listen yet, so whatever responds as its member is another process.
+async fn check_is_no_copy(
+    runtime: &Handle,
+    settings: &Settings,
+    identity: Identity,
+    membership: &Membership,
+) -> Result<(), StartError> {
+    // Unrelated single nodes with the default settings have the same ids, and never meet.
+    let is_alone = membership.members.len() < 2 && settings.join_urls.is_empty();
+    if is_alone || settings.transport.is_some() {
+        return Ok(());
+    }
+
+    let recorded = membership::members(membership).remove(&identity.node);
+    let mut urls = recorded.map(|own| own.peer_urls).unwrap_or_default();
+    urls.extend(settings.advertised.iter().cloned());
+    urls.sort();
+    urls.dedup();
+    let addresses: Vec<_> = urls.iter().filter_map(|url| url.parse().ok()).collect();
+    let options = settings.peer_options.clone();
+    let responds = runtime.spawn(async move {
+        check_lost_data_directory(&identity, &options, identity.node, &addresses).await.is_ok()
+    });
+    if responds.await.unwrap_or(false) {
+        return Err(StartError::NotAdmitted(format!(
+            "{} is a copy of the directory of member {:x}, which is running: start with an empty \
+             directory to add a member, or restore a backup to make a second cluster",
+            settings.data_dir.display(),
+            identity.node
+        )));
+    }
+    Ok(())
+}
+
+/// Rejects the first start of a restored directory if the settings list different members than the
+/// restore did. Later starts ignore these settings, since members change. Without this check, three
+/// directories restored without the initial members would run as three clusters.
+fn check_restored_members(
+    settings: &Settings,
+    restored: &Membership,
+    own: NodeId,
+) -> Result<(), StartError> {
+    let restored = membership::members(restored);
+    let given =
+        membership::members(&membership::bootstrap(&settings.initial_members, "").membership);
+    let is_same = given.len() == restored.len()
+        && given
+            .values()
+            .all(|initial_member| restored.values().any(|other| other == initial_member))
+        && restored.get(&own).is_some_and(|own| own.name == settings.name);
+    // A single initial member is the default, for a start without a list of members.
+    if given.len() == 1 || is_same {
+        return Ok(());
+    }
+    let describe = |initial_member: &InitialMember| {
+        format!("{}={}", initial_member.name, initial_member.peer_urls.join(","))
+    };
+    Err(StartError::Config(format!(
+        "{} was restored for the member {} of {}, but {} and {} do not match: correct them, or \
+         delete the directory and restore it with these settings",
+        settings.data_dir.display(),
+        restored.get(&own).map_or("", |own| &own.name),
+        restored.values().map(describe).collect::<Vec<_>>().join(","),
+        settings.names.name,
+        settings.names.initial_members
+    )))
+}

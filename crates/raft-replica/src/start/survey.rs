@@ -1,0 +1,125 @@
+//! How nodes find out about each other before their replicas start: each asks the others to
+//! describe themselves, and describes itself on a [`WaitingPort`] meanwhile.
+
+use std::collections::BTreeSet;
+use std::fmt::{self, Display};
+use std::time::{Duration, Instant};
+
+use raft_driver::join::Probe;
+use raft_net::grpc::{DialError, Options, WaitingPort, fetch_report};
+use raft_net::{NodeReport, PeerAddress};
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+
+use super::PeerSockets;
+use crate::error::StartError;
+use crate::settings::Settings;
+
+/// How often a node logs that it is still waiting for the same reason.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// What was found at a list of URLs. It is displayed with the result for each.
+pub struct Survey {
+    /// One for each valid URL, in no particular order.
+    pub probes: Vec<Probe>,
+    results: BTreeSet<String>,
+}
+
+impl Survey {
+    /// Probes all URLs concurrently.
+    pub async fn take(runtime: &Handle, options: &Options, urls: &[String]) -> Survey {
+        let mut probes = JoinSet::new();
+        for address in urls.iter().filter_map(|url| url.parse::<PeerAddress>().ok()) {
+            let options = options.clone();
+            let probe = async move {
+                let response = fetch_report(&options, &address).await;
+                let result = format!("{}: {}", address.url(), describe(&response));
+                (response.ok(), result)
+            };
+            probes.spawn_on(probe, runtime);
+        }
+
+        let mut survey = Survey { probes: Vec::new(), results: BTreeSet::new() };
+        while let Some(finished) = probes.join_next().await {
+            // A task is cancelled if the node shuts down.
+            let (probe, result) = finished.unwrap_or_else(|error| (None, error.to_string()));
+            survey.probes.push(probe);
+            survey.results.insert(result);
+        }
+        survey
+    }
+
+    /// The reports of the nodes that have responded.
+    pub fn reports(&self) -> impl Iterator<Item = &NodeReport> {
+        self.probes.iter().flatten()
+    }
+}
+
+impl Display for Survey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&Vec::from_iter(self.results.iter().cloned()).join("; "))
+    }
+}
+
+fn describe(response: &Result<NodeReport, DialError>) -> String {
+    match response {
+        Ok(NodeReport::Empty(node)) => format!("{:?} has no data yet", node.name),
+        Ok(NodeReport::Waiting(view) | NodeReport::Running(view)) => {
+            format!("cluster {:x} in epoch {}", view.lineage.cluster, view.lineage.epoch)
+        }
+        Err(DialError::Unreachable(why)) if why.starts_with("Unimplemented") => {
+            "this is not a peer port (2380 by default)".to_owned()
+        }
+        Err(error) => error.to_string(),
+    }
+}
+
+/// Responds to the surveys of other nodes with `report`, until the port is closed.
+pub fn respond_with(
+    runtime: &Handle,
+    settings: &Settings,
+    report: NodeReport,
+) -> Result<WaitingPort, StartError> {
+    let port = WaitingPort::new(report);
+    // The node would reach itself at such a URL, and never the others.
+    if !may_share_join_url(settings) {
+        let options = &settings.peer_options;
+        let serve = |socket| port.serve(socket, options, runtime);
+        PeerSockets::bind(settings)?.listen(options.tls.as_ref(), runtime, serve)?;
+    }
+    Ok(port)
+}
+
+/// Whether the only URL for joining may be a DNS name for all members, this one included.
+pub fn may_share_join_url(settings: &Settings) -> bool {
+    matches!(&settings.join_urls[..], [url] if !settings.advertised.contains(url))
+}
+
+/// The time between two attempts of a node that waits for its cluster.
+pub fn poll_interval(election_timeout: Duration) -> Duration {
+    election_timeout / 4
+}
+
+/// Logs why a node waits, when the reason changes and at intervals.
+#[derive(Default)]
+pub struct WaitLog {
+    last: Option<(String, Instant)>,
+    /// Whether the last call wrote a line.
+    pub is_fresh: bool,
+}
+
+impl WaitLog {
+    pub fn waits(&mut self, why: impl Display) {
+        let why = why.to_string();
+        let is_stale = |(last, at): &(_, Instant)| *last != why || at.elapsed() >= LOG_INTERVAL;
+        self.is_fresh = self.last.as_ref().is_none_or(is_stale);
+        if self.is_fresh {
+            tracing::info!(why, "waiting to join the cluster");
+            self.last = Some((why, Instant::now()));
+        }
+    }
+
+    pub fn has_waited(&self) -> bool {
+        self.last.is_some()
+    }
+}
