@@ -12,9 +12,11 @@ x-member: &member
   security_opt: [no-new-privileges]
   environment:
     ETCD_LISTEN_PEER_URLS: http://0.0.0.0:2380
-    # A member with an empty volume joins the others. If all are empty, n1 bootstraps the cluster.
+    # A member with an empty volume joins the others. If all are empty, n1 makes all three voters.
     ETCD_JOIN: http://n1:2380,http://n2:2380,http://n3:2380
     ETCD_BOOTSTRAP_MEMBER: n1
+    # Keeps out the nodes of other projects.
+    ETCD_INITIAL_CLUSTER_TOKEN: ${COMPOSE_PROJECT_NAME:-balsa}
     ETCD_AUTO_COMPACTION_RETENTION: 1h
     ETCD_METRICS: extensive
     ETCD_ENABLE_DISTRIBUTED_TRACING: "true"

@@ -32,6 +32,8 @@ metadata:
 data:
   ETCD_JOIN: {{ join "," $peers }}
   ETCD_BOOTSTRAP_MEMBER: {{ $name }}-0
+  # Keeps out the pods of other installations.
+  ETCD_INITIAL_CLUSTER_TOKEN: {{ .Release.Namespace }}/{{ $name }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
