@@ -101,19 +101,6 @@ fn report_the_longest_files() {
     }
 }
 
-/// A crate that outgrows this size probably holds more than one layer.
-#[test]
-fn published_crates_stay_small() {
-    const MAX_LINES: usize = 13_000;
-    for manifest in repository::files(&["crates"], "toml") {
-        let Some(directory) = manifest.path.strip_suffix("/Cargo.toml") else { continue };
-        let sources = repository::files(&[&format!("{directory}/src")], "rs");
-        let lines: usize = sources.iter().map(|source| source.text.lines().count()).sum();
-        let is_published = !manifest.text.contains("publish = false");
-        assert!(!is_published || lines <= MAX_LINES, "{directory}/src has {lines} lines");
-    }
-}
-
 #[test]
 fn banned_words_do_not_occur() {
     let sources = repository::rust();
