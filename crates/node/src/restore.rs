@@ -12,6 +12,7 @@ use kv_statemachine::backup::{BackupError, EtcdMember, Imported, import};
 use raft_core::{HardState, NodeId};
 use raft_replica::StartError;
 use raft_replica::directory::{self, Owner};
+use raft_replica::identity::ClusterRecord;
 use raft_replica::membership::restored_cluster_id;
 use raft_storage::{LogWrite, RawStateMachine, StorageError};
 
@@ -135,6 +136,7 @@ impl NodeBuilder {
 
         let view = machine.reader().view();
         let cluster = restored_cluster_id(owner.cluster, view.state_hash()?.0);
+        ClusterRecord::new(settings).save(data_dir)?;
         let (mut log, _) = directory::open_log(data_dir, &Owner { cluster, ..owner }, seed)?;
         let hard_state = HardState { term: covered.position.term, vote: None };
         log.write(&[LogWrite::HardState(hard_state), LogWrite::Reset(covered)])?;

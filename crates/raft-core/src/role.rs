@@ -16,7 +16,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::effect::{Effects, Ignored, Rejection, RoleName};
+use crate::effect::{Effect, Effects, Ignored, Rejection, RoleName, StopReason};
 use crate::invariant::invariant;
 use crate::leader::Leader;
 use crate::raft::Raft;
@@ -110,6 +110,10 @@ impl Raft {
         incarnation: Incarnation,
         fx: &mut Effects,
     ) -> bool {
+        if self.has_missed_own_change(from) {
+            fx.push(Effect::Stop(StopReason::RolledBack));
+            return false;
+        }
         match &mut self.role {
             Role::Leader(_) => {
                 self.ignore(from, Ignored::SecondLeader, fx);

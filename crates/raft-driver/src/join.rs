@@ -143,8 +143,10 @@ fn compare<'a>(node: &Newcomer, application: Application, token: &'a str) -> Opt
 pub enum Conflict {
     /// The other node belongs to another cluster.
     OtherCluster,
-    /// The other node belongs to a cluster that was forced without this one.
-    ForcedElsewhere,
+    /// The other node belongs to a cluster that was forced later, without this one.
+    Superseded,
+    /// Both nodes were forced, independently.
+    ForcedTwice,
     /// The other node knows a later state of the same cluster.
     Outdated,
 }
@@ -155,8 +157,9 @@ pub fn find_conflict(own: &ClusterView, log_end: Index, other: &ClusterView) -> 
     match own.lineage.check(&other.lineage) {
         Ok(()) => {}
         Err(HandshakeError::Cluster { .. }) => return Some(Conflict::OtherCluster),
+        Err(error) if error.is_superseded() => return Some(Conflict::Superseded),
         Err(HandshakeError::Epoch { expected, found }) if !expected.supersedes(found) => {
-            return Some(Conflict::ForcedElsewhere);
+            return Some(Conflict::ForcedTwice);
         }
         // Another application cannot serve this one's clients, and an earlier epoch was abandoned.
         Err(_) => return None,
@@ -222,12 +225,12 @@ pub fn decide(request: &JoinRequest, context: Bytes, cluster: Cluster<'_>) -> De
 impl Cluster<'_> {
     /// Adds a node as a learner, in place of its former self if there is one.
     fn add(&self, request: &JoinRequest, context: Bytes) -> Result<Vec<Step>, JoinStatus> {
-        self.check_token(request)?;
         // No leader of this cluster has sent the node its entries, but they would pass for the
         // cluster's own wherever index and term agree.
         if request.log_end != Some(Index::ZERO) {
             return Err(JoinStatus::UnknownMember);
         }
+        self.check_token(request)?;
         self.check_urls_are_free(request)?;
 
         // A node with a known name replaces that member, and another member at its address may be
@@ -375,6 +378,9 @@ impl Joiner {
             JoinStatus::Voter => Next::Done,
             JoinStatus::Learner => Next::Run,
             JoinStatus::NotLeader | JoinStatus::Busy if self.may_run_unconfirmed => Next::Run,
+            // Within one lineage, a leader that has never heard of a member has lost entries. It
+            // stops once the other members have elected their own leader.
+            JoinStatus::UnknownMember if self.may_run_unconfirmed => Next::Run,
             JoinStatus::NotLeader
             | JoinStatus::Busy
             | JoinStatus::NoQuorum

@@ -280,8 +280,8 @@ impl fmt::Display for JoinStatus {
                  this is the wrong cluster"
             }
             JoinStatus::UnknownMember => {
-                "the data directory holds entries of a member that this cluster has never had; to \
-                 join as a new member, empty it"
+                "the data directory holds entries of a member that the leader has never had; \
+                 unless the leader runs on an outdated copy, empty it to join as a new member"
             }
             JoinStatus::RolledBack => {
                 "the data directory is an outdated copy, which lacks entries that its member has \

@@ -359,7 +359,8 @@ impl<S> Builder<S> {
     ///
     /// A member must not restart with an empty log store, since its votes would be lost. With the
     /// log in the data directory, the other members detect this and reject the member; with a
-    /// custom store they cannot.
+    /// custom store they cannot. The epoch of a [forced](Builder::force_new_cluster) cluster is kept in
+    /// the data directory, and a new member with a custom store cannot join such a cluster.
     pub fn log_store(mut self, store: impl LogStore + 'static) -> Self {
         self.settings.log = LogLocation::Custom(Some(Box::new(store)));
         self

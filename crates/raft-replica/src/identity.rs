@@ -4,7 +4,7 @@
 //! | File | Exists | Holds |
 //! |---|---|---|
 //! | `newcomer` | while an empty node waits for its cluster | the member id that it has announced |
-//! | `cluster` | from the first start | the [`ClusterRecord`] |
+//! | `cluster` | as long as the log | the [`ClusterRecord`] |
 //! | `dismissed` | once the member must not run again | why |
 
 use std::path::{Path, PathBuf};
@@ -13,10 +13,10 @@ use raft_core::{NodeId, StopReason};
 use raft_net::{Application, ClusterView, Epoch, Lineage};
 use raft_storage::StorageError;
 
-use crate::directory::{note_path, read_note, remove_note, write_note};
+use crate::directory::{is_just_restored, note_path, read_note, remove_note, write_note};
 use crate::error::StartError;
 use crate::membership::short_hash;
-use crate::settings::Settings;
+use crate::settings::{DEFAULT_TOKEN, Settings};
 use crate::start::random;
 
 const NEWCOMER: &str = "newcomer";
@@ -44,6 +44,11 @@ pub struct ClusterRecord {
     /// then need its vote before it has received any entry.
     pub(crate) is_initial_voter: bool,
     pub(crate) force: Force,
+    /// The peer URLs of the members that a force of this member has removed.
+    pub(crate) abandoned_urls: Vec<String>,
+    /// The epoch of a cluster that was forced although this member kept its quorum, or else
+    /// [`Epoch::FIRST`].
+    pub(crate) outlived: Epoch,
 }
 
 /// The progress of [`Builder::force_new_cluster`](crate::Builder::force_new_cluster).
@@ -58,7 +63,7 @@ pub(crate) enum Force {
 }
 
 impl ClusterRecord {
-    /// Reads the record of a data directory; `None` if no node has started on it.
+    /// Reads the record of a data directory; `None` if it is new.
     ///
     /// # Errors
     ///
@@ -69,13 +74,15 @@ impl ClusterRecord {
     }
 
     /// The record of a new cluster.
-    pub(crate) fn new(settings: &Settings) -> ClusterRecord {
+    pub fn new(settings: &Settings) -> ClusterRecord {
         ClusterRecord {
             application: settings.application,
             epoch: Epoch::FIRST,
             token: settings.token.clone(),
             is_initial_voter: false,
             force: Force::Off,
+            abandoned_urls: Vec::new(),
+            outlived: Epoch::FIRST,
         }
     }
 
@@ -87,13 +94,18 @@ impl ClusterRecord {
             token: cluster.token.clone(),
             is_initial_voter: false,
             force: Force::Off,
+            abandoned_urls: Vec::new(),
+            outlived: Epoch::FIRST,
         }
     }
 
     /// The record of a directory that has a log, unless it belongs to another application.
     pub(crate) fn load(settings: &Settings) -> Result<ClusterRecord, StartError> {
         let record = ClusterRecord::read(&settings.data_dir)?;
-        let record = record.unwrap_or_else(|| ClusterRecord::new(settings));
+        let mut record = record.unwrap_or_else(|| ClusterRecord::new(settings));
+        if is_just_restored(&settings.data_dir)? {
+            record.token = record.presented_token(settings);
+        }
         if record.application != settings.application {
             return Err(StartError::Config(format!(
                 "{} holds the data of the application {:?}, but this is {:?}: use another data \
@@ -108,12 +120,21 @@ impl ClusterRecord {
     }
 
     /// Durably writes the record, if it has changed.
-    pub(crate) fn save(&self, data_dir: &Path) -> Result<(), StorageError> {
+    ///
+    /// # Errors
+    ///
+    /// If the directory cannot be written.
+    pub fn save(&self, data_dir: &Path) -> Result<(), StorageError> {
         let text = self.encode();
         if read_note(data_dir, CLUSTER)?.as_ref() == Some(&text) {
             return Ok(());
         }
         write_note(data_dir, CLUSTER, &text)
+    }
+
+    /// The token in the settings, or the recorded one if they have none.
+    pub(crate) fn presented_token(&self, settings: &Settings) -> String {
+        if settings.token == DEFAULT_TOKEN { self.token.clone() } else { settings.token.clone() }
     }
 
     pub(crate) fn lineage(&self, cluster: u64) -> Lineage {
@@ -129,14 +150,20 @@ impl ClusterRecord {
             Force::Done => "done",
         };
         let body = format!(
-            "application {}\nepoch {:x}\ninitial-voter {}\nforce {force}\ntoken {}\n",
-            self.application, self.epoch.0, self.is_initial_voter, self.token
+            "application {}\nepoch {:x}\ninitial-voter {}\nforce {force}\nabandoned {}\n\
+             outlived {:x}\ntoken {}\n",
+            self.application,
+            self.epoch.0,
+            self.is_initial_voter,
+            self.abandoned_urls.join("\t"),
+            self.outlived.0,
+            self.token
         );
         format!("checksum {:016x}\n{body}", short_hash([body.as_bytes()].into_iter()))
     }
 
     fn decode(text: &str) -> Option<ClusterRecord> {
-        let mut lines = text.strip_suffix('\n')?.splitn(6, '\n').skip(1);
+        let mut lines = text.strip_suffix('\n')?.splitn(8, '\n').skip(1);
         let mut value = || lines.next()?.split_once(' ').map(|(_name, value)| value);
         let record = ClusterRecord {
             application: Application::new(value()?),
@@ -147,6 +174,8 @@ impl ClusterRecord {
                 "done" => Force::Done,
                 _ => Force::Off,
             },
+            abandoned_urls: value()?.split_terminator('\t').map(str::to_owned).collect(),
+            outlived: Epoch(u64::from_str_radix(value()?, 16).ok()?),
             token: value()?.to_owned(),
         };
         // This compares the checksum and the names too.
@@ -238,6 +267,8 @@ mod tests {
             token: "two\nlines ".to_owned(),
             is_initial_voter: true,
             force: Force::Begun,
+            abandoned_urls: vec!["http://a:1".to_owned(), "unix:///b c".to_owned()],
+            outlived: Epoch(3),
         };
         let text = record.encode();
         assert_eq!(ClusterRecord::decode(&text), Some(record));

@@ -20,6 +20,8 @@ use crate::error::StartError;
 use crate::membership::{self, ChangePolicy, InitialMember};
 use crate::replica::{EventSink, Observer, Threads, Unobserved};
 
+/// The token of a cluster that was given none, as in etcd.
+pub(crate) const DEFAULT_TOKEN: &str = "etcd-cluster";
 /// The peer URL of a node that was given none, as in etcd.
 pub(crate) const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 
@@ -126,7 +128,7 @@ impl Default for Settings {
             name: "default".to_owned(),
             data_dir: PathBuf::from("default.balsa"),
             application: Application::new("default"),
-            token: "etcd-cluster".to_owned(),
+            token: DEFAULT_TOKEN.to_owned(),
             join_urls: Vec::new(),
             bootstrap_member: None,
             relocated: Vec::new(),

@@ -26,6 +26,7 @@ async fn a_node_with_another_token_is_not_admitted() {
     // As in etcd, only the first start needs the flag.
     cluster.kill_node(0);
     unset(&mut cluster, 0, "--initial-cluster-token");
+    force(&mut cluster, 0);
     cluster.start_node(0).await;
 
     set(&mut cluster, 1, "--initial-cluster-token", "staging");
@@ -116,9 +117,43 @@ async fn a_second_member_cannot_be_forced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn members_that_were_forced_in_turn_do_not_run_together() {
+    let mut cluster = TestCluster::start(2, &TIMEOUTS).await;
+    for node in [0, 1] {
+        cluster.kill().expect("kill all nodes");
+        force(&mut cluster, node);
+        cluster.start_node(node).await;
+    }
+    assert_exits(&mut cluster, 0, NEEDS_OPERATOR, &[FORCED_ELSEWHERE, "Keep the data of one"]);
+    put(&mut cluster, 1, "second").await;
+}
+
+/// Its settings name no other node, as in clusters that kubeadm has grown.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_first_member_on_a_copy_from_before_its_cluster_grew_stops() {
+    let mut cluster = joining_nodes(3, 1);
+    cluster.start_node(0).await;
+    save_copy(&mut cluster, 0, "copy").await;
+    cluster.start_all().await;
+    put(&mut cluster, 0, "grown").await;
+    for node in [1, 2] {
+        assert_eq!(get(&mut cluster, node).await, "grown");
+    }
+
+    cluster.kill().expect("kill all nodes");
+    roll_back(&mut cluster, 0, "copy");
+    cluster.start_node(0).await;
+    put(&mut cluster, 0, "alone").await;
+    start(&mut cluster, &[1, 2]);
+    assert_exits(&mut cluster, 0, NEEDS_OPERATOR, &["was rolled back"]);
+    assert_eq!(get(&mut cluster, 1).await, "grown");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_needless_force_does_not_stop_the_majority() {
     let mut cluster = TestCluster::start(3, &[]).await;
     cluster.kill_node(0);
+    put(&mut cluster, 1, "before").await;
     for node in [1, 2] {
         cluster.process(node).pause().expect("pause the member");
     }
@@ -131,6 +166,8 @@ async fn a_needless_force_does_not_stop_the_majority() {
     for node in [1, 2] {
         cluster.wait_for_log(node, &["still has its quorum"]).await;
     }
+    cluster.kill_node(1);
+    cluster.start_node(1).await;
     put(&mut cluster, 1, "majority").await;
 }
 
@@ -161,6 +198,8 @@ async fn members_that_are_restored_without_their_list_do_not_serve() {
     // The remedy that the error gives.
     wipe(&mut cluster, 1);
     wipe(&mut cluster, 2);
+    let first = cluster.peer_url(0);
+    set(&mut cluster, 2, "--join", &first);
     cluster.start_all().await;
     wait_for_voters(&mut cluster, 3).await;
     assert_eq!(get(&mut cluster, 2).await, "saved");
@@ -240,6 +279,7 @@ async fn a_member_on_a_rolled_back_volume_stops_for_good() {
         cluster.process(node).spec_mut().args.push("--election-timeout=5000".into());
     }
     cluster.start_all().await;
+    wait_for_voters(&mut cluster, 3).await;
     save_copy(&mut cluster, 1, "copy").await;
     // Without the third member, the leader needs the second one's acknowledgement.
     cluster.process(2).pause().expect("pause the member");

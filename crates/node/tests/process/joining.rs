@@ -264,7 +264,7 @@ async fn a_directory_that_would_serve_alone_is_rejected() {
 
     set(&mut cluster, 3, "--join", &first);
     set(&mut cluster, 3, "--name", "n1");
-    assert_exits(&mut cluster, 3, NEEDS_OPERATOR, &["the directory is outdated"]);
+    assert_exits(&mut cluster, 3, NEEDS_OPERATOR, &["was rolled back"]);
 
     wipe(&mut cluster, 3);
     ["--join", "--bootstrap-member"].iter().for_each(|flag| unset(&mut cluster, 3, flag));

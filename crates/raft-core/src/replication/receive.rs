@@ -80,6 +80,25 @@ impl Raft {
         self.purge_kept_entries(fx);
     }
 
+    /// Whether `leader` proves that this node's log is a copy from before its cluster grew.
+    ///
+    /// The only voter takes part in every later election until it has stored a change that adds
+    /// another. So a leader that it has not voted for was elected under a change that it has lost.
+    /// Meanwhile it has led terms of its own, and its entries could pass for that leader's.
+    pub(crate) fn has_missed_own_change(&self, leader: NodeId) -> bool {
+        let summary = self.log.summary();
+        let membership = summary.membership();
+        if membership.is_joint() || !membership.voters.iter().eq([&self.config.id]) {
+            return false;
+        }
+        let index = summary.membership_index();
+        let alone_since = summary.term_at(index).unwrap_or(summary.base().term);
+        index <= self.commit
+            && self.hard_state.term > alone_since
+            && self.hard_state.vote != Some(leader)
+            && !membership.removed.contains(&leader)
+    }
+
     /// Whether the cache is full of committed entries that the state machine has not applied. The
     /// leader cannot tell, since acknowledgements cover only the disk, so it keeps sending.
     /// Uncommitted entries are no reason to drop an append: the new entries may be needed to commit

@@ -175,7 +175,7 @@ fn a_sole_voter_conflicts_only_with_nodes_that_know_better() {
         (
             "a second force",
             in_epoch(Epoch::FIRST.next(2), view(2, &[2])),
-            Some(Conflict::ForcedElsewhere),
+            Some(Conflict::ForcedTwice),
         ),
         (
             "another cluster",

@@ -70,7 +70,7 @@ impl WaitingPort {
     }
 
     /// Closes the sockets, so that their addresses can be bound again.
-    pub async fn close(self) {
+    pub async fn close(&self) {
         self.stop.cancel();
         self.tasks.close();
         self.tasks.wait().await;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use raft_core::{Membership, NodeId};
 use raft_driver::Worker;
 use raft_driver::queues::Notice;
-use raft_net::{Peer, PeerAddress, Transport, member_label};
-use tokio_util::sync::CancellationToken;
+use raft_net::{Epoch, HandshakeError, Peer, PeerAddress, Transport, member_label};
+use tokio::sync::watch;
 
 use crate::identity::record_dismissal;
 use crate::membership::{InitialMember, peers};
@@ -31,8 +31,9 @@ pub struct NodeObserver {
     relocated: Vec<InitialMember>,
     /// Where a dismissal is recorded; `None` if the log is elsewhere.
     data_dir: Option<PathBuf>,
-    /// Cancelled once a peer turns out to be in a later epoch.
-    pub(crate) superseded: CancellationToken,
+    /// The last epoch that a peer has reported and that supersedes this node's, or else
+    /// [`Epoch::FIRST`].
+    pub(crate) later_epoch: watch::Sender<Epoch>,
 }
 
 /// A snapshot offer from the leader.
@@ -60,7 +61,7 @@ impl NodeObserver {
             setting_names: settings.names,
             relocated: settings.relocated.clone(),
             data_dir: settings.has_log_in_data_dir().then(|| settings.data_dir.clone()),
-            superseded: CancellationToken::new(),
+            later_epoch: watch::Sender::new(Epoch::FIRST),
         }
     }
 
@@ -142,8 +143,12 @@ impl Observer for NodeObserver {
                 let from = from.map(|from| format!("{from:x}"));
                 tracing::debug!(from, ?reason, "input ignored");
             }
-            Notice::PeerRejected { by_peer: true, error, .. } if error.is_superseded() => {
-                self.superseded.cancel();
+            Notice::PeerRejected {
+                by_peer: true,
+                error: HandshakeError::Epoch { expected, found },
+                ..
+            } if found.supersedes(*expected) => {
+                self.later_epoch.send_replace(*found);
             }
             Notice::PeerRejected { .. } | Notice::RoundBegun(_) | Notice::RoundTrip { .. } => {}
             Notice::SnapshotTaken(meta) => {

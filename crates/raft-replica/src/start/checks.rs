@@ -37,7 +37,7 @@ pub async fn check_directory(
     // A force takes a new epoch, and has its own checks.
     if !record.will_force(settings) {
         check_is_no_copy(runtime, settings, identity, membership).await?;
-        if let Some(check) = SoleVoterCheck::new(settings, membership, identity.node) {
+        if let Some(check) = SoleVoterCheck::new(settings, record, membership, identity.node) {
             let own = ClusterView {
                 lineage: identity.lineage,
                 token: record.token.clone(),
@@ -52,6 +52,7 @@ pub async fn check_directory(
     }
 
     if is_restored {
+        record.save(&settings.data_dir)?;
         directory::use_restored(&settings.data_dir)?;
     }
     Ok(())

@@ -13,15 +13,16 @@
 //! Operators often leave the setting in a unit file or a manifest, where it would remove newly
 //! added members on a later start. So after step 4 it is ignored, until a start without it.
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raft_core::{Membership, NodeId, SnapshotMeta, StopReason};
 use raft_driver::OpenError;
 use raft_driver::join::GONE_TIMEOUTS;
-use raft_net::{HandshakeError, Identity, NodeReport, member_label};
+use raft_net::{Epoch, HandshakeError, Identity, NodeReport, member_label};
 use raft_storage::StorageError;
 use tokio::runtime::Handle;
-use tokio_util::sync::CancellationToken;
+use tokio::sync::watch;
 
 use super::checks::dismiss;
 use super::random;
@@ -64,8 +65,10 @@ pub async fn begin(
                  Acknowledged writes that are not in this member's log are lost; everything in its \
                  log is kept, acknowledged or not"
             );
-            let epoch = record.epoch.next(random()?);
-            *record = ClusterRecord { epoch, force: Force::Begun, ..ClusterRecord::new(settings) };
+            record.epoch = record.epoch.next(random()?);
+            record.force = Force::Begun;
+            record.token = record.presented_token(settings);
+            record.abandoned_urls = other_urls(&found.membership, identity.node);
         }
         Force::Off => return Ok(()),
         Force::Begun => {
@@ -82,11 +85,11 @@ pub async fn begin(
 }
 
 /// Takes step 4, once the entry is durable.
-pub fn finish(settings: &Settings, record: ClusterRecord) -> Result<(), StorageError> {
+pub fn finish(settings: &Settings, record: &ClusterRecord) -> Result<(), StorageError> {
     if record.force != Force::Begun {
         return Ok(());
     }
-    let record = ClusterRecord { force: Force::Done, ..record };
+    let record = ClusterRecord { force: Force::Done, ..record.clone() };
     record.save(&settings.data_dir)?;
     tracing::warn!(
         epoch = %record.epoch,
@@ -96,25 +99,53 @@ pub fn finish(settings: &Settings, record: ClusterRecord) -> Result<(), StorageE
     Ok(())
 }
 
-/// Stops this member once it is `superseded` by a forced cluster, so that it cannot revive the old
-/// one when another member returns. A member that still has a quorum keeps serving: then the force
-/// was the mistake.
+/// Stops this member once a peer is in a later epoch, so that it cannot revive the old cluster when
+/// another member returns.
+///
+/// A member that still has a quorum keeps serving: then the force was the mistake. It remembers
+/// that it has `outlived` that epoch, since after a restart it has no quorum at first.
 pub async fn stop_if_left_behind<R: Send + 'static>(
     node: Arc<NodeHandle<R>>,
-    superseded: CancellationToken,
+    mut later_epoch: watch::Receiver<Epoch>,
+    mut outlived: Epoch,
+    data_dir: PathBuf,
 ) {
     let mut leadership = node.replica.leadership();
-    let first_leader = leadership.wait_for(|leadership| leadership.leader.is_some());
-    let has_had_leader = superseded.run_until_cancelled(first_leader).await.is_some();
-    superseded.cancelled().await;
+    let mut has_had_leader = false;
+    loop {
+        let epoch = tokio::select! {
+            biased;
+            _ = leadership.wait_for(|now| now.leader.is_some()), if !has_had_leader => {
+                has_had_leader = true;
+                continue;
+            }
+            found = later_epoch.wait_for(|epoch| ![Epoch::FIRST, outlived].contains(epoch)) => {
+                let Ok(epoch) = found else { return };
+                *epoch
+            }
+        };
+        if !has_had_leader || !has_quorum(&node).await {
+            return node.replica.stop_because(Ending::Dismissed(StopReason::Superseded));
+        }
 
-    if has_had_leader && has_quorum(&node).await {
+        outlived = epoch;
+        let data_dir = data_dir.clone();
+        let recorded = node.runtime.spawn_blocking(move || record_outlived(&data_dir, epoch));
+        if let Ok(Err(error)) = recorded.await {
+            tracing::warn!(%error, "cannot record that this member has outlived a forced cluster");
+        }
         tracing::error!(
+            %epoch,
             "another member has forced a new cluster, but this one still has its quorum, so both \
-             accept writes: stop that member and replace it, before you restart any other"
+             accept writes: stop that member and replace it"
         );
-    } else {
-        node.replica.stop_because(Ending::Dismissed(StopReason::Superseded));
+    }
+}
+
+fn record_outlived(data_dir: &Path, outlived: Epoch) -> Result<(), StorageError> {
+    match ClusterRecord::read(data_dir)? {
+        Some(record) => ClusterRecord { outlived, ..record }.save(data_dir),
+        None => Ok(()),
     }
 }
 
@@ -136,8 +167,7 @@ async fn check_is_needed(
     identity: &Identity,
     membership: &Membership,
 ) -> Result<(), StartError> {
-    let mut others = membership::members(membership);
-    if others.remove(&identity.node).is_none() {
+    if !membership.members.contains_key(&identity.node) {
         return Err(OpenError::NotAMember(identity.node).into());
     }
     if settings.transport.is_some() {
@@ -145,7 +175,7 @@ async fn check_is_needed(
     }
 
     let mut urls = settings.other_join_urls();
-    urls.extend(others.into_values().flat_map(|member| member.peer_urls));
+    urls.extend(other_urls(membership, identity.node));
     let survey = Survey::take(runtime, &settings.peer_options, &urls).await;
     let mut running = Vec::new();
     for report in survey.reports() {
@@ -175,6 +205,12 @@ async fn check_is_needed(
         }
     }
     Ok(())
+}
+
+/// The peer URLs of all members but `own`.
+fn other_urls(membership: &Membership, own: NodeId) -> Vec<String> {
+    let others = membership::members(membership).into_iter().filter(|(id, _)| *id != own);
+    others.flat_map(|(_, member)| member.peer_urls).collect()
 }
 
 /// The names and ids of the members for which `is_listed` is true.

@@ -15,7 +15,7 @@ use raft_core::{Index, LogSummary, NodeId, RoleName, SnapshotMeta, StopReason, T
 use raft_driver::join::{Discovery, Joiner, Mistake, Next, find_cluster};
 use raft_net::grpc::{DialError, Options, request_join};
 use raft_net::{
-    ClusterView, HandshakeError, Identity, JoinRequest, JoinStatus, MemberStatus, Newcomer,
+    ClusterView, Epoch, HandshakeError, Identity, JoinRequest, JoinStatus, MemberStatus, Newcomer,
     NodeReport, PeerAddress, member_label,
 };
 use tokio::runtime::Handle;
@@ -45,11 +45,18 @@ pub async fn find_owner(
         peer_urls: settings.advertised.clone(),
     };
     let may_bootstrap = settings.bootstrap_member.as_ref() == Some(&settings.name);
-    let port = respond_with(runtime, settings, NodeReport::Empty(node.clone()))?;
+    let report = NodeReport::Empty(node.clone());
+    let port = respond_with(runtime, settings, report.clone())?;
 
     let mut log = WaitLog::default();
     let found = loop {
         let survey = Survey::take(runtime, &settings.peer_options, &settings.join_urls).await;
+        // A name for all members may lead to this node whenever it listens, and never to the others.
+        if may_share_join_url(settings) && survey.reports().eq([&report]) {
+            port.close().await;
+            settings.wait(runtime, poll_interval(settings.election_timeout)).await?;
+            continue;
+        }
         match find_cluster(&node, may_bootstrap, &survey.probes) {
             Discovery::Join { cluster, member } => break Ok(join(cluster, member)),
             Discovery::Bootstrap(voters) => {
@@ -122,6 +129,8 @@ pub struct Applicant {
     is_dispensable: bool,
     /// Whether a node of a later epoch has rejected the last request.
     is_superseded: bool,
+    /// See [`ClusterRecord::outlived`].
+    outlived: Epoch,
     /// Why addresses did not respond to the last request.
     errors: String,
     /// Where the leader may be.
@@ -176,7 +185,7 @@ impl Applicant {
         Applicant {
             request: JoinRequest {
                 lineage: identity.lineage,
-                token: settings.token.clone(),
+                token: record.presented_token(settings),
                 log_end: Some(log_end),
                 member: identity.node,
                 storage_id: identity.storage_id,
@@ -191,6 +200,7 @@ impl Applicant {
                 && members.is_empty()
                 && !record.is_initial_voter,
             is_superseded: false,
+            outlived: record.outlived,
             relocated: settings.relocated.clone(),
             errors: String::new(),
             urls,
@@ -295,8 +305,13 @@ impl Applicant {
             let (status, members) = match response {
                 Ok(response) => response,
                 Err((address, error)) => {
-                    self.is_superseded |=
-                        matches!(error, DialError::Rejected { error, .. } if error.is_superseded());
+                    if let DialError::Rejected {
+                        error: HandshakeError::Epoch { expected, found },
+                        ..
+                    } = error
+                    {
+                        self.is_superseded |= found.supersedes(expected) && found != self.outlived;
+                    }
                     errors.insert(format!("{}: {error}", address.url()));
                     continue;
                 }
@@ -304,8 +319,8 @@ impl Applicant {
             members.iter().for_each(|member| self.learn_urls(member));
             match status {
                 JoinStatus::NotLeader => best = best.or(Some(status)),
-                // This may be a deposed leader.
-                JoinStatus::Busy => best = Some(status),
+                // This may be a deposed or outdated leader.
+                JoinStatus::Busy | JoinStatus::UnknownMember => best = Some(status),
                 _ => return Some(status),
             }
         }

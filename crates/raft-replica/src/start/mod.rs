@@ -353,10 +353,6 @@ impl Opened {
             tracing::info!(%position, "the state was read from the newest snapshot");
         }
 
-        // A restored directory gets its record only now that its snapshot has proved readable.
-        if settings.has_log_in_data_dir() {
-            record.save(&settings.data_dir)?;
-        }
         let last = members_found(&stores);
         force_new_cluster::begin(&runtime.handle(), &settings, &identity, &last, &mut record)
             .await?;
@@ -404,10 +400,12 @@ impl Opened {
             replica.connect(Arc::clone(&transport));
             observer.connect(transport, &replica.handle().status().membership);
         }
-        let superseded = observer.superseded.clone();
-        handle
-            .runtime
-            .spawn(force_new_cluster::stop_if_left_behind(Arc::clone(&handle), superseded));
+        handle.runtime.spawn(force_new_cluster::stop_if_left_behind(
+            Arc::clone(&handle),
+            observer.later_epoch.subscribe(),
+            record.outlived,
+            settings.data_dir.clone(),
+        ));
         let node = RunningNode { replica, handle, observer, net, runtime };
         Ok(Started {
             node,
@@ -440,7 +438,7 @@ impl<R: Send + 'static> Started<R> {
     ) -> Result<RunningNode<R>, StartError> {
         let Started { node, settings, sockets, own, owner, applicant, record, .. } = self;
         let listening = async {
-            force_new_cluster::finish(&settings, record)?;
+            force_new_cluster::finish(&settings, &record)?;
             if let Net::Grpc(transport) = &node.net {
                 let (runtime, tls) = (node.runtime.handle(), settings.peer_options.tls.as_ref());
                 let members: Arc<dyn MemberService> =
@@ -450,7 +448,9 @@ impl<R: Send + 'static> Started<R> {
                 })?;
                 runtime.spawn(Arc::clone(&node.handle).follow_leader_priorities());
                 let membership = node.handle.replica.status().membership;
-                if let Some(check) = SoleVoterCheck::new(&settings, &membership, owner.node) {
+                if let Some(check) =
+                    SoleVoterCheck::new(&settings, &record, &membership, owner.node)
+                {
                     runtime.spawn(check.while_running(Arc::clone(&node.handle)));
                 }
                 let bootstrap = initial_members::Bootstrap::new(&settings, own, owner);

@@ -3,18 +3,22 @@
 //! A sole voter elects itself and acknowledges writes without asking anybody. But its directory may
 //! be a copy from before the cluster grew, or come from a restore or a first start that lacked the
 //! list of members. So if [`Builder::join`](crate::Builder::join) names other nodes, it compares
-//! itself with them: before it starts, and afterwards for as long as it is the only voter.
+//! itself with them: before it starts, and afterwards for as long as it is the only voter. A forced
+//! member also looks at the members that it has abandoned, in case one of them was forced too.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use raft_core::{Index, Membership, NodeId};
+use raft_core::{Index, Membership, NodeId, StopReason};
 use raft_driver::join::{Conflict, find_conflict};
+use raft_net::grpc::Options;
 use raft_net::{ClusterView, NodeReport};
 use tokio::runtime::Handle;
 
-use super::survey::{Survey, WaitLog, poll_interval, respond_with};
+use super::checks::dismiss;
+use super::survey::{Survey, WaitLog, may_share_join_url, poll_interval, respond_with};
 use crate::error::StartError;
+use crate::identity::ClusterRecord;
 use crate::node::NodeHandle;
 use crate::replica::Ending;
 use crate::settings::{SettingNames, Settings};
@@ -24,19 +28,51 @@ pub fn is_sole_voter(membership: &Membership, member: NodeId) -> bool {
     membership.voters.contains(&member) && membership.has_quorum(|id| id == member)
 }
 
-/// Compares a sole voter with the other nodes that it was told to join.
+/// Compares a sole voter with the other nodes that it knows of.
 pub struct SoleVoterCheck {
-    urls: Vec<String>,
+    /// The nodes that should be in this one's cluster.
+    expected_urls: Vec<String>,
+    /// The members that a force has removed. Their machines may run another cluster by now.
+    abandoned_urls: Vec<String>,
+    options: Options,
     data_dir: PathBuf,
     names: &'static SettingNames,
 }
 
+/// What was found at the URLs of a [`SoleVoterCheck`].
+struct Others {
+    expected: Survey,
+    abandoned: Survey,
+}
+
+/// What a conflict means for a sole voter.
+enum Verdict {
+    /// Its data is outdated, so it must never run again.
+    Dismissed(StopReason),
+    /// The operator must choose between the two nodes.
+    Undecided(StartError),
+}
+
 impl SoleVoterCheck {
-    /// `None` if the member is not the only voter, or the settings name no other node.
-    pub fn new(settings: &Settings, membership: &Membership, member: NodeId) -> Option<Self> {
-        let urls = settings.other_join_urls();
-        let applies = is_sole_voter(membership, member) && !urls.is_empty();
-        applies.then(|| Self { urls, data_dir: settings.data_dir.clone(), names: settings.names })
+    /// `None` if the member is not the only voter, or knows of no other node.
+    pub fn new(
+        settings: &Settings,
+        record: &ClusterRecord,
+        membership: &Membership,
+        member: NodeId,
+    ) -> Option<SoleVoterCheck> {
+        let mut expected_urls = settings.other_join_urls();
+        expected_urls.retain(|url| !record.abandoned_urls.contains(url));
+        let knows_others = !expected_urls.is_empty() || !record.abandoned_urls.is_empty();
+        let applies =
+            knows_others && settings.transport.is_none() && is_sole_voter(membership, member);
+        applies.then(|| SoleVoterCheck {
+            expected_urls,
+            abandoned_urls: record.abandoned_urls.clone(),
+            options: settings.peer_options.clone(),
+            data_dir: settings.data_dir.clone(),
+            names: settings.names,
+        })
     }
 
     /// Fails if another node conflicts with this one, whose log ends at `log_end`.
@@ -52,29 +88,31 @@ impl SoleVoterCheck {
         is_restored: bool,
     ) -> Result<(), StartError> {
         let port = respond_with(runtime, settings, NodeReport::Waiting(own.clone()))?;
+        if may_share_join_url(settings) {
+            // The node could take its own response for that of the others.
+            port.close().await;
+        }
+
         let mut log = WaitLog::default();
         let result = loop {
-            let survey = Survey::take(runtime, &settings.peer_options, &self.urls).await;
-            let conflict = survey.reports().find_map(|report| match report {
-                NodeReport::Empty(_) => None,
-                NodeReport::Waiting(other) | NodeReport::Running(other) => {
-                    find_conflict(&own, log_end, other)
+            let others = self.survey(runtime).await;
+            match self.judge(&own, log_end, &others, any_view) {
+                Some(Verdict::Dismissed(reason)) => break Err(dismiss(settings, reason)),
+                Some(Verdict::Undecided(error)) => {
+                    // Let the nodes that are waiting for this one see the conflict too.
+                    settings.wait(runtime, settings.election_timeout).await?;
+                    break Err(error);
                 }
-            });
-            if let Some(conflict) = conflict {
-                // Let the nodes that are waiting for this one see the conflict too.
-                settings.wait(runtime, settings.election_timeout).await?;
-                break Err(self.error(&own, conflict, &survey));
-            }
-            if !is_restored || !survey.probes.contains(&None) {
-                break Ok(());
+                None if is_restored && others.expected.probes.contains(&None) => {}
+                None => break Ok(()),
             }
 
             let SettingNames { join, initial_members, .. } = self.names;
             log.waits(format!(
                 "this directory was restored as the only member, so all nodes of {join} must \
-                 respond first: start them with empty directories, or restore each with \
-                 {initial_members} ({survey})"
+                 respond first: list one URL for each and start them with empty directories, or \
+                 restore each with {initial_members} ({})",
+                others.expected
             ));
             settings.wait(runtime, poll_interval(settings.election_timeout)).await?;
         };
@@ -83,42 +121,82 @@ impl SoleVoterCheck {
     }
 
     /// Stops the node if a running node conflicts with it. One that is still waiting gives way.
+    /// Returns once there is another voter, whose consent shows that this is the right cluster.
     pub async fn while_running<R: Send + 'static>(self, node: Arc<NodeHandle<R>>) {
         while !node.replica.has_ended() {
-            let survey = Survey::take(&node.runtime, &node.peer_options, &self.urls).await;
+            let others = self.survey(&node.runtime).await;
             let log_end = node.replica.status().last.index;
             let own = node.view();
             if !is_sole_voter(&own.membership, node.member) {
                 return;
             }
 
-            let conflict = survey.reports().find_map(|report| match report {
-                NodeReport::Empty(_) | NodeReport::Waiting(_) => None,
-                NodeReport::Running(other) => find_conflict(&own, log_end, other),
-            });
-            if let Some(conflict) = conflict {
-                let error = self.error(&own, conflict, &survey);
-                tracing::error!(%error, "stopping: another node contradicts this one");
-                return node.replica.stop_because(Ending::Conflict(Arc::new(error)));
+            match self.judge(&own, log_end, &others, running_view) {
+                Some(Verdict::Dismissed(reason)) => {
+                    node.replica.stop_because(Ending::Dismissed(reason))
+                }
+                Some(Verdict::Undecided(error)) => {
+                    tracing::error!(%error, "stopping: another node contradicts this one");
+                    node.replica.stop_because(Ending::Conflict(Arc::new(error)));
+                }
+                None => node.sleep(node.election_timeout).await,
             }
-            node.sleep(node.election_timeout).await;
         }
     }
 
-    fn error(&self, own: &ClusterView, conflict: Conflict, survey: &Survey) -> StartError {
+    async fn survey(&self, runtime: &Handle) -> Others {
+        let (expected, abandoned) = tokio::join!(
+            Survey::take(runtime, &self.options, &self.expected_urls),
+            Survey::take(runtime, &self.options, &self.abandoned_urls)
+        );
+        Others { expected, abandoned }
+    }
+
+    /// Looks for a conflict among the reports for which `view` returns something.
+    fn judge(
+        &self,
+        own: &ClusterView,
+        log_end: Index,
+        others: &Others,
+        view: fn(&NodeReport) -> Option<&ClusterView>,
+    ) -> Option<Verdict> {
+        let conflict = |report| find_conflict(own, log_end, view(report)?);
+        let (conflict, survey) = match others.expected.reports().find_map(conflict) {
+            Some(conflict) => (conflict, &others.expected),
+            None => {
+                let mut conflicts = others.abandoned.reports().filter_map(conflict);
+                (conflicts.find(|conflict| *conflict != Conflict::OtherCluster)?, &others.abandoned)
+            }
+        };
+
         let SettingNames { join, initial_members, .. } = self.names;
         let why = match conflict {
+            Conflict::Superseded => return Some(Verdict::Dismissed(StopReason::Superseded)),
+            Conflict::Outdated => return Some(Verdict::Dismissed(StopReason::RolledBack)),
+            Conflict::ForcedTwice => "a new cluster was forced from another member too".to_owned(),
             Conflict::OtherCluster => format!(
                 "{join} leads to another cluster, as after a restore without {initial_members}"
             ),
-            Conflict::ForcedElsewhere => "a new cluster was forced from another member".to_owned(),
-            Conflict::Outdated => "the directory is outdated: that cluster has moved on".to_owned(),
         };
-        StartError::NotAdmitted(format!(
+        Some(Verdict::Undecided(StartError::NotAdmitted(format!(
             "{} holds the only voter of cluster {:x}, but {why} ({survey}). Keep the data of one \
              cluster, and start the other nodes with empty directories",
             self.data_dir.display(),
             own.lineage.cluster
-        ))
+        ))))
+    }
+}
+
+fn any_view(report: &NodeReport) -> Option<&ClusterView> {
+    match report {
+        NodeReport::Waiting(view) | NodeReport::Running(view) => Some(view),
+        NodeReport::Empty(_) => None,
+    }
+}
+
+fn running_view(report: &NodeReport) -> Option<&ClusterView> {
+    match report {
+        NodeReport::Running(view) => Some(view),
+        NodeReport::Empty(_) | NodeReport::Waiting(_) => None,
     }
 }

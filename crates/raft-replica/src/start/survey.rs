@@ -81,12 +81,9 @@ pub fn respond_with(
     report: NodeReport,
 ) -> Result<WaitingPort, StartError> {
     let port = WaitingPort::new(report);
-    // The node would reach itself at such a URL, and never the others.
-    if !may_share_join_url(settings) {
-        let options = &settings.peer_options;
-        let serve = |socket| port.serve(socket, options, runtime);
-        PeerSockets::bind(settings)?.listen(options.tls.as_ref(), runtime, serve)?;
-    }
+    let options = &settings.peer_options;
+    let serve = |socket| port.serve(socket, options, runtime);
+    PeerSockets::bind(settings)?.listen(options.tls.as_ref(), runtime, serve)?;
     Ok(port)
 }
 
