@@ -30,6 +30,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
+use super::authority::AuthorityFilter;
 use super::socket::ReadCredit;
 use super::{ConnectionHandler, Endpoint, rejection};
 use crate::call::{CALL_BYTES, Call, Chunk, Stall};
@@ -77,7 +78,7 @@ pub async fn serve(
         // A client may cancel every call that one turn reads.
         .max_pending_accept_reset_streams(TURN_BYTES / 16)
         .max_header_list_size(HEADER_BYTES)
-        .handshake(stream)
+        .handshake(AuthorityFilter::new(stream))
         .await?;
     let pings = connection.ping_pong().expect("the pings of a new connection are not taken");
     let mut silent = pin!(until_silent(pings, &endpoint.connection, &handler.options));

@@ -4,6 +4,7 @@
 //! request, whatever its path. Timeouts keep a slow, silent or disconnected client from holding
 //! resources forever.
 
+mod authority;
 mod http2;
 mod socket;
 mod stream;

@@ -14,11 +14,11 @@ use crate::call::Stall;
 use crate::clients::ClientConnection;
 
 /// An HTTP/2 client starts with these bytes, and a SETTINGS frame (RFC 9113, section 3.4).
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The head of a frame starts with its length, in three bytes.
-const FRAME_HEAD_BYTES: usize = 9;
+pub const FRAME_HEAD_BYTES: usize = 9;
 /// A longer frame is invalid, which the HTTP/2 library then reports.
-const MAX_FRAME_BYTES: usize = 16 << 10;
+pub const MAX_FRAME_BYTES: usize = 16 << 10;
 
 /// How many more bytes may be read. At zero, reading is pending and no task is woken: a caller that
 /// lowers the credit must poll again after raising it.

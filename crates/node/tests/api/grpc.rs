@@ -351,23 +351,21 @@ fn stream_of<T: Send + 'static>(request: T) -> impl tonic::IntoStreamingRequest<
     tonic::codegen::tokio_stream::once(request)
 }
 
-/// etcd serves all of these, but `h2` has no option to accept an invalid `:authority`. If this test
-/// fails after an update of `h2`, remove the workarounds from docs/operations/clients.md.
+/// Clients send all of these, and etcd serves them.
 #[tokio::test]
-async fn calls_with_an_invalid_authority_are_reset() {
+async fn calls_with_an_invalid_authority_are_served() {
     const HEADERS: u8 = 1;
-    const RST_STREAM: u8 = 3;
     const SETTINGS: u8 = 4;
     const END_STREAM_AND_HEADERS: u8 = 5;
     let served = TestServer::start().await;
-    for (authority, expected) in [
-        ("localhost", HEADERS),
-        ("[::1]:2379", HEADERS),
-        ("#initially=[127.0.0.1:2379]", RST_STREAM),
-        ("10.0.0.1:2379,10.0.0.2:2379", RST_STREAM),
-        ("10.0.0.1:2379%2C10.0.0.2:2379", RST_STREAM),
-        ("/var/run/etcd.sock", RST_STREAM),
-        ("var%2Frun%2Fetcd.sock", RST_STREAM),
+    for authority in [
+        "localhost",
+        "[::1]:2379",
+        "#initially=[127.0.0.1:2379]",
+        "10.0.0.1:2379,10.0.0.2:2379",
+        "10.0.0.1:2379%2C10.0.0.2:2379",
+        "/var/run/etcd.sock",
+        "var%2Frun%2Fetcd.sock",
     ] {
         // Client libraries cannot send these, so the frames are written by hand (RFC 9113, 7541).
         let mut block = Vec::new();
@@ -398,6 +396,6 @@ async fn calls_with_an_invalid_authority_are_reset() {
         };
         let found = tokio::time::timeout(TIMEOUT, first_frame_of_the_stream).await;
         let found = found.expect("response arrives in time").expect("HTTP/2 exchange");
-        assert_eq!(found, expected, "{authority}");
+        assert_eq!(found, HEADERS, "{authority}");
     }
 }
