@@ -5,9 +5,13 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{
-    ECDSA_P256_SHA256_FIXED_SIGNING, ECDSA_P384_SHA384_FIXED_SIGNING, EcdsaKeyPair,
+    ECDSA_P256_SHA256_FIXED_SIGNING, ECDSA_P384_SHA384_FIXED_SIGNING, ECDSA_P521_SHA512_FIXED,
+    ECDSA_P521_SHA512_FIXED_SIGNING, EcdsaKeyPair, EcdsaSigningAlgorithm, KeyPair as _,
+    ParsedPublicKey,
 };
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD as BASE64, Engine as _};
 use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{
     Algorithm, AlgorithmFamily, DecodingKey, EncodingKey, Header, Validation, get_current_timestamp,
@@ -21,14 +25,20 @@ const CLOCK_SKEW_SECONDS: u64 = 60;
 
 /// Signs and verifies tokens. All members need the same key.
 #[derive(Clone)]
-pub struct Jwt(Arc<Keys>);
+pub struct Jwt(Arc<Shared>);
 
-struct Keys {
-    algorithm: Algorithm,
-    private: Option<EncodingKey>,
-    public: DecodingKey,
+struct Shared {
+    keys: Keys,
     ttl: Duration,
     verified: Mutex<HashMap<String, Claims>>,
+}
+
+/// A signing method with its keys.
+enum Keys {
+    /// A method of `jsonwebtoken`.
+    Common { algorithm: Algorithm, private: Option<EncodingKey>, public: DecodingKey },
+    /// The one method of etcd that `jsonwebtoken` lacks.
+    Es512 { private: Option<Box<EcdsaKeyPair>>, public: ParsedPublicKey },
 }
 
 /// The claims of a token. Times are Unix timestamps in seconds.
@@ -44,7 +54,7 @@ struct Claims {
 #[non_exhaustive]
 pub enum JwtError {
     /// The method is not supported.
-    #[error("sign-method must be EdDSA, ES256, ES384, or RS, PS or HS with 256, 384 or 512")]
+    #[error("sign-method must be EdDSA, or ES, RS, PS or HS with 256, 384 or 512")]
     Method,
     /// There is no key, or no private key to sign with.
     #[error("priv-key is missing")]
@@ -71,21 +81,14 @@ impl Jwt {
         public: Option<&[u8]>,
         ttl: Duration,
     ) -> Result<Jwt, JwtError> {
-        let algorithm: Algorithm = method.parse().map_err(|_| JwtError::Method)?;
         let private = private.filter(|key| !key.is_empty());
-        let private = private.map(|key| private_key(algorithm, key)).transpose()?;
-        let public = match (algorithm.family(), public, &private) {
-            (AlgorithmFamily::Rsa, Some(key), _) => DecodingKey::from_rsa_pem(key),
-            (AlgorithmFamily::Ec, Some(key), _) => DecodingKey::from_ec_pem(key),
-            (AlgorithmFamily::Ed, Some(key), _) => DecodingKey::from_ed_pem(key),
-            (_, _, Some(key)) => {
-                Jwk::from_encoding_key(key, algorithm).and_then(|key| DecodingKey::from_jwk(&key))
-            }
-            (_, _, None) => return Err(JwtError::NoKey),
+        let keys = if method == "ES512" {
+            Keys::es512(private, public)?
+        } else {
+            Keys::common(method.parse().map_err(|_| JwtError::Method)?, private, public)?
         };
-        let public = public.map_err(key_error)?;
-        let jwt =
-            Jwt(Arc::new(Keys { algorithm, private, public, ttl, verified: Mutex::default() }));
+
+        let jwt = Jwt(Arc::new(Shared { keys, ttl, verified: Mutex::default() }));
         if jwt.can_sign() {
             jwt.decode(&jwt.sign("test", 1)?).ok_or(JwtError::Mismatch)?;
         }
@@ -93,15 +96,17 @@ impl Jwt {
     }
 
     pub(super) fn can_sign(&self) -> bool {
-        self.0.private.is_some()
+        matches!(
+            self.0.keys,
+            Keys::Common { private: Some(_), .. } | Keys::Es512 { private: Some(_), .. }
+        )
     }
 
     /// Issues a token for a user whose password was checked at the given auth revision.
     pub(super) fn sign(&self, user: &str, revision: u64) -> Result<String, JwtError> {
         let expires = get_current_timestamp().saturating_add(self.0.ttl.as_secs());
         let claims = json!({ "username": user, "revision": revision, "exp": expires });
-        let key = self.0.private.as_ref().ok_or(JwtError::NoKey)?;
-        jsonwebtoken::encode(&Header::new(self.0.algorithm), &claims, key).map_err(key_error)
+        self.0.keys.sign(&claims)
     }
 
     /// The user and the auth revision in a token, if it is valid now.
@@ -122,11 +127,7 @@ impl Jwt {
 
     /// Checks the method and the signature, but not the validity period.
     fn decode(&self, token: &str) -> Option<Claims> {
-        let mut validation = Validation::new(self.0.algorithm);
-        validation.required_spec_claims.clear();
-        (validation.validate_exp, validation.validate_nbf) = (false, false);
-        validation.validate_aud = false;
-        let claims: Value = jsonwebtoken::decode(token, &self.0.public, &validation).ok()?.claims;
+        let claims = self.0.keys.verify(token)?;
         let number =
             |name, default| claims.get(name).map_or(default, |it| Some(it.as_f64()? as u64));
         let issued = number("iat", Some(0))?.saturating_sub(CLOCK_SKEW_SECONDS);
@@ -142,7 +143,7 @@ impl Jwt {
 /// Omits the keys.
 impl fmt::Debug for Jwt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Jwt({:?})", self.0.algorithm)
+        f.debug_struct("Jwt").field("ttl", &self.0.ttl).finish_non_exhaustive()
     }
 }
 
@@ -155,6 +156,77 @@ impl PartialEq for Jwt {
 
 impl Eq for Jwt {}
 
+impl Keys {
+    fn common(
+        algorithm: Algorithm,
+        private: Option<&[u8]>,
+        public: Option<&[u8]>,
+    ) -> Result<Keys, JwtError> {
+        let private = private.map(|key| private_key(algorithm, key)).transpose()?;
+        let public = match (algorithm.family(), public, &private) {
+            (AlgorithmFamily::Rsa, Some(key), _) => DecodingKey::from_rsa_pem(key),
+            (AlgorithmFamily::Ec, Some(key), _) => DecodingKey::from_ec_pem(key),
+            (AlgorithmFamily::Ed, Some(key), _) => DecodingKey::from_ed_pem(key),
+            (_, _, Some(key)) => {
+                Jwk::from_encoding_key(key, algorithm).and_then(|key| DecodingKey::from_jwk(&key))
+            }
+            (_, _, None) => return Err(JwtError::NoKey),
+        };
+        let public = public.map_err(key_error)?;
+        Ok(Keys::Common { algorithm, private, public })
+    }
+
+    fn es512(private: Option<&[u8]>, public: Option<&[u8]>) -> Result<Keys, JwtError> {
+        let curve = &ECDSA_P521_SHA512_FIXED_SIGNING;
+        let private = private.map(|key| ecdsa_key_pair(curve, key).map(Box::new)).transpose()?;
+        let public = public.map(DecodingKey::from_ec_pem).transpose().map_err(key_error)?;
+        let point = match (&public, &private) {
+            (Some(key), _) => key.try_get_as_bytes().map_err(key_error)?,
+            (None, Some(pair)) => pair.public_key().as_ref(),
+            (None, None) => return Err(JwtError::NoKey),
+        };
+        let public = ParsedPublicKey::new(&ECDSA_P521_SHA512_FIXED, point).map_err(key_error)?;
+        Ok(Keys::Es512 { private, public })
+    }
+
+    fn sign(&self, claims: &Value) -> Result<String, JwtError> {
+        match self {
+            Keys::Common { algorithm, private: Some(key), .. } => {
+                jsonwebtoken::encode(&Header::new(*algorithm), claims, key).map_err(key_error)
+            }
+            Keys::Es512 { private: Some(pair), .. } => {
+                let header = BASE64.encode(r#"{"alg":"ES512","typ":"JWT"}"#);
+                let message = format!("{header}.{}", BASE64.encode(claims.to_string()));
+                let signature = pair.sign(&SystemRandom::new(), message.as_bytes());
+                Ok(format!("{message}.{}", BASE64.encode(signature.map_err(key_error)?)))
+            }
+            _ => Err(JwtError::NoKey),
+        }
+    }
+
+    /// The claims of a token that has the right method and signature.
+    fn verify(&self, token: &str) -> Option<Value> {
+        match self {
+            Keys::Common { algorithm, public, .. } => {
+                let mut validation = Validation::new(*algorithm);
+                validation.required_spec_claims.clear();
+                validation.validate_exp = false;
+                validation.validate_nbf = false;
+                validation.validate_aud = false;
+                Some(jsonwebtoken::decode(token, public, &validation).ok()?.claims)
+            }
+            Keys::Es512 { public, .. } => {
+                let (message, signature) = token.rsplit_once('.')?;
+                public.verify_sig(message.as_bytes(), &BASE64.decode(signature).ok()?).ok()?;
+
+                let (header, claims) = message.split_once('.')?;
+                let parse = |part| serde_json::from_slice::<Value>(&BASE64.decode(part).ok()?).ok();
+                if parse(header)?["alg"] == "ES512" { parse(claims) } else { None }
+            }
+        }
+    }
+}
+
 fn private_key(algorithm: Algorithm, key: &[u8]) -> Result<EncodingKey, JwtError> {
     let curve = match algorithm.family() {
         AlgorithmFamily::Hmac => return EncodingKey::from_secret(key).map_err(key_error),
@@ -165,11 +237,18 @@ fn private_key(algorithm: Algorithm, key: &[u8]) -> Result<EncodingKey, JwtError
         _ => return Err(JwtError::Method),
     };
     // `jsonwebtoken` reads only PKCS #8, but `openssl ecparam` and cfssl write SEC 1.
+    let pair = ecdsa_key_pair(curve, key)?;
+    Ok(EncodingKey::from_ec_der(pair.to_pkcs8v1().map_err(key_error)?.as_ref()))
+}
+
+fn ecdsa_key_pair(
+    curve: &'static EcdsaSigningAlgorithm,
+    key: &[u8],
+) -> Result<EcdsaKeyPair, JwtError> {
     let blocks = pem::parse_many(key).map_err(key_error)?;
     let block = blocks.iter().find(|block| block.tag().ends_with("PRIVATE KEY"));
     let block = block.ok_or_else(|| key_error("the file has no private key"))?;
-    let pair = EcdsaKeyPair::from_private_key_der(curve, block.contents()).map_err(key_error)?;
-    Ok(EncodingKey::from_ec_der(pair.to_pkcs8v1().map_err(key_error)?.as_ref()))
+    EcdsaKeyPair::from_private_key_der(curve, block.contents()).map_err(key_error)
 }
 
 fn key_error(error: impl fmt::Display) -> JwtError {

@@ -241,6 +241,8 @@ async fn etcd_and_balsa_accept_the_jwts_of_each_other() {
         ("PS512", "genrsa", "pkey -pubout -in"),
         ("ES256", "ecparam -name prime256v1 -genkey -noout", "pkey -pubout -in"),
         ("ES384", "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-384", ""),
+        ("ES512", "ecparam -name secp521r1 -genkey -noout", "req -x509 -subj /CN=a -key"),
+        ("ES512", "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-521", ""),
         ("EdDSA", "genpkey -algorithm ed25519", "pkey -pubout -in"),
         ("HS256", "rand -hex 8", ""),
     ] {
@@ -258,6 +260,11 @@ async fn etcd_and_balsa_accept_the_jwts_of_each_other() {
             let ann = start_with_users(&mut cluster).await.login("ann").await;
             if let Some(of_other) = std::mem::replace(&mut token, ann.token.clone()) {
                 ann.with_token(&of_other).run(READ).await;
+
+                let claims = BASE64_URL_SAFE_NO_PAD.encode(r#"{"username":"root","revision":10}"#);
+                let mut forged: Vec<&str> = of_other.split('.').collect();
+                forged[1] = &claims;
+                ann.with_token(&forged.join(".")).is_rejected(READ, INVALID).await;
             }
         }
     }
