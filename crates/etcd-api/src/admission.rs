@@ -106,11 +106,13 @@ impl Checks {
             true => None,
             false => Box::pin(self.authenticator.admit(&mut request)).await?,
         };
+        let is_gzip = go_grpc::take_gzip_encoding(request.headers_mut());
         let requests = |body| Requests {
             incoming: Incoming::new(body, Arc::clone(&call), self.sending_timeout),
             buffer: Bytes::new(),
             message_bytes: self.message_bytes,
             anonymous_bytes: anonymous.is_some().then_some(MAX_ANONYMOUS_BYTES),
+            is_gzip,
             is_txn: uri.path() == "/etcdserverpb.KV/Txn",
             traffic: self.metrics.client_bytes(),
         };

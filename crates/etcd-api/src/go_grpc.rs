@@ -53,7 +53,9 @@ pub fn check_head<B>(request: &Request<B>) -> Result<Option<Duration>, HeadRejec
         let text = format!("Received a HEADERS frame with :method {method:?} which should be POST");
         return reject(StatusCode::METHOD_NOT_ALLOWED, Code::Internal, text);
     }
-    if let Some(encoding) = headers.get("grpc-encoding").filter(|encoding| *encoding != "identity")
+    if let Some(encoding) = headers.get(&GRPC_ENCODING)
+        && encoding != "identity"
+        && encoding != "gzip"
     {
         let encoding = encoding.to_str().unwrap_or("");
         let text = format!("grpc: Decompressor is not installed for grpc-encoding {encoding:?}");
@@ -64,6 +66,12 @@ pub fn check_head<B>(request: &Request<B>) -> Result<Option<Duration>, HeadRejec
         return Err(HeadRejection { status: unknown_method(path.as_str()), http: StatusCode::OK });
     }
     Ok(limit)
+}
+
+/// Returns whether the messages of a call may be compressed with gzip. Removes the header that says
+/// so, since the service gets them decompressed.
+pub fn take_gzip_encoding(headers: &mut HeaderMap) -> bool {
+    headers.remove(&GRPC_ENCODING).is_some_and(|encoding| encoding == "gzip")
 }
 
 /// `application/grpc`, alone or with a subtype or a parameter.
@@ -138,6 +146,7 @@ pub fn parse_timeout(text: &str) -> Result<Duration, String> {
     }
 }
 
+static GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 static GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
@@ -229,7 +238,7 @@ mod tests {
         let (http, code, text) = rejected("grpc-timeout", "soon");
         assert_eq!((http, code), (StatusCode::BAD_REQUEST, Code::Internal));
         assert!(text.starts_with("malformed grpc-timeout: "), "{text}");
-        let (http, code, _) = rejected("grpc-encoding", "gzip");
+        let (http, code, _) = rejected("grpc-encoding", "zstd");
         assert_eq!((http, code), (StatusCode::OK, Code::Unimplemented));
     }
 

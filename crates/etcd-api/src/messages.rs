@@ -1,7 +1,11 @@
 //! The bodies of calls: requests are read within the memory budget and the time limits, and streams
 //! of responses are encoded without keeping a buffer.
+//!
+//! Compressed requests are decompressed here and not by tonic, so that every limit applies to their
+//! real size. Responses are never compressed, which gRPC leaves to the server.
 
 use std::future::poll_fn;
+use std::io::{ErrorKind, Read as _};
 use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -10,6 +14,7 @@ use std::time::Duration;
 
 use axum::body::{Body, BodyDataStream};
 use bytes::{BufMut as _, Bytes, BytesMut};
+use flate2::bufread::MultiGzDecoder;
 use futures_util::stream::Fuse;
 use futures_util::{Stream, StreamExt as _, stream};
 use http::HeaderMap;
@@ -28,6 +33,12 @@ use crate::status;
 
 /// A gRPC message starts with a flag and its length.
 pub const PREFIX_BYTES: usize = 5;
+
+/// The flag of a compressed message.
+const COMPRESSED: u8 = 1;
+
+/// Decompressing a byte is counted as this many times the work of copying it.
+const GZIP_COST: u64 = 8;
 
 /// The memory for each decoded comparison or step of a transaction, in bytes. Its encoding may have
 /// only two.
@@ -103,6 +114,8 @@ pub struct Requests {
     pub message_bytes: usize,
     /// How many more bytes an anonymous caller may send.
     pub anonymous_bytes: Option<usize>,
+    /// Whether messages may be compressed.
+    pub is_gzip: bool,
     pub is_txn: bool,
     pub traffic: Arc<ClientBytes>,
 }
@@ -134,11 +147,15 @@ impl Requests {
             self.incoming.restart();
         }
         self.fill(length).await?;
-        let message = self.buffer.split_to(length.min(self.buffer.len()));
+        let mut message = self.buffer.split_to(length.min(self.buffer.len()));
+        if self.is_gzip && message.first() == Some(&COMPRESSED) {
+            // Boxed, so that other calls do not pay for the size of this future.
+            message = Box::pin(self.decompress(&message)).await?;
+        }
         if self.is_txn
             && let Some(txn) = message.get(PREFIX_BYTES..)
         {
-            call.reserve_decoded(bytes, txn_items(txn, 0) * STEP_BYTES).await?;
+            call.reserve_decoded(2 * message.len() as u64, txn_items(txn, 0) * STEP_BYTES).await?;
         }
         if call.is_long_lived() {
             self.incoming.restart();
@@ -146,6 +163,39 @@ impl Requests {
         call.describe(|summary| summary.request_bytes += message.len() as u64);
         self.traffic.received.fetch_add(message.len() as u64, Ordering::Relaxed);
         Ok(message)
+    }
+
+    /// Decompresses a message with its prefix. No byte is produced before there is memory for it.
+    async fn decompress(&mut self, message: &[u8]) -> Result<Bytes, Status> {
+        let compressed = message.get(PREFIX_BYTES..).unwrap_or_default();
+        if !message[1..].starts_with(&(compressed.len() as u32).to_be_bytes()) {
+            // It is too long or cut off, which the service reports.
+            return Ok([&[0], &message[1..]].concat().into());
+        }
+        let allowance = self.anonymous_bytes.map(|left| left + compressed.len());
+        let limit = self.message_bytes.min(allowance.unwrap_or(usize::MAX));
+
+        // gzip ends with the original size. That is only a hint: it may be a lie, or cover only the
+        // last of several parts.
+        let hint = compressed.last_chunk().map_or(0, |size| u32::from_le_bytes(*size) as usize);
+        for capacity in [hint, limit].into_iter().filter(|capacity| *capacity <= limit) {
+            let bytes = capacity.max(compressed.len()) as u64;
+            self.incoming.call.reserve_request(2 * bytes).await?;
+            // One read from the socket may hold a thousand messages that each expand.
+            tokio::task::yield_now().await;
+
+            if let Some(message) = convert(GZIP_COST * bytes, || gunzip(compressed, capacity))? {
+                let used = compressed.len().max(message.len() - PREFIX_BYTES);
+                self.anonymous_bytes = allowance.map(|allowance| allowance - used);
+                return Ok(message);
+            }
+        }
+
+        if limit < self.message_bytes {
+            return Err(status::too_large_without_user());
+        }
+        let text = format!("grpc: received message after decompression larger than max {limit}");
+        Err(Status::resource_exhausted(text))
     }
 
     /// Reads until the buffer has this many bytes, or the body has ended.
@@ -168,6 +218,29 @@ impl Requests {
         self.buffer = joined.freeze();
         Ok(())
     }
+}
+
+/// Decompresses a message and adds its prefix. Returns `None` as soon as it exceeds `capacity`
+/// bytes. The errors begin like grpc-go's.
+fn gunzip(compressed: &[u8], capacity: usize) -> Result<Option<Bytes>, Status> {
+    let mut decoder = MultiGzDecoder::new(compressed);
+    let step = match decoder.header() {
+        Some(_) => "read decompressed data",
+        None => "decompress the message",
+    };
+
+    let mut message = Vec::with_capacity(PREFIX_BYTES + capacity + 1);
+    message.resize(PREFIX_BYTES, 0);
+    let read = decoder.by_ref().take(capacity as u64 + 1).read_to_end(&mut message);
+    let length = read.map_err(|error| {
+        Status::internal(match error.kind() {
+            ErrorKind::UnexpectedEof => format!("grpc: failed to {step}: unexpected EOF"),
+            _ => format!("grpc: failed to {step}: {error}"),
+        })
+    })?;
+
+    message[1..PREFIX_BYTES].copy_from_slice(&(length as u32).to_be_bytes());
+    Ok((length <= capacity).then(|| message.into()))
 }
 
 /// The number of comparisons and steps in an encoded transaction, as far as it is valid.
@@ -279,10 +352,78 @@ fn encode(message: impl Message, out: &mut BytesMut) -> Result<(), Status> {
 
 #[cfg(test)]
 mod tests {
+    use flate2::Compression;
+    use flate2::bufread::GzEncoder;
+    use futures_util::FutureExt as _;
+    use kv_service::MemoryLimit;
+    use kv_service::server::Pools;
     use proto::etcdserverpb::request_op::Request;
     use proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
 
     use super::*;
+    use crate::metrics::Metrics;
+    use crate::slow::Thresholds;
+
+    const MESSAGE_BYTES: usize = 1 << 20;
+
+    fn pools() -> Pools {
+        Pools::new(MemoryLimit::of(MemoryLimit::MIN_BYTES))
+    }
+
+    /// A call on a new connection that sends these messages, compressed.
+    fn compressed(pools: &Pools, messages: &[&[u8]]) -> Requests {
+        let mut body = Vec::new();
+        for message in messages {
+            let mut gzip = Vec::new();
+            GzEncoder::new(*message, Compression::best()).read_to_end(&mut gzip).expect("compress");
+            body.put_u8(COMPRESSED);
+            body.put_u32(gzip.len() as u32);
+            body.extend(gzip);
+        }
+
+        let metrics = Metrics::new(false);
+        let connection = metrics.clients().open(None, pools.accounts(), Thresholds::default());
+        let call = Call::begin(&connection, &HeaderMap::new()).expect("there is room for a call");
+        Requests {
+            incoming: Incoming::new(body.into(), call, Duration::from_secs(60)),
+            buffer: Bytes::new(),
+            message_bytes: MESSAGE_BYTES,
+            anonymous_bytes: None,
+            is_gzip: true,
+            is_txn: false,
+            traffic: Arc::default(),
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_compressed_message_waits_for_the_memory_of_its_real_size() {
+        let pools = pools();
+        let take = || pools.requests.account().try_acquire(MESSAGE_BYTES as u64);
+        let others: Vec<_> = std::iter::from_fn(take).collect();
+        let mut requests = compressed(&pools, &[&vec![7; MESSAGE_BYTES]]);
+
+        let mut message = Box::pin(requests.next());
+        assert!(message.as_mut().now_or_never().is_none());
+        assert_eq!(pools.requests.usage().waiting, 1);
+
+        drop(others);
+        assert_eq!(message.await.expect("decompress").len(), PREFIX_BYTES + MESSAGE_BYTES);
+        assert_eq!(pools.requests.usage().used, 2 * MESSAGE_BYTES as u64);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn compression_evades_no_limit() {
+        let mut anonymous = compressed(&pools(), &[&[7; 5000], &[7; 5000]]);
+        anonymous.anonymous_bytes = Some(8000);
+        anonymous.next().await.expect("the first message is within the limit");
+        let error = anonymous.next().await.expect_err("both together are not");
+        assert_eq!(error.message(), status::too_large_without_user().message());
+
+        let mut txn = compressed(&pools(), &[&[0x12, 0x00].repeat(100_000)]);
+        txn.is_txn = true;
+        let error = txn.next().await.expect_err("the decoded steps do not fit");
+        assert_eq!(error.message(), status::too_many_fields().message());
+    }
 
     #[test]
     fn the_items_of_nested_transactions_are_counted() {

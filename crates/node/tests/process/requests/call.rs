@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
+use std::io::Read as _;
 use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use flate2::bufread::GzDecoder;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request};
 use http_body::Body as _;
 use prost::Message;
@@ -136,7 +138,12 @@ fn messages(mut bytes: &[u8], is_range_stream: bool) -> String {
     let mut all = Vec::new();
     while let Some((head, rest)) = bytes.split_at_checked(5) {
         let length = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize;
-        let (message, rest) = rest.split_at(length.min(rest.len()));
+        let (mut message, rest) = rest.split_at(length.min(rest.len()));
+        let mut decompressed = Vec::new();
+        if head[0] == 1 {
+            GzDecoder::new(message).read_to_end(&mut decompressed).expect("decompress a response");
+            message = &decompressed;
+        }
         let range = if is_range_stream { wire::first_content(message) } else { None };
         let message = range.as_deref().unwrap_or(message);
         let message = wire::without_term(message).unwrap_or_else(|| message.to_vec());

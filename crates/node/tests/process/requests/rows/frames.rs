@@ -1,5 +1,9 @@
 //! Test cases with invalid messages, frames, headers and paths.
 
+use std::io::Read as _;
+
+use flate2::Compression;
+use flate2::bufread::GzEncoder;
 use http::Method;
 use prost::Message;
 use proto::etcdserverpb::{AuthenticateRequest, PutRequest, RangeRequest};
@@ -7,11 +11,12 @@ use proto::etcdserverpb::{AuthenticateRequest, PutRequest, RangeRequest};
 use super::Row;
 use crate::harness::methods::framed;
 
+const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
 
 /// All test cases of this file.
 pub fn rows() -> Vec<Row> {
-    [messages(), headers(), logins(), paths()].concat()
+    [messages(), compressed_messages(), headers(), logins(), paths()].concat()
 }
 
 fn get() -> Vec<u8> {
@@ -44,12 +49,44 @@ fn messages() -> Vec<Row> {
         case("with an unknown flag", &framed(2, &get())),
         case("longer than it says", &framed(0, &get())[..]).with("content-length", "9"),
         case("of four gigabytes", b"\x00\xff\xff\xff\xffabc"),
-        Row::post("message: a put cut off", "/etcdserverpb.KV/Put", put[..put.len() - 1].to_vec()),
-        Row::post("message: two puts", "/etcdserverpb.KV/Put", [&put[..], &put[..]].concat()),
+        Row::post("message: a put cut off", PUT, put[..put.len() - 1].to_vec()),
+        Row::post("message: two puts", PUT, [&put[..], &put[..]].concat()),
         Row::kv("message: whether a put was done", "Range", &{
             RangeRequest { key: "half".into(), ..Default::default() }
         }),
     ]
+}
+
+fn compressed_messages() -> Vec<Row> {
+    let put = |bytes| {
+        let value = vec![b'x'; bytes].into();
+        PutRequest { key: "gzip".into(), value, ..Default::default() }.encode_to_vec()
+    };
+    let small = gzip(&put(10_000));
+    let in_parts: Vec<u8> = put(10_000).chunks(6000).flat_map(gzip).collect();
+    let with_size = |size: u32| [&small[..small.len() - 4], &size.to_le_bytes()].concat();
+    let range = RangeRequest { key: "gzip".into(), ..Default::default() }.encode_to_vec();
+
+    let case = |name, body: &[u8]| Row::post(format!("gzip: {name}"), PUT, body.to_vec());
+    let rows = [
+        case("a put", &framed(1, &small)),
+        case("an empty message", &framed(1, &gzip(b""))),
+        case("in several parts", &framed(1, &in_parts)),
+        case("above the limit of a request", &framed(1, &gzip(&put(1_600_000)))),
+        case("a bomb of one gigabyte", &framed(1, &gzip(&vec![0; 1 << 20]).repeat(1024))),
+        case("a wrong size", &framed(1, &with_size(1))),
+        case("without its end", &framed(1, &small[..small.len() - 8])),
+        case("cut off", &framed(1, &small)[..20]),
+        case("of four gigabytes", b"\x01\xff\xff\xff\xffabc"),
+        Row::post("gzip: what was written", RANGE, framed(1, &gzip(&range))),
+    ];
+    rows.map(|row| row.with("grpc-encoding", "gzip")).into()
+}
+
+fn gzip(bytes: &[u8]) -> Vec<u8> {
+    let mut compressed = Vec::new();
+    GzEncoder::new(bytes, Compression::best()).read_to_end(&mut compressed).expect("compress");
+    compressed
 }
 
 fn headers() -> Vec<Row> {
