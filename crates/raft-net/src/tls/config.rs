@@ -12,9 +12,10 @@ use rustls::server::NoServerSessionStorage;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, ServerConfig, SupportedCipherSuite};
-use x509_parser::prelude::{Validity, X509Version, parse_x509_certificate, parse_x509_crl};
+use x509_parser::prelude::{Validity, parse_x509_certificate, parse_x509_crl};
 
-use super::verify::{Revoked, VERSION_1, Verifier, reason};
+use super::leaf::normalize;
+use super::verify::{Revoked, Verifier, reason};
 
 /// The settings of a [`Tls`](super::Tls), with the same semantics as in etcd.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -319,9 +320,10 @@ impl CertFiles {
         let key = provider.key_provider.load_private_key(key).map_err(|_| {
             invalid_key("the key must be RSA of 2048 to 8192 bits, P-256, P-384, P-521 or Ed25519")
         })?;
-        let pair = CertifiedKey::new(certificates(&self.cert_file, contents)?, key);
-        match pair.keys_match() {
-            Ok(()) => Ok(Arc::new(pair.into())),
+        let chain = certificates(&self.cert_file, contents)?;
+        let normal = vec![normalize(&chain[0]).into_owned()];
+        match CertifiedKey::new(normal, Arc::clone(&key)).keys_match() {
+            Ok(()) => Ok(Arc::new(CertifiedKey::new(chain, key).into())),
             Err(rustls::Error::InconsistentKeys(_)) => {
                 Err(invalid_key(&format!("it is not the key of {}", self.cert_file.display())))
             }
@@ -335,9 +337,6 @@ impl CertFiles {
         let chain = certificates(path, contents)?;
         let (_, cert) =
             parse_x509_certificate(&chain[0]).map_err(|why| TlsError::file(path, why))?;
-        if cert.version() != X509Version::V3 {
-            return Err(TlsError::file(path, VERSION_1));
-        }
         Ok(cert.validity().clone())
     }
 }

@@ -13,6 +13,7 @@
 //! a signature. On that thread they delay neither requests nor heartbeats.
 
 mod config;
+mod leaf;
 mod verify;
 
 use std::fmt;

@@ -1,6 +1,6 @@
 //! Verifies the other side's certificate.
 //!
-//! `rustls` checks the chain up to a trusted CA: signatures, dates, purpose and host name. This
+//! `webpki` checks the chain up to a trusted CA: signatures, dates, purpose and host name. This
 //! module adds what etcd checks besides: the dates and the purpose of that CA, revoked serial
 //! numbers, allowed names, and the address that a peer connects from.
 
@@ -10,22 +10,24 @@ use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::client::verify_server_name;
 use rustls::crypto::{self, CryptoProvider};
 use rustls::pki_types::{CertificateDer, ServerName, TrustAnchor, UnixTime};
+use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
     AlertDescription, CertificateError, DigitallySignedStruct, DistinguishedName, Error,
     RootCertStore, SignatureScheme,
 };
 use tokio::net::lookup_host;
 use tokio::task::{JoinSet, spawn_blocking};
+use webpki::KeyUsage;
 use x509_parser::prelude::{
     ASN1Time, GeneralName, Validity, X509Certificate, X509Version, parse_x509_certificate,
 };
 
 use super::config::TlsConfig;
+use super::leaf::{normalize, verify_chain};
 
 /// The CAs of the operating system. They are read when they are first needed.
 static SYSTEM_ROOTS: LazyLock<RootCertStore> = LazyLock::new(|| {
@@ -33,11 +35,6 @@ static SYSTEM_ROOTS: LazyLock<RootCertStore> = LazyLock::new(|| {
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     roots
 });
-
-/// The error for a certificate of X.509 version 1, which `rustls` cannot verify.
-pub(super) const VERSION_1: &str = "the certificate is X.509 version 1, which is not supported: \
-    sign its request again with an extension, such as `openssl x509 -req ... -extfile <(echo \
-    basicConstraints=CA:FALSE)`; the key and the CA can stay";
 
 /// Revoked serial numbers, big-endian, each with the names of the CAs whose lists have it.
 pub(super) type Revoked = BTreeMap<Vec<u8>, BTreeSet<String>>;
@@ -111,10 +108,8 @@ impl Verifier {
         now: UnixTime,
     ) -> Result<(), Error> {
         if let Some(roots) = self.roots_for(cert, now, |trusted| trusted.is_for_clients) {
-            let chains =
-                WebPkiClientVerifier::builder_with_provider(roots.into(), self.provider.clone());
-            let chains = chains.build().map_err(|_no_roots| CertificateError::UnknownIssuer)?;
-            chains.verify_client_cert(cert, intermediates, now)?;
+            let all = self.algorithms().all;
+            verify_chain(cert, intermediates, &roots, now, KeyUsage::client_auth(), all)?;
         }
         self.check_lists(cert, intermediates)
     }
@@ -199,7 +194,7 @@ impl ClientCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        crypto::verify_tls12_signature(message, cert, signature, self.algorithms())
+        crypto::verify_tls12_signature(message, &normalize(cert), signature, self.algorithms())
     }
 
     fn verify_tls13_signature(
@@ -208,7 +203,7 @@ impl ClientCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        crypto::verify_tls13_signature(message, cert, signature, self.algorithms())
+        crypto::verify_tls13_signature(message, &normalize(cert), signature, self.algorithms())
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -228,12 +223,11 @@ impl ServerCertVerifier for Verifier {
         if self.config.skips_server_verification {
             return Ok(ServerCertVerified::assertion());
         }
-        let parsed = ParsedCertificate::try_from(cert)?;
         if let Some(roots) = &self.roots_for(cert, now, |trusted| trusted.is_for_servers) {
             let all = self.algorithms().all;
-            verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, all)?;
+            verify_chain(cert, intermediates, roots, now, KeyUsage::server_auth(), all)?;
         }
-        verify_server_name(&parsed, host)?;
+        check_host(cert, host)?;
         self.check_lists(cert, intermediates).map(|()| ServerCertVerified::assertion())
     }
 
@@ -243,7 +237,7 @@ impl ServerCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        crypto::verify_tls12_signature(message, cert, signature, self.algorithms())
+        crypto::verify_tls12_signature(message, &normalize(cert), signature, self.algorithms())
     }
 
     fn verify_tls13_signature(
@@ -252,7 +246,7 @@ impl ServerCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        crypto::verify_tls13_signature(message, cert, signature, self.algorithms())
+        crypto::verify_tls13_signature(message, &normalize(cert), signature, self.algorithms())
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -360,13 +354,9 @@ pub(super) fn reason(error: &Error) -> String {
             CertificateError::ApplicationVerificationFailure => {
                 "the certificate has none of the allowed names"
             }
-            // `rustls` has no variants for these errors of `webpki`.
-            CertificateError::Other(other) if other.to_string() == "UnsupportedCertVersion" => {
-                VERSION_1
-            }
-            CertificateError::Other(other) if other.to_string() == "CaUsedAsEndEntity" => {
-                "the certificate is marked as a CA (CaUsedAsEndEntity): issue it again with \
-                 basicConstraints=CA:FALSE, or add it to the file of trusted CAs"
+            CertificateError::InvalidPurpose => {
+                "the extended key usage does not fit: a client needs clientAuth, a server \
+                 serverAuth, and a member both"
             }
             other => return format!("the certificate is invalid: {other}"),
         },
@@ -392,8 +382,25 @@ pub(super) fn common_name<'a>(cert: &'a X509Certificate<'_>) -> Option<&'a str> 
 
 /// Whether a certificate has a host name or an IP address, perhaps by a wildcard.
 fn is_valid_for(cert: &CertificateDer<'_>, host: &str) -> bool {
-    match (ParsedCertificate::try_from(cert), ServerName::try_from(host)) {
-        (Ok(cert), Ok(host)) => verify_server_name(&cert, &host).is_ok(),
-        _ => false,
+    ServerName::try_from(host).is_ok_and(|host| check_host(cert, &host).is_ok())
+}
+
+fn check_host(cert: &CertificateDer<'_>, host: &ServerName<'_>) -> Result<(), Error> {
+    let result = verify_server_name(&ParsedCertificate::try_from(&normalize(cert))?, host);
+
+    // `webpki` ignores a wildcard before a single label, because of `*.com`. But `*.etcd` is how a
+    // certificate names the pods of a Kubernetes service.
+    if result.is_err()
+        && let ServerName::DnsName(host) = host
+        && let Some((_, domain)) = host.as_ref().trim_end_matches('.').split_once('.')
+        && let Ok(Some(names)) = parse(cert)?.subject_alternative_name()
+    {
+        let wildcard = format!("*.{domain}");
+        for name in &names.value.general_names {
+            if matches!(name, GeneralName::DNSName(name) if name.eq_ignore_ascii_case(&wildcard)) {
+                return Ok(());
+            }
+        }
     }
+    result
 }

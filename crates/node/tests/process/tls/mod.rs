@@ -131,35 +131,95 @@ async fn the_same_certificates_are_accepted_as_by_etcd() {
     }
 }
 
-/// etcd accepts both kinds of certificates.
-#[tokio::test(flavor = "multi_thread")]
-async fn the_log_says_how_to_reissue_certificates_that_openssl_makes_by_default() {
-    let mut cluster = TestCluster::unstarted(1, &[], &[]);
-    cluster.use_mutual_tls().issue_with("marked", &[], |params| {
-        params.is_ca = IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    });
-    let sign = "-in old.csr -CA ca.pem -CAkey ca.key -out old.pem";
-    // Since OpenSSL 3.2, version 1 needs an option.
-    let script = format!(
-        "openssl req -new -key client.key -subj /CN=old -out old.csr; cp client.key old.key
-         openssl req -x509v1 {sign} || openssl x509 -req {sign}"
-    );
-    succeed(cluster.directory(), &script);
-    let [cert, key] = ["old.pem", "old.key"].map(|file| cluster.directory().join(file));
-    let own = Tls::load(TlsConfig::mutual(cert, key, cluster.directory().join("ca.pem")));
-    let advice = "-extfile <(echo basicConstraints=CA:FALSE)";
-    assert!(own.is_err_and(|error| error.to_string().contains(advice)));
+/// Shell functions that issue certificates with OpenSSL: `v1 NAME ISSUER [OPTION...]`, and
+/// `v3 NAME ISSUER EXTENSION...`. Each file also gets the chain of the issuer.
+const OPENSSL: &str = r#"
+    request() {
+        name=$1 issuer=$2
+        openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=$name \
+            -keyout $name.key -out $name.csr
+        sign="-in $name.csr -CA $issuer.pem -CAkey $issuer.key -out $name.pem"
+    }
+    v1() {
+        request $1 $2; shift 2
+        # Since OpenSSL 3.2, version 1 needs an option.
+        openssl req -x509v1 $sign "$@" || openssl x509 -req $sign "$@"
+        openssl x509 -in $name.pem -text | grep 'Version: 1'
+        cat $issuer.pem >>$name.pem
+    }
+    v3() {
+        request $1 $2; shift 2
+        printf '%s\n' "$@" >extensions
+        openssl x509 -req $sign -extfile extensions
+        cat $issuer.pem >>$name.pem
+    }
+    CA=basicConstraints=critical,CA:TRUE
+"#;
 
-    // At other levels, only one rejection per second is logged.
-    cluster.add_flags(0, "--log-level=debug");
-    cluster.start_all().await;
-    let url = client_url(&cluster);
-    assert!(!gets_response(&cluster, &url, "marked", ""));
-    cluster.wait_for_log(0, &["marked as a CA", "basicConstraints=CA:FALSE"]).await;
-    assert!(!gets_response(&cluster, &url, "old", ""));
-    cluster.wait_for_log(0, &["X.509 version 1", advice]).await;
-    succeed(cluster.directory(), &format!("bash -c 'openssl x509 -req {sign} {advice}'"));
-    assert!(gets_response(&cluster, &url, "old", ""));
+#[tokio::test(flavor = "multi_thread")]
+async fn certificates_that_browsers_reject_are_judged_as_by_etcd() {
+    let certificates = [
+        ("v1 old ca", true),
+        ("v3 marked ca $CA", true),
+        ("v3 any-purpose ca extendedKeyUsage=anyExtendedKeyUsage", true),
+        ("v3 policy ca certificatePolicies=critical,1.2.3.4", true),
+        ("v1 chained marked", true),
+        ("v3 limited ca $CA 'nameConstraints=critical,permitted;DNS:a.test'", true),
+        ("v3 inside limited $CA subjectAltName=DNS:x.a.test", true),
+        ("v3 outside limited $CA subjectAltName=DNS:x.b.test", false),
+        ("v3 wildcard-outside limited 'subjectAltName=DNS:*.etcd'", false),
+        ("v1 of-old old", false),
+        ("v1 of-client client", false),
+        ("v1 forged impostor/ca", false),
+        ("v3 marked-forged impostor/ca $CA authorityKeyIdentifier=none", false),
+        ("v1 revoked ca -set_serial 0x78", false),
+        ("v3 server-only ca $CA extendedKeyUsage=serverAuth", false),
+        ("v3 unknown-extension ca $CA 1.2.3.4=critical,ASN1:NULL", false),
+    ];
+    for program in [etcd_tools().join("etcd"), balsa()] {
+        let mut cluster = TestCluster::unstarted_on(&program, 1, &[], &[]);
+        let ca = cluster.use_mutual_tls();
+        // Its serial number is 0x78.
+        ca.revoke(&["x"]);
+        ca.issue_with("expired", &[], |params| {
+            params.is_ca = IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+            expire(params);
+        });
+        succeed(cluster.directory(), "mkdir impostor");
+        Ca::new(&cluster.directory().join("impostor"), "ca");
+        cluster.add_flags(0, "--client-crl-file=@/crl.der");
+        cluster.start_all().await;
+
+        let url = client_url(&cluster);
+        assert!(!gets_response(&cluster, &url, "expired", ""));
+        for (command, is_accepted) in certificates {
+            succeed(cluster.directory(), &format!("{OPENSSL}{command}"));
+            let name = command.split(' ').nth(1).expect("the command has a name");
+            for version in ["--tlsv1.3", "--tls-max 1.2"] {
+                let found = gets_response(&cluster, &url, name, version);
+                assert_eq!(found, is_accepted, "{program:?}: {command} {version}");
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_can_use_the_certificates_that_openssl_makes_by_default() {
+    for program in [etcd_tools().join("etcd"), balsa()] {
+        let mut cluster = TestCluster::unstarted_on(&program, 2, &[], &[]);
+        let ca = cluster.use_mutual_tls();
+        let hosts = format!("subjectAltName=IP:{},IP:{SOURCE}", cluster.ip());
+        succeed(cluster.directory(), &format!("{OPENSSL}v3 node0 ca $CA {hosts}; v1 old ca"));
+        cluster.add_flags(1, "--peer-client-cert-file=@/old.pem --peer-client-key-file=@/old.key");
+        cluster.add_flags(0, "--client-cert-allowed-hostname=a.etcd,a.b.other");
+        cluster.start_all().await;
+
+        for (host, is_accepted) in [("*.etcd", true), ("*.other", false), ("etcd", false)] {
+            ca.issue("named", &[host]);
+            let found = gets_response(&cluster, &client_url(&cluster), "named", "");
+            assert_eq!(found, is_accepted, "{program:?}: {host}");
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
