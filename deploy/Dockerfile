@@ -37,9 +37,10 @@ COPY --from=files /image /
 # Numeric, so that Kubernetes can verify runAsNonRoot.
 USER 65532:65532
 # Use a subdirectory of the volume, because the root of a file system is not empty (lost+found).
+# `localhost` would be replaced by the container's address, which the host may not reach.
 ENV ETCD_DATA_DIR=/var/lib/balsa/data \
     ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379 \
-    ETCD_ADVERTISE_CLIENT_URLS=http://localhost:2379
+    ETCD_ADVERTISE_CLIENT_URLS=http://127.0.0.1:2379
 VOLUME /var/lib/balsa
 EXPOSE 2379 2380
 HEALTHCHECK --interval=5s --timeout=8s --start-period=1m CMD ["kvctl", "endpoint", "health"]

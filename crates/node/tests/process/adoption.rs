@@ -122,7 +122,8 @@ async fn under_the_name_etcdutl_balsa_describes_and_restores_a_snapshot() {
         assert_eq!(run(&format!("./{program} version")), expected);
     }
     run("head -c 9000 db >short; ./etcdutl snapshot status short && exit 1; true");
-    assert!(run("./etcdutl defrag --data-dir n1 2>&1 && exit 1; true").contains("etcdctl defrag"));
+    assert!(run("./etcdutl defrag --data-dir n1").contains("etcdctl defrag"));
+    run("./etcdutl defrag --data-dir missing && exit 1; true");
 
     // Without --data-dir, the node finds the directory that the restore has created.
     run("./etcdutl --name n1 snapshot restore db; test -d n1.etcd");

@@ -9,6 +9,7 @@ use bench::client::Connection;
 use bench::process::{Process, Spec};
 use proto::etcdserverpb::PutRequest;
 
+use super::backups::succeed;
 use super::harness::certificates::Ca;
 use super::harness::{CALL_TIMEOUT, STEP_TIMEOUT, TestCluster, balsa, etcd_tools, namespaces};
 use super::tls::gets_response;
@@ -30,6 +31,7 @@ async fn unusual_values_of_flags_are_accepted() {
         --max-concurrent-streams=0 --log-format= --metrics= --auth-token= --listen-metrics-urls= \
         --tls-min-version= --cert-file=/nowhere/a.pem --quota-backend-bytes=0x1000_0000 \
         --backend-batch-limit=-1 --grpc-keepalive-min-time=-1s --force -v=2 \
+        --client-cert-auth --trusted-ca-file=/nowhere/ca.pem --peer-client-cert-auth \
         --auto-compaction-mode=revision --auto-compaction-retention=1h";
     for program in programs() {
         let mut cluster = TestCluster::unstarted_on(&program, 1, &QUICK, &[]);
@@ -128,6 +130,62 @@ async fn the_ipv4_wildcard_address_accepts_both_families() {
             assert!(gets_response(&cluster, &format!("http://{host}:2380"), "", peer_options));
             std::net::TcpStream::connect(format!("{host}:2381")).expect("connect to metrics port");
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_address_of_the_default_route_replaces_localhost() {
+    if namespaces::rerun_in_network_namespace(
+        "configurations::the_address_of_the_default_route_replaces_localhost",
+    ) {
+        return;
+    }
+    namespaces::add_default_route(Ipv4Addr::new(10, 0, 0, 7));
+    let flags = "--listen-client-urls=http://0.0.0.0:2379 --listen-peer-urls=http://0.0.0.0:2390 \
+        --advertise-client-urls=http://localhost:2379 \
+        --initial-advertise-peer-urls=http://localhost:2380 \
+        --initial-cluster=default=http://localhost:2380";
+    for program in programs() {
+        let mut cluster = TestCluster::unstarted_on(&program, 1, &QUICK, &[]);
+        cluster.add_flags(0, flags);
+        cluster.start_all().await;
+
+        let mut client = cluster.connection(0);
+        let member = cluster.until("the member has published its URLs", STEP_TIMEOUT, async |_| {
+            let members = client.members(CALL_TIMEOUT).await;
+            members
+                .map(|mut members| members.pop().filter(|member| !member.client_ur_ls.is_empty()))
+        });
+        let member = member.await.expect("list the members");
+        assert_eq!(member.client_ur_ls, ["http://10.0.0.7:2379"], "{program:?}");
+        assert_eq!(member.peer_ur_ls, ["http://10.0.0.7:2390"], "{program:?}");
+    }
+}
+
+/// Each program deletes the backup that the other one has made, so they agree on the names.
+#[tokio::test(flavor = "multi_thread")]
+async fn log_files_are_rotated() {
+    let logs = tempfile::tempdir().expect("create temp dir");
+    let log = logs.path().join("etcd.log");
+    let config = r#"--log-rotation-config-json={"maxsize":1,"maxbackups":1,"compress":true}"#;
+    for (round, program) in programs().into_iter().cycle().take(3).enumerate() {
+        std::fs::write(&log, format!("{round}\n").repeat(524_000)).expect("nearly fill the log");
+        let mut cluster = TestCluster::unstarted_on(&program, 1, &QUICK, &[]);
+        let flags = format!(
+            "--enable-log-rotation {config} --log-level=info --log-outputs={}",
+            log.display()
+        );
+        cluster.add_flags(0, &flags);
+        cluster.start_all().await;
+
+        let expected = format!("2\n{round}\n");
+        let cleaned = cluster.until("only the new backup is left", STEP_TIMEOUT, async |_| {
+            let found =
+                succeed(logs.path(), "ls | wc -l; gzip -dc etcd-*.log.gz | sed -n 1p || true");
+            Ok::<_, tonic::Status>((found == expected).then_some(()))
+        });
+        cleaned.await.expect("rotate the log");
+        assert!(std::fs::read_to_string(&log).expect("read the log").starts_with('{'));
     }
 }
 

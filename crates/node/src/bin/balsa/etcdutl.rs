@@ -17,6 +17,7 @@ Usage:
 
   etcdutl snapshot restore FILE [flags]  Create a data directory; see `etcd restore --help`.
   etcdutl snapshot status FILE           Describe a snapshot; -w simple, json, table or fields.
+  etcdutl defrag --data-dir DIRECTORY    Change nothing: a running member reclaims space itself.
   etcdutl version                        Print the version.
 
 This is Balsa under etcdutl's name. The data directories that it creates are not for etcd.
@@ -62,15 +63,27 @@ pub fn read(line: impl IntoIterator<Item = String>) -> Result<Command, FlagError
             )?)));
         }
         ["snapshot", "status", file] => status(file, &values)?,
-        [command @ ("defrag" | "hashkv" | "migrate"), ..] => {
+        ["defrag"] => defrag(values.text("data-dir"))?,
+        [command @ ("hashkv" | "migrate"), ..] => {
             return Err(FlagError::Invalid(format!(
                 "`etcdutl {command}` works on etcd's own files, and only etcd's etcdutl has it. A \
-                 running member serves `etcdctl defrag` and `etcdctl endpoint hashkv`"
+                 running member serves `etcdctl endpoint hashkv`"
             )));
         }
         _ => return Err(FlagError::Invalid(format!("invalid command {words:?}\n{USAGE}"))),
     };
     Ok(Command::Print(text))
+}
+
+/// Scripts run this between stopping and starting a member, so a failure would keep the member
+/// down. Their purpose, to stay below the quota, is met without it.
+fn defrag(data_dir: &str) -> Result<String, FlagError> {
+    std::fs::read_dir(data_dir)
+        .map_err(|error| FlagError::invalid("data-dir", data_dir, error.to_string()))?;
+    Ok(format!(
+        "{data_dir} is unchanged: a running member reclaims space before it reaches its quota, and \
+         `etcdctl defrag` does so at once, without blocking it\n"
+    ))
 }
 
 fn status(file: &str, values: &Values) -> Result<String, FlagError> {

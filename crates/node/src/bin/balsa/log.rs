@@ -27,6 +27,7 @@ use tracing_subscriber::Registry;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
 use crate::flags::{LogFormat, Settings};
+use crate::log_rotation::{RotatingFile, Rotation};
 
 /// The environment variable that enables logging of worker runs.
 const TRACE: &str = "BALSA_TRACE";
@@ -67,7 +68,7 @@ pub enum LogError {
 /// If it was called before.
 pub fn start(settings: &Settings) -> Result<(), LogError> {
     let logs_runs = logs_runs(std::env::var_os(TRACE))?;
-    let outputs = Outputs::open(&settings.log_outputs)?;
+    let outputs = Outputs::open(&settings.log_outputs, settings.log_rotation)?;
     let log = Log { level: settings.log_level, logs_runs, format: settings.log_format, outputs };
     let subscriber = Registry::default().with(log);
     tracing::subscriber::set_global_default(subscriber).expect("logging is set up only once");
@@ -274,15 +275,16 @@ enum Output {
     Stderr,
     Stdout,
     File(Mutex<File>),
+    RotatingFile(Mutex<RotatingFile>),
     Journal(Journal),
 }
 
 impl Outputs {
     /// Opens outputs: `stderr`, `stdout`, `systemd/journal`, or files by path or `file://` URL.
-    /// `default` is standard error.
-    pub fn open(names: &[String]) -> Result<Outputs, OutputError> {
+    /// `default` is standard error. `rotation` applies to each file.
+    pub fn open(names: &[String], rotation: Option<Rotation>) -> Result<Outputs, OutputError> {
         let outputs: Result<Vec<Output>, OutputError> =
-            names.iter().map(|name| Output::open(name)).collect();
+            names.iter().map(|name| Output::open(name, rotation)).collect();
         outputs.map(Outputs)
     }
 
@@ -295,18 +297,23 @@ impl Outputs {
 }
 
 impl Output {
-    fn open(name: &str) -> Result<Output, OutputError> {
+    fn open(name: &str, rotation: Option<Rotation>) -> Result<Output, OutputError> {
         let opened = match name {
             "default" | "stderr" => Ok(Output::Stderr),
             "stdout" => Ok(Output::Stdout),
             "systemd/journal" => Journal::new(Path::new(JOURNAL_SOCKET)).map(Output::Journal),
-            path => OpenOptions::new()
-                .create(true)
-                .append(true)
-                .open(path.strip_prefix("file://").unwrap_or(path))
-                .map(|file| Output::File(Mutex::new(file))),
+            path => {
+                Output::open_file(path.strip_prefix("file://").unwrap_or(path).as_ref(), rotation)
+            }
         };
         opened.map_err(|error| OutputError { name: name.to_owned(), error })
+    }
+
+    fn open_file(path: &Path, rotation: Option<Rotation>) -> io::Result<Output> {
+        Ok(match rotation {
+            Some(rotation) => Output::RotatingFile(RotatingFile::open(path, rotation)?.into()),
+            None => Output::File(OpenOptions::new().create(true).append(true).open(path)?.into()),
+        })
     }
 
     fn write(&self, level: Level, line: &[u8]) -> io::Result<()> {
@@ -315,6 +322,11 @@ impl Output {
             Output::Stdout => io::stdout().lock().write_all(line),
             Output::File(file) => {
                 file.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).write_all(line)
+            }
+            Output::RotatingFile(file) => {
+                let written =
+                    file.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).write(line);
+                written.or_else(|_| Output::Stderr.write(level, line))
             }
             // journald may not be running, or the line may be too long for a datagram.
             Output::Journal(journal) => {
@@ -368,7 +380,7 @@ mod tests {
             level: LevelFilter::INFO,
             logs_runs,
             format: LogFormat::Json,
-            outputs: Outputs::open(&["stderr".to_owned()]).expect("open the file"),
+            outputs: Outputs::open(&["stderr".to_owned()], None).expect("open the file"),
         };
         assert_eq!(log(false).level_of(TRACE_TARGET), LevelFilter::INFO);
         assert_eq!(log(true).level_of(TRACE_TARGET), LevelFilter::TRACE);
@@ -384,7 +396,7 @@ mod tests {
 
     #[test]
     fn other_crates_log_only_warnings_and_errors() {
-        let outputs = Outputs::open(&["stderr".to_owned()]).expect("open the file");
+        let outputs = Outputs::open(&["stderr".to_owned()], None).expect("open the file");
         let log =
             Log { level: LevelFilter::DEBUG, logs_runs: false, format: LogFormat::Json, outputs };
         assert_eq!(log.level_of("balsa::node::start"), LevelFilter::DEBUG);
@@ -448,14 +460,15 @@ mod tests {
         let path = directory.path().join("a.log");
         for (scheme, line) in [("", "one\n"), ("file://", "two\n")] {
             let names = [format!("{scheme}{}", path.display())];
-            Outputs::open(&names).expect("open the log file").write(Level::INFO, line);
+            Outputs::open(&names, None).expect("open the log file").write(Level::INFO, line);
         }
         assert_eq!(std::fs::read_to_string(&path).expect("open the file"), "one\ntwo\n");
     }
 
     #[test]
     fn a_file_that_cannot_be_opened_is_an_error() {
-        let error = Outputs::open(&["/nowhere/a.log".to_owned()]).err().expect("no such directory");
+        let error =
+            Outputs::open(&["/nowhere/a.log".to_owned()], None).err().expect("no such directory");
         assert!(error.to_string().starts_with("--log-outputs: cannot open /nowhere/a.log"));
     }
 

@@ -16,6 +16,7 @@ mod flags;
 mod help;
 mod ignored;
 mod log;
+mod log_rotation;
 mod restore;
 mod serve;
 

@@ -81,6 +81,22 @@ pub fn add_address(ip: Ipv4Addr) {
     send_netlink(RTM_NEWADDR, &request);
 }
 
+/// Adds an address, and does what `ip route add default dev lo src IP` does.
+pub fn add_default_route(ip: Ipv4Addr) {
+    const RTM_NEWROUTE: u16 = 24;
+    const RTA_OIF: u16 = 4;
+    const RTA_PREFSRC: u16 = 7;
+    add_address(ip);
+    // `rtmsg`: IPv4, no prefixes, the main table, a static route, link scope, unicast, no flags.
+    let mut request = vec![2, 0, 0, 0, 254, 4, 253, 1, 0, 0, 0, 0];
+    for (attribute, value) in [(RTA_OIF, LOOPBACK_INDEX.to_ne_bytes()), (RTA_PREFSRC, ip.octets())]
+    {
+        request.extend([8, attribute].map(u16::to_ne_bytes).concat());
+        request.extend(value);
+    }
+    send_netlink(RTM_NEWROUTE, &request);
+}
+
 fn user_flags(flags: &'static [&str]) -> impl Iterator<Item = OsString> {
     flags.iter().filter(|_| *USES_USER_NAMESPACE).map(Into::into)
 }
@@ -95,9 +111,10 @@ fn enable_loopback() {
 
 fn send_netlink(kind: u16, request: &[u8]) {
     const NLM_F_REQUEST: u16 = 1;
+    const NLM_F_CREATE: u16 = 0x400;
     // `nlmsghdr`: length, type, flags, sequence number, port.
     let mut message = (16 + request.len() as u32).to_ne_bytes().to_vec();
-    message.extend([kind, NLM_F_REQUEST].map(u16::to_ne_bytes).concat());
+    message.extend([kind, NLM_F_REQUEST | NLM_F_CREATE].map(u16::to_ne_bytes).concat());
     message.extend([0; 8]);
     message.extend(request);
     let socket = rustix::net::socket(AddressFamily::NETLINK, SocketType::RAW, None);

@@ -95,7 +95,7 @@ pub fn default_peer_urls(values: &Values) -> Result<Vec<(&'static str, String)>,
 }
 
 /// The source address of the route to a host. Connecting a UDP socket sends nothing.
-fn local_ip_towards(host: &str) -> Option<IpAddr> {
+pub fn local_ip_towards(host: &str) -> Option<IpAddr> {
     (host, PEER_PORT).to_socket_addrs().ok()?.find_map(|remote| {
         let socket = UdpSocket::bind(if remote.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
         socket.connect(remote).ok()?;

@@ -7,6 +7,7 @@
 //! unprotected. All others are accepted, with a warning if they have no effect or are adjusted.
 
 mod args;
+mod default_route;
 mod dev;
 mod discovery;
 mod file;
@@ -236,7 +237,10 @@ tls-max-version: 'TLS1.3'
             "--max-wals has no effect",
         ];
         assert_eq!(warnings, expected);
-        let rejected = task("--client-cert-auth", &[]).expect_err("it protects nothing");
+        let (_, warnings) = served("--client-cert-auth", &[]);
+        assert!(warnings[0].contains("anyone can connect"), "{warnings:?}");
+        let line = "--client-cert-auth --auto-tls --listen-client-urls=https://localhost:1";
+        let rejected = task(line, &[]).expect_err("it protects nothing");
         assert!(rejected.to_string().contains("it needs --trusted-ca-file"), "{rejected}");
         let (_, warnings) = served("--client-cert-auth=false", &[]);
         assert_eq!(warnings, Vec::<String>::new());

@@ -15,10 +15,12 @@ use balsa::replica::directory;
 use raft_driver::request::MAX_COMMAND_BYTES;
 
 use super::args::FlagError;
+use super::default_route;
 use super::discovery::Discovery;
 use super::join::{Joining, default_peer_urls};
 use super::tls::{self, PortTls};
 use super::values::{Url, Values, parse_time};
+use crate::log_rotation::Rotation;
 
 /// The maximum election timeout.
 const MAX_ELECTION_TIMEOUT: Duration = Duration::from_secs(50);
@@ -140,6 +142,8 @@ pub struct Settings {
     pub log_format: LogFormat,
     /// The log outputs.
     pub log_outputs: Vec<String>,
+    /// `None` if log files are not rotated.
+    pub log_rotation: Option<Rotation>,
     /// Whether to form a new single-member cluster, after quorum is lost.
     pub force_new_cluster: bool,
     /// What a forced new cluster adds to the revision.
@@ -190,6 +194,7 @@ impl Settings {
     pub fn new(values: &Values, warnings: &mut Vec<String>) -> Result<Settings, FlagError> {
         let joining = Joining::read(values)?;
         let values = &values.with(default_peer_urls(values)?);
+        let values = &values.with(default_route::advertised_urls(values)?);
         let name = values.text("name").to_owned();
         let advertised = values.urls("initial-advertise-peer-urls")?;
         if advertised.is_empty() {
@@ -295,6 +300,7 @@ impl Settings {
                 "log-format",
                 &[("json", LogFormat::Json), ("console", LogFormat::Console)],
             )?,
+            log_rotation: log_rotation(values)?,
             log_outputs: values.text("log-outputs").split(',').map(str::to_owned).collect(),
             force_new_cluster: values.switch("force-new-cluster")?,
             revision_bump: revision_bump(values)?,
@@ -629,6 +635,15 @@ fn log_level(values: &Values) -> Result<tracing::level_filters::LevelFilter, Fla
         ("fatal", LevelFilter::ERROR),
     ];
     values.choose("log-level", &levels)
+}
+
+fn log_rotation(values: &Values) -> Result<Option<Rotation>, FlagError> {
+    if !values.switch("enable-log-rotation")? {
+        return Ok(None);
+    }
+    let name = "log-rotation-config-json";
+    let text = values.text(name);
+    Rotation::parse(text).map(Some).map_err(|why| FlagError::invalid(name, text, why))
 }
 
 fn empty(name: &str) -> FlagError {

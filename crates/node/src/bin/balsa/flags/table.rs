@@ -301,8 +301,13 @@ pub const FLAGS: &[Flag] = &[
         "default",
         "stderr, stdout, systemd/journal or files, comma-separated",
     ),
-    flag("enable-log-rotation", Bool, "false", Ignored("log files are not rotated")),
-    flag("log-rotation-config-json", Text, "", NoEffect),
+    implemented("enable-log-rotation", Bool, "false", "rotate the files in --log-outputs"),
+    implemented(
+        "log-rotation-config-json",
+        Text,
+        r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "compress": false}"#,
+        "MiB per log file; days and number of old files to keep, 0: all; whether to gzip them",
+    ),
     implemented("metrics", Text, "basic", "basic, or extensive for per-method latency histograms"),
     flag("enable-pprof", Bool, "false", NoEffect),
     implemented(

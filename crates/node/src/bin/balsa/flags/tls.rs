@@ -95,10 +95,13 @@ impl PortFlags {
         warnings: &mut Vec<String>,
     ) -> Result<Option<PortTls>, FlagError> {
         let (min_version, max_version) = versions(values)?;
-        if self.is_unused(values)? {
-            let [cert, key] = self.cert;
-            let why = format!("no {} URL uses TLS", self.port);
-            warnings.push(format!("--{cert} and --{key} have no effect: {why}"));
+        let unused = self.unused_flags(values)?;
+        if !unused.is_empty() {
+            warnings.push(format!(
+                "no {} URL uses TLS, so anyone can connect, and these flags have no effect: --{}",
+                self.port,
+                unused.join(", --")
+            ));
             return Ok(None);
         }
         let cert = cert_files(values, self.cert)?;
@@ -127,7 +130,7 @@ impl PortFlags {
         };
         let a_cert = format!("--{} and --{}", self.cert[0], self.cert[1]);
 
-        // No flag that promises a protection is ignored.
+        // On a port with TLS, no flag that promises a protection is ignored.
         if config.trusted_ca_file.is_none() {
             let mut lists = [self.crl, self.allowed_cn, self.allowed_hostname].into_iter();
             let cert_auth = values.switch(self.cert_auth)?.then_some(self.cert_auth);
@@ -153,18 +156,23 @@ impl PortFlags {
         Ok(has_tls.then_some(PortTls { port: self.port, config, self_signed, plain_urls }))
     }
 
-    /// Whether a certificate is named that nothing uses, so that its files need not exist. A peer
-    /// certificate is always used, since other members may have `https` URLs.
-    fn is_unused(&self, values: &Values) -> Result<bool, FlagError> {
-        let is_set = |name| !values.text(name).is_empty();
-        let protections = [self.trusted_ca, self.crl, self.allowed_cn, self.allowed_hostname];
-        let mut is_needed = self.port == PEER.port
-            || values.switch(self.cert_auth)?
-            || protections.into_iter().any(is_set);
+    /// The flags that are set although the port has no TLS. Templates often set them regardless, and
+    /// their files need not exist. A peer certificate is always used, since other members may have
+    /// `https` URLs.
+    fn unused_flags(&self, values: &Values) -> Result<Vec<&'static str>, FlagError> {
+        let is_set = |name: &&'static str| !values.text(name).is_empty();
+        let has_cert = self.cert.iter().any(is_set) || values.switch(self.auto_tls)?;
+        let mut uses_tls = self.port == PEER.port && has_cert;
         for &name in self.listen_urls {
-            is_needed |= values.urls(name)?.iter().any(|url| url.is_tls);
+            uses_tls |= values.urls(name)?.iter().any(|url| url.is_tls);
         }
-        Ok(!is_needed && self.cert.into_iter().any(is_set))
+        if uses_tls {
+            return Ok(Vec::new());
+        }
+
+        let protections = [self.trusted_ca, self.crl, self.allowed_cn, self.allowed_hostname];
+        let cert_auth = values.switch(self.cert_auth)?.then_some(self.cert_auth);
+        Ok(self.cert.into_iter().chain(protections).filter(is_set).chain(cert_auth).collect())
     }
 }
 
@@ -293,12 +301,21 @@ mod tests {
             ("peer-client-key-file=a", "must both be set"),
             ("listen-client-urls=https://a:1", "--cert-file and --key-file, or --auto-tls"),
             ("listen-peer-urls=unixs://a", "or --peer-auto-tls"),
-            ("trusted-ca-file=a", "it needs --cert-file"),
-            ("auto-tls=true client-cert-auth=true", "it needs --trusted-ca-file"),
-            ("auto-tls=true client-crl-file=a", "it needs --trusted-ca-file"),
+            ("trusted-ca-file=a listen-client-urls=https://a:1", "it needs --cert-file"),
+            (
+                "auto-tls=true client-cert-auth=true listen-client-urls=https://a:1",
+                "it needs --trusted-ca-file",
+            ),
+            (
+                "auto-tls=true client-crl-file=a listen-client-urls=https://a:1",
+                "it needs --trusted-ca-file",
+            ),
             ("peer-auto-tls=true peer-cert-allowed-cn=a", "it needs --peer-trusted-ca-file"),
             ("peer-auto-tls=true peer-trusted-ca-file=a", "it needs --peer-cert-file"),
-            ("cert-file=a key-file=a client-cert-auth=true", "it needs --trusted-ca-file"),
+            (
+                "cert-file=a key-file=a client-cert-auth=true listen-client-urls=https://a:1",
+                "it needs --trusted-ca-file",
+            ),
             ("tls-min-version=TLS1.1", "one of TLS1.2, TLS1.3"),
             ("tls-min-version=TLS1.3 tls-max-version=TLS1.2", "greater than max version"),
             ("tls-min-version=TLS1.3 cipher-suites=a", "cannot be configured"),

@@ -337,6 +337,14 @@ impl Url {
         }
     }
 
+    /// The port, unless this is a Unix socket.
+    pub fn port(&self) -> Option<u16> {
+        match self.address {
+            Address::Tcp { port, .. } => Some(port),
+            Address::Unix(_) => None,
+        }
+    }
+
     /// The host, if it is an IP address.
     pub fn ip(&self) -> Option<IpAddr> {
         let ip = self.host().parse().ok().filter(|_| matches!(self.address, Address::Tcp { .. }));
