@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use kv_statemachine::auth::Caller;
 use kv_statemachine::limits::MAX_REVISION;
 use kv_statemachine::{FORMAT_WITH_BUMP, KvReader, Operation, Reply, codec};
-use raft_replica::directory::{read_note, remove_note, write_note};
+use raft_replica::directory::{note_path, read_note, remove_note, write_note};
 use raft_replica::{NodeHandle, Opened, StartError};
 
 use crate::error::Error;
@@ -107,7 +107,7 @@ fn read_step(data_dir: &Path) -> Result<Option<Step>, StartError> {
         Some(("to", revision)) => revision.parse().ok().map(Step::To),
         _ => None,
     };
-    let file = data_dir.join(FILE);
+    let file = note_path(data_dir, FILE);
     let why = || format!("{} is corrupt: delete it, and ask for the bump again", file.display());
     step.map(Some).ok_or_else(|| StartError::NotForced(why()))
 }

@@ -1,15 +1,15 @@
 //! Adopts etcd's data directory at startup, so that `balsa` can be started in etcd's place.
 //!
 //! An adoption is a [restore](crate::restore) that takes the members, with their ids, from etcd's
-//! directory. It only reads etcd's files.
+//! directory. It does not change the contents of [etcd's files](crate::etcd_files).
 //!
-//! ```text
-//!   data_dir/
-//!     member/              etcd's files, unchanged
-//!     converting/          exists until the adoption is complete; after a crash it starts over
-//!     adopted-from-etcd    a fingerprint of etcd's database
-//!     log/, snapshots/     Balsa's files
-//! ```
+//! 1. Create the marker `converting`. While it exists, no node starts and the adoption starts over.
+//! 2. Write Balsa's snapshot and log.
+//! 3. Rename etcd's `snap` to `snap.adopted`, and put the guard in its place.
+//! 4. Remove the marker.
+//!
+//! So before Balsa takes its first write, the database that lacks it is where neither etcd nor
+//! another adoption uses it.
 //!
 //! # When it is safe
 //!
@@ -22,112 +22,102 @@
 //!   log of a majority, and one of those members would have been rejected.
 //!
 //! Any other member may lack writes that the others have, or the others may still be running.
-//!
-//! # Afterwards
-//!
-//! If etcd runs again, or a runbook puts another `member` directory in place, there are two
-//! histories and only the operator knows which one counts. Each start compares the fingerprint, and
-//! fails if it differs.
 
-use std::fs::File;
-use std::io::{self, Read};
-use std::os::unix::fs::MetadataExt;
+use std::fs;
 use std::path::Path;
 
-use aws_lc_rs::digest::{SHA256, digest};
 use kv_statemachine::backup::EtcdMember;
 use raft_core::NodeId;
 use raft_net::PeerAddress;
 use raft_replica::directory::{self, Owner, Restore};
 use raft_replica::membership::{InitialMember, bootstrap_with_ids};
-use raft_storage::StorageError;
 use serde_json::Value;
 
 use crate::builder::NodeBuilder;
-use crate::restore::{
-    ETCD_DATABASE, ETCD_WAL, RestoreError, Restored, open_unused, read_complete_member,
-};
-
-/// The file with the fingerprint.
-const ADOPTED: &str = "adopted-from-etcd";
-/// The fingerprint covers this many bytes of the database: its two meta pages, at any page size.
-const FINGERPRINT_BYTES: u64 = 128 * 1024;
+use crate::etcd_files::{ADOPTED_DATABASE, ETCD_DATABASE, ETCD_WAL, create_guard, exists};
+use crate::restore::{RestoreError, Restored, open_unused, read_complete_member};
 
 impl NodeBuilder {
-    /// Converts etcd's data in the data directory or in [`NodeBuilder::etcd_data_dir`], if it
-    /// comes from `etcdutl snapshot restore` or from a stopped cluster of one member. etcd's files
-    /// are not changed. `wal_dir` is etcd's `--wal-dir`. Call this before each start; it blocks.
+    /// Converts etcd's data in the data directory, if it comes from `etcdutl snapshot restore` or
+    /// from a stopped cluster of one member. etcd's files are kept, but etcd no longer starts on
+    /// them. `wal_dir` is etcd's `--wal-dir`. Call this before each start; it blocks.
     ///
     /// Returns `None` if there is nothing to convert.
     ///
     /// # Errors
     ///
-    /// [`RestoreError::Source`] if writes could be lost, or if etcd's data has changed since it was
-    /// converted; see [`RestoreError`].
+    /// [`RestoreError::Source`] if writes could be lost; see [`RestoreError`].
     pub fn adopt_etcd_data(
         &self,
         wal_dir: Option<&Path>,
     ) -> Result<Option<Restored>, RestoreError> {
         let data_dir = &self.replica.settings().data_dir;
-        let Some(etcd_dir) = self.find_etcd_data(ETCD_DATABASE)? else { return Ok(None) };
-        let path = etcd_dir.join(ETCD_DATABASE);
+        let Some(name) = database_to_adopt(data_dir)? else { return Ok(None) };
+        let path = data_dir.join(name);
         let rejected = |why| RestoreError::Source { path: path.clone(), why };
-        let is_interrupted = directory::is_converting(data_dir)?;
-        let has_own_data = !is_interrupted && directory::identify(data_dir)?.is_some();
-        let adopted = directory::read_note(data_dir, ADOPTED)?.filter(|_| !is_interrupted);
-        if has_own_data && adopted.is_none() && etcd_dir != data_dir {
-            // The operator has migrated in another way.
-            return Ok(None);
-        }
         let database = open_unused(&path).map_err(rejected)?;
-        let fingerprint = fingerprint(&database)
-            .map_err(|error| StorageError::io("read", path.display().to_string(), error))?;
-        let (own, etcd) = (data_dir.display(), etcd_dir.join("member"));
-        let etcd = etcd.display();
-        match (has_own_data, adopted) {
-            (false, None) => {}
-            (true, Some(adopted)) if adopted == fingerprint => return Ok(None),
-            (true, _) => {
-                return Err(rejected(format!(
-                    "it was written after Balsa took over {own}, so each may have writes that the \
-                     other lacks. To go on with Balsa's data, move {etcd} away. To go on with \
-                     etcd's, move everything else in {own} away"
-                )));
-            }
-            // The member was wiped, and must not come back with the data of the adoption.
-            (false, Some(_)) => {
-                return Err(rejected(format!(
-                    "it was adopted before, and lacks the writes since then. To start without it, \
-                     move {etcd} away. To adopt it again, delete {own}/{ADOPTED}"
-                )));
-            }
-        }
 
-        let wal_dir = wal_dir.map_or_else(|| etcd_dir.join(ETCD_WAL), Path::to_owned);
+        let convert = (self.names.convert_etcd_data)(&data_dir.display().to_string());
+        let wal_dir = wal_dir.map_or_else(|| data_dir.join(ETCD_WAL), Path::to_owned);
         let member = read_complete_member(&database, &wal_dir, self.names).map_err(rejected)?;
         let owner = owner(&member).map_err(|why| {
             rejected(format!(
                 "it cannot be adopted, because {why}. Balsa and etcd cannot be members of one \
-                 cluster. Stop all members, and restore each from the same snapshot or with {} \
-                 (docs/migration.md)",
-                (self.names.convert_etcd_data)(&etcd_dir.display().to_string())
+                 cluster. Stop all members, and restore each from the same snapshot or with \
+                 {convert} (docs/migration.md)"
             ))
         })?;
+
         let restore = Restore::convert(data_dir)?;
-        tracing::info!(from = %etcd, "adopting etcd's data");
+        tracing::info!(from = %path.display(), "adopting etcd's data");
         let restored = self.import(&restore, owner, &path, &database, 0)?;
-        directory::write_note(data_dir, ADOPTED, &fingerprint)?;
+
+        let adopted = data_dir.join(ADOPTED_DATABASE);
+        let [from, to] = [&path, &adopted].map(|file| file.parent().expect("it is in a directory"));
+        if from != to {
+            fs::rename(from, to).map_err(|error| {
+                rejected(format!(
+                    "cannot rename its directory to {}: {error}. Convert it with {convert}",
+                    to.display()
+                ))
+            })?;
+        }
+        // This also syncs the rename.
+        create_guard(data_dir)?;
         restore.finish()?;
+
         tracing::warn!(
             revision = restored.revision,
             keys = restored.keys,
             leases = restored.leases,
             users = restored.users,
             keys_of_missing_leases = restored.keys_of_missing_leases,
-            "adopted etcd's data. {etcd} is unchanged and gets no further writes: delete it once \
-             you no longer need it to go back"
+            "adopted etcd's data. Its files in {} and {} get no further writes: delete them once \
+             you no longer need them to go back",
+            to.display(),
+            wal_dir.display()
         );
         Ok(Some(restored))
+    }
+}
+
+/// The path of the database to adopt, relative to the data directory.
+fn database_to_adopt(data_dir: &Path) -> Result<Option<&'static str>, RestoreError> {
+    let is_interrupted = directory::is_converting(data_dir)?;
+    let is_in_place = exists(&data_dir.join(ETCD_DATABASE))?;
+    let is_renamed = exists(&data_dir.join(ADOPTED_DATABASE))?;
+
+    if is_renamed && is_in_place && is_interrupted {
+        // The crash came between the rename and the guard.
+        let why = "etcd created it while an adoption of snap.adopted/db was unfinished. If etcd \
+                   served clients then, move snap.adopted away; otherwise move snap away";
+        Err(RestoreError::Source { path: data_dir.join(ETCD_DATABASE), why: why.to_owned() })
+    } else if is_renamed {
+        Ok(is_interrupted.then_some(ADOPTED_DATABASE))
+    } else if is_in_place && (is_interrupted || directory::identify(data_dir)?.is_none()) {
+        Ok(Some(ETCD_DATABASE))
+    } else {
+        Ok(None)
     }
 }
 
@@ -160,17 +150,6 @@ fn parse_member(json: &[u8]) -> Option<(NodeId, InitialMember)> {
     // A member that was added and never started has no name.
     let name = text(&member["name"]).unwrap_or_default();
     Some((NodeId(member["id"].as_u64().filter(|id| *id != 0)?), InitialMember { name, peer_urls }))
-}
-
-/// Identifies the state of a database without reading all of it. Each commit of etcd changes a meta
-/// page. Restoring the same snapshot again changes only the modification time, of which `tar` keeps
-/// whole seconds.
-fn fingerprint(database: &File) -> io::Result<String> {
-    let (metadata, mut start) = (database.metadata()?, Vec::new());
-    database.take(FINGERPRINT_BYTES).read_to_end(&mut start)?;
-    let hash = digest(&SHA256, &start);
-    let hash: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-    Ok(format!("{} {} {hash}\n", metadata.len(), metadata.mtime()))
 }
 
 #[cfg(test)]

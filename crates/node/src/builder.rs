@@ -24,6 +24,7 @@ use raft_storage::memory::{MemoryDisk, MemoryState};
 use raft_storage::{LogStore, RawStateMachine, SnapshotStore, StateStore, StorageError};
 use tokio_util::sync::CancellationToken;
 
+use crate::etcd_files;
 use crate::node::Node;
 
 /// The name by which members and data directories of the store are recognized.
@@ -309,11 +310,15 @@ impl NodeBuilder {
         self.check_no_etcd_data()?;
         let NodeBuilder { replica, kv, disk_space_source, in_memory, store, .. } = self;
         let disk = Disk::prepare(replica.settings(), disk_space_source);
+        let has_log_in_data_dir = replica.settings().has_log_in_data_dir();
         let opened = replica.open().await?;
 
         let (data_dir, owner) = (opened.settings.data_dir.clone(), opened.owner.clone());
         let (seed, bootstrap, memory) = (opened.seed, opened.bootstrap(), kv.memory_limit);
         let open = move || {
+            if has_log_in_data_dir {
+                etcd_files::create_guard(&data_dir)?;
+            }
             let store = match store {
                 Some(store) => store,
                 None => open_store(&data_dir, &owner, seed, memory, in_memory)?,
@@ -337,31 +342,24 @@ impl NodeBuilder {
     /// cluster's members one by one in that way would lose all data.
     fn check_no_etcd_data(&self) -> Result<(), StartError> {
         let settings = self.replica.settings();
-        if !settings.has_log_in_data_dir() || directory::identify(&settings.data_dir)?.is_some() {
+        if !settings.has_log_in_data_dir() {
             return Ok(());
         }
-        match self.find_etcd_data("member")? {
-            Some(found) => Err(StartError::EtcdData {
-                directory: found.display().to_string(),
-                names: self.names,
-            }),
-            None => Ok(()),
+        let has_own_data = directory::identify(&settings.data_dir)?.is_some();
+        etcd_files::check_one_history(&settings.data_dir, has_own_data)?;
+        if has_own_data {
+            return Ok(());
         }
-    }
 
-    /// The first directory where etcd may keep this member's data and which has this file.
-    pub(crate) fn find_etcd_data(&self, file: &str) -> Result<Option<&Path>, StorageError> {
-        let settings = self.replica.settings();
         // A member that joins a cluster gets its data from the other members.
         let etcd_data_dir = self.etcd_data_dir.as_ref().filter(|_| !settings.joins);
         for data_dir in [&settings.data_dir].into_iter().chain(etcd_data_dir) {
-            let path = data_dir.join(file);
-            let failed = |error| StorageError::io("look into", path.display().to_string(), error);
-            if path.try_exists().map_err(failed)? {
-                return Ok(Some(data_dir));
+            if etcd_files::has_etcd_data(data_dir)? {
+                let directory = data_dir.display().to_string();
+                return Err(StartError::EtcdData { directory, names: self.names });
             }
         }
-        Ok(None)
+        Ok(())
     }
 }
 
@@ -399,9 +397,8 @@ fn open_rocksdb(
     let cache = memory.cache_bytes().min(config.options.block_cache_bytes as u64);
     config.options.block_cache_bytes = cache as usize;
     let buffer = memory.write_buffer_bytes().min(config.options.write_buffer_bytes as u64);
-    // The state directory may not exist yet.
     config.options.write_buffer_bytes =
-        directory::scaled(data_dir, buffer, STATE_BUFFER_DIVISOR) as usize;
+        directory::scaled(&directory, buffer, STATE_BUFFER_DIVISOR) as usize;
     // `latest` holds the current version of each key: every write and every read looks there. Each
     // large value is looked up in `values`.
     config.options.bloom_filter_keyspaces = vec!["latest".to_owned(), "values".to_owned()];

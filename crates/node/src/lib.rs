@@ -52,6 +52,7 @@
 #[cfg(feature = "server")]
 mod adopt;
 mod builder;
+mod etcd_files;
 mod node;
 mod restore;
 

@@ -3,7 +3,7 @@
 //! A restore imports the file into a temporary store, and writes that as a Raft snapshot, with an
 //! empty log after it. A node reads its state from this snapshot at its first start.
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{File, TryLockError};
 use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 
@@ -17,10 +17,7 @@ use raft_replica::membership::restored_cluster_id;
 use raft_storage::{LogWrite, RawStateMachine, StorageError};
 
 use crate::builder::{NodeBuilder, SettingNames, open_store};
-
-/// The database and the WAL in etcd's data directory.
-pub(crate) const ETCD_DATABASE: &str = "member/snap/db";
-pub(crate) const ETCD_WAL: &str = "member/wal";
+use crate::etcd_files::{ETCD_DATABASE, ETCD_WAL, create_guard, wal_files};
 
 /// What to restore from.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,8 +87,9 @@ impl NodeBuilder {
     /// If `revision_bump` is not 0, it is added to the revision, and all history is compacted. Use
     /// that if clients may have seen later revisions than the backup has.
     ///
-    /// The data directory must be empty. If the restore fails or is interrupted after it has
-    /// started writing, no node starts on that directory until a restore has succeeded there.
+    /// The data directory's subdirectory `member` must be missing or empty. If the restore fails or
+    /// is interrupted after it has started writing, no node starts on that directory until a restore
+    /// has succeeded there.
     ///
     /// # Errors
     ///
@@ -105,6 +103,7 @@ impl NodeBuilder {
         let owner = settings.bootstrap_owner()?;
         let (path, file) = source.open(self.names)?;
         let restore = directory::Restore::begin(&settings.data_dir)?;
+        create_guard(&settings.data_dir)?;
         let restored = self.import(&restore, owner, &path, &file, revision_bump)?;
         restore.finish()?;
         Ok(restored)
@@ -230,11 +229,7 @@ pub(crate) fn read_complete_member(
     wal_dir: &Path,
     names: &SettingNames,
 ) -> Result<EtcdMember, String> {
-    let listed = fs::read_dir(wal_dir).into_iter().flatten();
-    let files = listed.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>();
-    let mut files = files.map_err(|error| error.to_string())?;
-    files.retain(|path| path.extension().is_some_and(|extension| extension == "wal"));
-    files.sort();
+    let files = wal_files(wal_dir).map_err(|error| format!("{}: {error}", wal_dir.display()))?;
     if files.is_empty() {
         return Err(format!(
             "it may lack writes, and {} has no log to compare it with. If etcd had a separate \

@@ -2,10 +2,15 @@
 //!
 //! ```text
 //!   data_dir/
-//!     log/         the log and the hard state, in segments
-//!     snapshots/   complete snapshots, local and received
-//!     state/       the state machine, if it is on disk
+//!     member/
+//!       log/         the log and the hard state, in segments
+//!       snapshots/   complete snapshots, local and received
+//!       state/       the state machine, if it is on disk
+//!       …            markers of unfinished work, and notes
 //! ```
+//!
+//! Everything that a node remembers is below `member`, so moving, deleting or replacing that one
+//! directory does the same to the member. The functions here take the data directory.
 //!
 //! The log directory is created first. It records which node and cluster own the data; see
 //! [`DirectoryId`].
@@ -30,6 +35,7 @@ const LOG_BUFFER_DIVISOR: u64 = 64;
 /// The lower limit of a [`scaled`] buffer, in bytes.
 const MIN_BUFFER_BYTES: u64 = 1024 * 1024;
 
+const MEMBER: &str = "member";
 const LOG: &str = "log";
 const SNAPSHOTS: &str = "snapshots";
 const STATE: &str = "state";
@@ -44,6 +50,11 @@ const RESTORED: &str = "restored";
 /// The root of a file system has this directory.
 const LOST_AND_FOUND: &str = "lost+found";
 
+/// The directory that holds all of a member's data.
+pub fn member_dir(data_dir: &Path) -> PathBuf {
+    data_dir.join(MEMBER)
+}
+
 /// Returns the node and cluster that own a data directory; `None` if it is new. Opens and creates
 /// nothing. If a crash interrupted the clearing of the directory, this completes it.
 ///
@@ -51,7 +62,17 @@ const LOST_AND_FOUND: &str = "lost+found";
 ///
 /// If the directory cannot be read, or holds an unfinished restore.
 pub fn identify(data_dir: &Path) -> Result<Option<DirectoryId>, StorageError> {
-    if exists(&data_dir.join(RESTORING))? {
+    check_usable(data_dir)?;
+    if exists(&member_dir(data_dir).join(CLEARING))? {
+        clear(data_dir)?;
+    }
+    let log = member_dir(data_dir).join(LOG);
+    if exists(&log)? { DirectoryId::read(&files(&log)?) } else { Ok(None) }
+}
+
+/// Rejects a directory that would be mistaken for a new or a complete one.
+fn check_usable(data_dir: &Path) -> Result<(), StorageError> {
+    if exists(&member_dir(data_dir).join(RESTORING))? {
         let why = "a restore into it has not finished: run the restore again, or delete the \
                    directory to start with an empty state";
         return Err(rejected(data_dir, why));
@@ -61,11 +82,12 @@ pub fn identify(data_dir: &Path) -> Result<Option<DirectoryId>, StorageError> {
                    delete the directory to start with an empty state";
         return Err(rejected(data_dir, why));
     }
-    if exists(&data_dir.join(CLEARING))? {
-        clear(data_dir)?;
+    if data_dir.join(LOG).join("identity").exists() && !exists(&member_dir(data_dir).join(LOG))? {
+        let why = "it holds a member's files, which belong in the subdirectory `member` of a data \
+                   directory: name its parent if this is that subdirectory, or else move them there";
+        return Err(rejected(data_dir, why));
     }
-    let log = data_dir.join(LOG);
-    if exists(&log)? { DirectoryId::read(&files(&log)?) } else { Ok(None) }
+    Ok(())
 }
 
 /// Whether a [conversion](Restore::convert) into this directory has begun and not finished.
@@ -74,7 +96,7 @@ pub fn identify(data_dir: &Path) -> Result<Option<DirectoryId>, StorageError> {
 ///
 /// If the directory cannot be read.
 pub fn is_converting(data_dir: &Path) -> Result<bool, StorageError> {
-    exists(&data_dir.join(CONVERTING))
+    exists(&member_dir(data_dir).join(CONVERTING))
 }
 
 /// A data directory that is being restored from a backup. No node can start on it before
@@ -83,18 +105,19 @@ pub struct Restore<'a> {
     data_dir: &'a Path,
     /// [`RESTORING`] or [`CONVERTING`].
     marker: &'static str,
-    /// The data directory itself, locked against other restores.
+    /// The [`member_dir`], locked against other restores.
     _lock: fs::File,
 }
 
 impl Restore<'_> {
-    /// Starts a restore into a directory that has no files, or only those of an unfinished restore.
+    /// Starts a restore. The [`member_dir`] must have no files, or only those of an unfinished
+    /// restore.
     ///
     /// # Errors
     ///
     /// If the directory has other files, is locked by another restore, or cannot be written.
     pub fn begin(data_dir: &Path) -> Result<Restore<'_>, StorageError> {
-        Restore::begin_with(data_dir, RESTORING, &[data_dir.to_owned()])
+        Restore::begin_with(data_dir, RESTORING, &[member_dir(data_dir)])
     }
 
     /// Like [`Restore::begin`], for a conversion that the application makes by itself at startup.
@@ -105,7 +128,7 @@ impl Restore<'_> {
     ///
     /// As [`Restore::begin`], if other files are where a node keeps its own.
     pub fn convert(data_dir: &Path) -> Result<Restore<'_>, StorageError> {
-        let parts = [LOG, SNAPSHOTS, STATE].map(|name| data_dir.join(name));
+        let parts = [LOG, SNAPSHOTS, STATE].map(|name| member_dir(data_dir).join(name));
         Restore::begin_with(data_dir, CONVERTING, &parts)
     }
 
@@ -117,10 +140,10 @@ impl Restore<'_> {
         unused: &[PathBuf],
     ) -> Result<Restore<'a>, StorageError> {
         let failed = |error| StorageError::io("prepare", data_dir.display().to_string(), error);
-        files(data_dir)?;
-        let lock = fs::File::open(data_dir).map_err(failed)?;
+        files(&member_dir(data_dir))?;
+        let lock = fs::File::open(member_dir(data_dir)).map_err(failed)?;
         lock.try_lock().map_err(|_| rejected(data_dir, "another restore is using it"))?;
-        let temporary = data_dir.join(marker);
+        let temporary = member_dir(data_dir).join(marker);
         if exists(&temporary)? {
             empty(&temporary).map_err(failed)?;
             clear(data_dir)?;
@@ -142,7 +165,7 @@ impl Restore<'_> {
 
     /// A directory for temporary files.
     pub fn temporary(&self) -> PathBuf {
-        self.data_dir.join(self.marker)
+        member_dir(self.data_dir).join(self.marker)
     }
 
     /// Deletes the temporary files. From now on a node can start.
@@ -155,7 +178,7 @@ impl Restore<'_> {
             write_note(self.data_dir, RESTORED, "")?;
         }
         let marker = self.temporary();
-        let removed = fs::remove_dir_all(&marker).and_then(|()| sync(self.data_dir));
+        let removed = fs::remove_dir_all(&marker).and_then(|()| sync(&member_dir(self.data_dir)));
         removed.map_err(|error| StorageError::io("remove", marker.display().to_string(), error))
     }
 }
@@ -169,22 +192,26 @@ impl Drop for Restore<'_> {
 
 /// The path of the file that [`write_note`] writes.
 pub fn note_path(data_dir: &Path, name: &str) -> PathBuf {
-    data_dir.join(name)
+    member_dir(data_dir).join(name)
 }
 
-/// Writes a small file in a data directory, durably. A crash leaves the old text or the new one.
+/// Writes a small file in the [`member_dir`], durably, and creates that directory if necessary. A
+/// crash leaves the old text or the new one.
 ///
 /// # Errors
 ///
 /// If the directory cannot be written.
 pub fn write_note(data_dir: &Path, name: &str, text: &str) -> Result<(), StorageError> {
-    files(data_dir)?;
-    let (path, part) = (data_dir.join(name), data_dir.join(format!("{name}.part")));
+    let member = member_dir(data_dir);
+    files(&member)?;
+
+    let path = member.join(name);
+    let part = member.join(format!("{name}.part"));
     let write = || {
         fs::write(&part, text)?;
         fs::File::open(&part)?.sync_all()?;
         fs::rename(&part, &path)?;
-        sync(data_dir)
+        sync(&member)
     };
     write().map_err(|error| StorageError::io("create", path.display().to_string(), error))
 }
@@ -195,7 +222,7 @@ pub fn write_note(data_dir: &Path, name: &str, text: &str) -> Result<(), Storage
 ///
 /// If the file cannot be read.
 pub fn read_note(data_dir: &Path, name: &str) -> Result<Option<String>, StorageError> {
-    let path = data_dir.join(name);
+    let path = member_dir(data_dir).join(name);
     match fs::read_to_string(&path) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -209,8 +236,8 @@ pub fn read_note(data_dir: &Path, name: &str) -> Result<Option<String>, StorageE
 ///
 /// If there is no such file, or the directory cannot be written.
 pub fn remove_note(data_dir: &Path, name: &str) -> Result<(), StorageError> {
-    let path = data_dir.join(name);
-    let removed = fs::remove_file(&path).and_then(|()| sync(data_dir));
+    let path = member_dir(data_dir).join(name);
+    let removed = fs::remove_file(&path).and_then(|()| sync(&member_dir(data_dir)));
     removed.map_err(|error| StorageError::io("remove", path.display().to_string(), error))
 }
 
@@ -226,7 +253,7 @@ pub fn has_started(data_dir: &Path) -> Result<bool, StorageError> {
 
 /// Whether the directory was restored, and no node has run with it yet.
 pub(crate) fn is_just_restored(data_dir: &Path) -> Result<bool, StorageError> {
-    exists(&data_dir.join(RESTORED))
+    exists(&member_dir(data_dir).join(RESTORED))
 }
 
 /// Records that a node has started on a restored directory.
@@ -257,9 +284,9 @@ fn exists(path: &Path) -> Result<bool, StorageError> {
 
 /// Measures the free space of a data directory, whose parts may be on different file systems.
 pub fn disk_space(data_dir: &Path, reserve: DiskReserve) -> DirectoryDiskSpace {
-    let below = [LOG, SNAPSHOTS, STATE].map(|name| data_dir.join(name));
-    let directories = [vec![data_dir.to_owned()], below.into()].concat();
-    DirectoryDiskSpace { directories, state: data_dir.join(STATE), reserve }
+    let below = [LOG, SNAPSHOTS, STATE].map(|name| member_dir(data_dir).join(name));
+    let directories = [vec![member_dir(data_dir)], below.into()].concat();
+    DirectoryDiskSpace { directories, state: member_dir(data_dir).join(STATE), reserve }
 }
 
 /// The node and cluster that a data directory belongs to.
@@ -284,28 +311,29 @@ pub fn open_log(
     owner: &Owner,
     seed: u64,
 ) -> Result<(Box<dyn LogStore>, u64), StorageError> {
-    let files = Arc::new(files(&data_dir.join(LOG))?);
+    let files = Arc::new(files(&member_dir(data_dir).join(LOG))?);
     let bootstrap = owner.bootstrap.clone();
     let mut config = SegmentsConfig::new(owner.node, owner.cluster, seed, bootstrap);
-    config.segment_bytes = scaled(&data_dir.join(LOG), config.segment_bytes, LOG_BUFFER_DIVISOR);
+    config.segment_bytes =
+        scaled(&member_dir(data_dir).join(LOG), config.segment_bytes, LOG_BUFFER_DIVISOR);
     let log = SegmentLog::open(files, config)?;
     let storage_id = log.storage_id();
     Ok((Box::new(log), storage_id))
 }
 
-/// Deletes all data in a data directory. After a crash midway, the rest of the log would be
-/// rejected as corrupt, so a marker file makes the next start complete the deletion.
+/// Deletes the log, the snapshots and the state; notes stay. After a crash midway, the rest of the
+/// log would be rejected as corrupt, so a marker file makes the next start complete the deletion.
 pub(crate) fn clear(data_dir: &Path) -> Result<(), StorageError> {
-    let marker = data_dir.join(CLEARING);
-    let marked = fs::File::create(&marker).and_then(|_| sync(data_dir));
+    let marker = member_dir(data_dir).join(CLEARING);
+    let marked = fs::File::create(&marker).and_then(|_| sync(&member_dir(data_dir)));
     marked.map_err(|error| StorageError::io("create", marker.display().to_string(), error))?;
-    for part in [LOG, SNAPSHOTS, STATE].map(|name| data_dir.join(name)) {
+    for part in [LOG, SNAPSHOTS, STATE].map(|name| member_dir(data_dir).join(name)) {
         if exists(&part)? {
             let failed = |error| StorageError::io("empty", part.display().to_string(), error);
             empty(&part).map_err(failed)?;
         }
     }
-    let unmarked = fs::remove_file(&marker).and_then(|()| sync(data_dir));
+    let unmarked = fs::remove_file(&marker).and_then(|()| sync(&member_dir(data_dir)));
     unmarked.map_err(|error| StorageError::io("remove", marker.display().to_string(), error))
 }
 
@@ -340,7 +368,7 @@ pub fn open_snapshots(
     data_dir: &Path,
     reserve: DiskReserve,
 ) -> Result<Arc<dyn SnapshotStore>, StorageError> {
-    let directory = data_dir.join(SNAPSHOTS);
+    let directory = member_dir(data_dir).join(SNAPSHOTS);
     let snapshots = FileSnapshots::open(Arc::new(files(&directory)?))?;
     // If the size of the disk is unknown, its free space is unknown too.
     let reserve =
@@ -350,7 +378,7 @@ pub fn open_snapshots(
 
 /// The directory in which an on-disk state machine keeps its files.
 pub fn state_dir(data_dir: &Path) -> PathBuf {
-    data_dir.join(STATE)
+    member_dir(data_dir).join(STATE)
 }
 
 /// Creates [`state_dir`] if it does not exist.
@@ -359,12 +387,12 @@ pub(crate) fn create_state_dir(data_dir: &Path) -> Result<(), StorageError> {
 }
 
 /// Caps a buffer of `bytes` at the file system's size divided by `divisor`; the cap is at least 1
-/// MiB.
+/// MiB. The directory need not exist yet.
 pub fn scaled(directory: &Path, bytes: u64, divisor: u64) -> u64 {
-    match DiskSpace::at(directory) {
-        Ok(disk_space) => bytes.min((disk_space.total_bytes / divisor).max(MIN_BUFFER_BYTES)),
+    match directory.ancestors().find_map(|directory| DiskSpace::at(directory).ok()) {
+        Some(disk_space) => bytes.min((disk_space.total_bytes / divisor).max(MIN_BUFFER_BYTES)),
         // The next write reports the error.
-        Err(_) => bytes,
+        None => bytes,
     }
 }
 
@@ -474,13 +502,18 @@ mod tests {
     fn a_cleared_directory_is_new_and_keeps_links_and_mounts() {
         let (home, disk) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let data_dir = home.path();
-        symlink(disk.path(), data_dir.join(LOG)).expect("create a symlink");
+        fs::create_dir(member_dir(data_dir)).expect("create a directory");
+        symlink(disk.path(), member_dir(data_dir).join(LOG)).expect("create a symlink");
         fs::create_dir(disk.path().join("lost+found")).expect("create a directory");
-        fs::create_dir_all(data_dir.join(STATE).join("db-1")).expect("create a directory");
+        fs::create_dir_all(member_dir(data_dir).join(STATE).join("db-1"))
+            .expect("create a directory");
         begin_log(data_dir);
         clear(data_dir).expect("clear the directory");
         assert!(identify(data_dir).expect("identify the directory").is_none());
-        assert_eq!(fs::read_dir(data_dir.join(STATE)).expect("list the directory").count(), 0);
+        assert_eq!(
+            fs::read_dir(member_dir(data_dir).join(STATE)).expect("list the directory").count(),
+            0
+        );
         assert_eq!(
             fs::read_dir(disk.path()).expect("list the directory").count(),
             1,
@@ -493,8 +526,9 @@ mod tests {
     #[test]
     fn an_interrupted_conversion_starts_over_and_keeps_other_files() {
         let home = tempfile::tempdir().expect("create a directory");
-        let (data_dir, other) = (home.path(), home.path().join("other"));
-        fs::write(&other, "").expect("write a file");
+        let data_dir = home.path();
+        let other = member_dir(data_dir).join("other");
+        write_note(data_dir, "other", "").expect("write a file");
         let conversion = Restore::convert(data_dir).expect("begin a conversion");
         let owner = Owner { node: NodeId(2), cluster: 2, bootstrap: SnapshotMeta::default() };
         open_log(data_dir, &owner, 1).expect("open the log");
@@ -510,25 +544,34 @@ mod tests {
     #[test]
     fn a_conversion_does_not_take_over_files_that_it_would_delete() {
         let home = tempfile::tempdir().expect("create a directory");
-        fs::create_dir(home.path().join(SNAPSHOTS)).expect("create a directory");
-        fs::write(home.path().join(SNAPSHOTS).join("backup.db"), "").expect("write a file");
+        fs::create_dir_all(member_dir(home.path()).join(SNAPSHOTS)).expect("create a directory");
+        fs::write(member_dir(home.path()).join(SNAPSHOTS).join("backup.db"), "")
+            .expect("write a file");
         assert!(Restore::convert(home.path()).is_err());
         assert!(!is_converting(home.path()).expect("read the directory"));
+    }
+
+    #[test]
+    fn the_member_directory_is_not_taken_for_a_new_data_directory() {
+        let home = tempfile::tempdir().expect("create a directory");
+        begin_log(home.path());
+        let error = identify(&member_dir(home.path())).expect_err("it is not a data directory");
+        assert!(error.to_string().contains("name its parent"), "{error}");
     }
 
     #[test]
     fn a_start_completes_an_interrupted_clearing() {
         let home = tempfile::tempdir().expect("create a directory");
         begin_log(home.path());
-        fs::write(home.path().join(CLEARING), "").expect("write a file");
-        for file in fs::read_dir(home.path().join(LOG)).expect("list the directory") {
+        fs::write(member_dir(home.path()).join(CLEARING), "").expect("write a file");
+        for file in fs::read_dir(member_dir(home.path()).join(LOG)).expect("list the directory") {
             let path = file.expect("list the directory").path();
             if !path.ends_with("identity") {
                 fs::remove_file(path).expect("the file is deleted");
             }
         }
         assert!(identify(home.path()).expect("identify the directory").is_none());
-        assert!(!home.path().join(CLEARING).exists());
+        assert!(!member_dir(home.path()).join(CLEARING).exists());
         begin_log(home.path());
     }
 }

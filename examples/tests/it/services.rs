@@ -86,7 +86,7 @@ fn a_database_larger_than_memory_survives_while_its_members_change() {
         cluster.ask(name, "snapshot");
     }
     cluster.change_members(visit);
-    let snapshots = cluster.directory.path().join("d.sqlite/snapshots").read_dir();
+    let snapshots = cluster.directory.path().join("d.sqlite/member/snapshots").read_dir();
     let mut snapshots = snapshots.expect("list snapshots").flatten();
     assert!(snapshots.any(|entry| entry.path().is_dir()), "d has received a snapshot");
 }

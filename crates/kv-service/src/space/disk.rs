@@ -83,7 +83,7 @@ impl Disk {
             }
             None => return None,
         };
-        let mut disk = Disk::new(reserve, source, Ballast::new(data_dir));
+        let mut disk = Disk::new(reserve, source, Ballast::new(&directory::member_dir(data_dir)));
         disk.free_space_for_opening();
         Some(disk)
     }

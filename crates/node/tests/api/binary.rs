@@ -171,8 +171,9 @@ async fn a_port_in_use_is_reported() {
 async fn a_node_does_not_start_in_a_directory_with_data_of_etcd() {
     for (etcd_dir, flags) in [("data", &["--data-dir", "data"][..]), ("n1.etcd", &[])] {
         let home = tempfile::tempdir().expect("create temp dir");
-        std::fs::create_dir_all(home.path().join(etcd_dir).join("member/wal"))
-            .expect("create directory");
+        let wal = home.path().join(etcd_dir).join("member/wal");
+        std::fs::create_dir_all(&wal).expect("create directory");
+        std::fs::write(wal.join("0-0.wal"), "").expect("write file");
         let mut node = Running::node(home.path(), flags);
         assert_eq!(node.ended().await.code(), Some(1));
         let log = node.log();
@@ -184,7 +185,7 @@ async fn a_node_does_not_start_in_a_directory_with_data_of_etcd() {
         node.ready().await;
         node.stop().await;
         // A Balsa data directory is opened even if it contains other files.
-        std::fs::create_dir(home.path().join("other/member")).expect("create directory");
+        std::fs::create_dir(home.path().join("other/member/wal")).expect("create directory");
         let mut node = Running::node(home.path(), &["--data-dir", "other"]);
         node.ready().await;
     }

@@ -99,7 +99,8 @@ async fn only_the_directory_of_a_removed_member_is_cleared() {
     // The running member does not know member 7, which may have been added in the meantime.
     for (owner, expected) in [(NodeId(7), NodeId(7)), (removed.id, added.id)] {
         let directory = TempDir::new().expect("create temp dir");
-        let files = OsFiles::new(directory.path().join("n2/log")).expect("open log directory");
+        let files =
+            OsFiles::new(directory.path().join("n2/member/log")).expect("open log directory");
         let cluster = client.header().cluster;
         let config = SegmentsConfig::new(owner, cluster, 1, SnapshotMeta::default());
         drop(SegmentLog::open(Arc::new(files), config).expect("open log"));
@@ -198,5 +199,5 @@ async fn a_member_cannot_join_if_no_other_member_responds() {
     let text = error.to_string();
     assert!(text.contains("could not retrieve cluster information"), "{text}");
     assert!(text.contains("connection refused"), "{text}");
-    assert!(!directory.path().join("n2/log").exists(), "no log was created");
+    assert!(!directory.path().join("n2/member/log").exists(), "no log was created");
 }

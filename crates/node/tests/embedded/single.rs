@@ -281,7 +281,8 @@ async fn a_backup_is_restored_with_the_state_in_memory() {
 #[tokio::test]
 async fn errors_name_the_library_and_not_the_flags_of_the_binary() {
     let directory = TempDir::new().expect("create temp dir");
-    std::fs::create_dir(directory.path().join("member")).expect("create etcd's directory");
+    std::fs::create_dir_all(directory.path().join("member/snap")).expect("create etcd's directory");
+    std::fs::write(directory.path().join("member/snap/db"), "").expect("create etcd's database");
     let builder = || Node::builder().data_dir(directory.path());
 
     let error = builder().start().await.err().expect("etcd's data prevents a start").to_string();

@@ -90,7 +90,7 @@ async fn puts_are_rejected_while_the_disk_is_nearly_full() {
     let directory = TempDir::new().unwrap();
     let disk = SimulatedDisk::new(ENOUGH);
     // The node deletes this file when it needs the space for its own writes.
-    let ballast = directory.path().join("data/ballast");
+    let ballast = directory.path().join("data/member/ballast");
     let node = builder(&directory, &disk).start().await.unwrap();
     let client = node.client();
     client.put("a", "1").await.expect("put with enough space");

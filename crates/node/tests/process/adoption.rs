@@ -1,6 +1,5 @@
-//! Tests that start Balsa on etcd's data directories.
+//! Tests that start Balsa on etcd's data directories, and etcd on Balsa's.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::backups::{stop, succeed, use_dirs};
@@ -21,38 +20,95 @@ async fn a_single_member_is_adopted_once_and_its_files_are_kept() {
     assert_rejected(&mut cluster, 0, "entries of etcd's log");
     start(&mut cluster, &etcd()).await;
     stop(&mut cluster);
-    let checksums = || succeed(&directory, "find n1/member -type f | sort | xargs cksum");
-    let original = checksums();
+    let checksums = |snap| succeed(&directory, &format!("cd n1/member/{snap}; cksum * ../wal/*"));
+    let original = checksums("snap");
 
     start(&mut cluster, &balsa()).await;
     assert_eq!((cluster.id(0).await, get(&cluster, 0, "a")), (id, "only-in-the-wal".to_owned()));
-    // This is what a crash before the last step of the adoption leaves, with a damaged snapshot.
-    cluster.kill_node(0);
-    succeed(&directory, "mkdir n1/converting; find n1/snapshots -type f | xargs truncate -s 1");
-    cluster.start_all().await;
+    // What a crash leaves before the rename, before the guard, and before the last step. The damage
+    // shows that the adoption starts over.
+    for undo in ["rm snap; mv snap.adopted snap", "rm snap", ""] {
+        cluster.kill_node(0);
+        let damage = "find snapshots -type f | xargs truncate -s 1";
+        succeed(&directory, &format!("cd n1/member; mkdir converting; {damage}; {undo}"));
+        cluster.start_all().await;
+    }
     client(&cluster, 0, "put b balsa");
     cluster.kill_node(0);
-    cluster.start_all().await;
+    assert_etcd_refuses(&mut cluster);
+    start(&mut cluster, &balsa()).await;
     assert_eq!([get(&cluster, 0, "a"), get(&cluster, 0, "b")], ["only-in-the-wal", "balsa"]);
     stop(&mut cluster);
-    assert_eq!(checksums(), original);
+    assert_eq!(checksums("snap.adopted"), original);
 
-    succeed(&directory, "mv n1/log log");
-    assert_rejected(&mut cluster, 0, "it was adopted before");
-    succeed(&directory, "mv log n1/log");
+    succeed(&directory, "mv n1/member/log log");
+    assert_rejected(&mut cluster, 0, "was adopted before");
+    succeed(&directory, "mv log n1/member/log");
 
-    // etcd runs again, and takes a write that Balsa lacks.
+    // The operator undoes the adoption, and etcd takes a write that Balsa lacks.
+    succeed(&directory, "cd n1/member; rm snap; mv snap.adopted snap");
     start(&mut cluster, &etcd()).await;
+    assert_eq!([get(&cluster, 0, "a"), get(&cluster, 0, "b")], ["only-in-the-wal", ""]);
     client(&cluster, 0, "put b etcd");
     stop(&mut cluster);
     assert_rejected(&mut cluster, 0, "each may have writes that the other lacks");
-    succeed(&directory, "mkdir other1; mv n1/member other1");
+    succeed(&directory, "mkdir -p other1/member; mv n1/member/snap n1/member/wal other1/member");
     cluster.start_all().await;
     assert_eq!(get(&cluster, 0, "b"), "balsa");
     stop(&mut cluster);
     use_dirs(&mut cluster, &balsa(), "other");
     cluster.start_all().await;
     assert_eq!(get(&cluster, 0, "b"), "etcd");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_a_data_dir_etcds_default_directory_is_adopted_in_place() {
+    let mut cluster = TestCluster::start_on(&etcd(), 1, &QUICK).await;
+    client(&cluster, 0, "put a etcd");
+    stop(&mut cluster);
+    succeed(cluster.directory(), "mv n1 n1.etcd");
+    use_default_dir(&mut cluster);
+    cluster.start_all().await;
+    assert_eq!(get(&cluster, 0, "a"), "etcd");
+
+    stop(&mut cluster);
+    succeed(cluster.directory(), "rm -r n1.etcd/member");
+    cluster.start_all().await;
+    assert_eq!(get(&cluster, 0, "a"), "");
+    assert!(!cluster.directory().join("n1.balsa").exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn runbooks_replace_and_delete_the_member_directory() {
+    let mut cluster = TestCluster::start(1, &QUICK).await;
+    let directory = cluster.directory().to_owned();
+    client(&cluster, 0, "put a saved");
+    client(&cluster, 0, "snapshot save db");
+
+    let url = cluster.peer_url(0);
+    let flags =
+        format!("db --name n1 --initial-cluster n1={url} --initial-advertise-peer-urls {url}");
+    let swap = "--data-dir new; mv new/member n1";
+    for (runbook, expected) in [
+        (format!("balsa restore {flags} {swap}"), "saved"),
+        (format!("etcdutl snapshot restore {flags} {swap}"), "saved"),
+        (format!("balsa restore {flags} --data-dir n1"), "saved"),
+        (format!("etcdutl snapshot restore {flags} --data-dir n1"), "saved"),
+        ("mkdir -p n1/member/snap n1/member/wal".to_owned(), ""),
+        (String::new(), ""),
+    ] {
+        client(&cluster, 0, "put a later");
+        stop(&mut cluster);
+        assert_eq!(succeed(&directory, "ls -A n1"), "member\n");
+        assert_etcd_refuses(&mut cluster);
+
+        succeed(&directory, &format!("rm -r n1/member; {runbook}"));
+        if runbook.starts_with("balsa") {
+            assert_etcd_refuses(&mut cluster);
+        }
+        start(&mut cluster, &balsa()).await;
+        assert_eq!(get(&cluster, 0, "a"), expected, "after {runbook:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -66,7 +122,7 @@ async fn three_members_are_adopted_after_a_restore_and_only_then() {
     let revision = cluster.revision(0).await;
     stop(&mut cluster);
     assert_rejected(&mut cluster, 1, "one of 3 members");
-    assert_eq!(fs::read_dir(directory.join("n2")).expect("list the directory").count(), 1);
+    assert_eq!(succeed(&directory, "ls -A n2/member"), "snap\nwal\n");
 
     // The third member gets another snapshot by mistake.
     for (node, file) in ["db", "db", "old.db"].into_iter().enumerate() {
@@ -92,10 +148,8 @@ async fn a_restore_with_default_settings_is_adopted() {
     client(&cluster, 0, "snapshot save db");
     client(&cluster, 0, "put a later");
     stop(&mut cluster);
-    succeed(&directory, "etcdutl snapshot restore db --wal-dir wal; mv default.etcd/member n1");
-    assert_rejected(&mut cluster, 0, "each may have writes that the other lacks");
-    succeed(&directory, "mkdir new1; mv n1/member new1");
-    use_dirs(&mut cluster, &balsa(), "new");
+    succeed(&directory, "etcdutl snapshot restore db --wal-dir wal");
+    succeed(&directory, "rm -r n1/member; mv default.etcd/member n1");
     assert_rejected(&mut cluster, 0, "name it with --wal-dir");
     cluster.process(0).spec_mut().args.extend(["--wal-dir".into(), directory.join("wal").into()]);
     cluster.start_all().await;
@@ -127,11 +181,7 @@ async fn under_the_name_etcdutl_balsa_describes_and_restores_a_snapshot() {
 
     // Without --data-dir, the node finds the directory that the restore has created.
     run("./etcdutl --name n1 snapshot restore db; test -d n1.etcd");
-    let script =
-        format!("cd {}; exec {} \"$@\" --data-dir=", directory.display(), balsa().display());
-    let spec = cluster.process(0).spec_mut();
-    spec.program = "sh".into();
-    spec.args.splice(..0, ["-c", &script, "sh"].map(Into::into));
+    use_default_dir(&mut cluster);
     cluster.start_all().await;
     assert_eq!(get(&cluster, 0, "a"), "2");
     stop(&mut cluster);
@@ -151,10 +201,31 @@ async fn start(cluster: &mut TestCluster, program: &Path) {
     cluster.start_all().await;
 }
 
+/// Runs Balsa without `--data-dir` from now on.
+fn use_default_dir(cluster: &mut TestCluster) {
+    let directory = cluster.directory().display();
+    let script = format!("cd {directory}; exec {} \"$@\" --data-dir=", balsa().display());
+    let spec = cluster.process(0).spec_mut();
+    spec.program = "sh".into();
+    spec.args.splice(..0, ["-c", &script, "sh"].map(Into::into));
+}
+
+/// Starts etcd on the first member's directory. It must exit, and leave the files as they are.
+fn assert_etcd_refuses(cluster: &mut TestCluster) {
+    let list = "find n1 -type f -printf '%p %s %T@\\n' | sort";
+    let before = succeed(cluster.directory(), list);
+    assert_exits(cluster, 0, etcd(), "member/snap: not a directory");
+    assert_eq!(succeed(cluster.directory(), list), before);
+}
+
 fn assert_rejected(cluster: &mut TestCluster, node: usize, why: &str) {
+    assert_exits(cluster, node, balsa(), why);
+}
+
+fn assert_exits(cluster: &mut TestCluster, node: usize, program: PathBuf, why: &str) {
     let before = cluster.log(node).len();
     let process = cluster.process(node);
-    process.spec_mut().program = balsa();
+    process.spec_mut().program = program;
     process.start().expect("start the process");
     assert_eq!(process.wait(STEP_TIMEOUT).expect("the process exits").code(), Some(1));
     let log = cluster.log(node).split_off(before);

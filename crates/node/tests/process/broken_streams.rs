@@ -40,7 +40,7 @@ async fn a_snapshot_transfer_continues_after_a_broken_connection() {
     let record = load.stop().await;
 
     let sent_before = cluster.metric(leader, SENT).await;
-    let directory = cluster.directory().join(format!("n{}/snapshots", stopped + 1));
+    let directory = cluster.directory().join(format!("n{}/member/snapshots", stopped + 1));
     cluster.process(stopped).start().expect("start node");
     let began = Instant::now();
     while bytes_in(&directory) < ENOUGH_BYTES {

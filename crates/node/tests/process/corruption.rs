@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Corrupts a value in a stopped node's state, in a way that no checksum detects.
 fn damage(data_dir: &Path) {
-    let directory = data_dir.join("state");
+    let directory = data_dir.join("member/state");
     let files = OsFiles::new(&directory).expect("open state directory");
     let id = DirectoryId::read(&files).expect("read file").expect("directory has an identity");
     let config = RocksConfig::new(id.node, id.cluster, 1);

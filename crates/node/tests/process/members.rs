@@ -105,7 +105,7 @@ async fn a_lost_directory_is_replaced_by_another_member() {
     assert_eq!(status.code(), Some(78));
     let log = cluster.process(lost).log_end();
     assert!(log.contains("remove the member and add it again"), "{log}");
-    assert!(!directory.join("log").exists(), "a log was created in the empty directory");
+    assert!(!directory.join("member/log").exists(), "a log was created in the empty directory");
 
     let logs = [0, 1, 2].map(|node| cluster.directory().join(format!("n{}.log", node + 1)));
     let read = || logs.each_ref().map(|log| fs::read_to_string(log).expect("read node log"));

@@ -72,13 +72,13 @@ async fn an_interrupted_bump_is_completed_exactly_once() {
                 "by" => format!("by {BUMP}\n"),
                 _ => format!("to {}\n", revision + expected),
             };
-            fs::write(data_dir.join("revision-bump"), text).expect("write the file");
+            fs::write(data_dir.join("member/revision-bump"), text).expect("write the file");
             // The forced start is not recorded yet.
             let _ = fs::remove_file(data_dir.join("cluster"));
             set_forced(&mut cluster, is_forced);
             cluster.start_node(0).await;
             assert_eq!(cluster.revision(0).await, revision + expected, "{step}, {is_forced}");
-            assert!(!data_dir.join("revision-bump").exists());
+            assert!(!data_dir.join("member/revision-bump").exists());
         }
     }
 }

@@ -162,12 +162,16 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
     Ok(stop_in_time(stopping, &mut stop).await)
 }
 
-/// Without `--data-dir`, uses etcd's default directory if it holds Balsa's data, as it does after a
-/// restore under the name `etcdutl`.
+/// Without `--data-dir`, uses etcd's default directory if only that one exists, or if it holds
+/// Balsa's data, as it does after an adoption or a restore under the name `etcdutl`.
 fn choose_data_dir(settings: &mut Settings) -> Result<(), RunError> {
     let has_data = |path: &Path| Ok::<_, StartError>(directory::identify(path)?.is_some());
     let Some(other) = &settings.etcd_data_dir else { return Ok(()) };
-    if !has_data(other)? {
+    // A member that joins must not adopt what etcd has left there.
+    let joins =
+        settings.cluster_state == ClusterState::Existing || !settings.joining.urls.is_empty();
+    let is_only_one = !joins && other.is_dir() && !settings.data_dir.exists();
+    if !is_only_one && !has_data(other)? {
         return Ok(());
     }
     if has_data(&settings.data_dir)? {
@@ -184,12 +188,6 @@ fn adopt_etcd_data(settings: &Settings) -> Result<(), balsa::backup::RestoreErro
         .data_dir(&settings.data_dir)
         .memory_limit(settings.memory_limit)
         .disk_reserve(settings.disk_reserve);
-    if let Some(directory) = &settings.etcd_data_dir {
-        builder = builder.etcd_data_dir(directory);
-    }
-    if settings.cluster_state == ClusterState::Existing || !settings.joining.urls.is_empty() {
-        builder = builder.join_existing();
-    }
     if settings.state_in_memory {
         builder = builder.state_in_memory();
     }

@@ -47,7 +47,7 @@ fn assert_rejects(process: &mut Process, words: &[&str]) {
 
 /// The log's only segment, and the length of its written part.
 fn log_file(directory: &Path) -> (PathBuf, usize) {
-    let files = fs::read_dir(directory.join("log")).expect("list log directory");
+    let files = fs::read_dir(directory.join("member/log")).expect("list log directory");
     let files = files.map(|file| file.expect("read directory entry").path());
     let mut files: Vec<_> = files.filter(|path| path.metadata().unwrap().len() > 1 << 20).collect();
     let file = files.pop().expect("log has a segment");
@@ -105,7 +105,7 @@ async fn a_damaged_state_is_rejected() {
     cluster.start_all().await;
     cluster.process(0).stop(STEP_TIMEOUT).expect("stop node");
     let mut tables = Vec::new();
-    for database in fs::read_dir(directory.join("state")).expect("list directory") {
+    for database in fs::read_dir(directory.join("member/state")).expect("list directory") {
         let path = database.expect("read directory entry").path();
         if path.is_dir() {
             let files = fs::read_dir(path).expect("list database directory");
@@ -118,7 +118,7 @@ async fn a_damaged_state_is_rejected() {
         let middle = fs::metadata(table).expect("stat table file").len() as usize / 2;
         overwrite(table, middle.saturating_sub(64), &[0xa5; 128]);
     }
-    let state = directory.join("state").display().to_string();
+    let state = directory.join("member/state").display().to_string();
     assert_rejects(cluster.process(0), &[&state, "is corrupt at byte", SOLUTION]);
 }
 
@@ -127,7 +127,7 @@ async fn directories_of_other_nodes_clusters_and_versions_are_rejected() {
     let mut cluster = TestCluster::start(3, &[]).await;
     cluster.wait_leader().await;
     cluster.kill().expect("kill all nodes");
-    let state = |node: usize| cluster.directory().join(format!("n{node}/state"));
+    let state = |node: usize| cluster.directory().join(format!("n{node}/member/state"));
     let (own, other) = (state(1), state(2));
     let own_name = own.display().to_string();
     let moved = cluster.directory().join("aside");

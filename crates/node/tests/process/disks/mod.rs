@@ -63,7 +63,7 @@ async fn a_disk_that_is_nearly_full_stops_puts_until_there_is_room() {
         );
     }
     assert_eq!(cluster.metric(full, "etcd_debugging_server_alarms").await, 1.0);
-    assert!(disks[full].has("ballast"), "the node deleted its ballast file");
+    assert!(disks[full].has("member/ballast"), "the node deleted its ballast file");
 
     disks[full].remove_filler();
     for node in 0..3 {
@@ -90,7 +90,7 @@ async fn a_completely_full_disk_ends_the_node_and_no_write_is_lost() {
     let mut connection = cluster.connection(leader);
     let began = Instant::now();
     disks[full].fill_leaving(0);
-    while disks[full].has("ballast") {
+    while disks[full].has("member/ballast") {
         assert!(began.elapsed() < STEP_TIMEOUT, "the node did not delete its ballast file");
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -38,6 +38,7 @@ async fn a_data_directory_of_the_previous_version_is_read() {
         let mut cluster = TestCluster::unstarted(1, flags, &[]);
         let archive = here.join("previous.tar.xz");
         output_of(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(cluster.directory()));
+        link_member_dirs(&cluster);
         cluster.start().expect("start node");
         cluster.wait_for_log(0, &["ready to serve client requests"]).await;
         let mut read = Command::new(here.join("sample"));
@@ -54,6 +55,7 @@ async fn a_data_directory_with_the_old_layout_is_rejected() {
         let mut cluster = TestCluster::unstarted(1, flags, &[]);
         let archive = Path::new(HERE).join("old_layout.tar.xz");
         output_of(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(cluster.directory()));
+        link_member_dirs(&cluster);
         cluster.try_start_all().await.expect_err("the node does not start");
         assert!(cluster.log(0).contains("take a backup"), "{}", cluster.log(0));
     }
@@ -82,6 +84,7 @@ async fn upgrade_and_take_back(old: Release) {
     let new = Release { program: balsa(), flags: NEW_FLAGS.map(OsString::from).into() };
     let mut cluster = TestCluster::unstarted_on(&old.program, 3, &SNAPSHOT_COUNT, &[]);
     (0..3).for_each(|node| cluster.process(node).spec_mut().args.extend(old.flags.clone()));
+    link_member_dirs(&cluster);
     cluster.start_all().await;
     let load = Load::start("upgrade", &cluster.endpoints(), CLIENTS);
     load.wait_for_writes(1_000).await;
@@ -146,6 +149,18 @@ async fn replace(
             "writes failed without a leader change: {:?}",
             load.failures()
         );
+    }
+}
+
+/// The previous version keeps its files directly in the data directory. With `member` as a link to
+/// that directory, both versions find them.
+fn link_member_dirs(cluster: &TestCluster) {
+    for number in 1..=cluster.size() {
+        let data_dir = cluster.directory().join(format!("n{number}"));
+        fs::create_dir_all(&data_dir).expect("create the data directory");
+        if !data_dir.join("member").exists() {
+            std::os::unix::fs::symlink(".", data_dir.join("member")).expect("create the link");
+        }
     }
 }
 
