@@ -321,7 +321,7 @@ impl NodeBuilder {
             }
             let store = match store {
                 Some(store) => store,
-                None => open_store(&data_dir, &owner, seed, memory, in_memory)?,
+                None => open_store(&data_dir, &owner, seed, memory, in_memory, StoreUse::Node)?,
             };
             let machine = KvStateMachine::open(Arc::clone(&store), bootstrap)?;
             Ok::<_, StorageError>((store, machine))
@@ -363,6 +363,15 @@ impl NodeBuilder {
     }
 }
 
+/// What a store is opened for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StoreUse {
+    /// A running node, whose checks of the disk space allow compactions.
+    Node,
+    /// A restore or an export. Compactions are always allowed.
+    Temporary,
+}
+
 /// Opens the store on RocksDB, or an empty one in memory.
 #[cfg_attr(not(feature = "rocksdb"), expect(unused_variables, reason = "only RocksDB needs them"))]
 pub(crate) fn open_store(
@@ -371,10 +380,11 @@ pub(crate) fn open_store(
     seed: u64,
     memory: MemoryLimit,
     in_memory: bool,
+    used_by: StoreUse,
 ) -> Result<Arc<dyn StateStore>, StorageError> {
     #[cfg(feature = "rocksdb")]
     if !in_memory {
-        return open_rocksdb(data_dir, owner, seed, memory);
+        return open_rocksdb(data_dir, owner, seed, memory, used_by);
     }
     Ok(Arc::new(MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES)?))
 }
@@ -385,6 +395,7 @@ fn open_rocksdb(
     owner: &Owner,
     seed: u64,
     memory: MemoryLimit,
+    used_by: StoreUse,
 ) -> Result<Arc<dyn StateStore>, StorageError> {
     use raft_storage::rocksdb::{RocksConfig, RocksState};
 
@@ -404,6 +415,6 @@ fn open_rocksdb(
     config.options.bloom_filter_keyspaces = vec!["latest".to_owned(), "values".to_owned()];
     config.options.scanned_keyspaces = vec!["latest".to_owned()];
     config.options.appended_keyspaces = vec!["values".to_owned()];
-    config.options.compactions_wait_for_space = true;
+    config.options.compactions_wait_for_space = used_by == StoreUse::Node;
     Ok(Arc::new(RocksState::open(&directory, &KvStateMachine::KEYSPACES, config)?))
 }

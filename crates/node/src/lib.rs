@@ -53,6 +53,7 @@
 mod adopt;
 mod builder;
 mod etcd_files;
+mod export;
 mod node;
 mod restore;
 
@@ -71,10 +72,12 @@ pub mod auth {
     pub use kv_statemachine::auth::{Access, AuthChange, AuthError, AuthStatus, Permission};
 }
 
-/// Taking a backup with [`Client::backup`], and restoring one with [`NodeBuilder::restore`].
+/// Taking a backup with [`Client::backup`] or, from a stopped member, with [`backup::export`], and
+/// restoring one with [`NodeBuilder::restore`].
 pub mod backup {
     pub use kv_service::Backup;
 
+    pub use crate::export::{ExportError, Exported, export};
     pub use crate::restore::{RestoreError, RestoreSource, Restored};
 }
 

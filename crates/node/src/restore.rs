@@ -16,7 +16,7 @@ use raft_replica::identity::ClusterRecord;
 use raft_replica::membership::restored_cluster_id;
 use raft_storage::{LogWrite, RawStateMachine, StorageError};
 
-use crate::builder::{NodeBuilder, SettingNames, open_store};
+use crate::builder::{NodeBuilder, SettingNames, StoreUse, open_store};
 use crate::etcd_files::{ETCD_DATABASE, ETCD_WAL, create_guard, wal_files};
 
 /// What to restore from.
@@ -120,9 +120,14 @@ impl NodeBuilder {
     ) -> Result<Restored, RestoreError> {
         let settings = self.replica.settings();
         let (data_dir, seed) = (&settings.data_dir, raft_replica::random()?);
-        let store =
-            open_store(&restore.temporary(), &owner, seed, self.kv.memory_limit, self.in_memory)?;
-        store.keep_compactions_within(u64::MAX)?;
+        let store = open_store(
+            &restore.temporary(),
+            &owner,
+            seed,
+            self.kv.memory_limit,
+            self.in_memory,
+            StoreUse::Temporary,
+        )?;
         let membership = owner.bootstrap.membership.clone();
         let Imported { mut machine, keys_of_missing_leases } =
             import(file, store, membership, revision_bump).map_err(|error| match error {

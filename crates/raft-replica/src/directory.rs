@@ -36,11 +36,11 @@ const LOG_BUFFER_DIVISOR: u64 = 64;
 const MIN_BUFFER_BYTES: u64 = 1024 * 1024;
 
 const MEMBER: &str = "member";
-const LOG: &str = "log";
-const SNAPSHOTS: &str = "snapshots";
+pub(crate) const LOG: &str = "log";
+pub(crate) const SNAPSHOTS: &str = "snapshots";
 const STATE: &str = "state";
 /// This file exists while the data directory is being cleared.
-const CLEARING: &str = "clearing";
+pub(crate) const CLEARING: &str = "clearing";
 /// This directory exists from the start of a [`Restore`] until the restore has succeeded.
 const RESTORING: &str = "restoring";
 /// The same for a restore that [converts](Restore::convert) the files of another program.
@@ -71,7 +71,7 @@ pub fn identify(data_dir: &Path) -> Result<Option<DirectoryId>, StorageError> {
 }
 
 /// Rejects a directory that would be mistaken for a new or a complete one.
-fn check_usable(data_dir: &Path) -> Result<(), StorageError> {
+pub(crate) fn check_usable(data_dir: &Path) -> Result<(), StorageError> {
     if exists(&member_dir(data_dir).join(RESTORING))? {
         let why = "a restore into it has not finished: run the restore again, or delete the \
                    directory to start with an empty state";
@@ -273,11 +273,11 @@ fn has_files(directory: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-fn rejected(directory: &Path, why: &str) -> StorageError {
+pub(crate) fn rejected(directory: &Path, why: &str) -> StorageError {
     StorageError::Rejected { directory: directory.display().to_string(), why: why.to_owned() }
 }
 
-fn exists(path: &Path) -> Result<bool, StorageError> {
+pub(crate) fn exists(path: &Path) -> Result<bool, StorageError> {
     let failed = |error| StorageError::io("look into", path.display().to_string(), error);
     path.try_exists().map_err(failed)
 }

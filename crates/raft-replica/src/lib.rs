@@ -96,6 +96,7 @@ mod error;
 pub mod identity;
 pub mod membership;
 mod node;
+pub mod offline;
 mod replica;
 mod replicated;
 mod runtime;

@@ -77,7 +77,10 @@ pub(crate) fn unknown(entry: &Entry, what: &str) -> StorageError {
     StorageError::Rejected {
         directory: format!("log entry {}", entry.position()),
         why: format!(
-            "{what} not known to this version, others may have applied it: upgrade this node"
+            "{what} not known to this version, others may have applied it: upgrade this node. If \
+             no version can apply it, export the data up to index {} \
+             (docs/operations/lost-quorum.md#an-entry-that-no-member-can-apply)",
+            entry.index.prev()
         ),
     }
 }

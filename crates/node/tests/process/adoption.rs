@@ -214,7 +214,7 @@ fn use_default_dir(cluster: &mut TestCluster) {
 fn assert_etcd_refuses(cluster: &mut TestCluster) {
     let list = "find n1 -type f -printf '%p %s %T@\\n' | sort";
     let before = succeed(cluster.directory(), list);
-    assert_exits(cluster, 0, etcd(), "member/snap: not a directory");
+    assert_exits(cluster, 0, etcd(), "failed to create snapshot directory");
     assert_eq!(succeed(cluster.directory(), list), before);
 }
 

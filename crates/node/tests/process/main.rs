@@ -40,6 +40,7 @@ mod logs;
 mod members;
 mod monitor;
 mod monitoring;
+mod offline;
 mod partitions;
 mod revision_bump;
 mod traces;

@@ -4,6 +4,7 @@
 mod calls;
 mod endings;
 mod exactly_once;
+mod offline;
 mod raft_runs;
 mod replicated;
 mod stop;

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   segments ──┐                 ┌── OsFiles              a real directory
+//!              │                 ├── ReadOnlyFiles        the same, for reading only
 //!              ├──▶ Files, File ─┼── memory::MemoryFiles  for nodes without a disk
 //!   snapshots ─┘                 └── testing::SimFiles    simulates crashes and I/O errors
 //! ```
@@ -11,12 +12,14 @@
 //! loss, in any order.
 
 mod os;
+mod read_only;
 
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 pub use os::{DiskSpace, OsFiles};
+pub use read_only::ReadOnlyFiles;
 
 /// A directory tree. Names are relative paths with `/` as the separator. The empty name is the root
 /// directory.

@@ -19,7 +19,7 @@ use super::{File, Files, Lock};
 /// A real directory.
 #[derive(Clone, Debug)]
 pub struct OsFiles {
-    root: PathBuf,
+    pub(super) root: PathBuf,
 }
 
 impl OsFiles {
@@ -34,7 +34,7 @@ impl OsFiles {
         Ok(OsFiles { root })
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(super) fn path(&self, name: &str) -> PathBuf {
         if name.is_empty() { self.root.clone() } else { self.root.join(name) }
     }
 }
@@ -119,8 +119,8 @@ impl Files for OsFiles {
     }
 }
 
-struct OsFile {
-    file: fs::File,
+pub(super) struct OsFile {
+    pub(super) file: fs::File,
 }
 
 impl File for OsFile {

@@ -41,6 +41,7 @@
 mod buffered;
 mod frame;
 mod progress;
+mod read_only;
 mod reader;
 mod recovery;
 mod segment;
@@ -64,6 +65,8 @@ use crate::error::StorageError;
 use crate::files::{Files, Lock};
 use crate::log_store::{LogReader, LogStore, LogWrite, RecoveredLog};
 use crate::random::Random;
+
+pub use self::read_only::ReadOnlyLog;
 
 /// The sequence number of a log's first frame.
 const FIRST_SEQ: u64 = 1;

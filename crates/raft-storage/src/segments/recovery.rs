@@ -35,7 +35,7 @@ use crate::files::Files;
 /// How many zeros are written at a time, in bytes.
 const ZEROS: usize = 256 * 1024;
 
-/// The recovered log, which is durable.
+/// The recovered log.
 pub(super) struct Recovered {
     pub(super) hard_state: HardState,
     pub(super) log: LogSummary,
@@ -51,6 +51,15 @@ pub(super) struct Recovered {
     pub(super) cut_off_bytes: u64,
 }
 
+/// What a crash may have left to repair.
+pub(super) struct Tail {
+    end: ChainEnd,
+    /// The range of the last segment that a torn write occupies.
+    cut_off: Option<(u64, u64)>,
+    /// A segment whose creation did not finish.
+    unfinished: Option<SegmentName>,
+}
+
 /// Reads all segments, truncates a tail that was never synced, and makes the rest durable. Nothing
 /// is modified until everything has been checked.
 ///
@@ -61,6 +70,19 @@ pub(super) fn recover(
     storage_id: u64,
     synced: u64,
 ) -> Result<Recovered, StorageError> {
+    let (recovered, tail) = scan(files, storage_id, synced)?;
+    let active = recovered.segments.last().expect("a log has a segment");
+    repair(active, &tail.end, tail.cut_off)?;
+    remove_unfinished(files, tail.unfinished)?;
+    Ok(recovered)
+}
+
+/// The part of [`recover`] that only reads.
+pub(super) fn scan(
+    files: &dyn Files,
+    storage_id: u64,
+    synced: u64,
+) -> Result<(Recovered, Tail), StorageError> {
     let mut segments = open_all(files)?;
     let unfinished = take_unfinished(&mut segments, storage_id)?;
     let Some((oldest, _)) = segments.split_first() else {
@@ -104,11 +126,18 @@ pub(super) fn recover(
         BrokenLog::UnknownKind(_) => StorageError::BrokenLog { file: files.describe(""), broken },
         _ => oldest.corrupt(0, None, format!("{broken}; a segment is missing")),
     })?;
-    repair(segment, &end, cut_off)?;
-    let (end, has_marker) = (end.offset, end.has_marker);
-    remove_unfinished(files, unfinished)?;
     let cut_off_bytes = cut_off.map_or(0, |(from, to)| to - from);
-    Ok(Recovered { hard_state, log, index, segments, end, chain, has_marker, cut_off_bytes })
+    let recovered = Recovered {
+        hard_state,
+        log,
+        index,
+        segments,
+        end: end.offset,
+        chain,
+        has_marker: end.has_marker,
+        cut_off_bytes,
+    };
+    Ok((recovered, Tail { end, cut_off, unfinished }))
 }
 
 /// Lists the segments in a directory, in order.

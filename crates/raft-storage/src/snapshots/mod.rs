@@ -54,6 +54,21 @@ impl FileSnapshots {
         Ok(FileSnapshots { registry: Arc::new(Registry::open(files, lock)?), reserve: 0 })
     }
 
+    /// Opens the newest complete snapshot in a directory, if there is one, and removes nothing. The
+    /// directory is locked until the source is dropped.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`FileSnapshots::open`].
+    pub fn read_newest(
+        files: Arc<dyn Files>,
+    ) -> Result<Option<Box<dyn SnapshotSource>>, StorageError> {
+        let lock = directory::lock(&*files)?;
+        let (registry, _) = Registry::load(files, lock)?;
+        let Some(newest) = registry.newest() else { return Ok(None) };
+        Ok(Some(Box::new(FileSource::new(Arc::new(registry), newest)?)))
+    }
+
     /// Rejects incoming snapshots that would leave less than `reserve` bytes of disk space free.
     #[must_use]
     pub fn with_reserve(self, reserve: u64) -> FileSnapshots {

@@ -60,6 +60,15 @@ impl Contents {
     }
 }
 
+/// The names of the directories that hold no usable snapshot.
+#[derive(Default)]
+pub(super) struct Leftovers {
+    /// Snapshots that were being written, received or removed.
+    incomplete: Vec<String>,
+    /// Corrupt snapshots that are older than the newest one.
+    damaged: Vec<String>,
+}
+
 impl Registry {
     /// Loads the snapshots in a directory. Removes incomplete snapshots, and received snapshots
     /// that were not promoted.
@@ -67,8 +76,29 @@ impl Registry {
         files: Arc<dyn Files>,
         lock: Box<dyn Lock>,
     ) -> Result<Registry, StorageError> {
+        let (registry, leftovers) = Registry::load(files, lock)?;
+        let files = &*registry.files;
+        for name in &leftovers.incomplete {
+            remove_dir(files, name)?;
+        }
+        // The previous process may have renamed a directory without syncing.
+        files.sync_dir("").map_err(|error| StorageError::io("sync", files.describe(""), error))?;
+        for name in &leftovers.damaged {
+            registry.remove(name)?;
+        }
+        registry.contents().replace_older();
+        registry.remove_unused()?;
+        Ok(registry)
+    }
+
+    /// The part of [`Registry::open`] that only reads.
+    pub(super) fn load(
+        files: Arc<dyn Files>,
+        lock: Box<dyn Lock>,
+    ) -> Result<(Registry, Leftovers), StorageError> {
         let failed = |error| StorageError::io("list", files.describe(""), error);
         let mut contents = Contents::default();
+        let mut leftovers = Leftovers::default();
         let mut damaged = Vec::new();
         for name in files.list("").map_err(failed)? {
             if let Some(number) = parse_number(&name, OWN) {
@@ -85,23 +115,19 @@ impl Registry {
                 let stored = StoredSnapshot { manifest, directory: Mutex::new(name) };
                 contents.own.insert(key, Arc::new(stored));
             } else if [UNFINISHED, REMOVED, "in-"].iter().any(|prefix| name.starts_with(prefix)) {
-                remove_dir(&*files, &name)?;
+                leftovers.incomplete.push(name);
             }
         }
-        // The previous process may have renamed a directory without syncing.
-        files.sync_dir("").map_err(|error| StorageError::io("sync", files.describe(""), error))?;
+
         let newest = contents.own.keys().map(|(_, number)| *number).max();
-        let registry = Registry { files, _lock: lock, contents: Mutex::new(contents) };
         for (number, name, error) in damaged {
             // A corrupt snapshot is an error only if it is the newest.
             if newest < Some(number) {
                 return Err(error);
             }
-            registry.remove(&name)?;
+            leftovers.damaged.push(name);
         }
-        registry.contents().replace_older();
-        registry.remove_unused()?;
-        Ok(registry)
+        Ok((Registry { files, _lock: lock, contents: Mutex::new(contents) }, leftovers))
     }
 
     pub(super) fn newest(&self) -> Option<Arc<StoredSnapshot>> {

@@ -31,6 +31,8 @@ pub fn usage() -> String {
          \x20 balsa [flags]      Run a node.\n\
          \x20 balsa --version    Print the versions.\n\
          \x20 balsa restore FILE Restore a data directory; see `balsa restore --help`.\n\
+         \x20 balsa inspect      Describe a stopped member; see `balsa inspect --help`.\n\
+         \x20 balsa export FILE  Back up a stopped member; see `balsa export --help`.\n\
          \x20 balsa dev [flags]  Run a cluster on this machine; see `balsa dev --help`.\n\
          \n\
          Flags are those of etcd. Each can be set as a variable, ETCD_NAME for --name, or\n\
@@ -75,6 +77,38 @@ pub fn restore_usage() -> String {
          Flags:\n\n",
     );
     list(&mut text, describe(crate::restore::FLAGS));
+    text
+}
+
+/// The text of `balsa inspect --help`.
+pub fn inspect_usage() -> String {
+    let mut text = String::from(
+        "Usage:\n\
+         \n\
+         \x20 balsa inspect --data-dir DIRECTORY [flags]\n\
+         \n\
+         Shows a stopped member's ids, its term, the last entry of its log, its recorded commit\n\
+         index and the members that it knows. The directory is not changed.\n\
+         \n\
+         Flags:\n\n",
+    );
+    list(&mut text, describe(crate::offline::INSPECT_FLAGS));
+    text
+}
+
+/// The text of `balsa export --help`.
+pub fn export_usage() -> String {
+    let mut text = String::from(
+        "Usage:\n\
+         \n\
+         \x20 balsa export FILE --data-dir DIRECTORY [flags]\n\
+         \n\
+         Writes a backup of a stopped member, for `balsa restore`. It needs no quorum, and the\n\
+         directory is not changed. A copy of the state is kept in FILE.part meanwhile.\n\
+         \n\
+         Flags:\n\n",
+    );
+    list(&mut text, describe(crate::offline::EXPORT_FLAGS));
     text
 }
 

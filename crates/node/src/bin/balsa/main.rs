@@ -3,6 +3,8 @@
 //! ```text
 //! balsa [flags]            runs a node
 //! balsa restore FILE       creates a data directory from a snapshot
+//! balsa inspect            describes a stopped member's data directory
+//! balsa export FILE        writes a backup from it
 //! balsa dev --nodes 3      runs a local cluster for experiments
 //! ```
 //!
@@ -17,6 +19,7 @@ mod help;
 mod ignored;
 mod log;
 mod log_rotation;
+mod offline;
 mod restore;
 mod serve;
 
@@ -51,6 +54,12 @@ fn main() -> ExitCode {
     }
     if line.next_if(|word| word == "restore").is_some() {
         return restore(line);
+    }
+    if line.next_if(|word| word == "inspect").is_some() {
+        return print_output(offline::inspect(line));
+    }
+    if line.next_if(|word| word == "export").is_some() {
+        return print_output(offline::export(line));
     }
     if let Some(command) = line.next_if(|word| word == "grpc-proxy" || word == "gateway") {
         let message = format!(
@@ -121,6 +130,16 @@ fn run_etcdutl(line: impl Iterator<Item = String>) -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(FlagError::Usage(why)) => reject(&format!("{why}\n{}", etcdutl::USAGE), EXIT_USAGE),
+        Err(error) => reject_flags(&error),
+    }
+}
+
+fn print_output(output: Result<String, FlagError>) -> ExitCode {
+    match output {
+        Ok(text) => {
+            print!("{text}");
+            ExitCode::SUCCESS
+        }
         Err(error) => reject_flags(&error),
     }
 }

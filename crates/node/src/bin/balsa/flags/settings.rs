@@ -207,13 +207,18 @@ impl Settings {
         };
         let mut given: BTreeSet<_> =
             NEW_CLUSTER_FLAGS.into_iter().filter(|flag| values.is_given(flag)).collect();
+        // If the directory cannot be read, the start fails either way.
+        let has_started = |path: &Path| directory::has_started(path).unwrap_or(false);
         let (discovery, initial_members) = match bootstrap(values, &name, &advertised) {
             _ if !joining.urls.is_empty() => {
                 (None, vec![InitialMember::new(name.clone(), &advertised)])
             }
-            // If the directory cannot be read, the start fails either way.
-            Err(error) if directory::has_started(Path::new(&data_dir)).unwrap_or(false) => {
-                warnings.push(format!("ignored, since {data_dir} lists the members: {error}"));
+            Err(error)
+                if has_started(Path::new(&data_dir))
+                    || etcd_data_dir.as_deref().is_some_and(has_started) =>
+            {
+                warnings
+                    .push(format!("ignored, since the data directory lists the members: {error}"));
                 given.remove("initial-cluster");
                 (None, vec![InitialMember::new(name.clone(), &advertised)])
             }

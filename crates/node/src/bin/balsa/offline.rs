@@ -1,0 +1,122 @@
+//! `balsa inspect` and `balsa export`: the commands that read a stopped member's data directory.
+//! Each takes the rest of the command line, and returns what to print.
+
+use std::path::Path;
+
+use balsa::backup::{self, ExportError, Exported};
+use balsa::replica::membership::members;
+use balsa::replica::offline::{ReplayError, StoppedMember};
+use raft_core::Index;
+use serde_json::{Map, Value, json};
+
+use crate::flags::table::{Flag, Kind, implemented};
+use crate::flags::{FlagError, Values, parse_args};
+use crate::help;
+
+const DATA_DIR: Flag = implemented("data-dir", Kind::Text, "", "the member's data directory");
+
+pub const INSPECT_FLAGS: &[Flag] = &[
+    DATA_DIR,
+    implemented("write-out", Kind::Text, "simple", "the output format: simple or json"),
+];
+
+pub const EXPORT_FLAGS: &[Flag] = &[
+    DATA_DIR,
+    implemented("to-index", Kind::Number, "", "the last log entry to include; all if not set"),
+];
+
+pub fn inspect(line: impl IntoIterator<Item = String>) -> Result<String, FlagError> {
+    let line = parse_args(line, INSPECT_FLAGS, 0)?;
+    if line.help {
+        return Ok(help::inspect_usage());
+    }
+    let values = Values::of(INSPECT_FLAGS, line.flags.into_iter().collect());
+    let format = match values.text("write-out") {
+        "simple" => as_text,
+        "json" => as_json,
+        other => return Err(FlagError::invalid("write-out", other, "it must be simple or json")),
+    };
+
+    let member = StoppedMember::open(data_dir(&values)?)
+        .map_err(|error| FlagError::Invalid(error.to_string()))?;
+    Ok(format(&member))
+}
+
+pub fn export(line: impl IntoIterator<Item = String>) -> Result<String, FlagError> {
+    let line = parse_args(line, EXPORT_FLAGS, 1)?;
+    if line.help {
+        return Ok(help::export_usage());
+    }
+    let values = Values::of(EXPORT_FLAGS, line.flags.into_iter().collect());
+    let [file] = &line.words[..] else {
+        return Err(FlagError::Usage("name the backup file to write".to_owned()));
+    };
+    let last = values.is_given("to-index").then(|| values.number("to-index")).transpose()?;
+
+    match backup::export(data_dir(&values)?, Path::new(file), last.map(Index)) {
+        Ok(Exported { index, unconfirmed_entries, omitted_entries, revision, keys, .. }) => {
+            Ok(format!(
+                "Exported {file} up to index {index}\n\
+                 revision: {revision}, keys: {keys}, entries left out: {omitted_entries}, \
+                 included beyond the commit index: {unconfirmed_entries}\n"
+            ))
+        }
+        Err(error @ ExportError::Replay(ReplayError::Entry { index, .. })) => {
+            let before = index.prev();
+            Err(FlagError::Invalid(format!("{error}\nTo stop before it, use --to-index {before}")))
+        }
+        Err(error) => Err(FlagError::Invalid(error.to_string())),
+    }
+}
+
+fn data_dir(values: &Values) -> Result<&Path, FlagError> {
+    match values.text("data-dir") {
+        "" => Err(FlagError::Usage("name the member's data directory with --data-dir".to_owned())),
+        directory => Ok(Path::new(directory)),
+    }
+}
+
+/// What both formats show before the members. Ids are in hexadecimal, as in the logs; as JSON
+/// numbers, many tools would round them.
+fn fields(member: &StoppedMember) -> Vec<(&'static str, Value)> {
+    let id = member.id();
+    vec![
+        ("cluster_id", json!(format!("{:x}", id.cluster))),
+        ("member_id", json!(format!("{:x}", id.node))),
+        ("storage_id", json!(format!("{:016x}", id.storage_id))),
+        ("term", json!(member.term().0)),
+        ("last_term", json!(member.last().term.0)),
+        ("last_index", json!(member.last().index.0)),
+        ("commit_index", json!(member.committed().0)),
+        ("snapshot_index", json!(member.snapshot_index().0)),
+    ]
+}
+
+fn as_text(member: &StoppedMember) -> String {
+    let mut lines = Vec::new();
+    for (name, value) in fields(member) {
+        let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        lines.push(format!("{name:<16}{value}"));
+    }
+
+    lines.push("members".to_owned());
+    for (id, listed) in members(member.membership()) {
+        let role = if member.membership().is_learner(id) { "learner" } else { "voter" };
+        lines.push(format!("  {id:x}, {}, {role}, {}", listed.name, listed.peer_urls.join(",")));
+    }
+    lines.join("\n") + "\n"
+}
+
+fn as_json(member: &StoppedMember) -> String {
+    let listed = members(member.membership()).into_iter().map(|(id, listed)| {
+        json!({
+            "id": format!("{id:x}"),
+            "name": listed.name,
+            "is_learner": member.membership().is_learner(id),
+            "peer_urls": listed.peer_urls,
+        })
+    });
+    let fields = fields(member).into_iter().chain([("members", listed.collect())]);
+    let object: Map<_, _> = fields.map(|(name, value)| (name.to_owned(), value)).collect();
+    format!("{}\n", Value::Object(object))
+}

@@ -1,0 +1,184 @@
+//! Writes a backup from the data directory of a stopped member.
+//!
+//! The state is [rebuilt](raft_replica::offline) in a temporary store, which is then exported as a
+//! running member's would be. Both the store and the unfinished backup are in the directory
+//! `FILE.part`, since the system's directory for temporary files is often in memory.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, BufWriter, ErrorKind, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{self, Path, PathBuf};
+
+use aws_lc_rs::digest::{self, SHA256};
+use kv_service::MemoryLimit;
+use kv_statemachine::backup::{BackupError, Export};
+use kv_statemachine::{KvStateMachine, KvView};
+use raft_core::Index;
+use raft_replica::directory::{Owner, member_dir};
+use raft_replica::offline::{ReplayError, StoppedMember};
+use raft_storage::StorageError;
+
+use crate::builder::{StoreUse, open_store};
+
+/// The temporary store sizes its cache and its buffers for at most this much memory.
+const MEMORY_BYTES: u64 = 512 * 1024 * 1024;
+
+/// What [`export`] has written.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Exported {
+    /// The last log entry that the backup includes.
+    pub index: Index,
+    /// How many of the included entries the member did not know to be committed.
+    pub unconfirmed_entries: u64,
+    /// How many later entries of the log are left out.
+    pub omitted_entries: u64,
+    /// The latest revision.
+    pub revision: i64,
+    /// The number of keys.
+    pub keys: u64,
+}
+
+/// Why an export failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ExportError {
+    /// The member is running, or its state cannot be rebuilt at this index.
+    #[error(transparent)]
+    Replay(#[from] ReplayError),
+    /// The backup cannot be written there.
+    #[error("cannot write {}: {error}", path.display())]
+    Output {
+        /// The path of the backup.
+        path: PathBuf,
+        /// The reason.
+        error: io::Error,
+    },
+}
+
+impl From<StorageError> for ExportError {
+    fn from(error: StorageError) -> ExportError {
+        ExportError::Replay(error.into())
+    }
+}
+
+/// Writes a backup of a stopped member to `file`, without changing the member's data. An existing
+/// file is replaced once the backup is complete. This call blocks.
+///
+/// The backup includes the log up to the entry `last`. With `None` that is the whole log, because
+/// any of its entries may have been acknowledged.
+///
+/// A copy of the state is temporarily kept next to `file`, or without the feature `rocksdb` in
+/// memory.
+///
+/// # Errors
+///
+/// See [`ExportError`].
+pub fn export(data_dir: &Path, file: &Path, last: Option<Index>) -> Result<Exported, ExportError> {
+    let member = StoppedMember::open(data_dir)?;
+    let index = last.unwrap_or(member.last().index);
+    let unconfirmed_entries = index.0.saturating_sub(member.committed().0);
+    let omitted_entries = member.last().index.0.saturating_sub(index.0);
+
+    let unwritable = |error| ExportError::Output { path: file.to_owned(), error };
+    let parent = output_dir(data_dir, file).map_err(unwritable)?;
+    let temporary = TemporaryDir::next_to(file).map_err(unwritable)?;
+
+    let node = member.id().node;
+    let cluster = member.id().cluster;
+    let memory = MemoryLimit::of(MemoryLimit::default().bytes().min(MEMORY_BYTES));
+    let machine = member.replay(index, |bootstrap| {
+        let owner = Owner { node, cluster, bootstrap };
+        let store = open_store(&temporary.0, &owner, 0, memory, false, StoreUse::Temporary)?;
+        KvStateMachine::open(store, owner.bootstrap)
+    })?;
+
+    let view = machine.reader().view();
+    let unfinished = temporary.0.join("backup");
+    write_backup(view.clone(), &unfinished).map_err(|error| match error {
+        BackupError::Storage(error) => error.into(),
+        error => unwritable(io::Error::other(error)),
+    })?;
+    fs::rename(unfinished, file).map_err(unwritable)?;
+    File::open(parent).and_then(|parent| parent.sync_all()).map_err(unwritable)?;
+
+    Ok(Exported {
+        index,
+        unconfirmed_entries,
+        omitted_entries,
+        revision: view.revision(),
+        keys: view.key_count(),
+    })
+}
+
+/// The directory of `file`, if a backup may be written there.
+fn output_dir(data_dir: &Path, file: &Path) -> io::Result<PathBuf> {
+    // The rename would replace a device, or a link such as /dev/stdout.
+    if file.symlink_metadata().is_ok_and(|metadata| !metadata.is_file()) {
+        return Err(io::Error::other("it is not a regular file; choose another name"));
+    }
+    let mut parent = path::absolute(file)?;
+    parent.pop();
+    if parent.canonicalize()?.starts_with(member_dir(data_dir).canonicalize()?) {
+        return Err(io::Error::other("it is among the member's files; choose another directory"));
+    }
+    Ok(parent)
+}
+
+/// Durably writes a database and its SHA-256 to a new file that only its owner can read.
+fn write_backup(view: KvView, path: &Path) -> Result<(), BackupError> {
+    let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+    let mut out = BufWriter::new(HashedFile { file, hash: digest::Context::new(&SHA256) });
+    Export::measure(view, &|| false)?.write(&mut out)?;
+
+    let HashedFile { mut file, hash } = out.into_inner().map_err(io::Error::from)?;
+    file.write_all(hash.finish().as_ref())?;
+    Ok(file.sync_all()?)
+}
+
+/// A file, and the hash of what was written to it.
+struct HashedFile {
+    file: File,
+    hash: digest::Context,
+}
+
+impl Write for HashedFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let written = self.file.write(bytes)?;
+        self.hash.update(&bytes[..written]);
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}
+
+/// A directory that is deleted on drop. Its name is fixed, so that killed exports do not pile up
+/// copies of the state unnoticed.
+struct TemporaryDir(PathBuf);
+
+impl TemporaryDir {
+    fn next_to(file: &Path) -> io::Result<TemporaryDir> {
+        let mut path = file.to_owned();
+        path.as_mut_os_string().push(".part");
+        match DirBuilder::new().mode(0o700).create(&path) {
+            Ok(()) => Ok(TemporaryDir(path)),
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+                let why = format!(
+                    "{} exists; delete it unless another export is running",
+                    path.display()
+                );
+                Err(io::Error::new(ErrorKind::AlreadyExists, why))
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+impl Drop for TemporaryDir {
+    fn drop(&mut self) {
+        // The next export reports what is left.
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}

@@ -1,0 +1,247 @@
+//! Tests of `balsa inspect` and `balsa export`, and of docs/operations/lost-quorum.md.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::process::Command;
+
+use proto::etcdserverpb::PutRequest;
+use raft_core::{Entry, EntryKind, HardState, Index, SnapshotMeta, Term};
+use raft_replica::directory::{self, Owner};
+use raft_replica::offline::StoppedMember;
+use raft_storage::LogWrite;
+use serde_json::{Value, json};
+
+use super::harness::{
+    CALL_TIMEOUT, FULL_SUITE, Load, STEP_TIMEOUT, TestCluster, balsa, namespaces,
+};
+
+const GUIDE: &str = include_str!("../../../../docs/operations/lost-quorum.md");
+/// Prints what would show any change in the first member's directory, even a new hard link.
+const FINGERPRINT: &str =
+    "find n1 -printf '%p %s %T@ %C@\\n' | sort; find n1 -type f | sort | xargs cksum";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_killed_member_is_read_without_a_change() {
+    let mut cluster = TestCluster::start(1, &["--snapshot-count=100"]).await;
+    let home = cluster.directory().to_owned();
+    // A snapshot, and later writes that only the log has.
+    put_keys(&cluster, 0..120).await;
+    let has_snapshot = async |_: &_| Ok(run(&home, "ls n1/member/snapshots/own-*").ok());
+    cluster.until("a snapshot", STEP_TIMEOUT, has_snapshot).await.expect("a snapshot is taken");
+    let earlier = save_backup(&cluster, "earlier.db").await;
+    put_keys(&cluster, 110..130).await;
+    let last = save_backup(&cluster, "last.db").await;
+
+    let id = format!("{:x}", cluster.id(0).await);
+    let cluster_id = format!("{:x}", cluster.cluster_id(0).await);
+    let term = cluster.term().await;
+    for command in ["inspect", "export db"] {
+        assert_fails(&home, &format!("balsa {command} --data-dir n1"), "stop that process first");
+        assert_fails(&home, &format!("balsa {command} --data-dir missing"), "it has no log");
+    }
+
+    // A start would repair all of this.
+    cluster.kill_node(0);
+    let segment = home.join(succeed(&home, "ls n1/member/log/*.log").trim());
+    let segment = File::options().write(true).open(segment).expect("open the segment");
+    segment.write_all_at(&[0xa5; 100], 512 * 1024).expect("tear the tail");
+    succeed(&home, "cd n1/member/snapshots; cp -r own-* own-00000000000000ff; mkdir new-1");
+    let before = succeed(&home, FINGERPRINT);
+
+    let shown = succeed(&home, "balsa inspect --data-dir n1 --write-out json");
+    let shown: Value = serde_json::from_str(&shown).expect("parse the output");
+    assert_eq!([&shown["cluster_id"], &shown["member_id"]], [&cluster_id, &id]);
+    assert_eq!([&shown["term"], &shown["last_term"], &shown["last_index"]], [term, term, last]);
+    assert!((Some(earlier)..=Some(last)).contains(&shown["commit_index"].as_u64()), "{shown}");
+    let urls = [cluster.peer_url(0)];
+    let member = json!({ "id": id, "name": "n1", "is_learner": false, "peer_urls": urls });
+    assert_eq!(shown["members"], json!([member]));
+
+    let export = "balsa export db --data-dir n1";
+    succeed(&home, &format!("{export}; cmp db last.db"));
+    succeed(&home, &format!("{export} --to-index {earlier}; cmp db earlier.db"));
+    let range = format!("from index {} to {last}", shown["snapshot_index"]);
+    for index in [1, last + 1] {
+        assert_fails(&home, &format!("{export} --to-index {index}"), &range);
+    }
+    assert_fails(&home, "balsa export n1/member/db --data-dir n1", "among the member's files");
+    assert_fails(&home, &format!("mkdir db.part; {export}"), "db.part exists");
+    succeed(&home, "rmdir db.part; cmp db earlier.db; test ! -e missing");
+    assert_eq!(succeed(&home, "stat -c %a db"), "600\n");
+    assert_eq!(succeed(&home, FINGERPRINT), before);
+
+    if FULL_SUITE {
+        let script = format!(
+            "set -e; mount --bind n1 n1; mount -o remount,bind,ro n1; \
+             balsa inspect --data-dir n1; {export}; cmp db last.db"
+        );
+        output(&home, Command::new("unshare").args(namespaces::unshare_mounts(&script)))
+            .expect("read a read-only mount");
+    }
+
+    // A power loss can take the recorded commit index, but no acknowledged write.
+    succeed(&home, &format!("rm n1/member/log/progress; {export}; cmp db last.db"));
+    cluster.start_all().await;
+    let log = cluster.log(0);
+    let opened = log.lines().rfind(|line| line.contains("cut_off_bytes")).expect("the node opens");
+    assert!(!opened.contains("\"cut_off_bytes\":0"), "the tail was not torn: {opened}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_guide_finds_the_survivor_that_has_all_writes() {
+    let mut cluster = TestCluster::start(3, &[]).await;
+    let leader = cluster.wait_leader().await;
+    let followers = cluster.others(leader);
+    cluster.kill_node(followers[1]);
+    let load = Load::start("survivor", &cluster.endpoints()[leader..=leader], 4);
+    load.wait_for_writes(50).await;
+    let record = load.stop().await;
+    cluster.kill().expect("kill all members");
+
+    let survivor = choose_survivor(&cluster, &followers);
+    assert_eq!(survivor, followers[0]);
+    let [export] = commands(&cluster, "Force a new cluster", survivor);
+    succeed(cluster.directory(), &export);
+    cluster.process(survivor).spec_mut().args.push("--force-new-cluster".into());
+    cluster.start_node(survivor).await;
+    cluster.verify(&record).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_guide_recovers_a_cluster_that_an_entry_keeps_from_starting() {
+    const SECTION: &str = "An entry that no member can apply";
+    let mut cluster = TestCluster::start(3, &[]).await;
+    let home = cluster.directory().to_owned();
+    let load = Load::start("before", &cluster.endpoints(), 4);
+    load.wait_for_writes(200).await;
+    let mut record = load.stop().await;
+    cluster.verify(&record).await;
+    cluster.kill().expect("kill all members");
+
+    let index = commit_unknown_command(&cluster);
+    let before = index.prev();
+    cluster.start().expect("start the members");
+    for node in 0..3 {
+        assert!(!cluster.process(node).wait(STEP_TIMEOUT).expect("the member exits").success());
+        let log = cluster.log(node);
+        let error = log.lines().last().expect("the member logs an error");
+        let anchor = SECTION.to_lowercase().replace(' ', "-");
+        let remedy = format!("up to index {before} (docs/operations/lost-quorum.md#{anchor})");
+        assert!(
+            error.contains(&format!("log entry {index}@")) && error.contains(&remedy),
+            "{error}"
+        );
+    }
+    let flag = format!("--to-index {before}");
+    assert_fails(&home, "balsa export backup.db --data-dir n1", &flag);
+    assert!(!home.join("backup.db").exists());
+
+    let [export, _] = commands(&cluster, SECTION, 0);
+    succeed(&home, &export.replace("--to-index 5206", &flag));
+    for node in 0..3 {
+        let [_, restore] = commands(&cluster, SECTION, node);
+        succeed(&home, &restore);
+    }
+    cluster.start_all().await;
+    let load = Load::start("after", &cluster.endpoints(), 4);
+    load.wait_for_writes(20).await;
+    record.join(load.stop().await);
+    cluster.verify(&record).await;
+}
+
+/// Writes a committed command of an unknown format into all stopped members' logs, and returns its
+/// index.
+fn commit_unknown_command(cluster: &TestCluster) -> Index {
+    let data_dirs = ["n1", "n2", "n3"].map(|name| cluster.directory().join(name));
+    let mut logs = data_dirs.map(|data_dir| {
+        let member = StoppedMember::open(&data_dir).expect("read the directory");
+        let id = member.id();
+        let owner =
+            Owner { node: id.node, cluster: id.cluster, bootstrap: SnapshotMeta::default() };
+        drop(member);
+        directory::open_log(&data_dir, &owner, 1).expect("open the log").0
+    });
+    let shortest = logs.iter().map(|log| log.recovered().log.last().index).min();
+    let index = shortest.expect("there are three logs").next();
+    let term = Term(1000);
+    let payload = "from the future".into();
+    let entry =
+        Entry { term, index, kind: EntryKind::COMMAND, format: 200, payload, request: None };
+
+    let writes =
+        [LogWrite::HardState(HardState { term, vote: None }), LogWrite::Append(vec![entry])];
+    for log in &mut logs {
+        log.note_committed(index).and_then(|()| log.write(&writes)).expect("write the entry");
+    }
+    index
+}
+
+/// Follows the guide's section of this name.
+fn choose_survivor(cluster: &TestCluster, nodes: &[usize]) -> usize {
+    let last_entry = |node: &usize| {
+        let [inspect] = commands(cluster, "Choose the survivor", *node);
+        let shown = succeed(cluster.directory(), &inspect);
+        ["last_term", "last_index"].map(|name| {
+            let value = shown.lines().find_map(|line| line.strip_prefix(name));
+            value.expect("the field is shown").trim().parse::<u64>().expect("it is a number")
+        })
+    };
+    nodes.iter().copied().max_by_key(last_entry).expect("there is a survivor")
+}
+
+/// All scripts in a section of the guide, with a member's name, directory and peers.
+fn commands<const N: usize>(cluster: &TestCluster, heading: &str, node: usize) -> [String; N] {
+    let section = GUIDE.split("\n## ").find(|section| section.starts_with(heading));
+    let name = format!("n{}", node + 1);
+    let mut text = section
+        .expect("the guide has the section")
+        .replace("/var/lib/balsa/data", &name)
+        .replace("--name n1", &format!("--name {name}"));
+    for peer in 0..cluster.size() {
+        text = text.replace(&format!("http://10.0.0.{}:2380", peer + 1), &cluster.peer_url(peer));
+    }
+    let scripts = text.split("```").filter_map(|block| block.strip_prefix("sh\n"));
+    scripts.map(str::to_owned).collect::<Vec<_>>().try_into().expect("the test runs every script")
+}
+
+async fn put_keys(cluster: &TestCluster, numbers: std::ops::Range<u32>) {
+    let mut connection = cluster.connection(0);
+    for number in numbers {
+        let key = format!("key {number}").into();
+        let put = PutRequest { key, value: "value".into(), ..PutRequest::default() };
+        connection.put(put, CALL_TIMEOUT).await.expect("put");
+    }
+}
+
+/// Takes a backup of the idle first member, and returns its last index.
+async fn save_backup(cluster: &TestCluster, file: &str) -> u64 {
+    let kvctl = testkit::binaries::kvctl();
+    let save = ["--endpoints", &cluster.endpoints()[0], "snapshot", "save", file];
+    output(cluster.directory(), Command::new(kvctl).args(save)).expect("save a backup");
+    cluster.status(0).await.expect("get the status").raft_index
+}
+
+#[track_caller]
+fn assert_fails(directory: &Path, script: &str, why: &str) {
+    let error = run(directory, script).expect_err(script);
+    assert!(error.contains(why), "{script}: {error}");
+}
+
+#[track_caller]
+fn succeed(directory: &Path, script: &str) -> String {
+    run(directory, script).expect(script)
+}
+
+fn run(directory: &Path, script: &str) -> Result<String, String> {
+    output(directory, Command::new("sh").args(["-ec", script]))
+}
+
+/// Runs a command with `balsa` on its `PATH`, and returns what it printed.
+fn output(directory: &Path, command: &mut Command) -> Result<String, String> {
+    let programs = fs::canonicalize(balsa()).expect("find balsa").with_file_name("");
+    let path = format!("{}:{}", programs.display(), std::env::var("PATH").expect("read PATH"));
+    let output = command.current_dir(directory).env("PATH", path).output().expect("run a command");
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    if output.status.success() { Ok(text) } else { Err(text) }
+}

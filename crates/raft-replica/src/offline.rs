@@ -1,0 +1,181 @@
+//! Reads the data directory of a stopped member, without changing it and without a quorum.
+//!
+//! ```text
+//!        snapshot          committed      last
+//!   ════════╪══════════════════╪────────────┤▒▒▒ a torn write, which is skipped
+//!           └─ the state can be rebuilt at ─┘
+//!                 each of these indexes
+//! ```
+//!
+//! The newest snapshot and the log determine the state, so the member's own state is not opened. It
+//! may be unflushed, damaged, or beyond the index that is wanted.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+use std::slice;
+use std::sync::Arc;
+
+use raft_core::{Entry, Index, LogSummary, Membership, Position, SnapshotMeta, Term};
+use raft_driver::recovery::must_be_reset;
+use raft_storage::files::ReadOnlyFiles;
+use raft_storage::segments::ReadOnlyLog;
+use raft_storage::snapshots::FileSnapshots;
+use raft_storage::{DirectoryId, RawStateMachine, SnapshotSource, StorageError};
+
+use crate::directory::{CLEARING, LOG, SNAPSHOTS, check_usable, exists, member_dir, rejected};
+
+/// How much of the log is read at a time.
+const READ_BYTES: u64 = 4 * 1024 * 1024;
+
+/// A member's data as its next start would find it. The member cannot start while this value exists.
+pub struct StoppedMember {
+    log: ReadOnlyLog,
+    snapshot: Option<Box<dyn SnapshotSource>>,
+}
+
+/// Why a state could not be rebuilt.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ReplayError {
+    /// The directory does not have the state at this index.
+    #[error(
+        "this member has the states from index {oldest} to {newest}, but not that at {wanted}: \
+         choose one of those, another member or a backup"
+    )]
+    OutOfRange {
+        /// The index that was asked for.
+        wanted: Index,
+        /// The last index in the snapshot.
+        oldest: Index,
+        /// The last index in the log.
+        newest: Index,
+    },
+    /// The state machine rejects an entry, or panics. All earlier entries can be applied.
+    #[error("cannot apply entry {index}: {why}")]
+    Entry {
+        /// The index of the entry.
+        index: Index,
+        /// The reason.
+        why: String,
+    },
+    /// The directory cannot be read, or the new state cannot be written.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+}
+
+impl StoppedMember {
+    /// Opens a data directory, and reads its whole log to check it. This call blocks.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Rejected`] if the member is running, or the directory has no complete
+    /// member. Other variants if it is corrupt or cannot be read.
+    pub fn open(data_dir: &Path) -> Result<StoppedMember, StorageError> {
+        check_usable(data_dir)?;
+        let member = member_dir(data_dir);
+        if exists(&member.join(CLEARING))? {
+            return Err(rejected(data_dir, "its data is being deleted; use another member"));
+        }
+
+        let Some(mut log) = ReadOnlyLog::open(&ReadOnlyFiles::new(member.join(LOG)))? else {
+            let why = "it has no log in member/log; name the data directory of a Balsa member";
+            return Err(rejected(data_dir, why));
+        };
+        let snapshots = member.join(SNAPSHOTS);
+        let snapshot = if exists(&snapshots)? {
+            FileSnapshots::read_newest(Arc::new(ReadOnlyFiles::new(snapshots)))?
+        } else {
+            None
+        };
+
+        if let Some(covered) = snapshot.as_ref().map(|snapshot| snapshot.meta()) {
+            let recovered = &mut log.recovered;
+            // The member has received this snapshot, and crashed before it reset its log.
+            if must_be_reset(&recovered.log, covered.position) {
+                recovered.log = LogSummary::new(covered.clone());
+            }
+            recovered.committed = recovered.committed.max(covered.position.index);
+        }
+        Ok(StoppedMember { log, snapshot })
+    }
+
+    /// The member and the cluster that own the directory.
+    pub fn id(&self) -> &DirectoryId {
+        &self.log.id
+    }
+
+    /// The latest term that the member has seen.
+    pub fn term(&self) -> Term {
+        self.log.recovered.hard_state.term
+    }
+
+    /// The last entry of the log, which may be uncommitted.
+    pub fn last(&self) -> Position {
+        self.log.recovered.log.last()
+    }
+
+    /// The membership as of the last entry.
+    pub fn membership(&self) -> &Membership {
+        self.log.recovered.log.membership()
+    }
+
+    /// The recorded commit index. Later entries may have been committed and acknowledged too.
+    pub fn committed(&self) -> Index {
+        self.log.recovered.committed
+    }
+
+    /// The last index in the newest snapshot, or 0 if there is none.
+    pub fn snapshot_index(&self) -> Index {
+        self.snapshot.as_ref().map_or(Index::ZERO, |snapshot| snapshot.meta().position.index)
+    }
+
+    /// Rebuilds the state after the entry at `last`. `create` returns an empty state machine with
+    /// the given position and membership. This call blocks.
+    ///
+    /// # Errors
+    ///
+    /// See [`ReplayError`].
+    pub fn replay<S: RawStateMachine>(
+        mut self,
+        last: Index,
+        create: impl FnOnce(SnapshotMeta) -> Result<S, StorageError>,
+    ) -> Result<S, ReplayError> {
+        let log = &self.log.recovered.log;
+        let oldest = self.snapshot_index();
+        let newest = log.last().index;
+        if oldest < log.base().index {
+            let what = format!("the snapshot of the entries up to {}", log.base().index);
+            return Err(StorageError::Missing { what }.into());
+        }
+        if !(oldest..=newest).contains(&last) {
+            return Err(ReplayError::OutOfRange { wanted: last, oldest, newest });
+        }
+
+        let mut machine = create(log.meta_at(Index::ZERO).unwrap_or_default())?;
+        if let Some(snapshot) = &mut self.snapshot {
+            machine.install(snapshot.as_mut())?;
+            machine.finish_install()?;
+        }
+
+        let mut applied = oldest;
+        while applied < last {
+            for entry in self.log.reader.read(applied.next(), last, READ_BYTES)? {
+                apply(&mut machine, &entry)?;
+                applied = entry.index;
+            }
+        }
+        Ok(machine)
+    }
+}
+
+/// Applies a single entry. With a batch, a panic would not tell which entry caused it.
+fn apply(machine: &mut impl RawStateMachine, entry: &Entry) -> Result<(), ReplayError> {
+    let apply = || machine.apply(slice::from_ref(entry), &|_| false, &mut Vec::new());
+    // After a panic the machine is only dropped.
+    let why = match catch_unwind(AssertUnwindSafe(apply)) {
+        Ok(Err(StorageError::Rejected { why, .. })) => why,
+        Ok(result) => return Ok(result?),
+        Err(_) => "the state machine panicked".to_owned(),
+    };
+    Err(ReplayError::Entry { index: entry.index, why })
+}

@@ -1,0 +1,84 @@
+//! Tests of reading a stopped member's directory.
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+
+use raft_core::{Entry, EntryKind, Index, Membership, NodeId, Position, SnapshotMeta, Term};
+use raft_replica::directory::{self, DiskReserve, Owner};
+use raft_replica::offline::{ReplayError, StoppedMember};
+use raft_storage::memory::{MemoryDisk, MemoryState};
+use raft_storage::{LogStore, LogWrite, RawStateMachine, StorageError};
+use testkit::journal::{Journal, SPACES, command};
+
+use crate::support::FORMAT;
+use crate::support::faulty_machine::{FAIL, FaultyMachine, PANIC};
+
+#[test]
+fn a_replay_blames_an_entry_for_a_panic_but_not_for_a_failed_disk() {
+    let home = tempfile::tempdir().expect("create a directory");
+    write_log(home.path(), 1, &["a", PANIC, "b"]);
+    assert!(matches!(replay(home.path(), 3), Err(ReplayError::Entry { index: Index(2), .. })));
+    assert_eq!(replay(home.path(), 1).expect("replay").applied().position, Position::new(1, 1));
+
+    write_log(home.path(), 2, &[FAIL]);
+    assert!(matches!(replay(home.path(), 1), Err(ReplayError::Storage(_))));
+}
+
+#[test]
+fn a_received_snapshot_replaces_a_log_that_was_not_reset_yet() {
+    let home = tempfile::tempdir().expect("create a directory");
+    let leader = home.path().join("leader");
+    let follower = home.path().join("follower");
+    write_log(&leader, 2, &["a", "b"]);
+    write_log(&follower, 1, &["x", "y", "z"]);
+
+    let job = replay(&leader, 2).expect("replay").prepare_snapshot().expect("prepare a snapshot");
+    let snapshots = directory::open_snapshots(&follower, DiskReserve::Auto);
+    let mut sink = snapshots.and_then(|store| store.create()).expect("create a snapshot");
+    let covered = job.run(sink.as_mut()).expect("write the snapshot");
+    sink.finish(covered.clone()).expect("finish the snapshot");
+
+    let member = StoppedMember::open(&follower).expect("open the directory");
+    assert_eq!((member.last(), member.committed()), (Position::new(2, 2), Index(2)));
+    assert_eq!(replay(&follower, 2).expect("replay").applied(), covered);
+    for index in [1, 3] {
+        assert!(matches!(replay(&follower, index), Err(ReplayError::OutOfRange { .. })));
+    }
+    assert!(open_log(&follower).is_err(), "the member cannot start while it is read");
+    drop(member);
+
+    // Once the log is reset, nothing can be rebuilt without the snapshot.
+    let reset = open_log(&follower).and_then(|mut log| log.write(&[LogWrite::Reset(covered)]));
+    reset.expect("reset the log");
+    fs::remove_dir_all(follower.join("member/snapshots")).expect("remove the snapshots");
+    let error = replay(&follower, 2).err().expect("the snapshot is missing").to_string();
+    assert_eq!(error, "the snapshot of the entries up to 2 not found");
+}
+
+fn open_log(data_dir: &Path) -> Result<Box<dyn LogStore>, StorageError> {
+    let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters([NodeId(1)]));
+    let owner = Owner { node: NodeId(1), cluster: 1, bootstrap };
+    Ok(directory::open_log(data_dir, &owner, 1)?.0)
+}
+
+/// Replaces the log with these commands.
+fn write_log(data_dir: &Path, term: u64, texts: &[&str]) {
+    let entries = (1..).zip(texts).map(|(index, text)| Entry {
+        term: Term(term),
+        index: Index(index),
+        kind: EntryKind::COMMAND,
+        format: FORMAT,
+        payload: command(text),
+        request: None,
+    });
+    let mut log = open_log(data_dir).expect("open the log");
+    log.write(&[LogWrite::Append(entries.collect())]).expect("write the log");
+}
+
+fn replay(data_dir: &Path, last: u64) -> Result<FaultyMachine, ReplayError> {
+    StoppedMember::open(data_dir)?.replay(Index(last), |bootstrap| {
+        let state = MemoryState::open(&MemoryDisk::new(), &SPACES)?;
+        Ok(FaultyMachine(Journal::open(Arc::new(state), bootstrap)))
+    })
+}

@@ -1,0 +1,96 @@
+//! [`Files`] that cannot change anything, for looking into the directory of a stopped node.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::os::{OsFile, OsFiles};
+use super::{File, Files, Lock};
+
+/// A real directory in which every change fails. It may be on a read-only file system.
+///
+/// Its locks are shared: they exclude those of [`OsFiles`], but not each other.
+#[derive(Clone, Debug)]
+pub struct ReadOnlyFiles(OsFiles);
+
+impl ReadOnlyFiles {
+    /// The directory at `root`, which is not created if it is missing.
+    pub fn new(root: impl Into<PathBuf>) -> ReadOnlyFiles {
+        ReadOnlyFiles(OsFiles { root: root.into() })
+    }
+}
+
+impl Files for ReadOnlyFiles {
+    fn describe(&self, name: &str) -> String {
+        self.0.describe(name)
+    }
+
+    fn open(&self, name: &str) -> io::Result<Arc<dyn File>> {
+        Ok(Arc::new(OsFile { file: fs::File::open(self.0.path(name))? }))
+    }
+
+    fn directory(&self, name: &str) -> io::Result<Arc<dyn Files>> {
+        Ok(Arc::new(ReadOnlyFiles::new(self.0.path(name))))
+    }
+
+    fn is_same_file(&self, one: &str, other: &str) -> io::Result<bool> {
+        self.0.is_same_file(one, other)
+    }
+
+    fn list(&self, name: &str) -> io::Result<Vec<String>> {
+        self.0.list(name)
+    }
+
+    fn lock(&self, name: &str) -> io::Result<Box<dyn Lock>> {
+        let file = match fs::File::open(self.0.path(name)) {
+            Ok(file) => Some(file),
+            // A writer would have created it.
+            Err(error) if error.kind() == ErrorKind::NotFound => None,
+            Err(error) => return Err(error),
+        };
+        if let Some(file) = &file {
+            file.try_lock_shared()?;
+        }
+        Ok(Box::new(SharedLock { _file: file }))
+    }
+
+    /// Always `None`, since a caller could change or hard-link the files through their paths.
+    fn real_path(&self, _: &str) -> Option<PathBuf> {
+        None
+    }
+
+    fn create(&self, _: &str) -> io::Result<Arc<dyn File>> {
+        read_only()
+    }
+
+    fn create_dir(&self, _: &str) -> io::Result<()> {
+        read_only()
+    }
+
+    fn rename(&self, _: &str, _: &str) -> io::Result<()> {
+        read_only()
+    }
+
+    fn remove(&self, _: &str) -> io::Result<()> {
+        read_only()
+    }
+
+    fn remove_dir(&self, _: &str) -> io::Result<()> {
+        read_only()
+    }
+
+    fn sync_dir(&self, _: &str) -> io::Result<()> {
+        read_only()
+    }
+}
+
+struct SharedLock {
+    _file: Option<fs::File>,
+}
+
+impl Lock for SharedLock {}
+
+fn read_only<T>() -> io::Result<T> {
+    Err(ErrorKind::ReadOnlyFilesystem.into())
+}
