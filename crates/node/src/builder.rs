@@ -28,7 +28,7 @@ use crate::etcd_files;
 use crate::node::Node;
 
 /// The name by which members and data directories of the store are recognized.
-const APPLICATION: &str = "balsa-kv";
+pub(crate) const APPLICATION: &str = "balsa-kv";
 
 /// Configures a [`Node`]. Every setting has etcd's default: a single node `default` of the cluster
 /// `etcd-cluster`. The stores, the transport and the observer can be replaced.

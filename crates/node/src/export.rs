@@ -14,11 +14,13 @@ use kv_service::MemoryLimit;
 use kv_statemachine::backup::{BackupError, Export};
 use kv_statemachine::{KvStateMachine, KvView};
 use raft_core::Index;
+use raft_net::Application;
 use raft_replica::directory::{Owner, member_dir};
+use raft_replica::identity::ClusterRecord;
 use raft_replica::offline::{ReplayError, StoppedMember};
 use raft_storage::StorageError;
 
-use crate::builder::{StoreUse, open_store};
+use crate::builder::{APPLICATION, StoreUse, open_store};
 
 /// The temporary store sizes its cache and its buffers for at most this much memory.
 const MEMORY_BYTES: u64 = 512 * 1024 * 1024;
@@ -76,6 +78,7 @@ impl From<StorageError> for ExportError {
 /// See [`ExportError`].
 pub fn export(data_dir: &Path, file: &Path, last: Option<Index>) -> Result<Exported, ExportError> {
     let member = StoppedMember::open(data_dir)?;
+    check_application(data_dir)?;
     let index = last.unwrap_or(member.last().index);
     let unconfirmed_entries = index.0.saturating_sub(member.committed().0);
     let omitted_entries = member.last().index.0.saturating_sub(index.0);
@@ -109,6 +112,17 @@ pub fn export(data_dir: &Path, file: &Path, last: Option<Index>) -> Result<Expor
         revision: view.revision(),
         keys: view.key_count(),
     })
+}
+
+/// Rejects the directory of another application, whose log could pass for that of an empty store.
+fn check_application(data_dir: &Path) -> Result<(), StorageError> {
+    match ClusterRecord::read(data_dir)?.map(|record| record.application) {
+        Some(other) if other != Application::new(APPLICATION) => Err(StorageError::Rejected {
+            directory: data_dir.display().to_string(),
+            why: format!("it belongs to the application {other:?}; name a directory of the store"),
+        }),
+        _ => Ok(()),
+    }
 }
 
 /// The directory of `file`, if a backup may be written there.

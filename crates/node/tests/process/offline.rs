@@ -89,6 +89,14 @@ async fn a_killed_member_is_read_without_a_change() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn another_application_is_not_exported_as_an_empty_store() {
+    let home = tempfile::tempdir().expect("create a directory");
+    let builder = balsa::replica::Builder::new().application("counter");
+    drop(builder.data_dir(home.path().join("n1")).open().await.expect("create the log"));
+    assert_fails(home.path(), "balsa export db --data-dir n1", "the application \"counter\"");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_guide_finds_the_survivor_that_has_all_writes() {
     let mut cluster = TestCluster::start(3, &[]).await;
     let leader = cluster.wait_leader().await;
