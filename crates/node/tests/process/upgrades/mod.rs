@@ -71,7 +71,8 @@ async fn a_cluster_under_load_is_upgraded_and_rolled_back() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "builds the previous version, which takes as long as a first build; run by `make test-long`"]
 async fn a_cluster_of_the_previous_binary_is_upgraded_and_rolled_back() {
-    upgrade_and_take_back(Release { program: previous_balsa(), flags: Vec::new() }).await;
+    let limit = format!("--max-format-version={}", FORMAT_VERSION - 1);
+    upgrade_and_take_back(Release { program: previous_balsa(), flags: vec![limit.into()] }).await;
 }
 
 /// A binary and the flags specific to it.
@@ -84,7 +85,6 @@ async fn upgrade_and_take_back(old: Release) {
     let new = Release { program: balsa(), flags: NEW_FLAGS.map(OsString::from).into() };
     let mut cluster = TestCluster::unstarted_on(&old.program, 3, &SNAPSHOT_COUNT, &[]);
     (0..3).for_each(|node| cluster.process(node).spec_mut().args.extend(old.flags.clone()));
-    link_member_dirs(&cluster);
     cluster.start_all().await;
     let load = Load::start("upgrade", &cluster.endpoints(), CLIENTS);
     load.wait_for_writes(1_000).await;
