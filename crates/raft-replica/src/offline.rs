@@ -11,11 +11,11 @@
 //! may be unflushed, damaged, or beyond the index that is wanted.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::slice;
 use std::sync::Arc;
 
-use raft_core::{Entry, Index, LogSummary, Membership, Position, SnapshotMeta, Term};
+use raft_core::{Entry, Index, LogSummary, Membership, Position, SnapshotMeta, StopReason, Term};
 use raft_driver::recovery::must_be_reset;
 use raft_storage::files::ReadOnlyFiles;
 use raft_storage::segments::ReadOnlyLog;
@@ -23,12 +23,14 @@ use raft_storage::snapshots::FileSnapshots;
 use raft_storage::{DirectoryId, RawStateMachine, SnapshotSource, StorageError};
 
 use crate::directory::{CLEARING, LOG, SNAPSHOTS, check_usable, exists, member_dir, rejected};
+use crate::identity::{self, ClusterRecord};
 
 /// How much of the log is read at a time.
 const READ_BYTES: u64 = 4 * 1024 * 1024;
 
 /// A member's data as its next start would find it. The member cannot start while this value exists.
 pub struct StoppedMember {
+    data_dir: PathBuf,
     log: ReadOnlyLog,
     snapshot: Option<Box<dyn SnapshotSource>>,
 }
@@ -96,12 +98,30 @@ impl StoppedMember {
             }
             recovered.committed = recovered.committed.max(covered.position.index);
         }
-        Ok(StoppedMember { log, snapshot })
+        Ok(StoppedMember { data_dir: data_dir.to_owned(), log, snapshot })
     }
 
     /// The member and the cluster that own the directory.
     pub fn id(&self) -> &DirectoryId {
         &self.log.id
+    }
+
+    /// The application, the epoch and the token of its cluster.
+    ///
+    /// # Errors
+    ///
+    /// If their file is corrupt or cannot be read. The data may still be intact.
+    pub fn cluster(&self) -> Result<Option<ClusterRecord>, StorageError> {
+        ClusterRecord::read(&self.data_dir)
+    }
+
+    /// Why the member must not run again; `None` if it may.
+    ///
+    /// # Errors
+    ///
+    /// If the file with the reason is corrupt or cannot be read.
+    pub fn dismissal(&self) -> Result<Option<StopReason>, StorageError> {
+        identity::dismissal(&self.data_dir)
     }
 
     /// The latest term that the member has seen.

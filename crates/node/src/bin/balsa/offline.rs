@@ -7,6 +7,7 @@ use balsa::backup::{self, ExportError, Exported};
 use balsa::replica::membership::members;
 use balsa::replica::offline::{ReplayError, StoppedMember};
 use raft_core::Index;
+use raft_storage::StorageError;
 use serde_json::{Map, Value, json};
 
 use crate::flags::table::{Flag, Kind, implemented};
@@ -37,9 +38,9 @@ pub fn inspect(line: impl IntoIterator<Item = String>) -> Result<String, FlagErr
         other => return Err(FlagError::invalid("write-out", other, "it must be simple or json")),
     };
 
-    let member = StoppedMember::open(data_dir(&values)?)
-        .map_err(|error| FlagError::Invalid(error.to_string()))?;
-    Ok(format(&member))
+    let unreadable = |error: StorageError| FlagError::Invalid(error.to_string());
+    let member = StoppedMember::open(data_dir(&values)?).map_err(unreadable)?;
+    Ok(format(&member, fields(&member).map_err(unreadable)?))
 }
 
 pub fn export(line: impl IntoIterator<Item = String>) -> Result<String, FlagError> {
@@ -76,12 +77,19 @@ fn data_dir(values: &Values) -> Result<&Path, FlagError> {
     }
 }
 
+type Fields = Vec<(&'static str, Value)>;
+
 /// What both formats show before the members. Ids are in hexadecimal, as in the logs; as JSON
 /// numbers, many tools would round them.
-fn fields(member: &StoppedMember) -> Vec<(&'static str, Value)> {
+fn fields(member: &StoppedMember) -> Result<Fields, StorageError> {
     let id = member.id();
-    vec![
+    let cluster = member.cluster()?;
+    let cluster = cluster.as_ref();
+    Ok(vec![
+        ("application", json!(cluster.map(|cluster| cluster.application.to_string()))),
         ("cluster_id", json!(format!("{:x}", id.cluster))),
+        ("cluster_token", json!(cluster.map(|cluster| &cluster.token))),
+        ("epoch", json!(cluster.map(|cluster| cluster.epoch.to_string()))),
         ("member_id", json!(format!("{:x}", id.node))),
         ("storage_id", json!(format!("{:016x}", id.storage_id))),
         ("term", json!(member.term().0)),
@@ -89,12 +97,13 @@ fn fields(member: &StoppedMember) -> Vec<(&'static str, Value)> {
         ("last_index", json!(member.last().index.0)),
         ("commit_index", json!(member.committed().0)),
         ("snapshot_index", json!(member.snapshot_index().0)),
-    ]
+        ("dismissed", json!(member.dismissal()?.map(|reason| reason.to_string()))),
+    ])
 }
 
-fn as_text(member: &StoppedMember) -> String {
+fn as_text(member: &StoppedMember, fields: Fields) -> String {
     let mut lines = Vec::new();
-    for (name, value) in fields(member) {
+    for (name, value) in fields.into_iter().filter(|(_, value)| !value.is_null()) {
         let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         lines.push(format!("{name:<16}{value}"));
     }
@@ -107,7 +116,7 @@ fn as_text(member: &StoppedMember) -> String {
     lines.join("\n") + "\n"
 }
 
-fn as_json(member: &StoppedMember) -> String {
+fn as_json(member: &StoppedMember, fields: Fields) -> String {
     let listed = members(member.membership()).into_iter().map(|(id, listed)| {
         json!({
             "id": format!("{id:x}"),
@@ -116,7 +125,7 @@ fn as_json(member: &StoppedMember) -> String {
             "peer_urls": listed.peer_urls,
         })
     });
-    let fields = fields(member).into_iter().chain([("members", listed.collect())]);
+    let fields = fields.into_iter().chain([("members", listed.collect())]);
     let object: Map<_, _> = fields.map(|(name, value)| (name.to_owned(), value)).collect();
     format!("{}\n", Value::Object(object))
 }

@@ -186,6 +186,7 @@ fn choose_data_dir(settings: &mut Settings) -> Result<(), RunError> {
 fn adopt_etcd_data(settings: &Settings) -> Result<(), balsa::backup::RestoreError> {
     let mut builder = node_builder()
         .data_dir(&settings.data_dir)
+        .cluster_token(&settings.token)
         .memory_limit(settings.memory_limit)
         .disk_reserve(settings.disk_reserve);
     if settings.state_in_memory {
