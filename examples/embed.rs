@@ -9,8 +9,8 @@ use balsa::{Consistency, Node};
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let node = Node::builder().data_dir("colours-data").start().await?;
     let client = node.client();
-    // After a restart, the node replays its log. Wait for that, or the watch reports old changes.
-    client.ready().await?;
+    // After a crash, the node must catch up first, or the watch may report old changes.
+    client.wait_until_ready().await?;
     let mut changes = client.watch(KeyRange::prefix("colour/"))?;
 
     client.put("colour/leaf", "green").await?;

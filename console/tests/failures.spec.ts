@@ -60,6 +60,20 @@ test("the page follows the loss of the leader, of the quorum and of the connecte
   await expect(ui.row("Created")).toHaveCount(2);
 });
 
+test("a member that restarts alone says what it waits for", async ({ ui, page, start }) => {
+  const cluster = await start({ members: 2 });
+  for (const name of cluster.names) await cluster.kill(name);
+  cluster.restart("n1");
+  ui.expectsRejections = true;
+  await expect(() => fetch(`${cluster.url()}/livez`)).toPass();
+  await page.goto(`${cluster.url()}/console/`);
+  await expect(ui.main).toContainText("This member is starting");
+  await expect(ui.main).toContainText("waiting for a leader");
+
+  cluster.restart("n2");
+  await expect(ui.card("Health")).toContainText("Healthy");
+});
+
 test("kvctl console moves to another member", async ({ ui, start }) => {
   const cluster = await start({ hasTls: true });
   ui.expectsRejections = true;

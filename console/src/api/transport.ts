@@ -3,7 +3,8 @@
 import { signal } from "@preact/signals";
 
 /** What the user can do about an error. */
-export type ErrorKind = "login" | "link" | "denied" | "no-quorum" | "unreachable" | "rejected";
+export type ErrorKind =
+  "login" | "link" | "denied" | "not-ready" | "no-quorum" | "unreachable" | "rejected";
 
 /** The gRPC status codes that the console tells apart. */
 export const Code = { deadline: 4, denied: 7, exhausted: 8, unavailable: 14, unauthenticated: 16 };
@@ -20,6 +21,7 @@ export class ApiError extends Error {
   get kind(): ErrorKind {
     if (this.code === 0) return "unreachable";
     if (this.message.startsWith("kvctl: open the link")) return "link";
+    if (this.message.startsWith("the member is not ready")) return "not-ready";
     if (this.code === Code.unauthenticated) return "login";
     if (/^(user name is empty|revision of auth store is old)/.test(this.message)) return "login";
     if (this.code === Code.denied) return "denied";

@@ -165,6 +165,13 @@ export function Failure({ error, denied }: { error: Error; denied?: string }) {
           <p>{denied ?? "Your roles do not allow reading these keys."}</p>
         </Empty>
       );
+    case "not-ready":
+      return (
+        <Empty icon={CloudOff} title="This member is starting">
+          <p>{sentence(error.message)}</p>
+          <p>It serves no data until it has caught up. This page then loads by itself.</p>
+        </Empty>
+      );
     case "no-quorum":
       return (
         <Empty icon={CloudOff} title="No quorum">

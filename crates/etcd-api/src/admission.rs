@@ -21,7 +21,6 @@ use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use http::{Request, Response, StatusCode};
 use http_body::{Body, Frame, SizeHint};
-use kv_service::Client;
 use tokio::time::Sleep;
 use tonic::Status;
 use tower_service::Service;
@@ -30,11 +29,12 @@ use crate::auth::{AnonymousCall, Authenticator, MAX_ANONYMOUS_BYTES};
 use crate::call::{Call, convert};
 use crate::messages::{Incoming, Requests, take_stream};
 use crate::metrics::{ClientBytes, Metrics};
+use crate::readiness::ReadinessGate;
 use crate::{go_grpc, status};
 
 /// What the admission checks of all services share.
 pub struct Checks {
-    pub client: Client,
+    pub gate: ReadinessGate,
     pub authenticator: Arc<Authenticator>,
     pub metrics: Arc<Metrics>,
     /// The size limit of a message.
@@ -98,10 +98,7 @@ impl Checks {
             true => call.set_open_request(uri.clone()),
             false => call.set_long_lived()?,
         }
-        // As in etcd, a new member serves no client before it has caught up.
-        if !self.client.has_caught_up() && !uri.path().starts_with("/grpc.") {
-            Box::pin(self.client.ready()).await.map_err(status::of_error)?;
-        }
+        self.gate.admit(uri.path()).await?;
         let anonymous = match self.authenticator.ignores(&request) {
             true => None,
             false => Box::pin(self.authenticator.admit(&mut request)).await?,

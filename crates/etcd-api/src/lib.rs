@@ -57,6 +57,7 @@
 //! | `access` | host and origin checks for HTTP requests |
 //! | `gateway` | the gRPC services as JSON over HTTP and WebSockets |
 //! | `pages` | health checks, version, metrics and the console's files |
+//! | `readiness` | holding calls back until the node is ready |
 //! | `messages` | reading requests within the memory budget; encoding streams |
 //! | `options` | the server's listeners and settings |
 //! | [`auth`] | authentication, per-method rules, JWTs, the audit log |
@@ -86,6 +87,7 @@ mod metrics;
 mod options;
 mod otlp;
 mod pages;
+mod readiness;
 mod router;
 mod service;
 mod slow;
@@ -178,6 +180,9 @@ impl Server {
     /// Starts serving on the listeners. Pass the same `metrics` to the node builder's `observer`,
     /// so that they also record the node's events.
     ///
+    /// Until the node is [ready](Client::wait_until_ready), only probes, metrics and the console's
+    /// files are served.
+    ///
     /// # Errors
     ///
     /// See [`ServeError`].
@@ -213,16 +218,24 @@ impl Server {
         // A separate limit, so that metrics can be scraped however many clients are connected.
         let for_metrics = Arc::new(ConnectionLimit::new("client", METRICS_CONNECTIONS));
         let router = if listeners.http.is_empty() { routers.all } else { routers.grpc };
-        for (listeners, router, limit) in [
-            (listeners.clients, router, &for_clients),
-            (listeners.http, routers.http, &for_clients),
-            (listeners.metrics, routers.metrics, &for_metrics),
+
+        // While HTTP/2 is withheld, probes and browsers must not choose it.
+        let ready = CancellationToken::new();
+        let prefer_http1 = |listener: Listener| listener.prefer_http1_until(ready.clone());
+        let with_grpc = listeners.clients.into_iter().map(prefer_http1).collect();
+        server.spawn(follow_node(client.clone(), ready, server.health.clone()));
+
+        for (listeners, router, limit, withholds_http2_for) in [
+            (with_grpc, router, &for_clients, Some(client.clone())),
+            (listeners.http, routers.http, &for_clients, None),
+            (listeners.metrics, routers.metrics, &for_metrics, None),
         ] {
             let handler = ConnectionHandler {
                 router,
                 options: Arc::new(options.clone()),
                 pools: Arc::new(client.pools().clone()),
                 metrics: Arc::clone(&metrics),
+                withholds_http2_for,
                 stop: server.stop.clone(),
             };
             for listener in listeners {
@@ -280,6 +293,17 @@ impl Server {
             self.runtime.handle(),
         );
     }
+}
+
+/// Cancels `ready` once the node is ready, and reports the node's end to gRPC's health service. Like
+/// every service, that one is silent until the node is ready.
+async fn follow_node(client: Client, ready: CancellationToken, health: HealthReporter) {
+    if client.wait_until_ready().await.is_ok() {
+        ready.cancel();
+    }
+
+    client.wait_until_ended().await;
+    health.set_service_status("", ServingStatus::NotServing).await;
 }
 
 async fn run_metrics_upkeep(metrics: Arc<Metrics>) {

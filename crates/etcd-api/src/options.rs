@@ -54,7 +54,8 @@ pub struct Options {
     /// The minimum interval between a client's pings while nothing else is sent to it. A client
     /// that pings more often is disconnected.
     pub keepalive_min_time: Duration,
-    /// The timeout for a request's headers, and for the first bytes of a new connection.
+    /// The timeout for a request's headers, and for the first bytes of a new connection. It also
+    /// limits how long a connection or a call waits for a node that is not ready.
     pub head_timeout: Duration,
     /// The time without events after which a watch gets a progress notification, if it asked for
     /// them.

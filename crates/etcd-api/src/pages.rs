@@ -64,8 +64,17 @@ impl Pages {
         tokio::task::spawn_blocking(render).await.unwrap_or_default()
     }
 
-    /// The raised alarms that this member knows of.
+    /// Fails with what the node waits for, unless it is ready.
+    fn check_ready(&self) -> Result<(), String> {
+        self.client.check_ready().map_err(|reason| status::not_ready(reason).message().to_owned())
+    }
+
+    /// The raised alarms that this member knows of. Before it is ready, they may have been cleared
+    /// long ago, and must not fail a liveness probe.
     async fn alarms(&self) -> Vec<Alarm> {
+        if self.client.check_ready().is_err() {
+            return Vec::new();
+        }
         self.client.alarms(Consistency::Serializable).await.unwrap_or_default()
     }
 }
@@ -240,8 +249,11 @@ async fn check_health(
             _ => "ALARM UNKNOWN".to_owned(),
         });
     }
-    if !is_serializable && !pages.client.has_leader() {
-        return Err("RAFT NO LEADER".to_owned());
+    if !is_serializable {
+        if !pages.client.has_leader() {
+            return Err("RAFT NO LEADER".to_owned());
+        }
+        pages.check_ready()?;
     }
     let read = read_one_key(pages, is_serializable).await;
     read.map_err(|error| format!("RANGE ERROR:{}", status::message(&error)))
@@ -361,7 +373,11 @@ async fn run_checks(
     let mut is_healthy = true;
     for check in checks.iter().filter(|check| !excluded.contains(check.name())) {
         let name = check.name();
-        let result = check.run(pages).await;
+        let result = match pages.check_ready() {
+            // Whichever checks are excluded, no client must be sent here.
+            Err(reason) if probe == READY.0 => Err(reason),
+            _ => check.run(pages).await,
+        };
         pages.metrics.count_check(probe, name, result.is_ok());
         match result {
             Ok(()) => lines.push_str(&format!("[+]{name} ok\n")),

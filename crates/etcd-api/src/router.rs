@@ -32,6 +32,7 @@ use crate::go_grpc::unknown_method;
 use crate::metrics::{Counted, Metrics};
 use crate::options::Options;
 use crate::pages::Pages;
+use crate::readiness::ReadinessGate;
 use crate::service::{
     AuthService, ClusterService, Context, KvService, LeaseService, LockService, MaintenanceService,
     MonitorService, WatchService,
@@ -64,8 +65,13 @@ impl Routers {
         let (health, health_service) = health_reporter();
         let context = Context::new(client.clone(), options, Arc::clone(metrics), stop.clone());
         let context = Arc::new(context);
-        let checks = Checks {
+        let gate = ReadinessGate {
             client: client.clone(),
+            timeout: options.head_timeout,
+            stop: stop.clone(),
+        };
+        let checks = Checks {
+            gate: gate.clone(),
             authenticator: Arc::clone(&authenticator),
             metrics: Arc::clone(metrics),
             message_bytes: options.message_bytes(),
@@ -105,12 +111,9 @@ impl Routers {
         let pages = Pages::new(client.clone(), Arc::clone(metrics));
         let mut http = pages::router(pages.clone());
         if options.has_gateway {
-            http = http.merge(gateway::router(
-                grpc.clone(),
-                Some(authenticator),
-                Arc::clone(metrics),
-                options,
-            ));
+            let calls =
+                gateway::router(grpc.clone(), Some(authenticator), Arc::clone(metrics), options);
+            http = http.merge(calls.route_layer(from_fn_with_state(gate, gateway::when_ready)));
         }
         if let Some(mode) = options.console {
             http = http.merge(pages::console_router(mode, options.has_gateway));

@@ -8,6 +8,7 @@ use kv_service::Error;
 use kv_statemachine::KvError;
 use kv_statemachine::auth::AuthError;
 use raft_net::ChangeRejection;
+use raft_replica::NotReady;
 use tonic::{Code, Status};
 
 /// The status for a store error.
@@ -35,6 +36,11 @@ pub fn learner() -> Status {
 /// The status for a request that requires a leader, while there is none.
 pub fn no_leader() -> Status {
     of_error(Error::NoLeader)
+}
+
+/// The status for a call to a node that is not ready. The console matches on its beginning.
+pub fn not_ready(reason: NotReady) -> Status {
+    Status::unavailable(format!("the member is not ready: {reason}"))
 }
 
 /// The status for requests and streams that end because the node is stopping.

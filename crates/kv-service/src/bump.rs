@@ -70,13 +70,7 @@ impl PendingBump {
         if !node.replica.status().membership.members.keys().eq([&node.member]) {
             return Ok(());
         }
-        // A single member always becomes ready, but replaying its log may outlast a request.
-        while let Err(error) = node.read_index().await {
-            if node.replica.has_ended() {
-                return Err(failed(error.into()));
-            }
-            node.wait_for_leader_change().await;
-        }
+        node.wait_until_ready().await.map_err(|_| failed(Error::Stopped))?;
         let from = state.view().revision();
         let to = match self.step {
             Step::By(amount) => from.saturating_add_unsigned(amount).min(MAX_REVISION),

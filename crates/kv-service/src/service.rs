@@ -49,6 +49,8 @@ impl KvService {
     /// Starts the store. `machine` must have been opened on `store`. Without a `disk`, the free
     /// space is not monitored.
     ///
+    /// On return the node may still be replaying its log; see [`KvService::recovered`].
+    ///
     /// # Errors
     ///
     /// See [`StartError`].
@@ -116,9 +118,28 @@ impl KvService {
             runtime.spawn(compact_automatically(client.clone(), setting));
         }
         runtime.spawn(SpaceMonitor::new(client.clone(), Arc::clone(&node.observer), disk).run());
+        // Until its first check, the limiter would admit any put.
+        client.inner.space.check_now().await;
+
         // The embedding program's requests must not delay the background jobs.
         let client = client.with_accounts(Arc::new(client.pools().accounts()), 1);
         Ok(KvService { client, node })
+    }
+
+    /// Waits until the node has replayed its log, and has checked the space that the state now
+    /// takes. This needs no quorum.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`RunningNode::wait_until_recovered`]. The node is shut down on error.
+    pub async fn recovered(self) -> Result<KvService, StartError> {
+        if let Err(error) = self.node.wait_until_recovered().await {
+            self.stop_without_transfer().await;
+            return Err(error);
+        }
+
+        self.client.inner.space.check_now().await;
+        Ok(self)
     }
 
     /// A client that may do everything, even while authentication is enabled.

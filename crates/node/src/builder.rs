@@ -299,14 +299,29 @@ impl NodeBuilder {
         self.replica.bootstrap()
     }
 
-    /// Starts the node. On return it runs, but there may be no leader yet, and it may still be
-    /// replaying its log. Linearizable reads and writes wait for both. Before a watch or a
-    /// serializable read, call [`Client::ready`](crate::Client::ready).
+    /// Starts the node. On return it has replayed its log. That needs no quorum, so there may be no
+    /// leader yet; linearizable reads and writes wait for one.
+    ///
+    /// After a crash, the replay may end before the last writes that the node had applied. So call
+    /// [`Client::wait_until_ready`](crate::Client::wait_until_ready) before a watch or a
+    /// serializable read. A server does that by itself.
     ///
     /// # Errors
     ///
     /// See [`StartError`].
     pub async fn start(self) -> Result<Node, StartError> {
+        let Node(service) = self.launch().await?;
+        Ok(Node(service.recovered().await?))
+    }
+
+    /// Like [`NodeBuilder::start`], but returns while the node is still replaying its log, so that
+    /// a server can respond to probes meanwhile. Until the node is ready, its state may be of any
+    /// age.
+    ///
+    /// # Errors
+    ///
+    /// See [`StartError`]. [`Node::wait`] reports a failure of the replay.
+    pub async fn launch(self) -> Result<Node, StartError> {
         self.check_no_etcd_data()?;
         let NodeBuilder { replica, kv, disk_space_source, in_memory, store, .. } = self;
         let disk = Disk::prepare(replica.settings(), disk_space_source);

@@ -91,8 +91,8 @@ pub mod cluster {
     pub use raft_core::{Index, NodeId, RoleName, Term};
     pub use raft_net::grpc::PeerCounts;
     pub use raft_net::{ChangeRejection, FORMAT_VERSION, MemberChange, MemberStatus};
-    pub use raft_replica::Ending;
     pub use raft_replica::membership::{InitialMember, cluster_id, member_id};
+    pub use raft_replica::{Ending, NotReady};
 }
 
 /// The arguments of [`NodeBuilder`]'s methods.

@@ -57,6 +57,7 @@ pub enum Encryption {
 pub struct Listener {
     socket: StdListener,
     tls: Option<(Tls, Encryption)>,
+    prefers_http1_until: Option<CancellationToken>,
 }
 
 /// A listener that is not on a runtime yet.
@@ -90,7 +91,7 @@ impl BoundSocket {
 
 impl Listener {
     fn new(socket: StdListener) -> Listener {
-        Listener { socket, tls: None }
+        Listener { socket, tls: None, prefers_http1_until: None }
     }
 
     /// Sets whether connections use TLS, and with which certificates.
@@ -105,6 +106,11 @@ impl Listener {
             (None, _) => return Err(io::Error::other("TLS needs a certificate")),
         };
         Ok(Listener { tls, ..self })
+    }
+
+    /// Until `end` is cancelled, a TLS client that offers both HTTP/2 and HTTP/1.1 gets HTTP/1.1.
+    pub fn prefer_http1_until(self, end: CancellationToken) -> Listener {
+        Listener { prefers_http1_until: Some(end), ..self }
     }
 
     /// Its address.
@@ -138,6 +144,7 @@ impl Listener {
         S: Future<Output = ()> + Send + 'static,
     {
         let tls = self.tls.clone();
+        let http1_until = self.prefers_http1_until.clone();
         let listener = self.open(runtime)?;
         let (tracker, stop, limit) = (tasks.clone(), stop.clone(), Arc::clone(limit));
         let accepting = async move {
@@ -154,7 +161,10 @@ impl Listener {
                             (Some(_), Some(pending)) => Some(pending.admit(&socket, &abort).await),
                             _ => None,
                         };
-                        let handshake = handshake(socket, tls.clone(), Arc::clone(&limit));
+                        let prefers_http1 =
+                            http1_until.as_ref().is_some_and(|end| !end.is_cancelled());
+                        let handshake =
+                            handshake(socket, tls.clone(), prefers_http1, Arc::clone(&limit));
                         tracker.spawn(async move {
                             let connection = abort.run_until_cancelled(handshake).await;
                             // The handshake is no longer pending.
@@ -211,6 +221,7 @@ async fn accept(listener: &OpenListener) -> io::Result<Socket> {
 async fn handshake(
     socket: Socket,
     tls: Option<(Tls, Encryption)>,
+    prefers_http1: bool,
     limit: Arc<ConnectionLimit>,
 ) -> Option<Connection> {
     let Some((tls, encryption)) = tls else { return Some(Either::Left(socket)) };
@@ -222,7 +233,7 @@ async fn handshake(
             Some(byte) if byte != TLS_HANDSHAKE && encryption == Encryption::Optional => {
                 Ok(Some(Either::Left(socket)))
             }
-            Some(_) => Ok(Some(Either::Right(tls.accept(socket, from).await?))),
+            Some(_) => Ok(Some(Either::Right(tls.accept(socket, from, prefers_http1).await?))),
         }
     };
     let error = match timeout(HANDSHAKE_TIMEOUT, handshake).await {

@@ -188,8 +188,8 @@ impl<S> Builder<S> {
         self
     }
 
-    /// Once this token is cancelled, a start that is waiting for the cluster fails with
-    /// [`StartError::Cancelled`].
+    /// Once this token is cancelled, a start that is waiting for the cluster or replaying the log
+    /// fails with [`StartError::Cancelled`].
     pub fn cancel_start_with(mut self, token: CancellationToken) -> Self {
         self.settings.cancelled = token;
         self

@@ -9,6 +9,8 @@ use raft_net::InvalidAddress;
 use raft_net::socket::ListenAddress;
 use raft_storage::StorageError;
 
+use crate::replica::Ending;
+
 /// Why a node failed to start.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -73,9 +75,12 @@ pub enum StartError {
         record: PathBuf,
     },
     /// The start was [cancelled](crate::Builder::cancel_start_with) while the node was waiting for
-    /// its cluster.
-    #[error("cancelled while waiting for the cluster")]
+    /// its cluster or replaying its log.
+    #[error("the start was cancelled")]
     Cancelled,
+    /// The node ended before it had replayed its log.
+    #[error("the node ended while it replayed its log: {0}")]
+    Ended(Ending),
     /// [`Builder::force_new_cluster`](crate::Builder::force_new_cluster) was rejected.
     #[error("{0}")]
     NotForced(String),

@@ -40,6 +40,7 @@
 //! | keep it in SQLite, redb or files | [`StateMachine`], [`Builder::start_with`] |
 //! | write | [`write`](ReplicatedNode::write), [`write_batch`](ReplicatedNode::write_batch), [`write_with_key`](ReplicatedNode::write_with_key) |
 //! | read, or wait for a change | [`read`](ReplicatedNode::read), [`read_local`](ReplicatedNode::read_local), [`wait_for`](ReplicatedNode::wait_for) |
+//! | wait for the cluster after a start | [`wait_until_ready`](ReplicatedNode::wait_until_ready), [`check_ready`](ReplicatedNode::check_ready) |
 //! | run a task on one node | [`while_leader`](ReplicatedNode::while_leader) |
 //! | test with crashes and partitions | `testing::TestCluster`, with the feature `testing` |
 //!
@@ -106,7 +107,7 @@ mod start;
 pub use builder::Builder;
 pub use error::StartError;
 pub use node::{
-    MemberRecords, NodeHandle, NodeObserver, RETRY_BACKOFF, RunningNode, SnapshotOffer,
+    MemberRecords, NodeHandle, NodeObserver, NotReady, RETRY_BACKOFF, RunningNode, SnapshotOffer,
     lacks_leader,
 };
 pub use raft_machine::{

@@ -111,7 +111,7 @@ impl Target {
     pub async fn connect(&self) -> Result<Channel, String> {
         match timeout(self.dial_timeout, self.open()).await {
             Ok(opened) => opened,
-            Err(_) => Err("no response within the dial timeout".to_owned()),
+            Err(_) => Err("no response within the dial timeout; check its /readyz".to_owned()),
         }
     }
 

@@ -167,7 +167,9 @@ fn the_command_timeout_applies_to_everything() {
     }
     let get = run(&endpoints, "get a --dial-timeout 100ms --command-timeout 500ms");
     assert!(get.stderr.starts_with("Error: context deadline exceeded\n"), "{}", get.stderr);
-    let hint = format!("no connection to {silent_server} (no response within the dial timeout)");
+    let hint = format!(
+        "no connection to {silent_server} (no response within the dial timeout; check its /readyz)"
+    );
     assert!(get.stderr.contains(&hint), "{}", get.stderr);
 }
 

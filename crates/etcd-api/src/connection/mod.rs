@@ -28,6 +28,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use kv_service::Client;
 use kv_service::server::Pools;
 use raft_net::listener::{Connection, has_data, remote_address, socket_of};
 use tokio::io::Interest;
@@ -65,6 +66,8 @@ pub struct ConnectionHandler {
     pub options: Arc<Options>,
     pub pools: Arc<Pools>,
     pub metrics: Arc<Metrics>,
+    /// On a port with gRPC, the node for whose readiness the HTTP/2 handshake waits.
+    pub withholds_http2_for: Option<Client>,
     /// After this is cancelled, only open requests are completed.
     pub stop: CancellationToken,
 }
@@ -85,7 +88,7 @@ impl ConnectionHandler {
             started = timeout(self.options.head_timeout, self.start(stream)) => started,
             () = self.stop.cancelled() => return,
         };
-        // The client disconnected, or did not say in time which protocol it speaks.
+        // The client disconnected, or the connection could not be started in time.
         let Ok(Some((socket, endpoint, is_http2))) = started else { return };
         let credit = socket.credit();
         let (alive, closed) = oneshot::channel();
@@ -106,7 +109,7 @@ impl ConnectionHandler {
         let _ = closed.await;
     }
 
-    /// Waits for the first bytes. Also returns whether they are those of HTTP/2.
+    /// Waits until the connection can be served. Also returns whether it speaks HTTP/2.
     async fn start(&self, mut stream: Connection) -> Option<(Socket<Connection>, Endpoint, bool)> {
         if !has_data(&mut stream).await || enable_keepalive(&stream).is_err() {
             return None;
@@ -123,6 +126,17 @@ impl ConnectionHandler {
         let connection = clients.open(remote.address, accounts, self.options.slow_requests);
         let mut socket = Socket::new(stream, Arc::clone(&connection));
         let is_http2 = socket.read_preface().await.ok()?;
+
+        // A gRPC balancer sends calls to every server that has completed the handshake. Closing the
+        // connection instead would make the client back off, for up to two minutes.
+        if is_http2 && let Some(node) = &self.withholds_http2_for {
+            tokio::select! {
+                biased;
+                ready = node.wait_until_ready() => ready.ok()?,
+                () = socket.closed() => return None,
+            }
+        }
+
         Some((
             socket,
             Endpoint { router: self.router.clone(), connection, remote, is_tls },

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 
-use bytes::{Buf as _, Bytes};
+use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 
 use crate::call::Stall;
@@ -19,6 +19,8 @@ pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 pub const FRAME_HEAD_BYTES: usize = 9;
 /// A longer frame is invalid, which the HTTP/2 library then reports.
 pub const MAX_FRAME_BYTES: usize = 16 << 10;
+/// Some clients send requests without waiting for the handshake. Reading ahead stops at this size.
+const MAX_UNREAD_BYTES: usize = 16 << 10;
 
 /// How many more bytes may be read. At zero, reading is pending and no task is woken: a caller that
 /// lowers the credit must poll again after raising it.
@@ -28,8 +30,8 @@ pub type ReadCredit = Arc<AtomicUsize>;
 pub struct Socket<S> {
     inner: S,
     connection: Arc<ClientConnection>,
-    /// Bytes that were read to detect the protocol, and must be read again.
-    unread: Bytes,
+    /// Bytes that were read before the connection was served, and must be read again.
+    unread: BytesMut,
     credit: ReadCredit,
     stall: Stall,
 }
@@ -37,7 +39,7 @@ pub struct Socket<S> {
 impl<S: AsyncRead + Unpin> Socket<S> {
     pub fn new(inner: S, connection: Arc<ClientConnection>) -> Socket<S> {
         let credit = Arc::new(usize::MAX.into());
-        Socket { inner, connection, unread: Bytes::new(), credit, stall: Stall::default() }
+        Socket { inner, connection, unread: BytesMut::new(), credit, stall: Stall::default() }
     }
 
     pub fn get_ref(&self) -> &S {
@@ -51,7 +53,7 @@ impl<S: AsyncRead + Unpin> Socket<S> {
 
     /// Waits until the client has sent HTTP/2's whole preface, or something else. Returns which.
     pub async fn read_preface(&mut self) -> io::Result<bool> {
-        let mut start = Vec::with_capacity(256);
+        let mut start = BytesMut::with_capacity(256);
         let is_http2 = loop {
             if !start.iter().zip(PREFACE).all(|(found, expected)| found == expected) {
                 break false;
@@ -69,8 +71,20 @@ impl<S: AsyncRead + Unpin> Socket<S> {
             }
         };
         self.connection.received.add(start.len() as u64);
-        self.unread = start.into();
+        self.unread = start;
         Ok(is_http2)
+    }
+
+    /// Returns when the client disconnects, unless it sends more than [`MAX_UNREAD_BYTES`] first.
+    /// What it sends is kept for later reads. This is cancel safe.
+    pub async fn closed(&mut self) {
+        while self.unread.len() < MAX_UNREAD_BYTES {
+            match self.inner.read_buf(&mut self.unread).await {
+                Ok(0) | Err(_) => return,
+                Ok(bytes) => self.connection.received.add(bytes as u64),
+            }
+        }
+        std::future::pending().await
     }
 }
 

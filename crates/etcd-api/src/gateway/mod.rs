@@ -30,6 +30,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::extract::ws::WebSocketUpgrade;
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
+use axum::middleware::Next;
 use axum::routing::any;
 use bytes::{Buf as _, Bytes};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -50,6 +51,7 @@ use crate::go_grpc::parse_timeout;
 use crate::messages::{Incoming, PREFIX_BYTES};
 use crate::metrics::Metrics;
 use crate::options::Options;
+use crate::readiness::ReadinessGate;
 use json::JsonMessages;
 
 /// JSON is longer than the message it encodes: base64 alone adds a third.
@@ -172,9 +174,7 @@ impl Gateway {
         let message_bytes = match self.admit(&mut head).await {
             Ok(message_bytes) => message_bytes,
             Err(rejection) => {
-                // An unread body resets the connection, which may lose the response.
-                let discard = body.into_data_stream().all(async |chunk| chunk.is_ok());
-                let _ = tokio::time::timeout(DISCARD_TIMEOUT, discard).await;
+                discard(body).await;
                 return Err(rejection);
             }
         };
@@ -215,6 +215,29 @@ impl Gateway {
         };
         Ok(if is_anonymous { MAX_ANONYMOUS_BYTES } else { self.message_bytes })
     }
+}
+
+/// Holds a request back until the node is ready, before a WebSocket is accepted or a user checked.
+pub async fn when_ready(
+    State(gate): State<ReadinessGate>,
+    request: Request<Body>,
+    next: Next,
+) -> Response<Body> {
+    let admitted = gate.admit(request.uri().path()).await;
+    match admitted {
+        Ok(()) => next.run(request).await,
+        Err(status) => {
+            discard(request.into_body()).await;
+            rejection(&status)
+        }
+    }
+}
+
+/// Reads the body of a rejected request. An unread body resets the connection, which may lose the
+/// response.
+async fn discard(body: Body) {
+    let read = body.into_data_stream().all(async |chunk| chunk.is_ok());
+    let _ = tokio::time::timeout(DISCARD_TIMEOUT, read).await;
 }
 
 async fn single_response(

@@ -57,8 +57,12 @@ pub fn set_status(registry: &Registry, status: &NodeStatus) {
     let help = "Requests waiting for a response.";
     number("etcd_server_proposals_pending", help, status.waiting);
     number("balsa_raft_term", "The current term.", status.header.term.0);
-    let help = "The latest revision applied on this member.";
-    set("etcd_debugging_mvcc_current_revision", help, status.revision as f64);
+    let help = "1 once this member has caught up after its start, and serves clients.";
+    flag("balsa_ready", help, status.is_ready);
+    if status.is_ready {
+        let help = "The latest revision applied on this member. Absent until it is ready.";
+        set("etcd_debugging_mvcc_current_revision", help, status.revision as f64);
+    }
     number("etcd_debugging_mvcc_keys_total", "The number of keys.", status.keys);
     set_leases(registry, &status.leases);
     set_watches(registry, &status.watches);

@@ -543,6 +543,7 @@ mod tests {
             leader,
             commit: Index(40),
             applied: Index(39),
+            is_ready: true,
             revision: 5,
             db_bytes: 600,
             db_bytes_in_use: 500,

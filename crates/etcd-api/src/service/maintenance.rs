@@ -220,6 +220,7 @@ mod tests {
     #[test]
     fn a_node_without_a_leader_reports_it() {
         let mut status = NodeStatus {
+            is_ready: true,
             header: Header { cluster: 1, member: NodeId(2), term: Term(3) },
             role: RoleName::Follower,
             leader: None,

@@ -25,7 +25,7 @@ mod versions;
 mod watch;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ use kv_statemachine::{
 };
 use raft_core::{Index, NodeId, RoleName, Term};
 use raft_net::grpc::{DialError, Page, PeerCounts};
-use raft_replica::{NodeHandle, ReplicaHandle, RunningNode};
+use raft_replica::{NodeHandle, NotReady, ReplicaHandle, RunningNode};
 use raft_storage::StateStore;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, Semaphore};
@@ -80,7 +80,8 @@ pub enum Consistency {
     /// It includes every write that was acknowledged, on any node, before the read began.
     #[default]
     Linearizable,
-    /// It is this node's local state, which may be stale.
+    /// It is this node's local state, which may be stale. After a crash it may even lack the last
+    /// writes that this node had applied, until the node is [ready](Client::wait_until_ready).
     Serializable,
 }
 
@@ -122,6 +123,8 @@ pub struct NodeStatus {
     pub role: RoleName,
     /// The leader, if known.
     pub leader: Option<NodeId>,
+    /// See [`Client::check_ready`].
+    pub is_ready: bool,
     /// The commit index, as far as this node knows it.
     pub commit: Index,
     /// The applied index.
@@ -204,7 +207,6 @@ impl Client {
             handle: Arc::clone(&node.handle),
             replica: node.replica.handle(),
             auth: NodeAuth::new(settings.auth, &reader),
-            has_caught_up: AtomicBool::new(false),
             reader,
             store,
             limits: settings.limits,
@@ -308,8 +310,6 @@ pub(crate) struct Inner {
     /// The runtime for background tasks.
     pub runtime: Handle,
     /// The threads for slow reads.
-    /// See [`Client::has_caught_up`].
-    has_caught_up: AtomicBool,
     read_threads: Handle,
     bulk_threads: Handle,
     /// Cancelled when the node stops. Then all watches end.
@@ -552,7 +552,8 @@ struct AdmittedWrite {
 
 /// Status, members and alarms.
 impl Client {
-    /// Waits until this node can serve linearizable reads, which needs a leader.
+    /// Waits until this node can serve linearizable reads, which needs a leader. Unlike
+    /// [`Client::wait_until_ready`], each call asks the leader again.
     ///
     /// # Errors
     ///
@@ -561,16 +562,30 @@ impl Client {
         self.view(Consistency::Linearizable).await.map(|_| ())
     }
 
-    /// Whether this member has applied everything up to its own addition to the cluster. Until then
-    /// its store may be empty, users included, so a server must not respond from it.
-    pub fn has_caught_up(&self) -> bool {
-        let Inner { has_caught_up, reader, handle, .. } = &*self.inner;
-        if !has_caught_up.load(Ordering::Relaxed)
-            && reader.view().membership().is_ok_and(|it| it.members.contains_key(&handle.member))
-        {
-            has_caught_up.store(true, Ordering::Relaxed);
-        }
-        has_caught_up.load(Ordering::Relaxed)
+    /// Waits until this node has caught up with a leader once since its start. From then on, its
+    /// keys and users are never older than any that it had before, even before a power failure.
+    /// This needs a quorum, and has no timeout. The node stays ready if it loses the quorum later.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Stopped`].
+    pub async fn wait_until_ready(&self) -> Result<(), Error> {
+        self.inner.handle.wait_until_ready().await.map_err(|_| Error::Stopped)
+    }
+
+    /// Like [`Client::wait_until_ready`], without waiting. A server must serve no data until this
+    /// succeeds.
+    ///
+    /// # Errors
+    ///
+    /// What the node is waiting for.
+    pub fn check_ready(&self) -> Result<(), NotReady> {
+        self.inner.handle.check_ready()
+    }
+
+    /// Waits until the node has ended, for any reason.
+    pub async fn wait_until_ended(&self) {
+        self.inner.handle.wait_until_ended().await;
     }
 
     /// The header for a response.
@@ -599,6 +614,8 @@ impl Client {
 
     /// The status of the node.
     pub fn status(&self) -> NodeStatus {
+        // This comes first, so that it holds for the view.
+        let is_ready = self.check_ready().is_ok();
         let status = self.inner.replica.status();
         let view = self.inner.reader.view();
         // A new state has no files yet, and etcdctl divides by this size.
@@ -609,6 +626,7 @@ impl Client {
             header: self.header_in(status.hard_state.term),
             role: status.role,
             leader: status.leader,
+            is_ready,
             commit: status.commit,
             applied: status.applied,
             revision: view.revision(),

@@ -51,8 +51,8 @@ impl Client {
     /// Watches keys: returns their changes from now on, or from
     /// [`WatchRequest::start_revision`] on.
     ///
-    /// "Now" is this node's revision, which may be behind the cluster's, especially while the node
-    /// replays its log after a restart. Call [`Client::ready`] first to skip all earlier writes.
+    /// "Now" is this node's revision, which may be behind the cluster's, especially just after a
+    /// restart. Call [`Client::ready`] first to skip all earlier writes.
     ///
     /// ```no_run
     /// # async fn run(client: kv_service::Client) -> Result<(), kv_service::Error> {

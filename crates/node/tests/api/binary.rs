@@ -258,17 +258,31 @@ async fn systemd_is_notified() {
     command
         .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
         .args(["--listen-peer-urls", &peer])
+        .args(["--initial-advertise-peer-urls", &peer])
+        .arg(format!("--initial-cluster=default={peer},other=http://{ip}:2381"))
         .env("NOTIFY_SOCKET", &path);
     let mut node = Running::start(command, directory.path(), ip);
-    let mut buffer = [0; 64];
+    let mut buffer = [0; 256];
     let mut notification = || {
         let length = socket.recv(&mut buffer).expect("receive notification");
         String::from_utf8_lossy(&buffer[..length]).into_owned()
     };
-    assert_eq!(notification(), "READY=1");
+    assert!(notification().starts_with("STATUS=waiting for a leader"));
+
+    let other = balsa::Node::builder()
+        .name("other")
+        .data_dir(directory.path().join("other"))
+        .state_in_memory()
+        .initial_member("default", [peer])
+        .initial_member("other", [format!("http://{ip}:2381")])
+        .listen_peer(std::net::SocketAddr::from((ip, 2381)));
+    let other = other.start().await.expect("start the other member");
+    let ready = std::iter::repeat_with(&mut notification).find(|it| !it.starts_with("STATUS="));
+    assert_eq!(ready.as_deref(), Some("READY=1\nSTATUS=ready to serve client requests"));
     assert!(node.log().contains("ready to serve client requests"), "{}", node.log());
     node.stop().await;
     assert_eq!(notification(), "STOPPING=1");
+    other.stop().await;
 }
 
 #[tokio::test]

@@ -10,6 +10,7 @@ mod leases;
 mod limits;
 mod process;
 mod range_stream;
+mod readiness;
 mod reads;
 mod restart;
 mod shutdown;

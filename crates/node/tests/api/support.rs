@@ -60,13 +60,23 @@ impl TestServer {
         served
     }
 
-    /// One node of a three-node cluster. The other two never run, so there is no leader.
+    /// One node of a three-node cluster. It was ready, but the other two have stopped.
     pub async fn without_leader() -> TestServer {
         TestServer::without_leader_and(Options::default()).await
     }
 
     /// Like [`TestServer::without_leader`], with custom options.
     pub async fn without_leader_and(options: Options) -> TestServer {
+        let served = TestServer::not_ready(options).await;
+        for (node, _directory) in served.start_others().await {
+            node.stop_without_transfer().await;
+        }
+        until("the leader is lost", async || !served.client.has_leader()).await;
+        served
+    }
+
+    /// One node of a three-node cluster. The other two have never run.
+    pub async fn not_ready(options: Options) -> TestServer {
         // Make requests fail fast.
         TestServer::one_of(3, Duration::from_secs(1), options).await
     }
@@ -74,14 +84,21 @@ impl TestServer {
     /// One node of a three-node cluster, and the other two with their directories.
     pub async fn with_others() -> (TestServer, Vec<(Node, TempDir)>) {
         let served = TestServer::one_of(3, REQUEST_TIMEOUT, Options::default()).await;
+        let others = served.start_others().await;
+        (served, others)
+    }
+
+    /// Starts the other two nodes, and waits until this one is ready.
+    async fn start_others(&self) -> Vec<(Node, TempDir)> {
         let mut others = Vec::new();
         for member in [1, 2] {
             let directory = tempfile::tempdir().expect("create temp dir");
             let builder = Node::builder().data_dir(directory.path()).state_in_memory();
-            let node = initial_member_of_three(builder, served.address.ip(), member).start().await;
+            let node = initial_member_of_three(builder, self.address.ip(), member).start().await;
             others.push((node.expect("start node"), directory));
         }
-        (served, others)
+        until("the node is ready", async || self.client.check_ready().is_ok()).await;
+        others
     }
 
     /// One node of a cluster with this number of members.

@@ -293,3 +293,21 @@ async fn errors_name_the_library_and_not_the_flags_of_the_binary() {
     let error = builder().restore(&source, 0).expect_err("a directory is not a backup").to_string();
     assert!(error.ends_with("use `RestoreSource::EtcdDataDir`"), "{error}");
 }
+
+#[tokio::test]
+async fn a_start_returns_after_the_replay_and_the_first_space_check() {
+    let directory = tempfile::tempdir().expect("create temp dir");
+    let builder = || Node::builder().data_dir(directory.path()).state_in_memory();
+    let node = builder().start().await.expect("start node");
+    let client = node.client();
+    let puts = (0..5000).map(|number| client.put(number.to_string(), "value"));
+    futures_util::future::try_join_all(puts).await.expect("put");
+    drop(client);
+    node.stop().await;
+
+    let node = builder().start().await.expect("restart node");
+    let status = node.client().status();
+    assert_eq!(status.revision, 5001);
+    assert!(status.free_bytes.is_some());
+    node.stop().await;
+}

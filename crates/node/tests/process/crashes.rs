@@ -1,8 +1,6 @@
 //! Tests that kill nodes with SIGKILL or pause them. No acknowledged write may be lost.
 
-use proto::etcdserverpb::RangeRequest;
-
-use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster};
+use super::harness::{Load, TestCluster};
 
 /// The quick suite, whose build is slower, makes a fifth of the writes.
 const DIVISOR: usize = if cfg!(feature = "rocksdb") { 1 } else { 5 };
@@ -38,37 +36,6 @@ async fn no_write_is_lost_when_all_nodes_are_killed() {
     load.wait_for_more_writes(5_000 / DIVISOR).await;
     let record = load.stop().await;
     assert!(record.acknowledged() >= 20_000 / DIVISOR, "{} writes", record.acknowledged());
-    cluster.verify(&record).await;
-}
-
-/// Only one node is restarted, so there is no leader. It must still return committed writes to
-/// serializable reads.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_node_without_a_leader_returns_committed_writes() {
-    let mut cluster = TestCluster::start(3, &[]).await;
-    let load = Load::start("alone", &cluster.endpoints(), 8);
-    load.wait_for_writes(5_000 / DIVISOR).await;
-    let record = load.stop().await;
-    let range = RangeRequest {
-        key: "load/".into(),
-        range_end: "load0".into(),
-        count_only: true,
-        serializable: true,
-        ..RangeRequest::default()
-    };
-    cluster.kill().expect("kill all nodes");
-    cluster.process(0).start().expect("start node");
-    let mut connection = cluster.connection(0);
-    // This node may not know yet that the last writes are committed.
-    let min_count = record.acknowledged() as i64 - 100;
-    cluster
-        .until("the committed writes", STEP_TIMEOUT, async |_| {
-            let response = connection.range(range.clone(), CALL_TIMEOUT).await?;
-            Ok((response.count >= min_count).then_some(()))
-        })
-        .await
-        .expect("committed writes are readable");
-    cluster.start_all().await;
     cluster.verify(&record).await;
 }
 

@@ -42,6 +42,7 @@ mod monitor;
 mod monitoring;
 mod offline;
 mod partitions;
+mod readiness;
 mod revision_bump;
 mod traces;
 mod versions;

@@ -135,13 +135,17 @@ impl Tls {
         &self,
         socket: Socket,
         from: Option<SocketAddr>,
+        prefers_http1: bool,
     ) -> io::Result<Box<ServerStream>> {
         let mut reloads = self.0.loaded.clone();
         let loaded = Arc::clone(&reloads.borrow_and_update());
         let address_to_check = from.filter(|_| self.0.config.checks_client_address);
         let handshake = async move {
             let config = loaded.server.clone();
-            let config = config.ok_or_else(|| io::Error::other("there is no certificate"))?;
+            let mut config = config.ok_or_else(|| io::Error::other("there is no certificate"))?;
+            if prefers_http1 {
+                Arc::make_mut(&mut config).alpn_protocols.sort_by_key(|name| name != b"http/1.1");
+            }
             let stream = TlsAcceptor::from(config).accept(socket).await.map_err(explained)?;
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
             if let (Some(cert), Some(address)) = (chain.first(), address_to_check) {

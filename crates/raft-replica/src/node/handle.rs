@@ -12,6 +12,7 @@ use raft_net::{Lineage, MemberStatus};
 use raft_storage::StorageError;
 use tokio::runtime::Handle;
 
+use super::Readiness;
 use crate::membership::ChangePolicy;
 use crate::replica::{CallError, Guard, ReplicaHandle};
 
@@ -46,6 +47,7 @@ pub struct NodeHandle<R> {
     pub peer_options: Options,
     pub(crate) records: Arc<dyn MemberRecords>,
     pub(crate) election_timeout: Duration,
+    pub(crate) readiness: Readiness,
 }
 
 /// Reads what a node's state records about the members of its cluster.
@@ -87,7 +89,9 @@ impl<R: Send + 'static> NodeHandle<R> {
     /// See [`CallError`].
     pub async fn read_index(&self) -> Result<(), CallError> {
         let attempt = |timeout| self.replica.read_index(timeout);
-        self.retry(attempt).await.map(drop)
+        self.retry(attempt).await?;
+        self.readiness.set_ready();
+        Ok(())
     }
 
     /// Retries a request while there is no leader or a queue is full, until its timeout.

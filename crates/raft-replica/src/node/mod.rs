@@ -6,6 +6,7 @@
 mod changes;
 mod handle;
 mod observer;
+mod readiness;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -21,6 +22,8 @@ pub(crate) use changes::NodeMemberService;
 pub(crate) use handle::is_overload;
 pub use handle::{MemberRecords, NodeHandle, RETRY_BACKOFF, lacks_leader};
 pub use observer::{NodeObserver, SnapshotOffer};
+pub use readiness::NotReady;
+pub(crate) use readiness::Readiness;
 
 /// How long a graceful stop waits for the leader transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);

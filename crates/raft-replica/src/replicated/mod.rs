@@ -26,7 +26,7 @@ use tracing::{Instrument, debug_span};
 
 use crate::builder::Builder;
 use crate::membership;
-use crate::node::{MemberRecords as _, RunningNode};
+use crate::node::{MemberRecords as _, NotReady, RunningNode};
 use crate::replica::{CallError, Ending, Leadership, ReplicaHandle};
 
 use machine::SharedState;
@@ -208,6 +208,9 @@ impl<S: StateMachine> ReplicatedNode<S> {
     /// Reads the local state, which may be stale, without contacting other nodes. It blocks while a
     /// batch is applied or a snapshot is restored. The rules of [`ReplicatedNode::read`] apply.
     ///
+    /// After a crash, the state may lack the last writes that this node had applied, until the node
+    /// is [ready](ReplicatedNode::wait_until_ready).
+    ///
     /// # Errors
     ///
     /// If the node has stopped.
@@ -216,9 +219,10 @@ impl<S: StateMachine> ReplicatedNode<S> {
     }
 
     /// Waits until `check` returns `Some` for the local state, and returns that value. It is called
-    /// at once and after each batch, as in [`ReplicatedNode::read_local`], so it may miss a state
-    /// that lasts only briefly. The local state may be stale: call [`ReplicatedNode::read`] first if
-    /// it must include all acknowledged writes. There is no timeout.
+    /// as soon as the node is [ready](ReplicatedNode::wait_until_ready) and after each batch, as in
+    /// [`ReplicatedNode::read_local`], so it may miss a state that lasts only briefly. The local
+    /// state may be stale: call [`ReplicatedNode::read`] first if it must include all acknowledged
+    /// writes. There is no timeout.
     ///
     /// # Errors
     ///
@@ -227,6 +231,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
         &self,
         mut check: impl FnMut(&S) -> Option<T>,
     ) -> Result<T, ReplicationError> {
+        self.wait_until_ready().await?;
         loop {
             let seen = self.applied_index();
             if let Some(found) = self.read_local(&mut check)? {
@@ -310,6 +315,26 @@ impl<S: StateMachine> ReplicatedNode<S> {
     pub fn members(&self) -> Vec<MemberStatus> {
         let membership = self.0.running.handle.replica.status().membership;
         self.0.state.members(&membership).unwrap_or_default()
+    }
+
+    /// Waits until this node has caught up with a leader once since its start. From then on, its
+    /// local state is never older than one that it had before, even before a power failure. This
+    /// needs a quorum, and has no timeout. The node stays ready if it loses the quorum later.
+    ///
+    /// # Errors
+    ///
+    /// If the node stops first.
+    pub async fn wait_until_ready(&self) -> Result<(), ReplicationError> {
+        self.0.running.handle.wait_until_ready().await.map_err(|_| STOPPED)
+    }
+
+    /// Like [`ReplicatedNode::wait_until_ready`], without waiting.
+    ///
+    /// # Errors
+    ///
+    /// What the node is waiting for.
+    pub fn check_ready(&self) -> Result<(), NotReady> {
+        self.0.running.handle.check_ready()
     }
 
     /// Waits until this node is a voter. A node that [joins](Builder::join) starts as a learner,

@@ -48,8 +48,9 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
-    /// Starts the node; a new cluster begins with the default state. On return the node is running,
-    /// but there may be no leader yet; writes and reads wait for one.
+    /// Starts the node; a new cluster begins with the default state. On return the node has
+    /// replayed its log. That needs no quorum, so there may be no leader yet; writes and reads wait
+    /// for one. See also [`ReplicatedNode::wait_until_ready`].
     ///
     /// A node that has run before finds its own and its peers' addresses in its data directory.
     ///
@@ -110,6 +111,13 @@ impl<S: StateMachine> Builder<S> {
             "node opened"
         );
         let running = started.listen(None).await?;
+        if let Err(error) = running.wait_until_recovered().await {
+            // The threads have the files open until they end.
+            running.stop_without_transfer().await;
+            running.close().await;
+            return Err(error);
+        }
+
         running.handle.runtime.spawn(Arc::clone(&running.handle).publish_name(name));
         let writes = Writes::new(session);
         Ok(ReplicatedNode(Arc::new(Inner { running, state, writes, metrics, max_command_bytes })))

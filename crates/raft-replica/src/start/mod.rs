@@ -39,7 +39,9 @@ use crate::directory::{self, Owner};
 use crate::error::StartError;
 use crate::identity::{self, ClusterRecord};
 use crate::membership::{self, InitialMember, peers, peers_of};
-use crate::node::{MemberRecords, Net, NodeHandle, NodeMemberService, NodeObserver, RunningNode};
+use crate::node::{
+    MemberRecords, Net, NodeHandle, NodeMemberService, NodeObserver, Readiness, RunningNode,
+};
 use crate::replica::Replica;
 use crate::runtime::NodeRuntime;
 use crate::settings::{DEFAULT_PEER_URL, LogLocation, Settings};
@@ -366,6 +368,8 @@ impl Opened {
         let (threads, replica_observer) = (settings.threads.clone(), Arc::clone(&observer));
         let start = move || Replica::start(&config, stores, &threads, replica_observer);
         let (replica, found) = runtime.blocking(start).await?;
+        let readiness =
+            Readiness::new(replica.handle().status().commit, settings.cancelled.clone());
         let membership = replica.handle().status().membership;
         let members = membership::members(&membership);
         let peer_urls = members.get(&identity.node).map(|own| own.peer_urls.join(","));
@@ -394,6 +398,7 @@ impl Opened {
             transport: net.grpc(),
             peer_options: settings.peer_options.clone(),
             records,
+            readiness,
             election_timeout: settings.election_timeout,
         });
         if let Some(transport) = net.transport() {
@@ -407,6 +412,7 @@ impl Opened {
             settings.data_dir.clone(),
         ));
         let node = RunningNode { replica, handle, observer, net, runtime };
+        node.track_readiness();
         Ok(Started {
             node,
             report,

@@ -6,6 +6,7 @@ mod endings;
 mod exactly_once;
 mod offline;
 mod raft_runs;
+mod readiness;
 mod replicated;
 mod stop;
 mod support;

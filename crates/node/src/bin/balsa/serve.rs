@@ -12,7 +12,7 @@ use std::{env, io};
 use balsa::api::{Listener, Listeners, Metrics, Options, ServeError, Server, Traces};
 use balsa::config::{ClientLimits, Encryption, ListenAddress, Tls, TlsError};
 use balsa::replica::{self, Ending, directory};
-use balsa::{Client, Error, Node, StartError};
+use balsa::{Client, Node, StartError};
 use raft_core::StopReason;
 use raft_driver::Fatal;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -35,6 +35,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const SAME_REQUEST: Duration = Duration::from_secs(1);
 /// The logged reason for a stop at the end of standard input.
 const STDIN_ENDED: &str = "standard input ended";
+/// How often systemd is told what a node that is not ready waits for.
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// The listen backlog.
 const BACKLOG: u32 = 4096;
 
@@ -313,7 +315,7 @@ async fn start(
     if settings.state_in_memory {
         builder = builder.state_in_memory();
     }
-    builder.start().await
+    builder.launch().await
 }
 
 fn options(settings: &Settings) -> Options {
@@ -341,12 +343,18 @@ fn options(settings: &Settings) -> Options {
 
 /// Waits until the node serves reads and writes, then logs that and notifies systemd.
 async fn announce(client: Client, sockets: Sockets, traffic: &'static str) {
-    while let Err(error) = client.ready().await {
-        if error == Error::Stopped {
-            return;
+    loop {
+        match tokio::time::timeout(STATUS_INTERVAL, client.wait_until_ready()).await {
+            Ok(Ok(())) => break,
+            Ok(Err(_stopped)) => return,
+            Err(_elapsed) => {
+                if let Err(reason) = client.check_ready() {
+                    notify_systemd(&format!("STATUS={reason}"));
+                }
+            }
         }
-        tracing::warn!(%error, "not ready yet; are enough members up?");
     }
+
     tracing::info!("{READY}");
     for (address, encryption) in sockets {
         let how = match encryption {
@@ -355,7 +363,7 @@ async fn announce(client: Client, sockets: Sockets, traffic: &'static str) {
         };
         tracing::info!(traffic, %address, "serving client traffic {how}");
     }
-    notify_systemd("READY=1");
+    notify_systemd(&format!("READY=1\nSTATUS={READY}"));
 }
 
 fn listen(settings: &Settings, tls: Option<&Tls>) -> Result<Listeners, RunError> {

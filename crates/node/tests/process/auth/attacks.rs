@@ -2,7 +2,6 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::time::Instant;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use jsonwebtoken::{Algorithm, EncodingKey, Header, get_current_timestamp};
@@ -12,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
 use super::{Caller, HS256, METHODS, SECRET, USERS, next, start_with_users, unstarted};
-use crate::harness::{STEP_TIMEOUT, balsa, etcd_tools};
+use crate::harness::{Network, STEP_TIMEOUT, balsa, etcd_tools};
 
 const READ: &str = "Range {key: app/k}";
 const DENIED: &str = "permission denied";
@@ -339,21 +338,16 @@ async fn the_audit_log_says_who_did_what() {
 async fn a_member_that_is_behind_passes_on_no_change_of_members() {
     let mut cluster = unstarted(&balsa(), 3, "");
     cluster.start_all().await;
+    let network = Network::between(&mut cluster).await;
     let change = format!("MemberUpdate {{ID: {}, peerURLs: ['http://a:1']}}", cluster.id(0).await);
-    cluster.kill_node(2);
+    network.partition(&[2]);
     cluster.wait_other_leader(2).await;
     Caller::at(&cluster, 0).await.run(USERS).await;
-    (0..2).for_each(|node| cluster.process(node).pause().expect("pause node"));
-    cluster.process(2).start().expect("start process");
-    let began = Instant::now();
-    while cluster.status(2).await.is_err() {
-        assert!(began.elapsed() < STEP_TIMEOUT, "the node did not start");
-    }
     let anonymous = Caller::at(&cluster, 2).await;
     let resume = async {
         // This follows the change on the same connection.
         anonymous.run("Status {}\nStatus {}").await;
-        (0..2).for_each(|node| cluster.process(node).resume().expect("resume node"));
+        network.heal();
     };
     tokio::join!(anonymous.is_rejected(&change, "user name is empty"), resume);
 }

@@ -6,6 +6,7 @@
 mod against_etcd;
 mod attacks;
 mod logins;
+mod restarts;
 
 use std::path::Path;
 

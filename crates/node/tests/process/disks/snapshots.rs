@@ -23,9 +23,8 @@ const FREE_BYTES: u64 = 12 << 20;
 const OBSERVED_FOR: Duration = Duration::from_secs(10);
 const MAX_TRIES: usize = 8;
 
-/// Logged for each snapshot that the member rejects, and reported in its status.
+/// Logged for each snapshot that the member rejects.
 const REJECTED: &str = "does not fit beside the state";
-const REPORTED: &str = "no room for the snapshot";
 
 /// The member must back off, log what to do, and not disturb the others. Once there is enough
 /// space, it must catch up unaided.
@@ -35,11 +34,7 @@ async fn a_member_without_space_for_a_snapshot_does_not_disturb_the_others() {
     purge_logs(&cluster).await;
     disk.fill_leaving(FREE_BYTES);
     cluster.process(2).start().expect("start process");
-    let reported = cluster.until("it says that it has no room", STEP_TIMEOUT, async |cluster| {
-        let status = cluster.status(2).await?;
-        Ok(status.errors.iter().any(|error| error.contains(REPORTED)).then_some(()))
-    });
-    reported.await.expect("node needs a snapshot");
+    cluster.wait_for_log(2, &[REJECTED]).await;
     until_put_error_is(&cluster, 0, None).await;
 
     let log = cluster.directory().join("n3.log");
@@ -47,7 +42,6 @@ async fn a_member_without_space_for_a_snapshot_does_not_disturb_the_others() {
         let log = fs::read_to_string(&log).expect("read node log");
         log.lines().filter(|line| line.contains(REJECTED)).count()
     };
-    assert!(tries() > 0, "the node logged no rejected snapshot");
     let began = Instant::now();
     while began.elapsed() < OBSERVED_FOR {
         // The member frees some space, which would be enough for the snapshot. Fill it again.

@@ -268,7 +268,7 @@ async fn a_member_gets_no_data_until_its_certificate_is_right() {
         load.wait_for_writes(10).await;
         let record = load.stop().await;
         cluster.wait_for_log(0, &["peer cannot be reached", why]).await;
-        assert_eq!(cluster.revision(2).await, 1, "{why}");
+        assert_eq!(cluster.metric(2, "etcd_debugging_mvcc_keys_total").await, 0.0, "{why}");
 
         ca.revoke(&[]);
         cluster.issue_for(&ca, 2);

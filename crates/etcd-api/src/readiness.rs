@@ -1,0 +1,41 @@
+//! Keeps clients away from a node that is not ready (docs/adr/0032-recovered-and-ready.md).
+//!
+//! Such a node may have an older state than it has shown before, including older users. Failing
+//! its calls is not enough, since most clients choose another endpoint only if this one is silent.
+//!
+//! | A client sends | Until the node is ready |
+//! |---|---|
+//! | the HTTP/2 preface, on a port with gRPC | no handshake; see `connection` |
+//! | a call of etcd's API on any other connection | the call waits, before its caller is identified |
+//! | a call of Balsa's `Monitor`, as the console does | an error that says what the node waits for |
+//! | a probe, or a request for metrics or a file | the usual response; see `pages` |
+
+use std::time::Duration;
+
+use kv_service::Client;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use crate::status;
+
+/// Holds calls back until the node is ready.
+#[derive(Clone)]
+pub struct ReadinessGate {
+    pub client: Client,
+    /// How long a call may wait. It bounds the calls whose clients have left unnoticed.
+    pub timeout: Duration,
+    /// Cancelled when the server stops.
+    pub stop: CancellationToken,
+}
+
+impl ReadinessGate {
+    /// Returns once a call to this gRPC or gateway path may be served.
+    pub async fn admit(&self, path: &str) -> Result<(), Status> {
+        if self.client.check_ready().is_err() && !path.starts_with("/balsa") {
+            let ready = timeout(self.timeout, self.client.wait_until_ready());
+            Box::pin(self.stop.run_until_cancelled(ready)).await;
+        }
+        self.client.check_ready().map_err(status::not_ready)
+    }
+}

@@ -1,0 +1,113 @@
+//! What a server does before its node is ready, and after the node has ended.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use balsa::Node;
+use balsa::api::Options;
+use balsa::config::Observer;
+use bench::process::loopback;
+use raft_driver::Worker;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_client::HealthClient;
+
+use crate::support::{TIMEOUT, TestServer, assert_line, send_http, until};
+
+#[tokio::test]
+async fn a_replay_holds_up_calls_but_no_probes() {
+    let directory = tempfile::tempdir().expect("create temp dir");
+    let builder = || Node::builder().data_dir(directory.path()).state_in_memory();
+    let node = builder().start().await.expect("start node");
+    node.client().put("a", "1").await.expect("put");
+    node.stop().await;
+
+    let brake = Arc::new(ApplyBrake::default());
+    let braking = brake.0.lock().await;
+    let node = builder().observer(Arc::clone(&brake) as _).launch().await.expect("launch node");
+    let address = SocketAddr::from((loopback(), 2379));
+    let server = node.serve(address).expect("serve");
+    let call = tokio::spawn(request(address, "POST /v3/maintenance/status"));
+
+    let replaying = "the member is not ready: replaying the log: applied 0 of ";
+    for (line, code, text) in [
+        ("GET /livez", "200", "ok"),
+        ("GET /health?serializable=true", "200", "true"),
+        ("GET /metrics", "200", "\nbalsa_ready 0\n"),
+        ("GET /health", "503", "false"),
+        ("GET /readyz?exclude=linearizable_read", "503", replaying),
+        ("POST /balsa/v1/monitor/members", "503", replaying),
+    ] {
+        let (head, body) = request(address, line).await;
+        assert_eq!(head.split(' ').nth(1), Some(code), "{line}: {body}");
+        assert!(body.contains(text), "{line}: {body}");
+    }
+    assert!(!call.is_finished(), "a call got a response during the replay");
+
+    drop(braking);
+    let (_, body) = call.await.expect("join task");
+    assert!(body.contains(r#""revision":"2""#), "{body}");
+    assert_line(&request(address, "GET /metrics").await.1, "balsa_ready 1");
+    server.shutdown().await;
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn a_client_that_gives_up_on_the_handshake_frees_its_connection() {
+    let served = TestServer::not_ready(Options::default()).await;
+    let mut socket = TcpStream::connect(served.address).await.expect("connect to node");
+    let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    socket.write_all(preface).await.expect("send the preface");
+    socket.shutdown().await.expect("close the sending side");
+
+    let closed = timeout(TIMEOUT, socket.read(&mut [0])).await.expect("the server closes its side");
+    assert_eq!(closed.expect("read from socket"), 0);
+}
+
+#[tokio::test]
+async fn calls_over_http_1_fail_if_the_node_is_not_ready_in_time() {
+    let options = Options { head_timeout: Duration::from_secs(1), ..Options::default() };
+    let served = TestServer::not_ready(options).await;
+
+    let (_, body) = request(served.address, "POST /v3/maintenance/status").await;
+    assert!(body.contains("not ready: waiting for a leader"), "{body}");
+
+    let check = "POST /grpc.health.v1.Health/Check HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\
+                 content-type: application/grpc\r\ncontent-length: 5\r\n\r\n\0\0\0\0\0";
+    let (head, _) = send_http(served.address, check).await;
+    assert!(head.contains("\r\nGrpc-Status: 14\r\n"), "{head}");
+}
+
+#[tokio::test]
+async fn the_grpc_health_service_reports_a_node_that_has_ended() {
+    let served = TestServer::start().await;
+    let mut health = HealthClient::new(served.channel().await);
+    served.node.stop().await;
+
+    until("the service is not serving", async || {
+        let response = health.check(HealthCheckRequest::default()).await.expect("health check");
+        response.into_inner().status() == ServingStatus::NotServing
+    })
+    .await;
+}
+
+async fn request(address: SocketAddr, line: &str) -> (String, String) {
+    send_http(address, &format!("{line} HTTP/1.0\r\n\r\n")).await
+}
+
+/// While this is locked, the apply worker completes no run.
+#[derive(Default)]
+struct ApplyBrake(Mutex<()>);
+
+impl Observer for ApplyBrake {
+    fn worker_ran(&self, worker: Worker, _took: Duration) {
+        if worker == Worker::Apply {
+            drop(self.0.blocking_lock());
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! When a node that has started may show its state (docs/adr/0032-recovered-and-ready.md).
+//!
+//! ```text
+//!   started ── replays its log ──▶ recovered ── applies one ReadIndex ──▶ ready
+//!              needs no peer                    needs a quorum
+//! ```
+//!
+//! The state has no write-ahead log, so a node starts from its last flush or snapshot. It is
+//! *recovered* once it has applied its log up to the recorded commit index. That record is written
+//! late and never synced, so after a crash the state may still be older than one that the node has
+//! shown.
+//!
+//! Everything that it has shown was committed, so every later read index covers it. The node is
+//! therefore *ready* once this process has applied one. It stays ready if it loses the quorum,
+//! since its state only moves forward from then on.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_core::Index;
+use tokio::sync::SetOnce;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::{NodeHandle, RunningNode};
+use crate::error::StartError;
+
+/// How often a start checks whether the replay has finished.
+const REPLAY_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// How often a node that is not ready logs why.
+const LOG_INTERVAL: Duration = Duration::from_secs(3);
+
+/// What a node that is not ready waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum NotReady {
+    /// It is applying the entries that it had committed before this start.
+    #[error("replaying the log: applied {applied} of {commit} entries")]
+    Replaying {
+        /// The applied index.
+        applied: Index,
+        /// The commit index that it had recorded.
+        commit: Index,
+    },
+    /// It knows no leader.
+    #[error("waiting for a leader: a majority of the voters must be running and reachable")]
+    NoLeader,
+    /// It is receiving or applying what the cluster has committed in its absence.
+    #[error("catching up with the leader: received {received} entries and applied {applied}")]
+    CatchingUp {
+        /// The applied index.
+        applied: Index,
+        /// The end of its log.
+        received: Index,
+    },
+    /// It has stopped, and will never be ready.
+    #[error("the node has stopped")]
+    Stopped,
+}
+
+/// How far a node has come since its start.
+pub(crate) struct Readiness {
+    /// The commit index that the node knew without its peers.
+    recorded_commit: Index,
+    start_cancelled: CancellationToken,
+    ready: SetOnce<()>,
+    ended: CancellationToken,
+}
+
+impl Readiness {
+    pub fn new(recorded_commit: Index, start_cancelled: CancellationToken) -> Readiness {
+        Readiness {
+            recorded_commit,
+            start_cancelled,
+            ready: SetOnce::new(),
+            ended: CancellationToken::new(),
+        }
+    }
+
+    /// Records that a read index is applied, whoever has asked for it.
+    pub(super) fn set_ready(&self) {
+        // An error means that the node is ready already.
+        let _ = self.ready.set(());
+    }
+}
+
+impl<R: Send + 'static> RunningNode<R> {
+    /// Waits until the log is applied up to the recorded commit index. This needs no quorum.
+    ///
+    /// # Errors
+    ///
+    /// [`StartError::Ended`] or [`StartError::Cancelled`]. The caller must then stop the node.
+    pub async fn wait_until_recovered(&self) -> Result<(), StartError> {
+        let readiness = &self.handle.readiness;
+        while self.handle.replica.status().applied < readiness.recorded_commit {
+            tokio::select! {
+                ending = self.replica.wait() => return Err(StartError::Ended(ending)),
+                () = readiness.start_cancelled.cancelled() => return Err(StartError::Cancelled),
+                () = self.handle.sleep(REPLAY_POLL_INTERVAL) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts the tasks that make the node ready, and that report its end.
+    pub(crate) fn track_readiness(&self) {
+        let ended = self.handle.readiness.ended.clone();
+        let work = Arc::clone(&self.handle).become_ready();
+        self.handle.runtime.spawn(ended.clone().run_until_cancelled_owned(work));
+
+        // The guard also fires if the runtime is dropped first.
+        let guard = ended.drop_guard();
+        let ending = self.replica.wait();
+        self.handle.runtime.spawn(async move {
+            ending.await;
+            drop(guard);
+        });
+    }
+}
+
+impl<R: Send + 'static> NodeHandle<R> {
+    /// Checks that the local state is at least as new as any that this member had before its start.
+    /// Once this has succeeded, it always does, at the cost of one atomic load.
+    ///
+    /// # Errors
+    ///
+    /// What the node is waiting for.
+    pub fn check_ready(&self) -> Result<(), NotReady> {
+        if self.readiness.ready.initialized() {
+            return Ok(());
+        }
+
+        let status = self.replica.status();
+        let commit = self.readiness.recorded_commit;
+        Err(if self.replica.has_ended() {
+            NotReady::Stopped
+        } else if status.applied < commit {
+            NotReady::Replaying { applied: status.applied, commit }
+        } else if status.leader.is_none() {
+            NotReady::NoLeader
+        } else {
+            NotReady::CatchingUp { applied: status.applied, received: status.last.index }
+        })
+    }
+
+    /// Waits until [`NodeHandle::check_ready`] succeeds. This needs a quorum, and has no timeout.
+    ///
+    /// # Errors
+    ///
+    /// [`NotReady::Stopped`].
+    pub async fn wait_until_ready(&self) -> Result<(), NotReady> {
+        tokio::select! {
+            biased;
+            _ = self.readiness.ready.wait() => Ok(()),
+            () = self.wait_until_ended() => Err(NotReady::Stopped),
+        }
+    }
+
+    /// Waits until the node has ended, for any reason.
+    pub async fn wait_until_ended(&self) {
+        self.readiness.ended.cancelled().await;
+    }
+
+    async fn become_ready(self: Arc<Self>) {
+        // Each attempt asks for a new index. A node that took minutes to reach the first one would
+        // be minutes behind again, and would attract clients whose calls then time out.
+        let read = async {
+            while self.read_index().await.is_err() {
+                self.wait_for_leader_change().await;
+            }
+        };
+        tokio::select! {
+            () = read => {}
+            () = self.log_progress() => {}
+        }
+    }
+
+    /// Logs what the node waits for, until it is ready.
+    async fn log_progress(&self) {
+        let start = Instant::now();
+        loop {
+            sleep(LOG_INTERVAL).await;
+            let Err(reason) = self.check_ready() else { return };
+
+            // While a snapshot arrives, this is the only number that changes.
+            let received_bytes = self.transport.upgrade().map(|transport| {
+                transport.counts().values().map(|peer| peer.bytes_received).sum::<u64>()
+            });
+            let waited_s = start.elapsed().as_secs();
+            tracing::warn!(%reason, received_bytes, waited_s, "not ready yet");
+        }
+    }
+}

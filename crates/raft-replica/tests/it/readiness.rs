@@ -1,0 +1,74 @@
+//! A start returns when the node has recovered, and the node is ready once it has a quorum.
+
+use std::pin::pin;
+use std::task::{Context, Waker};
+
+use raft_replica::testing::TestCluster;
+use raft_replica::{Ending, NotReady, Replicated, ReplicatedNode, StartError};
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Counter(u64);
+
+impl Replicated for Counter {
+    type Command = u64;
+    type Reply = ();
+
+    fn apply(&mut self, amount: u64) {
+        self.0 = self.0.checked_add(amount).expect("the counter overflows");
+    }
+}
+
+#[tokio::test]
+async fn a_node_recovers_alone_and_is_ready_with_a_quorum() {
+    let mut cluster = TestCluster::<Counter>::start(2).await;
+    for _ in 0..100 {
+        cluster.node(0).write_batch([1; 1000]).await.expect("write");
+    }
+    cluster.crash(0).await;
+    cluster.crash(1).await;
+
+    cluster.restart(0).await;
+    let node = cluster.node(0).clone();
+    assert_eq!(node.read_local(|counter| counter.0), Ok(100_000));
+    assert_eq!(node.check_ready(), Err(NotReady::NoLeader));
+    let mut first_seen = pin!(node.wait_for(|counter| Some(counter.0)));
+    assert!(first_seen.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+
+    cluster.restart(1).await;
+    assert_eq!(first_seen.await, Ok(100_000));
+
+    cluster.crash(1).await;
+    let mut leadership = node.replica().leadership();
+    leadership.wait_for(|now| now.leader.is_none()).await.expect("the node is running");
+    assert_eq!(node.check_ready(), Ok(()), "a node stays ready");
+}
+
+#[tokio::test]
+async fn a_stop_ends_the_wait_for_readiness() {
+    let mut cluster = TestCluster::<Counter>::start(2).await;
+    cluster.crash(0).await;
+    cluster.crash(1).await;
+    cluster.restart(0).await;
+
+    let node = cluster.node(0);
+    let (ready, _) = tokio::join!(node.wait_until_ready(), node.stop());
+    assert!(ready.is_err());
+    assert_eq!(node.check_ready(), Err(NotReady::Stopped));
+}
+
+#[tokio::test]
+async fn a_failed_replay_fails_the_start_and_releases_the_directory() {
+    let directory = tempfile::tempdir().expect("create temp dir");
+    let builder = || ReplicatedNode::<Counter>::builder().data_dir(directory.path());
+    let node = builder().start().await.expect("start node");
+    node.write(1).await.expect("write");
+    node.stop().await;
+
+    let error = builder().start_with(|_| Ok(Counter(u64::MAX))).await.err();
+    assert!(matches!(error, Some(StartError::Ended(Ending::Panicked(_)))), "{error:?}");
+
+    let node = builder().start().await.expect("start node again");
+    assert_eq!(node.wait_for(|counter| Some(counter.0)).await, Ok(1));
+    node.stop().await;
+}
