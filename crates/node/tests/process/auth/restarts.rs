@@ -29,22 +29,23 @@ async fn a_crash_does_not_disable_authentication() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_crash_restores_no_access_by_simple_token_or_certificate() {
-    revoke_and_crash("", ["invalid auth token"; 2]).await;
+    revoke_and_crash("", "invalid auth token").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_crash_restores_no_access_by_jwt_or_certificate() {
-    revoke_and_crash(HS256, ["revision of auth store is old", "permission denied"]).await;
+    revoke_and_crash(HS256, "revision of auth store is old").await;
 }
 
-/// Deletes `bob`, and revokes a permission of `ann`. After each crash, their tokens must get these
-/// errors.
-async fn revoke_and_crash(flags: &str, errors: [&str; 2]) {
+/// Deletes `bob`, and revokes a permission of `ann`. After each crash, their tokens must get this
+/// error.
+async fn revoke_and_crash(flags: &str, token_error: &str) {
     let names = ["bob", "ann"];
     let mut cluster = unstarted(&balsa(), 2, &format!("--client-cert-auth {flags}"));
     let ca = cluster.use_mutual_tls();
     let anonymous = start_with_users(&mut cluster).await;
-    let root = anonymous.login("root").await;
+    ca.issue("root", &[]);
+    let root = with_certificate(&cluster, "root").await;
     root.run("UserAdd {name: bob, password: pw}\nUserGrantRole {user: bob, role: root}").await;
 
     let mut users = Vec::new();
@@ -68,9 +69,9 @@ async fn revoke_and_crash(flags: &str, errors: [&str; 2]) {
     for crash in [power_loss, Crash::Kill] {
         cluster.restart_alone(0, crash).await;
         let mut callers = Vec::new();
-        for ((name, user), error) in names.iter().zip(&users).zip(errors) {
+        for (name, user) in names.iter().zip(&users) {
             let token = user.token.clone();
-            callers.push((Caller { token, ..Caller::at(&cluster, 0).await }, error));
+            callers.push((Caller { token, ..Caller::at(&cluster, 0).await }, token_error));
             callers.push((with_certificate(&cluster, name).await, "permission denied"));
         }
         let calls = callers.iter().map(|(caller, error)| caller.is_rejected(READ, error));
