@@ -39,8 +39,8 @@ pub enum Bug {
     Storage(raft_storage::Bug),
     /// In the key-value store.
     Store(kv_statemachine::Bug),
-    /// In the simulated transport.
-    Transport(TransportBug),
+    /// In the simulated transport or server.
+    Node(NodeBug),
 }
 
 impl Mutation {
@@ -51,7 +51,7 @@ impl Mutation {
             Bug::Driver(bug) => bug.name(),
             Bug::Storage(bug) => bug.name(),
             Bug::Store(bug) => bug.name(),
-            Bug::Transport(bug) => bug.name(),
+            Bug::Node(bug) => bug.name(),
         }
     }
 
@@ -62,7 +62,7 @@ impl Mutation {
             Bug::Driver(bug) => bug.row(),
             Bug::Storage(bug) => bug.row(),
             Bug::Store(bug) => bug.row(),
-            Bug::Transport(bug) => bug.row(),
+            Bug::Node(bug) => bug.row(),
         }
     }
 }
@@ -73,30 +73,35 @@ impl fmt::Display for Mutation {
     }
 }
 
-/// A bug in the simulated transport.
+/// A bug in a part of the node that the simulator imitates: its transport or its server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum TransportBug {
+pub enum NodeBug {
     /// Nodes do not record the members' storage ids, so a handshake accepts a wiped disk, and a
     /// node with an empty data directory cannot learn from a peer that it existed before. etcd
     /// keeps no such record: its operators must remove a wiped member and add it as a new one.
     KeepsNoRecords,
+    /// A node is ready as soon as it has applied the commit index that it knows, without a read
+    /// index. The recorded commit index is not synced, so it may be old.
+    ReadyAfterReplay,
 }
 
-impl TransportBug {
-    /// All transport bugs, in row order.
-    pub const ALL: &[TransportBug] = &[TransportBug::KeepsNoRecords];
+impl NodeBug {
+    /// All these bugs, in row order.
+    pub const ALL: &[NodeBug] = &[NodeBug::KeepsNoRecords, NodeBug::ReadyAfterReplay];
 
     /// Its name on the command line.
     pub fn name(self) -> &'static str {
         match self {
-            TransportBug::KeepsNoRecords => "keeps-no-records",
+            NodeBug::KeepsNoRecords => "keeps-no-records",
+            NodeBug::ReadyAfterReplay => "ready-after-replay",
         }
     }
 
     /// Its row in `docs/known-failures.md`.
     pub fn row(self) -> u8 {
         match self {
-            TransportBug::KeepsNoRecords => 40,
+            NodeBug::KeepsNoRecords => 40,
+            NodeBug::ReadyAfterReplay => 68,
         }
     }
 }
@@ -142,7 +147,7 @@ pub const ALL: &[Mutation] = &[
     core(Core::AppliesBeforeDurable, property::APPLIED_IS_DURABLE),
     core(Core::FetchUnchecked, property::OWN_ENTRIES),
     core(Core::ReadJoinsRound, property::LINEARIZABLE),
-    Mutation { bug: Bug::Transport(TransportBug::KeepsNoRecords), property: property::ELECTABLE },
+    Mutation { bug: Bug::Node(NodeBug::KeepsNoRecords), property: property::ELECTABLE },
     storage(Storage::FlushesByParts, property::EQUAL_HASHES),
     driver(Driver::ResetsLogFirst, STARTS_AGAIN),
     core(Core::KeepsNothingForSnapshots, LIVENESS),
@@ -164,6 +169,7 @@ pub const ALL: &[Mutation] = &[
     driver(Driver::WipedKeepsId, property::ELECTABLE),
     core(Core::RespondsBeforeSync, property::DURABLE_PROMISES),
     core(Core::VotesForAnyLog, property::LEADER_COMPLETENESS),
+    Mutation { bug: Bug::Node(NodeBug::ReadyAfterReplay), property: property::READY_STATE },
 ];
 
 /// The properties that [`ALL`] does not name, each with a bug that it catches.
@@ -232,7 +238,7 @@ mod tests {
             .chain(Driver::ALL.iter().map(|bug| Bug::Driver(*bug)))
             .chain(Storage::ALL.iter().map(|bug| Bug::Storage(*bug)))
             .chain(Store::ALL.iter().map(|bug| Bug::Store(*bug)))
-            .chain(TransportBug::ALL.iter().map(|bug| Bug::Transport(*bug)));
+            .chain(NodeBug::ALL.iter().map(|bug| Bug::Node(*bug)));
         assert_eq!(listed, bugs.collect());
     }
 

@@ -76,6 +76,13 @@ pub enum Fact<'a> {
         /// The snapshot's metadata.
         meta: &'a SnapshotMeta,
     },
+    /// A process became ready to serve clients.
+    Ready {
+        /// The node.
+        node: NodeId,
+        /// The last entry in its state.
+        applied: Index,
+    },
     /// A node's state had this hash at this index.
     Hashed {
         /// The node.
@@ -296,6 +303,7 @@ impl KnownState {
             Fact::Purging { .. }
             | Fact::Sent { .. }
             | Fact::Installed { .. }
+            | Fact::Ready { .. }
             | Fact::Hashed { .. }
             | Fact::LeasePromised { .. }
             | Fact::LeaseRevoked { .. }

@@ -87,6 +87,7 @@ pub(crate) mod property {
     pub const NON_VOTER_STEPS_DOWN: &str =
         "leaders are voters of the membership that they committed (Raft paper, section 6)";
     pub const PERMITTED: &str = "users do and read only what is permitted at that place in the log";
+    pub const READY_STATE: &str = "a ready node has no older state than before its start (ADR 32)";
     pub const ONE_VOTE: &str = "one vote per term (Raft paper, section 5.2)";
 }
 
@@ -155,6 +156,7 @@ impl Default for Checks {
             (property::ELECTABLE, Box::new(commits::Electable::default())),
             (property::STATE_MACHINE_SAFETY, Box::new(states::StateMachineSafety::default())),
             (property::APPLIED_IS_DURABLE, Box::new(states::applied_is_durable)),
+            (property::READY_STATE, Box::new(states::ReadyState::default())),
             (property::PURGE_BOUND, Box::new(states::purge_bound)),
             (property::EQUAL_HASHES, Box::new(states::EqualHashes::default())),
             (

@@ -78,6 +78,32 @@ pub fn applied_is_durable(known: &KnownState, fact: &Fact<'_>) -> Result<(), Str
     Err(format!("{node} applies {applied}, but the log on its disk ends at {end}"))
 }
 
+/// When a process becomes ready, its state includes every entry that the node's earlier processes
+/// have applied, and may have shown.
+#[derive(Debug, Default)]
+pub struct ReadyState {
+    /// The highest index that each node has ever applied.
+    highest: BTreeMap<NodeId, Index>,
+}
+
+impl Invariant for ReadyState {
+    fn check(&mut self, _: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
+        let (node, index) = match *fact {
+            Fact::Applying { node, entries: [.., last] } => (node, last.index),
+            Fact::Installed { node, meta } => (node, meta.position.index),
+            Fact::Ready { node, applied } => (node, applied),
+            _ => return Ok(()),
+        };
+
+        let highest = self.highest.entry(node).or_insert(index);
+        if matches!(fact, Fact::Ready { .. }) && index < *highest {
+            return Err(format!("{node} is ready at {index}, but had applied {highest}"));
+        }
+        *highest = index.max(*highest);
+        Ok(())
+    }
+}
+
 /// The log is purged only up to what both the durable state and a complete snapshot contain.
 /// Later entries exist only in the log.
 pub fn purge_bound(_: &KnownState, fact: &Fact<'_>) -> Result<(), String> {

@@ -94,6 +94,7 @@ pub struct Process {
     lease_timeout: Duration,
     /// Whether a leader has offered a snapshot since the background jobs last ran.
     is_offered_snapshot: bool,
+    is_ready: bool,
 }
 
 /// A request in flight.
@@ -320,7 +321,17 @@ impl Process {
             outcomes: std::mem::take(&mut self.immediate_outcomes),
             ..Output::default()
         };
+        #[cfg(feature = "planted-bugs")]
+        if raft_core::is_planted(crate::mutation::NodeBug::ReadyAfterReplay.name())
+            && self.status().applied >= self.status().commit
+        {
+            self.set_ready();
+        }
+
         for Response { call, result } in outgoing.responses {
+            if matches!(result, Ok(Done::Readable(_))) {
+                self.set_ready();
+            }
             match self.calls.remove(&call) {
                 Some(Call::Write(op)) => output.outcomes.push((op, write_outcome(result))),
                 Some(Call::Read(op, range)) => {
@@ -363,6 +374,15 @@ impl Process {
             }
         }
         output
+    }
+
+    /// As on a real node, the first read index that is applied makes the process ready. Requests are
+    /// served before that too, as an embedded client's are.
+    fn set_ready(&mut self) {
+        if !self.is_ready {
+            self.is_ready = true;
+            self.observations.add(Observation::Ready(self.view().applied().index));
+        }
     }
 
     fn check(&self, caller: &Caller, needs: &[Need]) -> Outcome {
@@ -436,6 +456,7 @@ fn open(
         lease_timeout: config.lease_timing.election_timeout,
         space_alarm: SpaceAlarm::new(config.driver.raft.id),
         is_offered_snapshot: false,
+        is_ready: false,
     })
 }
 

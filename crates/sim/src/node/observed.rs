@@ -34,6 +34,8 @@ pub enum Observation {
     Installed(SnapshotMeta),
     /// The node has completed a snapshot of its state.
     SnapshotTaken,
+    /// The process has become ready, with its state at this index.
+    Ready(Index),
     /// The state has this hash at this index.
     Hashed(Index, StateHash),
 }
@@ -50,6 +52,7 @@ impl Observation {
             Observation::Applying(entries) => Fact::Applying { node, entries },
             Observation::Installed(meta) => Fact::Installed { node, meta },
             Observation::Hashed(index, hash) => Fact::Hashed { node, index: *index, hash: *hash },
+            Observation::Ready(applied) => Fact::Ready { node, applied: *applied },
             Observation::SnapshotTaken => return None,
         })
     }

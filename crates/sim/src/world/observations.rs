@@ -77,7 +77,7 @@ impl World {
                 self.counts.add(Counter::Purge);
                 self.trace_node(id, "purge", &format_args!("up to {last}"));
             }
-            Observation::Writing(_) => {}
+            Observation::Writing(_) | Observation::Ready(_) => {}
         }
     }
 

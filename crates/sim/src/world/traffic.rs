@@ -10,7 +10,7 @@ use crate::checks::Fact;
 use crate::counts::Counter;
 use crate::faults::Trigger;
 #[cfg(feature = "planted-bugs")]
-use crate::mutation::TransportBug;
+use crate::mutation::NodeBug;
 use crate::network::{Delivery, Lane};
 use crate::node::lineage;
 use crate::report::Failure;
@@ -353,10 +353,10 @@ impl World {
         node.recorded_storage_ids.get(&peer).copied().filter(|_| !self.has_bug_keeps_no_records())
     }
 
-    /// Whether [`TransportBug::KeepsNoRecords`] is planted.
+    /// Whether [`NodeBug::KeepsNoRecords`] is planted.
     #[cfg(feature = "planted-bugs")]
     pub(super) fn has_bug_keeps_no_records(&self) -> bool {
-        raft_core::is_planted(TransportBug::KeepsNoRecords.name())
+        raft_core::is_planted(NodeBug::KeepsNoRecords.name())
     }
 
     /// Always `false`.

@@ -103,6 +103,11 @@ fn commits_by_half_of_the_voters_are_found() {
 }
 
 #[test]
+fn nodes_that_serve_their_past_are_found() {
+    assert_found("ready-after-replay");
+}
+
+#[test]
 fn stale_cached_entries_are_found() {
     assert_found("cache-not-cut");
 }
