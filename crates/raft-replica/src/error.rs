@@ -113,7 +113,8 @@ impl StartError {
     pub fn needs_operator(&self) -> bool {
         matches!(
             self,
-            StartError::DataDirectoryLost { .. }
+            StartError::Ended(Ending::Dismissed(_) | Ending::Conflict(_))
+                | StartError::DataDirectoryLost { .. }
                 | StartError::NotAdmitted(_)
                 | StartError::Dismissed { .. }
                 | StartError::NotForced(_)
