@@ -50,6 +50,7 @@
 //!
 //! | Module | Contents |
 //! |---|---|
+//! | `startup_probes` | liveness probes before there is a node |
 //! | `router` | the service or handler for each path |
 //! | `connection` | client connections, flow control, write coalescing, ping limits |
 //! | `admission` | the checks that run before a gRPC message is read |
@@ -91,6 +92,7 @@ mod readiness;
 mod router;
 mod service;
 mod slow;
+mod startup_probes;
 mod status;
 mod version;
 
@@ -123,6 +125,7 @@ pub use otlp::{Collector, CollectorAddress, Traces};
 pub use proto::gateway::GATEWAY_ROUTES;
 pub use raft_net::listener::Listener;
 pub use slow::Thresholds;
+pub use startup_probes::StartupProbes;
 pub use version::{API_VERSION, BALSA_VERSION};
 
 // The crates whose types appear in this crate's signatures.

@@ -97,6 +97,7 @@ fn serve() -> Served {
     let router = router(services, None, Arc::clone(&metrics), &options);
     let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
     let handler = ConnectionHandler {
+        withholds_http2_for: None,
         router,
         options: Arc::new(options),
         pools: Arc::new(kv_service::server::Pools::new(kv_service::MemoryLimit::of(0))),

@@ -4,6 +4,7 @@
 use std::fs;
 use std::process::Command;
 
+use bench::client::http_get;
 use proto::etcdserverpb::{Member, RangeRequest};
 
 use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster};
@@ -150,12 +151,20 @@ async fn a_wiped_bootstrap_member_waits_while_the_others_are_down() {
     cluster.kill().expect("kill all nodes");
     wipe(&mut cluster, 0);
     fs::remove_file(cluster.directory().join("n1.log")).expect("remove the old log");
+    let metrics_url = cluster.peer_url(3);
+    set(&mut cluster, 0, "--listen-metrics-urls", &metrics_url);
+    let probe = |path| http_get(metrics_url.trim_start_matches("http://"), path, STEP_TIMEOUT);
     start(&mut cluster, &[0]);
     cluster.wait_for_log(0, &["has no data yet", "connection refused"]).await;
+    probe("/livez").await.expect("a kubelet lets the node wait");
+    probe("/health?exclude=NOSPACE&serializable=true").await.expect("so does an older one");
+    assert!(probe("/readyz").await.is_err_and(|error| error.to_string().contains("503")));
+
     let stopped = cluster.process(0).stop(STEP_TIMEOUT).expect("SIGTERM ends the wait");
     assert!(stopped.success(), "{stopped}");
     start(&mut cluster, &[0, 1, 2]);
     wait_for_voters(&mut cluster, 3).await;
+    probe("/metrics").await.expect("the server has taken the port over");
     finish(&mut cluster, load).await;
 }
 

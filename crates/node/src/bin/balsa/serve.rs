@@ -9,12 +9,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{env, io};
 
-use balsa::api::{Listener, Listeners, Metrics, Options, ServeError, Server, Traces};
+use balsa::api::{
+    Listener, Listeners, Metrics, Options, ServeError, Server, StartupProbes, Traces,
+};
 use balsa::config::{ClientLimits, Encryption, ListenAddress, Tls, TlsError};
 use balsa::replica::{self, Ending, directory};
 use balsa::{Client, Node, StartError};
 use raft_core::StopReason;
 use raft_driver::Fatal;
+use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -107,7 +110,11 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
     let [client_tls, peer_tls] = [&settings.client_tls, &settings.peer_tls]
         .map(|port| port.as_ref().map(|port| port.load(&settings.data_dir)).transpose());
     let (client_tls, peer_tls) = (client_tls?, peer_tls?);
-    let listeners = listen(&settings, client_tls.as_ref())?;
+    let clients = bind("clients", &settings.listen_client, client_tls.as_ref())?;
+    let http = bind("clients", &settings.listen_http, client_tls.as_ref())?;
+    let bind_metrics = || bind("metrics", &settings.listen_metrics, client_tls.as_ref());
+    let probes =
+        StartupProbes::serve(bind_metrics()?, &Handle::current()).map_err(ServeError::Socket)?;
     log_build(&settings);
     let traces = settings.traces.as_ref().map(|(collector, rate)| Traces::start(collector, *rate));
     let traces = traces.transpose().map_err(RunError::Traces)?;
@@ -127,12 +134,16 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
         }
     };
     ignored::warn(&settings, &node.client()).await;
-    let started = Server::start(listeners, node.client(), metrics, &options(&settings));
+    probes.close().await;
+    let started = bind_metrics().and_then(|for_metrics| {
+        let listeners = Listeners { clients, http, metrics: for_metrics };
+        Ok(Server::start(listeners, node.client(), metrics, &options(&settings))?)
+    });
     let server = match started {
         Ok(server) => server,
         Err(error) => {
             node.stop().await;
-            return Err(error.into());
+            return Err(error);
         }
     };
     let traffic = if settings.listen_http.is_empty() { "grpc+http" } else { "grpc" };
@@ -364,14 +375,6 @@ async fn announce(client: Client, sockets: Sockets, traffic: &'static str) {
         tracing::info!(traffic, %address, "serving client traffic {how}");
     }
     notify_systemd(&format!("READY=1\nSTATUS={READY}"));
-}
-
-fn listen(settings: &Settings, tls: Option<&Tls>) -> Result<Listeners, RunError> {
-    Ok(Listeners {
-        clients: bind("clients", &settings.listen_client, tls)?,
-        http: bind("clients", &settings.listen_http, tls)?,
-        metrics: bind("metrics", &settings.listen_metrics, tls)?,
-    })
 }
 
 fn bind(

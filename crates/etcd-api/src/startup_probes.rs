@@ -1,0 +1,84 @@
+//! Health checks for a process that has no node yet.
+//!
+//! Opening a large store can take minutes, and a node that joins waits for its cluster for as long
+//! as that takes. A kubelet must not restart it meanwhile, so liveness probes pass, and all other
+//! requests fail.
+
+use std::convert::Infallible;
+use std::future::ready;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use http::{Request, Response, StatusCode, Uri};
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto::Builder;
+use raft_net::listener::{ConnectionLimit, Listener};
+use tokio::runtime::Handle;
+use tokio::time::timeout;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::TaskTracker;
+
+use crate::METRICS_CONNECTIONS;
+use crate::pages::failure;
+
+/// How long a connection may stay open, so that idle ones do not lock the probes out.
+const CONNECTION_LIFETIME: Duration = Duration::from_secs(5);
+
+/// Serves the metrics port until a [`Server`](crate::Server) can.
+#[derive(Debug)]
+pub struct StartupProbes {
+    tasks: TaskTracker,
+    stop: DropGuard,
+}
+
+impl StartupProbes {
+    /// Responds on these listeners until it is closed or dropped.
+    ///
+    /// # Errors
+    ///
+    /// If a listener cannot be registered with the runtime.
+    pub fn serve(listeners: Vec<Listener>, runtime: &Handle) -> io::Result<StartupProbes> {
+        let stop = CancellationToken::new();
+        let probes = StartupProbes { tasks: TaskTracker::new(), stop: stop.clone().drop_guard() };
+        let limit = Arc::new(ConnectionLimit::new("client", METRICS_CONNECTIONS));
+        for listener in listeners {
+            let closed = stop.clone();
+            let serve = move |stream| async move {
+                let service = service_fn(|request: Request<Incoming>| {
+                    ready(Ok::<_, Infallible>(respond(request.uri())))
+                });
+                let mut builder = Builder::new(TokioExecutor::new());
+                builder.http1().keep_alive(false);
+                let connection = builder.serve_connection(TokioIo::new(stream), service);
+                // The client reports errors.
+                drop(closed.run_until_cancelled(timeout(CONNECTION_LIFETIME, connection)).await);
+            };
+            listener.serve(runtime, &probes.tasks, &stop, &limit, serve)?;
+        }
+        Ok(probes)
+    }
+
+    /// Closes the sockets, so that their addresses can be bound again.
+    pub async fn close(self) {
+        drop(self.stop);
+        self.tasks.close();
+        self.tasks.wait().await;
+    }
+}
+
+fn respond(uri: &Uri) -> Response<Body> {
+    let is_serializable =
+        uri.query().unwrap_or_default().split('&').any(|pair| pair == "serializable=true");
+    match uri.path() {
+        "/livez" | "/livez/serializable_read" => Response::new("ok\n".into()),
+        "/health" if is_serializable => Response::new(r#"{"health":"true","reason":""}"#.into()),
+        _ => failure(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "the member is opening its data, or waiting to join its cluster; see its log",
+        ),
+    }
+}
