@@ -60,17 +60,18 @@ test("the page follows the loss of the leader, of the quorum and of the connecte
   await expect(ui.row("Created")).toHaveCount(2);
 });
 
-test("a member that restarts alone says what it waits for", async ({ ui, page, start }) => {
+test("a member that restarts alone says what it waits for", async ({ ui, start }) => {
   const cluster = await start({ members: 2 });
   for (const name of cluster.names) await cluster.kill(name);
   cluster.restart("n1");
   ui.expectsRejections = true;
   await expect(() => fetch(`${cluster.url()}/livez`)).toPass();
-  await page.goto(`${cluster.url()}/console/`);
+  const opened = ui.open(cluster.url());
   await expect(ui.main).toContainText("This member is starting");
   await expect(ui.main).toContainText("waiting for a leader");
 
   cluster.restart("n2");
+  await opened;
   await expect(ui.card("Health")).toContainText("Healthy");
 });
 
