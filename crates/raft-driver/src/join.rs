@@ -147,6 +147,8 @@ pub enum Conflict {
     Superseded,
     /// Both nodes were forced, independently.
     ForcedTwice,
+    /// The other node is the same member, and its only voter too.
+    SameMember,
     /// The other node knows a later state of the same cluster.
     Outdated,
 }
@@ -174,6 +176,9 @@ pub fn find_conflict(own: &ClusterView, log_end: Index, other: &ClusterView) -> 
     let is_committed = other.commit >= other.membership_index;
     let is_unknown = |id: &NodeId| !own.membership.voters.contains(id) && !removed.contains(id);
     let has_other_voters = is_committed && other.membership.voters.iter().any(is_unknown);
+    if !has_other_voters && other.responder == own.responder {
+        return (other.incarnation != own.incarnation).then_some(Conflict::SameMember);
+    }
     (has_other_voters || other.commit > log_end).then_some(Conflict::Outdated)
 }
 

@@ -8,7 +8,7 @@ use std::fmt;
 use std::pin::Pin;
 use std::time::Duration;
 
-use raft_core::{Index, Membership, NodeId};
+use raft_core::{Incarnation, Index, Membership, NodeId};
 
 use crate::lineage::{Application, Lineage};
 
@@ -63,6 +63,8 @@ pub struct ClusterView {
     pub token: String,
     /// The member itself.
     pub responder: NodeId,
+    /// Its process, which distinguishes it from a copy.
+    pub incarnation: Incarnation,
     /// Its commit index.
     pub commit: Index,
     /// The last membership in its log, committed or not: the change that adds a second voter commits

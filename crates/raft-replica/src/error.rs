@@ -65,7 +65,7 @@ pub enum StartError {
     /// The member has learned that it must not run again.
     #[error(
         "{reason}: to rejoin as a new member, start with an empty data directory. Only if this \
-         directory has the data to keep, stop all other members and delete {}",
+         directory has the data to keep, stop all other members, delete {} and force a new cluster",
         record.display()
     )]
     Dismissed {

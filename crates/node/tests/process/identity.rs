@@ -180,20 +180,25 @@ async fn members_that_are_restored_without_their_list_do_not_serve() {
     for node in 0..3 {
         wipe(&mut cluster, node);
         let name = format!("n{}", node + 1);
+        // The third gets the same ids as the first, as when all are restored with the defaults.
+        let url = cluster.peer_url(if node == 1 { 1 } else { 9 });
         let restored = Command::new(balsa())
             .args(["restore", "backup", "--name", &name, "--data-dir", &name])
-            .args(["--initial-advertise-peer-urls", &cluster.peer_url(node)])
+            .args(["--initial-advertise-peer-urls", &url])
             .current_dir(cluster.directory())
             .output()
             .expect("run balsa restore");
         assert!(restored.status.success(), "{restored:?}");
     }
 
-    start(&mut cluster, &[0]);
-    cluster.wait_for_log(0, &["restored as the only member"]).await;
-    // The first node may not look while the second is there, so only the second is sure to exit.
-    assert_exits(&mut cluster, 1, NEEDS_OPERATOR, &["a restore without --initial-cluster"]);
-    let _ = cluster.process(0).kill();
+    for (other, why) in [(1, "another cluster"), (2, "the same member")] {
+        fs::write(&cluster.process(0).spec().log, "").expect("empty the log");
+        start(&mut cluster, &[0]);
+        cluster.wait_for_log(0, &["restored as the only member"]).await;
+        // The first node may not look while the other is there, so only the other is sure to exit.
+        assert_exits(&mut cluster, other, NEEDS_OPERATOR, &[why, "without --initial-cluster"]);
+        let _ = cluster.process(0).kill();
+    }
 
     // The remedy that the error gives.
     wipe(&mut cluster, 1);

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use raft_core::{
-    HardState, Index, Membership, NodeId, PeerState, PeerStatus, Position, RoleName, Status, Step,
-    Time,
+    HardState, Incarnation, Index, Membership, NodeId, PeerState, PeerStatus, Position, RoleName,
+    Status, Step, Time,
 };
 use raft_driver::join::{
     Cluster, Conflict, Decision, Discovery, GONE_TIMEOUTS, Joiner, Mistake, Next, Probe, decide,
@@ -103,6 +103,7 @@ fn view(responder: u64, voters: &[u64]) -> ClusterView {
         lineage: lineage(7),
         token: TOKEN.to_owned(),
         responder: NodeId(responder),
+        incarnation: Incarnation(0),
         commit: Index(5),
         membership: Membership::of_voters(voters.iter().copied().map(NodeId)),
         membership_index: Index(5),
@@ -163,6 +164,12 @@ fn a_sole_voter_conflicts_only_with_nodes_that_know_better() {
     let promoted = in_epoch(epoch, view(3, &[1, 3]));
     for (what, other, conflict) in [
         ("a removed member", in_epoch(epoch, view(2, &[1, 2, 4])), None),
+        ("itself, through an alias", own.clone(), None),
+        (
+            "a copy",
+            ClusterView { incarnation: Incarnation(1), commit: Index(6), ..own.clone() },
+            Some(Conflict::SameMember),
+        ),
         ("a lagging learner", in_epoch(epoch, view(3, &[1, 2])), None),
         ("a promotion lost in a crash", ClusterView { commit: Index(4), ..promoted.clone() }, None),
         ("an abandoned epoch", view(3, &[3, 4]), None),

@@ -185,6 +185,7 @@ impl<R: Send + 'static> NodeHandle<R> {
             lineage: self.lineage,
             token: self.token.clone(),
             responder: self.member,
+            incarnation: self.incarnation,
             commit,
             // After a read error, a joining node tries another member.
             members: self.records.members(&membership).unwrap_or_default(),

@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use raft_core::{Membership, NodeId, Rejection};
+use raft_core::{Incarnation, Membership, NodeId, Rejection};
 use raft_driver::request::{NotDone, RequestError};
 use raft_net::grpc::{GrpcTransport, Options};
 use raft_net::{Lineage, MemberStatus};
@@ -33,6 +33,7 @@ pub struct NodeHandle<R> {
     pub timeout: Duration,
     /// The id of this node.
     pub member: NodeId,
+    pub(crate) incarnation: Incarnation,
     /// The application, the id and the epoch of the cluster.
     pub lineage: Lineage,
     /// The cluster token.

@@ -42,12 +42,16 @@ pub async fn check_directory(
                 lineage: identity.lineage,
                 token: record.token.clone(),
                 responder: identity.node,
+                incarnation: identity.incarnation,
                 commit: recovered.committed.min(log_end),
                 membership: membership.clone(),
                 membership_index: recovered.log.membership_index(),
                 members: Vec::new(),
             };
-            check.before_start(runtime, settings, own, log_end, is_restored).await?;
+            // This also holds for a directory that another program's restore has created.
+            let has_never_led =
+                recovered.hard_state.vote.is_none() && log_end == recovered.log.base().index;
+            check.before_start(runtime, settings, own, log_end, has_never_led).await?;
         }
     }
 

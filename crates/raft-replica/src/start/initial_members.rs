@@ -507,7 +507,7 @@ async fn look_up(urls: Vec<String>) -> ResolvedUrls {
 
 #[cfg(test)]
 mod tests {
-    use raft_core::Membership;
+    use raft_core::{Incarnation, Membership};
     use raft_net::{Lineage, MemberStatus};
 
     use super::*;
@@ -530,6 +530,7 @@ mod tests {
             lineage: Lineage::new("test", 77),
             token: String::new(),
             responder: NodeId(1),
+            incarnation: Incarnation(0),
             commit: Index(1),
             membership: Membership::default(),
             membership_index: Index::ZERO,

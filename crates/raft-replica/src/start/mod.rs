@@ -391,6 +391,7 @@ impl Opened {
             runtime: runtime.handle(),
             timeout: settings.request_timeout,
             member: identity.node,
+            incarnation: identity.incarnation,
             lineage: identity.lineage,
             token: record.token.clone(),
             policy: settings.policy,

@@ -174,6 +174,9 @@ impl SoleVoterCheck {
             Conflict::Superseded => return Some(Verdict::Dismissed(StopReason::Superseded)),
             Conflict::Outdated => return Some(Verdict::Dismissed(StopReason::RolledBack)),
             Conflict::ForcedTwice => "a new cluster was forced from another member too".to_owned(),
+            Conflict::SameMember => format!(
+                "another node is the same member, as after a restore without {initial_members}"
+            ),
             Conflict::OtherCluster => format!(
                 "{join} leads to another cluster, as after a restore without {initial_members}"
             ),

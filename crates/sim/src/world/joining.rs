@@ -4,7 +4,9 @@
 //! Requests and responses are function calls here, and are lost at random. The changes that they
 //! cause go through the leader's log like any others.
 
-use raft_core::{Change, Index, Leave, Membership, NodeId, RoleName, SnapshotMeta, Status, Time};
+use raft_core::{
+    Change, Incarnation, Index, Leave, Membership, NodeId, RoleName, SnapshotMeta, Status, Time,
+};
 use raft_driver::join::{Cluster, Decision, Discovery, Joiner, Next, Probe, decide, find_cluster};
 use raft_net::{ClusterView, JoinRequest, JoinStatus, MemberStatus, Newcomer, NodeReport};
 
@@ -190,6 +192,7 @@ fn view(status: &Status) -> ClusterView {
         lineage: lineage(),
         token: TOKEN.to_owned(),
         responder: status.id,
+        incarnation: Incarnation(0),
         commit: status.commit,
         membership: status.membership.clone(),
         membership_index: status.membership_index,

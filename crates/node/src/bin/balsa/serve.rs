@@ -421,11 +421,19 @@ fn exit_code(ended: &Ending) -> ExitCode {
             ExitCode::from(EXIT_DISK)
         }
         // As in etcd, this is a success, because an operator asked for the removal.
-        Ending::Dismissed(reason @ (StopReason::Removed | StopReason::Superseded)) => {
+        Ending::Dismissed(StopReason::Removed) => {
             tracing::warn!(
-                %reason,
                 "the member has been permanently removed from the cluster; \
                  the data-dir used by this member must be removed"
+            );
+            ExitCode::SUCCESS
+        }
+        // etcd treats this as a removal too.
+        Ending::Dismissed(reason @ StopReason::Superseded) => {
+            tracing::error!(
+                %reason,
+                "the member has been permanently removed from the cluster; once you have checked \
+                 the new cluster's data, let this node join it with an empty data directory"
             );
             ExitCode::SUCCESS
         }

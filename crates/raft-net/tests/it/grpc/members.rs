@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use raft_core::{Index, Membership, NodeId};
+use raft_core::{Incarnation, Index, Membership, NodeId};
 use raft_net::grpc::{
     ApplicationCall, ApplicationError, ApplicationFuture, ApplicationService, ChangeCall,
     LostDataDirectory, Options, check_lost_data_directory, dial_and_call, fetch_report,
@@ -43,6 +43,7 @@ impl MemberService for TestMembers {
             lineage: lineage(CLUSTER),
             token: "token".to_owned(),
             responder: NodeId(1),
+            incarnation: Incarnation(0),
             commit: Index(7),
             membership: Membership::of_voters([NodeId(1)]),
             membership_index: Index(3),
