@@ -374,8 +374,8 @@ async fn run_checks(
     for check in checks.iter().filter(|check| !excluded.contains(check.name())) {
         let name = check.name();
         let result = match pages.check_ready() {
-            // Whichever checks are excluded, no client must be sent here.
-            Err(reason) if probe == READY.0 => Err(reason),
+            // No client must be sent here, but an alert on corruption must not fire either.
+            Err(reason) if probe == READY.0 && *check != Check::DataCorruption => Err(reason),
             _ => check.run(pages).await,
         };
         pages.metrics.count_check(probe, name, result.is_ok());
