@@ -329,20 +329,16 @@ async fn an_added_member_waits_for_slow_peers_and_never_serves_its_empty_store()
 
     let (key, range_end) = ("\0".into(), "\0".into());
     let all = RangeRequest { key, range_end, serializable: true, ..RangeRequest::default() };
-    let count = async |cluster: &bench::process::Cluster| match cluster
-        .connection(node)
-        .range(all.clone(), STEP_TIMEOUT)
-        .await
-    {
-        Err(status) if !status.message().starts_with("etcdserver:") => Err(status),
-        response => Ok(Some(response.ok().map(|response| response.count as usize))),
-    };
-    assert_eq!(cluster.until("a response", STEP_TIMEOUT, &count).await.unwrap(), None);
+    let mut connection = cluster.connection(node);
+    cluster.assert_withheld(node, connection.range(all.clone(), STEP_TIMEOUT)).await;
+
     cluster.kill_node(node);
     set(&mut cluster, node, "--listen-peer-urls", &url);
     start(&mut cluster, &[node]);
-    let served = cluster.until("a response", STEP_TIMEOUT, &count).await.unwrap();
-    assert_eq!(served, Some(record.acknowledged()));
+    let served = cluster.until("a response", STEP_TIMEOUT, async |cluster| {
+        cluster.connection(node).range(all.clone(), CALL_TIMEOUT).await.map(Some)
+    });
+    assert_eq!(served.await.expect("the member serves").count as usize, record.acknowledged());
 }
 
 /// Some installers replace a cluster by restarting its members one by one, each with an empty

@@ -440,7 +440,7 @@ proptest! {
 #[test]
 fn a_leader_that_contradicts_itself_by_a_snapshot_is_rejected() {
     let harness = run(
-        1,
+        3,
         false,
         &[
             [24, 0, 0, 0, 0, 0, 0, 0],
