@@ -25,6 +25,13 @@ const FINGERPRINT: &str =
 async fn a_killed_member_is_read_without_a_change() {
     let mut cluster = TestCluster::start(1, &["--snapshot-count=100"]).await;
     let home = cluster.directory().to_owned();
+    // A backup records its index, so the member's own entries must come first: that of its term,
+    // its name and its storage id.
+    let idle = cluster.until("the member's own entries", STEP_TIMEOUT, async |cluster| {
+        Ok((cluster.status(0).await?.raft_applied_index >= 3).then_some(()))
+    });
+    idle.await.expect("the member becomes idle");
+
     // A snapshot, and later writes that only the log has.
     put_keys(&cluster, 0..120).await;
     let has_snapshot = async |_: &_| Ok(run(&home, "ls n1/member/snapshots/own-*").ok());
