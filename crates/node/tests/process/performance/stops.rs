@@ -78,7 +78,7 @@ async fn a_member_with_a_deleted_directory_does_not_start() {
     node.start().expect("start node");
     let status = node.wait(STEP_TIMEOUT).expect("node exits");
     let log = node.log_end();
-    assert_eq!(status.code(), Some(1), "{log}");
+    assert_eq!(status.code(), Some(78), "{log}");
     for words in ["was in the cluster before with the data directory", "restore the old directory"]
     {
         assert!(log.contains(words), "{words:?} is not in\n{log}");
