@@ -73,7 +73,8 @@ impl NodeBuilder {
         let restored = self.import(&restore, owner, &path, &database, 0)?;
 
         let adopted = data_dir.join(ADOPTED_DATABASE);
-        let [from, to] = [&path, &adopted].map(|file| file.parent().expect("it is in a directory"));
+        let [from, to] =
+            [&path, &adopted].map(|file| file.parent().expect("the path has a parent"));
         if from != to {
             fs::rename(from, to).map_err(|error| {
                 rejected(format!(

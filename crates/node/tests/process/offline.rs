@@ -200,7 +200,7 @@ fn choose_survivor(cluster: &TestCluster, nodes: &[usize]) -> usize {
         let shown = succeed(cluster.directory(), &inspect);
         ["last_term", "last_index"].map(|name| {
             let value = shown.lines().find_map(|line| line.strip_prefix(name));
-            value.expect("the field is shown").trim().parse::<u64>().expect("it is a number")
+            value.expect("the field is shown").trim().parse::<u64>().expect("parse the field")
         })
     };
     nodes.iter().copied().max_by_key(last_entry).expect("there is a survivor")

@@ -77,7 +77,7 @@ impl Readiness {
         }
     }
 
-    /// Records that a read index is applied, whoever has asked for it.
+    /// Records that a read index is applied, for any caller.
     pub(super) fn set_ready(&self) {
         // An error means that the node is ready already.
         let _ = self.ready.set(());

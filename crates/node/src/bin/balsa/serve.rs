@@ -38,7 +38,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const SAME_REQUEST: Duration = Duration::from_secs(1);
 /// The logged reason for a stop at the end of standard input.
 const STDIN_ENDED: &str = "standard input ended";
-/// How often systemd is told what a node that is not ready waits for.
+/// How often a node that is not ready reports its status to systemd.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// The listen backlog.
 const BACKLOG: u32 = 4096;
