@@ -11,7 +11,7 @@ use raft_replica::{Replicated, ReplicatedNode};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use crate::process::loopback;
+use testkit::ports;
 
 /// How the nodes store and exchange their entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -44,7 +44,7 @@ impl Replicated for Count {
 /// If a node or a write fails, or a replica has not applied exactly the acknowledged writes.
 pub async fn run(mode: Mode, clients: u32, duration: Duration) -> Result<f64, Box<dyn Error>> {
     let (directory, network) = (tempfile::tempdir()?, LocalNetwork::default());
-    let members = ["a", "b", "c"].map(|name| (name, format!("{}:2380", loopback())));
+    let members = ["a", "b", "c"].map(|name| (name, ports::address().to_string()));
     let mut nodes = Vec::new();
     for (name, _) in &members {
         let node = ReplicatedNode::<Count>::builder().name(*name).initial_members(members.clone());

@@ -1,24 +1,51 @@
 //! Finds or builds the executables that tests run.
 //!
-//! Cargo gives a test only the binaries of its own package (`CARGO_BIN_EXE_*`). The binaries of
-//! other packages are looked up in the same target directory. A `cargo test` that selects both
-//! packages has just rebuilt them; one that selects a single package uses the last build.
+//! Cargo builds only the binaries of a test's own package, and names them in `CARGO_BIN_EXE_*`.
+//! For any other binary, this module runs `cargo build` once per process, so that no test uses a
+//! stale one.
 
 use std::env;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::LazyLock;
 
 use crate::repository;
 
-/// The path of `balsa`, which is built if it is missing.
+/// The server under test: the program that `PROCESS_TESTS_ON` names, or else `balsa`.
 pub fn balsa() -> PathBuf {
-    workspace_binary("balsa-node", "balsa")
+    static BALSA: LazyLock<PathBuf> = LazyLock::new(|| workspace_binary("balsa"));
+    env::var_os("PROCESS_TESTS_ON").map_or_else(|| BALSA.clone(), PathBuf::from)
 }
 
-/// The path of `kvctl`, which is built if it is missing.
+/// The path of `kvctl`.
 pub fn kvctl() -> PathBuf {
-    workspace_binary("balsa-cli", "kvctl")
+    static KVCTL: LazyLock<PathBuf> = LazyLock::new(|| workspace_binary("kvctl"));
+    KVCTL.clone()
+}
+
+/// The binary of the previous format version: the one that `PREVIOUS_BALSA` names, or else one
+/// built from the repository's history.
+pub fn previous_balsa() -> PathBuf {
+    env::var_os("PREVIOUS_BALSA").map_or_else(|| build_with_script("previous"), PathBuf::from)
+}
+
+/// Compiles a C file to a library for `LD_PRELOAD`. The path starts at the repository's root.
+#[cfg(feature = "process")]
+pub fn library(source: &str) -> PathBuf {
+    let source = repository::root().join(source);
+    let directory = profile_dir();
+
+    // Another test may be loading the library right now, so replace it atomically.
+    let compiled =
+        tempfile::NamedTempFile::new_in(&directory).expect("create temp file").into_temp_path();
+    let flags = ["-shared", "-fPIC", "-O2", "-Wall", "-Wextra", "-Werror", "-o"];
+    stdout_of(Command::new("cc").args(flags).arg(&compiled).arg(&source));
+
+    let library =
+        directory.join(source.with_extension("so").file_name().expect("source has a file name"));
+    compiled.persist(&library).expect("rename the compiled library");
+    library
 }
 
 /// Runs `scripts/<name>`, which builds something in `target/<name>` unless it is already there.
@@ -37,17 +64,20 @@ pub fn build_with_script(name: &str) -> PathBuf {
     PathBuf::from(stdout_of(Command::new(script).arg(&directory)).trim_end())
 }
 
-fn workspace_binary(package: &str, name: &str) -> PathBuf {
-    let directory = profile_dir();
-    let binary = directory.join(name);
-    if !binary.exists() {
-        let profile = directory.file_name().expect("the profile directory has a name");
-        let profile = if profile == "debug" { "dev".as_ref() } else { profile };
-        let mut cargo = Command::new(env!("CARGO"));
-        cargo.args(["build", "--package", package, "--bin", name, "--profile"]).arg(profile);
-        stdout_of(cargo.arg("--target-dir").arg(target_dir()).current_dir(repository::root()));
+fn workspace_binary(name: &str) -> PathBuf {
+    if let Some(built) = env::var_os(format!("CARGO_BIN_EXE_{name}")) {
+        return built.into();
     }
-    binary
+
+    let directory = profile_dir();
+    let profile = directory.file_name().expect("the profile directory has a name");
+    let profile = if profile == "debug" { "dev".as_ref() } else { profile };
+
+    // Without a package, the dependencies have the features of `make run` and `make test`.
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["build", "--bin", name, "--profile"]).arg(profile);
+    stdout_of(cargo.arg("--target-dir").arg(target_dir()).current_dir(repository::root()));
+    directory.join(name)
 }
 
 /// `target/<profile>`, derived from the running test binary, `target/<profile>/deps/<test>`.

@@ -6,6 +6,10 @@
 //! | [`etcd`] | | the etcd that Balsa is compared with, and scripts of `etcdctl` commands |
 //! | [`repository`] | | reads the files of this repository |
 //! | [`Random`] | | a seeded random number generator |
+//! | [`wait`] | `net` for async tests | polls a condition |
+//! | `ports` | `net` | allocates addresses for listeners |
+//! | `process` | `process` | clusters of node processes, with loads and faults |
+//! | `client` | `process` | a minimal client of etcd's API |
 //! | `frames` | `frames` | invariants of decoded peer frames |
 //! | `fuzz` | `fuzz` | the bodies of the fuzz targets |
 //! | `journal` | `journal` | a minimal state machine |
@@ -18,6 +22,8 @@
 //! ```
 
 pub mod binaries;
+#[cfg(feature = "process")]
+pub mod client;
 pub mod etcd;
 #[cfg(feature = "frames")]
 pub mod frames;
@@ -25,7 +31,11 @@ pub mod frames;
 pub mod fuzz;
 #[cfg(feature = "journal")]
 pub mod journal;
-mod random;
+#[cfg(feature = "net")]
+pub mod ports;
+#[cfg(feature = "process")]
+pub mod process;
 pub mod repository;
+pub mod wait;
 
-pub use random::Random;
+pub use raft_core::testing::Random;

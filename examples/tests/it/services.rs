@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use bench::process::{Process, Spec, loopback};
 use tempfile::TempDir;
+use testkit::process::{Process, Spec, loopback};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// The limit of each process's heap and stacks.

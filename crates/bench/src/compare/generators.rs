@@ -11,7 +11,7 @@ use super::loads::{CLIENTS, KEY_BYTES, KEYS, TYPICAL_POD_KB, VALUE_BYTES};
 use super::results::Sample;
 use super::{CompareError, Comparison};
 use crate::load::{Operation, total_cpu};
-use crate::process::{Process, Spec};
+use testkit::process::{Process, Spec};
 
 /// How long a generator may run in addition to the comparison's duration.
 const TIMEOUT: Duration = Duration::from_secs(600);

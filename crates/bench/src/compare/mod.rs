@@ -25,11 +25,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use tempfile::TempDir;
 use thiserror::Error;
 
 use crate::load::{self, Limit, LoadError, Operation, Order, Plan};
-use crate::process::{Cluster, Options, ProcessError};
+use testkit::process::{Cluster, Options, ProcessError};
 
 pub use chart::{Chart, charts};
 use generators::Target;
@@ -178,19 +177,14 @@ async fn run_on_fresh_cluster(
     loads: &[Load],
     fixed_rate: u64,
 ) -> Result<Vec<Sample>, CompareError> {
-    let directory =
-        TempDir::with_prefix_in("kvbench-", &comparison.directory).map_err(|error| {
-            let directory = comparison.directory.display().to_string();
-            CompareError::NoDirectory { directory, reason: error.to_string() }
-        })?;
     let mut cluster = Cluster::new(&Options {
         program: server.path.clone(),
         nodes: comparison.nodes,
-        directory: directory.path().to_owned(),
+        directory: comparison.directory.clone(),
         args: vec![format!("--quota-backend-bytes={QUOTA_BYTES}")],
         env: vec![],
-    });
-    cluster.start()?;
+    })?;
+    cluster.spawn()?;
     cluster.ready(START_TIMEOUT).await?;
     if loads.iter().any(|load| !load.is_kubernetes()) {
         load::run(&fill(cluster.endpoints())).await?;
@@ -201,7 +195,7 @@ async fn run_on_fresh_cluster(
         // first, the results do not depend on which member won the election.
         let mut endpoints = cluster.endpoints();
         endpoints.swap(0, cluster.leader(START_TIMEOUT).await?);
-        let log = directory.path().join(format!("load-{number}.log"));
+        let log = cluster.directory().join(format!("load-{number}.log"));
         let target = Target { endpoints, pids: cluster.pids(), log };
         samples.push(match *load {
             Load::Kubernetes { pod_kb } => generators::kubebench(comparison, &target, pod_kb, 0)?,

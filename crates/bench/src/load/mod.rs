@@ -17,8 +17,8 @@ use thiserror::Error;
 use tokio::task::JoinSet;
 use tonic::Status;
 
-use crate::client::Connection;
-use crate::process::{ProcessError, cpu_time};
+use testkit::client::Connection;
+use testkit::process::{ProcessError, cpu_time};
 
 pub use measure::Measurement;
 pub use plan::{Limit, Operation, Order, Plan, PlanError};
@@ -161,11 +161,10 @@ pub(crate) fn total_cpu(pids: &[u32]) -> Result<Duration, ProcessError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::process::loopback;
 
     #[tokio::test]
     async fn an_unreachable_node_is_named_in_the_error() {
-        let endpoint = format!("{}:2379", loopback());
+        let endpoint = testkit::ports::address().to_string();
         let plan = Plan {
             operation: Operation::Get { serializable: true },
             endpoints: vec![endpoint.clone()],

@@ -6,8 +6,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
-use bench::process::{Process, Spec, loopback};
 use tempfile::TempDir;
+use testkit::process::{Process, Spec, loopback};
 use testkit::{binaries, etcd};
 
 /// The port of the API. Each test has its own address.

@@ -6,10 +6,10 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use bench::process::loopback;
 use proto::etcdserverpb::PutRequest;
 use proto::etcdserverpb::kv_client::KvClient;
 use rustix::process::Signal;
+use testkit::process::loopback;
 
 use super::process::{Running, balsa, run};
 use super::support::{TIMEOUT, get, put, until};

@@ -5,9 +5,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::process::Stdio;
 
-use bench::process::loopback;
 use proto::etcdserverpb::kv_client::KvClient;
 use rustix::process::{Pid, Signal, kill_process};
+use testkit::process::loopback;
 
 use super::process::{Running, balsa, run};
 use super::support::{get, put, until};

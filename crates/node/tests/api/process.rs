@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::Duration;
 
-use bench::process::loopback;
 use rustix::process::{Pid, Signal, kill_process};
+use testkit::process::loopback;
 use tokio::net::TcpStream;
 
 use super::support::{send_http, until};

@@ -3,9 +3,9 @@
 use std::net::Ipv4Addr;
 use std::path::Path;
 
-use bench::process::loopback;
 use proto::etcdserverpb::kv_client::KvClient;
 use serde_json::Value;
+use testkit::process::loopback;
 
 use super::process::{Running, balsa};
 use super::support::put;

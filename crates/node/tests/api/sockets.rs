@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use bench::process::loopback;
 use proto::etcdserverpb::kv_client::KvClient;
+use testkit::process::loopback;
 use tonic::transport::{Channel, Endpoint};
 
 use super::process::{Running, balsa};

@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An unused loopback address.
 fn free_address() -> SocketAddr {
-    (bench::process::loopback(), 2380).into()
+    (testkit::process::loopback(), 2380).into()
 }
 
 /// Waits until the condition is true.

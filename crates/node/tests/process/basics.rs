@@ -2,12 +2,12 @@
 
 use proto::etcdserverpb::{PutRequest, RangeRequest};
 
-use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster};
+use testkit::process::{CALL_TIMEOUT, Cluster, Load, STEP_TIMEOUT};
 
 /// All nodes must agree on one leader and one term.
 #[tokio::test(flavor = "multi_thread")]
 async fn three_nodes_elect_one_leader() {
-    let mut cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[]).await;
     cluster.wait_leader().await;
     let leader = cluster
         .until("all nodes agree on leader and term", STEP_TIMEOUT, async |cluster| {
@@ -36,7 +36,7 @@ async fn three_nodes_elect_one_leader() {
 /// linearizable reads on all nodes, and to serializable reads on the node that responded.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_accepts_writes_and_serves_reads() {
-    let mut cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[]).await;
     let leader = cluster.wait_leader().await;
     for writer in 0..3 {
         let (key, value) = (format!("key {writer}"), format!("written on {writer}"));
@@ -68,7 +68,7 @@ async fn every_node_accepts_writes_and_serves_reads() {
 /// Clients write to all nodes. In the end, all nodes must have the same data.
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_reach_every_node() {
-    let mut cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[]).await;
     let load = Load::start("all", &cluster.endpoints(), 8);
     load.wait_for_writes(2_000).await;
     let record = load.stop().await;
@@ -79,7 +79,7 @@ async fn writes_reach_every_node() {
 /// Each node must exit with code 0 after SIGTERM, and have all data after the next start.
 #[tokio::test(flavor = "multi_thread")]
 async fn stopped_nodes_keep_their_data() {
-    let mut cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[]).await;
     let load = Load::start("before", &cluster.endpoints(), 8);
     load.wait_for_writes(1_000).await;
     let mut record = load.stop().await;

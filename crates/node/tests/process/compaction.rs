@@ -3,12 +3,12 @@
 use proto::etcdserverpb::{PutRequest, RangeRequest};
 use tonic::Code;
 
-use super::harness::{CALL_TIMEOUT, STEP_TIMEOUT, TestCluster};
+use testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT};
 
 /// Only the leader compacts. After its crash, the next leader does.
 #[tokio::test(flavor = "multi_thread")]
 async fn each_leader_compacts_automatically() {
-    let mut cluster = TestCluster::start(3, &["--auto-compaction-retention", "1s"]).await;
+    let mut cluster = Cluster::start(3, &["--auto-compaction-retention", "1s"]).await;
     let first = cluster.wait_leader().await;
     assert_compacts(&mut cluster, first).await;
     for other in cluster.others(first) {
@@ -23,7 +23,7 @@ async fn each_leader_compacts_automatically() {
 }
 
 /// Writes a key twice, and waits until its first version is gone on all nodes.
-async fn assert_compacts(cluster: &mut TestCluster, leader: usize) {
+async fn assert_compacts(cluster: &mut Cluster, leader: usize) {
     let mut revisions = Vec::new();
     for _ in 0..2 {
         let put = PutRequest { key: "key".into(), ..PutRequest::default() };

@@ -1,6 +1,6 @@
 //! Tests that kill nodes with SIGKILL or pause them. No acknowledged write may be lost.
 
-use super::harness::{Load, TestCluster};
+use testkit::process::{Cluster, Load};
 
 /// The quick suite, whose build is slower, makes a fifth of the writes.
 const DIVISOR: usize = if cfg!(feature = "rocksdb") { 1 } else { 5 };
@@ -9,7 +9,7 @@ const DIVISOR: usize = if cfg!(feature = "rocksdb") { 1 } else { 5 };
 /// may be lost.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_write_is_lost_when_the_leader_is_killed() {
-    let mut cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[]).await;
     let load = Load::start("killed", &cluster.endpoints(), 8);
     load.wait_for_writes(10_000 / DIVISOR).await;
     let leader = cluster.wait_leader().await;
@@ -26,7 +26,7 @@ async fn no_write_is_lost_when_the_leader_is_killed() {
 /// All nodes are killed at the same time while clients write, three times.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_write_is_lost_when_all_nodes_are_killed() {
-    let mut cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[]).await;
     let load = Load::start("all", &cluster.endpoints(), 8);
     for _ in 0..3 {
         load.wait_for_more_writes(5_000 / DIVISOR).await;
@@ -42,7 +42,7 @@ async fn no_write_is_lost_when_all_nodes_are_killed() {
 /// The current leader is killed and restarted ten times, while 16 clients write.
 #[tokio::test(flavor = "multi_thread")]
 async fn no_write_is_lost_when_ten_leaders_are_killed() {
-    let mut cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[]).await;
     let load = Load::start("ten", &cluster.endpoints(), 16);
     for _ in 0..10 {
         load.wait_for_more_writes(2_000 / DIVISOR).await;
@@ -61,7 +61,7 @@ async fn no_write_is_lost_when_ten_leaders_are_killed() {
 /// down and overwrite its unreplicated entries.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_leader_is_replaced_and_then_follows() {
-    let mut cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[]).await;
     let load = Load::start("hangs", &cluster.endpoints(), 8);
     load.wait_for_writes(2_000 / DIVISOR).await;
     let leader = cluster.wait_leader().await;

@@ -11,16 +11,16 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 
-use bench::client::Connection;
-use bench::process::loopback;
 use proto::etcdserverpb::{PutRequest, RangeRequest};
+use testkit::client::Connection;
+use testkit::process::loopback;
 use tokio::net::UdpSocket;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::harness::certificates::SOURCE;
-use super::harness::{
-    CALL_TIMEOUT, STEP_TIMEOUT, SingleNode, TestCluster, balsa, etcd_tools, namespaces,
-};
+use testkit::binaries::balsa;
+use testkit::etcd::tools as etcd_tools;
+use testkit::process::certificates::SOURCE;
+use testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT, SingleNode, namespaces};
 
 /// The name server's domain. Its hosts resolve to the cluster's address, or to [`POD`].
 const DOMAIN: &str = "balsa.test";
@@ -45,7 +45,7 @@ async fn members_found_and_join_a_cluster_by_srv_records_and_restart_without_the
         return;
     }
     let flags = ["--initial-cluster=", "--discovery-srv", DOMAIN, "--discovery-srv-name=x"];
-    let mut cluster = TestCluster::unstarted(3, &flags, &[]);
+    let mut cluster = Cluster::unstarted(3, &flags, &[]);
     let dns = NameServer::start(&cluster).await;
     (0..3).for_each(|node| dns.serve(&mut cluster, node));
     expect_rejection(&mut cluster, 0, "_etcd-server-x._tcp.balsa.test: no SRV records");
@@ -85,7 +85,7 @@ async fn members_found_and_join_a_cluster_by_srv_records_and_restart_without_the
     // The members still need to resolve the hosts.
     dns.records.lock().expect("mutex poisoned").clear();
     cluster.kill().expect("kill all nodes");
-    cluster.start().expect("start nodes");
+    cluster.spawn().expect("start nodes");
     expect_one_cluster(&mut cluster, 4).await;
 }
 
@@ -96,7 +96,7 @@ async fn kvctl_finds_its_endpoints_by_srv_records() {
     {
         return;
     }
-    let cluster = TestCluster::start(1, &[]).await;
+    let cluster = Cluster::start(1, &[]).await;
     let dns = NameServer::start(&cluster).await;
     let kvctl = testkit::binaries::kvctl();
     let expect = |flags: &str, code: i32, text: &str| {
@@ -121,7 +121,7 @@ async fn members_bootstrap_through_a_service_and_restart_without_it() {
     // Nothing listens at the first endpoint.
     let endpoints = format!("--discovery-endpoints=127.0.0.1:1,{endpoint}");
     let flags = ["--initial-cluster=", "--discovery-token=t", &endpoints];
-    let mut cluster = TestCluster::unstarted(4, &flags, &[]);
+    let mut cluster = Cluster::unstarted(4, &flags, &[]);
 
     // A node waits for the service, then for its peers. A signal must stop it in both phases.
     expect_stop_at(&mut cluster, 0, "retry connecting to discovery service").await;
@@ -160,7 +160,7 @@ async fn a_member_logs_in_to_an_etcd_that_is_the_service() {
     let endpoint = format!("{}:2379", loopback());
     let endpoints = format!("--discovery-endpoints=http://{endpoint}");
     let flags = ["--initial-cluster=", "--discovery-token=t", &endpoints, "--discovery-user=root"];
-    let mut cluster = TestCluster::unstarted(1, &flags, &[]);
+    let mut cluster = Cluster::unstarted(1, &flags, &[]);
     let _service = SingleNode::start(&etcd_tools().join("etcd"), &endpoint).await;
     put_size(&endpoint, "1").await;
     let etcdctl = format!("etcdctl --endpoints {endpoint}");
@@ -188,7 +188,7 @@ async fn members_with_mutual_tls_find_each_other_by_srv_records() {
     ) {
         return;
     }
-    let mut cluster = TestCluster::unstarted(3, &[], &[]);
+    let mut cluster = Cluster::unstarted(3, &[], &[]);
     let dns = NameServer::start(&cluster).await;
     let ca = cluster.use_mutual_tls();
     for node in 0..3 {
@@ -213,7 +213,7 @@ async fn a_wildcard_certificate_of_a_peer_may_match_any_reverse_name() {
     ) {
         return;
     }
-    let mut cluster = TestCluster::unstarted(1, &[], &[]);
+    let mut cluster = Cluster::unstarted(1, &[], &[]);
     let (dns, ca) = (NameServer::start(&cluster).await, cluster.use_mutual_tls());
     namespaces::add_address(POD);
     let [a, b, c, d] = POD.octets();
@@ -240,7 +240,7 @@ async fn a_wildcard_certificate_of_a_peer_may_match_any_reverse_name() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_uses_a_service_with_mutual_tls() {
     // The first node is the discovery service, and the second bootstraps another cluster.
-    let mut cluster = TestCluster::unstarted(2, &[], &[]);
+    let mut cluster = Cluster::unstarted(2, &[], &[]);
     cluster.use_mutual_tls();
     cluster.add_flags(0, &format!("--initial-cluster=n1={}", cluster.tls_peer_url(0)));
     cluster.start_node(0).await;
@@ -260,7 +260,7 @@ async fn a_member_uses_a_service_with_mutual_tls() {
 }
 
 /// Starts a node, which must exit with this error.
-fn expect_rejection(cluster: &mut TestCluster, node: usize, why: &str) {
+fn expect_rejection(cluster: &mut Cluster, node: usize, why: &str) {
     cluster.process(node).start().expect("start node");
     let status = cluster.process(node).wait(STEP_TIMEOUT).expect("node exits");
     let log = cluster.log(node);
@@ -268,7 +268,7 @@ fn expect_rejection(cluster: &mut TestCluster, node: usize, why: &str) {
 }
 
 /// Starts a node, and stops it once it has logged this text.
-async fn expect_stop_at(cluster: &mut TestCluster, node: usize, text: &str) {
+async fn expect_stop_at(cluster: &mut Cluster, node: usize, text: &str) {
     cluster.process(node).start().expect("start node");
     cluster.wait_for_log(node, &[text]).await;
     let status = cluster.process(node).stop(STEP_TIMEOUT).expect("stop node");
@@ -277,7 +277,7 @@ async fn expect_stop_at(cluster: &mut TestCluster, node: usize, text: &str) {
 
 /// Waits until the first three nodes list `count` members by name, and checks that they form one
 /// cluster.
-async fn expect_one_cluster(cluster: &mut TestCluster, count: usize) {
+async fn expect_one_cluster(cluster: &mut Cluster, count: usize) {
     let expected: BTreeSet<String> = (1..=count).map(|number| format!("n{number}")).collect();
     for node in 0..3 {
         let what = format!("the members {expected:?} in the list of node {}", node + 1);
@@ -312,7 +312,7 @@ struct NameServer {
 }
 
 impl NameServer {
-    async fn start(cluster: &TestCluster) -> NameServer {
+    async fn start(cluster: &Cluster) -> NameServer {
         let ip: Ipv4Addr = cluster.ip().parse().expect("parse address");
         let socket = UdpSocket::bind((ip, 53)).await;
         let socket = socket.expect("bind port 53 in the test's network namespace");
@@ -339,7 +339,7 @@ impl NameServer {
     }
 
     /// Makes a node use this server from its next start.
-    fn serve(&self, cluster: &mut TestCluster, node: usize) {
+    fn serve(&self, cluster: &mut Cluster, node: usize) {
         let spec = cluster.process(node).spec_mut();
         spec.args = [self.unshare_args(&spec.program), spec.args.clone()].concat();
         spec.program = "unshare".into();

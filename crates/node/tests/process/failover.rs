@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 use super::durability::preload_sync_hooks;
-use super::harness::{FULL_SUITE, Load, Network, STEP_TIMEOUT, TestCluster, run_alone};
+use testkit::process::{Cluster, FULL_SUITE, Load, Network, STEP_TIMEOUT};
 
 /// How many leaders are killed in one test, and how many are stopped in another.
 const KILLS: usize = if FULL_SUITE { 50 } else { 10 };
@@ -43,7 +43,6 @@ async fn five_nodes_accept_writes_soon_after_the_leader_is_killed() {
 
 /// Kills the current leader repeatedly. Every second one restarts immediately, the others later.
 async fn kill_leaders(nodes: usize) {
-    let _alone = run_alone();
     let (mut cluster, load) = start_with_load(nodes, &[]).await;
     let mut gaps = Vec::new();
     for kill in 0..KILLS {
@@ -69,7 +68,6 @@ async fn kill_leaders(nodes: usize) {
 /// A leader that gets SIGTERM must transfer its leadership before it stops.
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_hardly_pause_when_the_leader_stops() {
-    let _alone = run_alone();
     let (mut cluster, load) = start_with_load(3, &[]).await;
     let mut gaps = Vec::new();
     for _ in 0..STOPS {
@@ -93,7 +91,6 @@ async fn writes_hardly_pause_when_the_leader_stops() {
 #[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_is_paused_or_cut_off_is_replaced() {
-    let _alone = run_alone();
     let (mut cluster, load) = start_with_load(3, &[]).await;
     let network = Network::between(&mut cluster).await;
     let mut gaps = Vec::new();
@@ -126,7 +123,7 @@ async fn a_leader_that_is_paused_or_cut_off_is_replaced() {
 #[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_that_cannot_connect_to_the_leader_causes_no_election() {
-    let mut cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[]).await;
     let mut network = Network::between(&mut cluster).await;
     let leader = cluster.wait_leader().await;
     let follower = cluster.others(leader)[0];
@@ -151,10 +148,9 @@ async fn a_follower_that_cannot_connect_to_the_leader_causes_no_election() {
 /// The leader's disk hangs. Another node must take over.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_with_a_hanging_disk_is_replaced() {
-    let _alone = run_alone();
     let hanging = TempDir::with_prefix("balsa-hanging-").expect("create temp dir");
     let env = [preload_sync_hooks(), ("SYNC_HANG", hanging.path().as_os_str().to_owned())];
-    let mut cluster = TestCluster::start_with_env(3, &[], &env).await;
+    let mut cluster = Cluster::start_with_env(3, &[], &env).await;
     let load = Load::start_with_timeout("hanging", &cluster.endpoints(), 8, WRITE_TIMEOUT);
     load.wait_for_writes(1_000).await;
     let leader = cluster.wait_leader().await;
@@ -176,8 +172,8 @@ async fn a_leader_with_a_hanging_disk_is_replaced() {
 }
 
 /// Starts a cluster, and eight clients that write to all of its nodes.
-async fn start_with_load(nodes: usize, args: &[&str]) -> (TestCluster, Load) {
-    let cluster = TestCluster::start(nodes, args).await;
+async fn start_with_load(nodes: usize, args: &[&str]) -> (Cluster, Load) {
+    let cluster = Cluster::start(nodes, args).await;
     let load = Load::start_with_timeout("failover", &cluster.endpoints(), 8, WRITE_TIMEOUT);
     load.wait_for_writes(1_000).await;
     (cluster, load)

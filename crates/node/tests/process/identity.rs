@@ -10,11 +10,12 @@ use proto::etcdserverpb::{PutRequest, RangeRequest, SnapshotRequest};
 use raft_net::NodeReport;
 use raft_net::grpc::{Options, fetch_report};
 
-use super::harness::{CALL_TIMEOUT, STEP_TIMEOUT, TestCluster, balsa, connect};
 use super::joining::{
     NEEDS_OPERATOR, TIMEOUTS, assert_exits, copy_directory, joining_nodes, set, start,
     three_voters, unset, wait_for_voters, wipe,
 };
+use testkit::binaries::balsa;
+use testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT, connect};
 
 const FORCED_ELSEWHERE: &str = "a new cluster was forced from another member";
 
@@ -97,7 +98,7 @@ async fn a_cluster_that_is_forced_from_an_old_copy_rejects_later_members() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_member_cannot_be_forced() {
-    let mut cluster = TestCluster::start(4, &TIMEOUTS).await;
+    let mut cluster = Cluster::start(4, &TIMEOUTS).await;
     for node in [0, 2, 3] {
         cluster.kill_node(node);
     }
@@ -118,7 +119,7 @@ async fn a_second_member_cannot_be_forced() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_that_were_forced_in_turn_do_not_run_together() {
-    let mut cluster = TestCluster::start(2, &TIMEOUTS).await;
+    let mut cluster = Cluster::start(2, &TIMEOUTS).await;
     for node in [0, 1] {
         cluster.kill().expect("kill all nodes");
         force(&mut cluster, node);
@@ -151,7 +152,7 @@ async fn a_first_member_on_a_copy_from_before_its_cluster_grew_stops() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_needless_force_does_not_stop_the_majority() {
-    let mut cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[]).await;
     cluster.kill_node(0);
     put(&mut cluster, 1, "before").await;
     for node in [1, 2] {
@@ -330,23 +331,23 @@ async fn a_rebuilt_machine_with_a_new_name_replaces_the_member_at_its_address() 
     assert!(members.iter().all(|member| member.name != "n3"), "{members:?}");
 }
 
-fn force(cluster: &mut TestCluster, node: usize) {
+fn force(cluster: &mut Cluster, node: usize) {
     cluster.process(node).spec_mut().env.push(("ETCD_FORCE_NEW_CLUSTER".into(), "true".into()));
 }
 
 /// Copies a node's directory as a crash leaves it, and starts the node again.
-async fn save_copy(cluster: &mut TestCluster, node: usize, to: &str) {
+async fn save_copy(cluster: &mut Cluster, node: usize, to: &str) {
     cluster.kill_node(node);
     copy_directory(cluster, &format!("n{}", node + 1), to);
     cluster.start_node(node).await;
 }
 
-fn roll_back(cluster: &mut TestCluster, node: usize, copy: &str) {
+fn roll_back(cluster: &mut Cluster, node: usize, copy: &str) {
     wipe(cluster, node);
     copy_directory(cluster, copy, &format!("n{}", node + 1));
 }
 
-async fn put(cluster: &mut TestCluster, node: usize, value: &'static str) {
+async fn put(cluster: &mut Cluster, node: usize, value: &'static str) {
     let put = PutRequest { key: "key".into(), value: value.into(), ..PutRequest::default() };
     let done = cluster.until("a put", STEP_TIMEOUT, async |cluster| {
         cluster.connection(node).put(put.clone(), CALL_TIMEOUT).await.map(Some)
@@ -354,7 +355,7 @@ async fn put(cluster: &mut TestCluster, node: usize, value: &'static str) {
     done.await.expect("the put is acknowledged");
 }
 
-async fn get(cluster: &mut TestCluster, node: usize) -> bytes::Bytes {
+async fn get(cluster: &mut Cluster, node: usize) -> bytes::Bytes {
     let get = RangeRequest { key: "key".into(), ..RangeRequest::default() };
     let found = cluster.until("a get", STEP_TIMEOUT, async |cluster| {
         cluster.connection(node).range(get.clone(), CALL_TIMEOUT).await.map(Some)
@@ -362,7 +363,7 @@ async fn get(cluster: &mut TestCluster, node: usize) -> bytes::Bytes {
     found.await.expect("the get succeeds").kvs.pop().expect("the key exists").value
 }
 
-async fn download_backup(cluster: &TestCluster) -> Vec<u8> {
+async fn download_backup(cluster: &Cluster) -> Vec<u8> {
     let mut client = MaintenanceClient::new(connect(&cluster.endpoints()[0]).await);
     let mut chunks =
         client.snapshot(SnapshotRequest {}).await.expect("begin a backup").into_inner();

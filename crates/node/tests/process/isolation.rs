@@ -3,7 +3,6 @@
 
 use std::time::{Duration, Instant};
 
-use bench::client::Connection;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use h2::SendStream;
@@ -14,13 +13,12 @@ use proto::balsa::monitor::v1::monitor_client::MonitorClient;
 use proto::etcdserverpb::range_request::SortTarget;
 use proto::etcdserverpb::request_op::Request;
 use proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest};
+use testkit::client::Connection;
 use tokio::net::TcpStream;
 use tonic::{Code, Status};
 
-use super::harness::methods::{framed, parse_request, path_of};
-use super::harness::{
-    POLL_INTERVAL, STEP_TIMEOUT, TestCluster, Watches, anonymous_memory, connect,
-};
+use testkit::process::methods::{framed, parse_request, path_of};
+use testkit::process::{Cluster, POLL_INTERVAL, STEP_TIMEOUT, Watches, anonymous_memory, connect};
 
 /// Requests get 8 MiB of this, and responses 42 MiB.
 const MEMORY_LIMIT: &str = "--memory-limit=256MiB";
@@ -35,8 +33,8 @@ fn list(prefix: &str) -> RangeRequest {
 }
 
 /// A member with this many values of 1 MB under `large/`.
-async fn with_large_values(count: usize, flags: &[&str]) -> (TestCluster, Connection) {
-    let cluster = TestCluster::start(1, flags).await;
+async fn with_large_values(count: usize, flags: &[&str]) -> (Cluster, Connection) {
+    let cluster = Cluster::start(1, flags).await;
     let mut connection = cluster.connection(0);
     for number in 0..count {
         connection.put(put(format!("large/{number}"), 1_000_000), STEP_TIMEOUT).await.expect("put");
@@ -48,11 +46,11 @@ async fn with_large_values(count: usize, flags: &[&str]) -> (TestCluster, Connec
 struct RawClient(SendRequest<Bytes>);
 
 impl RawClient {
-    async fn connect(cluster: &TestCluster) -> RawClient {
+    async fn connect(cluster: &Cluster) -> RawClient {
         RawClient::with_window(cluster, 64 << 10).await
     }
 
-    async fn with_window(cluster: &TestCluster, bytes: u32) -> RawClient {
+    async fn with_window(cluster: &Cluster, bytes: u32) -> RawClient {
         let socket = TcpStream::connect(&cluster.endpoints()[0]).await.expect("connect to node");
         let (client, connection) = h2::client::Builder::new()
             .initial_window_size(bytes)
@@ -76,7 +74,7 @@ impl RawClient {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn more_large_writes_than_fit_in_memory_are_delayed_and_not_rejected() {
-    let cluster = TestCluster::start(1, &[MEMORY_LIMIT]).await;
+    let cluster = Cluster::start(1, &[MEMORY_LIMIT]).await;
     let message = Bytes::from(framed(0, &put("a".to_owned(), 1_000_000).encode_to_vec()));
     let mut calls = Vec::new();
     for _ in 0..100 {
@@ -208,7 +206,7 @@ async fn unfinished_requests_do_not_block_other_clients() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_burst_of_renewals_on_one_stream_is_confirmed() {
     const RENEWALS: usize = 100_000;
-    let cluster = TestCluster::start(1, &[]).await;
+    let cluster = Cluster::start(1, &[]).await;
     let client = RawClient::connect(&cluster).await;
     let (granted, mut body, grant) = client.begin("LeaseGrant {ID: 1, TTL: 50}").await;
     body.send_data(grant, true).expect("send request");
@@ -229,7 +227,7 @@ async fn a_burst_of_renewals_on_one_stream_is_confirmed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_requests_are_logged_with_their_client_and_keys() {
     let flags = ["--warning-apply-duration=1ns", "--warning-unary-request-duration=1ns"];
-    let mut cluster = TestCluster::start(1, &flags).await;
+    let mut cluster = Cluster::start(1, &flags).await;
     let secret =
         PutRequest { key: "slow/key".into(), value: "secret".into(), ..PutRequest::default() };
     // Lines are rate-limited, and the harness has made calls too.
@@ -252,7 +250,7 @@ async fn slow_requests_are_logged_with_their_client_and_keys() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_member_lists_the_busiest_clients_of_all() {
-    let mut cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[]).await;
     let watch = WatchCreateRequest { key: "a".into(), ..WatchCreateRequest::default() };
     let mut watches =
         Watches::open(connect(&cluster.endpoints()[1]).await, watch).await.expect("watch");

@@ -4,18 +4,18 @@
 use std::fs;
 use std::process::Command;
 
-use bench::client::http_get;
 use proto::etcdserverpb::{Member, RangeRequest};
+use testkit::client::http_get;
 
-use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster};
+use testkit::process::{CALL_TIMEOUT, Cluster, Load, STEP_TIMEOUT};
 
 /// A member counts as gone after five election timeouts, so these are short.
 pub const TIMEOUTS: [&str; 2] = ["--election-timeout=500", "--heartbeat-interval=50"];
 
 /// Sets up nodes with empty directories. The first `seeds` of them are given to `--join`, and the
 /// first one bootstraps the cluster.
-pub fn joining_nodes(nodes: usize, seeds: usize) -> TestCluster {
-    let mut cluster = TestCluster::unstarted(nodes, &TIMEOUTS, &[]);
+pub fn joining_nodes(nodes: usize, seeds: usize) -> Cluster {
+    let mut cluster = Cluster::unstarted(nodes, &TIMEOUTS, &[]);
     let urls: Vec<String> = (0..seeds).map(|node| cluster.peer_url(node)).collect();
     for node in 0..nodes {
         for flag in ["--initial-cluster", "--initial-cluster-state", "--initial-cluster-token"] {
@@ -28,35 +28,35 @@ pub fn joining_nodes(nodes: usize, seeds: usize) -> TestCluster {
 }
 
 /// Starts the first three nodes, and waits until they are voters.
-pub async fn three_voters(nodes: usize) -> TestCluster {
+pub async fn three_voters(nodes: usize) -> Cluster {
     let mut cluster = joining_nodes(nodes, 3);
     start(&mut cluster, &[0, 1, 2]);
     wait_for_voters(&mut cluster, 3).await;
     cluster
 }
 
-pub fn unset(cluster: &mut TestCluster, node: usize, flag: &str) {
+pub fn unset(cluster: &mut Cluster, node: usize, flag: &str) {
     let args = &mut cluster.process(node).spec_mut().args;
     if let Some(at) = args.iter().position(|arg| arg == flag) {
         args.drain(at..at + 2);
     }
 }
 
-pub fn set(cluster: &mut TestCluster, node: usize, flag: &str, value: &str) {
+pub fn set(cluster: &mut Cluster, node: usize, flag: &str, value: &str) {
     unset(cluster, node, flag);
     cluster.process(node).spec_mut().args.extend([flag.into(), value.into()]);
 }
 
-pub fn start(cluster: &mut TestCluster, nodes: &[usize]) {
+pub fn start(cluster: &mut Cluster, nodes: &[usize]) {
     nodes.iter().for_each(|node| cluster.process(*node).start().expect("start the process"));
 }
 
-pub fn wipe(cluster: &mut TestCluster, node: usize) {
+pub fn wipe(cluster: &mut Cluster, node: usize) {
     cluster.kill_node(node);
     fs::remove_dir_all(cluster.directory().join(format!("n{}", node + 1))).expect("wipe");
 }
 
-pub fn copy_directory(cluster: &TestCluster, from: &str, to: &str) {
+pub fn copy_directory(cluster: &Cluster, from: &str, to: &str) {
     let copied =
         Command::new("cp").args(["-a", from, to]).current_dir(cluster.directory()).status();
     assert!(copied.expect("run cp").success());
@@ -67,7 +67,7 @@ pub const NEEDS_OPERATOR: i32 = 78;
 
 /// Starts a node unless it is running, and checks that it exits with this code and logs all `words`.
 #[track_caller]
-pub fn assert_exits(cluster: &mut TestCluster, node: usize, code: i32, words: &[&str]) {
+pub fn assert_exits(cluster: &mut Cluster, node: usize, code: i32, words: &[&str]) {
     if !cluster.process(node).is_started() {
         fs::write(&cluster.process(node).spec().log, "").expect("empty the log");
         start(cluster, &[node]);
@@ -79,7 +79,7 @@ pub fn assert_exits(cluster: &mut TestCluster, node: usize, code: i32, words: &[
 }
 
 /// Gives a stopped node the peer address of the slot `to`, and returns its URL.
-fn move_node(cluster: &mut TestCluster, node: usize, to: usize) -> String {
+fn move_node(cluster: &mut Cluster, node: usize, to: usize) -> String {
     let url = cluster.peer_url(to);
     set(cluster, node, "--listen-peer-urls", &url);
     set(cluster, node, "--initial-advertise-peer-urls", &url);
@@ -87,8 +87,8 @@ fn move_node(cluster: &mut TestCluster, node: usize, to: usize) -> String {
 }
 
 /// Waits until all running nodes list `count` members, all of them started voters.
-pub async fn wait_for_voters(cluster: &mut TestCluster, count: usize) -> Vec<Member> {
-    let all_agree = async |cluster: &bench::process::Cluster| {
+pub async fn wait_for_voters(cluster: &mut Cluster, count: usize) -> Vec<Member> {
+    let all_agree = async |cluster: &testkit::process::Cluster| {
         let mut members = Vec::new();
         for node in cluster.running() {
             let own = cluster.status(node).await?.header.map_or(0, |header| header.member_id);
@@ -105,7 +105,7 @@ pub async fn wait_for_voters(cluster: &mut TestCluster, count: usize) -> Vec<Mem
     cluster.until("all members to vote", STEP_TIMEOUT, all_agree).await.expect("members join")
 }
 
-async fn finish(cluster: &mut TestCluster, load: Load) {
+async fn finish(cluster: &mut Cluster, load: Load) {
     load.wait_for_more_writes(100).await;
     let record = load.stop().await;
     cluster.verify(&record).await;
@@ -174,8 +174,8 @@ async fn one_member_moves_to_a_new_address_and_then_all() {
     let load = Load::start("moved", &cluster.endpoints(), 2);
     load.wait_for_writes(100).await;
     let ids = [cluster.id(0).await, cluster.id(1).await, cluster.id(2).await];
-    let has_urls = async |cluster: &mut TestCluster, urls: &[String]| {
-        let recorded = async |cluster: &bench::process::Cluster| {
+    let has_urls = async |cluster: &mut Cluster, urls: &[String]| {
+        let recorded = async |cluster: &testkit::process::Cluster| {
             let members = cluster.connection(0).members(CALL_TIMEOUT).await?;
             let is_at = |(id, url): (&u64, &String)| {
                 members.iter().any(|member| member.id == *id && member.peer_ur_ls == [url.as_str()])
@@ -291,10 +291,10 @@ async fn a_directory_that_would_serve_alone_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_leadership_moves_to_the_highest_priority_that_is_up() {
-    let mut cluster = TestCluster::unstarted(3, &TIMEOUTS, &[]);
+    let mut cluster = Cluster::unstarted(3, &TIMEOUTS, &[]);
     (0..3).for_each(|node| set(&mut cluster, node, "--leader-priority", &node.to_string()));
-    let leads = async |cluster: &mut TestCluster, node: usize| {
-        let is_leader = async |cluster: &bench::process::Cluster| {
+    let leads = async |cluster: &mut Cluster, node: usize| {
+        let is_leader = async |cluster: &testkit::process::Cluster| {
             let status = cluster.status(node).await?;
             Ok(status.header.filter(|header| header.member_id == status.leader).map(drop))
         };
@@ -313,7 +313,7 @@ async fn the_leadership_moves_to_the_highest_priority_that_is_up() {
 /// etcd's way to add a member: the others are too slow at first, and then cannot send it any data.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_added_member_waits_for_slow_peers_and_never_serves_its_empty_store() {
-    let mut cluster = TestCluster::start(1, &TIMEOUTS).await;
+    let mut cluster = Cluster::start(1, &TIMEOUTS).await;
     let load = Load::start("added", &cluster.endpoints(), 2);
     load.wait_for_writes(10).await;
     let record = load.stop().await;
@@ -345,7 +345,7 @@ async fn an_added_member_waits_for_slow_peers_and_never_serves_its_empty_store()
 /// directory and a new token.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_is_replaced_in_place() {
-    let mut cluster = TestCluster::start(3, &TIMEOUTS).await;
+    let mut cluster = Cluster::start(3, &TIMEOUTS).await;
     wait_for_voters(&mut cluster, 3).await;
     let old = cluster.cluster_id(0).await;
     for node in 0..3 {
@@ -361,7 +361,7 @@ async fn a_cluster_is_replaced_in_place() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_initial_member_that_is_told_to_join_helps_to_bootstrap() {
-    let mut cluster = TestCluster::unstarted(2, &TIMEOUTS, &[]);
+    let mut cluster = Cluster::unstarted(2, &TIMEOUTS, &[]);
     start(&mut cluster, &[0]);
     cluster.wait_for_log(0, &["not ready yet"]).await;
     set(&mut cluster, 1, "--initial-cluster-state", "existing");

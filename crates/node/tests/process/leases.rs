@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use bench::client::Connection;
 use proto::etcdserverpb::lease_client::LeaseClient;
 use proto::etcdserverpb::request_op::Request;
 use proto::etcdserverpb::watch_create_request::FilterType;
@@ -14,13 +13,14 @@ use proto::etcdserverpb::{
     WatchCreateRequest,
 };
 use proto::mvccpb::KeyValue;
+use testkit::client::Connection;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 use tonic::codegen::tokio_stream;
 use tonic::transport::{Channel, Endpoint};
 
-use super::harness::{CALL_TIMEOUT, STEP_TIMEOUT, TestCluster, Watches, connect, run_alone};
+use testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT, Watches, connect};
 
 /// The election timeout. A new leader adds it to the TTL of each lease.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -92,8 +92,7 @@ async fn a_hundred_thousand_leases_survive_five_leaders() {
 /// Keeps many leases alive across leader changes. Each round also grants one lease that is never
 /// renewed. Only those leases may expire, and they must expire on time.
 async fn replace_leaders(plan: &Plan) {
-    let _alone = run_alone();
-    let mut cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[]).await;
     cluster.wait_leader().await;
     let began = Instant::now();
     let mut clients = LeaseClients::start(&cluster.endpoints(), plan.kept, plan.ttl).await;
@@ -112,7 +111,7 @@ async fn replace_leaders(plan: &Plan) {
 }
 
 /// Grants a lease that is never renewed, replaces the leader, and waits for the lease to expire.
-async fn expire(cluster: &mut TestCluster, plan: &Plan, id: i64, loss: Option<Loss>) {
+async fn expire(cluster: &mut Cluster, plan: &Plan, id: i64, loss: Option<Loss>) {
     let leader = cluster.wait_leader().await;
     let other = cluster.others(leader)[0];
     let [old, endpoint] = [leader, other].map(|node| cluster.endpoints().swap_remove(node));

@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use bench::client::Connection;
 use bytes::Bytes;
 use proto::etcdserverpb::{PutRequest, RangeRequest};
 use sim::linearizability::{self, Action, Operation};
+use testkit::client::Connection;
 use tokio::task::JoinSet;
 
-use super::harness::{FULL_SUITE, Network, TestCluster};
+use testkit::process::{Cluster, FULL_SUITE, Network};
 
 /// How long the clients write and read.
 const TEST_LASTS: Duration = Duration::from_secs(if FULL_SUITE { 60 } else { 10 });
@@ -53,7 +53,7 @@ enum Done {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_history_with_kills_pauses_and_partitions_is_linearizable() {
-    let mut cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[]).await;
     let network = Network::between(&mut cluster).await;
     let (must_stop, next_value) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(1)));
     let began = Instant::now();
@@ -83,7 +83,7 @@ async fn a_history_with_kills_pauses_and_partitions_is_linearizable() {
 
 /// Injects one fault: a kill, a partition, a pause or a cut link, in turn. Every second time it
 /// hits the leader.
-async fn inject_fault(cluster: &mut TestCluster, network: &Network, number: usize) {
+async fn inject_fault(cluster: &mut Cluster, network: &Network, number: usize) {
     let leader = cluster.wait_leader().await;
     let node = if number.is_multiple_of(2) { leader } else { (leader + 1) % cluster.size() };
     match number % 4 {

@@ -1,13 +1,13 @@
 //! Test of the log lines for operators.
 
-use super::harness::{CALL_TIMEOUT, TestCluster};
+use testkit::process::{CALL_TIMEOUT, Cluster};
 
 /// A leader that steps down must log the reason: a transfer, a lost quorum or a higher term. All
 /// log lines must name members by the ids that `member list` shows, because other commands need
 /// these ids.
 #[tokio::test(flavor = "multi_thread")]
 async fn leaders_log_why_they_step_down_and_logs_use_the_ids_of_member_list() {
-    let mut cluster = TestCluster::start(3, &["--log-level", "debug"]).await;
+    let mut cluster = Cluster::start(3, &["--log-level", "debug"]).await;
     let first = cluster.wait_leader().await;
     let [next, last] = cluster.others(first)[..] else { panic!("three members have two others") };
 

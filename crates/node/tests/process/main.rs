@@ -16,14 +16,6 @@
 //! process
 //! ```
 
-#![cfg_attr(
-    not(feature = "rocksdb"),
-    allow(dead_code, unused_imports, reason = "only the full suite uses every helper")
-)]
-
-mod harness;
-
-// The quick suite. A few tests in these modules are marked as part of the full suite.
 mod auth;
 mod basics;
 mod compaction;
@@ -42,68 +34,9 @@ mod monitor;
 mod monitoring;
 mod offline;
 mod partitions;
+mod planted_bugs;
 mod readiness;
 mod revision_bump;
 mod traces;
 mod versions;
 mod watches;
-
-// Full suite: these need RocksDB, or a build without planted bugs.
-#[cfg(feature = "rocksdb")]
-mod catch_up;
-#[cfg(feature = "rocksdb")]
-mod corruption;
-#[cfg(feature = "rocksdb")]
-mod installations;
-#[cfg(feature = "rocksdb")]
-mod planted_bugs;
-
-// Full suite: these need namespaces, and most of them RocksDB.
-#[cfg(feature = "rocksdb")]
-mod disks;
-
-// Full suite: these need etcd, curl or openssl.
-#[cfg(feature = "rocksdb")]
-mod adoption;
-#[cfg(feature = "rocksdb")]
-mod backups;
-#[cfg(feature = "rocksdb")]
-mod configurations;
-#[cfg(feature = "rocksdb")]
-mod etcdctl;
-#[cfg(feature = "rocksdb")]
-mod gateway;
-#[cfg(feature = "rocksdb")]
-mod metrics;
-#[cfg(feature = "rocksdb")]
-mod pages;
-#[cfg(feature = "rocksdb")]
-mod requests;
-#[cfg(feature = "rocksdb")]
-mod tls;
-#[cfg(feature = "rocksdb")]
-mod upgrades;
-
-// Full suite: these are slow, or measure an optimized build.
-#[cfg(feature = "rocksdb")]
-mod broken_streams;
-#[cfg(feature = "rocksdb")]
-mod clocks;
-#[cfg(feature = "rocksdb")]
-mod efficiency;
-#[cfg(feature = "rocksdb")]
-mod expensive_requests;
-#[cfg(feature = "rocksdb")]
-mod idle;
-#[cfg(feature = "rocksdb")]
-mod invalid_input;
-#[cfg(feature = "rocksdb")]
-mod many_watches;
-#[cfg(feature = "rocksdb")]
-mod neighbours;
-#[cfg(feature = "rocksdb")]
-mod networks;
-#[cfg(feature = "rocksdb")]
-mod overload;
-#[cfg(feature = "rocksdb")]
-mod performance;

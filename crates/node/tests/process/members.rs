@@ -3,14 +3,14 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use bench::process::ProcessError;
 use proto::etcdserverpb::RangeRequest;
 use raft_core::{Incarnation, NodeId};
 use raft_net::grpc::{Options, check_lost_data_directory};
 use raft_net::{Identity, Lineage, PeerAddress};
+use testkit::process::ProcessError;
 use tonic::{Code, Status};
 
-use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster, run_alone};
+use testkit::process::{CALL_TIMEOUT, Cluster, Load, STEP_TIMEOUT};
 
 /// The longest time without an acknowledged write while members change.
 const LONGEST_GAP: Duration = Duration::from_millis(500);
@@ -19,8 +19,7 @@ const LONGEST_GAP: Duration = Duration::from_millis(500);
 /// new member starts as a learner, and the leader is removed, too.
 #[tokio::test(flavor = "multi_thread")]
 async fn all_members_are_replaced_under_load() {
-    let _alone = run_alone();
-    let mut cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[]).await;
     let mut members = vec![0, 1, 2];
     let load = Load::start("replaced", &cluster.endpoints(), 8);
     load.wait_for_writes(2_000).await;
@@ -57,7 +56,7 @@ async fn all_members_are_replaced_under_load() {
 /// every later start, and must not disturb the others.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_removed_member_stops_now_and_after_each_start() {
-    let mut cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[]).await;
     let leader = cluster.wait_leader().await;
     let [running, stopped] = cluster.others(leader)[..] else {
         panic!("three members have two others")
@@ -88,7 +87,7 @@ async fn a_removed_member_stops_now_and_after_each_start() {
 /// adds a new member with the same address.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_directory_is_replaced_by_another_member() {
-    let mut cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[]).await;
     let load = Load::start("lost", &cluster.endpoints(), 4);
     load.wait_for_writes(1_000).await;
     let record = load.stop().await;
@@ -129,14 +128,14 @@ async fn a_lost_directory_is_replaced_by_another_member() {
 /// added.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_last_member_makes_a_new_cluster() {
-    let mut cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[]).await;
     let load = Load::start("last", &cluster.endpoints(), 4);
     load.wait_for_writes(1_000).await;
     let record = load.stop().await;
     let last = cluster.wait_leader().await;
     let [lost, stopped] = cluster.others(last)[..] else { panic!("three members have two others") };
     let ids = (cluster.cluster_id(last).await, cluster.id(last).await);
-    let log = |cluster: &mut TestCluster| {
+    let log = |cluster: &mut Cluster| {
         fs::read_to_string(&cluster.process(last).spec().log).expect("read node log")
     };
 
@@ -180,7 +179,7 @@ async fn the_last_member_makes_a_new_cluster() {
 
 /// Waits until member `by` knows the storage id of the data directory of `node`. The leader
 /// records it after the first contact.
-async fn wait_until_recorded(cluster: &mut TestCluster, node: usize, by: usize) {
+async fn wait_until_recorded(cluster: &mut Cluster, node: usize, by: usize) {
     let header =
         cluster.status(node).await.expect("get node status").header.expect("response header");
     let identity = Identity {
@@ -208,7 +207,7 @@ async fn wait_until_recorded(cluster: &mut TestCluster, node: usize, by: usize) 
 }
 
 /// Adds a member, waits until it is a voter and ready, and then moves clients onto it.
-async fn grow(cluster: &mut TestCluster, load: &Load, members: &mut Vec<usize>, is_learner: bool) {
+async fn grow(cluster: &mut Cluster, load: &Load, members: &mut Vec<usize>, is_learner: bool) {
     let node = cluster.join(members);
     let via = members[0];
     let url = cluster.peer_url(node);
@@ -249,7 +248,7 @@ async fn grow(cluster: &mut TestCluster, load: &Load, members: &mut Vec<usize>, 
 }
 
 /// Moves clients off a member, removes it, and waits until it stops.
-async fn shrink(cluster: &mut TestCluster, load: &Load, members: &mut Vec<usize>, node: usize) {
+async fn shrink(cluster: &mut Cluster, load: &Load, members: &mut Vec<usize>, node: usize) {
     let id = cluster.id(node).await;
     members.retain(|member| *member != node);
     load.move_to(&endpoints(cluster, members)).await;
@@ -260,12 +259,12 @@ async fn shrink(cluster: &mut TestCluster, load: &Load, members: &mut Vec<usize>
     load.wait_for_more_writes(500).await;
 }
 
-fn endpoints(cluster: &TestCluster, members: &[usize]) -> Vec<String> {
+fn endpoints(cluster: &Cluster, members: &[usize]) -> Vec<String> {
     let all = cluster.endpoints();
     members.iter().map(|member| all[*member].clone()).collect()
 }
 
-impl TestCluster {
+impl Cluster {
     /// Adds a member through node `via`. Retries while the cluster reports that it is unhealthy: a
     /// member that has just started may not be connected yet.
     async fn add(&mut self, via: usize, url: &str, is_learner: bool) -> u64 {
@@ -276,7 +275,7 @@ impl TestCluster {
         expect_success(added.await)
     }
 
-    /// Removes a member through node `via`, retrying like [`TestCluster::add`].
+    /// Removes a member through node `via`, retrying like [`Cluster::add`].
     async fn remove(&mut self, via: usize, id: u64) {
         let mut connection = self.connection(via);
         let removed = self.until("a member is removed", STEP_TIMEOUT, async |_| {

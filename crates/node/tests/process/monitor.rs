@@ -1,14 +1,14 @@
 //! Tests that any member reports the status of all members, even while one is down.
 
-use bench::client::Connection;
 use proto::balsa::monitor::v1::member_status::Role;
 use proto::balsa::monitor::v1::monitor_client::MonitorClient;
 use proto::balsa::monitor::v1::{
     MembersRequest, MembersResponse, PrefixesRequest, PrefixesResponse,
 };
 use proto::etcdserverpb::PutRequest;
+use testkit::client::Connection;
 
-use super::harness::{CALL_TIMEOUT, STEP_TIMEOUT, TestCluster};
+use testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT};
 
 async fn members(endpoint: &str) -> MembersResponse {
     let client = MonitorClient::connect(format!("http://{endpoint}")).await;
@@ -29,7 +29,7 @@ async fn put(endpoint: &str, key: String) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_member_describes_all_also_while_one_is_down() {
-    let mut cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[]).await;
     let leader = cluster.wait_leader().await;
     let endpoints = cluster.endpoints().to_vec();
     for number in 0..10 {

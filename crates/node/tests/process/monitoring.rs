@@ -7,11 +7,11 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use bench::client::http_get;
 use proto::etcdserverpb::RangeRequest;
+use testkit::client::http_get;
 use tonic::Status;
 
-use super::harness::{CALL_TIMEOUT, Load, STEP_TIMEOUT, TestCluster, run_alone};
+use testkit::process::{CALL_TIMEOUT, Cluster, Load, STEP_TIMEOUT};
 
 /// Metrics that the dashboard needs and no alert uses.
 const DASHBOARD: [&str; 13] = [
@@ -112,8 +112,7 @@ const ALERTS: [Alert; 12] = [
 #[tokio::test(flavor = "multi_thread")]
 async fn no_alert_of_etcds_mixin_fires_on_a_healthy_cluster() {
     // Some alerts are about latency.
-    let _alone = run_alone();
-    let mut cluster = TestCluster::start(3, &["--metrics", "extensive"]).await;
+    let mut cluster = Cluster::start(3, &["--metrics", "extensive"]).await;
     cluster.wait_leader().await;
     let load = Load::start("watched", &cluster.endpoints(), 3);
     load.wait_for_writes(100).await;
@@ -138,7 +137,7 @@ async fn no_alert_of_etcds_mixin_fires_on_a_healthy_cluster() {
 }
 
 /// Reads the metrics of each node before and after some writes, reads and measured round trips.
-async fn measure(cluster: &mut TestCluster, load: &Load) -> Vec<Window> {
+async fn measure(cluster: &mut Cluster, load: &Load) -> Vec<Window> {
     let began = Instant::now();
     let mut windows = Vec::new();
     for node in 0..3 {
@@ -165,7 +164,7 @@ async fn measure(cluster: &mut TestCluster, load: &Load) -> Vec<Window> {
     windows
 }
 
-async fn scrape(cluster: &TestCluster, node: usize) -> Samples {
+async fn scrape(cluster: &Cluster, node: usize) -> Samples {
     let page = http_get(&cluster.endpoints()[node], "/metrics", CALL_TIMEOUT).await;
     samples(&page.expect("fetch metrics"))
 }

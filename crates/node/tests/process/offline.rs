@@ -12,9 +12,8 @@ use raft_replica::offline::StoppedMember;
 use raft_storage::LogWrite;
 use serde_json::{Value, json};
 
-use super::harness::{
-    CALL_TIMEOUT, FULL_SUITE, Load, STEP_TIMEOUT, TestCluster, balsa, namespaces,
-};
+use testkit::binaries::balsa;
+use testkit::process::{CALL_TIMEOUT, Cluster, FULL_SUITE, Load, STEP_TIMEOUT, namespaces};
 
 const GUIDE: &str = include_str!("../../../../docs/operations/lost-quorum.md");
 /// Prints what would show any change in the first member's directory, even a new hard link.
@@ -23,7 +22,7 @@ const FINGERPRINT: &str =
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_member_is_read_without_a_change() {
-    let mut cluster = TestCluster::start(1, &["--snapshot-count=100"]).await;
+    let mut cluster = Cluster::start(1, &["--snapshot-count=100"]).await;
     let home = cluster.directory().to_owned();
     // A backup records its index, so the member's own entries must come first: that of its term,
     // its name and its storage id.
@@ -106,7 +105,7 @@ async fn another_application_is_not_exported_as_an_empty_store() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_guide_finds_the_survivor_that_has_all_writes() {
-    let mut cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[]).await;
     let leader = cluster.wait_leader().await;
     let followers = cluster.others(leader);
     cluster.kill_node(followers[1]);
@@ -127,7 +126,7 @@ async fn the_guide_finds_the_survivor_that_has_all_writes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_guide_recovers_a_cluster_that_an_entry_keeps_from_starting() {
     const SECTION: &str = "An entry that no member can apply";
-    let mut cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[]).await;
     let home = cluster.directory().to_owned();
     let load = Load::start("before", &cluster.endpoints(), 4);
     load.wait_for_writes(200).await;
@@ -137,7 +136,7 @@ async fn the_guide_recovers_a_cluster_that_an_entry_keeps_from_starting() {
 
     let index = commit_unknown_command(&cluster);
     let before = index.prev();
-    cluster.start().expect("start the members");
+    cluster.spawn().expect("start the members");
     for node in 0..3 {
         assert!(!cluster.process(node).wait(STEP_TIMEOUT).expect("the member exits").success());
         let log = cluster.log(node);
@@ -168,7 +167,7 @@ async fn the_guide_recovers_a_cluster_that_an_entry_keeps_from_starting() {
 
 /// Writes a committed command of an unknown format into all stopped members' logs, and returns its
 /// index.
-fn commit_unknown_command(cluster: &TestCluster) -> Index {
+fn commit_unknown_command(cluster: &Cluster) -> Index {
     let data_dirs = ["n1", "n2", "n3"].map(|name| cluster.directory().join(name));
     let mut logs = data_dirs.map(|data_dir| {
         let member = StoppedMember::open(&data_dir).expect("read the directory");
@@ -194,7 +193,7 @@ fn commit_unknown_command(cluster: &TestCluster) -> Index {
 }
 
 /// Follows the guide's section of this name.
-fn choose_survivor(cluster: &TestCluster, nodes: &[usize]) -> usize {
+fn choose_survivor(cluster: &Cluster, nodes: &[usize]) -> usize {
     let last_entry = |node: &usize| {
         let [inspect] = commands(cluster, "Choose the survivor", *node);
         let shown = succeed(cluster.directory(), &inspect);
@@ -207,7 +206,7 @@ fn choose_survivor(cluster: &TestCluster, nodes: &[usize]) -> usize {
 }
 
 /// All scripts in a section of the guide, with a member's name, directory and peers.
-fn commands<const N: usize>(cluster: &TestCluster, heading: &str, node: usize) -> [String; N] {
+fn commands<const N: usize>(cluster: &Cluster, heading: &str, node: usize) -> [String; N] {
     let section = GUIDE.split("\n## ").find(|section| section.starts_with(heading));
     let name = format!("n{}", node + 1);
     let mut text = section
@@ -221,7 +220,7 @@ fn commands<const N: usize>(cluster: &TestCluster, heading: &str, node: usize) -
     scripts.map(str::to_owned).collect::<Vec<_>>().try_into().expect("the test runs every script")
 }
 
-async fn put_keys(cluster: &TestCluster, numbers: std::ops::Range<u32>) {
+async fn put_keys(cluster: &Cluster, numbers: std::ops::Range<u32>) {
     let mut connection = cluster.connection(0);
     for number in numbers {
         let key = format!("key {number}").into();
@@ -231,7 +230,7 @@ async fn put_keys(cluster: &TestCluster, numbers: std::ops::Range<u32>) {
 }
 
 /// Takes a backup of the idle first member, and returns its last index.
-async fn save_backup(cluster: &TestCluster, file: &str) -> u64 {
+async fn save_backup(cluster: &Cluster, file: &str) -> u64 {
     let kvctl = testkit::binaries::kvctl();
     let save = ["--endpoints", &cluster.endpoints()[0], "snapshot", "save", file];
     output(cluster.directory(), Command::new(kvctl).args(save)).expect("save a backup");

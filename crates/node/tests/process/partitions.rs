@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use proto::etcdserverpb::{PutRequest, RangeRequest};
 use tonic::Code;
 
-use super::harness::{Load, Network, STEP_TIMEOUT, TestCluster, run_alone};
+use testkit::process::{Cluster, Load, Network, STEP_TIMEOUT};
 
 /// The maximum time until a node rejects a request that it cannot serve: etcd's request timeout
 /// plus an election timeout.
@@ -20,8 +20,7 @@ const MAX_CONVERGENCE_TIME: Duration = Duration::from_secs(5);
 #[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_minority_serves_only_serializable_reads() {
-    let _alone = run_alone();
-    let mut cluster = TestCluster::start(5, &[]).await;
+    let mut cluster = Cluster::start(5, &[]).await;
     let network = Network::between(&mut cluster).await;
     let leader = cluster.wait_leader().await;
     let minority = [leader, cluster.others(leader)[0]];
@@ -73,7 +72,7 @@ async fn a_minority_serves_only_serializable_reads() {
 /// leader. Writes must succeed again each time, and no write may be lost.
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_continue_with_links_cut_in_one_direction() {
-    let mut cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[]).await;
     let network = Network::between(&mut cluster).await;
     let load =
         Load::start_with_timeout("one way", &cluster.endpoints(), 8, Duration::from_millis(300));

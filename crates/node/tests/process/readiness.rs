@@ -4,24 +4,23 @@
 use std::pin::pin;
 use std::process::Command;
 
-use bench::client::{Connection, http_get};
 use proto::etcdserverpb::watch_client::WatchClient;
 use proto::etcdserverpb::watch_request::RequestUnion;
 use proto::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
+use testkit::client::{Connection, http_get};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::harness::{
-    CALL_TIMEOUT, Crash, Load, Network, STEP_TIMEOUT, TestCluster, connect, etcd_tools,
-};
+use testkit::etcd::tools as etcd_tools;
+use testkit::process::{CALL_TIMEOUT, Cluster, Crash, Load, Network, STEP_TIMEOUT, connect};
 
 /// What an HTTP/2 client sends first: the magic bytes, and an empty SETTINGS frame.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn revisions_do_not_go_back_after_a_power_loss_or_a_kill() {
-    let mut cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[]).await;
     let endpoint = cluster.endpoints().swap_remove(0);
 
     for (name, crash) in [("power", cluster.power_loss_from_now(0)), ("kill", Crash::Kill)] {
@@ -41,7 +40,7 @@ async fn revisions_do_not_go_back_after_a_power_loss_or_a_kill() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_returns_behind_a_partition_attracts_no_calls() {
-    let mut cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[]).await;
     let network = Network::between(&mut cluster).await;
     let follower = (cluster.wait_leader().await + 1) % 3;
     let endpoints = cluster.endpoints();
@@ -72,7 +71,7 @@ async fn a_member_that_returns_behind_a_partition_attracts_no_calls() {
 #[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_probe_over_tls_gets_http_1_until_the_member_is_ready() {
-    let mut cluster = TestCluster::unstarted(2, &[], &[]);
+    let mut cluster = Cluster::unstarted(2, &[], &[]);
     cluster.use_mutual_tls();
     let mut curl = Command::new("curl");
     curl.current_dir(cluster.directory())

@@ -4,7 +4,7 @@ use std::fs;
 
 use proto::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest};
 
-use super::harness::{CALL_TIMEOUT, STEP_TIMEOUT, TestCluster, Watches, connect};
+use testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT, Watches, connect};
 
 const QUICK: [&str; 2] = ["--heartbeat-interval=20", "--election-timeout=200"];
 const FORCE: [(&str, &str); 3] = [
@@ -16,7 +16,7 @@ const BUMP: i64 = 1_000_000_000;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_revision_is_bumped_once_and_on_members_that_join_later() {
-    let mut cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[]).await;
     let revision = put(&cluster).await;
 
     // A forced start that is rejected leaves no bump behind.
@@ -62,7 +62,7 @@ async fn the_revision_is_bumped_once_and_on_members_that_join_later() {
 /// Each case is the state that a crash leaves after one step of the bump.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_bump_is_completed_exactly_once() {
-    let mut cluster = TestCluster::start(1, &QUICK).await;
+    let mut cluster = Cluster::start(1, &QUICK).await;
     let data_dir = cluster.directory().join("n1");
     for is_forced in [true, false] {
         for (step, expected) in [("by", BUMP), ("to", BUMP), ("applied", 0)] {
@@ -83,14 +83,14 @@ async fn an_interrupted_bump_is_completed_exactly_once() {
     }
 }
 
-fn set_forced(cluster: &mut TestCluster, is_forced: bool) {
+fn set_forced(cluster: &mut Cluster, is_forced: bool) {
     let variables = FORCE.iter().filter(|_| is_forced);
     cluster.process(0).spec_mut().env =
         variables.map(|(name, value)| (name.into(), value.into())).collect();
 }
 
 /// Writes a key, and returns the revision.
-async fn put(cluster: &TestCluster) -> i64 {
+async fn put(cluster: &Cluster) -> i64 {
     let put = PutRequest { key: "a".into(), ..Default::default() };
     let response = cluster.connection(0).put(put, CALL_TIMEOUT).await.expect("put");
     response.header.expect("response header").revision

@@ -27,7 +27,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
-use super::harness::{Link, Load, Network, STEP_TIMEOUT, TestCluster, connect, run_alone};
+use testkit::process::{Cluster, Link, Load, Network, STEP_TIMEOUT, connect};
 
 /// The client's span, which must be the parent of the node's span.
 const CLIENT_SPAN: u64 = 0xc1;
@@ -36,8 +36,7 @@ const PUT: &str = "etcdserverpb.KV/Put";
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_is_one_trace_over_three_members() {
     let collector = Collector::start(free_address());
-    let mut cluster =
-        TestCluster::start(3, &collector.flags().each_ref().map(String::as_str)).await;
+    let mut cluster = Cluster::start(3, &collector.flags().each_ref().map(String::as_str)).await;
     let leader = cluster.wait_leader().await;
     let name = |node: usize| format!("n{}", node + 1);
     for (trace, node) in [(1, leader), (2, cluster.others(leader)[0])] {
@@ -87,10 +86,8 @@ async fn a_write_is_one_trace_over_three_members() {
 #[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread")]
 async fn the_steps_of_a_write_cover_the_latency_of_its_client() {
-    let _alone = run_alone();
     let collector = Collector::start(free_address());
-    let mut cluster =
-        TestCluster::start(3, &collector.flags().each_ref().map(String::as_str)).await;
+    let mut cluster = Cluster::start(3, &collector.flags().each_ref().map(String::as_str)).await;
     let leader = cluster.wait_leader().await;
     let direct = median_coverage(&cluster, leader, &collector, 100).await;
     println!("at the leader, without a network: {direct}");
@@ -119,7 +116,7 @@ async fn a_missing_collector_fails_no_write() {
     let more = ["--distributed-tracing-sampling-rate=1000000", "--otlp-metrics-interval=1s"];
     let push = format!("--otlp-metrics-address={address}");
     let flags = [&flags[0], &flags[1], more[0], more[1], &push];
-    let mut cluster = TestCluster::start(1, &flags).await;
+    let mut cluster = Cluster::start(1, &flags).await;
     let load = Load::start("traces", &cluster.endpoints(), 8);
     // More spans than the queue holds.
     load.wait_for_writes(5_000).await;
@@ -152,7 +149,7 @@ async fn an_export_whose_response_never_ends_times_out() {
     let _server = AbortOnDropHandle::new(tokio::spawn(server.serve(address)));
     let (flags, push) =
         (Collector::flags_for(address), format!("--otlp-metrics-address={address}"));
-    let mut cluster = TestCluster::start(1, &[&flags[0], &flags[1], &push]).await;
+    let mut cluster = Cluster::start(1, &[&flags[0], &flags[1], &push]).await;
     let mut client = KvClient::new(connect(&cluster.endpoints()[0]).await);
     client.put(traced(put(), 1, true)).await.expect("put");
     cluster.wait_for_log(0, &["traces are lost", "timed out"]).await;
@@ -163,7 +160,7 @@ async fn an_export_whose_response_never_ends_times_out() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_trace_of_a_lock_has_the_steps_of_its_write() {
     let collector = Collector::start(free_address());
-    let cluster = TestCluster::start(1, &collector.flags().each_ref().map(String::as_str)).await;
+    let cluster = Cluster::start(1, &collector.flags().each_ref().map(String::as_str)).await;
     let mut client = LockClient::new(connect(&cluster.endpoints()[0]).await);
     let lock = LockRequest { name: "lock".into(), lease: 0 };
     client.lock(traced(lock, 1, true)).await.expect("acquire lock");
@@ -188,7 +185,7 @@ impl std::fmt::Display for Coverage {
 }
 
 async fn median_coverage(
-    cluster: &TestCluster,
+    cluster: &Cluster,
     node: usize,
     collector: &Collector,
     first_trace: u128,
@@ -245,7 +242,7 @@ fn now() -> u64 {
 }
 
 fn free_address() -> SocketAddr {
-    (bench::process::loopback(), 4317).into()
+    (testkit::process::loopback(), 4317).into()
 }
 
 #[derive(Clone, Debug)]

@@ -14,7 +14,7 @@ use tonic::codegen::tokio_stream::{Iter, iter};
 use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::harness::{Load, STEP_TIMEOUT, TestCluster};
+use testkit::process::{Cluster, Load, STEP_TIMEOUT};
 
 /// The protocol version of the upgraded member.
 const OTHER_VERSION: u32 = 99;
@@ -26,7 +26,7 @@ const REJECTIONS: usize = 6;
 /// With the right version, the member must work again.
 #[tokio::test(flavor = "multi_thread")]
 async fn another_protocol_version_is_rejected_by_both_sides() {
-    let mut cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[]).await;
     let leader = cluster.wait_leader().await;
     let [upgraded, other] = cluster.others(leader)[..] else {
         panic!("three nodes have two others")

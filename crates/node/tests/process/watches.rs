@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use bench::process::loopback;
 use bytes::Bytes;
 use proto::etcdserverpb::lease_client::LeaseClient;
 use proto::etcdserverpb::{
@@ -16,14 +15,17 @@ use proto::etcdserverpb::{
     watch_request::RequestUnion,
 };
 use testkit::Random;
+use testkit::process::loopback;
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::codegen::tokio_stream::once;
 use tonic::transport::Channel;
 
-use super::harness::{
-    FIRST_REVISION, Load, STEP_TIMEOUT, SingleNode, TestCluster, Watches, WatchingClient, balsa,
-    connect, etcd_tools, memory, run_alone,
+use testkit::binaries::balsa;
+use testkit::etcd::tools as etcd_tools;
+use testkit::process::{
+    Cluster, FIRST_REVISION, Load, STEP_TIMEOUT, SingleNode, Watches, WatchingClient, connect,
+    memory,
 };
 
 /// Random writes, compactions, leases and watches get the same responses and events from both
@@ -311,7 +313,7 @@ async fn reads_and_watches_continue_without_a_gap_after_100_kills() {
 }
 
 async fn kill_members(kills: usize) {
-    let mut cluster = TestCluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[]).await;
     cluster.wait_leader().await;
     let load = Load::start("watched", &cluster.endpoints(), 8);
     let mut client = WatchingClient::new(cluster.endpoints(), FIRST_REVISION);
@@ -335,7 +337,7 @@ async fn kill_members(kills: usize) {
 
 /// Reads the first keys from a member, kills it, and reads the rest from another member at the same
 /// revision. Returns that revision and the number of keys.
-async fn read_all_and_kill(cluster: &mut TestCluster, member: usize) -> (i64, i64) {
+async fn read_all_and_kill(cluster: &mut Cluster, member: usize) -> (i64, i64) {
     let all =
         RangeRequest { key: "\0".into(), range_end: "\0".into(), limit: 100, ..Default::default() };
     let first = cluster.connection(member).range(all.clone(), STEP_TIMEOUT).await;
@@ -359,9 +361,8 @@ async fn read_all_and_kill(cluster: &mut TestCluster, member: usize) -> (i64, i6
 #[cfg(feature = "rocksdb")]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_does_not_read_costs_little_memory() {
-    let _alone = run_alone();
     const WRITES: i64 = 300;
-    let mut cluster = TestCluster::start(1, &[]).await;
+    let mut cluster = Cluster::start(1, &[]).await;
     let endpoint = cluster.endpoints()[0].clone();
     let mut kv = KvClient::new(connect(&endpoint).await);
     let value = Bytes::from(vec![7; 1 << 20]);

@@ -229,15 +229,16 @@ const RULES: &[Rule] = &[
             "balsa-raft-net",
             "balsa-raft-replica",
             "balsa-raft-storage",
+            "balsa-testkit",
         ],
         others: WITHOUT_BUILD_TOOLS,
     },
-    // Every crate's tests may use the test kit, so its core must cost nothing to compile.
+    // Every crate's tests may use the test kit, so its core must cost little to compile.
     Rule {
         package: "balsa-testkit",
         features: NO_DEFAULT_FEATURES,
-        ours: &[],
-        others: Others::Only(&[]),
+        ours: &["balsa-raft-core"],
+        others: Others::Only(&["bytes"]),
     },
     // The command-line client knows the protocol of the nodes, and shares their TLS (ADR 19).
     Rule {

@@ -1,4 +1,4 @@
-//! Tests of rules for the source: forbidden words, and a report of long files.
+//! Tests that the source has no forbidden words.
 
 use testkit::repository::{self, Source};
 
@@ -85,21 +85,6 @@ const BANS: &[Ban] = &[
         why: "unfinished or unsafe code is not allowed",
     },
 ];
-
-/// Long files are not forbidden. Developers should check whether they have more than one topic.
-#[test]
-fn report_the_longest_files() {
-    let mut lengths: Vec<(usize, String)> = repository::rust()
-        .into_iter()
-        .filter(|source| !source.path.contains("/tests/generated/"))
-        .map(|source| (source.text.lines().count(), source.path))
-        .collect();
-    lengths.sort_unstable_by(|one, other| other.cmp(one));
-    println!("the longest files, in lines:");
-    for (lines, path) in lengths.iter().take(10) {
-        println!("  {lines:5} {path}");
-    }
-}
 
 #[test]
 fn banned_words_do_not_occur() {

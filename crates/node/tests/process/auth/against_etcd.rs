@@ -7,7 +7,8 @@ use serde_json::Value;
 
 use super::{Caller, HS256, METHODS, USERS, lines, start_with_users, unstarted};
 use crate::backups;
-use crate::harness::{balsa, etcd_tools};
+use testkit::binaries::balsa;
+use testkit::etcd::tools as etcd_tools;
 
 /// The initial data for each caller. Lease 1 holds one of `ann`'s keys, and lease 2 another key.
 const DATA: &str = "
@@ -156,7 +157,7 @@ async fn users_move_from_etcd_to_balsa_and_back() {
         backups::succeed(cluster.directory(), &script);
         backups::stop(&mut cluster);
         backups::use_dirs(&mut cluster, &program, user);
-        cluster.start().expect("start process");
+        cluster.spawn().expect("start process");
         cluster.wait_for_log_lines(0, &["serving client traffic"], starts).await;
         let anonymous = Caller::at(&cluster, 0).await;
         anonymous.is_rejected("Range {key: app/1}", "user name is empty").await;

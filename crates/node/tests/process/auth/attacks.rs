@@ -11,7 +11,9 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
 use super::{Caller, HS256, METHODS, SECRET, USERS, next, start_with_users, unstarted};
-use crate::harness::{Network, STEP_TIMEOUT, balsa, etcd_tools};
+use testkit::binaries::balsa;
+use testkit::etcd::tools as etcd_tools;
+use testkit::process::{Network, STEP_TIMEOUT};
 
 const READ: &str = "Range {key: app/k}";
 const DENIED: &str = "permission denied";

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 use super::{Caller, start_with_users, unstarted};
-use crate::harness::{TestCluster, balsa, etcd_tools, run_alone};
+use testkit::binaries::balsa;
+use testkit::etcd::tools as etcd_tools;
+use testkit::process::Cluster;
 
 /// Sends 100 concurrent copies of a request.
 fn flood(caller: &Caller, line: &'static str) -> JoinSet<bool> {
@@ -34,7 +36,6 @@ async fn wrong_passwords_are_slowed_down_counted_and_logged() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes a minute, and needs an idle machine; run by `make test-long`"]
 async fn a_hundred_logins_at_once_hardly_delay_reads_and_writes() {
-    let _alone = run_alone();
     for program in [etcd_tools().join("etcd"), balsa()] {
         let mut cluster = unstarted(&program, 1, "--bcrypt-cost=10");
         let anonymous = start_with_users(&mut cluster).await;
@@ -73,7 +74,7 @@ async fn a_hundred_logins_at_once_hardly_delay_reads_and_writes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn canceled_logins_do_not_count_as_wrong_passwords() {
-    let mut cluster = TestCluster::unstarted(1, &["--bcrypt-cost=10"], &[]);
+    let mut cluster = Cluster::unstarted(1, &["--bcrypt-cost=10"], &[]);
     let anonymous = start_with_users(&mut cluster).await;
     for _ in 0..20 {
         let login = anonymous.call("Authenticate {name: root, password: pw}");

@@ -20,8 +20,8 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::Channel;
 use tonic::{Request, Status, Streaming};
 
-use super::harness::methods::{METHODS, parse_request, path_of};
-use super::harness::{STEP_TIMEOUT, TestCluster, connect};
+use testkit::process::methods::{METHODS, parse_request, path_of};
+use testkit::process::{Cluster, STEP_TIMEOUT, connect};
 
 /// `ann` has some permissions, and `nobody` has none. All passwords are `pw`.
 const USERS: &str = "
@@ -41,15 +41,15 @@ const HS256: &str = "--auth-token=jwt,sign-method=HS256,priv-key=@/secret";
 const SECRET: &[u8] = b"a secret of more than thirty-two bytes";
 
 /// A cluster with cheap logins. In the flags, `@` stands for the cluster's directory.
-fn unstarted(program: &Path, nodes: usize, flags: &str) -> TestCluster {
-    let mut cluster = TestCluster::unstarted_on(program, nodes, &["--bcrypt-cost=4"], &[]);
+fn unstarted(program: &Path, nodes: usize, flags: &str) -> Cluster {
+    let mut cluster = Cluster::unstarted_on(program, nodes, &["--bcrypt-cost=4"], &[]);
     std::fs::write(cluster.directory().join("secret"), SECRET).expect("write file");
     (0..nodes).for_each(|node| cluster.add_flags(node, flags));
     cluster
 }
 
 /// Starts a cluster and adds [`USERS`]. Returns an anonymous caller at the first node.
-async fn start_with_users(cluster: &mut TestCluster) -> Caller {
+async fn start_with_users(cluster: &mut Cluster) -> Caller {
     cluster.start_all().await;
     let anonymous = Caller::at(cluster, 0).await;
     anonymous.run(USERS).await;
@@ -68,7 +68,7 @@ struct Caller {
 }
 
 impl Caller {
-    async fn at(cluster: &TestCluster, node: usize) -> Caller {
+    async fn at(cluster: &Cluster, node: usize) -> Caller {
         Caller { channel: connect(&cluster.endpoints()[node]).await, token: None }
     }
 

@@ -8,7 +8,8 @@ use raft_net::socket::Socket;
 use tokio::net::{TcpListener, TcpStream};
 
 use super::{Caller, HS256, USERS, start_with_users, unstarted};
-use crate::harness::{Crash, TestCluster, balsa, connect};
+use testkit::binaries::balsa;
+use testkit::process::{Cluster, Crash, connect};
 
 const READ: &str = "Range {key: app/k, serializable: true}";
 
@@ -81,17 +82,17 @@ async fn revoke_and_crash(flags: &str, token_error: &str) {
 
 /// Begins the calls while the first node is alone, and completes them once the others run.
 async fn assert_served_with_quorum(
-    cluster: &mut TestCluster,
+    cluster: &mut Cluster,
     calls: impl IntoIterator<Item: Future<Output = ()>>,
 ) {
     let mut calls = pin!(join_all(calls));
     cluster.assert_withheld(0, &mut calls).await;
-    cluster.start().expect("start the other nodes");
+    cluster.spawn().expect("start the other nodes");
     calls.await;
 }
 
 /// A caller at the first node, through a tunnel that presents this user's certificate.
-async fn with_certificate(cluster: &TestCluster, user: &str) -> Caller {
+async fn with_certificate(cluster: &Cluster, user: &str) -> Caller {
     let file = cluster.directory().join(user);
     let ca = cluster.directory().join("ca.pem");
     let config = TlsConfig::mutual(file.with_extension("pem"), file.with_extension("key"), ca);

@@ -14,8 +14,9 @@ use std::time::{Duration, Instant};
 use proto::etcdserverpb::PutRequest;
 use tempfile::TempDir;
 
-use super::harness::{CALL_TIMEOUT, Load, Record, TestCluster, library, run_alone};
 use journal::{Loss, lose_power};
+use testkit::binaries::library;
+use testkit::process::{CALL_TIMEOUT, Cluster, Load, Record};
 
 /// The delay added to each sync.
 const SYNC_DELAY: Duration = Duration::from_millis(50);
@@ -73,10 +74,9 @@ async fn without_syncs_a_power_loss_is_noticed() {
 
 /// Writes sequentially to the leader of three nodes. Returns the sorted latencies.
 async fn time_writes(more_env: &[(&str, OsString)]) -> Vec<Duration> {
-    let _alone = run_alone();
     let delay = SYNC_DELAY.as_millis().to_string();
     let env = [preload_sync_hooks(), ("SYNC_DELAY_MS", delay.into())];
-    let mut cluster = TestCluster::start_with_env(3, &[], &[&env, more_env].concat()).await;
+    let mut cluster = Cluster::start_with_env(3, &[], &[&env, more_env].concat()).await;
     let leader = cluster.wait_leader().await;
     let mut connection = cluster.connection(leader);
     let mut times = Vec::new();
@@ -96,9 +96,9 @@ async fn time_writes(more_env: &[(&str, OsString)]) -> Vec<Duration> {
 async fn lose_power_under_load(
     journals: &Path,
     more_env: &[(&str, OsString)],
-) -> (TestCluster, Record, Loss) {
+) -> (Cluster, Record, Loss) {
     let env = [preload_sync_hooks(), ("SYNC_JOURNAL", journals.as_os_str().to_owned())];
-    let mut cluster = TestCluster::start_with_env(3, &[], &[&env, more_env].concat()).await;
+    let mut cluster = Cluster::start_with_env(3, &[], &[&env, more_env].concat()).await;
     let load = Load::start("before", &cluster.endpoints(), 8);
     load.wait_for_writes(5_000).await;
     cluster.kill().expect("kill all nodes");

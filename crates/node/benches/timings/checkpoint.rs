@@ -1,0 +1,166 @@
+//! Measures how much slower writes are while a checkpoint of a large store is taken. Each snapshot
+//! of a node begins with a checkpoint of its store.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use proto::etcdserverpb::request_op::Request;
+use proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
+use tokio::task::JoinSet;
+
+use testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT};
+
+/// The number of transactions that fill the store, with [`KEYS_AT_ONCE`] keys each.
+const FILLING_TXNS: u64 = 2_048;
+
+/// The number of keys in a transaction: etcd's limit.
+const KEYS_AT_ONCE: u64 = 128;
+
+/// The size of one value in bytes: 2,048 × 128 × 4 KiB are 1 GiB.
+const VALUE_BYTES: usize = 4 << 10;
+
+/// How many clients write while the checkpoint is taken.
+const CLIENTS: u64 = 8;
+
+/// The number of entries between two checkpoints. The writes before the measured checkpoint are
+/// compared with those during it.
+const SNAPSHOT_COUNT: &str = "40000";
+
+/// Writes within this time before and after the end of the checkpoint count as affected by it.
+const AROUND: Duration = Duration::from_secs(2);
+
+/// The minimum time without a checkpoint before the measured one.
+const QUIET: Duration = Duration::from_secs(5);
+
+/// How often to poll for a checkpoint.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The p99 of the writes around the checkpoint may be at most this many times the p99 before it.
+const MAX_FACTOR: f64 = 2.0;
+
+/// The metric that counts the snapshots of a node.
+const SNAPSHOTS_TAKEN: &str = "balsa_snapshots_taken_total";
+
+/// The p99 of writes around the checkpoint of a 1 GB store is at most twice that of
+/// the seconds before.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "writes 7 GB, and needs an idle machine; run by `make test-long`"]
+async fn a_checkpoint_at_most_doubles_the_p99_of_writes() {
+    let mut cluster = Cluster::start(3, &["--snapshot-count", SNAPSHOT_COUNT]).await;
+    let leader = cluster.wait_leader().await;
+    fill_store(&cluster, leader).await;
+    let must_stop = Arc::new(AtomicBool::new(false));
+    let mut clients = JoinSet::new();
+    for client in 0..CLIENTS {
+        clients.spawn(write(cluster.connection(leader), client, must_stop.clone()));
+    }
+    let (quiet_since, taken) = next_checkpoint(&cluster, leader).await;
+    tokio::time::sleep(AROUND).await;
+    must_stop.store(true, Ordering::Relaxed);
+    let mut calls = clients.join_all().await.concat();
+
+    calls.retain(|call| call.began >= quiet_since);
+    let is_around = |call: &Call| call.began + call.took + AROUND >= taken;
+    let (around, before): (Vec<Call>, Vec<Call>) = calls.into_iter().partition(is_around);
+    let bytes = cluster.status(leader).await.expect("get leader status").db_size;
+    let (count_before, count_around) = (before.len(), around.len());
+    let (p99_before, p99_around) = (p99(before), p99(around));
+    println!(
+        "a store of {} MB: p99 of {count_before} writes before the checkpoint {p99_before:?}, of \
+         {count_around} writes around it {p99_around:?}",
+        bytes / 1_000_000
+    );
+    assert!(bytes >= 1_000_000_000, "the store has only {bytes} bytes");
+    assert!(p99_around <= p99_before.mul_f64(MAX_FACTOR), "the p99 rose from {p99_before:?}");
+}
+
+/// Waits for a checkpoint that follows a quiet period; filling the store triggers some checkpoints,
+/// because the log grows large. Returns the start of the quiet period and the end of the
+/// checkpoint.
+async fn next_checkpoint(cluster: &Cluster, leader: usize) -> (Instant, Instant) {
+    let began = Instant::now();
+    let (mut count, mut quiet_since) =
+        (cluster.metric(leader, SNAPSHOTS_TAKEN).await, began + AROUND);
+    loop {
+        assert!(began.elapsed() < STEP_TIMEOUT, "no snapshot was taken in {STEP_TIMEOUT:?}");
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let taken = cluster.metric(leader, SNAPSHOTS_TAKEN).await;
+        if taken == count {
+            continue;
+        }
+        if quiet_since.elapsed() >= QUIET {
+            return (quiet_since, Instant::now());
+        }
+        (count, quiet_since) = (taken, Instant::now() + AROUND);
+    }
+}
+
+/// An acknowledged write.
+#[derive(Clone, Copy)]
+struct Call {
+    began: Instant,
+    took: Duration,
+}
+
+async fn write(
+    mut connection: testkit::client::Connection,
+    client: u64,
+    must_stop: Arc<AtomicBool>,
+) -> Vec<Call> {
+    let mut calls = Vec::new();
+    while !must_stop.load(Ordering::Relaxed) {
+        let key = format!("written/{client}/{}", calls.len()).into();
+        let put = PutRequest { key, value: vec![b'v'; 256].into(), ..PutRequest::default() };
+        let began = Instant::now();
+        connection.put(put, CALL_TIMEOUT).await.expect("write to the leader");
+        calls.push(Call { began, took: began.elapsed() });
+    }
+    calls
+}
+
+/// The p99 latency.
+fn p99(mut calls: Vec<Call>) -> Duration {
+    assert!(calls.len() >= 1_000, "{} calls are too few for a p99", calls.len());
+    calls.sort_unstable_by_key(|call| call.took);
+    calls[calls.len() * 99 / 100].took
+}
+
+async fn fill_store(cluster: &Cluster, leader: usize) {
+    let next = Arc::new(AtomicU64::new(0));
+    let mut writers = JoinSet::new();
+    for _ in 0..CLIENTS {
+        let (mut connection, next) = (cluster.connection(leader), next.clone());
+        writers.spawn(async move {
+            loop {
+                let number = next.fetch_add(1, Ordering::Relaxed);
+                if number >= FILLING_TXNS {
+                    return;
+                }
+                let keys = number * KEYS_AT_ONCE..(number + 1) * KEYS_AT_ONCE;
+                let txn = TxnRequest {
+                    success: keys.map(filling_put).collect(),
+                    ..TxnRequest::default()
+                };
+                connection.txn(txn, CALL_TIMEOUT).await.expect("write to the leader");
+            }
+        });
+    }
+    writers.join_all().await;
+}
+
+/// A put with an incompressible, pseudorandom value.
+fn filling_put(number: u64) -> RequestOp {
+    let mut state = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
+    let mut value = Vec::with_capacity(VALUE_BYTES);
+    while value.len() < VALUE_BYTES {
+        state ^= state << 13;
+        state ^= state >> 7;
+        state ^= state << 17;
+        value.extend_from_slice(&state.to_le_bytes());
+    }
+    let key = Bytes::from(format!("filling/{number:08}"));
+    let put = PutRequest { key, value: value.into(), ..PutRequest::default() };
+    RequestOp { request: Some(Request::RequestPut(put)) }
+}

@@ -1,0 +1,454 @@
+//! Tests of backups and restores, from etcd to Balsa and back.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use bytes::Bytes;
+use proto::etcdserverpb::lease_client::LeaseClient;
+use proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use proto::etcdserverpb::request_op::Request;
+use proto::etcdserverpb::{self as wire, RangeRequest};
+use proto::mvccpb::{Event, KeyValue};
+use testkit::Random;
+
+use testkit::binaries::balsa;
+use testkit::etcd::tools as etcd_tools;
+use testkit::process::{CALL_TIMEOUT, Cluster, Load, STEP_TIMEOUT, SingleNode, Watches, connect};
+
+const KEYS: u64 = 100_000;
+/// The number of frequently updated keys.
+const HOT_KEYS: u64 = 20;
+
+/// Follows docs/migration.md from start to finish.
+#[tokio::test(flavor = "multi_thread")]
+async fn all_data_move_from_etcd_to_balsa_and_back() {
+    let etcd = etcd_tools().join("etcd");
+    let mut cluster = Cluster::start_on(&etcd, 3, &[]).await;
+    let mut guide = Guide::new(&cluster);
+    write_keys(&cluster, KEYS).await;
+    let compacted = write_history(&cluster, 1).await;
+    let expected = contents(&cluster, 0, compacted).await;
+    assert!(expected.ranges[0].1.len() as u64 > KEYS * 9 / 10 && expected.events.len() > 300);
+
+    guide.run_next(1, "", "");
+    stop(&mut cluster);
+    guide.run_next(3, "", "moved");
+    start(&mut cluster, &balsa(), "moved").await;
+    guide.run_next(1, "", "");
+    for node in 0..3 {
+        assert!(
+            contents(&cluster, node, compacted).await == expected,
+            "node {node} differs after a restore from a snapshot"
+        );
+    }
+
+    stop(&mut cluster);
+    guide.run_next(3, "n", "converted");
+    start(&mut cluster, &balsa(), "converted").await;
+    assert!(
+        contents(&cluster, 1, compacted).await == expected,
+        "data differs after an import from the data directory"
+    );
+    mirror(&mut cluster, guide.commands.remove(0)).await;
+
+    // The restored history can be extended and compacted.
+    let compacted = write_history(&cluster, 2).await;
+    let expected = contents(&cluster, 0, compacted).await;
+    let revision = cluster.revision(0).await;
+    guide.run_next(1, "", "");
+    stop(&mut cluster);
+    guide.run_next(3, "", "bumped");
+    start(&mut cluster, &balsa(), "bumped").await;
+    assert_eq!(cluster.revision(2).await, revision + 1_000_000_000);
+    assert!(
+        cluster.connection(2).range(all(0), STEP_TIMEOUT).await.unwrap().kvs == expected.latest
+    );
+    let save = format!("kvctl --endpoints {} snapshot save bumped.db", cluster.endpoints()[2]);
+    let status =
+        succeed(cluster.directory(), &format!("{save}; etcdutl snapshot status bumped.db"));
+    assert!(status.contains(&format!(", {}, ", revision + 1_000_000_000)), "{status}");
+    let old = cluster.connection(2).range(all(revision), CALL_TIMEOUT).await.map(drop);
+    assert!(old.is_err_and(|status| status.message().ends_with("compacted")));
+
+    stop(&mut cluster);
+    guide.run_next(3, "back", "");
+    assert_eq!(guide.commands.len(), 0, "some of the guide's commands did not run");
+    start(&mut cluster, &etcd, "back").await;
+    assert!(
+        contents(&cluster, 2, compacted).await == expected,
+        "data differs after moving back to etcd"
+    );
+    // bbolt can also modify the trees, and even empty them.
+    let (key, range_end) = ("\0".into(), "\0".into());
+    let deletion = wire::DeleteRangeRequest { key, range_end, prev_kv: false };
+    cluster.connection(0).delete_range(deletion, STEP_TIMEOUT).await.expect("delete range");
+    let endpoint = &cluster.endpoints()[0];
+    let compact =
+        format!("etcdctl --endpoints {endpoint} --command-timeout 100s compact --physical");
+    succeed(cluster.directory(), &format!("{compact} {}", revision + 1));
+    cluster.ready(STEP_TIMEOUT).await.expect("members are still ready");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_under_load_is_valid_and_bootstraps_a_cluster_that_grows() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    let (directory, endpoints) = (cluster.directory().to_owned(), cluster.endpoints());
+    let before = Load::start("before", &endpoints, 8);
+    let during = Load::start("during", &endpoints, 8);
+    before.wait_for_writes(5000).await;
+    let record = before.stop().await;
+    let follower = (cluster.wait_leader().await + 1) % 3;
+    succeed(&directory, &format!("etcdctl --endpoints {} snapshot save db", endpoints[follower]));
+    during.wait_for_more_writes(100).await;
+    assert_eq!(during.failed(), 0);
+    during.stop().await;
+    succeed(
+        &directory,
+        "[ \"$(head -c -32 db | openssl sha256 -binary | base64)\" = \"$(tail -c 32 db | base64)\" ]",
+    );
+    let status = succeed(&directory, "etcdutl snapshot status db -w json");
+    let status: serde_json::Value = serde_json::from_str(&status).expect("parse status as JSON");
+    let revision = status["revision"].as_i64().expect("status has a revision");
+    let saved = cluster.connection(0).range(all(revision), STEP_TIMEOUT).await.expect("range read");
+    assert_eq!(status["totalKey"], saved.count);
+    let keys = saved.kvs.iter().filter(|kv| String::from_utf8_lossy(&kv.key).contains("before/"));
+    assert_eq!(keys.count(), record.acknowledged());
+
+    // A directory restored for one member must not start with a three-member list.
+    stop(&mut cluster);
+    succeed(&directory, "balsa restore db --name n1 --data-dir alone1");
+    use_dirs(&mut cluster, &balsa(), "alone");
+    cluster.process(0).start().expect("start process");
+    assert_eq!(cluster.process(0).wait(STEP_TIMEOUT).expect("process exits").code(), Some(1));
+    assert!(cluster.log(0).contains("was restored for the member n1 of n1=http://localhost:2380"));
+
+    // The third member gets different data.
+    let members = (0..3).map(|node| format!("n{}={}", node + 1, cluster.peer_url(node)));
+    let members = members.collect::<Vec<_>>().join(",");
+    for (number, flags) in [(1, ""), (2, ""), (3, "--bump-revision 1 --mark-compacted")] {
+        let member = format!("--name n{number} --data-dir new{number} --initial-cluster {members}");
+        succeed(&directory, &format!("balsa restore db {member} {flags}"));
+    }
+    use_dirs(&mut cluster, &balsa(), "new");
+    cluster.spawn().expect("start nodes");
+    cluster.wait_for_log(2, &["handshake rejected", "cluster"]).await;
+    cluster.kill_node(2);
+    cluster.ready(STEP_TIMEOUT).await.expect("other nodes become ready");
+
+    // Replace it with an empty member.
+    let (mut connection, url) = (cluster.connection(0), cluster.peer_url(2));
+    let members = connection.members(CALL_TIMEOUT).await.expect("list members");
+    let third = members.iter().find(|member| member.name == "n3").expect("n3 is a member").id;
+    let endpoint = &endpoints[0];
+    for change in [format!("remove {third:x}"), format!("add n3 --peer-urls {url}")] {
+        let command = format!("kvctl --endpoints {endpoint} member {change}");
+        let changed =
+            cluster.until(&change, STEP_TIMEOUT, async |_| Ok(run(&directory, &command).ok()));
+        changed.await.expect("change membership");
+    }
+    fs::remove_dir_all(directory.join("n3")).expect("remove data directory");
+    cluster.rejoin(2, &[0, 1]);
+    cluster.start_node(2).await;
+    let found = cluster.connection(2).range(all(0), STEP_TIMEOUT).await.expect("range read");
+    assert!(found.kvs == saved.kvs);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_without_a_majority_sends_two_backups_at_a_time_and_stops_meanwhile() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    // More data than the connection's buffers hold.
+    for number in 0..30 {
+        let put = wire::PutRequest {
+            key: key(number),
+            value: vec![7; 1 << 20].into(),
+            ..Default::default()
+        };
+        cluster.connection(0).put(put, CALL_TIMEOUT).await.expect("put");
+    }
+    (1..3).for_each(|node| cluster.kill_node(node));
+    let endpoint = cluster.endpoints().swap_remove(0);
+    let begin = async || {
+        MaintenanceClient::new(connect(&endpoint).await).snapshot(wire::SnapshotRequest {}).await
+    };
+    let (first, second) =
+        (begin().await.expect("start backup"), begin().await.expect("start backup"));
+    assert_eq!(
+        begin().await.expect_err("third concurrent backup").message(),
+        "etcdserver: too many requests"
+    );
+    drop(first);
+    let again = cluster.until("a backup", STEP_TIMEOUT, async |_| begin().await.map(Some));
+    let _unread = again.await.expect("start backup after cancelling one");
+
+    assert!(cluster.process(0).stop(STEP_TIMEOUT).expect("stop node").success());
+    assert!(!cluster.log(0).contains("abandoning a thread"));
+    let mut chunks = second.into_inner();
+    while chunks
+        .message()
+        .await
+        .is_ok_and(|chunk| chunk.expect("stream must end with an error").version == "3.6.0")
+    {}
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn incomplete_sources_and_used_directories_are_rejected() {
+    let mut cluster =
+        Cluster::start_on(&etcd_tools().join("etcd"), 1, &["--backend-batch-interval=1h"]).await;
+    let (directory, endpoint) =
+        (cluster.directory().to_owned(), cluster.endpoints().swap_remove(0));
+    let reject = |command: &str, why: &str| {
+        let error = run(&directory, command).expect_err(command);
+        assert!(error.contains(why), "{command}: {error}");
+    };
+    write_keys(&cluster, 1000).await;
+    succeed(&directory, &format!("kvctl --endpoints {endpoint} snapshot save db"));
+    assert_eq!(succeed(&directory, "stat -c %a db"), "600\n");
+    reject(&format!("kvctl --endpoints {endpoint} snapshot save missing/db"), "could not write");
+    reject("kvctl snapshot restore db", "balsa restore");
+    reject("balsa restore --from-data-dir n1", "stop etcd first");
+    succeed(&directory, &format!("kvctl --endpoints {endpoint} put only in-the-log"));
+    cluster.kill_node(0);
+    reject("balsa restore --from-data-dir n1", "it may lack the last 1 entries");
+    succeed(
+        &directory,
+        "cp -r n1/member/wal wal; dd if=/dev/zero of=$(echo wal/*.wal) count=1 conv=notrunc",
+    );
+    reject("balsa restore --from-data-dir n1 --wal-dir wal", "etcd's WAL is corrupt");
+
+    succeed(&directory, "head -c 32768 db >short; (head -c -33 db; echo; tail -c 32 db) >damaged");
+    reject("balsa restore n1", "use --from-data-dir");
+    reject("balsa restore --from-data-dir .", "not an etcd data directory");
+    reject("balsa restore short", "it does not end with a SHA-256");
+    reject("balsa restore damaged", "its SHA-256 does not match");
+    reject("balsa restore db --data-dir n1", "it is not empty");
+    assert!(!directory.join("default.balsa").exists());
+
+    // After a failed restore, a node must not start with an empty store.
+    reject("balsa restore short --skip-hash-check", "truncated to 32768 of");
+    reject(
+        "timeout 60 balsa --listen-peer-urls http://127.0.0.1:0 --listen-client-urls http://127.0.0.1:0 --advertise-client-urls http://a:1",
+        "a restore into it has not finished",
+    );
+    let restored = succeed(&directory, "balsa restore n1/member/snap/db --skip-hash-check");
+    assert!(restored.contains("keys: 1000, leases: 0"), "{restored}");
+    reject("balsa restore db", "it is not empty");
+}
+
+/// The commands of docs/migration.md that have not run yet.
+struct Guide {
+    commands: Vec<String>,
+    directory: PathBuf,
+}
+
+impl Guide {
+    /// Substitutes the cluster's addresses into the commands.
+    fn new(cluster: &Cluster) -> Guide {
+        let mut text = include_str!("../../../../docs/migration.md").to_owned();
+        for (node, endpoint) in cluster.endpoints().iter().enumerate() {
+            text = text.replace(&format!("10.0.0.{}:2379", node + 1), endpoint);
+            text =
+                text.replace(&format!("http://10.0.0.{}:2380", node + 1), &cluster.peer_url(node));
+        }
+        let blocks = text.split("```").skip(1).step_by(2);
+        let commands = blocks.map(|block| {
+            block.strip_prefix("sh").expect("code block is a shell script").trim().to_owned()
+        });
+        Guide { commands: commands.collect(), directory: cluster.directory().to_owned() }
+    }
+
+    /// Runs the next command once for each member, appending the member's number to the directory
+    /// names.
+    fn run_next(&mut self, members: usize, etcd_dir: &str, balsa_dir: &str) {
+        let command = self.commands.remove(0);
+        for number in 1..=members {
+            let command = command
+                .replace("--name n1", &format!("--name n{number}"))
+                .replace(":2380 \\", &format!(":{} \\", 2370 + 10 * number))
+                .replace("/var/lib/etcd", &format!("{etcd_dir}{number}"))
+                .replace("/var/lib/balsa", &format!("{balsa_dir}{number}"));
+            println!("{}", succeed(&self.directory, &command));
+        }
+    }
+}
+
+/// Runs the mirror command until a new node has all keys.
+async fn mirror(cluster: &mut Cluster, command: String) {
+    let endpoint = format!("{}:2379", testkit::process::loopback());
+    let _target = SingleNode::start(&balsa(), &endpoint).await;
+    let count = RangeRequest { count_only: true, ..all(0) };
+    let keys =
+        cluster.connection(0).range(count.clone(), STEP_TIMEOUT).await.expect("count keys").count;
+    let command = format!("exec {}", command.replace("10.0.1.1:2379", &endpoint));
+    let mut mirror = shell(cluster.directory(), &command).spawn().expect("start process");
+    let mut target = testkit::client::Connection::new(&endpoint);
+    let copied = cluster.until("all keys", STEP_TIMEOUT, async |_| {
+        Ok((target.range(count.clone(), STEP_TIMEOUT).await?.count == keys).then_some(()))
+    });
+    let copied = copied.await;
+    mirror.kill().and_then(|()| mirror.wait()).expect("kill the mirror");
+    copied.expect("mirror copies all keys");
+}
+
+/// A shell with the Balsa and etcd binaries on its `PATH`.
+fn shell(directory: &Path, script: &str) -> Command {
+    let kvctl = testkit::binaries::kvctl();
+    let programs = kvctl.parent().expect("kvctl has a parent directory");
+    let system = std::env::var("PATH").expect("read PATH");
+    let path = format!("{}:{}:{system}", programs.display(), etcd_tools().display());
+    let mut command = Command::new("sh");
+    command.args(["-ec", script]).current_dir(directory).env("PATH", path).stdin(Stdio::null());
+    command
+}
+
+/// The output of a script, or its errors.
+fn run(directory: &Path, script: &str) -> Result<String, String> {
+    let output = shell(directory, script).output().expect("run sh");
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+}
+
+pub fn succeed(directory: &Path, script: &str) -> String {
+    run(directory, script).unwrap_or_else(|error| panic!("{script}: {error}"))
+}
+
+pub fn stop(cluster: &mut Cluster) {
+    for node in cluster.running() {
+        cluster.process(node).stop(STEP_TIMEOUT).expect("stop node");
+    }
+}
+
+/// Sets the binary and the data directories for the next start.
+pub fn use_dirs(cluster: &mut Cluster, program: &Path, name: &str) {
+    for node in 0..cluster.size() {
+        let data_dir = cluster.directory().join(format!("{name}{}", node + 1));
+        let spec = cluster.process(node).spec_mut();
+        spec.program = program.to_owned();
+        spec.args.extend(["--data-dir".into(), data_dir.into()]);
+    }
+}
+
+async fn start(cluster: &mut Cluster, program: &Path, name: &str) {
+    use_dirs(cluster, program, name);
+    cluster.start_all().await;
+}
+
+fn key(number: u64) -> Bytes {
+    format!("key/{number:06}").into()
+}
+
+fn all(revision: i64) -> RangeRequest {
+    RangeRequest { key: "\0".into(), range_end: "\0".into(), revision, ..Default::default() }
+}
+
+/// Executes requests in one transaction, and returns its revision.
+async fn write(cluster: &Cluster, requests: impl IntoIterator<Item = Request>) -> i64 {
+    let steps = requests.into_iter().map(|request| wire::RequestOp { request: Some(request) });
+    let txn = wire::TxnRequest { success: steps.collect(), ..Default::default() };
+    let response = cluster.connection(0).txn(txn, CALL_TIMEOUT).await.expect("txn");
+    response.header.expect("response header").revision
+}
+
+fn put(number: u64, value: Vec<u8>, lease: i64) -> Request {
+    let (key, value) = (key(number), value.into());
+    Request::RequestPut(wire::PutRequest { key, value, lease, ..Default::default() })
+}
+
+async fn write_keys(cluster: &Cluster, keys: u64) {
+    for first in (0..keys).step_by(125) {
+        write(cluster, (first..first + 125).map(|it| put(it, it.to_string().into(), 0))).await;
+    }
+}
+
+/// Writes random changes with three new leases, and revokes one of the leases. Compacts at a
+/// deletion midway through, and returns that revision.
+async fn write_history(cluster: &Cluster, seed: u64) -> i64 {
+    let mut rng = Random::new(seed);
+    let mut leases = LeaseClient::new(connect(&cluster.endpoints()[0]).await);
+    let ids = [0, seed as i64, -(seed as i64), 1000];
+    for id in &ids[1..] {
+        leases
+            .lease_grant(wire::LeaseGrantRequest { id: *id, ttl: 3000 + id })
+            .await
+            .expect("grant lease");
+    }
+    let delete = |first, count| {
+        let (key, range_end) = (key(first), key(first + count));
+        Request::RequestDeleteRange(wire::DeleteRangeRequest { key, range_end, prev_kv: false })
+    };
+    let mut compacted = 0;
+    for step in 0..600 {
+        let (hot, cold) = (rng.below(HOT_KEYS), HOT_KEYS + rng.below(KEYS));
+        let value = vec![step as u8; [0, 10, 3000, 20_000][rng.below(4) as usize]];
+        let change = match rng.below(20) {
+            0 => delete(hot, 2),
+            _ => put(hot, value, ids[rng.below(4) as usize]),
+        };
+        let revision = write(cluster, [change, delete(cold, 1 + step / 300 * 3)]).await;
+        compacted = if step == 300 { revision } else { compacted };
+    }
+    leases.lease_revoke(wire::LeaseRevokeRequest { id: 1000 }).await.expect("revoke lease");
+    let endpoint = &cluster.endpoints()[0];
+    let compact = format!("kvctl --endpoints {endpoint} --command-timeout 100s compact --physical");
+    succeed(cluster.directory(), &format!("{compact} {compacted}"));
+    compacted
+}
+
+/// A member's data. The first range and the events determine every key at every revision.
+#[derive(PartialEq)]
+struct Contents {
+    /// Counts and keys: all keys at some revisions, and the first ones at each revision.
+    ranges: Vec<(i64, Vec<KeyValue>)>,
+    latest: Vec<KeyValue>,
+    /// All uncompacted events, with the previous key-values.
+    events: Vec<Event>,
+    /// The id, the TTL and the keys of each lease.
+    leases: Vec<(i64, i64, Vec<Bytes>)>,
+    hash: u32,
+}
+
+async fn contents(cluster: &Cluster, node: usize, compacted: i64) -> Contents {
+    let mut connection = cluster.connection(node);
+    let latest = connection.range(all(0), STEP_TIMEOUT).await.expect("range read");
+    let revision = latest.header.expect("response header").revision;
+    let too_old = connection.range(all(compacted - 1), CALL_TIMEOUT).await.map(drop);
+    assert!(too_old.is_err_and(|status| status.message().ends_with("compacted")));
+    let mut ranges = Vec::new();
+    for at in compacted..=revision {
+        let range_end = if (at - compacted) % 100 == 0 { "\0".into() } else { key(HOT_KEYS) };
+        let request = RangeRequest { range_end, ..all(at) };
+        let range = connection.range(request, STEP_TIMEOUT).await.expect("range read");
+        ranges.push((range.count, range.kvs));
+    }
+
+    let channel = connect(&cluster.endpoints()[node]).await;
+    let watch = wire::WatchCreateRequest {
+        key: "\0".into(),
+        range_end: "\0".into(),
+        start_revision: compacted,
+        prev_kv: true,
+        ..Default::default()
+    };
+    let mut watch = Watches::open(channel.clone(), watch).await.expect("open stream");
+    let mut events: Vec<Event> = Vec::new();
+    while events
+        .last()
+        .and_then(|event| event.kv.as_ref())
+        .is_none_or(|kv| kv.mod_revision < revision)
+    {
+        events.extend(watch.next().await.expect("watch stays open").events);
+    }
+
+    let (mut client, mut leases) = (LeaseClient::new(channel), Vec::new());
+    let listed = client.lease_leases(wire::LeaseLeasesRequest {}).await.expect("list leases");
+    for wire::LeaseStatus { id } in listed.into_inner().leases {
+        let found =
+            client.lease_time_to_live(wire::LeaseTimeToLiveRequest { id, keys: true }).await;
+        let mut found = found.expect("lease TTL response").into_inner();
+        found.keys.sort();
+        leases.push((id, found.granted_ttl, found.keys));
+    }
+    leases.sort();
+    let hash = connection.hash_kv(0, STEP_TIMEOUT).await.expect("hash the store").hash;
+    Contents { ranges, latest: latest.kvs, events, leases, hash }
+}

@@ -1,0 +1,235 @@
+//! Tests that the health endpoints and the pages of the peer port match etcd's. The same requests are sent to etcd and Balsa
+//! nodes. Status, headers and body must be equal.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Instant;
+
+use testkit::process::loopback;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::backups::{stop, use_dirs};
+use testkit::binaries::balsa;
+use testkit::etcd::tools as etcd_tools;
+use testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT, SingleNode};
+
+/// The headers that are compared if they are present.
+const HEADERS: [&str; 6] = [
+    "x-etcd-cluster-id",
+    "content-type",
+    "allow",
+    "x-content-type-options",
+    "content-length",
+    "access-control-allow-origin",
+];
+
+/// The checks of `/livez` and `/readyz`, and one that does not exist.
+const CHECKS: [&str; 5] =
+    ["data_corruption", "serializable_read", "linearizable_read", "non_learner", "nope"];
+
+/// A node's response.
+#[derive(Debug, PartialEq, Eq)]
+struct Page {
+    status: u16,
+    headers: BTreeMap<String, String>,
+    /// The lines of the body, sorted because etcd lists the checks in random order.
+    lines: Vec<String>,
+}
+
+#[tokio::test]
+async fn a_healthy_node_returns_the_same_pages_as_etcd() {
+    let endpoint = format!("{}:2379", loopback());
+    let requests = requests();
+    let mut pages = Vec::new();
+    for program in [etcd_tools().join("etcd"), balsa()] {
+        let _node = SingleNode::start(&program, &endpoint).await;
+        pages.push(ask_all(&endpoint, &requests).await);
+    }
+    compare(&requests, &pages);
+}
+
+/// Patroni finds the client URLs in `/members` of the peer port.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_peer_port_has_the_same_pages_as_etcd() {
+    let mut cluster = Cluster::unstarted_on(&etcd_tools().join("etcd"), 1, &[], &[]);
+    let peer = cluster.peer_url(0).replace("http://", "");
+    let mut found = Vec::new();
+    for (program, directory) in [(etcd_tools().join("etcd"), "etcd"), (balsa(), "balsa")] {
+        use_dirs(&mut cluster, &program, directory);
+        cluster.start_all().await;
+        let published = cluster.until("the client URLs", STEP_TIMEOUT, async |_| {
+            let page = ask(&peer, "GET /members").await;
+            Ok(page.lines.concat().contains("clientURLs").then_some(page))
+        });
+        let members = published.await.expect("the member publishes its client URLs");
+
+        // This member has a random id, and no name yet.
+        let mut connection = cluster.connection(0);
+        let added = connection.add_member("http://127.0.0.1:1", true, CALL_TIMEOUT).await;
+        added.expect("add a learner");
+        let listed = ask(&peer, "GET /members").await.lines.concat();
+        let learner = r#","peerURLs":["http://127.0.0.1:1"],"isLearner":true}"#;
+        assert!(listed.contains(learner), "{directory}: {listed}");
+        let version = ask(&peer, "GET /version").await.lines.concat();
+        assert!(version.starts_with(r#"{"etcdserver":"3.7."#), "{directory}: {version}");
+
+        let failures = ["POST /members", "PUT /version", "GET /nowhere"].map(str::to_owned);
+        let failures = ask_all(&peer, &failures).await;
+        found.push((members, failures.iter().map(|page| page.status).collect::<Vec<_>>()));
+        stop(&mut cluster);
+    }
+    assert_eq!(found[0], found[1]);
+}
+
+/// Two of three nodes are stopped, so the last one has no leader.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_a_quorum_returns_the_same_pages_as_etcd() {
+    let requests: Vec<String> = [
+        "/health",
+        "/health?serializable=true",
+        "/livez",
+        "/livez?verbose",
+        "/readyz",
+        "/readyz?exclude=linearizable_read",
+        "/readyz/linearizable_read",
+        "/readyz/linearizable_read?exclude=linearizable_read",
+        "/readyz/serializable_read",
+        "/readyz/data_corruption",
+        "/readyz/non_learner",
+    ]
+    .map(|path| format!("GET {path}"))
+    .into();
+    let mut pages = Vec::new();
+    for program in [etcd_tools().join("etcd"), balsa()] {
+        pages.push(pages_without_quorum(&program, &requests).await);
+    }
+    compare(&requests, &pages);
+}
+
+/// Starts three nodes, kills two, and sends the requests to the last one.
+async fn pages_without_quorum(program: &Path, requests: &[String]) -> Vec<Page> {
+    let flags = ["--heartbeat-interval", "20", "--election-timeout", "200"];
+    let mut cluster = Cluster::start_on(program, 3, &flags).await;
+    let leader = cluster.wait_leader().await;
+    let last = cluster.others(leader)[0];
+    for node in cluster.others(last) {
+        cluster.kill_node(node);
+    }
+    let endpoint = cluster.endpoints().swap_remove(last);
+    let began = Instant::now();
+    while ask(&endpoint, "GET /health").await.lines
+        != [r#"{"health":"false","reason":"RAFT NO LEADER"}"#]
+    {
+        assert!(began.elapsed() < STEP_TIMEOUT, "the node did not notice the lost leader");
+    }
+    ask_all(&endpoint, requests).await
+}
+
+fn requests() -> Vec<String> {
+    let mut paths = Vec::new();
+    for words in [
+        "",
+        "?serializable=true",
+        "?serializable=false",
+        "?serializable",
+        "?serializable=TRUE",
+        "?serializable=false&serializable=true",
+        "?exclude=NOSPACE",
+        "?exclude=",
+        "?exclude",
+        "?exclude=NOSPACE&exclude=CORRUPT",
+        "?exclude=nope",
+        "?exclude=%4eOSPACE",
+        "?%zz",
+        "/",
+        "z",
+    ] {
+        paths.push(format!("/health{words}"));
+    }
+    for page in ["/livez", "/readyz"] {
+        for words in [
+            "",
+            "?verbose",
+            "?verbose=false",
+            "?verbose&verbose",
+            "?exclude=nope&verbose",
+            "?exclude=serializable_read&verbose",
+            "?exclude=serializable_read&exclude=linearizable_read&verbose",
+            "?allowlist=serializable_read&verbose",
+            "?exclude=serializable_read,linearizable_read&verbose",
+            "/",
+            "/?verbose",
+        ] {
+            paths.push(format!("{page}{words}"));
+        }
+        for check in CHECKS {
+            paths.push(format!("{page}/{check}"));
+            paths.push(format!("{page}/{check}?verbose"));
+            paths.push(format!("{page}/{check}?verbose&exclude={check}"));
+            paths.push(format!("{page}/{check}/more"));
+        }
+    }
+    paths.push("/nowhere".to_owned());
+    let mut requests: Vec<String> = paths.iter().map(|path| format!("GET {path}")).collect();
+    for page in ["/health", "/livez", "/readyz", "/livez/serializable_read", "/nowhere"] {
+        for method in ["POST", "PUT", "HEAD", "DELETE", "OPTIONS", "NOPE"] {
+            requests.push(format!("{method} {page}"));
+        }
+    }
+    requests
+}
+
+#[track_caller]
+fn compare(requests: &[String], pages: &[Vec<Page>]) {
+    let [etcd_pages, balsa_pages] = pages else { panic!("expected pages from two servers") };
+    let responses = requests.iter().zip(etcd_pages.iter().zip(balsa_pages));
+    let wrong = responses.filter(|(_, (etcd, balsa))| etcd != balsa);
+    let wrong: Vec<String> = wrong
+        .map(|(request, (etcd, balsa))| format!("{request}\n   etcd: {etcd:?}\n  balsa: {balsa:?}"))
+        .collect();
+    println!("{} requests", requests.len());
+    assert!(
+        wrong.is_empty(),
+        "{} of {} differ:\n{}",
+        wrong.len(),
+        requests.len(),
+        wrong.join("\n")
+    );
+}
+
+async fn ask_all(endpoint: &str, requests: &[String]) -> Vec<Page> {
+    let mut pages = Vec::new();
+    for request in requests {
+        pages.push(ask(endpoint, request).await);
+    }
+    pages
+}
+
+async fn ask(endpoint: &str, request: &str) -> Page {
+    let exchange = async {
+        let mut stream = TcpStream::connect(endpoint).await?;
+        let head = format!("{request} HTTP/1.1\r\nHost: {endpoint}\r\nConnection: close\r\n\r\n");
+        stream.write_all(head.as_bytes()).await?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        Ok::<String, std::io::Error>(response)
+    };
+    // Without a quorum, etcd takes several seconds to respond.
+    let response = timeout(STEP_TIMEOUT, exchange).await;
+    let response = response.unwrap_or_else(|_| panic!("{request}: no response"));
+    let response = response.unwrap_or_else(|error| panic!("{request}: {error}"));
+    let (head, body) = response.split_once("\r\n\r\n").expect("response has a head and a body");
+    let (status, headers) = head.split_once("\r\n").unwrap_or((head, ""));
+    let status = status.split(' ').nth(1).and_then(|status| status.parse().ok());
+    let headers = headers.lines().filter_map(|line| line.split_once(": "));
+    let headers = headers.map(|(name, value)| (name.to_ascii_lowercase(), value.to_owned()));
+    let mut lines: Vec<String> = body.lines().map(str::to_owned).collect();
+    lines.sort_unstable();
+    Page {
+        status: status.expect("parse HTTP status"),
+        headers: headers.filter(|(name, _)| HEADERS.contains(&name.as_str())).collect(),
+        lines,
+    }
+}

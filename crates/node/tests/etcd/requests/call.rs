@@ -1,0 +1,160 @@
+//! Sends one HTTP/2 request, valid or not, and returns the response in a comparable form.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::io::Read as _;
+use std::pin::Pin;
+use std::time::Duration;
+
+use bytes::Bytes;
+use flate2::bufread::GzDecoder;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request};
+use http_body::Body as _;
+use prost::Message;
+use tokio::time::timeout;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::transport::Channel;
+use tower_service::Service;
+
+use crate::etcdctl::wire;
+use testkit::process::methods::framed;
+
+/// How long to wait for a response. Some requests get none.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A test case: one request, which may be invalid.
+#[derive(Clone, Debug)]
+pub struct Row {
+    /// Its name in the output of a failed test.
+    pub name: String,
+    method: Method,
+    path: String,
+    headers: BTreeMap<&'static str, &'static str>,
+    /// The whole body, including gRPC framing.
+    body: Bytes,
+}
+
+/// A node's response.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Outcome {
+    /// The HTTP status.
+    pub http: u16,
+    /// The gRPC code and message; `None` for a non-gRPC response.
+    pub status: Option<(tonic::Code, String)>,
+    /// The rest of the response, without the term in the header.
+    pub content: String,
+}
+
+impl Row {
+    /// A valid call of a method of `KV`.
+    pub fn kv(name: impl Into<String>, method: &str, message: &impl Message) -> Row {
+        Row::post(name, &format!("/etcdserverpb.KV/{method}"), framed(0, &message.encode_to_vec()))
+    }
+
+    /// A call with any body.
+    pub fn post(name: impl Into<String>, path: &str, body: impl Into<Bytes>) -> Row {
+        let headers = [("content-type", "application/grpc"), ("te", "trailers")];
+        Row {
+            name: name.into(),
+            method: Method::POST,
+            path: path.to_owned(),
+            headers: headers.into(),
+            body: body.into(),
+        }
+    }
+
+    /// Sets a header.
+    pub fn with(mut self, name: &'static str, value: &'static str) -> Row {
+        self.headers.insert(name, value);
+        self
+    }
+
+    /// Removes a header.
+    pub fn without(mut self, name: &'static str) -> Row {
+        self.headers.remove(name);
+        self
+    }
+
+    /// Sets the HTTP method.
+    pub fn with_method(mut self, method: Method) -> Row {
+        self.method = method;
+        self
+    }
+
+    /// Sends the request to a node. The outcome records a connection that closes without a
+    /// response.
+    pub async fn send(&self, channel: &mut Channel) -> Outcome {
+        let mut request = Request::new(Body::new(axum::body::Body::from(self.body.clone())));
+        *request.method_mut() = self.method.clone();
+        *request.uri_mut() = self.path.parse().expect("parse path");
+        for (name, value) in &self.headers {
+            let value = HeaderValue::from_static(value);
+            request.headers_mut().insert(HeaderName::from_static(name), value);
+        }
+        let is_range_stream = self.path.ends_with("/RangeStream");
+        let outcome = timeout(RESPONSE_TIMEOUT, exchange(channel, request, is_range_stream)).await;
+        let outcome = outcome.unwrap_or_else(|_| Err("no response".to_owned()));
+        outcome.unwrap_or_else(|error| Outcome { http: 0, status: None, content: error })
+    }
+}
+
+async fn exchange(
+    channel: &mut Channel,
+    request: Request<Body>,
+    is_range_stream: bool,
+) -> Result<Outcome, String> {
+    let describe = |error: &dyn std::error::Error| {
+        error.source().map_or_else(|| error.to_string(), |source| source.to_string())
+    };
+    poll_fn(|context| channel.poll_ready(context)).await.map_err(|error| describe(&error))?;
+    let response = channel.call(request).await.map_err(|error| describe(&error))?;
+    let (head, mut body) = response.into_parts();
+    let (mut trailers, mut bytes) = (head.headers.clone(), Vec::new());
+    while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
+        match frame.map_err(|status| describe(&status))?.into_data() {
+            Ok(data) => bytes.extend_from_slice(&data),
+            Err(frame) => trailers.extend(frame.into_trailers().unwrap_or_default()),
+        }
+    }
+    let status = status(&trailers);
+    let content = if status.is_some() {
+        messages(&bytes, is_range_stream)
+    } else {
+        text(&head.headers, &bytes)
+    };
+    Ok(Outcome { http: head.status.as_u16(), status, content })
+}
+
+fn status(headers: &HeaderMap) -> Option<(tonic::Code, String)> {
+    let status = Status::from_header_map(headers)?;
+    // Some builds of Go's protobuf use non-breaking spaces in their errors.
+    Some((status.code(), status.message().replace('\u{a0}', " ")))
+}
+
+/// The messages of a response, each without the term. For a `RangeStream`, only the `RangeResponse`
+/// in each message's first field is compared.
+fn messages(mut bytes: &[u8], is_range_stream: bool) -> String {
+    let mut all = Vec::new();
+    while let Some((head, rest)) = bytes.split_at_checked(5) {
+        let length = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize;
+        let (mut message, rest) = rest.split_at(length.min(rest.len()));
+        let mut decompressed = Vec::new();
+        if head[0] == 1 {
+            GzDecoder::new(message).read_to_end(&mut decompressed).expect("decompress a response");
+            message = &decompressed;
+        }
+        let range = if is_range_stream { wire::first_content(message) } else { None };
+        let message = range.as_deref().unwrap_or(message);
+        let message = wire::without_term(message).unwrap_or_else(|| message.to_vec());
+        all.push(message.escape_ascii().to_string());
+        bytes = rest;
+    }
+    all.join("; ")
+}
+
+/// The text of a non-gRPC response.
+fn text(headers: &HeaderMap, bytes: &[u8]) -> String {
+    let kind = headers.get("content-type").map(|kind| String::from_utf8_lossy(kind.as_bytes()));
+    format!("{}: {}", kind.unwrap_or_default(), bytes.escape_ascii())
+}

@@ -1,0 +1,74 @@
+//! Measures the CPU time that mutual TLS costs the members, with Balsa and with etcd.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use testkit::process::cpu_time;
+
+use super::{client_tls, connect};
+use testkit::binaries::balsa;
+use testkit::etcd::tools as etcd_tools;
+use testkit::process::Cluster;
+
+const ROUNDS: u32 = 3;
+/// The number of requests, and of new connections, in one measurement.
+const REQUESTS: u32 = 40_000;
+const CONNECTIONS: u32 = 1_000;
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes 3 minutes, and needs an idle machine; run by `make test-long`"]
+async fn tls_costs_no_more_cpu_time_than_in_etcd() {
+    let programs = [balsa(), etcd_tools().join("etcd")];
+    // For each binary, the averages without and with TLS.
+    let mut costs = [[[Duration::ZERO; 3]; 2]; 2];
+    for _ in 0..ROUNDS {
+        for (program, costs) in programs.iter().zip(&mut costs) {
+            for (has_tls, averages) in [false, true].into_iter().zip(costs) {
+                for (average, cost) in averages.iter_mut().zip(measure(program, has_tls).await) {
+                    *average += cost / ROUNDS;
+                }
+            }
+        }
+    }
+    for (name, [plain, tls]) in ["balsa", "etcd"].iter().zip(costs) {
+        println!("{name}: put, get, connection: {plain:.0?} without TLS, {tls:.0?} with it");
+    }
+    for (at, what) in ["put", "get", "connection"].iter().enumerate() {
+        let [ours, theirs] = costs.map(|[plain, tls]| tls[at].saturating_sub(plain[at]));
+        assert!(ours <= theirs, "TLS adds {ours:?} to a {what}, and {theirs:?} in etcd");
+    }
+}
+
+/// The CPU time of three members for a put, a linearizable get, and a new TLS connection.
+async fn measure(program: &Path, has_tls: bool) -> [Duration; 3] {
+    let mut cluster = Cluster::unstarted_on(program, 3, &[], &[]);
+    let mut flags = format!("--endpoints={}", cluster.endpoints().join(","));
+    if has_tls {
+        cluster.use_mutual_tls();
+        let urls =
+            [0, 1, 2].map(|node| format!("https://{}", cluster.tls_endpoint(node))).join(",");
+        flags = format!("--endpoints={urls} --cacert=ca.pem --cert=client.pem --key=client.key");
+    }
+    cluster.start_all().await;
+    let cpu = || -> Duration {
+        cluster.pids().into_iter().map(|pid| cpu_time(pid).expect("read CPU time")).sum()
+    };
+    let [put, get] = ["put --val-size=256 --key-space-size=10000", "range a"].map(|load| {
+        let args = format!("{flags} --conns=20 --clients=200 {load} --total={REQUESTS}");
+        let (mut benchmark, before) = (Command::new(etcd_tools().join("benchmark")), cpu());
+        let output = benchmark.current_dir(cluster.directory()).args(args.split(' ')).output();
+        let output = output.expect("`make test-long` has built etcd's benchmark");
+        let report = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success() && !report.contains("Error distribution"), "{report}");
+        (cpu() - before) / REQUESTS
+    });
+    if !has_tls {
+        return [put, get, Duration::ZERO];
+    }
+    let (tls, before) = (client_tls(cluster.directory(), "client"), cpu());
+    for _ in 0..CONNECTIONS {
+        connect(&cluster, &tls).await;
+    }
+    [put, get, (cpu() - before) / CONNECTIONS]
+}

@@ -1,0 +1,140 @@
+//! Tests that fill small disks repeatedly, with the default flags.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
+use testkit::Random;
+use testkit::client::Connection;
+use tokio::task::JoinSet;
+
+use super::small::SmallDisk;
+use super::{NO_SPACE, until_put_error_is};
+use testkit::process::{CALL_TIMEOUT, Cluster};
+
+/// The size of each disk.
+const DISK_BYTES: u64 = 300 << 20;
+
+const CLIENTS: u64 = 16;
+
+/// The size of each incompressible value, in bytes.
+const VALUE_BYTES: usize = 8 << 10;
+
+/// The disks count as full once every put has been rejected for this long.
+const REJECTED_FOR: Duration = Duration::from_secs(2);
+
+/// The timeout for filling the disks, and for deleting the data again.
+const FILL_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// A client's backoff after a rejection.
+const BACKOFF: Duration = Duration::from_millis(20);
+
+const SEED: u64 = 31;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_member_ends_when_its_disk_is_full() {
+    fill_and_delete(2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes 5 minutes; run by `make test-long`"]
+async fn no_member_ends_when_its_disk_is_filled_ten_times() {
+    fill_and_delete(10).await;
+}
+
+/// Fills the disks until puts are rejected. All members must stay up, and must accept puts again
+/// after a deletion and a compaction. During every other fill, they are also defragmented.
+async fn fill_and_delete(fills: u64) {
+    let mut cluster = Cluster::unstarted(3, &[], &[]);
+    let disks: Vec<_> =
+        (0..3).map(|node| SmallDisk::with_size(&mut cluster, node, DISK_BYTES)).collect();
+    cluster.start_all().await;
+    for fill in 0..fills {
+        let began = Instant::now();
+        let mut operators = JoinSet::new();
+        if fill % 2 == 1 {
+            for node in 0..3 {
+                operators.spawn(defragment_repeatedly(cluster.connection(node)));
+            }
+        }
+        let (written, min_free) = fill_up(&cluster, &disks, SEED + fill).await;
+        operators.shutdown().await;
+        println!("fill {fill}: {written} writes in {:?}, {min_free} bytes free", began.elapsed());
+        for node in 0..3 {
+            cluster.process(node).check().expect("member is still running");
+        }
+        let leader = cluster.wait_leader().await;
+        delete_and_compact(&mut cluster.connection(leader)).await;
+        for node in 0..3 {
+            until_put_error_is(&cluster, node, None).await;
+            cluster.process(node).check().expect("member is still running");
+        }
+        println!("fill {fill}: over after {:?}", began.elapsed());
+    }
+}
+
+/// Writes random keys until all puts are rejected. Returns the number of writes, and the
+/// smallest free space on any disk.
+async fn fill_up(cluster: &Cluster, disks: &[SmallDisk], seed: u64) -> (u64, u64) {
+    println!("seed {seed}");
+    let is_full = Arc::new(AtomicBool::new(false));
+    let mut clients = JoinSet::new();
+    for client in 0..CLIENTS {
+        let connection = cluster.connection(client as usize % 3);
+        clients.spawn(write(connection, Random::new(seed * CLIENTS + client), is_full.clone()));
+    }
+    let began = Instant::now();
+    let mut min_free = u64::MAX;
+    let mut rejected_since = None;
+    let mut probe = cluster.connection(0);
+    while rejected_since.is_none_or(|since: Instant| since.elapsed() < REJECTED_FOR) {
+        assert!(began.elapsed() < FILL_TIMEOUT, "the disks did not fill up");
+        min_free =
+            disks.iter().map(SmallDisk::free).min().expect("at least one disk").min(min_free);
+        let put = PutRequest { key: "probe".into(), ..PutRequest::default() };
+        rejected_since = match probe.put(put, CALL_TIMEOUT).await {
+            Err(status) if status.message() == NO_SPACE => rejected_since.or(Some(Instant::now())),
+            _ => None,
+        };
+        tokio::time::sleep(BACKOFF).await;
+    }
+    is_full.store(true, Ordering::Relaxed);
+    let written = clients.join_all().await.into_iter().sum();
+    (written, min_free)
+}
+
+async fn write(mut connection: Connection, mut random: Random, is_full: Arc<AtomicBool>) -> u64 {
+    let mut written = 0;
+    while !is_full.load(Ordering::Relaxed) {
+        let value: Vec<u8> =
+            (0..VALUE_BYTES / 8).flat_map(|_| random.below(u64::MAX).to_le_bytes()).collect();
+        let key = format!("fill/{:016x}", random.below(u64::MAX));
+        let put = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
+        match connection.put(put, CALL_TIMEOUT).await {
+            Ok(_) => written += 1,
+            Err(_) => tokio::time::sleep(BACKOFF).await,
+        }
+    }
+    written
+}
+
+async fn defragment_repeatedly(mut connection: Connection) {
+    loop {
+        // This fails when too little space is left.
+        let _ = connection.defragment(FILL_TIMEOUT).await;
+        tokio::time::sleep(BACKOFF).await;
+    }
+}
+
+async fn delete_and_compact(connection: &mut Connection) {
+    let delete = DeleteRangeRequest {
+        key: "fill/".into(),
+        range_end: "fill0".into(),
+        ..DeleteRangeRequest::default()
+    };
+    let deleted =
+        connection.delete_range(delete, FILL_TIMEOUT).await.expect("delete on a full disk");
+    let revision = deleted.header.expect("response header").revision;
+    connection.compact(revision, FILL_TIMEOUT).await.expect("compact on a full disk");
+}

@@ -1,0 +1,204 @@
+//! Tests of nodes whose disk is full or fails, or whose data directory is damaged.
+//!
+//! `docs/operations/disk-space.md` and `disk-failures.md` describe what a node does and logs.
+
+mod directories;
+mod fills;
+mod quota;
+mod small;
+mod snapshots;
+
+use std::time::Instant;
+
+use proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
+use tempfile::TempDir;
+use testkit::client::http_get;
+use tonic::Code;
+
+use super::durability::preload_sync_hooks;
+use small::SmallDisk;
+use testkit::process::{CALL_TIMEOUT, Cluster, Load, POLL_INTERVAL, STEP_TIMEOUT};
+
+/// The exit code of a node whose disk failed.
+const EXIT_DISK: i32 = 74;
+
+/// The free space on a nearly full disk, in bytes. At this level a node rejects puts but keeps its
+/// ballast, a file that it deletes when it needs space for its own writes.
+const LITTLE_SPACE: u64 = 4 << 20;
+
+/// etcd's `NOSPACE` alarm type.
+const NOSPACE_ALARM: i32 = 1;
+
+/// etcd's error for a rejected put.
+const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
+
+/// One follower's disk is nearly full. All nodes must reject puts, but serve reads and deletions.
+/// Once space is freed, all must accept puts.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_disk_that_is_nearly_full_stops_puts_until_there_is_room() {
+    let (mut cluster, disks) = on_small_disks().await;
+    let load = Load::start("before", &cluster.endpoints(), 8);
+    load.wait_for_writes(2_000).await;
+    let mut record = load.stop().await;
+    let leader = cluster.wait_leader().await;
+    let full = cluster.others(leader)[0];
+    let id =
+        cluster.status(full).await.expect("get status").header.expect("response header").member_id;
+
+    disks[full].fill_leaving(LITTLE_SPACE);
+    for node in 0..3 {
+        until_put_error_is(&cluster, node, Some(NO_SPACE)).await;
+        // The member rejects puts shortly before its alarm is replicated.
+        until_alarms_are(&cluster, node, &[(id, NOSPACE_ALARM)]).await;
+        let mut connection = cluster.connection(node);
+        let read = RangeRequest { key: "load/".into(), ..RangeRequest::default() };
+        connection.range(read, CALL_TIMEOUT).await.expect("read on a full disk");
+        let delete = DeleteRangeRequest { key: "none".into(), ..DeleteRangeRequest::default() };
+        connection.delete_range(delete, CALL_TIMEOUT).await.expect("delete on a full disk");
+        let endpoint = cluster.endpoints().swap_remove(node);
+        let health = http_get(&endpoint, "/health", CALL_TIMEOUT).await;
+        assert!(
+            !matches!(health, Ok(page) if page.contains("\"true\"")),
+            "the node reports that it is healthy"
+        );
+    }
+    assert_eq!(cluster.metric(full, "etcd_debugging_server_alarms").await, 1.0);
+    assert!(disks[full].has("member/ballast"), "the node deleted its ballast file");
+
+    disks[full].remove_filler();
+    for node in 0..3 {
+        until_put_error_is(&cluster, node, None).await;
+    }
+    let load = Load::start("after", &cluster.endpoints(), 8);
+    load.wait_for_writes(2_000).await;
+    record.join(load.stop().await);
+    cluster.verify(&record).await;
+}
+
+/// Another process fills a follower's disk, including the space freed by deleting the ballast. The
+/// follower must exit at its next write. The others must accept puts once an operator has disarmed
+/// its alarm, and the follower must catch up when space is freed.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_completely_full_disk_ends_the_node_and_no_write_is_lost() {
+    let (mut cluster, disks) = on_small_disks().await;
+    let load = Load::start("before", &cluster.endpoints(), 8);
+    load.wait_for_writes(2_000).await;
+    let leader = cluster.wait_leader().await;
+    let full = cluster.others(leader)[0];
+    let mut record = load.stop().await;
+
+    let mut connection = cluster.connection(leader);
+    let began = Instant::now();
+    disks[full].fill_leaving(0);
+    while disks[full].has("member/ballast") {
+        assert!(began.elapsed() < STEP_TIMEOUT, "the node did not delete its ballast file");
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    // Fill the space freed by the ballast, too. Deletions are still accepted and grow the log.
+    while cluster.status(full).await.is_ok() {
+        disks[full].fill_leaving(0);
+        let delete = DeleteRangeRequest {
+            key: vec![b'n'; 256 << 10].into(),
+            ..DeleteRangeRequest::default()
+        };
+        connection
+            .delete_range(delete, CALL_TIMEOUT)
+            .await
+            .expect("delete with two of three nodes");
+        assert!(began.elapsed() < STEP_TIMEOUT, "the node did not exit on a full disk");
+    }
+    let status = cluster.process(full).wait(STEP_TIMEOUT).expect("process exits");
+    let log = cluster.process(full).log_end();
+    assert_eq!(status.code(), Some(EXIT_DISK), "{log}");
+    assert!(log.contains("No space left on device"), "{log}");
+
+    // The stopped node's alarm stays active until an operator disarms it.
+    for alarm in connection.alarms(CALL_TIMEOUT).await.expect("list alarms") {
+        connection.disarm(alarm, CALL_TIMEOUT).await.expect("disarm alarm");
+    }
+    let two: Vec<String> = cluster
+        .others(full)
+        .into_iter()
+        .map(|node| cluster.endpoints().swap_remove(node))
+        .collect();
+    let load = Load::start("without", &two, 8);
+    load.wait_for_writes(1_000).await;
+    record.join(load.stop().await);
+
+    disks[full].remove_filler();
+    cluster.start_node(full).await;
+    let load = Load::start("after", &cluster.endpoints(), 8);
+    load.wait_for_writes(1_000).await;
+    record.join(load.stop().await);
+    cluster.verify(&record).await;
+}
+
+/// A node must exit when fsync fails, without acknowledging the writes that waited for it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sync_that_fails_ends_the_node() {
+    let failing = TempDir::with_prefix("balsa-failing-").expect("create temp dir");
+    let env = [preload_sync_hooks(), ("SYNC_FAIL", failing.path().as_os_str().to_owned())];
+    let mut cluster = Cluster::start_with_env(3, &[], &env).await;
+    let load = Load::start("failing", &cluster.endpoints(), 8);
+    load.wait_for_writes(1_000).await;
+    let leader = cluster.wait_leader().await;
+    let pid = cluster.process(leader).pid().expect("node is running").to_string();
+    std::fs::write(failing.path().join(pid), "").expect("create file");
+    let status = cluster.process(leader).wait(STEP_TIMEOUT).expect("process exits");
+    let log = cluster.process(leader).log_end();
+    assert_eq!(status.code(), Some(EXIT_DISK), "{log}");
+    assert!(log.contains("sync") && log.contains("Input/output error"), "{log}");
+    cluster.wait_other_leader(leader).await;
+    load.wait_for_more_writes(1_000).await;
+    cluster.start_node(leader).await;
+    load.wait_for_more_writes(1_000).await;
+    let record = load.stop().await;
+    cluster.verify(&record).await;
+}
+
+/// Three nodes, each with its own small disk.
+async fn on_small_disks() -> (Cluster, Vec<SmallDisk>) {
+    let mut cluster = Cluster::unstarted(3, &[], &[]);
+    let disks = (0..3).map(|node| SmallDisk::new(&mut cluster, node)).collect();
+    cluster.start_all().await;
+    (cluster, disks)
+}
+
+/// Waits until a node lists exactly these alarms, as (member, type).
+async fn until_alarms_are(cluster: &Cluster, node: usize, wanted: &[(u64, i32)]) {
+    let began = Instant::now();
+    loop {
+        let alarms = cluster.connection(node).alarms(CALL_TIMEOUT).await.expect("list alarms");
+        if alarms == wanted {
+            return;
+        }
+        assert!(
+            began.elapsed() < STEP_TIMEOUT,
+            "node {node} still returns {alarms:?}, not {wanted:?}"
+        );
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Waits until a put to a node fails with this message, or succeeds if `wanted` is `None`.
+pub async fn until_put_error_is(cluster: &Cluster, node: usize, wanted: Option<&str>) {
+    let began = Instant::now();
+    loop {
+        let put = PutRequest { key: "probe".into(), ..PutRequest::default() };
+        let error = match cluster.connection(node).put(put, CALL_TIMEOUT).await {
+            Ok(_) => None,
+            Err(status) => {
+                assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
+                Some(status.message().to_owned())
+            }
+        };
+        if error.as_deref() == wanted {
+            return;
+        }
+        assert!(
+            began.elapsed() < STEP_TIMEOUT,
+            "node {node} still returns {error:?}, not {wanted:?}"
+        );
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

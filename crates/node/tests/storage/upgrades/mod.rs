@@ -1,0 +1,176 @@
+//! Tests of upgrades from the previous format version, and of rollbacks (docs/upgrades.md).
+
+use std::env;
+use std::ffi::OsString;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use raft_net::FORMAT_VERSION;
+
+use super::broken_streams::write_large_values;
+use super::installations::INSTALLED;
+use testkit::binaries::{balsa, previous_balsa};
+use testkit::etcd::tools as etcd_tools;
+use testkit::process::{Cluster, Load, STEP_TIMEOUT};
+
+/// This directory.
+const HERE: &str = "tests/process/upgrades";
+const CLIENTS: usize = 12;
+/// While down, a member misses this many 1 MiB values and then this many small writes, so it needs
+/// a snapshot.
+const MISSED: (usize, usize) = (5, 2_000);
+const SNAPSHOT_COUNT: [&str; 2] = ["--snapshot-count", "500"];
+/// The new members trace each write, so that the old ones get frames with an unknown field. There
+/// is no collector.
+const NEW_FLAGS: [&str; 3] = [
+    "--enable-distributed-tracing",
+    "--distributed-tracing-sampling-rate=1000000",
+    "--distributed-tracing-address=127.0.0.1:1",
+];
+
+/// The previous version wrote `previous.tar.xz`, and `previous.txt` is what it read from it. With
+/// the state in memory, a node reads everything from the snapshot and the log.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_data_directory_of_the_previous_version_is_read() {
+    let here = Path::new(HERE);
+    let expected = fs::read_to_string(here.join("previous.txt")).expect("read file");
+    let path = format!("{}:{}", etcd_tools().display(), env::var("PATH").expect("read PATH"));
+    for flags in [&[][..], &["--state-in-memory"]] {
+        let mut cluster = Cluster::unstarted(1, flags, &[]);
+        let archive = here.join("previous.tar.xz");
+        output_of(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(cluster.directory()));
+        link_member_dirs(&cluster);
+        cluster.spawn().expect("start node");
+        cluster.wait_for_log(0, &["ready to serve client requests"]).await;
+        let mut read = Command::new(here.join("sample"));
+        read.arg("read").env("PATH", &path).env("ETCDCTL_ENDPOINTS", &cluster.endpoints()[0]);
+        assert_eq!(output_of(&mut read), expected, "with {flags:?}");
+        assert_eq!(cluster.metric(0, "balsa_data_format_version").await, 4.0);
+    }
+}
+
+/// Up to format version 5, values were stored with their keys.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_data_directory_with_the_old_layout_is_rejected() {
+    for flags in [&[][..], &["--state-in-memory"]] {
+        let mut cluster = Cluster::unstarted(1, flags, &[]);
+        let archive = Path::new(HERE).join("old_layout.tar.xz");
+        output_of(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(cluster.directory()));
+        link_member_dirs(&cluster);
+        cluster.try_start_all().await.expect_err("the node does not start");
+        assert!(cluster.log(0).contains("take a backup"), "{}", cluster.log(0));
+    }
+}
+
+/// The current binary with a version limit stands in for the previous one.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_under_load_is_upgraded_and_rolled_back() {
+    let limit = format!("--max-format-version={}", FORMAT_VERSION - 1);
+    upgrade_and_take_back(Release { program: balsa(), flags: vec![limit.into()] }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "builds the previous version, which takes as long as a first build; run by `make test-long`"]
+async fn a_cluster_of_the_previous_binary_is_upgraded_and_rolled_back() {
+    let limit = format!("--max-format-version={}", FORMAT_VERSION - 1);
+    upgrade_and_take_back(Release { program: previous_balsa(), flags: vec![limit.into()] }).await;
+}
+
+/// A binary and the flags specific to it.
+struct Release {
+    program: PathBuf,
+    flags: Vec<OsString>,
+}
+
+async fn upgrade_and_take_back(old: Release) {
+    let new = Release { program: balsa(), flags: NEW_FLAGS.map(OsString::from).into() };
+    let mut cluster = Cluster::unstarted_on(&old.program, 3, &SNAPSHOT_COUNT, &[]);
+    (0..3).for_each(|node| cluster.process(node).spec_mut().args.extend(old.flags.clone()));
+    cluster.start_all().await;
+    let load = Load::start("upgrade", &cluster.endpoints(), CLIENTS);
+    load.wait_for_writes(1_000).await;
+
+    // The leader goes first, so that a new member follows an old leader, and then leads old
+    // members.
+    let first = cluster.wait_leader().await;
+    let [second, third] = cluster.others(first)[..] else { panic!("there are three nodes") };
+    replace(&mut cluster, &load, first, &old, &new).await;
+    hand_over_to(&mut cluster, first).await;
+    replace(&mut cluster, &load, second, &old, &new).await;
+    wait_for_cluster_version(&mut cluster, first, FORMAT_VERSION - 1).await;
+    replace(&mut cluster, &load, third, &old, &new).await;
+    for node in 0..3 {
+        wait_for_cluster_version(&mut cluster, node, FORMAT_VERSION).await;
+    }
+
+    // An old member gets the snapshot of a new leader, and then leads new members.
+    replace(&mut cluster, &load, third, &new, &old).await;
+    wait_for_cluster_version(&mut cluster, first, FORMAT_VERSION - 1).await;
+    hand_over_to(&mut cluster, third).await;
+    replace(&mut cluster, &load, second, &new, &old).await;
+    replace(&mut cluster, &load, first, &new, &old).await;
+
+    let (writes, failures) = (load.acknowledged(), load.failures());
+    println!("{writes} writes, 6 restarts, {} failed: {failures:?}", failures.len());
+    // The leader has changed three times, and each client has one write in flight.
+    assert!(failures.len() <= 3 * CLIENTS, "{failures:?}");
+    let record = load.stop().await;
+    cluster.verify(&record).await;
+}
+
+/// Restarts a node on another release. Its clients use the other nodes meanwhile.
+async fn replace(cluster: &mut Cluster, load: &Load, node: usize, from: &Release, to: &Release) {
+    let mut others = cluster.endpoints();
+    others.remove(node);
+    load.move_to(&others).await;
+    let (term, failed) = (cluster.term().await, load.failed());
+    let ended = cluster.process(node).stop(STEP_TIMEOUT).expect("stop node");
+    assert!(ended.success(), "{ended}");
+    write_large_values(cluster, cluster.others(node)[0], MISSED.0).await;
+    load.wait_for_more_writes(MISSED.1).await;
+
+    let spec = cluster.process(node).spec_mut();
+    spec.program.clone_from(&to.program);
+    spec.args.retain(|flag| !from.flags.contains(flag));
+    spec.args.extend(to.flags.clone());
+    cluster.start_node(node).await;
+    assert!(cluster.metric(node, INSTALLED).await > 0.0, "the node caught up without a snapshot");
+    load.move_to(&cluster.endpoints()).await;
+    load.wait_for_more_writes(1_000).await;
+    if cluster.term().await == term {
+        assert_eq!(
+            load.failed(),
+            failed,
+            "writes failed without a leader change: {:?}",
+            load.failures()
+        );
+    }
+}
+
+/// The previous version keeps its files directly in the data directory. With `member` as a link to
+/// that directory, both versions find them.
+fn link_member_dirs(cluster: &Cluster) {
+    for number in 1..=cluster.size() {
+        let data_dir = cluster.directory().join(format!("n{number}"));
+        fs::create_dir_all(&data_dir).expect("create the data directory");
+        if !data_dir.join("member").exists() {
+            std::os::unix::fs::symlink(".", data_dir.join("member")).expect("create the link");
+        }
+    }
+}
+
+async fn hand_over_to(cluster: &mut Cluster, node: usize) {
+    let (leader, id) = (cluster.wait_leader().await, cluster.id(node).await);
+    cluster.connection(leader).move_leader(id, STEP_TIMEOUT).await.expect("transfer leadership");
+}
+
+async fn wait_for_cluster_version(cluster: &mut Cluster, node: usize, version: u32) {
+    cluster.wait_for_metric(node, "balsa_cluster_format_version", f64::from(version)).await;
+}
+
+fn output_of(command: &mut Command) -> String {
+    let output = command.output().expect("run command");
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).expect("output is UTF-8")
+}

@@ -1,0 +1,152 @@
+//! Tests with links that are slow, flap or corrupt data.
+//!
+//! In most of these tests the leader can always reach a quorum, so there must be no election and
+//! the term must not change.
+
+use std::time::{Duration, Instant};
+
+use testkit::Random;
+
+use testkit::process::{Cluster, Link, Load, Network};
+
+/// The delay and the bandwidth of a slow link in each direction.
+const DELAY: Duration = Duration::from_millis(150);
+const BYTES_PER_SECOND: u64 = 200_000;
+
+/// How long a link is bad.
+const FAULT_LASTS: Duration = Duration::from_secs(20);
+
+/// The minimum time that a flapping link stays up or down, and the maximum jitter added to it.
+/// Together they can exceed an election timeout.
+const FLAP: Duration = Duration::from_millis(100);
+const FLAP_MORE_MS: u64 = 1_400;
+
+/// One in this many relayed chunks is corrupted.
+const FLIPS_ONE_IN: u64 = 200;
+
+/// The test runs until the nodes have detected this many corrupt messages.
+const MIN_DAMAGED: f64 = 20.0;
+
+/// A follower with slow links must not disturb the others, and must catch up when its links are
+/// fast again.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_with_slow_links_causes_no_election_and_no_failed_write() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    let network = Network::between(&mut cluster).await;
+    let leader = cluster.wait_leader().await;
+    let [slow, other] = cluster.others(leader)[..] else { panic!("three nodes have two others") };
+    let endpoints = [leader, other].map(|node| cluster.endpoints()[node].clone());
+    let load = Load::start("slow", &endpoints, 8);
+    load.wait_for_writes(1_000).await;
+    let term = cluster.term().await;
+    let slow_link =
+        Link { delay: DELAY, bytes_per_second: Some(BYTES_PER_SECOND), ..Link::default() };
+    for peer in [leader, other] {
+        network.set_both(slow, peer, slow_link);
+    }
+    let (began, before) = (Instant::now(), load.acknowledged());
+    while began.elapsed() < FAULT_LASTS {
+        load.wait_for_more_writes(500).await;
+        assert_eq!(cluster.term().await, term, "there was an election after {:?}", began.elapsed());
+    }
+    println!("{} writes in {:?}", load.acknowledged() - before, began.elapsed());
+    network.heal();
+    assert_eq!(load.failed(), 0, "writes failed");
+    let record = load.stop().await;
+    cluster.verify(&record).await;
+}
+
+/// All of the leader's links are slow. Writes are slow too, but the leader must not change.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_with_slow_links_stays_the_leader() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    let network = Network::between(&mut cluster).await;
+    let leader = cluster.wait_leader().await;
+    let load = Load::start("far", &cluster.endpoints(), 8);
+    load.wait_for_writes(1_000).await;
+    let term = cluster.term().await;
+    for other in cluster.others(leader) {
+        network.set_both(leader, other, Link { delay: DELAY, ..Link::default() });
+    }
+    let began = Instant::now();
+    while began.elapsed() < FAULT_LASTS {
+        load.wait_for_more_writes(20).await;
+        assert_eq!(cluster.term().await, term, "there was an election after {:?}", began.elapsed());
+    }
+    network.heal();
+    load.wait_for_more_writes(1_000).await;
+    assert_eq!(load.failed(), 0, "writes failed");
+    let record = load.stop().await;
+    cluster.verify(&record).await;
+}
+
+/// The link between the leader and a follower flaps; sometimes its connections also break. The
+/// other two nodes must accept writes all the time.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_flapping_link_causes_no_election_and_no_failed_write() {
+    let seed = 23;
+    println!("seed {seed}");
+    let mut random = Random::new(seed);
+    let mut cluster = Cluster::start(3, &[]).await;
+    let network = Network::between(&mut cluster).await;
+    let leader = cluster.wait_leader().await;
+    let [flapping, other] = cluster.others(leader)[..] else {
+        panic!("three nodes have two others")
+    };
+    let endpoints = [leader, other].map(|node| cluster.endpoints()[node].clone());
+    let load = Load::start("flapping", &endpoints, 8);
+    load.wait_for_writes(1_000).await;
+    let term = cluster.term().await;
+    let (began, mut flaps) = (Instant::now(), 0);
+    while began.elapsed() < FAULT_LASTS {
+        network.set_both(leader, flapping, Link { is_cut: true, ..Link::default() });
+        sleep_randomly(&mut random).await;
+        if random.one_in(2) {
+            network.disconnect(leader, flapping);
+        }
+        network.heal();
+        sleep_randomly(&mut random).await;
+        flaps += 1;
+        load.wait_for_more_writes(100).await;
+        assert_eq!(cluster.term().await, term, "there was an election after {flaps} flaps");
+    }
+    println!("{flaps} flaps");
+    assert_eq!(load.failed(), 0, "writes failed");
+    let record = load.stop().await;
+    cluster.verify(&record).await;
+}
+
+async fn sleep_randomly(random: &mut Random) {
+    tokio::time::sleep(FLAP + Duration::from_millis(random.below(FLAP_MORE_MS))).await;
+}
+
+/// All links flip random bits. The nodes must detect, count and resend corrupt messages, and end up
+/// with the same data.
+#[tokio::test(flavor = "multi_thread")]
+async fn links_that_flip_bits_do_not_damage_data() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    let network = Network::between(&mut cluster).await;
+    cluster.wait_leader().await;
+    let timeout = Duration::from_secs(2);
+    let load = Load::start_with_timeout("damaged", &cluster.endpoints(), 8, timeout);
+    load.wait_for_writes(1_000).await;
+    let damaging_link = Link { flips_one_in: Some(FLIPS_ONE_IN), ..Link::default() };
+    for node in 0..cluster.size() {
+        for other in cluster.others(node) {
+            network.set(node, other, damaging_link);
+        }
+    }
+    let mut damaged = 0.0;
+    while damaged < MIN_DAMAGED {
+        load.wait_for_more_writes(200).await;
+        damaged = 0.0;
+        for node in 0..cluster.size() {
+            damaged += cluster.metric(node, "balsa_peer_messages_damaged_total").await;
+        }
+    }
+    network.heal();
+    load.wait_for_more_writes(1_000).await;
+    println!("{damaged} damaged, {} writes failed", load.failed());
+    let record = load.stop().await;
+    cluster.verify(&record).await;
+}

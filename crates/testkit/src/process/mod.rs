@@ -1,0 +1,50 @@
+//! Runs nodes as processes, for tests and benchmarks.
+//!
+//! A [`Process`] can be started, paused, resumed, stopped and killed. A [`Cluster`] runs several,
+//! with their data in a temporary directory. On drop, it kills the processes and removes the
+//! directory; if the test failed, it first prints the tail of each log. Any binary that accepts
+//! etcd's flags works, so a test of Balsa can also run against etcd.
+//!
+//! A [`Load`] writes to the cluster from many clients and returns a [`Record`] of its writes.
+//! [`Cluster::verify`] checks that every node has all acknowledged writes. A [`Network`] cuts and
+//! slows the links between the nodes.
+
+pub mod certificates;
+mod child;
+mod cluster;
+mod error;
+mod link;
+mod load;
+pub mod methods;
+mod metrics;
+#[cfg(target_os = "linux")]
+pub mod namespaces;
+pub mod network;
+mod record;
+mod resources;
+mod restarts;
+mod steps;
+mod verify;
+mod watches;
+
+use std::time::Duration;
+
+pub use child::{Process, Spec};
+pub use cluster::{Cluster, Options};
+pub use error::ProcessError;
+pub use link::Link;
+pub use load::Load;
+pub use network::Network;
+pub use record::Record;
+pub use resources::{anonymous_memory, cpu_time, lower_priority, memory, peak_memory};
+pub use restarts::Crash;
+pub use watches::{FIRST_REVISION, Watches, WatchingClient, connect};
+
+pub use crate::wait::{POLL_INTERVAL, STEP_TIMEOUT};
+
+/// The timeout for one client call. It exceeds the node's own timeout, so the client gets the
+/// node's error, which tells whether a write took effect.
+///
+/// Hashes and large reads need [`STEP_TIMEOUT`]. They run at a low priority, and take up to forty
+/// times as long while other tests keep the cores busy.
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
