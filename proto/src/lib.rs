@@ -37,31 +37,31 @@ pub use {bytes, prost};
 /// Keys with their versions, and events.
 #[allow(missing_docs, clippy::all)] // Generated.
 pub mod mvccpb {
-    include!(concat!(env!("OUT_DIR"), "/mvccpb.rs"));
+    include!("generated/mvccpb.rs");
 }
 
 /// Users, roles and permissions.
 #[allow(missing_docs, clippy::all)] // Generated.
 pub mod authpb {
-    include!(concat!(env!("OUT_DIR"), "/authpb.rs"));
+    include!("generated/authpb.rs");
 }
 
 /// The services of the etcd v3 API.
 #[allow(missing_docs, clippy::all)] // Generated.
 pub mod etcdserverpb {
-    include!(concat!(env!("OUT_DIR"), "/etcdserverpb.rs"));
+    include!("generated/etcdserverpb.rs");
 }
 
 /// etcd's lock service.
 #[allow(missing_docs, clippy::all)] // Generated.
 pub mod v3lockpb {
-    include!(concat!(env!("OUT_DIR"), "/v3lockpb.rs"));
+    include!("generated/v3lockpb.rs");
 }
 
 /// etcd's election service.
 #[allow(missing_docs, clippy::all)] // Generated.
 pub mod v3electionpb {
-    include!(concat!(env!("OUT_DIR"), "/v3electionpb.rs"));
+    include!("generated/v3electionpb.rs");
 }
 
 /// Balsa's own packages.
@@ -73,7 +73,7 @@ pub mod balsa {
         pub mod v1 {
             pub use crate::append::Append;
 
-            include!(concat!(env!("OUT_DIR"), "/balsa.raft.v1.rs"));
+            include!("generated/balsa.raft.v1.rs");
         }
     }
 
@@ -82,7 +82,7 @@ pub mod balsa {
         /// Version 1.
         #[allow(missing_docs, clippy::all)] // Generated.
         pub mod v1 {
-            include!(concat!(env!("OUT_DIR"), "/balsa.monitor.v1.rs"));
+            include!("generated/balsa.monitor.v1.rs");
         }
     }
 
@@ -91,10 +91,10 @@ pub mod balsa {
         /// Version 1.
         #[allow(missing_docs, clippy::all)] // Generated.
         pub mod v1 {
-            include!(concat!(env!("OUT_DIR"), "/balsa.kv.v1.rs"));
+            include!("generated/balsa.kv.v1.rs");
         }
     }
 }
 
 /// The encoded `FileDescriptorSet` of all files, for gRPC reflection.
-pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("generated/descriptors.bin");

@@ -56,9 +56,10 @@ pub fn files(directories: &[&str], extension: &str) -> Vec<Source> {
     paths.iter().map(|path| read(&name(path))).collect()
 }
 
-/// The Rust sources of all crates, including tests.
+/// The Rust sources of all crates, including tests, without generated code.
 pub fn rust() -> Vec<Source> {
-    let sources = files(&["crates", "proto", "examples"], "rs");
+    let mut sources = files(&["crates", "proto", "examples"], "rs");
+    sources.retain(|source| !source.path.contains("/generated/"));
     assert!(sources.len() > 50, "only {} source files were found", sources.len());
     sources
 }

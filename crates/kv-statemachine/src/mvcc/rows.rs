@@ -396,7 +396,7 @@ pub(crate) fn changes<'a>(
     last: i64,
 ) -> impl Iterator<Item = Result<ChangeRow, StorageError>> + 'a {
     let end = Change::first_of(last + 1).encode();
-    debug_assert!(last >= 0, "revisions are not negative");
+    assert!(last >= 0, "revisions are not negative");
     view.scan(CHANGES, &first.encode(), Some(&end), Order::Ascending).map(|row| {
         let (key, row) = row?;
         ChangeRow::decode(&key, &row)

@@ -61,6 +61,12 @@ const RULES: &[Rule] = &[
         others: WITHOUT_SYSTEM_ACCESS,
     },
     Rule {
+        package: "balsa-proto-codegen",
+        features: DEFAULT_FEATURES,
+        ours: &[],
+        others: WITHOUT_BUILD_TOOLS,
+    },
+    Rule {
         package: "balsa-raft-core",
         features: &["--all-features"],
         ours: &[],

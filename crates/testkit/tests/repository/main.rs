@@ -7,5 +7,6 @@ mod dependency_rules;
 mod documents;
 mod exceptions;
 mod known_failures;
+mod one_build;
 mod packages;
 mod style;
