@@ -9,38 +9,10 @@ use kv_statemachine::{
     LeaseTimeRequest, Operation, PutRequest, RangeRequest, RequestOp, SortOrder, SortTarget,
     TxnRequest,
 };
-use raft_core::{Index, NodeId, Term};
-
-/// SplitMix64 (Steele, Lea, Flood: "Fast splittable pseudorandom number generators").
-pub struct Rng(u64);
-
-impl Rng {
-    /// Creates a generator. The same seed always yields the same sequence.
-    pub fn new(seed: u64) -> Rng {
-        Rng(seed)
-    }
-
-    fn next_u64(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    /// A number in `0..bound`. `bound` must not be 0.
-    pub fn below(&mut self, bound: u64) -> u64 {
-        self.next_u64() % bound
-    }
-
-    /// Returns true with probability `1 / n`.
-    pub fn one_in(&mut self, n: u64) -> bool {
-        self.below(n) == 0
-    }
-}
+use raft_core::{Index, NodeId, Random, Term};
 
 /// A random write. `revision` is roughly the latest revision.
-pub fn operation(rng: &mut Rng, revision: i64) -> Operation {
+pub fn operation(rng: &mut Random, revision: i64) -> Operation {
     match rng.below(24) {
         20.. => lease_operation(rng),
         0..8 => Operation::Put(put(rng)),
@@ -52,7 +24,7 @@ pub fn operation(rng: &mut Rng, revision: i64) -> Operation {
 }
 
 /// A random caller. Its login may be a little older than the auth revision.
-pub fn caller(rng: &mut Rng, auth_revision: u64) -> Caller {
+pub fn caller(rng: &mut Random, auth_revision: u64) -> Caller {
     let auth_revision = (!rng.one_in(4)).then(|| auth_revision.saturating_sub(rng.below(4)));
     match rng.below(10) {
         0 => Caller::Anonymous,
@@ -62,7 +34,7 @@ pub fn caller(rng: &mut Rng, auth_revision: u64) -> Caller {
 }
 
 /// The name of a user or a role.
-fn name(rng: &mut Rng) -> String {
+fn name(rng: &mut Random) -> String {
     match rng.below(40) {
         0 => "",
         1 => ROOT,
@@ -73,7 +45,7 @@ fn name(rng: &mut Rng) -> String {
 }
 
 /// A random auth change. Grants outnumber revocations, so that many requests are permitted.
-pub fn auth_change(rng: &mut Rng) -> AuthChange {
+pub fn auth_change(rng: &mut Random) -> AuthChange {
     let (user, role, range) = (name(rng), name(rng), key_range(rng));
     match rng.below(40) {
         0..4 => AuthChange::SetEnabled(!rng.one_in(8)),
@@ -93,7 +65,7 @@ pub fn auth_change(rng: &mut Rng) -> AuthChange {
 }
 
 /// Few alarms, cleared more often than raised, so that most writes are allowed.
-fn alarm(rng: &mut Rng) -> AlarmRequest {
+fn alarm(rng: &mut Random) -> AlarmRequest {
     let kind = if rng.one_in(4) { AlarmKind::CORRUPT } else { AlarmKind::NO_SPACE };
     AlarmRequest {
         action: if rng.one_in(3) { AlarmAction::Raise } else { AlarmAction::Clear },
@@ -104,7 +76,7 @@ fn alarm(rng: &mut Rng) -> AlarmRequest {
 
 /// Renewals and expiries carry the log index at which the lease was granted or renewed. Here it is
 /// random and therefore usually wrong; a caller that knows the leases can fix it up.
-fn lease_operation(rng: &mut Rng) -> Operation {
+fn lease_operation(rng: &mut Random) -> Operation {
     let lease = lease(rng);
     match rng.below(8) {
         0..4 => {
@@ -124,12 +96,12 @@ fn lease_operation(rng: &mut Rng) -> Operation {
     }
 }
 
-fn lease(rng: &mut Rng) -> i64 {
+fn lease(rng: &mut Random) -> i64 {
     if rng.one_in(50) { 0 } else { 1 + rng.below(3) as i64 }
 }
 
 /// One of 14 keys, including edge cases such as `\0` and `\xff`.
-pub fn key(rng: &mut Rng) -> Bytes {
+pub fn key(rng: &mut Random) -> Bytes {
     const KEYS: [&[u8]; 14] = [
         b"a",
         b"aa",
@@ -150,7 +122,7 @@ pub fn key(rng: &mut Rng) -> Bytes {
 }
 
 /// A random single key or range, which may be empty.
-pub fn key_range(rng: &mut Rng) -> KeyRange {
+pub fn key_range(rng: &mut Random) -> KeyRange {
     match rng.below(5) {
         0 | 1 => KeyRange::single(key(rng)),
         2 => KeyRange::from_key(key(rng)),
@@ -160,14 +132,14 @@ pub fn key_range(rng: &mut Rng) -> KeyRange {
 }
 
 /// One in four values is just short enough to be stored inline, or just too long.
-fn value(rng: &mut Rng) -> Bytes {
+fn value(rng: &mut Random) -> Bytes {
     let number = rng.below(20) as usize;
     let length = if number < 15 { 0 } else { MAX_INLINE_BYTES + number % 2 };
     Bytes::from(format!("{number:.<length$}"))
 }
 
 /// A random put, which may be invalid.
-pub fn put(rng: &mut Rng) -> PutRequest {
+pub fn put(rng: &mut Random) -> PutRequest {
     let ignore_value = rng.one_in(8);
     PutRequest {
         key: if rng.one_in(50) { Bytes::new() } else { key(rng) },
@@ -180,12 +152,12 @@ pub fn put(rng: &mut Rng) -> PutRequest {
 }
 
 /// A random delete.
-pub fn delete_range(rng: &mut Rng) -> DeleteRangeRequest {
+pub fn delete_range(rng: &mut Random) -> DeleteRangeRequest {
     DeleteRangeRequest { range: key_range(rng), prev_kv: rng.one_in(2) }
 }
 
 /// A random read. `revision` is roughly the latest revision.
-pub fn range(rng: &mut Rng, revision: i64) -> RangeRequest {
+pub fn range(rng: &mut Random, revision: i64) -> RangeRequest {
     let mut filter =
         |latest: i64| if rng.one_in(6) { rng.below(latest as u64 + 2) as i64 } else { 0 };
     let filters = [filter(revision), filter(revision), filter(revision), filter(revision)];
@@ -212,13 +184,14 @@ pub fn range(rng: &mut Rng, revision: i64) -> RangeRequest {
 }
 
 /// A random transaction with at most `depth` levels of nested transactions.
-pub fn txn(rng: &mut Rng, revision: i64, depth: u32) -> TxnRequest {
+pub fn txn(rng: &mut Random, revision: i64, depth: u32) -> TxnRequest {
     let compare = (0..rng.below(3)).map(|_| compare(rng, revision)).collect();
-    let ops = |rng: &mut Rng| (0..rng.below(4)).map(|_| request_op(rng, revision, depth)).collect();
+    let ops =
+        |rng: &mut Random| (0..rng.below(4)).map(|_| request_op(rng, revision, depth)).collect();
     TxnRequest { compare, success: ops(rng), failure: ops(rng) }
 }
 
-fn request_op(rng: &mut Rng, revision: i64, depth: u32) -> RequestOp {
+fn request_op(rng: &mut Random, revision: i64, depth: u32) -> RequestOp {
     match rng.below(10) {
         0..4 => RequestOp::Put(put(rng)),
         4..6 => RequestOp::DeleteRange(delete_range(rng)),
@@ -227,7 +200,7 @@ fn request_op(rng: &mut Rng, revision: i64, depth: u32) -> RequestOp {
     }
 }
 
-fn compare(rng: &mut Rng, revision: i64) -> Compare {
+fn compare(rng: &mut Random, revision: i64) -> Compare {
     use CompareResult::{Equal, Greater, Less, NotEqual};
     Compare {
         range: key_range(rng),
@@ -243,7 +216,7 @@ fn compare(rng: &mut Rng, revision: i64) -> Compare {
 }
 
 /// A revision that usually exists.
-fn around(rng: &mut Rng, revision: i64) -> i64 {
+fn around(rng: &mut Random, revision: i64) -> i64 {
     match rng.below(12) {
         0 => 0,
         1 => revision + 1,

@@ -231,6 +231,7 @@ mod normalize;
 #[cfg(feature = "planted-bugs")]
 mod planted;
 mod raft;
+mod random;
 mod reads;
 mod reconfiguration;
 mod replication;
@@ -260,6 +261,7 @@ pub use message::{Body, Health, Message, Round};
 #[cfg(feature = "planted-bugs")]
 pub use planted::{Bug, with_durable_fetches};
 pub use raft::Raft;
+pub use random::Random;
 pub use status::{PeerState, PeerStatus, Status};
 pub use types::{
     HardState, Incarnation, Index, NodeId, Position, RequestId, Term, Ticket, Time, TransferId,

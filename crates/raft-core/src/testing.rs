@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 
 use crate::entry::Entry;
 use crate::message::{Body, Message};
+pub use crate::random::Random;
 use crate::types::{HardState, Index, NodeId, Position, Term};
 
 /// Election Safety: at most one node leads a term.

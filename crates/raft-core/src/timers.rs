@@ -18,6 +18,7 @@ use crate::effect::{Effects, StepDownReason};
 use crate::election::GoneLeader;
 use crate::leader::Leader;
 use crate::raft::Raft;
+use crate::random::split_mix;
 use crate::role::Role;
 use crate::types::{Incarnation, NodeId, Term, Time};
 
@@ -183,17 +184,9 @@ impl Jitter {
         self.attempt += 1;
         let mut hash = 0;
         for word in [self.incarnation.0, self.node.0, term.0, self.attempt] {
-            hash = mix(hash ^ word);
+            hash = split_mix(&mut (hash ^ word));
         }
         let span = u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
         Duration::from_micros(hash.checked_rem(span).unwrap_or(0))
     }
-}
-
-/// A step of SplitMix64: adds the golden ratio, then mixes all bits.
-fn mix(word: u64) -> u64 {
-    let mut z = word.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
 }

@@ -69,7 +69,6 @@ mod log_store;
 pub mod memory;
 #[cfg(feature = "planted-bugs")]
 mod planted;
-mod random;
 #[cfg(feature = "rocksdb")]
 pub mod rocksdb;
 pub mod segments;

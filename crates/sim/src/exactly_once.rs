@@ -17,7 +17,7 @@ use std::io::{self, Read, Write};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use raft_core::{Config, Incarnation, Index, Membership, NodeId, SnapshotMeta, Time};
+use raft_core::{Config, Incarnation, Index, Membership, NodeId, Random, SnapshotMeta, Time};
 use raft_driver::queues::Notice;
 use raft_driver::recovery::Stores;
 use raft_driver::request::{CallId, Done, RequestBody, RequestError, Response};
@@ -33,7 +33,6 @@ use raft_storage::snapshots::FileSnapshots;
 use raft_storage::testing::{Outage, SimFiles};
 
 use crate::report::catch_panic;
-use crate::rng::Rng;
 
 const NODES: usize = 3;
 /// The number of concurrent writes on each node.
@@ -204,7 +203,7 @@ struct Link {
 
 struct World<'a> {
     now: Time,
-    rng: Rng,
+    rng: Random,
     nodes: Vec<Node>,
     links: BTreeMap<(usize, usize), Link>,
     has_small_table: bool,
@@ -222,7 +221,7 @@ impl World<'_> {
     fn new(seed: u64, counts: &mut Counts) -> Result<World<'_>, String> {
         let mut world = World {
             now: Time(0),
-            rng: Rng::new(seed),
+            rng: Random::new(seed),
             nodes: Vec::new(),
             links: BTreeMap::new(),
             has_small_table: seed.is_multiple_of(2),

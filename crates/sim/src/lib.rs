@@ -20,7 +20,7 @@
 //! | [`network`], [`faults`] | message delay and loss; the fault plan |
 //! | [`workload`], [`admin`] | client requests; operator requests |
 //! | [`checks`], [`linearizability`] | the safety invariants |
-//! | [`rng`], [`queue`], [`trace`], [`counts`] | RNG, event queue, trace, coverage counters |
+//! | [`queue`], [`trace`], [`counts`] | event queue, trace, coverage counters |
 //! | [`runner`], [`report`], [`shrink`], [`mod@bench`], [`cli`] | running and reporting seeds |
 //! | [`recording`], `course` | pages for the viewer; the runs of the course |
 //! | [`explore`] | a bounded model checker for the Raft core |
@@ -53,7 +53,6 @@ pub mod options;
 pub mod queue;
 pub mod recording;
 pub mod report;
-pub mod rng;
 pub mod runner;
 pub mod shrink;
 pub mod trace;

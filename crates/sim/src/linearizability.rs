@@ -296,8 +296,9 @@ impl<K, V: Copy + Ord> Key<'_, K, V> {
 
 #[cfg(test)]
 mod tests {
+    use raft_core::Random;
+
     use super::*;
-    use crate::rng::Rng;
 
     type Op = Operation<u8, u64>;
 
@@ -380,7 +381,7 @@ mod tests {
     /// A random linearizable history of several clients on one register, and the position of one
     /// of its reads.
     fn random(seed: u64, length: u64) -> (Vec<Op>, usize) {
-        let mut rng = Rng::new(seed);
+        let mut rng = Random::new(seed);
         let (mut history, mut free_at, mut read) = (Vec::new(), [0_u64; 10], 0);
         let mut effects: BTreeMap<u64, (usize, Action<u64>)> = BTreeMap::new();
         for value in 1..=length {
@@ -442,7 +443,7 @@ mod tests {
     fn short_histories_agree_with_brute_force() {
         let mut results = [0, 0];
         for seed in 0..4_000 {
-            let mut rng = Rng::new(seed);
+            let mut rng = Random::new(seed);
             let history: Vec<Op> = (1..=6)
                 .map(|value| {
                     let began = rng.between(1, 12);

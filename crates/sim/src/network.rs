@@ -26,9 +26,7 @@
 
 use std::collections::BTreeMap;
 
-use raft_core::{NodeId, Time};
-
-use crate::rng::Rng;
+use raft_core::{NodeId, Random, Time};
 
 /// The part of a link that carries one kind of frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -64,7 +62,7 @@ pub enum Delivery {
 /// The state of all links.
 #[derive(Debug)]
 pub struct Network {
-    rng: Rng,
+    rng: Random,
     profile: Profile,
     links: BTreeMap<(NodeId, NodeId), Link>,
 }
@@ -88,7 +86,7 @@ struct Link {
 
 impl Network {
     /// Creates a fully connected network.
-    pub fn new(profile: Profile, rng: Rng) -> Network {
+    pub fn new(profile: Profile, rng: Random) -> Network {
         Network { rng, profile, links: BTreeMap::new() }
     }
 
@@ -240,7 +238,7 @@ impl Profile {
     }
 
     /// Draws a profile between [`Profile::calm`] and [`Profile::rough`].
-    pub fn draw(rng: &mut Rng) -> Profile {
+    pub fn draw(rng: &mut Random) -> Profile {
         let rough = Profile::rough();
         let delay_min_us = rng.between(50, 2_000);
         Profile {
@@ -256,7 +254,7 @@ impl Profile {
     }
 
     /// Draws the arrival time of a frame that is sent now.
-    pub(super) fn arrival(&self, now: Time, rng: &mut Rng) -> Time {
+    pub(super) fn arrival(&self, now: Time, rng: &mut Random) -> Time {
         let mut delay = rng.between(self.delay_min_us, self.delay_usual_us);
         if rng.per_mille(self.late_per_mille) {
             delay += rng.between(0, self.late_max_us);
@@ -274,7 +272,7 @@ mod tests {
     const C: NodeId = NodeId(3);
 
     fn network(profile: Profile) -> Network {
-        Network::new(profile, Rng::new(5))
+        Network::new(profile, Random::new(5))
     }
 
     fn send_many(network: &mut Network, lane: Lane) -> Vec<Delivery> {

@@ -15,9 +15,10 @@
 
 use std::time::Duration;
 
+use raft_core::Random;
+
 use crate::options::Options;
 use crate::report::{Failure, Report};
-use crate::rng::Rng;
 use crate::trace::Trace;
 use crate::world;
 
@@ -58,7 +59,7 @@ pub fn shrink(seed: u64, options: &Options, effort: u64) -> Option<Shrunk> {
     let steps_left = lines_before.saturating_mul(effort);
     let numbers = world::faults(seed, options);
     let best = Shrunk { options: options.clone(), report, lines_before, runs: 0 };
-    let rng = Rng::new(seed).fork("shrink");
+    let rng = Random::new(seed).fork("shrink");
     let mut shrinker = Shrinker { seed, property, whole: options, numbers, steps_left, rng, best };
     shrinker.try_random_runs();
     shrinker.reduce();
@@ -74,7 +75,7 @@ struct Shrinker<'a> {
     /// The numbers of the faults of the original run.
     numbers: Vec<u32>,
     steps_left: u64,
-    rng: Rng,
+    rng: Random,
     best: Shrunk,
 }
 

@@ -13,9 +13,7 @@ use kv_statemachine::{
     LeaseTimeEvent, LeaseTimeRequest, Operation, PutRequest, RangeRequest, RangeResponse,
     RequestOp, Response, SortOrder, SortTarget, TxnRequest,
 };
-use raft_core::{Index, NodeId, Position};
-
-use crate::rng::Rng;
+use raft_core::{Index, NodeId, Position, Random};
 
 /// A client request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -193,7 +191,7 @@ const MAX_TTL_SECONDS: u64 = 4;
 /// Generates the requests of one client. The keyspace is small so that requests often conflict.
 #[derive(Debug)]
 pub struct Generator {
-    rng: Rng,
+    rng: Random,
     mix: Mix,
     /// The tag of the latest write.
     tag: u64,
@@ -210,7 +208,7 @@ pub struct Mix {
 
 impl Generator {
     /// Creates the generator for a client, whose id must be below 1,000.
-    pub fn new(rng: Rng, mix: Mix, client: u64) -> Generator {
+    pub fn new(rng: Random, mix: Mix, client: u64) -> Generator {
         Generator { rng, mix, tag: client }
     }
 
@@ -478,7 +476,7 @@ mod tests {
     #[test]
     fn every_write_of_keys_has_a_unique_tag() {
         let mix = Mix { keys: 8, long_values: 3 };
-        let mut generators = [0, 1].map(|client| Generator::new(Rng::new(1), mix, client));
+        let mut generators = [0, 1].map(|client| Generator::new(Random::new(1), mix, client));
         let mut tags = BTreeSet::new();
         for i in 0..1000 {
             match generators[i % 2].next(50) {

@@ -357,13 +357,13 @@ impl Node {
 mod tests {
     use std::collections::BTreeSet;
 
+    use raft_core::Random;
     use raft_storage::StateStore;
     use raft_storage::memory::{MemoryDisk, MemoryState};
 
     use super::*;
     use crate::mvcc::overlay::{Overlay, RowCache};
     use crate::mvcc::rows::KEYSPACE_NAMES;
-    use kv_model::random::Rng;
 
     fn empty() -> Overlay {
         let store = MemoryState::open(&MemoryDisk::new(), &KEYSPACE_NAMES);
@@ -375,7 +375,7 @@ mod tests {
     #[test]
     fn counts_equal_those_of_a_set() {
         for seed in 0..20 {
-            let mut rng = Rng::new(seed);
+            let mut rng = Random::new(seed);
             let mut view = empty();
             let mut counts = Counts::default();
             let mut set = BTreeSet::new();

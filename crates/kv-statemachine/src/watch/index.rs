@@ -177,14 +177,15 @@ fn rotate<V>(root: &mut Box<Node<V>>, side: usize) {
 mod tests {
     use std::collections::BTreeMap;
 
-    use kv_model::random::{self, Rng};
+    use kv_model::random;
+    use raft_core::Random;
 
     use super::*;
 
     #[test]
     fn it_finds_what_a_linear_search_finds() {
         for seed in 0..50 {
-            let mut rng = Rng::new(seed);
+            let mut rng = Random::new(seed);
             let (mut tree, mut all) = (IntervalTree::default(), BTreeMap::new());
             for number in 0..300 {
                 // In a unit test, the model's types come from another build of this crate.

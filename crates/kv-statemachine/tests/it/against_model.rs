@@ -9,10 +9,10 @@ use kv_statemachine::{
     HashKv, KeyRange, KeyValue, KvError, Operation, PutRequest, ReadError, Reply, RequestOp,
     TxnRequest, check_txn, codec,
 };
-use raft_core::{EntryKind, NodeId, Position, Term};
+use raft_core::{EntryKind, NodeId, Position, Random, Term};
 use raft_storage::RawStateMachine;
 
-use crate::support::{Node, Rng, correct_lease_index, random};
+use crate::support::{Node, correct_lease_index, random};
 
 const SEQUENCES: u64 = 2500;
 
@@ -32,7 +32,7 @@ fn long_sequences_match_the_model() {
 }
 
 fn run_sequence(seed: u64, steps: u64) {
-    let mut rng = Rng::new(seed);
+    let mut rng = Random::new(seed);
     let mut node = Node::new();
     let mut model = Model::default();
     // Half of the sequences compact rarely, so that old revisions are read.
@@ -93,7 +93,7 @@ fn run_sequence(seed: u64, steps: u64) {
 #[test]
 fn authorization_matches_the_model() {
     for seed in 0..200 {
-        let (mut rng, mut node, mut model) = (Rng::new(seed), Node::new(), Model::default());
+        let (mut rng, mut node, mut model) = (Random::new(seed), Node::new(), Model::default());
         let mut first = [
             AuthChange::AddUser { user: ROOT.into(), password_hash: None },
             AuthChange::GrantRole { user: ROOT.into(), role: ROOT.into() },
@@ -142,7 +142,7 @@ fn rejected(error: ReadError) -> KvError {
 
 #[test]
 fn duplicate_key_detection_matches_a_naive_check() {
-    let mut rng = Rng::new(1);
+    let mut rng = Random::new(1);
     let mut duplicates = 0;
     for number in 0..50_000 {
         let txn = random::txn(&mut rng, 9, 3);

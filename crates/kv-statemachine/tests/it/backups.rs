@@ -4,8 +4,9 @@ use std::io::Cursor;
 
 use kv_statemachine::backup::{Export, import};
 use kv_statemachine::{KvView, Operation};
+use raft_core::Random;
 
-use crate::support::{Node, Rng, membership, random};
+use crate::support::{Node, membership, random};
 
 fn export(view: &KvView) -> Vec<u8> {
     let (export, mut file) = (Export::measure(view.clone(), &|| false).unwrap(), Vec::new());
@@ -22,7 +23,7 @@ fn restored(file: &[u8], revision_bump: u64) -> Node {
 }
 
 /// Avoids alarms, which are not backed up, and commands that refer to log indexes.
-fn operation(rng: &mut Rng, revision: i64) -> Operation {
+fn operation(rng: &mut Random, revision: i64) -> Operation {
     match random::operation(rng, revision) {
         Operation::Alarm(_) | Operation::RenewLease { .. } | Operation::LeaseTime(_) => {
             Operation::Put(random::put(rng))
@@ -35,7 +36,7 @@ fn operation(rng: &mut Rng, revision: i64) -> Operation {
 #[test]
 fn a_restored_store_behaves_like_the_original() {
     for seed in 0..300 {
-        let (mut rng, mut original) = (Rng::new(seed), Node::new());
+        let (mut rng, mut original) = (Random::new(seed), Node::new());
         // This often leaves the removal of compacted history unfinished.
         original.machine.set_removal_pace(1);
         let mut copy = restored(&export(&original.view()), 0);
@@ -68,7 +69,7 @@ fn a_restored_store_behaves_like_the_original() {
 
 #[test]
 fn a_bumped_store_has_only_the_latest_versions() {
-    let (mut rng, mut original) = (Rng::new(1), Node::new());
+    let (mut rng, mut original) = (Random::new(1), Node::new());
     original.run_all((0..200).map(|_| Operation::Put(random::put(&mut rng))));
     let (before, copy) = (original.view(), restored(&export(&original.view()), 1000));
     let bumped = before.revision() + 1000;
@@ -80,7 +81,7 @@ fn a_bumped_store_has_only_the_latest_versions() {
 
 #[test]
 fn measuring_can_be_cancelled() {
-    let (mut node, mut rng) = (Node::new(), Rng::new(1));
+    let (mut node, mut rng) = (Node::new(), Random::new(1));
     node.run_all((0..10).map(|_| Operation::Put(random::put(&mut rng))));
     assert!(Export::measure(node.view(), &|| true).is_err());
 }

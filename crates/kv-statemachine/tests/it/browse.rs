@@ -10,16 +10,16 @@ use kv_statemachine::browse::{Child, Cursor, Query, VersionInfo};
 use kv_statemachine::{
     CompactRequest, DeleteRangeRequest, KeyRange, KeyValue, KvView, Operation, PutRequest,
 };
-use raft_core::{Position, Term};
+use raft_core::{Position, Random, Term};
 
-use crate::support::{Node, Rng};
+use crate::support::Node;
 
 /// Up to four bytes, so that keys are often prefixes of each other.
-fn word(rng: &mut Rng) -> Bytes {
+fn word(rng: &mut Random) -> Bytes {
     (0..=rng.below(4)).map(|_| b"//0aB\0\xff"[rng.below(7) as usize]).collect()
 }
 
-fn range(rng: &mut Rng) -> KeyRange {
+fn range(rng: &mut Random) -> KeyRange {
     match rng.below(6) {
         0 => KeyRange::from_key(word(rng)),
         1 | 2 => KeyRange::single(word(rng)),
@@ -32,7 +32,7 @@ fn user() -> Caller {
 }
 
 /// A store with a random history, in which `ann` may read random ranges.
-fn random_store(rng: &mut Rng) -> (KvView, Model) {
+fn random_store(rng: &mut Random) -> (KvView, Model) {
     let (mut node, mut model) = (Node::new(), Model::default());
     let mut changes = vec![AuthChange::AddRole { role: "ann".into() }];
     for name in [ROOT, "ann"] {
@@ -75,10 +75,10 @@ fn info(kv: &KeyValue) -> VersionInfo {
 
 /// Runs a check with random callers, prefixes and cursors, and the keys that they should see.
 fn with_visible_keys(
-    check: impl Fn(&KvView, &Caller, Bytes, Cursor, Vec<KeyValue>, &mut Rng, &str),
+    check: impl Fn(&KvView, &Caller, Bytes, Cursor, Vec<KeyValue>, &mut Random, &str),
 ) {
     for seed in 0..60 {
-        let rng = &mut Rng::new(seed);
+        let rng = &mut Random::new(seed);
         let (view, model) = random_store(rng);
         for _ in 0..30 {
             let caller = if rng.one_in(2) { user() } else { Caller::Node };
@@ -155,7 +155,7 @@ fn a_search_finds_exactly_the_matches_that_the_caller_may_read() {
 #[test]
 fn a_history_has_all_changes_that_are_not_compacted() {
     for seed in 0..60 {
-        let rng = &mut Rng::new(seed);
+        let rng = &mut Random::new(seed);
         let (view, model) = random_store(rng);
         for _ in 0..30 {
             let (key, oldest) = (word(rng), view.oldest_revision());

@@ -11,9 +11,9 @@ use kv_statemachine::{
 use prost::Message as _;
 use proto::balsa::kv::v1 as wire;
 use proto::etcdserverpb as etcd;
-use raft_core::{Entry, EntryKind, Index, NodeId, Term};
+use raft_core::{Entry, EntryKind, Index, NodeId, Random, Term};
 
-use crate::support::random::{self, Rng};
+use crate::support::random;
 
 fn entry(format: u8, payload: Bytes) -> Entry {
     let (term, index, kind) = (Term(3), Index(7), EntryKind::COMMAND);
@@ -34,7 +34,7 @@ fn commands_round_trip() {
         },
         Operation::Put(PutRequest::default()),
     ];
-    let mut rng = Rng::new(1);
+    let mut rng = Random::new(1);
     for _ in 0..500 {
         commands.push(random::operation(&mut rng, 10));
         commands.push(Operation::Auth(random::auth_change(&mut rng)));
@@ -109,7 +109,7 @@ fn unknown_parts_of_known_operations_stop_the_node() {
 
 #[test]
 fn a_malformed_payload_is_an_error_reply() {
-    let mut rng = Rng::new(2);
+    let mut rng = Random::new(2);
     for _ in 0..2000 {
         let good = encode(&random::operation(&mut rng, 10));
         let mut bytes = good.to_vec();

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use kv_statemachine::KvView;
-use raft_core::{Entry, EntryKind};
+use raft_core::{Entry, EntryKind, Random};
 use raft_storage::RawStateMachine;
 
-use crate::support::{Node, Rng, correct_lease_index, membership, random};
+use crate::support::{Node, correct_lease_index, membership, random};
 
 /// One replica applies entries one at a time. The other applies batches of random length, with
 /// removals and restarts in between, and is sometimes replaced by a replica that installs its
@@ -13,7 +13,7 @@ use crate::support::{Node, Rng, correct_lease_index, membership, random};
 #[test]
 fn batches_restarts_and_snapshots_make_no_difference() {
     for seed in 0..150 {
-        let mut rng = Rng::new(seed);
+        let mut rng = Random::new(seed);
         let log = random_log(&mut rng, 120);
         let mut single = Node::new();
         let mut expected = Vec::new();
@@ -73,7 +73,7 @@ fn batches_restarts_and_snapshots_make_no_difference() {
 #[test]
 fn the_state_does_not_depend_on_waiting_clients() {
     for seed in 0..50 {
-        let log = random_log(&mut Rng::new(seed), 120);
+        let log = random_log(&mut Random::new(seed), 120);
         let (mut awaited, mut unawaited) = (Node::new(), Node::new());
         awaited.apply(&log).unwrap();
         unawaited.apply_for(&log, &|_| false).unwrap();
@@ -153,7 +153,7 @@ fn every_part_of_the_state_changes_the_hash() {
 #[test]
 fn a_crash_and_the_log_give_the_same_state() {
     for seed in 0..100 {
-        let mut rng = Rng::new(seed);
+        let mut rng = Random::new(seed);
         let log = random_log(&mut rng, 60);
         let mut whole = Node::new();
         whole.apply(&log).unwrap();
@@ -180,7 +180,7 @@ fn a_crash_and_the_log_give_the_same_state() {
 }
 
 /// Commands, no-ops and memberships.
-fn random_log(rng: &mut Rng, length: u64) -> Vec<Entry> {
+fn random_log(rng: &mut Random, length: u64) -> Vec<Entry> {
     // This replica applies the entries too, so that later entries can refer to existing leases.
     let mut replica = Node::new();
     let mut log: Vec<Entry> = Vec::new();

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use kv_statemachine::{
     KvStateMachine, KvView, LeaseTimeEvent, LeaseTimeRequest, Operation, Reply, codec,
 };
-use raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta, Term};
+use raft_core::{Entry, EntryKind, Index, Membership, NodeId, Random, SnapshotMeta, Term};
 use raft_storage::memory::{MemoryDisk, MemoryState};
 use raft_storage::snapshots::FileSnapshots;
 use raft_storage::testing::SimFiles;
@@ -16,7 +16,7 @@ use raft_storage::{
     StateStore, StateView, StorageError,
 };
 
-pub use kv_model::random::{self, Rng};
+pub use kv_model::random;
 
 /// The membership that every replica starts with.
 pub fn membership() -> Membership {
@@ -176,7 +176,7 @@ impl Node {
 
 /// Usually fixes up a random renewal or expiry with the log index at which its lease was really
 /// granted or renewed.
-pub fn correct_lease_index(operation: Operation, view: &KvView, rng: &mut Rng) -> Operation {
+pub fn correct_lease_index(operation: Operation, view: &KvView, rng: &mut Random) -> Operation {
     let find = |lease| view.lease(lease).expect("access in-memory store");
     match operation {
         Operation::RenewLease { lease, granted_at } if !rng.one_in(4) => {

@@ -12,10 +12,10 @@ use kv_statemachine::{
     CompactRequest, DeleteRangeRequest, KeyRange, KeyValue, KvError, Operation, PutRequest,
     RangeRequest,
 };
-use raft_core::{Entry, Index};
+use raft_core::{Entry, Index, Random};
 
 use crate::support::Node;
-use crate::support::random::{self, Rng};
+use crate::support::random;
 
 type Keys = BTreeMap<Bytes, KeyValue>;
 
@@ -427,7 +427,7 @@ fn watches_return_what_happened() {
 }
 
 fn run_random(seed: u64) {
-    let mut rng = Rng::new(seed);
+    let mut rng = Random::new(seed);
     // The reference applies entries one at a time, so that every revision can be read.
     let (mut node, mut reference) = (Node::new(), Node::new());
     let mut history = History(vec![Keys::new(); 2]);

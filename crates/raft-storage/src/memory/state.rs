@@ -5,12 +5,12 @@ use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use raft_core::Random;
 use raft_core::planted;
 use rpds::RedBlackTreeMapSync;
 
 use crate::dump::{self, CHUNK_BYTES, invalid_snapshot};
 use crate::error::StorageError;
-use crate::random::Random;
 use crate::snapshot_store::{SnapshotSink, SnapshotSource};
 use crate::state_store::{Checkpoint, Keyspace, Mutation, Order, Scan, StateStore, StateView};
 

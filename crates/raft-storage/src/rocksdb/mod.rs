@@ -47,7 +47,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use bytes::Bytes;
-use raft_core::NodeId;
+use raft_core::{NodeId, Random};
 
 use self::checkpoint::{PinnedState, RocksCheckpoint};
 use self::compaction::compact;
@@ -58,7 +58,6 @@ use self::pointer::{POINTER, POINTER_TEMPORARY, Pointer};
 use crate::directory::{DirectoryId, lock};
 use crate::error::StorageError;
 use crate::files::{Files, Lock, OsFiles};
-use crate::random::Random;
 use crate::snapshot_store::SnapshotSource;
 use crate::state_store::{Checkpoint, Keyspace, Mutation, StateStore, StateView};
 
@@ -399,7 +398,7 @@ fn create(
     Database::create(database_dir(root, pointer.database), names, setup)?;
     directory::sync(root)?;
     pointer.write(files)?;
-    let storage_id = Random::new(config.seed).next();
+    let storage_id = Random::new(config.seed).bits();
     DirectoryId { storage_id, node: config.node, cluster: config.cluster }.write(files)?;
     Ok(storage_id)
 }

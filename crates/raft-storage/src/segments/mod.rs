@@ -51,7 +51,7 @@ mod tests;
 use std::io;
 use std::sync::Arc;
 
-use raft_core::{HardState, Index, LogSummary, NodeId, SnapshotMeta, planted};
+use raft_core::{HardState, Index, LogSummary, NodeId, Random, SnapshotMeta, planted};
 
 use self::frame::{
     FrameHeader, MAX_ENTRY_BYTES, MAX_PAYLOAD_BYTES, SECTOR, WritePart, split_into_frames,
@@ -64,7 +64,6 @@ use crate::directory::{self, DirectoryId};
 use crate::error::StorageError;
 use crate::files::{Files, Lock};
 use crate::log_store::{LogReader, LogStore, LogWrite, RecoveredLog};
-use crate::random::Random;
 
 pub use self::read_only::ReadOnlyLog;
 
@@ -322,7 +321,7 @@ impl SegmentLog {
         let base = self.log.base().index;
         let mut header = SegmentHeader {
             storage_id: self.storage_id,
-            name: SegmentName { first_seq: self.chain.next_seq, id: self.random.next() },
+            name: SegmentName { first_seq: self.chain.next_seq, id: self.random.bits() },
             length: 0,
             previous: self.chain.previous,
             hard_state: self.hard_state,
@@ -415,10 +414,10 @@ fn create_dir(
         files.remove(&name.file_name()).map_err(failed)?;
         files.sync_dir("").map_err(failed)?;
     }
-    let storage_id = random.next();
+    let storage_id = random.bits();
     let mut header = SegmentHeader {
         storage_id,
-        name: SegmentName { first_seq: FIRST_SEQ, id: random.next() },
+        name: SegmentName { first_seq: FIRST_SEQ, id: random.bits() },
         length: 0,
         previous: 0,
         hard_state: HardState::default(),

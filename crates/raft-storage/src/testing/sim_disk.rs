@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 
-use crate::random::Random;
+use raft_core::Random;
 
 const ROOT: u64 = 0;
 

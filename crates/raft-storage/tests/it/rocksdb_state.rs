@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use raft_core::{Membership, NodeId, SnapshotMeta};
+use raft_core::{Membership, NodeId, Random, SnapshotMeta};
 use raft_storage::files::OsFiles;
 use raft_storage::memory::{MemoryDisk, MemoryState};
 use raft_storage::rocksdb::{RocksConfig, RocksState};
@@ -474,12 +474,6 @@ fn copy(from: &Path, to: &Path) {
 
 /// Incompressible bytes.
 fn random_bytes(length: usize) -> Bytes {
-    let mut number = 1u64;
-    let mut byte = || {
-        number ^= number << 13;
-        number ^= number >> 7;
-        number ^= number << 17;
-        number as u8
-    };
-    (0..length).map(|_| byte()).collect()
+    let mut random = Random::new(1);
+    (0..length).map(|_| random.bits() as u8).collect()
 }

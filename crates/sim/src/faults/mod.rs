@@ -16,9 +16,7 @@ mod plan;
 
 use std::fmt;
 
-use raft_core::NodeId;
-
-use crate::rng::Rng;
+use raft_core::{NodeId, Random};
 
 pub use plan::{FaultKind, FaultRates, Plan, PlannedFault};
 
@@ -256,7 +254,7 @@ pub struct TriggeredFault {
 }
 
 impl TriggeredFault {
-    pub(super) fn draw(rng: &mut Rng) -> TriggeredFault {
+    pub(super) fn draw(rng: &mut Random) -> TriggeredFault {
         let trigger = Trigger::ALL[rng.below(Trigger::ALL.len() as u64) as usize];
         let effect = FaultEffect::ALL[rng.below(FaultEffect::ALL.len() as u64) as usize];
         let delay_us = if rng.one_in(2) { rng.below(300) } else { rng.below(20_000) };
@@ -271,7 +269,7 @@ impl TriggeredFault {
 
     /// Draws a fault that corrupts a snapshot just before it is sent. At other times the corrupt
     /// data is rarely read.
-    pub(super) fn on_snapshot(rng: &mut Rng) -> TriggeredFault {
+    pub(super) fn on_snapshot(rng: &mut Random) -> TriggeredFault {
         let (trigger, effect) = (Trigger::SendingSnapshot, FaultEffect::CorruptSnapshot);
         TriggeredFault { trigger, effect, delay_us: rng.below(300), ..TriggeredFault::draw(rng) }
     }

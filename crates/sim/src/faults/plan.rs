@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use raft_core::{NodeId, Time};
+use raft_core::{NodeId, Random, Time};
 
 use super::{Fault, TriggeredFault};
-use crate::rng::Rng;
 
 /// The minimum and maximum length of a period, in microseconds. A period is either a storm (many
 /// faults) or a lull (few faults).
@@ -34,7 +33,7 @@ pub struct PlannedFault {
 
 impl Plan {
     /// Generates a plan of `length_us` microseconds. It is a prefix of any longer plan.
-    pub fn draw(mut rng: Rng, length_us: u64) -> Plan {
+    pub fn draw(mut rng: Random, length_us: u64) -> Plan {
         let rng = &mut rng;
         let mut faults = Vec::new();
         let (mut at, mut number) = (0, 0);
@@ -102,7 +101,7 @@ impl PlannedFault {
     pub fn fault(&self, nodes: &[NodeId]) -> Option<Fault> {
         let node = self.choose(nodes, 1)?;
         let other = self.choose(nodes, 2)?;
-        let rng = &mut Rng::new(self.seed);
+        let rng = &mut Random::new(self.seed);
         Some(match self.kind {
             FaultKind::Kill => Fault::Kill(node),
             FaultKind::KillAll => Fault::KillAll,
@@ -161,7 +160,7 @@ impl PlannedFault {
     /// How long a node stays down after this fault, in microseconds. It is often long enough for
     /// an election.
     pub fn downtime_us(&self, node: NodeId) -> u64 {
-        let mut rng = Rng::new(self.seed).fork_number(node.0);
+        let mut rng = Random::new(self.seed).fork_number(node.0);
         match rng.below(3) {
             0 => rng.between(1_000, 50_000),
             1 => rng.between(50_000, 1_000_000),
@@ -170,21 +169,21 @@ impl PlannedFault {
     }
 
     /// A random number generator for further choices.
-    pub fn rng(&self) -> Rng {
-        Rng::new(self.seed).fork("further")
+    pub fn rng(&self) -> Random {
+        Random::new(self.seed).fork("further")
     }
 
     /// Chooses a node, independently for each value of `draw`. The choice changes only if the
     /// chosen node is removed or a new node outranks it (rendezvous hashing: Thaler and
     /// Ravishankar, 1998).
     fn choose(&self, nodes: &[NodeId], draw: u64) -> Option<NodeId> {
-        let rng = Rng::new(self.seed).fork_number(draw << 32);
+        let rng = Random::new(self.seed).fork_number(draw << 32);
         nodes.iter().copied().max_by_key(|node| rng.fork_number(node.0).bits())
     }
 }
 
 /// Splits the nodes into two, or sometimes three, non-empty groups.
-fn groups(nodes: &[NodeId], rng: &mut Rng) -> Vec<Vec<NodeId>> {
+fn groups(nodes: &[NodeId], rng: &mut Random) -> Vec<Vec<NodeId>> {
     let mut nodes = nodes.to_vec();
     rng.shuffle(&mut nodes);
     let first = rng.between(1, nodes.len() as u64 - 1) as usize;
@@ -275,18 +274,18 @@ pub struct FaultRates {
 impl FaultRates {
     /// Draws the rates of a storm, a period of many faults. About two thirds of the kinds are
     /// enabled, always including [`FaultKind::Heal`].
-    pub fn storm(rng: &mut Rng) -> FaultRates {
+    pub fn storm(rng: &mut Random) -> FaultRates {
         let interval_us = rng.between(40_000, 600_000);
         FaultRates::of(interval_us, false, rng)
     }
 
     /// Draws the rates of a lull, a period of few faults.
-    pub fn lull(rng: &mut Rng) -> FaultRates {
+    pub fn lull(rng: &mut Random) -> FaultRates {
         let interval_us = rng.between(700_000, 6_000_000);
         FaultRates::of(interval_us, true, rng)
     }
 
-    fn of(interval_us: u64, is_lull: bool, rng: &mut Rng) -> FaultRates {
+    fn of(interval_us: u64, is_lull: bool, rng: &mut Random) -> FaultRates {
         let mut weights: Vec<(FaultKind, u64)> = Vec::new();
         for &(kind, weight) in WEIGHTS {
             if kind == FaultKind::Heal || rng.below(3) > 0 {
@@ -298,7 +297,7 @@ impl FaultRates {
     }
 
     /// Draws the kind of the next fault.
-    fn pick(&self, rng: &mut Rng) -> FaultKind {
+    fn pick(&self, rng: &mut Random) -> FaultKind {
         let mut position = rng.below(self.total);
         for &(kind, weight) in &self.weights {
             if position < weight {
@@ -322,7 +321,7 @@ mod tests {
 
     #[test]
     fn a_partition_has_every_node_once() {
-        let mut rng = Rng::new(2);
+        let mut rng = Random::new(2);
         let nodes = nodes(5);
         for _ in 0..100 {
             let groups = groups(&nodes, &mut rng);
@@ -335,7 +334,7 @@ mod tests {
 
     #[test]
     fn a_single_node_has_faults_too() {
-        for planned in Plan::draw(Rng::new(3), 5 * MINUTE_US).faults() {
+        for planned in Plan::draw(Random::new(3), 5 * MINUTE_US).faults() {
             let fault = planned.fault(&nodes(1)).expect("cluster has a node");
             assert!(!matches!(fault, Fault::Partition(_) | Fault::CutOneWay(..)), "{fault}");
             assert_eq!(planned.fault(&[]), None);
@@ -344,8 +343,8 @@ mod tests {
 
     #[test]
     fn a_longer_plan_begins_with_the_faults_of_a_shorter_one() {
-        let short = Plan::draw(Rng::new(4), MINUTE_US);
-        let long = Plan::draw(Rng::new(4), 5 * MINUTE_US);
+        let short = Plan::draw(Random::new(4), MINUTE_US);
+        let long = Plan::draw(Random::new(4), 5 * MINUTE_US);
         let number = short.faults().len();
         assert!(number > 20, "{number} faults a minute");
         assert_eq!(short.faults(), &long.faults()[..number]);
@@ -353,7 +352,7 @@ mod tests {
 
     #[test]
     fn a_fault_keeps_its_node_while_that_node_exists() {
-        let plan = Plan::draw(Rng::new(5), MINUTE_US);
+        let plan = Plan::draw(Random::new(5), MINUTE_US);
         let mut chosen = [0; 5];
         for planned in plan.faults() {
             let node = planned.choose(&nodes(5), 1).expect("cluster has nodes");
@@ -369,7 +368,7 @@ mod tests {
 
     #[test]
     fn shortened_gaps_keep_the_order_of_faults() {
-        let plan = Plan::draw(Rng::new(7), MINUTE_US);
+        let plan = Plan::draw(Random::new(7), MINUTE_US);
         let with_max_gap = plan.clone().with_max_gap(Duration::from_millis(50));
         let mut before = (0, 0);
         for (was, is) in plan.faults().iter().zip(with_max_gap.faults()) {
@@ -381,7 +380,7 @@ mod tests {
 
     #[test]
     fn only_the_named_faults_stay() {
-        let plan = Plan::draw(Rng::new(6), MINUTE_US);
+        let plan = Plan::draw(Random::new(6), MINUTE_US);
         let some = plan.clone().only(&[3, 1]);
         assert_eq!(some.faults().len(), 2);
         assert!(some.faults().iter().all(|planned| plan.faults().contains(planned)));
@@ -390,7 +389,7 @@ mod tests {
     #[test]
     fn each_kind_happens_in_some_periods_and_not_in_others() {
         let all_rates: Vec<FaultRates> =
-            (0..100).map(|seed| FaultRates::storm(&mut Rng::new(seed))).collect();
+            (0..100).map(|seed| FaultRates::storm(&mut Random::new(seed))).collect();
         for (kind, _) in WEIGHTS {
             let has = |rates: &&FaultRates| rates.weights.iter().any(|(other, _)| other == kind);
             let number = all_rates.iter().filter(has).count();
@@ -401,7 +400,7 @@ mod tests {
 
     #[test]
     fn only_kinds_of_the_period_are_picked() {
-        let mut rng = Rng::new(9);
+        let mut rng = Random::new(9);
         let rates = FaultRates::lull(&mut rng);
         for _ in 0..1000 {
             let kind = rates.pick(&mut rng);

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 
 use kv_statemachine::KvStateMachine;
-use raft_core::{NodeId, SnapshotMeta};
+use raft_core::{NodeId, Random, SnapshotMeta};
 use raft_net::Lineage;
 use raft_storage::StorageError;
 use raft_storage::files::Files;
@@ -12,8 +12,6 @@ use raft_storage::memory::{MemoryDisk, MemoryState};
 use raft_storage::segments::{SegmentLog, SegmentsConfig};
 use raft_storage::snapshots::FileSnapshots;
 use raft_storage::testing::{Failure, Outage, SimFiles};
-
-use crate::rng::Rng;
 
 /// The log's segment size in bytes. It is small, so that a run fills many segments.
 const SEGMENT_BYTES: u64 = 8 * 1024;
@@ -30,7 +28,7 @@ pub fn lineage() -> Lineage {
 /// A node's disks: one for the log and snapshot files, and one for the state machine's store.
 pub struct Disks {
     node: NodeId,
-    rng: Rng,
+    rng: Random,
     files: SimFiles,
     state: MemoryDisk,
     /// The number of the operation that is armed to fail.
@@ -67,7 +65,7 @@ enum Corruption {
 
 impl Disks {
     /// Empty disks.
-    pub fn new(node: NodeId, rng: &Rng) -> Disks {
+    pub fn new(node: NodeId, rng: &Random) -> Disks {
         let mut rng = rng.fork("disks").fork_number(node.0);
         let files = SimFiles::new(rng.bits());
         let state = MemoryDisk::with_seed(rng.bits());
@@ -226,7 +224,7 @@ impl Disks {
     }
 
     /// Corrupts a log file. Returns `false` if there is none.
-    pub fn corrupt(&mut self, rng: &mut Rng) -> bool {
+    pub fn corrupt(&mut self, rng: &mut Random) -> bool {
         let corruption = match rng.below(4) {
             0 => Corruption::Bits(1),
             1 => Corruption::Bits(rng.between(2, 64)),
@@ -237,7 +235,7 @@ impl Disks {
     }
 
     /// Corrupts the newest snapshot. Returns `false` if there is none.
-    pub fn corrupt_snapshot(&mut self, rng: &mut Rng) -> bool {
+    pub fn corrupt_snapshot(&mut self, rng: &mut Random) -> bool {
         let directories = self.files.list("snapshots").unwrap_or_default();
         let newest = directories.iter().filter(|name| name.starts_with("own-")).max();
         let corruption = Corruption::Bits(rng.between(1, 64));
@@ -247,7 +245,12 @@ impl Disks {
     }
 
     /// Corrupts a random file in `directory`.
-    fn corrupt_file_in(&mut self, directory: &str, rng: &mut Rng, corruption: Corruption) -> bool {
+    fn corrupt_file_in(
+        &mut self,
+        directory: &str,
+        rng: &mut Random,
+        corruption: Corruption,
+    ) -> bool {
         let names = self.files.list(directory).unwrap_or_default();
         let path = |name: &String| format!("{directory}/{name}");
         let filled =

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use raft_core::{Change, Leave, Membership, NodeId, RoleName, SnapshotMeta, Step, Time};
+use raft_core::{Change, Leave, Membership, NodeId, Random, RoleName, SnapshotMeta, Step, Time};
 
 use super::World;
 use crate::admin::{AdminRequest, AdminResponse};
@@ -11,7 +11,6 @@ use crate::checks::Fact;
 use crate::counts::Counter;
 use crate::faults::{Fault, PlannedFault};
 use crate::report::Failure;
-use crate::rng::Rng;
 
 /// The maximum number of nodes at any time.
 const MAX_NODES: usize = 7;
@@ -23,7 +22,7 @@ const REQUEST_LIFETIME_US: u64 = 10_000_000;
 #[derive(Debug)]
 pub(super) struct Admin {
     /// Draws the choices for the current change.
-    rng: Rng,
+    rng: Random,
     /// The lowest unused node id.
     next_id: u64,
     /// The snapshot that every new node starts from. It holds the initial membership.
@@ -37,7 +36,7 @@ impl Admin {
         let last = membership.members.keys().map(|id| id.0).max();
         let bootstrap = SnapshotMeta::bootstrap(membership.clone());
         Admin {
-            rng: Rng::new(0),
+            rng: Random::new(0),
             next_id: last.unwrap_or_default() + 1,
             bootstrap,
             requested: VecDeque::new(),

@@ -9,13 +9,12 @@ use std::hash::Hash;
 use std::time::Duration;
 
 use kv_statemachine::{Alarm, AlarmAction, AlarmRequest, AlarmSource, KvError, Operation};
-use raft_core::{Membership, NodeId, RoleName, Time};
+use raft_core::{Membership, NodeId, Random, RoleName, Time};
 
 use super::{Phase, World, WorldEvent};
 use crate::checks::Fact;
 use crate::counts::Counter;
 use crate::report::Failure;
-use crate::rng::Rng;
 use crate::workload::{Generator, Mix, OpId, Outcome, Request, tag_of};
 
 /// Clients keep sending requests for this long after the chaos phase.
@@ -43,7 +42,7 @@ pub(super) struct Clients {
 /// One client. Its requests do not depend on the other clients.
 #[derive(Debug)]
 struct Client {
-    rng: Rng,
+    rng: Random,
     generator: Generator,
 }
 
@@ -56,7 +55,7 @@ struct Pending {
 }
 
 impl Clients {
-    pub(super) fn new(rng: &Rng, number: u64, mix: Mix) -> Clients {
+    pub(super) fn new(rng: &Random, number: u64, mix: Mix) -> Clients {
         let client = |number| {
             let rng = rng.fork_number(number);
             Client { generator: Generator::new(rng.fork("requests"), mix, number), rng }

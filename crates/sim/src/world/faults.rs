@@ -1,7 +1,7 @@
 //! The nemesis, which injects the faults of the plan.
 
 use kv_statemachine::{KeyRange, RangeRequest};
-use raft_core::{NodeId, Status, Time};
+use raft_core::{NodeId, Random, Status, Time};
 
 use super::nodes::{CrashKind, Node};
 use super::{Phase, World, WorldEvent};
@@ -9,7 +9,6 @@ use crate::counts::Counter;
 use crate::faults::{Fault, FaultEffect, PlannedFault, Trigger, TriggeredFault};
 use crate::node::{DiskFailure, Process, Worker};
 use crate::report::Failure;
-use crate::rng::Rng;
 use crate::workload::Request;
 
 impl World {
@@ -483,7 +482,7 @@ enum DeposeVariant {
 }
 
 impl DeposeVariant {
-    fn draw(rng: &mut Rng) -> DeposeVariant {
+    fn draw(rng: &mut Random) -> DeposeVariant {
         match rng.below(5) {
             0 => DeposeVariant::Plain,
             1 => DeposeVariant::Changes,
@@ -557,7 +556,7 @@ impl World {
 
     /// Schedules reads at the old leader. The first arrives while it may still be able to confirm
     /// its leadership.
-    fn schedule_reads(&mut self, leader: NodeId, duration_us: u64, rng: &mut Rng) {
+    fn schedule_reads(&mut self, leader: NodeId, duration_us: u64, rng: &mut Random) {
         for within_us in [FIRST_READ_US, duration_us, duration_us, duration_us] {
             let at = Time(self.now.0 + rng.below(within_us));
             self.queue.push(at, WorldEvent::ReadAt { node: leader });
@@ -566,7 +565,7 @@ impl World {
 
     /// Makes a follower miss some of the old leader's entries, so that the leader has to read them
     /// from disk.
-    fn cut_follower(&mut self, leader: NodeId, follower: NodeId, rng: &mut Rng) {
+    fn cut_follower(&mut self, leader: NodeId, follower: NodeId, rng: &mut Random) {
         self.network.cut(leader, follower);
         let within_us = self.setup.election_timeout.as_micros() as u64;
         let at = Time(self.now.0 + rng.below(within_us));
@@ -580,7 +579,7 @@ impl World {
         leader: NodeId,
         absent: Option<NodeId>,
         until: Time,
-        rng: &mut Rng,
+        rng: &mut Random,
     ) {
         let mut at = until;
         for _ in 0..TRANSFERS_BACK {
@@ -618,7 +617,7 @@ impl World {
 }
 
 /// A membership change that is triggered by the new leader's election.
-fn change_at_election(expires_us: u64, rng: &mut Rng) -> TriggeredFault {
+fn change_at_election(expires_us: u64, rng: &mut Random) -> TriggeredFault {
     TriggeredFault {
         trigger: Trigger::Elected,
         effect: FaultEffect::Change,

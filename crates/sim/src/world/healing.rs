@@ -19,13 +19,12 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use raft_core::{Membership, NodeId, Time};
+use raft_core::{Membership, NodeId, Random, Time};
 
 use super::World;
 use super::nodes::{CrashKind, DiskState};
 use crate::counts::Counter;
 use crate::report::Failure;
-use crate::rng::Rng;
 
 /// A permanent fault of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,7 +104,7 @@ impl World {
         later.chain([committed]).chain(self.requested_memberships()).cloned().collect()
     }
 
-    fn leave_faulty(&mut self, id: NodeId, rng: &mut Rng) -> Result<(), Failure> {
+    fn leave_faulty(&mut self, id: NodeId, rng: &mut Random) -> Result<(), Failure> {
         // Without pre-vote, a node that can send but not receive disrupts the others forever
         // (thesis, section 9.6), so that fault is drawn only with pre-vote.
         let fault = match rng.below(if self.setup.pre_vote { 7 } else { 6 }) {
@@ -168,7 +167,7 @@ impl World {
     /// Cuts some links between voters, at least one per voter if possible, such that each voter
     /// still reaches a majority. Does nothing without pre-vote, because a voter that does not hear
     /// from the leader would depose it repeatedly (thesis, section 9.6).
-    pub(super) fn cut_some_links(&mut self, rng: &mut Rng) {
+    pub(super) fn cut_some_links(&mut self, rng: &mut Random) {
         if !self.setup.pre_vote || rng.one_in(2) {
             return;
         }

@@ -5,7 +5,8 @@
 //! cause go through the leader's log like any others.
 
 use raft_core::{
-    Change, Incarnation, Index, Leave, Membership, NodeId, RoleName, SnapshotMeta, Status, Time,
+    Change, Incarnation, Index, Leave, Membership, NodeId, Random, RoleName, SnapshotMeta, Status,
+    Time,
 };
 use raft_driver::join::{Cluster, Decision, Discovery, Joiner, Next, Probe, decide, find_cluster};
 use raft_net::{ClusterView, JoinRequest, JoinStatus, MemberStatus, Newcomer, NodeReport};
@@ -14,7 +15,6 @@ use super::nodes::DiskState;
 use super::{Phase, World, WorldEvent};
 use crate::counts::Counter;
 use crate::node::lineage;
-use crate::rng::Rng;
 
 /// After this many requests, the operator takes over.
 const MAX_ATTEMPTS: u32 = 60;
@@ -33,12 +33,12 @@ pub(super) struct Applicant {
     /// The leader's commit index at the last request.
     commit: Index,
     attempts: u32,
-    rng: Rng,
+    rng: Random,
 }
 
 impl World {
     /// Starts a machine with a new name, or with that of `namesake`, which may be wiped.
-    pub(super) fn begin_joining(&mut self, namesake: Option<NodeId>, rng: Rng) {
+    pub(super) fn begin_joining(&mut self, namesake: Option<NodeId>, rng: Random) {
         let id = self.next_id();
         let applicant = Applicant {
             name: name_of(&self.committed_membership.1, namesake.unwrap_or(id)),
@@ -172,7 +172,7 @@ impl World {
     }
 
     /// The status of a running node, unless the call to it is lost.
-    fn reachable_status(&self, from: NodeId, to: NodeId, rng: &mut Rng) -> Option<&Status> {
+    fn reachable_status(&self, from: NodeId, to: NodeId, rng: &mut Random) -> Option<&Status> {
         let node = self.nodes.get(&to).filter(|node| node.is_up_unwiped())?;
         let arrives = self.network.connects(from, to) && !rng.one_in(3);
         node.last_status.as_deref().filter(|_| arrives)

@@ -8,13 +8,12 @@ use kv_statemachine::background::leases::LeaseTiming;
 use kv_statemachine::{
     GrantLeaseResponse, LeaseTimeEvent, LeaseTimeRequest, Operation, Response, codec,
 };
-use raft_core::{Entry, Index, NodeId, RoleName, Time};
+use raft_core::{Entry, Index, NodeId, Random, RoleName, Time};
 
 use super::{Phase, World, WorldEvent};
 use crate::checks::Fact;
 use crate::counts::Counter;
 use crate::report::Failure;
-use crate::rng::Rng;
 use crate::workload::{Generator, LEASES, LeaseOutcome, Mix, Outcome, Request};
 
 /// The client id.
@@ -29,7 +28,7 @@ const PROPOSAL_US: u64 = 3_000_000;
 /// The client's state, and the clock jumps that affect its leases.
 #[derive(Debug)]
 pub(super) struct LeaseHolder {
-    rng: Rng,
+    rng: Random,
     generator: Generator,
     /// The time and size, in microseconds, of each forward clock jump. A lease may expire that much
     /// earlier.
@@ -39,7 +38,7 @@ pub(super) struct LeaseHolder {
 }
 
 impl LeaseHolder {
-    pub(super) fn new(rng: Rng) -> LeaseHolder {
+    pub(super) fn new(rng: Random) -> LeaseHolder {
         let mix = Mix { keys: 6, long_values: 10 };
         let generator = Generator::new(rng.fork("requests"), mix, LEASE_CLIENT);
         LeaseHolder { rng, generator, jumps: Vec::new(), silent_until: Time(0) }
@@ -107,7 +106,7 @@ impl World {
     pub(super) fn renew_at_paused_leader(
         &mut self,
         leader: NodeId,
-        rng: &mut Rng,
+        rng: &mut Random,
     ) -> Result<(), Failure> {
         let LeaseTiming { long_ttl, election_timeout, .. } = self.setup.lease_timing;
         let earliest = self.now.after(long_ttl + 2 * election_timeout);

@@ -35,7 +35,7 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_core::{Incarnation, Index, Membership, NodeId, SnapshotMeta, Time};
+use raft_core::{Incarnation, Index, Membership, NodeId, Random, SnapshotMeta, Time};
 
 use crate::checks::{Checks, Fact};
 use crate::counts::Counts;
@@ -45,7 +45,6 @@ use crate::node::Worker;
 use crate::options::Options;
 use crate::queue::EventQueue;
 use crate::report::{Failure, Report, catch_panic};
-use crate::rng::Rng;
 use crate::trace::Trace;
 use crate::workload::Request;
 use admin::Admin;
@@ -101,7 +100,7 @@ pub fn faults(seed: u64, options: &Options) -> Vec<u32> {
 /// The whole state of a run.
 struct World {
     setup: Setup,
-    rng: Rng,
+    rng: Random,
     now: Time,
     queue: EventQueue<WorldEvent>,
     network: Network,
@@ -109,13 +108,13 @@ struct World {
     clients: Clients,
     leases: LeaseHolder,
     /// The stream for authenticated requests and permission changes.
-    users: Rng,
+    users: Random,
     watches: Watches,
     admin: Admin,
     plan: Plan,
     armed_faults: ArmedFaults,
     /// The stream for delays, and for any choice without a dedicated stream.
-    delays: Rng,
+    delays: Random,
     checks: Checks,
     counts: Counts,
     trace: Trace,
@@ -229,7 +228,7 @@ enum WorldEvent {
 
 impl World {
     fn new(seed: u64, options: &Options, trace: Trace) -> World {
-        let rng = Rng::new(seed);
+        let rng = Random::new(seed);
         let mut setup = Setup::draw(&mut rng.fork("setup"), options);
         let mut plan = Plan::draw(rng.fork("faults"), setup.chaos_us);
         if let Some(numbers) = &options.faults {

@@ -5,13 +5,12 @@ use std::time::Duration;
 use kv_statemachine::background::AutoCompaction;
 use kv_statemachine::background::leases::LeaseTiming;
 use kv_statemachine::watch::WatchConfig;
-use raft_core::{Config, Entry, Incarnation, Limits, Member, Membership, NodeId, Time};
+use raft_core::{Config, Entry, Incarnation, Limits, Member, Membership, NodeId, Random, Time};
 use raft_driver::{DriverConfig, DriverLimits};
 
 use crate::network::Profile;
 use crate::node::Clock;
 use crate::options::{self, Options};
-use crate::rng::Rng;
 use crate::workload::Mix;
 
 /// The minimum total request rate of all clients, per second.
@@ -66,7 +65,7 @@ pub struct Setup {
 
 impl Setup {
     /// Draws the settings of a run.
-    pub fn draw(rng: &mut Rng, options: &Options) -> Setup {
+    pub fn draw(rng: &mut Random, options: &Options) -> Setup {
         let drawn_size = match rng.below(20) {
             0 => 1,
             1 => 2,
@@ -153,7 +152,7 @@ impl Setup {
     }
 
     /// Creates the clock of a new node, with a random offset and drift.
-    pub fn clock(&self, now: Time, rng: &mut Rng) -> Clock {
+    pub fn clock(&self, now: Time, rng: &mut Random) -> Clock {
         let drift_ppm = rng.between(0, 2 * self.max_drift_ppm) as i64;
         Clock::new(now, Time(rng.below(1 << 40)), drift_ppm - self.max_drift_ppm as i64)
     }
@@ -169,14 +168,14 @@ impl Setup {
 
 /// Enables auto-compaction in every third run. The retention is short, so that leaders sometimes
 /// compact before the clients do.
-fn auto_compaction(rng: &mut Rng) -> Option<AutoCompaction> {
+fn auto_compaction(rng: &mut Random) -> Option<AutoCompaction> {
     let kept = Duration::from_millis(rng.between(100, 1_000));
     rng.one_in(3).then_some(AutoCompaction::Periodic(kept))
 }
 
 /// In every other run, and with minimal limits, the watch limits are so small that watchers often
 /// fall behind.
-fn watch_limits(rng: &mut Rng, is_minimal: bool) -> Option<WatchConfig> {
+fn watch_limits(rng: &mut Random, is_minimal: bool) -> Option<WatchConfig> {
     let mut up_to = |max| if is_minimal { 1 } else { rng.between(1, max) };
     let limits = WatchConfig {
         live_changes: up_to(20) as usize,
@@ -187,7 +186,7 @@ fn watch_limits(rng: &mut Rng, is_minimal: bool) -> Option<WatchConfig> {
 }
 
 /// Limits that are small enough to be reached in a short run.
-fn limits(rng: &mut Rng) -> Limits {
+fn limits(rng: &mut Random) -> Limits {
     Limits {
         message_entries: rng.between(1, 32),
         message_bytes: rng.between(1, 4096),
@@ -224,7 +223,7 @@ fn for_catch_up(limits: Limits, driver_limits: DriverLimits) -> (Limits, DriverL
 
 /// Draws from an approximately log-uniform distribution, so that every order of magnitude is
 /// likely.
-fn log_uniform(rng: &mut Rng, low: u64, high: u64) -> u64 {
+fn log_uniform(rng: &mut Random, low: u64, high: u64) -> u64 {
     let mut top = low;
     let mut steps = 0;
     while top < high {
@@ -235,7 +234,7 @@ fn log_uniform(rng: &mut Rng, low: u64, high: u64) -> u64 {
     rng.between(low, bound)
 }
 
-fn driver_limits(rng: &mut Rng) -> DriverLimits {
+fn driver_limits(rng: &mut Random) -> DriverLimits {
     DriverLimits {
         admitted_requests: rng.between(1, 64),
         admitted_bytes: rng.between(1, 4096),

@@ -11,12 +11,11 @@
 use std::time::Duration;
 
 use kv_statemachine::{GrantLeaseRequest, Operation};
-use raft_core::Time;
+use raft_core::{Random, Time};
 
 use super::World;
 use crate::counts::Counter;
 use crate::report::Failure;
-use crate::rng::Rng;
 use crate::workload::{LEASES, LeaseOutcome, Outcome, Request};
 
 /// The id of the client, and of its lease.
@@ -30,7 +29,7 @@ const LONG_LEASE_LOG_BYTES: u64 = 16 << 10;
 #[derive(Debug)]
 pub(super) enum SlowApply {
     NotBegun,
-    Granting { ttl: Duration, rng: Rng },
+    Granting { ttl: Duration, rng: Random },
     Renewing(Renewing),
     Over,
 }

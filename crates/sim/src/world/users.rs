@@ -7,11 +7,10 @@
 use bytes::Bytes;
 use kv_statemachine::auth::{Access, AuthChange, Caller, Permission, ROOT};
 use kv_statemachine::{DeleteRangeRequest, KeyRange, Operation, PutRequest, RequestOp, TxnRequest};
-use raft_core::Time;
+use raft_core::{Random, Time};
 
 use super::{Phase, World, WorldEvent};
 use crate::report::Failure;
-use crate::rng::Rng;
 use crate::workload::{LEASES, Request};
 
 /// The client id.
@@ -59,7 +58,7 @@ fn new_user(name: &str) -> [AuthChange; 2] {
     ]
 }
 
-fn changes(rng: &mut Rng) -> Vec<AuthChange> {
+fn changes(rng: &mut Random) -> Vec<AuthChange> {
     let (user, role) = ("ann".to_owned(), "ann".to_owned());
     vec![match rng.below(30) {
         0 => AuthChange::SetEnabled(false),
@@ -82,7 +81,7 @@ fn changes(rng: &mut Rng) -> Vec<AuthChange> {
 }
 
 /// A request from a user who logged in at this auth revision or just before it.
-fn request(rng: &mut Rng, auth_revision: u64) -> Request {
+fn request(rng: &mut Random, auth_revision: u64) -> Request {
     let auth_revision = (!rng.one_in(4)).then(|| auth_revision - rng.below(2));
     let caller = match rng.one_in(20) {
         true => Caller::Anonymous,
@@ -105,7 +104,7 @@ fn request(rng: &mut Rng, auth_revision: u64) -> Request {
     Request::WriteAs(caller, operation)
 }
 
-fn range(rng: &mut Rng) -> KeyRange {
+fn range(rng: &mut Random) -> KeyRange {
     let (key, end) = [("bx", ""), ("bx", "by"), ("by", "bz"), ("bx", "bz")][rng.below(4) as usize];
     KeyRange::between(key, end)
 }

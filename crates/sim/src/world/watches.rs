@@ -17,7 +17,7 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 use kv_statemachine::KeyRange;
 use kv_statemachine::watch::{HistoryBatch, HistoryReader, WatchRequest, WatchStream, WatchUpdate};
-use raft_core::{NodeId, Time};
+use raft_core::{NodeId, Random, Time};
 
 use super::{Phase, World, WorldEvent};
 use crate::checks::Fact;
@@ -25,7 +25,6 @@ use crate::checks::watches::changes;
 use crate::counts::Counter;
 use crate::node::Woken;
 use crate::report::Failure;
-use crate::rng::Rng;
 
 /// The number of clients.
 const CLIENTS: usize = 3;
@@ -43,7 +42,7 @@ const REVISIONS: u64 = 60;
 /// All watch clients.
 pub(super) struct Watches {
     /// The stream for the scheduling delays of the nodes' threads and tasks.
-    delays: Rng,
+    delays: Random,
     clients: Vec<Client>,
     /// The number of watches so far.
     opened: u64,
@@ -54,7 +53,7 @@ pub(super) struct Watches {
 }
 
 struct Client {
-    rng: Rng,
+    rng: Random,
     /// By watch id.
     watches: BTreeMap<u64, Watch>,
     connection: Option<Connection>,
@@ -105,7 +104,7 @@ enum ReadStep {
 }
 
 impl Watches {
-    pub(super) fn new(rng: &Rng) -> Watches {
+    pub(super) fn new(rng: &Random) -> Watches {
         let client = |number: usize| Client {
             rng: rng.fork_number(number as u64),
             watches: BTreeMap::new(),
@@ -276,7 +275,7 @@ impl World {
 }
 
 /// Draws what to watch: a key, a prefix, a range or everything.
-fn draw_request(rng: &mut Rng, keys: u64, seen: i64) -> WatchRequest {
+fn draw_request(rng: &mut Random, keys: u64, seen: i64) -> WatchRequest {
     let key = Bytes::from(format!("k{:02}", rng.below(keys)));
     let range = match rng.below(6) {
         0 | 1 => KeyRange::single(key),

@@ -3,7 +3,7 @@
 //! `process_run` identifies the process for which an event was scheduled. If that process has since
 //! exited, the event is ignored.
 
-use raft_core::{NodeId, RoleName, Status, StopReason, Time};
+use raft_core::{NodeId, Random, RoleName, Status, StopReason, Time};
 
 use super::faults::TriggerStatus;
 use super::nodes::{CrashKind, Node};
@@ -12,7 +12,6 @@ use crate::checks::Fact;
 use crate::counts::Counter;
 use crate::node::{DiskFailure, Observation, Worker};
 use crate::report::Failure;
-use crate::rng::Rng;
 
 impl World {
     /// Runs a scheduled worker.
@@ -377,14 +376,14 @@ fn worker_name(worker: Worker) -> &'static str {
 /// so that no code can rely on which of two runs comes first.
 #[derive(Debug)]
 pub struct WorkerTiming {
-    rng: Rng,
+    rng: Random,
     /// The maximum fsync latency, in microseconds.
     sync_us: u64,
 }
 
 impl WorkerTiming {
     /// Creates the timing of a node whose fsyncs take up to `sync_us`.
-    pub fn new(rng: Rng, sync_us: u64) -> WorkerTiming {
+    pub fn new(rng: Random, sync_us: u64) -> WorkerTiming {
         WorkerTiming { rng, sync_us }
     }
 

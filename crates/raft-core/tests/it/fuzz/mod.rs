@@ -17,7 +17,7 @@ mod stability;
 
 use std::collections::VecDeque;
 
-use raft_core::{Config, Incarnation, Limits, Membership, NodeId, SnapshotMeta, Ticket};
+use raft_core::{Config, Incarnation, Limits, Membership, NodeId, Random, SnapshotMeta, Ticket};
 
 use crate::cluster::{Auto, Cluster, Outcome};
 
@@ -44,7 +44,7 @@ const EXPECTED_OUTPUT: [&str; 9] = [
 /// The cluster of one seed.
 struct FuzzCluster {
     seed: u64,
-    rng: Rng,
+    rng: Random,
     cluster: Cluster,
     /// The members, and the nodes that may be added.
     ids: Vec<NodeId>,
@@ -62,7 +62,7 @@ impl FuzzCluster {
     /// One to five voters and up to two nodes that may join, with an empty membership or the
     /// initial members' bootstrap snapshot. The limits are small.
     fn new(seed: u64) -> FuzzCluster {
-        let mut rng = Rng(seed);
+        let mut rng = Random::new(seed);
         let voters = 1 + rng.below(5);
         let all = voters + rng.below(3);
         let initial_members =
@@ -135,34 +135,6 @@ impl Drop for FuzzCluster {
             self.last.iter().for_each(|text| eprint!("{text}"));
             eprintln!("seed {}: reproduce with FUZZ_FIRST_SEED={0} FUZZ_SEEDS=1", self.seed);
         }
-    }
-}
-
-/// A seeded random number generator (SplitMix64).
-struct Rng(u64);
-
-impl Rng {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    /// A number below `end`, which must not be 0.
-    fn below(&mut self, end: u64) -> u64 {
-        self.next() % end
-    }
-
-    /// True with this probability, in percent.
-    fn percent(&mut self, chance: u64) -> bool {
-        self.below(100) < chance
-    }
-
-    /// A random element of a non-empty list.
-    fn pick<T: Copy>(&mut self, list: &[T]) -> T {
-        list[self.below(list.len() as u64) as usize]
     }
 }
 

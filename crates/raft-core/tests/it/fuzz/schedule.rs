@@ -15,7 +15,7 @@ impl FuzzCluster {
     /// Performs one random event on a random node. If the core has stopped the node permanently,
     /// its process may exit. A node that is down may restart.
     pub(super) fn random_event(&mut self) -> Outcome {
-        let id = self.rng.pick(&self.ids);
+        let id = *self.rng.pick(&self.ids).unwrap();
         let node = &self.cluster.nodes[&id];
         if node.raft.is_none() {
             return if node.stopped.is_none() && self.rng.percent(20) {
@@ -49,7 +49,7 @@ impl FuzzCluster {
         if links.is_empty() {
             return Ok(());
         }
-        let (link, waiting) = self.rng.pick(&links);
+        let (link, waiting) = *self.rng.pick(&links).unwrap();
         let position =
             if self.rng.percent(75) { 0 } else { self.rng.below(waiting as u64) as usize };
         let Some(packet) = self.cluster.network.take_one(link, position) else { return Ok(()) };
@@ -70,7 +70,7 @@ impl FuzzCluster {
         if writes.is_empty() {
             return Ok(());
         }
-        let up_to = Some(self.rng.pick(&writes));
+        let up_to = Some(*self.rng.pick(&writes).unwrap());
         if self.rng.percent(85) {
             return self.cluster.persist(id, up_to);
         }
@@ -136,7 +136,7 @@ impl FuzzCluster {
             }
             9..=15 => self.read(id),
             16 => {
-                let to = Some(self.rng.pick(&self.ids)).filter(|_| self.rng.percent(50));
+                let to = Some(*self.rng.pick(&self.ids).unwrap()).filter(|_| self.rng.percent(50));
                 let ticket = self.ticket(id);
                 self.cluster.step(id, Event::TransferLeadership { ticket, to })
             }
@@ -152,7 +152,7 @@ impl FuzzCluster {
     fn change(&mut self, id: NodeId) -> Outcome {
         let count = 1 + self.rng.below(3);
         let steps = (0..count).map(|_| {
-            let id = self.rng.pick(&self.ids);
+            let id = *self.rng.pick(&self.ids).unwrap();
             match self.rng.below(6) {
                 0 | 1 => Step::AddVoter { id, context: Bytes::new() },
                 2 => Step::AddLearner { id, context: Bytes::new() },
@@ -187,7 +187,7 @@ impl FuzzCluster {
     /// Kills a process, cuts or repairs links, or reports, possibly wrongly, that a peer's process
     /// has exited.
     fn fault(&mut self, id: NodeId) -> Outcome {
-        let peer = self.rng.pick(&self.ids);
+        let peer = *self.rng.pick(&self.ids).unwrap();
         match self.rng.below(8) {
             0 | 1 => self.cluster.crash(id),
             2 => {

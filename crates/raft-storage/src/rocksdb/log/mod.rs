@@ -41,7 +41,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use raft_core::{Entry, HardState, Index, LogSummary, NodeId, Position, SnapshotMeta};
+use raft_core::{Entry, HardState, Index, LogSummary, NodeId, Position, Random, SnapshotMeta};
 use rocksdb::{WriteBatch, WriteOptions};
 
 use self::reader::{IndexRange, RocksLogReader, SharedLog};
@@ -51,7 +51,6 @@ use crate::directory::{DirectoryId, lock};
 use crate::error::StorageError;
 use crate::files::{File, Files, Lock, OsFiles};
 use crate::log_store::{LogReader, LogStore, LogWrite, RecoveredLog};
-use crate::random::Random;
 use crate::rocksdb::database::{Rocks, corrupt, failed, invalid_input};
 use crate::rocksdb::directory;
 
@@ -342,7 +341,7 @@ fn create(files: &OsFiles, root: &Path, config: &RocksLogConfig) -> Result<u64, 
     batch.put(HEAD, head.encode());
     write_synced(&rocks, &path, batch)?;
     directory::sync(root)?;
-    let storage_id = Random::new(config.seed).next();
+    let storage_id = Random::new(config.seed).bits();
     DirectoryId { storage_id, node: config.node, cluster: config.cluster }.write(files)?;
     Ok(storage_id)
 }

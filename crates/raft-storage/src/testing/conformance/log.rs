@@ -11,13 +11,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use raft_core::{
     Entry, EntryKind, HardState, Incarnation, Index, LogSizes, Membership, NodeId, Position,
-    RequestId, SnapshotMeta, Term,
+    Random, RequestId, SnapshotMeta, Term,
 };
 
 use super::bootstrap;
 use crate::error::StorageError;
 use crate::log_store::{LogReader, LogStore, LogWrite};
-use crate::random::Random;
 
 /// Opens a log store repeatedly on one disk, and injects faults into the disk.
 pub trait LogFixture {
@@ -547,7 +546,7 @@ fn random_entry(position: Position, random: &mut Random) -> Entry {
     let (kind, format) = (EntryKind::COMMAND, random.below(3) as u8);
     let request = random.one_in(3).then(|| RequestId {
         node: NodeId(1 + random.below(4)),
-        incarnation: Incarnation(random.next()),
+        incarnation: Incarnation(random.bits()),
         counter: random.below(1_000),
     });
     Entry { term, index, kind, format, payload, request }

@@ -3,11 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta, Term};
+use raft_core::{Entry, EntryKind, Index, Membership, NodeId, Random, SnapshotMeta, Term};
 
 use super::bootstrap;
 use crate::error::StorageError;
-use crate::random::Random;
 use crate::snapshot_store::SnapshotStore;
 use crate::state_machine::{RawStateMachine, advance};
 

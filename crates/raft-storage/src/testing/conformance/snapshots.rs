@@ -3,11 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raft_core::{Incarnation, NodeId, Position, SnapshotMeta, TransferId};
+use raft_core::{Incarnation, NodeId, Position, Random, SnapshotMeta, TransferId};
 
 use super::bootstrap;
 use crate::error::StorageError;
-use crate::random::Random;
 use crate::snapshot_store::{Chunk, SnapshotSource, SnapshotStore};
 
 /// Opens a snapshot store repeatedly on one disk, and injects crashes.
@@ -214,7 +213,7 @@ fn transfer(counter: u64) -> TransferId {
 /// The files of the snapshot at an index: a long one, an empty one, a short one.
 fn contents(index: u64) -> Contents {
     let mut random = Random::new(index);
-    let bytes = |length, random: &mut Random| (0..length).map(|_| random.next() as u8).collect();
+    let bytes = |length, random: &mut Random| (0..length).map(|_| random.bits() as u8).collect();
     vec![
         ("long".to_owned(), bytes(300, &mut random)),
         ("empty".to_owned(), Vec::new()),

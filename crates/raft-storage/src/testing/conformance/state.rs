@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raft_core::SnapshotMeta;
+use raft_core::{Random, SnapshotMeta};
 
 use super::bootstrap;
 use crate::error::StorageError;
-use crate::random::Random;
 use crate::snapshot_store::SnapshotStore;
 use crate::state_store::{Keyspace, Mutation, Order, StateStore, StateView};
 

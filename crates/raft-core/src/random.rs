@@ -6,24 +6,27 @@
 
 /// A stream of random numbers: xoshiro256** (Blackman and Vigna, 2018), seeded through SplitMix64
 /// (Steele, Lea and Flood, 2014).
+///
+/// Tests and the simulator draw from it, and stores derive identifiers from a seed with it. It is
+/// not suitable for secrets.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rng {
+pub struct Random {
     /// The stream's seed. Forks depend on the seed, not on the current state.
     seed: u64,
     state: [u64; 4],
 }
 
-impl Rng {
+impl Random {
     /// Creates the stream for `seed`.
-    pub fn new(seed: u64) -> Rng {
+    pub fn new(seed: u64) -> Random {
         let mut mixer = seed;
         let state = [(); 4].map(|()| split_mix(&mut mixer));
-        Rng { seed, state }
+        Random { seed, state }
     }
 
     /// Forks an independent stream. The fork depends only on the seed and `name`, not on the
     /// numbers drawn so far, so changing a name changes the history of every seed.
-    pub fn fork(&self, name: &str) -> Rng {
+    pub fn fork(&self, name: &str) -> Random {
         let hash = name.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
         });
@@ -31,10 +34,10 @@ impl Rng {
     }
 
     /// Forks an independent stream identified by a number.
-    pub fn fork_number(&self, number: u64) -> Rng {
+    pub fn fork_number(&self, number: u64) -> Random {
         let mut mixer = self.seed ^ number.rotate_left(32);
         let first = split_mix(&mut mixer);
-        Rng::new(first ^ number)
+        Random::new(first ^ number)
     }
 
     /// 64 random bits.
@@ -74,6 +77,11 @@ impl Rng {
         }
     }
 
+    /// Returns `true` with probability `cases / 100`.
+    pub fn percent(&mut self, cases: u64) -> bool {
+        self.below(100) < cases
+    }
+
     /// Returns `true` with probability `cases / 1000`.
     pub fn per_mille(&mut self, cases: u64) -> bool {
         self.below(1000) < cases
@@ -105,7 +113,8 @@ impl Rng {
     }
 }
 
-fn split_mix(state: &mut u64) -> u64 {
+/// A step of SplitMix64: adds the golden ratio to `state`, and returns the sum with its bits mixed.
+pub(crate) fn split_mix(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mixed = (*state ^ (*state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -129,18 +138,18 @@ mod tests {
 
     #[test]
     fn a_fork_does_not_depend_on_what_was_drawn() {
-        let mut root = Rng::new(7);
+        let mut root = Random::new(7);
         let before = root.fork("disk");
         root.bits();
         assert_eq!(before, root.fork("disk"));
         assert_ne!(before, root.fork("network"));
-        assert_ne!(before, Rng::new(8).fork("disk"));
+        assert_ne!(before, Random::new(8).fork("disk"));
         assert_ne!(root.fork_number(1), root.fork_number(2));
     }
 
     #[test]
     fn numbers_stay_in_their_range_and_reach_its_ends() {
-        let mut rng = Rng::new(3);
+        let mut rng = Random::new(3);
         let drawn: Vec<u64> = (0..1000).map(|_| rng.between(5, 9)).collect();
         for wanted in 5..=9 {
             assert!(drawn.contains(&wanted), "{wanted} is never drawn");
@@ -152,7 +161,7 @@ mod tests {
 
     #[test]
     fn a_shuffle_keeps_the_items() {
-        let mut rng = Rng::new(11);
+        let mut rng = Random::new(11);
         let mut items: Vec<u32> = (0..20).collect();
         rng.shuffle(&mut items);
         assert_ne!(items, (0..20).collect::<Vec<u32>>());
