@@ -26,8 +26,13 @@ fn main() -> Result<(), Box<dyn Error>> {
     files.sort();
     let descriptors = protox::compile(&files, [sources])?;
 
+    // A node decodes these at each start, and comments and line numbers would be most of the work.
+    let mut embedded = descriptors.clone();
+    for file in &mut embedded.file {
+        file.source_code_info = None;
+    }
     fs::create_dir_all(output)?;
-    fs::write(output.join("descriptors.bin"), descriptors.encode_to_vec())?;
+    fs::write(output.join("descriptors.bin"), embedded.encode_to_vec())?;
 
     let services = tonic_prost_build::configure()
         .out_dir(output)

@@ -39,8 +39,11 @@ impl BufferedFile {
         let end = self.start + self.bytes.len() as u64;
         if offset < self.start || offset + length > end {
             let wanted = length.max(self.buffer_bytes).min(self.length.saturating_sub(offset));
-            let wanted = wanted.max(length);
-            self.bytes.resize(wanted as usize, 0);
+            let wanted = wanted.max(length) as usize;
+            // `resize` would write one byte at a time in the quick build.
+            if self.bytes.len() != wanted {
+                self.bytes = vec![0; wanted];
+            }
             self.start = offset;
             if let Err(error) = self.file.read_at(offset, &mut self.bytes) {
                 self.bytes.clear();
