@@ -20,19 +20,13 @@ env:
   RUST_BACKTRACE: "1"
 
 jobs:
-  check:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 30
-    steps:
-      - uses: actions/checkout@v5
-        with: {persist-credentials: false}
-      - uses: ./.github/actions/setup
-        with: {packages: true, rocksdb: true}
-      - run: make check
-
-  # Installs nothing but Rust: `make test` must work for anybody.
+  # Installs nothing but Rust: `make test` must work for anybody. The job `full` covers x86-64.
   test:
-    runs-on: ubuntu-24.04
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [macos-15, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v5
@@ -40,17 +34,16 @@ jobs:
       - uses: ./.github/actions/setup
       - run: make test
 
-  # Adds the tests that need RocksDB, etcd or namespaces, the instruction counts and the simulator.
+  # All checks and tests, except the long ones.
   full:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
         with: {persist-credentials: false}
       - uses: ./.github/actions/setup
         with: {packages: true, namespaces: true}
       - run: sudo scripts/deps instructions
-      - run: cargo install --locked mdbook@0.5.2
       - run: .ci/run
 
   msrv:
@@ -69,8 +62,8 @@ jobs:
         with: {toolchain: "${{ steps.msrv.outputs.version }}", packages: true, rocksdb: true}
       - run: cargo check --locked --workspace --features balsa-node/rocksdb
 
-  # Unlike `make check`, this includes security advisories, which need the network.
-  deny:
+  # `make check` leaves these out, because they need the network.
+  advisories:
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     steps:
@@ -79,18 +72,4 @@ jobs:
       - uses: EmbarkStudios/cargo-deny-action@v2
         with:
           arguments: --locked --all-features
-          command: check advisories bans licenses sources
-
-  # Only a build: the tests use /proc, namespaces and other Linux features.
-  macos:
-    runs-on: macos-15
-    timeout-minutes: 30
-    steps:
-      - uses: actions/checkout@v5
-        with: {persist-credentials: false}
-      - uses: ./.github/actions/setup
-      - name: Build balsa and kvctl without RocksDB
-        run: >-
-          cargo build --locked --package balsa-node --package balsa-cli
-          --no-default-features --features balsa-node/server
-      - run: target/debug/balsa --version && target/debug/kvctl version
+          command: check advisories

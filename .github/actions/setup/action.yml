@@ -3,7 +3,7 @@ description: Installs Rust and the tools that a job needs, and restores the buil
 
 inputs:
   toolchain:
-    # Pinned, because clippy's lints and the counts in .ci/instructions depend on the compiler.
+    # Pinned, because clippy's lints and the counts in .ci/instructions-* depend on the compiler.
     description: The Rust toolchain.
     default: "1.95.0"
   packages:
