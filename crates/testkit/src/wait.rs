@@ -74,13 +74,14 @@ pub(crate) async fn try_until<O: Outcome>(
     timeout: Duration,
     mut check: impl AsyncFnMut() -> O,
 ) -> Result<O::Value, String> {
-    let deadline = Instant::now() + timeout;
+    let began = Instant::now();
     loop {
         match check().await.into_result() {
-            Err(_) if Instant::now() < deadline => {}
+            Err(_) if began.elapsed() < timeout => {}
             result => return result,
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        // A check may make several calls, so a long wait backs off.
+        tokio::time::sleep((began.elapsed() / 10).clamp(POLL_INTERVAL, 10 * POLL_INTERVAL)).await;
     }
 }
 

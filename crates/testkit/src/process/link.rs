@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::Random;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::net::tcp::OwnedWriteHalf;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::Random;
 
 /// The maximum size of a relayed chunk.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -34,7 +35,7 @@ pub struct Link {
 
 /// Copies bytes in one direction until one end closes.
 pub async fn relay(
-    mut input: OwnedReadHalf,
+    mut input: impl AsyncRead + Unpin,
     mut output: OwnedWriteHalf,
     link: (usize, usize),
     mut links: watch::Receiver<Links>,

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use crate::client::Connection;
 use bytes::Bytes;
 use proto::etcdserverpb::PutRequest;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::Status;
 
@@ -19,6 +20,9 @@ pub const PREFIX: &str = "load/";
 /// A client's backoff after a failed write.
 const FAILURE_BACKOFF: Duration = Duration::from_millis(10);
 
+/// The pause between the writes of a paced client.
+const PACE: Duration = Duration::from_millis(200);
+
 /// Clients that write to a cluster. Each client writes sequentially, and every write has a unique
 /// key and value. A failed write is not retried; the client moves on to the next node.
 pub struct Load {
@@ -29,6 +33,8 @@ pub struct Load {
 #[derive(Default)]
 struct Shared {
     must_stop: AtomicBool,
+    /// Whether the clients pause between their writes now.
+    is_paced: watch::Sender<bool>,
     acknowledged: AtomicUsize,
     failed: AtomicUsize,
     nodes: Mutex<Vec<Connection>>,
@@ -99,8 +105,16 @@ impl Load {
         Self { clients: running, shared }
     }
 
+    /// Makes the clients write at full speed only while the test waits for their writes. Otherwise
+    /// they pause between writes, so that waiting for a timer costs little CPU time.
+    pub fn paced(self) -> Self {
+        self.shared.is_paced.send_replace(true);
+        self
+    }
+
     /// Waits until this many writes have been acknowledged since the start.
     pub async fn wait_for_writes(&self, writes: usize) {
+        let was_paced = self.shared.is_paced.send_replace(false);
         until(&format!("{writes} writes"), async || {
             if self.acknowledged() >= writes {
                 Ok(())
@@ -109,6 +123,7 @@ impl Load {
             }
         })
         .await;
+        self.shared.is_paced.send_replace(was_paced);
     }
 
     /// Waits until this many more writes have been acknowledged.
@@ -159,6 +174,7 @@ impl Load {
     /// Stops the clients after their current writes and returns what they wrote.
     pub async fn stop(mut self) -> Record {
         self.shared.must_stop.store(true, Ordering::Relaxed);
+        self.shared.is_paced.send_replace(false);
         let mut all = Record::default();
         while let Some(one) = self.clients.join_next().await {
             all.join(one.expect("client task panicked"));
@@ -176,7 +192,9 @@ async fn write_until_stopped(
 ) -> Record {
     let mut record = Record::default();
     let mut node = client;
+    let mut is_paced = shared.is_paced.subscribe();
     for number in 0.. {
+        let _ = tokio::time::timeout(PACE, is_paced.wait_for(|is_paced| !is_paced)).await;
         if shared.must_stop.load(Ordering::Relaxed) {
             break;
         }

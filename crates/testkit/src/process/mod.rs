@@ -9,10 +9,17 @@
 //! [`Cluster::verify`] checks that every node has all acknowledged writes. A [`Network`] cuts and
 //! slows the links between the nodes.
 
+pub mod auth;
 pub mod certificates;
 mod child;
+pub mod cli;
 mod cluster;
+pub mod discovery;
+mod elections;
 mod error;
+#[cfg(target_os = "linux")]
+pub mod installations;
+pub mod leases;
 mod link;
 mod load;
 pub mod methods;
@@ -23,7 +30,11 @@ pub mod network;
 mod record;
 mod resources;
 mod restarts;
+pub mod snapshots;
 mod steps;
+#[cfg(target_os = "linux")]
+pub mod syncs;
+pub mod traces;
 mod verify;
 mod watches;
 
@@ -31,6 +42,7 @@ use std::time::Duration;
 
 pub use child::{Process, Spec};
 pub use cluster::{Cluster, Options};
+pub use elections::{BEFORE_ELECTION_TIMEOUT, FAST_ELECTIONS, NO_ELECTIONS};
 pub use error::ProcessError;
 pub use link::Link;
 pub use load::Load;

@@ -6,23 +6,29 @@
 //!                     (its known port)           (a hidden port)
 //! ```
 //!
-//! A relay finds out which node has dialled it by looking for the process that has the other
-//! end of the connection. On a cut link, data waits and is delivered when the link works again,
-//! as with TCP. Neither node gets an error.
+//! On a cut link, data waits and is delivered when the link works again, as with TCP. Neither node
+//! gets an error.
+//!
+//! A relay learns which node has dialled from the handshake of the lane, so the nodes must not use
+//! TLS. Lanes carry all of Raft's messages, forwarded requests and snapshots. A connection for a
+//! single call, such as a join or a membership change, is anonymous and has no faults.
 
 use std::ffi::OsString;
-use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::{fs, io};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::Random;
+use prost::Message as _;
+use proto::balsa::raft::v1::{Hello, LaneRequest, lane_request};
+use proto::sealed::{CHECKSUM_BYTES, HEAD_BYTES};
+use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio::task::{AbortHandle, JoinHandle};
+use tokio::task::{AbortHandle, JoinHandle, JoinSet};
 
 use super::Cluster;
 use super::link::{self, Link, Links};
+use crate::Random;
 
 /// The seed for random corruption.
 const SEED: u64 = 17;
@@ -36,8 +42,7 @@ pub struct Network {
 }
 
 struct Shared {
-    /// Each node's data directory, which identifies its process.
-    directories: Vec<PathBuf>,
+    peer_urls: Vec<String>,
     links: watch::Sender<Links>,
     random: Mutex<Random>,
     connections: Mutex<Vec<Connection>>,
@@ -54,13 +59,18 @@ impl Network {
     /// Starts a relay for each node of a cluster, and restarts the nodes.
     pub async fn between(cluster: &mut Cluster) -> Network {
         cluster.kill().expect("kill all nodes");
+        let network = Network::new(cluster).await;
+        cluster.start_all().await;
+        network
+    }
+
+    /// Starts a relay for each node of a cluster that is not running.
+    pub async fn new(cluster: &mut Cluster) -> Network {
         let addresses: Vec<_> = (0..cluster.size())
             .map(|node| move_peer_port(&mut cluster.process(node).spec_mut().args))
             .collect();
-        let directories =
-            (1..=cluster.size()).map(|number| cluster.directory().join(format!("n{number}")));
         let shared = Arc::new(Shared {
-            directories: directories.collect(),
+            peer_urls: (0..cluster.size()).map(|node| cluster.peer_url(node)).collect(),
             links: watch::Sender::new(Links::new()),
             random: Mutex::new(Random::new(SEED)),
             connections: Mutex::default(),
@@ -70,7 +80,6 @@ impl Network {
         for node in 0..cluster.size() {
             network.accept(node).await;
         }
-        cluster.start_all().await;
         network
     }
 
@@ -137,9 +146,10 @@ impl Network {
         let listener = TcpListener::bind(advertised).await.expect("bind address");
         let shared = self.shared.clone();
         self.relays[to] = Some(tokio::spawn(async move {
+            let mut handshakes = JoinSet::new();
             loop {
                 let (incoming, _) = listener.accept().await.expect("accept connection");
-                shared.relay(incoming, to, listens_at);
+                handshakes.spawn(shared.clone().relay(incoming, to, listens_at));
             }
         }));
     }
@@ -153,13 +163,20 @@ impl Drop for Network {
 }
 
 impl Shared {
-    /// Starts relaying a connection to node `to`, which listens at `listens_at`. If the other end
-    /// has already closed, the dialling node is unknown and the connection is dropped.
-    fn relay(self: &Arc<Self>, incoming: TcpStream, to: usize, listens_at: SocketAddr) {
-        let Ok(Some(from)) = dialler(&incoming, &self.directories) else { return };
+    /// Starts relaying a connection to node `to`, which listens at `listens_at`.
+    async fn relay(self: Arc<Self>, mut incoming: TcpStream, to: usize, listens_at: SocketAddr) {
+        let mut received = Vec::new();
+        let Ok(hello) = read_hello(&mut incoming, &mut received).await else { return };
+        // Anonymous calls take the link from the node to itself.
+        let from = hello.map_or(to, |hello| {
+            let sender = self.peer_urls.iter().position(|url| hello.addresses.contains(url));
+            sender.unwrap_or_else(|| panic!("a lane from an unknown node: {hello:?}"))
+        });
+
         let shared = self.clone();
-        let task =
-            tokio::spawn(async move { shared.relay_bytes(incoming, from, to, listens_at).await });
+        let task = tokio::spawn(async move {
+            shared.relay_bytes(incoming, &received, from, to, listens_at).await;
+        });
         let mut connections = self.connections();
         connections.retain(|connection| !connection.task.is_finished());
         connections.push(Connection { from, to, task: task.abort_handle() });
@@ -170,6 +187,7 @@ impl Shared {
     async fn relay_bytes(
         &self,
         incoming: TcpStream,
+        received: &[u8],
         from: usize,
         to: usize,
         listens_at: SocketAddr,
@@ -178,19 +196,19 @@ impl Shared {
         for stream in [&incoming, &outgoing] {
             stream.set_nodelay(true).expect("set TCP_NODELAY");
         }
-        let ((incoming_read, incoming_write), (outgoing_read, outgoing_write)) =
-            (incoming.into_split(), outgoing.into_split());
-        let relay = |input, output, ends| {
-            link::relay(input, output, ends, self.links.subscribe(), &self.random)
-        };
+        let (requests, to_dialler) = incoming.into_split();
+        let (responses, to_listener) = outgoing.into_split();
+        let requests = received.chain(requests);
+        let links = || self.links.subscribe();
+
         // When one direction ends, the other is closed, too.
         tokio::select! {
-            () = relay(incoming_read, outgoing_write, (from, to)) => {}
-            () = relay(outgoing_read, incoming_write, (to, from)) => {}
+            () = link::relay(requests, to_listener, (from, to), links(), &self.random) => {}
+            () = link::relay(responses, to_dialler, (to, from), links(), &self.random) => {}
         }
     }
 
-    fn connections(&self) -> std::sync::MutexGuard<'_, Vec<Connection>> {
+    fn connections(&self) -> MutexGuard<'_, Vec<Connection>> {
         self.connections.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -208,48 +226,30 @@ pub fn move_peer_port(args: &mut [OsString]) -> (SocketAddr, SocketAddr) {
     (advertised, listens_at)
 }
 
-/// The node whose process owns the other end of a connection.
-fn dialler(incoming: &TcpStream, directories: &[PathBuf]) -> io::Result<Option<usize>> {
-    let Some(inode) = inode_of(incoming.peer_addr()?, incoming.local_addr()?)? else {
-        return Ok(None);
-    };
-    let socket = PathBuf::from(format!("socket:[{inode}]"));
-    for entry in fs::read_dir("/proc")? {
-        let process = entry?.path();
-        // This fails for processes that have exited or belong to other users.
-        let Ok(command) = fs::read(process.join("cmdline")) else { continue };
-        let node = directories.iter().position(|directory| has_argument(&command, directory));
-        if node.is_some() && has_open(&process, &socket) {
-            return Ok(node);
+/// Reads an HTTP/2 connection up to its first message, and appends all bytes to `received`. Returns
+/// the message if it opens a lane. See RFC 9113, sections 3.4 and 4.1.
+async fn read_hello(stream: &mut TcpStream, received: &mut Vec<u8>) -> io::Result<Option<Hello>> {
+    const DATA_FRAME: u8 = 0;
+
+    let mut preface = [0; 24];
+    stream.read_exact(&mut preface).await?;
+    received.extend(preface);
+
+    loop {
+        let mut header = [0; 9];
+        stream.read_exact(&mut header).await?;
+        let [high, middle, low, kind, ..] = header;
+        let mut payload = vec![0; u32::from_be_bytes([0, high, middle, low]) as usize];
+        stream.read_exact(&mut payload).await?;
+        received.extend(header);
+        received.extend(&payload);
+
+        if kind == DATA_FRAME {
+            let request = LaneRequest::decode(&payload[HEAD_BYTES + 2 * CHECKSUM_BYTES..]);
+            return Ok(match request.ok().and_then(|request| request.message) {
+                Some(lane_request::Message::Hello(hello)) => Some(hello),
+                _ => None,
+            });
         }
     }
-    Ok(None)
-}
-
-/// Whether an argument of the command is this directory, or ends with `=` and this directory.
-fn has_argument(command: &[u8], directory: &Path) -> bool {
-    let directory = directory.as_os_str().as_encoded_bytes();
-    command.split(|byte| [0, b'='].contains(byte)).any(|word| word == directory)
-}
-
-fn has_open(process: &Path, socket: &Path) -> bool {
-    let files = fs::read_dir(process.join("fd")).into_iter().flatten().flatten();
-    files.into_iter().any(|file| fs::read_link(file.path()).is_ok_and(|link| link == socket))
-}
-
-/// The inode of the socket with these endpoints; see `proc_net_tcp(5)`.
-fn inode_of(own: SocketAddr, other: SocketAddr) -> io::Result<Option<u64>> {
-    let ends = (hex(own), hex(other));
-    let sockets = fs::read_to_string("/proc/net/tcp")?;
-    Ok(sockets.lines().skip(1).find_map(|line| {
-        let mut words = line.split_whitespace().skip(1);
-        let found = (words.next()?.to_owned(), words.next()?.to_owned());
-        (found == ends).then(|| words.nth(6)?.parse().ok())?
-    }))
-}
-
-/// An address in the format of `/proc/net/tcp`.
-fn hex(address: SocketAddr) -> String {
-    let IpAddr::V4(ip) = address.ip() else { panic!("{address} is not IPv4") };
-    format!("{:08X}:{:04X}", u32::from_ne_bytes(ip.octets()), address.port())
 }

@@ -9,9 +9,6 @@ use raft_replica::directory;
 
 use super::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT};
 
-/// What a member logs, every few seconds, until it is ready.
-const NOT_READY: &str = "not ready yet";
-
 /// How a node ends. Either way it loses the part of its state that was not flushed.
 pub enum Crash {
     /// SIGKILL.
@@ -45,12 +42,20 @@ impl Cluster {
         live.await.expect("a node is live without a quorum");
     }
 
-    /// Asserts that `call` is still pending when the node next logs that it is not ready.
+    /// Asserts that `call` is still pending after the node has failed ten later readiness probes.
     pub async fn assert_withheld(&mut self, node: usize, call: impl Future<Output: Debug>) {
-        let logged = self.log(node).matches(NOT_READY).count();
+        let endpoint = self.endpoints().swap_remove(node);
+        let probes = async {
+            for _ in 0..10 {
+                let probe = http_get(&endpoint, "/readyz", STEP_TIMEOUT).await;
+                let error = probe.expect_err("the member must not be ready");
+                assert!(error.to_string().contains(" 503 "), "{error}");
+            }
+        };
         tokio::select! {
+            biased;
             response = call => panic!("a member that is not ready responded: {response:?}"),
-            () = self.wait_for_log_lines(node, &[NOT_READY], logged + 1) => {}
+            () = probes => {}
         }
     }
 

@@ -5,7 +5,7 @@
  *   SYNC_DELAY_MS   every sync of a file takes this many milliseconds longer
  *   SYNC_JOURNAL    a directory: every write to a regular file, and the begin and the
  *                   end of every sync, is recorded there in a file of this process;
- *                   see journal.rs for the records
+ *                   crates/node/tests/process/durability/journal.rs reads it
  *   SYNC_HANG       a directory: syncs hang while it has a file with the process id as
  *                   its name
  *   SYNC_FAIL       a directory: syncs fail with EIO while it has a file with the process
