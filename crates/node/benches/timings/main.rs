@@ -1,14 +1,21 @@
-//! Performance tests: the cost of reads, writes over a slow network, the steps of one write, the
-//! shutdown of a leader, and checkpoints.
-//!
-//! Each test prints its measurements and fails if they exceed a limit:
+//! The tests that limit a latency or a rate. Each prints its measurements, and fails if they miss
+//! the limit. They need Linux and an idle machine, so only `make test-long` runs them, one at a time:
 //!
 //! ```text
-//! cargo test --release -p balsa-node --features rocksdb --test process performance -- --nocapture
+//! cargo test --release -p balsa-node --features rocksdb --bench timings -- \
+//!     --test-threads=1 --nocapture
 //! ```
 
 mod checkpoint;
 mod delay;
-mod reads;
-mod stops;
+mod failover;
+mod group_commit;
+mod installations;
+mod leases;
+mod logins;
+mod many_watches;
+mod neighbours;
+mod overload;
+mod tls;
+mod traces;
 mod worker_runs;

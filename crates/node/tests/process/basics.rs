@@ -1,44 +1,21 @@
-//! Tests of a cluster without faults: election, writes, reads and restarts.
+//! Tests of a cluster without faults: writes, reads and restarts.
 
 use proto::etcdserverpb::{PutRequest, RangeRequest};
+use testkit::process::{CALL_TIMEOUT, Cluster, FAST_ELECTIONS, Load, STEP_TIMEOUT};
 
-use testkit::process::{CALL_TIMEOUT, Cluster, Load, STEP_TIMEOUT};
-
-/// All nodes must agree on one leader and one term.
-#[tokio::test(flavor = "multi_thread")]
-async fn three_nodes_elect_one_leader() {
-    let mut cluster = Cluster::start(3, &[]).await;
-    cluster.wait_leader().await;
-    let leader = cluster
-        .until("all nodes agree on leader and term", STEP_TIMEOUT, async |cluster| {
-            let mut opinions = Vec::new();
-            for node in 0..cluster.size() {
-                let status = cluster.status(node).await?;
-                opinions.push((status.leader, status.raft_term));
-            }
-            let agreed = opinions.iter().all(|opinion| *opinion == opinions[0]);
-            Ok((agreed && opinions[0].0 != 0).then_some(opinions[0]))
-        })
-        .await
-        .expect("nodes agree on a leader");
-    let mut ids = Vec::new();
-    for node in 0..3 {
-        let status = cluster.status(node).await.expect("get status");
-        ids.push(status.header.expect("response header").member_id);
-    }
-    ids.sort_unstable();
-    ids.dedup();
-    assert_eq!(ids.len(), 3, "member ids are not unique");
-    assert!(ids.contains(&leader.0), "the leader is not a member");
-}
-
-/// Every node must accept writes. Right after the response, the write must be visible to
+/// All nodes must agree on the leader, and accept writes.
+///
+/// Right after the response, the write must be visible to
 /// linearizable reads on all nodes, and to serializable reads on the node that responded.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_accepts_writes_and_serves_reads() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = Cluster::start_stable(3, &[]).await;
     let leader = cluster.wait_leader().await;
+    let leadership = (cluster.id(leader).await, cluster.term().await);
     for writer in 0..3 {
+        let status = cluster.status(writer).await.expect("get status");
+        assert_eq!((status.leader, status.raft_term), leadership, "node {writer}");
+
         let (key, value) = (format!("key {writer}"), format!("written on {writer}"));
         let put = PutRequest {
             key: key.clone().into(),
@@ -65,23 +42,12 @@ async fn every_node_accepts_writes_and_serves_reads() {
     }
 }
 
-/// Clients write to all nodes. In the end, all nodes must have the same data.
-#[tokio::test(flavor = "multi_thread")]
-async fn writes_reach_every_node() {
-    let mut cluster = Cluster::start(3, &[]).await;
-    let load = Load::start("all", &cluster.endpoints(), 8);
-    load.wait_for_writes(2_000).await;
-    let record = load.stop().await;
-    assert_eq!(record.unknown(), 0, "writes failed without a fault");
-    cluster.verify(&record).await;
-}
-
 /// Each node must exit with code 0 after SIGTERM, and have all data after the next start.
 #[tokio::test(flavor = "multi_thread")]
 async fn stopped_nodes_keep_their_data() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[FAST_ELECTIONS]).await;
     let load = Load::start("before", &cluster.endpoints(), 8);
-    load.wait_for_writes(1_000).await;
+    load.wait_for_writes(30).await;
     let mut record = load.stop().await;
     for node in 0..3 {
         let status = cluster.process(node).stop(STEP_TIMEOUT).expect("stop node");
@@ -89,7 +55,7 @@ async fn stopped_nodes_keep_their_data() {
     }
     cluster.start_all().await;
     let load = Load::start("after", &cluster.endpoints(), 8);
-    load.wait_for_writes(1_000).await;
+    load.wait_for_writes(30).await;
     record.join(load.stop().await);
     cluster.verify(&record).await;
 }

@@ -1,22 +1,22 @@
 //! Test of automatic compaction.
 
 use proto::etcdserverpb::{PutRequest, RangeRequest};
-use tonic::Code;
-
 use testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT};
+use tonic::Code;
 
 /// Only the leader compacts. After its crash, the next leader does.
 #[tokio::test(flavor = "multi_thread")]
 async fn each_leader_compacts_automatically() {
-    let mut cluster = Cluster::start(3, &["--auto-compaction-retention", "1s"]).await;
+    let mut cluster = Cluster::start_stable(3, &["--auto-compaction-retention", "200ms"]).await;
     let first = cluster.wait_leader().await;
+    let compactions = |cluster: &Cluster| -> usize {
+        let logs = cluster.others(first).into_iter().map(|node| cluster.log(node));
+        logs.map(|log| log.matches("compacted automatically").count()).sum()
+    };
+    let before = compactions(&cluster);
     assert_compacts(&mut cluster, first).await;
-    for other in cluster.others(first) {
-        assert!(
-            !cluster.log(other).contains("compacted automatically"),
-            "{other} is not the leader"
-        );
-    }
+    assert_eq!(compactions(&cluster), before, "a follower has compacted");
+
     cluster.kill_node(first);
     let next = cluster.wait_other_leader(first).await;
     assert_compacts(&mut cluster, next).await;

@@ -1,180 +1,71 @@
-//! Tests of how long writes are unavailable after the leader is killed, stopped, paused or cut off.
+//! Tests that a leader whose process ends is replaced without an election timeout, and that a
+//! running one is not. The clusters are stable. `benches/timings` measures the pauses.
 
-use std::time::{Duration, Instant};
+use testkit::process::{BEFORE_ELECTION_TIMEOUT, Cluster, Load, Network, STEP_TIMEOUT};
+use tokio::time::timeout;
 
-use tempfile::TempDir;
-
-use super::durability::preload_sync_hooks;
-use testkit::process::{Cluster, FULL_SUITE, Load, Network, STEP_TIMEOUT};
-
-/// How many leaders are killed in one test, and how many are stopped in another.
-const KILLS: usize = if FULL_SUITE { 50 } else { 10 };
-const STOPS: usize = if FULL_SUITE { 10 } else { 3 };
-
-/// How many leaders are paused, and how many are cut off.
-const PAUSES_AND_CUTS: usize = 3;
-
-/// The client timeout for one write.
-const WRITE_TIMEOUT: Duration = Duration::from_millis(300);
-
-/// Limits for the longest and the median write gap after a kill.
-const MAX_AFTER_KILL: Duration = Duration::from_millis(500);
-const MEDIAN_AFTER_KILL: Duration = Duration::from_millis(200);
-
-/// Limits for the longest write gap after a graceful stop, after the leader is paused or cut off,
-/// and when its disk hangs.
-const MAX_AFTER_STOP: Duration = Duration::from_millis(100);
-const MAX_AFTER_PAUSE_OR_CUT: Duration = Duration::from_secs(2);
-const MAX_WITH_HUNG_DISK: Duration = Duration::from_secs(3);
-
-/// How long a follower is unable to connect to the leader.
-const REJECTED_FOR: Duration = Duration::from_secs(60);
-
+/// Its peers find the port of the first leader closed. The second restarts immediately, so they may
+/// reach its new process instead.
 #[tokio::test(flavor = "multi_thread")]
-async fn three_nodes_accept_writes_soon_after_the_leader_is_killed() {
-    kill_leaders(3).await;
-}
-
-#[cfg(feature = "rocksdb")]
-#[tokio::test(flavor = "multi_thread")]
-async fn five_nodes_accept_writes_soon_after_the_leader_is_killed() {
-    kill_leaders(5).await;
-}
-
-/// Kills the current leader repeatedly. Every second one restarts immediately, the others later.
-async fn kill_leaders(nodes: usize) {
-    let (mut cluster, load) = start_with_load(nodes, &[]).await;
-    let mut gaps = Vec::new();
-    for kill in 0..KILLS {
+async fn a_killed_leader_is_replaced_without_an_election_timeout() {
+    let mut cluster = Cluster::start_stable(5, &[]).await;
+    let load = Load::start("killed", &cluster.endpoints(), 5).paced();
+    for restarts_immediately in [false, true] {
         let leader = cluster.wait_leader().await;
-        let began = Instant::now();
+        load.wait_for_more_writes(10).await;
         cluster.kill_node(leader);
-        if kill % 2 == 0 {
+        if restarts_immediately {
             cluster.process(leader).start().expect("start node");
         }
-        load.wait_for_more_writes(300).await;
-        gaps.push(load.longest_gap(began));
+
+        let writes = timeout(BEFORE_ELECTION_TIMEOUT, load.wait_for_more_writes(10)).await;
+        writes.expect("the followers notice that the leader has exited");
         cluster.start_all().await;
-        load.wait_for_more_writes(100).await;
     }
-    gaps.sort_unstable();
-    println!("{nodes} nodes, {KILLS} leaders killed; write gaps {gaps:?}");
-    let record = load.stop().await;
-    cluster.verify(&record).await;
-    assert!(gaps[KILLS - 1] < MAX_AFTER_KILL, "the longest write gap is {:?}", gaps[KILLS - 1]);
-    assert!(gaps[KILLS / 2] < MEDIAN_AFTER_KILL, "the median write gap is {:?}", gaps[KILLS / 2]);
+    cluster.verify(&load.stop().await).await;
 }
 
-/// A leader that gets SIGTERM must transfer its leadership before it stops.
+/// The relay keeps the leader's port open, so the followers cannot notice that it has exited. Only
+/// a transfer gives them a new leader.
 #[tokio::test(flavor = "multi_thread")]
-async fn writes_hardly_pause_when_the_leader_stops() {
-    let (mut cluster, load) = start_with_load(3, &[]).await;
-    let mut gaps = Vec::new();
-    for _ in 0..STOPS {
-        let leader = cluster.wait_leader().await;
-        let began = Instant::now();
-        let status = cluster.process(leader).stop(STEP_TIMEOUT).expect("stop node");
-        assert!(status.success(), "{status}");
-        load.wait_for_more_writes(300).await;
-        gaps.push(load.longest_gap(began));
-        cluster.start_all().await;
-        load.wait_for_more_writes(100).await;
-    }
-    gaps.sort_unstable();
-    println!("{STOPS} leaders stopped; write gaps {gaps:?}");
-    let record = load.stop().await;
-    cluster.verify(&record).await;
-    assert!(gaps[STOPS - 1] < MAX_AFTER_STOP, "the longest write gap is {:?}", gaps[STOPS - 1]);
+async fn a_leader_that_gets_sigterm_transfers_its_leadership() {
+    let (mut cluster, _network) = start_with_network().await;
+    let leader = cluster.wait_leader().await;
+
+    let status = cluster.process(leader).stop(STEP_TIMEOUT).expect("stop node");
+    assert!(status.success(), "{status}");
+
+    let next = timeout(BEFORE_ELECTION_TIMEOUT, cluster.wait_other_leader(leader)).await;
+    next.expect("the leadership is transferred");
 }
 
-/// The leader is paused, or cut off from the network. Its connections stay open.
-#[cfg(feature = "rocksdb")]
-#[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_is_paused_or_cut_off_is_replaced() {
-    let (mut cluster, load) = start_with_load(3, &[]).await;
-    let network = Network::between(&mut cluster).await;
-    let mut gaps = Vec::new();
-    for _ in 0..PAUSES_AND_CUTS {
-        let leader = cluster.wait_leader().await;
-        let began = Instant::now();
-        cluster.process(leader).pause().expect("pause node");
-        load.wait_for_more_writes(300).await;
-        gaps.push(load.longest_gap(began));
-        cluster.process(leader).resume().expect("resume node");
-        cluster.start_all().await;
-
-        let leader = cluster.wait_leader().await;
-        let began = Instant::now();
-        network.partition(&[leader]);
-        load.wait_for_more_writes(300).await;
-        gaps.push(load.longest_gap(began));
-        network.heal();
-        cluster.start_all().await;
-    }
-    println!("leaders paused and cut off; write gaps {gaps:?}");
-    let record = load.stop().await;
-    cluster.verify(&record).await;
-    let longest = gaps.into_iter().max().expect("at least one measurement");
-    assert!(longest < MAX_AFTER_PAUSE_OR_CUT, "the longest write gap is {longest:?}");
-}
-
-/// A follower cannot connect to the leader, but the leader still reaches the follower. There
-/// must be no election.
-#[cfg(feature = "rocksdb")]
+/// The leader's port refuses the follower, as it would after an exit. But the leader still reaches
+/// the follower.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_that_cannot_connect_to_the_leader_causes_no_election() {
-    let mut cluster = Cluster::start(3, &[]).await;
-    let mut network = Network::between(&mut cluster).await;
+    let (mut cluster, mut network) = start_with_network().await;
     let leader = cluster.wait_leader().await;
     let follower = cluster.others(leader)[0];
-    let endpoints =
-        [leader, cluster.others(leader)[1]].map(|node| cluster.endpoints()[node].clone());
-    let load = Load::start("rejected", &endpoints, 8);
-    load.wait_for_writes(1_000).await;
-    let term = cluster.status(leader).await.expect("get leader status").raft_term;
+    let term = cluster.term().await;
+    let load = Load::start("rejected", &cluster.endpoints()[leader..=leader], 1).paced();
+    let role_changes = |cluster: &Cluster| cluster.log(follower).matches("role changed").count();
+    let before = role_changes(&cluster);
+
     network.reject(follower, leader);
-    let began = Instant::now();
-    while began.elapsed() < REJECTED_FOR {
-        load.wait_for_more_writes(500).await;
-        let status = cluster.status(leader).await.expect("get leader status");
-        assert_eq!(status.raft_term, term, "there was an election after {:?}", began.elapsed());
-    }
-    assert_eq!(load.failed(), 0, "writes failed");
+    cluster.wait_for_log(follower, &["peer cannot be reached", "connection refused"]).await;
+    load.wait_for_more_writes(10).await;
+    assert_eq!(role_changes(&cluster), before, "the follower has campaigned");
+
     network.accept(leader).await;
     let record = load.stop().await;
+    assert_eq!(record.unknown(), 0, "writes failed");
     cluster.verify(&record).await;
+    assert_eq!(cluster.term().await, term, "there was an election");
 }
 
-/// The leader's disk hangs. Another node must take over.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_leader_with_a_hanging_disk_is_replaced() {
-    let hanging = TempDir::with_prefix("balsa-hanging-").expect("create temp dir");
-    let env = [preload_sync_hooks(), ("SYNC_HANG", hanging.path().as_os_str().to_owned())];
-    let mut cluster = Cluster::start_with_env(3, &[], &env).await;
-    let load = Load::start_with_timeout("hanging", &cluster.endpoints(), 8, WRITE_TIMEOUT);
-    load.wait_for_writes(1_000).await;
-    let leader = cluster.wait_leader().await;
-    let pid = cluster.process(leader).pid().expect("node is running").to_string();
-    let began = Instant::now();
-    std::fs::write(hanging.path().join(&pid), "").expect("create file");
-    cluster.wait_other_leader(leader).await;
-    load.wait_for_more_writes(500).await;
-    let gap = load.longest_gap(began);
-    println!(
-        "the leader's disk hangs; without a write for {gap:?}, all else took {:?}",
-        began.elapsed()
-    );
-    std::fs::remove_file(hanging.path().join(&pid)).expect("remove hang marker");
-    load.wait_for_more_writes(500).await;
-    let record = load.stop().await;
-    cluster.verify(&record).await;
-    assert!(gap < MAX_WITH_HUNG_DISK, "no write succeeded for {gap:?}");
-}
-
-/// Starts a cluster, and eight clients that write to all of its nodes.
-async fn start_with_load(nodes: usize, args: &[&str]) -> (Cluster, Load) {
-    let cluster = Cluster::start(nodes, args).await;
-    let load = Load::start_with_timeout("failover", &cluster.endpoints(), 8, WRITE_TIMEOUT);
-    load.wait_for_writes(1_000).await;
-    (cluster, load)
+async fn start_with_network() -> (Cluster, Network) {
+    let mut cluster = Cluster::unstarted(3, &[], &[]);
+    let network = Network::new(&mut cluster).await;
+    cluster.start_all_stable().await;
+    (cluster, network)
 }

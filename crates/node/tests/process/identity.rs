@@ -9,13 +9,13 @@ use proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use proto::etcdserverpb::{PutRequest, RangeRequest, SnapshotRequest};
 use raft_net::NodeReport;
 use raft_net::grpc::{Options, fetch_report};
+use testkit::binaries::balsa;
+use testkit::process::{CALL_TIMEOUT, Cluster, FAST_ELECTIONS, STEP_TIMEOUT, connect};
 
 use super::joining::{
-    NEEDS_OPERATOR, TIMEOUTS, assert_exits, copy_directory, joining_nodes, set, start,
-    three_voters, unset, wait_for_voters, wipe,
+    NEEDS_OPERATOR, assert_exits, copy_directory, joining_nodes, set, start, three_voters, unset,
+    wait_for_voters, wipe,
 };
-use testkit::binaries::balsa;
-use testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT, connect};
 
 const FORCED_ELSEWHERE: &str = "a new cluster was forced from another member";
 
@@ -98,7 +98,7 @@ async fn a_cluster_that_is_forced_from_an_old_copy_rejects_later_members() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_member_cannot_be_forced() {
-    let mut cluster = Cluster::start(4, &TIMEOUTS).await;
+    let mut cluster = Cluster::start(4, &[FAST_ELECTIONS]).await;
     for node in [0, 2, 3] {
         cluster.kill_node(node);
     }
@@ -119,7 +119,7 @@ async fn a_second_member_cannot_be_forced() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_that_were_forced_in_turn_do_not_run_together() {
-    let mut cluster = Cluster::start(2, &TIMEOUTS).await;
+    let mut cluster = Cluster::start(2, &[FAST_ELECTIONS]).await;
     for node in [0, 1] {
         cluster.kill().expect("kill all nodes");
         force(&mut cluster, node);
@@ -152,7 +152,7 @@ async fn a_first_member_on_a_copy_from_before_its_cluster_grew_stops() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_needless_force_does_not_stop_the_majority() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = Cluster::start_stable(3, &[]).await;
     cluster.kill_node(0);
     put(&mut cluster, 1, "before").await;
     for node in [1, 2] {
@@ -279,25 +279,23 @@ async fn a_node_does_not_bootstrap_on_its_own_word() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_on_a_rolled_back_volume_stops_for_good() {
-    let mut cluster = joining_nodes(3, 1);
-    // The first node leads throughout. Another leader would not know what was acknowledged.
-    for node in 0..3 {
-        cluster.process(node).spec_mut().args.push("--election-timeout=5000".into());
-    }
-    cluster.start_all().await;
-    wait_for_voters(&mut cluster, 3).await;
-    save_copy(&mut cluster, 1, "copy").await;
-    // Without the third member, the leader needs the second one's acknowledgement.
-    cluster.process(2).pause().expect("pause the member");
-    put(&mut cluster, 0, "acknowledged").await;
-    cluster.process(2).resume().expect("resume the member");
+    // One node leads throughout. Another leader would not know what was acknowledged.
+    let mut cluster = Cluster::start_stable(3, &["--disk-reserve-bytes=0"]).await;
+    let leader = cluster.wait_leader().await;
+    let [node, third] = cluster.others(leader)[..] else { panic!("three members have two others") };
+    save_copy(&mut cluster, node, "copy").await;
 
-    roll_back(&mut cluster, 1, "copy");
-    assert_exits(&mut cluster, 1, NEEDS_OPERATOR, &["was rolled back", "replace the member"]);
-    put(&mut cluster, 0, "later").await;
+    // Without the third member, the leader needs this one's acknowledgement.
+    cluster.process(third).pause().expect("pause the member");
+    put(&mut cluster, leader, "acknowledged").await;
+    cluster.process(third).resume().expect("resume the member");
+
+    roll_back(&mut cluster, node, "copy");
+    assert_exits(&mut cluster, node, NEEDS_OPERATOR, &["was rolled back", "replace the member"]);
+    put(&mut cluster, leader, "later").await;
 
     cluster.kill().expect("kill all nodes");
-    assert_exits(&mut cluster, 1, NEEDS_OPERATOR, &["was rolled back"]);
+    assert_exits(&mut cluster, node, NEEDS_OPERATOR, &["was rolled back"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -363,7 +361,7 @@ async fn get(cluster: &mut Cluster, node: usize) -> bytes::Bytes {
     found.await.expect("the get succeeds").kvs.pop().expect("the key exists").value
 }
 
-async fn download_backup(cluster: &Cluster) -> Vec<u8> {
+pub async fn download_backup(cluster: &Cluster) -> Vec<u8> {
     let mut client = MaintenanceClient::new(connect(&cluster.endpoints()[0]).await);
     let mut chunks =
         client.snapshot(SnapshotRequest {}).await.expect("begin a backup").into_inner();

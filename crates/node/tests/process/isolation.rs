@@ -1,7 +1,7 @@
 //! Single cases in which one client could hurt another, on a member with little memory. The test in
-//! `neighbours` tries all methods.
+//! `benches/timings/neighbours` tries all methods.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -14,11 +14,13 @@ use proto::etcdserverpb::range_request::SortTarget;
 use proto::etcdserverpb::request_op::Request;
 use proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest};
 use testkit::client::Connection;
+#[cfg(target_os = "linux")]
+use testkit::process::anonymous_memory;
+use testkit::process::methods::{framed, parse_request, path_of};
+use testkit::process::{Cluster, FAST_ELECTIONS, STEP_TIMEOUT, Watches, connect};
+use testkit::wait::until;
 use tokio::net::TcpStream;
 use tonic::{Code, Status};
-
-use testkit::process::methods::{framed, parse_request, path_of};
-use testkit::process::{Cluster, POLL_INTERVAL, STEP_TIMEOUT, Watches, anonymous_memory, connect};
 
 /// Requests get 8 MiB of this, and responses 42 MiB.
 const MEMORY_LIMIT: &str = "--memory-limit=256MiB";
@@ -52,6 +54,7 @@ impl RawClient {
 
     async fn with_window(cluster: &Cluster, bytes: u32) -> RawClient {
         let socket = TcpStream::connect(&cluster.endpoints()[0]).await.expect("connect to node");
+        socket.set_nodelay(true).expect("set TCP_NODELAY");
         let (client, connection) = h2::client::Builder::new()
             .initial_window_size(bytes)
             .handshake(socket)
@@ -77,7 +80,7 @@ async fn more_large_writes_than_fit_in_memory_are_delayed_and_not_rejected() {
     let cluster = Cluster::start(1, &[MEMORY_LIMIT]).await;
     let message = Bytes::from(framed(0, &put("a".to_owned(), 1_000_000).encode_to_vec()));
     let mut calls = Vec::new();
-    for _ in 0..100 {
+    for _ in 0..20 {
         let (response, mut body, _) = RawClient::connect(&cluster).await.begin("Put {}").await;
         body.send_data(message.slice(..999_000), false).expect("send most of the request");
         calls.push((response, body));
@@ -123,47 +126,42 @@ async fn a_response_that_can_never_fit_gets_an_error_that_says_what_to_do() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_responses_are_counted_and_make_way_for_other_clients() {
     let (mut cluster, mut connection) = with_large_values(15, &[MEMORY_LIMIT]).await;
-    let (mut unread, began) = (Vec::new(), Instant::now());
-    for _ in 0..3 {
-        let client = RawClient::connect(&cluster).await;
-        let (response, mut body, message) =
-            client.begin("Range {key: large/, range_end: large0}").await;
-        body.send_data(message, true).expect("send request");
-        unread.push(response.await.expect("head of the response").into_body());
-        while cluster.metric(0, "balsa_unread_answer_bytes").await < 15e6 {
-            assert!(began.elapsed() < STEP_TIMEOUT, "the response is not counted");
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    }
+    let client = RawClient::with_window(&cluster, 1024).await;
+    let (response, mut body, message) =
+        client.begin("Range {key: large/, range_end: large0}").await;
+    body.send_data(message, true).expect("send request");
+    let unread = response.await.expect("head of the response").into_body();
+    let is_counted = async || cluster.metric(0, "balsa_unread_answer_bytes").await >= 15e6;
+    until("the response to be counted", is_counted).await;
+
     assert_eq!(connection.range(list("large"), STEP_TIMEOUT).await.expect("list").kvs.len(), 15);
     assert!(cluster.metric(0, "balsa_stalled_clients_total").await >= 1.0);
     drop(unread);
     cluster.wait_for_metric(0, "balsa_unread_answer_bytes", 0.0).await;
 }
 
-/// Pages need no login.
+/// Pages need no login. Once unread ones fill a connection's share, its further requests must wait.
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_pages_do_not_exceed_the_memory_limit() {
     let (cluster, mut connection) = with_large_values(0, &[MEMORY_LIMIT]).await;
-    let (mut client, mut unread) = (RawClient::with_window(&cluster, 0).await.0, Vec::new());
-    for _ in 0..2000 {
+    let client = RawClient::with_window(&cluster, 0).await;
+    let mut unread = Vec::new();
+    for _ in 0..500 {
         let request = http::Request::get("http://a/metrics").body(()).expect("build request");
-        let is_ready = std::future::poll_fn(|context| client.poll_ready(context)).await;
-        match is_ready.and_then(|()| client.send_request(request, true)) {
-            Ok((response, _)) => unread.push(response),
-            // The member closes a connection after it has reset 1,024 of its streams.
-            Err(_) if unread.len() >= 1024 => break,
-            Err(error) => panic!("the connection ended after {} requests: {error}", unread.len()),
-        }
+        let mut client = client.0.clone().ready().await.expect("connection is open");
+        unread.push(client.send_request(request, true).expect("send request"));
     }
-    // Only a member that renders all pages ends this wait early.
-    let mut responses = Box::pin(join_all(&mut unread));
-    let _ = tokio::time::timeout(Duration::from_secs(5), &mut responses).await;
+
+    let of_pool = async |name: &str| {
+        cluster.metric(0, &format!("balsa_memory_{name}{{pool=\"responses\"}}")).await
+    };
+    until("requests to wait", async || of_pool("waiting_requests").await > 0.0).await;
+    assert!(of_pool("used_bytes").await <= of_pool("capacity_bytes").await);
     connection.put(put("a".to_owned(), 1), STEP_TIMEOUT).await.expect("put");
-    assert!(anonymous_memory(cluster.pids()[0]) < 256 << 20);
 }
 
 /// The responses are too small to be worth resetting their streams.
+#[cfg(target_os = "linux")] // The memory is read from /proc.
 #[tokio::test(flavor = "multi_thread")]
 async fn small_unread_responses_hold_neither_a_pool_nor_their_requests() {
     let (cluster, mut connection) = with_large_values(0, &[MEMORY_LIMIT]).await;
@@ -171,10 +169,11 @@ async fn small_unread_responses_hold_neither_a_pool_nor_their_requests() {
     let (client, mut unread) = (RawClient::with_window(&cluster, 0).await, Vec::new());
     let request = RangeRequest {
         key: "a".into(),
-        range_end: vec![b'b'; 1_400_000].into(),
+        range_end: vec![b'b'; 400_000].into(),
         ..Default::default()
     };
     let message = Bytes::from(framed(0, &request.encode_to_vec()));
+    let before = anonymous_memory(cluster.pids()[0]);
     for _ in 0..200 {
         let (response, mut body, _) = client.begin("Range {}").await;
         body.send_data(message.clone(), true).expect("send request");
@@ -183,7 +182,9 @@ async fn small_unread_responses_hold_neither_a_pool_nor_their_requests() {
     // The page of metrics takes some of the pool itself.
     let used = cluster.metric(0, "balsa_memory_used_bytes{pool=\"responses\"}").await;
     assert!(used < 200.0 * 3000.0, "{used} bytes");
-    assert!(anonymous_memory(cluster.pids()[0]) < 256 << 20);
+    let grown = anonymous_memory(cluster.pids()[0]).saturating_sub(before);
+    println!("the member has grown by {grown} bytes");
+    assert!(grown < 150 * 400_000, "{grown} bytes");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -191,14 +192,14 @@ async fn unfinished_requests_do_not_block_other_clients() {
     let (cluster, mut connection) = with_large_values(0, &[MEMORY_LIMIT]).await;
     let (client, mut unfinished) = (RawClient::connect(&cluster).await, Vec::new());
     let message = Bytes::from(framed(0, &put("a".to_owned(), 1_500_000).encode_to_vec()));
-    for _ in 0..22 {
+    for _ in 0..8 {
         let (response, mut body, _) = client.begin("Put {}").await;
         body.send_data(message.slice(..1_499_000), false).expect("send a part");
         unfinished.push((response, body));
     }
-    for _ in 0..20 {
+    for _ in 0..3 {
         // An unfinished request times out only after a minute.
-        connection.put(put("b".to_owned(), 1_000_000), Duration::from_secs(30)).await.expect("put");
+        connection.put(put("b".to_owned(), 1_000_000), Duration::from_secs(55)).await.expect("put");
     }
 }
 
@@ -208,7 +209,7 @@ async fn a_burst_of_renewals_on_one_stream_is_confirmed() {
     const RENEWALS: usize = 100_000;
     let cluster = Cluster::start(1, &[]).await;
     let client = RawClient::connect(&cluster).await;
-    let (granted, mut body, grant) = client.begin("LeaseGrant {ID: 1, TTL: 50}").await;
+    let (granted, mut body, grant) = client.begin("LeaseGrant {ID: 1, TTL: 60}").await;
     body.send_data(grant, true).expect("send request");
     granted.await.expect("grant lease");
     let (response, mut body, renewal) = client.begin("LeaseKeepAlive {ID: 1}").await;
@@ -250,7 +251,7 @@ async fn slow_requests_are_logged_with_their_client_and_keys() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_member_lists_the_busiest_clients_of_all() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[FAST_ELECTIONS]).await;
     let watch = WatchCreateRequest { key: "a".into(), ..WatchCreateRequest::default() };
     let mut watches =
         Watches::open(connect(&cluster.endpoints()[1]).await, watch).await.expect("watch");

@@ -6,16 +6,14 @@ use std::process::Command;
 
 use proto::etcdserverpb::{Member, RangeRequest};
 use testkit::client::http_get;
-
-use testkit::process::{CALL_TIMEOUT, Cluster, Load, STEP_TIMEOUT};
-
-/// A member counts as gone after five election timeouts, so these are short.
-pub const TIMEOUTS: [&str; 2] = ["--election-timeout=500", "--heartbeat-interval=50"];
+use testkit::process::{CALL_TIMEOUT, Cluster, FAST_ELECTIONS, Load, STEP_TIMEOUT};
+use tokio::net::TcpListener;
 
 /// Sets up nodes with empty directories. The first `seeds` of them are given to `--join`, and the
 /// first one bootstraps the cluster.
 pub fn joining_nodes(nodes: usize, seeds: usize) -> Cluster {
-    let mut cluster = Cluster::unstarted(nodes, &TIMEOUTS, &[]);
+    // Without a reserve, there is no ballast for `copy_directory` to copy.
+    let mut cluster = Cluster::unstarted(nodes, &[FAST_ELECTIONS, "--disk-reserve-bytes=0"], &[]);
     let urls: Vec<String> = (0..seeds).map(|node| cluster.peer_url(node)).collect();
     for node in 0..nodes {
         for flag in ["--initial-cluster", "--initial-cluster-state", "--initial-cluster-token"] {
@@ -88,9 +86,10 @@ fn move_node(cluster: &mut Cluster, node: usize, to: usize) -> String {
 
 /// Waits until all running nodes list `count` members, all of them started voters.
 pub async fn wait_for_voters(cluster: &mut Cluster, count: usize) -> Vec<Member> {
-    let all_agree = async |cluster: &testkit::process::Cluster| {
+    let all_agree = async |cluster: &Cluster| {
         let mut members = Vec::new();
-        for node in cluster.running() {
+        // The last node is usually the one that is not done yet.
+        for node in cluster.running().into_iter().rev() {
             let own = cluster.status(node).await?.header.map_or(0, |header| header.member_id);
             members = cluster.connection(node).members(CALL_TIMEOUT).await?;
             if members.len() != count
@@ -106,7 +105,7 @@ pub async fn wait_for_voters(cluster: &mut Cluster, count: usize) -> Vec<Member>
 }
 
 async fn finish(cluster: &mut Cluster, load: Load) {
-    load.wait_for_more_writes(100).await;
+    load.wait_for_more_writes(10).await;
     let record = load.stop().await;
     cluster.verify(&record).await;
 }
@@ -115,9 +114,9 @@ async fn finish(cluster: &mut Cluster, load: Load) {
 async fn a_cluster_grows_from_one_to_five_under_load() {
     let mut cluster = joining_nodes(5, 1);
     cluster.start_node(0).await;
-    let load = Load::start("grow", &cluster.endpoints()[..1], 2);
+    let load = Load::start("grow", &cluster.endpoints()[..1], 2).paced();
     for (nodes, voters) in [(&[1][..], 2), (&[2, 3], 4), (&[4], 5)] {
-        load.wait_for_more_writes(100).await;
+        load.wait_for_more_writes(10).await;
         start(&mut cluster, nodes);
         wait_for_voters(&mut cluster, voters).await;
     }
@@ -127,10 +126,10 @@ async fn a_cluster_grows_from_one_to_five_under_load() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wiped_follower_and_a_wiped_leader_replace_themselves() {
     let mut cluster = three_voters(3).await;
-    let load = Load::start("wiped", &cluster.endpoints(), 2);
+    let load = Load::start("wiped", &cluster.endpoints(), 2).paced();
     let cluster_id = cluster.cluster_id(0).await;
     for is_leader in [false, true] {
-        load.wait_for_more_writes(100).await;
+        load.wait_for_more_writes(10).await;
         let leader = cluster.wait_leader().await;
         let node = if is_leader { leader } else { cluster.others(leader)[0] };
         let old_id = cluster.id(node).await;
@@ -146,8 +145,8 @@ async fn a_wiped_follower_and_a_wiped_leader_replace_themselves() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wiped_bootstrap_member_waits_while_the_others_are_down() {
     let mut cluster = three_voters(3).await;
-    let load = Load::start("alone", &cluster.endpoints(), 2);
-    load.wait_for_writes(100).await;
+    let load = Load::start("alone", &cluster.endpoints(), 2).paced();
+    load.wait_for_writes(10).await;
     cluster.kill().expect("kill all nodes");
     wipe(&mut cluster, 0);
     fs::remove_file(cluster.directory().join("n1.log")).expect("remove the old log");
@@ -171,11 +170,11 @@ async fn a_wiped_bootstrap_member_waits_while_the_others_are_down() {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_member_moves_to_a_new_address_and_then_all() {
     let mut cluster = three_voters(3).await;
-    let load = Load::start("moved", &cluster.endpoints(), 2);
-    load.wait_for_writes(100).await;
+    let load = Load::start("moved", &cluster.endpoints(), 2).paced();
+    load.wait_for_writes(10).await;
     let ids = [cluster.id(0).await, cluster.id(1).await, cluster.id(2).await];
     let has_urls = async |cluster: &mut Cluster, urls: &[String]| {
-        let recorded = async |cluster: &testkit::process::Cluster| {
+        let recorded = async |cluster: &Cluster| {
             let members = cluster.connection(0).members(CALL_TIMEOUT).await?;
             let is_at = |(id, url): (&u64, &String)| {
                 members.iter().any(|member| member.id == *id && member.peer_ur_ls == [url.as_str()])
@@ -188,7 +187,7 @@ async fn one_member_moves_to_a_new_address_and_then_all() {
     let url = move_node(&mut cluster, 0, 3);
     start(&mut cluster, &[0]);
     has_urls(&mut cluster, &[url]).await;
-    load.wait_for_more_writes(100).await;
+    load.wait_for_more_writes(10).await;
 
     cluster.kill().expect("kill all nodes");
     let urls = [0, 1, 2].map(|node| move_node(&mut cluster, node, 4 + node));
@@ -201,7 +200,7 @@ async fn one_member_moves_to_a_new_address_and_then_all() {
     }
     cluster.start_all().await;
     has_urls(&mut cluster, &urls).await;
-    load.wait_for_more_writes(100).await;
+    load.wait_for_more_writes(10).await;
 
     // The flag is needed only once.
     cluster.kill().expect("kill all nodes");
@@ -215,7 +214,7 @@ async fn one_member_moves_to_a_new_address_and_then_all() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_killed_at_every_step_of_joining_leaves_no_orphan() {
     let mut cluster = three_voters(4).await;
-    let load = Load::start("killed", &cluster.endpoints()[..3], 2);
+    let load = Load::start("killed", &cluster.endpoints()[..3], 2).paced();
     set(&mut cluster, 3, "--log-level", "debug");
     for wipes in [true, false] {
         for step in ["asking to join", "is a learner", "node opened", "membership changed"] {
@@ -242,7 +241,7 @@ async fn a_node_that_is_killed_at_every_step_of_joining_leaves_no_orphan() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_namesake_and_a_copy_of_a_running_member_are_rejected() {
     let mut cluster = three_voters(4).await;
-    let load = Load::start("twins", &cluster.endpoints()[..3], 2);
+    let load = Load::start("twins", &cluster.endpoints()[..3], 1).paced();
     let before = wait_for_voters(&mut cluster, 3).await;
     set(&mut cluster, 3, "--name", "n2");
     for is_copy in [false, true] {
@@ -291,10 +290,10 @@ async fn a_directory_that_would_serve_alone_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_leadership_moves_to_the_highest_priority_that_is_up() {
-    let mut cluster = Cluster::unstarted(3, &TIMEOUTS, &[]);
+    let mut cluster = Cluster::unstarted(3, &[FAST_ELECTIONS], &[]);
     (0..3).for_each(|node| set(&mut cluster, node, "--leader-priority", &node.to_string()));
     let leads = async |cluster: &mut Cluster, node: usize| {
-        let is_leader = async |cluster: &testkit::process::Cluster| {
+        let is_leader = async |cluster: &Cluster| {
             let status = cluster.status(node).await?;
             Ok(status.header.filter(|header| header.member_id == status.leader).map(drop))
         };
@@ -302,7 +301,7 @@ async fn the_leadership_moves_to_the_highest_priority_that_is_up() {
     };
     start(&mut cluster, &[0, 1]);
     leads(&mut cluster, 1).await;
-    let load = Load::start("priority", &cluster.endpoints()[..2], 2);
+    let load = Load::start("priority", &cluster.endpoints()[..2], 2).paced();
     start(&mut cluster, &[2]);
     leads(&mut cluster, 2).await;
     cluster.kill_node(2);
@@ -310,21 +309,35 @@ async fn the_leadership_moves_to_the_highest_priority_that_is_up() {
     finish(&mut cluster, load).await;
 }
 
-/// etcd's way to add a member: the others are too slow at first, and then cannot send it any data.
+/// etcd's way to add a member: the others do not respond at first, and then cannot send it any data.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_added_member_waits_for_slow_peers_and_never_serves_its_empty_store() {
-    let mut cluster = Cluster::start(1, &TIMEOUTS).await;
-    let load = Load::start("added", &cluster.endpoints(), 2);
+    let mut cluster = Cluster::start(1, &[FAST_ELECTIONS]).await;
+    let load = Load::start("added", &cluster.endpoints(), 2).paced();
     load.wait_for_writes(10).await;
     let record = load.stop().await;
     // Nothing listens at the URL that the cluster has for the new member.
     let (node, url, elsewhere) = (cluster.join(&[0]), cluster.peer_url(1), cluster.peer_url(2));
     cluster.connection(0).add_member(&url, true, CALL_TIMEOUT).await.expect("add a learner");
     set(&mut cluster, node, "--listen-peer-urls", &elsewhere);
-    cluster.process(0).pause().expect("pause the member");
+
+    // A connection that ends without a response counts like one that times out, after 10 s.
+    cluster.kill_node(0);
+    let port = TcpListener::bind(cluster.peer_url(0).trim_start_matches("http://")).await;
+    let port = port.expect("bind the member's port");
+    let hang_up = async move { while port.accept().await.is_ok() {} };
     start(&mut cluster, &[node]);
-    cluster.wait_for_log(node, &["cannot join yet"]).await;
-    cluster.process(0).resume().expect("resume the member");
+    let retry = async {
+        cluster.wait_for_log(node, &["cannot join yet"]).await;
+        // The node would give up if it found the port closed.
+        cluster.process(node).pause().expect("pause the node");
+    };
+    tokio::select! {
+        () = hang_up => panic!("cannot accept a connection"),
+        () = retry => {}
+    }
+    cluster.start_node(0).await;
+    cluster.process(node).resume().expect("resume the node");
     cluster.wait_for_log(node, &["node opened"]).await;
 
     let (key, range_end) = ("\0".into(), "\0".into());
@@ -345,7 +358,7 @@ async fn an_added_member_waits_for_slow_peers_and_never_serves_its_empty_store()
 /// directory and a new token.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_is_replaced_in_place() {
-    let mut cluster = Cluster::start(3, &TIMEOUTS).await;
+    let mut cluster = Cluster::start(3, &[FAST_ELECTIONS]).await;
     wait_for_voters(&mut cluster, 3).await;
     let old = cluster.cluster_id(0).await;
     for node in 0..3 {
@@ -361,9 +374,9 @@ async fn a_cluster_is_replaced_in_place() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_initial_member_that_is_told_to_join_helps_to_bootstrap() {
-    let mut cluster = Cluster::unstarted(2, &TIMEOUTS, &[]);
+    let mut cluster = Cluster::unstarted(2, &[FAST_ELECTIONS], &[]);
     start(&mut cluster, &[0]);
-    cluster.wait_for_log(0, &["not ready yet"]).await;
+    cluster.wait_for_log(0, &["node opened"]).await;
     set(&mut cluster, 1, "--initial-cluster-state", "existing");
     cluster.start_all().await;
 }

@@ -15,22 +15,15 @@ use bytes::Bytes;
 use proto::etcdserverpb::{PutRequest, RangeRequest};
 use sim::linearizability::{self, Action, Operation};
 use testkit::client::Connection;
+use testkit::process::{Cluster, FAST_ELECTIONS, Network};
+use testkit::wait::until;
 use tokio::task::JoinSet;
-
-use testkit::process::{Cluster, FULL_SUITE, Network};
-
-/// How long the clients write and read.
-const TEST_LASTS: Duration = Duration::from_secs(if FULL_SUITE { 60 } else { 10 });
 
 const CLIENTS: u64 = 8;
 const KEYS: u64 = 4;
 
 /// How long a client waits for a response.
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// How long each fault lasts, and the time between two faults.
-const FAULT_LASTS: Duration = Duration::from_millis(1_500);
-const BETWEEN_FAULTS: Duration = Duration::from_millis(500);
 
 /// A completed call.
 #[derive(Clone, Debug)]
@@ -51,48 +44,81 @@ enum Done {
     Got(Option<(u64, i64)>),
 }
 
+/// What the clients share with the test.
+#[derive(Default)]
+struct Shared {
+    must_stop: AtomicBool,
+    next_value: AtomicU64,
+    completed: AtomicU64,
+}
+
+impl Shared {
+    async fn wait_for_more_calls(&self, calls: u64) {
+        let enough = self.completed.load(Ordering::Relaxed) + calls;
+        until("more calls", async || self.completed.load(Ordering::Relaxed) >= enough).await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_history_with_kills_pauses_and_partitions_is_linearizable() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    check_history(4, 50).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes a minute; run by `make test-long`"]
+async fn a_long_history_with_kills_pauses_and_partitions_is_linearizable() {
+    check_history(32, 2_000).await;
+}
+
+/// Injects faults, with `calls_per_step` completed calls during each and between them.
+async fn check_history(faults: usize, calls_per_step: u64) {
+    let mut cluster = Cluster::unstarted(3, &[FAST_ELECTIONS], &[]);
     let network = Network::between(&mut cluster).await;
-    let (must_stop, next_value) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(1)));
+    let shared = Arc::new(Shared::default());
     let began = Instant::now();
     let mut clients = JoinSet::new();
     for client in 0..CLIENTS {
         let connections: Vec<_> =
             (0..cluster.size()).map(|node| cluster.connection(node)).collect();
-        clients.spawn(use_keys(client, connections, began, must_stop.clone(), next_value.clone()));
+        clients.spawn(use_keys(client, connections, began, shared.clone()));
     }
-    let mut faults = 0;
-    while began.elapsed() < TEST_LASTS {
-        inject_fault(&mut cluster, &network, faults).await;
-        faults += 1;
-        tokio::time::sleep(BETWEEN_FAULTS).await;
+
+    for number in 0..faults {
+        shared.wait_for_more_calls(calls_per_step).await;
+        let during = shared.wait_for_more_calls(calls_per_step);
+        inject_fault(&mut cluster, &network, number, during).await;
     }
-    must_stop.store(true, Ordering::Relaxed);
+    shared.wait_for_more_calls(calls_per_step).await;
+
+    shared.must_stop.store(true, Ordering::Relaxed);
     let (calls, unanswered): (Vec<_>, Vec<_>) = clients.join_all().await.into_iter().unzip();
     let (calls, unanswered) = (calls.concat(), unanswered.concat());
     let puts = calls.iter().filter(|call| matches!(call.done, Done::Put { .. })).count();
     println!("{} calls completed, {puts} of them puts, during {faults} faults", calls.len());
-    assert!(puts > 1_000 && calls.len() - puts > 1_000, "too few calls to check");
+    assert!(puts.min(calls.len() - puts) as u64 > calls_per_step, "too few calls to check");
     check(&calls).expect("history is linearizable");
     println!("{} puts got no response", unanswered.len());
     let history = calls.iter().map(Call::operation).chain(unanswered);
     linearizability::check(history).unwrap_or_else(|why| panic!("{why}"));
 }
 
-/// Injects one fault: a kill, a partition, a pause or a cut link, in turn. Every second time it
-/// hits the leader.
-async fn inject_fault(cluster: &mut Cluster, network: &Network, number: usize) {
+/// Injects one fault until `during` completes: a kill, a partition, a pause or a cut link, in turn.
+/// Four faults hit the leader, and the next four a follower.
+async fn inject_fault(
+    cluster: &mut Cluster,
+    network: &Network,
+    number: usize,
+    during: impl Future<Output = ()>,
+) {
     let leader = cluster.wait_leader().await;
-    let node = if number.is_multiple_of(2) { leader } else { (leader + 1) % cluster.size() };
+    let node = if number % 8 < 4 { leader } else { (leader + 1) % cluster.size() };
     match number % 4 {
         0 => cluster.kill_node(node),
         1 => network.partition(&[node]),
         2 => cluster.process(node).pause().expect("pause node"),
         _ => network.cut(node, (node + 1) % cluster.size()),
     }
-    tokio::time::sleep(FAULT_LASTS).await;
+    during.await;
     if number % 4 == 2 {
         cluster.process(node).resume().expect("resume node");
     }
@@ -106,13 +132,12 @@ async fn use_keys(
     client: u64,
     mut connections: Vec<Connection>,
     start: Instant,
-    must_stop: Arc<AtomicBool>,
-    next_value: Arc<AtomicU64>,
+    shared: Arc<Shared>,
 ) -> (Vec<Call>, Vec<Operation<u64, u64>>) {
     let (mut calls, mut unanswered) = (Vec::new(), Vec::new());
     let mut node = client as usize;
     for number in client.. {
-        if must_stop.load(Ordering::Relaxed) {
+        if shared.must_stop.load(Ordering::Relaxed) {
             break;
         }
         let at = node % connections.len();
@@ -121,7 +146,7 @@ async fn use_keys(
         let key = (number * 7 + client) % KEYS;
         let began = start.elapsed();
         let name = Bytes::from(format!("key {key}"));
-        let value = (number % 2 == 0).then(|| next_value.fetch_add(1, Ordering::Relaxed));
+        let value = (number % 2 == 0).then(|| shared.next_value.fetch_add(1, Ordering::Relaxed));
         let response = match value {
             Some(value) => put(connection, name, value).await,
             None => get(connection, name).await,
@@ -129,6 +154,7 @@ async fn use_keys(
         match response {
             Some((revision, done)) => {
                 calls.push(Call { key, began, ended: start.elapsed(), revision, done });
+                shared.completed.fetch_add(1, Ordering::Relaxed);
             }
             None => {
                 node += 1;

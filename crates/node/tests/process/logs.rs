@@ -1,15 +1,18 @@
 //! Test of the log lines for operators.
 
-use testkit::process::{CALL_TIMEOUT, Cluster};
+use testkit::process::{CALL_TIMEOUT, Cluster, FAST_ELECTIONS, STEP_TIMEOUT};
+use testkit::wait::until;
+
+const STEP_DOWNS: &str = "balsa_leader_step_downs_total";
 
 /// A leader that steps down must log the reason: a transfer, a lost quorum or a higher term. All
 /// log lines must name members by the ids that `member list` shows, because other commands need
 /// these ids.
 #[tokio::test(flavor = "multi_thread")]
 async fn leaders_log_why_they_step_down_and_logs_use_the_ids_of_member_list() {
-    let mut cluster = Cluster::start(3, &["--log-level", "debug"]).await;
+    let mut cluster = Cluster::start_stable(3, &["--log-level", "debug"]).await;
     let first = cluster.wait_leader().await;
-    let [next, last] = cluster.others(first)[..] else { panic!("three members have two others") };
+    let next = cluster.others(first)[0];
 
     let next_id = cluster.id(next).await;
     cluster
@@ -22,21 +25,32 @@ async fn leaders_log_why_they_step_down_and_logs_use_the_ids_of_member_list() {
         .wait_for_log(first, &["stepping down", "a leadership transfer was requested", &successor])
         .await;
 
-    let (url, is_learner) = (cluster.peer_url(3), true);
-    let added = cluster.connection(next).add_member(&url, is_learner, CALL_TIMEOUT).await;
-    let added = added.expect("add member");
+    // This is rejected until the new leader has heard from all members.
+    let url = cluster.peer_url(3);
+    let add = async || cluster.connection(next).add_member(&url, true, STEP_TIMEOUT).await;
+    let added = until("a new learner", add).await;
     let rejected = cluster.connection(next).promote_member(added, CALL_TIMEOUT).await;
-    rejected.expect_err("transfer to a member that never started");
+    rejected.expect_err("promote a member that never started");
     cluster.wait_for_log(next, &["rejected", &format!("promote {added:x}")]).await;
     cluster.connection(next).remove_member(added, CALL_TIMEOUT).await.expect("remove member");
 
-    cluster.kill_node(first);
-    cluster.kill_node(last);
-    cluster.wait_for_log(next, &["stepping down", "no quorum responded"]).await;
-    assert_eq!(cluster.metric(next, "balsa_leader_step_downs_total").await, 1.0);
+    assert_eq!(cluster.metric(first, STEP_DOWNS).await, 1.0);
+    assert_ids_are_those_of_member_list(&cluster);
+}
 
-    // An id in another form is `n` with many hexadecimal digits, or `NodeId(…)`.
-    for node in 0..3 {
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_logs_that_it_has_lost_its_quorum() {
+    let mut cluster = Cluster::start(2, &[FAST_ELECTIONS, "--log-level=debug"]).await;
+    let leader = cluster.wait_leader().await;
+    cluster.kill_node(1 - leader);
+    cluster.wait_for_log(leader, &["stepping down", "no quorum responded"]).await;
+    until("the metric", async || cluster.metric(leader, STEP_DOWNS).await >= 1.0).await;
+    assert_ids_are_those_of_member_list(&cluster);
+}
+
+/// An id in another form is `n` with many hexadecimal digits, or `NodeId(…)`.
+fn assert_ids_are_those_of_member_list(cluster: &Cluster) {
+    for node in 0..cluster.size() {
         for line in cluster.log(node).lines() {
             let is_id = |word: &str| {
                 let digits = word.strip_prefix('n').unwrap_or_default();

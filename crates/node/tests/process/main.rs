@@ -1,41 +1,57 @@
-//! Tests of clusters of real processes, with killed nodes, partitions, full disks and many
-//! clients.
+//! Tests of clusters of real processes, with killed nodes, partitions and operators' mistakes. They
+//! use [`testkit::process`], and need only a C compiler and 127.0.0.1.
 //!
-//! Most tests end with a check that each node has every acknowledged write, and that all nodes
-//! have the same hash ([`harness`]).
+//! The tests run side by side, on a machine that may stall any process for seconds:
 //!
-//! There are two suites. Plain `cargo test` runs the quick one, which needs only a C compiler. The
-//! feature `rocksdb` (`make test-all`) adds the remaining tests, and runs all of them on RocksDB.
+//! - They assert causes, not times. Latencies and rates belong in `benches/timings`.
+//! - A test that relies on who leads, or on every write succeeding, uses `Cluster::start_stable`.
+//!   One that needs an election timeout to fire uses `FAST_ELECTIONS`, and tolerates more elections
+//!   than it has caused.
+//! - They wait for a number of writes, not for a duration. A load that runs during other waits is
+//!   `paced`. Most of the remaining CPU time goes to starting processes.
 //!
-//! The tests can also run with etcd. If a test fails there too, the test is wrong. Two
-//! exceptions: the tests in [`corruption`] and [`durability`] do not work with etcd, and etcd does
-//! not exit with 0 after SIGTERM.
+//! `make test` runs them on the quick build, whose state is in memory. `make test-full` repeats the
+//! modules that recover, copy or replace a state on RocksDB, and `make test-long` runs the ignored
+//! long forms. To choose the server:
 //!
 //! ```text
-//! PROCESS_TESTS_ON=/path/to/etcd cargo test --release -p balsa-node --features rocksdb --test
-//! process
+//! PROCESS_TESTS_ON=$PWD/target/release/balsa cargo test --test process -- crashes::
 //! ```
 
+mod abandoned_calls;
+mod alarms;
 mod auth;
 mod basics;
+// Shifting the clocks needs LD_PRELOAD and the system calls of Linux.
+#[cfg(target_os = "linux")]
+mod clocks;
 mod compaction;
 mod crashes;
 mod discovery;
+// The hooks need LD_PRELOAD and the system calls of Linux.
+#[cfg(target_os = "linux")]
 mod durability;
 mod failover;
 mod identity;
+// Memory and open files are read from /proc.
+#[cfg(target_os = "linux")]
+mod idle;
+mod invalid_input;
 mod isolation;
 mod joining;
 mod leases;
 mod linearizable;
 mod logs;
+mod many_watches;
 mod members;
 mod monitor;
 mod monitoring;
+mod networks;
 mod offline;
 mod partitions;
 mod planted_bugs;
 mod readiness;
+mod reads;
 mod revision_bump;
 mod traces;
 mod versions;

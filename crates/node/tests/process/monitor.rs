@@ -7,8 +7,8 @@ use proto::balsa::monitor::v1::{
 };
 use proto::etcdserverpb::PutRequest;
 use testkit::client::Connection;
-
-use testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT};
+use testkit::process::{CALL_TIMEOUT, Cluster};
+use testkit::wait::until;
 
 async fn members(endpoint: &str) -> MembersResponse {
     let client = MonitorClient::connect(format!("http://{endpoint}")).await;
@@ -29,7 +29,7 @@ async fn put(endpoint: &str, key: String) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_member_describes_all_also_while_one_is_down() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = Cluster::start_stable(3, &[]).await;
     let leader = cluster.wait_leader().await;
     let endpoints = cluster.endpoints().to_vec();
     for number in 0..10 {
@@ -37,16 +37,14 @@ async fn any_member_describes_all_also_while_one_is_down() {
         put(&endpoints[leader], format!("/a/c/{}", number % 2)).await;
     }
     for endpoint in &endpoints {
-        cluster
-            .until("all members respond and have applied the writes", STEP_TIMEOUT, async |_| {
-                let members = members(endpoint).await.members;
-                let statuses: Vec<_> = members.iter().filter_map(|it| it.status.clone()).collect();
-                let are_equal = statuses.iter().all(|it| it.revision == 21 && it.keys == 12);
-                Ok((statuses.len() == 3 && are_equal).then_some(()))
-            })
-            .await
-            .expect("all members report the writes");
-        let response = members(endpoint).await;
+        // A member that responds late is listed without its status.
+        let response = until("all members to report the writes", async || {
+            let response = members(endpoint).await;
+            let statuses = response.members.iter().filter_map(|it| it.status.as_ref());
+            let current = statuses.filter(|it| it.revision == 21 && it.keys == 12).count();
+            (current == 3).then_some(response)
+        })
+        .await;
         let leads = |status: Option<Role>| status == Some(Role::Leader);
         let role = |member: &proto::balsa::monitor::v1::Member| {
             member.status.as_ref().map(|status| status.role())
@@ -62,7 +60,8 @@ async fn any_member_describes_all_also_while_one_is_down() {
         assert_eq!(count(&status.writes), 20, "writes counted by the member");
         assert!(count(&status.log_syncs) > 0 && status.received_bytes > 0);
 
-        let response = prefixes(endpoint).await;
+        let scanned = async || Some(prefixes(endpoint).await).filter(|it| it.space.is_some());
+        let response = until("the scan of the keys", scanned).await;
         let list = |prefixes: Vec<proto::balsa::monitor::v1::Prefix>| -> Vec<_> {
             let usage = |it: proto::balsa::monitor::v1::Prefix| (it.prefix, it.keys, it.amount);
             prefixes.into_iter().map(usage).collect()
@@ -79,7 +78,12 @@ async fn any_member_describes_all_also_while_one_is_down() {
     let (down_id, other) = (cluster.id(down).await, cluster.others(leader)[1]);
     cluster.kill_node(down);
     for node in [leader, other] {
-        let response = members(&endpoints[node]).await;
+        let response = until("both running members to respond", async || {
+            let response = members(&endpoints[node]).await;
+            let responded = response.members.iter().filter(|it| it.status.is_some()).count();
+            (responded >= 2).then_some(response)
+        })
+        .await;
         assert_eq!((response.members.len(), response.responder), (3, cluster.id(node).await));
         for member in response.members {
             assert_eq!(member.status.is_some(), member.id != down_id, "{member:?}");

@@ -9,12 +9,11 @@ use std::time::Instant;
 
 use proto::etcdserverpb::RangeRequest;
 use testkit::client::http_get;
-use tonic::Status;
-
-use testkit::process::{CALL_TIMEOUT, Cluster, Load, STEP_TIMEOUT};
+use testkit::process::{CALL_TIMEOUT, Cluster, Load};
+use testkit::wait::until;
 
 /// Metrics that the dashboard needs and no alert uses.
-const DASHBOARD: [&str; 13] = [
+const DASHBOARD: &[&str] = &[
     "etcd_network_client_grpc_received_bytes_total",
     "etcd_network_client_grpc_sent_bytes_total",
     "etcd_network_peer_received_bytes_total",
@@ -27,6 +26,7 @@ const DASHBOARD: [&str; 13] = [
     "etcd_server_proposals_pending",
     "grpc_server_handled_total",
     "grpc_server_started_total",
+    #[cfg(target_os = "linux")] // The node reads it from /proc.
     "process_resident_memory_bytes",
 ];
 
@@ -107,22 +107,37 @@ const ALERTS: [Alert; 12] = [
     }),
 ];
 
-/// An alert fires only if its condition holds for minutes, so each condition need only be false in
-/// one window. A briefly slow disk does not matter.
+/// The alerts whose outcome depends on the speed of the machine.
+const LATENCY_ALERTS: [&str; 4] = [
+    "etcdGRPCRequestsSlow",
+    "etcdMemberCommunicationSlow",
+    "etcdHighFsyncDurations",
+    "etcdHighCommitDurations",
+];
+
 #[tokio::test(flavor = "multi_thread")]
 async fn no_alert_of_etcds_mixin_fires_on_a_healthy_cluster() {
-    // Some alerts are about latency.
-    let mut cluster = Cluster::start(3, &["--metrics", "extensive"]).await;
-    cluster.wait_leader().await;
-    let load = Load::start("watched", &cluster.endpoints(), 3);
-    load.wait_for_writes(100).await;
-    let began = Instant::now();
+    check_alerts(20, &LATENCY_ALERTS).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an idle machine; run by `make test-long`"]
+async fn no_alert_about_latency_fires_on_a_healthy_cluster() {
+    check_alerts(20_000, &[]).await;
+}
+
+/// Evaluates all alerts, which shows that their metrics exist. Only the `tolerated` ones may fire.
+///
+/// An alert fires only if its condition holds for minutes, so each condition need only be false in
+/// one window.
+async fn check_alerts(writes: usize, tolerated: &[&str]) {
+    let mut cluster = Cluster::start_stable(3, &["--metrics", "extensive"]).await;
+    let load = Load::start("watched", &cluster.endpoints(), 3).paced();
+    load.wait_for_writes(10).await;
+
     let mut firing = Vec::from_iter((0..3).flat_map(|node| ALERTS.map(|alert| (node, alert))));
-    while !firing.is_empty() {
-        let names: Vec<_> = firing.iter().map(|(node, (name, _))| (node, name)).collect();
-        assert!(began.elapsed() < STEP_TIMEOUT, "these alerts keep firing: {names:?}");
-        let windows = measure(&mut cluster, &load).await;
-        firing.retain(|(node, (_, fires))| fires(&windows[*node]));
+    until("all alerts to be silent", async || {
+        let windows = measure(&cluster, &load, writes).await;
         for window in &windows {
             for name in DASHBOARD {
                 window.now(name);
@@ -131,33 +146,31 @@ async fn no_alert_of_etcds_mixin_fires_on_a_healthy_cluster() {
                 assert!(window.grown(name) > 0.0, "{name} did not increase");
             }
         }
-    }
-    let record = load.stop().await;
-    cluster.verify(&record).await;
+
+        firing.retain(|(node, (name, fires))| fires(&windows[*node]) && !tolerated.contains(name));
+        firing.first().map_or(Ok(()), |(node, (name, _))| Err(format!("{name} on node {node}")))
+    })
+    .await;
+    cluster.verify(&load.stop().await).await;
 }
 
-/// Reads the metrics of each node before and after some writes, reads and measured round trips.
-async fn measure(cluster: &mut Cluster, load: &Load) -> Vec<Window> {
+/// Reads the metrics of each node before and after some writes and a read.
+async fn measure(cluster: &Cluster, load: &Load, writes: usize) -> Vec<Window> {
     let began = Instant::now();
     let mut windows = Vec::new();
     for node in 0..3 {
-        let before = scrape(cluster, node).await;
+        let before = until("a measured round trip", async || {
+            let samples = scrape(cluster, node).await;
+            (total(&samples, &format!("{ROUND_TRIPS}_count")) > 0.0).then_some(samples)
+        })
+        .await;
         windows.push(Window { before, after: Samples::new(), seconds: 0.0 });
     }
-    load.wait_for_more_writes(1_000).await;
+
+    load.wait_for_more_writes(writes).await;
     for (node, window) in windows.iter_mut().enumerate() {
         let read = RangeRequest { key: "watched".into(), ..RangeRequest::default() };
         cluster.connection(node).range(read, CALL_TIMEOUT).await.expect("read");
-        let measured = format!("{ROUND_TRIPS}_count");
-        let enough = total(&window.before, &measured) + 2.0;
-        cluster
-            .until("new round trips are measured", STEP_TIMEOUT, async |cluster| {
-                let page = http_get(&cluster.endpoints()[node], "/metrics", CALL_TIMEOUT).await;
-                let page = page.map_err(|error| Status::unavailable(error.to_string()))?;
-                Ok((total(&samples(&page), &measured) >= enough).then_some(()))
-            })
-            .await
-            .expect("enough round trips are measured");
         window.after = scrape(cluster, node).await;
         window.seconds = began.elapsed().as_secs_f64();
     }

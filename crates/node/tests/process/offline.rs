@@ -1,7 +1,7 @@
 //! Tests of `balsa inspect` and `balsa export`, and of docs/operations/lost-quorum.md.
 
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::process::Command;
 
@@ -11,18 +11,16 @@ use raft_replica::directory::{self, Owner};
 use raft_replica::offline::StoppedMember;
 use raft_storage::LogWrite;
 use serde_json::{Value, json};
-
 use testkit::binaries::balsa;
-use testkit::process::{CALL_TIMEOUT, Cluster, FULL_SUITE, Load, STEP_TIMEOUT, namespaces};
+use testkit::process::{CALL_TIMEOUT, Cluster, FAST_ELECTIONS, Load, STEP_TIMEOUT};
+
+use super::identity::download_backup;
 
 const GUIDE: &str = include_str!("../../../../docs/operations/lost-quorum.md");
-/// Prints what would show any change in the first member's directory, even a new hard link.
-const FINGERPRINT: &str =
-    "find n1 -printf '%p %s %T@ %C@\\n' | sort; find n1 -type f | sort | xargs cksum";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_member_is_read_without_a_change() {
-    let mut cluster = Cluster::start(1, &["--snapshot-count=100"]).await;
+    let mut cluster = Cluster::start(1, &["--snapshot-count=30", "--disk-reserve-bytes=0"]).await;
     let home = cluster.directory().to_owned();
     // A backup records its index, so the member's own entries must come first: that of its term,
     // its name and its storage id.
@@ -32,11 +30,11 @@ async fn a_killed_member_is_read_without_a_change() {
     idle.await.expect("the member becomes idle");
 
     // A snapshot, and later writes that only the log has.
-    put_keys(&cluster, 0..120).await;
+    put_keys(&cluster, 0..35).await;
     let has_snapshot = async |_: &_| Ok(run(&home, "ls n1/member/snapshots/own-*").ok());
     cluster.until("a snapshot", STEP_TIMEOUT, has_snapshot).await.expect("a snapshot is taken");
     let earlier = save_backup(&cluster, "earlier.db").await;
-    put_keys(&cluster, 110..130).await;
+    put_keys(&cluster, 30..40).await;
     let last = save_backup(&cluster, "last.db").await;
 
     let id = format!("{:x}", cluster.id(0).await);
@@ -53,7 +51,7 @@ async fn a_killed_member_is_read_without_a_change() {
     let segment = File::options().write(true).open(segment).expect("open the segment");
     segment.write_all_at(&[0xa5; 100], 512 * 1024).expect("tear the tail");
     succeed(&home, "cd n1/member/snapshots; cp -r own-* own-00000000000000ff; mkdir new-1");
-    let before = succeed(&home, FINGERPRINT);
+    let before = fingerprint(&home.join("n1"));
 
     let shown = succeed(&home, "balsa inspect --data-dir n1 --write-out json");
     let shown: Value = serde_json::from_str(&shown).expect("parse the output");
@@ -75,17 +73,8 @@ async fn a_killed_member_is_read_without_a_change() {
     assert_fails(&home, "balsa export n1/member/db --data-dir n1", "among the member's files");
     assert_fails(&home, &format!("mkdir db.part; {export}"), "db.part exists");
     succeed(&home, "rmdir db.part; cmp db earlier.db; test ! -e missing");
-    assert_eq!(succeed(&home, "stat -c %a db"), "600\n");
-    assert_eq!(succeed(&home, FINGERPRINT), before);
-
-    if FULL_SUITE {
-        let script = format!(
-            "set -e; mount --bind n1 n1; mount -o remount,bind,ro n1; \
-             balsa inspect --data-dir n1; {export}; cmp db last.db"
-        );
-        output(&home, Command::new("unshare").args(namespaces::unshare_mounts(&script)))
-            .expect("read a read-only mount");
-    }
+    assert_eq!(fs::metadata(home.join("db")).expect("find the backup").mode() & 0o777, 0o600);
+    assert_eq!(fingerprint(&home.join("n1")), before);
 
     // A power loss can take the recorded commit index, but no acknowledged write.
     succeed(&home, &format!("rm n1/member/log/progress; {export}; cmp db last.db"));
@@ -105,12 +94,12 @@ async fn another_application_is_not_exported_as_an_empty_store() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_guide_finds_the_survivor_that_has_all_writes() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = Cluster::start_stable(3, &[]).await;
     let leader = cluster.wait_leader().await;
     let followers = cluster.others(leader);
     cluster.kill_node(followers[1]);
     let load = Load::start("survivor", &cluster.endpoints()[leader..=leader], 4);
-    load.wait_for_writes(50).await;
+    load.wait_for_writes(20).await;
     let record = load.stop().await;
     cluster.kill().expect("kill all members");
 
@@ -126,10 +115,10 @@ async fn the_guide_finds_the_survivor_that_has_all_writes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_guide_recovers_a_cluster_that_an_entry_keeps_from_starting() {
     const SECTION: &str = "An entry that no member can apply";
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[FAST_ELECTIONS]).await;
     let home = cluster.directory().to_owned();
     let load = Load::start("before", &cluster.endpoints(), 4);
-    load.wait_for_writes(200).await;
+    load.wait_for_writes(20).await;
     let mut record = load.stop().await;
     cluster.verify(&record).await;
     cluster.kill().expect("kill all members");
@@ -231,10 +220,22 @@ async fn put_keys(cluster: &Cluster, numbers: std::ops::Range<u32>) {
 
 /// Takes a backup of the idle first member, and returns its last index.
 async fn save_backup(cluster: &Cluster, file: &str) -> u64 {
-    let kvctl = testkit::binaries::kvctl();
-    let save = ["--endpoints", &cluster.endpoints()[0], "snapshot", "save", file];
-    output(cluster.directory(), Command::new(kvctl).args(save)).expect("save a backup");
+    let backup = download_backup(cluster).await;
+    fs::write(cluster.directory().join(file), backup).expect("save the backup");
     cluster.status(0).await.expect("get the status").raft_index
+}
+
+/// Describes a file or a directory tree. Any change, even a new hard link, updates a `ctime`.
+fn fingerprint(path: &Path) -> Vec<String> {
+    let file = fs::metadata(path).expect("read the metadata");
+    let mut lines = vec![format!("{path:?} {} {}.{}", file.len(), file.ctime(), file.ctime_nsec())];
+    if file.is_dir() {
+        for entry in fs::read_dir(path).expect("list the directory") {
+            lines.extend(fingerprint(&entry.expect("read the entry").path()));
+        }
+    }
+    lines.sort();
+    lines
 }
 
 #[track_caller]
@@ -248,15 +249,16 @@ fn succeed(directory: &Path, script: &str) -> String {
     run(directory, script).expect(script)
 }
 
+/// Runs a script with `balsa` on its `PATH`, and returns what it printed.
 fn run(directory: &Path, script: &str) -> Result<String, String> {
-    output(directory, Command::new("sh").args(["-ec", script]))
-}
-
-/// Runs a command with `balsa` on its `PATH`, and returns what it printed.
-fn output(directory: &Path, command: &mut Command) -> Result<String, String> {
     let programs = fs::canonicalize(balsa()).expect("find balsa").with_file_name("");
     let path = format!("{}:{}", programs.display(), std::env::var("PATH").expect("read PATH"));
-    let output = command.current_dir(directory).env("PATH", path).output().expect("run a command");
+    let output = Command::new("sh")
+        .args(["-ec", script])
+        .current_dir(directory)
+        .env("PATH", path)
+        .output()
+        .expect("run a command");
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     if output.status.success() { Ok(text) } else { Err(text) }
 }

@@ -1,21 +1,43 @@
-//! Tests that the release binary contains no planted bugs, by searching it for their names. The
-//! bugs exist only to check that the tests catch them. `crates/sim/tests/it/mutations.rs` shows
-//! that a binary with planted bugs does contain the names.
+//! Tests that the server contains no planted bugs, by searching it for their names. The bugs exist
+//! only to check that the tests catch them. `crates/sim/tests/planted/switch.rs` shows that a
+//! binary with planted bugs does contain the names.
 
-use testkit::repository;
+use std::collections::BTreeSet;
+
+use testkit::{binaries, repository};
+
+/// A string that the search must find.
+const KNOWN: &str = "initial-cluster-token";
 
 #[test]
-fn the_release_binary_contains_no_planted_bug() {
-    let program = std::fs::read(env!("CARGO_BIN_EXE_balsa")).expect("read the binary");
-    let names: Vec<String> = repository::planted_bugs().into_values().flatten().collect();
+fn the_server_contains_no_planted_bug() {
+    let program = std::fs::read(binaries::balsa()).expect("read the binary");
+    let mut names: Vec<String> = repository::planted_bugs().into_values().flatten().collect();
     assert!(names.len() > 30, "only {} bugs can be planted", names.len());
-    let planted: Vec<&String> = names.iter().filter(|name| contains_text(&program, name)).collect();
-    assert!(planted.is_empty(), "balsa contains {planted:?}");
-    assert!(contains_text(&program, "data-dir"), "the search missed a known string");
+
+    names.push(KNOWN.to_owned());
+    assert_eq!(find(&names, &program), BTreeSet::from([KNOWN]));
 }
 
-fn contains_text(program: &[u8], name: &str) -> bool {
-    let name = name.as_bytes();
-    let mut starts = program.iter().enumerate().filter(|(_, byte)| **byte == name[0]);
-    starts.any(|(start, _)| program[start..].starts_with(name))
+/// The names that occur in a program. This code is not optimized, so it makes only one pass, and
+/// compares names only where the last three bytes are the end of one.
+fn find<'a>(names: &'a [String], program: &[u8]) -> BTreeSet<&'a str> {
+    const MASK: usize = 0xff_ffff;
+    let is_ending = &mut vec![false; MASK + 1][..];
+    for name in names {
+        is_ending[name.bytes().fold(0, |last, byte| ((last << 8) | byte as usize) & MASK)] = true;
+    }
+
+    let mut found = BTreeSet::new();
+    let mut last = 0;
+    let mut end = 0;
+    while end < program.len() {
+        last = ((last << 8) | program[end] as usize) & MASK;
+        end += 1;
+        if is_ending[last] {
+            let ends_here = |name: &&str| program[..end].ends_with(name.as_bytes());
+            found.extend(names.iter().map(String::as_str).filter(ends_here));
+        }
+    }
+    found
 }

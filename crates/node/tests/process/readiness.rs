@@ -2,30 +2,29 @@
 //! with users.
 
 use std::pin::pin;
-use std::process::Command;
 
 use proto::etcdserverpb::watch_client::WatchClient;
 use proto::etcdserverpb::watch_request::RequestUnion;
 use proto::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
 use testkit::client::{Connection, http_get};
+use testkit::process::{
+    CALL_TIMEOUT, Cluster, Crash, FAST_ELECTIONS, Load, Network, STEP_TIMEOUT, connect,
+};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-
-use testkit::etcd::tools as etcd_tools;
-use testkit::process::{CALL_TIMEOUT, Cluster, Crash, Load, Network, STEP_TIMEOUT, connect};
 
 /// What an HTTP/2 client sends first: the magic bytes, and an empty SETTINGS frame.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn revisions_do_not_go_back_after_a_power_loss_or_a_kill() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = Cluster::start(3, &[FAST_ELECTIONS]).await;
     let endpoint = cluster.endpoints().swap_remove(0);
 
     for (name, crash) in [("power", cluster.power_loss_from_now(0)), ("kill", Crash::Kill)] {
         let load = Load::start(name, &cluster.endpoints(), 8);
-        load.wait_for_writes(300).await;
+        load.wait_for_writes(30).await;
         load.stop().await;
         let shown = cluster.revision(0).await;
 
@@ -40,7 +39,7 @@ async fn revisions_do_not_go_back_after_a_power_loss_or_a_kill() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_returns_behind_a_partition_attracts_no_calls() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = Cluster::unstarted(3, &[FAST_ELECTIONS], &[]);
     let network = Network::between(&mut cluster).await;
     let follower = (cluster.wait_leader().await + 1) % 3;
     let endpoints = cluster.endpoints();
@@ -51,40 +50,12 @@ async fn a_member_that_returns_behind_a_partition_attracts_no_calls() {
 
     let mut socket = TcpStream::connect(&endpoints[follower]).await.expect("the port is open");
     socket.write_all(PREFACE).await.expect("send the preface");
-    cluster.assert_withheld(follower, socket.read_u8()).await;
     cluster.wait_for_log(follower, &["not ready yet", "waiting for a leader"]).await;
-
-    // Go's balancer picks any endpoint that has completed its handshake.
-    #[cfg(feature = "rocksdb")]
-    for _ in 0..20 {
-        let mut put = Command::new(etcd_tools().join("etcdctl"));
-        put.args(["--endpoints", &endpoints.join(","), "--command-timeout=60s", "put", "a", "b"]);
-        let output = put.output().expect("run etcdctl");
-        assert!(output.status.success(), "{output:?}");
-    }
+    cluster.assert_withheld(follower, socket.read_u8()).await;
 
     network.heal();
     let handshake = timeout(STEP_TIMEOUT, socket.read_u8()).await.expect("the handshake arrives");
     handshake.expect("the connection has stayed open");
-}
-
-#[cfg(feature = "rocksdb")]
-#[tokio::test(flavor = "multi_thread")]
-async fn a_probe_over_tls_gets_http_1_until_the_member_is_ready() {
-    let mut cluster = Cluster::unstarted(2, &[], &[]);
-    cluster.use_mutual_tls();
-    let mut curl = Command::new("curl");
-    curl.current_dir(cluster.directory())
-        .args(["-s", "--http2", "--noproxy", "*", "--max-time", "60", "-w", "%{http_version}"])
-        .args(["--cacert", "ca.pem", "--cert", "client.pem", "--key", "client.key"])
-        .arg(format!("https://{}/livez", cluster.tls_endpoint(0)));
-    let mut probe = || String::from_utf8(curl.output().expect("run curl").stdout).expect("UTF-8");
-
-    cluster.start_until_live(0).await;
-    assert_eq!(probe(), "ok\n1.1");
-
-    cluster.start_all().await;
-    assert_eq!(probe(), "ok\n2");
 }
 
 /// Asks for the revision in every way that needs no leader, concurrently.

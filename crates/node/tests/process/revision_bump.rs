@@ -3,10 +3,8 @@
 use std::fs;
 
 use proto::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest};
-
 use testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT, Watches, connect};
 
-const QUICK: [&str; 2] = ["--heartbeat-interval=20", "--election-timeout=200"];
 const FORCE: [(&str, &str); 3] = [
     ("ETCD_FORCE_NEW_CLUSTER", "true"),
     ("ETCD_BUMP_REVISION", "1000000000"),
@@ -16,7 +14,7 @@ const BUMP: i64 = 1_000_000_000;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_revision_is_bumped_once_and_on_members_that_join_later() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = Cluster::start_stable(3, &[]).await;
     let revision = put(&cluster).await;
 
     // A forced start that is rejected leaves no bump behind.
@@ -62,7 +60,7 @@ async fn the_revision_is_bumped_once_and_on_members_that_join_later() {
 /// Each case is the state that a crash leaves after one step of the bump.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_bump_is_completed_exactly_once() {
-    let mut cluster = Cluster::start(1, &QUICK).await;
+    let mut cluster = Cluster::start(1, &[]).await;
     let data_dir = cluster.directory().join("n1");
     for is_forced in [true, false] {
         for (step, expected) in [("by", BUMP), ("to", BUMP), ("applied", 0)] {

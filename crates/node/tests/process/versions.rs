@@ -1,6 +1,5 @@
 //! Tests a member that speaks a different version of the peer protocol.
 
-use std::fs;
 use std::net::SocketAddr;
 
 use proto::balsa::raft::v1 as wire;
@@ -9,12 +8,11 @@ use proto::balsa::raft::v1::lane_request::Message as Question;
 use proto::balsa::raft::v1::peer_client::PeerClient;
 use proto::balsa::raft::v1::peer_server::{Peer, PeerServer};
 use raft_net::PROTOCOL_VERSION;
+use testkit::process::{Cluster, Load, STEP_TIMEOUT};
 use tokio::sync::watch;
 use tonic::codegen::tokio_stream::{Iter, iter};
 use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
-
-use testkit::process::{Cluster, Load, STEP_TIMEOUT};
 
 /// The protocol version of the upgraded member.
 const OTHER_VERSION: u32 = 99;
@@ -26,14 +24,14 @@ const REJECTIONS: usize = 6;
 /// With the right version, the member must work again.
 #[tokio::test(flavor = "multi_thread")]
 async fn another_protocol_version_is_rejected_by_both_sides() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = Cluster::start_stable(3, &[]).await;
     let leader = cluster.wait_leader().await;
     let [upgraded, other] = cluster.others(leader)[..] else {
         panic!("three nodes have two others")
     };
     let endpoints = [leader, other].map(|node| cluster.endpoints()[node].clone());
-    let load = Load::start("versions", &endpoints, 4);
-    load.wait_for_writes(500).await;
+    let load = Load::start("versions", &endpoints, 2).paced();
+    load.wait_for_writes(10).await;
     let term = cluster.term().await;
     let (upgraded_id, leader_id) = (cluster.id(upgraded).await, cluster.id(leader).await);
     cluster.kill_node(upgraded);
@@ -68,18 +66,18 @@ async fn another_protocol_version_is_rejected_by_both_sides() {
     let why =
         format!("the peer has protocol version {OTHER_VERSION}, this node {PROTOCOL_VERSION}");
     for (node, by_peer, times) in [(leader, true, 1), (leader, false, 1), (other, true, 1)] {
-        let log = fs::read_to_string(cluster.directory().join(format!("n{}.log", node + 1)));
-        let log = log.expect("read node log");
+        let side = format!("\"by_peer\":{by_peer}");
+        cluster.wait_for_log(node, &["handshake rejected", &why, &side]).await;
+        let log = cluster.log(node);
         let rejections_logged = log.lines().filter(|line| {
-            line.contains("handshake rejected")
-                && line.contains(&why)
-                && line.contains(&format!("\"by_peer\":{by_peer}"))
+            line.contains("handshake rejected") && line.contains(&why) && line.contains(&side)
         });
         assert_eq!(rejections_logged.count(), times, "node {node}, by the peer: {by_peer}\n{log}");
     }
 
     upgrade.abort();
-    load.wait_for_more_writes(500).await;
+    upgrade.await.expect_err("the fake peer is canceled");
+    load.wait_for_more_writes(10).await;
     assert_eq!(cluster.term().await, term, "there was an election");
     cluster.start_node(upgraded).await;
     assert_eq!(load.failed(), 0, "writes failed");

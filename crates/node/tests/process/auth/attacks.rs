@@ -6,14 +6,12 @@ use std::process::Command;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use jsonwebtoken::{Algorithm, EncodingKey, Header, get_current_timestamp};
 use serde_json::{Value, json};
+use testkit::binaries::balsa;
+use testkit::process::auth::{Caller, HS256, SECRET, USERS, next, start_with_users, unstarted};
+use testkit::process::{Network, STEP_TIMEOUT};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
-
-use super::{Caller, HS256, METHODS, SECRET, USERS, next, start_with_users, unstarted};
-use testkit::binaries::balsa;
-use testkit::etcd::tools as etcd_tools;
-use testkit::process::{Network, STEP_TIMEOUT};
 
 const READ: &str = "Range {key: app/k}";
 const DENIED: &str = "permission denied";
@@ -26,30 +24,14 @@ fn shell(directory: &Path, command: &str) -> String {
     String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
 }
 
-#[cfg(feature = "rocksdb")]
-#[tokio::test(flavor = "multi_thread")]
-async fn every_method_rejects_callers_without_a_valid_token() {
-    let mut cluster = unstarted(&balsa(), 1, "");
-    let anonymous = start_with_users(&mut cluster).await;
-    // `against_etcd` covers these three, as well as users who lack permissions.
-    let is_open = |name: &&str| ["Authenticate", "AuthStatus", "Watch"].contains(name);
-    for name in METHODS.iter().map(|method| method.name()).filter(|name| !is_open(name)) {
-        anonymous.is_rejected(&format!("{name} {{}}"), "user name is empty").await;
-        anonymous.with_token("a.99999").is_rejected(&format!("{name} {{}}"), INVALID).await;
-    }
-    anonymous.login("ann").await.is_rejected("Prefixes {}", DENIED).await;
-    let curl = format!("curl -s --noproxy '*' -w %{{http_code}} {}", cluster.endpoints()[0]);
-    for page in ["health", "livez", "readyz", "version", "metrics"] {
-        assert!(shell(cluster.directory(), &format!("{curl}/{page}")).ends_with("200"), "{page}");
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn no_request_reaches_beyond_the_granted_keys() {
     let mut cluster = unstarted(&balsa(), 1, "");
     let anonymous = start_with_users(&mut cluster).await;
     let (root, ann) = (anonymous.login("root").await, anonymous.login("ann").await);
     root.run("LeaseGrant {ID: 1, TTL: 900}\nPut {key: secret, value: v, lease: 1}").await;
+    // The member's own entries must not be counted below.
+    cluster.wait_for_log(0, &["membership changed"]).await;
     let before = root.call("Status {}").await.expect("call succeeds")["raftIndex"].take();
     let attacks = "
         Range {key: app/z, range_end: t}
@@ -162,6 +144,7 @@ async fn a_call_that_holds_its_message_back_is_checked_again() {
 async fn a_token_ends_with_its_password_and_its_user() {
     for (flags, why) in [("", INVALID), (HS256, "revision of auth store is old")] {
         let mut cluster = unstarted(&balsa(), 3, flags);
+        cluster.start_all_stable().await;
         let anonymous = start_with_users(&mut cluster).await;
         let root = anonymous.login("root").await;
         for change in [
@@ -234,76 +217,6 @@ async fn forged_jwts_are_rejected() {
     }
 }
 
-#[cfg(feature = "rocksdb")]
-#[tokio::test(flavor = "multi_thread")]
-async fn etcd_and_balsa_accept_the_jwts_of_each_other() {
-    for (method, make_key, public) in [
-        ("RS256", "genrsa -traditional", "req -x509 -subj /CN=a -key"),
-        ("PS512", "genrsa", "pkey -pubout -in"),
-        ("ES256", "ecparam -name prime256v1 -genkey -noout", "pkey -pubout -in"),
-        ("ES384", "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-384", ""),
-        ("ES512", "ecparam -name secp521r1 -genkey -noout", "req -x509 -subj /CN=a -key"),
-        ("ES512", "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-521", ""),
-        ("EdDSA", "genpkey -algorithm ed25519", "pkey -pubout -in"),
-        ("HS256", "rand -hex 8", ""),
-    ] {
-        let keys = tempfile::tempdir().expect("create temp dir");
-        let directory = keys.path().display();
-        let mut flag = format!("--auth-token=jwt,sign-method={method},priv-key={directory}/key");
-        println!("{}", shell(keys.path(), &format!("openssl {make_key} >key")));
-        if !public.is_empty() {
-            println!("{}", shell(keys.path(), &format!("openssl {public} key >public")));
-            flag += &format!(",pub-key={directory}/public");
-        }
-        let mut token = None;
-        for program in [balsa(), etcd_tools().join("etcd"), balsa()] {
-            let mut cluster = unstarted(&program, 1, &flag);
-            let ann = start_with_users(&mut cluster).await.login("ann").await;
-            if let Some(of_other) = std::mem::replace(&mut token, ann.token.clone()) {
-                ann.with_token(&of_other).run(READ).await;
-
-                let claims = BASE64_URL_SAFE_NO_PAD.encode(r#"{"username":"root","revision":10}"#);
-                let mut forged: Vec<&str> = of_other.split('.').collect();
-                forged[1] = &claims;
-                ann.with_token(&forged.join(".")).is_rejected(READ, INVALID).await;
-            }
-        }
-    }
-}
-
-#[cfg(feature = "rocksdb")]
-#[tokio::test(flavor = "multi_thread")]
-async fn a_certificate_is_a_user_only_for_grpc_and_only_with_the_flag() {
-    for (flags, own, other) in
-        [("--client-cert-auth", "OK", DENIED), ("", "name is empty", "name is empty")]
-    {
-        let mut cluster = unstarted(&balsa(), 1, flags);
-        cluster.use_mutual_tls().issue("ann", &[]);
-        let token = start_with_users(&mut cluster)
-            .await
-            .login("ann")
-            .await
-            .token
-            .expect("user has a token");
-        let url = format!("https://{}", cluster.tls_endpoint(0));
-        let etcdctl = format!("{}/etcdctl --endpoints {url}", etcd_tools().display());
-        let curl = format!(r#"curl -sS --noproxy '*' {url}/v3/kv/put -d '{{"key":"dw=="}}'"#);
-        for (cert, command, expected) in [
-            ("ann", format!("{etcdctl} put w v"), own),
-            ("ann", format!("{etcdctl} put r v"), other),
-            ("client", format!("{etcdctl} put w v"), other),
-            ("ann", format!("{etcdctl} put w v --user nobody:pw"), DENIED),
-            ("ann", format!("{etcdctl} put w v --auth-jwt-token wrong"), INVALID),
-            ("ann", curl.clone(), "name is empty"),
-            ("client", format!("{curl} -H 'Authorization: {token}'"), "revision"),
-        ] {
-            let command = format!("{command} --cacert ca.pem --cert {cert}.pem --key {cert}.key");
-            let output = shell(cluster.directory(), &command);
-            assert!(output.contains(expected), "{flags}: {command}: {output}");
-        }
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn the_audit_log_says_who_did_what() {
     let mut cluster = unstarted(&balsa(), 1, "--audit-log-path=@/audit");
@@ -339,13 +252,16 @@ async fn the_audit_log_says_who_did_what() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_is_behind_passes_on_no_change_of_members() {
     let mut cluster = unstarted(&balsa(), 3, "");
-    cluster.start_all().await;
-    let network = Network::between(&mut cluster).await;
-    let change = format!("MemberUpdate {{ID: {}, peerURLs: ['http://a:1']}}", cluster.id(0).await);
-    network.partition(&[2]);
-    cluster.wait_other_leader(2).await;
-    Caller::at(&cluster, 0).await.run(USERS).await;
-    let anonymous = Caller::at(&cluster, 2).await;
+    let network = Network::new(&mut cluster).await;
+    cluster.start_all_stable().await;
+    let leader = cluster.wait_leader().await;
+    let behind = cluster.others(leader)[0];
+    let id = cluster.id(leader).await;
+    let change = format!("MemberUpdate {{ID: {id}, peerURLs: ['http://a:1']}}");
+
+    network.partition(&[behind]);
+    Caller::at(&cluster, leader).await.run(USERS).await;
+    let anonymous = Caller::at(&cluster, behind).await;
     let resume = async {
         // This follows the change on the same connection.
         anonymous.run("Status {}\nStatus {}").await;
@@ -392,11 +308,12 @@ async fn the_jwt_of_a_deleted_user_has_the_limits_of_anonymous_calls() {
 #[tokio::test(flavor = "multi_thread")]
 async fn few_anonymous_calls_wait_for_the_leader() {
     let mut cluster = unstarted(&balsa(), 3, "");
+    cluster.start_all_stable().await;
     let anonymous = start_with_users(&mut cluster).await;
     (1..3).for_each(|node| cluster.process(node).pause().expect("pause node"));
     let call = |caller: Caller| async move { caller.call(READ).await };
     let mut calls: JoinSet<_> = std::iter::repeat_n(anonymous, 1100).map(call).collect();
-    // The calls that are still waiting time out.
+    // The others keep waiting.
     loop {
         let response = calls.join_next().await.expect("a call is pending").expect("task panicked");
         if response.is_err_and(|error| error.contains("user name is empty")) {

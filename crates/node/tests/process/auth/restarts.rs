@@ -5,18 +5,17 @@ use std::pin::pin;
 use balsa::config::{Tls, TlsConfig};
 use futures_util::future::join_all;
 use raft_net::socket::Socket;
-use tokio::net::{TcpListener, TcpStream};
-
-use super::{Caller, HS256, USERS, start_with_users, unstarted};
 use testkit::binaries::balsa;
-use testkit::process::{Cluster, Crash, connect};
+use testkit::process::auth::{Caller, HS256, USERS, start_with_users, unstarted};
+use testkit::process::{Cluster, Crash, FAST_ELECTIONS, connect};
+use tokio::net::{TcpListener, TcpStream};
 
 const READ: &str = "Range {key: app/k, serializable: true}";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_crash_does_not_disable_authentication() {
-    let mut cluster = unstarted(&balsa(), 2, "");
-    cluster.start_all().await;
+    let mut cluster = unstarted(&balsa(), 3, "");
+    start(&mut cluster).await;
     let power_loss = cluster.power_loss_from_now(0);
     Caller::at(&cluster, 0).await.run(USERS).await;
 
@@ -42,8 +41,9 @@ async fn a_crash_restores_no_access_by_jwt_or_certificate() {
 /// error.
 async fn revoke_and_crash(flags: &str, token_error: &str) {
     let names = ["bob", "ann"];
-    let mut cluster = unstarted(&balsa(), 2, &format!("--client-cert-auth {flags}"));
+    let mut cluster = unstarted(&balsa(), 3, &format!("--client-cert-auth {flags}"));
     let ca = cluster.use_mutual_tls();
+    start(&mut cluster).await;
     let anonymous = start_with_users(&mut cluster).await;
     ca.issue("root", &[]);
     let root = with_certificate(&cluster, "root").await;
@@ -80,14 +80,22 @@ async fn revoke_and_crash(flags: &str, token_error: &str) {
     }
 }
 
-/// Begins the calls while the first node is alone, and completes them once the others run.
+/// Starts a cluster that is stable until it crashes, and then elects a leader soon.
+async fn start(cluster: &mut Cluster) {
+    cluster.start_all_stable().await;
+    for node in 0..cluster.size() {
+        cluster.add_flags(node, FAST_ELECTIONS);
+    }
+}
+
+/// Begins the calls while the first node is alone, and completes them once it has a quorum.
 async fn assert_served_with_quorum(
     cluster: &mut Cluster,
     calls: impl IntoIterator<Item: Future<Output = ()>>,
 ) {
     let mut calls = pin!(join_all(calls));
     cluster.assert_withheld(0, &mut calls).await;
-    cluster.spawn().expect("start the other nodes");
+    cluster.process(1).start().expect("start a second node");
     calls.await;
 }
 

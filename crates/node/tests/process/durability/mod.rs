@@ -1,59 +1,93 @@
 //! Tests that an acknowledged write has been synced to disk on a quorum.
 //!
-//! The nodes preload `syncs.c` (`LD_PRELOAD`), which delays or records their syncs and is compiled
-//! on demand. Each test has a counterpart with fsync disabled, which shows that the test would
-//! detect missing syncs. This does not work with statically linked binaries such as etcd.
+//! The nodes preload hooks that block or record their syncs ([`testkit::process::syncs`]).
 
 mod journal;
 
 use std::ffi::OsString;
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
-use std::time::{Duration, Instant};
 
-use proto::etcdserverpb::PutRequest;
+use proto::etcdserverpb::{PutRequest, RangeRequest};
 use tempfile::TempDir;
+use testkit::process::syncs::preload_sync_hooks;
+use testkit::process::{Cluster, FAST_ELECTIONS, Load, Record, STEP_TIMEOUT};
+use testkit::wait::until;
 
 use journal::{Loss, lose_power};
-use testkit::binaries::library;
-use testkit::process::{CALL_TIMEOUT, Cluster, Load, Record};
 
-/// The delay added to each sync.
-const SYNC_DELAY: Duration = Duration::from_millis(50);
+const SYNCS: &str = "etcd_disk_wal_fsync_duration_seconds_count";
 
-/// The maximum write latency if the leader and its followers sync in parallel.
-const MAX_WRITE_TIME: Duration = Duration::from_millis(90);
-
-/// The number of measured writes.
-const MEASURED_WRITES: usize = 21;
-
-/// A write must take at least one sync, because it waits for the disk, and less than two, because
-/// the leader and its followers sync in parallel.
+/// Only one disk works: first the leader's, then a follower's. That node must sync a write without
+/// waiting for the others, and its sync alone must not commit the write.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_takes_as_long_as_one_sync() {
-    let times = time_writes(&[]).await;
-    assert!(times[0] >= SYNC_DELAY, "a write was acknowledged before fsync: {times:?}");
-    // Use the median, because other processes may delay some writes.
-    let median = times[MEASURED_WRITES / 2];
-    assert!(median <= MAX_WRITE_TIME, "syncs ran sequentially: {times:?}");
+async fn nodes_sync_a_write_in_parallel_and_it_waits_for_a_quorum() {
+    let mut cluster = with_disks_that_can_hang(&[]);
+    cluster.start_all_stable().await;
+    let leader = cluster.wait_leader().await;
+    let mut connection = cluster.connection(leader);
+
+    for working in [leader, cluster.others(leader)[0]] {
+        let others = cluster.others(working);
+        let put = PutRequest { key: format!("key {working}").into(), ..PutRequest::default() };
+        let read = RangeRequest { key: put.key.clone(), ..RangeRequest::default() };
+
+        // This write needs the working node, so none of its earlier syncs is counted below.
+        let follower = *others.iter().find(|node| **node != leader).expect("another follower");
+        hang_disk(&mut cluster, follower);
+        let earlier = PutRequest { key: "earlier".into(), ..PutRequest::default() };
+        connection.put(earlier, STEP_TIMEOUT).await.expect("two disks are a quorum");
+
+        let markers: Vec<_> = others.iter().map(|node| hang_disk(&mut cluster, *node)).collect();
+        let syncs = cluster.metric(working, SYNCS).await;
+        let mut writer = connection.clone();
+        let write = tokio::spawn(async move { writer.put(put, STEP_TIMEOUT).await });
+        until("the sync", async || cluster.metric(working, SYNCS).await > syncs).await;
+
+        let found = connection.range(read, STEP_TIMEOUT).await.expect("a read needs no disk");
+        assert!(found.kvs.is_empty() && !write.is_finished(), "one sync committed the write");
+
+        for marker in markers {
+            fs::remove_file(marker).expect("remove the marker");
+        }
+        write.await.expect("task panicked").expect("the write is acknowledged");
+    }
 }
 
-/// Control for the test above: without syncs, writes must be faster.
 #[tokio::test(flavor = "multi_thread")]
-async fn without_syncs_writes_are_faster() {
-    let times = time_writes(&[("SYNC_DROP", "1".into())]).await;
-    assert!(times[0] < SYNC_DELAY, "writes are slow even without syncs: {times:?}");
+async fn a_leader_with_a_hanging_disk_is_replaced() {
+    let mut cluster = with_disks_that_can_hang(&[FAST_ELECTIONS]);
+    cluster.start_all().await;
+    let load = Load::start("hanging", &cluster.endpoints(), 3).paced();
+    let leader = cluster.wait_leader().await;
+
+    let marker = hang_disk(&mut cluster, leader);
+    cluster.wait_other_leader(leader).await;
+    load.wait_for_more_writes(10).await;
+
+    fs::remove_file(marker).expect("remove the marker");
+    cluster.verify(&load.stop().await).await;
 }
 
 /// All nodes are killed while clients write, and lose all data that was not synced.
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_writes_survive_a_power_loss() {
+    survive_a_power_loss(100).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "makes 5,000 writes; run by `make test-long`"]
+async fn many_acknowledged_writes_survive_a_power_loss() {
+    survive_a_power_loss(5_000).await;
+}
+
+async fn survive_a_power_loss(writes: usize) {
     let journals = TempDir::with_prefix("balsa-journals-").expect("create temp dir");
-    let (mut cluster, mut record, loss) = lose_power_under_load(journals.path(), &[]).await;
-    assert!(loss.syncs > 100, "too few syncs were recorded: {loss:?}");
+    let (mut cluster, mut record, loss) = lose_power_under_load(journals.path(), writes, &[]).await;
+    assert!(loss.syncs > writes as u64 / 8, "too few syncs were recorded: {loss:?}");
     cluster.start_all().await;
     let load = Load::start("after", &cluster.endpoints(), 8);
-    load.wait_for_writes(500).await;
+    load.wait_for_writes(writes / 10).await;
     record.join(load.stop().await);
     cluster.verify(&record).await;
 }
@@ -63,7 +97,7 @@ async fn acknowledged_writes_survive_a_power_loss() {
 async fn without_syncs_a_power_loss_is_noticed() {
     let journals = TempDir::with_prefix("balsa-journals-").expect("create temp dir");
     let drop_syncs = [("SYNC_DROP", "1".into())];
-    let (mut cluster, record, loss) = lose_power_under_load(journals.path(), &drop_syncs).await;
+    let (mut cluster, record, loss) = lose_power_under_load(journals.path(), 10, &drop_syncs).await;
     assert_eq!(loss.syncs, 0, "a node synced with fsync disabled");
     assert!(loss.bytes > 0, "no bytes were lost without syncs: {loss:?}");
     if cluster.try_start_all().await.is_ok() {
@@ -72,44 +106,37 @@ async fn without_syncs_a_power_loss_is_noticed() {
     }
 }
 
-/// Writes sequentially to the leader of three nodes. Returns the sorted latencies.
-async fn time_writes(more_env: &[(&str, OsString)]) -> Vec<Duration> {
-    let delay = SYNC_DELAY.as_millis().to_string();
-    let env = [preload_sync_hooks(), ("SYNC_DELAY_MS", delay.into())];
-    let mut cluster = Cluster::start_with_env(3, &[], &[&env, more_env].concat()).await;
-    let leader = cluster.wait_leader().await;
-    let mut connection = cluster.connection(leader);
-    let mut times = Vec::new();
-    for number in 0..MEASURED_WRITES {
-        let key = format!("timed {number}").into();
-        let began = Instant::now();
-        let put = PutRequest { key, value: "value".into(), ..PutRequest::default() };
-        connection.put(put, CALL_TIMEOUT).await.expect("write to the leader");
-        times.push(began.elapsed());
-    }
-    times.sort_unstable();
-    times
-}
-
 /// Simulates a power loss on three nodes under load. Returns the stopped cluster, the writes and
 /// the loss.
 async fn lose_power_under_load(
     journals: &Path,
+    writes: usize,
     more_env: &[(&str, OsString)],
 ) -> (Cluster, Record, Loss) {
     let env = [preload_sync_hooks(), ("SYNC_JOURNAL", journals.as_os_str().to_owned())];
-    let mut cluster = Cluster::start_with_env(3, &[], &[&env, more_env].concat()).await;
+    let mut cluster =
+        Cluster::start_with_env(3, &[FAST_ELECTIONS], &[&env, more_env].concat()).await;
     let load = Load::start("before", &cluster.endpoints(), 8);
-    load.wait_for_writes(5_000).await;
+    load.wait_for_writes(writes).await;
     cluster.kill().expect("kill all nodes");
     let record = load.stop().await;
     let loss = lose_power(cluster.directory(), journals).expect("simulate power loss");
     (cluster, record, loss)
 }
 
-/// The environment variable that loads the library `syncs.c`.
-pub fn preload_sync_hooks() -> (&'static str, OsString) {
-    static LIBRARY: OnceLock<PathBuf> = OnceLock::new();
-    let library = LIBRARY.get_or_init(|| library("tests/process/durability/syncs.c"));
-    ("LD_PRELOAD", library.clone().into_os_string())
+fn with_disks_that_can_hang(flags: &[&str]) -> Cluster {
+    let mut cluster = Cluster::unstarted(3, flags, &[preload_sync_hooks()]);
+    for node in 0..3 {
+        let markers = cluster.directory().into();
+        cluster.process(node).spec_mut().env.push(("SYNC_HANG".into(), markers));
+    }
+    cluster
+}
+
+/// Blocks a node's syncs until the returned file is removed.
+fn hang_disk(cluster: &mut Cluster, node: usize) -> PathBuf {
+    let pid = cluster.process(node).pid().expect("node is running");
+    let marker = cluster.directory().join(pid.to_string());
+    fs::write(&marker, "").expect("create the marker");
+    marker
 }

@@ -1,0 +1,47 @@
+//! Measures how much logins delay other calls, in Balsa and in etcd.
+
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use testkit::binaries::balsa;
+use testkit::etcd::tools as etcd_tools;
+use testkit::process::auth::{Caller, start_with_users, unstarted};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hundred_logins_at_once_hardly_delay_reads_and_writes() {
+    for program in [etcd_tools().join("etcd"), balsa()] {
+        let mut cluster = unstarted(&program, 1, "--bcrypt-cost=10");
+        let anonymous = start_with_users(&mut cluster).await;
+        let ann = Caller::at(&cluster, 0).await.login("ann").await;
+        let measure = async || {
+            let began = Instant::now();
+            ann.run("Put {key: app/k}\nRange {key: app/k}").await;
+            began.elapsed()
+        };
+        let (mut alone, mut beside) = (Vec::new(), Vec::new());
+        for _ in 0..3 {
+            for _ in 0..2000 {
+                alone.push(measure().await);
+            }
+            let login = |caller: Caller| async move { caller.login("root").await };
+            let logins =
+                tokio::spawn(join_all(std::iter::repeat_n(anonymous.clone(), 100).map(login)));
+            while !logins.is_finished() {
+                beside.push(measure().await);
+            }
+            logins.await.expect("all logins succeed");
+        }
+        let [alone, beside] = [alone, beside].map(|mut times| {
+            times.sort_unstable();
+            [50, 99].map(|percent| times[times.len() * percent / 100])
+        });
+        println!(
+            "{program:?}: p50 and p99 of a put and a get: {alone:?}, beside logins {beside:?}"
+        );
+        if program == balsa() {
+            assert!(beside[0] <= alone[0].mul_f64(1.5));
+            // A thread may wait for one scheduler time slice, but not for a password hash.
+            assert!(beside[1] <= alone[1] + Duration::from_millis(5));
+        }
+    }
+}
