@@ -1,15 +1,23 @@
-// Starts members and kvctl as processes, on a loopback address of their own.
+// Starts members and kvctl as processes, on ports of 127.0.0.1 that no other test uses.
 
 import { type ChildProcess, execFileSync, spawn } from "node:child_process";
 import { randomInt } from "node:crypto";
+import { createSocket } from "node:dgram";
 import { once } from "node:events";
 import { mkdtempSync, openSync, rmSync, writeFileSync } from "node:fs";
+import { connect } from "node:net";
 import { tmpdir } from "node:os";
 import { join, resolve } from "node:path";
 import { expect } from "@playwright/test";
 
 /** The directory with `balsa` and `kvctl`. */
 const BINARIES = resolve(process.env.BALSA_BINARIES ?? "../target/debug");
+
+/** Whether to run the long forms, and the tests with the tag `@long`. */
+export const LONG = !!process.env.CONSOLE_LONG;
+
+/** Enough for three members, which `balsa dev` places ten ports apart. */
+const SANDBOX_PORTS = 30;
 
 export interface Setup {
   members?: number;
@@ -20,11 +28,25 @@ export interface Setup {
   hasTls?: boolean;
 }
 
-/** Processes and a directory, which `stop` removes. */
+/** Processes, ports and a directory, which `stop` removes. */
 export class Sandbox {
-  readonly host = `127.${randomInt(1, 255)}.${randomInt(1, 255)}.${randomInt(1, 255)}`;
   readonly directory = mkdtempSync(join(tmpdir(), "console-test-"));
   private readonly children: ChildProcess[] = [];
+  private readonly reservation = createSocket("udp4");
+
+  /** Reserves a block of ports as crates/testkit/src/ports.rs does, and returns the first one. */
+  async reservePorts() {
+    for (let attempt = 0; attempt < 1000; attempt++) {
+      const block = 100 * randomInt(100, 327);
+      const ports = Array.from({ length: SANDBOX_PORTS }, (_, index) => block + 1 + index);
+      if ((await Promise.all(ports.map(isListening))).includes(true)) continue;
+
+      const bound = succeeds(once(this.reservation, "listening"));
+      this.reservation.bind(block, "127.0.0.1");
+      if (await bound) return ports[0];
+    }
+    throw new Error("all ports are reserved");
+  }
 
   spawn(program: string, args: string[], log = program) {
     const stderr = openSync(join(this.directory, `${log}.log`), "a");
@@ -49,6 +71,7 @@ export class Sandbox {
     // `balsa dev` must get the chance to stop its members.
     for (const child of this.children)
       await kill(child, child.spawnargs[1] === "dev" ? "SIGTERM" : "SIGKILL");
+    this.reservation.close();
     rmSync(this.directory, { recursive: true });
   }
 }
@@ -56,6 +79,7 @@ export class Sandbox {
 export class Cluster extends Sandbox {
   readonly names: string[];
   private readonly members = new Map<string, ChildProcess>();
+  private firstPort = 0;
   private credentials: string[] = [];
 
   private constructor(private readonly setup: Setup) {
@@ -75,6 +99,7 @@ export class Cluster extends Sandbox {
   }
 
   private async bootstrap() {
+    this.firstPort = await this.reservePorts();
     if (this.setup.hasTls) this.issueCertificates();
     for (const name of this.names) this.restart(name);
     await expect.poll(() => this.kvctl("member", "list").toString()).not.toContain("unstarted");
@@ -93,11 +118,11 @@ export class Cluster extends Sandbox {
   }
 
   url(name = "n1") {
-    return `${this.setup.hasTls ? "https" : "http"}://${this.host}:${2370 + Number(name.slice(1))}`;
+    return `${this.setup.hasTls ? "https" : "http"}://127.0.0.1:${this.port(name)}`;
   }
 
   restart(name: string) {
-    const peer = (name: string) => `http://${this.host}:${2380 + Number(name.slice(1))}`;
+    const peer = (name: string) => `http://127.0.0.1:${this.port(name) + 1}`;
     const tls = [
       "--client-cert-auth",
       "--trusted-ca-file=ca.crt",
@@ -168,6 +193,11 @@ export class Cluster extends Sandbox {
     return this.names[leads];
   }
 
+  /** A member's client port. The next one is its peer port. */
+  private port(name: string) {
+    return this.firstPort + 2 * this.names.indexOf(name);
+  }
+
   private kvctlFlags() {
     const tls = this.setup.hasTls ? ["--cacert=ca.crt", "--cert=root.crt", "--key=root.key"] : [];
     return [
@@ -184,7 +214,7 @@ export class Cluster extends Sandbox {
     const request = (name: string) =>
       `req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=${name} -keyout ${name}.key`;
     openssl(`${request("ca")} -x509 -out ca.crt`);
-    writeFileSync(join(this.directory, "extensions"), `subjectAltName=IP:${this.host}\n`);
+    writeFileSync(join(this.directory, "extensions"), "subjectAltName=IP:127.0.0.1\n");
     for (const name of ["member", "root"]) {
       openssl(`${request(name)} -out request`);
       openssl(
@@ -192,6 +222,18 @@ export class Cluster extends Sandbox {
       );
     }
   }
+}
+
+function isListening(port: number) {
+  const socket = connect(port, "127.0.0.1");
+  return succeeds(once(socket, "connect")).finally(() => socket.destroy());
+}
+
+function succeeds(promise: Promise<unknown>) {
+  return promise.then(
+    () => true,
+    () => false,
+  );
 }
 
 async function kill(child: ChildProcess, signal: NodeJS.Signals) {

@@ -1,7 +1,8 @@
-// Every view of `balsa dev --demo`, in both themes and at the width of a phone. The screenshots are in
-// test-results; `make screenshots` copies those of the README.
+// Every view of `balsa dev --demo`, in both themes and at the width of a phone. The short form checks
+// each view in one of these looks. The long form checks all, and saves screenshots in test-results;
+// `make screenshots` copies those of the README.
 
-import { Sandbox } from "./cluster";
+import { LONG, Sandbox } from "./cluster";
 import { expect, test } from "./console";
 
 /** Each view's URL, and a text that shows that it has loaded. */
@@ -26,7 +27,11 @@ let sandbox: Sandbox;
 let url: string;
 test.beforeAll(async () => {
   sandbox = new Sandbox();
-  url = await sandbox.link("balsa", ["dev", "--demo", `--host=${sandbox.host}`]);
+  url = await sandbox.link("balsa", [
+    "dev",
+    "--demo",
+    `--base-port=${await sandbox.reservePorts()}`,
+  ]);
 });
 test.afterAll(() => sandbox.stop());
 
@@ -47,12 +52,16 @@ test("the first page loads at most 150 KB", async ({ ui, page }) => {
   expect(bytes).toBeLessThan(150_000);
 });
 
-for (const [look, colorScheme, width] of [
+const LOOKS = [
   ["light", "light", 1360],
   ["dark", "dark", 1360],
   ["phone", "light", 375],
-] as const) {
-  test(`all views are accessible and fit: ${look}`, async ({ ui, page }) => {
+] as const;
+
+for (const [index, [look, colorScheme, width]] of LOOKS.entries()) {
+  const views = Object.entries(VIEWS).filter((_, at) => LONG || at % LOOKS.length === index);
+
+  test(`the views are accessible and fit: ${look}`, async ({ ui, page }) => {
     await page.emulateMedia({ colorScheme, reducedMotion: "reduce" });
     await page.setViewportSize({ width, height: 860 });
     await ui.open(url);
@@ -62,11 +71,9 @@ for (const [look, colorScheme, width] of [
       expect
         .soft(await page.evaluate(() => document.documentElement.scrollWidth), name)
         .toBeLessThanOrEqual(width);
-      await page.screenshot({
-        path: `test-results/screenshots/${name}-${look}.png`,
-      });
+      if (LONG) await page.screenshot({ path: `test-results/screenshots/${name}-${look}.png` });
     };
-    for (const [name, [route, text]] of Object.entries(VIEWS)) {
+    for (const [name, [route, text]] of views) {
       await ui.go(route);
       await expect(ui.main).toContainText(text);
       await check(name);

@@ -5,16 +5,19 @@ import type { Cluster } from "./cluster";
 import { type Console, expect, test } from "./console";
 
 const KEYS = Number(process.env.CONSOLE_KEYS ?? 0);
-const BATCH = 2000;
+const BATCH = KEYS ? 2000 : 200;
+/** A step of a search examines 4 MiB, so the few keys of the short form need large values. */
+const PADDING = KEYS ? "" : "x".repeat(4500);
+
+const name = (n: number) => String(n).padStart(7, "0");
 
 /** A quarter of the keys are children of `wide/`. The rest are spread over 150 directories. */
 async function fill(cluster: Cluster, keys: number) {
-  const name = (n: number) => String(n).padStart(7, "0");
   const keyOf = (n: number) =>
     n < keys / 4 ? `wide/${name(n)}` : `deep/${name(n % 150)}/${name(n)}`;
   for (let first = 0; first < keys; first += BATCH) {
     const put = (_: unknown, n: number) => ({
-      request_put: { key: btoa(keyOf(first + n)), value: btoa(`value ${first + n}.`) },
+      request_put: { key: btoa(keyOf(first + n)), value: btoa(`value ${first + n}.${PADDING}`) },
     });
     const body = JSON.stringify({
       success: Array.from({ length: Math.min(BATCH, keys - first) }, put),
@@ -47,7 +50,9 @@ async function timeToOpen(ui: Console, prefix: string) {
 
 test("levels are paged, and a search can be stopped", async ({ ui, page, browser, start }) => {
   test.setTimeout(20 * 60_000);
-  const keys = KEYS || 60_000;
+  const keys = KEYS || 1000;
+  // A key beyond the pages that get loaded.
+  const target = keys / 4 - 10;
   const setup = { members: 1, flags: [`--max-txn-ops=${BATCH}`] };
   const cluster = await start(setup);
   await fill(cluster, keys);
@@ -59,14 +64,14 @@ test("levels are paged, and a search can be stopped", async ({ ui, page, browser
   await expect(page.locator("a[role=treeitem][aria-level='2']")).toHaveCount(200);
   await page.getByRole("link", { name: "Next page" }).click();
   await expect(ui.row("0000199")).toBeVisible();
-  await page.getByLabel("Go to a key or prefix").fill("wide/0014321");
+  await page.getByLabel("Go to a key or prefix").fill(`wide/${name(target)}`);
   await page.keyboard.press("Enter");
-  await expect(ui.item("0014321")).toHaveAttribute("aria-selected", "true");
+  await expect(ui.item(name(target))).toHaveAttribute("aria-selected", "true");
 
   // The second step never responds, so that there is time to stop.
   let steps = 0;
   await page.route("**/monitor/search", (route) => (++steps === 2 ? undefined : route.continue()));
-  await ui.go("/search?q=value%2014321.");
+  await ui.go(`/search?q=value%20${target}.`);
   await expect.poll(() => steps).toBe(2);
   await expect(ui.main).toContainText(new RegExp(`[1-9][\\d,]+ of ${format(keys)} keys`));
   await ui.click("Stop");

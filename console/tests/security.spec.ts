@@ -1,5 +1,6 @@
 // Hostile keys and values, users with few rights, and the port of `kvctl console`.
 
+import { LONG } from "./cluster";
 import { expect, test } from "./console";
 
 const MARKUP = `"'><img src=//example.com/x onerror=alert(1)><script>alert(2)</script>`;
@@ -9,7 +10,7 @@ test("hostile keys and values are shown, and survive an edit and an export", asy
   page,
   start,
 }) => {
-  const cluster = await start();
+  const cluster = await start({ members: 1 });
   const allBytes = String.fromCharCode(...Array(256).keys());
   const small = {
     [`h/${MARKUP.replaceAll("/", "|")}`]: MARKUP,
@@ -20,7 +21,9 @@ test("hostile keys and values are shown, and survive an edit and an export", asy
     "h/slow.yaml": "- ".repeat(31_990) + ":",
     "h/": "",
   };
-  const large = { "h/large": allBytes.repeat(5860), "h/long-line": "<b>x".repeat(375_000) };
+  // The page shows only the first 64,000 characters until it is asked for all.
+  const size = LONG ? 1_500_000 : 70_000;
+  const large = { "h/large": "".padEnd(size, allBytes), "h/long-line": "".padEnd(size, "<b>x") };
   cluster.put(small);
   for (const [key, value] of Object.entries(large)) cluster.put({ [key]: value });
   const all: Record<string, string> = { ...small, ...large };
@@ -39,10 +42,10 @@ test("hostile keys and values are shown, and survive an edit and an export", asy
     await expect(ui.value).toBeVisible();
     if (all[key] === MARKUP) await expect(ui.value).toHaveText(MARKUP);
     if (key in large) {
-      await ui.click("Show all 1.5 MB");
+      await ui.click(/^Show all /);
       await expect
         .poll(() => ui.value.evaluate((pre) => pre.textContent.length))
-        .toBeGreaterThanOrEqual(1_500_000);
+        .toBeGreaterThanOrEqual(size);
     }
     expect((await ui.download(() => ui.click("Download"))).toString("latin1") === all[key]).toBe(
       true,
@@ -82,7 +85,7 @@ test("a user with one prefix works there, and learns nothing about other keys", 
   page,
   start,
 }) => {
-  const cluster = await start({ hasUsers: true });
+  const cluster = await start({ members: LONG ? 3 : 1, hasUsers: true });
   const others = Array.from({ length: 77 }, (_, n) => [`team/hidden/${n}`, "note"]);
   cluster.put({
     "team/a/one": "note",
@@ -211,7 +214,9 @@ test("the port of kvctl console is useless without its key", async ({ ui, start 
     headers: { origin: "http://example.com" },
   });
   expect(preflight.headers.get("access-control-allow-origin")).toBeNull();
-  await expect(fetch(origin.replace("127.0.0.1", cluster.host))).rejects.toThrow();
+  // Only Linux has a second loopback address, on which a wildcard listener would respond.
+  if (process.platform === "linux")
+    await expect(fetch(origin.replace("127.0.0.1", "127.0.0.2"))).rejects.toThrow();
 
   ui.expectsRejections = true;
   await ui.open(`${origin}/console/${hash}`);

@@ -15,6 +15,11 @@ const WAYS: Record<string, Setup> = {
 test.describe.configure({ mode: "parallel" });
 
 for (const [way, setup] of Object.entries(WAYS)) {
+  // The short form runs everything through kvctl, which must forward each call. It also runs the
+  // streams directly, as root. Other files connect without a user.
+  const unary = { tag: setup.hasTls ? [] : "@long" };
+  const streaming = { tag: setup.hasUsers ? [] : "@long" };
+
   test.describe(way, () => {
     test.describe.configure({ mode: "default" });
     let cluster: Cluster;
@@ -26,7 +31,7 @@ for (const [way, setup] of Object.entries(WAYS)) {
     test.afterAll(() => cluster?.stop());
     test.beforeEach(({ ui }) => ui.open(url, setup.hasUsers && !setup.hasTls ? "root" : undefined));
 
-    test("the overview shows health, load, prefixes and clients", async ({ ui }) => {
+    test("the overview shows health, load, prefixes and clients", unary, async ({ ui }) => {
       await expect(ui.card("Health")).toContainText("3 of 3 voters respond");
       await expect(ui.row("Leader")).toContainText(cluster.leader());
       await expect(async () => {
@@ -40,38 +45,42 @@ for (const [way, setup] of Object.entries(WAYS)) {
       await expect(ui.card("Busiest clients")).toContainText("127.");
     });
 
-    test("the tree opens by mouse and keyboard, and values have formats", async ({ ui, page }) => {
-      const json = '{"port":8080,"id":12345678901234567890}';
-      cluster.put({
-        "app/db/host": "localhost",
-        "app/db/password": "hunter2",
-        "app/settings": json,
-      });
-      await page.getByRole("link", { name: "Keys", exact: true }).click();
-      await ui.item("app/ 3").click();
-      await expect(ui.item("settings")).toBeVisible();
-      for (const key of ["ArrowDown", "ArrowRight"]) await page.keyboard.press(key);
-      await expect(ui.item("host")).toBeVisible();
-      for (const key of ["ArrowDown", "Enter"]) await page.keyboard.press(key);
-      await expect(ui.value).toHaveText("localhost");
+    test(
+      "the tree opens by mouse and keyboard, and values have formats",
+      unary,
+      async ({ ui, page }) => {
+        const json = '{"port":8080,"id":12345678901234567890}';
+        cluster.put({
+          "app/db/host": "localhost",
+          "app/db/password": "hunter2",
+          "app/settings": json,
+        });
+        await page.getByRole("link", { name: "Keys", exact: true }).click();
+        await ui.item("app/ 3").click();
+        await expect(ui.item("settings")).toBeVisible();
+        for (const key of ["ArrowDown", "ArrowRight"]) await page.keyboard.press(key);
+        await expect(ui.item("host")).toBeVisible();
+        for (const key of ["ArrowDown", "Enter"]) await page.keyboard.press(key);
+        await expect(ui.value).toHaveText("localhost");
 
-      await ui.item("password").click();
-      await expect(ui.main).toContainText("This looks like a secret");
-      expect(await page.content()).not.toContain("hunter2");
-      await ui.click("Reveal");
-      await expect(ui.value).toHaveText("hunter2");
+        await ui.item("password").click();
+        await expect(ui.main).toContainText("This looks like a secret");
+        expect(await page.content()).not.toContain("hunter2");
+        await ui.click("Reveal");
+        await expect(ui.value).toHaveText("hunter2");
 
-      await ui.item("settings").click();
-      await expect(ui.value).toHaveText('{ "port": 8080, "id": 12345678901234567890 }');
-      await ui.click("YAML");
-      await expect(ui.value).toHaveText("port: 8080 id: 12345678901234567890");
-      await ui.click("Hex");
-      await page.reload();
-      await expect(ui.value).toContainText("00000000 7b 22 70 6f");
-      await expect(ui.item("settings")).toHaveAttribute("aria-selected", "true");
-    });
+        await ui.item("settings").click();
+        await expect(ui.value).toHaveText('{ "port": 8080, "id": 12345678901234567890 }');
+        await ui.click("YAML");
+        await expect(ui.value).toHaveText("port: 8080 id: 12345678901234567890");
+        await ui.click("Hex");
+        await page.reload();
+        await expect(ui.value).toContainText("00000000 7b 22 70 6f");
+        await expect(ui.item("settings")).toHaveAttribute("aria-selected", "true");
+      },
+    );
 
-    test("a search finds keys and values, and hides secrets", async ({ ui, page }) => {
+    test("a search finds keys and values, and hides secrets", unary, async ({ ui, page }) => {
       cluster.put({
         "find/Needle": "",
         "find/b": "a needle here",
@@ -88,7 +97,7 @@ for (const [way, setup] of Object.entries(WAYS)) {
       await expect(ui.card("1 match")).toContainText("find/Needle");
     });
 
-    test("history shows differences and past trees, and restores", async ({ ui, page }) => {
+    test("history shows differences and past trees, and restores", unary, async ({ ui, page }) => {
       cluster.put({ "past/key": "one\nsame", "past/gone": "x" });
       const first = cluster.revision();
       cluster.put({ "past/key": "two\nsame" });
@@ -114,7 +123,7 @@ for (const [way, setup] of Object.entries(WAYS)) {
       await expect(ui.value).toHaveText("x");
     });
 
-    test("the feed shows each change once, also after a pause", async ({ ui }) => {
+    test("the feed shows each change once, also after a pause", streaming, async ({ ui }) => {
       await ui.go("/feed?prefix=feed/");
       await expect(ui.main).toContainText("Waiting for changes");
       cluster.put({ "feed/a": "1", "feed/b": "22", other: "" });
@@ -126,7 +135,7 @@ for (const [way, setup] of Object.entries(WAYS)) {
       await expect(ui.main).toContainText("3 changes");
     });
 
-    test("editing is deliberate, and shows a conflict", async ({ ui, page }) => {
+    test("editing is deliberate, and shows a conflict", unary, async ({ ui, page }) => {
       await ui.go("/keys?prefix=edit/");
       await expect(page.getByRole("button", { name: "New key" })).toBeDisabled();
       await ui.edit();
@@ -155,7 +164,7 @@ for (const [way, setup] of Object.entries(WAYS)) {
       expect(cluster.getAll("edit/")).toEqual({});
     });
 
-    test("a prefix is exported, and imported with a preview", async ({ ui }) => {
+    test("a prefix is exported, and imported with a preview", unary, async ({ ui }) => {
       const keys = Object.fromEntries(
         Array.from({ length: 100 }, (_, n) => [`from/${n}`, `\xff${n}`]),
       );
@@ -179,7 +188,7 @@ for (const [way, setup] of Object.entries(WAYS)) {
       expect(cluster.getAll("to/")).toEqual({ ...Object.fromEntries(copied), "to/3": "meanwhile" });
     });
 
-    test("a leased key keeps its lease, and the lease is revoked", async ({ ui, page }) => {
+    test("a leased key keeps its lease, and the lease is revoked", unary, async ({ ui, page }) => {
       const lease = cluster.kvctl("lease", "grant", "600").toString().split(" ")[1];
       cluster.kvctl("put", "leased", "1", `--lease=${lease}`);
       await ui.edit();
@@ -196,57 +205,67 @@ for (const [way, setup] of Object.entries(WAYS)) {
       expect(cluster.getAll("leased")).toEqual({});
     });
 
-    test("users get roles and permissions, and a rejection has its reason", async ({ ui }) => {
-      await ui.go("/access");
-      await ui.edit();
-      await ui.click("Add role");
-      await ui.submit("Add", { Name: "readers" });
-      await ui.click("Grant permission", ui.card("Roles").getByRole("row", { name: "readers" }));
-      await ui.submit("Grant", { Prefix: "docs/" });
-      await ui.click("Add user");
-      await ui.submit("Add", { Name: "bob", Password: "pw" });
-      await ui.click("Grant role", ui.row("bob"));
-      await ui.dialog.getByRole("combobox").selectOption("readers");
-      await ui.submit("Grant");
-      expect(cluster.kvctl("user", "get", "bob", "--detail").toString()).toContain("prefix docs/");
-      await ui.click("Revoke the permission on docs/* from readers");
-      await ui.submit("Revoke");
-      expect(cluster.kvctl("role", "get", "readers").toString()).not.toContain("docs/");
-      ui.expectsRejections = true;
-      await ui.click("Add user");
-      await ui.submit("Add", { Name: "bob", Password: "pw" }, "user name already exists");
-    });
-
-    test("the leader moves, history is compacted and a backup restores", async ({ ui }) => {
-      await ui.go("/members");
-      await ui.edit();
-      // At least one of these moves is forwarded by a follower.
-      for (let move = 0; move < 2; move++) {
-        const target = cluster.leader() === "n2" ? "n3" : "n2";
-        await ui.click(
-          "Make leader",
-          ui.card("Membership").getByRole("row", { name: new RegExp(`^${target}`) }),
+    test(
+      "users get roles and permissions, and a rejection has its reason",
+      unary,
+      async ({ ui }) => {
+        await ui.go("/access");
+        await ui.edit();
+        await ui.click("Add role");
+        await ui.submit("Add", { Name: "readers" });
+        await ui.click("Grant permission", ui.card("Roles").getByRole("row", { name: "readers" }));
+        await ui.submit("Grant", { Prefix: "docs/" });
+        await ui.click("Add user");
+        await ui.submit("Add", { Name: "bob", Password: "pw" });
+        await ui.click("Grant role", ui.row("bob"));
+        await ui.dialog.getByRole("combobox").selectOption("readers");
+        await ui.submit("Grant");
+        expect(cluster.kvctl("user", "get", "bob", "--detail").toString()).toContain(
+          "prefix docs/",
         );
-        await ui.submit("Move the leader");
-        await expect.poll(() => cluster.leader()).toBe(target);
-      }
+        await ui.click("Revoke the permission on docs/* from readers");
+        await ui.submit("Revoke");
+        expect(cluster.kvctl("role", "get", "readers").toString()).not.toContain("docs/");
+        ui.expectsRejections = true;
+        await ui.click("Add user");
+        await ui.submit("Add", { Name: "bob", Password: "pw" }, "user name already exists");
+      },
+    );
 
-      cluster.put({ kept: "old" });
-      cluster.put({ kept: "new" });
-      await ui.click("Compact the history");
-      await ui.submit("Compact");
-      expect(cluster.kvctl("history", "kept").toString().trim().split("\n")).toHaveLength(1);
+    test(
+      "the leader moves, history is compacted and a backup restores",
+      streaming,
+      async ({ ui }) => {
+        await ui.go("/members");
+        await ui.edit();
+        // At least one of these moves is forwarded by a follower.
+        for (let move = 0; move < 2; move++) {
+          const target = cluster.leader() === "n2" ? "n3" : "n2";
+          await ui.click(
+            "Make leader",
+            ui.card("Membership").getByRole("row", { name: new RegExp(`^${target}`) }),
+          );
+          await ui.submit("Move the leader");
+          await expect.poll(() => cluster.leader()).toBe(target);
+        }
 
-      await ui.click("Download a backup");
-      writeFileSync(
-        join(cluster.directory, "backup.db"),
-        await ui.download(() => ui.submit("Download")),
-      );
-      cluster.balsa("restore", "backup.db", "--data-dir=restored");
+        cluster.put({ kept: "old" });
+        cluster.put({ kept: "new" });
+        await ui.click("Compact the history");
+        await ui.submit("Compact");
+        expect(cluster.kvctl("history", "kept").toString().trim().split("\n")).toHaveLength(1);
 
-      ui.expectsRejections = true;
-      await ui.go("/keys?rev=2");
-      await expect(ui.main).toContainText("This revision has been compacted");
-    });
+        await ui.click("Download a backup");
+        writeFileSync(
+          join(cluster.directory, "backup.db"),
+          await ui.download(() => ui.submit("Download")),
+        );
+        cluster.balsa("restore", "backup.db", "--data-dir=restored");
+
+        ui.expectsRejections = true;
+        await ui.go("/keys?rev=2");
+        await expect(ui.main).toContainText("This revision has been compacted");
+      },
+    );
   });
 }

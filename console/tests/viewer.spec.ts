@@ -5,6 +5,7 @@ import { existsSync, readdirSync } from "node:fs";
 import { resolve } from "node:path";
 import { pathToFileURL } from "node:url";
 import { type Page, expect, test } from "@playwright/test";
+import { LONG } from "./cluster";
 
 const SIM = resolve(process.env.BALSA_BINARIES ?? "../target/debug", "sim");
 const LESSONS = readdirSync("../docs/course").flatMap(
@@ -32,16 +33,25 @@ async function play(page: Page) {
   return (await page.getByRole("status").innerText()).startsWith("Violation");
 }
 
+/** Like `play`, without the steps in between. */
+async function skipToEnd(page: Page) {
+  await page.getByRole("slider").press("End");
+  await expect(page.getByRole("button", { name: "Forward" })).toBeDisabled();
+  return (await page.getByRole("status").innerText()).startsWith("Violation");
+}
+
 for (const lesson of LESSONS) {
-  test(`the lesson ${lesson} plays to its end`, async ({ page }, info) => {
+  const finish = LONG || lesson === "unsynced-vote" ? play : skipToEnd;
+
+  test(`the lesson ${lesson} reaches its end`, async ({ page }, info) => {
     await page.clock.install();
     await open(page, info.outputPath(`${lesson}.html`), "course", info.outputPath());
-    expect(await play(page)).toBe(false);
+    expect(await finish(page)).toBe(false);
     const without = page.getByRole("button", { name: "Without the rule" });
     await expect(without).toHaveCount(WITHOUT_A_RULE.includes(lesson) ? 0 : 1);
     if (WITHOUT_A_RULE.includes(lesson)) return;
     await without.click();
-    expect(await play(page)).toBe(true);
+    expect(await finish(page)).toBe(true);
   });
 }
 
