@@ -2,13 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use super::backups::{stop, succeed, use_dirs};
 use testkit::binaries::balsa;
-use testkit::etcd::tools as etcd_tools;
 use testkit::process::{Cluster, STEP_TIMEOUT};
 
-/// Short elections, since the tests restart often.
-const QUICK: [&str; 2] = ["--heartbeat-interval=20", "--election-timeout=200"];
+use crate::programs::{QUICK, RARE_ELECTIONS, etcd, stop, succeed, use_dirs};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_member_is_adopted_once_and_its_files_are_kept() {
@@ -115,7 +112,7 @@ async fn runbooks_replace_and_delete_the_member_directory() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_members_are_adopted_after_a_restore_and_only_then() {
-    let mut cluster = Cluster::start_on(&etcd(), 3, &[]).await;
+    let mut cluster = Cluster::start_on(&etcd(), 3, &[RARE_ELECTIONS]).await;
     let directory = cluster.directory().to_owned();
     for (value, file) in [("old", "old.db"), ("saved", "db")] {
         client(&cluster, 0, &format!("put a {value}"));
@@ -191,10 +188,6 @@ async fn under_the_name_etcdutl_balsa_describes_and_restores_a_snapshot() {
     cluster.process(0).start().expect("start the process");
     assert_eq!(cluster.process(0).wait(STEP_TIMEOUT).expect("the process exits").code(), Some(1));
     assert!(cluster.log(0).contains("both n1.balsa and n1.etcd"));
-}
-
-fn etcd() -> PathBuf {
-    etcd_tools().join("etcd")
 }
 
 /// Starts this program on all members' directories.

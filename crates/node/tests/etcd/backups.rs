@@ -1,8 +1,7 @@
 //! Tests of backups and restores, from etcd to Balsa and back.
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::path::PathBuf;
 
 use bytes::Bytes;
 use proto::etcdserverpb::lease_client::LeaseClient;
@@ -11,30 +10,46 @@ use proto::etcdserverpb::request_op::Request;
 use proto::etcdserverpb::{self as wire, RangeRequest};
 use proto::mvccpb::{Event, KeyValue};
 use testkit::Random;
-
 use testkit::binaries::balsa;
-use testkit::etcd::tools as etcd_tools;
-use testkit::process::{CALL_TIMEOUT, Cluster, Load, STEP_TIMEOUT, SingleNode, Watches, connect};
+use testkit::process::{Cluster, Load, STEP_TIMEOUT, Watches, connect};
 
-const KEYS: u64 = 100_000;
+use crate::programs::{RARE_ELECTIONS, etcd, run, shell, stop, succeed, use_dirs};
+
 /// The number of frequently updated keys.
 const HOT_KEYS: u64 = 20;
 
-/// Follows docs/migration.md from start to finish.
 #[tokio::test(flavor = "multi_thread")]
 async fn all_data_move_from_etcd_to_balsa_and_back() {
-    let etcd = etcd_tools().join("etcd");
-    let mut cluster = Cluster::start_on(&etcd, 3, &[]).await;
+    migrate(Size { keys: 2_000, changes: 120 }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes 2 minutes; run by `make test-long`"]
+async fn a_large_store_moves_from_etcd_to_balsa_and_back() {
+    migrate(Size { keys: 100_000, changes: 600 }).await;
+}
+
+#[derive(Clone, Copy)]
+struct Size {
+    keys: u64,
+    /// The number of transactions that each server adds to the history.
+    changes: u64,
+}
+
+/// Follows docs/migration.md from start to finish.
+async fn migrate(size: Size) {
+    let mut cluster = Cluster::start_on(&etcd(), 3, &[RARE_ELECTIONS]).await;
     let mut guide = Guide::new(&cluster);
-    write_keys(&cluster, KEYS).await;
-    let compacted = write_history(&cluster, 1).await;
+    write_keys(&cluster, size.keys).await;
+    let compacted = write_history(&cluster, size, 1).await;
     let expected = contents(&cluster, 0, compacted).await;
-    assert!(expected.ranges[0].1.len() as u64 > KEYS * 9 / 10 && expected.events.len() > 300);
+    assert!(expected.ranges[0].1.len() as u64 > size.keys * 9 / 10);
+    assert!(expected.events.len() as u64 > size.changes / 2);
 
     guide.run_next(1, "", "");
     stop(&mut cluster);
     guide.run_next(3, "", "moved");
-    start(&mut cluster, &balsa(), "moved").await;
+    start_balsa(&mut cluster, "moved").await;
     guide.run_next(1, "", "");
     for node in 0..3 {
         assert!(
@@ -45,7 +60,7 @@ async fn all_data_move_from_etcd_to_balsa_and_back() {
 
     stop(&mut cluster);
     guide.run_next(3, "n", "converted");
-    start(&mut cluster, &balsa(), "converted").await;
+    start_balsa(&mut cluster, "converted").await;
     assert!(
         contents(&cluster, 1, compacted).await == expected,
         "data differs after an import from the data directory"
@@ -53,13 +68,13 @@ async fn all_data_move_from_etcd_to_balsa_and_back() {
     mirror(&mut cluster, guide.commands.remove(0)).await;
 
     // The restored history can be extended and compacted.
-    let compacted = write_history(&cluster, 2).await;
+    let compacted = write_history(&cluster, size, 2).await;
     let expected = contents(&cluster, 0, compacted).await;
     let revision = cluster.revision(0).await;
     guide.run_next(1, "", "");
     stop(&mut cluster);
     guide.run_next(3, "", "bumped");
-    start(&mut cluster, &balsa(), "bumped").await;
+    start_balsa(&mut cluster, "bumped").await;
     assert_eq!(cluster.revision(2).await, revision + 1_000_000_000);
     assert!(
         cluster.connection(2).range(all(0), STEP_TIMEOUT).await.unwrap().kvs == expected.latest
@@ -68,13 +83,15 @@ async fn all_data_move_from_etcd_to_balsa_and_back() {
     let status =
         succeed(cluster.directory(), &format!("{save}; etcdutl snapshot status bumped.db"));
     assert!(status.contains(&format!(", {}, ", revision + 1_000_000_000)), "{status}");
-    let old = cluster.connection(2).range(all(revision), CALL_TIMEOUT).await.map(drop);
+    let old = cluster.connection(2).range(all(revision), STEP_TIMEOUT).await.map(drop);
     assert!(old.is_err_and(|status| status.message().ends_with("compacted")));
 
     stop(&mut cluster);
     guide.run_next(3, "back", "");
     assert_eq!(guide.commands.len(), 0, "some of the guide's commands did not run");
-    start(&mut cluster, &etcd, "back").await;
+    use_dirs(&mut cluster, &etcd(), "back");
+    (0..3).for_each(|node| cluster.add_flags(node, RARE_ELECTIONS));
+    cluster.start_all().await;
     assert!(
         contents(&cluster, 2, compacted).await == expected,
         "data differs after moving back to etcd"
@@ -84,19 +101,18 @@ async fn all_data_move_from_etcd_to_balsa_and_back() {
     let deletion = wire::DeleteRangeRequest { key, range_end, prev_kv: false };
     cluster.connection(0).delete_range(deletion, STEP_TIMEOUT).await.expect("delete range");
     let endpoint = &cluster.endpoints()[0];
-    let compact =
-        format!("etcdctl --endpoints {endpoint} --command-timeout 100s compact --physical");
+    let compact = format!("etcdctl --endpoints {endpoint} compact --physical");
     succeed(cluster.directory(), &format!("{compact} {}", revision + 1));
     cluster.ready(STEP_TIMEOUT).await.expect("members are still ready");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_under_load_is_valid_and_bootstraps_a_cluster_that_grows() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = Cluster::start_stable(3, &[]).await;
     let (directory, endpoints) = (cluster.directory().to_owned(), cluster.endpoints());
     let before = Load::start("before", &endpoints, 8);
-    let during = Load::start("during", &endpoints, 8);
-    before.wait_for_writes(5000).await;
+    let during = Load::start_with_timeout("during", &endpoints, 4, STEP_TIMEOUT);
+    before.wait_for_writes(500).await;
     let record = before.stop().await;
     let follower = (cluster.wait_leader().await + 1) % 3;
     succeed(&directory, &format!("etcdctl --endpoints {} snapshot save db", endpoints[follower]));
@@ -131,6 +147,7 @@ async fn a_backup_under_load_is_valid_and_bootstraps_a_cluster_that_grows() {
         succeed(&directory, &format!("balsa restore db {member} {flags}"));
     }
     use_dirs(&mut cluster, &balsa(), "new");
+    (0..3).for_each(|node| cluster.add_flags(node, "--election-timeout=1000"));
     cluster.spawn().expect("start nodes");
     cluster.wait_for_log(2, &["handshake rejected", "cluster"]).await;
     cluster.kill_node(2);
@@ -138,7 +155,7 @@ async fn a_backup_under_load_is_valid_and_bootstraps_a_cluster_that_grows() {
 
     // Replace it with an empty member.
     let (mut connection, url) = (cluster.connection(0), cluster.peer_url(2));
-    let members = connection.members(CALL_TIMEOUT).await.expect("list members");
+    let members = connection.members(STEP_TIMEOUT).await.expect("list members");
     let third = members.iter().find(|member| member.name == "n3").expect("n3 is a member").id;
     let endpoint = &endpoints[0];
     for change in [format!("remove {third:x}"), format!("add n3 --peer-urls {url}")] {
@@ -158,14 +175,7 @@ async fn a_backup_under_load_is_valid_and_bootstraps_a_cluster_that_grows() {
 async fn a_member_without_a_majority_sends_two_backups_at_a_time_and_stops_meanwhile() {
     let mut cluster = Cluster::start(3, &[]).await;
     // More data than the connection's buffers hold.
-    for number in 0..30 {
-        let put = wire::PutRequest {
-            key: key(number),
-            value: vec![7; 1 << 20].into(),
-            ..Default::default()
-        };
-        cluster.connection(0).put(put, CALL_TIMEOUT).await.expect("put");
-    }
+    cluster.write_large_values(0, 30).await;
     (1..3).for_each(|node| cluster.kill_node(node));
     let endpoint = cluster.endpoints().swap_remove(0);
     let begin = async || {
@@ -193,8 +203,7 @@ async fn a_member_without_a_majority_sends_two_backups_at_a_time_and_stops_meanw
 
 #[tokio::test(flavor = "multi_thread")]
 async fn incomplete_sources_and_used_directories_are_rejected() {
-    let mut cluster =
-        Cluster::start_on(&etcd_tools().join("etcd"), 1, &["--backend-batch-interval=1h"]).await;
+    let mut cluster = Cluster::start_on(&etcd(), 1, &["--backend-batch-interval=1h"]).await;
     let (directory, endpoint) =
         (cluster.directory().to_owned(), cluster.endpoints().swap_remove(0));
     let reject = |command: &str, why: &str| {
@@ -239,6 +248,7 @@ async fn incomplete_sources_and_used_directories_are_rejected() {
 struct Guide {
     commands: Vec<String>,
     directory: PathBuf,
+    peer_urls: [String; 3],
 }
 
 impl Guide {
@@ -254,17 +264,22 @@ impl Guide {
         let commands = blocks.map(|block| {
             block.strip_prefix("sh").expect("code block is a shell script").trim().to_owned()
         });
-        Guide { commands: commands.collect(), directory: cluster.directory().to_owned() }
+        Guide {
+            commands: commands.collect(),
+            directory: cluster.directory().to_owned(),
+            peer_urls: [0, 1, 2].map(|node| cluster.peer_url(node)),
+        }
     }
 
     /// Runs the next command once for each member, appending the member's number to the directory
     /// names.
     fn run_next(&mut self, members: usize, etcd_dir: &str, balsa_dir: &str) {
         let command = self.commands.remove(0);
+        let advertise = |number: usize| format!("-peer-urls {}", self.peer_urls[number - 1]);
         for number in 1..=members {
             let command = command
                 .replace("--name n1", &format!("--name n{number}"))
-                .replace(":2380 \\", &format!(":{} \\", 2370 + 10 * number))
+                .replace(&advertise(1), &advertise(number))
                 .replace("/var/lib/etcd", &format!("{etcd_dir}{number}"))
                 .replace("/var/lib/balsa", &format!("{balsa_dir}{number}"));
             println!("{}", succeed(&self.directory, &command));
@@ -274,14 +289,14 @@ impl Guide {
 
 /// Runs the mirror command until a new node has all keys.
 async fn mirror(cluster: &mut Cluster, command: String) {
-    let endpoint = format!("{}:2379", testkit::process::loopback());
-    let _target = SingleNode::start(&balsa(), &endpoint).await;
+    let destination = Cluster::start(1, &[]).await;
+    let endpoint = destination.endpoints().swap_remove(0);
     let count = RangeRequest { count_only: true, ..all(0) };
     let keys =
         cluster.connection(0).range(count.clone(), STEP_TIMEOUT).await.expect("count keys").count;
     let command = format!("exec {}", command.replace("10.0.1.1:2379", &endpoint));
     let mut mirror = shell(cluster.directory(), &command).spawn().expect("start process");
-    let mut target = testkit::client::Connection::new(&endpoint);
+    let mut target = destination.connection(0);
     let copied = cluster.until("all keys", STEP_TIMEOUT, async |_| {
         Ok((target.range(count.clone(), STEP_TIMEOUT).await?.count == keys).then_some(()))
     });
@@ -290,47 +305,12 @@ async fn mirror(cluster: &mut Cluster, command: String) {
     copied.expect("mirror copies all keys");
 }
 
-/// A shell with the Balsa and etcd binaries on its `PATH`.
-fn shell(directory: &Path, script: &str) -> Command {
-    let kvctl = testkit::binaries::kvctl();
-    let programs = kvctl.parent().expect("kvctl has a parent directory");
-    let system = std::env::var("PATH").expect("read PATH");
-    let path = format!("{}:{}:{system}", programs.display(), etcd_tools().display());
-    let mut command = Command::new("sh");
-    command.args(["-ec", script]).current_dir(directory).env("PATH", path).stdin(Stdio::null());
-    command
-}
-
-/// The output of a script, or its errors.
-fn run(directory: &Path, script: &str) -> Result<String, String> {
-    let output = shell(directory, script).output().expect("run sh");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
-}
-
-pub fn succeed(directory: &Path, script: &str) -> String {
-    run(directory, script).unwrap_or_else(|error| panic!("{script}: {error}"))
-}
-
-pub fn stop(cluster: &mut Cluster) {
-    for node in cluster.running() {
-        cluster.process(node).stop(STEP_TIMEOUT).expect("stop node");
-    }
-}
-
-/// Sets the binary and the data directories for the next start.
-pub fn use_dirs(cluster: &mut Cluster, program: &Path, name: &str) {
-    for node in 0..cluster.size() {
-        let data_dir = cluster.directory().join(format!("{name}{}", node + 1));
-        let spec = cluster.process(node).spec_mut();
-        spec.program = program.to_owned();
-        spec.args.extend(["--data-dir".into(), data_dir.into()]);
-    }
-}
-
-async fn start(cluster: &mut Cluster, program: &Path, name: &str) {
-    use_dirs(cluster, program, name);
-    cluster.start_all().await;
+/// Starts Balsa on newly restored directories.
+async fn start_balsa(cluster: &mut Cluster, name: &str) {
+    use_dirs(cluster, &balsa(), name);
+    // A stable start looks for the first leader in the logs.
+    succeed(cluster.directory(), "rm n?.log");
+    cluster.start_all_stable().await;
 }
 
 fn key(number: u64) -> Bytes {
@@ -345,7 +325,7 @@ fn all(revision: i64) -> RangeRequest {
 async fn write(cluster: &Cluster, requests: impl IntoIterator<Item = Request>) -> i64 {
     let steps = requests.into_iter().map(|request| wire::RequestOp { request: Some(request) });
     let txn = wire::TxnRequest { success: steps.collect(), ..Default::default() };
-    let response = cluster.connection(0).txn(txn, CALL_TIMEOUT).await.expect("txn");
+    let response = cluster.connection(0).txn(txn, STEP_TIMEOUT).await.expect("txn");
     response.header.expect("response header").revision
 }
 
@@ -362,7 +342,7 @@ async fn write_keys(cluster: &Cluster, keys: u64) {
 
 /// Writes random changes with three new leases, and revokes one of the leases. Compacts at a
 /// deletion midway through, and returns that revision.
-async fn write_history(cluster: &Cluster, seed: u64) -> i64 {
+async fn write_history(cluster: &Cluster, size: Size, seed: u64) -> i64 {
     let mut rng = Random::new(seed);
     let mut leases = LeaseClient::new(connect(&cluster.endpoints()[0]).await);
     let ids = [0, seed as i64, -(seed as i64), 1000];
@@ -377,19 +357,20 @@ async fn write_history(cluster: &Cluster, seed: u64) -> i64 {
         Request::RequestDeleteRange(wire::DeleteRangeRequest { key, range_end, prev_kv: false })
     };
     let mut compacted = 0;
-    for step in 0..600 {
-        let (hot, cold) = (rng.below(HOT_KEYS), HOT_KEYS + rng.below(KEYS));
+    let midway = size.changes / 2;
+    for step in 0..size.changes {
+        let (hot, cold) = (rng.below(HOT_KEYS), HOT_KEYS + rng.below(size.keys));
         let value = vec![step as u8; [0, 10, 3000, 20_000][rng.below(4) as usize]];
         let change = match rng.below(20) {
             0 => delete(hot, 2),
             _ => put(hot, value, ids[rng.below(4) as usize]),
         };
-        let revision = write(cluster, [change, delete(cold, 1 + step / 300 * 3)]).await;
-        compacted = if step == 300 { revision } else { compacted };
+        let revision = write(cluster, [change, delete(cold, 1 + step / midway * 3)]).await;
+        compacted = if step == midway { revision } else { compacted };
     }
     leases.lease_revoke(wire::LeaseRevokeRequest { id: 1000 }).await.expect("revoke lease");
     let endpoint = &cluster.endpoints()[0];
-    let compact = format!("kvctl --endpoints {endpoint} --command-timeout 100s compact --physical");
+    let compact = format!("kvctl --endpoints {endpoint} compact --physical");
     succeed(cluster.directory(), &format!("{compact} {compacted}"));
     compacted
 }
@@ -411,7 +392,7 @@ async fn contents(cluster: &Cluster, node: usize, compacted: i64) -> Contents {
     let mut connection = cluster.connection(node);
     let latest = connection.range(all(0), STEP_TIMEOUT).await.expect("range read");
     let revision = latest.header.expect("response header").revision;
-    let too_old = connection.range(all(compacted - 1), CALL_TIMEOUT).await.map(drop);
+    let too_old = connection.range(all(compacted - 1), STEP_TIMEOUT).await.map(drop);
     assert!(too_old.is_err_and(|status| status.message().ends_with("compacted")));
     let mut ranges = Vec::new();
     for at in compacted..=revision {

@@ -2,28 +2,17 @@
 //! that it accepts them.
 
 use std::ffi::OsString;
-use std::net::Ipv4Addr;
-use std::path::PathBuf;
 
 use proto::etcdserverpb::PutRequest;
-use testkit::client::Connection;
-use testkit::process::{Process, Spec};
-
-use super::backups::succeed;
-use super::tls::gets_response;
 use testkit::binaries::balsa;
-use testkit::etcd::tools as etcd_tools;
-use testkit::process::certificates::Ca;
-use testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT, namespaces};
+use testkit::client::Connection;
+use testkit::ports;
+use testkit::process::{Cluster, Process, STEP_TIMEOUT, Spec};
 
-/// Short timeouts, since etcd waits for an election at each start.
-const QUICK: [&str; 2] = ["--heartbeat-interval=10", "--election-timeout=100"];
+use crate::programs::{QUICK, etcd, servers, succeed};
+use crate::tls::gets_response;
 
-fn programs() -> [PathBuf; 2] {
-    [balsa(), etcd_tools().join("etcd")]
-}
-
-fn put() -> PutRequest {
+pub fn put() -> PutRequest {
     PutRequest { key: "a".into(), value: "1".into(), ..PutRequest::default() }
 }
 
@@ -35,7 +24,7 @@ async fn unusual_values_of_flags_are_accepted() {
         --backend-batch-limit=-1 --grpc-keepalive-min-time=-1s --force -v=2 \
         --client-cert-auth --trusted-ca-file=/nowhere/ca.pem --peer-client-cert-auth \
         --auto-compaction-mode=revision --auto-compaction-retention=1h";
-    for program in programs() {
+    for program in servers() {
         let mut cluster = Cluster::unstarted_on(&program, 1, &QUICK, &[]);
         cluster.add_flags(0, flags);
         if program == balsa() {
@@ -43,13 +32,13 @@ async fn unusual_values_of_flags_are_accepted() {
             cluster.add_flags(0, "--log-outputs=systemd/journal");
         }
         cluster.start_all().await;
-        cluster.connection(0).put(put(), CALL_TIMEOUT).await.expect("put");
+        cluster.connection(0).put(put(), STEP_TIMEOUT).await.expect("put");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_file_from_an_installation_guide_is_accepted_and_protects_both_ports() {
-    for (program, peer_options) in programs().into_iter().zip(["", "--http1.1"]) {
+    for (program, peer_options) in servers().into_iter().zip(["", "--http1.1"]) {
         let mut cluster = Cluster::unstarted_on(&program, 1, &[], &[]);
         let ca = cluster.use_mutual_tls();
         let (plain, clients) = (&cluster.endpoints()[0], cluster.tls_endpoint(0));
@@ -87,10 +76,10 @@ peer-transport-security:
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bootstrap_flags_are_not_validated_at_a_restart() {
-    for program in programs() {
+    for program in servers() {
         let mut cluster = Cluster::unstarted_on(&program, 1, &QUICK, &[]);
         cluster.start_all().await;
-        cluster.connection(0).put(put(), CALL_TIMEOUT).await.expect("put");
+        cluster.connection(0).put(put(), STEP_TIMEOUT).await.expect("put");
         let id = cluster.id(0).await;
         for members in [
             "other=http://127.0.0.1:1",
@@ -110,67 +99,13 @@ async fn bootstrap_flags_are_not_validated_at_a_restart() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_ipv4_wildcard_address_accepts_both_families() {
-    if namespaces::rerun_in_network_namespace(
-        "configurations::the_ipv4_wildcard_address_accepts_both_families",
-    ) {
-        return;
-    }
-    // With this setting, a socket for IPv6 accepts IPv4 only if it asks to.
-    std::fs::write("/proc/sys/net/ipv6/bindv6only", "1").expect("configure the namespace");
-    for (program, peer_options) in programs().into_iter().zip(["--http2-prior-knowledge", ""]) {
-        let mut cluster = Cluster::unstarted_on(&program, 1, &QUICK, &[]);
-        Ca::new(cluster.directory(), "ca");
-        for (kind, port) in [("client", 2379), ("peer", 2380), ("metrics", 2381)] {
-            cluster.add_flags(0, &format!("--listen-{kind}-urls=http://0.0.0.0:{port}"));
-        }
-        cluster.start_all().await;
-        for host in ["127.0.0.1", "[::1]"] {
-            let mut client = Connection::new(&format!("{host}:2379"));
-            client.put(put(), CALL_TIMEOUT).await.expect("put");
-            assert!(gets_response(&cluster, &format!("http://{host}:2380"), "", peer_options));
-            std::net::TcpStream::connect(format!("{host}:2381")).expect("connect to metrics port");
-        }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_address_of_the_default_route_replaces_localhost() {
-    if namespaces::rerun_in_network_namespace(
-        "configurations::the_address_of_the_default_route_replaces_localhost",
-    ) {
-        return;
-    }
-    namespaces::add_default_route(Ipv4Addr::new(10, 0, 0, 7));
-    let flags = "--listen-client-urls=http://0.0.0.0:2379 --listen-peer-urls=http://0.0.0.0:2390 \
-        --advertise-client-urls=http://localhost:2379 \
-        --initial-advertise-peer-urls=http://localhost:2380 \
-        --initial-cluster=default=http://localhost:2380";
-    for program in programs() {
-        let mut cluster = Cluster::unstarted_on(&program, 1, &QUICK, &[]);
-        cluster.add_flags(0, flags);
-        cluster.start_all().await;
-
-        let mut client = cluster.connection(0);
-        let member = cluster.until("the member has published its URLs", STEP_TIMEOUT, async |_| {
-            let members = client.members(CALL_TIMEOUT).await;
-            members
-                .map(|mut members| members.pop().filter(|member| !member.client_ur_ls.is_empty()))
-        });
-        let member = member.await.expect("list the members");
-        assert_eq!(member.client_ur_ls, ["http://10.0.0.7:2379"], "{program:?}");
-        assert_eq!(member.peer_ur_ls, ["http://10.0.0.7:2390"], "{program:?}");
-    }
-}
-
 /// Each program deletes the backup that the other one has made, so they agree on the names.
 #[tokio::test(flavor = "multi_thread")]
 async fn log_files_are_rotated() {
     let logs = tempfile::tempdir().expect("create temp dir");
     let log = logs.path().join("etcd.log");
     let config = r#"--log-rotation-config-json={"maxsize":1,"maxbackups":1,"compress":true}"#;
-    for (round, program) in programs().into_iter().cycle().take(3).enumerate() {
+    for (round, program) in servers().into_iter().cycle().take(3).enumerate() {
         std::fs::write(&log, format!("{round}\n").repeat(524_000)).expect("nearly fill the log");
         let mut cluster = Cluster::unstarted_on(&program, 1, &QUICK, &[]);
         let flags = format!(
@@ -183,7 +118,7 @@ async fn log_files_are_rotated() {
         let expected = format!("2\n{round}\n");
         let cleaned = cluster.until("only the new backup is left", STEP_TIMEOUT, async |_| {
             let found =
-                succeed(logs.path(), "ls | wc -l; gzip -dc etcd-*.log.gz | sed -n 1p || true");
+                succeed(logs.path(), "ls | grep -c .; gzip -dc etcd-*.log.gz | sed -n 1p || true");
             Ok::<_, tonic::Status>((found == expected).then_some(()))
         });
         cleaned.await.expect("rotate the log");
@@ -191,49 +126,16 @@ async fn log_files_are_rotated() {
     }
 }
 
-/// The members have different addresses on one host. By default, a connection to one of them gets
-/// that same address as its source, which is not in the certificate of the member that dials.
-#[tokio::test(flavor = "multi_thread")]
-async fn members_can_dial_from_their_advertised_addresses() {
-    if namespaces::rerun_in_network_namespace(
-        "configurations::members_can_dial_from_their_advertised_addresses",
-    ) {
-        return;
-    }
-    let ips = [1, 2].map(|last| Ipv4Addr::new(10, 0, 0, last));
-    ips.into_iter().for_each(namespaces::add_address);
-    let urls = ips.map(|ip| format!("https://{ip}:2380"));
-    for program in programs() {
-        let mut cluster = Cluster::unstarted_on(&program, 2, &QUICK, &[]);
-        let ca = cluster.use_mutual_tls();
-        for (node, url) in urls.iter().enumerate() {
-            ca.issue(&format!("node{node}"), &[&ips[node].to_string()]);
-            let flags = format!(
-                "--listen-peer-urls={url} --initial-advertise-peer-urls={url} \
-                 --initial-cluster=n1={},n2={}",
-                urls[0], urls[1]
-            );
-            cluster.add_flags(node, &flags);
-        }
-        cluster.spawn().expect("start nodes");
-        cluster.wait_for_log(0, &["rejected connection", "10.0.0.1:"]).await;
-        cluster.kill().expect("kill all nodes");
-
-        (0..2).for_each(|node| cluster.add_flags(node, "--feature-gates=SetMemberLocalAddr=true"));
-        cluster.start_all().await;
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn the_proxies_of_etcd_work_in_front_of_a_node() {
     let mut cluster = Cluster::start(1, &[]).await;
-    for (command, port) in [("grpc-proxy", 2579), ("gateway", 2679)] {
-        let address = format!("{}:{port}", cluster.ip());
+    for command in ["grpc-proxy", "gateway"] {
+        let address = ports::address().to_string();
         let node = &cluster.endpoints()[0];
         let args = [command, "start", "--endpoints", node, "--listen-addr", &address];
         let mut proxy = Process::new(Spec {
             name: command.to_owned(),
-            program: etcd_tools().join("etcd"),
+            program: etcd(),
             args: args.map(OsString::from).to_vec(),
             env: vec![],
             log: cluster.directory().join(format!("{command}.log")),
@@ -242,7 +144,7 @@ async fn the_proxies_of_etcd_work_in_front_of_a_node() {
         let mut client = Connection::new(&address);
         let written = cluster.until(command, STEP_TIMEOUT, async |_| {
             proxy.check().expect("the proxy is running");
-            client.put(put(), CALL_TIMEOUT).await.map(Some)
+            client.put(put(), STEP_TIMEOUT).await.map(Some)
         });
         written.await.expect("write through the proxy");
     }

@@ -4,14 +4,13 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value;
-use testkit::process::loopback;
+use testkit::binaries::balsa;
+use testkit::process::STEP_TIMEOUT;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use testkit::binaries::balsa;
-use testkit::etcd::tools as etcd_tools;
-use testkit::process::{STEP_TIMEOUT, SingleNode};
+use crate::programs::{default_member, etcd};
 
 /// The headers that are compared if they are present.
 const HEADERS: [&str; 4] = [
@@ -116,11 +115,11 @@ enum Body {
 
 #[tokio::test]
 async fn json_responses_match_etcd() {
-    let endpoint = format!("{}:2379", loopback());
     let requests = requests();
     let mut responses = Vec::new();
-    for program in [etcd_tools().join("etcd"), balsa()] {
-        let _node = SingleNode::start(&program, &endpoint).await;
+    for program in [etcd(), balsa()] {
+        let node = default_member(&program).await;
+        let endpoint = node.endpoints().swap_remove(0);
         let mut of_program = Vec::new();
         for request in &requests {
             of_program.push(ask(&endpoint, request).await);
@@ -185,6 +184,7 @@ async fn ask(endpoint: &str, request: &str) -> Response {
     let response =
         timeout(STEP_TIMEOUT, exchange).await.unwrap_or_else(|_| panic!("{request}: no response"));
     let response = response.unwrap_or_else(|error| panic!("{request}: {error}"));
+    let response = response.replace(endpoint, "ENDPOINT");
     let (head, body) = response.split_once("\r\n\r\n").expect("response has a head and a body");
     let (status, headers) = head.split_once("\r\n").unwrap_or((head, ""));
     let status = status.split(' ').nth(1).and_then(|status| status.parse().ok());

@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use testkit::client::http_get;
-
-use super::backups::succeed;
 use testkit::binaries::balsa;
-use testkit::etcd::tools as etcd_tools;
-use testkit::process::{CALL_TIMEOUT, Cluster};
+use testkit::client::http_get;
+use testkit::process::{Cluster, STEP_TIMEOUT};
+
+use crate::programs::{RARE_ELECTIONS, etcd, succeed};
 
 /// Its table lists the metrics of etcd that Balsa lacks.
 const DOCUMENT: &str = include_str!("../../../../docs/operations/monitoring.md");
@@ -46,7 +45,7 @@ const ON_FIRST_MEMBER: [(&str, f64); 5] = [
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_metric_of_etcd_exists_or_is_documented_as_missing() {
-    let (etcd, balsa) = (exercise(&etcd_tools().join("etcd")).await, exercise(&balsa()).await);
+    let (etcd, balsa) = (exercise(&etcd()).await, exercise(&balsa()).await);
     let rows = DOCUMENT.lines().skip_while(|line| !line.starts_with("| Missing metric"));
     let cells =
         rows.take_while(|line| line.starts_with('|')).filter_map(|row| row.split('|').nth(1));
@@ -65,11 +64,11 @@ async fn each_metric_of_etcd_exists_or_is_documented_as_missing() {
 
 /// Runs the commands on two members, checks the values, and returns the names of the metrics.
 async fn exercise(program: &Path) -> BTreeSet<String> {
-    let flags = ["--metrics=extensive", "--warning-apply-duration=1ns"];
+    let flags = ["--metrics=extensive", "--warning-apply-duration=1ns", RARE_ELECTIONS];
     let mut cluster = Cluster::start_on(program, 2, &flags).await;
     let endpoint = cluster.endpoints().swap_remove(0);
     succeed(cluster.directory(), &format!("export ETCDCTL_ENDPOINTS={endpoint}\n{COMMANDS}"));
-    http_get(&endpoint, "/readyz", CALL_TIMEOUT).await.expect("the member is ready");
+    http_get(&endpoint, "/readyz", STEP_TIMEOUT).await.expect("the member is ready");
     for node in 0..2 {
         for (name, value) in ON_ALL_MEMBERS {
             cluster.wait_for_metric(node, name, value).await;
@@ -92,7 +91,7 @@ async fn exercise(program: &Path) -> BTreeSet<String> {
     ] {
         assert!(cluster.metric(0, name).await > 0.0, "{program:?}: {name}");
     }
-    let page = http_get(&endpoint, "/metrics", CALL_TIMEOUT).await.expect("get the metrics");
+    let page = http_get(&endpoint, "/metrics", STEP_TIMEOUT).await.expect("get the metrics");
     cluster.kill_node(1);
     cluster.wait_for_metric(0, "etcd_network_active_peers", 0.0).await;
     let types = page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));

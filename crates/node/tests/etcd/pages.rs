@@ -1,19 +1,17 @@
-//! Tests that the health endpoints and the pages of the peer port match etcd's. The same requests are sent to etcd and Balsa
-//! nodes. Status, headers and body must be equal.
+//! Tests that the health endpoints and the pages of the peer port match etcd's. The same requests
+//! are sent to etcd and Balsa nodes. Status, headers and body must be equal.
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Instant;
 
-use testkit::process::loopback;
+use futures_util::future::join_all;
+use testkit::binaries::balsa;
+use testkit::process::{Cluster, FAST_ELECTIONS, STEP_TIMEOUT};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::backups::{stop, use_dirs};
-use testkit::binaries::balsa;
-use testkit::etcd::tools as etcd_tools;
-use testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT, SingleNode};
+use crate::programs::{default_member, etcd, use_dirs};
 
 /// The headers that are compared if they are present.
 const HEADERS: [&str; 6] = [
@@ -40,12 +38,11 @@ struct Page {
 
 #[tokio::test]
 async fn a_healthy_node_returns_the_same_pages_as_etcd() {
-    let endpoint = format!("{}:2379", loopback());
     let requests = requests();
     let mut pages = Vec::new();
-    for program in [etcd_tools().join("etcd"), balsa()] {
-        let _node = SingleNode::start(&program, &endpoint).await;
-        pages.push(ask_all(&endpoint, &requests).await);
+    for program in [etcd(), balsa()] {
+        let node = default_member(&program).await;
+        pages.push(ask_all(&node.endpoints()[0], &requests).await);
     }
     compare(&requests, &pages);
 }
@@ -53,10 +50,10 @@ async fn a_healthy_node_returns_the_same_pages_as_etcd() {
 /// Patroni finds the client URLs in `/members` of the peer port.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_peer_port_has_the_same_pages_as_etcd() {
-    let mut cluster = Cluster::unstarted_on(&etcd_tools().join("etcd"), 1, &[], &[]);
+    let mut cluster = Cluster::unstarted_on(&etcd(), 1, &[], &[]);
     let peer = cluster.peer_url(0).replace("http://", "");
     let mut found = Vec::new();
-    for (program, directory) in [(etcd_tools().join("etcd"), "etcd"), (balsa(), "balsa")] {
+    for (program, directory) in [(etcd(), "etcd"), (balsa(), "balsa")] {
         use_dirs(&mut cluster, &program, directory);
         cluster.start_all().await;
         let published = cluster.until("the client URLs", STEP_TIMEOUT, async |_| {
@@ -67,7 +64,7 @@ async fn the_peer_port_has_the_same_pages_as_etcd() {
 
         // This member has a random id, and no name yet.
         let mut connection = cluster.connection(0);
-        let added = connection.add_member("http://127.0.0.1:1", true, CALL_TIMEOUT).await;
+        let added = connection.add_member("http://127.0.0.1:1", true, STEP_TIMEOUT).await;
         added.expect("add a learner");
         let listed = ask(&peer, "GET /members").await.lines.concat();
         let learner = r#","peerURLs":["http://127.0.0.1:1"],"isLearner":true}"#;
@@ -75,10 +72,10 @@ async fn the_peer_port_has_the_same_pages_as_etcd() {
         let version = ask(&peer, "GET /version").await.lines.concat();
         assert!(version.starts_with(r#"{"etcdserver":"3.7."#), "{directory}: {version}");
 
-        let failures = ["POST /members", "PUT /version", "GET /nowhere"].map(str::to_owned);
-        let failures = ask_all(&peer, &failures).await;
+        let failures = ["POST /members", "PUT /version", "GET /nowhere"];
+        let failures = join_all(failures.map(|request| ask(&peer, request))).await;
         found.push((members, failures.iter().map(|page| page.status).collect::<Vec<_>>()));
-        stop(&mut cluster);
+        cluster.kill_node(0);
     }
     assert_eq!(found[0], found[1]);
 }
@@ -101,30 +98,25 @@ async fn a_node_without_a_quorum_returns_the_same_pages_as_etcd() {
     ]
     .map(|path| format!("GET {path}"))
     .into();
-    let mut pages = Vec::new();
-    for program in [etcd_tools().join("etcd"), balsa()] {
-        pages.push(pages_without_quorum(&program, &requests).await);
-    }
+    let programs = [etcd(), balsa()];
+    let pages =
+        join_all(programs.iter().map(|program| pages_without_quorum(program, &requests))).await;
     compare(&requests, &pages);
 }
 
 /// Starts three nodes, kills two, and sends the requests to the last one.
 async fn pages_without_quorum(program: &Path, requests: &[String]) -> Vec<Page> {
-    let flags = ["--heartbeat-interval", "20", "--election-timeout", "200"];
-    let mut cluster = Cluster::start_on(program, 3, &flags).await;
+    let mut cluster = Cluster::start_on(program, 3, &[FAST_ELECTIONS]).await;
     let leader = cluster.wait_leader().await;
     let last = cluster.others(leader)[0];
     for node in cluster.others(last) {
         cluster.kill_node(node);
     }
     let endpoint = cluster.endpoints().swap_remove(last);
-    let began = Instant::now();
-    while ask(&endpoint, "GET /health").await.lines
-        != [r#"{"health":"false","reason":"RAFT NO LEADER"}"#]
-    {
-        assert!(began.elapsed() < STEP_TIMEOUT, "the node did not notice the lost leader");
-    }
-    ask_all(&endpoint, requests).await
+    cluster.wait_for_metric(last, "etcd_server_has_leader", 0.0).await;
+
+    // Several of the requests wait for a timeout.
+    join_all(requests.iter().map(|request| ask(&endpoint, request))).await
 }
 
 fn requests() -> Vec<String> {

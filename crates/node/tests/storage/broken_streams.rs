@@ -2,59 +2,56 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::{Duration, Instant};
 
-use proto::etcdserverpb::PutRequest;
-use testkit::Random;
+use testkit::process::snapshots::INSTALLED;
+use testkit::process::{Link, Load, Network, STEP_TIMEOUT};
+use testkit::wait::until;
 
-use testkit::process::{CALL_TIMEOUT, Cluster, Load, Network, STEP_TIMEOUT};
+use crate::clusters;
 
-/// The number and size of the incompressible values in the snapshot.
-const VALUES: usize = 256;
-const VALUE_BYTES: usize = 1 << 20;
+/// The number of 1 MiB values in the snapshot.
+const VALUES: usize = 32;
 
-/// How many bytes arrive before the connection breaks, and how long it stays down. The sender
-/// retries many times during the outage.
+/// How many bytes arrive before the connection breaks: twice as many as can be in flight.
 const ENOUGH_BYTES: u64 = 16 << 20;
-const OUTAGE: Duration = Duration::from_secs(3);
 
-/// The metrics that the test reads.
 const SENT: &str = "etcd_network_peer_sent_bytes_total";
-const INSTALLED: &str = "balsa_snapshots_installed_total";
+
+/// Logged when a peer has been unreachable for two seconds, and the sender has retried many times.
+const OUTAGE: &str = "peer cannot be reached";
 
 /// Chunks that arrived before the connection broke must not be sent again.
-#[tokio::test(flavor = "multi_thread")]
+///
+/// The relays share the test's only thread, so the transfer cannot finish while the test is stalled.
+#[tokio::test]
 async fn a_snapshot_transfer_continues_after_a_broken_connection() {
-    let mut cluster = Cluster::start(3, &["--snapshot-count", "1000"]).await;
-    let mut network = Network::between(&mut cluster).await;
+    let mut cluster = clusters::unstarted(3, &["--snapshot-count=100"]);
+    let mut network = Network::new(&mut cluster).await;
+    cluster.start_all_stable().await;
     let leader = cluster.wait_leader().await;
-    let [stopped, other] = cluster.others(leader)[..] else {
-        panic!("three nodes have two others")
-    };
+    let stopped = cluster.others(leader)[0];
     cluster.kill_node(stopped);
-    write_large_values(&cluster, leader, VALUES).await;
-    // This is more entries than the log retains, so the stopped node will need a snapshot.
-    let load = Load::start("after", &[cluster.endpoints().swap_remove(other)], 32);
-    load.wait_for_writes(8_000).await;
+
+    let load = Load::start("missed", &cluster.endpoints()[leader..=leader], 4);
+    load.wait_for_writes(100).await;
     let record = load.stop().await;
+    cluster.write_large_values(leader, VALUES).await;
+    cluster.write_past_snapshots(&[leader]).await;
+    let whole = cluster.status(leader).await.expect("get status").db_size.unsigned_abs();
 
     let sent_before = cluster.metric(leader, SENT).await;
     let directory = cluster.directory().join(format!("n{}/member/snapshots", stopped + 1));
+    network.set(leader, stopped, Link { bytes_per_second: Some(16 << 20), ..Link::default() });
     cluster.process(stopped).start().expect("start node");
-    let began = Instant::now();
-    while bytes_in(&directory) < ENOUGH_BYTES {
-        assert!(began.elapsed() < STEP_TIMEOUT, "no snapshot arrived");
-        tokio::task::yield_now().await;
-    }
+    until("a part of the snapshot", async || bytes_in(&directory) >= ENOUGH_BYTES).await;
+
+    let outages = cluster.log(leader).matches(OUTAGE).count();
     network.reject(leader, stopped);
-    let broken = Instant::now();
+    cluster.wait_for_log_lines(leader, &[OUTAGE], outages + 1).await;
     let arrived = bytes_in(&directory);
-    let whole = (VALUES * VALUE_BYTES) as u64;
-    assert!(arrived < whole / 2, "{arrived} bytes of {whole} arrived before the connection broke");
-    while broken.elapsed() < OUTAGE {
-        assert!(bytes_in(&directory) >= ENOUGH_BYTES, "the received chunks were deleted");
-        tokio::task::yield_now().await;
-    }
+    assert!((ENOUGH_BYTES..whole).contains(&arrived), "the node has {arrived} bytes of {whole}");
+
+    network.heal();
     network.accept(stopped).await;
     cluster.ready_node(stopped, STEP_TIMEOUT).await.expect("node catches up");
     cluster.verify(&record).await;
@@ -71,19 +68,6 @@ async fn a_snapshot_transfer_continues_after_a_broken_connection() {
         cluster.metric(stopped, INSTALLED).await >= 1.0,
         "the node caught up without a snapshot"
     );
-}
-
-/// Writes `values` values of 1 MiB to the leader.
-pub async fn write_large_values(cluster: &Cluster, leader: usize, values: usize) {
-    let mut connection = cluster.connection(leader);
-    let mut random = Random::new(1);
-    for number in 0..values {
-        let value: Vec<u8> =
-            (0..VALUE_BYTES / 8).flat_map(|_| random.below(u64::MAX).to_le_bytes()).collect();
-        let key = format!("many/{number:04}").into();
-        let put = PutRequest { key, value: value.into(), ..PutRequest::default() };
-        connection.put(put, CALL_TIMEOUT).await.expect("write to the leader");
-    }
 }
 
 /// The total size of the files in a directory. Files deleted concurrently count as 0.

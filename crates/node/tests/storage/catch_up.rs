@@ -1,88 +1,100 @@
 //! Tests of a member that was stopped until the others had purged their logs, and catches up
 //! while clients write.
 
-use std::time::{Duration, Instant};
+use testkit::process::installations::PausedInstallation;
+use testkit::process::snapshots::INSTALLED;
+use testkit::process::{Link, Load, Network, STEP_TIMEOUT};
+use testkit::wait::until;
 
-use super::broken_streams::write_large_values;
-use super::installations::{INSTALLED, PausedInstallation};
-use testkit::process::{Cluster, Link, Load, Network, STEP_TIMEOUT};
+use crate::clusters;
 
-/// The snapshot interval of all members, in entries.
-const SNAPSHOT_COUNT: &str = "5000";
-
-/// How many writes the stopped member misses: enough for the others to purge their logs.
-const MISSED_WRITES: usize = 10_000;
-
-/// The number of 1 MiB values in the snapshot.
-const VALUES: usize = 32;
-
-/// The bandwidth limit, at which the whole snapshot would take more than two minutes.
+/// The bandwidth limit, at which each MiB of the snapshot takes four seconds.
 const BYTES_PER_SECOND: u64 = 250_000;
 
-/// One phase of catching up. Clients make at least `writes` writes, for at least `time`.
-struct Step {
-    writes: usize,
-    time: Duration,
+const SENT: &str = "etcd_network_peer_sent_bytes_total";
+
+struct Size {
+    /// The snapshot interval of all members, in entries.
+    snapshot_count: usize,
+    /// The number of additional 1 MiB values in the snapshot.
+    values: usize,
+    clients: usize,
+    writes_during_transfer: usize,
+    writes_during_installation: usize,
 }
 
-/// Clients write more than 100,000 entries meanwhile. The member must still need only one
-/// snapshot.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_catches_up_however_long_its_snapshot_takes() {
-    let transfer = Step { writes: 10_000, time: Duration::ZERO };
-    let installation = Step { writes: 100_000, time: Duration::ZERO };
-    catch_up(transfer, installation).await;
+    catch_up(Size {
+        snapshot_count: 200,
+        values: 4,
+        clients: 4,
+        writes_during_transfer: 200,
+        writes_during_installation: 200,
+    })
+    .await;
 }
 
-/// The same with 350,000 writes, which take over a minute at 5,000 writes per second. The test
-/// prints the rate.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes 3 minutes; run by `make test-long`"]
-async fn a_member_catches_up_under_five_thousand_writes_a_second() {
-    let transfer = Step { writes: 50_000, time: Duration::from_secs(10) };
-    let installation = Step { writes: 300_000, time: Duration::from_secs(60) };
-    catch_up(transfer, installation).await;
+async fn a_member_catches_up_after_350_000_writes_during_its_snapshot() {
+    catch_up(Size {
+        snapshot_count: 5_000,
+        values: 32,
+        clients: 64,
+        writes_during_transfer: 50_000,
+        writes_during_installation: 300_000,
+    })
+    .await;
 }
 
-async fn catch_up(transfer: Step, installation: Step) {
-    let mut cluster = Cluster::start(3, &["--snapshot-count", SNAPSHOT_COUNT]).await;
-    let network = Network::between(&mut cluster).await;
+/// During the transfer, and again during the installation, the others write so much that they would
+/// normally purge the entries after the snapshot. The member must still need only one snapshot.
+async fn catch_up(size: Size) {
+    let snapshot_count = format!("--snapshot-count={}", size.snapshot_count);
+    let mut cluster = clusters::unstarted(3, &[&snapshot_count]);
+    let network = Network::new(&mut cluster).await;
+    cluster.start_all_stable().await;
     let leader = cluster.wait_leader().await;
-    let stopped = cluster.others(leader)[0];
+    let [stopped, other] = cluster.others(leader)[..] else { panic!("there are three nodes") };
     cluster.kill_node(stopped);
-    write_large_values(&cluster, leader, VALUES).await;
-    let others = cluster.others(stopped);
-    let endpoints: Vec<String> =
-        others.iter().map(|node| cluster.endpoints().swap_remove(*node)).collect();
+    cluster.write_large_values(leader, size.values).await;
+    cluster.write_past_snapshots(&[leader]).await;
 
-    let load = Load::start("missed", &endpoints, 64);
-    load.wait_for_writes(MISSED_WRITES).await;
-    for other in others {
-        let slow = Link { bytes_per_second: Some(BYTES_PER_SECOND), ..Link::default() };
-        network.set(other, stopped, slow);
-    }
+    let slow = Link { bytes_per_second: Some(BYTES_PER_SECOND), ..Link::default() };
+    network.set(leader, stopped, slow);
     let pause = PausedInstallation::of(&mut cluster, stopped);
+    let one_chunk_later = cluster.metric(leader, SENT).await + f64::from(1 << 20);
     cluster.process(stopped).start().expect("start node");
-    write_during("transfer", &load, &transfer).await;
+    until("the transfer", async || cluster.metric(leader, SENT).await > one_chunk_later).await;
+
+    let endpoints = [leader, other].map(|node| cluster.endpoints().swap_remove(node));
+    let load = Load::start_with_timeout("beside", &endpoints, size.clients, STEP_TIMEOUT).paced();
+    write(&load, size.writes_during_transfer).await;
+    cluster.write_past_snapshots(&[leader]).await;
     network.heal();
+
     pause.wait_until_begun(&mut cluster).await;
-    write_during("installation", &load, &installation).await;
+    write(&load, size.writes_during_installation).await;
+    cluster.write_past_snapshots(&[leader]).await;
     pause.release();
 
     // A node is ready once it serves a linearizable read, which means that it has caught up.
-    cluster.ready_node(stopped, STEP_TIMEOUT).await.expect("node catches up under load");
+    let ready = tokio::select! {
+        ready = cluster.ready_node(stopped, STEP_TIMEOUT) => ready,
+        () = write(&load, usize::MAX) => unreachable!("the clients write forever"),
+    };
+    ready.expect("node catches up under load");
     assert_eq!(load.failed(), 0, "writes failed while the node caught up");
     assert_eq!(cluster.metric(stopped, INSTALLED).await, 1.0, "number of installed snapshots");
     let record = load.stop().await;
     cluster.verify(&record).await;
 }
 
-async fn write_during(what: &str, load: &Load, step: &Step) {
-    let (began, before) = (Instant::now(), load.acknowledged());
-    while load.acknowledged() < before + step.writes || began.elapsed() < step.time {
-        load.wait_for_more_writes(1_000).await;
+/// Waits in small steps, so that the timeout of a step does not demand a rate.
+async fn write(load: &Load, writes: usize) {
+    let before = load.acknowledged();
+    while load.acknowledged() - before < writes {
+        load.wait_for_more_writes(200).await;
     }
-    let (took, written) = (began.elapsed(), load.acknowledged() - before);
-    let rate = written as f64 / took.as_secs_f64();
-    println!("{written} writes in {took:?} of the {what}, {rate:.0} a second");
 }

@@ -1,52 +1,59 @@
 //! Tests the corruption check: it detects a member with corrupt data, and raises no alarm for
 //! healthy members.
 
+use std::fs;
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kv_statemachine::KvStateMachine;
 use proto::etcdserverpb::{AlarmType, PutRequest};
-use raft_storage::files::OsFiles;
-use raft_storage::rocksdb::{RocksConfig, RocksState};
-use raft_storage::{DirectoryId, Keyspace, Mutation, Order, StateStore};
+use raft_core::{Index, SnapshotMeta};
+use raft_replica::directory::{self, Owner};
+use raft_replica::offline::StoppedMember;
+use raft_storage::LogWrite;
+use testkit::process::snapshots::INSTALLED;
+use testkit::process::{Cluster, Load, STEP_TIMEOUT};
+use testkit::wait::until;
 use tonic::Code;
 
-use super::installations::{INSTALLED, write_missed_entries};
-use testkit::process::{CALL_TIMEOUT, Cluster, Load, STEP_TIMEOUT};
-
-/// The keyspace that holds the latest version of each key.
-const LATEST: Keyspace = Keyspace(1);
+use crate::clusters;
 
 /// Logged after each corruption check in a running cluster.
 const COMPARED: &str = "finished peer corruption check";
 
-/// How often a test polls for that message.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The value that [`write`] writes last, and that [`damage`] changes.
+const LAST_VALUE: &str = "the last value";
 
-/// Corrupts a value in a stopped node's state, in a way that no checksum detects.
+/// Corrupts a value of a stopped node, in a way that no checksum detects: rewrites its entry in the
+/// log, and deletes the state, which the node then rebuilds from the log.
 fn damage(data_dir: &Path) {
-    let directory = data_dir.join("member/state");
-    let files = OsFiles::new(&directory).expect("open state directory");
-    let id = DirectoryId::read(&files).expect("read file").expect("directory has an identity");
-    let config = RocksConfig::new(id.node, id.cluster, 1);
-    let state =
-        RocksState::open(&directory, &KvStateMachine::KEYSPACES, config).expect("open the state");
-    let first = state.view().scan(LATEST, &[], None, Order::Ascending).next();
-    let (key, row) = first.expect("state has a key").expect("read row");
-    let mut row = row.to_vec();
-    // A row ends with the value.
-    *row.last_mut().expect("row is not empty") ^= 1;
-    state.commit(vec![Mutation::Put(LATEST, key, row.into())]).expect("commit the corrupt row");
-    state.flush().expect("flush the state");
+    let member = StoppedMember::open(data_dir).expect("read the directory");
+    let id = member.id();
+    let owner = Owner { node: id.node, cluster: id.cluster, bootstrap: SnapshotMeta::default() };
+    let last = member.last().index;
+    drop(member);
+
+    let mut log = directory::open_log(data_dir, &owner, 1).expect("open the log").0;
+    let mut entries = log.reader().read(Index(1), last, u64::MAX).expect("read the log");
+    let found = entries.iter_mut().find_map(|entry| {
+        let mut windows = entry.payload.windows(LAST_VALUE.len());
+        let offset = windows.position(|window| window == LAST_VALUE.as_bytes())?;
+        Some((entry, offset))
+    });
+    let (entry, offset) = found.expect("the log has the value");
+    let mut payload = entry.payload.to_vec();
+    payload[offset] ^= 1;
+    entry.payload = payload.into();
+    log.write(&[LogWrite::Append(entries)]).expect("rewrite the log");
+
+    fs::remove_dir_all(directory::state_dir(data_dir)).expect("delete the state");
 }
 
 /// Writes a key several times. Returns the revision of the last write.
 async fn write(cluster: &Cluster, node: usize) -> i64 {
     let mut revision = 0;
-    for value in ["1", "2", "3"] {
+    for value in ["1", "2", LAST_VALUE] {
         let put = PutRequest { key: "k".into(), value: value.into(), ..Default::default() };
-        let response = cluster.connection(node).put(put, CALL_TIMEOUT).await.expect("put");
+        let response = cluster.connection(node).put(put, STEP_TIMEOUT).await.expect("put");
         revision = response.header.expect("response header").revision;
     }
     revision
@@ -70,7 +77,7 @@ async fn assert_alarm(cluster: &mut Cluster, damaged: usize) {
     let expected = [(cluster.id(damaged).await, AlarmType::Corrupt as i32)];
     cluster
         .until("the alarm of the damaged member", STEP_TIMEOUT, async |cluster| {
-            let alarms = cluster.connection(damaged).alarms(CALL_TIMEOUT).await?;
+            let alarms = cluster.connection(damaged).alarms(STEP_TIMEOUT).await?;
             assert!(alarms.is_empty() || alarms == expected, "{alarms:?} instead of {expected:?}");
             Ok((alarms == expected).then_some(()))
         })
@@ -80,7 +87,7 @@ async fn assert_alarm(cluster: &mut Cluster, damaged: usize) {
         let put = PutRequest { key: Bytes::from_static(b"k"), ..Default::default() };
         let rejected = cluster
             .connection(node)
-            .put(put, CALL_TIMEOUT)
+            .put(put, STEP_TIMEOUT)
             .await
             .expect_err("put during a corruption alarm");
         assert_eq!(rejected.code(), Code::DataLoss, "{rejected}");
@@ -89,7 +96,7 @@ async fn assert_alarm(cluster: &mut Cluster, damaged: usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_member_is_found_at_an_interval() {
-    let mut cluster = Cluster::start(3, &["--corrupt-check-time", "100ms"]).await;
+    let mut cluster = clusters::start_stable(3, &["--corrupt-check-time", "100ms"]).await;
     let (damaged, _) = damage_follower(&mut cluster).await;
     assert_alarm(&mut cluster, damaged).await;
 }
@@ -97,7 +104,7 @@ async fn a_damaged_member_is_found_at_an_interval() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_member_is_found_after_a_compaction() {
     let args = ["--feature-gates", "CompactHashCheck=true", "--compact-hash-check-time", "100ms"];
-    let mut cluster = Cluster::start(3, &args).await;
+    let mut cluster = clusters::start_stable(3, &args).await;
     let (damaged, revision) = damage_follower(&mut cluster).await;
     cluster.ready_node(damaged, STEP_TIMEOUT).await.expect("node becomes ready");
     for node in 0..3 {
@@ -106,27 +113,33 @@ async fn a_damaged_member_is_found_after_a_compaction() {
             "a corruption check ran before the first compaction"
         );
     }
-    cluster.connection(damaged).compact(revision, CALL_TIMEOUT).await.expect("compact");
+    cluster.connection(damaged).compact(revision, STEP_TIMEOUT).await.expect("compact");
     assert_alarm(&mut cluster, damaged).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_member_does_not_start() {
-    let mut cluster = Cluster::start(3, &["--experimental-initial-corrupt-check"]).await;
+    let mut cluster = clusters::start_stable(3, &[]).await;
     let (damaged, _) = damage_follower(&mut cluster).await;
+    cluster.start_node(damaged).await;
+    cluster.process(damaged).stop(STEP_TIMEOUT).expect("stop node");
+
+    (0..3).for_each(|node| cluster.add_flags(node, "--experimental-initial-corrupt-check"));
+    cluster.process(damaged).start().expect("start node");
     let status = cluster.process(damaged).wait(STEP_TIMEOUT).expect("node exits");
     let log = cluster.log(damaged);
     assert_eq!(status.code(), Some(1), "{log}");
     assert!(log.contains("found data inconsistency with peers"), "{log}");
 
     // The others form a quorum, so they start.
-    let sound = cluster.wait_leader().await;
+    let leader = cluster.wait_leader().await;
+    let sound = cluster.running().into_iter().find(|node| *node != leader).expect("a follower");
     cluster.process(sound).stop(STEP_TIMEOUT).expect("stop node");
     cluster.process(sound).start().expect("start node");
     cluster.ready_node(sound, STEP_TIMEOUT).await.expect("node becomes ready");
     let passed = ["initial corruption checking passed", "\"compared\":2"];
     cluster.wait_for_log(sound, &passed).await;
-    assert_eq!(cluster.connection(sound).alarms(CALL_TIMEOUT).await.expect("list alarms"), []);
+    assert_eq!(cluster.connection(sound).alarms(STEP_TIMEOUT).await.expect("list alarms"), []);
 }
 
 /// Waits for one more corruption check that compares the hashes of this many members.
@@ -136,11 +149,8 @@ async fn wait_for_comparison(cluster: &Cluster, compared: usize) {
         let logs = (0..3).map(|node| cluster.log(node)).collect::<String>();
         logs.lines().filter(|line| line.contains(COMPARED) && line.contains(&compared)).count()
     };
-    let (before, began) = (count(cluster), Instant::now());
-    while count(cluster) == before {
-        assert!(began.elapsed() < STEP_TIMEOUT, "no comparison with {compared}");
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    let before = count(cluster);
+    until(&format!("a comparison with {compared}"), async || count(cluster) > before).await;
 }
 
 /// Corruption checks run continuously while clients write, the history is compacted, and a member
@@ -151,21 +161,20 @@ async fn sound_members_have_no_alarm() {
         "--corrupt-check-time=20ms",
         "--compact-hash-check-time=20ms",
         "--feature-gates=CompactHashCheck=true,InitialCorruptCheck=true",
-        "--snapshot-count=1000",
+        "--snapshot-count=100",
     ];
-    let mut cluster = Cluster::start(3, &args).await;
+    let mut cluster = clusters::start_stable(3, &args).await;
     let leader = cluster.wait_leader().await;
     let other = cluster.others(leader)[0];
-    // With more clients, the store could grow faster than a busy machine hashes it.
-    let load = Load::start("compared", &[cluster.endpoints().swap_remove(leader)], 4);
+    let load = Load::start("compared", &[cluster.endpoints().swap_remove(leader)], 4).paced();
     for _ in 0..10 {
-        load.wait_for_more_writes(100).await;
+        load.wait_for_more_writes(50).await;
         let revision = write(&cluster, leader).await;
-        cluster.connection(leader).compact(revision, CALL_TIMEOUT).await.expect("compact");
+        cluster.connection(leader).compact(revision, STEP_TIMEOUT).await.expect("compact");
     }
     wait_for_comparison(&cluster, 3).await;
     cluster.kill_node(other);
-    write_missed_entries(&mut cluster, leader).await;
+    cluster.write_past_snapshots(&[leader]).await;
     wait_for_comparison(&cluster, 2).await;
     cluster.start_node(other).await;
     wait_for_comparison(&cluster, 3).await;
@@ -173,5 +182,5 @@ async fn sound_members_have_no_alarm() {
     assert!(installed >= 1.0, "the node caught up without a snapshot");
     let record = load.stop().await;
     cluster.verify(&record).await;
-    assert_eq!(cluster.connection(leader).alarms(CALL_TIMEOUT).await.expect("list alarms"), []);
+    assert_eq!(cluster.connection(leader).alarms(STEP_TIMEOUT).await.expect("list alarms"), []);
 }

@@ -1,9 +1,18 @@
 //! Process tests that need the state on RocksDB: snapshots, corruption, full disks and upgrades.
-//! `make test-full` runs them.
+//! `make test-full` runs them, with `PROCESS_TESTS_ON` set to a full build.
 
 mod broken_streams;
-mod catch_up;
+mod builds;
+mod clusters;
 mod corruption;
-mod disks;
-mod installations;
 mod upgrades;
+
+// These need `LD_PRELOAD`, mount namespaces or `/proc`.
+#[cfg(target_os = "linux")]
+mod catch_up;
+#[cfg(target_os = "linux")]
+mod disks;
+#[cfg(target_os = "linux")]
+mod installations;
+#[cfg(target_os = "linux")]
+mod watches;

@@ -136,7 +136,7 @@ impl Cluster {
 
     /// Issues the certificate of a node: `node0`, `node1` and so on.
     pub fn issue_for(&self, ca: &Ca, node: usize) {
-        ca.issue(&format!("node{node}"), &[&self.ip(), SOURCE]);
+        ca.issue(&format!("node{node}"), &[&self.ip()]);
     }
 
     /// Gives a node a certificate for both ports, and makes it trust the CAs in `ca.pem`.

@@ -1,23 +1,23 @@
 //! Tests that `etcdctl` prints the same output with Balsa as with etcd.
 //!
-//! The invocations in [`SHARED_SCRIPT`] run in order against a fresh etcd node, and then against a
-//! fresh Balsa node with the same address and flags, so ids, revisions and counts must match too.
+//! The invocations in [`SHARED_SCRIPT`] run in order against a fresh etcd node, and against a fresh
+//! Balsa node with the same flags, so ids, revisions and counts must match too.
 //! Stdout, stderr and the exit code are compared byte for byte, except for the parts in [`masks`].
 
 mod masks;
 pub mod wire;
 
 use std::io::Write;
-use std::path::Path;
-use std::process::{Command, Output, Stdio};
-
-use testkit::etcd::SHARED_SCRIPT;
-use testkit::etcd::script::{self, Invocation};
-use testkit::process::loopback;
+use std::process::{Child, Command, Output, Stdio};
+use std::thread;
 
 use testkit::binaries::balsa;
-use testkit::etcd::tools as etcd_tools;
-use testkit::process::SingleNode;
+use testkit::etcd::script::{self, Invocation};
+use testkit::etcd::{SHARED_SCRIPT, tools as etcd_tools};
+use testkit::ports;
+use testkit::process::Cluster;
+
+use crate::programs::{LONG_TIMEOUTS, default_member, etcd};
 
 /// How many differences a failed test prints.
 const MAX_SHOWN: usize = 30;
@@ -33,14 +33,16 @@ struct Outcome {
 #[tokio::test]
 async fn etcdctl_prints_the_same_with_balsa_as_with_etcd() {
     let invocations = script::read(SHARED_SCRIPT);
-    let tools = etcd_tools();
-    let endpoint = format!("{}:2379", loopback());
-    let etcd_outputs = run_all(&tools.join("etcd"), &endpoint, &invocations).await;
-    let balsa_outputs = run_all(&balsa(), &endpoint, &invocations).await;
+    let mut nodes = [default_member(&etcd()).await, default_member(&balsa()).await];
+    let nowhere = ports::address().to_string();
+    let [etcd_outcomes, balsa_outcomes] = thread::scope(|scope| {
+        let runs =
+            nodes.each_mut().map(|node| scope.spawn(|| run_all(node, &nowhere, &invocations)));
+        runs.map(|run| run.join().expect("run the script"))
+    });
 
     let mut differences = Vec::new();
-    for ((invocation, etcd), balsa) in invocations.iter().zip(etcd_outputs).zip(balsa_outputs) {
-        let [etcd, balsa] = [etcd, balsa].map(|output| outcome(invocation, &output));
+    for ((invocation, etcd), balsa) in invocations.iter().zip(etcd_outcomes).zip(balsa_outcomes) {
         if etcd != balsa {
             let place = format!("table.txt:{} etcdctl {}", invocation.line, invocation.text);
             differences.push(format!("{place}\n   etcd: {etcd:?}\n  balsa: {balsa:?}"));
@@ -55,39 +57,56 @@ async fn etcdctl_prints_the_same_with_balsa_as_with_etcd() {
     );
 }
 
-/// Runs all invocations against a fresh node of the given binary.
-async fn run_all(program: &Path, endpoint: &str, invocations: &[Invocation]) -> Vec<Output> {
-    let mut node = SingleNode::start(program, endpoint).await;
-    let outputs = invocations.iter().map(|invocation| etcdctl(endpoint, invocation)).collect();
-    node.check().expect("node is still running");
-    outputs
+/// Runs all invocations against a node. Nothing listens at `nowhere`.
+fn run_all(node: &mut Cluster, nowhere: &str, invocations: &[Invocation]) -> Vec<Outcome> {
+    let endpoint = node.endpoints().swap_remove(0);
+    let mut outcomes = Vec::new();
+
+    // Invocations that wait for a timeout change nothing, so adjacent ones run together.
+    let waits = |invocation: &Invocation| invocation.text.contains("NOWHERE");
+    for group in invocations.chunk_by(|one, next| waits(one) && waits(next)) {
+        let children: Vec<_> =
+            group.iter().map(|invocation| start_etcdctl(&endpoint, nowhere, invocation)).collect();
+        for (invocation, child) in group.iter().zip(children) {
+            let output = child.wait_with_output().expect("wait for etcdctl");
+            outcomes.push(outcome(&endpoint, invocation, &output));
+        }
+    }
+
+    node.process(0).check().expect("node is still running");
+    outcomes
 }
 
-fn etcdctl(endpoint: &str, invocation: &Invocation) -> Output {
-    let (host, _) = endpoint.split_once(':').expect("endpoint is host:port");
-    // Nothing listens on this address.
-    let nowhere = format!("{host}:2399");
+fn start_etcdctl(endpoint: &str, nowhere: &str, invocation: &Invocation) -> Child {
     let mut command = Command::new(etcd_tools().join("etcdctl"));
     command.env_clear();
+    if !invocation.text.to_lowercase().contains("timeout") {
+        command.envs(LONG_TIMEOUTS);
+    }
     for (name, value) in &invocation.env {
         command.env(name, value.replace("$ENDPOINT", endpoint));
     }
     if !invocation.text.contains("ENDPOINT") && !invocation.text.contains("NOWHERE") {
         command.args(["--endpoints", endpoint]);
     }
-    let fill = |word: &String| word.replace("$ENDPOINT", endpoint).replace("$NOWHERE", &nowhere);
+    let fill = |word: &String| word.replace("$ENDPOINT", endpoint).replace("$NOWHERE", nowhere);
     command.args(invocation.words.iter().map(fill));
+    if invocation.text.contains("$ENDPOINT,$NOWHERE") {
+        // One timeout must expire for the second endpoint, but not for the first.
+        command.args(["--command-timeout=5s", "--dial-timeout=5s"]);
+    }
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("start etcdctl");
     let mut stdin = child.stdin.take().expect("stdin is piped");
     // This fails, harmlessly, if `etcdctl` exits without reading its input.
     let _ = stdin.write_all(invocation.stdin.as_bytes());
     drop(stdin);
-    child.wait_with_output().expect("wait for etcdctl")
+    child
 }
 
-fn outcome(invocation: &Invocation, output: &Output) -> Outcome {
-    let masked = |bytes: &[u8]| masks::apply(&invocation.words, bytes);
+fn outcome(endpoint: &str, invocation: &Invocation, output: &Output) -> Outcome {
+    let masked =
+        |bytes: &[u8]| masks::apply(&invocation.words, bytes).replace(endpoint, "ENDPOINT");
     Outcome {
         stdout: masked(&output.stdout),
         stderr: masked(&output.stderr),

@@ -11,6 +11,7 @@ use flate2::bufread::GzDecoder;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request};
 use http_body::Body as _;
 use prost::Message;
+use testkit::process::methods::framed;
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::body::Body;
@@ -18,10 +19,6 @@ use tonic::transport::Channel;
 use tower_service::Service;
 
 use crate::etcdctl::wire;
-use testkit::process::methods::framed;
-
-/// How long to wait for a response. Some requests get none.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A test case: one request, which may be invalid.
 #[derive(Clone, Debug)]
@@ -84,7 +81,7 @@ impl Row {
 
     /// Sends the request to a node. The outcome records a connection that closes without a
     /// response.
-    pub async fn send(&self, channel: &mut Channel) -> Outcome {
+    pub async fn send(&self, channel: &mut Channel, limit: Duration) -> Outcome {
         let mut request = Request::new(Body::new(axum::body::Body::from(self.body.clone())));
         *request.method_mut() = self.method.clone();
         *request.uri_mut() = self.path.parse().expect("parse path");
@@ -93,7 +90,7 @@ impl Row {
             request.headers_mut().insert(HeaderName::from_static(name), value);
         }
         let is_range_stream = self.path.ends_with("/RangeStream");
-        let outcome = timeout(RESPONSE_TIMEOUT, exchange(channel, request, is_range_stream)).await;
+        let outcome = timeout(limit, exchange(channel, request, is_range_stream)).await;
         let outcome = outcome.unwrap_or_else(|_| Err("no response".to_owned()));
         outcome.unwrap_or_else(|error| Outcome { http: 0, status: None, content: error })
     }

@@ -1,7 +1,7 @@
 //! Tests that Balsa responds to invalid and unusual requests as etcd does.
 //!
 //! All test cases (`rows`) are sent in order to a fresh etcd node, and then to a fresh Balsa node
-//! with the same address and flags. HTTP status, gRPC code, message and content must be equal,
+//! with the same ids and flags. HTTP status, gRPC code, message and content must be equal,
 //! except for the [`differences`].
 
 mod call;
@@ -9,21 +9,23 @@ mod differences;
 mod rows;
 
 use std::path::Path;
+use std::time::Duration;
 
-use testkit::process::loopback;
+use testkit::binaries::balsa;
+use testkit::process::STEP_TIMEOUT;
 use tonic::transport::Endpoint;
 
+use crate::programs::{default_member, etcd};
 use call::{Outcome, Row};
-use testkit::binaries::balsa;
-use testkit::etcd::tools as etcd_tools;
-use testkit::process::SingleNode;
+
+/// The request to which etcd never responds.
+const IGNORED_BY_ETCD: &str = "message: none";
 
 #[tokio::test]
 async fn responses_to_invalid_requests_match_etcd() {
     let rows = rows::all();
-    let endpoint = format!("{}:2379", loopback());
-    let etcd_responses = send_all(&etcd_tools().join("etcd"), &endpoint, &rows).await;
-    let balsa_responses = send_all(&balsa(), &endpoint, &rows).await;
+    let etcd_responses = send_all(&etcd(), &rows).await;
+    let balsa_responses = send_all(&balsa(), &rows).await;
 
     let mut wrong = Vec::new();
     for ((row, etcd), balsa) in rows.iter().zip(etcd_responses).zip(balsa_responses) {
@@ -37,14 +39,19 @@ async fn responses_to_invalid_requests_match_etcd() {
 
 /// Sends all requests to a fresh node of the given binary, each on a new connection, because some
 /// close it.
-async fn send_all(program: &Path, endpoint: &str, rows: &[Row]) -> Vec<Outcome> {
-    let mut node = SingleNode::start(program, endpoint).await;
+async fn send_all(program: &Path, rows: &[Row]) -> Vec<Outcome> {
+    let mut node = default_member(program).await;
+    let endpoint = node.endpoints().swap_remove(0);
     let url = Endpoint::from_shared(format!("http://{endpoint}")).expect("valid URL");
     let mut outcomes = Vec::new();
     for row in rows {
         let mut channel = url.connect().await.expect("connect to node");
-        outcomes.push(row.send(&mut channel).await);
-        node.check().unwrap_or_else(|error| panic!("{} crashed the node: {error}", row.name));
+        let is_ignored = program == etcd() && row.name == IGNORED_BY_ETCD;
+        let limit = if is_ignored { Duration::from_secs(1) } else { STEP_TIMEOUT };
+        outcomes.push(row.send(&mut channel, limit).await);
+        node.process(0)
+            .check()
+            .unwrap_or_else(|error| panic!("{} crashed the node: {error}", row.name));
     }
     outcomes
 }

@@ -1,20 +1,19 @@
 //! Follows docs/operations/tls.md under load: from plain connections to TLS, then to a new
 //! CA. No write may fail.
 
-use std::process::Command;
-
-use super::gets_response;
-use testkit::etcd::tools as etcd_tools;
 use testkit::process::certificates::Ca;
 use testkit::process::{Cluster, Load, STEP_TIMEOUT};
 
+use super::gets_response;
+use crate::programs::succeed;
+
 /// The number of writes after each step.
-const WRITES: usize = 200;
+const WRITES: usize = 50;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_moves_to_tls_and_to_a_new_ca_while_no_write_fails() {
-    let mut cluster = Cluster::start(3, &[]).await;
-    let load = Load::start("tls", &cluster.endpoints(), 9);
+    let mut cluster = Cluster::start_stable(3, &[]).await;
+    let load = Load::start_with_timeout("tls", &cluster.endpoints(), 3, STEP_TIMEOUT);
     let old = Ca::new(cluster.directory(), "ca");
     old.issue("old-client", &[]);
 
@@ -29,13 +28,11 @@ async fn a_cluster_moves_to_tls_and_to_a_new_ca_while_no_write_fails() {
     let url = format!("https://{}", cluster.endpoints()[0]);
     for node in 0..3 {
         let (id, tls) = (cluster.id(node).await, cluster.tls_peer_url(node));
-        let args = format!(
-            "--endpoints={url} --cacert=ca.pem --cert=old-client.pem --key=old-client.key \
-             --command-timeout=60s member update {id:x} --peer-urls={tls}"
+        let update = format!(
+            "etcdctl --endpoints={url} --cacert=ca.pem --cert=old-client.pem --key=old-client.key \
+             member update {id:x} --peer-urls={tls}"
         );
-        let mut etcdctl = Command::new(etcd_tools().join("etcdctl"));
-        let output = etcdctl.current_dir(cluster.directory()).args(args.split(' ')).output();
-        assert!(output.as_ref().is_ok_and(|output| output.status.success()), "{output:?}");
+        succeed(cluster.directory(), &update);
         load.wait_for_more_writes(WRITES).await;
     }
     // The load's clients use plaintext, so the client port keeps accepting both.

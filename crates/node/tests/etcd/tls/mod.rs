@@ -2,25 +2,26 @@
 //!
 //! Most connections are made by `curl`, which uses a different TLS implementation.
 
-mod cost;
 mod migration;
 
 use std::path::Path;
 use std::process::Command;
+use std::time::Instant;
 
 use balsa::config::{Tls, TlsConfig};
 use raft_net::socket::Socket;
 use raft_net::tls::ClientStream;
 use rcgen::{IsCa, date_time_ymd};
+use testkit::binaries::balsa;
+use testkit::ports;
+use testkit::process::certificates::{Ca, SOURCE, expire, for_servers};
+use testkit::process::{Cluster, Load, STEP_TIMEOUT};
+use testkit::wait::until;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::backups::succeed;
-use testkit::binaries::balsa;
-use testkit::etcd::tools as etcd_tools;
-use testkit::process::certificates::{Ca, SOURCE, expire, for_servers};
-use testkit::process::{Cluster, Load, STEP_TIMEOUT};
+use crate::programs::{QUICK, etcd, servers, succeed};
 
 /// Whether `curl` gets a response. `cert` names its client certificate, or is empty.
 pub fn gets_response(cluster: &Cluster, url: &str, cert: &str, options: &str) -> bool {
@@ -64,8 +65,8 @@ async fn request_version(stream: &mut ClientStream) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_same_certificates_are_accepted_as_by_etcd() {
-    for program in [balsa(), etcd_tools().join("etcd")] {
-        let mut cluster = Cluster::unstarted_on(&program, 1, &[], &[]);
+    for program in servers() {
+        let mut cluster = Cluster::unstarted_on(&program, 1, &QUICK, &[]);
         let ca = cluster.use_mutual_tls();
         ca.issue_with("expired", &[], expire);
         ca.issue_with("future", &[], |params| params.not_before = date_time_ymd(2999, 1, 1));
@@ -178,8 +179,8 @@ async fn certificates_that_browsers_reject_are_judged_as_by_etcd() {
         ("v3 server-only ca $CA extendedKeyUsage=serverAuth", false),
         ("v3 unknown-extension ca $CA 1.2.3.4=critical,ASN1:NULL", false),
     ];
-    for program in [etcd_tools().join("etcd"), balsa()] {
-        let mut cluster = Cluster::unstarted_on(&program, 1, &[], &[]);
+    for program in [etcd(), balsa()] {
+        let mut cluster = Cluster::unstarted_on(&program, 1, &QUICK, &[]);
         let ca = cluster.use_mutual_tls();
         // Its serial number is 0x78.
         ca.revoke(&["x"]);
@@ -207,10 +208,10 @@ async fn certificates_that_browsers_reject_are_judged_as_by_etcd() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_can_use_the_certificates_that_openssl_makes_by_default() {
-    for program in [etcd_tools().join("etcd"), balsa()] {
+    for program in [etcd(), balsa()] {
         let mut cluster = Cluster::unstarted_on(&program, 2, &[], &[]);
         let ca = cluster.use_mutual_tls();
-        let hosts = format!("subjectAltName=IP:{},IP:{SOURCE}", cluster.ip());
+        let hosts = format!("subjectAltName=IP:{SOURCE}");
         succeed(cluster.directory(), &format!("{OPENSSL}v3 node0 ca $CA {hosts}; v1 old ca"));
         cluster.add_flags(1, "--peer-client-cert-file=@/old.pem --peer-client-key-file=@/old.key");
         cluster.add_flags(0, "--client-cert-allowed-hostname=a.etcd,a.b.other");
@@ -256,15 +257,17 @@ async fn flags_limit_names_versions_and_cipher_suites() {
 async fn a_member_gets_no_data_until_its_certificate_is_right() {
     for why in ["unknown authority", "not valid for name", "expired", "revoked"] {
         let mut cluster = Cluster::unstarted(3, &[], &[]);
-        let (ca, ip) = (cluster.use_mutual_tls(), cluster.ip());
+        let ca = cluster.use_mutual_tls();
         ca.revoke(&[]);
         match why {
             "unknown authority" => cluster.issue_for(&Ca::new(cluster.directory(), "other-ca"), 2),
-            "not valid for name" => ca.issue("node2", &[SOURCE]),
-            "expired" => ca.issue_with("node2", &[&ip, SOURCE], expire),
+            "not valid for name" => ca.issue("node2", &["localhost"]),
+            "expired" => ca.issue_with("node2", &[SOURCE], expire),
             _ => ca.revoke(&["node2"]),
         }
         (0..3).for_each(|node| cluster.add_flags(node, "--peer-crl-file=@/crl.pem"));
+        // Node 0 logs one reason per minute, which must not be that nothing listens yet.
+        cluster.start_until_live(2).await;
         cluster.spawn().expect("start nodes");
         let load = Load::start("tls", &cluster.endpoints()[..2], 1);
         load.wait_for_writes(10).await;
@@ -301,7 +304,8 @@ async fn changed_files_close_only_the_connections_that_they_forbid() {
             _ => ca.write("node0.pem", "broken"),
         }
         cluster.wait_for_log(0, &["the previous ones stay in use", why]).await;
-        assert!(cluster.metric(0, "balsa_tls_files_invalid").await > 0.0);
+        until("the metric", async || cluster.metric(0, "balsa_tls_files_invalid").await > 0.0)
+            .await;
         assert_eq!(server_cert(&connect(&cluster, &tls).await), server_cert(&kept));
     }
 
@@ -329,6 +333,7 @@ async fn abandoned_and_oversized_handshakes_are_closed() {
     // Nothing; half a record; a record that is too long; a message of 16 MB.
     let beginnings: [&[u8]; 4] =
         [&[], &[22, 3, 1, 1, 0, 1], &[22, 3, 1, 255, 255], &[22, 3, 1, 0, 4, 1, 255, 255, 255]];
+    let began = Instant::now();
     let mut sockets = Vec::new();
     for address in [cluster.tls_endpoint(0), cluster.peer_url(0).replace("http://", "")] {
         for bytes in beginnings.repeat(25) {
@@ -343,9 +348,14 @@ async fn abandoned_and_oversized_handshakes_are_closed() {
     }
     cluster.wait_for_log(0, &["rejected connection on peer endpoint"]).await;
     assert!(cluster.metric(0, "balsa_tls_handshakes_failed_total").await > 100.0);
-    assert!(cluster.log(0).matches("rejected connection").count() < 50, "the log was flooded");
+
+    // Each port logs one rejection per second.
+    let lines = cluster.log(0).matches("rejected connection").count() as u64;
+    assert!(lines <= 2 * (began.elapsed().as_secs() + 1), "the log was flooded");
 }
 
+// The metric comes from `/proc`.
+#[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flood_of_the_peer_port_takes_few_descriptors_and_keeps_no_member_out() {
     let mut cluster = Cluster::unstarted(1, &[], &[]);
@@ -383,8 +393,7 @@ async fn intermediate_cas_work_over_ipv6_and_unix_sockets() {
         let own = std::fs::read_to_string(cluster.directory().join(file)).expect("read file");
         intermediate.write(file, own + &intermediate.pem());
     }
-    let free = std::net::TcpListener::bind("[::1]:0").and_then(|socket| socket.local_addr());
-    let url = format!("https://{}", free.expect("bind an IPv6 port"));
+    let url = format!("https://[::1]:{}", ports::address().port());
     let urls = format!("http://{},{url},unixs://@/socket", cluster.endpoints()[0]);
     cluster.add_flags(
         0,

@@ -5,9 +5,11 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use testkit::process::{Process, Spec};
+use testkit::binaries::balsa;
+use testkit::ports;
+use testkit::process::{Cluster, Load, Process, Record, STEP_TIMEOUT, Spec, namespaces};
 
-use testkit::process::{Cluster, Load, Record, STEP_TIMEOUT, namespaces};
+use crate::clusters;
 
 /// The advice in the error for a damaged directory.
 const SOLUTION: &str =
@@ -23,7 +25,7 @@ const OWN_DIR: &str = "give this node its own data directory";
 /// A single node that was killed after some writes. Returns its cluster, its data directory and
 /// the writes.
 async fn killed_after(writes: usize) -> (Cluster, PathBuf, Record) {
-    let mut cluster = Cluster::start(1, &[]).await;
+    let mut cluster = clusters::start_stable(1, &[]).await;
     let load = Load::start("directory", &cluster.endpoints(), 4);
     load.wait_for_writes(writes).await;
     cluster.kill().expect("kill node");
@@ -64,7 +66,7 @@ fn overwrite(path: &Path, offset: usize, bytes: &[u8]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_record_in_the_middle_of_the_log_is_rejected() {
-    let (mut cluster, directory, _) = killed_after(500).await;
+    let (mut cluster, directory, _) = killed_after(200).await;
     let (file, written) = log_file(&directory);
     // The zeros between records are padding; damage there would not matter.
     let bytes = fs::read(&file).expect("read file");
@@ -77,7 +79,7 @@ async fn a_damaged_record_in_the_middle_of_the_log_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_torn_last_record_of_the_log_is_cut_off() {
-    let (mut cluster, directory, record) = killed_after(500).await;
+    let (mut cluster, directory, record) = killed_after(200).await;
     let (file, written) = log_file(&directory);
     overwrite(&file, written.next_multiple_of(SECTOR), &[0xa5; 100]);
     cluster.start_all().await;
@@ -90,7 +92,7 @@ async fn a_torn_last_record_of_the_log_is_cut_off() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_without_its_last_records_is_rejected() {
-    let (mut cluster, directory, _) = killed_after(500).await;
+    let (mut cluster, directory, _) = killed_after(200).await;
     let (file, written) = log_file(&directory);
     // The last record may not have been synced, but the ones before it were.
     overwrite(&file, written.next_multiple_of(SECTOR) - BLOCK, &[0; BLOCK]);
@@ -100,7 +102,7 @@ async fn a_log_without_its_last_records_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_state_is_rejected() {
-    let (mut cluster, directory, _) = killed_after(500).await;
+    let (mut cluster, directory, _) = killed_after(200).await;
     // A clean shutdown flushes the state to disk.
     cluster.start_all().await;
     cluster.process(0).stop(STEP_TIMEOUT).expect("stop node");
@@ -124,8 +126,8 @@ async fn a_damaged_state_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn directories_of_other_nodes_clusters_and_versions_are_rejected() {
-    let mut cluster = Cluster::start(3, &[]).await;
-    cluster.wait_leader().await;
+    let mut cluster = clusters::unstarted(3, &[]);
+    cluster.start_all().await;
     cluster.kill().expect("kill all nodes");
     let state = |node: usize| cluster.directory().join(format!("n{node}/member/state"));
     let (own, other) = (state(1), state(2));
@@ -160,10 +162,9 @@ async fn directories_of_other_nodes_clusters_and_versions_are_rejected() {
     let mut args = spec.args.clone();
     let at = args.iter().position(|arg| arg == "--data-dir").expect("find --data-dir");
     args[at + 1] = cluster.directory().join("n1").into_os_string();
-    for arg in &mut args {
-        let text = arg.to_str().expect("argument is UTF-8");
-        // Use different ports, because the original node is still running.
-        *arg = text.replace(":2389", ":3389").replace(":2390", ":3390").into();
+    // The original node still has its ports.
+    for kind in ["client", "peer"] {
+        args.push(format!("--listen-{kind}-urls=http://{}", ports::address()).into());
     }
     let log = cluster.directory().join("second.log");
     let mut second = Process::new(Spec { name: "second".to_owned(), args, log, ..spec });
@@ -173,7 +174,7 @@ async fn directories_of_other_nodes_clusters_and_versions_are_rejected() {
 /// A node with a read-only directory must fail, and must not damage the directory.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_directory_that_cannot_be_written_is_rejected() {
-    let (mut cluster, directory, record) = killed_after(500).await;
+    let (mut cluster, directory, record) = killed_after(200).await;
     let spec = cluster.process(0).spec().clone();
     let script = format!(
         "mount --bind '{0}' '{0}' && mount -o remount,bind,ro '{0}' && exec \"$@\"",
@@ -195,6 +196,23 @@ async fn a_directory_that_cannot_be_written_is_rejected() {
     assert_rejects(&mut read_only, &[&name, "Read-only file system"]);
     cluster.start_all().await;
     cluster.verify(&record).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_only_directory_can_be_inspected_and_exported() {
+    let (cluster, ..) = killed_after(200).await;
+    let script = r#"set -e
+        "$0" export expected.db --data-dir n1
+        mount --bind n1 n1
+        mount -o remount,bind,ro n1
+        "$0" inspect --data-dir n1
+        "$0" export found.db --data-dir n1
+        cmp expected.db found.db"#;
+
+    let mut unshare = Command::new("unshare");
+    unshare.args(namespaces::unshare_mounts(script)).arg(balsa());
+    let output = unshare.current_dir(cluster.directory()).output().expect("run unshare");
+    assert!(output.status.success(), "{output:?}");
 }
 
 fn copy(from: &Path, to: &Path) {

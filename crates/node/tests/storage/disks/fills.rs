@@ -1,4 +1,4 @@
-//! Tests that fill small disks repeatedly, with the default flags.
+//! Tests that fill small disks repeatedly, with the default limits.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,19 +7,15 @@ use std::time::{Duration, Instant};
 use proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use testkit::Random;
 use testkit::client::Connection;
+use testkit::process::snapshots::random_value;
+use testkit::process::{Cluster, STEP_TIMEOUT};
 use tokio::task::JoinSet;
 
 use super::small::SmallDisk;
 use super::{NO_SPACE, until_put_error_is};
-use testkit::process::{CALL_TIMEOUT, Cluster};
-
-/// The size of each disk.
-const DISK_BYTES: u64 = 300 << 20;
+use crate::clusters;
 
 const CLIENTS: u64 = 16;
-
-/// The size of each incompressible value, in bytes.
-const VALUE_BYTES: usize = 8 << 10;
 
 /// The disks count as full once every put has been rejected for this long.
 const REJECTED_FOR: Duration = Duration::from_secs(2);
@@ -28,28 +24,35 @@ const REJECTED_FOR: Duration = Duration::from_secs(2);
 const FILL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A client's backoff after a rejection.
-const BACKOFF: Duration = Duration::from_millis(20);
+const BACKOFF: Duration = Duration::from_millis(50);
 
 const SEED: u64 = 31;
 
+struct Size {
+    fills: u64,
+    disk_bytes: u64,
+    /// The size of each incompressible value.
+    value_bytes: usize,
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn no_member_ends_when_its_disk_is_full() {
-    fill_and_delete(2).await;
+    fill_and_delete(Size { fills: 2, disk_bytes: 128 << 20, value_bytes: 32 << 10 }).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes 5 minutes; run by `make test-long`"]
 async fn no_member_ends_when_its_disk_is_filled_ten_times() {
-    fill_and_delete(10).await;
+    fill_and_delete(Size { fills: 10, disk_bytes: 300 << 20, value_bytes: 8 << 10 }).await;
 }
 
 /// Fills the disks until puts are rejected. All members must stay up, and must accept puts again
 /// after a deletion and a compaction. During every other fill, they are also defragmented.
-async fn fill_and_delete(fills: u64) {
-    let mut cluster = Cluster::unstarted(3, &[], &[]);
+async fn fill_and_delete(Size { fills, disk_bytes, value_bytes }: Size) {
+    let mut cluster = clusters::unstarted(3, &[]);
     let disks: Vec<_> =
-        (0..3).map(|node| SmallDisk::with_size(&mut cluster, node, DISK_BYTES)).collect();
-    cluster.start_all().await;
+        (0..3).map(|node| SmallDisk::with_size(&mut cluster, node, disk_bytes)).collect();
+    cluster.start_all_stable().await;
     for fill in 0..fills {
         let began = Instant::now();
         let mut operators = JoinSet::new();
@@ -58,7 +61,7 @@ async fn fill_and_delete(fills: u64) {
                 operators.spawn(defragment_repeatedly(cluster.connection(node)));
             }
         }
-        let (written, min_free) = fill_up(&cluster, &disks, SEED + fill).await;
+        let (written, min_free) = fill_up(&cluster, &disks, value_bytes, SEED + fill).await;
         operators.shutdown().await;
         println!("fill {fill}: {written} writes in {:?}, {min_free} bytes free", began.elapsed());
         for node in 0..3 {
@@ -76,13 +79,19 @@ async fn fill_and_delete(fills: u64) {
 
 /// Writes random keys until all puts are rejected. Returns the number of writes, and the
 /// smallest free space on any disk.
-async fn fill_up(cluster: &Cluster, disks: &[SmallDisk], seed: u64) -> (u64, u64) {
+async fn fill_up(
+    cluster: &Cluster,
+    disks: &[SmallDisk],
+    value_bytes: usize,
+    seed: u64,
+) -> (u64, u64) {
     println!("seed {seed}");
     let is_full = Arc::new(AtomicBool::new(false));
     let mut clients = JoinSet::new();
     for client in 0..CLIENTS {
         let connection = cluster.connection(client as usize % 3);
-        clients.spawn(write(connection, Random::new(seed * CLIENTS + client), is_full.clone()));
+        let random = Random::new(seed * CLIENTS + client);
+        clients.spawn(write(connection, random, value_bytes, is_full.clone()));
     }
     let began = Instant::now();
     let mut min_free = u64::MAX;
@@ -93,7 +102,7 @@ async fn fill_up(cluster: &Cluster, disks: &[SmallDisk], seed: u64) -> (u64, u64
         min_free =
             disks.iter().map(SmallDisk::free).min().expect("at least one disk").min(min_free);
         let put = PutRequest { key: "probe".into(), ..PutRequest::default() };
-        rejected_since = match probe.put(put, CALL_TIMEOUT).await {
+        rejected_since = match probe.put(put, STEP_TIMEOUT).await {
             Err(status) if status.message() == NO_SPACE => rejected_since.or(Some(Instant::now())),
             _ => None,
         };
@@ -104,14 +113,18 @@ async fn fill_up(cluster: &Cluster, disks: &[SmallDisk], seed: u64) -> (u64, u64
     (written, min_free)
 }
 
-async fn write(mut connection: Connection, mut random: Random, is_full: Arc<AtomicBool>) -> u64 {
+async fn write(
+    mut connection: Connection,
+    mut random: Random,
+    value_bytes: usize,
+    is_full: Arc<AtomicBool>,
+) -> u64 {
     let mut written = 0;
     while !is_full.load(Ordering::Relaxed) {
-        let value: Vec<u8> =
-            (0..VALUE_BYTES / 8).flat_map(|_| random.below(u64::MAX).to_le_bytes()).collect();
+        let value = random_value(&mut random, value_bytes);
         let key = format!("fill/{:016x}", random.below(u64::MAX));
-        let put = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
-        match connection.put(put, CALL_TIMEOUT).await {
+        let put = PutRequest { key: key.into(), value, ..PutRequest::default() };
+        match connection.put(put, STEP_TIMEOUT).await {
             Ok(_) => written += 1,
             Err(_) => tokio::time::sleep(BACKOFF).await,
         }

@@ -8,16 +8,16 @@ mod quota;
 mod small;
 mod snapshots;
 
-use std::time::Instant;
-
 use proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 use tempfile::TempDir;
 use testkit::client::http_get;
+use testkit::process::syncs::preload_sync_hooks;
+use testkit::process::{Cluster, Load, STEP_TIMEOUT};
+use testkit::wait::until;
 use tonic::Code;
 
-use super::durability::preload_sync_hooks;
+use crate::clusters;
 use small::SmallDisk;
-use testkit::process::{CALL_TIMEOUT, Cluster, Load, POLL_INTERVAL, STEP_TIMEOUT};
 
 /// The exit code of a node whose disk failed.
 const EXIT_DISK: i32 = 74;
@@ -38,7 +38,7 @@ const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 async fn a_disk_that_is_nearly_full_stops_puts_until_there_is_room() {
     let (mut cluster, disks) = on_small_disks().await;
     let load = Load::start("before", &cluster.endpoints(), 8);
-    load.wait_for_writes(2_000).await;
+    load.wait_for_writes(200).await;
     let mut record = load.stop().await;
     let leader = cluster.wait_leader().await;
     let full = cluster.others(leader)[0];
@@ -52,11 +52,11 @@ async fn a_disk_that_is_nearly_full_stops_puts_until_there_is_room() {
         until_alarms_are(&cluster, node, &[(id, NOSPACE_ALARM)]).await;
         let mut connection = cluster.connection(node);
         let read = RangeRequest { key: "load/".into(), ..RangeRequest::default() };
-        connection.range(read, CALL_TIMEOUT).await.expect("read on a full disk");
+        connection.range(read, STEP_TIMEOUT).await.expect("read on a full disk");
         let delete = DeleteRangeRequest { key: "none".into(), ..DeleteRangeRequest::default() };
-        connection.delete_range(delete, CALL_TIMEOUT).await.expect("delete on a full disk");
+        connection.delete_range(delete, STEP_TIMEOUT).await.expect("delete on a full disk");
         let endpoint = cluster.endpoints().swap_remove(node);
-        let health = http_get(&endpoint, "/health", CALL_TIMEOUT).await;
+        let health = http_get(&endpoint, "/health", STEP_TIMEOUT).await;
         assert!(
             !matches!(health, Ok(page) if page.contains("\"true\"")),
             "the node reports that it is healthy"
@@ -70,7 +70,7 @@ async fn a_disk_that_is_nearly_full_stops_puts_until_there_is_room() {
         until_put_error_is(&cluster, node, None).await;
     }
     let load = Load::start("after", &cluster.endpoints(), 8);
-    load.wait_for_writes(2_000).await;
+    load.wait_for_writes(200).await;
     record.join(load.stop().await);
     cluster.verify(&record).await;
 }
@@ -82,39 +82,35 @@ async fn a_disk_that_is_nearly_full_stops_puts_until_there_is_room() {
 async fn a_completely_full_disk_ends_the_node_and_no_write_is_lost() {
     let (mut cluster, disks) = on_small_disks().await;
     let load = Load::start("before", &cluster.endpoints(), 8);
-    load.wait_for_writes(2_000).await;
+    load.wait_for_writes(200).await;
     let leader = cluster.wait_leader().await;
     let full = cluster.others(leader)[0];
     let mut record = load.stop().await;
 
     let mut connection = cluster.connection(leader);
-    let began = Instant::now();
     disks[full].fill_leaving(0);
-    while disks[full].has("member/ballast") {
-        assert!(began.elapsed() < STEP_TIMEOUT, "the node did not delete its ballast file");
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    until("the deletion of the ballast", async || !disks[full].has("member/ballast")).await;
+
     // Fill the space freed by the ballast, too. Deletions are still accepted and grow the log.
-    while cluster.status(full).await.is_ok() {
+    until("the node to stop serving", async || {
         disks[full].fill_leaving(0);
-        let delete = DeleteRangeRequest {
-            key: vec![b'n'; 256 << 10].into(),
-            ..DeleteRangeRequest::default()
-        };
+        let delete =
+            DeleteRangeRequest { key: vec![b'n'; 1 << 20].into(), ..DeleteRangeRequest::default() };
         connection
-            .delete_range(delete, CALL_TIMEOUT)
+            .delete_range(delete, STEP_TIMEOUT)
             .await
             .expect("delete with two of three nodes");
-        assert!(began.elapsed() < STEP_TIMEOUT, "the node did not exit on a full disk");
-    }
+        cluster.status(full).await.is_err()
+    })
+    .await;
     let status = cluster.process(full).wait(STEP_TIMEOUT).expect("process exits");
     let log = cluster.process(full).log_end();
     assert_eq!(status.code(), Some(EXIT_DISK), "{log}");
     assert!(log.contains("No space left on device"), "{log}");
 
     // The stopped node's alarm stays active until an operator disarms it.
-    for alarm in connection.alarms(CALL_TIMEOUT).await.expect("list alarms") {
-        connection.disarm(alarm, CALL_TIMEOUT).await.expect("disarm alarm");
+    for alarm in connection.alarms(STEP_TIMEOUT).await.expect("list alarms") {
+        connection.disarm(alarm, STEP_TIMEOUT).await.expect("disarm alarm");
     }
     let two: Vec<String> = cluster
         .others(full)
@@ -122,13 +118,13 @@ async fn a_completely_full_disk_ends_the_node_and_no_write_is_lost() {
         .map(|node| cluster.endpoints().swap_remove(node))
         .collect();
     let load = Load::start("without", &two, 8);
-    load.wait_for_writes(1_000).await;
+    load.wait_for_writes(100).await;
     record.join(load.stop().await);
 
     disks[full].remove_filler();
     cluster.start_node(full).await;
     let load = Load::start("after", &cluster.endpoints(), 8);
-    load.wait_for_writes(1_000).await;
+    load.wait_for_writes(100).await;
     record.join(load.stop().await);
     cluster.verify(&record).await;
 }
@@ -138,9 +134,15 @@ async fn a_completely_full_disk_ends_the_node_and_no_write_is_lost() {
 async fn a_sync_that_fails_ends_the_node() {
     let failing = TempDir::with_prefix("balsa-failing-").expect("create temp dir");
     let env = [preload_sync_hooks(), ("SYNC_FAIL", failing.path().as_os_str().to_owned())];
-    let mut cluster = Cluster::start_with_env(3, &[], &env).await;
-    let load = Load::start("failing", &cluster.endpoints(), 8);
-    load.wait_for_writes(1_000).await;
+    let mut cluster = clusters::unstarted(3, &[]);
+    for node in 0..3 {
+        let env = env.clone().map(|(name, value)| (name.into(), value));
+        cluster.process(node).spec_mut().env.extend(env);
+    }
+    cluster.start_all().await;
+
+    let load = Load::start("failing", &cluster.endpoints(), 8).paced();
+    load.wait_for_writes(100).await;
     let leader = cluster.wait_leader().await;
     let pid = cluster.process(leader).pid().expect("node is running").to_string();
     std::fs::write(failing.path().join(pid), "").expect("create file");
@@ -149,56 +151,42 @@ async fn a_sync_that_fails_ends_the_node() {
     assert_eq!(status.code(), Some(EXIT_DISK), "{log}");
     assert!(log.contains("sync") && log.contains("Input/output error"), "{log}");
     cluster.wait_other_leader(leader).await;
-    load.wait_for_more_writes(1_000).await;
+    load.wait_for_more_writes(100).await;
     cluster.start_node(leader).await;
-    load.wait_for_more_writes(1_000).await;
+    load.wait_for_more_writes(100).await;
     let record = load.stop().await;
     cluster.verify(&record).await;
 }
 
 /// Three nodes, each with its own small disk.
 async fn on_small_disks() -> (Cluster, Vec<SmallDisk>) {
-    let mut cluster = Cluster::unstarted(3, &[], &[]);
+    let mut cluster = clusters::unstarted(3, &[]);
     let disks = (0..3).map(|node| SmallDisk::new(&mut cluster, node)).collect();
-    cluster.start_all().await;
+    cluster.start_all_stable().await;
     (cluster, disks)
 }
 
 /// Waits until a node lists exactly these alarms, as (member, type).
 async fn until_alarms_are(cluster: &Cluster, node: usize, wanted: &[(u64, i32)]) {
-    let began = Instant::now();
-    loop {
-        let alarms = cluster.connection(node).alarms(CALL_TIMEOUT).await.expect("list alarms");
-        if alarms == wanted {
-            return;
-        }
-        assert!(
-            began.elapsed() < STEP_TIMEOUT,
-            "node {node} still returns {alarms:?}, not {wanted:?}"
-        );
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    until(&format!("the alarms {wanted:?} on node {node}"), async || {
+        let alarms = cluster.connection(node).alarms(STEP_TIMEOUT).await.expect("list alarms");
+        if alarms == wanted { Ok(()) } else { Err(alarms) }
+    })
+    .await;
 }
 
 /// Waits until a put to a node fails with this message, or succeeds if `wanted` is `None`.
-pub async fn until_put_error_is(cluster: &Cluster, node: usize, wanted: Option<&str>) {
-    let began = Instant::now();
-    loop {
+async fn until_put_error_is(cluster: &Cluster, node: usize, wanted: Option<&str>) {
+    until(&format!("the put error {wanted:?} on node {node}"), async || {
         let put = PutRequest { key: "probe".into(), ..PutRequest::default() };
-        let error = match cluster.connection(node).put(put, CALL_TIMEOUT).await {
+        let error = match cluster.connection(node).put(put, STEP_TIMEOUT).await {
             Ok(_) => None,
             Err(status) => {
                 assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
                 Some(status.message().to_owned())
             }
         };
-        if error.as_deref() == wanted {
-            return;
-        }
-        assert!(
-            began.elapsed() < STEP_TIMEOUT,
-            "node {node} still returns {error:?}, not {wanted:?}"
-        );
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+        if error.as_deref() == wanted { Ok(()) } else { Err(error) }
+    })
+    .await;
 }

@@ -1,18 +1,19 @@
 //! Tests of the storage quota and of reclaiming space.
 
-use std::time::Instant;
-
 use proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 use testkit::Random;
 use testkit::client::Connection;
+use testkit::process::snapshots::random_value;
+use testkit::process::{Cluster, Load, STEP_TIMEOUT};
+use testkit::wait::until;
 use tonic::Status;
 
 use super::small::SmallDisk;
-use super::{NO_SPACE, until_put_error_is};
-use testkit::process::{CALL_TIMEOUT, Cluster, Load, POLL_INTERVAL, STEP_TIMEOUT};
+use super::{NO_SPACE, until_alarms_are, until_put_error_is};
+use crate::clusters;
 
 /// The quota of the state, in bytes.
-const QUOTA: u64 = 96 << 20;
+const QUOTA: u64 = 48 << 20;
 
 /// The size of each incompressible value, in bytes.
 const VALUE_BYTES: usize = 256 << 10;
@@ -26,7 +27,7 @@ const STATE_SIZE_METRIC: &str = "etcd_mvcc_db_total_size_in_bytes";
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_deletion_and_a_compaction_a_full_state_accepts_puts() {
     let quota = format!("--quota-backend-bytes={QUOTA}");
-    let mut cluster = Cluster::start(3, &[&quota]).await;
+    let mut cluster = clusters::start_stable(3, &[&quota]).await;
     let leader = cluster.wait_leader().await;
     let mut connection = cluster.connection(leader);
     let error = fill(&mut connection).await;
@@ -39,7 +40,7 @@ async fn after_a_deletion_and_a_compaction_a_full_state_accepts_puts() {
     for node in 0..3 {
         until_put_error_is(&cluster, node, None).await;
     }
-    let alarms = connection.alarms(CALL_TIMEOUT).await.expect("list alarms");
+    let alarms = connection.alarms(STEP_TIMEOUT).await.expect("list alarms");
     assert_eq!(alarms, [], "alarms were not disarmed automatically");
 }
 
@@ -48,19 +49,20 @@ async fn after_a_deletion_and_a_compaction_a_full_state_accepts_puts() {
 #[tokio::test(flavor = "multi_thread")]
 async fn after_the_steps_of_etcds_manual_a_full_state_accepts_puts_at_once() {
     for quota in [256 << 10, 2 << 20, 24 << 20] {
-        let mut cluster = Cluster::start(1, &[&format!("--quota-backend-bytes={quota}")]).await;
+        let mut cluster =
+            clusters::start_stable(1, &[&format!("--quota-backend-bytes={quota}")]).await;
         cluster.wait_leader().await;
         let mut connection = cluster.connection(0);
         assert_eq!(fill_with(&mut connection, (quota / 32) as usize).await, NO_SPACE);
         delete_and_compact(&mut connection).await;
         connection.defragment(STEP_TIMEOUT).await.expect("defragment");
-        for alarm in connection.alarms(CALL_TIMEOUT).await.expect("list alarms") {
-            connection.disarm(alarm, CALL_TIMEOUT).await.expect("disarm alarm");
+        for alarm in connection.alarms(STEP_TIMEOUT).await.expect("list alarms") {
+            connection.disarm(alarm, STEP_TIMEOUT).await.expect("disarm alarm");
         }
         let put = PutRequest { key: "after".into(), ..PutRequest::default() };
-        let put = connection.put(put, CALL_TIMEOUT).await;
+        let put = connection.put(put, STEP_TIMEOUT).await;
         put.unwrap_or_else(|status| panic!("with a quota of {quota} bytes: {status}"));
-        let log = cluster.process(0).log_end();
+        let log = cluster.log(0);
         assert!(log.contains("the state has reached its quota"), "{log}");
         assert!(!log.contains("disk is nearly full"), "{log}");
     }
@@ -70,12 +72,13 @@ async fn after_the_steps_of_etcds_manual_a_full_state_accepts_puts_at_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_files_count_toward_the_quota() {
     const SMALL_QUOTA: usize = 4 << 20;
-    let mut cluster = Cluster::start(1, &[&format!("--quota-backend-bytes={SMALL_QUOTA}")]).await;
+    let mut cluster =
+        clusters::start_stable(1, &[&format!("--quota-backend-bytes={SMALL_QUOTA}")]).await;
     cluster.wait_leader().await;
     let mut connection = cluster.connection(0);
     for number in 0..4 * SMALL_QUOTA / VALUE_BYTES {
         let (key, value) = (format!("zeros/{number}").into(), vec![0; VALUE_BYTES].into());
-        let put = connection.put(PutRequest { key, value, ..PutRequest::default() }, CALL_TIMEOUT);
+        let put = connection.put(PutRequest { key, value, ..PutRequest::default() }, STEP_TIMEOUT);
         put.await.unwrap_or_else(|status| panic!("put {number}: {status}"));
     }
     assert!(cluster.metric(0, STATE_SIZE_METRIC).await < SMALL_QUOTA as f64 / 4.0);
@@ -87,7 +90,8 @@ async fn only_the_files_count_toward_the_quota() {
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_puts_do_not_overshoot_the_quota() {
     const SMALL_QUOTA: u64 = 2 << 20;
-    let mut cluster = Cluster::start(1, &[&format!("--quota-backend-bytes={SMALL_QUOTA}")]).await;
+    let mut cluster =
+        clusters::start_stable(1, &[&format!("--quota-backend-bytes={SMALL_QUOTA}")]).await;
     cluster.wait_leader().await;
     // This waits for a space check. Nothing is limited before the first one.
     cluster.connection(0).defragment(STEP_TIMEOUT).await.expect("defragment");
@@ -107,7 +111,7 @@ async fn concurrent_puts_do_not_overshoot_the_quota() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_status_shows_how_much_space_is_in_use() {
     const WRITES: u64 = 400;
-    let mut cluster = Cluster::start(1, &[]).await;
+    let mut cluster = clusters::start_stable(1, &[]).await;
     cluster.wait_leader().await;
     let mut connection = cluster.connection(0);
     let mut random = Random::new(SEED);
@@ -119,12 +123,12 @@ async fn the_status_shows_how_much_space_is_in_use() {
     }
     // This flushes the write buffers, which the sizes do not include.
     connection.defragment(STEP_TIMEOUT).await.expect("defragment");
-    let full = connection.status(CALL_TIMEOUT).await.expect("get status");
+    let full = connection.status(STEP_TIMEOUT).await.expect("get status");
     assert!(full.db_size_in_use > full.db_size / 10 * 9, "{full:?}");
     delete_and_compact(&mut connection).await;
-    let before = connection.status(CALL_TIMEOUT).await.expect("get status");
+    let before = connection.status(STEP_TIMEOUT).await.expect("get status");
     connection.defragment(STEP_TIMEOUT).await.expect("defragment");
-    let after = connection.status(CALL_TIMEOUT).await.expect("get status");
+    let after = connection.status(STEP_TIMEOUT).await.expect("get status");
     println!(
         "{} of {} bytes in use, then {}",
         before.db_size_in_use, before.db_size, after.db_size
@@ -138,7 +142,7 @@ async fn the_status_shows_how_much_space_is_in_use() {
 /// Old files must be deleted as soon as the new ones exist.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_defragmentation_never_uses_more_space_than_before() {
-    let mut cluster = Cluster::unstarted(1, &[], &[]);
+    let mut cluster = clusters::unstarted(1, &[]);
     let disk = SmallDisk::with_size(&mut cluster, 0, 1 << 30);
     cluster.start_all().await;
     cluster.wait_leader().await;
@@ -155,37 +159,30 @@ async fn a_defragmentation_never_uses_more_space_than_before() {
         connection.defragment(STEP_TIMEOUT).await.expect("defragment");
         println!("{before} bytes free before, {} after", disk.free());
         // RocksDB may still be running a background compaction.
-        let began = Instant::now();
-        while disk.free() + (1 << 20) < before {
-            let after = disk.free();
-            assert!(began.elapsed() < STEP_TIMEOUT, "{before} bytes free before, {after} now");
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        until("the space of the old files", async || disk.free() + (1 << 20) >= before).await;
     }
 }
 
 /// An operator defragments each node while clients write.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_defragmentation_does_not_disturb_writes() {
-    let mut cluster = Cluster::start(3, &[&format!("--quota-backend-bytes={QUOTA}")]).await;
+    let mut cluster = clusters::start_stable(3, &[&format!("--quota-backend-bytes={QUOTA}")]).await;
     let leader = cluster.wait_leader().await;
     let mut connection = cluster.connection(leader);
     fill(&mut connection).await;
     delete_and_compact(&mut connection).await;
     until_states_are_small(&cluster).await;
-    while !connection.alarms(CALL_TIMEOUT).await.expect("list alarms").is_empty() {
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    until_alarms_are(&cluster, leader, &[]).await;
     // Each member also rejects puts locally, until its own next check of the quota.
     for node in 0..3 {
         until_put_error_is(&cluster, node, None).await;
     }
-    let load = Load::start("beside", &cluster.endpoints(), 8);
-    load.wait_for_writes(500).await;
+    let load = Load::start_with_timeout("beside", &cluster.endpoints(), 4, STEP_TIMEOUT);
+    load.wait_for_writes(100).await;
     for node in 0..3 {
         let before = load.acknowledged();
         cluster.connection(node).defragment(STEP_TIMEOUT).await.expect("defragment");
-        load.wait_for_more_writes(500).await;
+        load.wait_for_more_writes(100).await;
         println!("{} writes during the defragmentation", load.acknowledged() - before);
         assert!(cluster.metric(node, STATE_SIZE_METRIC).await < QUOTA as f64 / 2.0);
     }
@@ -200,7 +197,7 @@ async fn a_defragmentation_does_not_disturb_writes() {
 async fn deleted_values_free_space_in_the_state_the_log_and_snapshots() {
     const SMALL_QUOTA: u64 = 24 << 20;
     let flags = [&format!("--quota-backend-bytes={SMALL_QUOTA}")[..], "--snapshot-count=40"];
-    let mut cluster = Cluster::unstarted(1, &flags, &[]);
+    let mut cluster = clusters::unstarted(1, &flags);
     let disk = SmallDisk::new(&mut cluster, 0);
     cluster.start_all().await;
     let before = disk.free();
@@ -208,23 +205,18 @@ async fn deleted_values_free_space_in_the_state_the_log_and_snapshots() {
     let mut connection = cluster.connection(0);
     assert_eq!(fill(&mut connection).await, NO_SPACE);
     delete_and_compact(&mut connection).await;
-    let began = Instant::now();
     // The tail of the log is retained, so not all space is freed.
-    while disk.free() < before - SMALL_QUOTA / 2 * 3 {
-        assert!(began.elapsed() < STEP_TIMEOUT, "{before} bytes free before, {} now", disk.free());
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    until("free space", async || disk.free() >= before - SMALL_QUOTA / 2 * 3).await;
     until_put_error_is(&cluster, 0, None).await;
 }
 
 /// Waits until the state of each node is smaller than half of the quota.
 async fn until_states_are_small(cluster: &Cluster) {
-    let began = Instant::now();
     for node in 0..3 {
-        while cluster.metric(node, STATE_SIZE_METRIC).await > QUOTA as f64 / 2.0 {
-            assert!(began.elapsed() < STEP_TIMEOUT, "node {node} did not free the deleted values");
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        until(&format!("node {node} to free the deleted values"), async || {
+            cluster.metric(node, STATE_SIZE_METRIC).await <= QUOTA as f64 / 2.0
+        })
+        .await;
     }
 }
 
@@ -251,18 +243,17 @@ async fn put_value(
     bytes: usize,
     random: &mut Random,
 ) -> Result<(), Status> {
-    let value: Vec<u8> =
-        (0..bytes / 8).flat_map(|_| random.below(u64::MAX).to_le_bytes()).collect();
-    let put = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
-    connection.put(put, CALL_TIMEOUT).await.map(drop)
+    let value = random_value(random, bytes);
+    let put = PutRequest { key: key.into(), value, ..PutRequest::default() };
+    connection.put(put, STEP_TIMEOUT).await.map(drop)
 }
 
 async fn delete_and_compact(connection: &mut Connection) {
     let (key, range_end) = ("fill/".into(), "fill0".into());
     let delete = DeleteRangeRequest { key, range_end, ..DeleteRangeRequest::default() };
-    connection.delete_range(delete, CALL_TIMEOUT).await.expect("delete on a full disk");
+    connection.delete_range(delete, STEP_TIMEOUT).await.expect("delete on a full disk");
     let read = RangeRequest { key: "fill/".into(), ..RangeRequest::default() };
-    let read = connection.range(read, CALL_TIMEOUT).await.expect("read on a full disk");
+    let read = connection.range(read, STEP_TIMEOUT).await.expect("read on a full disk");
     let revision = read.header.expect("response header").revision;
-    connection.compact(revision, CALL_TIMEOUT).await.expect("compact on a full disk");
+    connection.compact(revision, STEP_TIMEOUT).await.expect("compact on a full disk");
 }

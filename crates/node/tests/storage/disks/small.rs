@@ -8,12 +8,10 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
-use std::time::Instant;
 
 use raft_storage::files::DiskSpace;
-use testkit::process::{Process, Spec};
-
-use testkit::process::{Cluster, POLL_INTERVAL, STEP_TIMEOUT, namespaces};
+use testkit::process::{Cluster, Process, Spec, namespaces};
+use testkit::wait::until_blocking;
 
 /// The size of the disk in bytes.
 const DISK_BYTES: u64 = 128 << 20;
@@ -54,12 +52,10 @@ impl SmallDisk {
             log: cluster.directory().join(format!("disk{}.log", node + 1)),
         });
         helper.start().expect("start unshare, which is part of util-linux");
-        let began = Instant::now();
-        while !helper.log_end().contains("mounted") {
+        until_blocking("the mount", || {
             helper.check().expect("mount a tmpfs");
-            assert!(began.elapsed() < STEP_TIMEOUT, "nothing was mounted: {}", helper.log_end());
-            std::thread::sleep(POLL_INTERVAL);
-        }
+            helper.log_end().contains("mounted")
+        });
         let pid = helper.pid().expect("helper is running");
         let spec = cluster.process(node).spec_mut();
         let mut args = namespaces::enter_mounts_of(pid);

@@ -1,14 +1,16 @@
 //! Tests of a member that needs a snapshot and has a nearly full disk.
 
-use std::fs;
 use std::time::{Duration, Instant};
 
 use proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use testkit::Random;
+use testkit::process::snapshots::random_value;
+use testkit::process::{Cluster, STEP_TIMEOUT};
+use testkit::wait::until;
 
 use super::small::SmallDisk;
 use super::until_put_error_is;
-use testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT};
+use crate::clusters;
 
 /// The size of the data that a test writes, in bytes.
 const WRITTEN_BYTES: usize = 20 << 20;
@@ -18,10 +20,9 @@ const VALUE_BYTES: usize = 64 << 10;
 /// enough to raise the member's alarm.
 const FREE_BYTES: u64 = 12 << 20;
 
-/// How long the test observes the member, and how many snapshots it may try to receive in this
-/// time.
-const OBSERVED_FOR: Duration = Duration::from_secs(10);
-const MAX_TRIES: usize = 8;
+/// How many snapshots the member rejects, and the least time that the leader's backoffs take.
+const TRIES: usize = 5;
+const BACKOFFS: Duration = Duration::from_millis(200 + 400 + 800 + 1600);
 
 /// Logged for each snapshot that the member rejects.
 const REJECTED: &str = "does not fit beside the state";
@@ -30,28 +31,25 @@ const REJECTED: &str = "does not fit beside the state";
 /// space, it must catch up unaided.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_without_space_for_a_snapshot_does_not_disturb_the_others() {
-    let (mut cluster, disk) = cluster_with_stopped_member().await;
+    // The member has no data, so it cannot make room for the snapshot by itself.
+    let (mut cluster, disk) = cluster_with_small_disk().await;
+    stop_last_member(&mut cluster).await;
+    write(&cluster, 0).await;
+    write(&cluster, 1).await;
     purge_logs(&cluster).await;
     disk.fill_leaving(FREE_BYTES);
+
+    let began = Instant::now();
     cluster.process(2).start().expect("start process");
     cluster.wait_for_log(2, &[REJECTED]).await;
     until_put_error_is(&cluster, 0, None).await;
-
-    let log = cluster.directory().join("n3.log");
-    let tries = || {
-        let log = fs::read_to_string(&log).expect("read node log");
-        log.lines().filter(|line| line.contains(REJECTED)).count()
-    };
-    let began = Instant::now();
-    while began.elapsed() < OBSERVED_FOR {
-        // The member frees some space, which would be enough for the snapshot. Fill it again.
-        disk.fill_leaving(FREE_BYTES);
+    until("more rejected snapshots", async || {
         let put = PutRequest { key: "beside".into(), ..PutRequest::default() };
-        cluster.connection(0).put(put, CALL_TIMEOUT).await.expect("put on another node");
-    }
-    let tries = tries();
-    println!("{tries} tries");
-    assert!(tries <= MAX_TRIES, "too many attempts: {tries}");
+        cluster.connection(0).put(put, STEP_TIMEOUT).await.expect("put on another node");
+        cluster.log(2).matches(REJECTED).count() >= TRIES
+    })
+    .await;
+    assert!(began.elapsed() >= BACKOFFS, "the leader did not back off");
 
     disk.remove_filler();
     until_caught_up(&mut cluster).await;
@@ -61,7 +59,11 @@ async fn a_member_without_space_for_a_snapshot_does_not_disturb_the_others() {
 /// without operator action.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_with_a_nearly_full_disk_installs_a_small_snapshot() {
-    let (mut cluster, disk) = cluster_with_stopped_member().await;
+    let (mut cluster, disk) = cluster_with_small_disk().await;
+    write(&cluster, 0).await;
+    stop_last_member(&mut cluster).await;
+    write(&cluster, 1).await;
+
     let delete = DeleteRangeRequest {
         key: "key/".into(),
         range_end: "key0".into(),
@@ -77,20 +79,21 @@ async fn a_member_with_a_nearly_full_disk_installs_a_small_snapshot() {
     for node in 0..3 {
         until_put_error_is(&cluster, node, None).await;
     }
-    assert!(disk.free() > WRITTEN_BYTES as u64, "deleted data was not reclaimed");
+    until("the space of the deleted data", async || disk.free() > WRITTEN_BYTES as u64).await;
 }
 
-/// Three members with some data. The last one has a small disk, is stopped, and misses so many
-/// entries that it will need a snapshot.
-async fn cluster_with_stopped_member() -> (Cluster, SmallDisk) {
-    let mut cluster = Cluster::unstarted(3, &["--snapshot-count=50"], &[]);
+/// Three members, of which the last has a small disk.
+async fn cluster_with_small_disk() -> (Cluster, SmallDisk) {
+    let mut cluster = clusters::unstarted(3, &["--snapshot-count=50"]);
     let disk = SmallDisk::new(&mut cluster, 2);
-    cluster.start_all().await;
-    write(&cluster, 0).await;
+    cluster.start_all_stable().await;
+    (cluster, disk)
+}
+
+async fn stop_last_member(cluster: &mut Cluster) {
     cluster.kill_node(2);
     cluster.wait_other_leader(2).await;
-    write(&cluster, 1).await;
-    (cluster, disk)
+    cluster.ready(STEP_TIMEOUT).await.expect("the others know their leader");
 }
 
 /// Purges the logs of the first two members up to their newest snapshots.
@@ -120,10 +123,9 @@ async fn write(cluster: &Cluster, seed: u64) {
     let mut random = Random::new(seed);
     let mut connection = cluster.connection(0);
     for number in 0..WRITTEN_BYTES / VALUE_BYTES {
-        let value: Vec<u8> =
-            (0..VALUE_BYTES / 8).flat_map(|_| random.below(u64::MAX).to_le_bytes()).collect();
+        let value = random_value(&mut random, VALUE_BYTES);
         let key = format!("key/{number:08}").into();
-        let put = PutRequest { key, value: value.into(), ..PutRequest::default() };
-        connection.put(put, CALL_TIMEOUT).await.expect("put");
+        let put = PutRequest { key, value, ..PutRequest::default() };
+        connection.put(put, STEP_TIMEOUT).await.expect("put");
     }
 }

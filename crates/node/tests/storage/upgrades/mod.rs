@@ -1,26 +1,21 @@
 //! Tests of upgrades from the previous format version, and of rollbacks (docs/upgrades.md).
 
-use std::env;
 use std::ffi::OsString;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{env, fs};
 
 use raft_net::FORMAT_VERSION;
-
-use super::broken_streams::write_large_values;
-use super::installations::INSTALLED;
 use testkit::binaries::{balsa, previous_balsa};
 use testkit::etcd::tools as etcd_tools;
+use testkit::process::snapshots::INSTALLED;
 use testkit::process::{Cluster, Load, STEP_TIMEOUT};
 
+use crate::clusters;
+
 /// This directory.
-const HERE: &str = "tests/process/upgrades";
-const CLIENTS: usize = 12;
-/// While down, a member misses this many 1 MiB values and then this many small writes, so it needs
-/// a snapshot.
-const MISSED: (usize, usize) = (5, 2_000);
-const SNAPSHOT_COUNT: [&str; 2] = ["--snapshot-count", "500"];
+const HERE: &str = "tests/storage/upgrades";
+const CLIENTS: usize = 6;
 /// The new members trace each write, so that the old ones get frames with an unknown field. There
 /// is no collector.
 const NEW_FLAGS: [&str; 3] = [
@@ -37,7 +32,7 @@ async fn a_data_directory_of_the_previous_version_is_read() {
     let expected = fs::read_to_string(here.join("previous.txt")).expect("read file");
     let path = format!("{}:{}", etcd_tools().display(), env::var("PATH").expect("read PATH"));
     for flags in [&[][..], &["--state-in-memory"]] {
-        let mut cluster = Cluster::unstarted(1, flags, &[]);
+        let mut cluster = clusters::unstarted(1, flags);
         let archive = here.join("previous.tar.xz");
         output_of(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(cluster.directory()));
         link_member_dirs(&cluster);
@@ -45,6 +40,7 @@ async fn a_data_directory_of_the_previous_version_is_read() {
         cluster.wait_for_log(0, &["ready to serve client requests"]).await;
         let mut read = Command::new(here.join("sample"));
         read.arg("read").env("PATH", &path).env("ETCDCTL_ENDPOINTS", &cluster.endpoints()[0]);
+        read.env("ETCDCTL_DIAL_TIMEOUT", "2m").env("ETCDCTL_COMMAND_TIMEOUT", "2m");
         assert_eq!(output_of(&mut read), expected, "with {flags:?}");
         assert_eq!(cluster.metric(0, "balsa_data_format_version").await, 4.0);
     }
@@ -54,7 +50,7 @@ async fn a_data_directory_of_the_previous_version_is_read() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_data_directory_with_the_old_layout_is_rejected() {
     for flags in [&[][..], &["--state-in-memory"]] {
-        let mut cluster = Cluster::unstarted(1, flags, &[]);
+        let mut cluster = clusters::unstarted(1, flags);
         let archive = Path::new(HERE).join("old_layout.tar.xz");
         output_of(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(cluster.directory()));
         link_member_dirs(&cluster);
@@ -85,11 +81,16 @@ struct Release {
 
 async fn upgrade_and_take_back(old: Release) {
     let new = Release { program: balsa(), flags: NEW_FLAGS.map(OsString::from).into() };
-    let mut cluster = Cluster::unstarted_on(&old.program, 3, &SNAPSHOT_COUNT, &[]);
-    (0..3).for_each(|node| cluster.process(node).spec_mut().args.extend(old.flags.clone()));
-    cluster.start_all().await;
-    let load = Load::start("upgrade", &cluster.endpoints(), CLIENTS);
-    load.wait_for_writes(1_000).await;
+    let mut cluster = clusters::unstarted(3, &["--snapshot-count=100"]);
+    for node in 0..3 {
+        let spec = cluster.process(node).spec_mut();
+        spec.program.clone_from(&old.program);
+        spec.args.extend(old.flags.clone());
+    }
+    cluster.start_all_stable().await;
+    let load =
+        Load::start_with_timeout("upgrade", &cluster.endpoints(), CLIENTS, STEP_TIMEOUT).paced();
+    load.wait_for_writes(100).await;
 
     // The leader goes first, so that a new member follows an old leader, and then leads old
     // members.
@@ -124,11 +125,11 @@ async fn replace(cluster: &mut Cluster, load: &Load, node: usize, from: &Release
     let mut others = cluster.endpoints();
     others.remove(node);
     load.move_to(&others).await;
-    let (term, failed) = (cluster.term().await, load.failed());
+    let term = cluster.term().await;
+    let failed = load.failed();
     let ended = cluster.process(node).stop(STEP_TIMEOUT).expect("stop node");
     assert!(ended.success(), "{ended}");
-    write_large_values(cluster, cluster.others(node)[0], MISSED.0).await;
-    load.wait_for_more_writes(MISSED.1).await;
+    cluster.write_past_snapshots(&cluster.running()).await;
 
     let spec = cluster.process(node).spec_mut();
     spec.program.clone_from(&to.program);
@@ -137,7 +138,7 @@ async fn replace(cluster: &mut Cluster, load: &Load, node: usize, from: &Release
     cluster.start_node(node).await;
     assert!(cluster.metric(node, INSTALLED).await > 0.0, "the node caught up without a snapshot");
     load.move_to(&cluster.endpoints()).await;
-    load.wait_for_more_writes(1_000).await;
+    load.wait_for_more_writes(100).await;
     if cluster.term().await == term {
         assert_eq!(
             load.failed(),

@@ -4,12 +4,13 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use testkit::process::cpu_time;
-
-use super::{client_tls, connect};
+use balsa::config::{Tls, TlsConfig};
+use raft_net::socket::Socket;
 use testkit::binaries::balsa;
 use testkit::etcd::tools as etcd_tools;
-use testkit::process::Cluster;
+use testkit::process::{Cluster, cpu_time};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 
 const ROUNDS: u32 = 3;
 /// The number of requests, and of new connections, in one measurement.
@@ -17,7 +18,6 @@ const REQUESTS: u32 = 40_000;
 const CONNECTIONS: u32 = 1_000;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes 3 minutes, and needs an idle machine; run by `make test-long`"]
 async fn tls_costs_no_more_cpu_time_than_in_etcd() {
     let programs = [balsa(), etcd_tools().join("etcd")];
     // For each binary, the averages without and with TLS.
@@ -66,9 +66,18 @@ async fn measure(program: &Path, has_tls: bool) -> [Duration; 3] {
     if !has_tls {
         return [put, get, Duration::ZERO];
     }
-    let (tls, before) = (client_tls(cluster.directory(), "client"), cpu());
+
+    let [cert, key, ca] =
+        ["client.pem", "client.key", "ca.pem"].map(|file| cluster.directory().join(file));
+    let tls = Tls::load(TlsConfig::mutual(cert, key, ca)).expect("load TLS files");
+    let before = cpu();
     for _ in 0..CONNECTIONS {
-        connect(&cluster, &tls).await;
+        let socket = TcpStream::connect(cluster.tls_endpoint(0)).await.expect("connect to node");
+        socket.set_nodelay(true).expect("set TCP_NODELAY");
+        let stream = tls.connect(Socket::Left(socket), &cluster.ip(), "http/1.1").await;
+        let mut stream = stream.expect("TLS handshake");
+        stream.write_all(b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n").await.expect("send request");
+        while stream.read_u8().await.expect("read response") != b'}' {}
     }
     [put, get, (cpu() - before) / CONNECTIONS]
 }

@@ -1,0 +1,63 @@
+//! How the build with RocksDB starts and stops, and how it shares a directory with the small build.
+
+use std::os::unix::process::ExitStatusExt as _;
+use std::path::PathBuf;
+use std::time::Instant;
+
+use rustix::process::Signal;
+use testkit::binaries::balsa;
+use testkit::process::{NO_ELECTIONS, STEP_TIMEOUT};
+
+use super::clusters;
+
+/// This must work even after the log has been purged.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_state_moves_between_memory_and_disk() {
+    let small = (PathBuf::from(env!("CARGO_BIN_EXE_balsa")), "in memory");
+    let full = (balsa(), "on disk");
+    let mut cluster = clusters::unstarted(1, &["--snapshot-count=20", NO_ELECTIONS]);
+    let mut previous_hash = None;
+
+    for (program, place) in [&small, &full, &small, &full] {
+        cluster.process(0).spec_mut().program = program.clone();
+        cluster.start_all().await;
+        let log = cluster.log(0);
+        let build = log.lines().rfind(|line| line.contains(r#""build":"#));
+        assert!(build.is_some_and(|line| line.contains(place)), "not {place}: {build:?}");
+
+        let mut connection = cluster.connection(0);
+        let mut hash = async || connection.hash_kv(0, STEP_TIMEOUT).await.expect("hash keys").hash;
+        if let Some(expected) = previous_hash {
+            assert_eq!(hash().await, expected, "{place}");
+        }
+
+        cluster.write_past_snapshots(&[0]).await;
+        previous_hash = Some(hash().await);
+        assert!(cluster.process(0).stop(STEP_TIMEOUT).expect("stop the node").success());
+    }
+}
+
+/// A process would abort if it exited while one of its threads was closing the store. The signal is
+/// therefore sent at many points during and after startup.
+#[tokio::test]
+async fn a_node_that_is_stopped_at_any_moment_is_not_aborted() {
+    const MOMENTS: u32 = 40;
+    let mut cluster = clusters::unstarted(1, &[NO_ELECTIONS]);
+    let began = Instant::now();
+    cluster.start_all().await;
+    let startup = began.elapsed();
+    cluster.kill_node(0);
+
+    let node = cluster.process(0);
+    for step in 0..MOMENTS {
+        let moment = startup * step / MOMENTS;
+        node.start().expect("start the node");
+        // This chooses the moment of the fault. It does not wait for a condition.
+        tokio::time::sleep(moment).await;
+        let status = node.stop(STEP_TIMEOUT).expect("the node exits");
+
+        // SIGTERM kills the node until its signal handlers are installed.
+        let is_expected = status.success() || status.signal() == Some(Signal::TERM.as_raw());
+        assert!(is_expected, "stopped after {moment:?}: {status}");
+    }
+}

@@ -1,0 +1,62 @@
+//! Tests that a member votes and stores entries while it installs a snapshot.
+
+use std::time::{Duration, Instant};
+
+use testkit::process::installations::PausedInstallation;
+use testkit::process::snapshots::INSTALLED;
+use testkit::process::{BEFORE_ELECTION_TIMEOUT, Load};
+use tokio::time::timeout;
+
+use crate::clusters;
+
+/// One of three members installs a snapshot, and the leader is killed. The other two must form
+/// a quorum.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_installs_a_snapshot_counts_for_the_quorum() {
+    kill_the_leader_during_an_installation(Duration::ZERO).await;
+}
+
+/// The same when the installation takes half a minute.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes a minute; run by `make test-long`"]
+async fn a_member_that_installs_for_half_a_minute_counts_for_the_quorum() {
+    kill_the_leader_during_an_installation(Duration::from_secs(15)).await;
+}
+
+/// Kills the leader after the first half of the installation. `half` is the length of each
+/// half.
+async fn kill_the_leader_during_an_installation(half: Duration) {
+    let mut cluster = clusters::start_stable(3, &["--snapshot-count=100"]).await;
+    let leader = cluster.wait_leader().await;
+    let installing = cluster.others(leader)[0];
+    cluster.kill_node(installing);
+    cluster.write_past_snapshots(&cluster.running()).await;
+    let installation = PausedInstallation::of(&mut cluster, installing);
+    cluster.process(installing).start().expect("start node");
+    installation.wait_until_begun(&mut cluster).await;
+
+    let endpoints =
+        cluster.others(installing).into_iter().map(|node| cluster.endpoints()[node].clone());
+    let load = Load::start("installing", &endpoints.collect::<Vec<_>>(), 8).paced();
+    write_for(&load, half).await;
+    cluster.kill_node(leader);
+    let failover = timeout(BEFORE_ELECTION_TIMEOUT, load.wait_for_more_writes(100)).await;
+    failover.expect("writes resume without an election timeout");
+    write_for(&load, half).await;
+    assert_eq!(cluster.metric(installing, INSTALLED).await, 0.0, "the installation finished early");
+
+    installation.release();
+    cluster.start_all().await;
+    let record = load.stop().await;
+    cluster.verify(&record).await;
+    assert_eq!(cluster.metric(installing, INSTALLED).await, 1.0);
+}
+
+/// Waits for at least `time`, and for some writes.
+async fn write_for(load: &Load, time: Duration) {
+    let began = Instant::now();
+    load.wait_for_more_writes(100).await;
+    while began.elapsed() < time {
+        load.wait_for_more_writes(50).await;
+    }
+}
