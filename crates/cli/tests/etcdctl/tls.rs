@@ -2,33 +2,37 @@
 
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
-use testkit::etcd;
+use testkit::process::cli::with_sufficient_timeout;
+use testkit::wait::STEP_TIMEOUT;
 
-use crate::node::{self, CLIENT_PORT, Node};
+use crate::{clients, unstarted_etcd};
 
 /// The TLS guide, whose script creates the test certificates.
-const OPERATIONS: &str = include_str!("../../../../../docs/operations/tls.md");
+const OPERATIONS: &str = include_str!("../../../../docs/operations/tls.md");
 
-#[test]
-fn kvctl_and_etcdctl_connect_with_the_same_tls_flags() {
-    let (directory, host) = (tempfile::tempdir().expect("create temp dir"), node::address());
+#[tokio::test]
+async fn kvctl_and_etcdctl_connect_with_the_same_tls_flags() {
+    let mut cluster = unstarted_etcd();
+    let directory = cluster.directory().to_owned();
     let section = OPERATIONS.split("## Set up TLS").nth(1).expect("TLS setup section");
     let script = section.split("```").nth(1).and_then(|block| block.strip_prefix("sh"));
-    let script = script.expect("script in TLS setup section").replace("127.0.0.1", &host);
+    // This makes `localhost` a name of the node that its certificate does not list.
+    let script = script.expect("script in TLS setup section").replace(",DNS:localhost", "");
     let made = Command::new("sh").current_dir(&directory).args(["-ec", &script]).output();
     assert!(made.as_ref().is_ok_and(|made| made.status.success()), "{made:?}");
 
-    let (at, plain) = (directory.path().display(), format!("{host}:{CLIENT_PORT}"));
-    let (tls, other_host) = (format!("{host}:2479"), format!("{}:2479", node::address()));
-    let flags = [
-        format!("--listen-client-urls=http://{plain},https://{tls},https://{other_host}"),
-        format!("--cert-file={at}/n1.pem"),
-        format!("--key-file={at}/n1.key"),
-        format!("--trusted-ca-file={at}/ca.pem"),
-    ];
-    let _node = Node::start_with(&host, &flags);
-    let (ca, alice) = ("--cacert ca.pem", "--cert alice.pem --key alice.key");
+    let plain = cluster.endpoints().remove(0);
+    let tls = cluster.tls_endpoint(0);
+    let other_host = tls.replace("127.0.0.1", "localhost");
+    cluster.add_flags(0, &format!("--listen-client-urls=http://{plain},https://{tls}"));
+    cluster.add_flags(0, "--cert-file=@/n1.pem --key-file=@/n1.key --trusted-ca-file=@/ca.pem");
+    cluster.start_all().await;
+
+    let [etcdctl, kvctl] = clients();
+    let ca = "--cacert ca.pem";
+    let alice = "--cert alice.pem --key alice.key";
     for (flags, error) in [
         (format!("https://{tls} {ca} {alice}"), None),
         (format!("{tls} {ca} {alice}"), None),
@@ -42,17 +46,24 @@ fn kvctl_and_etcdctl_connect_with_the_same_tls_flags() {
         (format!("{tls} {ca} --cert alice.pem --key n1.key"), Some("not the key of alice.pem")),
         (format!("{tls} --cacert missing.pem"), Some("missing.pem: No such file")),
     ] {
-        let run = |client: &Path| {
-            let limit = if error.is_some() { "1s" } else { "60s" };
-            let args = format!("put a b --command-timeout {limit} --endpoints {flags}");
+        let run = |client: &Path, timeout: Duration| {
+            let timeouts = format!("--dial-timeout {timeout:?} --command-timeout {timeout:?}");
+            let args = format!("put a b {timeouts} --endpoints {flags}");
             let mut command = Command::new(client);
             command.env_clear().current_dir(&directory).args(args.split(' '));
             let output = command.output().expect("start client");
             assert_eq!(output.status.success(), error.is_none(), "{command:?}: {output:?}");
             String::from_utf8_lossy(&output.stderr).into_owned()
         };
-        run(&etcd::tools().join("etcdctl"));
-        let printed = run(Path::new(env!("CARGO_BIN_EXE_kvctl")));
-        assert!(printed.contains(error.unwrap_or_default()), "{flags}: {printed}");
+        if let Some(error) = error {
+            run(&etcdctl, Duration::from_secs(1));
+            with_sufficient_timeout(|timeout| {
+                let printed = run(&kvctl, timeout);
+                if printed.contains(error) { Ok(()) } else { Err(format!("{flags}: {printed}")) }
+            });
+        } else {
+            run(&etcdctl, STEP_TIMEOUT);
+            run(&kvctl, STEP_TIMEOUT);
+        }
     }
 }

@@ -1,0 +1,38 @@
+//! The tests of `kvctl` that need other programs: `etcd`, `etcdctl`, `openssl` and `script`.
+//!
+//! `make test-full` runs them, and so does `cargo test --test etcdctl`.
+
+mod commands;
+mod differences;
+mod streams;
+mod tls;
+mod top;
+
+use std::path::PathBuf;
+
+use testkit::process::Cluster;
+use testkit::{binaries, etcd};
+
+/// The clients that are compared: `etcdctl`, then `kvctl`.
+fn clients() -> [PathBuf; 2] {
+    [etcd::tools().join("etcdctl"), binaries::kvctl()]
+}
+
+/// A single etcd node with the default identity, so that its ids are the same in every run.
+fn unstarted_etcd() -> Cluster {
+    let flags = [
+        "--name=default",
+        "--initial-advertise-peer-urls=http://localhost:2380",
+        "--initial-cluster=default=http://localhost:2380",
+        "--initial-cluster-token=etcd-cluster",
+        "--unsafe-no-fsync",
+        "--bcrypt-cost=4",
+    ];
+    Cluster::unstarted_on(&etcd::tools().join("etcd"), 1, &flags, &[])
+}
+
+async fn start_etcd() -> Cluster {
+    let mut cluster = unstarted_etcd();
+    cluster.start_all().await;
+    cluster
+}

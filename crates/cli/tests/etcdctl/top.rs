@@ -1,0 +1,59 @@
+//! Tests `kvctl top` against etcd, and on a terminal.
+
+use std::io::{Read, Write};
+use std::net::TcpListener;
+use std::process::{Command, Stdio};
+
+use testkit::binaries::kvctl;
+use testkit::ports;
+use testkit::process::cli::Running;
+
+use crate::start_etcd;
+
+#[tokio::test]
+async fn top_reports_that_etcd_has_no_monitor_service() {
+    let cluster = start_etcd().await;
+    let node = cluster.endpoints().remove(0);
+
+    let mut top = Running::start(&kvctl(), &node, "top --once");
+    assert_eq!(top.wait().code(), Some(1), "{}", top.errors());
+    assert_eq!(top.output(), "");
+    assert!(top.errors().starts_with("Error: the server is not Balsa"), "{}", top.errors());
+
+    let mut fields = Running::start(&kvctl(), &node, "top -w fields");
+    assert_eq!(fields.wait().code(), Some(4), "{}", fields.errors());
+}
+
+/// `top` runs on a terminal that `script` provides.
+#[test]
+fn top_runs_without_a_server_and_restores_the_terminal() {
+    let silent_server = ports::address();
+    let _listener = TcpListener::bind(silent_server).expect("bind test address");
+    let program = env!("CARGO_BIN_EXE_kvctl");
+    let line = format!("stty cols 80 rows 24; '{program}' --endpoints {silent_server} top");
+    let mut command = Command::new("script");
+    if cfg!(target_os = "linux") {
+        command.args(["--quiet", "--return", "--command", &line, "/dev/null"]);
+    } else {
+        command.args(["-q", "/dev/null", "sh", "-c", &line]);
+    }
+    command.env("TERM", "xterm");
+    let mut script =
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("spawn script");
+    let mut screen = script.stdout.take().expect("piped stdout");
+
+    let mut drawn = Vec::new();
+    while !String::from_utf8_lossy(&drawn).contains("waiting") {
+        let mut part = [0; 1024];
+        let length = screen.read(&mut part).expect("read screen");
+        assert_ne!(length, 0, "top exited early: {}", drawn.escape_ascii());
+        drawn.extend_from_slice(&part[..length]);
+    }
+    script.stdin.take().expect("piped stdin").write_all(b"q").expect("send key");
+    screen.read_to_end(&mut drawn).expect("read screen");
+    assert!(script.wait().expect("wait for script").success());
+    let drawn = String::from_utf8_lossy(&drawn);
+    let opened = drawn.find("\x1b[?1049h");
+    let closed = drawn.find("\x1b[?1049l");
+    assert!(opened.is_some() && opened < closed, "the screen is not restored: {drawn:?}");
+}
