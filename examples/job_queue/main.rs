@@ -1,4 +1,4 @@
-//! A replicated job queue. A job is handed out again unless a worker finishes it within 10 seconds.
+//! A replicated job queue. A job is handed out again unless a worker finishes it in time.
 //!
 //! ```text
 //! job_queue a 127.0.0.1:7001 127.0.0.1:7101
@@ -6,8 +6,9 @@
 //! echo 'push order-17 send the invoice' | nc -N 127.0.0.1 7002
 //! ```
 //!
-//! The requests are `push KEY JOB`, which is safe to repeat on any node; `take`, which waits for a
-//! job; `finish ID`; `count`; `members`; and `remove NAME`.
+//! The requests are `push KEY JOB`, which is safe to repeat on any node; `take SECONDS`, which
+//! waits for a job and reserves it for that long; `finish ID`; `count`; `members`; and
+//! `remove NAME`.
 
 #[path = "../line_server.rs"]
 mod line_server;
@@ -46,10 +47,11 @@ async fn respond(node: ReplicatedNode<Queue>, line: String) -> Result<String, Bo
     let job = match line.splitn(3, ' ').collect::<Vec<_>>()[..] {
         ["push", key, job] => node.write_with_key(key, Command::Push(job.to_owned())).await?,
         ["finish", id] => node.write(Command::Finish(id.parse()?)).await?,
-        ["take"] => loop {
+        ["take", seconds] => loop {
+            let take = Command::Take(seconds.parse()?);
             node.wait_for(|queue| queue.waiting.keys().next().copied()).await?;
             // Another worker may be faster.
-            if let Some(job) = node.write(Command::Take).await? {
+            if let Some(job) = node.write(take).await? {
                 break Some(job);
             }
         },

@@ -4,9 +4,6 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// How many ticks a worker has for a job, before another worker gets it.
-const LEASE_TICKS: u32 = 10;
-
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Queue {
     last_id: u64,
@@ -19,7 +16,8 @@ pub struct Queue {
 #[derive(Serialize, Deserialize)]
 pub enum Command {
     Push(String),
-    Take,
+    /// Takes a job for this many ticks, after which another worker gets it.
+    Take(u32),
     Finish(u64),
     /// A second has passed. Replicas must not read their own clocks.
     Tick,
@@ -36,9 +34,9 @@ impl Queue {
                 self.waiting.insert(self.last_id, job.clone());
                 Some((self.last_id, job))
             }
-            Command::Take => {
+            Command::Take(ticks) => {
                 let (id, job) = self.waiting.pop_first()?;
-                self.taken.insert(id, (job.clone(), LEASE_TICKS));
+                self.taken.insert(id, (job.clone(), ticks.max(1)));
                 Some((id, job))
             }
             Command::Finish(id) => {

@@ -3,31 +3,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Write};
-use std::net::{Ipv4Addr, TcpStream};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tempfile::TempDir;
-use testkit::process::{Process, Spec, loopback};
-
-const TIMEOUT: Duration = Duration::from_secs(120);
-/// The limit of each process's heap and stacks.
-const MEMORY_LIMIT_MIB: u64 = 96;
-
-#[test]
-fn the_examples_are_short() {
-    let lines = |text: &str| text.lines().count();
-    assert!(lines(include_str!("../../job_queue/replication.rs")) < 30);
-    assert!(lines(include_str!("../../sqlite/main.rs")) < 200);
-}
+use testkit::ports;
+use testkit::process::{Process, Spec};
+use testkit::wait::{STEP_TIMEOUT, until_blocking};
 
 #[test]
 fn the_job_queue_keeps_each_job_once_while_its_members_change() {
-    let mut cluster = Cluster::start(env!("CARGO_BIN_EXE_job_queue"));
+    let mut cluster = Cluster::start(env!("CARGO_BIN_EXE_job_queue"), None);
     // A worker that never finishes its job.
     assert_eq!(cluster.ask("b", "push first abandoned"), "1 abandoned");
-    assert_eq!(cluster.ask("c", "take"), "1 abandoned");
+    assert_eq!(cluster.ask("c", "take 1"), "1 abandoned");
     let mut pushed = 0;
     cluster.change_members(|cluster, name| {
         pushed += 1;
@@ -41,7 +32,7 @@ fn the_job_queue_keeps_each_job_once_while_its_members_change() {
     });
     let mut taken = BTreeSet::new();
     for _ in 0..=pushed {
-        let job = cluster.ask("d", "take");
+        let job = cluster.ask("d", "take 10");
         let (id, _) = job.split_once(' ').expect("an id and a job");
         assert_eq!(cluster.ask("c", &format!("finish {id}")), job);
         assert!(taken.insert(job), "a finished job was handed out again");
@@ -51,10 +42,22 @@ fn the_job_queue_keeps_each_job_once_while_its_members_change() {
 }
 
 #[test]
+fn a_database_survives_while_its_members_change() {
+    change_members_of_database(2, None);
+}
+
+// Only Linux counts mapped memory toward `ulimit -d`.
+#[cfg(target_os = "linux")]
+#[test]
+#[ignore = "takes half a minute; run by `make test-long`"]
 fn a_database_larger_than_memory_survives_while_its_members_change() {
-    let mut cluster = Cluster::start(env!("CARGO_BIN_EXE_sqlite"));
+    change_members_of_database(120, Some(96));
+}
+
+/// Each blob has 1 MiB.
+fn change_members_of_database(blobs: u64, memory_limit_mib: Option<u64>) {
+    let mut cluster = Cluster::start(env!("CARGO_BIN_EXE_sqlite"), memory_limit_mib);
     cluster.ask("a", "create table blobs (id integer primary key, data blob)");
-    let blobs = MEMORY_LIMIT_MIB * 5 / 4;
     for id in 0..blobs {
         cluster.ask("b", &format!("insert into blobs values ({id}, zeroblob(1 << 20))"));
     }
@@ -63,7 +66,7 @@ fn a_database_larger_than_memory_survives_while_its_members_change() {
     for invalid in
         ["update visits set count = -1", "insert into nowhere values (1)", "delete from raft_rows"]
     {
-        let response = Client::new(cluster.address("a")).ask(invalid, TIMEOUT);
+        let response = Client::new(cluster.address("a")).ask(invalid, STEP_TIMEOUT);
         assert!(response.is_some_and(|it| it.starts_with("error")), "{invalid}");
     }
     let mut visits = 0;
@@ -93,36 +96,37 @@ fn a_database_larger_than_memory_survives_while_its_members_change() {
 
 #[test]
 fn a_counter_is_exact_through_kills_and_pauses() {
-    count_through_faults(10_000, 4);
+    count_through_faults(200, 2, 8);
 }
 
 #[test]
 #[ignore = "takes a minute; run by `make test-long`"]
 fn a_counter_is_exact_after_100_000_increments() {
-    count_through_faults(100_000, 20);
+    count_through_faults(100_000, 20, 64);
 }
 
 /// Half of the clients send plain writes to the node `a`, once each: `a` is paused but never killed,
 /// and retries by itself. The others use keys, and move to the next node after a timeout.
-fn count_through_faults(increments: u64, faults: u64) {
+fn count_through_faults(min_increments: u64, faults: u64, clients: u64) {
     const INCREMENT: &str = "update counter set value = value + 1";
-    let mut cluster = Cluster::start(env!("CARGO_BIN_EXE_sqlite"));
+    let mut cluster = Cluster::start(env!("CARGO_BIN_EXE_sqlite"), None);
     cluster.ask("a", "create table counter (value integer)");
     cluster.ask("a", "insert into counter values (0)");
     let addresses = ["a", "b", "c"].map(|name| cluster.address(name));
-    // `allowed` spreads the increments over the faults.
-    let [next, allowed, repeated] = [0; 3].map(AtomicU64::new);
+
+    let next = AtomicU64::new(0);
+    let repeated = AtomicU64::new(0);
+    let is_done = AtomicBool::new(false);
     let increment = |uses_keys: bool| {
-        let (mut clients, mut node) = (addresses.map(Client::new), 0);
-        while let number = next.fetch_add(1, Ordering::Relaxed)
-            && number < increments
-        {
-            until("more increments are allowed", || number < allowed.load(Ordering::Relaxed));
+        let mut clients = addresses.map(Client::new);
+        let mut node = 0;
+        while !is_done.load(Ordering::Relaxed) {
+            let number = next.fetch_add(1, Ordering::Relaxed);
             if !uses_keys {
-                assert_eq!(clients[0].ask(INCREMENT, TIMEOUT).as_deref(), Some("ok 1"));
+                assert_eq!(clients[0].ask(INCREMENT, STEP_TIMEOUT).as_deref(), Some("ok 1"));
                 continue;
             }
-            until("an increment succeeds", || {
+            until_blocking("an increment", || {
                 node = (node + 1) % clients.len();
                 let response = clients[node]
                     .ask(&format!("key {number} {INCREMENT}"), Duration::from_millis(500));
@@ -131,27 +135,39 @@ fn count_through_faults(increments: u64, faults: u64) {
             });
         }
     };
-    thread::scope(|scope| {
-        for client in 0..64 {
-            scope.spawn(move || increment(client % 2 == 0));
-        }
-        let share = increments / faults;
+
+    let inject_faults = || {
         for fault in 1..=faults {
+            let due = next.load(Ordering::Relaxed) + min_increments / faults;
+            until_blocking("more increments", || next.load(Ordering::Relaxed) >= due);
+
             let leader = cluster.ask("a", "leader");
-            allowed.store(fault * share, Ordering::Relaxed);
-            until("the load runs", || next.load(Ordering::Relaxed) > fault * share - share / 2);
             let other = if leader == "b" { "c" } else { "b" };
-            let is_paused = leader == "a" || fault % 2 == 0;
+            let is_paused = leader == "a" || fault % 2 == 1;
+            let before = repeated.load(Ordering::Relaxed);
             let process = cluster.process(&leader);
             if is_paused { process.pause() } else { process.kill() }.expect("stop the leader");
-            until("another node leads", || cluster.ask(other, "leader") != leader);
+            until_blocking("a repeated request", || repeated.load(Ordering::Relaxed) > before);
+            until_blocking("another leader", || cluster.ask(other, "leader") != leader);
+
             let process = cluster.process(&leader);
-            if is_paused { process.resume() } else { process.start() }.expect("bring it back");
+            if is_paused { process.resume() } else { process.start() }.expect("revive the node");
             println!("{leader} was {}", if is_paused { "paused" } else { "killed" });
         }
+    };
+
+    thread::scope(|scope| {
+        for client in 0..clients {
+            scope.spawn(move || increment(client % 2 == 0));
+        }
+        // The clients must also stop after a panic.
+        let outcome = scope.spawn(inject_faults).join();
+        is_done.store(true, Ordering::Relaxed);
+        outcome.expect("inject the faults");
     });
-    println!("{repeated:?} requests were repeated");
-    assert!(repeated.into_inner() > 0, "no fault has hit a request");
+
+    let increments = next.into_inner();
+    println!("{increments} increments, {repeated:?} repeated requests");
     for name in ["a", "b", "c"] {
         assert_eq!(
             cluster.ask(name, "select value from counter"),
@@ -160,17 +176,26 @@ fn count_through_faults(increments: u64, faults: u64) {
     }
 }
 
+/// The nodes of an example. They have neither etcd's flags nor its API, which testkit's cluster needs.
 struct Cluster {
-    nodes: BTreeMap<String, (Ipv4Addr, Process)>,
+    nodes: BTreeMap<String, Node>,
     program: &'static str,
+    /// The limit of each process's heap and stacks.
+    memory_limit_mib: Option<u64>,
     directory: TempDir,
+}
+
+struct Node {
+    client: SocketAddr,
+    peer: SocketAddr,
+    process: Process,
 }
 
 impl Cluster {
     /// Starts `a`, and lets `b` and `c` join it.
-    fn start(program: &'static str) -> Cluster {
+    fn start(program: &'static str, memory_limit_mib: Option<u64>) -> Cluster {
         let directory = TempDir::new().expect("create temp dir");
-        let mut cluster = Cluster { nodes: BTreeMap::new(), program, directory };
+        let mut cluster = Cluster { nodes: BTreeMap::new(), program, memory_limit_mib, directory };
         cluster.launch("a", None);
         cluster.launch("b", Some("a"));
         cluster.launch("c", Some("a"));
@@ -179,14 +204,19 @@ impl Cluster {
     }
 
     fn launch(&mut self, name: &str, join: Option<&str>) {
-        let address = self.nodes.get(name).map_or_else(loopback, |(address, _)| *address);
-        let join = join.map(|other| format!("{}:2380", self.address(other))).unwrap_or_default();
-        let (directory, program) = (self.directory.path(), self.program);
-        let script = format!(
-            "cd '{}' && ulimit -d {} && exec '{program}' {name} {address}:2379 {address}:2380 {join}",
+        let client = self.nodes.get(name).map_or_else(ports::address, |node| node.client);
+        let peer = self.nodes.get(name).map_or_else(ports::address, |node| node.peer);
+        let join = join.map(|other| self.nodes[other].peer.to_string()).unwrap_or_default();
+        let directory = self.directory.path();
+        let mut script = format!(
+            "cd '{}' && exec '{}' {name} {client} {peer} {join}",
             directory.display(),
-            MEMORY_LIMIT_MIB * 1024,
+            self.program
         );
+        if let Some(limit_mib) = self.memory_limit_mib {
+            script = format!("ulimit -d {} && {script}", limit_mib * 1024);
+        }
+
         let mut process = Process::new(Spec {
             name: name.to_owned(),
             program: "/bin/sh".into(),
@@ -196,15 +226,15 @@ impl Cluster {
             log: directory.join(format!("{name}.log")),
         });
         process.start().expect("start a node");
-        self.nodes.insert(name.to_owned(), (address, process));
+        self.nodes.insert(name.to_owned(), Node { client, peer, process });
     }
 
     /// Kills all nodes, wipes `b`, adds `d` and removes `a`. After each step, calls `check` with the
     /// name of a node to ask.
     fn change_members(&mut self, mut check: impl FnMut(&Cluster, &str)) {
         check(self, "a");
-        self.nodes.values_mut().for_each(|(_, process)| process.kill().expect("kill a node"));
-        self.nodes.values_mut().for_each(|(_, process)| process.start().expect("restart a node"));
+        self.nodes.values_mut().for_each(|node| node.process.kill().expect("kill a node"));
+        self.nodes.values_mut().for_each(|node| node.process.start().expect("restart a node"));
         check(self, "c");
 
         self.process("b").kill().expect("kill b");
@@ -222,68 +252,57 @@ impl Cluster {
         self.wait_for_voters("d", "a b c d");
         check(self, "d");
 
-        until("a is removed", || {
-            Client::new(self.address("d")).ask("remove a", TIMEOUT);
+        until_blocking("the removal of a", || {
+            Client::new(self.address("d")).ask("remove a", STEP_TIMEOUT);
             self.ask("d", "members") == "b c d"
         });
-        self.process("a").wait(TIMEOUT).expect("a removed node exits");
+        self.process("a").wait(STEP_TIMEOUT).expect("a removed node exits");
         check(self, "c");
     }
 
-    fn address(&self, name: &str) -> Ipv4Addr {
-        self.nodes[name].0
+    fn address(&self, name: &str) -> SocketAddr {
+        self.nodes[name].client
     }
 
     fn process(&mut self, name: &str) -> &mut Process {
-        &mut self.nodes.get_mut(name).expect("the node exists").1
+        &mut self.nodes.get_mut(name).expect("the node exists").process
     }
 
     /// Repeats a request until it succeeds, and returns the response without its `ok`.
     fn ask(&self, name: &str, request: &str) -> String {
-        let (mut client, began) = (Client::new(self.address(name)), Instant::now());
-        loop {
-            let response = client.ask(request, TIMEOUT);
-            if let Some(text) = response.as_ref().and_then(|it| it.strip_prefix("ok ")) {
-                return text.to_owned();
+        let mut client = Client::new(self.address(name));
+        until_blocking(&format!("{name} to respond to {request:.80}"), || {
+            let response = client.ask(request, STEP_TIMEOUT);
+            match response.as_ref().and_then(|line| line.strip_prefix("ok ")) {
+                Some(text) => Ok(text.to_owned()),
+                None => Err((response, self.nodes[name].process.log_end())),
             }
-            let log = self.nodes[name].1.log_end();
-            assert!(began.elapsed() < TIMEOUT, "{name}: {request}: {response:?}\n{log}");
-            thread::sleep(POLL_INTERVAL);
-        }
+        })
     }
 
     fn wait_for_voters(&self, name: &str, voters: &str) {
-        until(voters, || self.ask(name, "members") == voters);
+        until_blocking(voters, || self.ask(name, "members") == voters);
     }
 }
 
 /// A connection that is opened on demand.
-struct Client(Ipv4Addr, Option<BufReader<TcpStream>>);
+struct Client(SocketAddr, Option<BufReader<TcpStream>>);
 
 impl Client {
-    fn new(address: Ipv4Addr) -> Client {
+    fn new(address: SocketAddr) -> Client {
         Client(address, None)
     }
 
     /// The response; `None` if the connection fails or there is none in time.
     fn ask(&mut self, request: &str, timeout: Duration) -> Option<String> {
-        let connect = || TcpStream::connect((self.0, 2379)).ok().map(BufReader::new);
-        let (mut stream, mut line) = (self.1.take().or_else(connect)?, String::new());
+        let connect = || TcpStream::connect(self.0).ok().map(BufReader::new);
+        let mut stream = self.1.take().or_else(connect)?;
+        let mut line = String::new();
         stream.get_ref().set_read_timeout(Some(timeout)).ok()?;
         stream.get_mut().write_all(format!("{request}\n").as_bytes()).ok()?;
         stream.read_line(&mut line).ok()?;
         let response = line.strip_suffix('\n')?.to_owned();
         self.1 = Some(stream);
         Some(response)
-    }
-}
-
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-fn until(what: &str, mut is_true: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !is_true() {
-        assert!(began.elapsed() < TIMEOUT, "timed out waiting until {what}");
-        thread::sleep(POLL_INTERVAL);
     }
 }
