@@ -13,12 +13,15 @@ use super::clusters;
 /// This must work even after the log has been purged.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_state_moves_between_memory_and_disk() {
-    let small = (PathBuf::from(env!("CARGO_BIN_EXE_balsa")), "in memory");
-    let full = (balsa(), "on disk");
+    let small = PathBuf::from(env!("CARGO_BIN_EXE_balsa"));
+    let full = balsa();
     let mut cluster = clusters::unstarted(1, &["--snapshot-count=20", NO_ELECTIONS]);
     let mut previous_hash = None;
 
-    for (program, place) in [&small, &full, &small, &full] {
+    // Only the full build can read a snapshot of a state on disk.
+    for (program, in_memory) in [(&small, true), (&full, false), (&full, true), (&full, false)] {
+        let place = if in_memory { "in memory" } else { "on disk" };
+        cluster.add_flags(0, &format!("--state-in-memory={in_memory}"));
         cluster.process(0).spec_mut().program = program.clone();
         cluster.start_all().await;
         let log = cluster.log(0);
