@@ -6,6 +6,9 @@
 //!     --test-threads=1 --nocapture
 //! ```
 
+// They read /proc, and inject faults with `LD_PRELOAD`.
+#![cfg(target_os = "linux")]
+
 mod checkpoint;
 mod delay;
 mod failover;
