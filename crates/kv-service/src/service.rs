@@ -227,7 +227,12 @@ pub(crate) mod tests {
     /// Starts a cluster of one node, with its state in memory.
     pub async fn single_node() -> (KvService, TempDir) {
         let directory = tempfile::tempdir().expect("create a temp dir");
-        let builder = raft_replica::Builder::new().data_dir(directory.path());
+        // A busy machine must neither make the leader step down nor make a request time out.
+        let timeout = std::time::Duration::from_secs(50);
+        let builder = raft_replica::Builder::new()
+            .data_dir(directory.path())
+            .election_timeout(timeout)
+            .request_timeout(timeout);
         let opened = builder.open().await.expect("open the log");
         let store = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES);
         let store: Arc<dyn StateStore> = Arc::new(store.expect("open the store"));

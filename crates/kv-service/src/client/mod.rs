@@ -474,6 +474,10 @@ impl Client {
         }
         // This comes before the permits, since it may wait for a write of the space monitor.
         let put_bytes = cost_bytes(operation) + rewritten_bytes;
+        // A check from before the node was ready may have seen only a small part of the state.
+        if self.inner.quota.is_some() && put_bytes > 0 && self.check_ready().is_ok() {
+            self.inner.space.check_once().await;
+        }
         self.inner.space.admit_put(put_bytes).await?;
         // A write must not fail because of this member's memory limit, so a response that exceeds
         // it gets all memory for responses.

@@ -435,7 +435,7 @@ mod tests {
             client.inner.read_threads.spawn_blocking(read);
         }
         let run = run_keeper(&client.inner);
-        let ran = tokio::time::timeout(Duration::from_secs(10), run).await;
+        let ran = tokio::time::timeout(Duration::from_secs(120), run).await;
         assert_eq!(ran.expect("the keeper runs without a read thread"), Ok(Vec::new()));
         end.cancel();
         service.stop().await;

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use kv_statemachine::KvError;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, OnceCell, watch};
 
 use super::disk::SpaceReport;
 
@@ -38,6 +38,8 @@ pub struct SpaceLimiter {
     begun: AtomicU64,
     /// The number of the last check whose result is stored here.
     finished: watch::Sender<u64>,
+    /// Set by [`SpaceLimiter::check_once`].
+    checked_once: OnceCell<()>,
 }
 
 impl SpaceLimiter {
@@ -55,6 +57,7 @@ impl SpaceLimiter {
             request: Notify::new(),
             begun: AtomicU64::new(0),
             finished: watch::Sender::new(0),
+            checked_once: OnceCell::new(),
         }
     }
 
@@ -116,6 +119,13 @@ impl SpaceLimiter {
         self.request.notify_one();
         let mut finished = self.finished.subscribe();
         finished.wait_for(|number| *number >= next).await.expect("the limiter owns the sender");
+    }
+
+    /// Like [`SpaceLimiter::check_now`], but all calls share the check of the first one.
+    pub async fn check_once(&self) {
+        if !self.checked_once.initialized() {
+            Box::pin(self.checked_once.get_or_init(|| self.check_now())).await;
+        }
     }
 
     /// The free space on the disk at the last check, in bytes; `None` if unknown.
