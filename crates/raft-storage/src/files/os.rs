@@ -108,7 +108,7 @@ impl Files for OsFiles {
             .truncate(false)
             .open(self.path(name))?;
         match file.try_lock() {
-            Ok(()) => Ok(Box::new(OsLock { _file: file })),
+            Ok(()) => Ok(Box::new(OsLock { file })),
             Err(fs::TryLockError::WouldBlock) => Err(ErrorKind::WouldBlock.into()),
             Err(fs::TryLockError::Error(error)) => Err(error),
         }
@@ -171,10 +171,19 @@ impl File for OsFile {
 
 /// The kernel releases the lock when the file is closed, even if the process is killed.
 struct OsLock {
-    _file: fs::File,
+    file: fs::File,
 }
 
 impl Lock for OsLock {}
+
+impl Drop for OsLock {
+    /// Closing is not enough: a child process that another thread is starting has a copy of the
+    /// descriptor until it calls `exec`, and would keep the lock.
+    fn drop(&mut self) {
+        // After an error, closing the last copy still releases the lock.
+        let _ = self.file.unlock();
+    }
+}
 
 fn create_all(path: &Path) -> io::Result<()> {
     if path.is_dir() {
