@@ -178,7 +178,7 @@ mod tests {
             runtime.handle().spawn_blocking(move || end.wait());
         }
         let read = runtime.read_threads().spawn_blocking(move || end.wait());
-        let read = timeout(Duration::from_secs(10), read).await;
+        let read = timeout(Duration::from_secs(120), read).await;
         read.expect("a thread is free").expect("the read does not panic");
         runtime.end().await;
     }

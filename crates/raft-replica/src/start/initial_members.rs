@@ -207,8 +207,8 @@ fn find_own_by(
     })
 }
 
-/// The interval between checks while an initial member waits for a leader.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The interval between checks while an initial member waits for a leader, in election timeouts.
+const RECHECK_TIMEOUTS: u32 = 5;
 
 /// Checks that a node can bootstrap its cluster: its advertised addresses are in the list of
 /// initial members, and no other initial member belongs to a running cluster. `owner` has the ids
@@ -252,6 +252,7 @@ pub struct Bootstrap {
     /// The ids of the new cluster and of this node in it.
     owner: Owner,
     names: &'static SettingNames,
+    recheck_interval: Duration,
 }
 
 impl Bootstrap {
@@ -263,6 +264,7 @@ impl Bootstrap {
             own,
             owner,
             names: settings.names,
+            recheck_interval: settings.election_timeout.saturating_mul(RECHECK_TIMEOUTS),
         }
     }
 
@@ -270,7 +272,7 @@ impl Bootstrap {
     pub async fn watch_for_other_cluster<R: Send + 'static>(self, replica: ReplicaHandle<R>) {
         let runtime = Handle::current();
         loop {
-            tokio::time::sleep(RECHECK_INTERVAL).await;
+            tokio::time::sleep(self.recheck_interval).await;
             if replica.status().commit > Index::ZERO {
                 return;
             }
@@ -281,7 +283,7 @@ impl Bootstrap {
     }
 
     async fn check_no_running_cluster(&self, runtime: &Handle) -> Result<(), StartError> {
-        let Bootstrap { application, options, initial_members, own, owner, names } = self;
+        let Bootstrap { application, options, initial_members, own, owner, names, .. } = self;
         let mut responses = query_initial_members(runtime, options, initial_members, own);
         while let Some(response) = responses.join_next().await {
             let Ok((Ok(reported), address)) = response else { continue };
