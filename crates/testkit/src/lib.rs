@@ -10,6 +10,7 @@
 //! | `ports` | `net` | allocates addresses for listeners |
 //! | `process` | `process` | clusters of node processes, with loads and faults |
 //! | `client` | `process` | a minimal client of etcd's API |
+//! | `election` | `frames` | elects the first leader of nodes in the test's process |
 //! | `frames` | `frames` | invariants of decoded peer frames |
 //! | `fuzz` | `fuzz` | the bodies of the fuzz targets |
 //! | `journal` | `journal` | a minimal state machine |
@@ -24,6 +25,8 @@
 pub mod binaries;
 #[cfg(feature = "process")]
 pub mod client;
+#[cfg(feature = "frames")]
+pub mod election;
 pub mod etcd;
 #[cfg(feature = "frames")]
 pub mod frames;

@@ -42,6 +42,25 @@ pub fn address() -> SocketAddr {
     }
 }
 
+/// Like [`address`], for a program that derives its ports from one. Returns the first of `count`
+/// consecutive ports.
+///
+/// # Panics
+///
+/// If `count` exceeds 99, or if all ports are reserved.
+pub fn consecutive(count: u16) -> u16 {
+    assert!(count < BLOCK_PORTS, "{count} ports do not fit in a block");
+    loop {
+        let (ports, reservation) = reserve_block();
+        mem::forget(reservation);
+
+        let mut wanted = ports.start..ports.start + count;
+        if std::iter::from_fn(|| next_free(&mut wanted)).count() == usize::from(count) {
+            return ports.start;
+        }
+    }
+}
+
 /// Skips the ports on which another program listens. It probes by connecting: a child process that
 /// another thread is starting would inherit a listener, and hold the port for a moment.
 fn next_free(ports: &mut Range<u16>) -> Option<SocketAddr> {

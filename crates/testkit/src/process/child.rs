@@ -61,6 +61,18 @@ impl Process {
     /// [`ProcessError::NotStarted`], or [`ProcessError::NoDirectory`] for the log. If the process
     /// starts and exits immediately, only [`check`](Self::check) returns an error.
     pub fn start(&mut self) -> Result<(), ProcessError> {
+        self.start_with(|command| command)
+    }
+
+    /// Like [`start`](Self::start). `adjust` may change the command, such as its working directory.
+    ///
+    /// # Errors
+    ///
+    /// See [`start`](Self::start).
+    pub fn start_with(
+        &mut self,
+        adjust: impl FnOnce(&mut Command) -> &mut Command,
+    ) -> Result<(), ProcessError> {
         if self.child.is_some() {
             return Ok(());
         }
@@ -80,7 +92,7 @@ impl Process {
         }
         command.envs(self.spec.env.iter().map(|(name, value)| (name, value)));
         command.stdin(Stdio::null()).stdout(log).stderr(stderr);
-        self.child = Some(command.spawn().map_err(not_started)?);
+        self.child = Some(adjust(&mut command).spawn().map_err(not_started)?);
         Ok(())
     }
 
@@ -193,7 +205,12 @@ impl Process {
         last_lines(&self.spec.log, LOG_LINES)
     }
 
-    fn signal(&self, signal: Signal) -> Result<(), ProcessError> {
+    /// Sends a signal, without waiting for its effect.
+    ///
+    /// # Errors
+    ///
+    /// [`ProcessError::NotRunning`] and [`ProcessError::NoSignal`].
+    pub fn signal(&self, signal: Signal) -> Result<(), ProcessError> {
         let target = self.running_pid()?;
         rustix::process::kill_process(target, signal).map_err(|errno| self.no_signal(errno.into()))
     }
