@@ -9,10 +9,9 @@ use std::time::{Duration, Instant};
 use raft_core::Body;
 use raft_net::grpc::Options;
 use raft_net::{Frame, FrameBody, Peer, Transport, TransportEvent};
+use testkit::wait::{STEP_TIMEOUT, until_blocking};
 
-use super::support::{
-    MAX_WAIT, STREAMS_ONE_WAY, TestNode, append, appended, identity, listen, until,
-};
+use super::support::{STREAMS_ONE_WAY, TestNode, append, appended, identity, listen};
 
 /// The bit to flip in the next data that the proxy reads. The proxy resets it to `None`.
 type BitToFlip = Arc<Mutex<Option<usize>>>;
@@ -23,8 +22,8 @@ const PAYLOAD_BYTES: usize = 100;
 /// The approximate length of this message on the connection.
 const MESSAGE_BITS: usize = 8 * (PAYLOAD_BYTES + 60);
 
-/// The polling interval.
-const POLL_INTERVAL: Duration = Duration::from_micros(200);
+/// How long to wait for an append before the next one is sent.
+const RESEND_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Forwards connections to a node, and flips a bit in the data to it on request.
 fn start_corrupting_proxy(listener: TcpListener, target: SocketAddr, bit_to_flip: BitToFlip) {
@@ -63,7 +62,7 @@ fn copy_data(mut from: TcpStream, mut to: TcpStream, bit_to_flip: Option<&BitToF
 }
 
 fn received_messages(node: &TestNode) -> Vec<Body> {
-    let frames = node.events_so_far().into_iter().filter_map(|event| match event {
+    let frames = node.events_within(RESEND_INTERVAL).into_iter().filter_map(|event| match event {
         TransportEvent::Frame { frame: Frame { body: FrameBody::Raft(message), .. }, .. } => {
             Some(message.body)
         }
@@ -90,7 +89,7 @@ fn a_flipped_bit_is_always_detected() {
     let address = proxy.local_addr().expect("get the local address").into();
     start_corrupting_proxy(proxy, two.address, Arc::clone(&bit_to_flip));
     one.transport.set_peers(vec![Peer { addresses: vec![address], ..two.as_peer() }]);
-    until("the lanes are open", || one.counts_of(&two).streams_open == STREAMS_ONE_WAY);
+    until_blocking("the lanes to be open", || one.counts_of(&two).streams_open == STREAMS_ONE_WAY);
 
     let mut index = 1;
     for bit in (0..MESSAGE_BITS).step_by(5) {
@@ -101,7 +100,6 @@ fn a_flipped_bit_is_always_detected() {
         loop {
             one.send(&two, append(index, PAYLOAD_BYTES));
             index += 1;
-            thread::sleep(POLL_INTERVAL);
             let received = received_messages(&two);
             for body in &received {
                 assert_eq!(*body, append(appended(body), PAYLOAD_BYTES), "bit {bit} came through");
@@ -111,7 +109,10 @@ fn a_flipped_bit_is_always_detected() {
                 break;
             }
             let broken = one.counts_of(&two).lanes_broken - broken_before;
-            assert!(began.elapsed() < MAX_WAIT, "nothing comes after bit {bit}; {broken} broken");
+            assert!(
+                began.elapsed() < STEP_TIMEOUT,
+                "nothing comes after bit {bit}; {broken} broken"
+            );
         }
     }
     let (sent, counts) = (one.counts_of(&two), two.counts_of(&one));

@@ -2,15 +2,16 @@
 
 use proto::balsa::raft::v1 as wire;
 use raft_core::NodeId;
-use raft_net::grpc::{DialError, LostDataDirectory, Options, check_lost_data_directory};
+use raft_net::grpc::{DialError, LostDataDirectory, check_lost_data_directory};
 use raft_net::{
     Epoch, HandshakeError, Identity, Lineage, PROTOCOL_VERSION, Peer, Transport, TransportEvent,
 };
+use testkit::wait::until_blocking;
 use tokio::runtime::Runtime;
 
 use super::limits::{RawPeer, hello};
 use super::support::{
-    CLUSTER, STREAMS_ONE_WAY, TestNode, heartbeat, identity, lineage, listen, until,
+    CLUSTER, STREAMS_ONE_WAY, TestNode, heartbeat, identity, lineage, listen, test_options,
 };
 
 /// The next rejected handshake: the peer, whether the peer rejected it, and why.
@@ -22,8 +23,8 @@ fn rejection(node: &TestNode) -> (NodeId, bool, HandshakeError) {
 }
 
 fn two_nodes(first: Identity, second: Identity) -> (TestNode, TestNode) {
-    let one = TestNode::start(listen(), first, Options::default());
-    let two = TestNode::start(listen(), second, Options::default());
+    let one = TestNode::start(listen(), first, test_options());
+    let two = TestNode::start(listen(), second, test_options());
     (one, two)
 }
 
@@ -95,16 +96,16 @@ fn a_member_that_lost_its_data_directory_is_rejected_when_it_is_dialled() {
 fn a_connection_is_closed_when_another_storage_id_is_recorded_for_the_peer() {
     let (one, two) = two_nodes(identity(1, 101), identity(2, 102));
     one.knows(&[&two]);
-    until("the lanes are open", || one.counts_of(&two).streams_open == STREAMS_ONE_WAY);
+    until_blocking("the lanes to be open", || one.counts_of(&two).streams_open == STREAMS_ONE_WAY);
     one.transport.set_peers(vec![Peer { storage_id: Some(0xf01d), ..two.as_peer() }]);
     let error = HandshakeError::Storage { expected: 0xf01d, found: 0x5002 };
     assert_eq!(rejection(&one), (NodeId(2), false, error));
-    until("the lanes are closed", || one.counts_of(&two).streams_open == 0);
+    until_blocking("the lanes to be closed", || one.counts_of(&two).streams_open == 0);
 }
 
 #[test]
 fn another_protocol_version_is_rejected_and_both_versions_are_reported() {
-    let node = TestNode::start(listen(), identity(1, 101), Options::default());
+    let node = TestNode::start(listen(), identity(1, 101), test_options());
     let mut raw = RawPeer::dial(&node);
     let newer = wire::Hello { protocol_version: 99, lane: 77, ..hello(2, 1) };
     raw.send(wire::lane_request::Message::Hello(newer));
@@ -124,7 +125,7 @@ fn a_member_reports_the_lost_data_directory_of_another_one() {
     let (one, two) = two_nodes(identity(1, 101), identity(2, 102));
     one.transport.set_peers(vec![Peer { storage_id: Some(0xf01d), ..two.as_peer() }]);
     let runtime = Runtime::new().expect("build a runtime");
-    let options = Options::default();
+    let options = test_options();
     let ask = |new_member: Identity, peer| {
         runtime.block_on(check_lost_data_directory(
             &new_member,
@@ -150,7 +151,7 @@ fn a_member_reports_the_lost_data_directory_of_another_one() {
 
     let address = one.address;
     one.kill();
-    until("the port is free", || std::net::TcpListener::bind(address).is_ok());
+    until_blocking("the port to be free", || std::net::TcpListener::bind(address).is_ok());
     let addresses = [address.into()];
     let refused = check_lost_data_directory(&two.identity, &options, NodeId(1), &addresses);
     assert_eq!(runtime.block_on(refused), Err(DialError::ConnectionRefused));

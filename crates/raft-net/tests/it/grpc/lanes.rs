@@ -4,13 +4,14 @@
 use raft_core::NodeId;
 use raft_net::grpc::Options;
 use raft_net::{Frame, FrameBody, Lane, Transport, TransportEvent};
+use testkit::wait::{STEP_TIMEOUT, until_blocking};
 
 use super::slow_peer::SlowPeer;
-use super::support::{TestNode, append, appended, heartbeat, identity, listen, pair, until};
+use super::support::{TestNode, append, appended, heartbeat, identity, listen, pair, test_options};
 
 #[test]
 fn frames_of_a_lane_arrive_in_order() {
-    let (one, two) = pair(&Options { queue_frames: 20_000, ..Options::default() });
+    let (one, two) = pair(&Options { queue_frames: 20_000, ..test_options() });
     for index in 1..=10_000 {
         one.send(&two, append(index, 100));
     }
@@ -30,13 +31,15 @@ fn frames_of_a_lane_arrive_in_order() {
 /// All frames are sent before the receiver reads the first one.
 #[test]
 fn frames_are_pipelined() {
-    let one = TestNode::start(listen(), identity(1, 101), Options::default());
-    let two = SlowPeer::start(listen(), identity(2, 102), Options::default().window_bytes);
+    let one = TestNode::start(listen(), identity(1, 101), test_options());
+    let two = SlowPeer::start(listen(), identity(2, 102), test_options().window_bytes);
     one.transport.set_peers(vec![two.as_peer()]);
     for index in 1..=1000 {
         one.send_to(NodeId(2), append(index, 1000));
     }
-    until("all frames left", || one.transport.counts()[&NodeId(2)].frames_sent == 1000);
+    until_blocking("all frames to leave", || {
+        one.transport.counts()[&NodeId(2)].frames_sent == 1000
+    });
     two.read_bulk();
     for index in 1..=1000 {
         assert_eq!(two.next_frame().1, index);
@@ -46,7 +49,7 @@ fn frames_are_pipelined() {
 /// The receiver does not read the bulk lane, and its window is full. A heartbeat still arrives.
 #[test]
 fn heartbeats_do_not_wait_for_appends() {
-    let one = TestNode::start(listen(), identity(1, 101), Options::default());
+    let one = TestNode::start(listen(), identity(1, 101), test_options());
     let two = SlowPeer::start(listen(), identity(2, 102), 64 << 10);
     one.transport.set_peers(vec![two.as_peer()]);
     for index in 1..=100 {
@@ -64,7 +67,7 @@ fn heartbeats_do_not_wait_for_appends() {
 
 #[test]
 fn a_shutdown_sends_all_queued_frames_before_it_disconnects() {
-    let (one, two) = pair(&Options::default());
+    let (one, two) = pair(&Options { drain_timeout: STEP_TIMEOUT, ..test_options() });
     for index in 1..=2000 {
         one.send(&two, append(index, 1000));
     }
@@ -76,25 +79,36 @@ fn a_shutdown_sends_all_queued_frames_before_it_disconnects() {
     assert_eq!(two.wait_until_gone(peer), incarnation);
 }
 
-/// A removed member still gets messages that tell it so. Then it is disconnected.
+/// These frames tell the member that it was removed.
 #[test]
-fn a_removed_member_is_disconnected_after_some_time_without_frames() {
-    let options = Options { linger: std::time::Duration::from_millis(100), ..Options::default() };
-    let one = TestNode::start(listen(), identity(1, 101), options.clone());
-    let two = TestNode::start(listen(), identity(2, 102), options);
+fn a_removed_member_still_gets_frames() {
+    let one = TestNode::start(listen(), identity(1, 101), test_options());
+    let two = TestNode::start(listen(), identity(2, 102), test_options());
     one.knows(&[&two]);
     two.wait_until_connected_to(&one);
     one.knows(&[]);
     one.send(&two, heartbeat(1));
     assert_eq!(two.wait_for_message(), heartbeat(1));
-    until("the removed member is disconnected", || two.counts_of(&one).streams_open == 0);
+}
+
+#[test]
+fn a_removed_member_is_disconnected_after_some_time_without_frames() {
+    let options = Options { linger: std::time::Duration::from_millis(100), ..test_options() };
+    let one = TestNode::start(listen(), identity(1, 101), options.clone());
+    let two = TestNode::start(listen(), identity(2, 102), options);
+    one.knows(&[&two]);
+    two.wait_until_connected_to(&one);
+    one.knows(&[]);
+    until_blocking("the removed member to be disconnected", || {
+        two.counts_of(&one).streams_open == 0
+    });
 }
 
 #[test]
 fn forwarded_writes_and_their_responses_arrive() {
     use raft_core::{Incarnation, Position, RequestId, Term};
     use raft_net::ForwardOutcome;
-    let (one, two) = pair(&Options::default());
+    let (one, two) = pair(&test_options());
     let request = RequestId { node: NodeId(1), incarnation: Incarnation(101), counter: 5 };
     let bodies = [
         FrameBody::Forward { term: Term(2), request, format: 1, payload: "put a 1".into() },

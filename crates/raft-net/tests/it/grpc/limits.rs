@@ -9,6 +9,8 @@ use proto::balsa::raft::v1::peer_client::PeerClient;
 use raft_core::NodeId;
 use raft_net::grpc::Options;
 use raft_net::{PROTOCOL_VERSION, Peer, Transport, TransportEvent};
+use testkit::Random;
+use testkit::wait::{STEP_TIMEOUT, until_blocking};
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -16,8 +18,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 use super::support::{
-    MAX_WAIT, STREAMS_BOTH_WAYS, TestNode, append, appended, connect, heartbeat, identity, listen,
-    pair, until, wire_lineage,
+    STREAMS_BOTH_WAYS, TestNode, append, appended, connect, heartbeat, identity, listen, pair,
+    test_options, wire_lineage,
 };
 
 /// A client that can send any message. It connects when the test waits for the first reply.
@@ -80,7 +82,7 @@ impl RawPeer {
                 *replies = Some(client.open_lane(unsent).await?.into_inner());
             }
             let reply = replies.as_mut().expect("the lane was opened").message();
-            timeout(MAX_WAIT, reply).await.expect("the node responds or closes the connection")
+            timeout(STEP_TIMEOUT, reply).await.expect("the node responds or closes the connection")
         })
     }
 }
@@ -95,7 +97,7 @@ fn assert_no_frames(node: &TestNode) {
 
 #[test]
 fn a_frame_above_the_limit_is_not_sent_and_later_ones_arrive() {
-    let (one, two) = pair(&Options { max_frame_bytes: 10_000, ..Options::default() });
+    let (one, two) = pair(&Options { max_frame_bytes: 10_000, ..test_options() });
     one.send(&two, append(1, 20_000));
     one.send(&two, append(2, 9_000));
     assert_eq!(appended(&two.wait_for_message()), 2);
@@ -104,8 +106,8 @@ fn a_frame_above_the_limit_is_not_sent_and_later_ones_arrive() {
 
 #[test]
 fn a_frame_above_the_receivers_limit_is_rejected_and_later_ones_arrive() {
-    let small = Options { max_frame_bytes: 10_000, ..Options::default() };
-    let one = TestNode::start(listen(), identity(1, 101), Options::default());
+    let small = Options { max_frame_bytes: 10_000, ..test_options() };
+    let one = TestNode::start(listen(), identity(1, 101), test_options());
     let two = TestNode::start(listen(), identity(2, 102), small);
     connect(&one, &two);
     one.send(&two, append(1, 20_000));
@@ -119,11 +121,8 @@ fn a_frame_above_the_receivers_limit_is_rejected_and_later_ones_arrive() {
 
 #[test]
 fn a_full_queue_drops_frames_and_reports_the_peer_as_unreachable() {
-    let one = TestNode::start(
-        listen(),
-        identity(1, 101),
-        Options { queue_frames: 3, ..Options::default() },
-    );
+    let one =
+        TestNode::start(listen(), identity(1, 101), Options { queue_frames: 3, ..test_options() });
     // Accepts connections and never responds.
     let silent_listener = listen();
     let address = silent_listener.local_addr().expect("the listener is bound").into();
@@ -131,7 +130,7 @@ fn a_full_queue_drops_frames_and_reports_the_peer_as_unreachable() {
     let two = Peer { id: NodeId(2), name, addresses: vec![address], storage_id: None };
     one.transport.set_peers(vec![two]);
     // Only the id of this node is used. The frames for it go to the silent listener.
-    let two = TestNode::start(listen(), identity(2, 102), Options::default());
+    let two = TestNode::start(listen(), identity(2, 102), test_options());
     for index in 1..=5 {
         one.send(&two, append(index, 10));
     }
@@ -143,8 +142,8 @@ fn a_full_queue_drops_frames_and_reports_the_peer_as_unreachable() {
 
 #[test]
 fn nothing_is_sent_to_an_unknown_peer() {
-    let one = TestNode::start(listen(), identity(1, 101), Options::default());
-    let two = TestNode::start(listen(), identity(2, 102), Options::default());
+    let one = TestNode::start(listen(), identity(1, 101), test_options());
+    let two = TestNode::start(listen(), identity(2, 102), test_options());
     one.send(&two, heartbeat(1));
     one.transport.probe(two.id());
     assert_eq!(one.counts_of(&two), raft_net::grpc::PeerCounts::default());
@@ -152,13 +151,9 @@ fn nothing_is_sent_to_an_unknown_peer() {
 
 #[test]
 fn random_bytes_at_the_port_have_no_effect() {
-    let (one, two) = pair(&Options::default());
-    let mut random_bytes = Vec::new();
-    let mut seed = 0x9e37_79b9_u32;
-    for _ in 0..100_000 {
-        seed = seed.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-        random_bytes.push((seed >> 24) as u8);
-    }
+    let (one, two) = pair(&test_options());
+    let mut random = Random::new(1);
+    let random_bytes: Vec<u8> = (0..100_000).map(|_| random.bits() as u8).collect();
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     let after_preface: Vec<u8> = preface.iter().chain(&random_bytes).copied().collect();
     for bytes in [&random_bytes[..], b"GET / HTTP/1.1\r\n\r\n", &after_preface, b""] {
@@ -175,7 +170,7 @@ fn random_bytes_at_the_port_have_no_effect() {
 
 #[test]
 fn a_connection_must_begin_with_a_valid_handshake() {
-    let node = TestNode::start(listen(), identity(1, 101), Options::default());
+    let node = TestNode::start(listen(), identity(1, 101), test_options());
     let mut raw = RawPeer::dial(&node);
     raw.send(Message::Frame(wire::Frame::default()));
     assert_eq!(raw.reply().expect_err("rejected").code(), Code::InvalidArgument);
@@ -189,7 +184,7 @@ fn a_connection_must_begin_with_a_valid_handshake() {
 #[test]
 fn a_connection_without_a_handshake_times_out() {
     let options =
-        Options { handshake_timeout: std::time::Duration::from_millis(50), ..Options::default() };
+        Options { handshake_timeout: std::time::Duration::from_millis(50), ..test_options() };
     let node = TestNode::start(listen(), identity(1, 101), options);
     let mut raw = RawPeer::dial(&node);
     assert_eq!(raw.reply().expect_err("rejected").code(), Code::DeadlineExceeded);
@@ -197,20 +192,22 @@ fn a_connection_without_a_handshake_times_out() {
 
 #[test]
 fn an_invalid_frame_ends_the_stream_and_is_not_delivered() {
-    let node = TestNode::start(listen(), identity(1, 101), Options::default());
+    let node = TestNode::start(listen(), identity(1, 101), test_options());
     let mut raw = RawPeer::connected(&node, wire::Lane::Bulk);
     raw.send(Message::Frame(wire::Frame::default()));
     let rejected = raw.reply().expect_err("rejected");
     assert_eq!(rejected.code(), Code::InvalidArgument);
     assert!(rejected.message().contains("the frame's body is missing"), "{rejected}");
-    until("the stream is closed", || node.transport.counts()[&NodeId(2)].streams_open == 0);
+    until_blocking("the stream to be closed", || {
+        node.transport.counts()[&NodeId(2)].streams_open == 0
+    });
     assert_eq!(node.transport.counts()[&NodeId(2)].streams_rejected, 1);
     assert_no_frames(&node);
 }
 
 #[test]
 fn messages_with_the_id_of_another_sender_are_rejected() {
-    let node = TestNode::start(listen(), identity(1, 101), Options::default());
+    let node = TestNode::start(listen(), identity(1, 101), test_options());
     let mut raw = RawPeer::connected(&node, wire::Lane::Urgent);
     let body = Some(wire::raft_message::Body::TimeoutNow(wire::TimeoutNow {}));
     let forged = wire::RaftMessage { from: 3, to: 1, term: 1, body };

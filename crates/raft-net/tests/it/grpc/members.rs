@@ -8,16 +8,17 @@ use prost::Message as _;
 use raft_core::{Incarnation, Index, Membership, NodeId};
 use raft_net::grpc::{
     ApplicationCall, ApplicationError, ApplicationFuture, ApplicationService, ChangeCall,
-    LostDataDirectory, Options, check_lost_data_directory, dial_and_call, fetch_report,
-    request_change,
+    LostDataDirectory, check_lost_data_directory, dial_and_call, fetch_report, request_change,
 };
 use raft_net::{
     ChangeFailure, ChangeFuture, ChangeRejection, Changed, ClusterView, HandshakeError,
     MemberChange, MemberService, MemberStatus, NodeReport, PeerAddress, Transport, TransportEvent,
 };
+use testkit::ports;
+use testkit::wait::{STEP_TIMEOUT, until_blocking};
 use tokio::runtime::Runtime;
 
-use super::support::{CLUSTER, MAX_WAIT, TestNode, heartbeat, identity, lineage, listen};
+use super::support::{CLUSTER, TestNode, heartbeat, identity, lineage, listen, test_options};
 
 /// The members of a cluster with one member, which removed another one.
 #[derive(Default)]
@@ -26,6 +27,7 @@ struct TestMembers {
 }
 
 const REMOVED: NodeId = NodeId(2);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn member() -> MemberStatus {
     MemberStatus {
@@ -60,7 +62,7 @@ impl MemberService for TestMembers {
     }
 
     fn change(&self, change: MemberChange, timeout: Duration) -> ChangeFuture {
-        assert_eq!(timeout, Duration::from_secs(3), "the time that was given");
+        assert_eq!(timeout, CHANGE_TIMEOUT, "the time that was given");
         self.received.lock().expect("lock is not poisoned").push(change.clone());
         Box::pin(async move {
             match change {
@@ -100,14 +102,14 @@ impl ApplicationService for TestApplication {
 
 fn call_to(method: &'static str) -> ApplicationCall {
     let request = Text { text: "hello".to_owned() }.encode_to_vec().into();
-    let timeout = if method == "Hang" { Duration::from_millis(20) } else { MAX_WAIT };
+    let timeout = if method == "Hang" { Duration::from_millis(20) } else { STEP_TIMEOUT };
     ApplicationCall { method, request, timeout }
 }
 
 /// Node 1, with [`TestApplication`].
 fn start_application() -> TestNode {
     let listener = listen();
-    let one = TestNode::at(&listener, identity(1, 101), Options::default());
+    let one = TestNode::at(&listener, identity(1, 101), test_options());
     let (members, application) = (Arc::new(TestMembers::default()), Arc::new(TestApplication));
     one.transport.serve(listener, members, Some(application)).expect("serve the listener");
     one
@@ -118,14 +120,14 @@ fn an_application_is_called_on_a_new_connection() {
     let one = start_application();
     let runtime = Runtime::new().expect("build a runtime");
     let dial = |addresses: &[PeerAddress], cluster, method| {
-        let options = Options::default();
+        let options = test_options();
         let response =
             runtime.block_on(dial_and_call(&options, addresses, lineage(cluster), call_to(method)));
         response.map_err(|error| error.to_string())
     };
     let mut addresses = one.as_peer().addresses;
     // No node listens at the first address.
-    addresses.insert(0, listen().local_addr().expect("a bound address").into());
+    addresses.insert(0, ports::address().into());
     assert_eq!(dial(&addresses, CLUSTER, "Echo"), Ok(call_to("Echo").request));
     for (addresses, cluster, method, why) in [
         (&addresses[..], CLUSTER, "Fail", "out of order"),
@@ -147,25 +149,21 @@ fn an_application_is_called_on_the_connection_of_a_lane() {
     let failure = echo(1).expect_err("there is no connection yet");
     assert_eq!(failure.to_string(), "there is no connection to it");
     three.knows(&[&one, &two]);
-    let deadline = std::time::Instant::now() + MAX_WAIT;
-    // Node 2 has no application.
-    while echo(1).is_err()
-        || !echo(2).is_err_and(|error| error.to_string().contains("Unimplemented"))
-    {
-        assert!(std::time::Instant::now() < deadline, "the lanes did not open");
-        std::thread::yield_now();
-    }
+    until_blocking("the lane to node 1", || echo(1));
+    until_blocking("the response of node 2, which has no application", || {
+        echo(2).is_err_and(|error| error.to_string().contains("Unimplemented"))
+    });
     assert_eq!(echo(1), Ok(call_to("Echo").request));
 }
 
 fn start(node: u64) -> TestNode {
-    TestNode::start(listen(), identity(node, 100 + node), Options::default())
+    TestNode::start(listen(), identity(node, 100 + node), test_options())
 }
 
 /// Node 1, with these members.
 fn start_with(members: &Arc<TestMembers>) -> TestNode {
     let listener = listen();
-    let one = TestNode::at(&listener, identity(1, 101), Options::default());
+    let one = TestNode::at(&listener, identity(1, 101), test_options());
     one.serve(listener, Arc::clone(members) as Arc<dyn MemberService>);
     one
 }
@@ -181,7 +179,7 @@ fn rejection_of(node: &TestNode) -> (NodeId, bool, HandshakeError) {
 }
 
 fn call(change: MemberChange) -> ChangeCall {
-    ChangeCall { lineage: lineage(CLUSTER), change, timeout: Duration::from_secs(3) }
+    ChangeCall { lineage: lineage(CLUSTER), change, timeout: CHANGE_TIMEOUT }
 }
 
 #[test]
@@ -189,7 +187,7 @@ fn membership_requests_are_served() {
     let runtime = Runtime::new().expect("build a runtime");
     let service = Arc::new(TestMembers::default());
     let one = start_with(&service);
-    let (options, address) = (Options::default(), one.address.into());
+    let (options, address) = (test_options(), one.address.into());
     let response = runtime.block_on(fetch_report(&options, &address));
     assert_eq!(response.ok(), service.view().map(NodeReport::Running));
 
@@ -206,7 +204,7 @@ fn membership_requests_are_served() {
     assert_eq!(received, [remove, promote]);
 
     // No node listens there, so the change was certainly not made.
-    let unused = [listen().local_addr().expect("get the local address").into()];
+    let unused = [ports::address().into()];
     let unsent = request_change(&options, &unused, call(MemberChange::Promote(NodeId(9))));
     assert_eq!(runtime.block_on(unsent), Err(ChangeFailure::NotMade));
 }
@@ -217,7 +215,7 @@ fn a_removed_member_is_rejected_and_learns_that_it_was_removed() {
     two.knows(&[&one]);
     assert_eq!(rejection_of(&two), (NodeId(1), true, HandshakeError::Removed { member: 2 }));
 
-    let options = Options::default();
+    let options = test_options();
     let addresses = [one.address.into()];
     let response = check_lost_data_directory(&two.identity, &options, NodeId(1), &addresses);
     let runtime = Runtime::new().expect("build a runtime");
@@ -230,7 +228,7 @@ fn a_removed_member_is_rejected_and_learns_that_it_was_removed() {
 #[test]
 fn early_connections_wait_until_the_members_are_known() {
     let listener = listen();
-    let one = TestNode::at(&listener, identity(1, 101), Options::default());
+    let one = TestNode::at(&listener, identity(1, 101), test_options());
     let two = start(2);
     two.knows(&[&one]);
     one.serve(listener, Arc::new(TestMembers::default()));
@@ -251,15 +249,13 @@ fn responses_go_to_the_address_that_the_connecting_node_reports() {
     one.shut_down();
 
     let (one, two) = (start(1), start(2));
-    let elsewhere = listen().local_addr().expect("get the local address").into();
+    let elsewhere = ports::address().into();
     two.transport.set_peers(vec![raft_net::Peer { addresses: vec![elsewhere], ..one.as_peer() }]);
     one.transport.set_peers(vec![one.as_peer(), two.as_peer()]);
-    let deadline = std::time::Instant::now() + MAX_WAIT;
     // Frames that are sent before the connection is open are lost.
-    while one.counts_of(&two).frames_received == 0 {
-        assert!(std::time::Instant::now() < deadline, "nothing came back");
+    until_blocking("a response", || {
         one.send(&two, heartbeat(1));
         two.send(&one, heartbeat(2));
-        std::thread::yield_now();
-    }
+        one.counts_of(&two).frames_received > 0
+    });
 }

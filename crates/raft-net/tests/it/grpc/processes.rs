@@ -3,44 +3,30 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
 
 use raft_core::Incarnation;
-use raft_net::grpc::Options;
 use raft_net::{Peer, Transport, TransportEvent};
+use testkit::wait::until_blocking;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 
 use super::support::{
     STREAMS_BOTH_WAYS, STREAMS_ONE_WAY, TestNode, append, appended, heartbeat, identity, listen,
-    pair, until,
+    pair, test_options,
 };
 
 /// The end is reported once, after everything that the process sent.
 #[test]
 fn the_end_of_a_killed_process_is_reported_after_its_last_message() {
-    let (one, two) = pair(&Options::default());
+    let (one, two) = pair(&test_options());
     for index in 1..=500 {
         two.send(&one, append(index, 1000));
     }
-    until("the frames left", || two.counts_of(&one).frames_sent == 500);
+    until_blocking("the frames to leave", || two.counts_of(&one).frames_sent == 500);
     let (peer, incarnation) = (two.id(), two.identity.incarnation);
-    let killed = Instant::now();
     two.kill();
 
-    let mut messages = 0;
-    loop {
-        let event = one.wait_for("an event", Some);
-        match event {
-            TransportEvent::Frame { .. } => messages += 1,
-            TransportEvent::PeerGone { peer: gone, incarnation: ended } => {
-                assert_eq!((gone, ended), (peer, incarnation));
-                break;
-            }
-            _ => {}
-        }
-    }
-    println!("gone after {:?} and {messages} messages", killed.elapsed());
+    assert_eq!(one.wait_until_gone(peer), incarnation);
     let counts = one.transport.counts()[&peer];
     assert_eq!((counts.processes_gone, counts.streams_open), (1, 0));
     let later = one.events_so_far();
@@ -49,17 +35,18 @@ fn the_end_of_a_killed_process_is_reported_after_its_last_message() {
 
 #[test]
 fn a_restarted_peer_is_connected_again_and_the_end_of_its_old_process_is_reported() {
-    let (one, two) = pair(&Options::default());
+    let (one, two) = pair(&test_options());
     one.send(&two, append(1, 10));
     assert_eq!(appended(&two.wait_for_message()), 1);
     let address = two.address;
     two.kill();
-    until("the port is free", || std::net::TcpListener::bind(address).is_ok());
-    let listener = std::net::TcpListener::bind(address).expect("the port is free");
-    let two = TestNode::start(listener, identity(2, 202), Options::default());
+    let listener = until_blocking("the port to be free", || std::net::TcpListener::bind(address));
+    let two = TestNode::start(listener, identity(2, 202), test_options());
     two.knows(&[&one]);
     assert_eq!(one.wait_until_gone(two.id()), Incarnation(102));
-    until("the lanes are open again", || one.counts_of(&two).streams_open == STREAMS_BOTH_WAYS);
+    until_blocking("the lanes to be open again", || {
+        one.counts_of(&two).streams_open == STREAMS_BOTH_WAYS
+    });
     one.send(&two, heartbeat(9));
     one.send(&two, append(2, 10));
     let mut received = [two.wait_for_message(), two.wait_for_message()];
@@ -69,7 +56,7 @@ fn a_restarted_peer_is_connected_again_and_the_end_of_its_old_process_is_reporte
 
 #[test]
 fn a_broken_stream_is_reported_as_an_unreachable_peer() {
-    let (one, two) = pair(&Options::default());
+    let (one, two) = pair(&test_options());
     let peer = two.id();
     two.kill();
     one.wait_for("a broken stream", |event| {
@@ -155,11 +142,11 @@ async fn relay(mut near: TcpStream, target: SocketAddr, forwards_close: bool) ->
 /// Both processes run: a new connection reaches the same incarnation, so none has ended.
 #[test]
 fn closed_connections_are_not_reported_as_the_end_of_a_process() {
-    let one = TestNode::start(listen(), identity(1, 101), Options::default());
-    let two = TestNode::start(listen(), identity(2, 102), Options::default());
+    let one = TestNode::start(listen(), identity(1, 101), test_options());
+    let two = TestNode::start(listen(), identity(2, 102), test_options());
     let proxy = TestProxy::to(two.address, listen());
     one.transport.set_peers(vec![proxy.peer_behind(&two)]);
-    until("the lanes are open", || one.counts_of(&two).streams_open == STREAMS_ONE_WAY);
+    until_blocking("the lanes to be open", || one.counts_of(&two).streams_open == STREAMS_ONE_WAY);
     for round in 1..=20 {
         proxy.cut();
         let peer = two.id();
@@ -167,7 +154,7 @@ fn closed_connections_are_not_reported_as_the_end_of_a_process() {
             assert!(!matches!(event, TransportEvent::PeerGone { .. }), "{event:?}");
             (event == TransportEvent::PeerUnreachable(peer)).then_some(())
         });
-        until("the lanes are open again", || {
+        until_blocking("the lanes to be open again", || {
             one.counts_of(&two).lanes_opened == STREAMS_ONE_WAY * (1 + round)
                 && one.counts_of(&two).streams_open == STREAMS_ONE_WAY
         });
@@ -186,20 +173,20 @@ fn closed_connections_are_not_reported_as_the_end_of_a_process() {
 /// a whole machine restarts. A probe detects it.
 #[test]
 fn a_probe_finds_that_a_process_was_replaced_behind_an_open_connection() {
-    let one = TestNode::start(listen(), identity(1, 101), Options::default());
-    let two = TestNode::start(listen(), identity(2, 102), Options::default());
+    let one = TestNode::start(listen(), identity(1, 101), test_options());
+    let two = TestNode::start(listen(), identity(2, 102), test_options());
     let proxy = TestProxy::to(two.address, listen());
     proxy.set(|state| state.forwards_close = false);
     one.transport.set_peers(vec![proxy.peer_behind(&two)]);
-    until("the lanes are open", || one.counts_of(&two).streams_open == STREAMS_ONE_WAY);
+    until_blocking("the lanes to be open", || one.counts_of(&two).streams_open == STREAMS_ONE_WAY);
     two.kill();
-    let two = TestNode::start(listen(), identity(2, 202), Options::default());
+    let two = TestNode::start(listen(), identity(2, 202), test_options());
     proxy.set(|state| state.target = two.address);
     assert_eq!(one.counts_of(&two).streams_open, STREAMS_ONE_WAY, "the lanes still look open");
 
     one.transport.probe(two.id());
     assert_eq!(one.wait_until_gone(two.id()), Incarnation(102));
-    until("the lanes lead to the new process", || {
+    until_blocking("the lanes to lead to the new process", || {
         one.counts_of(&two).streams_open == STREAMS_ONE_WAY
     });
     one.send(&two, heartbeat(4));
@@ -209,7 +196,7 @@ fn a_probe_finds_that_a_process_was_replaced_behind_an_open_connection() {
 
 #[test]
 fn a_probe_of_a_running_process_changes_nothing() {
-    let (one, two) = pair(&Options::default());
+    let (one, two) = pair(&test_options());
     one.events_so_far();
     for _ in 0..10 {
         one.transport.probe(two.id());
@@ -225,7 +212,7 @@ fn a_probe_of_a_running_process_changes_nothing() {
 #[test]
 fn all_other_nodes_report_the_end_of_a_process() {
     let mut nodes: Vec<_> = (1..=4)
-        .map(|node| TestNode::start(listen(), identity(node, 100 + node), Options::default()))
+        .map(|node| TestNode::start(listen(), identity(node, 100 + node), test_options()))
         .collect();
     let all: Vec<&TestNode> = nodes.iter().collect();
     for node in &all {
@@ -233,7 +220,7 @@ fn all_other_nodes_report_the_end_of_a_process() {
     }
     let connected =
         |one: &TestNode, two: &TestNode| one.counts_of(two).streams_open == STREAMS_BOTH_WAYS;
-    until("all are connected", || {
+    until_blocking("all to be connected", || {
         all.iter().all(|one| all.iter().all(|two| one.id() == two.id() || connected(one, two)))
     });
     let last = nodes.pop().expect("the cluster has four nodes");

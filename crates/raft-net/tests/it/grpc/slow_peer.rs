@@ -8,14 +8,13 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use proto::balsa::raft::v1 as wire;
 use proto::balsa::raft::v1::peer_server::{self, PeerServer};
 use raft_net::{Identity, Lane, PROTOCOL_VERSION, Peer};
+use testkit::wait::STEP_TIMEOUT;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
-
-use super::support::MAX_WAIT;
 
 /// The peer's process.
 pub struct SlowPeer {
@@ -58,7 +57,7 @@ impl SlowPeer {
 
     /// The lane of the next frame, and its heartbeat's round or its append's index.
     pub fn next_frame(&self) -> (Lane, u64) {
-        self.frames.recv_timeout(MAX_WAIT).expect("receive a frame")
+        self.frames.recv_timeout(STEP_TIMEOUT).expect("receive a frame")
     }
 }
 

@@ -4,15 +4,15 @@ use bytes::Bytes;
 use proto::balsa::raft::v1 as wire;
 use proto::balsa::raft::v1::lane_request::Message;
 use raft_core::{Incarnation, Membership, NodeId, Position, SnapshotMeta, Term, TransferId};
-use raft_net::grpc::Options;
 use raft_net::{
     Frame, FrameBody, Progress, SnapshotChunk, SnapshotHeader, SnapshotProgress, Transport,
     TransportEvent,
 };
 use raft_storage::Chunk;
+use testkit::wait::until_blocking;
 
 use super::limits::RawPeer;
-use super::support::{STREAMS_BOTH_WAYS, TestNode, identity, listen, pair, until};
+use super::support::{STREAMS_BOTH_WAYS, TestNode, identity, listen, pair, test_options};
 
 const ID: TransferId = TransferId { incarnation: Incarnation(101), counter: 1 };
 
@@ -39,7 +39,7 @@ fn chunk(number: u64, count: u64, bytes: usize) -> FrameBody {
 
 #[test]
 fn a_snapshot_arrives_complete_and_in_order_on_its_own_lane() {
-    let (one, two) = pair(&Options::default());
+    let (one, two) = pair(&test_options());
     one.transport.send(two.id(), Frame::new(header()));
     for number in 0..50 {
         one.transport.send(two.id(), Frame::new(chunk(number, 50, 256 << 10)));
@@ -62,7 +62,7 @@ fn a_snapshot_arrives_complete_and_in_order_on_its_own_lane() {
 
 #[test]
 fn a_damaged_chunk_is_rejected_and_not_delivered() {
-    let node = TestNode::start(listen(), identity(1, 101), Options::default());
+    let node = TestNode::start(listen(), identity(1, 101), test_options());
     let mut raw = RawPeer::connected(&node, wire::Lane::Snapshot);
     let good = Chunk::new("000001.sst", 0, Bytes::from_static(b"content"), false, false);
     let chunk = wire::SnapshotChunk {
@@ -82,7 +82,9 @@ fn a_damaged_chunk_is_rejected_and_not_delivered() {
         rejected.message().contains("chunk 0 (000001.sst at byte 0) has checksum"),
         "{rejected}"
     );
-    until("the stream is closed", || node.transport.counts()[&NodeId(2)].streams_open == 0);
+    until_blocking("the stream to be closed", || {
+        node.transport.counts()[&NodeId(2)].streams_open == 0
+    });
     let events = node.events_so_far();
     assert!(
         !events.iter().any(|event| matches!(event, TransportEvent::Frame { .. })),

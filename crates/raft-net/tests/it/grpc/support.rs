@@ -1,8 +1,7 @@
 //! Test nodes that can be killed, and functions that wait for events.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
@@ -16,10 +15,9 @@ use raft_net::{
     ChangeFailure, ChangeFuture, ClusterView, Frame, FrameBody, Identity, Lineage, MemberChange,
     MemberService, Peer, Transport, TransportEvent,
 };
+use testkit::ports;
+use testkit::wait::{STEP_TIMEOUT, until_blocking};
 use tokio::runtime::{Builder, Runtime};
-
-/// The timeout of every wait. A test that reaches it has failed.
-pub const MAX_WAIT: Duration = Duration::from_secs(20);
 
 /// The streams that a node opens to a peer immediately: those of the urgent and the bulk lane. The
 /// snapshot lane opens when it is first needed.
@@ -59,12 +57,21 @@ pub fn identity(node: u64, incarnation: u64) -> Identity {
     }
 }
 
-/// A socket on a loopback address that no other test uses.
+/// A socket on a port that no other test uses, even after the socket is closed.
 pub fn listen() -> TcpListener {
-    static NEXT: AtomicU8 = AtomicU8::new(1);
-    let [_, _, _, process] = std::process::id().to_be_bytes();
-    let address = Ipv4Addr::new(127, 83, process, NEXT.fetch_add(1, Ordering::Relaxed));
-    TcpListener::bind((address, 0)).expect("a loopback address can be bound")
+    TcpListener::bind(ports::address()).expect("bind an allocated port")
+}
+
+/// Settings with which a stalled machine breaks no connection, and no test waits for a backoff.
+pub fn test_options() -> Options {
+    Options {
+        connect_timeout: STEP_TIMEOUT,
+        handshake_timeout: STEP_TIMEOUT,
+        keepalive_timeout: STEP_TIMEOUT,
+        linger: STEP_TIMEOUT,
+        backoff_max: Duration::from_millis(50),
+        ..Options::default()
+    }
 }
 
 /// Knows no members.
@@ -146,7 +153,7 @@ impl TestNode {
 
     /// The next event for which `pick` returns something. Other events are skipped.
     pub fn wait_for<T>(&self, what: &str, pick: impl Fn(TransportEvent) -> Option<T>) -> T {
-        let deadline = Instant::now() + MAX_WAIT;
+        let deadline = Instant::now() + STEP_TIMEOUT;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             match self.events.recv_timeout(left) {
@@ -195,6 +202,11 @@ impl TestNode {
         self.events.try_iter().collect()
     }
 
+    /// All events so far, after waiting up to `time` for the first one.
+    pub fn events_within(&self, time: Duration) -> Vec<TransportEvent> {
+        self.events.recv_timeout(time).into_iter().chain(self.events.try_iter()).collect()
+    }
+
     pub fn counts_of(&self, peer: &TestNode) -> PeerCounts {
         self.transport.counts().get(&peer.id()).copied().unwrap_or_default()
     }
@@ -220,19 +232,10 @@ pub fn pair(options: &Options) -> (TestNode, TestNode) {
 pub fn connect(one: &TestNode, two: &TestNode) {
     one.knows(&[two]);
     two.knows(&[one]);
-    until("the lanes are open", || {
+    until_blocking("the lanes to be open", || {
         one.counts_of(two).streams_open == STREAMS_BOTH_WAYS
             && two.counts_of(one).streams_open == STREAMS_BOTH_WAYS
     });
-}
-
-/// Polls a condition.
-pub fn until(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + MAX_WAIT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        std::thread::yield_now();
-    }
 }
 
 pub fn heartbeat(round: u64) -> Body {
