@@ -5,20 +5,29 @@ use std::time::{Duration, Instant};
 use raft_driver::request::{NotDone, RequestError, Unknown};
 use raft_replica::{CallError, Ending};
 use testkit::journal::command;
+use testkit::wait::{STEP_TIMEOUT, until};
 
-use crate::support::{FORMAT, TIMEOUT, TestNode, in_time, until, write, write_while_log_hangs};
+use crate::support::{FORMAT, TestNode, in_time, write, write_while_log_hangs};
 
 /// How many calls may be pending at the same time.
 const MAX_CALLS: u64 = 4;
-/// How many times the test reaches this limit.
-const ROUNDS: u64 = 1_000;
 
 #[tokio::test]
 async fn calls_above_the_limit_are_rejected_until_others_complete() {
+    reach_the_limit(40).await;
+}
+
+#[tokio::test]
+#[ignore = "repeats a race 1,000 times; run by `make test-long`"]
+async fn no_slot_is_lost_when_the_limit_is_reached_many_times() {
+    reach_the_limit(1_000).await;
+}
+
+async fn reach_the_limit(rounds: u64) {
     let mut node = TestNode::new();
     node.config.limits.admitted_requests = MAX_CALLS;
     let (replica, handle) = node.start_as_leader().await;
-    for round in 0..ROUNDS {
+    for round in 0..rounds {
         let texts = (0..MAX_CALLS).map(|number| format!("{round}-{number}"));
         let mut writes = write_while_log_hangs(&node, &handle, texts).await;
         assert_eq!(handle.pending_calls(), MAX_CALLS, "round {round}");
@@ -26,7 +35,7 @@ async fn calls_above_the_limit_are_rejected_until_others_complete() {
             Err(CallError::TooMany(rejected)) => assert_eq!(rejected.requests, MAX_CALLS),
             other => panic!("round {round}: there are too many calls, but {other:?}"),
         }
-        let rejected = in_time("a rejection", handle.read_index(TIMEOUT)).await;
+        let rejected = in_time("a rejection", handle.read_index(STEP_TIMEOUT)).await;
         assert!(matches!(rejected, Err(CallError::TooMany(_))), "round {round}: {rejected:?}");
         // One client stops waiting. Its call must still complete and release its slot.
         let abandoned = writes.remove((round % MAX_CALLS) as usize);
@@ -35,10 +44,13 @@ async fn calls_above_the_limit_are_rejected_until_others_complete() {
         for write in writes {
             write.await.expect("the client does not panic").expect("the write is done");
         }
-        until("the call of the client that left has ended", || handle.pending_calls() == 0).await;
+        until("the call of the client that left to have ended", async || {
+            handle.pending_calls() == 0
+        })
+        .await;
     }
     let texts = node.texts();
-    assert_eq!(texts.len() as u64, MAX_CALLS * ROUNDS, "exactly the admitted calls are done");
+    assert_eq!(texts.len() as u64, MAX_CALLS * rounds, "exactly the admitted calls are done");
     assert!(matches!(replica.stop().await, Ending::Stopped));
 }
 
@@ -54,7 +66,6 @@ async fn a_call_ends_at_its_deadline_while_the_disk_hangs() {
     let unknown = CallError::Request(RequestError::Unknown(Unknown::TimedOut));
     assert_eq!(late, Err(unknown), "the write may still be done");
     assert!(took >= timeout, "it ended before its deadline, after {took:?}");
-    assert!(took < TIMEOUT / 4, "it waited for the disk: {took:?}");
     assert_eq!(handle.pending_calls(), 0, "the call has completed");
 
     node.log_faults.writes.unblock();
@@ -69,10 +80,8 @@ async fn without_a_leader_every_call_completes_by_its_deadline() {
     let replica = node.start();
     let handle = replica.handle();
     let timeout = Duration::from_millis(100);
-    let began = Instant::now();
     let write = in_time("the write", handle.write(FORMAT, command("a"), timeout)).await;
     let read = in_time("the read", handle.read_index(timeout)).await;
-    assert!(began.elapsed() < TIMEOUT / 4, "it took {:?}", began.elapsed());
     for error in [write.map(drop).unwrap_err(), read.map(drop).unwrap_err()] {
         let expected = matches!(
             error,

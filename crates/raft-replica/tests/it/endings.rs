@@ -6,12 +6,11 @@ use raft_driver::Fatal;
 use raft_driver::request::{NotDone, RequestError};
 use raft_replica::{CallError, Ending, Replica, ReplicaHandle};
 use testkit::journal::Reply;
+use testkit::wait::{STEP_TIMEOUT, until};
 
 use crate::support::faulty_log::WriteOutcome;
 use crate::support::faulty_machine::{FAIL, PANIC};
-use crate::support::{
-    TIMEOUT, TestNode, UNKNOWN, in_time, thread_layouts, until, write, write_while_log_hangs,
-};
+use crate::support::{TestNode, UNKNOWN, in_time, thread_layouts, write, write_while_log_hangs};
 
 #[tokio::test]
 async fn after_a_failed_log_write_the_replica_ends_and_waiting_writes_are_unknown() {
@@ -36,7 +35,7 @@ async fn after_a_failed_log_write_the_replica_ends_and_waiting_writes_are_unknow
 
     node.restart();
     let (replica, handle) = node.start_as_leader().await;
-    in_time("the read", handle.read_index(TIMEOUT)).await.expect("the disk works again");
+    in_time("the read", handle.read_index(STEP_TIMEOUT)).await.expect("the disk works again");
     let texts = node.texts();
     assert!(texts.starts_with(&known), "all that was acknowledged is there: {texts:?}");
     assert!(matches!(replica.stop().await, Ending::Stopped));
@@ -103,7 +102,7 @@ async fn the_write_of_a_client_that_stops_waiting_is_done() {
     let writes = write_while_log_hangs(&node, &handle, ["left".to_owned()]).await;
     writes.iter().for_each(|write| write.abort());
     node.log_faults.writes.unblock();
-    until("the call completes", || handle.pending_calls() == 0).await;
+    until("the call to complete", async || handle.pending_calls() == 0).await;
     write(&handle, "after").await.expect("the replica keeps running");
     assert_eq!(node.texts(), ["left", "after"], "both writes are done");
     assert!(matches!(replica.stop().await, Ending::Stopped));
@@ -114,13 +113,13 @@ async fn ended(replica: &Replica<Reply>, handle: &ReplicaHandle<Reply>) -> Endin
     let ending = in_time("it ends", replica.wait()).await;
     let late = CallError::Request(RequestError::NotDone(NotDone::Stopping));
     assert_eq!(write(handle, "late").await, Err(late));
-    assert_eq!(in_time("a late read", handle.read_index(TIMEOUT)).await, Err(late));
+    assert_eq!(in_time("a late read", handle.read_index(STEP_TIMEOUT)).await, Err(late));
     let change = Change::LeaveJoint;
     assert_eq!(
-        in_time("a late change", handle.change_membership(change, TIMEOUT)).await,
+        in_time("a late change", handle.change_membership(change, STEP_TIMEOUT)).await,
         Err(late)
     );
-    let transferred = handle.transfer_leadership(None, TIMEOUT);
+    let transferred = handle.transfer_leadership(None, STEP_TIMEOUT);
     assert_eq!(in_time("a late transfer", transferred).await, Err(late));
     ending
 }

@@ -7,19 +7,21 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use raft_replica::testing::TestCluster;
 use raft_replica::{
-    Batch, BoxError, Builder, Replicated, ReplicatedNode, ReplicationError, Row, SnapshotWriter,
+    Batch, BoxError, Replicated, ReplicatedNode, ReplicationError, Row, SnapshotWriter,
     StateMachine,
 };
 use serde::{Deserialize, Serialize};
+use testkit::election::LONG_TIMEOUT;
+use testkit::wait::{STEP_TIMEOUT, until};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 
-use crate::support::{in_time, until};
+use crate::support::{in_time, stable_cluster};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Total(u64);
@@ -37,15 +39,11 @@ impl Replicated for Total {
 /// Lets the cluster apply a follower's write without the follower's knowledge, and then sends the
 /// follower a snapshot, so that it must retry. Returns the result of that write.
 async fn retry_after_a_snapshot(table_bytes: u64) -> Result<u64, ReplicationError> {
-    // The leader must not change meanwhile, even on a busy machine.
-    let configure = move |node: Builder<Total>| {
-        node.reply_table_bytes(table_bytes).election_timeout(Duration::from_secs(3))
-    };
-    let cluster = TestCluster::start_with(3, |_| Ok(Total(0)), configure).await;
-    let number = cluster.leader().await;
-    let (leader, follower) = (cluster.node(number), cluster.node((number + 1) % 3).clone());
+    let cluster = stable_cluster::<Total>(move |node| node.reply_table_bytes(table_bytes)).await;
+    let leader = cluster.node(0);
+    let follower = cluster.node(1).clone();
     follower.read(|_| ()).await.expect("read");
-    cluster.cut(number, (number + 1) % 3);
+    cluster.cut(0, 1);
     let write = tokio::spawn(async move { follower.write(1).await });
     let applied = leader.wait_for(|total| (total.0 == 1).then_some(()));
     in_time("the leader applies the write", applied).await.expect("the leader runs");
@@ -110,21 +108,26 @@ async fn a_key_is_remembered_across_nodes_and_restarts_until_it_is_evicted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_writes_get_their_own_replies_through_crashes_and_partitions() {
-    const WRITES: u64 = 100_000;
-    let (mut cluster, mut clients) = (TestCluster::<Total>::start(3).await, JoinSet::new());
+    const WRITES_BETWEEN_FAULTS: u64 = 1000;
+    let mut cluster = TestCluster::<Total>::start(3).await;
+    let mut clients = JoinSet::new();
+    let stop = CancellationToken::new();
     for _ in 0..100 {
+        let stop = stop.clone();
         let node = cluster.node(0).clone();
         clients.spawn(async move {
             let mut replies = Vec::new();
-            for _ in 0..WRITES / 100 {
+            while !stop.is_cancelled() {
                 replies.push(node.write(1).await.expect("write"));
             }
             replies
         });
     }
     for fault in 1..=6 {
-        let progress =
-            cluster.node(0).wait_for(|total| (total.0 > fault * WRITES / 8).then_some(()));
+        let before = cluster.node(0).read_local(|total| total.0).expect("read");
+        let progress = cluster
+            .node(0)
+            .wait_for(|total| (total.0 > before + WRITES_BETWEEN_FAULTS).then_some(()));
         progress.await.expect("wait");
         let leader = cluster.leader().await;
         if leader == 0 || fault % 2 == 0 {
@@ -137,11 +140,14 @@ async fn concurrent_writes_get_their_own_replies_through_crashes_and_partitions(
             cluster.restart(leader).await;
         }
     }
+
+    stop.cancel();
     let mut replies = clients.join_all().await.concat();
+    let writes = replies.len() as u64;
     replies.sort_unstable();
-    assert!(replies.into_iter().eq(1..=WRITES), "each reply occurs once");
-    assert_eq!(cluster.check_replicas(|total| total.0).await, Ok(WRITES));
-    assert!(cluster.node(0).applied_index().0 < WRITES / 2, "writes share entries");
+    assert!(replies.into_iter().eq(1..=writes), "each reply occurs once");
+    assert_eq!(cluster.check_replicas(|total| total.0).await, Ok(writes));
+    assert!(cluster.node(0).applied_index().0 < writes / 2, "writes share entries");
 }
 
 #[tokio::test]
@@ -276,7 +282,8 @@ impl Recorder for Values {
 async fn metrics_reach_the_recorder_and_are_documented() {
     let values = Values::default();
     let _installed = metrics::set_default_local_recorder(&values);
-    let node = ReplicatedNode::<Total>::builder().in_memory().start().await.expect("start node");
+    let node = ReplicatedNode::<Total>::builder().in_memory().election_timeout(LONG_TIMEOUT);
+    let node = node.request_timeout(STEP_TIMEOUT).start().await.expect("start node");
     for _ in 0..2 {
         node.write_with_key("key", 1).await.expect("write");
     }
@@ -284,8 +291,8 @@ async fn metrics_reach_the_recorder_and_are_documented() {
     let value = |name| values.get(name).load(Ordering::Relaxed);
     assert_eq!(value("raft_commands_total"), 2);
     assert_eq!(value("raft_write_duplicates_total"), 1);
-    until("the snapshot is counted", || value("raft_snapshots_taken_total") == 1).await;
-    until("the node is reported as the leader", || value("raft_is_leader") != 0).await;
+    until("the snapshot to be counted", async || value("raft_snapshots_taken_total") == 1).await;
+    until("the node to be reported as the leader", async || value("raft_is_leader") != 0).await;
     node.stop().await;
     assert_eq!(value("raft_is_leader"), 0);
     for name in values.0.lock().expect("lock").keys() {

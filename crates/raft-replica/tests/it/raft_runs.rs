@@ -3,18 +3,21 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use raft_core::{Incarnation, NodeId};
 use raft_driver::queues::Notice;
 use raft_net::{HandshakeError, TransportEvent};
 use raft_replica::{Ending, Observer, ReplicaHandle};
 use testkit::journal::{Reply, command};
+use testkit::wait::until;
 
-use crate::support::{FORMAT, TIMEOUT, TestNode, in_time, thread_layouts, until, write};
+use crate::support::{FORMAT, TestNode, in_time, thread_layouts, write};
 
-/// The longest time of a call. If its input were lost, the call would take longer.
-const MAX_CALL: Duration = Duration::from_secs(5);
+/// The longest heartbeat interval that a node accepts. No other timer runs the worker earlier.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(25);
+/// A call whose input was lost would hang until the heartbeat, and so exceed this timeout.
+const MAX_CALL: Duration = Duration::from_secs(20);
 
 /// A thread may add input at the moment when another thread ends its run of the worker. If this
 /// input were lost, the call would wait for the next timer, which is far away here.
@@ -24,7 +27,7 @@ async fn no_call_is_lost_when_many_threads_add_input() {
         for clients in [1, 2, 3, 8, 40] {
             let mut node = TestNode::new();
             node.threads = threads.clone();
-            node.config.raft.heartbeat_interval = TIMEOUT / 4;
+            node.config.raft.heartbeat_interval = HEARTBEAT_INTERVAL;
             let (replica, handle) = node.start_as_leader().await;
             let callers: Vec<_> = (0..clients)
                 .map(|client| {
@@ -64,15 +67,14 @@ async fn no_call_is_lost_when_many_threads_add_input() {
 #[tokio::test]
 async fn input_that_arrives_during_a_run_is_handled_after_it() {
     let mut node = TestNode::new();
-    let chain = Arc::new(Chain { left: AtomicU64::new(50), handle: OnceLock::new() });
+    let chain = Arc::new(Chain { left: AtomicU64::new(1000), handle: OnceLock::new() });
     node.observer = chain.clone();
-    node.config.raft.heartbeat_interval = TIMEOUT / 4;
+    node.config.raft.heartbeat_interval = HEARTBEAT_INTERVAL;
     let (replica, handle) = node.start_as_leader().await;
     chain.handle.set(handle.clone()).unwrap_or_else(|_| panic!("it is set once"));
-    let began = Instant::now();
     handle.deliver(rejected());
-    until("the chain ends", || chain.left.load(Ordering::SeqCst) == 0).await;
-    assert!(began.elapsed() < MAX_CALL, "it waited for a timer: {:?}", began.elapsed());
+    // If the rest of the chain needed a timer every few events, this wait would time out.
+    until("the chain to end", async || chain.left.load(Ordering::SeqCst) == 0).await;
     assert!(matches!(replica.stop().await, Ending::Stopped));
 }
 

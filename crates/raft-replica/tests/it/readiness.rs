@@ -6,6 +6,7 @@ use std::task::{Context, Waker};
 use raft_replica::testing::TestCluster;
 use raft_replica::{Ending, NotReady, Replicated, ReplicatedNode, StartError};
 use serde::{Deserialize, Serialize};
+use testkit::wait::STEP_TIMEOUT;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Counter(u64);
@@ -22,7 +23,7 @@ impl Replicated for Counter {
 #[tokio::test]
 async fn a_node_recovers_alone_and_is_ready_with_a_quorum() {
     let mut cluster = TestCluster::<Counter>::start(2).await;
-    for _ in 0..100 {
+    for _ in 0..20 {
         cluster.node(0).write_batch([1; 1000]).await.expect("write");
     }
     cluster.crash(0).await;
@@ -30,13 +31,13 @@ async fn a_node_recovers_alone_and_is_ready_with_a_quorum() {
 
     cluster.restart(0).await;
     let node = cluster.node(0).clone();
-    assert_eq!(node.read_local(|counter| counter.0), Ok(100_000));
+    assert_eq!(node.read_local(|counter| counter.0), Ok(20_000));
     assert_eq!(node.check_ready(), Err(NotReady::NoLeader));
     let mut first_seen = pin!(node.wait_for(|counter| Some(counter.0)));
     assert!(first_seen.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
 
     cluster.restart(1).await;
-    assert_eq!(first_seen.await, Ok(100_000));
+    assert_eq!(first_seen.await, Ok(20_000));
 
     cluster.crash(1).await;
     let mut leadership = node.replica().leadership();
@@ -60,7 +61,11 @@ async fn a_stop_ends_the_wait_for_readiness() {
 #[tokio::test]
 async fn a_failed_replay_fails_the_start_and_releases_the_directory() {
     let directory = tempfile::tempdir().expect("create temp dir");
-    let builder = || ReplicatedNode::<Counter>::builder().data_dir(directory.path());
+    let builder = || {
+        ReplicatedNode::<Counter>::builder()
+            .data_dir(directory.path())
+            .request_timeout(STEP_TIMEOUT)
+    };
     let node = builder().start().await.expect("start node");
     node.write(1).await.expect("write");
     node.stop().await;

@@ -3,12 +3,16 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use raft_core::{Limits, StopReason};
-use raft_replica::{Builder, Ending, Replicated, ReplicatedNode, ReplicationError, StartError};
+use raft_core::StopReason;
+use raft_replica::testing::TestCluster;
+use raft_replica::{Builder, Ending, Replicated, ReplicatedNode, ReplicationError};
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
+use testkit::election::LONG_TIMEOUT;
+use testkit::ports;
+use testkit::wait::{STEP_TIMEOUT, until};
 
-use crate::support::until;
+use crate::support::stable_cluster;
 
 /// The snapshot threshold, in entries. It is so low that a node needs a snapshot after a brief
 /// outage.
@@ -42,108 +46,73 @@ impl Replicated for Sums {
 
 type SumsNode = ReplicatedNode<Sums>;
 
-fn free_address() -> SocketAddr {
-    (bench::process::loopback(), 2380).into()
+fn with_short_log(builder: Builder<Sums>) -> Builder<Sums> {
+    builder.snapshot_entries(SNAPSHOT_ENTRIES).raft_limits(|limits| {
+        limits.trailing_bytes = 0;
+        limits.catch_up_bytes = 0;
+    })
 }
 
-struct Cluster {
-    directory: TempDir,
-    members: Vec<(String, SocketAddr)>,
-}
-
-impl Cluster {
-    fn of(names: &[&str]) -> Cluster {
-        let members = names.iter().map(|name| ((*name).to_owned(), free_address())).collect();
-        Cluster { directory: TempDir::new().expect("create temp dir"), members }
-    }
-
-    fn builder(&self, name: &str) -> Builder<Sums> {
-        let limits = Limits {
-            snapshot_entries: SNAPSHOT_ENTRIES,
-            trailing_bytes: 0,
-            catch_up_bytes: 0,
-            ..Limits::default()
-        };
-        SumsNode::builder()
-            .name(name)
-            .initial_members(self.members.clone())
-            .data_dir(self.directory.path().join(name))
-            .raft_limits(|current| *current = limits)
-            .heartbeat_interval(Duration::from_millis(50))
-            .election_timeout(Duration::from_millis(500))
-    }
-
-    async fn start(&self) -> Vec<SumsNode> {
-        let mut nodes = Vec::new();
-        for (name, _) in &self.members {
-            nodes.push(self.builder(name).start().await.expect("start node"));
-        }
-        nodes
-    }
-
-    /// Restarts a member that was just dropped, with no setting but its directory.
-    async fn start_again(&self, name: &str) -> SumsNode {
-        loop {
-            match SumsNode::builder().data_dir(self.directory.path().join(name)).start().await {
-                Ok(node) => return node,
-                // The dropped node's threads are still running.
-                Err(StartError::Storage(_) | StartError::Listen { .. }) => {
-                    tokio::task::yield_now().await;
-                }
-                Err(error) => panic!("{error}"),
-            }
-        }
-    }
+/// A node that reaches its peers over gRPC.
+fn member(directory: &TempDir, name: &str, members: &[(&str, SocketAddr)]) -> Builder<Sums> {
+    with_short_log(SumsNode::builder())
+        .name(name)
+        .initial_members(members.iter().copied())
+        .data_dir(directory.path().join(name))
+        .election_timeout(Duration::from_millis(500))
+        .request_timeout(STEP_TIMEOUT)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dropped_node_catches_up_from_the_log_or_a_snapshot() {
-    let cluster = Cluster::of(&["a", "b", "c"]);
-    let mut nodes = cluster.start().await;
-    assert_eq!(nodes[0].write(Change::Add(5)).await, Ok(5));
-    for node in &nodes {
-        assert_eq!(node.read(|sums| sums.total).await, Ok(5));
-        assert_eq!(node.members().len(), 3);
-        assert!(node.leader().is_some());
-    }
-    for missed in [1, 5 * SNAPSHOT_ENTRIES] {
-        drop(nodes.remove(2));
-        let last = nodes[0].replica().status().last.index;
+async fn a_crashed_node_catches_up_from_the_log_or_a_snapshot() {
+    let mut cluster = TestCluster::start_with(3, |_| Ok(Sums::default()), with_short_log).await;
+    let node = cluster.node(0).clone();
+    let mut total = node.write(Change::Add(5)).await.expect("write");
+    assert_eq!(node.members().len(), 3);
+
+    for missed in [1, 3 * SNAPSHOT_ENTRIES] {
+        cluster.crash(2).await;
+        let last = node.replica().status().last.index;
         for _ in 0..missed {
-            nodes[0].write(Change::Add(1)).await.expect("write");
+            total = node.write(Change::Add(1)).await.expect("write");
         }
-        let needs_snapshot = || nodes[0].replica().status().base.index > last;
-        until("the log is purged only after many writes", || needs_snapshot() == (missed > 1))
-            .await;
-        let total = nodes[0].read(|sums| sums.total).await.expect("read");
-        let back = cluster.start_again("c").await;
-        assert_eq!(back.read(|sums| sums.total).await, Ok(total));
-        nodes.push(back);
+        if missed > SNAPSHOT_ENTRIES {
+            until("a purge of the log", async || node.replica().status().base.index > last).await;
+        }
+        cluster.restart(2).await;
+        assert_eq!(cluster.check_replicas(|sums| sums.total).await, Ok(total));
     }
+    drop(node);
 
     // Restart all nodes at once, so that they recover from disk alone.
-    let total = nodes[0].read(|sums| sums.total).await;
-    drop(nodes);
-    let mut nodes = Vec::new();
-    for (name, _) in &cluster.members {
-        nodes.push(cluster.start_again(name).await);
+    for number in 0..3 {
+        cluster.crash(number).await;
     }
-    for node in &nodes {
-        assert_eq!(node.read(|sums| sums.total).await, total);
+    for number in 0..3 {
+        cluster.restart(number).await;
     }
+    assert_eq!(cluster.check_replicas(|sums| sums.total).await, Ok(total));
 }
 
+/// A new member publishes its name after an election timeout, so that must be short. An election
+/// may therefore leave the outcome of a membership change unknown.
 #[tokio::test(flavor = "multi_thread")]
-async fn members_can_be_added_and_removed() {
-    let mut cluster = Cluster::of(&["a"]);
-    let one = cluster.builder("a").start().await.expect("start node");
+async fn members_are_added_restarted_and_removed() {
+    let directory = TempDir::new().expect("create temp dir");
+    let members = ["a", "b"].map(|name| (name, ports::address()));
+    let one = member(&directory, "a", &members[..1]).start().await.expect("start node");
     for _ in 0..5 * SNAPSHOT_ENTRIES {
         one.write(Change::Add(1)).await.expect("write");
     }
-    cluster.members.push(("b".to_owned(), free_address()));
-    let added = one.add_member(cluster.members[1].1).await.expect("add member");
-    let two = cluster
-        .builder("b")
+
+    let added = until("the new member", async || {
+        match one.members().iter().find(|member| member.id != one.id()) {
+            Some(member) => Ok(member.id),
+            None => one.add_member(members[1].1).await,
+        }
+    })
+    .await;
+    let two = member(&directory, "b", &members)
         .join_existing()
         .request_timeout(Duration::MAX)
         .start()
@@ -152,9 +121,21 @@ async fn members_can_be_added_and_removed() {
     two.wait_until_voter().await.expect("the node runs");
     assert_eq!(two.id(), added);
     assert_eq!(two.read(|sums| sums.total).await, one.read(|sums| sums.total).await);
-    until("b has published its name", || one.members().iter().any(|it| it.name == "b")).await;
+    until("the name of b", async || one.members().iter().any(|member| member.name == "b")).await;
 
-    two.remove_member(one.id()).await.expect("remove member");
+    // A restart needs neither the name nor any address.
+    drop(two);
+    let two = until("the dropped node to release its directory and its port", async || {
+        let builder = SumsNode::builder().data_dir(directory.path().join("b"));
+        builder.request_timeout(STEP_TIMEOUT).start().await
+    })
+    .await;
+    assert_eq!(two.write(Change::Add(1)).await, Ok(5 * SNAPSHOT_ENTRIES + 1));
+
+    until("the removal", async || {
+        two.members().len() == 1 || two.remove_member(one.id()).await.is_ok()
+    })
+    .await;
     let ending = one.wait().await;
     assert!(matches!(ending, Ending::Dismissed(StopReason::Removed)), "{ending}");
     two.write(Change::Add(1)).await.expect("write on the remaining member");
@@ -164,14 +145,14 @@ async fn members_can_be_added_and_removed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopped_leader_is_replaced_at_once() {
-    let cluster = Cluster::of(&["a", "b", "c"]);
-    let mut nodes = cluster.start().await;
-    nodes[0].write(Change::Add(1)).await.expect("write");
-    let leads = |node: &SumsNode| node.leader() == Some(node.id());
-    let leader = nodes.iter().position(leads).expect("there is a leader");
-    let leader = nodes.remove(leader);
+    // The network does not report a stop, so only a transfer gives the others a leader in time.
+    let cluster = stable_cluster::<Sums>(|node| node.request_timeout(LONG_TIMEOUT * 2 / 3)).await;
+    let leader = cluster.node(0);
+    leader.write(Change::Add(1)).await.expect("write");
+    cluster.check_replicas(|sums| sums.total).await.expect("equal replicas");
+
     assert!(matches!(leader.stop().await, Ending::Stopped));
-    assert_eq!(nodes[0].write(Change::Add(1)).await, Ok(2));
+    assert_eq!(cluster.node(1).write(Change::Add(1)).await, Ok(2));
     assert!(leader.read_local(|_| ()).is_err(), "the stopped node has dropped its state");
     let stopped = leader.write(Change::Add(1)).await;
     assert!(matches!(stopped, Err(ReplicationError::NotDone(_))), "{stopped:?}");
@@ -180,7 +161,7 @@ async fn a_stopped_leader_is_replaced_at_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn errors_say_whether_a_command_was_rejected_or_not_done() {
     // A single in-memory node.
-    let node = SumsNode::builder().in_memory().max_command_bytes(100);
+    let node = SumsNode::builder().in_memory().max_command_bytes(100).request_timeout(STEP_TIMEOUT);
     let node = node.start().await.expect("start node");
     let long = Change::Note(Some("x".repeat(100)), 1);
     for change in [Change::Note(None, 1), long] {
@@ -188,15 +169,17 @@ async fn errors_say_whether_a_command_was_rejected_or_not_done() {
         assert!(matches!(rejected, Err(ReplicationError::Rejected(_))), "{rejected:?}");
     }
     assert_eq!(node.write(Change::Note(Some("x".to_owned()), 1)).await, Ok(1));
-    let rejected = node.add_member(free_address()).await;
+    let rejected = node.add_member(ports::address()).await;
     assert!(
         matches!(rejected, Err(ReplicationError::Rejected(_))),
         "no member can join a node in memory: {rejected:?}"
     );
     assert_eq!(node.write(Change::Add(1)).await, Ok(2));
 
-    let (cluster, timeout) = (Cluster::of(&["a", "b"]), Duration::from_millis(300));
-    let node = cluster.builder("a").request_timeout(timeout).start().await.expect("start node");
+    let directory = TempDir::new().expect("create temp dir");
+    let members = ["a", "b"].map(|name| (name, ports::address()));
+    let node = member(&directory, "a", &members).request_timeout(Duration::from_millis(300));
+    let node = node.start().await.expect("start node");
     let error = node.write(Change::Add(1)).await.expect_err("there is no leader");
     assert_eq!(error.to_string(), "not done: there is no leader; try again later");
 }

@@ -6,10 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use raft_driver::request::RequestError;
 use raft_replica::{CallError, Ending, ReplicaHandle};
 use testkit::journal::Reply;
+use testkit::wait::{STEP_TIMEOUT, until};
 
-use crate::support::{
-    TIMEOUT, TestNode, UNKNOWN, in_time, thread_layouts, until, write, write_while_log_hangs,
-};
+use crate::support::{TestNode, UNKNOWN, in_time, thread_layouts, write, write_while_log_hangs};
 
 const CLIENTS: usize = 8;
 /// How many writes are acknowledged before the stop.
@@ -36,7 +35,8 @@ async fn all_responses_are_correct_when_a_replica_stops_under_load() {
                     tokio::spawn(async move { write_until_error(&name, &handle, &count).await })
                 })
                 .collect();
-            until("enough is written", || count.load(Ordering::SeqCst) >= ACKNOWLEDGED).await;
+            until("enough to be written", async || count.load(Ordering::SeqCst) >= ACKNOWLEDGED)
+                .await;
             let ending = in_time("it stops", replica.stop()).await;
             assert!(matches!(ending, Ending::Stopped), "{threads:?}: {ending}");
             let mut results = Vec::new();
@@ -77,7 +77,7 @@ async fn write_until_error(
 /// Restarts the replica and compares its state with the clients' results.
 async fn check(node: &mut TestNode, results: &[ClientResults]) {
     let (replica, handle) = node.start_as_leader().await;
-    in_time("a read", handle.read_index(TIMEOUT)).await.expect("the node is the leader");
+    in_time("a read", handle.read_index(STEP_TIMEOUT)).await.expect("the node is the leader");
     let texts = node.texts();
     let times = |text: &String| texts.iter().filter(|found| *found == text).count();
     for ClientResults { acknowledged, failed: (text, error) } in results {

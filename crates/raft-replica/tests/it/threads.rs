@@ -2,10 +2,9 @@
 
 use raft_driver::Worker;
 use raft_replica::{Ending, Threads};
+use testkit::wait::{STEP_TIMEOUT, until};
 
-use crate::support::{
-    TIMEOUT, TestNode, in_time, thread_layouts, until, write, write_while_log_hangs,
-};
+use crate::support::{TestNode, in_time, thread_layouts, write, write_while_log_hangs};
 
 #[tokio::test]
 async fn a_replica_works_with_any_distribution_of_workers_over_threads() {
@@ -21,7 +20,7 @@ async fn a_replica_works_with_any_distribution_of_workers_over_threads() {
                     write(&handle, &text).await.expect("the node is the leader");
                 assert_eq!(reply.text, text, "{threads:?}");
                 written.push(text);
-                let read = in_time("the read", handle.read_index(TIMEOUT))
+                let read = in_time("the read", handle.read_index(STEP_TIMEOUT))
                     .await
                     .expect("the node is the leader");
                 assert!(read >= position.index, "{threads:?}: a read shows what was written");
@@ -43,7 +42,8 @@ async fn idle_is_called_for_the_log_with_any_distribution_of_workers() {
         for round in 0..3 {
             let before = node.log_faults.idle_calls();
             write(&handle, &format!("{round}")).await.expect("the node is the leader");
-            until("the idle log is called", || node.log_faults.idle_calls() > before).await;
+            until("the idle log to be called", async || node.log_faults.idle_calls() > before)
+                .await;
         }
         replica.stop().await;
     }
@@ -56,9 +56,9 @@ async fn the_only_voter_serves_reads_while_its_disk_hangs() {
     let mut node = TestNode::new();
     let (replica, handle) = node.start_as_leader().await;
     // Reads wait for the first entry of the term.
-    handle.read_index(TIMEOUT).await.expect("the node is the leader");
+    handle.read_index(STEP_TIMEOUT).await.expect("the node is the leader");
     let writes = write_while_log_hangs(&node, &handle, ["hangs".to_owned()]).await;
-    in_time("a read", handle.read_index(TIMEOUT)).await.expect("the node is the leader");
+    in_time("a read", handle.read_index(STEP_TIMEOUT)).await.expect("the node is the leader");
     node.log_faults.writes.unblock();
     for write in writes {
         write.await.expect("the client does not panic").expect("the write is done");

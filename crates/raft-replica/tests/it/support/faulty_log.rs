@@ -6,8 +6,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use raft_core::Index;
 use raft_storage::segments::SegmentLog;
 use raft_storage::{LogReader, LogStore, LogWrite, RecoveredLog, StorageError};
-
-use super::TIMEOUT;
+use testkit::wait::STEP_TIMEOUT;
 
 /// The faults of a log, which a test can change while the log runs.
 #[derive(Default)]
@@ -61,7 +60,8 @@ impl Blocker {
     /// Waits while it is blocked, but not forever, because a failed test never unblocks it.
     fn wait(&self) {
         let guard = lock(&self.is_blocked);
-        let waited = self.unblocked.wait_timeout_while(guard, TIMEOUT, |is_blocked| *is_blocked);
+        let waited =
+            self.unblocked.wait_timeout_while(guard, STEP_TIMEOUT, |is_blocked| *is_blocked);
         drop(waited.unwrap_or_else(PoisonError::into_inner));
     }
 }

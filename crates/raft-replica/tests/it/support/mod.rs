@@ -4,26 +4,30 @@ pub mod faulty_log;
 pub mod faulty_machine;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::task::{Context, Waker};
+use std::time::Duration;
 
 use raft_core::{Config, Incarnation, Membership, NodeId, Position, RoleName, SnapshotMeta};
 use raft_driver::DriverConfig;
 use raft_driver::Worker::{self, Apply, Fetch, Log, Raft, Snapshot};
 use raft_driver::recovery::Stores;
 use raft_driver::request::{RequestError, Unknown};
-use raft_replica::{CallError, Observer, Replica, ReplicaHandle, Threads, Unobserved};
+use raft_replica::testing::TestCluster;
+use raft_replica::{
+    Builder, CallError, Observer, Replica, ReplicaHandle, StateMachine, Threads, Unobserved,
+};
 use raft_storage::memory::{MemoryDisk, MemoryState};
 use raft_storage::segments::{SegmentLog, SegmentsConfig};
 use raft_storage::snapshots::FileSnapshots;
 use raft_storage::testing::{Outage, SimFiles};
+use testkit::election::{LONG_TIMEOUT, campaign};
 use testkit::journal::{Journal, Reply, SPACES, command};
+use testkit::wait::{STEP_TIMEOUT, until};
 use tokio::task::JoinHandle;
 
 use faulty_log::{FaultyLog, LogFaults};
 use faulty_machine::FaultyMachine;
 
-/// The timeout of every wait.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// The version of the journal's commands.
 pub const FORMAT: u8 = 1;
 
@@ -61,7 +65,7 @@ impl TestNode {
         let mut raft = Config::new(NodeId(1), Incarnation(0));
         // A leader steps down if its disk hangs for two election timeouts (docs/rules.md, rule 12).
         // The tests let disks hang, so the timeout is long. A single voter does not wait for it.
-        raft.election_timeout = TIMEOUT / 2;
+        raft.election_timeout = Duration::from_secs(50);
         TestNode {
             config: DriverConfig::new(raft),
             threads: Threads::default(),
@@ -124,6 +128,18 @@ impl TestNode {
     }
 }
 
+/// Starts three nodes. Node 0 leads until it stops.
+pub async fn stable_cluster<S: StateMachine + Default>(
+    configure: impl Fn(Builder<S>) -> Builder<S> + Send + Sync + 'static,
+) -> TestCluster<S> {
+    let configure = move |node: Builder<S>| configure(node.election_timeout(LONG_TIMEOUT));
+    let cluster = TestCluster::start_with(3, |_| Ok(S::default()), configure).await;
+    let first = cluster.node(0).replica();
+    campaign(&first.status(), |event| first.deliver(event));
+    assert_eq!(cluster.leader().await, 0);
+    cluster
+}
+
 /// Several ways to distribute the workers over threads. In the first two, the log worker has
 /// its own thread.
 pub fn thread_layouts() -> Vec<Threads> {
@@ -139,7 +155,7 @@ pub fn thread_layouts() -> Vec<Threads> {
 
 /// Writes a text.
 pub async fn write(handle: &ReplicaHandle<Reply>, text: &str) -> Written {
-    in_time("the write completes", handle.write(FORMAT, command(text), TIMEOUT)).await
+    in_time("the write completes", handle.write(FORMAT, command(text), STEP_TIMEOUT)).await
 }
 
 /// Hangs the log's disk and writes the texts in order. Returns when all of them are waiting for the
@@ -150,27 +166,24 @@ pub async fn write_while_log_hangs(
     texts: impl IntoIterator<Item = String>,
 ) -> Vec<JoinHandle<Written>> {
     node.log_faults.writes.block();
+    let before = handle.status().last.index.0;
     let mut writes = Vec::new();
     for text in texts {
-        let before = handle.status().last.index;
-        let own_handle = handle.clone();
-        writes.push(tokio::spawn(async move { write(&own_handle, &text).await }));
-        until("the write is in the log", || handle.status().last.index > before).await;
+        let handle = handle.clone();
+        let mut call = Box::pin(async move { write(&handle, &text).await });
+        // The first poll submits the write, which fixes its place in the log.
+        let polled = call.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+        assert!(polled.is_pending(), "the write must wait for the disk: {polled:?}");
+        writes.push(tokio::spawn(call));
     }
+
+    let last = before + writes.len() as u64;
+    until("the writes to be in the log", async || handle.status().last.index.0 >= last).await;
     writes
 }
 
-/// Waits for something, for at most [`TIMEOUT`].
+/// Waits for something, for at most [`STEP_TIMEOUT`].
 pub async fn in_time<T>(what: &str, future: impl Future<Output = T>) -> T {
-    let done = tokio::time::timeout(TIMEOUT, future).await;
-    done.unwrap_or_else(|_| panic!("not within {TIMEOUT:?}: {what}"))
-}
-
-/// Waits until the condition is true.
-pub async fn until(what: &str, is_true: impl Fn() -> bool) {
-    let began = Instant::now();
-    while !is_true() {
-        assert!(began.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}");
-        tokio::time::sleep(Duration::from_micros(200)).await;
-    }
+    let done = tokio::time::timeout(STEP_TIMEOUT, future).await;
+    done.unwrap_or_else(|_| panic!("not within {STEP_TIMEOUT:?}: {what}"))
 }
