@@ -1,14 +1,15 @@
 //! Tests of the JSON gateway: its limits and its support for browsers. The responses of individual
-//! methods are compared with etcd's in `tests/process/gateway.rs`.
+//! methods are compared with etcd's in `tests/etcd/gateway.rs`.
 
 use std::time::Duration;
 
 use balsa::api::Options;
 use serde_json::{Value, json};
+use testkit::wait::{STEP_TIMEOUT, until};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use super::support::{TIMEOUT, TestServer, assert_line, put, send_http, until};
+use super::support::{TestServer, assert_line, put, send_http};
 
 /// Posts JSON with extra headers. Returns the HTTP status and the JSON response.
 async fn post(served: &TestServer, path: &str, headers: &str, body: &str) -> (u16, Value) {
@@ -62,11 +63,11 @@ async fn a_method_that_is_not_served_is_unimplemented() {
 }
 
 /// Exceeds both the default message limit of gRPC clients and a connection's buffers.
-const LARGE_BYTES: usize = 20 << 20;
+const LARGE_BYTES: usize = 8 << 20;
 
 #[tokio::test]
 async fn a_large_response_is_complete_and_counts_as_unread_until_the_client_reads_it() {
-    let request_bytes = 30 << 20;
+    let request_bytes = 2 * LARGE_BYTES;
     let served = TestServer::with(Options { request_bytes, ..Options::default() }).await;
     let mut large = put("a", "");
     large.value = vec![7; LARGE_BYTES].into();
@@ -86,19 +87,19 @@ async fn a_large_response_is_complete_and_counts_as_unread_until_the_client_read
         value.and_then(|value| value.parse::<f64>().ok()).expect("parse metric")
     };
     // Base64 inflates the value by a third.
-    until("the response is counted as unread", async || {
+    until("the response to be counted as unread", async || {
         unread().await > LARGE_BYTES as f64 * 4.0 / 3.0
     })
     .await;
     let mut response = Vec::new();
-    let reading = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut response)).await;
+    let reading = tokio::time::timeout(STEP_TIMEOUT, stream.read_to_end(&mut response)).await;
     reading.expect("response arrives in time").expect("read response");
     let start =
         response.windows(4).position(|bytes| bytes == b"\r\n\r\n").expect("response has a head");
     let response: Value = serde_json::from_slice(&response[start..]).expect("parse JSON");
     let value = response["kvs"][0]["value"].as_str().expect("response has a value");
     assert_eq!(value.len(), LARGE_BYTES.div_ceil(3) * 4);
-    until("no bytes are unread", async || unread().await == 0.0).await;
+    until("no bytes to be unread", async || unread().await == 0.0).await;
 }
 
 #[tokio::test]
@@ -148,9 +149,10 @@ async fn the_call_of_a_client_that_disconnects_is_canceled() {
         )
     };
     let (started, canceled) = (line("started", ""), line("handled", ",grpc_code=\"Canceled\""));
-    until("the call began", async || served.metrics_text().await.contains(&started)).await;
+    until("the call to begin", async || served.metrics_text().await.contains(&started)).await;
     drop(stream);
-    until("the call is canceled", async || served.metrics_text().await.contains(&canceled)).await;
+    until("the call to be canceled", async || served.metrics_text().await.contains(&canceled))
+        .await;
 }
 
 #[tokio::test]

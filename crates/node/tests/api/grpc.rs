@@ -1,8 +1,10 @@
 //! Tests of the gRPC services: their responses and response headers.
 
+use balsa::api::Options;
 use proto::etcdserverpb as wire;
 use proto::etcdserverpb::cluster_client::ClusterClient;
 use proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use testkit::wait::STEP_TIMEOUT;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tonic::{Code, Request, Status};
 use tonic_health::pb::health_check_response::ServingStatus;
@@ -10,7 +12,7 @@ use tonic_health::pb::health_client::HealthClient;
 use tonic_reflection::pb::v1 as reflection;
 use wire::request_op::Request as Op;
 
-use super::support::{TIMEOUT, TestServer, assert_line, get, op, put};
+use super::support::{SHORT_TIMEOUT, TestServer, assert_line, get, op, put};
 
 #[tokio::test]
 async fn keys_are_written_read_and_deleted() {
@@ -281,7 +283,7 @@ async fn services_that_do_not_exist_yet_return_unimplemented() {
 
 #[tokio::test]
 async fn without_a_leader_only_serializable_reads_and_status_are_served() {
-    let served = TestServer::without_leader().await;
+    let served = TestServer::without_leader_and(Options::default(), SHORT_TIMEOUT).await;
     let mut kv = served.kv().await;
     let mut with_leader_required =
         Request::new(wire::RangeRequest { serializable: true, ..get("a") });
@@ -394,7 +396,7 @@ async fn calls_with_an_invalid_authority_are_served() {
                 socket.read_exact(&mut vec![0; u16::from_be_bytes([high, low]).into()]).await?;
             }
         };
-        let found = tokio::time::timeout(TIMEOUT, first_frame_of_the_stream).await;
+        let found = tokio::time::timeout(STEP_TIMEOUT, first_frame_of_the_stream).await;
         let found = found.expect("response arrives in time").expect("HTTP/2 exchange");
         assert_eq!(found, HEADERS, "{authority}");
     }

@@ -1,6 +1,8 @@
 //! Tests of a node's plain HTTP endpoints: health, version and metrics.
 
-use super::support::{TestServer, assert_line, get, put, send_http};
+use balsa::api::Options;
+
+use super::support::{SHORT_TIMEOUT, TestServer, assert_line, get, put, send_http};
 
 #[tokio::test]
 async fn a_healthy_node_passes_all_health_checks() {
@@ -42,7 +44,7 @@ async fn the_pages_in_the_operations_guide_exist() {
 
 #[tokio::test]
 async fn a_node_without_a_leader_is_unhealthy_but_live() {
-    let served = TestServer::without_leader().await;
+    let served = TestServer::without_leader_and(Options::default(), SHORT_TIMEOUT).await;
     let (head, body) = served.page("/health").await;
     assert!(head.starts_with("HTTP/1.1 503 Service Unavailable"), "{head}");
     assert_eq!(body, "{\"health\":\"false\",\"reason\":\"RAFT NO LEADER\"}\n");

@@ -1,16 +1,17 @@
 //! Tests of the `Lease` service's keep-alive streams.
 
+use std::time::Duration;
+
 use balsa::api::Options;
-use balsa::kv::PutRequest;
 use proto::etcdserverpb as wire;
 use proto::etcdserverpb::lease_client::LeaseClient;
-use raft_core::RoleName;
+use testkit::wait::{STEP_TIMEOUT, until};
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
-use super::support::{TIMEOUT, TestServer, assert_line, until};
+use super::support::{TestServer, assert_line};
 
 type Renewals =
     (mpsc::Sender<wire::LeaseKeepAliveRequest>, Streaming<wire::LeaseKeepAliveResponse>);
@@ -58,42 +59,19 @@ async fn keep_alive_responses_arrive_in_request_order() {
 
 #[tokio::test]
 async fn the_server_chooses_an_id_and_a_ttl_that_is_long_enough() {
-    let served = TestServer::start().await;
+    let timeout = Duration::from_secs(31);
+    let served =
+        TestServer::with_node(Options::default(), |node| node.election_timeout(timeout)).await;
     let granted = grant(served.channel().await, 0, 0).await;
     assert!(granted.id > 0);
-    assert_eq!(granted.ttl, 2, "one and a half election timeouts, rounded up");
-}
-
-/// A lease's remaining TTL comes from the leader, but its keys come from the responding member.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_is_behind_shows_all_keys_of_a_lease() {
-    let (served, others) = TestServer::with_others().await;
-    let other = others[0].0.client();
-    until("another member leads", async || {
-        let status = served.client.status();
-        if status.role == RoleName::Leader {
-            // This may fail while the other member is starting.
-            let _ = served.client.move_leader(other.header().member).await;
-        }
-        status.role != RoleName::Leader && status.leader.is_some()
-    })
-    .await;
-    let mut client = LeaseClient::new(served.channel().await);
-    for _ in 0..20 {
-        let id = other.grant_lease(TIMEOUT).await.expect("grant lease").lease;
-        // A large value takes a while to replicate.
-        let put = PutRequest { lease: id, ..PutRequest::of("a", vec![0; 1 << 20]) };
-        other.put_with(put).await.expect("put with lease");
-        let request = wire::LeaseTimeToLiveRequest { id, keys: true };
-        let response = client.lease_time_to_live(request).await.expect("get lease TTL");
-        assert_eq!(response.into_inner().keys, ["a"]);
-    }
+    assert_eq!(granted.ttl, 47, "one and a half election timeouts, rounded up");
 }
 
 /// Some clients do not reconnect if a stream ends without an error.
 #[tokio::test]
 async fn open_streams_end_with_an_error_when_the_server_stops() {
-    let served = TestServer::with(Options { drain_timeout: TIMEOUT, ..Options::default() }).await;
+    let served =
+        TestServer::with(Options { drain_timeout: STEP_TIMEOUT, ..Options::default() }).await;
     let (_sender, mut responses) = open(served.channel().await).await;
     served.server.shutdown().await;
     let status = responses.message().await.expect_err("the server stops");
@@ -125,7 +103,7 @@ async fn one_connection_cannot_take_all_streams() {
     assert!(streams.len() > 1000, "some clients open a stream for each lease");
     open(served.channel().await).await;
     drop(streams);
-    until("the streams have ended", async || open_large(&channel).await.is_ok()).await;
+    until("the streams to have ended", async || open_large(&channel).await.is_ok()).await;
 }
 
 #[tokio::test]

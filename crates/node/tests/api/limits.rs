@@ -1,18 +1,19 @@
 //! Tests of the API's limits: request size, concurrency, connections and timeouts.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use balsa::Node;
 use balsa::api::Options;
 use balsa::config::ClientLimits;
+use futures_util::future::join_all;
 use proto::etcdserverpb as wire;
 use proto::etcdserverpb::kv_client::KvClient;
+use testkit::wait::{STEP_TIMEOUT, until};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tonic::Code;
 use wire::request_op::Request as Op;
 
-use super::support::{TIMEOUT, TestServer, assert_line, get, op, put, send_http, until};
+use super::support::{TestServer, assert_line, builder, get, op, put, send_http};
 
 fn small_limits() -> Options {
     Options { request_bytes: 1000, txn_ops: 3, ..Options::default() }
@@ -82,7 +83,7 @@ async fn connections_beyond_the_limit_wait_until_another_closes() {
     }
     assert!(!third.is_finished(), "the limit was reached");
     assert!(
-        served.metrics_text().await.contains("process_open_fds"),
+        served.metrics_text().await.contains("etcd_server_has_leader"),
         "the metrics socket has its own limit"
     );
     drop(second);
@@ -119,10 +120,11 @@ async fn the_call_of_a_client_that_disconnects_is_canceled() {
     let call = tokio::spawn(async move { kv.put(put("a", "1")).await });
     let started = "grpc_server_started_total{grpc_type=\"unary\",\
                    grpc_service=\"etcdserverpb.KV\",grpc_method=\"Put\"} 1";
-    until("the call began", async || served.metrics_text().await.contains(started)).await;
+    until("the call to begin", async || served.metrics_text().await.contains(started)).await;
     call.abort();
     let canceled = format!("{line} 1");
-    until("the call is canceled", async || served.metrics_text().await.contains(&canceled)).await;
+    until("the call to be canceled", async || served.metrics_text().await.contains(&canceled))
+        .await;
 }
 
 /// A gRPC call as raw HTTP/1.1. A gRPC client would enforce the timeout itself, but here the node
@@ -144,7 +146,7 @@ async fn a_call_ends_at_the_deadline_of_its_client() {
     let (head, _) = send_http(served.address, &request).await;
     assert!(head.contains("\r\nGrpc-Status: 4\r\n"), "{head}");
     assert!(head.contains("context%20deadline%20exceeded"), "{head}");
-    until("the request is no longer open", async || {
+    until("the request to be no longer open", async || {
         served.metrics_text().await.contains("\nbalsa_open_requests 0\n")
     })
     .await;
@@ -163,37 +165,45 @@ async fn a_call_whose_body_does_not_arrive_in_time_is_ended() {
 
 #[tokio::test]
 async fn a_silent_connection_is_closed() {
-    let options = Options { head_timeout: Duration::from_millis(50), ..Options::default() };
-    let served = TestServer::with(options).await;
+    let served = TestServer::start().await;
     let preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0";
-    for sent in ["", "GET /health HTTP/1.1\r\nhost: ", &preface[..10], &preface[..24], preface] {
-        let mut stream = TcpStream::connect(served.address).await.expect("connect to node");
-        stream.write_all(sent.as_bytes()).await.expect("write to socket");
-        let mut rest = Vec::new();
-        let closed = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut rest)).await;
-        closed.expect("connection closes in time").expect("connection closes cleanly");
-    }
+    let beginnings =
+        ["", "GET /health HTTP/1.1\r\nhost: ", &preface[..10], &preface[..24], preface];
+    join_all(beginnings.map(|sent| served.send_with_short_head_timeout(sent))).await;
 }
 
 #[tokio::test]
 async fn requests_beyond_the_limit_of_a_connection_wait() {
     let options = Options { concurrent_streams: 1, ..Options::default() };
-    let served = TestServer::without_leader_and(options).await;
+    let served = TestServer::without_leader_and(options, STEP_TIMEOUT).await;
     let mut kv = served.kv().await;
     // The client learns the limit with the first response.
     let stale = wire::RangeRequest { serializable: true, ..get("a") };
-    kv.range(stale).await.expect("serializable read without a leader");
-    let began = Instant::now();
-    let mut other = kv.clone();
-    // Each put waits one second for a leader, so in sequence they take two seconds.
-    let (one, two) = tokio::join!(kv.put(put("a", "1")), other.put(put("a", "1")));
-    assert!(one.is_err() && two.is_err());
-    assert!(began.elapsed() > Duration::from_millis(1800), "{:?}", began.elapsed());
+    kv.range(stale.clone()).await.expect("serializable read without a leader");
+
+    // A put that waits for a leader takes the only stream.
+    let mut writer = kv.clone();
+    let write = tokio::spawn(async move { writer.put(put("a", "1")).await });
+    let started = "grpc_server_started_total{grpc_type=\"unary\",\
+                   grpc_service=\"etcdserverpb.KV\",grpc_method=\"Put\"} 1";
+    until("the call to begin", async || served.metrics_text().await.contains(started)).await;
+
+    let request = stale.clone();
+    let read = tokio::spawn(async move { kv.range(request).await });
+    let mut other = served.kv().await;
+    for _ in 0..20 {
+        other.range(stale.clone()).await.expect("read on another connection");
+    }
+    assert!(!read.is_finished(), "the read must wait for the put");
+
+    write.abort();
+    read.await.expect("join task").expect("read after the put is canceled");
 }
 
 #[tokio::test]
 async fn a_client_that_only_sends_pings_is_disconnected() {
-    let served = TestServer::start().await;
+    let options = Options { keepalive_min_time: STEP_TIMEOUT, ..Options::default() };
+    let served = TestServer::with(options).await;
     let mut stream = TcpStream::connect(served.address).await.expect("connect to node");
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
@@ -216,7 +226,7 @@ async fn a_client_that_only_sends_pings_is_disconnected() {
             assert!(read > 0, "connection closed too early");
         }
     }
-    let closed = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut received)).await;
+    let closed = tokio::time::timeout(STEP_TIMEOUT, stream.read_to_end(&mut received)).await;
     closed.expect("connection closes in time").expect("connection closes cleanly");
     assert!(received.ends_with(b"\x00\x00\x00\x0btoo_many_pings"), "{received:?}");
 }
@@ -224,8 +234,9 @@ async fn a_client_that_only_sends_pings_is_disconnected() {
 #[tokio::test]
 async fn an_embedded_node_serves_the_api_with_its_own_limits() {
     let directory = tempfile::tempdir().expect("create temp dir");
-    let limits = ClientLimits { request_bytes: 4 << 20, ..ClientLimits::default() };
-    let builder = Node::builder().data_dir(directory.path()).client_limits(limits);
+    let limits =
+        ClientLimits { request_bytes: 4 << 20, timeout: STEP_TIMEOUT, ..ClientLimits::default() };
+    let builder = builder(&directory).client_limits(limits);
     let node = builder.start().await.expect("start node");
     let server = node.serve("127.0.0.1:0").expect("start server");
 

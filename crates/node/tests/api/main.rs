@@ -1,6 +1,7 @@
 //! Tests of the etcd API over real sockets, against an in-process server and against the binary.
 
 mod binary;
+mod command;
 mod dev_command;
 mod elections;
 mod gateway;
@@ -8,7 +9,6 @@ mod grpc;
 mod http;
 mod leases;
 mod limits;
-mod process;
 mod range_stream;
 mod readiness;
 mod reads;
@@ -16,3 +16,4 @@ mod restart;
 mod shutdown;
 mod sockets;
 mod support;
+mod watches;

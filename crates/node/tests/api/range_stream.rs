@@ -1,6 +1,7 @@
 //! Tests of `RangeStream`, which returns a range in chunks, one per message.
 
 use balsa::api::Options;
+use futures_util::future::try_join_all;
 use proto::etcdserverpb as wire;
 use tonic::{Code, Status};
 
@@ -12,9 +13,8 @@ const KEYS: usize = 300;
 async fn filled() -> TestServer {
     // With this limit, a chunk has at most about 20 keys.
     let served = TestServer::with(Options { request_bytes: 2500, ..Options::default() }).await;
-    for number in 0..KEYS {
-        served.client.put(format!("k{number:03}"), vec![7; 100]).await.expect("put");
-    }
+    let puts = (0..KEYS).map(|number| served.client.put(format!("k{number:03}"), vec![7; 100]));
+    try_join_all(puts).await.expect("put");
     served
 }
 

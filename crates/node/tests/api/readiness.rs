@@ -4,11 +4,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use balsa::Node;
-use balsa::api::Options;
+use balsa::Error;
 use balsa::config::Observer;
+use balsa::kv::KvError;
 use raft_driver::Worker;
-use testkit::process::loopback;
+use testkit::ports;
+use testkit::wait::{STEP_TIMEOUT, until};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
@@ -17,20 +18,20 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::support::{TIMEOUT, TestServer, assert_line, send_http, until};
+use crate::support::{TestServer, assert_line, builder, send_http};
 
 #[tokio::test]
 async fn a_replay_holds_up_calls_but_no_probes() {
     let directory = tempfile::tempdir().expect("create temp dir");
-    let builder = || Node::builder().data_dir(directory.path()).state_in_memory();
-    let node = builder().start().await.expect("start node");
+    let node = builder(&directory).start().await.expect("start node");
     node.client().put("a", "1").await.expect("put");
     node.stop().await;
 
     let brake = Arc::new(ApplyBrake::default());
     let braking = brake.0.lock().await;
-    let node = builder().observer(Arc::clone(&brake) as _).launch().await.expect("launch node");
-    let address = SocketAddr::from((loopback(), 2379));
+    let node =
+        builder(&directory).observer(Arc::clone(&brake) as _).launch().await.expect("launch node");
+    let address = ports::address();
     let server = node.serve(address).expect("serve");
     let call = tokio::spawn(request(address, "POST /v3/maintenance/status"));
 
@@ -57,29 +58,54 @@ async fn a_replay_holds_up_calls_but_no_probes() {
     node.stop().await;
 }
 
+/// The first space check runs before the replay, when the state is still empty.
+#[tokio::test]
+async fn the_replayed_state_counts_against_the_quota_from_the_first_put() {
+    let directory = tempfile::tempdir().expect("create temp dir");
+    let builder = || builder(&directory).quota_bytes(Some(1 << 20));
+    let value = vec![7; 600 << 10];
+    let node = builder().start().await.expect("start node");
+    node.client().put("a", value.clone()).await.expect("put within the quota");
+    node.stop().await;
+
+    let brake = Arc::new(ApplyBrake::default());
+    let braking = brake.0.lock().await;
+    // The apply worker gets one entry for each run, so the brake holds it before the put.
+    let builder = builder().raft_limits(|limits| limits.applying_bytes = 1);
+    let node = builder.observer(Arc::clone(&brake) as _).launch().await.expect("launch node");
+    let client = node.client();
+    assert_eq!(client.revision(), 1, "the put must not be replayed yet");
+
+    drop(braking);
+    client.wait_until_ready().await.expect("node becomes ready");
+    assert_eq!(client.put("b", value).await, Err(Error::Request(KvError::NoSpace)));
+    node.stop().await;
+}
+
 #[tokio::test]
 async fn a_client_that_gives_up_on_the_handshake_frees_its_connection() {
-    let served = TestServer::not_ready(Options::default()).await;
+    let served = TestServer::not_ready().await;
     let mut socket = TcpStream::connect(served.address).await.expect("connect to node");
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
     socket.write_all(preface).await.expect("send the preface");
     socket.shutdown().await.expect("close the sending side");
 
-    let closed = timeout(TIMEOUT, socket.read(&mut [0])).await.expect("the server closes its side");
+    let closed =
+        timeout(STEP_TIMEOUT, socket.read(&mut [0])).await.expect("the server closes its side");
     assert_eq!(closed.expect("read from socket"), 0);
 }
 
 #[tokio::test]
 async fn calls_over_http_1_fail_if_the_node_is_not_ready_in_time() {
-    let options = Options { head_timeout: Duration::from_secs(1), ..Options::default() };
-    let served = TestServer::not_ready(options).await;
+    let served = TestServer::not_ready().await;
 
-    let (_, body) = request(served.address, "POST /v3/maintenance/status").await;
+    let status = "POST /v3/maintenance/status HTTP/1.0\r\n\r\n";
+    let body = served.send_with_short_head_timeout(status).await;
     assert!(body.contains("not ready: waiting for a leader"), "{body}");
 
     let check = "POST /grpc.health.v1.Health/Check HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\
                  content-type: application/grpc\r\ncontent-length: 5\r\n\r\n\0\0\0\0\0";
-    let (head, _) = send_http(served.address, check).await;
+    let head = served.send_with_short_head_timeout(check).await;
     assert!(head.contains("\r\nGrpc-Status: 14\r\n"), "{head}");
 }
 
@@ -89,7 +115,7 @@ async fn the_grpc_health_service_reports_a_node_that_has_ended() {
     let mut health = HealthClient::new(served.channel().await);
     served.node.stop().await;
 
-    until("the service is not serving", async || {
+    until("the service not to be serving", async || {
         let response = health.check(HealthCheckRequest::default()).await.expect("health check");
         response.into_inner().status() == ServingStatus::NotServing
     })

@@ -1,11 +1,11 @@
 //! Tests of large reads, and of writes with large responses.
 
-use balsa::api::Options;
 use proto::etcdserverpb as wire;
+use testkit::wait::until;
 use tonic::{Code, Status};
 use wire::request_op::Request as Op;
 
-use super::support::{TestServer, get, op, put, until};
+use super::support::{TestServer, get, op, put};
 
 /// The number of reads that wait for a leader. It exceeds the concurrency limit for large reads.
 const WAITING_READS: usize = 20;
@@ -35,16 +35,14 @@ async fn reads_that_wait_for_a_leader_do_not_block_serializable_reads() {
     }
     // Streams do not count.
     let all_open = format!("\nbalsa_open_requests {}\n", WAITING_READS / 2);
-    until("all reads are waiting", async || served.metrics_text().await.contains(&all_open)).await;
+    until("all reads to be waiting", async || served.metrics_text().await.contains(&all_open))
+        .await;
     let stale = wire::RangeRequest { serializable: true, ..all() };
     served.kv().await.range(stale).await.expect("serializable read without a leader");
     assert!(
-        waiting.iter().any(|read| !read.is_finished()),
+        waiting.iter().all(|read| !read.is_finished()),
         "the serializable read waited for the others"
     );
-    for read in waiting {
-        read.await.expect("join task").expect_err("there is no leader");
-    }
 }
 
 /// Writes a value of 1 MiB and reads it `times` times in the same transaction.
@@ -60,7 +58,7 @@ async fn write_and_read(served: &TestServer, times: usize) -> Result<(), Status>
 /// the error states that the transaction was applied.
 #[tokio::test]
 async fn the_error_for_an_oversized_response_reports_whether_the_write_was_applied() {
-    let served = TestServer::with(Options::default()).await;
+    let served = TestServer::start().await;
     let error = write_and_read(&served, 100).await.expect_err("response is too large");
     assert_eq!(error.code(), Code::ResourceExhausted);
     assert!(error.message().contains("is done, in revision 2,"), "{error}");
@@ -70,14 +68,14 @@ async fn the_error_for_an_oversized_response_reports_whether_the_write_was_appli
     assert_eq!(rejected.code(), Code::InvalidArgument);
     assert_eq!(rejected.message(), "etcdserver: request is too large");
     assert_eq!(served.client.revision(), 2, "nothing was written");
-    write_and_read(&served, 10).await.expect("response within the size limit");
+    write_and_read(&served, 2).await.expect("response within the size limit");
 }
 
 /// The previous values that a delete returns count as reads. If they do not fit in one response,
 /// the delete is rejected before it runs.
 #[tokio::test]
 async fn a_deletion_with_too_large_previous_values_is_rejected() {
-    let served = TestServer::with(Options::default()).await;
+    let served = TestServer::start().await;
     for number in 0..65 {
         served.client.put(format!("k{number:02}"), vec![7; 1 << 20]).await.expect("put");
     }

@@ -1,31 +1,31 @@
 //! Tests of the API server's shutdown.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use balsa::api::Options;
+use testkit::wait::{STEP_TIMEOUT, until};
 use tokio::net::TcpStream;
 
-use super::support::{TIMEOUT, TestServer, get, put, until};
+use super::support::{SHORT_TIMEOUT, TestServer, get, put};
 
 /// Options for a server whose grace period for in-flight requests outlasts the test.
 fn long_drain() -> Options {
-    Options { drain_timeout: TIMEOUT, ..Options::default() }
+    Options { drain_timeout: 2 * STEP_TIMEOUT, ..Options::default() }
 }
 
 #[tokio::test]
 async fn a_shutdown_lets_open_requests_end_and_frees_the_socket() {
-    let TestServer { address, server, node, client, .. } = {
-        let served = TestServer::with(long_drain()).await;
-        let mut kv = served.kv().await;
-        kv.put(put("a", "1")).await.expect("put");
-        served
-    };
+    let served = TestServer::with(long_drain()).await;
+    served.kv().await.put(put("a", "1")).await.expect("put");
+    let TestServer { address, server, node, client, .. } = served;
+
     // Only an idle connection is open. The shutdown must not wait for it.
     let idle = TcpStream::connect(address).await.expect("connect to node");
-    let began = Instant::now();
-    server.shutdown().await;
-    assert!(began.elapsed() < TIMEOUT, "no request had to be aborted");
-    assert!(TcpStream::connect(address).await.is_err(), "the socket is closed");
+    tokio::time::timeout(STEP_TIMEOUT, server.shutdown())
+        .await
+        .expect("shut down before the drain timeout");
+    // A process that another test is starting has a copy of the socket for a moment.
+    until("the socket to close", async || TcpStream::connect(address).await.is_err()).await;
     drop(idle);
     assert!(client.get("a").await.expect("get after server shutdown").is_some());
     node.stop().await;
@@ -37,14 +37,14 @@ async fn a_request_that_never_ends_is_aborted() {
     let served = TestServer::with(options).await;
     let kv = served.kv().await;
     // The client reads the first chunks of a large range, then stalls.
-    for number in 0..200 {
+    for number in 0..100 {
         let key = format!("k{number}");
         served.client.put(key, vec![7; 100_000]).await.expect("put");
     }
     let all = proto::etcdserverpb::RangeRequest { range_end: "l".into(), ..get("k") };
     let mut stream = kv.clone().range_stream(all).await.expect("open range stream").into_inner();
     stream.message().await.expect("receive message").expect("stream has a chunk");
-    let shutdown = tokio::time::timeout(TIMEOUT, served.server.shutdown()).await;
+    let shutdown = tokio::time::timeout(STEP_TIMEOUT, served.server.shutdown()).await;
     shutdown.expect("shutdown completes in time");
     let mut rest = Ok(None);
     for _ in 0..200 {
@@ -58,13 +58,13 @@ async fn a_request_that_never_ends_is_aborted() {
 
 #[tokio::test]
 async fn an_in_flight_request_completes_before_shutdown() {
-    let served = TestServer::without_leader_and(long_drain()).await;
+    let served = TestServer::without_leader_and(long_drain(), SHORT_TIMEOUT).await;
     let mut kv = served.kv().await;
-    // There is no leader, so the call fails after a second.
+    // There is no leader, so the call times out.
     let call = tokio::spawn(async move { kv.put(put("a", "1")).await });
     let started = "grpc_server_started_total{grpc_type=\"unary\",\
                    grpc_service=\"etcdserverpb.KV\",grpc_method=\"Put\"} 1";
-    until("the call began", async || served.metrics_text().await.contains(started)).await;
+    until("the call to begin", async || served.metrics_text().await.contains(started)).await;
     served.server.shutdown().await;
     let response = call.await.expect("join task").expect_err("there is no leader");
     assert_eq!(response.message(), "etcdserver: request timed out");

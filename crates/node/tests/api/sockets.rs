@@ -1,12 +1,11 @@
 //! Tests of listen addresses: ephemeral ports, Unix sockets and host names.
 
-use std::path::Path;
-
 use proto::etcdserverpb::kv_client::KvClient;
-use testkit::process::loopback;
+use testkit::process::FAST_ELECTIONS;
+use testkit::wait::until_blocking;
 use tonic::transport::{Channel, Endpoint};
 
-use super::process::{Running, balsa};
+use super::command::Balsa;
 use super::support::{get, put};
 
 async fn kv(url: &str) -> KvClient<Channel> {
@@ -15,7 +14,7 @@ async fn kv(url: &str) -> KvClient<Channel> {
 }
 
 /// The client addresses that the node has logged.
-fn serves_at(node: &Running) -> Vec<String> {
+fn serves_at(node: &Balsa) -> Vec<String> {
     let log = node.log();
     let lines = log.lines().filter(|line| line.contains("serving client traffic insecurely"));
     let address = |line| {
@@ -25,24 +24,22 @@ fn serves_at(node: &Running) -> Vec<String> {
     lines.map(address).collect()
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_listens_at_free_ports_and_at_unix_sockets() {
-    let home = tempfile::tempdir().expect("create temp dir");
-    let ip = loopback();
-    let any = format!("http://{ip}:0");
-    let mut command = balsa();
-    command
-        .args(["--listen-client-urls", &format!("{any},unix://client.sock")])
-        .args(["--advertise-client-urls", &any])
-        .args(["--listen-peer-urls", &format!("http://{ip}:2380,{any},unix://peer.sock")])
-        .args(["--initial-advertise-peer-urls", &any, "--name", "n1"]);
-    let mut node = Running::start(command, home.path(), ip);
-    node.ready().await;
+    let mut node = Balsa::unstarted();
+    let peer = node.peer;
+    let any = "http://127.0.0.1:0";
+    node.start_node(&format!(
+        "--listen-client-urls {any},unix://client.sock --advertise-client-urls {any} \
+         --listen-peer-urls http://{peer},{any},unix://peer.sock --initial-advertise-peer-urls {any}"
+    ));
+    node.ready();
+    until_blocking("both client addresses in the log", || serves_at(&node).len() == 2);
     let log = node.log();
-    assert!(log.contains(&format!(",{ip}:2380,unix://peer.sock\"")), "{log}");
-    assert!(!log.contains(&format!("\"{ip}:0,")), "the log has the real port: {log}");
+    assert!(log.contains(&format!(",{peer},unix://peer.sock\"")), "{log}");
+    assert!(!log.contains("\"127.0.0.1:0,"), "the log has the real port: {log}");
 
-    let path = home.path().join("client.sock");
+    let path = node.path("client.sock");
     let mut by_path = kv(&format!("unix://{}", path.display())).await;
     by_path.put(put("a", "1")).await.expect("put");
     let [tcp, unix] = &serves_at(&node)[..] else { panic!("expected two client addresses: {log}") };
@@ -52,56 +49,41 @@ async fn a_node_listens_at_free_ports_and_at_unix_sockets() {
     assert_eq!(found.into_inner().count, 1);
     drop(by_path);
 
-    node.stop().await;
-    assert!(!path.exists() && !home.path().join("peer.sock").exists());
+    node.stop();
+    assert!(!path.exists() && !node.path("peer.sock").exists());
 }
 
-#[tokio::test]
-async fn members_reach_each_other_at_unix_sockets() {
+#[test]
+fn members_reach_each_other_at_unix_sockets() {
     let home = tempfile::tempdir().expect("create temp dir");
-    let url = |number: i32| format!("unix://{}/n{number}.sock", home.path().display());
-    let members: Vec<String> = (1..=3).map(|number| format!("n{number}={}", url(number))).collect();
-    let start = |number: i32| {
-        let ip = loopback();
-        let directory = home.path().join(format!("home{number}"));
-        std::fs::create_dir(&directory).expect("create directory");
-        let client = format!("http://{ip}:2379");
-        let mut command = balsa();
-        command
-            .args(["--name", &format!("n{number}"), "--initial-cluster", &members.join(",")])
-            .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
-            .args(["--listen-peer-urls", &url(number)])
-            .args(["--initial-advertise-peer-urls", &url(number)]);
-        Running::start(command, &directory, ip)
-    };
-    let mut nodes: Vec<Running> = (1..=3).map(start).collect();
-    for node in &mut nodes {
-        node.ready().await;
-    }
-    kv(&format!("http://{}", nodes[0].client()))
-        .await
-        .put(put("a", "1"))
-        .await
-        .expect("put with a quorum");
+    let url = |name: &str| format!("unix://{}/{name}.sock", home.path().display());
+    let members = format!("n1={},n2={}", url("n1"), url("n2"));
+    let mut nodes = ["n1", "n2"].map(|name| {
+        let url = url(name);
+        Balsa::node(&format!(
+            "--name {name} --initial-cluster {members} {FAST_ELECTIONS} \
+             --listen-peer-urls {url} --initial-advertise-peer-urls {url}"
+        ))
+    });
+
+    // A node is ready once it has applied an entry that both have stored.
+    nodes.iter_mut().for_each(Balsa::ready);
 }
 
 /// The two flags give the same address by different names: `127.0.0.1` and `localhost`.
-#[tokio::test]
-async fn a_host_name_and_its_address_count_as_the_same_url() {
-    let home = tempfile::tempdir().expect("create temp dir");
-    let start = |directory: &Path, port: u16| {
-        let ip = loopback();
-        let client = format!("http://{ip}:2379");
-        let mut command = balsa();
-        command
-            .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
-            .args(["--listen-peer-urls", &format!("http://{ip}:2380")])
-            .args(["--name", "n1", "--initial-cluster", "n1=http://127.0.0.1:2380"])
-            .args(["--initial-advertise-peer-urls", &format!("http://localhost:{port}")]);
-        Running::start(command, directory, ip)
+#[test]
+fn a_host_name_and_its_address_count_as_the_same_url() {
+    let mut node = Balsa::unstarted();
+    let peer = node.peer;
+    let flags = |port: u16| {
+        format!(
+            "--initial-cluster n1=http://{peer} --initial-advertise-peer-urls http://localhost:{port}"
+        )
     };
-    let mut elsewhere = start(home.path(), 2381);
-    assert_eq!(elsewhere.ended().await.code(), Some(1));
-    assert!(elsewhere.log().contains("which is a different address"), "{}", elsewhere.log());
-    start(home.path(), 2380).ready().await;
+    node.start_node(&flags(node.client.port()));
+    assert_eq!(node.exit_code(), Some(1));
+    assert!(node.log().contains("which is a different address"));
+
+    node.start_node(&flags(peer.port()));
+    node.ready();
 }

@@ -1,36 +1,37 @@
 //! Shared by the API tests: an in-process node with an API server, and request builders.
 
-use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use balsa::api::{Listeners, Metrics, Options, Server};
 use balsa::config::{ClientLimits, MemoryLimit};
 use balsa::{Client, Node, NodeBuilder};
 use proto::etcdserverpb as wire;
 use proto::etcdserverpb::kv_client::KvClient;
+use raft_core::RoleName;
 use tempfile::TempDir;
-use testkit::process::loopback;
+use testkit::election::LONG_TIMEOUT;
+use testkit::ports;
+use testkit::wait::{STEP_TIMEOUT, until};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 
-/// The timeout for every wait in a test.
-pub const TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The request timeout.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
-
 /// With this memory limit, the largest response has 64 MiB.
 const MEMORY_BYTES: u64 = 14 * (64 << 20);
 
-/// Waits until the condition is true.
-pub async fn until(what: &str, mut is_true: impl AsyncFnMut() -> bool) {
-    let began = Instant::now();
-    while !is_true().await {
-        assert!(began.elapsed() < TIMEOUT, "timed out waiting until {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+/// A timeout that a test waits for.
+pub const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// A single node whose timeouts outlast any stall of a busy machine.
+pub fn builder(directory: &TempDir) -> NodeBuilder {
+    Node::builder()
+        .data_dir(directory.path())
+        .state_in_memory()
+        .memory_limit(MemoryLimit::of(MEMORY_BYTES))
+        .election_timeout(LONG_TIMEOUT)
+        .client_limits(ClientLimits { timeout: STEP_TIMEOUT, ..ClientLimits::default() })
 }
 
 /// A node and its server.
@@ -55,79 +56,72 @@ impl TestServer {
 
     /// A single leader with custom options.
     pub async fn with(options: Options) -> TestServer {
-        let served = TestServer::one_of(1, REQUEST_TIMEOUT, options).await;
+        TestServer::with_node(options, |node| node).await
+    }
+
+    /// Like [`TestServer::with`]. `configure` changes the node's settings.
+    pub async fn with_node(
+        options: Options,
+        configure: impl FnOnce(NodeBuilder) -> NodeBuilder,
+    ) -> TestServer {
+        let served = TestServer::launch(options, STEP_TIMEOUT, configure).await;
         served.client.ready().await.expect("node becomes ready");
         served
     }
 
-    /// One node of a three-node cluster. It was ready, but the other two have stopped.
+    /// A node that was ready, but whose only peer has stopped. Its calls wait for a leader.
     pub async fn without_leader() -> TestServer {
-        TestServer::without_leader_and(Options::default()).await
+        TestServer::without_leader_and(Options::default(), STEP_TIMEOUT).await
     }
 
-    /// Like [`TestServer::without_leader`], with custom options.
-    pub async fn without_leader_and(options: Options) -> TestServer {
-        let served = TestServer::not_ready(options).await;
-        for (node, _directory) in served.start_others().await {
-            node.stop_without_transfer().await;
-        }
-        until("the leader is lost", async || !served.client.has_leader()).await;
+    /// Like [`TestServer::without_leader`], with custom options and a timeout for requests.
+    pub async fn without_leader_and(options: Options, timeout: Duration) -> TestServer {
+        let addresses = [ports::address(), ports::address()];
+        let served =
+            TestServer::launch(options, timeout, |node| one_of_two(node, addresses, 0)).await;
+
+        let directory = tempfile::tempdir().expect("create temp dir");
+        let peer = one_of_two(builder(&directory), addresses, 1).start().await.expect("start peer");
+        until("the node to be ready", async || served.client.check_ready()).await;
+        peer.stop_without_transfer().await;
+
+        // Once it campaigns, no message of the peer is still on its way.
+        let replica = served.client.replica();
+        until("a campaign", async || replica.status().role == RoleName::PreCandidate).await;
+        until("the loss of the leader", async || !served.client.has_leader()).await;
         served
     }
 
-    /// One node of a three-node cluster. The other two have never run.
-    pub async fn not_ready(options: Options) -> TestServer {
-        // Make requests fail fast.
-        TestServer::one_of(3, Duration::from_secs(1), options).await
+    /// A node whose only peer has never run.
+    pub async fn not_ready() -> TestServer {
+        let addresses = [ports::address(), ports::address()];
+        TestServer::launch(Options::default(), STEP_TIMEOUT, |node| one_of_two(node, addresses, 0))
+            .await
     }
 
-    /// One node of a three-node cluster, and the other two with their directories.
-    pub async fn with_others() -> (TestServer, Vec<(Node, TempDir)>) {
-        let served = TestServer::one_of(3, REQUEST_TIMEOUT, Options::default()).await;
-        let others = served.start_others().await;
-        (served, others)
-    }
+    async fn launch(
+        options: Options,
+        timeout: Duration,
+        configure: impl FnOnce(NodeBuilder) -> NodeBuilder,
+    ) -> TestServer {
+        // This comes first, since it raises the limit on open files.
+        let address = ports::address();
+        let metrics_address = ports::address();
 
-    /// Starts the other two nodes, and waits until this one is ready.
-    async fn start_others(&self) -> Vec<(Node, TempDir)> {
-        let mut others = Vec::new();
-        for member in [1, 2] {
-            let directory = tempfile::tempdir().expect("create temp dir");
-            let builder = Node::builder().data_dir(directory.path()).state_in_memory();
-            let node = initial_member_of_three(builder, self.address.ip(), member).start().await;
-            others.push((node.expect("start node"), directory));
-        }
-        until("the node is ready", async || self.client.check_ready().is_ok()).await;
-        others
-    }
-
-    /// One node of a cluster with this number of members.
-    async fn one_of(members: usize, timeout: Duration, options: Options) -> TestServer {
-        let ip = loopback();
         let directory = tempfile::tempdir().expect("create temp dir");
         let metrics = Arc::new(Metrics::new(options.extensive_metrics));
-        let mut builder = Node::builder()
-            .data_dir(directory.path())
-            .state_in_memory()
-            .memory_limit(MemoryLimit::of(MEMORY_BYTES))
-            .observer(Arc::clone(&metrics) as _)
-            .client_limits(ClientLimits {
-                request_bytes: options.request_bytes,
-                txn_ops: options.txn_ops,
-                timeout,
-            });
-        if members > 1 {
-            builder = initial_member_of_three(builder, ip.into(), 0);
-        }
-        let node = builder.start().await.expect("start node");
-        let bind = || TcpListener::bind((ip, 0)).expect("bind to this test's address");
-        let (clients, metrics_listener) = (bind(), bind());
-        let [address, metrics_address] = [&clients, &metrics_listener]
-            .map(|listener| listener.local_addr().expect("get local address"));
+        let limits = ClientLimits {
+            request_bytes: options.request_bytes,
+            txn_ops: options.txn_ops,
+            timeout,
+        };
+        let builder = builder(&directory).observer(Arc::clone(&metrics) as _).client_limits(limits);
+        let node = configure(builder).start().await.expect("start node");
+
         let listeners = Listeners {
-            clients: vec![clients.into()],
+            clients: vec![listen(address).into()],
             http: vec![],
-            metrics: vec![metrics_listener.into()],
+            metrics: vec![listen(metrics_address).into()],
         };
         let client = node.client();
         let server = Server::start(listeners, client.clone(), metrics, &options);
@@ -140,6 +134,28 @@ impl TestServer {
             node,
             _directory: directory,
         }
+    }
+
+    /// Sends `request` to another server of this node, which has a short `head_timeout`. Returns
+    /// all that arrives until the connection closes.
+    ///
+    /// That server starts after the request is sent, so that a stalled test cannot miss the timeout.
+    pub async fn send_with_short_head_timeout(&self, request: &str) -> String {
+        let address = ports::address();
+        let listeners =
+            Listeners { clients: vec![listen(address).into()], http: vec![], metrics: vec![] };
+        let mut stream = TcpStream::connect(address).await.expect("connect to the listener");
+        stream.write_all(request.as_bytes()).await.expect("send the request");
+
+        let options = Options { head_timeout: SHORT_TIMEOUT, ..Options::default() };
+        let metrics = Arc::new(Metrics::new(false));
+        let server = Server::start(listeners, self.client.clone(), metrics, &options);
+        let _server = server.expect("start server");
+
+        let mut response = Vec::new();
+        let closed = tokio::time::timeout(STEP_TIMEOUT, stream.read_to_end(&mut response)).await;
+        closed.expect("connection closes in time").expect("connection closes cleanly");
+        String::from_utf8_lossy(&response).into_owned()
     }
 
     /// A channel to the server.
@@ -170,14 +186,18 @@ impl TestServer {
     }
 }
 
-/// Makes a node one of a cluster's three initial members.
-fn initial_member_of_three(mut builder: NodeBuilder, ip: IpAddr, member: usize) -> NodeBuilder {
-    let members = [("default", 2380), ("away", 2381), ("gone", 2382)];
-    for (name, port) in members {
-        builder = builder.initial_member(name, [format!("http://{ip}:{port}")]);
-    }
-    let (name, port) = members[member];
-    builder.name(name).listen_peer(SocketAddr::from((ip, port)))
+/// Makes a node one of two initial members, which soon elect a leader and soon notice its loss.
+fn one_of_two(builder: NodeBuilder, addresses: [SocketAddr; 2], member: usize) -> NodeBuilder {
+    let names = ["served", "peer"];
+    builder
+        .name(names[member])
+        .initial_members(names.into_iter().zip(addresses))
+        .listen_peer(addresses[member])
+        .election_timeout(SHORT_TIMEOUT)
+}
+
+fn listen(address: SocketAddr) -> TcpListener {
+    TcpListener::bind(address).expect("bind an allocated port")
 }
 
 /// Sends an HTTP request and reads until the server closes the connection. Returns the head and the
@@ -190,7 +210,8 @@ pub async fn send_http(address: SocketAddr, request: &str) -> (String, String) {
         stream.read_to_string(&mut response).await?;
         Ok::<String, std::io::Error>(response)
     };
-    let response = tokio::time::timeout(TIMEOUT, exchange).await.expect("response arrives in time");
+    let response =
+        tokio::time::timeout(STEP_TIMEOUT, exchange).await.expect("response arrives in time");
     let response = response.expect("HTTP exchange");
     let (head, body) = response.split_once("\r\n\r\n").expect("response has a head and a body");
     (head.to_owned(), body.to_owned())

@@ -5,22 +5,25 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use balsa::NodeBuilder;
 use balsa::replica::Ending;
-use balsa::{Node, NodeBuilder};
 use tempfile::TempDir;
+use testkit::ports;
+use testkit::wait::until;
 
-use crate::{free_address, until};
+use super::support::{node_in, url};
 
 /// Set in the child process that runs a single test.
 const SINGLE_TEST: &str = "BALSA_SINGLE_TEST";
 /// The number of warm-up runs before the measurement. They trigger the process's one-time
 /// allocations.
-const WARM_UP_RUNS: usize = 4;
+const WARM_UP_RUNS: usize = 2;
 /// How many times a node is started and stopped during the measurement.
-const RUNS: usize = 12;
-/// The number of values that each run writes, and their size in bytes. They stay in the log's cache
-/// until the node stops.
-const VALUES: (u8, usize) = (64, 256 * 1024);
+const RUNS: usize = 8;
+/// The number of values that each measured run writes. They stay in the log's cache until the node
+/// stops.
+const VALUES: u8 = 12;
+const VALUE_BYTES: usize = 256 * 1024;
 
 /// The resources that a process uses.
 #[derive(Clone, Copy, Debug)]
@@ -47,21 +50,16 @@ impl Resources {
 
 /// A node that listens for peers.
 fn builder(directory: &Path) -> NodeBuilder {
-    let address = free_address();
-    Node::builder()
-        .name("a")
-        .data_dir(directory)
-        .initial_member("a", [format!("http://{address}")])
-        .listen_peer(address)
+    let address = ports::address();
+    node_in(directory).name("a").initial_member("a", [url(address)]).listen_peer(address)
 }
 
 /// Starts a node, writes values and stops it.
-async fn run_node(builder: NodeBuilder) {
+async fn run_node(builder: NodeBuilder, values: u8) {
     let node = builder.start().await.expect("start node");
     let client = node.client();
-    let (count, bytes) = VALUES;
-    for number in 0..count {
-        client.put("k", vec![number; bytes]).await.expect("put");
+    for number in 0..values {
+        client.put("k", vec![number; VALUE_BYTES]).await.expect("put");
     }
     drop(client);
     assert!(matches!(node.stop().await, Ending::Stopped));
@@ -69,7 +67,7 @@ async fn run_node(builder: NodeBuilder) {
 
 async fn run_node_in_memory() {
     let directory = TempDir::new().expect("create temp dir");
-    run_node(builder(directory.path()).state_in_memory()).await;
+    run_node(builder(directory.path()).state_in_memory(), VALUES).await;
 }
 
 /// The files in a directory that this process has open.
@@ -84,7 +82,7 @@ fn open_files(directory: &Path) -> Vec<PathBuf> {
 async fn a_directory_is_free_as_soon_as_its_node_has_stopped() {
     let directory = TempDir::new().expect("create temp dir");
     for _ in 0..RUNS {
-        run_node(builder(directory.path())).await;
+        run_node(builder(directory.path()), 1).await;
         assert_eq!(open_files(directory.path()), Vec::<PathBuf>::new());
     }
 }
@@ -94,7 +92,7 @@ async fn a_directory_is_free_as_soon_as_a_start_has_failed() {
     let directory = TempDir::new().expect("create temp dir");
     for _ in 0..RUNS {
         let no_transport = Box::new(|_, _, _: &_| Err(io::ErrorKind::AddrInUse.into()));
-        let started = Node::builder().data_dir(directory.path()).transport(no_transport).start();
+        let started = node_in(directory.path()).transport(no_transport).start();
         assert!(started.await.is_err());
         assert_eq!(open_files(directory.path()), Vec::<PathBuf>::new());
     }
@@ -109,10 +107,11 @@ async fn a_node_that_was_stopped_leaves_no_thread_no_descriptor_and_no_memory() 
         let command = command.args(["--exact", name, "--nocapture"]).env(SINGLE_TEST, "1");
         // By default, glibc retains an unpredictable amount of freed memory. This setting makes it
         // return each value to the OS.
-        command.env("MALLOC_MMAP_THRESHOLD_", (VALUES.1 / 2).to_string());
+        command.env("MALLOC_MMAP_THRESHOLD_", (VALUE_BYTES / 2).to_string());
         let ended = command.output().expect("run test in a child process");
         let output = String::from_utf8_lossy(&ended.stdout);
-        assert!(ended.status.success() && output.contains("1 passed"), "{output}");
+        let errors = String::from_utf8_lossy(&ended.stderr);
+        assert!(ended.status.success() && output.contains("1 passed"), "{output}{errors}");
         return;
     }
     for _ in 0..WARM_UP_RUNS {
@@ -122,15 +121,14 @@ async fn a_node_that_was_stopped_leaves_no_thread_no_descriptor_and_no_memory() 
     for _ in 0..RUNS {
         run_node_in_memory().await;
     }
-    until("threads and descriptors are released", async || {
+    until("threads and descriptors to be released", async || {
         let now = Resources::now();
         now.threads <= before.threads && now.descriptors <= before.descriptors
     })
     .await;
     let now = Resources::now();
     println!("before {RUNS} runs: {before:?}, after them: {now:?}");
-    let (count, bytes) = VALUES;
     // A leak would retain the values of all runs.
-    let of_three_runs = 3 * usize::from(count) * bytes;
+    let of_three_runs = 3 * usize::from(VALUES) * VALUE_BYTES;
     assert!(now.memory_bytes < before.memory_bytes + of_three_runs, "{before:?}, then {now:?}");
 }

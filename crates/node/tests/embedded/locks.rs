@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use balsa::kv::{KeyRange, RangeRequest};
 use balsa::{Bytes, Client, Consistency, Error};
+use testkit::wait::until;
 use tokio::time::timeout;
 
-use super::cluster::Cluster;
-use super::until;
+use super::support::Cluster;
 
 async fn lock(client: Client, lease: i64) -> Result<Bytes, Error> {
     Ok(client.acquire_lock(&"job".into(), lease, Bytes::new()).await?.0.key)
@@ -20,23 +20,23 @@ async fn claims(client: &Client) -> i64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_repeated_call_that_is_cancelled_keeps_the_lock_and_the_place_in_the_queue() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Cluster::start().await;
     let client = cluster.nodes["n1"].client();
     let grant =
         async || client.grant_lease(Duration::from_secs(600)).await.expect("grant lease").lease;
     let (holder, waiter, impatient) = (grant().await, grant().await, grant().await);
     let key = lock(client.clone(), holder).await.expect("lock");
     let waiting = tokio::spawn(lock(client.clone(), waiter));
-    until("the second client waits", async || claims(&client).await == 2).await;
+    until("the second client to wait", async || claims(&client).await == 2).await;
     for micros in (0..20_000).step_by(500) {
         for lease in [holder, waiter] {
             let _ = timeout(Duration::from_micros(micros), lock(client.clone(), lease)).await;
         }
     }
-    timeout(Duration::from_millis(50), lock(client.clone(), impatient))
-        .await
-        .expect_err("the lock is held");
-    until("the new claim is undone", async || claims(&client).await == 2).await;
+    let giving_up = tokio::spawn(lock(client.clone(), impatient));
+    until("the third claim", async || claims(&client).await == 3).await;
+    giving_up.abort();
+    until("the new claim to be undone", async || claims(&client).await == 2).await;
     assert!(!waiting.is_finished());
     client.delete(key).await.expect("unlock");
     waiting.await.expect("join task").expect("the second client gets the lock");

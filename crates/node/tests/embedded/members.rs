@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use balsa::cluster::ChangeRejection;
 use balsa::replica::Ending;
@@ -11,39 +10,21 @@ use raft_core::{NodeId, RoleName, SnapshotMeta, StopReason};
 use raft_storage::files::OsFiles;
 use raft_storage::segments::{SegmentLog, SegmentsConfig};
 use tempfile::TempDir;
+use testkit::ports;
+use testkit::wait::until;
 
-use super::{free_address, until};
+use super::support::{member, until_equal, url};
 
 /// The snapshot threshold, in entries. It is so low that the log is already purged when a new
 /// member joins.
-const SNAPSHOT_ENTRIES: u64 = 50;
+const SNAPSHOT_ENTRIES: u64 = 20;
 
 fn builder(directory: &TempDir, name: &str, address: SocketAddr) -> NodeBuilder {
-    Node::builder()
-        .name(name)
-        .data_dir(directory.path().join(name))
-        .state_in_memory()
-        .snapshot_entries(SNAPSHOT_ENTRIES)
-        .heartbeat_interval(Duration::from_millis(50))
-        .election_timeout(Duration::from_millis(500))
-        .initial_member(name, [url(address)])
-        .listen_peer(address)
-}
-
-fn url(address: SocketAddr) -> String {
-    format!("http://{address}")
+    member(directory, name, address).snapshot_entries(SNAPSHOT_ENTRIES)
 }
 
 fn own_id(node: &Node) -> NodeId {
     node.client().header().member
-}
-
-async fn until_equal(one: &Node, two: &Node) {
-    until("state hashes match", async || {
-        let [one, two] = [one.client(), two.client()];
-        one.state_hash().await.expect("hash state") == two.state_hash().await.expect("hash state")
-    })
-    .await;
 }
 
 /// An operator adds a member but starts it without `join_existing`. If another member responds,
@@ -52,7 +33,8 @@ async fn until_equal(one: &Node, two: &Node) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_member_started_as_an_initial_member_reports_the_running_cluster() {
     let directory = TempDir::new().expect("create temp dir");
-    let (first, second) = (free_address(), free_address());
+    let first = ports::address();
+    let second = ports::address();
     let initial_member = || builder(&directory, "n1", first);
     let new_member = || builder(&directory, "n2", second).initial_member("n1", [url(first)]);
     let one = initial_member().start().await.expect("start first node");
@@ -75,13 +57,13 @@ async fn a_new_member_started_as_an_initial_member_reports_the_running_cluster()
     one.client().ready().await.expect("node becomes ready");
     let two = new_member().join_existing().start().await.expect("join cluster");
     assert_eq!(own_id(&two), added.id);
-    until_equal(&one, &two).await;
+    until_equal(&[&one, &two]).await;
 
     // The next start uses the member's existing data.
     two.stop().await;
     let two = new_member().join_existing().start().await.expect("restart node");
     assert_eq!(own_id(&two), added.id);
-    until_equal(&one, &two).await;
+    until_equal(&[&one, &two]).await;
 }
 
 /// A member with an empty log may still have voted, so its directory must not be cleared. Only the
@@ -89,10 +71,11 @@ async fn a_new_member_started_as_an_initial_member_reports_the_running_cluster()
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_directory_of_a_removed_member_is_cleared() {
     let home = TempDir::new().expect("create temp dir");
-    let (first, second) = (free_address(), free_address());
+    let first = ports::address();
+    let second = ports::address();
     let one = builder(&home, "n1", first).start().await.expect("start first node");
     let client = one.client();
-    let (removed, _) = client.member_add([url(free_address())], true).await.expect("add member");
+    let (removed, _) = client.member_add([url(ports::address())], true).await.expect("add member");
     client.member_remove(removed.id).await.expect("remove member");
     let (added, _) = client.member_add([url(second)], true).await.expect("add member");
 
@@ -115,7 +98,8 @@ async fn only_the_directory_of_a_removed_member_is_cleared() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_member_gets_a_snapshot_and_replaces_the_first_one() {
     let directory = TempDir::new().expect("create temp dir");
-    let (first, second) = (free_address(), free_address());
+    let first = ports::address();
+    let second = ports::address();
     let one = builder(&directory, "n1", first).start().await.expect("start first node");
     let client = one.client();
     for number in 0..5 * SNAPSHOT_ENTRIES {
@@ -134,8 +118,8 @@ async fn a_new_member_gets_a_snapshot_and_replaces_the_first_one() {
     let two = new_member().start().await.expect("join cluster");
     assert_eq!(own_id(&two), added.id);
     two.client().ready().await.expect("new member catches up");
-    until_equal(&one, &two).await;
-    until("the new member's name is published", async || {
+    until_equal(&[&one, &two]).await;
+    until("the new member's name to be published", async || {
         let members = two.client().members(Consistency::Linearizable).await;
         members.expect("list members").iter().any(|member| member.name == "n2")
     })
@@ -159,7 +143,9 @@ async fn a_new_member_gets_a_snapshot_and_replaces_the_first_one() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_moves_to_another_address() {
     let directory = TempDir::new().expect("create temp dir");
-    let (first, second, elsewhere) = (free_address(), free_address(), free_address());
+    let first = ports::address();
+    let second = ports::address();
+    let elsewhere = ports::address();
     let one = builder(&directory, "n1", first).start().await.expect("start first node");
     let client = one.client();
     let (added, _) = client.member_add([url(second)], true).await.expect("add member");
@@ -167,7 +153,7 @@ async fn a_member_moves_to_another_address() {
     let new_member =
         |at| builder(&directory, "n2", at).initial_member("n1", [url(first)]).join_existing();
     let two = new_member(second).start().await.expect("join cluster");
-    until_equal(&one, &two).await;
+    until_equal(&[&one, &two]).await;
     two.stop().await;
 
     let members = client.member_update(added.id, [url(elsewhere)]).await.expect("update member");
@@ -176,8 +162,8 @@ async fn a_member_moves_to_another_address() {
     client.put("meanwhile", "value").await.expect("put while the learner is down");
     let two = new_member(elsewhere).start().await.expect("start node at its new address");
     assert_eq!(own_id(&two), added.id);
-    until_equal(&one, &two).await;
-    until("the learner is promoted", async || match client.member_promote(added.id).await {
+    until_equal(&[&one, &two]).await;
+    until("the learner to be promoted", async || match client.member_promote(added.id).await {
         Ok(members) => members.iter().all(|member| !member.is_learner),
         Err(error) => {
             assert_eq!(error, Error::Members(ChangeRejection::LearnerNotReady));
@@ -193,7 +179,7 @@ async fn a_member_moves_to_another_address() {
 async fn a_member_cannot_join_if_no_other_member_responds() {
     let directory = TempDir::new().expect("create temp dir");
     let new_member =
-        builder(&directory, "n2", free_address()).initial_member("n1", [url(free_address())]);
+        builder(&directory, "n2", ports::address()).initial_member("n1", [url(ports::address())]);
     let error =
         new_member.join_existing().start().await.err().expect("join fails if no member responds");
     let text = error.to_string();

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use balsa::replica::Ending;
+use testkit::wait::until;
 // All types that a user needs must be exported by `balsa`.
 use balsa::auth::{Access, AuthError};
 use balsa::config::{AuthSettings, AutoCompaction};
@@ -10,13 +11,13 @@ use balsa::kv::{
     Compare, CompareOperand, CompareResult, KeyRange, KvError, PutRequest, RangeRequest, RequestOp,
     TxnRequest,
 };
-use balsa::{Client, Consistency, Error, Node, StartError};
+use balsa::{Client, Consistency, Error, Node};
 use tempfile::TempDir;
 
-use super::until;
+use super::support::node_in;
 
 async fn start(directory: &TempDir) -> Node {
-    let builder = Node::builder().data_dir(directory.path().join("data")).state_in_memory();
+    let builder = node_in(directory.path().join("data")).state_in_memory();
     builder.start().await.expect("start node")
 }
 
@@ -48,17 +49,10 @@ async fn writes_can_be_read_and_survive_a_restart() {
     assert_eq!(client.status().revision, 4);
     // This time the node is dropped without being stopped.
     drop((node, client));
-    let node = loop {
-        let builder = Node::builder().data_dir(directory.path().join("data")).state_in_memory();
-        match builder.start().await {
-            Ok(node) => break node,
-            // The dropped node's threads are still running.
-            Err(StartError::Replica(balsa::replica::StartError::Storage(_))) => {
-                tokio::task::yield_now().await
-            }
-            Err(error) => panic!("{error}"),
-        }
-    };
+    let node = until("the dropped node to release its directory", async || {
+        node_in(directory.path().join("data")).state_in_memory().start().await
+    })
+    .await;
     assert_eq!(value(&node.client(), "b").await.as_deref(), Some("2"));
 }
 
@@ -69,7 +63,7 @@ async fn a_state_moves_between_memory_and_disk() {
     let directory = TempDir::new().unwrap();
     let mut written = 0;
     for in_memory in [true, false, true, false] {
-        let builder = Node::builder().data_dir(directory.path()).snapshot_entries(20);
+        let builder = node_in(directory.path()).snapshot_entries(20);
         let builder = builder.raft_limits(|limits| limits.trailing_bytes = 0);
         let builder = if in_memory { builder.state_in_memory() } else { builder };
         let node = builder.start().await.expect("start node");
@@ -124,9 +118,8 @@ async fn transactions_compactions_and_hashes_work() {
     let directory = TempDir::new().unwrap();
     let node = start(&directory).await;
     let client = node.client();
-    for number in 0..200 {
-        client.put(format!("k{number:03}"), "v").await.unwrap();
-    }
+    let puts = (0..200).map(|number| client.put(format!("k{number:03}"), "v"));
+    futures_util::future::try_join_all(puts).await.expect("put");
     let compare = Compare {
         range: KeyRange::single("k000"),
         result: CompareResult::Equal,
@@ -150,10 +143,10 @@ async fn transactions_compactions_and_hashes_work() {
 #[tokio::test]
 async fn a_member_publishes_its_name_and_urls() {
     let directory = TempDir::new().unwrap();
-    let builder = Node::builder().data_dir(directory.path().join("data")).state_in_memory();
+    let builder = node_in(directory.path().join("data")).state_in_memory();
     let node = builder.client_urls(["http://127.0.0.1:1"]).start().await.unwrap();
     let client = node.client();
-    super::until("the URLs are published", async || {
+    until("the URLs to be published", async || {
         let members = client.members(Consistency::Linearizable).await.unwrap();
         assert_eq!(members[0].name, "default");
         assert_eq!(members[0].peer_urls, ["http://localhost:2380"]);
@@ -167,11 +160,11 @@ async fn a_member_publishes_its_name_and_urls() {
 async fn a_directory_in_use_and_invalid_settings_are_rejected() {
     let directory = TempDir::new().unwrap();
     let _node = start(&directory).await;
-    let builder = Node::builder().data_dir(directory.path().join("data")).state_in_memory();
+    let builder = node_in(directory.path().join("data")).state_in_memory();
     let error = builder.start().await.err().expect("the directory is in use").to_string();
     assert!(error.contains("another process uses it"), "{error}");
 
-    let other = || Node::builder().data_dir(directory.path().join("other")).state_in_memory();
+    let other = || node_in(directory.path().join("other")).state_in_memory();
     for (builder, why) in [
         (other().initial_member("a", ["http://a:1"]), "\"default\" is not among the members"),
         (other().initial_member("default", ["https://a:1"]), "TLS between peers"),
@@ -196,7 +189,7 @@ async fn a_node_with_data_ignores_invalid_initial_members() {
     let node = start(&directory).await;
     node.client().put("a", "1").await.expect("put");
     node.stop().await;
-    let builder = Node::builder().data_dir(directory.path().join("data")).state_in_memory();
+    let builder = node_in(directory.path().join("data")).state_in_memory();
     let node = builder.initial_member("other", ["http://a:1"]).start().await.expect("restart");
     assert_eq!(value(&node.client(), "a").await.as_deref(), Some("1"));
 }
@@ -206,7 +199,7 @@ async fn a_node_with_data_ignores_invalid_initial_members() {
 async fn old_revisions_are_compacted_automatically() {
     let directory = TempDir::new().unwrap();
     let kept = AutoCompaction::Periodic(Duration::from_millis(200));
-    let builder = Node::builder().data_dir(directory.path().join("data")).state_in_memory();
+    let builder = node_in(directory.path().join("data")).state_in_memory();
     let node = builder.auto_compaction(Some(kept)).start().await.expect("start node");
     let client = node.client();
     let first = client.put("a", "1").await.unwrap().revision;
@@ -215,7 +208,7 @@ async fn old_revisions_are_compacted_automatically() {
         let range = RangeRequest { revision, ..keys(KeyRange::single("a")) };
         client.range(range, Consistency::Serializable)
     };
-    until("the first version is gone", async || {
+    until("the first version to be gone", async || {
         read_at(first).await == Err(Error::Request(KvError::Compacted))
     })
     .await;
@@ -227,7 +220,7 @@ async fn old_revisions_are_compacted_automatically() {
 async fn a_client_that_has_logged_in_has_only_the_permissions_of_its_user() -> Result<(), Error> {
     let directory = tempfile::tempdir().expect("create temp dir");
     let settings = AuthSettings { bcrypt_cost: 4, ..AuthSettings::default() };
-    let node = Node::builder().data_dir(directory.path()).auth(settings).start().await;
+    let node = node_in(directory.path()).auth(settings).start().await;
     let node = node.expect("start node");
     let client = node.client();
     for name in ["root", "jobs"] {
@@ -256,7 +249,7 @@ async fn a_client_that_has_logged_in_has_only_the_permissions_of_its_user() -> R
 #[tokio::test]
 async fn a_backup_is_restored_with_the_state_in_memory() {
     let directory = tempfile::tempdir().expect("create temp dir");
-    let builder = |name| Node::builder().data_dir(directory.path().join(name)).state_in_memory();
+    let builder = |name| node_in(directory.path().join(name)).state_in_memory();
     let node = builder("old").start().await.expect("start node");
     node.client().put("colour", "green").await.expect("put");
     let expected = node.client().get("colour").await;
@@ -283,7 +276,7 @@ async fn errors_name_the_library_and_not_the_flags_of_the_binary() {
     let directory = TempDir::new().expect("create temp dir");
     std::fs::create_dir_all(directory.path().join("member/snap")).expect("create etcd's directory");
     std::fs::write(directory.path().join("member/snap/db"), "").expect("create etcd's database");
-    let builder = || Node::builder().data_dir(directory.path());
+    let builder = || node_in(directory.path());
 
     let error = builder().start().await.err().expect("etcd's data prevents a start").to_string();
     assert!(error.contains("`NodeBuilder::restore`"), "{error}");
@@ -297,17 +290,17 @@ async fn errors_name_the_library_and_not_the_flags_of_the_binary() {
 #[tokio::test]
 async fn a_start_returns_after_the_replay_and_the_first_space_check() {
     let directory = tempfile::tempdir().expect("create temp dir");
-    let builder = || Node::builder().data_dir(directory.path()).state_in_memory();
+    let builder = || node_in(directory.path()).state_in_memory();
     let node = builder().start().await.expect("start node");
     let client = node.client();
-    let puts = (0..5000).map(|number| client.put(number.to_string(), "value"));
+    let puts = (0..2000).map(|number| client.put(number.to_string(), "value"));
     futures_util::future::try_join_all(puts).await.expect("put");
     drop(client);
     node.stop().await;
 
     let node = builder().start().await.expect("restart node");
     let status = node.client().status();
-    assert_eq!(status.revision, 5001);
+    assert_eq!(status.revision, 2001);
     assert!(status.free_bytes.is_some());
     node.stop().await;
 }

@@ -3,7 +3,6 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use balsa::cluster::{Alarm, AlarmKind};
 use balsa::config::{DiskReserve, DiskSpaceSource};
@@ -12,10 +11,10 @@ use kv_statemachine::{KvError, PutRequest, RequestOp, TxnRequest};
 use raft_core::NodeId;
 use raft_storage::files::DiskSpace;
 use tempfile::TempDir;
+use testkit::wait::until;
 
-use super::cluster::Cluster;
 use super::stalls::StallingStore;
-use super::until;
+use super::support::{Cluster, node_in};
 
 /// The free space that a node must keep in these tests, in bytes.
 const RESERVE: u64 = 64 << 10;
@@ -46,8 +45,7 @@ impl DiskSpaceSource for SimulatedDisk {
 }
 
 fn builder(directory: &TempDir, disk: &Arc<SimulatedDisk>) -> NodeBuilder {
-    Node::builder()
-        .data_dir(directory.path().join("data"))
+    node_in(directory.path().join("data"))
         .state_in_memory()
         .disk_reserve(DiskReserve::Bytes(RESERVE))
         .disk_space_source(Arc::clone(disk) as _)
@@ -63,7 +61,7 @@ async fn alarms(client: &Client) -> Vec<Alarm> {
 
 /// Waits until puts are rejected for lack of space.
 async fn until_rejected(client: &Client) {
-    until("puts are rejected", async || match client.put("probe", "").await {
+    until("puts to be rejected", async || match client.put("probe", "").await {
         Ok(_) => false,
         Err(Error::Request(KvError::NoSpace)) => true,
         Err(error) => panic!("{error}"),
@@ -72,7 +70,7 @@ async fn until_rejected(client: &Client) {
 }
 
 async fn until_accepted(client: &Client) {
-    until("puts are accepted", async || match client.put("probe", "").await {
+    until("puts to be accepted", async || match client.put("probe", "").await {
         Ok(_) => true,
         Err(Error::Request(KvError::NoSpace)) => false,
         Err(error) => panic!("{error}"),
@@ -82,7 +80,7 @@ async fn until_accepted(client: &Client) {
 
 /// Waits until the node has noticed the current free space.
 async fn until_noticed(client: &Client, free: u64) {
-    until("the free space is noticed", async || client.status().free_bytes == Some(free)).await;
+    until("the free space to be noticed", async || client.status().free_bytes == Some(free)).await;
 }
 
 #[tokio::test]
@@ -94,12 +92,12 @@ async fn puts_are_rejected_while_the_disk_is_nearly_full() {
     let node = builder(&directory, &disk).start().await.unwrap();
     let client = node.client();
     client.put("a", "1").await.expect("put with enough space");
-    until("the ballast is created", async || ballast.exists()).await;
+    until("the ballast to be created", async || ballast.exists()).await;
     assert_eq!(ballast.metadata().unwrap().len(), RESERVE / 2);
 
     disk.set(SHORT);
     until_rejected(&client).await;
-    until("the alarm is active", async || alarms(&client).await == [own_alarm(&client)]).await;
+    until("the alarm to be active", async || alarms(&client).await == [own_alarm(&client)]).await;
     let put = RequestOp::Put(PutRequest::of("b", "2"));
     let txn = TxnRequest { failure: vec![put], ..TxnRequest::default() };
     let rejected = client.txn(txn, Consistency::Linearizable).await;
@@ -114,7 +112,7 @@ async fn puts_are_rejected_while_the_disk_is_nearly_full() {
 
     // Almost no space is left, so the node deletes its ballast file.
     disk.set(RESERVE / 4 - 1);
-    until("the ballast is deleted", async || !ballast.exists()).await;
+    until("the ballast to be deleted", async || !ballast.exists()).await;
 
     // Slightly more free space does not deactivate the alarm.
     disk.set(BETWEEN);
@@ -125,7 +123,7 @@ async fn puts_are_rejected_while_the_disk_is_nearly_full() {
     disk.set(ENOUGH);
     until_accepted(&client).await;
     assert_eq!(alarms(&client).await, []);
-    until("the ballast is back", async || ballast.exists()).await;
+    until("the ballast to be back", async || ballast.exists()).await;
 
     // With the same free space, puts are still accepted: the alarm's activation threshold is below
     // its deactivation threshold.
@@ -143,16 +141,17 @@ async fn the_disk_is_checked_while_the_alarm_cannot_be_applied() {
     let client = node.client();
     client.put("a", "1").await.expect("put with enough space");
     let stall = store.stall();
-    let shrink = async {
-        for free in (SHORT - 15..=SHORT).rev() {
-            disk.set(free);
-            until_noticed(&client, free).await;
-        }
-    };
-    // If each check waited for the alarm to time out, this would take half a minute.
-    tokio::time::timeout(Duration::from_secs(20), shrink).await.expect("checks continue");
+    let before = client.replica().status().last.index;
+    // A monitor that waited for each attempt to time out would propose the alarm at every check.
+    for free in (SHORT - 9..=SHORT).rev() {
+        disk.set(free);
+        until_noticed(&client, free).await;
+    }
+    let proposals = client.replica().status().last.index.0 - before.0;
+    assert!(proposals < 9, "10 checks made {proposals} proposals");
+
     drop(stall);
-    until("the alarm is active", async || alarms(&client).await == [own_alarm(&client)]).await;
+    until("the alarm to be active", async || alarms(&client).await == [own_alarm(&client)]).await;
     node.stop().await;
 }
 
@@ -162,7 +161,7 @@ async fn an_alarm_survives_a_restart_and_is_deactivated_after_it() {
     let disk = SimulatedDisk::new(SHORT);
     let node = builder(&directory, &disk).start().await.unwrap();
     let client = node.client();
-    until("the alarm is active", async || alarms(&client).await == [own_alarm(&client)]).await;
+    until("the alarm to be active", async || alarms(&client).await == [own_alarm(&client)]).await;
     node.stop().await;
     drop(client);
 
@@ -220,8 +219,6 @@ async fn puts_are_rejected_when_the_state_reaches_its_quota() {
     let quota = Some(256 << 10);
     let node = builder(&directory, &disk).quota_bytes(quota).start().await.unwrap();
     let client = node.client();
-    // The quota applies from the first check on.
-    until_noticed(&client, 1 << 30).await;
     let mut keys = 0;
     let rejected = loop {
         match client.put(format!("k{keys:03}"), vec![0; 8 << 10]).await {
@@ -234,7 +231,7 @@ async fn puts_are_rejected_when_the_state_reaches_its_quota() {
     assert!(keys > 8, "{keys} keys are a small part of the quota");
     // Between two checks, puts are charged an estimate that is a little too high. So the first
     // rejection may come one put early, without an alarm.
-    until("the alarm is active", async || {
+    until("the alarm to be active", async || {
         keys += i32::from(client.put(format!("k{keys:03}"), vec![0; 8 << 10]).await.is_ok());
         assert!(keys < 64, "the quota was exceeded");
         alarms(&client).await == [own_alarm(&client)]
@@ -259,7 +256,6 @@ async fn values_that_are_written_again_count_against_the_quota() {
     let disk = SimulatedDisk::new(free);
     let node = builder(&directory, &disk).quota_bytes(Some(1 << 20)).start().await.unwrap();
     let client = node.client();
-    until_noticed(&client, free).await;
     client.put("k", vec![7; 600 << 10]).await.expect("first put fits the quota");
     let revision = client.revision();
     let rewrite = PutRequest { ignore_value: true, ..PutRequest::of("k", "") };
@@ -275,7 +271,7 @@ async fn values_that_are_written_again_count_against_the_quota() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_disk_of_one_member_stops_all_puts() {
     let disk = SimulatedDisk::new(ENOUGH);
-    let cluster = Cluster::start_with(3, |name, builder| match name {
+    let cluster = Cluster::start_with(|name, builder| match name {
         "n1" => builder
             .disk_reserve(DiskReserve::Bytes(RESERVE))
             .disk_space_source(Arc::clone(&disk) as _),
@@ -289,7 +285,7 @@ async fn a_full_disk_of_one_member_stops_all_puts() {
         until_rejected(client).await;
         assert!(client.get("a").await.expect("read under an alarm").is_some());
         // The member with the full disk rejects puts before its alarm is replicated.
-        until("the alarm is raised", async || alarms(client).await == [own_alarm(&clients[0])])
+        until("the alarm to be raised", async || alarms(client).await == [own_alarm(&clients[0])])
             .await;
     }
     disk.set(ENOUGH);

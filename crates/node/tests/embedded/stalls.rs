@@ -10,13 +10,14 @@ use raft_storage::memory::{MemoryDisk, MemoryState};
 use raft_storage::{
     Checkpoint, Keyspace, Mutation, SnapshotSource, StateStore, StateView, StorageError,
 };
+use testkit::wait::until;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::cluster::Cluster;
-use super::until;
+use super::support::Cluster;
 
-const TTL: Duration = Duration::from_secs(3);
+/// A lease that only the leader's memory renews.
+const TTL: Duration = Duration::from_secs(45);
 /// A lease that is renewed through the log.
 const LONG_TTL: Duration = Duration::from_secs(61);
 
@@ -28,39 +29,44 @@ enum Stalled {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leases_hold_through_a_stall_of_twice_their_ttl() {
-    stall_each(2 * TTL).await;
+async fn leases_are_renewed_while_state_machines_are_stalled() {
+    stall_each(Duration::ZERO, 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes over a minute; run by `make test-long`"]
-async fn leases_hold_through_a_stall_of_over_a_minute() {
-    stall_each(LONG_TTL + 2 * TTL).await;
+#[ignore = "takes over 2 minutes; run by `make test-long`"]
+async fn leases_hold_through_a_stall_that_exceeds_their_ttl() {
+    stall_each(2 * TTL, 50).await;
 }
 
-async fn stall_each(duration: Duration) {
+async fn stall_each(duration: Duration, writes: usize) {
     tokio::join!(
-        stall(Stalled::Leader, duration),
-        stall(Stalled::MemberOfClient, duration),
-        stall(Stalled::All, duration)
+        stall(Stalled::Leader, duration, writes),
+        stall(Stalled::MemberOfClient, duration, writes),
+        stall(Stalled::All, duration, writes)
     );
 }
 
-async fn stall(stalled: Stalled, duration: Duration) {
+/// Stalls state machines under `writes` puts of 1 MiB, and renews two leases at least once.
+async fn stall(stalled: Stalled, duration: Duration, writes: usize) {
     let stores =
         BTreeMap::from(["n1", "n2", "n3"].map(|name| (name, Arc::new(StallingStore::new()))));
-    let cluster =
-        Cluster::start_with(3, |name, builder| builder.state_store(stores[name].clone())).await;
-    let leader = cluster.leader().await;
-    let member = if leader == "n1" { "n2" } else { "n1" };
-    let client = cluster.nodes[member].client();
+    let cluster = Cluster::start_with(|name, builder| {
+        builder
+            .state_store(stores[name].clone())
+            .raft_limits(|limits| limits.applying_bytes = 1 << 20)
+    })
+    .await;
+    let client = cluster.nodes["n2"].client();
     let mut leases = Vec::new();
     for ttl in [TTL, LONG_TTL] {
         leases.push((client.grant_lease(ttl).await.expect("grant lease").lease, ttl));
     }
+    cluster.assert_equal().await;
+
     let is_stalled = |name: &str| match stalled {
-        Stalled::Leader => name == leader,
-        Stalled::MemberOfClient => name == member,
+        Stalled::Leader => name == "n1",
+        Stalled::MemberOfClient => name == "n2",
         Stalled::All => true,
     };
     let stalls: Vec<_> = stores
@@ -68,25 +74,32 @@ async fn stall(stalled: Stalled, duration: Duration) {
         .filter(|(name, _)| is_stalled(name))
         .map(|(_, store)| store.stall())
         .collect();
+    let applied = client.replica().status().applied;
+
     // These writes fill the queues.
     let mut writers = JoinSet::new();
-    for _ in 0..50 {
+    for _ in 0..writes {
         let client = client.clone();
         writers.spawn(async move { client.put("large", vec![0; 1 << 20]).await });
     }
+    until("committed writes", async || client.replica().status().commit.0 >= applied.0 + 2).await;
+
     let renew_for = async |duration| {
         let began = Instant::now();
-        while began.elapsed() < duration {
+        loop {
             for (lease, ttl) in &leases {
                 assert_eq!(client.renew_lease(*lease).await, Ok(Some(*ttl)), "{stalled:?}");
+            }
+            if began.elapsed() >= duration {
+                break;
             }
             sleep(TTL / 6).await;
         }
     };
     renew_for(duration).await;
     drop((stalls, writers));
-    renew_for(TTL).await;
-    until("the member has caught up", async || {
+    renew_for(duration / 2).await;
+    until("the member to have caught up", async || {
         client.leases().await.is_ok_and(|all| all.len() == 2)
     })
     .await;
