@@ -77,8 +77,8 @@ impl RawPeer {
         let RawPeer { runtime, address, unsent, replies, .. } = self;
         runtime.block_on(async {
             if let Some(unsent) = unsent.take() {
-                let mut client =
-                    PeerClient::connect(address.clone()).await.expect("the node is there");
+                let connected = PeerClient::connect(address.clone()).await;
+                let mut client = connected.map_err(|error| Status::from_error(error.into()))?;
                 *replies = Some(client.open_lane(unsent).await?.into_inner());
             }
             let reply = replies.as_mut().expect("the lane was opened").message();
@@ -187,7 +187,12 @@ fn a_connection_without_a_handshake_times_out() {
         Options { handshake_timeout: std::time::Duration::from_millis(50), ..test_options() };
     let node = TestNode::start(listen(), identity(1, 101), options);
     let mut raw = RawPeer::dial(&node);
-    assert_eq!(raw.reply().expect_err("rejected").code(), Code::DeadlineExceeded);
+    let error = raw.reply().expect_err("rejected");
+
+    // If the client stalls before its request, the same timeout closes the whole connection. Only
+    // such an error of the transport has a source.
+    let is_closed = std::error::Error::source(&error).is_some();
+    assert!(error.code() == Code::DeadlineExceeded || is_closed, "{error:?}");
 }
 
 #[test]
