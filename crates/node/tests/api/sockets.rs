@@ -31,7 +31,8 @@ async fn a_node_listens_at_free_ports_and_at_unix_sockets() {
     let any = "http://127.0.0.1:0";
     node.start_node(&format!(
         "--listen-client-urls {any},unix://client.sock --advertise-client-urls {any} \
-         --listen-peer-urls http://{peer},{any},unix://peer.sock --initial-advertise-peer-urls {any}"
+         --listen-peer-urls http://{peer},{any},unix://peer.sock \
+         --initial-advertise-peer-urls {any}"
     ));
     node.ready();
     until_blocking("both client addresses in the log", || serves_at(&node).len() == 2);
@@ -77,7 +78,8 @@ fn a_host_name_and_its_address_count_as_the_same_url() {
     let peer = node.peer;
     let flags = |port: u16| {
         format!(
-            "--initial-cluster n1=http://{peer} --initial-advertise-peer-urls http://localhost:{port}"
+            "--initial-cluster n1=http://{peer} \
+             --initial-advertise-peer-urls http://localhost:{port}"
         )
     };
     node.start_node(&flags(node.client.port()));

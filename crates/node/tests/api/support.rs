@@ -139,7 +139,7 @@ impl TestServer {
     /// Sends `request` to another server of this node, which has a short `head_timeout`. Returns
     /// all that arrives until the connection closes.
     ///
-    /// That server starts after the request is sent, so that a stalled test cannot miss the timeout.
+    /// That server starts after the request is sent, so a stalled test cannot miss the timeout.
     pub async fn send_with_short_head_timeout(&self, request: &str) -> String {
         let address = ports::address();
         let listeners =
