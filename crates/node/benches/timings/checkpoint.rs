@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use proto::etcdserverpb::request_op::Request;
 use proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
-use tokio::task::JoinSet;
-
+use testkit::Random;
 use testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT};
+use tokio::task::JoinSet;
 
 /// The number of transactions that fill the store, with [`KEYS_AT_ONCE`] keys each.
 const FILLING_TXNS: u64 = 2_048;
@@ -46,7 +46,6 @@ const SNAPSHOTS_TAKEN: &str = "balsa_snapshots_taken_total";
 /// The p99 of writes around the checkpoint of a 1 GB store is at most twice that of
 /// the seconds before.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "writes 7 GB, and needs an idle machine; run by `make test-long`"]
 async fn a_checkpoint_at_most_doubles_the_p99_of_writes() {
     let mut cluster = Cluster::start(3, &["--snapshot-count", SNAPSHOT_COUNT]).await;
     let leader = cluster.wait_leader().await;
@@ -152,14 +151,8 @@ async fn fill_store(cluster: &Cluster, leader: usize) {
 
 /// A put with an incompressible, pseudorandom value.
 fn filling_put(number: u64) -> RequestOp {
-    let mut state = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    let mut value = Vec::with_capacity(VALUE_BYTES);
-    while value.len() < VALUE_BYTES {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        value.extend_from_slice(&state.to_le_bytes());
-    }
+    let mut random = Random::new(number);
+    let value: Vec<u8> = (0..VALUE_BYTES / 8).flat_map(|_| random.bits().to_le_bytes()).collect();
     let key = Bytes::from(format!("filling/{number:08}"));
     let put = PutRequest { key, value: value.into(), ..PutRequest::default() };
     RequestOp { request: Some(Request::RequestPut(put)) }

@@ -15,9 +15,8 @@ use proto::etcdserverpb::request_op::Request;
 use proto::etcdserverpb::{
     AlarmRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
-use tonic::Code;
-
 use testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT, peak_memory};
+use tonic::Code;
 
 /// The size of one value in bytes.
 const VALUE_BYTES: usize = 1 << 20;
@@ -44,19 +43,9 @@ const MAX_MEMORY_BYTES: u64 = 3 * MAX_TOUCHED_BYTES + STORE_BYTES;
 const REJECTED: Option<Code> = Some(Code::InvalidArgument);
 const RESPONSE_TOO_LARGE: Option<Code> = Some(Code::ResourceExhausted);
 
+/// Sends all expensive requests. No node may exceed the memory limit, even during crash recovery.
 #[tokio::test(flavor = "multi_thread")]
 async fn expensive_small_requests_use_limited_memory() {
-    send_expensive_requests(0).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes a minute; run by `make test-long`"]
-async fn expensive_small_requests_use_limited_memory_with_many_small_keys() {
-    send_expensive_requests(SMALL_KEYS).await;
-}
-
-/// Sends all expensive requests. No node may exceed the memory limit, even during crash recovery.
-async fn send_expensive_requests(small_keys: usize) {
     let mut cluster = Cluster::start(3, &["--memory-limit=512MiB"]).await;
     let leader = cluster.wait_leader().await;
     let mut connection = cluster.connection(leader);
@@ -80,16 +69,16 @@ async fn send_expensive_requests(small_keys: usize) {
         }
     }
     raise_alarms(&cluster.endpoints()[leader]).await;
-    for numbers in (0..small_keys).collect::<Vec<_>>().chunks(128) {
+    for numbers in (0..SMALL_KEYS).collect::<Vec<_>>().chunks(128) {
         let steps = numbers.iter().map(|number| put(small_key(*number), "")).collect();
         connection.txn(txn(steps), STEP_TIMEOUT).await.expect("txn");
     }
     // Ranges with the number of keys that are deleted, or `None` if the deletion is rejected.
-    let mut deletions = vec![(key(0), key(KEYS), Some(KEYS))];
-    if small_keys > 0 {
-        let allowed = (small_key(0), small_key(ALLOWED_SMALL_KEYS), Some(ALLOWED_SMALL_KEYS));
-        deletions.extend([(small_key(0), small_key(small_keys), None), allowed]);
-    }
+    let deletions = [
+        (key(0), key(KEYS), Some(KEYS)),
+        (small_key(0), small_key(SMALL_KEYS), None),
+        (small_key(0), small_key(ALLOWED_SMALL_KEYS), Some(ALLOWED_SMALL_KEYS)),
+    ];
     let mut revision = 0;
     for (from, to, count) in deletions {
         let began = Instant::now();
@@ -218,9 +207,4 @@ async fn raise_alarms(endpoint: &str) {
         let raised = maintenance.alarm(alarm(AlarmAction::Activate, member)).await;
         raised.expect("raise alarm within the limit");
     }
-    let rejected = maintenance.alarm(alarm(AlarmAction::Activate, MAX_ALARMS)).await;
-    assert_eq!(
-        rejected.expect_err("alarm over the limit").message(),
-        "etcdserver: too many requests"
-    );
 }

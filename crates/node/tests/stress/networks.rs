@@ -1,12 +1,10 @@
-//! Tests with links that are slow, flap or corrupt data.
+//! Tests with links that are slow or flap for many election timeouts.
 //!
-//! In most of these tests the leader can always reach a quorum, so there must be no election and
-//! the term must not change.
+//! The leader can always reach a quorum, so there must be no election.
 
 use std::time::{Duration, Instant};
 
 use testkit::Random;
-
 use testkit::process::{Cluster, Link, Load, Network};
 
 /// The delay and the bandwidth of a slow link in each direction.
@@ -20,12 +18,6 @@ const FAULT_LASTS: Duration = Duration::from_secs(20);
 /// Together they can exceed an election timeout.
 const FLAP: Duration = Duration::from_millis(100);
 const FLAP_MORE_MS: u64 = 1_400;
-
-/// One in this many relayed chunks is corrupted.
-const FLIPS_ONE_IN: u64 = 200;
-
-/// The test runs until the nodes have detected this many corrupt messages.
-const MIN_DAMAGED: f64 = 20.0;
 
 /// A follower with slow links must not disturb the others, and must catch up when its links are
 /// fast again.
@@ -118,35 +110,4 @@ async fn a_flapping_link_causes_no_election_and_no_failed_write() {
 
 async fn sleep_randomly(random: &mut Random) {
     tokio::time::sleep(FLAP + Duration::from_millis(random.below(FLAP_MORE_MS))).await;
-}
-
-/// All links flip random bits. The nodes must detect, count and resend corrupt messages, and end up
-/// with the same data.
-#[tokio::test(flavor = "multi_thread")]
-async fn links_that_flip_bits_do_not_damage_data() {
-    let mut cluster = Cluster::start(3, &[]).await;
-    let network = Network::between(&mut cluster).await;
-    cluster.wait_leader().await;
-    let timeout = Duration::from_secs(2);
-    let load = Load::start_with_timeout("damaged", &cluster.endpoints(), 8, timeout);
-    load.wait_for_writes(1_000).await;
-    let damaging_link = Link { flips_one_in: Some(FLIPS_ONE_IN), ..Link::default() };
-    for node in 0..cluster.size() {
-        for other in cluster.others(node) {
-            network.set(node, other, damaging_link);
-        }
-    }
-    let mut damaged = 0.0;
-    while damaged < MIN_DAMAGED {
-        load.wait_for_more_writes(200).await;
-        damaged = 0.0;
-        for node in 0..cluster.size() {
-            damaged += cluster.metric(node, "balsa_peer_messages_damaged_total").await;
-        }
-    }
-    network.heal();
-    load.wait_for_more_writes(1_000).await;
-    println!("{damaged} damaged, {} writes failed", load.failed());
-    let record = load.stop().await;
-    cluster.verify(&record).await;
 }

@@ -6,6 +6,7 @@ use proto::etcdserverpb::{
 };
 use proto::mvccpb::Event;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::codegen::tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::{Channel, Endpoint};
@@ -31,6 +32,37 @@ impl Watches {
         let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
         let responses = client.watch(UnboundedReceiverStream::new(sent)).await?.into_inner();
         Ok(Watches { requests, responses })
+    }
+
+    /// Creates watches with the ids 1 to `watches`, each for the prefix `ID/`. They are spread over
+    /// `streams` streams on two connections.
+    pub async fn open_many(endpoint: &str, watches: usize, streams: usize) -> Vec<Watches> {
+        let channels = [connect(endpoint).await, connect(endpoint).await];
+        let mut opening = JoinSet::new();
+        for first_id in 1..=streams {
+            let channel = channels[first_id % channels.len()].clone();
+            opening.spawn(async move {
+                let ids = (first_id..=watches).step_by(streams);
+                let mut requests = ids.clone().map(|id| WatchCreateRequest {
+                    key: format!("{id}/").into(),
+                    range_end: format!("{id}0").into(),
+                    watch_id: id as i64,
+                    ..Default::default()
+                });
+                let first = requests.next().expect("each stream has a watch");
+                let mut stream = Watches::open(channel, first).await.expect("open stream");
+                for request in requests {
+                    stream.send(RequestUnion::CreateRequest(request));
+                }
+
+                for _ in ids {
+                    let response = stream.next().await.expect("create watch");
+                    assert!(response.created && !response.canceled, "{response:?}");
+                }
+                stream
+            });
+        }
+        opening.join_all().await
     }
 
     /// Sends a request on the stream.

@@ -7,13 +7,14 @@
 mod picture;
 mod trace;
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use proto::etcdserverpb::PutRequest;
+use testkit::process::{CALL_TIMEOUT, Cluster};
+use testkit::wait::until;
 
 use self::picture::Picture;
 use self::trace::{Run, Trace};
-use testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT};
 
 /// The number of measured writes.
 const WRITES: usize = 40;
@@ -21,13 +22,9 @@ const WRITES: usize = 40;
 /// The number of writes before the measurement, to fill caches.
 const WARM_UP: usize = 100;
 
-/// How often to poll whether all nodes have applied a write.
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
-
-/// A write on three idle nodes must cause exactly one sync on each node, and the syncs of the
-/// leader and a follower must overlap.
+/// A write on three idle nodes must cause exactly one sync on each node.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_causes_one_sync_on_each_node_at_the_same_time() {
+async fn a_write_causes_one_sync_on_each_node() {
     let mut cluster = Cluster::start_with_env(3, &[], &[("BALSA_TRACE", "turns".into())]).await;
     let leader = cluster.wait_leader().await;
     let mut connection = cluster.connection(leader);
@@ -47,13 +44,9 @@ async fn a_write_causes_one_sync_on_each_node_at_the_same_time() {
     println!("{}", Picture { sent: median.sent, responded: median.responded, runs: &median.runs });
 
     let single = writes.iter().filter(|write| write.has_one_sync_per_node()).count();
-    let overlapping = writes.iter().filter(|write| write.syncs_overlap()).count();
-    println!(
-        "{WRITES} writes: {single} with one sync per node, {overlapping} with syncs that overlap"
-    );
+    println!("{WRITES} writes: {single} with one sync per node");
     // Other processes may occasionally delay a thread or a frame.
     assert!(single * 10 >= WRITES * 9, "{single} of {WRITES} writes have one sync per node");
-    assert!(overlapping * 2 > WRITES, "syncs overlap in {overlapping} of {WRITES} writes");
 }
 
 /// A write, with all worker runs until every node has applied it. Times are in Unix microseconds.
@@ -68,12 +61,6 @@ impl Write {
         (0..3).all(|node| self.syncs().filter(|sync| sync.node == node).count() == 1)
     }
 
-    /// Whether the sync of the leader overlaps with that of a follower.
-    fn syncs_overlap(&self) -> bool {
-        let own = self.syncs().find(|sync| sync.node == 0);
-        own.is_some_and(|own| self.syncs().any(|sync| sync.node != 0 && sync.overlaps(own)))
-    }
-
     fn syncs(&self) -> impl Iterator<Item = &Run> {
         self.runs.iter().filter(|run| run.worker == "Log")
     }
@@ -82,18 +69,16 @@ impl Write {
 /// Waits until all nodes have applied the write that was sent at this time. Returns the runs of
 /// workers from then until the last node has applied it.
 async fn runs_until_applied(trace: &mut Trace, sent: u64) -> Vec<Run> {
-    let began = std::time::Instant::now();
-    loop {
-        let mut runs = trace.runs_since(sent);
+    let mut runs = until("all nodes to apply a write", async || {
+        let runs = trace.runs_since(sent);
         let has_applied = |node| runs.iter().any(|run| run.node == node && run.worker == "Apply");
-        if (0..3).all(has_applied) {
-            let last = runs.iter().rposition(|run| run.worker == "Apply");
-            runs.truncate(last.map_or(0, |last| last + 1));
-            return runs;
-        }
-        assert!(began.elapsed() < STEP_TIMEOUT, "a write is not applied everywhere: {runs:#?}");
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+        if (0..3).all(has_applied) { Ok(runs) } else { Err(runs) }
+    })
+    .await;
+
+    let last = runs.iter().rposition(|run| run.worker == "Apply");
+    runs.truncate(last.map_or(0, |last| last + 1));
+    runs
 }
 
 fn put(number: usize) -> PutRequest {

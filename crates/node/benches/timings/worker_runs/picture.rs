@@ -73,7 +73,7 @@ fn output_of(run: &Run) -> String {
         (run.writes, "write"),
         (run.frames, "frame"),
         (run.apply, "item"),
-        (run.responses, "answer"),
+        (run.responses, "response"),
     ];
     let mut words: Vec<String> = outputs
         .into_iter()

@@ -4,7 +4,6 @@ use std::fs::File;
 use std::io::Read as _;
 
 use serde_json::Value;
-
 use testkit::process::Cluster;
 
 /// A run of a worker. Times are in Unix microseconds.
@@ -28,13 +27,6 @@ pub struct Run {
     pub completions: u64,
     /// The number of client responses in its output.
     pub responses: u64,
-}
-
-impl Run {
-    /// Whether the two runs overlap in time.
-    pub fn overlaps(&self, other: &Run) -> bool {
-        self.begin < other.end && other.begin < self.end
-    }
 }
 
 /// Tails the logs of all nodes.

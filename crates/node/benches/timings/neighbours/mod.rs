@@ -19,15 +19,16 @@ use proto::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, WatchCreateRequest,
 };
 use testkit::client::Connection;
+use testkit::ports;
+use testkit::process::{Cluster, STEP_TIMEOUT, Watches, connect};
 
 use abuse::Abuse;
 use quiet::{Period, QuietClient};
 use targets::{Protocol, Target};
-use testkit::process::{Cluster, STEP_TIMEOUT, Watches, connect};
 
 const MEMORY_LIMIT: u64 = 512 << 20;
 
-/// What the long form demands: the quiet client's p99, and the slowest `/livez`.
+/// The limits for the quiet client's p99, and for the slowest `/livez`.
 const MAX_P99: Duration = Duration::from_millis(250);
 const MAX_LIVEZ: Duration = Duration::from_secs(1);
 
@@ -35,15 +36,6 @@ const MAX_LIVEZ: Duration = Duration::from_secs(1);
 const DELETED_KEYS: usize = 100_000;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_quiet_client_is_not_hurt_by_abuse_of_all_targets_at_once() {
-    let mut test = Test::start(false).await;
-    test.abuse_by_protocol(Duration::from_millis(1500)).await;
-    test.delete_many_keys().await;
-    test.finish(false).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes 10 minutes, and needs an idle machine; run by `make test-long`"]
 async fn a_quiet_client_is_not_delayed_by_abuse_of_any_target() {
     let mut test = Test::start(false).await;
     test.abuse_by_protocol(Duration::from_secs(5)).await;
@@ -54,19 +46,17 @@ async fn a_quiet_client_is_not_delayed_by_abuse_of_any_target() {
         }
     }
     test.delete_many_keys().await;
-    test.finish(true).await;
+    test.finish().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes a minute, and needs an idle machine; run by `make test-long`"]
 async fn a_user_is_not_delayed_by_abuse_without_a_login() {
     let mut test = Test::start(true).await;
     test.abuse_by_protocol(Duration::from_secs(5)).await;
-    test.finish(true).await;
+    test.finish().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes 3 minutes, and needs an idle machine; run by `make test-long`"]
 async fn a_quiet_client_is_not_delayed_by_searches_of_two_million_keys() {
     const KEYS: usize = 2_000_000;
     let mut test = Test::start(false).await;
@@ -84,7 +74,7 @@ async fn a_quiet_client_is_not_delayed_by_searches_of_two_million_keys() {
         assert_eq!(examined, KEYS as u64);
         test.end_period(format!("a search of {:?}", began.elapsed()));
     }
-    test.finish(true).await;
+    test.finish().await;
 }
 
 struct Test {
@@ -101,9 +91,9 @@ impl Test {
     async fn start(has_users: bool) -> Test {
         let limit = format!("--memory-limit={MEMORY_LIMIT}");
         let mut cluster = Cluster::unstarted(3, &[&limit], &[]);
-        let metrics = |endpoint: &str| format!("{endpoint}0");
-        for (node, endpoint) in cluster.endpoints().iter().enumerate() {
-            cluster.add_flags(node, &format!("--listen-metrics-urls=http://{}", metrics(endpoint)));
+        let metrics: Vec<_> = (0..cluster.size()).map(|_| ports::address().to_string()).collect();
+        for (node, address) in metrics.iter().enumerate() {
+            cluster.add_flags(node, &format!("--listen-metrics-urls=http://{address}"));
         }
         cluster.start_all().await;
         let leader = cluster.wait_leader().await;
@@ -111,7 +101,7 @@ impl Test {
         fill(&endpoint, "noisy/large/", 1400, 10_000).await;
         let token = if has_users { Some(enable_auth(&endpoint).await) } else { None };
         let quiet = QuietClient::start(&endpoint, token, cluster.pids()).await;
-        let targets = targets::all(&endpoint, &metrics(&endpoint));
+        let targets = targets::all(&endpoint, &metrics[leader]);
         Test { quiet, targets, endpoint, periods: Vec::new(), _cluster: cluster }
     }
 
@@ -173,17 +163,16 @@ impl Test {
         self.periods.push((name, period));
     }
 
-    async fn finish(self, is_timed: bool) {
+    async fn finish(self) {
         let all = self.quiet.stop().await;
         println!("in total: {all}");
         assert!(all.memory <= MEMORY_LIMIT, "a member exceeded its memory limit");
-        if is_timed {
-            let mut latencies: Vec<_> =
-                self.periods.iter().flat_map(|(_, it)| it.latencies.clone()).collect();
-            latencies.sort_unstable();
-            let p99 = latencies[latencies.len() * 99 / 100];
-            assert!(p99 < MAX_P99 && all.livez < MAX_LIVEZ, "p99 {p99:?}, /livez {:?}", all.livez);
-        }
+
+        let mut latencies: Vec<_> =
+            self.periods.iter().flat_map(|(_, it)| it.latencies.clone()).collect();
+        latencies.sort_unstable();
+        let p99 = latencies[latencies.len() * 99 / 100];
+        assert!(p99 < MAX_P99 && all.livez < MAX_LIVEZ, "p99 {p99:?}, /livez {:?}", all.livez);
     }
 }
 

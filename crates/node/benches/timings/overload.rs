@@ -12,9 +12,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use proto::etcdserverpb::PutRequest;
 use testkit::client::Connection;
-use tokio::task::JoinSet;
-
 use testkit::process::{CALL_TIMEOUT, Cluster, Link, Network, lower_priority, peak_memory};
+use tokio::task::JoinSet;
 
 /// The client counts for peak throughput and for overload. Each client has its own connection.
 const NORMAL_CLIENTS: usize = 200;
@@ -44,10 +43,6 @@ const MIN_THROUGHPUT_BUSY: f64 = 0.25;
 /// A node's memory limit, in bytes.
 const MAX_MEMORY_BYTES: u64 = 1 << 30;
 
-/// The number of attempts if the nodes are too slow. Other processes can slow the nodes down but
-/// never speed them up, so one good result is enough.
-const ATTEMPTS: usize = 3;
-
 /// The results of all writes in one phase.
 #[derive(Default)]
 struct Outcome {
@@ -64,9 +59,10 @@ enum Bottleneck {
     Cpu,
 }
 
+/// Long enough to detect slow memory growth.
 #[tokio::test(flavor = "multi_thread")]
 async fn with_slow_links_excess_requests_are_delayed() {
-    overload(Bottleneck::Links, Duration::from_secs(12)).await;
+    overload(Bottleneck::Links, Duration::from_secs(120)).await;
 }
 
 /// Requests may time out here, because the clients wait for the CPU too.
@@ -75,33 +71,9 @@ async fn with_a_saturated_cpu_excess_requests_are_delayed() {
     overload(Bottleneck::Cpu, Duration::from_secs(12)).await;
 }
 
-/// Like the first test, but long enough to detect slow memory growth.
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes 3 minutes; run by `make test-long`"]
-async fn excess_requests_are_delayed_for_two_minutes() {
-    overload(Bottleneck::Links, Duration::from_secs(120)).await;
-}
-
 /// Overloads a cluster. The leader must not change, throughput must hold, and memory must stay
 /// bounded.
 async fn overload(bottleneck: Bottleneck, duration: Duration) {
-    let mut failures = Vec::new();
-    while failures.len() < ATTEMPTS {
-        match overload_once(bottleneck, duration).await {
-            Ok(()) => return,
-            Err(failure) => failures.push(failure),
-        }
-        println!("failed: {}", failures[failures.len() - 1]);
-    }
-    panic!("the nodes were too slow in all of {ATTEMPTS} attempts: {failures:?}");
-}
-
-/// One attempt. Asserts the conditions that do not depend on the machine's speed.
-///
-/// # Errors
-///
-/// If the throughput was too low, or requests failed.
-async fn overload_once(bottleneck: Bottleneck, duration: Duration) -> Result<(), String> {
     let mut cluster = Cluster::start(3, &[]).await;
     let network = match bottleneck {
         Bottleneck::Links => Some(Network::between(&mut cluster).await),
@@ -147,13 +119,11 @@ async fn overload_once(bottleneck: Bottleneck, duration: Duration) -> Result<(),
     assert!(memory.iter().all(|bytes| *bytes <= MAX_MEMORY_BYTES), "memory in bytes: {memory:?}");
     let min_part =
         if bottleneck == Bottleneck::Links { MIN_THROUGHPUT } else { MIN_THROUGHPUT_BUSY };
-    if during < min_part * best {
-        return Err(format!("{during:.0} writes a second in the overload, {best:.0} normally"));
-    }
+    assert!(during >= min_part * best, "{during:.0} writes a second, {best:.0} normally");
     if bottleneck == Bottleneck::Cpu {
         all.errors.retain(|error| !error.contains(CLIENT_TIMED_OUT));
     }
-    if all.errors.is_empty() { Ok(()) } else { Err(format!("not served: {:?}", all.errors)) }
+    assert!(all.errors.is_empty(), "not served: {:?}", all.errors);
 }
 
 /// Runs writing clients for `duration`.

@@ -18,14 +18,13 @@ use proto::etcdserverpb::{
 use proto::v3lockpb::LockRequest;
 use proto::v3lockpb::lock_client::LockClient;
 use testkit::client::http_get;
+use testkit::process::{CALL_TIMEOUT, anonymous_memory, connect};
 use tokio::sync::oneshot;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Request;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::service::interceptor::InterceptedService;
-
-use testkit::process::{CALL_TIMEOUT, anonymous_memory, connect};
 
 const TTL: Duration = Duration::from_secs(5);
 const REQUEST_INTERVAL: Duration = Duration::from_millis(50);

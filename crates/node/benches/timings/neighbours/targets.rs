@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, Kind, MethodDescriptor, Value};
-
 use testkit::process::methods::{METHODS, methods_in, parse_request, path_of};
 
 /// The requests that are expensive to serve. All other methods get an empty one.

@@ -1,15 +1,10 @@
 //! Tests that replication is pipelined on a high-latency network.
 
-mod proxy;
-
 use std::time::{Duration, Instant};
 
 use proto::etcdserverpb::PutRequest;
+use testkit::process::{CALL_TIMEOUT, Cluster, Link, Network};
 use tokio::task::JoinSet;
-
-use self::proxy::Proxy;
-use testkit::process::network::move_peer_port;
-use testkit::process::{CALL_TIMEOUT, Cluster};
 
 /// The delay from one node to another.
 const ONE_WAY_DELAY: Duration = Duration::from_millis(50);
@@ -27,12 +22,10 @@ const MAX_TIME: Duration = Duration::from_millis(400);
 /// single write takes one round trip, which shows that the delay works.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_writes_at_once_take_few_round_trips() {
-    let mut cluster = Cluster::start(3, &[]).await;
-    cluster.kill().expect("kill all nodes");
-    let mut proxies = Vec::new();
-    for node in 0..cluster.size() {
-        let (advertised, own) = move_peer_port(&mut cluster.process(node).spec_mut().args);
-        proxies.push(Proxy::start(advertised, own, ONE_WAY_DELAY).await);
+    let mut cluster = Cluster::unstarted(3, &[], &[]);
+    let network = Network::new(&mut cluster).await;
+    for (one, other) in [(0, 1), (0, 2), (1, 2)] {
+        network.set_both(one, other, Link { delay: ONE_WAY_DELAY, ..Link::default() });
     }
     cluster.start_all().await;
     let leader = cluster.wait_leader().await;
@@ -57,7 +50,7 @@ async fn many_writes_at_once_take_few_round_trips() {
          once take {all:?}, which is {:.1} round trips",
         all.as_secs_f64() / ROUND_TRIP.as_secs_f64()
     );
-    assert!(single >= ROUND_TRIP, "a put took {single:?}: the proxies do not delay");
+    assert!(single >= ROUND_TRIP, "a put took {single:?}: the links do not delay");
     assert!(all <= MAX_TIME, "{PROPOSALS} puts took {all:?}, more than four round trips");
 }
 

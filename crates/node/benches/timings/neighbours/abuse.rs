@@ -9,13 +9,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use h2::client::SendRequest;
+use testkit::process::lower_priority;
+use testkit::process::methods::framed;
 use tokio::io::{AsyncWriteExt as _, copy, sink};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
 use super::targets::{Protocol, Target};
-use testkit::process::lower_priority;
-use testkit::process::methods::framed;
 
 /// How many gRPC connections there are, and how many of the other protocols.
 const GRPC_CONNECTIONS: usize = 8;
