@@ -9,9 +9,8 @@ use std::time::{Duration, Instant};
 use raft_net::local::LocalNetwork;
 use raft_replica::{Replicated, ReplicatedNode};
 use serde::{Deserialize, Serialize};
-use tokio::task::JoinSet;
-
 use testkit::ports;
+use tokio::task::JoinSet;
 
 /// How the nodes store and exchange their entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]

@@ -1,7 +1,8 @@
 //! Runs servers that implement etcd's API, such as Balsa and etcd, and benchmarks them.
 //!
 //! - [`load`]: a closed-loop load generator that measures latency and throughput;
-//! - [`compare`]: a comparison of Balsa with etcd under the loads of real clients.
+//! - [`compare`]: a comparison of Balsa with etcd under the loads of real clients;
+//! - [`engine`]: the throughput of the Raft engine alone.
 //!
 //! The `kvbench` binary runs loads and comparisons. The directory `kubebench` holds the Kubernetes
 //! load, a Go program that also runs on its own against any endpoint.

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::Value;
+use testkit::process::{Process, Spec};
 
 use super::loads::{CLIENTS, KEY_BYTES, KEYS, TYPICAL_POD_KB, VALUE_BYTES};
 use super::results::Sample;
 use super::{CompareError, Comparison};
 use crate::load::{Operation, total_cpu};
-use testkit::process::{Process, Spec};
 
 /// How long a generator may run in addition to the comparison's duration.
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -222,10 +222,10 @@ Latency distribution:
         let directory = tempfile::tempdir().expect("create temp dir");
         let endpoints = vec!["a:1".into(), "b:2".into()];
         let target = Target { endpoints, pids: vec![], log: directory.path().join("log") };
-        let error = run(Path::new("/bin/echo"), &[], &target, TIMEOUT, parse_benchmark)
+        let error = run(Path::new("echo"), &[], &target, TIMEOUT, parse_benchmark)
             .expect_err("echo prints no report")
             .to_string();
-        assert!(error.starts_with("/bin/echo printed no complete report"), "{error}");
+        assert!(error.starts_with("echo printed no complete report"), "{error}");
         assert!(error.contains("--endpoints=a:1,b:2"), "the output is shown: {error}");
     }
 }

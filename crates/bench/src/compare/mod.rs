@@ -2,6 +2,7 @@
 //!
 //! Every figure comes from a program that uses etcd's Go client: `kubebench`, in this crate's
 //! directory, or etcd's `benchmark`. This module only starts clusters and collects the reports.
+//! CPU time and memory are read from `/proc`, so a comparison needs Linux.
 //!
 //! ```text
 //! round 1:  etcd, Balsa (8 KB pods)   etcd, Balsa (fixed rate)   ...   etcd, Balsa (small)
@@ -25,10 +26,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use testkit::process::{Cluster, Options, ProcessError};
 use thiserror::Error;
 
 use crate::load::{self, Limit, LoadError, Operation, Order, Plan};
-use testkit::process::{Cluster, Options, ProcessError};
 
 pub use chart::{Chart, charts};
 use generators::Target;
@@ -42,9 +43,6 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The storage quota. Between compactions, large pods can exceed the default of 2 GiB.
 const QUOTA_BYTES: u64 = 8 << 30;
-
-/// The `statfs(2)` file system type of tmpfs.
-const TMPFS: i64 = 0x0102_1994;
 
 /// One of the servers to compare.
 #[derive(Clone, Debug)]
@@ -249,8 +247,17 @@ fn check_is_on_disk(directory: &Path) -> Result<(), CompareError> {
     let name = || directory.display().to_string();
     let no_dir = |reason: String| CompareError::NoDirectory { directory: name(), reason };
     fs::create_dir_all(directory).map_err(|error| no_dir(error.to_string()))?;
-    let file_system = rustix::fs::statfs(directory).map_err(|errno| no_dir(errno.to_string()))?;
-    if file_system.f_type == TMPFS { Err(CompareError::OnTmpfs(name())) } else { Ok(()) }
+
+    // The type numbers of `statfs(2)` are specific to Linux.
+    #[cfg(target_os = "linux")]
+    {
+        const TMPFS: rustix::fs::FsWord = 0x0102_1994;
+        let found = rustix::fs::statfs(directory).map_err(|errno| no_dir(errno.to_string()))?;
+        if found.f_type == TMPFS {
+            return Err(CompareError::OnTmpfs(name()));
+        }
+    }
+    Ok(())
 }
 
 /// Describes the machine, to put the results in context.
@@ -272,16 +279,17 @@ mod tests {
             version(&server).expect_err("the program has no version").to_string()
         };
         assert!(error("/nowhere/balsa").starts_with("/nowhere/balsa --version failed"));
-        assert!(error("/bin/false").contains("exit status: 1"));
-        assert!(error("/bin/echo").contains("no line begins with Balsa"));
+        assert!(error("false").contains("exit status: 1"));
+        assert!(error("echo").contains("no line begins with Balsa"));
     }
 
+    // Only Linux has these file systems.
+    #[cfg(target_os = "linux")]
     #[test]
     fn tmpfs_is_rejected() {
         let error = check_is_on_disk(Path::new("/dev/shm")).expect_err("/dev/shm is a tmpfs");
         assert!(error.to_string().contains("--data-dir"), "{error}");
-        let directory = tempfile::tempdir_in(".").expect("create temp dir");
-        check_is_on_disk(directory.path()).expect("the sources are on a disk");
+        check_is_on_disk(Path::new("/proc")).expect("other file systems are accepted");
     }
 
     #[test]

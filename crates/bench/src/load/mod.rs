@@ -13,12 +13,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use proto::etcdserverpb::{PutRequest, RangeRequest};
+use testkit::client::Connection;
+use testkit::process::{ProcessError, cpu_time};
 use thiserror::Error;
 use tokio::task::JoinSet;
 use tonic::Status;
-
-use testkit::client::Connection;
-use testkit::process::{ProcessError, cpu_time};
 
 pub use measure::Measurement;
 pub use plan::{Limit, Operation, Order, Plan, PlanError};
