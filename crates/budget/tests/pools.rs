@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
 use budget::{Account, Acquire, Limits, Meter, Permit, Pool};
+use testkit::Random;
 
 #[derive(Default)]
 struct Woken(AtomicBool);
@@ -150,11 +151,8 @@ fn a_meter_reports_what_it_would_need() {
 #[test]
 fn the_capacity_holds_and_every_request_is_served() {
     for seed in 1..200_u64 {
-        let mut state = seed;
-        let mut below = |bound: u64| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            (state >> 33) % bound
-        };
+        let mut random = Random::new(seed);
+        let mut below = |bound| random.below(bound);
         let pool = pool(100, 16 * below(5), 1 + below(100));
         let mut accounts = [(); 4].map(|()| pool.account());
         let mut requests: Vec<Request> = Vec::new();
