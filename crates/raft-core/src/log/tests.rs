@@ -277,17 +277,26 @@ impl Model {
     }
 }
 
-proptest! {
-    #![proptest_config(Config { cases: 10_000, failure_persistence: None, ..Config::default() })]
+#[test]
+fn the_log_is_what_was_written() {
+    compare_with_the_model(500);
+}
 
-    #[test]
-    fn the_log_is_what_was_written(actions in vec(action(), 1..40)) {
+#[test]
+#[ignore = "more cases; run by `make test-long`"]
+fn the_log_is_what_was_written_long() {
+    compare_with_the_model(10_000);
+}
+
+fn compare_with_the_model(cases: u32) {
+    let config = Config { cases, failure_persistence: None, ..Config::default() };
+    proptest!(config, |(actions in vec(action(), 1..40))| {
         let mut model = Model::new();
         for action in &actions {
             model.perform(action);
             model.compare()?;
         }
-    }
+    });
 }
 
 fn entry(index: u64, length: usize) -> Entry {

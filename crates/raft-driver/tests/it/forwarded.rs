@@ -13,9 +13,6 @@ use raft_driver::request::{CallId, RequestError};
 
 use crate::support::cluster::Cluster;
 
-/// The number of seeds. Each schedules the workers in a different order.
-const ORDERS: u64 = 10;
-
 /// An upper bound for the steps of a write.
 const MAX_STEPS: usize = 1000;
 
@@ -52,8 +49,19 @@ enum Retry {
 
 #[test]
 fn a_forwarded_write_is_applied_exactly_once_whenever_the_leader_crashes() {
+    check_exactly_once(2);
+}
+
+#[test]
+#[ignore = "more seeds; run by `make test-long`"]
+fn a_forwarded_write_is_applied_exactly_once_whenever_the_leader_crashes_long() {
+    check_exactly_once(10);
+}
+
+/// Each seed schedules the workers in a different order.
+fn check_exactly_once(seeds: u64) {
     let mut numbers_of_calls = BTreeSet::new();
-    for seed in 0..ORDERS {
+    for seed in 0..seeds {
         for crash in CRASHES {
             let results = crash_before_each_step(seed, crash, Retry::WhereSafe);
             for (steps, (calls, times)) in results.into_iter().enumerate() {

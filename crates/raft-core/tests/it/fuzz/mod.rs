@@ -22,7 +22,7 @@ use raft_core::{Config, Incarnation, Limits, Membership, NodeId, Random, Snapsho
 use crate::cluster::{Auto, Cluster, Outcome};
 
 /// The default number of seeds.
-const SEEDS: u64 = 300;
+const SEEDS: u64 = 50;
 /// The number of events per seed before faults stop.
 const EVENTS: u64 = 1_500;
 /// The number of events printed for a failing seed.
@@ -41,11 +41,14 @@ const EXPECTED_OUTPUT: [&str; 9] = [
     "Stop: this member was removed",
 ];
 
-/// The cluster of one seed.
-struct FuzzCluster {
+/// The run of one seed.
+struct FuzzRun {
     seed: u64,
     rng: Random,
     cluster: Cluster,
+    /// The share of drawn faults that are injected. Membership changes and leadership transfers
+    /// seldom complete unless it is low.
+    fault_percent: u64,
     /// The members, and the nodes that may be added.
     ids: Vec<NodeId>,
     /// All requests: the ticket, the node, and how often the node had been started.
@@ -58,10 +61,10 @@ struct FuzzCluster {
     seen: [usize; EXPECTED_OUTPUT.len()],
 }
 
-impl FuzzCluster {
+impl FuzzRun {
     /// One to five voters and up to two nodes that may join, with an empty membership or the
     /// initial members' bootstrap snapshot. The limits are small.
-    fn new(seed: u64) -> FuzzCluster {
+    fn new(seed: u64) -> FuzzRun {
         let mut rng = Random::new(seed);
         let voters = 1 + rng.below(5);
         let all = voters + rng.below(3);
@@ -70,6 +73,7 @@ impl FuzzCluster {
         let joiner =
             if rng.percent(50) { initial_members.clone() } else { SnapshotMeta::default() };
         let pre_vote = rng.percent(75);
+        let fault_percent = if rng.one_in(2) { 100 } else { 10 };
         let limits = Limits {
             message_entries: 1 + rng.below(3),
             inflight_messages: 1 + rng.below(4),
@@ -91,10 +95,11 @@ impl FuzzCluster {
             cluster.add(config, base, auto);
         }
         let (requests, last) = (Vec::new(), VecDeque::new());
-        FuzzCluster {
+        FuzzRun {
             seed,
             rng,
             cluster,
+            fault_percent,
             ids,
             requests,
             commands: 0,
@@ -127,7 +132,7 @@ impl FuzzCluster {
     }
 }
 
-impl Drop for FuzzCluster {
+impl Drop for FuzzRun {
     /// Prints the seed after a panic.
     fn drop(&mut self) {
         if std::thread::panicking() {
@@ -148,11 +153,21 @@ fn number(variable: &str, default: u64) -> u64 {
 
 #[test]
 fn random_schedules_are_safe_and_become_stable() {
+    run_seeds(SEEDS);
+}
+
+#[test]
+#[ignore = "more seeds; run by `make test-long`"]
+fn random_schedules_are_safe_and_become_stable_long() {
+    run_seeds(300);
+}
+
+fn run_seeds(default_seeds: u64) {
     let first = number("FUZZ_FIRST_SEED", 1);
-    let seeds = number("FUZZ_SEEDS", SEEDS);
+    let seeds = number("FUZZ_SEEDS", default_seeds);
     let mut seen = [0; EXPECTED_OUTPUT.len()];
     for seed in first..first + seeds {
-        let mut cluster = FuzzCluster::new(seed);
+        let mut cluster = FuzzRun::new(seed);
         if let Err(what) = cluster.run() {
             panic!("{what}");
         }

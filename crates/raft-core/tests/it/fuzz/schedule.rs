@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::{
-    Change, Event, Incarnation, Index, Leave, NodeId, Proposal, RequestId, Step, Ticket, Time,
-    WriteSeq,
+    Change, Event, Incarnation, Index, Leave, NodeId, Proposal, RequestId, RoleName, Step, Ticket,
+    Time, WriteSeq,
 };
 
-use super::FuzzCluster;
+use super::FuzzRun;
 use crate::cluster::Outcome;
 
-impl FuzzCluster {
+impl FuzzRun {
     /// Performs one random event on a random node. If the core has stopped the node permanently,
     /// its process may exit. A node that is down may restart.
     pub(super) fn random_event(&mut self) -> Outcome {
@@ -39,7 +39,8 @@ impl FuzzCluster {
             }
             80..=92 => self.request(id),
             93..=95 => self.repeat_report(id),
-            _ => self.fault(id),
+            _ if self.rng.percent(self.fault_percent) => self.fault(id),
+            _ => Ok(()),
         }
     }
 
@@ -128,7 +129,20 @@ impl FuzzCluster {
         self.cluster.step(id, Event::Read(ticket))
     }
 
+    /// A random node that believes it leads, if there is one.
+    fn any_leader(&mut self) -> Option<NodeId> {
+        let leads = |id: &NodeId| {
+            let node = &self.cluster.nodes[id];
+            node.stopped.is_none()
+                && node.raft.as_ref().is_some_and(|raft| raft.status().role == RoleName::Leader)
+        };
+        let leaders: Vec<NodeId> = self.ids.iter().copied().filter(leads).collect();
+        self.rng.pick(&leaders).copied()
+    }
+
     fn request(&mut self, id: NodeId) -> Outcome {
+        // Other nodes reject most requests.
+        let id = self.any_leader().filter(|_| self.rng.percent(75)).unwrap_or(id);
         match self.rng.below(20) {
             0..=8 => {
                 let count = 1 + self.rng.below(3);
@@ -150,7 +164,8 @@ impl FuzzCluster {
 
     /// Requests a membership change of up to three steps, which may be invalid.
     fn change(&mut self, id: NodeId) -> Outcome {
-        let count = 1 + self.rng.below(3);
+        // Several random steps are seldom valid together.
+        let count = if self.rng.percent(60) { 1 } else { 2 + self.rng.below(2) };
         let steps = (0..count).map(|_| {
             let id = *self.rng.pick(&self.ids).unwrap();
             match self.rng.below(6) {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use raft_core::{Change, Event, Leave, Membership, NodeId, PeerState, RoleName, Status};
 
-use super::FuzzCluster;
+use super::FuzzRun;
 use crate::cluster::Outcome;
 
 /// The cluster is checked at this interval, and must be stable within [`MAX_CHECKS`] checks.
@@ -16,7 +16,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(4);
 /// After [`SETTLE_TIME`], no member may request votes for this long.
 const QUIET_TIME: Duration = Duration::from_secs(6);
 
-impl FuzzCluster {
+impl FuzzRun {
     /// Stops all faults, keeps sending requests, and waits until all members have the same log and
     /// every request has a response. The cluster must then stay stable.
     pub(super) fn become_stable(&mut self) -> Outcome {

@@ -5,8 +5,6 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use raft_core::{Change, Leave, Membership, NodeId, Step};
 
-use super::cases;
-
 fn id() -> impl Strategy<Value = NodeId> {
     (0_u64..=6).prop_map(NodeId)
 }
@@ -52,9 +50,7 @@ fn can_have_disjoint_quorums(old: &Membership, new: &Membership) -> bool {
     })
 }
 
-proptest! {
-    #![proptest_config(cases())]
-
+properties! {
     #[test]
     fn quorums_of_successive_memberships_overlap(history in history()) {
         for pair in history.windows(2) {

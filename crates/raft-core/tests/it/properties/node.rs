@@ -11,12 +11,11 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 use raft_core::{
-    Body, Change, Config, Delivery, Effect, Effects, Entry, EntryKind, Event, Health, Incarnation,
-    Index, Leave, LogSummary, Membership, Message, NodeId, Position, Proposal, Raft, RequestId,
-    Round, Saved, SnapshotMeta, Step, Term, Ticket, Time, TransferId, Write, WriteOp, WriteSeq,
+    Body, Change, Config, Delivery, Effect, Effects, Entry, EntryKind, Event, Health, Ignored,
+    Incarnation, Index, Leave, LogSummary, Membership, Message, NodeId, Position, Proposal, Raft,
+    RequestId, Round, Saved, SnapshotMeta, Step, Term, Ticket, Time, TransferId, Write, WriteOp,
+    WriteSeq,
 };
-
-use super::cases;
 
 /// Random numbers for one event. Their meaning depends on the node's state, so that events are
 /// often realistic.
@@ -413,9 +412,7 @@ fn run(voters: u64, pre_vote: bool, events: &[Dice]) -> NodeHarness {
     harness
 }
 
-proptest! {
-    #![proptest_config(cases())]
-
+properties! {
     #[test]
     fn faulty_peers_cause_no_panic(
         voters in 1_u64..5, pre_vote in any::<bool>(), events in vec(dice(), 0..150),
@@ -434,22 +431,43 @@ proptest! {
     }
 }
 
-/// A leader sends entries up to 3 of term 0, then a snapshot with another entry 1, then a
-/// heartbeat. If the snapshot were installed, the log would lack verified entries. The numbers are
-/// the dice of a wake-up and of these three events.
+/// A leader sends the entries 1 to 3, then a snapshot with another entry 1, then a heartbeat that
+/// commits entry 3. If the snapshot were installed, the log would lack verified entries.
 #[test]
 fn a_leader_that_contradicts_itself_by_a_snapshot_is_rejected() {
-    let harness = run(
-        3,
-        false,
-        &[
-            [24, 0, 0, 0, 0, 0, 0, 0],
-            [18, 49, 0, 0, 59, 56, 2, 5],
-            [u64::MAX, 12, 2, 26, 0, 0, 0, 0],
-            [18, 37, 0, 58, 0, 2, 0, 1],
-        ],
-    );
-    assert!(harness.trace.iter().any(|line| line.contains("Malformed")), "{:?}", harness.trace);
+    let from = NodeId(2);
+    let term = Term(2);
+    let incarnation = Incarnation(1);
+    let from_leader =
+        |body| Event::Message { incarnation, message: Message { from, to: NodeId(1), term, body } };
+    let entry = |index| Entry {
+        term,
+        index: Index(index),
+        kind: EntryKind::COMMAND,
+        format: 0,
+        payload: Bytes::new(),
+        request: None,
+    };
+    let mut harness = NodeHarness::new(3, false);
+
+    let entries = (1..=3).map(entry).collect();
+    harness.step(from_leader(Body::Append { prev: Position::ZERO, entries, commit: Index(0) }));
+    while let Some(seq) = harness.persist() {
+        harness.step(Event::Persisted(seq));
+    }
+    assert_eq!(harness.raft.status().last, Position::new(2, 3));
+
+    let id = TransferId { incarnation, counter: 1 };
+    let meta = SnapshotMeta { position: Position::new(1, 1), ..harness.applied_meta.clone() };
+    let mut effects = Effects::new();
+    harness.raft.step(harness.now, Event::SnapshotReceived { from, term, id, meta }, &mut effects);
+    let effects: Vec<Effect> = effects.drain().collect();
+    let ignored = Effect::Ignored { from: Some(from), reason: Ignored::Malformed };
+    assert_eq!(effects, [Effect::DiscardSnapshot { from, id }, ignored]);
+
+    let heartbeat = Body::Heartbeat { round: Round(1), commit: Index(3), keep_log_from: None };
+    harness.step(from_leader(heartbeat));
+    assert_eq!(harness.raft.status().commit, Index(3));
 }
 
 /// Checks that the random events cause each kind of effect and each role.

@@ -7,8 +7,6 @@ use proptest::prelude::*;
 use proptest::sample::subsequence;
 use raft_core::{Membership, NodeId, quorum};
 
-use super::cases;
-
 /// The highest value that a majority has reached, found by trying each one.
 fn naive_reached(voters: &BTreeSet<NodeId>, values: &BTreeMap<NodeId, u64>) -> u64 {
     let has = |least: u64| {
@@ -32,9 +30,7 @@ fn values(max: u64) -> impl Strategy<Value = BTreeMap<NodeId, u64>> {
     btree_map((1..=max).prop_map(NodeId), 0_u64..=20, 0..=max as usize)
 }
 
-proptest! {
-    #![proptest_config(cases())]
-
+properties! {
     #[test]
     fn reached_is_what_a_majority_has(voters in voters(20), values in values(20)) {
         let reached = quorum::reached(&voters, |id| value(&values, id));

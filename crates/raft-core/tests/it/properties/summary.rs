@@ -7,8 +7,6 @@ use raft_core::{
     Entry, EntryKind, Index, LogSummary, Membership, NodeId, Position, SnapshotMeta, Term,
 };
 
-use super::cases;
-
 /// A change to a log. Numbers are reduced to the valid range.
 #[derive(Clone, Debug)]
 enum Action {
@@ -175,9 +173,7 @@ fn compare(model: &Model, summary: &LogSummary) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-proptest! {
-    #![proptest_config(cases())]
-
+properties! {
     #[test]
     fn the_summary_agrees_with_the_log(actions in vec(action(), 1..20)) {
         let mut model = Model::new();
