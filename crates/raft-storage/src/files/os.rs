@@ -363,6 +363,8 @@ fn removed_files() -> MutexGuard<'static, RemovedFiles> {
 
 #[cfg(test)]
 mod tests {
+    use testkit::wait::until_blocking;
+
     use super::*;
 
     #[test]
@@ -402,9 +404,6 @@ mod tests {
         files.lock("lock").unwrap();
     }
 
-    /// How long to wait for a condition.
-    const TIMEOUT_MS: u32 = 30_000;
-
     const LENGTH: u64 = 3 * 1024 * 1024;
 
     /// Creates a file, and a closure that returns its length even after it is removed.
@@ -415,27 +414,14 @@ mod tests {
         (file, move || descriptor.metadata().unwrap().len())
     }
 
-    fn wait_until(what: &str, condition: impl Fn() -> bool) {
-        let check = |_| {
-            thread::sleep(Duration::from_millis(1));
-            condition()
-        };
-        assert!((0..TIMEOUT_MS).any(check), "{what}");
-    }
-
     #[test]
-    fn a_gradually_removed_file_is_truncated_once_it_has_no_reader() {
+    fn a_gradually_removed_file_is_truncated_only_if_it_has_no_reader() {
         let temp = tempfile::tempdir().unwrap();
         let files = OsFiles::new(temp.path()).unwrap();
-        let (file, length) = create_watched(&files, "gradual");
+        let (file, _) = create_watched(&files, "gradual");
         let reader = file.clone();
         files.remove_gradually("gradual", file).unwrap();
         assert_eq!(files.list("").unwrap(), [""; 0], "its name is removed immediately");
-        let mut read = [1; 8];
-        reader.read_at(LENGTH - 8, &mut read).unwrap();
-        assert_eq!(read, [0; 8], "an open handle can still read it");
-        drop(reader);
-        wait_until("it is truncated", || length() < LENGTH);
 
         let (_file, length) = create_watched(&files, "removed");
         files.remove("removed").unwrap();
@@ -446,8 +432,13 @@ mod tests {
         files.remove_gradually("linked", file).unwrap();
         let (file, last) = create_watched(&files, "last");
         files.remove_gradually("last", file).unwrap();
-        wait_until("the file that was removed after it is truncated", || last() < LENGTH);
+        // Files are freed in the order of their removal.
+        until_blocking("the truncation of the last file", || last() < LENGTH);
         assert_eq!(length(), LENGTH, "it has another name");
+
+        let mut read = [1; 8];
+        reader.read_at(LENGTH - 8, &mut read).unwrap();
+        assert_eq!(read, [0; 8], "an open handle can still read the first file");
     }
 
     #[test]

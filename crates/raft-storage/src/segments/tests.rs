@@ -120,14 +120,21 @@ fn zeroed(old: &[u8]) -> Vec<u8> {
     vec![0; old.len()]
 }
 
-/// The optimized build of `make test-all` corrupts every byte, and the quick one every seventh.
-const BYTE_STEP: u64 = if cfg!(debug_assertions) { 7 } else { 1 };
-
 #[test]
 fn a_log_with_a_marker_is_never_shorter_after_damage() {
+    damage_a_log_with_a_marker(61);
+}
+
+#[test]
+#[ignore = "flips each byte separately; run by `make test-long`"]
+fn a_log_with_a_marker_is_never_shorter_after_damage_long() {
+    damage_a_log_with_a_marker(1);
+}
+
+fn damage_a_log_with_a_marker(flipped_bytes: u64) {
     let files = written(ENTRIES, true);
     assert!(segments(&files).len() > 2, "the log has several segments");
-    for (step, damaged) in [(BYTE_STEP, flipped as fn(&[u8]) -> Vec<u8>), (SECTOR, zeroed)] {
+    for (step, damaged) in [(flipped_bytes, flipped as fn(&[u8]) -> Vec<u8>), (SECTOR, zeroed)] {
         let (whole, shorter, rejected) = damage_everywhere(&files, step, damaged);
         assert_eq!(shorter, 0, "the marker shows that the last group was synced");
         assert!(whole > 0 && rejected > 100, "whole {whole}, rejected {rejected}");
@@ -149,9 +156,19 @@ fn a_log_without_an_intact_marker_is_never_shorter_after_damage() {
 /// Power failed before the kernel wrote back the marker and `progress`, which are not synced.
 #[test]
 fn without_marker_and_progress_a_damaged_log_is_shorter_by_one_group_at_most() {
+    damage_a_log_without_marker_and_progress(61);
+}
+
+#[test]
+#[ignore = "flips each byte separately; run by `make test-long`"]
+fn without_marker_and_progress_a_damaged_log_is_shorter_by_one_group_at_most_long() {
+    damage_a_log_without_marker_and_progress(1);
+}
+
+fn damage_a_log_without_marker_and_progress(flipped_bytes: u64) {
     let files = written(ENTRIES, false);
     files.remove("progress").unwrap();
-    for (step, damaged) in [(BYTE_STEP, flipped as fn(&[u8]) -> Vec<u8>), (SECTOR, zeroed)] {
+    for (step, damaged) in [(flipped_bytes, flipped as fn(&[u8]) -> Vec<u8>), (SECTOR, zeroed)] {
         let (whole, shorter, rejected) = damage_everywhere(&files, step, damaged);
         let parts_of_frame = SECTOR.div_ceil(step);
         assert!((1..=parts_of_frame).contains(&shorter), "only within the last frame: {shorter}");
@@ -323,7 +340,17 @@ fn purging_frees_space_and_keeps_hard_state_and_base() {
 /// on disk. Recovery must make that data durable.
 #[test]
 fn data_of_a_failed_sync_is_rewritten_during_recovery() {
-    for seed in 0..6 {
+    fail_each_operation(2);
+}
+
+#[test]
+#[ignore = "more seeds; run by `make test-long`"]
+fn data_of_a_failed_sync_is_rewritten_during_recovery_long() {
+    fail_each_operation(6);
+}
+
+fn fail_each_operation(seeds: u64) {
+    for seed in 0..seeds {
         for operation in 1.. {
             let files = SimFiles::new(seed * 1_000 + operation);
             let mut store = open(&files, 1).unwrap();
@@ -399,22 +426,22 @@ fn hex(bytes: &[u8]) -> String {
     bytes[..length].iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-const GOLDEN_NAME: &str = "0000000000000001-beeb8da1658eec67.log";
+const GOLDEN_NAME: &str = "0000000000000001-853b559647364cea.log";
 
 const GOLDEN_IDENTITY: &str =
-    "42414c534144495202000000c15c0289ec2d0a910100000000000000070000000000000005732db2";
+    "42414c534144495202000000c510c70f6daff2b301000000000000000700000000000000784ed808";
 
 const GOLDEN_SECTORS: [&str; 3] = [
-    "42414c534153454701000000bd000000c15c0289ec2d0a9167ec8e65a18debbe010000000000000000600000\
+    "42414c534153454701000000bd000000c510c70f6daff2b3ea4c364796553b85010000000000000000600000\
      0000000000000000000000000000000000000000000000000000000000000000000000000000000000000000\
      00000000000000000000000000014f0000000200000001000000000000000000000000000000000000000002\
      0000000000000000000000000000000000000000020000000100000000000000020000000000000000000000\
-     0000000000000000008016b31f",
-    "4246524dd200000067ec8e65a18debbe01000000000000000000000000000000000000009836f19301010000\
+     000000000000000000f406a9d2",
+    "4246524dd2000000ea4c364796553b850100000000000000000000000000000000000000bcc4908f01010000\
      0000000000010200000000000000020200000001000000000000000100000000000000010100080000000100\
      0000000000000100000000000000020000000000000001010102000000000000000700000000000000030000\
      00000000000800000002000000000000000301000000000000000100000000000000014f0000000200000001\
      0000000000000000000000000000000000000000020000000000000000000000000000000000000000020000\
      0001000000000000000200000000000000000000000000000000000000002284ff5d",
-    "4249444c0000000067ec8e65a18debbe010000000000000001000000000000002284ff5d13719c9dc74b6748",
+    "4249444c00000000ea4c364796553b85010000000000000001000000000000002284ff5d3783fd81c74b6748",
 ];

@@ -9,7 +9,8 @@ use raft_storage::memory::{MemoryDisk, MemoryFiles, MemoryLog, MemoryLogDisk, Me
 use raft_storage::segments::{SegmentLog, SegmentsConfig};
 use raft_storage::snapshots::FileSnapshots;
 use raft_storage::testing::conformance::{
-    LogFixture, SnapshotFixture, StateFixture, log_store, snapshot_store, state_store,
+    LogFixture, SnapshotFixture, StateFixture, log_store, log_store_with_seeds, snapshot_store,
+    snapshot_store_with_seeds, state_store_with_seeds,
 };
 use raft_storage::testing::{Failure, Outage, SimFiles};
 use raft_storage::{LogStore, SnapshotStore, StateStore, StorageError};
@@ -53,11 +54,18 @@ fn sim_segments(outage: Outage) -> impl FnMut(u64) -> Box<dyn LogFixture> {
 
 #[test]
 fn the_segmented_log_passes_all_checks_when_the_power_fails() {
-    log_store(&mut sim_segments(Outage::PowerLoss));
+    log_store_with_seeds(4, &mut sim_segments(Outage::PowerLoss));
 }
 
 #[test]
 fn the_segmented_log_passes_all_checks_when_the_process_is_killed() {
+    log_store_with_seeds(3, &mut sim_segments(Outage::Kill));
+}
+
+#[test]
+#[ignore = "more seeds; run by `make test-long`"]
+fn the_segmented_log_passes_all_checks_long() {
+    log_store(&mut sim_segments(Outage::PowerLoss));
     log_store(&mut sim_segments(Outage::Kill));
 }
 
@@ -90,7 +98,17 @@ impl LogFixture for OsSegments {
 
 #[test]
 fn the_segmented_log_passes_all_checks_on_real_files() {
-    log_store(&mut |seed| {
+    check_segments_on_real_files(1);
+}
+
+#[test]
+#[ignore = "more seeds; run by `make test-long`"]
+fn the_segmented_log_passes_all_checks_on_real_files_long() {
+    check_segments_on_real_files(12);
+}
+
+fn check_segments_on_real_files(seeds: u64) {
+    log_store_with_seeds(seeds, &mut |seed| {
         let directory = temp_dir();
         Box::new(OsSegments { directory, seed })
     });
@@ -145,8 +163,20 @@ impl StateFixture for MemoryStates {
 
 #[test]
 fn the_in_memory_state_passes_all_checks() {
-    state_store(&mut |_| Box::new(MemoryStates { disk: MemoryDisk::new() }));
-    state_store(&mut |seed| Box::new(MemoryStates { disk: MemoryDisk::with_seed(seed) }));
+    check_memory_state(10);
+}
+
+#[test]
+#[ignore = "more seeds; run by `make test-long`"]
+fn the_in_memory_state_passes_all_checks_long() {
+    check_memory_state(30);
+}
+
+fn check_memory_state(seeds: u64) {
+    state_store_with_seeds(seeds, &mut |_| Box::new(MemoryStates { disk: MemoryDisk::new() }));
+    state_store_with_seeds(seeds, &mut |seed| {
+        Box::new(MemoryStates { disk: MemoryDisk::with_seed(seed) })
+    });
 }
 
 struct Snapshots {
@@ -171,8 +201,20 @@ impl SnapshotFixture for Snapshots {
 
 #[test]
 fn the_snapshot_store_passes_all_checks_when_the_power_fails_or_the_process_is_killed() {
+    check_snapshots(3);
+}
+
+#[test]
+#[ignore = "more seeds; run by `make test-long`"]
+fn the_snapshot_store_passes_all_checks_long() {
+    check_snapshots(10);
+}
+
+fn check_snapshots(seeds: u64) {
     for outage in [Outage::PowerLoss, Outage::Kill] {
-        snapshot_store(&mut |seed| Box::new(Snapshots { files: SimFiles::new(seed), outage }));
+        snapshot_store_with_seeds(seeds, &mut |seed| {
+            Box::new(Snapshots { files: SimFiles::new(seed), outage })
+        });
     }
 }
 
@@ -249,6 +291,16 @@ mod on_rocksdb {
 
     #[test]
     fn the_rocksdb_log_passes_all_checks() {
-        log_store(&mut |_| Box::new(RocksLogs { directory: temp_dir() }));
+        check_log(1);
+    }
+
+    #[test]
+    #[ignore = "more seeds; run by `make test-long`"]
+    fn the_rocksdb_log_passes_all_checks_long() {
+        check_log(12);
+    }
+
+    fn check_log(seeds: u64) {
+        log_store_with_seeds(seeds, &mut |_| Box::new(RocksLogs { directory: temp_dir() }));
     }
 }

@@ -9,7 +9,9 @@ use raft_storage::files::{File, Files, Lock};
 use raft_storage::memory::{MemoryLog, MemoryLogDisk};
 use raft_storage::segments::{SegmentLog, SegmentsConfig};
 use raft_storage::snapshots::FileSnapshots;
-use raft_storage::testing::conformance::{LogFixture, SnapshotFixture, log_store, snapshot_store};
+use raft_storage::testing::conformance::{
+    LogFixture, SnapshotFixture, log_store_with_seeds, snapshot_store_with_seeds,
+};
 use raft_storage::testing::{Outage, SimFiles};
 use raft_storage::{LogReader, LogStore, LogWrite, RecoveredLog, SnapshotStore, StorageError};
 
@@ -148,34 +150,35 @@ impl SnapshotFixture for FilesWithoutSync {
     }
 }
 
+/// Shows that the tests below fail because of the missing syncs, not because of the fixture.
 #[test]
 fn a_store_that_syncs_everything_passes() {
-    log_store(&mut |seed| Box::new(FilesWithoutSync::new(seed, true, true)));
-    snapshot_store(&mut |seed| Box::new(FilesWithoutSync::new(seed, true, true)));
+    log_store_with_seeds(1, &mut |seed| Box::new(FilesWithoutSync::new(seed, true, true)));
+    snapshot_store_with_seeds(1, &mut |seed| Box::new(FilesWithoutSync::new(seed, true, true)));
 }
 
 #[test]
 #[should_panic]
 fn a_log_that_does_not_sync_its_files_is_caught() {
-    log_store(&mut |seed| Box::new(FilesWithoutSync::new(seed, false, true)));
+    log_store_with_seeds(1, &mut |seed| Box::new(FilesWithoutSync::new(seed, false, true)));
 }
 
 #[test]
 #[should_panic]
 fn a_log_that_does_not_sync_its_directory_is_caught() {
-    log_store(&mut |seed| Box::new(FilesWithoutSync::new(seed, true, false)));
+    log_store_with_seeds(1, &mut |seed| Box::new(FilesWithoutSync::new(seed, true, false)));
 }
 
 #[test]
 #[should_panic]
 fn snapshots_whose_files_are_not_synced_are_caught() {
-    snapshot_store(&mut |seed| Box::new(FilesWithoutSync::new(seed, false, true)));
+    snapshot_store_with_seeds(1, &mut |seed| Box::new(FilesWithoutSync::new(seed, false, true)));
 }
 
 #[test]
 #[should_panic]
 fn snapshots_whose_directories_are_not_synced_are_caught() {
-    snapshot_store(&mut |seed| Box::new(FilesWithoutSync::new(seed, true, false)));
+    snapshot_store_with_seeds(1, &mut |seed| Box::new(FilesWithoutSync::new(seed, true, false)));
 }
 
 /// A log store that loses the vote on restart.
@@ -235,5 +238,5 @@ impl LogStore for LogWithoutVote {
 #[test]
 #[should_panic(expected = "hard state")]
 fn a_log_that_forgets_votes_is_caught() {
-    log_store(&mut |_| Box::new(LostVotes { disk: MemoryLogDisk::new() }));
+    log_store_with_seeds(1, &mut |_| Box::new(LostVotes { disk: MemoryLogDisk::new() }));
 }

@@ -11,9 +11,6 @@ use raft_storage::{Keyspace, LogStore, LogWrite, Mutation, Order, StateStore, St
 
 use crate::support::temp_dir;
 
-/// How many bytes of each file are flipped, one at a time.
-const FLIPS: usize = 32;
-
 /// The result of opening a corrupted store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Outcome {
@@ -27,9 +24,19 @@ enum Outcome {
 
 #[test]
 fn a_corrupt_state_is_rejected_or_recovers_to_a_past_commit() {
+    corrupt_a_state(4);
+}
+
+#[test]
+#[ignore = "flips more bytes; run by `make test-long`"]
+fn a_corrupt_state_is_rejected_or_recovers_to_a_past_commit_long() {
+    corrupt_a_state(32);
+}
+
+fn corrupt_a_state(flips: usize) {
     let directory = temp_dir();
     let states = make_state(directory.path());
-    let outcomes = each_damage(directory.path(), |damaged| {
+    let outcomes = each_damage(directory.path(), flips, |damaged| {
         let found = open_state(damaged).and_then(|store| rows(&store));
         outcome_of(found, &states)
     });
@@ -51,10 +58,20 @@ fn a_corrupt_state_is_rejected_or_recovers_to_a_past_commit() {
 
 #[test]
 fn a_corrupt_log_loses_entries_only_if_it_was_not_idle_before() {
+    corrupt_a_log(4);
+}
+
+#[test]
+#[ignore = "flips more bytes; run by `make test-long`"]
+fn a_corrupt_log_loses_entries_only_if_it_was_not_idle_before_long() {
+    corrupt_a_log(32);
+}
+
+fn corrupt_a_log(flips: usize) {
     for is_idle in [false, true] {
         let directory = temp_dir();
         let states = make_log(directory.path(), is_idle);
-        let outcomes = each_damage(directory.path(), |damaged| {
+        let outcomes = each_damage(directory.path(), flips, |damaged| {
             let found = open_log(damaged).map(|log| {
                 let found = log.recovered();
                 (found.hard_state.term.0, found.log.last().index.0)
@@ -92,9 +109,10 @@ fn outcome_of<T: PartialEq>(found: Result<T, StorageError>, states: &[T]) -> Out
 }
 
 /// Corrupts each file under a directory in each way, one at a time. Counts the outcomes by kind of
-/// file and kind of corruption.
+/// file and kind of corruption. `flips` is how many bytes of each file are flipped.
 fn each_damage(
     original: &Path,
+    flips: usize,
     mut check: impl FnMut(&Path) -> Outcome,
 ) -> BTreeMap<(String, &'static str), BTreeMap<Outcome, u32>> {
     let mut outcomes = BTreeMap::<_, BTreeMap<_, _>>::new();
@@ -116,7 +134,7 @@ fn each_damage(
             *counts.entry(check(damaged.path())).or_default() += 1;
         };
         try_damage("deleted", None);
-        for at in (0..FLIPS).map(|flip| flip * whole.len() / FLIPS) {
+        for at in (0..flips).map(|flip| flip * whole.len() / flips) {
             let mut flipped = whole.clone();
             if let Some(byte) = flipped.get_mut(at) {
                 *byte ^= 0x55;

@@ -1,4 +1,4 @@
-//! A child process writes groups to a RocksDB log, and is killed at 50 points. Each time, the log
+//! A child process writes groups to a RocksDB log, and is killed repeatedly. Each time, the log
 //! must hold everything that was acknowledged, and at most one more group.
 
 use std::io::{BufRead, BufReader, Write};
@@ -13,19 +13,29 @@ use raft_storage::{LogStore, LogWrite};
 
 use crate::support::Spawner;
 
-const NAME: &str = "killed_at_50_points_the_log_holds_what_was_acknowledged";
+const NAME: &str = "after_a_kill_the_log_holds_what_was_acknowledged";
 /// The environment variable that passes the directory to the child process.
 const DIRECTORY: &str = "BALSA_KILLED_LOG";
 
 #[test]
-fn killed_at_50_points_the_log_holds_what_was_acknowledged() {
+fn after_a_kill_the_log_holds_what_was_acknowledged() {
     if let Ok(directory) = std::env::var(DIRECTORY) {
         write_until_killed(Path::new(&directory));
     }
+    kill_repeatedly(12);
+}
+
+#[test]
+#[ignore = "more kills; run by `make test-long`"]
+fn after_a_kill_the_log_holds_what_was_acknowledged_long() {
+    kill_repeatedly(50);
+}
+
+fn kill_repeatedly(times: u64) {
     let spawner = Spawner::acquire();
     let directory = tempfile::tempdir().expect("create temp dir");
     let mut acknowledged = 0;
-    for kill in 0..50_u64 {
+    for kill in 0..times {
         acknowledged = write_and_kill(&spawner, directory.path(), kill, acknowledged);
         let log = open(directory.path());
         let found = log.recovered();

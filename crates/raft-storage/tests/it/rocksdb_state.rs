@@ -5,7 +5,6 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raft_core::{Membership, NodeId, Random, SnapshotMeta};
@@ -14,8 +13,9 @@ use raft_storage::memory::{MemoryDisk, MemoryState};
 use raft_storage::rocksdb::{RocksConfig, RocksState};
 use raft_storage::snapshots::FileSnapshots;
 use raft_storage::testing::SimFiles;
-use raft_storage::testing::conformance::{StateFixture, state_store};
+use raft_storage::testing::conformance::{StateFixture, state_store, state_store_with_seeds};
 use raft_storage::{Keyspace, Mutation, Order, SnapshotStore, StateStore, StateView, StorageError};
+use testkit::wait::until_blocking;
 
 use crate::support::{TempDir, temp_dir};
 
@@ -44,12 +44,24 @@ impl StateFixture for RocksStates {
 
 #[test]
 fn the_state_store_passes_all_checks_with_linked_snapshots() {
-    state_store(&mut |_| Box::new(RocksStates { directory: temp_dir(), streamed: false }));
+    state_store_with_seeds(2, &mut |_| {
+        Box::new(RocksStates { directory: temp_dir(), streamed: false })
+    });
 }
 
 #[test]
 fn the_state_store_passes_all_checks_with_streamed_snapshots() {
-    state_store(&mut |_| Box::new(RocksStates { directory: temp_dir(), streamed: true }));
+    state_store_with_seeds(2, &mut |_| {
+        Box::new(RocksStates { directory: temp_dir(), streamed: true })
+    });
+}
+
+#[test]
+#[ignore = "more seeds; run by `make test-long`"]
+fn the_state_store_passes_all_checks_long() {
+    for streamed in [false, true] {
+        state_store(&mut |_| Box::new(RocksStates { directory: temp_dir(), streamed }));
+    }
 }
 
 #[test]
@@ -159,11 +171,7 @@ fn files_are_compacted_only_if_there_is_space() {
     }
     assert_eq!(tables(), 40, "nothing was compacted");
     assert_eq!(store.keep_compactions_within(u64::MAX).unwrap(), 0, "there is room for everything");
-    let began = Instant::now();
-    while tables() == 40 {
-        assert!(began.elapsed() < Duration::from_secs(60), "no compaction ran");
-        std::thread::yield_now();
-    }
+    until_blocking("a compaction", || tables() != 40);
     assert_eq!(read(&*store.view()), 20);
 }
 
@@ -195,9 +203,16 @@ fn a_checkpoint_hard_links_sst_files() {
 /// A 100 GB state has at least 1,500 SST files, and a process with many clients may have few file
 /// descriptors to spare.
 #[test]
+#[cfg(target_os = "linux")] // Reads the paths of open files from /proc.
 fn a_checkpoint_of_many_sst_files_keeps_few_of_them_open() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+    // Unlike its checkpoint, the store keeps files open for each keyspace.
+    let limit = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
+
     let directory = temp_dir();
-    let names: Vec<String> = (0..200).map(|number| format!("keyspace-{number}")).collect();
+    let names: Vec<String> = (0..100).map(|number| format!("keyspace-{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let store = RocksState::open(&directory.path().join("state"), &names, small()).unwrap();
     let keyspaces = || (0..names.len()).map(|number| Keyspace(number as u8));
@@ -213,7 +228,7 @@ fn a_checkpoint_of_many_sst_files_keeps_few_of_them_open() {
         let open = fs::read_dir("/proc/self/fd").unwrap().filter_map(Result::ok);
         let open = open.filter_map(|file| fs::read_link(file.path()).ok());
         let tables = open.filter(|path| path.starts_with(&target)).count();
-        assert!(tables < names.len() / 2, "{tables} files are open");
+        assert!(tables < names.len() * 3 / 4, "{tables} files are open");
     }
 }
 

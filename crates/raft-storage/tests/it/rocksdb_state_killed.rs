@@ -1,4 +1,4 @@
-//! A child process commits, flushes, and writes and installs checkpoints, and is killed at 200
+//! A child process commits, flushes, and writes and installs checkpoints, and is killed at many
 //! random points. Each time, a hash of all rows must show that the state on disk is the state after
 //! some commit. It must include everything that was reported as durable.
 
@@ -10,7 +10,7 @@ use std::process::{Child, ChildStdout};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_core::{Membership, NodeId, Position, SnapshotMeta};
+use raft_core::{Membership, NodeId, Position, Random, SnapshotMeta};
 use raft_storage::files::OsFiles;
 use raft_storage::rocksdb::{RocksConfig, RocksState};
 use raft_storage::snapshots::FileSnapshots;
@@ -18,28 +18,42 @@ use raft_storage::{Keyspace, Mutation, Order, SnapshotStore, StateStore, StateVi
 
 use crate::support::Spawner;
 
-const NAME: &str = "killed_at_200_random_points_the_state_equals_a_replay";
+const NAME: &str = "after_a_kill_the_state_equals_a_replay";
 /// The environment variables that pass the directory and the seed to the child process.
 const DIRECTORY: &str = "BALSA_KILLED_DIR";
 const SEED: &str = "BALSA_KILLED_SEED";
 
-const KILLS: u64 = 200;
+const ACTIVITIES: [&str; 5] =
+    ["committing", "flushing", "writing a checkpoint", "installing", "starting"];
+const MAX_KILLS: u64 = 500;
 const KEYSPACES: [&str; 3] = ["one", "two", "three"];
 const COUNTER: &[u8] = b"counter";
 
 #[test]
-fn killed_at_200_random_points_the_state_equals_a_replay() {
+fn after_a_kill_the_state_equals_a_replay() {
     if let Ok(directory) = std::env::var(DIRECTORY) {
         let seed = std::env::var(SEED).expect("the seed is set with the directory");
         run_worker(Path::new(&directory), seed.parse().expect("parse the seed"));
     }
+    kill_repeatedly(10);
+}
+
+#[test]
+#[ignore = "more kills; run by `make test-long`"]
+fn after_a_kill_the_state_equals_a_replay_long() {
+    kill_repeatedly(200);
+}
+
+/// Kills a child at least `times` times. Where a kill lands depends on the scheduler, so this
+/// continues until each activity has been interrupted.
+fn kill_repeatedly(times: u64) {
     let spawner = Spawner::acquire();
     let temporary = tempfile::tempdir().expect("create temp dir");
     let directory = temporary.path().join("victim");
     let mut replay = Replay::new();
     let mut kills = BTreeMap::<&str, u64>::new();
     let mut last = Report::default();
-    for seed in 1..=KILLS {
+    for seed in 1..=MAX_KILLS {
         last = kill(&spawner, &directory, seed, last);
         *kills.entry(last.activity).or_default() += 1;
         let store = open(&directory).expect("reopen the store after a kill");
@@ -61,11 +75,12 @@ fn killed_at_200_random_points_the_state_equals_a_replay() {
         }
         last.durable = found;
         last.committed = found;
+
+        if seed >= times && ACTIVITIES.iter().all(|activity| kills.contains_key(activity)) {
+            return;
+        }
     }
-    println!("killed while: {kills:?}");
-    for activity in ["committing", "flushing", "writing a checkpoint", "installing", "starting"] {
-        assert!(kills.contains_key(activity), "never killed while {activity}: {kills:?}");
-    }
+    panic!("some of {ACTIVITIES:?} were never interrupted: {kills:?}");
 }
 
 /// What the child reported before it was killed.
@@ -115,7 +130,7 @@ fn kill(spawner: &Spawner, directory: &Path, seed: u64, before: Report) -> Repor
     // the child is killed soon after it starts.
     let points =
         [("", 1), ("committed", 200), ("flushing", 4), ("checkpointing", 3), ("installing", 2)];
-    let (event, most) = points[draw(seed, 1, points.len())];
+    let (event, most) = points[seed as usize % points.len()];
     let mut seen_events = 0;
     let mut line = String::new();
     while !event.is_empty() && seen_events <= draw(seed, 2, most) {
@@ -334,7 +349,5 @@ fn number(value: Option<Bytes>) -> u64 {
 /// A number below `bound` that depends only on `seed` and `purpose`. Each caller passes a different
 /// `purpose`, so that the numbers are independent.
 fn draw(seed: u64, purpose: u64, bound: usize) -> usize {
-    let mut hasher = DefaultHasher::new();
-    (seed, purpose).hash(&mut hasher);
-    (hasher.finish() % bound as u64) as usize
+    Random::new(seed).fork_number(purpose).below(bound as u64) as usize
 }

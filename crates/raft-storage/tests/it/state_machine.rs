@@ -199,6 +199,7 @@ mod on_rocksdb {
     use raft_core::NodeId;
     use raft_storage::files::OsFiles;
     use raft_storage::rocksdb::{RocksConfig, RocksState};
+    use raft_storage::testing::conformance::state_machine_with_seeds;
 
     use super::*;
     use crate::support::{TempDir, temp_dir};
@@ -234,6 +235,12 @@ mod on_rocksdb {
 
     #[test]
     fn a_correct_machine_passes() {
+        state_machine_with_seeds(2, &mut |_| RocksFixture { directory: temp_dir() });
+    }
+
+    #[test]
+    #[ignore = "more seeds; run by `make test-long`"]
+    fn a_correct_machine_passes_long() {
         state_machine(&mut |_| RocksFixture { directory: temp_dir() });
     }
 }

@@ -48,17 +48,27 @@ pub trait LogFixture {
 ///
 /// If a check fails. The message includes the seed.
 pub fn log_store(make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>) {
+    log_store_with_seeds(12, make);
+}
+
+/// Like [`log_store`], which uses 12 seeds. The time is roughly proportional to `seeds`.
+///
+/// # Panics
+///
+/// If a check fails, or if `seeds` is 0.
+pub fn log_store_with_seeds(seeds: u64, make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>) {
+    assert!(seeds > 0, "the suite needs at least one seed");
     a_new_store_is_empty(&mut *make(1));
     reads_respect_their_limits(&mut *make(2));
     invalid_writes_are_rejected(make);
-    for seed in 0..60 {
+    for seed in 0..5 * seeds {
         random_runs_match_the_model(seed, &mut *make(seed));
     }
-    reads_work_during_writes(&mut *make(3));
-    for seed in 0..12 {
+    reads_work_during_writes(35 * seeds, &mut *make(3));
+    for seed in 0..seeds {
         a_crash_at_any_operation_loses_nothing(seed, make);
     }
-    for seed in 0..8 {
+    for seed in 0..(2 * seeds).div_ceil(3) {
         a_crash_during_recovery_loses_nothing(seed, make);
         after_an_error_all_writes_are_rejected_until_a_restart(seed, make);
     }
@@ -150,7 +160,7 @@ fn random_runs_match_the_model(seed: u64, fixture: &mut dyn LogFixture) {
     }
 }
 
-fn reads_work_during_writes(fixture: &mut dyn LogFixture) {
+fn reads_work_during_writes(groups: u64, fixture: &mut dyn LogFixture) {
     let mut store = fixture.open(&bootstrap()).expect("open store");
     let done = Arc::new(AtomicBool::new(false));
     let threads: Vec<_> = (0..2)
@@ -161,7 +171,7 @@ fn reads_work_during_writes(fixture: &mut dyn LogFixture) {
         .collect();
     let mut model = Model::new(bootstrap());
     let mut random = Random::new(77);
-    for _ in 0..400 {
+    for _ in 0..groups {
         store.write(&random_group(&mut model, &mut random)).expect("write to log");
         store.idle().expect("idle the log");
     }

@@ -47,10 +47,20 @@ const ENTRIES: u64 = 120;
 ///
 /// If a check fails. The message includes the seed.
 pub fn state_machine<F: MachineFixture>(make: &mut dyn FnMut(u64) -> F) {
+    state_machine_with_seeds(10, make);
+}
+
+/// Like [`state_machine`], which uses 10 seeds. The time is roughly proportional to `seeds`.
+///
+/// # Panics
+///
+/// If a check fails, or if `seeds` is 0.
+pub fn state_machine_with_seeds<F: MachineFixture>(seeds: u64, make: &mut dyn FnMut(u64) -> F) {
+    assert!(seeds > 0, "the suite needs at least one seed");
     let mut fixture = make(0);
     let log = entries(&fixture);
     let digests = digests(&mut fixture, &log);
-    for seed in 1..=10 {
+    for seed in 1..=seeds {
         the_state_does_not_depend_on_the_batches(seed, &mut make(seed), &log, &digests);
         a_crash_leaves_an_earlier_state(seed, &mut make(seed), &log, &digests);
         let (mut here, mut there) = (make(seed), make(seed + 1_000));

@@ -12,7 +12,8 @@
 //!
 //! The suites run random operations and compare the results with a simple model. If the fixture
 //! supports it, they crash the machine at every operation. A failed check panics with a message
-//! that includes the seed, and the same seed reproduces the run.
+//! that includes the seed, and the same seed reproduces the run. For a slow store, each function
+//! has a variant that takes the number of seeds, such as [`log_store_with_seeds`].
 
 mod log;
 mod machine;
@@ -21,10 +22,10 @@ mod state;
 
 use raft_core::{Membership, NodeId, SnapshotMeta};
 
-pub use log::{LogFixture, log_store};
-pub use machine::{MachineFixture, state_machine};
-pub use snapshots::{SnapshotFixture, snapshot_store};
-pub use state::{StateFixture, state_store};
+pub use log::{LogFixture, log_store, log_store_with_seeds};
+pub use machine::{MachineFixture, state_machine, state_machine_with_seeds};
+pub use snapshots::{SnapshotFixture, snapshot_store, snapshot_store_with_seeds};
+pub use state::{StateFixture, state_store, state_store_with_seeds};
 
 /// The position after which every log in the suites starts.
 fn bootstrap() -> SnapshotMeta {

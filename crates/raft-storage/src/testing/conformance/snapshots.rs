@@ -38,12 +38,25 @@ type Contents = Vec<(String, Vec<u8>)>;
 ///
 /// If a check fails. The message includes the seed.
 pub fn snapshot_store(make: &mut dyn FnMut(u64) -> Box<dyn SnapshotFixture>) {
+    snapshot_store_with_seeds(10, make);
+}
+
+/// Like [`snapshot_store`], which uses 10 seeds. The time is roughly proportional to `seeds`.
+///
+/// # Panics
+///
+/// If a check fails, or if `seeds` is 0.
+pub fn snapshot_store_with_seeds(
+    seeds: u64,
+    make: &mut dyn FnMut(u64) -> Box<dyn SnapshotFixture>,
+) {
+    assert!(seeds > 0, "the suite needs at least one seed");
     a_finished_snapshot_is_the_newest(&mut *make(1));
     an_open_snapshot_can_be_read_after_newer_ones_are_made(&mut *make(2));
     a_received_snapshot_is_the_newest_only_after_its_promotion(&mut *make(3));
     an_incomplete_or_damaged_stream_is_rejected(&mut *make(4));
     invalid_file_names_are_rejected(&mut *make(5));
-    for seed in 0..10 {
+    for seed in 0..seeds {
         a_crash_at_any_operation_leaves_a_complete_snapshot(seed, make);
     }
 }

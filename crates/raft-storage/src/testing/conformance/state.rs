@@ -42,7 +42,17 @@ type Maps = Vec<BTreeMap<Vec<u8>, Vec<u8>>>;
 ///
 /// If a check fails. The message includes the seed.
 pub fn state_store(make: &mut dyn FnMut(u64) -> Box<dyn StateFixture>) {
-    for seed in 0..30 {
+    state_store_with_seeds(30, make);
+}
+
+/// Like [`state_store`], which uses 30 seeds. The time is roughly proportional to `seeds`.
+///
+/// # Panics
+///
+/// If a check fails, or if `seeds` is 0.
+pub fn state_store_with_seeds(seeds: u64, make: &mut dyn FnMut(u64) -> Box<dyn StateFixture>) {
+    assert!(seeds > 0, "the suite needs at least one seed");
+    for seed in 0..seeds {
         random_runs_match_the_model(seed, &mut *make(seed));
         space_is_reclaimed_during_a_checkpoint(seed, &mut *make(seed));
         another_store_can_install_a_checkpoint(seed, &mut *make(seed), &mut *make(seed + 1_000));
