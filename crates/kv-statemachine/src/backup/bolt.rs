@@ -416,8 +416,20 @@ mod tests {
 
     #[test]
     fn trees_of_each_size_are_read_back_and_no_branch_has_one_child() {
+        check_trees(400_000);
+    }
+
+    #[test]
+    #[ignore = "larger trees; run by `make test-long`"]
+    fn trees_of_each_size_are_read_back_and_no_branch_has_one_child_long() {
+        check_trees(usize::MAX);
+    }
+
+    fn check_trees(max_bytes: usize) {
         for (key_bytes, value_bytes) in [(0, 0), (900, 10), (5000, 9000)] {
-            for count in 0..150 {
+            for count in
+                (0..150).filter(|count| *count as usize * (key_bytes + value_bytes) <= max_bytes)
+            {
                 let rows = rows(count, key_bytes, value_bytes);
                 let file = database(&rows);
                 assert!(read(&file).unwrap() == rows, "{count} keys of {key_bytes} bytes");

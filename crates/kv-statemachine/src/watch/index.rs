@@ -210,6 +210,28 @@ mod tests {
     }
 
     #[test]
+    fn a_search_skips_the_ranges_of_other_keys() {
+        let mut tree = IntervalTree::default();
+        for number in 0..1000 {
+            let range = KeyRange::between(format!("{number:03}/b"), format!("{number:03}/x"));
+            tree.insert(&range, number, ());
+        }
+
+        // Make the earlier nodes match if the search reaches them. `max_end` still guides it.
+        let mut nodes = Vec::from_iter(tree.0.as_mut());
+        while let Some(node) = nodes.pop() {
+            node.end = End::Unbounded;
+            nodes.extend(node.children.iter_mut().flatten());
+        }
+
+        for number in 0..1000 {
+            let mut reached = 0;
+            tree.containing(format!("{number:03}/c").as_bytes(), &mut |()| reached += 1);
+            assert!((1..=10).contains(&reached), "{reached} nodes for key {number}");
+        }
+    }
+
+    #[test]
     fn it_stays_balanced() {
         let range = |number: u64| KeyRange::single(number.to_be_bytes().to_vec());
         let mut tree = IntervalTree::default();

@@ -14,11 +14,19 @@ use raft_storage::RawStateMachine;
 
 use crate::support::{Node, correct_lease_index, random};
 
-const SEQUENCES: u64 = 2500;
-
 #[test]
 fn sequences_match_the_model() {
-    for seed in 0..SEQUENCES {
+    run_short_sequences(400);
+}
+
+#[test]
+#[ignore = "more seeds; run by `make test-long`"]
+fn sequences_match_the_model_long() {
+    run_short_sequences(2500);
+}
+
+fn run_short_sequences(seeds: u64) {
+    for seed in 0..seeds {
         run_sequence(seed, 40);
     }
 }
@@ -26,7 +34,17 @@ fn sequences_match_the_model() {
 /// Long sequences build up many versions, and interleave removals with commands.
 #[test]
 fn long_sequences_match_the_model() {
-    for seed in 0..10 {
+    run_long_sequences(4);
+}
+
+#[test]
+#[ignore = "more seeds; run by `make test-long`"]
+fn long_sequences_match_the_model_long() {
+    run_long_sequences(10);
+}
+
+fn run_long_sequences(seeds: u64) {
+    for seed in 0..seeds {
         run_sequence(1_000_000 + seed, 1500);
     }
 }
@@ -92,7 +110,17 @@ fn run_sequence(seed: u64, steps: u64) {
 
 #[test]
 fn authorization_matches_the_model() {
-    for seed in 0..200 {
+    compare_authorization(40);
+}
+
+#[test]
+#[ignore = "more seeds; run by `make test-long`"]
+fn authorization_matches_the_model_long() {
+    compare_authorization(200);
+}
+
+fn compare_authorization(seeds: u64) {
+    for seed in 0..seeds {
         let (mut rng, mut node, mut model) = (Random::new(seed), Node::new(), Model::default());
         let mut first = [
             AuthChange::AddUser { user: ROOT.into(), password_hash: None },

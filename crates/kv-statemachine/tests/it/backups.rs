@@ -35,7 +35,17 @@ fn operation(rng: &mut Random, revision: i64) -> Operation {
 
 #[test]
 fn a_restored_store_behaves_like_the_original() {
-    for seed in 0..300 {
+    compare_with_restored_stores(12);
+}
+
+#[test]
+#[ignore = "more seeds; run by `make test-long`"]
+fn a_restored_store_behaves_like_the_original_long() {
+    compare_with_restored_stores(300);
+}
+
+fn compare_with_restored_stores(seeds: u64) {
+    for seed in 0..seeds {
         let (mut rng, mut original) = (Random::new(seed), Node::new());
         // This often leaves the removal of compacted history unfinished.
         original.machine.set_removal_pace(1);

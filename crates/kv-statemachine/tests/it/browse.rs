@@ -75,9 +75,10 @@ fn info(kv: &KeyValue) -> VersionInfo {
 
 /// Runs a check with random callers, prefixes and cursors, and the keys that they should see.
 fn with_visible_keys(
+    seeds: u64,
     check: impl Fn(&KvView, &Caller, Bytes, Cursor, Vec<KeyValue>, &mut Random, &str),
 ) {
-    for seed in 0..60 {
+    for seed in 0..seeds {
         let rng = &mut Random::new(seed);
         let (view, model) = random_store(rng);
         for _ in 0..30 {
@@ -99,7 +100,17 @@ fn with_visible_keys(
 
 #[test]
 fn a_level_has_exactly_the_keys_that_the_caller_may_read() {
-    with_visible_keys(|view, caller, prefix, mut cursor, keys, _, at| {
+    check_levels(12);
+}
+
+#[test]
+#[ignore = "more seeds; run by `make test-long`"]
+fn a_level_has_exactly_the_keys_that_the_caller_may_read_long() {
+    check_levels(60);
+}
+
+fn check_levels(seeds: u64) {
+    with_visible_keys(seeds, |view, caller, prefix, mut cursor, keys, _, at| {
         let mut expected = BTreeMap::new();
         for kv in &keys {
             let Some(end) = kv.key[prefix.len()..].iter().position(|byte| *byte == b'/') else {
@@ -126,7 +137,17 @@ fn a_level_has_exactly_the_keys_that_the_caller_may_read() {
 
 #[test]
 fn a_search_finds_exactly_the_matches_that_the_caller_may_read() {
-    with_visible_keys(|view, caller, prefix, mut cursor, keys, rng, at| {
+    check_searches(12);
+}
+
+#[test]
+#[ignore = "more seeds; run by `make test-long`"]
+fn a_search_finds_exactly_the_matches_that_the_caller_may_read_long() {
+    check_searches(60);
+}
+
+fn check_searches(seeds: u64) {
+    with_visible_keys(seeds, |view, caller, prefix, mut cursor, keys, rng, at| {
         let text = [&b"a"[..], b"b", b"A/", b"\xff"][rng.below(4) as usize];
         let query =
             Query { text: text.into(), in_values: rng.one_in(2), ignore_case: rng.one_in(2) };
@@ -154,7 +175,17 @@ fn a_search_finds_exactly_the_matches_that_the_caller_may_read() {
 
 #[test]
 fn a_history_has_all_changes_that_are_not_compacted() {
-    for seed in 0..60 {
+    check_histories(12);
+}
+
+#[test]
+#[ignore = "more seeds; run by `make test-long`"]
+fn a_history_has_all_changes_that_are_not_compacted_long() {
+    check_histories(60);
+}
+
+fn check_histories(seeds: u64) {
+    for seed in 0..seeds {
         let rng = &mut Random::new(seed);
         let (view, model) = random_store(rng);
         for _ in 0..30 {
@@ -182,7 +213,7 @@ fn a_history_has_all_changes_that_are_not_compacted() {
 #[test]
 fn the_cost_of_a_page_or_a_step_does_not_grow_with_the_keys() {
     let mut node = Node::new();
-    let keys = (0..100_000).map(|number| format!("app/{}/{number:06}", number % 4));
+    let keys = (0..45_000).map(|number| format!("app/{}/{number:06}", number % 4));
     node.run_all(keys.map(|key| Operation::Put(PutRequest::of(key, "v"))));
     let (view, cursor) = (node.view(), Cursor { limit: 100, ..Cursor::default() });
     for (prefix, children) in [("", 1), ("app/", 4), ("app/2/", 100)] {

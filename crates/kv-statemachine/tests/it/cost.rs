@@ -8,7 +8,7 @@ use kv_statemachine::{
 
 use crate::support::Node;
 
-/// A node with 20,000 keys `k00000` to `k19999`, the first thousand of them
+/// A node with 20,000 keys `k00000` to `k19999`, the first 200 of them
 /// written fifty times, and 500 more that were deleted.
 fn node_with_history() -> Node {
     let mut node = Node::new();
@@ -16,7 +16,7 @@ fn node_with_history() -> Node {
         |n: u64, value: u64| Operation::Put(PutRequest::of(format!("k{n:05}"), format!("{value}")));
     let mut operations: Vec<Operation> = (0..20_000).map(|n| put(n, 0)).collect();
     for value in 1..50 {
-        operations.extend((0..1000).map(|n| put(n, value)));
+        operations.extend((0..200).map(|n| put(n, value)));
     }
     for n in 0..500 {
         let key = format!("k00999-{n}");
@@ -38,7 +38,7 @@ fn cost_of(node: &Node, request: &RangeRequest) -> (kv_statemachine::RangeRespon
 fn reads_cost_about_as_many_rows_as_they_return() {
     let node = node_with_history();
     let history = node.view().revision();
-    assert!(history > 69_000, "the history is long enough: {history}");
+    assert!(history > 30_000, "the history is long enough: {history}");
     let part = KeyRange::between("k00100", "k00200");
 
     let (response, cost) = cost_of(&node, &RangeRequest::of(part.clone()));

@@ -12,7 +12,17 @@ use crate::support::{Node, correct_lease_index, membership, random};
 /// snapshot. Both must return the same replies and end with the same hash.
 #[test]
 fn batches_restarts_and_snapshots_make_no_difference() {
-    for seed in 0..150 {
+    compare_replicas(40);
+}
+
+#[test]
+#[ignore = "more seeds; run by `make test-long`"]
+fn batches_restarts_and_snapshots_make_no_difference_long() {
+    compare_replicas(150);
+}
+
+fn compare_replicas(seeds: u64) {
+    for seed in 0..seeds {
         let mut rng = Random::new(seed);
         let log = random_log(&mut rng, 120);
         let mut single = Node::new();

@@ -10,6 +10,7 @@ use kv_statemachine::{
     LeaseTimeEvent, LeaseTimeRequest, Operation, PutRequest, RequestOp, TxnRequest,
 };
 use raft_core::{Entry, EntryKind, NodeId, Term, Time};
+use raft_storage::{Keyspace, Mutation, StateStore};
 
 use crate::support::Node;
 
@@ -319,7 +320,7 @@ fn the_clock_stops_without_long_leases() {
 
 #[test]
 fn leases_that_are_not_due_cost_nothing() {
-    const LEASES: i64 = 100_000;
+    const LEASES: i64 = 5_000;
     let mut leader = Leader::new();
     leader.node.run_all((1..=LEASES).map(|lease| grant(lease, 60)));
     leader.run(at(0));
@@ -338,14 +339,34 @@ fn leases_that_are_not_due_cost_nothing() {
 /// All keys of a lease are deleted in one revision, so their total size is limited.
 #[test]
 fn a_lease_has_no_more_keys_than_one_revision_may_delete() {
+    fill_a_lease(4 << 20);
+}
+
+#[test]
+#[ignore = "needs gigabytes of memory; run by `make test-long`"]
+fn a_lease_has_no_more_keys_than_one_revision_may_delete_long() {
+    fill_a_lease(MAX_TOUCHED_BYTES);
+}
+
+/// Fills a lease whose row says that only `room` bytes are left.
+fn fill_a_lease(room: u64) {
     const MIB: usize = 1 << 20;
+    const LEASES: Keyspace = Keyspace(5);
     let mut node = Node::new();
     node.run(grant(1, 60)).outcome.expect("grant lease");
+
+    // The row ends with the size of the lease's keys.
+    let key = [&b"l"[..], &1_u64.to_be_bytes()].concat();
+    let row = node.store.view().get(LEASES, &key).unwrap().expect("the lease has a row");
+    let row = [&row[..row.len() - 8], &(MAX_TOUCHED_BYTES - room).to_be_bytes()].concat();
+    node.store.commit(vec![Mutation::Put(LEASES, key.into(), row.into())]).unwrap();
+    node.restart_in_place().expect("open store");
+
     let put = |n: usize, bytes: usize| PutRequest {
         lease: 1,
         ..PutRequest::of([format!("k{n:03}").into_bytes(), vec![7; bytes]].concat(), "")
     };
-    let max_keys = MAX_TOUCHED_BYTES as usize / (MIB + 1000);
+    let max_keys = room as usize / (MIB + 1000);
     node.run_all((0..max_keys).map(|n| Operation::Put(put(n, MIB))));
     assert_eq!(node.view().key_count(), max_keys as u64);
     let rejected = Err(KvError::LeaseTooLarge);

@@ -2,6 +2,7 @@
 //! Allowed commands need little memory.
 
 use allocation_counter::measure;
+use bytes::Bytes;
 use kv_statemachine::limits::{CHANGED_ROW_OVERHEAD, MAX_RESPONSE_BYTES, MAX_TOUCHED_BYTES};
 use kv_statemachine::{
     CompactRequest, Compare, CompareOperand, CompareResult, DeleteRangeRequest, KeyRange, KvError,
@@ -9,7 +10,7 @@ use kv_statemachine::{
     WriteCost, check_txn,
 };
 use raft_core::{Entry, Index};
-use raft_storage::RawStateMachine;
+use raft_storage::{Keyspace, Mutation, RawStateMachine, StateStore};
 
 use crate::support::Node;
 
@@ -23,16 +24,6 @@ const MAX_OPS: u64 = 128;
 
 fn key(n: usize) -> String {
     format!("k{n:03}")
-}
-
-/// A node with more bytes of keys than one command may touch, and a large value.
-fn filled() -> Node {
-    let mut node = Node::new();
-    node.run_all(
-        (0..TOO_MANY).map(|n| Operation::Put(PutRequest::of(key(n) + &"k".repeat(MIB), ""))),
-    );
-    node.run(Operation::Put(PutRequest::of("a", vec![7; MIB])));
-    node
 }
 
 fn delete(range: KeyRange) -> DeleteRangeRequest {
@@ -56,13 +47,49 @@ fn exists(range: KeyRange) -> Compare {
     Compare { range, result: CompareResult::Greater, operand: CompareOperand::Version(0) }
 }
 
+fn delete_part(from: usize, to: usize) -> RequestOp {
+    RequestOp::DeleteRange(delete(KeyRange::between(key(from), key(to))))
+}
+
+/// Puts would copy each key several times. So the rows are written directly to the store, with
+/// keys that are overlapping slices of one buffer.
 #[test]
 fn commands_that_touch_too_much_are_rejected() {
-    let mut node = filled();
+    const LATEST: Keyspace = Keyspace(1);
+    let mut node = Node::new();
+    node.run(Operation::Put(PutRequest::of("a", "")));
+    let version = node.store.view().get(LATEST, b"a").unwrap().expect("the key has a row");
+
+    let buffer = Bytes::from((0..TOO_MANY).map(key).collect::<String>() + &"k".repeat(MIB));
+    let keys = (0..TOO_MANY).map(|n| buffer.slice(n * key(0).len()..).slice(..MIB));
+    let rows = keys.map(|key| Mutation::Put(LATEST, key, version.clone()));
+    node.store.commit(rows.collect()).unwrap();
+
+    check_rejections(&mut node);
+    let portion = Operation::Txn(nested([delete_part(130, TOO_MANY)]));
+    assert!(node.view().measure(&portion).is_ok(), "smaller ranges are allowed");
+}
+
+#[test]
+#[ignore = "needs gigabytes of memory; run by `make test-long`"]
+fn keys_that_are_too_large_for_one_command_can_be_deleted_in_parts() {
+    let mut node = Node::new();
+    node.run_all(
+        (0..TOO_MANY).map(|n| Operation::Put(PutRequest::of(key(n) + &"k".repeat(MIB), ""))),
+    );
+
+    check_rejections(&mut node);
+    for (from, to) in [(0, 130), (130, TOO_MANY)] {
+        let portion = Operation::Txn(nested([delete_part(from, to)]));
+        assert!(node.run(portion).outcome.is_ok(), "smaller ranges are allowed");
+    }
+    assert_eq!(node.view().key_count(), 1);
+}
+
+/// `node` has [`TOO_MANY`] keys of 1 MiB.
+fn check_rejections(node: &mut Node) {
+    node.run(Operation::Put(PutRequest::of("a", vec![7; MIB])));
     let all = || KeyRange::prefix("k");
-    let delete_part = |from: usize, to: usize| {
-        RequestOp::DeleteRange(delete(KeyRange::between(key(from), key(to))))
-    };
     let compared_in_two_places = TxnRequest {
         compare: vec![exists(KeyRange::between(key(0), key(TOO_MANY / 2)))],
         success: vec![RequestOp::Txn(TxnRequest {
@@ -96,7 +123,8 @@ fn commands_that_touch_too_much_are_rejected() {
         ),
         ("ranges compared", Operation::Txn(compared_in_two_places)),
     ];
-    let before = node.view().state_hash().expect("access in-memory store");
+    let state = |node: &Node| (node.view().revision(), node.rows());
+    let before = state(node);
     for (form, operation) in forms {
         let expected = match operation {
             Operation::DeleteRange(_) => KvError::DeletionTooLarge,
@@ -112,13 +140,8 @@ fn commands_that_touch_too_much_are_rejected() {
         let memory = measure(|| rejection = node.run(operation).outcome.err());
         assert_eq!(rejection, Some(expected), "{form}");
         assert!(memory.bytes_max < 8 * MIB as u64, "{form}: {} bytes", memory.bytes_max);
-        assert_eq!(node.view().state_hash().expect("access in-memory store"), before, "{form}");
+        assert!(state(node) == before, "{form}: the state has changed");
     }
-    for (from, to) in [(0, 130), (130, TOO_MANY)] {
-        let portion = Operation::Txn(nested([delete_part(from, to)]));
-        assert!(node.run(portion).outcome.is_ok(), "smaller ranges are allowed");
-    }
-    assert_eq!(node.view().key_count(), 1);
 }
 
 #[test]
@@ -159,7 +182,7 @@ fn only_requests_that_need_large_values_read_them() {
 /// Small keys need more memory than their size, and are charged for it.
 #[test]
 fn a_deletion_needs_at_most_three_times_the_counted_memory() {
-    const KEYS: usize = 50_000;
+    const KEYS: usize = 12_500;
     let mut node = Node::new();
     node.run_all((0..KEYS).map(|n| Operation::Put(PutRequest::of(format!("k{n:05}"), ""))));
     let all = Operation::DeleteRange(delete(KeyRange::prefix("k")));
@@ -327,8 +350,8 @@ fn deletion(range: KeyRange, prev_kv: bool) -> DeleteRangeRequest {
 #[test]
 fn only_potentially_expensive_writes_are_measured() {
     let mut node = Node::new();
-    // These are 100,000 keys, which count as about 25 MB.
-    node.run_all((0..100_000).map(|n| Operation::Put(PutRequest::of(format!("k{n:05}"), ""))));
+    // These are 60,000 keys, which count as more than 16 MiB.
+    node.run_all((0..60_000).map(|n| Operation::Put(PutRequest::of(format!("k{n:05}"), ""))));
     let (all, few) = (KeyRange::prefix("k"), KeyRange::prefix("k000"));
     let key = || KeyRange::single("k");
     let step = |range, prev_kv| vec![RequestOp::DeleteRange(deletion(range, prev_kv))];

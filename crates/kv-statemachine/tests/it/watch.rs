@@ -285,6 +285,7 @@ fn a_large_revision_is_read_once_for_all_streams_that_it_does_not_concern() {
 
 /// Comparing each change with each range would take 180 million steps.
 #[test]
+#[ignore = "measures time; run by `make test-long`"]
 fn the_cost_of_a_change_does_not_grow_with_the_watchers_of_other_ranges() {
     let time_with = |watchers: i64| {
         let mut node = Node::new();
@@ -420,7 +421,17 @@ impl Returned {
 /// Streams of random watchers, read at random times, while random requests are applied in batches.
 #[test]
 fn watches_return_what_happened() {
-    for seed in 0..150 {
+    run_seeds(15);
+}
+
+#[test]
+#[ignore = "more seeds; run by `make test-long`"]
+fn watches_return_what_happened_long() {
+    run_seeds(150);
+}
+
+fn run_seeds(seeds: u64) {
+    for seed in 0..seeds {
         println!("seed {seed}");
         run_random(seed);
     }
