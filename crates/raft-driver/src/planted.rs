@@ -8,8 +8,8 @@ use raft_storage::LogWrite;
 use crate::error::Fatal;
 use crate::log_worker::LogWorker;
 
-/// A bug in the writes to the disks, or in joining. Each copies a failure of a real system, or of a design for
-/// one; see `docs/known-failures.md`.
+/// A bug in the writes to the disks, in joining or in forwarding. Each copies a failure of a real
+/// system, or of a design for one; see `docs/known-failures.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Bug {
     /// Hard states (term and vote) are written after the entries that came with them. A crash in
@@ -26,6 +26,9 @@ pub enum Bug {
     BootstrapsWhenAlone,
     /// A node with an empty directory takes the id of the member that has its name.
     WipedKeepsId,
+    /// When a peer is reported gone, the leader forgets which of its forwarded writes it has
+    /// accepted, and then accepts a duplicate.
+    ForgetsForwardsOfGonePeer,
 }
 
 impl Bug {
@@ -36,6 +39,7 @@ impl Bug {
         Bug::ResetsLogFirst,
         Bug::BootstrapsWhenAlone,
         Bug::WipedKeepsId,
+        Bug::ForgetsForwardsOfGonePeer,
     ];
 
     /// The name that selects the bug.
@@ -46,6 +50,7 @@ impl Bug {
             Bug::ResetsLogFirst => "resets-log-first",
             Bug::BootstrapsWhenAlone => "bootstraps-when-alone",
             Bug::WipedKeepsId => "wiped-keeps-id",
+            Bug::ForgetsForwardsOfGonePeer => "forgets-forwards-of-gone-peer",
         }
     }
 
@@ -57,6 +62,7 @@ impl Bug {
             Bug::ResetsLogFirst => 42,
             Bug::BootstrapsWhenAlone => 61,
             Bug::WipedKeepsId => 62,
+            Bug::ForgetsForwardsOfGonePeer => 70,
         }
     }
 }

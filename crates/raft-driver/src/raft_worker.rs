@@ -33,7 +33,7 @@ use bytes::Bytes;
 use raft_core::{
     Body, Change, Effect, Effects, Event, Ignored, Incarnation, Index, Leave, Membership, Message,
     NodeId, Position, Proposal, Raft, Rejection, Reply, RequestId, RoleName, Round, Status, Step,
-    StopReason, Term, Ticket, Time,
+    StopReason, Term, Ticket, Time, planted,
 };
 use raft_net::{
     ForwardOutcome, ForwardRejection, Frame, FrameBody, HandshakeError, TransportEvent,
@@ -229,7 +229,7 @@ impl RaftWorker {
                 self.step(now, Event::PeerUnreachable(peer), out);
             }
             TransportEvent::PeerGone { peer, incarnation } => {
-                self.forwards.forget(peer, incarnation);
+                planted!(ForgetsForwardsOfGonePeer, self.forwards.last.remove(&peer));
                 out.fetch.push(FetchItem::PeerLost(peer));
                 self.step(now, Event::PeerGone { peer, incarnation }, out);
             }
@@ -697,14 +697,21 @@ impl PendingRequests {
     }
 }
 
+/// For how many incarnations of each peer duplicates are recognized.
+const REMEMBERED_INCARNATIONS: usize = 16;
+
 /// Deduplicates forwarded writes.
 ///
 /// Holds the number of the last forwarded write from each peer incarnation. A peer numbers its
 /// forwarded writes and sends each once, in order. A number at or below the last one is therefore a
 /// duplicate, and accepting it would apply the write twice.
+///
+/// The number is kept when a peer is reported gone, since the report may be false or may overtake
+/// the peer's last frames.
 #[derive(Debug, Default)]
 struct ReceivedForwards {
-    last: BTreeMap<(NodeId, Incarnation), u64>,
+    /// For each peer, the newest incarnation comes first.
+    last: BTreeMap<NodeId, VecDeque<(Incarnation, u64)>>,
 }
 
 impl ReceivedForwards {
@@ -713,15 +720,18 @@ impl ReceivedForwards {
         if (id.node, id.incarnation) != (from, incarnation) {
             return false;
         }
-        let last = self.last.entry((from, incarnation)).or_insert(0);
+
+        let known = self.last.entry(from).or_default();
+        let position = known.iter().position(|(other, _)| *other == incarnation);
+        if position.is_none() {
+            known.push_front((incarnation, 0));
+            known.truncate(REMEMBERED_INCARNATIONS);
+        }
+
+        let (_, last) = &mut known[position.unwrap_or(0)];
         let is_new = id.counter > *last;
         *last = id.counter.max(*last);
         is_new
-    }
-
-    /// Forgets a peer incarnation that has exited.
-    fn forget(&mut self, peer: NodeId, incarnation: Incarnation) {
-        self.last.remove(&(peer, incarnation));
     }
 }
 
@@ -813,8 +823,20 @@ mod tests {
         assert!(!forwards.accept(NodeId(3), incarnation, id(4)), "of another node");
         assert!(!forwards.accept(node, Incarnation(8), id(4)), "of another process");
         assert!(forwards.accept(node, incarnation, id(4)));
-        forwards.forget(node, incarnation);
-        assert!(forwards.last.is_empty(), "nothing is kept of a process that ended");
+    }
+
+    #[test]
+    fn duplicates_are_recognized_for_a_bounded_number_of_restarts() {
+        let mut forwards = ReceivedForwards::default();
+        let node = NodeId(2);
+        let mut accept = |number| {
+            let incarnation = Incarnation(number);
+            forwards.accept(node, incarnation, RequestId { node, incarnation, counter: 1 })
+        };
+
+        assert!((1..=100).all(&mut accept));
+        assert!(!(90..=100).any(accept));
+        assert_eq!(forwards.last[&node].len(), REMEMBERED_INCARNATIONS);
     }
 
     #[test]
