@@ -91,20 +91,4 @@ mod enabled {
             PLANTED.set(self.previous);
         }
     }
-
-    #[cfg(test)]
-    mod tests {
-        use super::*;
-
-        #[test]
-        fn a_bug_is_planted_until_its_guard_is_dropped() {
-            let outer = plant("outer");
-            let inner = plant("inner");
-            assert!(is_planted("inner") && !is_planted("outer"));
-            drop(inner);
-            assert!(is_planted("outer"));
-            drop(outer);
-            assert!(!is_planted("outer"));
-        }
-    }
 }

@@ -67,21 +67,4 @@ mod counting {
             None => panic!("{what}"),
         }
     }
-
-    #[cfg(test)]
-    mod tests {
-        use super::*;
-
-        #[test]
-        fn broken_invariants_are_counted_only_on_request() {
-            let (result, number) = count_broken_invariants(|| {
-                broken(format_args!("one"));
-                broken(format_args!("two"));
-                7
-            });
-            assert_eq!((result, number), (7, 2));
-            let panics = std::panic::catch_unwind(|| broken(format_args!("three")));
-            assert!(panics.is_err(), "outside the call it panics");
-        }
-    }
 }

@@ -13,17 +13,21 @@ pub enum Bug {
     /// The keyspaces are flushed one at a time, so the applied index may be durable while the data
     /// is not (measured on RocksDB without `atomic_flush`).
     FlushesByParts,
+    /// After a start, the end of the log is not recorded until the next write. Corruption of the
+    /// last frame then looks like a torn write, and synced entries are truncated.
+    MarksEndOnlyAfterWrite,
 }
 
 impl Bug {
     /// All bugs, in the order of their rows in `docs/known-failures.md`.
-    pub const ALL: &[Bug] = &[Bug::SkipsSync, Bug::FlushesByParts];
+    pub const ALL: &[Bug] = &[Bug::SkipsSync, Bug::FlushesByParts, Bug::MarksEndOnlyAfterWrite];
 
     /// The name on a command line.
     pub fn name(self) -> &'static str {
         match self {
             Bug::SkipsSync => "skips-sync",
             Bug::FlushesByParts => "flushes-by-parts",
+            Bug::MarksEndOnlyAfterWrite => "marks-end-only-after-write",
         }
     }
 
@@ -32,6 +36,7 @@ impl Bug {
         match self {
             Bug::SkipsSync => 23,
             Bug::FlushesByParts => 41,
+            Bug::MarksEndOnlyAfterWrite => 69,
         }
     }
 }

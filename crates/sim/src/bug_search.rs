@@ -8,6 +8,7 @@ use crate::options::{LONG_CHAOS, Options};
 use crate::report::{Failure, LIVENESS};
 use crate::runner::{self, Seeds};
 use crate::shrink::shrink;
+use crate::world::scenarios::{self, Scenario};
 
 /// A search for one bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,6 +17,8 @@ pub struct BugSearch {
     pub mutation: &'static Mutation,
     /// The property expected to catch it.
     pub property: &'static str,
+    /// The scenario. `None`: random faults.
+    pub scenario: Option<&'static Scenario>,
     /// The last seed to try. The search starts at 1.
     pub seeds: u64,
     /// The number of threads. Does not affect the result.
@@ -23,9 +26,30 @@ pub struct BugSearch {
 }
 
 impl BugSearch {
-    /// A search that uses the property that [`ALL`] names for the bug.
+    /// A search that uses the property and the scenario that [`ALL`] names for the bug.
     pub fn of(mutation: &'static Mutation, seeds: u64, jobs: usize) -> BugSearch {
-        BugSearch { mutation, property: mutation.property, seeds, jobs }
+        BugSearch {
+            mutation,
+            property: mutation.property,
+            scenario: mutation.scenario,
+            seeds,
+            jobs,
+        }
+    }
+
+    /// The searches for [`ALL`] and [`OTHER_PROPERTIES`].
+    pub fn all(seeds: u64, jobs: usize) -> Vec<BugSearch> {
+        let mut searches = Vec::new();
+        for mutation in ALL {
+            let search = BugSearch::of(mutation, seeds, jobs);
+            searches.push(search);
+            for &(property, bug, scenario) in OTHER_PROPERTIES {
+                if bug == mutation.bug {
+                    searches.push(BugSearch { property, scenario: Some(scenario), ..search });
+                }
+            }
+        }
+        searches
     }
 
     /// The seed that [`find_bug`] would report, without its second search.
@@ -41,7 +65,7 @@ impl BugSearch {
     fn options(&self, counts_broken_invariants: bool) -> Options {
         let property = Some(self.property);
         let mutation = Some(self.mutation);
-        Options { mutation, property, counts_broken_invariants, ..options() }
+        Options { mutation, property, counts_broken_invariants, ..options(self.scenario) }
     }
 }
 
@@ -117,9 +141,9 @@ pub fn find_bug(search: BugSearch) -> SearchResult {
     SearchResult { search, with_assertions, without_assertions }
 }
 
-/// The options of all searches: the defaults of `sim run`.
-fn options() -> Options {
-    Options::default().with_chaos(LONG_CHAOS)
+/// The options of a scenario, or else the defaults of `sim run`.
+fn options(scenario: Option<&'static Scenario>) -> Options {
+    scenario.map_or_else(|| Options::default().with_chaos(LONG_CHAOS), Options::of_scenario)
 }
 
 fn first_finding(search: BugSearch, counts_broken_invariants: bool) -> Option<Finding> {
@@ -139,6 +163,8 @@ fn first_finding(search: BugSearch, counts_broken_invariants: bool) -> Option<Fi
 pub struct SearchOptions {
     /// Only this bug, or `None` for all.
     pub only: Option<&'static Mutation>,
+    /// Use random faults even for the bugs that have a scenario.
+    pub is_undirected: bool,
     /// The last seed to try. The search starts at 1.
     pub seeds: u64,
     /// The number of threads.
@@ -156,19 +182,13 @@ pub struct SearchOptions {
 ///
 /// If the output cannot be written.
 pub fn search_for_bugs(search_options: SearchOptions, out: &mut impl Write) -> io::Result<bool> {
-    let SearchOptions { only, seeds, jobs, shrinking_effort } = search_options;
+    let SearchOptions { only, is_undirected, seeds, jobs, shrinking_effort } = search_options;
     writeln!(out, "{:>3}  {:<30} {:>7} {:>7}  found by", "row", "bug", "checked", "ignored")?;
     let (mut results, mut fractions) = (Vec::new(), Vec::new());
-    let named = ALL.iter().map(|mutation| BugSearch::of(mutation, seeds, jobs));
-    let others = OTHER_PROPERTIES.iter().map(|&(property, mutation)| BugSearch {
-        mutation,
-        property,
-        seeds,
-        jobs,
-    });
     let is_wanted = |search: &BugSearch| only.is_none_or(|only| *only == *search.mutation);
-    for search in named.chain(others).filter(is_wanted) {
-        let result = find_bug(search);
+    for search in BugSearch::all(seeds, jobs).into_iter().filter(is_wanted) {
+        let scenario = search.scenario.filter(|_| !is_undirected);
+        let result = find_bug(BugSearch { scenario, ..search });
         writeln!(out, "{result}")?;
         if let Some(effort) = shrinking_effort {
             fractions.extend(shrunk_fraction(&result, effort, out)?);
@@ -177,11 +197,11 @@ pub fn search_for_bugs(search_options: SearchOptions, out: &mut impl Write) -> i
         results.push(result);
     }
     writeln!(out, "the seeds that find each bug, with the core's assertions checked or ignored")?;
-    let worst = summarize(&results, seeds, out)?;
+    summarize(&results, seeds, out)?;
     if let Some(median) = median(&mut fractions) {
         writeln!(out, "the median shrunk run has {median:.3} of the original steps")?;
     }
-    let is_clean = run_without_bug(worst, jobs, out)?;
+    let is_clean = run_without_bugs(&results, jobs, out)?;
     Ok(is_clean && results.iter().all(SearchResult::is_found))
 }
 
@@ -198,16 +218,15 @@ fn shrunk_fraction(
     Ok(Some(after as f64 / before as f64))
 }
 
-/// Prints how many bugs were caught, and on which seeds. Returns the highest of those seeds.
-fn summarize(results: &[SearchResult], seeds: u64, out: &mut impl Write) -> io::Result<u64> {
+/// Prints how many bugs were caught, and on which seeds.
+fn summarize(results: &[SearchResult], seeds: u64, out: &mut impl Write) -> io::Result<()> {
     let mut found: Vec<u64> = results.iter().filter_map(SearchResult::seed).collect();
     found.sort_unstable();
     let (median, worst) = match found.last() {
         Some(worst) => (found[found.len() / 2], *worst),
         None => (seeds, seeds),
     };
-    writeln!(out, "{} of {} found, median {median}, worst {worst}", found.len(), results.len())?;
-    Ok(worst)
+    writeln!(out, "{} of {} found, median {median}, worst {worst}", found.len(), results.len())
 }
 
 fn median(fractions: &mut [f64]) -> Option<f64> {
@@ -215,16 +234,26 @@ fn median(fractions: &mut [f64]) -> Option<f64> {
     fractions.get(fractions.len() / 2).copied()
 }
 
-/// Runs the seeds up to `worst` without a bug, and checks all properties.
-fn run_without_bug(worst: u64, jobs: usize, out: &mut impl Write) -> io::Result<bool> {
-    let seeds = Seeds { first: 1, number: worst };
-    let summary = runner::run(seeds, jobs, &options(), |_| true);
-    writeln!(
-        out,
-        "without a bug {} of {} seeds failed: {:?}",
-        summary.failed.len(),
-        summary.seeds,
-        summary.failed
-    )?;
-    Ok(summary.failed.is_empty())
+/// Runs the seeds of the searches without a bug, and checks all properties.
+fn run_without_bugs(
+    results: &[SearchResult],
+    jobs: usize,
+    out: &mut impl Write,
+) -> io::Result<bool> {
+    let mut is_clean = true;
+    for scenario in scenarios::ALL.iter().copied().map(Some).chain([None]) {
+        let searches = results.iter().filter(|result| result.search.scenario == scenario);
+        let Some(number) = searches.filter_map(SearchResult::seed).max() else { continue };
+
+        let failed =
+            runner::run(Seeds { first: 1, number }, jobs, &options(scenario), |_| true).failed;
+        let name = scenario.map_or("random faults", |scenario| scenario.name);
+        writeln!(
+            out,
+            "{name}: without a bug {} of {number} seeds failed: {failed:?}",
+            failed.len()
+        )?;
+        is_clean &= failed.is_empty();
+    }
+    Ok(is_clean)
 }

@@ -22,6 +22,7 @@ use crate::report::Report;
 use crate::runner::{self, CoverageGap, Seeds, Summary};
 use crate::shrink::shrink;
 use crate::trace::{Line, Trace};
+use crate::world::scenarios::{self, Scenario};
 use crate::{explore, recording, world};
 
 /// Deterministic simulation of whole clusters, running the production code.
@@ -60,6 +61,9 @@ enum Command {
 /// Options shared by all commands. An omitted option is derived from the seed or has a default.
 #[derive(Debug, Args)]
 struct SharedArgs {
+    /// Run a directed scenario instead of random faults.
+    #[arg(long, value_parser = scenarios::by_name, conflicts_with_all = ["minutes", "short", "least_limits"])]
+    scenario: Option<&'static Scenario>,
     /// Inject faults for this many minutes.
     #[arg(long, default_value_t = LONG_CHAOS.as_secs_f64() / 60.0, value_parser = minutes)]
     minutes: f64,
@@ -122,7 +126,8 @@ impl SharedArgs {
         let chaos = Duration::from_secs_f64(self.minutes * 60.0);
         Options {
             least_limits: self.least_limits,
-            chaos: (!self.short).then_some(chaos),
+            scenario: self.scenario,
+            chaos: (!self.short && self.scenario.is_none()).then_some(chaos),
             nodes: self.nodes,
             learners: self.learners,
             clients: self.clients,
@@ -449,6 +454,9 @@ struct BugsArgs {
     /// Shrink the runs that caught the bugs, and print their remaining length.
     #[arg(long)]
     shrink: bool,
+    /// Use random faults instead of each bug's scenario, to see how much `sim run` would find.
+    #[arg(long)]
+    undirected: bool,
 }
 
 #[cfg(feature = "planted-bugs")]
@@ -457,6 +465,7 @@ impl BugsArgs {
     fn run(&self, out: &mut impl Write) -> io::Result<bool> {
         let search_options = SearchOptions {
             only: self.only,
+            is_undirected: self.undirected,
             seeds: self.seeds,
             jobs: self.jobs.unwrap_or_else(cores),
             shrinking_effort: self.shrink.then_some(SHRINKING_EFFORT),
@@ -496,6 +505,7 @@ mod tests {
         for flags in [
             "",
             "--short",
+            "--scenario wiped-disk --faults 1-3",
             "--minutes 0.25 --nodes 5 --learners 0 --clients 2 --requests-per-second 9 \
              --faults 2-4,9 --gap 0.5 --variant 2",
         ] {

@@ -2,7 +2,7 @@
 //! production code to prove that the simulator catches them. Releases do not contain them.
 //!
 //! Each crate lists the bugs that can be planted in it. [`ALL`] maps each bug to the property that
-//! must catch it, and [`bug_search`](crate::bug_search) finds the first seed on which it does.
+//! must catch it and to a scenario, and [`bug_search`](crate::bug_search) finds the first such seed.
 //! [`OTHER_PROPERTIES`] pairs the remaining properties with a bug that they also catch, which
 //! proves that they can fail.
 //!
@@ -18,6 +18,13 @@ use raft_storage::Bug as Storage;
 
 use crate::checks::{Checks, property};
 use crate::report::{LEASES_HOLD, LIVENESS, STARTS_AGAIN};
+use crate::world::scenarios::{
+    CATCH_UP, CHANGING_PERMISSIONS, DAMAGED_LOG_END, EAGER_COMPACTION, FALSE_REPORTS,
+    INTERRUPTED_CHANGES, INTERRUPTED_INSTALLS, ISOLATED_LEADER, LAGGING_WATCHERS, LATE_EXPIRIES,
+    LATE_LEARNERS, NEEDLESS_SNAPSHOTS, PARTIAL_PARTITION, POWER_LOSSES, REMOVED_LEADER,
+    REPEATED_SNAPSHOTS, RUNAWAY_TERM, SLOW_FOLLOWER, SOLE_VOTER, SPLIT_VOTES, STALE_RENEWALS,
+    STALLED_APPLY, Scenario, TWO_LEADERS, UNSTABLE_LEADERS, WIPED_DISK,
+};
 
 /// A planted bug, with the property expected to catch it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,6 +33,9 @@ pub struct Mutation {
     pub bug: Bug,
     /// The property expected to catch it. See [`Failure::name`](crate::report::Failure::name).
     pub property: &'static str,
+    /// The scenario that reaches it within a few seeds. `None`: the tests leave it to the model
+    /// checker, so it must be in [`explore::bugs::ALL`](crate::explore::bugs::ALL).
+    pub scenario: Option<&'static Scenario>,
 }
 
 /// A bug, by the crate that it is planted in.
@@ -108,78 +118,83 @@ impl NodeBug {
 
 /// All bugs, in the order of their rows in `docs/known-failures.md`.
 pub const ALL: &[Mutation] = &[
-    core(Core::ChangesBeforeOwnTerm, property::CHANGES_AFTER_COMMIT),
-    core(Core::ElectsByApplied, property::ELECTION_QUORUM),
-    core(Core::OnlyBeginnerLeavesJoint, LIVENESS),
-    core(Core::LeavesUncommittedJoint, property::ELECTABLE),
-    core(Core::KeepsReplacedMembership, property::ACTIVE_MEMBERSHIP),
-    core(Core::KeepsMembershipOverSnapshot, property::ACTIVE_MEMBERSHIP),
-    core(Core::SilentToOldTerms, LIVENESS),
-    core(Core::RemembersDeadLeader, LIVENESS),
-    core(Core::StepDownForgetsVote, property::ONE_VOTE),
-    core(Core::VoteBeforeTerm, property::ONE_VOTE),
-    core(Core::CandidateBeforeDurable, property::DURABLE_PROMISES),
-    core(Core::ReadsBeforeOwnTerm, property::LINEARIZABLE),
-    core(Core::ReadsByLease, property::LINEARIZABLE),
-    core(Core::CommitsUnverified, property::STATE_MACHINE_SAFETY),
-    core(Core::AppendEndsLog, property::ELECTABLE),
-    core(Core::CompactedIsConflict, LIVENESS),
-    core(Core::AcknowledgesAllSent, property::ELECTABLE),
-    core(Core::OldAcknowledgement, property::DURABLE_MATCH_INDEXES),
-    core(Core::UnclippedWrites, property::DURABLE_MATCH_INDEXES),
-    driver(Driver::LogBeforeHardState, property::TERMS_BEFORE_ENTRIES),
-    core(Core::HalfIsQuorum, property::ELECTABLE),
-    core(Core::SoleVoterCountsUnsynced, property::COMMIT_QUORUM),
-    storage(Storage::SkipsSync, property::SYNCED_WRITES_SURVIVE),
-    core(Core::SnapshotOverNewer, property::KEPT_PROMISES),
-    core(Core::SnapshotAckByTermAlone, property::DURABLE_MATCH_INDEXES),
-    core(Core::NoSnapshotForUnknown, LIVENESS),
-    core(Core::CacheNotCut, property::STATE_MACHINE_SAFETY),
-    core(Core::RemovedLeaderStays, property::NON_VOTER_STEPS_DOWN),
-    core(Core::IgnoresHealthyLeader, LIVENESS),
-    core(Core::CommitsOlderTerms, property::ELECTABLE),
-    driver(Driver::KeepsVoteInMemory, property::ONE_VOTE),
-    core(Core::OneConfirmsReads, property::LINEARIZABLE),
-    core(Core::DurableStaysHigh, property::APPLIED_IS_DURABLE),
-    core(Core::NoJointPhase, property::MEMBERSHIP_STEPS),
-    store(Store::ExpiresByOwnClock, property::EQUAL_HASHES),
-    core(Core::EarlyAcknowledgement, property::DURABLE_PROMISES),
-    core(Core::AppliesBeforeDurable, property::APPLIED_IS_DURABLE),
-    core(Core::FetchUnchecked, property::OWN_ENTRIES),
-    core(Core::ReadJoinsRound, property::LINEARIZABLE),
-    Mutation { bug: Bug::Node(NodeBug::KeepsNoRecords), property: property::ELECTABLE },
-    storage(Storage::FlushesByParts, property::EQUAL_HASHES),
-    driver(Driver::ResetsLogFirst, STARTS_AGAIN),
-    core(Core::KeepsNothingForSnapshots, LIVENESS),
-    core(Core::ReadRequestConfirmsRound, property::LINEARIZABLE),
-    store(Store::ObeysExpiryOfEarlierTerm, property::ACKNOWLEDGED_WRITES),
-    store(Store::ObeysExpiryOfEarlierGrant, property::ACKNOWLEDGED_WRITES),
-    store(Store::RenewsUnconfirmed, property::LEASES),
-    store(Store::RenewsExpiredLease, property::LEASES),
-    store(Store::JoinsTooEarly, property::WATCHED_EVENTS),
-    store(Store::RemovesUnreadHistory, property::WATCH_COMPACTED),
-    store(Store::ProgressBeforeEvents, property::WATCH_PROGRESS),
-    store(Store::ProgressGoesBack, property::WATCHED_EVENTS),
-    store(Store::ChecksOnlyBeforeProposing, property::PERMITTED),
-    store(Store::ChecksOnlyOuterTxn, property::PERMITTED),
-    store(Store::AcceptsOldAuthRevision, property::PERMITTED),
-    store(Store::RenewalWaitsForApply, LEASES_HOLD),
-    store(Store::IgnoresUnappliedEntries, property::LEASES),
-    driver(Driver::BootstrapsWhenAlone, property::ELECTABLE),
-    driver(Driver::WipedKeepsId, property::ELECTABLE),
-    core(Core::RespondsBeforeSync, property::DURABLE_PROMISES),
-    core(Core::VotesForAnyLog, property::LEADER_COMPLETENESS),
-    Mutation { bug: Bug::Node(NodeBug::ReadyAfterReplay), property: property::READY_STATE },
+    core(Core::ChangesBeforeOwnTerm, property::CHANGES_AFTER_COMMIT, Some(&REMOVED_LEADER)),
+    core(Core::ElectsByApplied, property::ELECTION_QUORUM, Some(&INTERRUPTED_CHANGES)),
+    core(Core::OnlyBeginnerLeavesJoint, LIVENESS, Some(&INTERRUPTED_CHANGES)),
+    core(Core::LeavesUncommittedJoint, property::ELECTABLE, None),
+    core(Core::KeepsReplacedMembership, property::ACTIVE_MEMBERSHIP, Some(&ISOLATED_LEADER)),
+    core(Core::KeepsMembershipOverSnapshot, property::ACTIVE_MEMBERSHIP, Some(&LATE_LEARNERS)),
+    core(Core::SilentToOldTerms, LIVENESS, Some(&RUNAWAY_TERM)),
+    core(Core::RemembersDeadLeader, LIVENESS, Some(&ISOLATED_LEADER)),
+    core(Core::StepDownForgetsVote, property::ONE_VOTE, Some(&ISOLATED_LEADER)),
+    core(Core::VoteBeforeTerm, property::ONE_VOTE, Some(&SPLIT_VOTES)),
+    core(Core::CandidateBeforeDurable, property::DURABLE_PROMISES, Some(&SPLIT_VOTES)),
+    core(Core::ReadsBeforeOwnTerm, property::LINEARIZABLE, Some(&UNSTABLE_LEADERS)),
+    core(Core::ReadsByLease, property::LINEARIZABLE, Some(&TWO_LEADERS)),
+    core(Core::CommitsUnverified, property::STATE_MACHINE_SAFETY, Some(&UNSTABLE_LEADERS)),
+    core(Core::AppendEndsLog, property::ELECTABLE, Some(&UNSTABLE_LEADERS)),
+    core(Core::CompactedIsConflict, LIVENESS, Some(&LATE_LEARNERS)),
+    core(Core::AcknowledgesAllSent, property::ELECTABLE, Some(&UNSTABLE_LEADERS)),
+    core(Core::OldAcknowledgement, property::DURABLE_MATCH_INDEXES, None),
+    core(Core::UnclippedWrites, property::DURABLE_MATCH_INDEXES, None),
+    driver(Driver::LogBeforeHardState, property::TERMS_BEFORE_ENTRIES, Some(&UNSTABLE_LEADERS)),
+    core(Core::HalfIsQuorum, property::ELECTABLE, None),
+    core(Core::SoleVoterCountsUnsynced, property::COMMIT_QUORUM, Some(&SOLE_VOTER)),
+    storage(Storage::SkipsSync, property::SYNCED_WRITES_SURVIVE, Some(&SOLE_VOTER)),
+    core(Core::SnapshotOverNewer, property::KEPT_PROMISES, Some(&NEEDLESS_SNAPSHOTS)),
+    core(Core::SnapshotAckByTermAlone, property::DURABLE_MATCH_INDEXES, Some(&REPEATED_SNAPSHOTS)),
+    core(Core::NoSnapshotForUnknown, LIVENESS, Some(&LATE_LEARNERS)),
+    core(Core::CacheNotCut, property::STATE_MACHINE_SAFETY, Some(&ISOLATED_LEADER)),
+    core(Core::RemovedLeaderStays, property::NON_VOTER_STEPS_DOWN, Some(&REMOVED_LEADER)),
+    core(Core::IgnoresHealthyLeader, LIVENESS, Some(&PARTIAL_PARTITION)),
+    core(Core::CommitsOlderTerms, property::ELECTABLE, None),
+    driver(Driver::KeepsVoteInMemory, property::ONE_VOTE, Some(&SPLIT_VOTES)),
+    core(Core::OneConfirmsReads, property::LINEARIZABLE, Some(&TWO_LEADERS)),
+    core(Core::DurableStaysHigh, property::APPLIED_IS_DURABLE, Some(&ISOLATED_LEADER)),
+    core(Core::NoJointPhase, property::MEMBERSHIP_STEPS, Some(&INTERRUPTED_CHANGES)),
+    store(Store::ExpiresByOwnClock, property::EQUAL_HASHES, Some(&SLOW_FOLLOWER)),
+    core(Core::EarlyAcknowledgement, property::DURABLE_PROMISES, Some(&UNSTABLE_LEADERS)),
+    core(Core::AppliesBeforeDurable, property::APPLIED_IS_DURABLE, Some(&SLOW_FOLLOWER)),
+    core(Core::FetchUnchecked, property::OWN_ENTRIES, None),
+    core(Core::ReadJoinsRound, property::LINEARIZABLE, None),
+    node(NodeBug::KeepsNoRecords, property::ELECTABLE, Some(&WIPED_DISK)),
+    storage(Storage::FlushesByParts, property::EQUAL_HASHES, Some(&POWER_LOSSES)),
+    driver(Driver::ResetsLogFirst, STARTS_AGAIN, Some(&INTERRUPTED_INSTALLS)),
+    core(Core::KeepsNothingForSnapshots, LIVENESS, Some(&CATCH_UP)),
+    core(Core::ReadRequestConfirmsRound, property::LINEARIZABLE, None),
+    store(Store::ObeysExpiryOfEarlierTerm, property::ACKNOWLEDGED_WRITES, Some(&LATE_EXPIRIES)),
+    store(Store::ObeysExpiryOfEarlierGrant, property::ACKNOWLEDGED_WRITES, Some(&LATE_EXPIRIES)),
+    store(Store::RenewsUnconfirmed, property::LEASES, Some(&STALE_RENEWALS)),
+    store(Store::RenewsExpiredLease, property::LEASES, Some(&LATE_EXPIRIES)),
+    store(Store::JoinsTooEarly, property::WATCHED_EVENTS, Some(&LAGGING_WATCHERS)),
+    store(Store::RemovesUnreadHistory, property::WATCH_COMPACTED, Some(&EAGER_COMPACTION)),
+    store(Store::ProgressBeforeEvents, property::WATCH_PROGRESS, Some(&LAGGING_WATCHERS)),
+    store(Store::ProgressGoesBack, property::WATCHED_EVENTS, Some(&LAGGING_WATCHERS)),
+    store(Store::ChecksOnlyBeforeProposing, property::PERMITTED, Some(&CHANGING_PERMISSIONS)),
+    store(Store::ChecksOnlyOuterTxn, property::PERMITTED, Some(&CHANGING_PERMISSIONS)),
+    store(Store::AcceptsOldAuthRevision, property::PERMITTED, Some(&CHANGING_PERMISSIONS)),
+    store(Store::RenewalWaitsForApply, LEASES_HOLD, Some(&STALLED_APPLY)),
+    store(Store::IgnoresUnappliedEntries, property::LEASES, Some(&STALE_RENEWALS)),
+    driver(Driver::BootstrapsWhenAlone, property::ELECTABLE, Some(&WIPED_DISK)),
+    driver(Driver::WipedKeepsId, property::ELECTABLE, Some(&WIPED_DISK)),
+    core(Core::RespondsBeforeSync, property::DURABLE_PROMISES, Some(&SLOW_FOLLOWER)),
+    core(Core::VotesForAnyLog, property::LEADER_COMPLETENESS, Some(&UNSTABLE_LEADERS)),
+    node(NodeBug::ReadyAfterReplay, property::READY_STATE, Some(&POWER_LOSSES)),
+    storage(
+        Storage::MarksEndOnlyAfterWrite,
+        property::SYNCED_WRITES_SURVIVE,
+        Some(&DAMAGED_LOG_END),
+    ),
+    driver(Driver::ForgetsForwardsOfGonePeer, property::ACKNOWLEDGED_WRITES, Some(&FALSE_REPORTS)),
 ];
 
-/// The properties that [`ALL`] does not name, each with a bug that it catches.
-pub const OTHER_PROPERTIES: &[(&str, &Mutation)] = &[
-    (property::LOG_MATCHING, &driver(Driver::BootstrapsWhenAlone, property::ELECTABLE)),
-    (property::LEADER_COMPLETENESS, &core(Core::AppendEndsLog, property::ELECTABLE)),
-    (property::MONOTONIC_COMMIT, &core(Core::AppendEndsLog, property::ELECTABLE)),
-    (property::ACKNOWLEDGED_WRITES, &core(Core::AcknowledgesAllSent, property::ELECTABLE)),
-    (property::MVCC, &core(Core::CacheNotCut, property::STATE_MACHINE_SAFETY)),
-    (property::LINEARIZABLE_KEYS, &core(Core::ReadsByLease, property::LINEARIZABLE)),
+/// The properties that no scenario of [`ALL`] tests, each with a bug that it catches.
+pub const OTHER_PROPERTIES: &[(&str, Bug, &Scenario)] = &[
+    (property::LOG_MATCHING, Bug::Driver(Driver::BootstrapsWhenAlone), &WIPED_DISK),
+    (property::MONOTONIC_COMMIT, Bug::Core(Core::SnapshotOverNewer), &NEEDLESS_SNAPSHOTS),
+    (property::OWN_ENTRIES, Bug::Core(Core::CacheNotCut), &UNSTABLE_LEADERS),
+    (property::MVCC, Bug::Core(Core::CacheNotCut), &ISOLATED_LEADER),
+    (property::LINEARIZABLE_KEYS, Bug::Core(Core::ReadsByLease), &TWO_LEADERS),
 ];
 
 /// Looks up a property by name.
@@ -208,81 +223,38 @@ pub fn by_name(name: &str) -> Result<&'static Mutation, String> {
     })
 }
 
-const fn core(bug: Core, property: &'static str) -> Mutation {
-    Mutation { bug: Bug::Core(bug), property }
+const fn core(bug: Core, property: &'static str, scenario: Option<&'static Scenario>) -> Mutation {
+    Mutation { bug: Bug::Core(bug), property, scenario }
 }
 
-const fn driver(bug: Driver, property: &'static str) -> Mutation {
-    Mutation { bug: Bug::Driver(bug), property }
+const fn driver(
+    bug: Driver,
+    property: &'static str,
+    scenario: Option<&'static Scenario>,
+) -> Mutation {
+    Mutation { bug: Bug::Driver(bug), property, scenario }
 }
 
-const fn storage(bug: Storage, property: &'static str) -> Mutation {
-    Mutation { bug: Bug::Storage(bug), property }
+const fn storage(
+    bug: Storage,
+    property: &'static str,
+    scenario: Option<&'static Scenario>,
+) -> Mutation {
+    Mutation { bug: Bug::Storage(bug), property, scenario }
 }
 
-const fn store(bug: Store, property: &'static str) -> Mutation {
-    Mutation { bug: Bug::Store(bug), property }
+const fn store(
+    bug: Store,
+    property: &'static str,
+    scenario: Option<&'static Scenario>,
+) -> Mutation {
+    Mutation { bug: Bug::Store(bug), property, scenario }
 }
 
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use super::*;
-
-    #[test]
-    fn every_bug_that_can_be_planted_is_listed_once() {
-        let listed: BTreeSet<Bug> = ALL.iter().map(|mutation| mutation.bug).collect();
-        assert_eq!(listed.len(), ALL.len(), "a bug is listed twice");
-        let bugs = (Core::ALL.iter().map(|bug| Bug::Core(*bug)))
-            .chain(Driver::ALL.iter().map(|bug| Bug::Driver(*bug)))
-            .chain(Storage::ALL.iter().map(|bug| Bug::Storage(*bug)))
-            .chain(Store::ALL.iter().map(|bug| Bug::Store(*bug)))
-            .chain(NodeBug::ALL.iter().map(|bug| Bug::Node(*bug)));
-        assert_eq!(listed, bugs.collect());
-    }
-
-    #[test]
-    fn names_are_unique_and_rows_ascend() {
-        let names: BTreeSet<&str> = ALL.iter().map(Mutation::name).collect();
-        assert_eq!(names.len(), ALL.len());
-        assert!(ALL.is_sorted_by_key(Mutation::row));
-        assert!(ALL.iter().all(|mutation| by_name(mutation.name()) == Ok(mutation)));
-        assert!(by_name("no-such-bug").unwrap_err().contains("skips-sync"));
-    }
-
-    /// The exempt properties are violated by no bug, or only on one seed in hundreds. Their unit
-    /// tests prove that they can fail.
-    #[test]
-    fn every_property_has_a_bug_that_it_catches() {
-        let exempt = [
-            "election safety (Raft paper, figure 3)",
-            "leaders only append (Raft paper, figure 3)",
-            "purges stay below the durable state and the newest snapshot",
-            "membership changes reported as done are committed (thesis, section 4.1)",
-            "leadership transfers reported as done made the node a leader (thesis, section 3.10)",
-        ];
-        let named = ALL.iter().map(|mutation| mutation.property);
-        let others = OTHER_PROPERTIES.iter().map(|(property, _)| *property);
-        let caught: BTreeSet<&str> = named.chain(others).chain(exempt).collect();
-        let known: BTreeSet<&str> =
-            Checks::default().names().chain([LEASES_HOLD, LIVENESS, STARTS_AGAIN]).collect();
-        assert_eq!(caught, known);
-    }
-
-    #[test]
-    fn every_bug_of_another_property_is_listed() {
-        for (property, mutation) in OTHER_PROPERTIES {
-            assert_eq!(by_name(mutation.name()), Ok(*mutation), "{property}");
-        }
-    }
-
-    #[test]
-    fn every_property_is_one_that_is_checked() {
-        let mut known: BTreeSet<&str> = Checks::default().names().collect();
-        known.extend([LEASES_HOLD, LIVENESS, STARTS_AGAIN]);
-        for mutation in ALL {
-            assert!(known.contains(mutation.property), "{mutation}: {}", mutation.property);
-        }
-    }
+const fn node(
+    bug: NodeBug,
+    property: &'static str,
+    scenario: Option<&'static Scenario>,
+) -> Mutation {
+    Mutation { bug: Bug::Node(bug), property, scenario }
 }

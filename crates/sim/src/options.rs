@@ -5,12 +5,16 @@ use std::time::Duration;
 use raft_core::Limits;
 use raft_driver::DriverLimits;
 
+use crate::world::scenarios::Scenario;
+
 /// The length of the chaos phase in `sim run` without `--short` or `--minutes`.
 pub const LONG_CHAOS: Duration = Duration::from_secs(300);
 
-/// The options of a run. An option that is `None` is derived from the seed.
+/// The options of a run. An option that is `None` comes from the scenario or the seed.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Options {
+    /// A directed scenario. `None`: random faults.
+    pub scenario: Option<&'static Scenario>,
     /// Set all limits to their minimum: batches, windows and queues of size one, and a snapshot
     /// every third entry.
     pub least_limits: bool,
@@ -44,6 +48,11 @@ pub struct Options {
 }
 
 impl Options {
+    /// The options of a directed run.
+    pub fn of_scenario(scenario: &'static Scenario) -> Options {
+        Options { scenario: Some(scenario), ..Options::default() }
+    }
+
     /// Sets all limits to their minimum.
     #[must_use]
     pub fn with_least_limits(mut self) -> Options {
@@ -70,7 +79,11 @@ impl Options {
     /// The command-line flags that reproduce these options.
     pub fn flags(&self) -> String {
         let mut flags = String::new();
+        if let Some(scenario) = self.scenario {
+            flags.push_str(&format!(" --scenario {}", scenario.name));
+        }
         match self.chaos {
+            None if self.scenario.is_some() => {}
             None => flags.push_str(" --short"),
             Some(chaos) if chaos == LONG_CHAOS => {}
             Some(chaos) => flags.push_str(&format!(" --minutes {}", chaos.as_secs_f64() / 60.0)),

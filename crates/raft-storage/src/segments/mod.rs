@@ -146,7 +146,9 @@ impl SegmentLog {
         let Progress { synced, committed } = progress.current();
         let Recovered { hard_state, log, index, segments, end, chain, has_marker, cut_off_bytes } =
             recovery::recover(&*files, storage_id, synced)?;
-        progress.raise(&*files, Progress { synced: chain.next_seq - 1, committed })?;
+        let last_frame = chain.next_seq - 1;
+        planted!(MarksEndOnlyAfterWrite, let last_frame = synced);
+        progress.raise(&*files, Progress { synced: last_frame, committed })?;
         let committed = committed.clamp(log.base().index, log.last().index);
         let mut store = SegmentLog {
             files,
@@ -377,6 +379,7 @@ impl LogStore for SegmentLog {
     }
 
     fn idle(&mut self) -> Result<(), StorageError> {
+        planted!(MarksEndOnlyAfterWrite if self.buffer.is_empty(), return Ok(()));
         self.guarded(|store| {
             store.write_marker()?;
             store.note_progress()

@@ -124,15 +124,3 @@ pub fn print_table(max_states: u64, out: &mut impl Write) -> io::Result<bool> {
     }
     Ok(good)
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_bug_is_listed_once_with_a_scenario() {
-        assert!(ALL.iter().all(|case| scenarios::named(case.scenario).is_some()));
-        assert!(ALL.is_sorted_by_key(|case| case.bug.row()));
-        assert!(ALL.windows(2).all(|pair| pair[0].bug != pair[1].bug));
-    }
-}

@@ -13,12 +13,14 @@
 //! the plan.
 
 mod plan;
+mod script;
 
 use std::fmt;
 
 use raft_core::{NodeId, Random};
 
 pub use plan::{FaultKind, FaultRates, Plan, PlannedFault};
+pub use script::Script;
 
 /// A fault or an operator action, with all its parameters.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -52,6 +54,11 @@ pub enum Fault {
     FillDisk(NodeId, u64, u64),
     /// A process is killed, and synced data on its disk is corrupted.
     CorruptDisk(NodeId),
+    /// A process is killed, and the last sectors that its log has written are zeroed. Only in
+    /// scripts, since recovery cannot detect this immediately after a power loss.
+    CorruptLogEnd(NodeId),
+    /// The client that holds leases sends nothing for this many microseconds. Only in scripts.
+    PauseLeaseClient(u64),
     /// A machine restarts with an empty disk.
     WipeDisk(NodeId),
     /// A clock jumps ahead by this many microseconds.
@@ -123,6 +130,8 @@ impl fmt::Display for Fault {
                 write!(f, "only {bytes} bytes free on {node} for {} ms", us / 1000)
             }
             Fault::CorruptDisk(node) => write!(f, "kill {node}, damage its disk"),
+            Fault::CorruptLogEnd(node) => write!(f, "kill {node}, damage the end of its log"),
+            Fault::PauseLeaseClient(us) => write!(f, "pause the lease client for {} ms", us / 1000),
             Fault::WipeDisk(node) => write!(f, "empty disk for {node}"),
             Fault::JumpClock(node, us) => {
                 write!(f, "clock of {node} jumps by {} ms", us / 1000)

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use raft_core::{NodeId, Random, Time};
 
-use super::{Fault, TriggeredFault};
+use super::{Fault, Script, TriggeredFault};
 
 /// The minimum and maximum length of a period, in microseconds. A period is either a storm (many
 /// faults) or a lull (few faults).
@@ -16,6 +16,8 @@ const HEAL_US: (u64, u64) = (100_000, 4_000_000);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
     faults: Vec<PlannedFault>,
+    /// The faults that `Source::Scripted` refers to.
+    scripted: Vec<Fault>,
 }
 
 /// One fault in a plan.
@@ -25,10 +27,18 @@ pub struct PlannedFault {
     pub at: Time,
     /// The fault's number in the plan, starting at 1.
     pub number: u32,
-    /// The kind of fault.
-    pub kind: FaultKind,
+    source: Source,
     /// The seed for all further choices.
     pub seed: u64,
+}
+
+/// What determines a fault's targets and parameters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum Source {
+    /// They are drawn when the fault is due.
+    Drawn(FaultKind),
+    /// They are at this position of the script.
+    Scripted(usize),
 }
 
 impl Plan {
@@ -51,16 +61,50 @@ impl Plan {
                 kind = FaultKind::Heal;
             }
             number += 1;
-            faults.push(PlannedFault { at: Time(at), number, kind, seed: rng.bits() });
+            let source = Source::Drawn(kind);
+            faults.push(PlannedFault { at: Time(at), number, source, seed: rng.bits() });
             if rates.is_lull && kind.cuts() {
                 number += 1;
                 let at = Time(at + rng.between(HEAL_US.0, HEAL_US.1));
-                faults.push(PlannedFault { at, number, kind: FaultKind::Heal, seed: rng.bits() });
+                let source = Source::Drawn(FaultKind::Heal);
+                faults.push(PlannedFault { at, number, source, seed: rng.bits() });
             }
         }
         faults.retain(|planned| planned.at.0 <= length_us);
         faults.sort_unstable();
-        Plan { faults }
+        Plan { faults, scripted: Vec::new() }
+    }
+
+    /// A plan that repeats `round` for `length_us` microseconds.
+    ///
+    /// # Panics
+    ///
+    /// If a round takes no time.
+    pub fn repeat(round: fn(&mut Script), mut rng: Random, length_us: u64) -> Plan {
+        let mut script = Script::new(rng.fork("script"));
+        while script.now.0 < length_us {
+            let start = script.now;
+            round(&mut script);
+            assert!(script.now > start, "a round must take time");
+        }
+        script.faults.retain(|(at, _)| at.0 <= length_us);
+
+        let mut plan = Plan { faults: Vec::new(), scripted: Vec::new() };
+        for (number, (at, fault)) in (1..).zip(script.faults) {
+            let source = Source::Scripted(plan.scripted.len());
+            plan.faults.push(PlannedFault { at, number, source, seed: rng.bits() });
+            plan.scripted.push(fault);
+        }
+        plan
+    }
+
+    /// Resolves a fault's targets and parameters. Returns `None` if it needs one of `nodes`, and
+    /// there are none.
+    pub fn resolve(&self, planned: &PlannedFault, nodes: &[NodeId]) -> Option<Fault> {
+        match planned.source {
+            Source::Drawn(kind) => planned.draw(kind, nodes),
+            Source::Scripted(position) => Some(self.scripted[position].clone()),
+        }
     }
 
     /// Keeps only the faults with these numbers.
@@ -97,12 +141,11 @@ impl Plan {
 }
 
 impl PlannedFault {
-    /// Resolves the fault's targets and parameters for `nodes`. Returns `None` if there are none.
-    pub fn fault(&self, nodes: &[NodeId]) -> Option<Fault> {
+    fn draw(&self, kind: FaultKind, nodes: &[NodeId]) -> Option<Fault> {
         let node = self.choose(nodes, 1)?;
         let other = self.choose(nodes, 2)?;
         let rng = &mut Random::new(self.seed);
-        Some(match self.kind {
+        Some(match kind {
             FaultKind::Kill => Fault::Kill(node),
             FaultKind::KillAll => Fault::KillAll,
             FaultKind::PowerLoss => Fault::PowerLoss(node),
@@ -158,10 +201,14 @@ impl PlannedFault {
     }
 
     /// How long a node stays down after this fault, in microseconds. It is often long enough for
-    /// an election.
+    /// an election, except in a script, whose next fault expects the node to be back.
     pub fn downtime_us(&self, node: NodeId) -> u64 {
         let mut rng = Random::new(self.seed).fork_number(node.0);
-        match rng.below(3) {
+        let length_class = match self.source {
+            Source::Drawn(_) => rng.below(3),
+            Source::Scripted(_) => 0,
+        };
+        match length_class {
             0 => rng.between(1_000, 50_000),
             1 => rng.between(50_000, 1_000_000),
             _ => rng.between(500_000, 5_000_000),
@@ -334,10 +381,11 @@ mod tests {
 
     #[test]
     fn a_single_node_has_faults_too() {
-        for planned in Plan::draw(Random::new(3), 5 * MINUTE_US).faults() {
-            let fault = planned.fault(&nodes(1)).expect("cluster has a node");
+        let plan = Plan::draw(Random::new(3), 5 * MINUTE_US);
+        for planned in plan.faults() {
+            let fault = plan.resolve(planned, &nodes(1)).expect("cluster has a node");
             assert!(!matches!(fault, Fault::Partition(_) | Fault::CutOneWay(..)), "{fault}");
-            assert_eq!(planned.fault(&[]), None);
+            assert_eq!(plan.resolve(planned, &[]), None);
         }
     }
 

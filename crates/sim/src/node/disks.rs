@@ -234,6 +234,23 @@ impl Disks {
         self.corrupt_file_in("log", rng, corruption)
     }
 
+    /// Zeroes the last two written sectors of the log, which include the end of the last frame even
+    /// if the marker follows it. Returns `false` if there is no log.
+    pub fn corrupt_log_end(&mut self) -> bool {
+        const SECTOR: usize = 512;
+
+        let names = self.files.list("log").unwrap_or_default();
+        let Some(last) = names.iter().filter(|name| name.contains(".log")).max() else {
+            return false;
+        };
+        let path = format!("log/{last}");
+        let Ok(bytes) = self.files.contents(&path) else { return false };
+
+        let end = written_length(&bytes);
+        let start = end.div_ceil(SECTOR).saturating_sub(2) * SECTOR;
+        self.damage(path, start as u64, &vec![0; end - start])
+    }
+
     /// Corrupts the newest snapshot. Returns `false` if there is none.
     pub fn corrupt_snapshot(&mut self, rng: &mut Random) -> bool {
         let directories = self.files.list("snapshots").unwrap_or_default();
@@ -258,8 +275,7 @@ impl Disks {
         let filled: Vec<&String> = names.iter().filter(filled).collect();
         let Some(name) = rng.pick(&filled).map(|name| path(name)) else { return false };
         let Ok(bytes) = self.files.contents(&name) else { return false };
-        // A file's written data comes first, followed by zeros.
-        let used = bytes.iter().rposition(|byte| *byte != 0).map_or(1, |last| last + 1);
+        let used = written_length(&bytes);
         let at = rng.below(used as u64);
         let clamp = |end: u64| bytes.len().min(end as usize);
         let (at, changed) = match corruption {
@@ -272,8 +288,12 @@ impl Disks {
                 (at, vec![0; clamp(at + size) - at as usize])
             }
         };
-        let is_done = self.files.damage(&name, at, &changed).is_ok();
-        self.corrupted = is_done.then_some(name);
+        self.damage(name, at, &changed)
+    }
+
+    fn damage(&mut self, path: String, at: u64, bytes: &[u8]) -> bool {
+        let is_done = self.files.damage(&path, at, bytes).is_ok();
+        self.corrupted = is_done.then_some(path);
         is_done
     }
 
@@ -283,4 +303,9 @@ impl Disks {
         let counters = self.files.counters();
         (counters.lost, counters.torn)
     }
+}
+
+/// The length of a file's written data, which is followed by zeros.
+fn written_length(bytes: &[u8]) -> usize {
+    bytes.iter().rposition(|byte| *byte != 0).map_or(1, |last| last + 1)
 }

@@ -7,7 +7,7 @@ use super::nodes::{CrashKind, Node};
 use super::{Phase, World, WorldEvent};
 use crate::counts::Counter;
 use crate::faults::{Fault, FaultEffect, PlannedFault, Trigger, TriggeredFault};
-use crate::node::{DiskFailure, Process, Worker};
+use crate::node::{DiskFailure, Disks, Process, Worker};
 use crate::report::Failure;
 use crate::workload::Request;
 
@@ -25,7 +25,7 @@ impl World {
             return Ok(());
         };
         self.schedule_fault(position + 1);
-        match planned.fault(&self.node_ids()) {
+        match self.plan.resolve(&planned, &self.node_ids()) {
             Some(fault) => {
                 self.trace_cluster("fault", &format_args!("{}: {fault}", planned.number));
                 self.apply_fault(&planned, &fault)
@@ -87,6 +87,11 @@ impl World {
                 self.set_downtime(planned, *node);
                 self.corrupt(planned, *node)?;
             }
+            Fault::CorruptLogEnd(node) => {
+                self.set_downtime(planned, *node);
+                self.corrupt_log(*node, Disks::corrupt_log_end)?;
+            }
+            Fault::PauseLeaseClient(us) => self.leases.silent_until = until(us),
             Fault::WipeDisk(node) => {
                 self.set_downtime(planned, *node);
                 self.wipe(planned, *node)?;

@@ -23,6 +23,7 @@ use raft_core::{Membership, NodeId, Random, Time};
 
 use super::World;
 use super::nodes::{CrashKind, DiskState};
+use super::setup::Ending;
 use crate::counts::Counter;
 use crate::report::Failure;
 
@@ -69,7 +70,7 @@ impl World {
         for id in lost {
             self.leave_dead(id)?;
         }
-        if rng.one_in(2) {
+        if self.setup.ending.is_some() || rng.one_in(2) {
             self.cut_some_links(&mut rng);
             return Ok(());
         }
@@ -168,7 +169,11 @@ impl World {
     /// still reaches a majority. Does nothing without pre-vote, because a voter that does not hear
     /// from the leader would depose it repeatedly (thesis, section 9.6).
     pub(super) fn cut_some_links(&mut self, rng: &mut Random) {
-        if !self.setup.pre_vote || rng.one_in(2) {
+        let cuts = match self.setup.ending {
+            Some(ending) => ending == Ending::PartialPartition,
+            None => !rng.one_in(2),
+        };
+        if !self.setup.pre_vote || !cuts {
             return;
         }
         let memberships = self.active_memberships();

@@ -19,9 +19,6 @@ use crate::workload::{Generator, LEASES, LeaseOutcome, Mix, Outcome, Request};
 /// The client id.
 const LEASE_CLIENT: u64 = 996;
 
-/// The maximum think time between two requests, in microseconds.
-const THINK_US: u64 = 300_000;
-
 /// The maximum delay before a leader proposes a lease's expiry, in microseconds.
 const PROPOSAL_US: u64 = 3_000_000;
 
@@ -34,7 +31,7 @@ pub(super) struct LeaseHolder {
     /// earlier.
     jumps: Vec<(Time, u64)>,
     /// The client sends nothing until then.
-    silent_until: Time,
+    pub(super) silent_until: Time,
 }
 
 impl LeaseHolder {
@@ -62,7 +59,7 @@ impl World {
         if self.phase != Phase::Chaos {
             return Ok(());
         }
-        let think_us = self.leases.rng.between(1, THINK_US);
+        let think_us = self.leases.rng.between(1, self.setup.lease_think_us);
         self.queue.push(Time(self.now.0 + think_us), WorldEvent::LeaseRequest);
         if self.now < self.leases.silent_until {
             return Ok(());
@@ -123,7 +120,8 @@ impl World {
     /// Schedules a proposal of a lease expiry or tick. It is dropped if the process exits first.
     pub(super) fn propose_lease_time(&mut self, client: u64, node: NodeId, operation: Operation) {
         let process_run = self.nodes.get(&node).map_or(0, |node| node.process_run);
-        let max_us = if self.delays.one_in(4) { PROPOSAL_US } else { 1_000 };
+        let is_late = self.delays.one_in(self.setup.late_expiry_one_in);
+        let max_us = if is_late { PROPOSAL_US } else { 1_000 };
         let at = Time(self.now.0 + self.delays.between(1, max_us));
         let request = Box::new(Request::Write(operation));
         self.queue.push(at, WorldEvent::LateRequest { client, node, process_run, request });
@@ -215,6 +213,9 @@ mod tests {
             };
             let mut world = World::new(seed, &options, Trace::silent());
             world.network.set_profile(Profile::calm());
+            // Heartbeats are most of the work, so they are rare.
+            world.setup.heartbeat_interval = Duration::from_millis(500);
+            world.setup.election_timeout = Duration::from_secs(2);
             world.setup.lease_timing = LeaseTiming::new(world.setup.election_timeout);
             world.setup.max_drift_ppm = 0;
             world.begin();

@@ -19,6 +19,7 @@ use super::nodes::{CrashKind, DiskState};
 use super::{Phase, World, WorldEvent};
 use crate::counts::Counter;
 use crate::faults::PlannedFault;
+use crate::node::Disks;
 use crate::report::Failure;
 
 /// The maximum time until the operator deals with a lost node, in microseconds.
@@ -32,12 +33,21 @@ impl World {
         if rng.one_in(4) && self.corrupt_snapshot(planned, id) {
             return Ok(());
         }
+        self.corrupt_log(id, |disks| disks.corrupt(&mut rng))
+    }
+
+    /// Kills a process and calls `damage`, which returns whether it has corrupted the log.
+    pub(super) fn corrupt_log(
+        &mut self,
+        id: NodeId,
+        damage: impl FnOnce(&mut Disks) -> bool,
+    ) -> Result<(), Failure> {
         if !self.may_corrupt(id) {
             return Ok(());
         }
         self.crash(id, CrashKind::Process)?;
         let Some(node) = self.nodes.get_mut(&id) else { return Ok(()) };
-        if node.disks.corrupt(&mut rng) {
+        if damage(&mut node.disks) {
             node.disk_state = DiskState::Suspect;
             self.counts.add(Counter::DiskCorrupted);
         }
@@ -95,13 +105,13 @@ impl World {
         // marked as wiped: it participates as before, and the checks must detect the data loss.
         let has_bug = self.has_bug_keeps_no_records();
         if let Some(node) = self.nodes.get_mut(&id) {
-            node.disks = crate::node::Disks::new(id, &rng);
+            node.disks = Disks::new(id, &rng);
             node.is_wiped = !has_bug;
             self.counts.add(Counter::DiskWiped);
         }
         let mut rng = planned.rng().fork("joins");
         match self.nodes.get_mut(&id).filter(|_| !has_bug) {
-            Some(node) if rng.one_in(2) => {
+            Some(node) if rng.one_in(self.setup.rejoin_one_in) => {
                 // The machine comes back as a new member.
                 (node.disk_state, node.is_permanently_down) = (DiskState::Lost, true);
                 self.begin_joining(Some(id), rng);

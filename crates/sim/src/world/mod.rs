@@ -23,6 +23,7 @@ mod lost_disks;
 mod nodes;
 mod observations;
 mod recording;
+pub mod scenarios;
 mod setup;
 mod slow_apply;
 mod traffic;
@@ -230,7 +231,10 @@ impl World {
     fn new(seed: u64, options: &Options, trace: Trace) -> World {
         let rng = Random::new(seed);
         let mut setup = Setup::draw(&mut rng.fork("setup"), options);
-        let mut plan = Plan::draw(rng.fork("faults"), setup.chaos_us);
+        let mut plan = match options.scenario {
+            Some(scenario) => Plan::repeat(scenario.round, rng.fork("faults"), setup.chaos_us),
+            None => Plan::draw(rng.fork("faults"), setup.chaos_us),
+        };
         if let Some(numbers) = &options.faults {
             plan = plan.only(numbers);
         }
@@ -250,7 +254,7 @@ impl World {
             clients: Clients::new(&rng.fork("clients"), setup.clients, setup.mix),
             leases: LeaseHolder::new(rng.fork("leases")),
             users: rng.fork("users"),
-            watches: Watches::new(&rng.fork("watches")),
+            watches: Watches::new(&rng.fork("watches"), setup.late_thread_one_in),
             plan,
             armed_faults: ArmedFaults::default(),
             delays: variant.fork("notice"),

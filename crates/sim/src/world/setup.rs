@@ -8,6 +8,7 @@ use kv_statemachine::watch::WatchConfig;
 use raft_core::{Config, Entry, Incarnation, Limits, Member, Membership, NodeId, Random, Time};
 use raft_driver::{DriverConfig, DriverLimits};
 
+use super::scenarios::Scenario;
 use crate::network::Profile;
 use crate::node::Clock;
 use crate::options::{self, Options};
@@ -45,12 +46,12 @@ pub struct Setup {
     /// The maximum clock drift, in parts per million.
     pub max_drift_ppm: u64,
     pub election_timeout: Duration,
-    heartbeat_interval: Duration,
+    pub heartbeat_interval: Duration,
     apply_timeout: Duration,
     /// Whether pre-vote is enabled.
     pub pre_vote: bool,
     pub limits: Limits,
-    driver_limits: DriverLimits,
+    pub driver_limits: DriverLimits,
     /// After the chaos phase, clients continue until all members catch up, and snapshots are slow.
     pub catches_up_under_load: bool,
     /// The retention of auto-compaction. `None` disables it.
@@ -61,11 +62,35 @@ pub struct Setup {
     pub lease_timing: LeaseTiming,
     /// Small watch limits, or `None` for the defaults, which no run reaches.
     pub watch_limits: Option<WatchConfig>,
+    /// The minimum and maximum time between two steps of a watch client, in microseconds.
+    pub watch_step_us: (u64, u64),
+    /// A thread that serves watches wakes up late one time in this many.
+    pub late_thread_one_in: u64,
+    /// The maximum think time of the client that holds leases, in microseconds.
+    pub lease_think_us: u64,
+    /// A leader proposes a lease's expiry late one time in this many.
+    pub late_expiry_one_in: u64,
+    /// A wiped node joins again by itself one time in this many. Otherwise the operator replaces it.
+    pub rejoin_one_in: u64,
+    /// The course of the recovery phase. `None`: it is drawn, and some nodes may stay faulty.
+    pub ending: Option<Ending>,
+}
+
+/// What happens in a recovery phase in which all nodes are healed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ending {
+    /// No further faults.
+    Calm,
+    /// Some links between voters stay down.
+    PartialPartition,
+    /// A lease is renewed while apply is stalled.
+    StalledApply,
 }
 
 impl Setup {
     /// Draws the settings of a run.
     pub fn draw(rng: &mut Random, options: &Options) -> Setup {
+        let options = &with_scenario_defaults(options);
         let drawn_size = match rng.below(20) {
             0 => 1,
             1 => 2,
@@ -83,10 +108,6 @@ impl Setup {
         let driver_limits =
             if is_minimal { options::min_driver_limits() } else { driver_limits(rng) };
         let catches_up_under_load = !is_minimal && rng.fork("catch up").one_in(3);
-        let (limits, driver_limits) = match catches_up_under_load {
-            true => for_catch_up(limits, driver_limits),
-            false => (limits, driver_limits),
-        };
         let drawn_clients = rng.between(3, 10);
         let clients = options.clients.unwrap_or(drawn_clients);
         let operations = rng.between(MIN_OPERATIONS, MAX_OPERATIONS);
@@ -96,7 +117,7 @@ impl Setup {
         let voters = options.nodes.unwrap_or(drawn_size);
         let drawn_learners = if rng.one_in(4) { rng.between(1, 2) } else { 0 };
         let learners = options.learners.unwrap_or(drawn_learners);
-        Setup {
+        let mut setup = Setup {
             nodes: (1..=voters).map(NodeId).collect(),
             learners: (voters + 1..=voters + learners).map(NodeId).collect(),
             network: Profile::draw(rng),
@@ -113,7 +134,7 @@ impl Setup {
             pre_vote: !rng.one_in(8),
             limits,
             driver_limits,
-            catches_up_under_load,
+            catches_up_under_load: false,
             auto_compaction: auto_compaction(&mut rng.fork("auto compaction")),
             has_users: rng.fork("users").one_in(4),
             // Short thresholds, so that long leases are exercised too.
@@ -123,7 +144,51 @@ impl Setup {
                 ..LeaseTiming::new(election_timeout)
             },
             watch_limits: watch_limits(&mut rng.fork("watches"), is_minimal),
+            watch_step_us: (50_000, 1_500_000),
+            late_thread_one_in: 20,
+            lease_think_us: 300_000,
+            late_expiry_one_in: 4,
+            rejoin_one_in: 2,
+            ending: None,
+        };
+
+        if let Some(scenario) = options.scenario {
+            setup.direct(scenario);
+        } else if catches_up_under_load {
+            setup.catch_up_under_load();
         }
+        setup
+    }
+
+    /// Fixes the timeouts that scripts are written for, removes the limits and errors that could
+    /// get in their way, and applies the scenario's settings.
+    fn direct(&mut self, scenario: &Scenario) {
+        self.heartbeat_interval = Duration::from_millis(60);
+        self.election_timeout = Duration::from_millis(300);
+        self.lease_timing.election_timeout = self.election_timeout;
+        self.apply_timeout = Duration::from_secs(3);
+        self.pre_vote = true;
+
+        self.network = Profile::calm();
+        self.limits = Limits::default();
+        self.driver_limits.admitted_requests = 1_000;
+        self.driver_limits.admitted_bytes = 1 << 20;
+        self.auto_compaction = None;
+        self.has_users = false;
+        self.ending = Some(Ending::Calm);
+
+        (scenario.configure)(self);
+    }
+
+    /// Sets limits under which a member that was away for several seconds needs a snapshot of many
+    /// chunks, and the leader can retain the log until that snapshot has arrived.
+    pub fn catch_up_under_load(&mut self) {
+        self.catches_up_under_load = true;
+        self.limits.snapshot_entries = self.limits.snapshot_entries.min(20);
+        self.limits.trailing_bytes = self.limits.trailing_bytes.min(1_000);
+        self.limits.catch_up_bytes = 16 << 20;
+        self.driver_limits.snapshot_chunk_bytes = self.driver_limits.snapshot_chunk_bytes.min(128);
+        self.driver_limits.snapshot_stall = Duration::from_secs(1);
     }
 
     /// The configuration of a node for one run of its process.
@@ -166,6 +231,18 @@ impl Setup {
     }
 }
 
+/// Takes the options that were left open from the scenario, if there is one.
+fn with_scenario_defaults(options: &Options) -> Options {
+    let mut options = options.clone();
+    if let Some(scenario) = options.scenario {
+        options.nodes.get_or_insert(scenario.voters);
+        options.learners.get_or_insert(0);
+        options.chaos.get_or_insert(Duration::from_secs(scenario.seconds));
+        options.requests_per_second.get_or_insert(scenario.requests_per_second);
+    }
+    options
+}
+
 /// Enables auto-compaction in every third run. The retention is short, so that leaders sometimes
 /// compact before the clients do.
 fn auto_compaction(rng: &mut Random) -> Option<AutoCompaction> {
@@ -202,23 +279,6 @@ fn limits(rng: &mut Random) -> Limits {
         trailing_bytes: rng.between(0, 3_000),
         catch_up_bytes: log_uniform(rng, 10, 20_000),
     }
-}
-
-/// Limits under which a member that was away for several seconds needs a snapshot of many chunks,
-/// and the leader can retain the log until that snapshot has arrived.
-fn for_catch_up(limits: Limits, driver_limits: DriverLimits) -> (Limits, DriverLimits) {
-    let limits = Limits {
-        snapshot_entries: limits.snapshot_entries.min(20),
-        trailing_bytes: limits.trailing_bytes.min(1_000),
-        catch_up_bytes: 16 << 20,
-        ..limits
-    };
-    let driver_limits = DriverLimits {
-        snapshot_chunk_bytes: driver_limits.snapshot_chunk_bytes.min(128),
-        snapshot_stall: Duration::from_secs(1),
-        ..driver_limits
-    };
-    (limits, driver_limits)
 }
 
 /// Draws from an approximately log-uniform distribution, so that every order of magnitude is

@@ -14,6 +14,7 @@ use kv_statemachine::{GrantLeaseRequest, Operation};
 use raft_core::{Random, Time};
 
 use super::World;
+use super::setup::Ending;
 use crate::counts::Counter;
 use crate::report::Failure;
 use crate::workload::{LEASES, LeaseOutcome, Outcome, Request};
@@ -50,8 +51,11 @@ impl World {
     pub(super) fn begin_slow_apply(&mut self) -> Result<bool, Failure> {
         let mut rng = self.rng.fork("slow apply");
         let leader = self.healed_leader().map(|status| status.id);
-        let (SlowApply::NotBegun, Some(leader), true) = (&self.slow_apply, leader, rng.one_in(4))
-        else {
+        let stalls = match self.setup.ending {
+            Some(ending) => ending == Ending::StalledApply,
+            None => rng.one_in(4),
+        };
+        let (SlowApply::NotBegun, Some(leader), true) = (&self.slow_apply, leader, stalls) else {
             return Ok(false);
         };
         // A leader whose apply is stalled hands over, and the lease must outlast that.

@@ -30,8 +30,6 @@ use crate::report::Failure;
 const CLIENTS: usize = 3;
 /// The maximum number of watches per client.
 const MAX_WATCHES: usize = 3;
-/// The minimum and maximum time between two steps of a client, in microseconds.
-const STEP_US: (u64, u64) = (50_000, 1_500_000);
 /// The maximum duration of a period of slow reading, in microseconds.
 const SLOW_US: u64 = 5_000_000;
 /// The maximum time that a slow client takes per update, in microseconds.
@@ -43,6 +41,8 @@ const REVISIONS: u64 = 60;
 pub(super) struct Watches {
     /// The stream for the scheduling delays of the nodes' threads and tasks.
     delays: Random,
+    /// One in this many of those delays is long.
+    late_one_in: u64,
     clients: Vec<Client>,
     /// The number of watches so far.
     opened: u64,
@@ -104,7 +104,7 @@ enum ReadStep {
 }
 
 impl Watches {
-    pub(super) fn new(rng: &Random) -> Watches {
+    pub(super) fn new(rng: &Random, late_one_in: u64) -> Watches {
         let client = |number: usize| Client {
             rng: rng.fork_number(number as u64),
             watches: BTreeMap::new(),
@@ -113,6 +113,7 @@ impl Watches {
         };
         Watches {
             delays: rng.fork("delays"),
+            late_one_in,
             clients: (0..CLIENTS).map(client).collect(),
             opened: 0,
             connected: 0,
@@ -123,7 +124,7 @@ impl Watches {
     /// The scheduling delay of a woken thread, in microseconds. It is sometimes long enough for
     /// many commits.
     pub(super) fn thread_delay_us(&mut self) -> u64 {
-        match self.delays.below(20) {
+        match self.delays.below(self.late_one_in) {
             0 => self.delays.between(2_000, 300_000),
             _ => self.delays.between(5, 2_000),
         }
@@ -135,14 +136,14 @@ impl Watches {
 impl World {
     pub(super) fn begin_watches(&mut self) {
         for client in 0..CLIENTS {
-            self.queue.push(Time(STEP_US.1), WorldEvent::WatchStep { client });
+            self.queue.push(Time(self.setup.watch_step_us.1), WorldEvent::WatchStep { client });
         }
     }
 
     /// Performs a client's next step.
     pub(super) fn step_watch_client(&mut self, number: usize) {
         let client = &mut self.watches.clients[number];
-        let think_us = client.rng.between(STEP_US.0, STEP_US.1);
+        let think_us = client.rng.between(self.setup.watch_step_us.0, self.setup.watch_step_us.1);
         self.queue.push(Time(self.now.0 + think_us), WorldEvent::WatchStep { client: number });
         if self.phase != Phase::Chaos {
             return self.move_to_healed(number);

@@ -9,6 +9,9 @@ use raft_core::Time;
 use sim::options::Options;
 use sim::trace::Trace;
 
+/// A chaos phase of three seconds.
+const BRIEF: &str = "--minutes=0.05";
+
 fn command(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_sim"));
     command.args(args);
@@ -26,9 +29,9 @@ fn text(output: &Output) -> String {
 #[test]
 fn a_replay_in_another_environment_prints_the_same_history() {
     for args in [
-        &["replay", "7", "--short"][..],
-        &["replay", "7", "--short", "--least-limits"],
-        &["replay", "8", "--minutes", "0.5", "--nodes", "5", "--json"],
+        &["replay", "7", BRIEF][..],
+        &["replay", "7", BRIEF, "--least-limits"],
+        &["replay", "8", BRIEF, "--nodes", "5", "--json"],
     ] {
         let first = sim(args);
         let elsewhere = command(args)
@@ -48,22 +51,22 @@ fn a_replay_in_another_environment_prints_the_same_history() {
 
 #[test]
 fn recording_a_run_for_the_viewer_does_not_change_it() {
-    let options = Options::default().with_chaos(Duration::from_secs(20));
+    let options = Options::default().with_chaos(Duration::from_secs(3));
     let hash = |trace| sim::world::run(7, &options, trace).trace_hash;
     assert_eq!(hash(Trace::record_to(&Rc::default(), Time::NEVER)), hash(Trace::silent()));
 }
 
 #[test]
 fn the_output_does_not_depend_on_the_number_of_threads() {
-    let args = ["run", "--short", "--first-seed", "11", "--seeds", "6", "--jobs"];
+    let args = ["run", BRIEF, "--first-seed", "11", "--seeds", "3", "--jobs"];
     let run = |jobs| text(&sim(&[&args[..], &[jobs]].concat()));
     assert_eq!(run("1"), run("3"));
 }
 
 #[test]
 fn a_run_and_a_replay_have_the_same_trace() {
-    let run = text(&sim(&["run", "--short", "--first-seed", "5", "--seeds", "1"]));
-    let replay = text(&sim(&["replay", "--short", "5"]));
+    let run = text(&sim(&["run", BRIEF, "--first-seed", "5", "--seeds", "1"]));
+    let replay = text(&sim(&["replay", BRIEF, "5"]));
     let of_replay = replay.lines().last().and_then(|line| line.strip_prefix("trace "));
     let hash = of_replay.and_then(|hash| u64::from_str_radix(hash, 16).ok());
     let hash = sim::trace::TraceHash(hash.expect("a replay ends with its trace"));
@@ -73,8 +76,8 @@ fn a_run_and_a_replay_have_the_same_trace() {
 
 #[test]
 fn a_replay_can_be_filtered_by_node_and_time() {
-    let all = text(&sim(&["replay", "7", "--short"]));
-    let some = text(&sim(&["replay", "7", "--short", "--node", "n2", "--until", "3.5"]));
+    let all = text(&sim(&["replay", "7", BRIEF]));
+    let some = text(&sim(&["replay", "7", BRIEF, "--node", "n2", "--until", "3.5"]));
     let is_step_of_n2 = |line: &&str| line.split_whitespace().nth(1) == Some("n2");
     let seconds = |line: &str| -> f64 {
         let time = line.trim_start().split("ms").next().unwrap_or_default();

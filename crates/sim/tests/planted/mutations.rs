@@ -1,0 +1,59 @@
+//! Each directed scenario catches its planted bugs, and the correct code passes it.
+
+use sim::bug_search::{BugSearch, find_bug};
+use sim::mutation::by_name;
+use sim::options::Options;
+use sim::report::Failure;
+use sim::shrink::shrink;
+use sim::trace::Trace;
+use sim::world::{self, scenarios};
+
+/// Each bug must be caught within this many seeds. A scenario should catch it on at least every
+/// fifth seed, so that a change to the simulator, which reshuffles the seeds, does not lose it.
+const SEEDS: u64 = 60;
+/// The correct code runs at least this many seeds of each scenario.
+const CONTROL_SEEDS: u64 = 5;
+/// The shrinking budget, as a multiple of the original run's length.
+const SHRINKING_EFFORT: u64 = 40;
+
+#[test]
+fn each_scenario_fails_with_its_bugs_and_passes_without_them() {
+    let searches = BugSearch::all(SEEDS, 1);
+    let mut problems = Vec::new();
+
+    for &scenario in scenarios::ALL {
+        let name = scenario.name;
+        let mut last_seed = CONTROL_SEEDS;
+        for search in searches.iter().filter(|search| search.scenario == Some(scenario)) {
+            let BugSearch { mutation, property, .. } = search;
+            match search.first_seed() {
+                Some(seed) => last_seed = last_seed.max(seed),
+                None => problems.push(format!("in {name}, {mutation} never violates: {property}")),
+            }
+        }
+
+        let options = Options::of_scenario(scenario);
+        for seed in 1..=last_seed {
+            if let Some(failure) = world::run(seed, &options, Trace::silent()).failure {
+                problems.push(format!("sim replay {seed}{}: {failure}", options.flags()));
+            }
+        }
+    }
+
+    assert!(problems.is_empty(), "{}", problems.join("\n"));
+}
+
+/// A shrunk run is short and fails in the same way.
+#[test]
+fn a_failing_run_is_shrunk() {
+    let mutation = by_name("removed-leader-stays").expect("the bug is listed");
+    let result = find_bug(BugSearch { scenario: None, ..BugSearch::of(mutation, SEEDS, 1) });
+    let seed = result.seed().expect("the bug is found");
+    let shrunk = shrink(seed, &result.options(), SHRINKING_EFFORT).expect("the seed fails");
+    let again = world::run(seed, &shrunk.options, Trace::silent());
+    assert_eq!(again, shrunk.report, "{}", shrunk.options.flags());
+    let property = again.failure.as_ref().map(Failure::name);
+    assert_eq!(property, Some(mutation.property));
+    let (before, after) = (shrunk.lines_before, again.lines);
+    assert!(after * 4 <= before, "shrunk from {before} steps to {after}");
+}
