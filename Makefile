@@ -71,7 +71,7 @@ run: console ## Build and start a single node on etcd's ports, with its data in 
 	exec $(TARGET_DIR)/debug/balsa
 
 test: ## Run the tests that need no RocksDB, Go or network
-	@scripts/test "tests that need RocksDB, etcd or namespaces" --locked
+	@scripts/test
 
 console: ## Bundle the web console, if Node.js is installed; `make run` and `make build` do this too
 	@scripts/console
