@@ -3,7 +3,9 @@
 # There are two builds (docs/adr/0024-quick-build.md):
 #
 #   quick   profile dev, without RocksDB    make run, make test    needs Rust, make and a C compiler
-#   full    profile release, with RocksDB   everything else        needs what scripts/deps lists
+#   full    profile release, with RocksDB   make build             needs what scripts/deps lists
+#
+# docs/adr/0036-tests-assert-causes.md says which tests run on which build.
 #
 # Set ROCKSDB_LIB_DIR to link a prebuilt RocksDB instead of compiling it.
 
@@ -12,17 +14,27 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 
 BINARIES := --locked --package balsa-node --package balsa-cli
-# The packages whose code or tests differ in the full build. The simulator is not among them: its
-# tests would turn on the planted bugs in balsa too.
-FULL := $(BINARIES) --package balsa-bench --package balsa-raft-storage --release \
-	--features balsa-node/rocksdb,balsa-cli/etcd-tests
+FULL := $(BINARIES) --package balsa-bench --release --features balsa-node/rocksdb
+# Selecting binaries instead of packages gives the dependencies the features of `make test`.
+BUILD_QUICK := cargo build --locked --bin balsa --bin kvctl
+# The simulator. Its planted bugs are off until a test or a flag switches one on.
+SIMULATOR := --locked --release --package balsa-sim --features planted-bugs
 # All code, for clippy and rustdoc.
-EVERYTHING := --locked --workspace --features balsa-node/rocksdb,balsa-cli/etcd-tests
+EVERYTHING := --locked --features balsa-node/rocksdb,balsa-sim/planted-bugs
 
 ifeq ($(CI),true)
 export CARGO_TARGET_DIR ?= $(HOME)/.cache/balsa-target
 endif
 TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
+SIM := $(TARGET_DIR)/release/sim
+
+# Only the executables of balsa-node have an rpath to a prebuilt RocksDB.
+WITH_ROCKSDB := $(if $(ROCKSDB_LIB_DIR),LD_LIBRARY_PATH="$(ROCKSDB_LIB_DIR)")
+
+# jemalloc aborts on a kernel whose pages are larger than those that it was built for.
+ifeq ($(shell uname -sm),Linux aarch64)
+export JEMALLOC_SYS_WITH_LG_PAGE ?= 16
+endif
 
 # The same for every command: a changed CXX would compile RocksDB again.
 ifneq ($(shell command -v ccache),)
@@ -49,23 +61,30 @@ SECURITY ?= plain tls mtls auth
 PROGRAM_balsa = $(TARGET_DIR)/release/balsa
 PROGRAM_etcd = $(TARGET_DIR)/etcd/etcd
 
-# What `make deploy-test` runs: these parts, or all.
+# What `make test-long` or `make deploy-test` runs: these parts, or all.
 PARTS ?=
+LONG_PARTS := lints release libraries nodes stress timings sim instructions console kubebench platforms
+
+# The process tests that recover, copy or replace a state, so that RocksDB matters to them.
+STATEFUL := a_restart_keeps auth::restarts:: basics:: compaction:: crashes:: durability:: identity:: \
+	isolation:: linearizable:: members:: monitor:: monitoring:: offline:: readiness:: \
+	revision_bump:: watches:: --skip many_watches
 
 # What `make fuzz` runs, and for how many seconds each.
 FUZZ_TARGETS ?= frames memberships log snapshots commands installations backups requests tokens
 FUZZ_SECONDS ?= 60
 
 .PHONY: help run test deps build dist test-all test-full test-long compat deploy-test check sim
-.PHONY: console test-console screenshots
-.PHONY: instructions fuzz bench fmt doc docs test-docs clean announce fmt-check clippy doc-check rules deny
+.PHONY: console test-console screenshots simulator proto proto-check $(LONG_PARTS:%=long-%)
+.PHONY: instructions fuzz bench fmt doc docs test-docs clean announce fmt-check clippy doc-check deny
 
 help: ## List the commands
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "  make %-12s %s\n", $$1, $$2 }'
 
-run: console ## Build and start a single node on etcd's ports, with its data in ./default.balsa
-	@# Selecting binaries instead of packages gives the dependencies the features of `make test`.
-	cargo build --locked --bin balsa --bin kvctl
+run: ## Build and start a single node on etcd's ports, with its data in ./default.balsa
+	@# Both mostly wait for downloads the first time. The build reports any error of the second.
+	@scripts/console & cargo tree --locked --edges no-dev >/dev/null || true; wait
+	$(BUILD_QUICK)
 	@echo "To try it, in another terminal: $(TARGET_DIR)/debug/kvctl put greeting hello"
 	@echo "The web console: http://localhost:2379/console"
 	exec $(TARGET_DIR)/debug/balsa
@@ -76,15 +95,15 @@ test: ## Run the tests that need no RocksDB, Go or network
 console: ## Bundle the web console, if Node.js is installed; `make run` and `make build` do this too
 	@scripts/console
 
-test-console: ## Check the web console's sources, and test it in Chromium against the quick build
+test-console: simulator ## Check the web console's sources, and test it in Chromium against the quick build
 	@scripts/deps console
 	@scripts/console --required
 	npm --prefix console run --silent check
-	cargo test --locked --no-run --quiet
-	BALSA_BINARIES="$(abspath $(TARGET_DIR))/debug" npm --prefix console test
+	$(BUILD_QUICK)
+	BALSA_SIM="$(abspath $(SIM))" BALSA_BINARIES="$(abspath $(TARGET_DIR))/debug" npm --prefix console test
 
 screenshots: build ## Take the screenshots of the documents again
-	CONSOLE_WARM_UP=45 BALSA_BINARIES="$(abspath $(TARGET_DIR))/release" npm --prefix console test -- looks
+	CONSOLE_LONG=1 CONSOLE_WARM_UP=45 BALSA_BINARIES="$(abspath $(TARGET_DIR))/release" npm --prefix console test -- looks
 	for image in docs/images/*.png; do cp "console/test-results/screenshots/$${image##*/}" "$$image"; done
 
 deps: ## Install the system packages for the full build with apt, or list them when not root
@@ -100,18 +119,22 @@ dist: deps $(TARGET_DIR)/etcd/benchmark ## Build balsa and kvctl for a release, 
 
 test-all: console test test-console test-docs test-full ## Run all tests except the long ones
 
-test-full: deps announce $(TARGET_DIR)/etcd/etcd
-	@scripts/test "the libraries without RocksDB, which make test covers" $(FULL)
-	go=$$(scripts/go "$(abspath $(TARGET_DIR))/etcd"); CGO_ENABLED=0 "$$go" test -C crates/bench/kubebench -mod=readonly .
+# Runs the tests that need RocksDB or etcd on the server $(1), and the process tests that $(2) selects.
+define test-server
+PROCESS_TESTS_ON="$(abspath $(1))" cargo test --locked --no-fail-fast --test etcd --test storage --test etcdctl -- --test-threads=6
+PROCESS_TESTS_ON="$(abspath $(1))" cargo test --locked --test process -- --test-threads=6 $(2)
+endef
 
-test-long: deps announce $(TARGET_DIR)/etcd/benchmark ## Run the long forms of tests; best on an idle machine
-	@scripts/deps console
-	@scripts/console --required
-	cargo test $(FULL) --tests --no-fail-fast -- --ignored --test-threads=1 --nocapture
-	cargo test --locked --release --workspace --tests --no-fail-fast \
-		$(addprefix --exclude balsa-,node cli bench raft-storage compat) -- --ignored --test-threads=1 --nocapture
-	cargo build $(FULL)
-	CONSOLE_KEYS=2000000 BALSA_BINARIES="$(abspath $(TARGET_DIR))/release" npm --prefix console test -- scale
+test-full: deps $(TARGET_DIR)/etcd/etcd ## Run the tests whose outcome depends on RocksDB or etcd
+	@scripts/announce-rocksdb "$(TARGET_DIR)/debug"
+	cargo build --locked --bin balsa --features balsa-node/rocksdb
+	install $(TARGET_DIR)/debug/balsa $(TARGET_DIR)/debug/balsa-rocksdb
+	$(call test-server,$(TARGET_DIR)/debug/balsa-rocksdb,$(STATEFUL))
+	$(WITH_ROCKSDB) cargo test --locked --package balsa-raft-storage --features rocksdb rocksdb
+
+test-long: ## Run what CI leaves out, on an idle machine; PARTS=timings runs one part (see docs/testing.md)
+	$(if $(filter-out $(LONG_PARTS),$(PARTS)),$(error PARTS must be among: $(LONG_PARTS)))
+	@$(MAKE) --no-print-directory --keep-going --jobs=1 $(addprefix long-,$(or $(PARTS),$(LONG_PARTS)))
 
 compat: $(if $(filter balsa,$(TARGET)),build) $(TARGET_DIR)/etcd/etcd ## Run people's clients and programs against Balsa and etcd; SUITES=go runs one of them, TARGET=etcd one side, SECURITY=mtls only mutual TLS
 	@scripts/deps compat
@@ -122,17 +145,14 @@ compat: $(if $(filter balsa,$(TARGET)),build) $(TARGET_DIR)/etcd/etcd ## Run peo
 deploy-test: build ## Follow docs/deploy.md with Docker, systemd and Kubernetes, as root; PARTS=compose runs one part
 	deploy/test "$(TARGET_DIR)/release" $(PARTS)
 
-check: fmt-check clippy doc-check rules deny ## Everything that must hold before a commit: format, clippy, docs, rules
+check: fmt-check clippy doc-check proto-check deny ## Check the format, lints, API documentation, generated code and licences
 
-# With a prebuilt RocksDB, this reuses the libraries of the full build.
-sim: SELECTION := $(if $(ROCKSDB_LIB_DIR),$(FULL),--locked --release)
-sim: SIM := $(if $(ROCKSDB_LIB_DIR),LD_LIBRARY_PATH=$(ROCKSDB_LIB_DIR) )$(TARGET_DIR)/release/sim
-sim: ## Simulate SEEDS (200) clusters from FIRST_SEED (1) for five minutes each, then model-check small ones
-	cargo build $(SELECTION) --package balsa-sim --bin sim
+sim: simulator ## Catch the planted bugs, simulate SEEDS (200) clusters from FIRST_SEED (1), and model-check small ones
+	cargo test $(SIMULATOR) --test planted
 	$(SIM) run --first-seed $(FIRST_SEED) --seeds $(SEEDS)
 	$(SIM) run --first-seed $(FIRST_SEED) --seeds $(SHORT_SEEDS) --short --least-limits
 	@# A seed has one history: the simulator that `make test` builds must print the same bytes.
-	cargo test --locked --no-run --quiet
+	cargo build --locked --bin sim
 	for args in "run --seeds 20 --first-seed" "run --least-limits --seeds 20 --first-seed" replay; do \
 		$(SIM) $$args $(FIRST_SEED) --short >$(TARGET_DIR)/sim-release.txt; \
 		$(TARGET_DIR)/debug/sim $$args $(FIRST_SEED) --short | cmp - $(TARGET_DIR)/sim-release.txt; \
@@ -171,6 +191,9 @@ $(TARGET_DIR)/etcd/kubebench: $(wildcard crates/bench/kubebench/*)
 	directory=$$(scripts/etcd "$(abspath $(@D))"); go=$$(scripts/go "$$directory"); \
 		cd $(<D); CGO_ENABLED=0 "$$go" build -mod=readonly -o "$$directory/kubebench" .
 
+proto: ## Generate the Rust code for the .proto files again
+	cargo run --locked --package balsa-proto-codegen -- proto proto/src/generated
+
 fmt: ## Format the source
 	cargo fmt --all
 	if [[ -d console/node_modules ]]; then npm --prefix console run --silent fmt; fi
@@ -179,19 +202,17 @@ doc: ## Build the libraries' documentation
 	cargo doc --locked --no-deps
 	@echo "Open $(TARGET_DIR)/doc/raft_core/index.html"
 
-docs: ## Build the documentation site and check its links; needs mdBook, Python and Node.js
+docs: simulator ## Build the documentation site and check its links; needs mdBook, Python and Node.js
 	@scripts/console --required
-	cargo build --locked --bin balsa --bin kvctl --bin sim --features balsa-sim/planted-bugs
-	scripts/site $(TARGET_DIR)/debug $(TARGET_DIR)/site
+	$(BUILD_QUICK)
+	scripts/site $(TARGET_DIR)/debug $(SIM) $(TARGET_DIR)/site
 
-test-docs: ## Run the commands of the tutorials and build the site, with the binaries of `make test`
-	@scripts/console --required
-	cargo test --locked --no-run --quiet
+test-docs: docs ## Build the site, and run the commands of the tutorials
+	cargo build --locked --bins --examples
 	scripts/tutorial $(TARGET_DIR)/debug docs/start.md
 	scripts/tutorial $(TARGET_DIR)/debug docs/tutorials/cluster.md
 	scripts/tutorial $(TARGET_DIR)/debug docs/tutorials/embedding.md embed \
 		'$(abspath $(TARGET_DIR))/debug/examples/serve &' 'until kvctl endpoint health; do sleep 1; done'
-	scripts/site $(TARGET_DIR)/debug $(TARGET_DIR)/site
 
 clean: ## Remove what was built
 	cargo clean
@@ -202,18 +223,16 @@ clean: ## Remove what was built
 fmt-check:
 	cargo fmt --all -- --check
 
-# All code; then the binaries without test support; then the library without the server.
-clippy:
-	@scripts/deps check
-	cargo clippy $(EVERYTHING) --all-targets -- -D warnings
-	cargo clippy $(BINARIES) -- -D warnings
-	cargo clippy --locked --package balsa-examples -- -D warnings
+clippy: deps
+	cargo clippy $(EVERYTHING) --all-targets --test '*' --bench '*' -- -D warnings
 
 doc-check:
 	RUSTDOCFLAGS="-D warnings" cargo doc $(EVERYTHING) --no-deps --document-private-items
 
-rules:
-	cargo test --locked --package balsa-testkit --no-default-features --test repository
+proto-check:
+	rm -rf $(TARGET_DIR)/generated
+	cargo run --locked --package balsa-proto-codegen -- proto $(TARGET_DIR)/generated
+	@diff -rq $(TARGET_DIR)/generated proto/src/generated || { echo "Run \`make proto\`."; exit 1; }
 
 deny:
 	@if command -v cargo-deny >/dev/null; then \
@@ -222,5 +241,52 @@ deny:
 		echo "cargo-deny is not installed: licences and sources go unchecked (cargo install --locked cargo-deny)"; \
 	fi
 
+# The parts of `test-long`.
+
+ONE_AT_A_TIME := --no-fail-fast -- --test-threads=1 --nocapture
+
+# The binaries without test support, the library without the server, and the remaining packages.
+long-lints:
+	@scripts/deps lints
+	cargo clippy $(BINARIES) -- -D warnings
+	cargo clippy --locked --package balsa-examples -- -D warnings
+	cargo clippy --locked --package balsa-compat --package balsa-proto-codegen --all-targets -- -D warnings
+
+long-release: build $(TARGET_DIR)/etcd/etcd
+	$(call test-server,$(TARGET_DIR)/release/balsa)
+	cargo test $(FULL) --no-fail-fast --test api --test embedded
+
+long-libraries: deps announce
+	$(WITH_ROCKSDB) cargo test --locked --release --features balsa-raft-storage/rocksdb --tests \
+		--workspace $(addprefix --exclude balsa-,node cli bench compat proto-codegen) $(ONE_AT_A_TIME) --ignored
+
+long-nodes: build $(TARGET_DIR)/etcd/etcd
+	cargo test $(FULL) --test '*' $(ONE_AT_A_TIME) --ignored
+
+long-stress: build $(TARGET_DIR)/etcd/etcd
+	cargo test $(FULL) --test stress $(ONE_AT_A_TIME)
+
+long-timings: build $(TARGET_DIR)/etcd/benchmark
+	cargo test $(FULL) --bench timings $(ONE_AT_A_TIME)
+
+long-sim: sim
+
+long-instructions: instructions
+
+long-console: build simulator
+	@scripts/deps console
+	CONSOLE_LONG=1 CONSOLE_KEYS=2000000 BALSA_SIM="$(abspath $(SIM))" \
+		BALSA_BINARIES="$(abspath $(TARGET_DIR))/release" npm --prefix console test
+
+long-kubebench: $(TARGET_DIR)/etcd/etcd
+	go=$$(scripts/go "$(abspath $(<D))"); CGO_ENABLED=0 "$$go" test -C crates/bench/kubebench -mod=readonly .
+
+long-platforms:
+	scripts/cross-check
+
+# Its pages need the console's viewer.
+simulator: console
+	cargo build $(SIMULATOR)
+
 announce:
-	@scripts/announce-rocksdb "$(TARGET_DIR)"
+	@scripts/announce-rocksdb "$(TARGET_DIR)/release"

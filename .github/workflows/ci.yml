@@ -43,7 +43,6 @@ jobs:
         with: {persist-credentials: false}
       - uses: ./.github/actions/setup
         with: {packages: true, namespaces: true}
-      - run: sudo scripts/deps instructions
       - run: .ci/run
 
   msrv:

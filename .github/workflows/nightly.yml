@@ -18,6 +18,11 @@ env:
 
 jobs:
   test-long:
+    strategy:
+      fail-fast: false
+      matrix:
+        # The job `sim` covers that part, and the workflow `ci` runs on the other platforms.
+        part: [lints, release, libraries, nodes, stress, timings, instructions, console, kubebench]
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     steps:
@@ -26,7 +31,8 @@ jobs:
         with: {persist-credentials: false, fetch-depth: 0}
       - uses: ./.github/actions/setup
         with: {packages: true, rocksdb: true, namespaces: true}
-      - run: make test-long
+      - run: sudo scripts/deps instructions
+      - run: make test-long PARTS=${{ matrix.part }}
 
   # Each run simulates new seeds. A failure prints the command that replays it.
   sim:

@@ -7,7 +7,7 @@ import { pathToFileURL } from "node:url";
 import { type Page, expect, test } from "@playwright/test";
 import { LONG } from "./cluster";
 
-const SIM = resolve(process.env.BALSA_BINARIES ?? "../target/debug", "sim");
+const SIM = resolve(process.env.BALSA_SIM ?? "../target/release/sim");
 const LESSONS = readdirSync("../docs/course").flatMap(
   (it) => it.match(/^([a-z].*)\.md$/)?.[1] ?? [],
 );

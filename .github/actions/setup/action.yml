@@ -58,7 +58,7 @@ runs:
     - if: inputs.packages == 'true'
       name: Install system packages
       shell: bash
-      run: sudo scripts/deps check
+      run: sudo scripts/deps lints
 
     - if: inputs.rocksdb == 'true'
       name: Install a prebuilt RocksDB
