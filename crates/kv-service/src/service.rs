@@ -238,7 +238,9 @@ pub(crate) mod tests {
         let store: Arc<dyn StateStore> = Arc::new(store.expect("open the store"));
         let machine = KvStateMachine::open(Arc::clone(&store), opened.bootstrap());
         let machine = machine.expect("open the state machine");
-        let service = KvService::start(opened, machine, store, None, KvSettings::default()).await;
+        let limits = ClientLimits { timeout, ..ClientLimits::default() };
+        let settings = KvSettings { limits, ..KvSettings::default() };
+        let service = KvService::start(opened, machine, store, None, settings).await;
         (service.expect("start the service"), directory)
     }
 }

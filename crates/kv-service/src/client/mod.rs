@@ -475,7 +475,10 @@ impl Client {
         // This comes before the permits, since it may wait for a write of the space monitor.
         let put_bytes = cost_bytes(operation) + rewritten_bytes;
         // A check from before the node was ready may have seen only a small part of the state.
-        if self.inner.quota.is_some() && put_bytes > 0 && self.check_ready().is_ok() {
+        if self.inner.quota.is_some() && put_bytes > 0 {
+            if self.check_ready().is_err() {
+                Box::pin(self.ready()).await?;
+            }
             self.inner.space.check_once().await;
         }
         self.inner.space.admit_put(put_bytes).await?;
