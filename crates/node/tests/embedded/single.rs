@@ -58,6 +58,7 @@ async fn writes_can_be_read_and_survive_a_restart() {
 
 /// A node can switch between the full build and the build without RocksDB, which keeps its state in
 /// memory. This must work even after the log has been purged.
+#[cfg(feature = "rocksdb")]
 #[tokio::test]
 async fn a_state_moves_between_memory_and_disk() {
     let directory = TempDir::new().unwrap();

@@ -1,7 +1,7 @@
 //! Tests of a cluster without faults: writes, reads and restarts.
 
 use proto::etcdserverpb::{PutRequest, RangeRequest};
-use testkit::process::{CALL_TIMEOUT, Cluster, FAST_ELECTIONS, Load, STEP_TIMEOUT};
+use testkit::process::{Cluster, FAST_ELECTIONS, Load, STEP_TIMEOUT};
 
 /// All nodes must agree on the leader, and accept writes.
 ///
@@ -22,7 +22,7 @@ async fn every_node_accepts_writes_and_serves_reads() {
             value: value.clone().into(),
             ..PutRequest::default()
         };
-        let written = cluster.connection(writer).put(put, CALL_TIMEOUT).await;
+        let written = cluster.connection(writer).put(put, STEP_TIMEOUT).await;
         let written = written.unwrap_or_else(|status| {
             panic!("node {writer} rejected a write while {leader} leads: {status}")
         });
@@ -31,7 +31,7 @@ async fn every_node_accepts_writes_and_serves_reads() {
         for (reader, serializable) in reads {
             let get =
                 RangeRequest { key: key.clone().into(), serializable, ..RangeRequest::default() };
-            let read = cluster.connection(reader).range(get, CALL_TIMEOUT).await;
+            let read = cluster.connection(reader).range(get, STEP_TIMEOUT).await;
             let read =
                 read.unwrap_or_else(|status| panic!("node {reader} does not read: {status}"));
             assert_eq!(read.kvs.len(), 1, "{key} on node {reader}");

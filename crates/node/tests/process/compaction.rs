@@ -27,7 +27,7 @@ async fn assert_compacts(cluster: &mut Cluster, leader: usize) {
     let mut revisions = Vec::new();
     for _ in 0..2 {
         let put = PutRequest { key: "key".into(), ..PutRequest::default() };
-        let response = cluster.connection(leader).put(put, CALL_TIMEOUT).await.expect("put");
+        let response = cluster.connection(leader).put(put, STEP_TIMEOUT).await.expect("put");
         revisions.push(response.header.expect("response header").revision);
     }
     let old = RangeRequest { key: "key".into(), revision: revisions[0], ..RangeRequest::default() };

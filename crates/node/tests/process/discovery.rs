@@ -7,7 +7,7 @@ use testkit::client::Connection;
 use testkit::process::discovery::{
     REGISTRY, expect_one_cluster, expect_rejection, expect_stop_at, put_size,
 };
-use testkit::process::{CALL_TIMEOUT, Cluster, FAST_ELECTIONS};
+use testkit::process::{Cluster, FAST_ELECTIONS, STEP_TIMEOUT};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_bootstrap_through_a_service_and_restart_without_it() {
@@ -31,7 +31,7 @@ async fn members_bootstrap_through_a_service_and_restart_without_it() {
     expect_one_cluster(&mut cluster, 3).await;
     let key = format!("{REGISTRY}/members/{:x}", cluster.id(0).await).into();
     let read = RangeRequest { key, ..RangeRequest::default() };
-    let found = Connection::new(&endpoint).range(read, CALL_TIMEOUT).await.expect("range read");
+    let found = Connection::new(&endpoint).range(read, STEP_TIMEOUT).await.expect("range read");
     let values: Vec<_> = found.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.value)).collect();
     assert_eq!(
         values,

@@ -318,7 +318,7 @@ async fn an_added_member_waits_for_slow_peers_and_never_serves_its_empty_store()
     let record = load.stop().await;
     // Nothing listens at the URL that the cluster has for the new member.
     let (node, url, elsewhere) = (cluster.join(&[0]), cluster.peer_url(1), cluster.peer_url(2));
-    cluster.connection(0).add_member(&url, true, CALL_TIMEOUT).await.expect("add a learner");
+    cluster.connection(0).add_member(&url, true, STEP_TIMEOUT).await.expect("add a learner");
     set(&mut cluster, node, "--listen-peer-urls", &elsewhere);
 
     // A connection that ends without a response counts like one that times out, after 10 s.

@@ -1,6 +1,6 @@
 //! Test of the log lines for operators.
 
-use testkit::process::{CALL_TIMEOUT, Cluster, FAST_ELECTIONS, STEP_TIMEOUT};
+use testkit::process::{Cluster, FAST_ELECTIONS, STEP_TIMEOUT};
 use testkit::wait::until;
 
 const STEP_DOWNS: &str = "balsa_leader_step_downs_total";
@@ -17,7 +17,7 @@ async fn leaders_log_why_they_step_down_and_logs_use_the_ids_of_member_list() {
     let next_id = cluster.id(next).await;
     cluster
         .connection(first)
-        .move_leader(next_id, CALL_TIMEOUT)
+        .move_leader(next_id, STEP_TIMEOUT)
         .await
         .expect("transfer leadership");
     let successor = format!("{next_id:x} (n{})", next + 1);
@@ -29,10 +29,10 @@ async fn leaders_log_why_they_step_down_and_logs_use_the_ids_of_member_list() {
     let url = cluster.peer_url(3);
     let add = async || cluster.connection(next).add_member(&url, true, STEP_TIMEOUT).await;
     let added = until("a new learner", add).await;
-    let rejected = cluster.connection(next).promote_member(added, CALL_TIMEOUT).await;
+    let rejected = cluster.connection(next).promote_member(added, STEP_TIMEOUT).await;
     rejected.expect_err("promote a member that never started");
     cluster.wait_for_log(next, &["rejected", &format!("promote {added:x}")]).await;
-    cluster.connection(next).remove_member(added, CALL_TIMEOUT).await.expect("remove member");
+    cluster.connection(next).remove_member(added, STEP_TIMEOUT).await.expect("remove member");
 
     assert_eq!(cluster.metric(first, STEP_DOWNS).await, 1.0);
     assert_ids_are_those_of_member_list(&cluster);

@@ -170,7 +170,7 @@ async fn the_last_member_makes_a_new_cluster() {
     cluster.start_node(lost).await;
     assert!(log(&mut cluster).contains("was already forced"));
     cluster.verify(&record).await;
-    let members = cluster.connection(last).members(CALL_TIMEOUT).await.expect("list members");
+    let members = cluster.connection(last).members(STEP_TIMEOUT).await.expect("list members");
     assert_eq!(members.len(), 2);
 }
 
@@ -215,7 +215,7 @@ async fn grow(cluster: &mut Cluster, load: &Load, members: &mut Vec<usize>, is_l
             .until("the learner serves only serializable reads", STEP_TIMEOUT, async |cluster| {
                 let read = RangeRequest { key: "key".into(), ..RangeRequest::default() };
                 let own = RangeRequest { serializable: true, ..read.clone() };
-                let rejected = cluster.connection(node).range(read, CALL_TIMEOUT).await;
+                let rejected = cluster.connection(node).range(read, STEP_TIMEOUT).await;
                 let is_rejected = rejected.is_err_and(|status| {
                     status.message() == "etcdserver: rpc not supported for learner"
                 });

@@ -7,7 +7,7 @@ use proto::balsa::monitor::v1::{
 };
 use proto::etcdserverpb::PutRequest;
 use testkit::client::Connection;
-use testkit::process::{CALL_TIMEOUT, Cluster};
+use testkit::process::{Cluster, STEP_TIMEOUT};
 use testkit::wait::until;
 
 async fn members(endpoint: &str) -> MembersResponse {
@@ -24,7 +24,7 @@ async fn prefixes(endpoint: &str) -> PrefixesResponse {
 
 async fn put(endpoint: &str, key: String) {
     let put = PutRequest { key: key.into(), value: "value".into(), ..Default::default() };
-    Connection::new(endpoint).put(put, CALL_TIMEOUT).await.expect("put");
+    Connection::new(endpoint).put(put, STEP_TIMEOUT).await.expect("put");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use proto::etcdserverpb::RangeRequest;
 use testkit::client::http_get;
-use testkit::process::{CALL_TIMEOUT, Cluster, Load};
+use testkit::process::{Cluster, Load, STEP_TIMEOUT};
 use testkit::wait::until;
 
 /// Metrics that the dashboard needs and no alert uses.
@@ -170,7 +170,7 @@ async fn measure(cluster: &Cluster, load: &Load, writes: usize) -> Vec<Window> {
     load.wait_for_more_writes(writes).await;
     for (node, window) in windows.iter_mut().enumerate() {
         let read = RangeRequest { key: "watched".into(), ..RangeRequest::default() };
-        cluster.connection(node).range(read, CALL_TIMEOUT).await.expect("read");
+        cluster.connection(node).range(read, STEP_TIMEOUT).await.expect("read");
         window.after = scrape(cluster, node).await;
         window.seconds = began.elapsed().as_secs_f64();
     }
@@ -178,7 +178,7 @@ async fn measure(cluster: &Cluster, load: &Load, writes: usize) -> Vec<Window> {
 }
 
 async fn scrape(cluster: &Cluster, node: usize) -> Samples {
-    let page = http_get(&cluster.endpoints()[node], "/metrics", CALL_TIMEOUT).await;
+    let page = http_get(&cluster.endpoints()[node], "/metrics", STEP_TIMEOUT).await;
     samples(&page.expect("fetch metrics"))
 }
 

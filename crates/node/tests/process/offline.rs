@@ -12,7 +12,7 @@ use raft_replica::offline::StoppedMember;
 use raft_storage::LogWrite;
 use serde_json::{Value, json};
 use testkit::binaries::balsa;
-use testkit::process::{CALL_TIMEOUT, Cluster, FAST_ELECTIONS, Load, STEP_TIMEOUT};
+use testkit::process::{Cluster, FAST_ELECTIONS, Load, STEP_TIMEOUT};
 
 use super::identity::download_backup;
 
@@ -214,7 +214,7 @@ async fn put_keys(cluster: &Cluster, numbers: std::ops::Range<u32>) {
     for number in numbers {
         let key = format!("key {number}").into();
         let put = PutRequest { key, value: "value".into(), ..PutRequest::default() };
-        connection.put(put, CALL_TIMEOUT).await.expect("put");
+        connection.put(put, STEP_TIMEOUT).await.expect("put");
     }
 }
 

@@ -7,9 +7,7 @@ use proto::etcdserverpb::watch_client::WatchClient;
 use proto::etcdserverpb::watch_request::RequestUnion;
 use proto::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
 use testkit::client::{Connection, http_get};
-use testkit::process::{
-    CALL_TIMEOUT, Cluster, Crash, FAST_ELECTIONS, Load, Network, STEP_TIMEOUT, connect,
-};
+use testkit::process::{Cluster, Crash, FAST_ELECTIONS, Load, Network, STEP_TIMEOUT, connect};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -80,7 +78,7 @@ async fn assert_no_revision_below(endpoint: &str, shown: i64) {
         check("watch", created.header.expect("header").revision);
     };
     let metric = async {
-        let page = http_get(endpoint, "/metrics", CALL_TIMEOUT).await.expect("get the metrics");
+        let page = http_get(endpoint, "/metrics", STEP_TIMEOUT).await.expect("get the metrics");
         let name = "etcd_debugging_mvcc_current_revision ";
         if let Some(value) = page.lines().find_map(|line| line.strip_prefix(name)) {
             check("metric", value.parse().expect("a revision"));

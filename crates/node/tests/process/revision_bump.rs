@@ -3,7 +3,7 @@
 use std::fs;
 
 use proto::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest};
-use testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT, Watches, connect};
+use testkit::process::{Cluster, STEP_TIMEOUT, Watches, connect};
 
 const FORCE: [(&str, &str); 3] = [
     ("ETCD_FORCE_NEW_CLUSTER", "true"),
@@ -48,11 +48,11 @@ async fn the_revision_is_bumped_once_and_on_members_that_join_later() {
 
     fs::remove_dir_all(cluster.directory().join("n2")).expect("wipe the data directory");
     let url = cluster.peer_url(1);
-    cluster.connection(0).add_member(&url, false, CALL_TIMEOUT).await.expect("add a member");
+    cluster.connection(0).add_member(&url, false, STEP_TIMEOUT).await.expect("add a member");
     cluster.rejoin(1, &[0, 1]);
     cluster.start_node(1).await;
     let read = RangeRequest { key: "a".into(), revision: bumped, ..Default::default() };
-    let found = cluster.connection(1).range(read, CALL_TIMEOUT).await.expect("read");
+    let found = cluster.connection(1).range(read, STEP_TIMEOUT).await.expect("read");
     assert_eq!(found.kvs[0].mod_revision, revision + 1);
     assert_eq!(cluster.revision(1).await, bumped + 1);
 }
@@ -90,6 +90,6 @@ fn set_forced(cluster: &mut Cluster, is_forced: bool) {
 /// Writes a key, and returns the revision.
 async fn put(cluster: &Cluster) -> i64 {
     let put = PutRequest { key: "a".into(), ..Default::default() };
-    let response = cluster.connection(0).put(put, CALL_TIMEOUT).await.expect("put");
+    let response = cluster.connection(0).put(put, STEP_TIMEOUT).await.expect("put");
     response.header.expect("response header").revision
 }

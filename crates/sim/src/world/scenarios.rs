@@ -204,7 +204,6 @@ pub const TWO_LEADERS: Scenario = Scenario {
         }
         script.wait_ms(400).inject(Fault::Heal).wait_ms(300);
     },
-    ..BASE
 };
 
 /// Leaders are deposed in quick succession, while many frames are lost, late or duplicated.

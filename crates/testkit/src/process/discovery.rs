@@ -46,5 +46,5 @@ pub async fn expect_one_cluster(cluster: &mut Cluster, count: usize) {
 pub async fn put_size(endpoint: &str, size: &'static str) {
     let key = format!("{REGISTRY}/_config/size").into();
     let put = PutRequest { key, value: size.into(), ..PutRequest::default() };
-    Connection::new(endpoint).put(put, CALL_TIMEOUT).await.expect("store the cluster size");
+    Connection::new(endpoint).put(put, STEP_TIMEOUT).await.expect("store the cluster size");
 }

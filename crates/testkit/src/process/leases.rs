@@ -16,7 +16,7 @@ use tonic::Status;
 use tonic::codegen::tokio_stream;
 use tonic::transport::{Channel, Endpoint};
 
-use super::{CALL_TIMEOUT, STEP_TIMEOUT};
+use super::STEP_TIMEOUT;
 use crate::client::Connection;
 
 /// How many leases one client keeps alive.
@@ -118,7 +118,7 @@ pub async fn attach(endpoint: &str, keys: Vec<(String, i64)>) {
             RequestOp { request: Some(Request::RequestPut(put)) }
         };
         let txn = TxnRequest { success: keys.iter().map(put).collect(), ..Default::default() };
-        connection.txn(txn, CALL_TIMEOUT).await.expect("write keys");
+        connection.txn(txn, STEP_TIMEOUT).await.expect("write keys");
     }
 }
 

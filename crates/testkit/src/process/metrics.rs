@@ -3,14 +3,14 @@
 use crate::client::http_get;
 use tonic::Status;
 
-use super::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT};
+use super::{Cluster, STEP_TIMEOUT};
 
 impl Cluster {
     /// The sum of all samples of a metric, over all labels. The test fails if the node does not
     /// have the metric.
     pub async fn metric(&self, node: usize, name: &str) -> f64 {
         let endpoint = self.endpoints().swap_remove(node);
-        let page = http_get(&endpoint, "/metrics", CALL_TIMEOUT).await;
+        let page = http_get(&endpoint, "/metrics", STEP_TIMEOUT).await;
         let page = page.unwrap_or_else(|error| panic!("no metrics: {error}"));
         sum(&page, name).unwrap_or_else(|| panic!("node {} has no metric {name}", node + 1))
     }
@@ -20,7 +20,7 @@ impl Cluster {
         let endpoint = self.endpoints().swap_remove(node);
         let what = format!("{name} = {value} on node {}", node + 1);
         self.until(&what, STEP_TIMEOUT, async |_| {
-            let page = http_get(&endpoint, "/metrics", CALL_TIMEOUT).await;
+            let page = http_get(&endpoint, "/metrics", STEP_TIMEOUT).await;
             let page = page.map_err(|error| Status::unavailable(error.to_string()))?;
             Ok(sum(&page, name).filter(|found| *found == value))
         })

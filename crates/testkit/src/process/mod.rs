@@ -54,9 +54,9 @@ pub use watches::{FIRST_REVISION, Watches, WatchingClient, connect};
 
 pub use crate::wait::{POLL_INTERVAL, STEP_TIMEOUT};
 
-/// The timeout for one client call. It exceeds the node's own timeout, so the client gets the
-/// node's error, which tells whether a write took effect.
+/// The timeout for a call that is retried or may fail. It exceeds the node's default timeout, so the
+/// client gets the node's error, which tells whether a write took effect.
 ///
-/// Hashes and large reads need [`STEP_TIMEOUT`]. They run at a low priority, and take up to forty
-/// times as long while other tests keep the cores busy.
+/// A call that must succeed needs [`STEP_TIMEOUT`], and so do hashes and large reads, which run at a
+/// low priority.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);

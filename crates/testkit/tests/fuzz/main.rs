@@ -8,47 +8,47 @@ use testkit::fuzz::{commands, frames, log, memory, requests, snapshots, tokens};
 
 #[test]
 fn any_bytes_are_a_valid_frame_or_rejected() {
-    replay::run("frames", 5000, frames::frames);
+    replay::run("frames", frames::frames);
 }
 
 #[test]
 fn any_bytes_are_a_valid_membership_or_rejected() {
-    replay::run("memberships", 5000, frames::memberships);
+    replay::run("memberships", frames::memberships);
 }
 
 #[test]
 fn a_log_opens_any_files_or_returns_an_error() {
-    replay::run("log", 3000, log::log);
+    replay::run("log", log::log);
 }
 
 #[test]
 fn any_chunks_are_a_complete_snapshot_or_rejected() {
-    replay::run("snapshots", 3000, snapshots::snapshots);
+    replay::run("snapshots", snapshots::snapshots);
 }
 
 #[test]
 fn replicas_apply_any_command_equally() {
-    replay::run("commands", 1000, commands::commands);
+    replay::run("commands", commands::commands);
 }
 
 #[test]
 fn any_state_is_installed_or_rejected() {
-    replay::run("installations", 1000, commands::snapshot_installations);
+    replay::run("installations", commands::snapshot_installations);
 }
 
 #[test]
 fn any_request_is_rejected_or_is_the_same_after_decoding() {
-    replay::run("requests", 5000, requests::requests);
+    replay::run("requests", requests::requests);
 }
 
 #[test]
 fn any_backup_is_imported_or_rejected() {
-    replay::run("backups", 2000, commands::backups);
+    replay::run("backups", commands::backups);
 }
 
 #[test]
 fn no_bytes_are_a_valid_token() {
-    replay::run("tokens", 2000, tokens::tokens);
+    replay::run("tokens", tokens::tokens);
 }
 
 /// A decoded entry takes far more memory than its two bytes on the wire.

@@ -9,20 +9,19 @@ use proptest::test_runner::{FileFailurePersistence, TestError, TestRunner};
 /// The maximum length of a random input, in bytes.
 const MAX_RANDOM_BYTES: usize = 2000;
 
-/// Runs a target on its whole corpus, then on `cases` mutated or random inputs. A failing input is
-/// shrunk and printed, and its seed is stored in `tests/fuzz.regressions`.
+/// Runs a target on its whole corpus, then on `PROPTEST_CASES` (256) mutated or random inputs. A
+/// failing input is shrunk and printed, and its seed is stored in `tests/fuzz.regressions`.
 ///
 /// # Panics
 ///
 /// If the target panics or has no corpus.
-pub fn run(target: &str, cases: u32, run: impl Fn(&[u8])) {
+pub fn run(target: &str, run: impl Fn(&[u8])) {
     let corpus = corpus(target);
     for input in &corpus {
         run(input);
     }
     let regressions = FileFailurePersistence::Direct("tests/fuzz.regressions");
-    let mut config = ProptestConfig::with_cases(cases);
-    config.failure_persistence = Some(Box::new(regressions));
+    let config = ProptestConfig::with_failure_persistence(regressions);
     let tested = TestRunner::new(config).run(&inputs(corpus), |input| {
         run(&input);
         Ok(())
