@@ -9,8 +9,8 @@
 #
 # Set ROCKSDB_LIB_DIR to link a prebuilt RocksDB instead of compiling it.
 
-SHELL := /bin/bash
-.SHELLFLAGS := -euo pipefail -c
+# Not .SHELLFLAGS, which the make of macOS ignores.
+SHELL := /bin/bash -euo pipefail
 .DEFAULT_GOAL := help
 
 BINARIES := --locked --package balsa-node --package balsa-cli
@@ -128,8 +128,10 @@ endef
 test-full: deps $(TARGET_DIR)/etcd/etcd ## Run the tests whose outcome depends on RocksDB or etcd
 	@scripts/announce-rocksdb "$(TARGET_DIR)/debug"
 	cargo build --locked --bin balsa --features balsa-node/rocksdb
-	install $(TARGET_DIR)/debug/balsa $(TARGET_DIR)/debug/balsa-rocksdb
-	$(call test-server,$(TARGET_DIR)/debug/balsa-rocksdb,$(STATEFUL))
+	mkdir -p $(TARGET_DIR)/debug/rocksdb
+	install $(TARGET_DIR)/debug/balsa $(TARGET_DIR)/debug/rocksdb
+	cargo test --locked --features balsa-node/rocksdb --test embedded -- --test-threads=6
+	$(call test-server,$(TARGET_DIR)/debug/rocksdb/balsa,$(STATEFUL))
 	$(WITH_ROCKSDB) cargo test --locked --package balsa-raft-storage --features rocksdb rocksdb
 
 test-long: ## Run what CI leaves out, on an idle machine; PARTS=timings runs one part (see docs/testing.md)
@@ -259,6 +261,9 @@ long-release: build $(TARGET_DIR)/etcd/etcd
 long-libraries: deps announce
 	$(WITH_ROCKSDB) cargo test --locked --release --features balsa-raft-storage/rocksdb --tests \
 		--workspace $(addprefix --exclude balsa-,node cli bench compat proto-codegen) $(ONE_AT_A_TIME) --ignored
+	PROPTEST_CASES=10000 cargo test --locked --test fuzz
+
+long-nodes long-stress long-timings: export PROCESS_TESTS_ON := $(abspath $(TARGET_DIR))/release/balsa
 
 long-nodes: build $(TARGET_DIR)/etcd/etcd
 	cargo test $(FULL) --test '*' $(ONE_AT_A_TIME) --ignored

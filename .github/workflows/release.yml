@@ -19,6 +19,17 @@ jobs:
   test:
     uses: ./.github/workflows/ci.yml
 
+  # The workflow `ci` builds no optimized server.
+  test-optimized:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with: {persist-credentials: false}
+      - uses: ./.github/actions/setup
+        with: {packages: true, rocksdb: true, namespaces: true}
+      - run: make test-long PARTS=release
+
   # Before anything is published, so that a wrong version or a broken package stops the release.
   check-crates:
     runs-on: ubuntu-24.04
@@ -32,7 +43,7 @@ jobs:
       - run: cargo publish --dry-run --workspace --locked
 
   build:
-    needs: [test, check-crates]
+    needs: [test, test-optimized, check-crates]
     strategy:
       matrix:
         include:
