@@ -55,9 +55,10 @@ impl World {
             Some(ending) => ending == Ending::StalledApply,
             None => rng.one_in(4),
         };
-        let (SlowApply::NotBegun, Some(leader), true) = (&self.slow_apply, leader, stalls) else {
+        if !stalls || !matches!(self.slow_apply, SlowApply::NotBegun) {
             return Ok(false);
-        };
+        }
+        let Some(leader) = leader else { return Ok(false) };
         // A leader whose apply is stalled hands over, and the lease must outlast that.
         let seconds = rng.between(0, 3) + (3 * self.setup.election_timeout).as_secs() + 1;
         let is_long = Duration::from_secs(seconds) > self.setup.lease_timing.long_ttl;

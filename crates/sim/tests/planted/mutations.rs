@@ -54,6 +54,7 @@ fn a_failing_run_is_shrunk() {
     assert_eq!(again, shrunk.report, "{}", shrunk.options.flags());
     let property = again.failure.as_ref().map(Failure::name);
     assert_eq!(property, Some(mutation.property));
-    let (before, after) = (shrunk.lines_before, again.lines);
+    let before = shrunk.lines_before;
+    let after = again.lines;
     assert!(after * 4 <= before, "shrunk from {before} steps to {after}");
 }
