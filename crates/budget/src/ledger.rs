@@ -17,13 +17,15 @@ pub type Ticket = u64;
 pub struct Holding {
     pub amount: u64,
     pub is_from_reserve: bool,
-    /// The waiting request that it has overtaken, or 0.
+    /// The [`First::id`] of the waiting request that it has overtaken, or 0.
     pub overtook: Ticket,
 }
 
 #[derive(Debug)]
 pub struct Ledger {
-    pub limits: Limits,
+    limits: Limits,
+    /// How much the pool may borrow beyond [`Limits::common`], given what the others have borrowed.
+    credit: u64,
     /// The tasks to wake once the lock is released.
     pub served: Vec<Waker>,
     total: Held,
@@ -43,6 +45,10 @@ pub struct Ledger {
 
 #[derive(Clone, Copy, Debug)]
 struct First {
+    /// Identifies this stay at the head of the line. A request leaves the line while its account
+    /// holds its share, and may return. Permits that overtook it earlier are not in the new
+    /// `overtaken_by`, so they must not be subtracted from it.
+    id: Ticket,
     ticket: Ticket,
     amount: u64,
     /// The sum of the permits that have overtaken it.
@@ -74,6 +80,7 @@ impl Ledger {
     pub fn new(limits: Limits) -> Ledger {
         Ledger {
             limits,
+            credit: 0,
             served: Vec::new(),
             total: Held::default(),
             accounts: Vec::new(),
@@ -98,9 +105,26 @@ impl Ledger {
         self.vacant.push(id);
     }
 
-    pub fn usage(&self) -> Usage {
-        let capacity = self.limits.common + self.limits.reserve;
+    /// The usage, for a pool that can borrow at most `max_credit`.
+    pub fn usage(&self, max_credit: u64) -> Usage {
+        let capacity = self.limits.common + self.limits.reserve + max_credit;
         Usage { capacity, used: self.total.common + self.total.reserve, waiting: self.waiting }
+    }
+
+    /// The present size of the common part.
+    pub fn common(&self) -> u64 {
+        self.limits.common + self.credit
+    }
+
+    /// How much the permits exceed the pool's own common part.
+    pub fn borrowed(&self) -> u64 {
+        self.total.common.saturating_sub(self.limits.common)
+    }
+
+    /// Changes how much the pool may borrow, and serves the requests that then fit.
+    pub fn set_credit(&mut self, credit: u64) {
+        self.credit = credit;
+        self.serve_turns();
     }
 
     pub fn held_by(&self, id: usize) -> u64 {
@@ -108,9 +132,12 @@ impl Ledger {
         common + reserve
     }
 
-    pub fn blocks_a_request(&self, id: usize) -> bool {
+    /// `is_loan_wanted` says that other pools are short of what this one has borrowed.
+    pub fn blocks_a_request(&self, id: usize, is_loan_wanted: bool) -> bool {
         let account = &self.accounts[id];
-        account.held.common > 0 && (!self.turns.is_empty() || !account.queue.is_empty())
+        let has_waiters = !self.turns.is_empty() || !account.queue.is_empty();
+        let must_repay = is_loan_wanted && self.borrowed() > 0;
+        account.held.common > 0 && (has_waiters || must_repay)
     }
 
     /// Serves a request, or keeps it in the queue under `ticket`.
@@ -122,16 +149,18 @@ impl Ledger {
         waker: &Waker,
     ) -> Option<Holding> {
         if ticket.is_none() {
-            let (amount, mut holding) = (amount.min(self.limits.common), Holding::default());
-            if self.try_resize(id, &mut holding, amount) {
+            let mut holding = Holding::default();
+            if self.try_resize(id, &mut holding, amount.min(self.common())) {
                 return Some(holding);
             }
-            self.last_ticket += 1;
+
+            let new = self.new_ticket();
             self.waiting += 1;
-            self.accounts[id].queue.insert(self.last_ticket, (amount, waker.clone()));
-            *ticket = Some(self.last_ticket);
+            self.accounts[id].queue.insert(new, (amount, waker.clone()));
+            *ticket = Some(new);
             self.serve(id);
         }
+
         let ticket = (*ticket)?;
         if let Some((_, known)) = self.accounts[id].queue.get_mut(&ticket) {
             known.clone_from(waker);
@@ -158,7 +187,7 @@ impl Ledger {
             _ => self.fits_in_reserve(id, amount).then_some(true),
         };
         if let Some(is_from_reserve) = is_from_reserve {
-            let overtook = if amount <= old.amount { old.overtook } else { self.first_ticket() };
+            let overtook = if amount <= old.amount { old.overtook } else { self.first_id() };
             *holding = Holding { amount, is_from_reserve, overtook };
         }
         self.add(id, *holding);
@@ -171,13 +200,22 @@ impl Ledger {
     /// Resizes in the common part, whatever its limit. Returns whether it is within the limit.
     pub fn force(&mut self, id: usize, holding: &mut Holding, amount: u64) -> bool {
         self.subtract(id, *holding);
-        *holding = Holding { amount, is_from_reserve: false, overtook: self.first_ticket() };
+        *holding = Holding { amount, is_from_reserve: false, overtook: self.first_id() };
         self.add(id, *holding);
-        self.total.common <= self.limits.common
+        let has_room = self.total.common <= self.common();
+
+        // The permit may have left the reserve.
+        self.serve(id);
+        has_room
+    }
+
+    fn new_ticket(&mut self) -> Ticket {
+        self.last_ticket += 1;
+        self.last_ticket
     }
 
     fn free(&self) -> u64 {
-        self.limits.common.saturating_sub(self.total.common)
+        self.common().saturating_sub(self.total.common)
     }
 
     fn fits_without_waiting(&self, id: usize, amount: u64) -> bool {
@@ -186,8 +224,8 @@ impl Ledger {
         is_next && amount <= self.free() && account.held.common < self.limits.share.min(self.free())
     }
 
-    fn first_ticket(&self) -> Ticket {
-        self.first.map_or(0, |first| first.ticket)
+    fn first_id(&self) -> Ticket {
+        self.first.map_or(0, |first| first.id)
     }
 
     /// Whether no request waits, or the first one would not fit even if nothing had overtaken it.
@@ -210,14 +248,15 @@ impl Ledger {
             self.grant_next(changed, true);
         }
         self.give_turn(changed);
+        self.serve_turns();
+    }
+
+    /// Serves the accounts in turn, until a request does not fit in the common part.
+    fn serve_turns(&mut self) {
         while let Some(&id) = self.turns.front() {
-            let next =
-                self.accounts[id].queue.first_key_value().filter(|_| self.is_below_share(id));
-            match next.map(|(ticket, (amount, _))| (*ticket, *amount)) {
-                Some((ticket, amount)) if amount > self.free() => {
-                    if self.first_ticket() != ticket {
-                        self.first = Some(First { ticket, amount, overtaken_by: 0 });
-                    }
+            match self.next_request(id) {
+                Some((ticket, amount)) if amount > self.free() && self.is_below_share(id) => {
+                    self.set_first(ticket, amount);
                     return self.backfill();
                 }
                 _ => self.take_turn(0),
@@ -226,11 +265,18 @@ impl Ledger {
         self.first = None;
     }
 
+    fn set_first(&mut self, ticket: Ticket, amount: u64) {
+        self.first = Some(match self.first {
+            Some(first) if first.ticket == ticket => First { amount, ..first },
+            _ => First { id: self.new_ticket(), ticket, amount, overtaken_by: 0 },
+        });
+    }
+
     /// Serves later requests while the first one waits for older permits. A nearly full pool is not
     /// worth the search.
     fn backfill(&mut self) {
         let mut position = 1;
-        while self.free() > self.limits.common / 16
+        while self.free() > self.common() / 16
             && self.may_overtake()
             && let Some(&id) = self.turns.get(position)
         {
@@ -263,13 +309,21 @@ impl Ledger {
         self.accounts[id].held.common < self.limits.share
     }
 
+    /// An account's oldest request, and what it would get now. That is never more than the common
+    /// part, so it fits once this pool's permits are returned, whatever other pools hold.
+    fn next_request(&self, id: usize) -> Option<(Ticket, u64)> {
+        let (ticket, (amount, _)) = self.accounts[id].queue.first_key_value()?;
+        Some((*ticket, self.common().min(*amount)))
+    }
+
     fn next_amount(&self, id: usize) -> Option<u64> {
-        self.accounts[id].queue.first_key_value().map(|(_, (amount, _))| *amount)
+        self.next_request(id).map(|(_, amount)| amount)
     }
 
     fn grant_next(&mut self, id: usize, is_from_reserve: bool) {
         let Some((ticket, (amount, waker))) = self.accounts[id].queue.pop_first() else { return };
-        let holding = Holding { amount, is_from_reserve, overtook: self.first_ticket() };
+        let amount = amount.min(self.common());
+        let holding = Holding { amount, is_from_reserve, overtook: self.first_id() };
         self.add(id, holding);
         self.granted.insert(ticket, holding);
         self.served.push(waker);
@@ -293,8 +347,6 @@ impl Ledger {
     }
 
     fn overtaken(&mut self, holding: Holding) -> Option<&mut First> {
-        self.first
-            .as_mut()
-            .filter(|first| first.ticket == holding.overtook && !holding.is_from_reserve)
+        self.first.as_mut().filter(|first| first.id == holding.overtook && !holding.is_from_reserve)
     }
 }

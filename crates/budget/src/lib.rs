@@ -4,9 +4,9 @@
 //! keeps the permit for as long as the allocation lives.
 //!
 //! ```text
-//!   ├──────────────── common part ────────────────┤├── reserve ──┤
-//!    waiting accounts take turns,                   an equal quota
-//!    and none starts beyond its share               for every account
+//!   ├── reserve ──────┤├── common part ───────────────┬╌╌ borrowed ╌╌┤
+//!    an equal quota     waiting accounts take turns,
+//!    for every account  and none starts beyond its share
 //! ```
 //!
 //! - **Turns.** When the common part is exhausted, requests wait. Each account's requests are
@@ -16,6 +16,9 @@
 //!   cannot take everything, yet a single request may be as large as the common part.
 //! - **The reserve** serves a request that the common part cannot serve now, if it fits in the
 //!   account's quota. So a client that needs little never waits for those that need much.
+//! - **Borrowing.** The pools of [`Pool::sharing`] extend their common parts from one shared part,
+//!   so their own sizes are guarantees and not caps. A request never waits for another pool to
+//!   repay, which could deadlock: at worst it gets all that its pool can have at that moment.
 //!
 //! To avoid deadlocks, never wait for a pool while holding one of its permits. Something that grows
 //! uses a [`Meter`], which never waits. If the meter fails, release everything, wait for the larger
@@ -34,18 +37,20 @@
 //! assert!(bob.try_acquire(30).is_some());
 //! ```
 
+mod group;
 mod ledger;
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
+use group::Group;
 use ledger::{Holding, Ledger, Ticket};
 
 /// The size of a [`Pool`], in the unit of its permits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The part for which accounts compete. It is also the size of the largest permit.
+    /// The part for which accounts compete, without what the pool borrows.
     pub common: u64,
     /// The part that is divided equally among all accounts, or among 16 if there are fewer.
     pub reserve: u64,
@@ -58,13 +63,17 @@ pub struct Limits {
 
 /// A limited resource. Clones are the same pool.
 #[derive(Clone, Debug)]
-pub struct Pool(Arc<Mutex<Ledger>>);
+pub struct Pool {
+    group: Arc<Mutex<Group>>,
+    /// The position in the group.
+    index: usize,
+}
 
 /// How much of a [`Pool`] is in use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Usage {
-    /// The common part plus the reserve.
+    /// The common part, the reserve, and what the pool may borrow while no other pool does.
     pub capacity: u64,
     /// The sum of all permits.
     pub used: u64,
@@ -73,9 +82,17 @@ pub struct Usage {
 }
 
 impl Pool {
-    /// An unused pool.
+    /// An unused pool that cannot borrow.
     pub fn new(limits: Limits) -> Pool {
-        Pool(Arc::new(Mutex::new(Ledger::new(limits))))
+        let [pool] = Pool::sharing(0, [limits]);
+        pool
+    }
+
+    /// Unused pools that together may borrow up to `shared` beyond their own limits. Each may take
+    /// seven eighths of what the others have left.
+    pub fn sharing<const N: usize>(shared: u64, limits: [Limits; N]) -> [Pool; N] {
+        let group = Arc::new(Mutex::new(Group::new(shared, &limits)));
+        std::array::from_fn(|index| Pool { group: Arc::clone(&group), index })
     }
 
     /// A pool that is never exhausted.
@@ -90,19 +107,18 @@ impl Pool {
 
     /// The current usage.
     pub fn usage(&self) -> Usage {
-        self.with(|ledger| ledger.usage())
+        self.lock().usage(self.index)
     }
 
     /// Changes the ledger, and then wakes the requests that the change has served.
     fn with<T>(&self, change: impl FnOnce(&mut Ledger) -> T) -> T {
-        let mut ledger = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let result = change(&mut ledger);
-        if !ledger.served.is_empty() {
-            let served = std::mem::take(&mut ledger.served);
-            drop(ledger);
-            served.into_iter().for_each(Waker::wake);
-        }
+        let (result, served) = self.lock().change(self.index, change);
+        served.into_iter().for_each(Waker::wake);
         result
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Group> {
+        self.group.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -117,7 +133,9 @@ struct OpenAccount {
 }
 
 impl Account {
-    /// Waits for a permit. An amount above [`Account::largest`] gets the whole common part.
+    /// Waits for a permit. If the amount exceeds [`Account::largest`] when its turn comes, the
+    /// permit has only that size.
+    ///
     /// Dropping the future gives up its place in the queue.
     pub fn acquire(&self, amount: u64) -> Acquire {
         Acquire { account: Some(self.clone()), amount, ticket: None }
@@ -134,9 +152,9 @@ impl Account {
         Permit { account: Some(self.clone()), holding: Holding::default() }
     }
 
-    /// The size of the largest permit.
+    /// The size of the largest permit: the common part, with what the pool could borrow now.
     pub fn largest(&self) -> u64 {
-        self.with(|ledger, _| ledger.limits.common)
+        self.with(|ledger, _| ledger.common())
     }
 
     /// The sum of this account's permits.
@@ -144,9 +162,11 @@ impl Account {
         self.with(|ledger, id| ledger.held_by(id))
     }
 
-    /// Whether a request waits for something that this account holds.
+    /// Whether a request waits for something that this account holds. That is also assumed if its
+    /// pool has borrowed, and less than a quarter of the shared part is left.
     pub fn blocks_a_request(&self) -> bool {
-        self.with(|ledger, id| ledger.blocks_a_request(id))
+        let OpenAccount { pool, id } = &*self.0;
+        pool.lock().blocks_a_request(pool.index, *id)
     }
 
     fn with<T>(&self, change: impl FnOnce(&mut Ledger, usize) -> T) -> T {

@@ -11,6 +11,9 @@
 //! A request holds permits of the pools on the left while it waits for one on the right, never the
 //! other way round. So the pools cannot deadlock. Apply, the Raft worker and the watch hub never
 //! wait for any of them.
+//!
+//! The pools that reject work when they are full own only a little, and borrow the rest from a part
+//! that they share (docs/adr/0037-limits-follow-use.md).
 
 use std::fs;
 use std::num::NonZero;
@@ -58,8 +61,8 @@ impl MemoryLimit {
         self.0 / 64
     }
 
-    /// How much a write may read for its response, in bytes. Two copies of it must fit in the pool
-    /// for responses, and all other writes wait while it is read.
+    /// How much a write may read for its response, in bytes. Two copies of it must fit in what the
+    /// pool for responses can borrow, and all other writes wait while it is read.
     pub(crate) fn response_bytes(self) -> u64 {
         (self.0 / 14).min(256 << 20)
     }
@@ -137,13 +140,21 @@ impl Pools {
         let threads = |common, share| Pool::new(Limits { common, reserve: 0, share, minimum: 0 });
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get) as u64;
         let long_reads = cores.clamp(2, 12);
-        let (requests, responses, events) = (limit.0 / 32, limit.0 / 6, limit.0 / 32);
-        // Raft then never rejects a write of this node for overload.
+
+        let shared = limit.0 / 3;
+        let calls = Limits { minimum: MIN_CALL_BYTES, ..bytes(limit.0 / 16, u64::MAX) };
+        let requests = bytes(limit.0 / 32, limit.0 / 128);
+        let responses = bytes(limit.0 / 16, (limit.0 / 24).min(RESPONSE_SHARE));
+        let [calls, requests, responses] = Pool::sharing(shared, [calls, requests, responses]);
+
+        // More proposals would only queue for longer, and Raft never rejects this many for overload.
         let proposals = (limit.0 / 64).min(DriverLimits::default().admitted_bytes);
+        // A watch whose events do not fit reads them from the history later.
+        let events = limit.0 / 32;
         Pools {
-            calls: Pool::new(Limits { minimum: MIN_CALL_BYTES, ..bytes(limit.0 / 12, u64::MAX) }),
-            requests: Pool::new(bytes(requests, requests / 4)),
-            responses: Pool::new(bytes(responses, (responses / 4).min(RESPONSE_SHARE))),
+            calls,
+            requests,
+            responses,
             proposals: Pool::new(bytes(proposals, proposals / 4)),
             events: Pool::new(bytes(events, events / 4)),
             quick_reads: threads(4, 3),

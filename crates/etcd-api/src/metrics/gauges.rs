@@ -202,7 +202,7 @@ pub fn set_memory(registry: &Registry, limit: MemoryLimit, pools: &Pools) {
     for (name, pool) in pools.memory() {
         let (usage, labels) = (pool.usage(), [("pool", name.to_owned())]);
         let set = |name, help, value: u64| registry.gauge(name, help, &labels).set(value as f64);
-        let help = "The size of each pool of the memory budget, in bytes.";
+        let help = "The most that each pool of the memory budget can hold, with loans, in bytes.";
         set("balsa_memory_capacity_bytes", help, usage.capacity);
         set("balsa_memory_used_bytes", "What clients hold of each pool, in bytes.", usage.used);
         set("balsa_memory_waiting_requests", "Requests that wait for each pool.", usage.waiting);

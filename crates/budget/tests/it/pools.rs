@@ -1,49 +1,8 @@
-//! Pools are fair, never exceed their capacity, and never forget a waiting request.
+//! The rules of fairness and borrowing, one example each.
 
-use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll, Wake, Waker};
+use budget::{Limits, Meter, Pool};
 
-use budget::{Account, Acquire, Limits, Meter, Permit, Pool};
-use testkit::Random;
-
-#[derive(Default)]
-struct Woken(AtomicBool);
-
-impl Wake for Woken {
-    fn wake(self: Arc<Self>) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
-/// A request whose task runs only after it was woken.
-struct Request {
-    future: Acquire,
-    woken: Arc<Woken>,
-    permit: Option<Permit>,
-}
-
-impl Request {
-    fn new(account: &Account, amount: u64) -> Request {
-        let woken = Arc::new(Woken(true.into()));
-        let mut request = Request { future: account.acquire(amount), woken, permit: None };
-        request.is_served();
-        request
-    }
-
-    fn is_served(&mut self) -> bool {
-        let waker = Waker::from(Arc::clone(&self.woken));
-        if self.permit.is_none()
-            && self.woken.0.swap(false, Ordering::Relaxed)
-            && let Poll::Ready(permit) =
-                Pin::new(&mut self.future).poll(&mut Context::from_waker(&waker))
-        {
-            self.permit = Some(permit);
-        }
-        self.permit.is_some()
-    }
-}
+use crate::Request;
 
 fn pool(common: u64, reserve: u64, share: u64) -> Pool {
     Pool::new(Limits { common, reserve, share, minimum: 0 })
@@ -147,33 +106,73 @@ fn a_meter_reports_what_it_would_need() {
     assert_eq!(meter.finish().amount(), 40);
 }
 
-/// Random requests are made, resized and dropped at any stage.
 #[test]
-fn the_capacity_holds_and_every_request_is_served() {
-    for seed in 1..200_u64 {
-        let mut random = Random::new(seed);
-        let mut below = |bound| random.below(bound);
-        let pool = pool(100, 16 * below(5), 1 + below(100));
-        let mut accounts = [(); 4].map(|()| pool.account());
-        let mut requests: Vec<Request> = Vec::new();
-        for _ in 0..500 {
-            let (account, at) = (below(4) as usize, below(requests.len().max(1) as u64) as usize);
-            let bound = 1 + below(120);
-            let amount = below(bound);
-            match (below(8), requests.get_mut(at)) {
-                (0, _) => accounts[account] = pool.account(),
-                (1..4, _) | (_, None) => requests.push(Request::new(&accounts[account], amount)),
-                (4, Some(Request { permit: Some(permit), .. })) => _ = permit.try_resize(amount),
-                (4 | 5, Some(request)) => _ = request.is_served(),
-                _ => drop(requests.swap_remove(at)),
-            }
-            assert!(pool.usage().used <= pool.usage().capacity, "seed {seed}");
-        }
-        while !requests.is_empty() {
-            let before = requests.len();
-            requests.retain_mut(|request| !request.is_served());
-            assert!(requests.len() < before, "seed {seed}: {before} requests wait forever");
-        }
-        assert_eq!((pool.usage().used, pool.usage().waiting), (0, 0), "seed {seed}");
-    }
+fn a_request_may_lose_its_turn_and_get_it_back_while_it_is_overtaken() {
+    let pool = pool(100, 0, 50);
+    let [older, waiting, overtaking] = [(); 3].map(|()| pool.account());
+    let old = older.try_acquire(60).expect("the pool is empty");
+    let mut own = waiting.try_acquire(10).expect("there is room");
+    let mut request = Request::new(&waiting, 45);
+    let overtook = overtaking.try_acquire(5).expect("the request waits for an older permit");
+
+    // The account exceeds its share for a moment, during which the pool is asked to serve.
+    own.force_resize(50);
+    assert!(older.try_acquire(1).is_none());
+    assert!(own.try_resize(10));
+
+    drop(overtook);
+    drop(old);
+    assert!(request.is_served());
+}
+
+/// Two pools that own 100 each, and share 800.
+fn neighbours() -> [Pool; 2] {
+    Pool::sharing(800, [Limits { common: 100, reserve: 0, share: u64::MAX, minimum: 0 }; 2])
+}
+
+#[test]
+fn a_pool_borrows_most_of_what_the_others_leave() {
+    let [first, second] = neighbours().map(|pool| pool.account());
+    assert!(first.try_acquire(801).is_none());
+    let mut loan = first.try_acquire(800).expect("borrow 700");
+    assert_eq!(second.largest(), 100 + 88);
+
+    assert!(loan.try_resize(100));
+    assert_eq!(second.largest(), 800);
+}
+
+#[test]
+fn a_repayment_serves_the_requests_of_another_pool() {
+    let [first, second] = neighbours();
+    let loan = first.account().try_acquire(800).expect("borrow 700");
+    let _held = second.account().try_acquire(150).expect("borrow 50");
+    let mut request = Request::new(&second.account(), 500);
+    assert!(!request.is_served());
+
+    drop(loan);
+    assert!(request.is_served());
+    assert_eq!(second.usage().used, 650);
+}
+
+#[test]
+fn a_request_never_waits_for_another_pool() {
+    let [first, second] = neighbours();
+    let held = second.account().try_acquire(50).expect("the pool is empty");
+    let mut request = Request::new(&second.account(), 790);
+    let _loan = first.account().try_acquire(800).expect("borrow 700");
+
+    drop(held);
+    assert!(request.is_served());
+    assert_eq!(second.usage().used, 188, "it gets what its pool can have now");
+}
+
+#[test]
+fn a_loan_blocks_others_once_the_shared_part_runs_out() {
+    let [first, second] = neighbours().map(|pool| pool.account());
+    let _loan = first.try_acquire(500).expect("borrow 400");
+    let mut other = second.try_acquire(100).expect("the pool's own part");
+    assert!(!first.blocks_a_request());
+
+    assert!(other.try_resize(350));
+    assert!(first.blocks_a_request());
 }
