@@ -65,6 +65,7 @@ pub struct Call {
     pub chunk_sent: AtomicWaker,
     is_long_lived: AtomicBool,
     is_json: AtomicBool,
+    has_parts: AtomicBool,
     began: Instant,
     state: Mutex<State>,
 }
@@ -102,6 +103,7 @@ impl Call {
             chunk_sent,
             is_long_lived,
             is_json,
+            has_parts: AtomicBool::new(false),
             began: Instant::now(),
             state: Mutex::new(State { overhead, ..State::default() }),
         }))
@@ -114,13 +116,27 @@ impl Call {
 
     /// A client that uses the accounts of this call's connection.
     pub fn client(&self, client: &Client) -> Client {
-        let copies = if self.is_json.load(Ordering::Relaxed) { JSON_COPIES } else { GRPC_COPIES };
+        let copies = if self.is_json() { JSON_COPIES } else { GRPC_COPIES };
         client.with_accounts(Arc::clone(&self.connection.accounts), copies)
     }
 
     /// Records that the response will be converted to JSON.
     pub fn set_json(&self) {
         self.is_json.store(true, Ordering::Relaxed);
+    }
+
+    pub fn is_json(&self) -> bool {
+        self.is_json.load(Ordering::Relaxed)
+    }
+
+    /// Records that the one message of the response is produced in parts.
+    pub fn set_has_parts(&self) {
+        self.has_parts.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether each chunk of the response must be sent before the next one is produced.
+    pub fn is_streaming(&self) -> bool {
+        self.is_long_lived() || self.has_parts.load(Ordering::Relaxed)
     }
 
     /// Records the name of the caller.
@@ -185,7 +201,7 @@ impl Call {
             if self.is_long_lived() {
                 return if request.try_resize(bytes) { Ok(()) } else { Err(self.reject()) };
             }
-            if held > 0 && (held == accounts.requests.largest() || request.try_resize(bytes)) {
+            if held > 0 && (held >= accounts.requests.largest() || request.try_resize(bytes)) {
                 return Ok(());
             }
             // Two requests that wait while holding a permit could wait for each other. So what has

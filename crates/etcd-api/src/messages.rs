@@ -9,7 +9,7 @@ use std::io::{ErrorKind, Read as _};
 use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::body::{Body, BodyDataStream};
@@ -280,13 +280,25 @@ pub fn stream_response<M: Message + 'static>(
     messages: impl Stream<Item = Result<M, Status>> + Send + 'static,
 ) -> Response<BoxStream<M>> {
     let body = Responses { messages: Some(messages.boxed()), status: None };
-    let mut response = Response::new(stream::empty().boxed());
-    let body = StreamBody(Arc::new(Mutex::new(tonic::body::Body::new(body))));
-    response.extensions_mut().insert(body);
+    with_body(stream::empty().boxed(), tonic::body::Body::new(body))
+}
+
+/// Responds with one message, which the caller encodes in `parts`, including its prefix. An error
+/// ends the call in the middle of the message, which no client mistakes for a complete one.
+pub fn response_in_parts<M: Default>(
+    parts: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
+) -> Response<M> {
+    let body = Parts(Some(parts.boxed()));
+    with_body(M::default(), tonic::body::Body::new(body))
+}
+
+fn with_body<T>(placeholder: T, body: tonic::body::Body) -> Response<T> {
+    let mut response = Response::new(placeholder);
+    response.extensions_mut().insert(StreamBody(Arc::new(Mutex::new(body))));
     response
 }
 
-/// Puts the body of a [`stream_response`] in its place.
+/// Puts the body of a [`stream_response`] or a [`response_in_parts`] in its place.
 pub fn take_stream(response: &mut http::Response<tonic::body::Body>) {
     if let Some(StreamBody(body)) = response.extensions_mut().remove() {
         std::mem::swap(response.body_mut(), &mut lock(&body));
@@ -331,11 +343,36 @@ impl<M: Message> http_body::Body for Responses<M> {
         if self.messages.is_some() {
             return Poll::Pending;
         }
-        Poll::Ready(self.status.take().map(|status| {
-            let mut trailers = HeaderMap::new();
-            status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))
-        }))
+        Poll::Ready(self.status.take().map(trailers))
     }
+}
+
+/// The body of a [`response_in_parts`]; `None` once it has ended.
+struct Parts(Option<BoxStream<Bytes>>);
+
+impl http_body::Body for Parts {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let Some(parts) = &mut self.0 else { return Poll::Ready(None) };
+        let status = match ready!(parts.poll_next_unpin(context)) {
+            Some(Ok(part)) => return Poll::Ready(Some(Ok(Frame::data(part)))),
+            Some(Err(status)) => status,
+            None => Status::ok(""),
+        };
+        self.0 = None;
+        Poll::Ready(Some(trailers(status)))
+    }
+}
+
+fn trailers(status: Status) -> Result<Frame<Bytes>, Status> {
+    let mut trailers = HeaderMap::new();
+    status.add_header(&mut trailers)?;
+    Ok(Frame::trailers(trailers))
 }
 
 fn encode(message: impl Message, out: &mut BytesMut) -> Result<(), Status> {

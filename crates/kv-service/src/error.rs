@@ -27,17 +27,17 @@ pub enum Error {
         /// The revision of the store after the write.
         revision: i64,
     },
-    /// The response to a read can never fit in this member's memory for responses.
+    /// The response to a read does not fit in this member's memory for responses.
     #[error(
-        "the response would take more than about {limit} bytes, the most that this member's \
-         memory limit allows: use pagination (a limit) or RangeStream"
+        "the response would take more than about {limit} bytes, the most that this member has \
+         memory for: use pagination (a limit)"
     )]
     ReadTooLarge {
         /// The size of the largest response, in bytes. Each key counts an extra 128 bytes.
         limit: u64,
     },
-    /// A watch has ended, because its events of one revision can never fit in this member's memory
-    /// for responses.
+    /// A watch has ended, because its events of one revision do not fit in this member's memory for
+    /// responses.
     #[error(
         "the events of one revision exceed what this member's memory limit allows: read the keys \
          again with pagination or RangeStream, and watch from there"

@@ -78,8 +78,8 @@ pub use {budget, bytes, kv_statemachine, raft_core, raft_net, raft_replica, raft
 /// accounting for its memory, and many watchers or leases on one stream.
 pub mod server {
     pub use crate::client::{
-        Auditor, Browsed, Identity, LockKey, NodeWatchStream, Renewals, Served, StreamItem,
-        keys_below, network,
+        Auditor, Browsed, Identity, ListRest, LockKey, NodeWatchStream, Renewals, Served,
+        StreamItem, keys_below, network,
     };
     pub use crate::memory::{Accounts, Pools, Resources, SMALL_BYTES};
 }

@@ -106,6 +106,7 @@ pub use machine::reader::KvReader;
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
 pub use read::browse;
+pub use read::list::ListCursor;
 pub use read::prefixes::{PrefixCounter, PrefixSummary, PrefixUsage, RecentWrites};
 pub use read::view::KvView;
 pub use state::alarms::{Alarms, cost_bytes};

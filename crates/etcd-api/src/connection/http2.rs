@@ -218,8 +218,8 @@ async fn send_body(mut body: Body, stream: &mut SendStream<Chunk>, call: &Arc<Ca
         if is_last {
             break;
         }
-        // A short call has one message, and its trailers share the write.
-        if call.is_long_lived() {
+        // Other calls have one chunk, and their trailers share its write.
+        if call.is_streaming() {
             until_written(stream, call).await?;
         }
     }

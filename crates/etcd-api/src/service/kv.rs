@@ -8,7 +8,7 @@ use proto::etcdserverpb::{self as wire, kv_server::Kv};
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
-use super::{Context, OnLearner, consistency, range_stream};
+use super::{Context, OnLearner, consistency, list, range_stream};
 use crate::messages::stream_response;
 use crate::metrics::Execution;
 use crate::{convert, status};
@@ -37,6 +37,11 @@ impl Kv for KvService {
         let consistency = consistency(request.get_ref().serializable);
         let range = requests::range(request.into_inner()).map_err(status::of_kv_error)?;
         context.describe(&range.range);
+        if range.is_list() && !context.call.is_json() {
+            // Boxed, so that gets do not pay for the size of this future.
+            return Box::pin(list::serve(context, range, consistency)).await;
+        }
+
         let served = context.client.serve_range(range, consistency).await;
         let result = context.executed(Execution::Range, served.map_err(status::of_error)?);
         context.metrics.count_range();

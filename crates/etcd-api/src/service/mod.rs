@@ -5,6 +5,7 @@ mod browse;
 mod cluster;
 mod kv;
 mod lease;
+mod list;
 mod locks;
 mod maintenance;
 mod monitor;

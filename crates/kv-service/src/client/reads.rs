@@ -77,8 +77,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`Error::ReadTooLarge`] if the keys can never fit in the memory for responses; see
-    /// [`Error`].
+    /// [`Error::ReadTooLarge`] if the keys do not fit in the memory for responses; see [`Error`].
     pub async fn range(
         &self,
         request: RangeRequest,
@@ -221,9 +220,21 @@ impl Client {
     /// it keeps in the meter, and return an error as soon as that fails.
     pub(super) async fn scan<T: Send + 'static>(
         &self,
+        read: impl Fn(&KvView, &mut Meter) -> Result<T, Error> + Send + 'static,
+    ) -> Result<Served<T>, Error> {
+        self.scan_view(None, 0, read).await
+    }
+
+    /// Like [`Client::scan`], on a given view if there is one, for a response that is expected to
+    /// have `expected_bytes`.
+    pub(super) async fn scan_view<T: Send + 'static>(
+        &self,
+        view: Option<&KvView>,
+        expected_bytes: u64,
         mut read: impl Fn(&KvView, &mut Meter) -> Result<T, Error> + Send + 'static,
     ) -> Result<Served<T>, Error> {
-        let (mut is_quick, mut bytes) = (true, 0);
+        let mut is_quick = expected_bytes < QUICK_READ_BYTES;
+        let mut bytes = expected_bytes * self.copies;
         loop {
             let accounts = &self.accounts;
             let mut meter = self.meter(accounts.responses.acquire(bytes).await);
@@ -232,7 +243,7 @@ impl Client {
                 false => (&accounts.long_reads, &self.inner.bulk_threads),
             };
             let thread = threads.acquire(1).await;
-            let view = self.inner.reader.view();
+            let view = view.cloned().unwrap_or_else(|| self.inner.reader.view());
             let attempt = move || {
                 let (_thread, began) = (thread, Instant::now());
                 let result = match is_quick {

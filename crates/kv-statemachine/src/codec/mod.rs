@@ -18,6 +18,7 @@ use proto::etcdserverpb as etcd;
 use raft_core::{Entry, Index, NodeId, Term};
 use raft_storage::StorageError;
 
+use crate::mvcc::rows::Version;
 use crate::types::alarm::{Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource};
 use crate::types::auth::Caller;
 use crate::types::error::KvError;
@@ -28,6 +29,26 @@ use crate::types::request::{
 
 /// The format of the payloads that [`encode`] returns, for [`Entry::format`].
 pub const FORMAT: u8 = 2;
+
+/// How many bytes a key adds to etcd's `RangeResponse`. This does not read its value.
+pub(crate) fn listed_bytes(key: &Bytes, version: &Version) -> u64 {
+    // The numbers of all fields involved take one byte.
+    let field_bytes = |length: usize| 1 + prost::length_delimiter_len(length) + length;
+
+    let without_value = proto::mvccpb::KeyValue {
+        key: key.clone(),
+        create_revision: version.create,
+        mod_revision: version.written.main,
+        version: version.version,
+        value: Bytes::new(),
+        lease: version.lease,
+    };
+    let value_bytes = match version.value_bytes() {
+        0 => 0,
+        length => field_bytes(length),
+    };
+    field_bytes(without_value.encoded_len() + value_bytes) as u64
+}
 
 /// Encodes an anonymous caller's command as an entry payload.
 pub fn encode(operation: &Operation) -> Bytes {

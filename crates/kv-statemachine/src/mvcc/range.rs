@@ -100,13 +100,9 @@ pub(crate) fn visit_range(
     let mut wanted = if limit == 0 || plan == Plan::Everything { usize::MAX } else { limit + 1 };
     let mut seen = 0;
     for found in keys {
-        let (key, mut version) = found?;
+        let (key, version) = found?;
         seen += 1;
-        if passes(&version, request) {
-            if request.keys_only && request.sort_target != SortTarget::Value {
-                // etcd 3.7 omits the lease too, because it serves such requests from its key index.
-                version = Version { lease: 0, ..version.without_value() };
-            }
+        if let Some(version) = select(version, request) {
             visit(key, version)?;
             wanted -= 1;
             if wanted == 0 {
@@ -115,6 +111,18 @@ pub(crate) fn visit_range(
         }
     }
     Ok(seen)
+}
+
+/// What the response has of a version; `None` if a filter excludes it.
+pub(crate) fn select(version: Version, request: &RangeRequest) -> Option<Version> {
+    if !passes(&version, request) {
+        return None;
+    }
+    if request.keys_only && request.sort_target != SortTarget::Value {
+        // etcd 3.7 omits the lease too, because it serves such requests from its key index.
+        return Some(Version { lease: 0, ..version.without_value() });
+    }
+    Some(version)
 }
 
 /// The order in which keys are read.

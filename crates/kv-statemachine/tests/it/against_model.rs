@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use budget::Meter;
 use bytes::Bytes;
 use kv_model::{Change, Model};
 use kv_statemachine::auth::{Access, AuthChange, Caller, Need, ROOT};
 use kv_statemachine::{
-    HashKv, KeyRange, KeyValue, KvError, Operation, PutRequest, ReadError, Reply, RequestOp,
-    TxnRequest, check_txn, codec,
+    HashKv, KeyRange, KeyValue, KvError, KvView, Operation, PutRequest, RangeRequest,
+    RangeResponse, ReadError, Reply, RequestOp, TxnRequest, check_txn, codec,
 };
 use raft_core::{EntryKind, NodeId, Position, Random, Term};
 use raft_storage::RawStateMachine;
@@ -47,6 +48,22 @@ fn run_long_sequences(seeds: u64) {
     for seed in 0..seeds {
         run_sequence(1_000_000 + seed, 1500);
     }
+}
+
+/// Reads a range in parts, and joins them.
+fn list_in_parts(
+    view: &KvView,
+    request: &RangeRequest,
+    part_bytes: u64,
+) -> Result<RangeResponse, ReadError> {
+    let memory = &mut Meter::unlimited();
+    let (mut response, mut rest) = view.begin_list(request, part_bytes, memory)?;
+    while let Some(cursor) = rest {
+        let (kvs, next) = view.continue_list(&cursor, part_bytes, memory)?;
+        response.kvs.extend(kvs);
+        rest = next;
+    }
+    Ok(response)
 }
 
 fn run_sequence(seed: u64, steps: u64) {
@@ -101,6 +118,8 @@ fn run_sequence(seed: u64, steps: u64) {
             let request = random::range(&mut rng, model.revision());
             let found = view.range(&request).map_err(rejected);
             assert_eq!(found, model.read(&request), "{at}: {request:?} after {operation:?}");
+            let in_parts = list_in_parts(&view, &request, 100 * (step % 8)).map_err(rejected);
+            assert_eq!(in_parts, found, "{at}: {request:?} in parts");
         }
         let revision = rng.below(model.revision() as u64 + 2) as i64;
         let hash = view.hash_kv(revision, &|| false).map_err(rejected);

@@ -10,9 +10,12 @@ use h2::client::{ResponseFuture, SendRequest};
 use prost::Message as _;
 use proto::balsa::monitor::v1::MembersRequest;
 use proto::balsa::monitor::v1::monitor_client::MonitorClient;
-use proto::etcdserverpb::range_request::SortTarget;
+use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use proto::etcdserverpb::request_op::Request;
-use proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest};
+use proto::etcdserverpb::response_op::Response;
+use proto::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
+};
 use testkit::client::Connection;
 #[cfg(target_os = "linux")]
 use testkit::process::anonymous_memory;
@@ -22,8 +25,10 @@ use testkit::wait::until;
 use tokio::net::TcpStream;
 use tonic::{Code, Status};
 
-/// Requests get 8 MiB of this, and responses 42 MiB.
 const MEMORY_LIMIT: &str = "--memory-limit=256MiB";
+
+/// Responses own 8 MiB of this, and can borrow 37 more. A response takes twice its size.
+const LEAST_MEMORY: &str = "--memory-limit=128MiB";
 
 fn put(key: String, bytes: usize) -> PutRequest {
     PutRequest { key: key.into(), value: vec![7; bytes].into(), ..PutRequest::default() }
@@ -32,6 +37,10 @@ fn put(key: String, bytes: usize) -> PutRequest {
 fn list(prefix: &str) -> RangeRequest {
     let (key, range_end) = (format!("{prefix}/").into(), format!("{prefix}0").into());
     RangeRequest { key, range_end, ..RangeRequest::default() }
+}
+
+fn reversed(prefix: &str) -> RangeRequest {
+    RangeRequest { sort_order: SortOrder::Descend.into(), ..list(prefix) }
 }
 
 /// A member with this many values of 1 MB under `large/`.
@@ -77,10 +86,10 @@ impl RawClient {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn more_large_writes_than_fit_in_memory_are_delayed_and_not_rejected() {
-    let cluster = Cluster::start(1, &[MEMORY_LIMIT]).await;
+    let cluster = Cluster::start(1, &[LEAST_MEMORY]).await;
     let message = Bytes::from(framed(0, &put("a".to_owned(), 1_000_000).encode_to_vec()));
     let mut calls = Vec::new();
-    for _ in 0..20 {
+    for _ in 0..30 {
         let (response, mut body, _) = RawClient::connect(&cluster).await.begin("Put {}").await;
         body.send_data(message.slice(..999_000), false).expect("send most of the request");
         calls.push((response, body));
@@ -109,32 +118,73 @@ async fn a_transaction_may_have_as_many_ranges_as_the_flag_allows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_response_that_can_never_fit_gets_an_error_that_says_what_to_do() {
-    let (_cluster, mut connection) = with_large_values(25, &[MEMORY_LIMIT]).await;
-    let status = connection.range(list("large"), STEP_TIMEOUT).await.expect_err("too large");
+async fn only_a_response_that_must_be_in_memory_is_limited_by_it() {
+    let (_cluster, mut connection) = with_large_values(30, &[LEAST_MEMORY]).await;
+    let response = connection.range(list("large"), STEP_TIMEOUT).await.expect("list in key order");
+    assert_eq!(response.kvs.len(), 30);
+
+    let status = connection.range(reversed("large"), STEP_TIMEOUT).await.expect_err("too large");
     assert_eq!(status.code(), Code::ResourceExhausted);
-    assert!(
-        ["pagina", "RangeStream"].iter().all(|word| status.message().contains(word)),
-        "{status}"
-    );
-    let page = RangeRequest { limit: 10, ..list("large") };
-    assert_eq!(connection.range(page, STEP_TIMEOUT).await.expect("a page fits").kvs.len(), 10);
+    assert!(status.message().contains("pagination"), "{status}");
+
+    // This takes four times what the pool for responses owns.
+    let page = RangeRequest { limit: 15, ..reversed("large") };
+    assert_eq!(connection.range(page, STEP_TIMEOUT).await.expect("a page fits").kvs.len(), 15);
     let newest = RangeRequest { limit: 1, sort_target: SortTarget::Mod.into(), ..list("large") };
     connection.range(newest, STEP_TIMEOUT).await.expect("a sorted list keeps only its limit");
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_unread_list_holds_one_part_and_outlives_its_revision() {
+    let (mut cluster, mut connection) = with_large_values(8, &[LEAST_MEMORY]).await;
+    let page = RangeRequest { limit: 7, ..list("large") };
+    let whole = RequestOp { request: Some(Request::RequestRange(page)) };
+    let whole = TxnRequest { success: vec![whole], ..TxnRequest::default() };
+    let mut whole = connection.txn(whole, STEP_TIMEOUT).await.expect("txn");
+    let Some(Response::ResponseRange(mut expected)) = whole.responses.remove(0).response else {
+        panic!("the step is a range");
+    };
+    expected.header = whole.header;
+
+    let client = RawClient::connect(&cluster).await;
+    let (response, mut body, message) =
+        client.begin("Range {key: large/, range_end: large0, limit: 7}").await;
+    body.send_data(message, true).expect("send request");
+    let mut unread = response.await.expect("head of the response").into_body();
+
+    let RangeRequest { key, range_end, .. } = list("large");
+    let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
+    let deleted = connection.delete_range(delete, STEP_TIMEOUT).await.expect("delete");
+    let revision = deleted.header.expect("header").revision;
+    connection.compact(revision, STEP_TIMEOUT).await.expect("compact");
+    let used = cluster.metric(0, "balsa_memory_used_bytes{pool=\"responses\"}").await;
+    assert!(used < 3e6, "{used} bytes");
+
+    let mut received = Vec::new();
+    while let Some(data) = unread.data().await {
+        let data = data.expect("the stream stays open");
+        unread.flow_control().release_capacity(data.len()).expect("release window");
+        received.extend_from_slice(&data);
+    }
+    assert!(received == framed(0, &expected.encode_to_vec()), "the bytes differ");
+    let trailers = unread.trailers().await.expect("the stream ends").expect("trailers");
+    assert_eq!(trailers["grpc-status"], "0");
+    cluster.wait_for_metric(0, "balsa_unread_answer_bytes", 0.0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn unread_responses_are_counted_and_make_way_for_other_clients() {
-    let (mut cluster, mut connection) = with_large_values(15, &[MEMORY_LIMIT]).await;
+    let (mut cluster, mut connection) = with_large_values(19, &[LEAST_MEMORY]).await;
     let client = RawClient::with_window(&cluster, 1024).await;
     let (response, mut body, message) =
-        client.begin("Range {key: large/, range_end: large0}").await;
+        client.begin("Range {key: large/, range_end: large0, sort_order: DESCEND}").await;
     body.send_data(message, true).expect("send request");
     let unread = response.await.expect("head of the response").into_body();
-    let is_counted = async || cluster.metric(0, "balsa_unread_answer_bytes").await >= 15e6;
+    let is_counted = async || cluster.metric(0, "balsa_unread_answer_bytes").await >= 19e6;
     until("the response to be counted", is_counted).await;
 
-    assert_eq!(connection.range(list("large"), STEP_TIMEOUT).await.expect("list").kvs.len(), 15);
+    let response = connection.range(reversed("large"), STEP_TIMEOUT).await.expect("list");
+    assert_eq!(response.kvs.len(), 19);
     assert!(cluster.metric(0, "balsa_stalled_clients_total").await >= 1.0);
     drop(unread);
     cluster.wait_for_metric(0, "balsa_unread_answer_bytes", 0.0).await;

@@ -1,11 +1,14 @@
-//! Tests that large reads do not disturb the leader.
+//! Tests that large reads do not disturb the leader, and need little memory.
 
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use proto::etcdserverpb::kv_client::KvClient;
 use proto::etcdserverpb::request_op::Request;
 use proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
-use testkit::process::{CALL_TIMEOUT, Cluster, Load, STEP_TIMEOUT};
+use testkit::Random;
+use testkit::process::snapshots::random_value;
+use testkit::process::{CALL_TIMEOUT, Cluster, Load, STEP_TIMEOUT, connect, peak_memory};
 use tokio::task::JoinSet;
 
 /// The number of keys in each large read.
@@ -35,13 +38,10 @@ async fn large_reads_cause_no_election_and_no_failed_write() {
         readers.spawn(async move {
             let mut reads = 0;
             while began.elapsed() < READING_LASTS {
-                let read = RangeRequest {
-                    key: "many/".into(),
-                    range_end: "many0".into(),
-                    ..RangeRequest::default()
-                };
-                let response =
-                    connection.range(read, STEP_TIMEOUT).await.expect("a large read succeeds");
+                let response = connection
+                    .range(all_keys(), STEP_TIMEOUT)
+                    .await
+                    .expect("a large read succeeds");
                 assert_eq!(response.kvs.len(), MANY_KEYS);
                 reads += 1;
             }
@@ -57,6 +57,40 @@ async fn large_reads_cause_no_election_and_no_failed_write() {
     let status = cluster.status(leader).await.expect("get leader status");
     assert_eq!(status.raft_term, term, "there was an election during {reads} reads");
     cluster.verify(&record).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn four_lists_of_a_gigabyte_fit_in_half_a_gigabyte() {
+    const VALUES: usize = 10_000;
+    let cluster = Cluster::start(1, &["--memory-limit=512MiB"]).await;
+    let value = random_value(&mut Random::new(1), 100_000);
+    let mut connection = cluster.connection(0);
+    for number in 0..VALUES {
+        let key = format!("many/{number:07}").into();
+        let put = PutRequest { key, value: value.clone(), ..PutRequest::default() };
+        connection.put(put, CALL_TIMEOUT).await.expect("put");
+    }
+
+    let mut readers = JoinSet::new();
+    for _ in 0..4 {
+        let channel = connect(&cluster.endpoints()[0]).await;
+        let mut kv = KvClient::new(channel).max_decoding_message_size(usize::MAX);
+        let value = value.clone();
+        readers.spawn(async move {
+            let response = kv.range(all_keys()).await.expect("list").into_inner();
+            assert_eq!(response.kvs.len(), VALUES);
+            assert!(response.kvs.iter().all(|kv| kv.value == value));
+        });
+    }
+    readers.join_all().await;
+
+    let peak = peak_memory(cluster.pids()[0]);
+    println!("the member's resident memory peaked at {} MiB", peak >> 20);
+    assert!(peak < 512 << 20);
+}
+
+fn all_keys() -> RangeRequest {
+    RangeRequest { key: "many/".into(), range_end: "many0".into(), ..RangeRequest::default() }
 }
 
 /// Writes all keys on the leader.

@@ -1,0 +1,93 @@
+//! Sends the response to a list as one gRPC message that is never in memory as a whole.
+//!
+//! Concatenated protobuf messages decode as one, with their repeated fields joined. So each part is
+//! encoded as a `RangeResponse` of its own, and the bytes are those of the whole response:
+//!
+//! ```text
+//!   ├ length of all ┼ header, keys ┤├ keys ┤├ keys ┤ … ├ keys, more, count ┤
+//! ```
+//!
+//! The connection asks for a part only when it has written the previous one.
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use futures_util::{StreamExt as _, stream};
+use kv_service::Consistency;
+use kv_service::server::ListRest;
+use kv_statemachine::RangeRequest;
+use prost::Message as _;
+use proto::etcdserverpb::RangeResponse;
+use tonic::{Response, Status};
+
+use super::CallContext;
+use crate::messages::{PREFIX_BYTES, response_in_parts};
+use crate::metrics::Execution;
+use crate::{call, convert, status};
+
+/// Serves a request for which [`RangeRequest::is_list`] holds.
+pub async fn serve(
+    context: CallContext,
+    request: RangeRequest,
+    consistency: Consistency,
+) -> Result<Response<RangeResponse>, Status> {
+    let served = context.client.serve_list(request, consistency).await;
+    let (first, rest) = served.map_err(status::of_error)?;
+    let first = context.executed(Execution::Range, first);
+    context.metrics.count_range();
+
+    let header = context.header(first.revision);
+    let first = convert::range_response(first, header);
+    let Some(rest) = rest else { return Ok(Response::new(first)) };
+
+    let length = first.encoded_len() as u64 + rest.encoded_bytes();
+    let length = i32::try_from(length).map_err(|_| status::too_large_for_grpc())?;
+    let end = RangeResponse { more: first.more, count: first.count, ..RangeResponse::default() };
+    let first = encode(Some(length), RangeResponse { more: false, count: 0, ..first });
+
+    context.call.set_has_parts();
+    let others =
+        stream::try_unfold(
+            Some(Remaining { context, rest, end }),
+            async |remaining| match remaining {
+                Some(remaining) => Remaining::next_part(remaining).await.map(Some),
+                None => Ok(None),
+            },
+        );
+    Ok(response_in_parts(stream::iter([Ok(first)]).chain(others)))
+}
+
+/// What has not been sent of a response.
+struct Remaining {
+    context: CallContext,
+    rest: ListRest,
+    /// The fields that follow the last key.
+    end: RangeResponse,
+}
+
+impl Remaining {
+    async fn next_part(self) -> Result<(Bytes, Option<Remaining>), Status> {
+        let Remaining { context, rest, end } = self;
+        let (part, rest) = rest.read_part().await.map_err(status::of_error)?;
+        context.call.hold(part.memory);
+        let kvs = convert::key_values(part.response);
+
+        let Some(rest) = rest else {
+            return Ok((encode(None, RangeResponse { kvs, ..end }), None));
+        };
+        let part = encode(None, RangeResponse { kvs, ..RangeResponse::default() });
+        Ok((part, Some(Remaining { context, rest, end })))
+    }
+}
+
+/// Encodes a part. The first one begins with the `length` of the whole message.
+fn encode(length: Option<i32>, part: RangeResponse) -> Bytes {
+    let bytes = part.encoded_len();
+    call::convert(bytes as u64, move || {
+        let mut out = BytesMut::with_capacity(PREFIX_BYTES + bytes);
+        if let Some(length) = length {
+            out.put_u8(0);
+            out.put_i32(length);
+        }
+        part.encode_raw(&mut out);
+        out.freeze()
+    })
+}

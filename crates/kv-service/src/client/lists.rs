@@ -1,0 +1,139 @@
+//! Lists that are read in parts, as fast as their client takes them.
+//!
+//! Between two parts, a list holds no thread and no memory. It holds a view of the state, so that a
+//! compaction cannot make it fail. A view pins old data on disk, so a stalled list loses it. If its
+//! client returns, the list continues at the same revision of the latest state.
+
+use std::time::Duration;
+
+use budget::Meter;
+use kv_statemachine::auth::{Access, Need};
+use kv_statemachine::{KeyValue, KvView, ListCursor, RangeRequest, RangeResponse, check_range};
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+use super::{Client, Consistency, Served};
+use crate::error::Error;
+
+/// The size of a part, in bytes. Each part costs a seek and two thread switches.
+const PART_BYTES: u64 = 1 << 20;
+
+/// A list loses its view if its client takes no part for this long.
+const VIEW_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl Client {
+    /// Like [`Client::serve_range`], but the response to a large [list](RangeRequest::is_list) has
+    /// only its first keys, and comes with a reader of the others.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Client::range`]. [`Error::ReadTooLarge`] does not depend on the length of a list.
+    pub async fn serve_list(
+        &self,
+        request: RangeRequest,
+        consistency: Consistency,
+    ) -> Result<(Served<RangeResponse>, Option<ListRest>), Error> {
+        check_range(&request)?;
+        let view = self.view(consistency).await?;
+        self.authorize_on(&view, &[Need::Keys(Access::Read, request.range.clone())])?;
+
+        let read = move |view: &KvView, meter: &mut Meter| {
+            Ok(view.begin_list(&request, PART_BYTES, meter)?)
+        };
+        let served = self.scan_view(Some(&view), 0, read).await?;
+        Ok(self.with_rest(served, view))
+    }
+
+    fn with_rest<T>(
+        &self,
+        served: Served<(T, Option<ListCursor>)>,
+        view: KvView,
+    ) -> (Served<T>, Option<ListRest>) {
+        let Served { response: (response, cursor), memory, took } = served;
+        let rest = cursor.map(|cursor| ListRest {
+            client: self.clone(),
+            cursor,
+            view: Expiring::new(view, VIEW_TIMEOUT, &self.inner.runtime),
+        });
+        (Served { response, memory, took }, rest)
+    }
+}
+
+/// The keys of a list that have not been read yet; see [`Client::serve_list`].
+pub struct ListRest {
+    client: Client,
+    cursor: ListCursor,
+    view: Expiring<KvView>,
+}
+
+impl ListRest {
+    /// See [`ListCursor::encoded_bytes`].
+    pub fn encoded_bytes(&self) -> u64 {
+        self.cursor.encoded_bytes()
+    }
+
+    /// Reads the next part, and returns what remains after it. This waits for memory, so drop the
+    /// permit of the previous part first.
+    ///
+    /// # Errors
+    ///
+    /// [`KvError::Compacted`](kv_statemachine::KvError::Compacted) if the previous part was read
+    /// over a minute ago and the list's revision is compacted. Also [`Error::Storage`] and
+    /// [`Error::Stopped`].
+    pub async fn read_part(self) -> Result<(Served<Vec<KeyValue>>, Option<ListRest>), Error> {
+        let ListRest { client, cursor, view } = self;
+        let view = view.take().await.unwrap_or_else(|| client.inner.reader.view());
+
+        let read = move |view: &KvView, meter: &mut Meter| {
+            Ok(view.continue_list(&cursor, PART_BYTES, meter)?)
+        };
+        let served = client.scan_view(Some(&view), PART_BYTES, read).await?;
+        Ok(client.with_rest(served, view))
+    }
+}
+
+/// A value that is dropped unless it is taken in time. Its owner is not polled while it is stalled,
+/// so a task holds the value.
+struct Expiring<T> {
+    wanted: oneshot::Sender<()>,
+    holder: JoinHandle<Option<T>>,
+}
+
+impl<T: Send + 'static> Expiring<T> {
+    fn new(value: T, lifetime: Duration, runtime: &Handle) -> Expiring<T> {
+        let (wanted, is_wanted) = oneshot::channel();
+        let holder = runtime.spawn(async move {
+            timeout(lifetime, is_wanted).await.ok()?.ok()?;
+            Some(value)
+        });
+        Expiring { wanted, holder }
+    }
+
+    async fn take(self) -> Option<T> {
+        self.wanted.send(()).ok()?;
+        self.holder.await.ok()?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_value_is_kept_only_for_its_lifetime_and_its_owner() {
+        let runtime = Handle::current();
+        let hour = Duration::from_secs(3600);
+        assert_eq!(Expiring::new(7, hour, &runtime).take().await, Some(7));
+
+        let (value, dropped) = oneshot::channel::<()>();
+        let expiring = Expiring::new(value, Duration::from_millis(1), &runtime);
+        dropped.await.expect_err("the value expires");
+        assert!(expiring.take().await.is_none());
+
+        let (value, dropped) = oneshot::channel::<()>();
+        drop(Expiring::new(value, hour, &runtime));
+        dropped.await.expect_err("the value is dropped with its owner");
+    }
+}

@@ -1,0 +1,169 @@
+//! Reads a range in parts, so that a list of any size takes little memory.
+//!
+//! A gRPC message begins with its length. A version's row has the length of its value, so one pass
+//! over the rows gives the length of the whole response without reading a large value:
+//!
+//! ```text
+//!   first pass    ├── kept, with values ──┼──────────────── measured ────────────────┤
+//!   second pass                           ├─── part ───┼─── part ───┼─── part ───┤
+//! ```
+//!
+//! A list that fits in one part has no second pass.
+
+use budget::Meter;
+use bytes::Bytes;
+
+use super::view::KvView;
+use crate::codec::listed_bytes;
+use crate::mvcc::range::{select, visit_range};
+use crate::mvcc::rows::Version;
+use crate::types::error::{KvError, ReadError};
+use crate::types::request::{RangeRequest, SortOrder, SortTarget};
+use crate::types::response::{KeyValue, RangeResponse};
+
+/// The keys of a list that have not been read yet. There is at least one.
+///
+/// It names the revision of the list, so any later view has the same keys, until that revision is
+/// compacted.
+#[derive(Clone, Debug)]
+pub struct ListCursor {
+    /// Its range begins at the next key.
+    request: RangeRequest,
+    keys: u64,
+    encoded_bytes: u64,
+}
+
+impl ListCursor {
+    /// How many bytes the remaining keys add to the protobuf encoding of etcd's `RangeResponse`.
+    pub fn encoded_bytes(&self) -> u64 {
+        self.encoded_bytes
+    }
+}
+
+impl RangeRequest {
+    /// Whether the response may have many keys, in ascending order. Only then does
+    /// [`KvView::begin_list`] divide it.
+    pub fn is_list(&self) -> bool {
+        let is_ascending =
+            self.sort_target == SortTarget::Key && self.sort_order != SortOrder::Descend;
+        is_ascending && !self.range.is_single() && !self.count_only
+    }
+}
+
+/// Lists in parts. A part has at least one key, and otherwise at most `part_bytes` by
+/// [`KeyValue::memory_bytes`].
+impl KvView {
+    /// Like [`KvView::range_within`], but the response to a [list](RangeRequest::is_list) has only
+    /// the first part of the keys. Its count and `more` are those of the whole response.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`KvView::range_within`].
+    pub fn begin_list(
+        &self,
+        request: &RangeRequest,
+        part_bytes: u64,
+        memory: &mut Meter,
+    ) -> Result<(RangeResponse, Option<ListCursor>), ReadError> {
+        if !request.is_list() {
+            return Ok((self.range_within(request, memory)?, None));
+        }
+        let snapshot = self.snapshot();
+        let revision = snapshot.resolve(request.revision)?;
+
+        let mut first = Part::new(part_bytes);
+        let mut rest: Option<ListCursor> = None;
+        let mut visited = 0;
+        let count = visit_range(snapshot, request, |key, version| {
+            visited += 1;
+            if request.limit > 0 && visited > request.limit {
+                return Ok(());
+            }
+            if rest.is_none() && first.has_room(&key, &version) {
+                return Ok(first.push(key, version, memory)?);
+            }
+
+            let rest = rest.get_or_insert_with(|| {
+                let mut request = RangeRequest { revision, ..request.clone() };
+                request.range.key = key.clone();
+                ListCursor { request, keys: 0, encoded_bytes: 0 }
+            });
+            rest.keys += 1;
+            rest.encoded_bytes += listed_bytes(&key, &version);
+            Ok(())
+        })?;
+
+        let more = request.limit > 0 && visited > request.limit;
+        let kvs = first.read_values(self)?;
+        Ok((RangeResponse { revision: snapshot.revision, kvs, more, count }, rest))
+    }
+
+    /// Reads the next part of a list. Also returns what remains after it.
+    ///
+    /// # Errors
+    ///
+    /// [`KvError::TooLarge`] as soon as `memory` fails, or if the disk fails.
+    /// [`KvError::Compacted`] only if this is not the view on which the list began.
+    pub fn continue_list(
+        &self,
+        cursor: &ListCursor,
+        part_bytes: u64,
+        memory: &mut Meter,
+    ) -> Result<(Vec<KeyValue>, Option<ListCursor>), ReadError> {
+        let request = &cursor.request;
+        let snapshot = self.snapshot();
+        let revision = snapshot.resolve(request.revision)?;
+
+        let mut part = Part::new(part_bytes);
+        let mut rest = cursor.clone();
+        for found in snapshot.keys(&request.range, revision)? {
+            let (key, version) = found?;
+            let Some(version) = select(version, request) else { continue };
+            if !part.has_room(&key, &version) {
+                rest.request.range.key = key;
+                return Ok((part.read_values(self)?, Some(rest)));
+            }
+
+            rest.keys -= 1;
+            rest.encoded_bytes -= listed_bytes(&key, &version);
+            part.push(key, version, memory)?;
+            if rest.keys == 0 {
+                break;
+            }
+        }
+
+        assert_eq!(rest.encoded_bytes, 0, "the keys at a revision never change");
+        Ok((part.read_values(self)?, None))
+    }
+}
+
+/// The keys of a part, before their values are read.
+struct Part {
+    versions: Vec<(Bytes, Version)>,
+    free_bytes: u64,
+}
+
+impl Part {
+    fn new(bytes: u64) -> Part {
+        Part { versions: Vec::new(), free_bytes: bytes }
+    }
+
+    fn has_room(&self, key: &[u8], version: &Version) -> bool {
+        self.versions.is_empty() || version.memory_bytes(key) <= self.free_bytes
+    }
+
+    fn push(&mut self, key: Bytes, version: Version, memory: &mut Meter) -> Result<(), KvError> {
+        let bytes = version.memory_bytes(&key);
+        if !memory.add(bytes) {
+            return Err(KvError::TooLarge);
+        }
+        self.free_bytes = self.free_bytes.saturating_sub(bytes);
+        self.versions.push((key, version));
+        Ok(())
+    }
+
+    fn read_values(self, view: &KvView) -> Result<Vec<KeyValue>, ReadError> {
+        let read = |(key, version): (Bytes, Version)| version.to_kv(view.view.as_ref(), &key);
+        Ok(self.versions.into_iter().map(read).collect::<Result<_, _>>()?)
+    }
+}
