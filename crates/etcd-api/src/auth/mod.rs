@@ -28,9 +28,7 @@ use kv_statemachine::auth::{AuthError, Caller, Need};
 use tonic::Status;
 
 use crate::call::Call;
-use crate::clients::describe;
 use crate::metrics::Metrics;
-use crate::slow::shorten;
 use crate::status;
 use audit::AuditLog;
 
@@ -319,8 +317,6 @@ impl Authenticator {
         let error = token.as_ref().err();
         if let Some(AuthError::LoginFailed | AuthError::NoPassword) = error.and_then(Error::auth) {
             self.metrics.count_failed_login();
-            let (user, from) = (shorten(user.as_bytes()), describe(remote.address));
-            tracing::warn!(user, from, "invalid authentication was requested");
         }
         if let Some(auditor) = auditor {
             auditor.record(&[], "", error);
@@ -334,8 +330,8 @@ impl Authenticator {
         password: &str,
         remote: &Remote,
     ) -> Result<String, Error> {
-        let address = remote.address.map(|address| address.ip());
-        match (self.client.check_password(user, password, address).await?, self.jwt.clone()) {
+        let caller = self.client.check_password(user, password, remote.address).await?;
+        match (caller, self.jwt.clone()) {
             (Caller::User { name, auth_revision: Some(revision) }, Some(jwt)) => {
                 // RSA signing takes milliseconds.
                 let signed = tokio::task::spawn_blocking(move || jwt.sign(&name, revision)).await;

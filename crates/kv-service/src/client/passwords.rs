@@ -8,14 +8,29 @@
 //!
 //! So logins do not delay other requests, and a flood from one address delays a login from another
 //! address by a single check.
+//!
+//! # Retries are not guesses
+//!
+//! After a password is rotated, some clients keep trying the old one. They must not hold up the
+//! clients behind the same address that have the new one, so a wrong password is recognized twice:
+//!
+//! - It adds to the backoff only once. For that, [`Failures`] keeps its bcrypt hash, from which the
+//!   password is as hard to recover as from a stored hash.
+//! - The retries that queue up during its check fail without another check. That needs a fast hash,
+//!   which an [`AddressQueue`] keeps only while logins of the address are in progress.
+//!
+//! Both depend on the user's stored hash, so neither matches after a change of the password.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher as _, Hash, RandomState};
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::num::NonZero;
-use std::sync::{Arc, PoisonError};
+use std::ops::RangeInclusive;
+use std::sync::{Arc, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
+use aws_lc_rs::constant_time::verify_slices_are_equal;
+use bcrypt::HashParts;
 use bytes::Bytes;
 use kv_statemachine::auth::{AuthError, Caller};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
@@ -23,24 +38,29 @@ use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use super::{Client, Consistency};
 use crate::error::Error;
 
+/// The costs that bcrypt supports.
+const COSTS: RangeInclusive<u32> = 4..=31;
 /// bcrypt ignores the rest of a longer password.
 const MAX_PASSWORD_BYTES: usize = 72;
 /// How many logins from one address may be in progress.
 const MAX_LOGINS: usize = 1000;
-/// After this many consecutive wrong passwords, the next login waits for [`INITIAL_BACKOFF`]. Each
-/// further failure doubles the backoff, up to [`MAX_BACKOFF`].
+/// After this many different wrong passwords in a row, the next login waits for
+/// [`INITIAL_BACKOFF`]. Each further one doubles the backoff, up to [`MAX_BACKOFF`].
 const FREE_FAILURES: u32 = 5;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(3);
 /// Wrong passwords may be forgotten after this time without another one.
 const FAILURE_MEMORY: Duration = Duration::from_secs(600);
+/// How many hashes [`WrongPasswords`] keeps.
+const MAX_WRONG_PASSWORDS: usize = 16;
 
 pub struct Passwords {
     cost: u32,
     threads: Arc<Semaphore>,
-    by_address: Queues<Option<IpAddr>>,
+    by_address: std::sync::Mutex<HashMap<Option<IpAddr>, Weak<AddressQueue>>>,
     /// By the hash of address and user, since a name may be long.
-    by_user: Queues<u64>,
+    by_user: std::sync::Mutex<HashMap<u64, Arc<UserQueue>>>,
+    /// Has a random key, so that nobody can construct collisions.
     hasher: RandomState,
 }
 
@@ -48,16 +68,49 @@ impl Passwords {
     pub fn new(cost: u32) -> Passwords {
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
         Passwords {
-            cost: cost.clamp(4, 31),
+            cost: cost.clamp(*COSTS.start(), *COSTS.end()),
             threads: Arc::new(Semaphore::new(cores.div_ceil(2))),
-            by_address: Queues::default(),
-            by_user: Queues::default(),
+            by_address: Default::default(),
+            by_user: Default::default(),
             hasher: RandomState::new(),
         }
     }
 
     async fn free_thread(&self) -> OwnedSemaphorePermit {
         Arc::clone(&self.threads).acquire_owned().await.expect("the semaphore is never closed")
+    }
+
+    /// The queue of an address, which exists until its last login has ended.
+    fn address_queue(&self, address: Option<IpAddr>) -> Result<Arc<AddressQueue>, Error> {
+        let mut queues = self.by_address.lock().unwrap_or_else(PoisonError::into_inner);
+        prune(&mut queues, |queue| queue.strong_count() > 0);
+
+        let entry = queues.entry(address).or_default();
+        if entry.strong_count() >= MAX_LOGINS {
+            return Err(Error::TooManyRequests);
+        }
+        let queue = entry.upgrade().unwrap_or_default();
+        *entry = Arc::downgrade(&queue);
+        Ok(queue)
+    }
+
+    /// The queue of a user at an address, which exists while it has logins or recent failures.
+    fn user_queue(&self, address: Option<IpAddr>, name: &str) -> Arc<UserQueue> {
+        let mut queues = self.by_user.lock().unwrap_or_else(PoisonError::into_inner);
+        prune(&mut queues, |queue| {
+            Arc::get_mut(queue).is_none_or(|unused| unused.get_mut().are_recent())
+        });
+        Arc::clone(queues.entry(self.hasher.hash_one((address, name))).or_default())
+    }
+
+    fn verifier(&self, name: &str, stored: Option<&[u8]>) -> Verifier {
+        let stored = stored.and_then(|hash| str::from_utf8(hash).ok()?.parse::<HashParts>().ok());
+        let stored = stored.filter(|hash| COSTS.contains(&hash.get_cost()));
+        let (cost, salt) = match &stored {
+            Some(hash) => (hash.get_cost(), hash.get_salt_raw()),
+            None => (self.cost, u128::from(self.hasher.hash_one(name)).to_le_bytes()),
+        };
+        Verifier { stored, cost, salt, hasher: self.hasher.clone() }
     }
 }
 
@@ -78,7 +131,8 @@ impl Client {
         hash.map(Bytes::from).map_err(|error| Error::Storage(error.to_string()))
     }
 
-    /// Verifies the password of a login from an address, and returns the caller.
+    /// Verifies the password of a login from an address, and returns the caller. Each check that
+    /// fails is logged.
     ///
     /// # Errors
     ///
@@ -88,16 +142,17 @@ impl Client {
         &self,
         name: &str,
         password: &str,
-        address: Option<IpAddr>,
+        from: Option<SocketAddr>,
     ) -> Result<Caller, Error> {
         if !self.view(Consistency::Linearizable).await?.auth().status().is_enabled {
             return Err(AuthError::NotEnabled.into());
         }
-        let (passwords, address) = (&self.inner.auth.passwords, address.map(network));
-        let of_address = passwords.by_address.join(address)?;
-        let of_user = passwords.by_user.join(passwords.hasher.hash_one((address, name)))?;
+
+        let passwords = &self.inner.auth.passwords;
+        let address = from.map(|from| network(from.ip()));
+        let address_queue = passwords.address_queue(address)?;
         let arrived = Instant::now();
-        let mut failures = of_user.lock_owned().await;
+        let mut failures = passwords.user_queue(address, name).lock_owned().await;
         let backoff = failures.backoff(Instant::now());
         // Otherwise the backoffs would add up, and a few guesses would lock the user out for a long
         // time.
@@ -105,55 +160,87 @@ impl Client {
             return Err(Error::TooManyRequests);
         }
         self.inner.handle.sleep(backoff).await;
-        let first_of_address = of_address.lock_owned().await;
-        let thread = passwords.free_thread().await;
+        let mut address_turn = address_queue.lock_owned().await;
 
         let auth = self.inner.reader.view().auth().clone();
-        let hash = match auth.user(name) {
-            Ok(user) => user.password_hash.clone().ok_or(AuthError::NoPassword),
-            Err(_) => Err(AuthError::LoginFailed),
+        let (stored, rejection) = match auth.user(name).map(|user| user.password_hash.clone()) {
+            Ok(Some(stored)) => (Some(stored), AuthError::LoginFailed),
+            Ok(None) => (None, AuthError::NoPassword),
+            Err(_) => (None, AuthError::LoginFailed),
         };
-        let (password, cost) = (password.to_owned(), passwords.cost);
+        let fast_hash = passwords.hasher.hash_one((name, &stored, password));
+        if address_turn.contains(fast_hash) {
+            return Err(rejection.into());
+        }
+
+        // A login that is cancelled from here on takes the fast hashes with it. Otherwise a client
+        // could find out for free which wrong passwords its neighbours send, by cancelling every
+        // guess that does not fail at once.
+        let mut rejected = std::mem::take(&mut *address_turn);
+        let thread = passwords.free_thread().await;
+
         // The thread records the outcome, since the client may disconnect in the meantime.
+        let verifier = passwords.verifier(name, stored.as_deref());
+        let user = name.to_owned();
+        let password = password.to_owned();
         let check = move || {
-            let outcome = verify(&password, hash, cost);
-            *failures = match outcome {
-                Ok(()) => Failures::default(),
-                Err(_) => {
-                    Failures { count: failures.count.saturating_add(1), last: Some(Instant::now()) }
+            let outcome = verifier.verify(&password);
+            match outcome {
+                Ok(()) => failures.record_success(),
+                Err(slow_hash) => {
+                    failures.record_failure(slow_hash);
+                    rejected.insert(fast_hash);
+                    log_failure(&user, from);
                 }
-            };
-            outcome
+            }
+            *address_turn = rejected;
+            outcome.map_err(|_| rejection)
         };
-        self.run_bcrypt((thread, first_of_address), check).await??;
+        self.run_bcrypt(thread, check).await??;
         Ok(Caller::User { name: name.to_owned(), auth_revision: Some(auth.status().revision) })
     }
 
-    /// The thread keeps the permits until it is done, even if the caller is gone. Otherwise one
-    /// address could occupy all threads by cancelling its logins.
+    /// The thread keeps its permit, and the locks in `work`, until it is done, even if the caller
+    /// is gone. Otherwise one address could occupy all threads by cancelling its logins.
     async fn run_bcrypt<T: Send + 'static>(
         &self,
-        permits: impl Send + 'static,
+        thread: OwnedSemaphorePermit,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
         let task = self.inner.runtime.spawn_blocking(move || {
-            let _permits = permits;
+            let _thread = thread;
             work()
         });
         task.await.map_err(|_cancelled| Error::Stopped)
     }
 }
 
-/// Verifies a password against a hash. It takes just as long without a hash, so that timing does
-/// not reveal which users exist.
-fn verify(password: &str, hash: Result<Bytes, AuthError>, cost: u32) -> Result<(), AuthError> {
-    let text = hash.as_ref().ok().and_then(|hash| str::from_utf8(hash).ok());
-    match text.and_then(|hash| bcrypt::verify(password, hash).ok()) {
-        Some(true) => return Ok(()),
-        Some(false) => {}
-        None => drop(std::hint::black_box(bcrypt::hash(password, cost))),
+/// Verifies the passwords of one user. It takes just as long without a valid stored hash, so that
+/// timing does not reveal which users exist.
+struct Verifier {
+    stored: Option<HashParts>,
+    cost: u32,
+    salt: [u8; 16],
+    hasher: RandomState,
+}
+
+impl Verifier {
+    /// The error identifies the wrong password. It takes bcrypt to compute it.
+    fn verify(&self, password: &str) -> Result<(), u64> {
+        let hash = bcrypt::hash_with_salt(password, self.cost, self.salt);
+        let hash = hash.expect("bcrypt supports the cost").to_string();
+        let stored = self.stored.as_ref().map(HashParts::to_string).unwrap_or_default();
+        verify_slices_are_equal(hash.as_bytes(), stored.as_bytes())
+            .map_err(|_| self.hasher.hash_one(hash))
     }
-    Err(hash.err().unwrap_or(AuthError::LoginFailed))
+}
+
+/// The message is etcd's. Retries that need no check are not logged, since nothing limits their
+/// rate.
+fn log_failure(user: &str, from: Option<SocketAddr>) {
+    let user = format!("{user:.100}");
+    let from = from.map_or_else(|| "unix".to_owned(), |from| from.to_string());
+    tracing::warn!(user, from, "invalid authentication was requested");
 }
 
 /// The address that rate limits apply to. With IPv6, one machine usually has a whole /64.
@@ -164,14 +251,51 @@ pub fn network(address: IpAddr) -> IpAddr {
     }
 }
 
-/// Consecutive wrong passwords.
+/// The logins of one address wait for this lock in FIFO order. It guards fast hashes.
+type AddressQueue = Mutex<WrongPasswords>;
+
+/// The same for the logins of one user from one address.
+type UserQueue = Mutex<Failures>;
+
+/// Hashes of the last wrong passwords, oldest first.
+#[derive(Default)]
+struct WrongPasswords(VecDeque<u64>);
+
+impl WrongPasswords {
+    fn contains(&self, hash: u64) -> bool {
+        self.0.contains(&hash)
+    }
+
+    fn insert(&mut self, hash: u64) {
+        if self.0.len() == MAX_WRONG_PASSWORDS {
+            self.0.pop_front();
+        }
+        self.0.push_back(hash);
+    }
+}
+
+/// The guesses since the last successful login.
 #[derive(Default)]
 struct Failures {
     count: u32,
     last: Option<Instant>,
+    /// The errors of [`Verifier::verify`] that have been counted.
+    counted: WrongPasswords,
 }
 
 impl Failures {
+    fn record_failure(&mut self, slow_hash: u64) {
+        if !self.counted.contains(slow_hash) {
+            self.counted.insert(slow_hash);
+            self.count = self.count.saturating_add(1);
+            self.last = Some(Instant::now());
+        }
+    }
+
+    fn record_success(&mut self) {
+        self.count = 0;
+    }
+
     /// How long the next login still has to wait.
     fn backoff(&self, now: Instant) -> Duration {
         let (Some(last), Some(doublings)) = (self.last, self.count.checked_sub(FREE_FAILURES))
@@ -187,34 +311,95 @@ impl Failures {
     }
 }
 
-/// Logins wait for this lock in FIFO order.
-type Queue = Arc<Mutex<Failures>>;
-
-/// A queue for each key. Those without logins and recent failures are removed.
-#[derive(Default)]
-struct Queues<K>(std::sync::Mutex<HashMap<K, Queue>>);
-
-impl<K: Eq + Hash> Queues<K> {
-    fn join(&self, key: K) -> Result<Queue, Error> {
-        let mut queues = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if queues.len() == queues.capacity() {
-            queues
-                .retain(|_, queue| Arc::get_mut(queue).is_none_or(|it| it.get_mut().are_recent()));
-            // Otherwise each further login might have to look at all queues again.
-            let kept = queues.len();
-            queues.reserve(kept);
-        }
-        let queue = queues.entry(key).or_default();
-        if Arc::strong_count(queue) > MAX_LOGINS {
-            return Err(Error::TooManyRequests);
-        }
-        Ok(Arc::clone(queue))
+/// Removes the queues that are no longer needed, if the map would otherwise grow.
+fn prune<K: Eq + Hash, V>(queues: &mut HashMap<K, V>, is_needed: impl Fn(&mut V) -> bool) {
+    if queues.len() == queues.capacity() {
+        queues.retain(|_, queue| is_needed(queue));
+        // Otherwise each further login might have to look at all queues again.
+        queues.reserve(queues.len());
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use kv_statemachine::auth::AuthChange;
+
     use super::*;
+
+    fn cheap_hash(password: &str) -> Bytes {
+        bcrypt::hash(password, 4).expect("hash the password").into()
+    }
+
+    /// Enables authentication. The password of `root` is `new`.
+    async fn add_root(client: &Client) {
+        let password_hash = Some(cheap_hash("new"));
+        let add = AuthChange::AddUser { user: "root".into(), password_hash };
+        client.change_auth(add).await.expect("add the user");
+        client.grant_role("root", "root").await.expect("the user exists");
+        client.enable_auth().await.expect("root has its role");
+    }
+
+    async fn fail_login(client: &Client, password: &str) {
+        let login = client.check_password("root", password, None).await;
+        assert_eq!(login.err(), Some(AuthError::LoginFailed.into()), "{password}");
+    }
+
+    #[tokio::test]
+    async fn only_different_wrong_passwords_add_to_the_backoff() {
+        let (service, _directory) = crate::service::tests::single_node().await;
+        let client = service.client();
+        add_root(&client).await;
+        let queue = client.inner.auth.passwords.user_queue(None, "root");
+
+        for password in ["old", "older", "old", "old", "older"] {
+            fail_login(&client, password).await;
+        }
+        assert_eq!(queue.lock().await.count, 2);
+
+        client.check_password("root", "new", None).await.expect("log in");
+        for password in ["old", "guess"] {
+            fail_login(&client, password).await;
+        }
+        assert_eq!(queue.lock().await.count, 1);
+        service.stop().await;
+    }
+
+    #[tokio::test]
+    async fn queued_retries_need_no_check_until_the_password_changes() {
+        let (service, _directory) = crate::service::tests::single_node().await;
+        let client = service.client();
+        add_root(&client).await;
+        let passwords = &client.inner.auth.passwords;
+        let other_login = passwords.address_queue(None).unwrap();
+
+        // Each check adds a hash.
+        for _ in 0..3 {
+            fail_login(&client, "old").await;
+        }
+        assert_eq!(other_login.lock().await.0.len(), 1);
+
+        let change =
+            AuthChange::ChangePassword { user: "root".into(), password_hash: cheap_hash("old") };
+        client.change_auth(change).await.expect("change the password back");
+        client.check_password("root", "old", None).await.expect("the password is right again");
+
+        drop(other_login);
+        let next_login = passwords.address_queue(None).unwrap();
+        assert!(next_login.lock().await.0.is_empty(), "a fast hash has outlived the logins");
+        service.stop().await;
+    }
+
+    #[test]
+    fn nothing_matches_a_missing_or_invalid_hash_and_retries_are_still_recognized() {
+        let passwords = Passwords::new(4);
+        let bad_cost = bcrypt::hash("", 4).unwrap().replace("$04$", "$99$");
+        for stored in [None, Some(""), Some(bad_cost.as_str())] {
+            let stored = stored.map(str::as_bytes);
+            let verify = |password| passwords.verifier("ann", stored).verify(password).unwrap_err();
+            assert_eq!(verify(""), verify(""));
+            assert_ne!(verify(""), verify("guess"));
+        }
+    }
 
     #[tokio::test]
     async fn a_cancelled_login_keeps_the_turn_of_its_address_while_it_has_a_thread() {
@@ -235,7 +420,7 @@ mod tests {
             _ = client.check_password("root", "guess", None) => {}
             () = began => {}
         }
-        let has_turn = passwords.by_address.join(None).unwrap().try_lock().is_err();
+        let has_turn = passwords.address_queue(None).unwrap().try_lock().is_err();
         assert!(has_turn || !has_thread());
         service.stop().await;
     }
@@ -243,18 +428,30 @@ mod tests {
     #[test]
     fn the_backoff_doubles_up_to_a_limit() {
         let now = Instant::now();
-        let backoff = |count| Failures { count, last: Some(now) }.backoff(now).as_millis();
+        let failures = |count| Failures { count, last: Some(now), ..Failures::default() };
+        let backoff = |count| failures(count).backoff(now).as_millis();
         assert_eq!([4, 5, 6, 10, u32::MAX].map(backoff), [0, 100, 200, 3000, 3000]);
     }
 
     #[test]
     fn queues_are_limited_and_only_unused_ones_are_removed() {
-        let queues = Queues::default();
-        let _waiting: Vec<Queue> = (0..MAX_LOGINS).map(|_| queues.join(0).unwrap()).collect();
-        queues.join(1).unwrap().try_lock().unwrap().last = Some(Instant::now());
-        (2..10_000).for_each(|key| drop(queues.join(key)));
-        assert_eq!(queues.join(0).err(), Some(Error::TooManyRequests));
-        assert!(queues.join(1).unwrap().try_lock().unwrap().are_recent());
-        assert!(queues.0.lock().unwrap().len() < 100);
+        let passwords = Passwords::new(4);
+        let _waiting: Vec<_> =
+            (0..MAX_LOGINS).map(|_| passwords.address_queue(None).unwrap()).collect();
+        let guessed = passwords.user_queue(None, "root");
+        (0..100).for_each(|guess| guessed.try_lock().unwrap().record_failure(guess));
+        drop(guessed);
+
+        for number in 0..10_000_u32 {
+            let address = Some(IpAddr::from(number.to_be_bytes()));
+            passwords.address_queue(address).unwrap();
+            passwords.user_queue(address, "root");
+        }
+
+        assert_eq!(passwords.address_queue(None).err(), Some(Error::TooManyRequests));
+        let guessed = passwords.user_queue(None, "root");
+        assert_eq!(guessed.try_lock().unwrap().counted.0.len(), MAX_WRONG_PASSWORDS);
+        assert!(passwords.by_address.lock().unwrap().len() < 100);
+        assert!(passwords.by_user.lock().unwrap().len() < 100);
     }
 }

@@ -6,10 +6,28 @@ use testkit::binaries::balsa;
 use testkit::process::auth::{Caller, start_with_users, unstarted};
 use tokio::task::JoinSet;
 
-/// Sends 100 concurrent copies of a request.
-fn flood(caller: &Caller, line: &'static str) -> JoinSet<bool> {
-    let call = |caller: Caller| async move { caller.call(line).await.is_ok() };
-    std::iter::repeat_n(caller.clone(), 100).map(call).collect()
+/// Attempts 100 concurrent logins as `root`, which must fail. Yields their errors.
+fn flood(caller: &Caller, password: fn(usize) -> String) -> JoinSet<String> {
+    let attempt = |number| {
+        let caller = caller.clone();
+        let line = format!("Authenticate {{name: root, password: {}}}", password(number));
+        async move { caller.call(&line).await.expect_err("the password is wrong") }
+    };
+    (0..100).map(attempt).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retries_of_one_wrong_password_do_not_block_the_right_one() {
+    let mut cluster = unstarted(&balsa(), 1, "");
+    let anonymous = start_with_users(&mut cluster).await;
+    for _ in 0..2 {
+        let retries = flood(&anonymous, |_| "old".to_owned());
+        anonymous.login("root").await;
+        for error in retries.join_all().await {
+            assert!(error.contains("authentication failed"), "a retry was throttled: {error}");
+        }
+    }
+    assert_eq!(cluster.metric(0, "balsa_logins_failed_total").await, 200.0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -17,9 +35,9 @@ async fn wrong_passwords_are_slowed_down_counted_and_logged() {
     let mut cluster = unstarted(&balsa(), 1, "");
     let anonymous = start_with_users(&mut cluster).await;
     let began = Instant::now();
-    let mut guesses = flood(&anonymous, "Authenticate {name: root, password: guess}");
+    let mut guesses = flood(&anonymous, |number| format!("guess{number}"));
     for _ in 0..7 {
-        assert!(!guesses.join_next().await.expect("a guess is pending").expect("task panicked"));
+        guesses.join_next().await.expect("a guess is pending").expect("task panicked");
     }
     assert!(began.elapsed() >= Duration::from_millis(100 + 200));
     // The remaining guesses would take minutes. Another user must not queue behind them.
