@@ -444,16 +444,36 @@ impl Client {
     ) -> Result<Served<TxnResponse>, Error> {
         check_txn(&request, self.inner.limits.txn_ops)?;
         if request.is_read_only() {
-            self.view(consistency).await?;
-            let needs = needs_of_txn(&request);
-            let read =
-                move |view: &KvView, meter: &mut Meter| Ok(view.txn_within(&request, meter)?);
-            return Box::pin(self.read_authorized(needs, read)).await;
+            return Box::pin(self.serve_read_only_txn(request, consistency)).await;
         }
         Ok(self.serve_write(Operation::Txn(request)).await?.map(|response| match response {
             Response::Txn(response) => response,
             _ => unreachable!("the response to a transaction is a txn response"),
         }))
+    }
+
+    async fn serve_read_only_txn(
+        &self,
+        request: TxnRequest,
+        consistency: Consistency,
+    ) -> Result<Served<TxnResponse>, Error> {
+        self.view(consistency).await?;
+
+        let needs = needs_of_txn(&request);
+        let request_bytes = self.inner.limits.request_bytes;
+        let identity = Arc::clone(&self.identity);
+        let read = move |view: &KvView, meter: &mut Meter| {
+            // etcd takes a transaction with a nested one for a write, so it has a write's errors.
+            if request.has_nested_txn() {
+                let operation = Operation::Txn(request.clone());
+                if codec::encode_as(&identity.caller, &operation).len() > request_bytes {
+                    return Err(Error::TooLarge);
+                }
+                view.alarms().permit(&operation)?;
+            }
+            Ok(view.txn_within(&request, meter)?)
+        };
+        self.read_authorized(needs, read).await
     }
 
     pub(crate) async fn write(&self, operation: Operation) -> Result<Response, Error> {

@@ -115,7 +115,7 @@ pub fn client_txn(request: wire::TxnRequest, max_ops: u64) -> Result<TxnRequest,
 }
 
 /// Whether a client's transaction can be served from local state, without a quorum. All its steps
-/// must be serializable ranges.
+/// must be serializable ranges. As in etcd, a nested transaction never is.
 pub fn is_serializable(request: &wire::TxnRequest) -> bool {
     request.success.iter().chain(&request.failure).all(|op| match &op.request {
         Some(Request::RequestRange(range)) => range.serializable,

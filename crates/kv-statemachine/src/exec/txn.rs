@@ -239,17 +239,40 @@ pub(crate) fn read_txn(
     }
     let mut budget = ReadBudget::for_txn(MAX_TOUCHED_BYTES, request);
     let taken = evaluate_and_check(snapshot, request, &mut budget)?;
-    let mut responses = Vec::new();
-    read_within(snapshot, &mut budget, READ_ROW_OVERHEAD, |snapshot| {
-        taken.try_each(request, &mut |step| {
-            let RequestOp::Range(request) = step else {
-                unreachable!("the transaction is read-only")
-            };
-            responses.push(ResponseOp::Range(range(snapshot, request, memory)?));
-            if memory.add(READ_ROW_OVERHEAD) { Ok(()) } else { Err(KvError::TooLarge.into()) }
-        })
+
+    // As in a write, the ranges do not share their scans with the comparisons.
+    let mut budget = ReadBudget::for_txn(budget.bytes, request);
+    let response = read_within(snapshot, &mut budget, READ_ROW_OVERHEAD, |snapshot| {
+        read_steps(snapshot, request, &taken, memory)
     })?;
-    Ok(TxnResponse { revision: snapshot.revision, succeeded: taken.succeeded, responses })
+    Ok(TxnResponse { revision: snapshot.revision, ..response })
+}
+
+/// Like [`do_steps`], for a read-only transaction.
+fn read_steps(
+    snapshot: Snapshot<'_>,
+    request: &TxnRequest,
+    taken: &TakenBranch,
+    memory: &mut Meter,
+) -> Result<TxnResponse, Failed> {
+    let mut responses = Vec::new();
+    let mut nested = taken.nested.iter();
+    for step in taken.steps(request) {
+        responses.push(match step {
+            RequestOp::Range(request) => ResponseOp::Range(range(snapshot, request, memory)?),
+            RequestOp::Txn(txn) => {
+                let taken = nested.next().expect("each nested transaction has a branch");
+                ResponseOp::Txn(read_steps(snapshot, txn, taken, memory)?)
+            }
+            RequestOp::Put(_) | RequestOp::DeleteRange(_) => {
+                unreachable!("the transaction is read-only")
+            }
+        });
+        if !memory.add(READ_ROW_OVERHEAD) {
+            return Err(KvError::TooLarge.into());
+        }
+    }
+    Ok(TxnResponse { revision: 0, succeeded: taken.succeeded, responses })
 }
 
 /// Which branch a transaction takes.

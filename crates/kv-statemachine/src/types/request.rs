@@ -320,9 +320,18 @@ pub struct TxnRequest {
 }
 
 impl TxnRequest {
-    /// Whether both branches contain only ranges. Such a transaction can bypass the log.
+    /// Whether no branch has a put or a delete, at any depth. Such a transaction bypasses the log.
     pub fn is_read_only(&self) -> bool {
-        self.success.iter().chain(&self.failure).all(|op| matches!(op, RequestOp::Range(_)))
+        self.success.iter().chain(&self.failure).all(|step| match step {
+            RequestOp::Range(_) => true,
+            RequestOp::Put(_) | RequestOp::DeleteRange(_) => false,
+            RequestOp::Txn(txn) => txn.is_read_only(),
+        })
+    }
+
+    /// Whether a branch contains another transaction.
+    pub fn has_nested_txn(&self) -> bool {
+        self.success.iter().chain(&self.failure).any(|step| matches!(step, RequestOp::Txn(_)))
     }
 
     /// The total cost of the more expensive branch. For a nested transaction, `cost` is called on

@@ -8,7 +8,7 @@ use kv_model::{Change, Model};
 use kv_statemachine::auth::{Access, AuthChange, Caller, Need, ROOT};
 use kv_statemachine::{
     HashKv, KeyRange, KeyValue, KvError, KvView, Operation, PutRequest, RangeRequest,
-    RangeResponse, ReadError, Reply, RequestOp, TxnRequest, check_txn, codec,
+    RangeResponse, ReadError, Reply, RequestOp, Response, TxnRequest, check_txn, codec,
 };
 use raft_core::{EntryKind, NodeId, Position, Random, Term};
 use raft_storage::RawStateMachine;
@@ -124,6 +124,39 @@ fn run_sequence(seed: u64, steps: u64) {
         let revision = rng.below(model.revision() as u64 + 2) as i64;
         let hash = view.hash_kv(revision, &|| false).map_err(rejected);
         assert_eq!(hash, hash_kv(&model, revision), "{at}: hash of {revision}");
+    }
+}
+
+#[test]
+fn a_read_only_transaction_returns_what_it_would_through_the_log() {
+    fn remove_writes(txn: &mut TxnRequest) {
+        for step in txn.success.iter_mut().chain(&mut txn.failure) {
+            match step {
+                RequestOp::Range(_) => {}
+                RequestOp::Txn(txn) => remove_writes(txn),
+                write => *write = RequestOp::Txn(TxnRequest::default()),
+            }
+        }
+    }
+
+    for seed in 0..20 {
+        let mut rng = Random::new(seed);
+        let mut node = Node::new();
+        for step in 0..50 {
+            let revision = node.view().revision();
+            let operation = random::operation(&mut rng, revision);
+            let mut txn = random::txn(&mut rng, revision, 3);
+            remove_writes(&mut txn);
+            // Alarms and invalid requests are left to the caller of a view.
+            if check_txn(&txn, u64::MAX).is_err() || matches!(operation, Operation::Alarm(_)) {
+                continue;
+            }
+
+            node.run(operation);
+            let read = node.view().txn(&txn).map(Response::Txn).map_err(rejected);
+            let applied = node.run(Operation::Txn(txn.clone())).outcome;
+            assert_eq!(read, applied, "seed {seed} step {step}: {txn:?}");
+        }
     }
 }
 

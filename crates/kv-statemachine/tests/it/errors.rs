@@ -241,7 +241,7 @@ fn a_transaction_that_writes_is_not_read_only() {
     let view = Node::new().view();
     let error = view.txn(&then(vec![put("k")])).unwrap_err();
     assert!(matches!(error, ReadError::NotReadOnly), "{error}");
-    let hidden = TxnRequest { failure: vec![nested(vec![], vec![])], ..then(vec![]) };
+    let hidden = TxnRequest { failure: vec![nested(vec![], vec![put("k")])], ..then(vec![]) };
     assert!(matches!(view.txn(&hidden), Err(ReadError::NotReadOnly)));
 }
 

@@ -1,11 +1,13 @@
 //! Tests of large reads, and of writes with large responses.
 
+use balsa::api::Options;
+use kv_statemachine::{Alarm, AlarmKind};
 use proto::etcdserverpb as wire;
 use testkit::wait::until;
 use tonic::{Code, Status};
 use wire::request_op::Request as Op;
 
-use super::support::{TestServer, get, op, put};
+use super::support::{SHORT_TIMEOUT, TestServer, get, op, put};
 
 /// The number of reads that wait for a leader. It exceeds the concurrency limit for large reads.
 const WAITING_READS: usize = 20;
@@ -43,6 +45,53 @@ async fn reads_that_wait_for_a_leader_do_not_block_serializable_reads() {
         waiting.iter().all(|read| !read.is_finished()),
         "the serializable read waited for the others"
     );
+}
+
+/// A transaction whose only step is another one with this range.
+fn nested_read(range: wire::RangeRequest) -> wire::TxnRequest {
+    let then = |step| wire::TxnRequest { success: vec![op(step)], ..Default::default() };
+    then(Op::RequestTxn(then(Op::RequestRange(range))))
+}
+
+/// Otherwise a user who may only read could keep the apply thread of every member busy.
+#[tokio::test]
+async fn a_nested_transaction_without_a_write_does_not_go_through_the_log() {
+    let served = TestServer::start().await;
+    served.client.put("k", "v").await.expect("put");
+    let mut kv = served.kv().await;
+    let before = served.client.status().commit;
+
+    for _ in 0..20 {
+        let response = kv.txn(nested_read(get("k"))).await.expect("read");
+        assert!(format!("{response:?}").contains(r#"value: b"v""#), "{response:?}");
+    }
+    // A node that has just started may add an entry of its own.
+    let entries = served.client.status().commit.0 - before.0;
+    assert!(entries < 20, "{entries} new entries");
+}
+
+/// etcd replicates such a transaction.
+#[tokio::test]
+async fn a_nested_transaction_without_a_write_fails_where_it_does_in_etcd() {
+    let served = TestServer::start().await;
+    let mut kv = served.kv().await;
+    let key = vec![b'k'; Options::default().request_bytes].into();
+    let error = kv.txn(nested_read(wire::RangeRequest { key, ..get("") })).await.unwrap_err();
+    assert_eq!(error.message(), "etcdserver: request is too large");
+
+    let alarm = |kind| Alarm { kind, member: served.client.header().member };
+    served.client.raise_alarm(alarm(AlarmKind::NO_SPACE)).await.expect("raise the alarm");
+    kv.txn(nested_read(get("k"))).await.expect("a read needs no space");
+
+    served.client.raise_alarm(alarm(AlarmKind::CORRUPT)).await.expect("raise the alarm");
+    let error = kv.txn(nested_read(get("k"))).await.unwrap_err();
+    assert_eq!(error.message(), "etcdserver: corrupt cluster");
+    kv.txn(wire::TxnRequest::default()).await.expect("a flat read ignores alarms");
+
+    let isolated = TestServer::without_leader_and(Options::default(), SHORT_TIMEOUT).await;
+    let stale = nested_read(wire::RangeRequest { serializable: true, ..get("k") });
+    let error = isolated.kv().await.txn(stale).await.expect_err("it is linearizable");
+    assert_eq!(error.message(), "etcdserver: request timed out");
 }
 
 /// Writes a value of 1 MiB and reads it `times` times in the same transaction.
