@@ -124,8 +124,6 @@ impl From<ReadError> for Error {
     fn from(error: ReadError) -> Error {
         match error {
             ReadError::Request(error) => Error::Request(error),
-            // A read is cancelled only if its caller is gone or the node is stopping.
-            ReadError::Cancelled => Error::Stopped,
             error => Error::Storage(error.to_string()),
         }
     }

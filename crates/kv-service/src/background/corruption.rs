@@ -145,7 +145,7 @@ pub async fn find_inconsistency(
     let handle = runtime.handle();
     let others =
         request_hashes(&handle, options, &membership, member, lineage, &view, START_TIMEOUT);
-    let hash = move || match view.hash_kv(revision, &|| false) {
+    let hash = move || match view.hash_kv(revision) {
         Err(ReadError::Storage(error)) => Err(error),
         hash => Ok(hash.expect("the revision is that of the view")),
     };

@@ -11,8 +11,10 @@
 //! ```
 //!
 //! Small reads therefore never queue behind large ones, whose threads also have a lower priority.
-//! The latest version of a single key is read on the caller's own task.
+//! The latest version of a single key is read on the caller's own task. A read on a thread ends at
+//! the next row once its caller is gone.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -131,13 +133,17 @@ impl Client {
     /// stops.
     pub(crate) async fn hash_view(&self, view: KvView, revision: i64) -> Result<HashKv, Error> {
         let turn = self.inner.hashing.clone().lock_owned().await;
-        let cancelled = self.inner.stopping.child_token();
-        let _cancels = cancelled.clone().drop_guard();
+        let (view, _caller) = while_caller_waits(view);
+        let stopping = self.inner.stopping.clone();
+        let view = view.cancellable(move || stopping.is_cancelled());
         let hash = move || {
             let _turn = turn;
-            view.hash_kv(revision, &|| cancelled.is_cancelled())
+            view.hash_kv(revision)
         };
-        Ok(run_on(&self.inner.bulk_threads, hash).await??)
+        match run_on(&self.inner.bulk_threads, hash).await? {
+            Err(_) if self.inner.stopping.is_cancelled() => Err(Error::Stopped),
+            hash => Ok(hash?),
+        }
     }
 
     /// A hash of the whole store, with the index of the last entry that it includes.
@@ -171,7 +177,7 @@ impl Client {
         read: impl FnOnce(&KvView) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
         let thread = self.accounts.long_reads.acquire(1).await;
-        let view = self.inner.reader.view();
+        let (view, _caller) = while_caller_waits(self.inner.reader.view());
         let read = move || {
             let _thread = thread;
             read(&view)
@@ -244,6 +250,7 @@ impl Client {
             };
             let thread = threads.acquire(1).await;
             let view = view.cloned().unwrap_or_else(|| self.inner.reader.view());
+            let (view, _caller) = while_caller_waits(view);
             let attempt = move || {
                 let (_thread, began) = (thread, Instant::now());
                 let result = match is_quick {
@@ -282,10 +289,66 @@ impl Client {
     }
 }
 
+/// Returns a view whose reads fail once the guard is dropped. A future that keeps the guard while a
+/// thread reads for it frees that thread when it is cancelled.
+fn while_caller_waits(view: KvView) -> (KvView, Arc<()>) {
+    let guard = Arc::new(());
+    let caller = Arc::downgrade(&guard);
+    (view.cancellable(move || caller.strong_count() == 0), guard)
+}
+
 /// Runs blocking work. If the caller is gone before it has begun, it is cancelled.
 async fn run_on<T: Send + 'static>(
     pool: &Handle,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Error> {
     AbortOnDropHandle::new(pool.spawn_blocking(work)).await.map_err(|_cancelled| Error::Stopped)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+
+    use super::*;
+
+    /// Reads until that fails, and reports its start and how it ended. The deadline only keeps a
+    /// failing test from hanging.
+    fn read_forever(view: &KvView, reports: &UnboundedSender<&'static str>) -> Result<(), Error> {
+        let request = RangeRequest::of(KeyRange::prefix("k"));
+        let deadline = Instant::now() + Duration::from_secs(120);
+        reports.send("started").expect("the test is running");
+        while view.range(&request).is_ok() && Instant::now() < deadline {}
+
+        let end = if Instant::now() < deadline { "aborted" } else { "timed out" };
+        reports.send(end).expect("the test is running");
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn a_long_read_ends_when_its_caller_is_gone() {
+        let (service, _directory) = crate::service::tests::single_node().await;
+        let client = service.client();
+        let (sender, mut reports) = unbounded_channel();
+
+        let scanning = sender.clone();
+        let scan = client.scan(move |view, _| read_forever(view, &scanning));
+        let long_attempt = async {
+            for expected in ["started", "aborted", "started"] {
+                assert_eq!(reports.recv().await, Some(expected));
+            }
+        };
+        tokio::select! {
+            _ = scan => panic!("the scan has ended by itself"),
+            () = long_attempt => {}
+        }
+        assert_eq!(reports.recv().await, Some("aborted"));
+
+        let read = client.read_latest(move |view| read_forever(view, &sender));
+        tokio::select! {
+            _ = read => panic!("the read has ended by itself"),
+            _started = reports.recv() => {}
+        }
+        assert_eq!(reports.recv().await, Some("aborted"));
+        service.stop().await;
+    }
 }

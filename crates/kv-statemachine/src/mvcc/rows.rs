@@ -200,6 +200,12 @@ const MARKED: u8 = 0x10;
 const ENDS_VALUE: u8 = 0x20;
 
 impl ChangeRow {
+    /// How many rows this one counts as where the number of changes to read is limited. A key may
+    /// have a megabyte, so each KiB of it counts as another row.
+    pub fn cost_rows(&self) -> usize {
+        1 + self.key.len() / 1024
+    }
+
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(12 + self.key.len());
         let kind = match self.kind {

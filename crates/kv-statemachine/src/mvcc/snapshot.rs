@@ -9,13 +9,13 @@ use bytes::Bytes;
 use raft_storage::{Keyspace, Order, Scan, StateView, StorageError};
 
 use super::rows::{
-    Change, LATEST, MARKS, VALUES, Version, changes, decode_mark_key, ended_version, escape,
-    follow_changes, latest, read_latest,
+    CHANGES, Change, LATEST, MARKS, VALUES, Version, changes, decode_mark_key, ended_version,
+    escape, follow_changes, latest, read_latest,
 };
 use crate::mvcc::counts::{BUCKET_MAX, Counts};
 use crate::mvcc::pages::PageCounts;
 use crate::types::error::{Failed, KvError};
-use crate::types::limits::MAX_SCANS;
+use crate::types::limits::{MAX_SCANS, READ_ROW_OVERHEAD};
 use crate::types::request::{KeyRange, TxnRequest};
 
 /// A readable state: committed, or in the middle of a transaction.
@@ -33,6 +33,12 @@ pub(crate) struct Snapshot<'a> {
 
 /// Keys with their versions.
 pub(crate) type Keys<'a> = Box<dyn Iterator<Item = Result<(Bytes, Version), StorageError>> + 'a>;
+
+/// The keys that a scan examines, in ascending order. It skips those without a version. A key may
+/// be repeated, but has a version at most once.
+pub(crate) type ExaminedKeys<'a> = Box<dyn Iterator<Item = Result<ExaminedKey, StorageError>> + 'a>;
+
+type ExaminedKey = (Bytes, Option<Version>);
 
 impl<'a> Snapshot<'a> {
     /// Resolves a request's revision; 0 or less means the latest.
@@ -74,7 +80,21 @@ impl<'a> Snapshot<'a> {
             let rows = self.view.scan(LATEST, &range.key, range.end(), Order::Ascending);
             return Ok(Box::new(rows.map(read_latest)));
         }
-        Ok(Box::new(KeysAt::new(self.view, &range.key, range.end(), revision)))
+        Ok(Box::new(KeysAt::new(self.view, &range.key, range.end(), revision).existing()))
+    }
+
+    /// Like [`Snapshot::keys`], with the keys that it skips. At a past revision there may be any
+    /// number of those between two results, and this lets the caller stop among them.
+    pub fn examined_keys(&self, range: &KeyRange, revision: i64) -> ExaminedKeys<'a> {
+        if revision < self.revision && !range.is_single() && !range.is_empty() {
+            return Box::new(KeysAt::new(self.view, &range.key, range.end(), revision));
+        }
+        match self.keys(range, revision) {
+            Ok(keys) => {
+                Box::new(keys.map(|found| found.map(|(key, version)| (key, Some(version)))))
+            }
+            Err(error) => Box::new(std::iter::once(Err(error))),
+        }
     }
 
     /// The keys of a range at the latest revision, in descending order.
@@ -117,7 +137,7 @@ impl<'a> Snapshot<'a> {
         if self.counts.at_most(&start, Some(&range.key)) > undone + 2 * BUCKET_MAX {
             return Ok(None);
         }
-        let mut passed = KeysAt::new(self.view, &start, Some(&range.key), revision);
+        let mut passed = KeysAt::new(self.view, &start, Some(&range.key), revision).existing();
         passed.try_fold(count, |count, key| key.map(|_| count - 1)).map(Some)
     }
 
@@ -153,7 +173,7 @@ impl<'a> Snapshot<'a> {
         let mut examined = 0;
         for row in changes(self.view, Change::first_of(revision + 1), self.revision) {
             let row = row?;
-            examined += 1;
+            examined += row.cost_rows() as u64;
             if examined > bound {
                 return Ok(None);
             }
@@ -177,7 +197,7 @@ impl<'a> Snapshot<'a> {
     }
 }
 
-/// The keys of a range as of an older revision, in ascending order.
+/// The [`ExaminedKeys`] of a range as of an older revision.
 ///
 /// Merges a scan over `latest` with a scan over the keys marked since that revision. Every deletion
 /// and every eighth change of a key is marked, so a key that existed then and has no later mark
@@ -204,45 +224,45 @@ impl<'a> KeysAt<'a> {
         }
     }
 
-    fn advance(&mut self) -> Result<Option<(Bytes, Version)>, StorageError> {
-        loop {
-            let order = match (self.latest.peek(), self.marked.peek()) {
-                (None, None) => return Ok(None),
-                (Some(Ok((latest, _))), Some(Ok((marked, _)))) => latest.cmp(marked),
-                (_, None) | (Some(Err(_)), _) => Ordering::Less,
-                (None, _) | (_, Some(Err(_))) => Ordering::Greater,
-            };
-            if order.is_ge() && self.marked.next_if(|mark| matches!(mark, Ok((_, None)))).is_some()
-            {
-                continue;
-            }
-            // A marked key has changed since, so its latest version is too new.
-            let latest = if order.is_le() { self.latest.next() } else { None };
-            let marked = if order.is_ge() { self.marked.next() } else { None };
-            let (key, change) = match (marked, latest) {
-                (Some(marked), _) => match marked? {
-                    (key, Some(change)) => (key, change),
-                    (_, None) => unreachable!("skipped marks were dropped above"),
-                },
-                (None, Some(row)) => {
-                    let (key, version) = read_latest(row)?;
-                    if version.written.main <= self.revision {
-                        return Ok(Some((key, version)));
-                    }
-                    (key, version.written)
+    /// Omits the keys that did not exist at the revision.
+    fn existing(self) -> impl Iterator<Item = Result<(Bytes, Version), StorageError>> + 'a {
+        self.filter_map(|examined| examined.map(|(key, version)| Some((key, version?))).transpose())
+    }
+
+    fn advance(&mut self) -> Result<Option<ExaminedKey>, StorageError> {
+        let order = match (self.latest.peek(), self.marked.peek()) {
+            (Some(Ok((latest, _))), Some(Ok((marked, _)))) => latest.cmp(marked),
+            (_, None) | (Some(Err(_)), _) => Ordering::Less,
+            (None, _) | (_, Some(Err(_))) => Ordering::Greater,
+        };
+
+        let marked = if order.is_ge() { self.marked.next().transpose()? } else { None };
+        let (key, change) = match marked {
+            Some((key, None)) => return Ok(Some((key, None))),
+            Some((key, Some(change))) => {
+                // A marked key has changed since, so its latest version is too new.
+                if order.is_eq() {
+                    self.latest.next();
                 }
-                (None, None) => continue,
-            };
-            let after = Change::last_of(self.revision);
-            if let Some((version, _)) = follow_changes(self.view, change, after)? {
-                return Ok(Some((key, version)));
+                (key, change)
             }
-        }
+            None => {
+                let Some(row) = self.latest.next() else { return Ok(None) };
+                let (key, version) = read_latest(row)?;
+                if version.written.main <= self.revision {
+                    return Ok(Some((key, Some(version))));
+                }
+                (key, version.written)
+            }
+        };
+
+        let ended = follow_changes(self.view, change, Change::last_of(self.revision))?;
+        Ok(Some((key, ended.map(|(version, _)| version))))
     }
 }
 
 impl Iterator for KeysAt<'_> {
-    type Item = Result<(Bytes, Version), StorageError>;
+    type Item = Result<ExaminedKey, StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         self.advance().transpose()
@@ -369,13 +389,30 @@ pub(crate) struct BudgetedView<V> {
     /// The remaining budget. Reads fail once it is negative.
     bytes: AtomicI64,
     scans: AtomicI64,
+    initial_bytes: i64,
     row_bytes: u64,
 }
 
 impl<V> BudgetedView<V> {
     pub fn new(view: V, budget: ReadBudget, row_bytes: u64) -> BudgetedView<V> {
-        let meter = |left: u64| AtomicI64::new(i64::try_from(left).unwrap_or(i64::MAX));
-        BudgetedView { view, bytes: meter(budget.bytes), scans: meter(budget.scans), row_bytes }
+        let signed = |amount: u64| i64::try_from(amount).unwrap_or(i64::MAX);
+        BudgetedView {
+            view,
+            bytes: signed(budget.bytes).into(),
+            scans: signed(budget.scans).into(),
+            initial_bytes: signed(budget.bytes),
+            row_bytes,
+        }
+    }
+
+    /// A view that never fails, and only counts.
+    pub fn unlimited(view: V) -> BudgetedView<V> {
+        BudgetedView::new(view, ReadBudget { bytes: u64::MAX, scans: u64::MAX }, READ_ROW_OVERHEAD)
+    }
+
+    /// What the rows read so far were charged, in bytes.
+    pub fn spent_bytes(&self) -> u64 {
+        self.initial_bytes.abs_diff(self.bytes.load(atomic::Ordering::Relaxed))
     }
 
     pub fn is_exceeded(&self) -> bool {
@@ -383,7 +420,8 @@ impl<V> BudgetedView<V> {
     }
 
     fn count(&self, space: Keyspace, key: &[u8], row: &[u8]) -> Result<(), StorageError> {
-        let bytes = if space == VALUES { row.len() } else { key.len() };
+        // A row of `changes` is stored under its revision, and contains the changed key.
+        let bytes = if space == VALUES || space == CHANGES { row.len() } else { key.len() };
         spend(&self.bytes, (self.row_bytes + bytes as u64) as i64)
     }
 }

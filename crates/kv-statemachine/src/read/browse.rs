@@ -11,6 +11,9 @@
 //! counts its keys with the index, so the cost does not depend on their number. At a past revision,
 //! a page also steps over the changes in its part of the keys, as a range request does.
 //!
+//! A page ends early once it has read 4 MiB of rows, including those that it skipped. It may then
+//! be empty, and still have a successor.
+//!
 //! Levels and searches cover only the keys in a [`Scope`], so that users see the part of the tree
 //! that they may read, and no trace of the rest.
 
@@ -20,7 +23,7 @@ use memchr::memmem::Finder;
 use raft_storage::StorageError;
 
 use crate::mvcc::rows::{Version, last_mark};
-use crate::mvcc::snapshot::{Keys, Snapshot};
+use crate::mvcc::snapshot::{BudgetedView, ExaminedKeys, Snapshot};
 use crate::read::view::KvView;
 use crate::types::auth::Caller;
 use crate::types::error::{KvError, ReadError};
@@ -29,7 +32,7 @@ use crate::types::request::KeyRange;
 
 /// A page ends once its keys have this many bytes.
 const PAGE_BYTES: u64 = 1 << 20;
-/// A step of a search ends once it has examined this many bytes.
+/// A page of a level, or a step of a search, ends once it has read this many bytes of rows.
 const STEP_BYTES: u64 = 4 << 20;
 /// How many bytes an excerpt has on each side of a match.
 const CONTEXT_BYTES: usize = 40;
@@ -154,9 +157,19 @@ impl KvView {
         let snapshot = Snapshot { pages: None, ..self.snapshot() };
         let revision = snapshot.resolve(cursor.revision)?;
         let mut level = Level { keys: scope.count(snapshot, revision)?, ..Level::default() };
+
+        let counted = BudgetedView::unlimited(snapshot.view);
+        let snapshot = Snapshot { view: &counted, ..snapshot };
         let mut keys = scope.starting_at(cursor.start.clone()).keys(snapshot, revision);
+        let mut previous = None;
         let mut bytes = 0;
         while let Some((key, version)) = keys.next().transpose()? {
+            if ends_before(&key, previous.replace(key.clone()), counted.spent_bytes()) {
+                level.next = Some(key);
+                break;
+            }
+            let Some(version) = version else { continue };
+
             let separator = memchr::memchr(b'/', &key[scope.prefix.len()..]);
             let name = key.slice(..separator.map_or(key.len(), |at| scope.prefix.len() + at + 1));
             if level.children.len() >= cursor.limit || bytes >= PAGE_BYTES {
@@ -187,20 +200,28 @@ impl KvView {
     ) -> Result<SearchStep, ReadError> {
         let snapshot = Snapshot { pages: None, ..self.snapshot() };
         let revision = snapshot.resolve(cursor.revision)?;
-        let (mut step, mut examined_bytes, mut bytes) = (SearchStep::default(), 0, 0);
+        let counted = BudgetedView::unlimited(snapshot.view);
+        let snapshot = Snapshot { view: &counted, ..snapshot };
+
+        let mut step = SearchStep::default();
         let mut matcher = Matcher::new(query);
+        let mut previous = None;
+        let mut bytes = 0;
         for found in scope.starting_at(cursor.start.clone()).keys(snapshot, revision) {
             let (key, version) = found?;
             let is_full = step.matches.len() >= cursor.limit || bytes >= PAGE_BYTES;
-            if is_full || examined_bytes >= STEP_BYTES {
+            if ends_before(&key, previous.replace(key.clone()), counted.spent_bytes())
+                || (is_full && version.is_some())
+            {
                 step.remaining =
                     scope.starting_at(key.clone()).count(snapshot, snapshot.revision)?;
                 step.next = Some(key);
                 break;
             }
+            let Some(version) = version else { continue };
+
             let value = if query.in_values { version.value(snapshot.view)? } else { Bytes::new() };
             step.examined += 1;
-            examined_bytes += READ_ROW_OVERHEAD + (key.len() + value.len()) as u64;
             let excerpt = matcher.find(&value).map(|at| {
                 let end = value.len().min(at + query.text.len() + CONTEXT_BYTES);
                 Bytes::copy_from_slice(&value[at.saturating_sub(CONTEXT_BYTES)..end])
@@ -278,12 +299,9 @@ impl Scope {
         self.ranges.iter().map(intersect).filter(|range| !range.is_empty()).collect()
     }
 
-    fn keys(self, snapshot: Snapshot<'_>, revision: i64) -> Keys<'_> {
-        Box::new(self.ranges.into_iter().flat_map(move |range| {
-            snapshot
-                .keys(&range, revision)
-                .unwrap_or_else(|error| Box::new([Err(error)].into_iter()))
-        }))
+    fn keys(self, snapshot: Snapshot<'_>, revision: i64) -> ExaminedKeys<'_> {
+        let ranges = self.ranges.into_iter();
+        Box::new(ranges.flat_map(move |range| snapshot.examined_keys(&range, revision)))
     }
 
     fn count(&self, snapshot: Snapshot<'_>, revision: i64) -> Result<u64, StorageError> {
@@ -300,6 +318,12 @@ impl VersionInfo {
             value_bytes: version.value_bytes() as u64,
         }
     }
+}
+
+/// Whether a page has read too much to examine another key. It always finishes one key, so that the
+/// next page starts later and repeats nothing.
+fn ends_before(key: &Bytes, previous: Option<Bytes>, read_bytes: u64) -> bool {
+    read_bytes >= STEP_BYTES && previous.is_some_and(|previous| previous != key)
 }
 
 /// Counts a part of a response in `memory`, and returns its size.

@@ -27,11 +27,7 @@ use crate::types::response::{HashKv, StateHash};
 ///
 /// etcd caches the hashes from just before its last ten compactions until it restarts. This
 /// function always recomputes the hash.
-pub(crate) fn hash_kv(
-    snapshot: Snapshot<'_>,
-    revision: i64,
-    is_cancelled: &dyn Fn() -> bool,
-) -> Result<HashKv, ReadError> {
+pub(crate) fn hash_kv(snapshot: Snapshot<'_>, revision: i64) -> Result<HashKv, ReadError> {
     if revision > 0 && revision < snapshot.compact_revision {
         return Err(KvError::Compacted.into());
     }
@@ -44,9 +40,6 @@ pub(crate) fn hash_kv(
     let none_alive = last_revision == 0 || snapshot.count(&everything, last_revision)? == 0;
     let mut hash = crc32c::crc32c(b"key");
     for row in changes(snapshot.view, Change::first_of(0), last_revision) {
-        if is_cancelled() {
-            return Err(ReadError::Cancelled);
-        }
         let row = row?;
         let compacted = row.at.main <= snapshot.compact_revision;
         if row.kind.is_deletion() {

@@ -5,6 +5,7 @@
 //! reports usage by key prefix ([`prefixes`]), and lets people [`browse`] the keys.
 
 pub mod browse;
+mod cancel;
 pub(crate) mod hash;
 pub(crate) mod list;
 pub(crate) mod prefixes;

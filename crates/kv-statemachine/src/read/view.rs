@@ -233,17 +233,13 @@ impl KvView {
     }
 
     /// Computes etcd's hash of all versions up to a revision (0 for the latest). Reads every
-    /// version once, with a few lookups each. `is_cancelled` is polled for each version.
+    /// version once, with a few lookups each.
     ///
     /// # Errors
     ///
-    /// [`ReadError::Cancelled`], and the errors of [`KvView::range`].
-    pub fn hash_kv(
-        &self,
-        revision: i64,
-        is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<HashKv, ReadError> {
-        hash::hash_kv(self.snapshot(), revision, is_cancelled)
+    /// Those of [`KvView::range`].
+    pub fn hash_kv(&self, revision: i64) -> Result<HashKv, ReadError> {
+        hash::hash_kv(self.snapshot(), revision)
     }
 
     /// Looks up a lease.

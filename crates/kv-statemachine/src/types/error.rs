@@ -98,9 +98,6 @@ pub enum ReadError {
     /// The disk failed or its data is corrupt.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// The caller cancelled the read.
-    #[error("the read was cancelled")]
-    Cancelled,
 }
 
 /// Why an internal operation failed: the request was rejected, or the disk failed.

@@ -66,13 +66,15 @@ impl HistoryReader {
     }
 
     /// Reads the next batch of changes, to be delivered with [`HistoryBatch::deliver`]. `memory`
-    /// grows with the events as far as it can without waiting.
+    /// grows with the events as far as it can without waiting. The read ends early if the stream is
+    /// dropped.
     ///
     /// # Errors
     ///
     /// If the state cannot be read.
     pub fn read(mut self, mut memory: Permit) -> Result<HistoryBatch, StorageError> {
-        let view = self.hub.view();
+        let queue = Arc::clone(&self.queue);
+        let view = self.hub.view().cancellable(move || queue.is_closed());
         let unread = std::mem::take(&mut self.queue.lock().unread);
         unread.iter().for_each(|watcher| self.backlog.index.insert(watcher));
         self.backlog.watchers.extend(unread);
@@ -94,7 +96,9 @@ impl HistoryReader {
             };
             EventBatch::read(&plan, &mut self.backlog.index, |_| std::mem::take(&mut memory))
         });
-        Ok(HistoryBatch { batch: batch.transpose()?, reader: self, latest })
+        // Once the stream is dropped, an error only means that the read was cancelled.
+        let batch = batch.filter(|_| !self.queue.is_closed()).transpose()?;
+        Ok(HistoryBatch { batch, reader: self, latest })
     }
 
     /// Drops the watchers that have ended, and ends those for which there is a last update.

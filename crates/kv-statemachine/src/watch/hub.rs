@@ -156,10 +156,7 @@ impl WatchHub {
         let Some(mut first) = late.iter().map(|watcher| watcher.next()).min() else {
             return Ok(joining);
         };
-        let mut gap = changes(view.view.as_ref(), Change::first_of(first), through);
-        if first < view.first_complete_revision()
-            || gap.nth(self.config().history_changes).is_some()
-        {
+        if first < view.first_complete_revision() || self.is_wide_gap(view, first, through)? {
             late.iter().for_each(|watcher| watcher.fall_behind(0));
             return Ok(joining);
         }
@@ -170,6 +167,18 @@ impl WatchHub {
         }
         joining.extend(index.take());
         Ok(joining)
+    }
+
+    /// Whether the changes of these revisions are too many, or their keys too long, for the hub.
+    fn is_wide_gap(&self, view: &KvView, first: i64, last: i64) -> Result<bool, StorageError> {
+        let mut rows = 0;
+        for change in changes(view.view.as_ref(), Change::first_of(first), last) {
+            rows += change?.cost_rows();
+            if rows > self.config().history_changes {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Delivers a batch of new changes from revision `first` on. Returns its last revision.

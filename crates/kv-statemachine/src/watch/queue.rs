@@ -44,7 +44,7 @@ impl Watcher {
     }
 
     pub fn has_ended(&self) -> bool {
-        self.is_removed.load(Ordering::Relaxed) || self.queue.is_closed.load(Ordering::Relaxed)
+        self.is_removed.load(Ordering::Relaxed) || self.queue.is_closed()
     }
 
     /// Leaves the watcher to the history reader. It lacks the changes from revision `next` on.
@@ -62,7 +62,7 @@ impl Watcher {
         let is_behind = is_behind && !self.has_ended();
         let was_behind = self.is_behind.swap(is_behind, Ordering::Relaxed);
         // A closed queue has subtracted all its watchers from the counts.
-        if is_behind != was_behind && !self.queue.is_closed.load(Ordering::Relaxed) {
+        if is_behind != was_behind && !self.queue.is_closed() {
             let all = &self.queue.counts.behind;
             queued.behind = queued.behind + u64::from(is_behind) - u64::from(was_behind);
             match is_behind {
@@ -119,6 +119,10 @@ impl Queue {
 
     pub fn lock(&self) -> MutexGuard<'_, Queued> {
         lock(&self.queued)
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Relaxed)
     }
 
     /// Adds a watcher's events up to `revision`, whose size is `bytes`.

@@ -122,7 +122,7 @@ fn run_sequence(seed: u64, steps: u64) {
             assert_eq!(in_parts, found, "{at}: {request:?} in parts");
         }
         let revision = rng.below(model.revision() as u64 + 2) as i64;
-        let hash = view.hash_kv(revision, &|| false).map_err(rejected);
+        let hash = view.hash_kv(revision).map_err(rejected);
         assert_eq!(hash, hash_kv(&model, revision), "{at}: hash of {revision}");
     }
 }

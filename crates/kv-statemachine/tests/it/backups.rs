@@ -69,7 +69,7 @@ fn compare_with_restored_stores(seeds: u64) {
                         view.lease_keys(it.id).map(Result::unwrap).collect::<Vec<_>>(),
                     )
                 });
-                let hash = view.hash_kv(request.revision, &|| false).ok();
+                let hash = view.hash_kv(request.revision).ok();
                 (view.range(&request).ok(), hash, leases.collect::<Vec<_>>())
             });
             assert_eq!(found, expected, "{at}: {request:?}");

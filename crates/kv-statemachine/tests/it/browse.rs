@@ -9,6 +9,7 @@ use kv_statemachine::auth::{Access, AuthChange, Caller, Permission, ROOT};
 use kv_statemachine::browse::{Child, Cursor, Query, VersionInfo};
 use kv_statemachine::{
     CompactRequest, DeleteRangeRequest, KeyRange, KeyValue, KvView, Operation, PutRequest,
+    RangeRequest,
 };
 use raft_core::{Position, Random, Term};
 
@@ -242,4 +243,68 @@ fn a_level_at_a_past_revision_does_not_read_older_deletions_for_each_directory()
     let level = view.list(&scope, &cursor, &mut Meter::unlimited()).expect("list");
     let rows = node.store.reads() - before;
     assert!(level.children.len() == 100 && rows < 5000, "{rows} rows");
+}
+
+#[test]
+fn a_level_at_a_past_revision_counts_the_later_changes_that_it_reads() {
+    let mut node = Node::new();
+    node.run_all((0..100).map(|n| Operation::Put(PutRequest::of(format!("a/{n}/k"), "v"))));
+    let cursor = Cursor { limit: 1000, revision: node.view().revision(), ..Cursor::default() };
+    let long_key = Bytes::from(vec![b'z'; 1 << 20]);
+    node.run_all((0..8).map(|_| Operation::Put(PutRequest::of(long_key.clone(), "v"))));
+
+    let scope = node.view().scope(&Caller::Node, "a/".into());
+    let level = node.view().list(&scope, &cursor, &mut Meter::unlimited()).expect("list");
+    assert!((1..=4).contains(&level.children.len()) && level.next.is_some(), "{level:?}");
+
+    let range = KeyRange::prefix("a/0/");
+    let count =
+        RangeRequest { count_only: true, revision: cursor.revision, ..RangeRequest::of(range) };
+    let before = node.store.reads();
+    node.view().range(&count).expect("count");
+    let rows = node.store.reads() - before;
+    assert!(rows < 8, "{rows} rows, although reading the directory is cheaper than its changes");
+    assert!(node.view().if_small(512 << 10, |view| view.range(&count)).is_none());
+}
+
+#[test]
+fn pages_end_among_the_keys_that_they_skip() {
+    const LATER_KEYS: u64 = 200;
+    let mut node = Node::new();
+    let put = |key: String| Operation::Put(PutRequest::of(key, "v"));
+    node.run_all(["a", "d/z", "z"].map(|key| put(key.to_owned())));
+    let first = Cursor { limit: 100, revision: node.view().revision(), ..Cursor::default() };
+    let padding = "k".repeat(64 << 10);
+    node.run_all((0..LATER_KEYS).map(|n| put(format!("d/{n:03}{padding}"))));
+    let range = KeyRange::prefix("d/1");
+    node.run(Operation::DeleteRange(DeleteRangeRequest { range, prev_kv: false }));
+    let scope = node.view().scope(&Caller::Node, Bytes::new());
+
+    let mut children = Vec::new();
+    let mut cursor = first.clone();
+    let mut pages = 1;
+    loop {
+        let level = node.view().list(&scope, &cursor, &mut Meter::unlimited()).expect("list");
+        children.extend(level.children.into_iter().map(|(name, _)| name));
+        let Some(next) = level.next else { break };
+        cursor.start = next;
+        pages += 1;
+    }
+    assert_eq!(children, ["a", "d/", "z"]);
+    assert!(pages > 3, "{pages} pages for 12.5 MiB of keys");
+
+    let query = Query { text: "z".into(), ..Query::default() };
+    let mut matches = Vec::new();
+    let mut cursor = first;
+    let mut steps = 1;
+    loop {
+        let step = node.view().search(&scope, &query, &cursor, &mut Meter::unlimited());
+        let step = step.expect("search");
+        matches.extend(step.matches.into_iter().map(|found| found.key));
+        let Some(next) = step.next else { break };
+        cursor.start = next;
+        steps += 1;
+    }
+    assert_eq!(matches, ["d/z", "z"]);
+    assert!(steps > 3, "{steps} steps for 12.5 MiB of keys");
 }

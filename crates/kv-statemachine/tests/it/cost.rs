@@ -245,3 +245,24 @@ fn the_pages_of_a_list_do_not_get_slower_with_the_changes_since() {
         assert!(rows < 300, "{rows} rows for page {number}");
     }
 }
+
+#[test]
+fn a_cancelled_read_ends_at_the_next_row_even_if_it_skips_all_rows() {
+    let mut node = Node::new();
+    node.run_all((0..500).map(|n| Operation::Put(PutRequest::of(format!("k{n}"), "v"))));
+    let all = RangeRequest::of(KeyRange::prefix("k"));
+    let reads: [&dyn Fn(&KvView) -> bool; 5] = [
+        &|view| view.range(&RangeRequest { min_mod_revision: 1000, ..all.clone() }).is_ok(),
+        &|view| view.range(&RangeRequest { revision: 1, ..all.clone() }).is_ok(),
+        &|view| view.range(&RangeRequest { revision: 1, count_only: true, ..all.clone() }).is_ok(),
+        &|view| view.hash_kv(0).is_ok(),
+        &|view| view.state_hash().is_ok(),
+    ];
+
+    for (number, read) in reads.into_iter().enumerate() {
+        let store = node.store.clone();
+        let cancelled_at = store.reads() + 100;
+        assert!(!read(&node.view().cancellable(move || store.reads() >= cancelled_at)), "{number}");
+        assert!(node.store.reads() <= cancelled_at + 1, "read {number} went on");
+    }
+}

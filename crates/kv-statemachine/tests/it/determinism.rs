@@ -73,7 +73,7 @@ fn compare_replicas(seeds: u64) {
         batched.finish_compaction();
         assert_eq!(batched.rows(), single.rows(), "seed {seed}: removals end differently");
         let (batched, single) = (batched.view(), single.view());
-        let hash = |view: &KvView| view.hash_kv(0, &|| false).unwrap();
+        let hash = |view: &KvView| view.hash_kv(0).unwrap();
         assert_eq!(hash(&batched), hash(&single), "seed {seed}");
         assert_eq!(batched.key_count(), single.key_count(), "seed {seed}");
     }

@@ -250,18 +250,10 @@ fn a_transaction_that_writes_is_not_read_only() {
 fn a_lost_version_changes_the_hash() {
     let mut node = Node::new();
     node.run_all(["a", "b"].map(|key| Operation::Put(PutRequest::of(key, "v"))));
-    let hash = |node: &Node| node.view().hash_kv(0, &|| false).expect("compute hash").hash;
+    let hash = |node: &Node| node.view().hash_kv(0).expect("compute hash").hash;
     let whole = hash(&node);
     node.store.commit(vec![Mutation::Delete(Keyspace(1), Bytes::from_static(b"b"))]).unwrap();
     assert_ne!(hash(&node.restart().unwrap()), whole);
-}
-
-#[test]
-fn a_hash_can_be_cancelled() {
-    let mut node = Node::new();
-    node.run(Operation::Put(PutRequest::of("k", "v")));
-    let hash = node.view().hash_kv(0, &|| true);
-    assert!(matches!(hash, Err(ReadError::Cancelled)), "{hash:?}");
 }
 
 /// As in etcd, a negative revision includes no versions. History before it may be compacted.
@@ -272,6 +264,6 @@ fn a_hash_at_a_negative_revision_reads_no_history() {
     node.run(Operation::Compact(CompactRequest { revision: 3 }));
     node.finish_compaction();
     node.run_all((0..70).map(|_| Operation::Put(PutRequest::of("a", "1"))));
-    let hash = node.view().hash_kv(-1, &|| false).expect("compute hash");
+    let hash = node.view().hash_kv(-1).expect("compute hash");
     assert_eq!((hash.hash, hash.hash_revision), (crc32c::crc32c(b"key"), -1));
 }

@@ -98,7 +98,7 @@ impl goldenscript::Runner for Session {
             }
             ("hash", words) => {
                 let revision = words.first().map_or(Ok(0), |word| word.parse())?;
-                let hash = self.node.view().hash_kv(revision, &|| false)?;
+                let hash = self.node.view().hash_kv(revision)?;
                 writeln!(
                     out,
                     "hash={} revision={} compacted={}",

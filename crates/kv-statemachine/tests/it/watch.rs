@@ -283,6 +283,21 @@ fn a_large_revision_is_read_once_for_all_streams_that_it_does_not_concern() {
     assert!(rows < 3 * KEYS as u64, "{rows} rows were read");
 }
 
+/// The hub serves all clients, so a stream reads those changes itself.
+#[test]
+fn the_hub_does_not_read_many_long_keys_for_a_joining_watcher() {
+    let mut node = Node::new();
+    let key = Bytes::from(vec![b'k'; 1 << 20]);
+    node.run_all((0..40).map(|_| Operation::Put(PutRequest::of(key.clone(), "v"))));
+    let mut stream = stream(&node);
+    stream.add(0, WatchRequest { start_revision: 2, ..KeyRange::single("a").into() }).unwrap();
+
+    let before = node.store.reads();
+    distribute(&node);
+    let rows = node.store.reads() - before;
+    assert!(rows <= 10 && stream.history().is_some(), "{rows} rows");
+}
+
 /// Comparing each change with each range would take 180 million steps.
 #[test]
 #[ignore = "measures time; run by `make test-long`"]

@@ -110,12 +110,7 @@ pub fn snapshot_installations(bytes: &[u8]) {
     let view = replica.reader().view();
     let _ = view.range(&RangeRequest::of(KeyRange::from_key(&b"\0"[..])));
     let _ = view.range(&RangeRequest { revision: 2, ..RangeRequest::of(KeyRange::single("a")) });
-    let _ = (
-        view.hash_kv(0, &|| false),
-        view.state_hash(),
-        view.member_attributes(),
-        view.membership(),
-    );
+    let _ = (view.hash_kv(0), view.state_hash(), view.member_attributes(), view.membership());
     let _ = (view.leases().count(), view.lease_keys(1).count());
     let put = Operation::Put(PutRequest::of("a", "again"));
     for operation in [put, Operation::RevokeLease { lease: 1 }] {
