@@ -10,7 +10,7 @@ use raft_storage::{StateView, StorageError};
 use super::index::IntervalTree;
 use super::queue::{Queue, Watcher, wake};
 use super::{Event, EventKind};
-use crate::mvcc::rows::{Change, ChangeKind, ChangeRow, ENDED, Version, changes, written_version};
+use crate::mvcc::rows::{Change, ChangeRow, ENDED, Version, changes, written_version};
 use crate::types::response::KeyValue;
 
 /// After this many bytes, a batch ends with the current revision. The key and the values of an
@@ -20,41 +20,87 @@ const BATCH_BYTES: usize = 1 << 20;
 /// An empty queue accepts this many times its limit, since one revision may have many events.
 const EMPTY_QUEUE_FACTOR: usize = 4;
 
-/// Watchers by the keys that they watch.
+/// Watchers by the changes that they want.
+///
+/// A watcher that receives a change is charged for the event. One that does not must cost nothing,
+/// or many of them would multiply the work for every change. So a search never reaches the watchers
+/// that filter the change out, and reaches one that starts later or has ended only once.
 #[derive(Default)]
-pub(super) struct WatcherIndex(IntervalTree<Arc<Watcher>>);
+pub(super) struct WatcherIndex {
+    /// One tree for each combination of filters; see [`tree_of`].
+    trees: [IntervalTree<Arc<Watcher>>; 4],
+    /// The watchers that are in no tree until a revision, by that revision and their number.
+    parked: BTreeMap<(i64, u64), Arc<Watcher>>,
+    /// That revision, by the number of the watcher.
+    parked_until: BTreeMap<u64, i64>,
+}
+
+/// The bits in the position of a tree.
+const NO_PUT: usize = 1;
+const NO_DELETE: usize = 2;
+
+fn tree_of(watcher: &Watcher) -> usize {
+    usize::from(watcher.request.no_put) * NO_PUT
+        + usize::from(watcher.request.no_delete) * NO_DELETE
+}
 
 impl WatcherIndex {
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.parked.is_empty() && self.trees.iter().all(IntervalTree::is_empty)
     }
 
     pub fn insert(&mut self, watcher: &Arc<Watcher>) {
-        self.0.insert(&watcher.request.range, watcher.number, Arc::clone(watcher));
+        let tree = &mut self.trees[tree_of(watcher)];
+        tree.insert(&watcher.request.range, watcher.number, Arc::clone(watcher));
     }
 
     /// Removes a watcher, if it is present.
     pub fn remove(&mut self, watcher: &Watcher) {
-        self.0.remove(&watcher.request.range, watcher.number);
+        if let Some(revision) = self.parked_until.remove(&watcher.number) {
+            self.parked.remove(&(revision, watcher.number));
+        } else {
+            self.trees[tree_of(watcher)].remove(&watcher.request.range, watcher.number);
+        }
     }
 
     /// Removes all watchers and returns them.
     pub fn take(&mut self) -> Vec<Arc<Watcher>> {
-        self.0.take()
+        let WatcherIndex { mut trees, parked, .. } = std::mem::take(self);
+        trees.iter_mut().flat_map(IntervalTree::take).chain(parked.into_values()).collect()
     }
 
     /// The watchers that want a change.
-    fn concerned_by(&self, change: &ChangeRow) -> Vec<&Arc<Watcher>> {
-        let mut found = Vec::new();
-        self.0.containing(&change.key, &mut |watcher| {
-            let is_filtered = match change.kind {
-                ChangeKind::Deleted { .. } => watcher.request.no_delete,
-                ChangeKind::Created | ChangeKind::Updated { .. } => watcher.request.no_put,
-            };
-            if !is_filtered && change.at.main >= watcher.next() && !watcher.has_ended() {
-                found.push(watcher);
+    fn concerned_by(&mut self, change: &ChangeRow) -> Vec<Arc<Watcher>> {
+        let revision = change.at.main;
+        while let Some(due) = self.parked.first_entry().filter(|first| first.key().0 <= revision) {
+            let watcher = due.remove();
+            self.parked_until.remove(&watcher.number);
+            self.insert(&watcher);
+        }
+
+        let mut watchers = self.search(change);
+        watchers.retain(|watcher| {
+            let next = watcher.next();
+            if next <= revision && !watcher.has_ended() {
+                return true;
             }
+            self.remove(watcher);
+            if !watcher.has_ended() {
+                self.parked.insert((next, watcher.number), Arc::clone(watcher));
+                self.parked_until.insert(watcher.number, next);
+            }
+            false
         });
+        watchers
+    }
+
+    /// The watchers in the trees whose keys and filters match a change.
+    fn search(&self, change: &ChangeRow) -> Vec<Arc<Watcher>> {
+        let other_filter = if change.kind.is_deletion() { NO_PUT } else { NO_DELETE };
+        let mut found = Vec::new();
+        for tree in [&self.trees[0], &self.trees[other_filter]] {
+            tree.containing(&change.key, &mut |watcher| found.push(Arc::clone(watcher)));
+        }
         found
     }
 }
@@ -123,20 +169,17 @@ impl EventBatch {
             let written = plan.known.get(&change.at);
             let event = read_event(plan.view, &change, written, with_previous)?;
             bytes += event.bytes() + concerned.len() * size_of::<Event>();
-            let skipped_before = batch.skipped.len();
-            for watcher in concerned {
+            for watcher in &concerned {
                 let queue = &watcher.queue;
                 let new = || StreamEvents::new(queue, memory(queue));
                 let stream = batch.streams.entry(queue.number).or_insert_with(new);
                 let prev_kv = event.prev_kv.clone().filter(|_| watcher.request.prev_kv);
                 let event = Event { kind: event.kind, kv: event.kv.clone(), prev_kv };
                 if let Err(refused) = stream.add(watcher, event, plan.queue_bytes) {
+                    watchers.remove(watcher);
                     batch.skipped.push((Arc::clone(watcher), refused));
                 }
             }
-            batch.skipped[skipped_before..]
-                .iter()
-                .for_each(|(watcher, _)| watchers.remove(watcher));
         }
         Ok(batch)
     }
@@ -219,4 +262,65 @@ fn read_event(
         None => written_version(view, key, *at)?.0.to_kv(view, key)?,
     };
     Ok(Event { kind: EventKind::Put, kv, prev_kv })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::Ordering;
+
+    use super::*;
+    use crate::mvcc::rows::ChangeKind;
+    use crate::types::request::KeyRange;
+    use crate::watch::{WatchMemory, WatchRequest};
+
+    fn watcher(number: u64, first: i64, request: WatchRequest) -> Arc<Watcher> {
+        Arc::new(Watcher {
+            id: 0,
+            number,
+            request,
+            first,
+            next: first.into(),
+            is_behind: false.into(),
+            is_removed: false.into(),
+            queue: Arc::new(Queue::new(Arc::default(), WatchMemory::default())),
+            _memory: Permit::default(),
+        })
+    }
+
+    fn put_at(revision: i64) -> ChangeRow {
+        let at = Change::first_of(revision);
+        let kind = ChangeKind::Created;
+        ChangeRow { at, kind, is_marked: false, ends_value: false, key: "k".into() }
+    }
+
+    fn numbers(watchers: &[Arc<Watcher>]) -> Vec<u64> {
+        watchers.iter().map(|watcher| watcher.number).collect()
+    }
+
+    #[test]
+    fn a_watcher_that_gets_no_event_is_visited_at_most_once() {
+        let request = WatchRequest::of(KeyRange::prefix("k"));
+        let active = watcher(0, 1, request.clone());
+        let future = watcher(1, 10, request.clone());
+        let far_future = watcher(2, i64::MAX, request.clone());
+        let filtered = watcher(3, 1, WatchRequest { no_put: true, ..request.clone() });
+        let ended = watcher(4, 1, request);
+        ended.is_removed.store(true, Ordering::Relaxed);
+        let mut index = WatcherIndex::default();
+        for watcher in [&active, &future, &far_future, &filtered, &ended] {
+            index.insert(watcher);
+        }
+
+        assert_eq!(numbers(&index.concerned_by(&put_at(5))), [0]);
+        assert_eq!(numbers(&index.search(&put_at(6))), [0]);
+        assert_eq!(numbers(&index.concerned_by(&put_at(9))), [0]);
+        assert_eq!(numbers(&index.concerned_by(&put_at(10))), [0, 1]);
+
+        // A history reader goes back when it takes on a watcher with an earlier start.
+        assert_eq!(numbers(&index.concerned_by(&put_at(2))), [0]);
+        index.remove(&future);
+        assert_eq!(numbers(&index.concerned_by(&put_at(10))), [0]);
+        assert_eq!(numbers(&index.take()), [0, 3, 2]);
+        assert!(index.is_empty());
+    }
 }

@@ -66,8 +66,9 @@ pub(super) struct Inbox {
     pub joining: Vec<Arc<Watcher>>,
     /// The watchers to remove from it.
     ended: Vec<Watchers>,
-    /// The streams to wake after the next batch, by number.
-    pub waiting: BTreeMap<u64, Arc<Queue>>,
+    /// The streams to wake after a batch, by the revision that `through` must have reached, and by
+    /// their number.
+    pub waiting: BTreeMap<(i64, u64), Arc<Queue>>,
 }
 
 impl WatchHub {
@@ -136,7 +137,9 @@ impl WatchHub {
         let mut inbox = self.inbox();
         inbox.through = inbox.through.max(through);
         self.publish(&inbox);
-        let waiting = std::mem::take(&mut inbox.waiting);
+        let first_later = (inbox.through + 1, 0);
+        let later = inbox.waiting.split_off(&first_later);
+        let waiting = std::mem::replace(&mut inbox.waiting, later);
         drop(inbox);
         waiting.values().for_each(|queue| wake(queue.lock()));
         Ok(through < view.revision() || !ended.is_empty())

@@ -18,8 +18,9 @@
 //! - A watcher that is new, or has nearly caught up, is **joining**. The hub itself reads the few
 //!   changes that it still lacks, so it can join at any write rate.
 //!
-//! So the work for a change is proportional to the watchers that it concerns, and a slow client
-//! uses bounded memory and delays nobody. All memory is taken from the [`WatchMemory`] of a stream.
+//! So the work for a change is proportional to the watchers that receive it: those that start in
+//! the future or filter it out cost nothing. A slow client uses bounded memory and delays nobody.
+//! All memory is taken from the [`WatchMemory`] of a stream.
 //!
 //! Batches end at revision boundaries. All changes of a revision are in one update, because a
 //! client resumes after the last revision that it has seen.

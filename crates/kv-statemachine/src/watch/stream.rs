@@ -32,6 +32,8 @@ pub struct WatchStream {
     /// The next id to assign automatically.
     next_id: i64,
     is_progress_requested: bool,
+    /// The revision under which the stream last asked the hub to wake it.
+    wakes_at: i64,
 }
 
 /// A watcher of a stream.
@@ -55,6 +57,7 @@ impl WatchStream {
             backlog: Arc::new(Mutex::new(Some(Backlog::default()))),
             next_id: 0,
             is_progress_requested: false,
+            wakes_at: 0,
         }
     }
 
@@ -180,7 +183,7 @@ impl WatchStream {
     }
 
     /// Queues a stream-wide progress notification under the same conditions. Otherwise the hub
-    /// wakes the task after its next batch.
+    /// wakes the task after its next batch, or once the last watcher has started.
     fn push_common_progress(&mut self) -> bool {
         let mut inbox = self.hub.inbox();
         let (revision, mut queued) = (inbox.through, self.queue.lock());
@@ -194,7 +197,9 @@ impl WatchStream {
         if have_all_changes {
             self.queue.push(&mut queued, None, WatchUpdate::Progress { watcher: None, revision });
         } else {
-            inbox.waiting.insert(self.queue.number, Arc::clone(&self.queue));
+            inbox.waiting.remove(&(self.wakes_at, self.queue.number));
+            inbox.waiting.insert((first, self.queue.number), Arc::clone(&self.queue));
+            self.wakes_at = first;
         }
         have_all_changes
     }
@@ -240,7 +245,7 @@ impl WatchStream {
 impl Drop for WatchStream {
     fn drop(&mut self) {
         self.queue.close();
-        self.hub.inbox().waiting.remove(&self.queue.number);
+        self.hub.inbox().waiting.remove(&(self.wakes_at, self.queue.number));
         let watchers = std::mem::take(&mut self.watchers).into_values();
         self.hub.forget(watchers.len(), Box::new(watchers.map(|entry| entry.watcher)));
     }

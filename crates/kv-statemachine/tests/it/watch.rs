@@ -1,7 +1,9 @@
 //! Watches report exactly the changes that happened.
 
 use std::collections::BTreeMap;
-use std::task::{Context, Poll, Waker};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
 
 use budget::Permit;
 use bytes::Bytes;
@@ -118,6 +120,33 @@ fn a_watch_may_start_in_the_future() {
     let updates = updates(&node, &mut stream);
     assert!(matches!(&updates[0], WatchUpdate::Events { events, .. } if events.len() == 1));
     assert_eq!(updates[1..], [WatchUpdate::Progress { watcher: None, revision: 4 }]);
+}
+
+#[test]
+fn a_stream_that_waits_for_progress_is_not_woken_before_its_watcher_starts() {
+    #[derive(Default)]
+    struct Wakeups(AtomicU64);
+
+    impl Wake for Wakeups {
+        fn wake(self: Arc<Self>) {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    let mut node = Node::new();
+    let mut stream = stream(&node);
+    stream.add(0, WatchRequest { start_revision: 5, ..KeyRange::single("a").into() }).unwrap();
+    stream.request_progress();
+    let wakeups = Arc::new(Wakeups::default());
+    let waker = Waker::from(Arc::clone(&wakeups));
+
+    for revision in 2..=5 {
+        assert!(stream.poll(&mut Context::from_waker(&waker)).is_pending());
+        node.run(put("b", "1"));
+        distribute(&node);
+        assert_eq!(wakeups.0.load(Ordering::Relaxed), u64::from(revision == 5), "at {revision}");
+    }
+    assert_eq!(poll(&mut stream), Some(WatchUpdate::Progress { watcher: None, revision: 5 }));
 }
 
 #[test]
