@@ -1,8 +1,8 @@
 //! The audit log: one JSON line per permission check, without values or passwords.
 //! `docs/security.md` describes the fields.
 //!
-//! A background thread writes the lines, so a slow disk does not delay requests. If the thread
-//! falls too far behind, lines are dropped. The loss is counted and noted in the file.
+//! A background thread writes the lines, so a slow disk or a full pipe does not delay requests. If
+//! the thread falls too far behind, lines are dropped. The loss is counted and noted in the file.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread::{self, JoinHandle};
+use std::thread;
 use std::time::{Duration, SystemTime};
 
 use kv_service::Error;
@@ -26,6 +26,8 @@ use crate::{clients, status};
 
 /// How often buffered lines are written.
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
+/// How long dropping the log waits for the last lines to be written.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum size of the buffer.
 const MAX_WAITING_BYTES: usize = 32 << 20;
 /// The maximum number of keys logged for a rejected request.
@@ -34,8 +36,9 @@ const MAX_REJECTED_KEYS: usize = 16;
 /// An open audit log. Dropping it flushes the buffered lines.
 pub struct AuditLog {
     waiting: Arc<Mutex<Waiting>>,
-    /// The thread ends when the sender is dropped.
-    writer: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
+    metrics: Arc<Metrics>,
+    /// Tells the thread to end, and gives it a sender to drop when it has written the last lines.
+    stop: mpsc::Sender<mpsc::Sender<()>>,
 }
 
 #[derive(Default)]
@@ -48,11 +51,19 @@ impl AuditLog {
     /// Opens the file for appending.
     pub fn open(path: &Path, metrics: &Arc<Metrics>) -> io::Result<AuditLog> {
         append(path, "")?;
-        let (waiting, (running, stop)) = (Arc::default(), mpsc::channel());
-        let (path, metrics) = (path.to_owned(), Arc::clone(metrics));
-        let writer = Writer { path, waiting: Arc::clone(&waiting), metrics, unnoted: 0 };
-        let thread = thread::Builder::new().name("balsa-audit".to_owned());
-        Ok(AuditLog { waiting, writer: Some((running, thread.spawn(move || writer.run(&stop))?)) })
+
+        let waiting = Arc::default();
+        let writer = Writer {
+            path: path.to_owned(),
+            waiting: Arc::clone(&waiting),
+            metrics: Arc::clone(metrics),
+            unnoted: 0,
+        };
+        let (stop, stopped) = mpsc::channel();
+        thread::Builder::new()
+            .name("balsa-audit".to_owned())
+            .spawn(move || writer.run(&stopped))?;
+        Ok(AuditLog { waiting, metrics: Arc::clone(metrics), stop })
     }
 
     /// Starts recording a call.
@@ -76,10 +87,12 @@ impl AuditLog {
 
 impl Drop for AuditLog {
     fn drop(&mut self) {
-        if let Some((running, thread)) = self.writer.take() {
-            drop(running);
-            // An error means that the thread panicked, which has already been reported.
-            let _ = thread.join();
+        let (running, ended) = mpsc::channel();
+        // An error means that the thread panicked, which has already been reported.
+        if self.stop.send(running).is_ok()
+            && ended.recv_timeout(FLUSH_TIMEOUT) == Err(RecvTimeoutError::Timeout)
+        {
+            tracing::error!("the audit log is blocked; its last lines are lost");
         }
     }
 }
@@ -125,9 +138,12 @@ impl Call {
         let line = format!("{{\"ts\":\"{}\",{},{fields}}}\n", now(), self.head);
         *last = fields;
         let mut waiting = lock(&self.log.waiting);
-        match waiting.lines.len() < MAX_WAITING_BYTES {
-            true => waiting.lines.push_str(&line),
-            false => waiting.lost += 1,
+        if waiting.lines.len() < MAX_WAITING_BYTES {
+            waiting.lines.push_str(&line);
+        } else {
+            waiting.lost += 1;
+            // The thread may be blocked, so it cannot be left to count this.
+            self.log.metrics.count_lost_audit_lines(1);
         }
     }
 }
@@ -154,11 +170,14 @@ struct Writer {
 }
 
 impl Writer {
-    fn run(mut self, stop: &mpsc::Receiver<()>) {
-        while stop.recv_timeout(WRITE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+    fn run(mut self, stop: &mpsc::Receiver<mpsc::Sender<()>>) {
+        loop {
+            let request = stop.recv_timeout(WRITE_INTERVAL);
             self.write();
+            if !matches!(request, Err(RecvTimeoutError::Timeout)) {
+                return;
+            }
         }
-        self.write();
     }
 
     fn write(&mut self) {
@@ -171,12 +190,13 @@ impl Writer {
         if !lines.is_empty()
             && let Err(error) = append(&self.path, &lines)
         {
-            lost += lines.lines().count() as u64;
+            let failed = lines.lines().count() as u64;
+            self.metrics.count_lost_audit_lines(failed);
+            lost += failed;
             if self.unnoted == 0 {
                 tracing::error!(%error, "failed to write the audit log; lines are lost");
             }
         }
-        self.metrics.count_lost_audit_lines(lost);
         self.unnoted += lost;
     }
 }

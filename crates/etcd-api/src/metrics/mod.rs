@@ -116,6 +116,7 @@ pub struct Metrics {
     /// The certificates of each port that uses TLS.
     tls: Vec<(&'static str, Tls)>,
     traces: Option<Arc<Traces>>,
+    lost_log_lines: Option<fn() -> u64>,
 }
 
 impl Metrics {
@@ -220,6 +221,7 @@ impl Metrics {
             created: Instant::now(),
             tls: Vec::new(),
             traces: None,
+            lost_log_lines: None,
             registry,
         }
     }
@@ -235,6 +237,11 @@ impl Metrics {
         Metrics { traces, ..self }
     }
 
+    /// Adds a metric for the lines that the program's log has lost, as `count` returns them.
+    pub fn with_lost_log_lines(self, count: fn() -> u64) -> Metrics {
+        Metrics { lost_log_lines: Some(count), ..self }
+    }
+
     /// Renders all metrics in the Prometheus text format, with the node's current status.
     pub fn render(&self, client: &Client) -> String {
         let broken = client.peer_connections_broken();
@@ -247,6 +254,10 @@ impl Metrics {
             self.registry.counter("balsa_spans_total", help, &[]).absolute(ended);
             let help = "Spans accepted by the collector. The rest are queued or lost.";
             self.registry.counter("balsa_spans_sent_total", help, &[]).absolute(sent);
+        }
+        if let Some(count) = self.lost_log_lines {
+            let help = "Log lines that were dropped because their output did not accept them.";
+            self.registry.counter("balsa_log_lines_lost_total", help, &[]).absolute(count());
         }
         let help = "The auth revision, which increases with every change to users or roles.";
         let revision = self.registry.gauge("etcd_debugging_auth_revision", help, &[]);

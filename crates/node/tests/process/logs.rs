@@ -1,9 +1,17 @@
-//! Test of the log lines for operators.
+//! Tests of the log: its lines for operators, and outputs that block.
 
+use std::fs::File;
+use std::io::{BufRead as _, BufReader};
+use std::path::Path;
+use std::process::Command;
+use std::sync::mpsc;
+
+use testkit::process::auth::Caller;
 use testkit::process::{Cluster, FAST_ELECTIONS, STEP_TIMEOUT};
 use testkit::wait::until;
 
 const STEP_DOWNS: &str = "balsa_leader_step_downs_total";
+const LOST_LINES: &str = "balsa_log_lines_lost_total";
 
 /// A leader that steps down must log the reason: a transfer, a lost quorum or a higher term. All
 /// log lines must name members by the ids that `member list` shows, because other commands need
@@ -46,6 +54,44 @@ async fn a_leader_logs_that_it_has_lost_its_quorum() {
     cluster.wait_for_log(leader, &["stepping down", "no quorum responded"]).await;
     until("the metric", async || cluster.metric(leader, STEP_DOWNS).await >= 1.0).await;
     assert_ids_are_those_of_member_list(&cluster);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_pipe_loses_lines_and_delays_neither_requests_nor_the_exit() {
+    // With this variable, each write logs several lines.
+    let mut cluster = Cluster::unstarted(1, &[], &[("BALSA_TRACE", "turns".into())]);
+    let [resumed, _blocked, _audit] =
+        ["resumed", "blocked", "audit"].map(|name| open_pipe(&cluster.directory().join(name)));
+    cluster.add_flags(0, "--log-outputs=@/resumed,@/blocked --audit-log-path=@/audit");
+    cluster.start_all().await;
+
+    let caller = Caller::at(&cluster, 0).await;
+    let puts = "Put {key: k}\n".repeat(200);
+    until("lost lines", async || {
+        caller.run(&puts).await;
+        cluster.metric(0, LOST_LINES).await > 0.0
+    })
+    .await;
+    // The queues of the two outputs may differ by what their threads have taken.
+    caller.run(&puts).await;
+
+    let mut lines = BufReader::new(resumed).lines();
+    let mut skip_to = move |text: &str| lines.find(|line| line.as_ref().unwrap().contains(text));
+    let (sender, found) = mpsc::channel();
+    std::thread::spawn(move || {
+        for text in ["log lines were lost", r#""msg":"stopped""#] {
+            sender.send(skip_to(text)).expect("the test is running");
+        }
+    });
+    found.recv_timeout(STEP_TIMEOUT).expect("a line reports the loss");
+    assert!(cluster.process(0).stop(STEP_TIMEOUT).expect("stop the node").success());
+    found.recv_timeout(STEP_TIMEOUT).expect("the last line reaches the pipe that is read");
+}
+
+/// Creates a named pipe. It is opened for writing too, since that does not wait for a writer.
+fn open_pipe(path: &Path) -> File {
+    assert!(Command::new("mkfifo").arg(path).status().expect("run mkfifo").success());
+    File::options().read(true).write(true).open(path).expect("open the pipe")
 }
 
 /// An id in another form is `n` with many hexadecimal digits, or `NodeId(…)`.

@@ -8,15 +8,20 @@
 //! With `BALSA_TRACE=turns`, every worker run is logged too, at any log level (see
 //! [`balsa::replica::TRACE_TARGET`]). That is thousands of lines per second on a busy node, and
 //! shows where a request spends its time.
+//!
+//! The thread that logs writes to regular files itself, so that even a killed process leaves a
+//! complete log. Any other output may block for as long as its reader likes, and gets a
+//! [`LineQueue`].
 
 use std::ffi::OsString;
 use std::fmt::{self, Write as _};
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
+use std::os::fd::AsFd;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use balsa::replica::TRACE_TARGET;
 use serde_json::Value;
@@ -27,6 +32,7 @@ use tracing_subscriber::Registry;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
 use crate::flags::{LogFormat, Settings};
+use crate::log_queue::LineQueue;
 use crate::log_rotation::{RotatingFile, Rotation};
 
 /// The environment variable that enables logging of worker runs.
@@ -34,6 +40,12 @@ const TRACE: &str = "BALSA_TRACE";
 
 /// The socket of journald's native protocol.
 const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
+
+/// How long the process waits for its last lines to be written before it exits.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The queues of the global subscriber.
+static QUEUES: OnceLock<Vec<Arc<LineQueue>>> = OnceLock::new();
 
 /// Balsa's crates, which log at the configured level. Other crates log only warnings and errors.
 const OWN_CRATES: &[&str] = &[
@@ -68,11 +80,23 @@ pub enum LogError {
 /// If it was called before.
 pub fn start(settings: &Settings) -> Result<(), LogError> {
     let logs_runs = logs_runs(std::env::var_os(TRACE))?;
-    let outputs = Outputs::open(&settings.log_outputs, settings.log_rotation)?;
+    let outputs = Outputs::open(&settings.log_outputs, settings.log_rotation, settings.log_format)?;
+    QUEUES.get_or_init(|| outputs.queues());
     let log = Log { level: settings.log_level, logs_runs, format: settings.log_format, outputs };
     let subscriber = Registry::default().with(log);
     tracing::subscriber::set_global_default(subscriber).expect("logging is set up only once");
     Ok(())
+}
+
+/// Waits until the queued lines are written, unless an output is blocked. Call this before exiting.
+pub fn flush() {
+    let deadline = Instant::now() + FLUSH_TIMEOUT;
+    QUEUES.get().into_iter().flatten().for_each(|queue| queue.flush(deadline));
+}
+
+/// How many queued lines have not reached their output.
+pub fn lost_lines() -> u64 {
+    QUEUES.get().into_iter().flatten().map(|queue| queue.lost_lines()).sum()
 }
 
 struct Log {
@@ -95,13 +119,7 @@ impl<S: Subscriber> Layer<S> for Log {
 
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let line = Line::read(event, std::time::SystemTime::now());
-        self.outputs.write(
-            *event.metadata().level(),
-            &match self.format {
-                LogFormat::Json => line.json(),
-                LogFormat::Console => line.console(),
-            },
-        );
+        self.outputs.write(*event.metadata().level(), &line.format(self.format));
     }
 }
 
@@ -150,6 +168,24 @@ impl Line {
         };
         event.record(&mut line);
         line
+    }
+
+    /// The line that stands for lost ones. It is written at any log level.
+    fn of_loss(lines: u64) -> Line {
+        Line {
+            level: level_name(Level::WARN),
+            time: utc(SystemTime::now()),
+            caller: caller(Some(file!()), Some(line!())),
+            message: "log lines were lost, because the output did not accept them".to_owned(),
+            fields: vec![("lines", lines.into())],
+        }
+    }
+
+    fn format(&self, format: LogFormat) -> String {
+        match format {
+            LogFormat::Json => self.json(),
+            LogFormat::Console => self.console(),
+        }
     }
 
     /// As a JSON object.
@@ -272,68 +308,94 @@ pub struct OutputError {
 pub struct Outputs(Vec<Output>);
 
 enum Output {
-    Stderr,
-    Stdout,
-    File(Mutex<File>),
-    RotatingFile(Mutex<RotatingFile>),
+    RegularFile(Mutex<File>),
+    Queued(Arc<LineQueue>),
+}
+
+/// Where lines are written.
+enum Sink {
+    /// Also a pipe, a socket or a terminal.
+    File(File),
+    RotatingFile(RotatingFile),
     Journal(Journal),
 }
 
 impl Outputs {
     /// Opens outputs: `stderr`, `stdout`, `systemd/journal`, or files by path or `file://` URL.
     /// `default` is standard error. `rotation` applies to each file.
-    pub fn open(names: &[String], rotation: Option<Rotation>) -> Result<Outputs, OutputError> {
-        let outputs: Result<Vec<Output>, OutputError> =
-            names.iter().map(|name| Output::open(name, rotation)).collect();
-        outputs.map(Outputs)
+    pub fn open(
+        names: &[String],
+        rotation: Option<Rotation>,
+        format: LogFormat,
+    ) -> Result<Outputs, OutputError> {
+        let open = |name: &String| {
+            let output = Sink::open(name, rotation).and_then(|sink| Output::new(sink, format));
+            output.map_err(|error| OutputError { name: name.clone(), error })
+        };
+        names.iter().map(open).collect::<Result<_, _>>().map(Outputs)
     }
 
     /// Writes a line. Errors are ignored, since logging must not stop the node.
     pub fn write(&self, level: Level, line: &str) {
         for output in &self.0 {
-            let _ = output.write(level, line.as_bytes());
+            match output {
+                Output::RegularFile(file) => {
+                    let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
+                    let _ = file.write_all(line.as_bytes());
+                }
+                Output::Queued(queue) => queue.push(level, line),
+            }
         }
+    }
+
+    fn queues(&self) -> Vec<Arc<LineQueue>> {
+        let queue = |output: &Output| match output {
+            Output::RegularFile(_) => None,
+            Output::Queued(queue) => Some(Arc::clone(queue)),
+        };
+        self.0.iter().filter_map(queue).collect()
     }
 }
 
 impl Output {
-    fn open(name: &str, rotation: Option<Rotation>) -> Result<Output, OutputError> {
-        let opened = match name {
-            "default" | "stderr" => Ok(Output::Stderr),
-            "stdout" => Ok(Output::Stdout),
-            "systemd/journal" => Journal::new(Path::new(JOURNAL_SOCKET)).map(Output::Journal),
-            path => {
-                Output::open_file(path.strip_prefix("file://").unwrap_or(path).as_ref(), rotation)
-            }
-        };
-        opened.map_err(|error| OutputError { name: name.to_owned(), error })
-    }
-
-    fn open_file(path: &Path, rotation: Option<Rotation>) -> io::Result<Output> {
-        Ok(match rotation {
-            Some(rotation) => Output::RotatingFile(RotatingFile::open(path, rotation)?.into()),
-            None => Output::File(OpenOptions::new().create(true).append(true).open(path)?.into()),
-        })
-    }
-
-    fn write(&self, level: Level, line: &[u8]) -> io::Result<()> {
-        match self {
-            Output::Stderr => io::stderr().lock().write_all(line),
-            Output::Stdout => io::stdout().lock().write_all(line),
-            Output::File(file) => {
-                file.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).write_all(line)
-            }
-            Output::RotatingFile(file) => {
-                let written =
-                    file.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).write(line);
-                written.or_else(|_| Output::Stderr.write(level, line))
-            }
-            // journald may not be running, or the line may be too long for a datagram.
-            Output::Journal(journal) => {
-                journal.send(level, line).or_else(|_| Output::Stderr.write(level, line))
+    fn new(sink: Sink, format: LogFormat) -> io::Result<Output> {
+        match sink {
+            Sink::File(file) if file.metadata()?.is_file() => Ok(Output::RegularFile(file.into())),
+            // This includes a rotating file, which falls back to standard error.
+            mut sink => {
+                let write = move |level, line: &str| sink.write(level, line.as_bytes());
+                let describe_loss = move |lines| Line::of_loss(lines).format(format);
+                LineQueue::start(write, describe_loss).map(Output::Queued)
             }
         }
     }
+}
+
+impl Sink {
+    fn open(name: &str, rotation: Option<Rotation>) -> io::Result<Sink> {
+        let path = Path::new(name.strip_prefix("file://").unwrap_or(name));
+        Ok(match (name, rotation) {
+            ("default" | "stderr", _) => Sink::File(duplicate(io::stderr())?),
+            ("stdout", _) => Sink::File(duplicate(io::stdout())?),
+            ("systemd/journal", _) => Sink::Journal(Journal::new(Path::new(JOURNAL_SOCKET))?),
+            (_, Some(rotation)) => Sink::RotatingFile(RotatingFile::open(path, rotation)?),
+            (_, None) => Sink::File(OpenOptions::new().create(true).append(true).open(path)?),
+        })
+    }
+
+    fn write(&mut self, level: Level, line: &[u8]) -> io::Result<()> {
+        let to_stderr = |_| io::stderr().write_all(line);
+        match self {
+            Sink::File(file) => file.write_all(line),
+            Sink::RotatingFile(file) => file.write(line).or_else(to_stderr),
+            // journald may not be running, or the line may be too long for a datagram.
+            Sink::Journal(journal) => journal.send(level, line).or_else(to_stderr),
+        }
+    }
+}
+
+fn duplicate(stream: impl AsFd) -> io::Result<File> {
+    stream.as_fd().try_clone_to_owned().map(File::from)
 }
 
 /// Sends lines to journald, each with its priority. See `systemd.journal-fields(7)`.
@@ -380,7 +442,7 @@ mod tests {
             level: LevelFilter::INFO,
             logs_runs,
             format: LogFormat::Json,
-            outputs: Outputs::open(&["stderr".to_owned()], None).expect("open the file"),
+            outputs: Outputs(Vec::new()),
         };
         assert_eq!(log(false).level_of(TRACE_TARGET), LevelFilter::INFO);
         assert_eq!(log(true).level_of(TRACE_TARGET), LevelFilter::TRACE);
@@ -396,7 +458,7 @@ mod tests {
 
     #[test]
     fn other_crates_log_only_warnings_and_errors() {
-        let outputs = Outputs::open(&["stderr".to_owned()], None).expect("open the file");
+        let outputs = Outputs(Vec::new());
         let log =
             Log { level: LevelFilter::DEBUG, logs_runs: false, format: LogFormat::Json, outputs };
         assert_eq!(log.level_of("balsa::node::start"), LevelFilter::DEBUG);
@@ -460,15 +522,16 @@ mod tests {
         let path = directory.path().join("a.log");
         for (scheme, line) in [("", "one\n"), ("file://", "two\n")] {
             let names = [format!("{scheme}{}", path.display())];
-            Outputs::open(&names, None).expect("open the log file").write(Level::INFO, line);
+            let outputs = Outputs::open(&names, None, LogFormat::Json).expect("open the log file");
+            outputs.write(Level::INFO, line);
         }
         assert_eq!(std::fs::read_to_string(&path).expect("open the file"), "one\ntwo\n");
     }
 
     #[test]
     fn a_file_that_cannot_be_opened_is_an_error() {
-        let error =
-            Outputs::open(&["/nowhere/a.log".to_owned()], None).err().expect("no such directory");
+        let names = ["/nowhere/a.log".to_owned()];
+        let error = Outputs::open(&names, None, LogFormat::Json).err().expect("no such directory");
         assert!(error.to_string().starts_with("--log-outputs: cannot open /nowhere/a.log"));
     }
 

@@ -6,7 +6,7 @@
 //!   etcd.log ─ full ─▶ etcd-2026-01-02T03-04-05.678.log ─▶ ….log.gz ─ too old or many ─▶ deleted
 //! ```
 //!
-//! The thread that logs only renames the file. Another thread compresses and deletes the backups.
+//! The thread that writes only renames the file. Another thread compresses and deletes the backups.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};

@@ -18,6 +18,7 @@ mod flags;
 mod help;
 mod ignored;
 mod log;
+mod log_queue;
 mod log_rotation;
 mod offline;
 mod restore;
@@ -87,7 +88,9 @@ fn main() -> ExitCode {
             for warning in warnings {
                 tracing::warn!("{warning}");
             }
-            serve::run(*settings)
+            let code = serve::run(*settings);
+            log::flush();
+            code
         }
         Err(error) => reject_flags(&error),
     }
@@ -165,6 +168,7 @@ fn abort_on_panic() {
         let text = payload.downcast_ref::<&str>().copied();
         let message = text.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
         tracing::error!(message, location, thread, "panic");
+        log::flush();
         std::process::abort();
     }));
 }

@@ -22,7 +22,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::flags::{ClusterState, Settings, Sockets, node_builder};
-use crate::{discovery, help, ignored};
+use crate::{discovery, help, ignored, log};
 
 /// The log message when the node serves reads and writes.
 pub const READY: &str = "ready to serve client requests";
@@ -120,6 +120,7 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
     let traces = traces.transpose().map_err(RunError::Traces)?;
     let metrics = Metrics::new(settings.extensive_metrics)
         .with_traces(traces.clone())
+        .with_lost_log_lines(log::lost_lines)
         .with_tls("client", client_tls.as_ref())
         .with_tls("peer", peer_tls.as_ref());
     let metrics = Arc::new(metrics);

@@ -1,0 +1,168 @@
+//! A queue between the threads that log and an output that may block.
+//!
+//! A write to a pipe blocks for as long as its reader does not read, for example while a container
+//! runtime hangs. The Raft worker logs too, so that would freeze the member.
+//!
+//! ```text
+//!   any thread ─▶ up to 1 MiB of lines ─▶ balsa-output ─▶ the pipe
+//!                 further ones are lost    reports how many, once the pipe takes lines again
+//! ```
+
+use std::io;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use tracing::Level;
+
+/// How many bytes of lines may wait, besides those that are being written. Errors may use as much
+/// again, so that a flood of other lines does not hide why the process exits.
+const MAX_QUEUED_BYTES: usize = 1 << 20;
+
+/// The lines that wait for one output. Its thread runs until the process exits.
+pub struct LineQueue {
+    state: Mutex<State>,
+    /// Notified when there is work for the thread, and when it has finished a batch.
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    lines: Vec<(Level, String)>,
+    bytes: usize,
+    /// The lines that were ever queued, and how many of them the thread is done with.
+    queued: u64,
+    finished: u64,
+    /// The lines that were dropped, or whose write failed.
+    lost: u64,
+}
+
+impl LineQueue {
+    /// Starts a thread that passes the lines to `write`. `describe_loss` formats the line that
+    /// reports a number of lost ones.
+    pub fn start(
+        write: impl FnMut(Level, &str) -> io::Result<()> + Send + 'static,
+        describe_loss: impl Fn(u64) -> String + Send + 'static,
+    ) -> io::Result<Arc<LineQueue>> {
+        let queue = Arc::new(LineQueue { state: Mutex::default(), changed: Condvar::new() });
+        let consumer = Arc::clone(&queue);
+        let thread = std::thread::Builder::new().name("balsa-output".to_owned());
+        thread.spawn(move || consumer.run(write, describe_loss))?;
+        Ok(queue)
+    }
+
+    /// Queues a line, or drops it if the queue is full. Never waits for the output.
+    pub fn push(&self, level: Level, line: &str) {
+        let limit = if level == Level::ERROR { 2 * MAX_QUEUED_BYTES } else { MAX_QUEUED_BYTES };
+        let mut state = self.lock();
+        if state.bytes >= limit {
+            state.lost += 1;
+            return;
+        }
+
+        state.lines.push((level, line.to_owned()));
+        state.bytes += line.len();
+        state.queued += 1;
+        if state.lines.len() == 1 {
+            self.changed.notify_all();
+        }
+    }
+
+    /// Waits until the lines that are queued now have been written, or until the deadline.
+    pub fn flush(&self, deadline: Instant) {
+        let state = self.lock();
+        let queued = state.queued;
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        drop(self.changed.wait_timeout_while(state, timeout, |state| state.finished < queued));
+    }
+
+    /// How many lines have not reached the output.
+    pub fn lost_lines(&self) -> u64 {
+        self.lock().lost
+    }
+
+    fn run(
+        &self,
+        mut write: impl FnMut(Level, &str) -> io::Result<()>,
+        describe_loss: impl Fn(u64) -> String,
+    ) {
+        let mut reported = 0;
+        loop {
+            // Lines are dropped only from a full queue, so these were lost after the batch.
+            let (batch, lost) = self.take_batch();
+            let failed = batch.iter().filter(|(level, line)| write(*level, line).is_err()).count();
+            if lost > reported && write(Level::WARN, &describe_loss(lost - reported)).is_ok() {
+                reported = lost;
+            }
+
+            let mut state = self.lock();
+            state.finished += batch.len() as u64;
+            state.lost += failed as u64;
+            self.changed.notify_all();
+        }
+    }
+
+    /// Waits for lines. Returns them, and the number of all lines lost so far.
+    fn take_batch(&self) -> (Vec<(Level, String)>, u64) {
+        let state = self.changed.wait_while(self.lock(), |state| state.lines.is_empty());
+        let mut state = state.unwrap_or_else(PoisonError::into_inner);
+        state.bytes = 0;
+        (std::mem::take(&mut state.lines), state.lost)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+    use std::time::Duration;
+
+    use super::*;
+
+    /// This only catches hangs.
+    const TIMEOUT: Duration = Duration::from_secs(120);
+
+    #[test]
+    fn a_blocked_output_loses_lines_but_not_the_last_error() {
+        let (unblock, blocked) = mpsc::channel::<()>();
+        let (sender, written) = mpsc::channel();
+        let write = move |_, line: &str| {
+            sender.send(line.to_owned()).expect("the test is running");
+            blocked.recv().expect_err("nothing is sent");
+            Ok(())
+        };
+        let queue = LineQueue::start(write, |lost| format!("{lost} lost")).expect("start a thread");
+        queue.push(Level::INFO, "first");
+        assert_eq!(written.recv().as_deref(), Ok("first"));
+
+        let half = "x".repeat(MAX_QUEUED_BYTES / 2);
+        (0..5).for_each(|_| queue.push(Level::WARN, &half));
+        queue.push(Level::ERROR, "panic");
+        queue.flush(Instant::now());
+        assert_eq!(queue.lost_lines(), 3);
+
+        drop(unblock);
+        queue.flush(Instant::now() + TIMEOUT);
+        assert_eq!(written.try_iter().collect::<Vec<_>>(), [&half, &half, "panic", "3 lost"]);
+    }
+
+    #[test]
+    fn failed_writes_are_reported_once_the_output_works_again() {
+        let (sender, written) = mpsc::channel();
+        let write = move |_, line: &str| {
+            if line == "fails" {
+                return Err(io::ErrorKind::WouldBlock.into());
+            }
+            sender.send(line.to_owned()).map_err(io::Error::other)
+        };
+        let queue = LineQueue::start(write, |lost| format!("{lost} lost")).expect("start a thread");
+
+        for line in ["fails", "one", "two"] {
+            queue.push(Level::INFO, line);
+            queue.flush(Instant::now() + TIMEOUT);
+        }
+        assert_eq!(written.try_iter().collect::<Vec<_>>(), ["one", "1 lost", "two"]);
+    }
+}
