@@ -7,6 +7,7 @@ mod dependency_rules;
 mod documents;
 mod exceptions;
 mod known_failures;
+mod makefile;
 mod one_build;
 mod packages;
 mod style;
