@@ -50,7 +50,7 @@ use crate::encoding::{Reader, put_hard_state, put_meta, put_request};
 use crate::log_store::LogWrite;
 
 /// The alignment of frames: the smallest unit that a disk writes, in bytes.
-pub(super) const SECTOR: u64 = 512;
+pub const SECTOR: u64 = 512;
 
 const FRAME: &[u8; 4] = b"BFRM";
 const IDLE_MARKER: &[u8; 4] = b"BIDL";

@@ -53,9 +53,7 @@ use std::sync::Arc;
 
 use raft_core::{HardState, Index, LogSummary, NodeId, Random, SnapshotMeta, planted};
 
-use self::frame::{
-    FrameHeader, MAX_ENTRY_BYTES, MAX_PAYLOAD_BYTES, SECTOR, WritePart, split_into_frames,
-};
+use self::frame::{FrameHeader, MAX_ENTRY_BYTES, MAX_PAYLOAD_BYTES, WritePart, split_into_frames};
 use self::progress::{Progress, ProgressFile};
 use self::reader::{Location, SharedIndex};
 use self::recovery::Recovered;
@@ -65,6 +63,7 @@ use crate::error::StorageError;
 use crate::files::{Files, Lock};
 use crate::log_store::{LogReader, LogStore, LogWrite, RecoveredLog};
 
+pub use self::frame::SECTOR;
 pub use self::read_only::ReadOnlyLog;
 
 /// The sequence number of a log's first frame.

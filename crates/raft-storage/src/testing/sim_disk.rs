@@ -14,6 +14,8 @@ use std::io::{self, ErrorKind};
 
 use raft_core::Random;
 
+use crate::segments::SECTOR;
+
 const ROOT: u64 = 0;
 
 /// How a process ends.
@@ -504,9 +506,6 @@ impl SimDisk {
 fn machine_is_down() -> io::Error {
     io::Error::other("the simulated machine is down")
 }
-
-/// The smallest unit that a disk writes, in bytes. Only a torn write leaves a partial sector.
-const SECTOR: u64 = 512;
 
 /// Synced changes are applied to a file's durable contents only once this many have accumulated.
 /// This saves time, because most files are removed before their durable contents are needed.

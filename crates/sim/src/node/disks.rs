@@ -9,7 +9,7 @@ use raft_net::Lineage;
 use raft_storage::StorageError;
 use raft_storage::files::Files;
 use raft_storage::memory::{MemoryDisk, MemoryState};
-use raft_storage::segments::{SegmentLog, SegmentsConfig};
+use raft_storage::segments::{SECTOR, SegmentLog, SegmentsConfig};
 use raft_storage::snapshots::FileSnapshots;
 use raft_storage::testing::{Failure, Outage, SimFiles};
 
@@ -237,8 +237,6 @@ impl Disks {
     /// Zeroes the last two written sectors of the log, which include the end of the last frame even
     /// if the marker follows it. Returns `false` if there is no log.
     pub fn corrupt_log_end(&mut self) -> bool {
-        const SECTOR: usize = 512;
-
         let names = self.files.list("log").unwrap_or_default();
         let Some(last) = names.iter().filter(|name| name.contains(".log")).max() else {
             return false;
@@ -247,7 +245,8 @@ impl Disks {
         let Ok(bytes) = self.files.contents(&path) else { return false };
 
         let end = written_length(&bytes);
-        let start = end.div_ceil(SECTOR).saturating_sub(2) * SECTOR;
+        let sector = SECTOR as usize;
+        let start = end.div_ceil(sector).saturating_sub(2) * sector;
         self.damage(path, start as u64, &vec![0; end - start])
     }
 

@@ -7,14 +7,13 @@ use raft_core::{
     Entry, EntryKind, HardState, Index, Membership, NodeId, Position, SnapshotMeta, Term,
 };
 use raft_storage::files::Files;
-use raft_storage::segments::{SegmentLog, SegmentsConfig};
+use raft_storage::segments::{SECTOR, SegmentLog, SegmentsConfig};
 use raft_storage::testing::{Outage, SimFiles};
 use raft_storage::{LogStore, LogWrite, StorageError};
 
 use super::input::Input;
 use super::memory;
 
-const SECTOR: usize = 512;
 const SEGMENT_BYTES: usize = 4096;
 /// Memory limit for opening the log, in bytes per byte on disk.
 const MEMORY_PER_BYTE: usize = 40;
@@ -64,7 +63,7 @@ fn crafted(input: &mut Input<'_>) {
         frame.put_slice(&payload);
         let checksum = crc32c::crc32c(&frame);
         frame.put_u32_le(checksum);
-        frame.resize(frame.len().next_multiple_of(SECTOR), 0);
+        frame.resize(frame.len().next_multiple_of(SECTOR as usize), 0);
         if !is_idle_marker {
             (previous, seq) = (checksum, seq + 1);
         }
@@ -90,7 +89,7 @@ fn header(input: &mut Input<'_>, found: &[u8]) -> Vec<u8> {
     let size = out.len() + 4;
     out[12..16].copy_from_slice(&(size as u32).to_le_bytes());
     out.put_u32_le(crc32c::crc32c(&out));
-    out.resize(size.next_multiple_of(SECTOR), 0);
+    out.resize(size.next_multiple_of(SECTOR as usize), 0);
     out
 }
 

@@ -5,6 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use raft_storage::segments::SECTOR;
 use testkit::binaries::balsa;
 use testkit::ports;
 use testkit::process::{Cluster, Load, Process, Record, STEP_TIMEOUT, Spec, namespaces};
@@ -14,10 +15,8 @@ use crate::clusters;
 /// The advice in the error for a damaged directory.
 const SOLUTION: &str =
     "remove this member from the cluster and add it again with an empty directory";
-/// The smallest unit that the log writes, in bytes.
-const SECTOR: usize = 512;
 /// A common disk block size. A block holds several records.
-const BLOCK: usize = 8 * SECTOR;
+const BLOCK: usize = 8 * SECTOR as usize;
 
 /// The advice in the error for another node's directory.
 const OWN_DIR: &str = "give this node its own data directory";
@@ -81,7 +80,7 @@ async fn a_damaged_record_in_the_middle_of_the_log_is_rejected() {
 async fn a_torn_last_record_of_the_log_is_cut_off() {
     let (mut cluster, directory, record) = killed_after(200).await;
     let (file, written) = log_file(&directory);
-    overwrite(&file, written.next_multiple_of(SECTOR), &[0xa5; 100]);
+    overwrite(&file, written.next_multiple_of(SECTOR as usize), &[0xa5; 100]);
     cluster.start_all().await;
     let log = cluster.process(0).log_end();
     let opened =
@@ -95,7 +94,7 @@ async fn a_log_without_its_last_records_is_rejected() {
     let (mut cluster, directory, _) = killed_after(200).await;
     let (file, written) = log_file(&directory);
     // The last record may not have been synced, but the ones before it were.
-    overwrite(&file, written.next_multiple_of(SECTOR) - BLOCK, &[0; BLOCK]);
+    overwrite(&file, written.next_multiple_of(SECTOR as usize) - BLOCK, &[0; BLOCK]);
     let name = file.display().to_string();
     assert_rejects(cluster.process(0), &[&name, "is corrupt at byte", SOLUTION]);
 }
