@@ -47,6 +47,8 @@ pub enum Bug {
     /// A leader confirms a renewal from its applied state alone, although the lease's expiry is
     /// committed.
     IgnoresUnappliedEntries,
+    /// After a crash in the middle of an entry, the changes that it has committed so far are kept.
+    KeepsInterruptedEntry,
 }
 
 impl Bug {
@@ -66,6 +68,7 @@ impl Bug {
         Bug::AcceptsOldAuthRevision,
         Bug::RenewalWaitsForApply,
         Bug::IgnoresUnappliedEntries,
+        Bug::KeepsInterruptedEntry,
     ];
 
     /// Its name on a command line.
@@ -85,6 +88,7 @@ impl Bug {
             Bug::AcceptsOldAuthRevision => "accepts-old-auth-revision",
             Bug::RenewalWaitsForApply => "renewal-waits-for-apply",
             Bug::IgnoresUnappliedEntries => "ignores-unapplied-entries",
+            Bug::KeepsInterruptedEntry => "keeps-interrupted-entry",
         }
     }
 
@@ -105,6 +109,7 @@ impl Bug {
             Bug::AcceptsOldAuthRevision => 58,
             Bug::RenewalWaitsForApply => 59,
             Bug::IgnoresUnappliedEntries => 60,
+            Bug::KeepsInterruptedEntry => 71,
         }
     }
 }

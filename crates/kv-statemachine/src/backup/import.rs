@@ -16,20 +16,17 @@ use crate::codec::backup as codec;
 use crate::exec::leases::grant;
 use crate::exec::writer::{Writer, write_change, write_version};
 use crate::machine::KvStateMachine;
-use crate::mvcc::overlay::{Overlay, RowCache};
+use crate::mvcc::overlay::RowCache;
 use crate::mvcc::rows::{Change, ChangeKind, LATEST, Version, latest, read_latest};
 use crate::state::auth::AuthState;
 use crate::state::leases;
-use crate::state::meta::{self, Applied};
+use crate::state::meta;
 use crate::types::error::Failed;
 use crate::types::limits::MAX_REVISION;
 use crate::types::request::FORMAT_WITH_AUTH;
 
 /// The storage versions whose layout is supported. etcd before 3.6 does not record a version.
 const KNOWN_VERSIONS: [&str; 2] = ["3.6.", "3.7."];
-
-/// How many bytes are buffered before they are committed to the store.
-const COMMIT_BYTES: usize = 4 << 20;
 
 /// A store restored from a backup.
 pub struct Imported {
@@ -60,7 +57,7 @@ pub fn import(
     let bootstrap = SnapshotMeta::bootstrap(membership);
     let empty = KvStateMachine::open(Arc::clone(&store), bootstrap.clone())?.reader().view();
     assert_eq!(empty.applied().index, Index::ZERO, "a backup is imported into an empty store");
-    let writer = empty.writer(Overlay::new(store.view(), RowCache::default()));
+    let writer = empty.writer(Arc::clone(&store), RowCache::default());
     let mut import = Import { store: store.as_ref(), writer };
 
     let compact_revision = read_compact_revision(&mut file)?;
@@ -76,11 +73,11 @@ pub fn import(
     let compact_revision = if revision_bump > 0 { revision } else { compact_revision };
     // Each lease has consumed an index. The position is never 0, so a member that joins later
     // receives the state as a snapshot.
-    let position = Position::new(1, import.writer.leases.newest.next().0);
-    Applied { revision, compact_revision, ..Applied::new(position) }
-        .write(&mut import.writer.overlay);
-    meta::write_leases(&mut import.writer.overlay, &import.writer.leases);
-    import.commit()?;
+    let mut writer = import.writer;
+    writer.position = Position::new(1, writer.leases.newest.next().0);
+    writer.revision = revision;
+    writer.compact_revision = compact_revision;
+    writer.commit(|_| {})?;
 
     let mut machine = KvStateMachine::open(Arc::clone(&store), bootstrap)?;
     // Until the removal of compacted history finishes, the store assumes that it has every change
@@ -134,7 +131,7 @@ impl Import<'_> {
             if !key.is_empty() {
                 self.change(at, key, version, compact_revision)?;
             }
-            Ok(self.commit_if_large()?)
+            Ok(self.writer.commit_if_full()?)
         })?;
         Ok(last.main.max(1))
     }
@@ -172,7 +169,7 @@ impl Import<'_> {
             // The store distinguishes grants by their log index.
             let index = self.writer.leases.newest.next();
             match grant(&mut self.writer, &request, index) {
-                Ok(_) => Ok(self.commit_if_large()?),
+                Ok(_) => Ok(self.writer.commit_if_full()?),
                 Err(Failed::Request(_)) => Err(bad_row(LEASES, &id)),
                 Err(Failed::Storage(error)) => Err(error.into()),
             }
@@ -182,7 +179,7 @@ impl Import<'_> {
     /// Runs after the history is imported, because old versions refer to leases that no longer
     /// exist. Returns the number of keys whose lease is missing.
     fn attach_keys_to_leases(&mut self) -> Result<u64, StorageError> {
-        self.commit()?;
+        self.writer.commit(|_| {})?;
         let (view, mut missing) = (self.store.view(), 0);
         for row in view.scan(LATEST, &[], None, Order::Ascending) {
             let (key, version) = read_latest(row)?;
@@ -196,7 +193,7 @@ impl Import<'_> {
                 overlay.put(LATEST, key, Version { lease: 0, ..version }.encode());
                 missing += 1;
             }
-            self.commit_if_large()?;
+            self.writer.commit_if_full()?;
         }
         Ok(missing)
     }
@@ -222,18 +219,6 @@ impl Import<'_> {
             auth.set_status(overlay, status);
             meta::raise_format(overlay, FORMAT_WITH_AUTH)?;
         }
-        Ok(())
-    }
-
-    fn commit_if_large(&mut self) -> Result<(), StorageError> {
-        if self.writer.overlay.written() > COMMIT_BYTES { self.commit() } else { Ok(()) }
-    }
-
-    fn commit(&mut self) -> Result<(), StorageError> {
-        let empty = Overlay::new(self.store.view(), RowCache::default());
-        let (batch, recent) = std::mem::replace(&mut self.writer.overlay, empty).finish();
-        self.store.commit(batch)?;
-        self.writer.overlay = Overlay::new(self.store.view(), recent);
         Ok(())
     }
 }

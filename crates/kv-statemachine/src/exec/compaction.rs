@@ -21,7 +21,6 @@ use crate::types::limits::{MAX_REMOVED_BYTES, MAX_REVISION};
 /// [`KvError::Compacted`] at or below the last compaction, [`KvError::FutureRevision`].
 pub(crate) fn compact(
     writer: &mut Writer,
-    progress: &mut RemovalProgress,
     revision: i64,
 ) -> Result<(), KvError> {
     if revision <= writer.compact_revision {
@@ -33,8 +32,8 @@ pub(crate) fn compact(
     // If the previous removal reached its compact revision, it kept that revision's changes, so
     // examine them again. Otherwise continue where it stands: restarting from the beginning on
     // every compaction might never finish.
-    if progress.next.main == writer.compact_revision {
-        progress.next = Change::first_of(writer.compact_revision);
+    if writer.progress.next.main == writer.compact_revision {
+        writer.progress.next = Change::first_of(writer.compact_revision);
     }
     writer.compact_revision = revision;
     Ok(())
@@ -48,7 +47,6 @@ pub(crate) fn compact(
 /// [`KvError::FutureRevision`] above [`MAX_REVISION`].
 pub(crate) fn bump_revision(
     writer: &mut Writer,
-    progress: &mut RemovalProgress,
     to: i64,
 ) -> Result<(), KvError> {
     if to > MAX_REVISION {
@@ -58,7 +56,7 @@ pub(crate) fn bump_revision(
         return Ok(());
     }
     writer.revision = to;
-    compact(writer, progress, to)
+    compact(writer, to)
 }
 
 /// Examines up to `max_examined` changes (fewer if their keys are long) and removes obsolete rows.
@@ -72,14 +70,13 @@ pub(crate) fn bump_revision(
 /// In a [`Change`], `main` is the revision, and `sub` the number of the change within it.
 pub(crate) fn remove_compacted(
     writer: &mut Writer,
-    progress: &mut RemovalProgress,
     max_examined: usize,
 ) -> Result<(), StorageError> {
     let target = writer.compact_revision;
-    if !progress.is_pending(target) {
+    if !writer.progress.is_pending(target) {
         return Ok(());
     }
-    let (rows, is_end) = next_changes(writer, progress.next, max_examined)?;
+    let (rows, is_end) = next_changes(writer, writer.progress.next, max_examined)?;
     for row in &rows {
         let Some(previous) = row.kind.previous() else { continue };
         let id = |change: Change| Bytes::copy_from_slice(&change.encode());
@@ -102,9 +99,9 @@ pub(crate) fn remove_compacted(
     }
     match rows.last() {
         Some(last) if !is_end => {
-            progress.next = Change { main: last.at.main, sub: last.at.sub + 1 };
+            writer.progress.next = Change { main: last.at.main, sub: last.at.sub + 1 };
         }
-        _ => *progress = RemovalProgress { through: target, next: Change::first_of(target) },
+        _ => writer.progress = RemovalProgress { through: target, next: Change::first_of(target) },
     }
     Ok(())
 }

@@ -6,7 +6,7 @@ use raft_storage::StorageError;
 
 use crate::exec::writer::Writer;
 use crate::mvcc::rows::{LEASES, corrupt, latest};
-use crate::state::leases::{find, keys, lease_row, renewed_row};
+use crate::state::leases::{find, keys_between, lease_row, renewed_row};
 use crate::types::check::check_grant;
 use crate::types::error::{Failed, KvError};
 use crate::types::request::{GrantLeaseRequest, LeaseTimeEvent, LeaseTimeRequest};
@@ -77,14 +77,21 @@ pub(crate) fn revoke(writer: &mut Writer, id: i64) -> Result<Response, Failed> {
 /// Deletes a lease and all its keys in one revision. No budget applies, because a lease never has
 /// more keys than one revision may delete.
 fn delete(writer: &mut Writer, lease: Lease) -> Result<(), StorageError> {
-    let mut found = Vec::new();
-    for key in keys(&writer.overlay, lease.id) {
-        let key = key?;
-        let version = latest(&writer.overlay, &key)?.ok_or_else(|| corrupt("leases", &key))?;
-        found.push((key, version));
+    let mut next = Some(Bytes::new());
+    while let Some(start) = next {
+        let scan = keys_between(&writer.overlay, lease.id, &start, None).map(|key| {
+            let key = key?;
+            let version = latest(&writer.overlay, &key)?.ok_or_else(|| corrupt("leases", &key))?;
+            Ok((key, version))
+        });
+        let portion = writer.portion(Box::new(scan))?;
+
+        writer.activity.deletes += portion.keys.len() as u64;
+        writer.delete(portion.keys)?;
+        next = portion.next;
     }
-    writer.activity.deletes += found.len() as u64;
-    writer.delete(found)?;
+
+    // A rollback restores only keys, so the lease itself must outlive all partial commits.
     writer.overlay.delete(LEASES, lease_row(lease.id));
     writer.overlay.delete(LEASES, renewed_row(lease.renewed_at));
     let count = writer.leases.count.checked_sub(1);

@@ -1,9 +1,8 @@
 //! Executes the commands in the log.
 //!
 //! [`Executor::execute`] authorizes a command, checks the alarms, and dispatches to [`txn`],
-//! [`leases`] or [`compaction`]. These write through a [`Writer`], which buffers the rows of a
-//! batch until the state machine commits them. [`measure`] estimates the cost of a write before it
-//! is proposed.
+//! [`leases`] or [`compaction`]. These write through a [`Writer`], which buffers rows until they
+//! are committed. [`measure`] estimates the cost of a write before it is proposed.
 //!
 //! Every replica must reach the same result, so execution depends only on the command and the
 //! state: never on a clock, on randomness, or on this replica's role.
@@ -22,7 +21,7 @@ use raft_storage::StorageError;
 use crate::exec::compaction::{bump_revision, compact};
 use crate::exec::txn::ResponseReads;
 use crate::exec::writer::Writer;
-use crate::state::meta::{self, Applied};
+use crate::state::meta;
 use crate::types::alarm::{Alarm, AlarmAction, AlarmRequest, AlarmSource};
 use crate::types::auth::{AuthError, AuthEvent, Caller, reject_if};
 use crate::types::check::{check_delete_range, check_put, check_txn};
@@ -40,18 +39,17 @@ pub(crate) struct Executor<'a> {
 }
 
 impl Executor<'_> {
-    /// Executes one command. The writer buffers its changes until the next commit.
+    /// Executes one command.
     pub fn execute(
         &self,
         writer: &mut Writer,
-        applied: &mut Applied,
         caller: &Caller,
         operation: Operation,
         reads: ResponseReads,
     ) -> Result<Reply, StorageError> {
         // Even if the command is rejected, an older release could not read it from the log.
         meta::raise_format(&mut writer.overlay, operation.format_version())?;
-        let outcome = match self.perform(writer, applied, caller, operation, reads) {
+        let outcome = match self.perform(writer, caller, operation, reads) {
             Ok(response) => Ok(response),
             Err(Failed::Request(error)) => Err(error),
             Err(Failed::Storage(error)) => return Err(error),
@@ -63,7 +61,6 @@ impl Executor<'_> {
     fn perform(
         &self,
         writer: &mut Writer,
-        applied: &mut Applied,
         caller: &Caller,
         operation: Operation,
         reads: ResponseReads,
@@ -88,11 +85,11 @@ impl Executor<'_> {
                 txn::txn(writer, &request, reads)
             }
             Operation::Compact(request) => {
-                compact(writer, &mut applied.progress, request.revision)?;
+                compact(writer, request.revision)?;
                 Ok(Response::Compact(CompactResponse { revision: writer.revision }))
             }
             Operation::BumpRevision { to } => {
-                bump_revision(writer, &mut applied.progress, to)?;
+                bump_revision(writer, to)?;
                 Ok(Response::Compact(CompactResponse { revision: writer.revision }))
             }
             Operation::SetMemberAttributes { member, attributes } => {

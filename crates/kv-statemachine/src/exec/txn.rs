@@ -116,39 +116,42 @@ pub(crate) fn delete_range(
     mut reads: ResponseReads,
 ) -> Result<Response, Failed> {
     let budget = &mut ReadBudget::of(MAX_TOUCHED_BYTES);
-    let found = read_within(writer.snapshot(), budget, CHANGED_ROW_OVERHEAD, |snapshot| {
-        Ok(find(snapshot, &request.range)?)
-    });
-    let found = match found {
+    let check = |before: Snapshot<'_>| check_delete(before, request);
+    match read_within(writer.snapshot(), budget, CHANGED_ROW_OVERHEAD, check) {
         Err(Failed::Request(KvError::TooLarge)) => return Err(KvError::DeletionTooLarge.into()),
-        found => found?,
-    };
-    let response = do_delete(writer, request, found, &mut reads)?;
+        checked => checked?,
+    }
+
+    let response = do_delete(writer, request, &mut reads)?;
     let revision = response.revision;
     Ok(reads.or_too_large(Response::DeleteRange(response), revision))
-}
-
-fn find(snapshot: Snapshot<'_>, range: &KeyRange) -> Result<Vec<(Bytes, Version)>, StorageError> {
-    snapshot.keys(range, snapshot.revision)?.collect()
 }
 
 fn do_delete(
     writer: &mut Writer,
     request: &DeleteRangeRequest,
-    found: Vec<(Bytes, Version)>,
     reads: &mut ResponseReads,
 ) -> Result<DeleteRangeResponse, StorageError> {
-    let deleted = found.len() as i64;
-    let prev_kvs = if request.prev_kv {
-        found
-            .iter()
-            .map_while(|(key, version)| reads.previous(&writer.overlay, key, version))
-            .collect::<Result<_, _>>()?
-    } else {
-        Vec::new()
-    };
+    let mut deleted = 0;
+    let mut prev_kvs = Vec::new();
+    let mut next = Some(request.range.key.clone());
+    while let Some(key) = next {
+        let rest = KeyRange { key, range_end: request.range.range_end.clone() };
+        let portion = writer.portion(writer.snapshot().keys(&rest, writer.seen_revision())?)?;
+
+        if request.prev_kv {
+            let keys = portion.keys.iter();
+            for kv in keys.map_while(|(key, old)| reads.previous(&writer.overlay, key, old)) {
+                prev_kvs.push(kv?);
+            }
+        }
+
+        deleted += portion.keys.len() as i64;
+        writer.delete(portion.keys)?;
+        next = portion.next;
+    }
+
     writer.activity.deletes += 1;
-    writer.delete(found)?;
     Ok(DeleteRangeResponse { revision: writer.seen_revision(), deleted, prev_kvs })
 }
 
@@ -383,21 +386,22 @@ fn matches(before: Snapshot<'_>, compare: &Compare, version: &Version) -> Result
     })
 }
 
-/// Checks a step that will run. Reads the keys of a range that it deletes, to charge them to the
-/// budget. A single key costs no more than its part of the request.
+/// Checks a step that will run.
 fn check_step(before: Snapshot<'_>, step: &RequestOp, puts: &mut PutTotals) -> Result<(), Failed> {
     match step {
         RequestOp::Range(range) => Ok(before.check_txn_revision(range.revision)?),
         RequestOp::Put(put) => check_put_against_state(before, put, puts),
-        RequestOp::DeleteRange(delete) if delete.range.is_single() => Ok(()),
-        RequestOp::DeleteRange(delete) => read_all(before, &delete.range),
+        RequestOp::DeleteRange(delete) => check_delete(before, delete),
         RequestOp::Txn(_) => unreachable!("nested transactions are flattened"),
     }
 }
 
-/// Reads keys only to charge them to the budget.
-fn read_all(before: Snapshot<'_>, range: &KeyRange) -> Result<(), Failed> {
-    before.keys(range, before.revision)?.try_for_each(|found| found.map(drop))?;
+/// Reads the keys of a range that will be deleted, only to charge them to the budget. A single key
+/// costs no more than its part of the request.
+fn check_delete(before: Snapshot<'_>, request: &DeleteRangeRequest) -> Result<(), Failed> {
+    if !request.range.is_single() {
+        before.keys(&request.range, before.revision)?.try_for_each(|found| found.map(drop))?;
+    }
     Ok(())
 }
 
@@ -447,8 +451,7 @@ fn do_steps(
             RequestOp::Range(range) => ResponseOp::Range(reads.range(writer.snapshot(), range)?),
             RequestOp::Put(put) => ResponseOp::Put(do_put(writer, put, reads)?),
             RequestOp::DeleteRange(delete) => {
-                let found = find(writer.snapshot(), &delete.range)?;
-                ResponseOp::DeleteRange(do_delete(writer, delete, found, reads)?)
+                ResponseOp::DeleteRange(do_delete(writer, delete, reads)?)
             }
             RequestOp::Txn(txn) => {
                 let taken = nested.next().expect("each nested transaction has a branch");

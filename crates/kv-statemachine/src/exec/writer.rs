@@ -1,35 +1,64 @@
 //! The write side of the store: turns puts and deletes into rows, and keeps the key index, the
 //! lease rows and the revision consistent with them.
+//!
+//! # Large commands
+//!
+//! A command of a few bytes can change a million keys. Its rows must not all be in memory at once:
+//! a member that runs out of memory would do so again each time it replays the command. So the
+//! writer commits whenever it is full, even between two changes of one command
+//! (docs/adr/0038-apply-in-bounded-memory.md):
+//!
+//! ```text
+//!   commit             1            2            3
+//!   changes        8.0 … 8.3    8.4 … 8.7    8.8  8.9
+//!   `applied` row  revision 7   revision 7   revision 8
+//! ```
+//!
+//! The command is still atomic. Readers and snapshots get only states between two commands, and a
+//! state that a crash leaves with changes beyond its revision is [rolled back](roll_back).
+
+use std::sync::Arc;
 
 use bytes::Bytes;
-use raft_storage::StorageError;
+use raft_core::Position;
+use raft_storage::{Mutation, Order, StateStore, StorageError};
 
 use crate::machine::activity::Activity;
 use crate::mvcc::counts::Counts;
-use crate::mvcc::overlay::Overlay;
+use crate::mvcc::overlay::{Overlay, RowCache};
 use crate::mvcc::rows::{
     CHANGES, Change, ChangeKind, ChangeRow, ENDED, LATEST, MARK_INTERVAL, MARKS, VALUES, Value,
-    Version, latest, mark_key,
+    Version, corrupt, latest, mark_key,
 };
-use crate::mvcc::snapshot::Snapshot;
+use crate::mvcc::snapshot::{Keys, Snapshot};
 use crate::state::alarms::Alarms;
 use crate::state::auth::AuthState;
 use crate::state::leases::{self, LeaseTotals};
-use crate::state::meta::Applied;
+use crate::state::meta::{self, Applied, RemovalProgress};
+use crate::types::limits::{CHANGED_ROW_OVERHEAD, COMMIT_BYTES};
 
 /// Writes the changes of one batch of commands. Holds the state after the commands applied so far,
 /// whether committed or not.
 pub(crate) struct Writer {
+    store: Arc<dyn StateStore>,
+    /// The writer is full once its uncommitted rows take more memory than this, in bytes.
+    pub commit_bytes: usize,
     pub overlay: Overlay,
     pub counts: Counts,
+    /// The position of the last finished entry.
+    pub position: Position,
     /// The revision after the last finished command.
     pub revision: i64,
     /// The revision of the last compaction; -1 if there was none.
     pub compact_revision: i64,
+    /// How much of the compacted history is removed.
+    pub progress: RemovalProgress,
     /// The active alarms.
     pub alarms: Alarms,
     /// Totals of all leases.
     pub leases: LeaseTotals,
+    /// The totals as of the last commit.
+    committed_leases: LeaseTotals,
     /// Users and roles.
     pub auth: AuthState,
     /// What this writer has done.
@@ -38,29 +67,69 @@ pub(crate) struct Writer {
     changes: u32,
 }
 
+/// As many keys of a scan as a [`Writer`] holds in memory at a time.
+pub(crate) struct Portion {
+    /// Each key with its latest version.
+    pub keys: Vec<(Bytes, Version)>,
+    /// The key at which the scan must continue, if there are more.
+    pub next: Option<Bytes>,
+}
+
 impl Writer {
-    /// Creates a writer on top of a committed state, whose rows the overlay reads.
+    /// Creates a writer on top of the latest state of `store`, whose rows the overlay reads.
     pub fn new(
+        store: Arc<dyn StateStore>,
         overlay: Overlay,
-        applied: &Applied,
+        applied: Applied,
         counts: Counts,
         alarms: Alarms,
         leases: LeaseTotals,
         auth: AuthState,
     ) -> Writer {
-        let Applied { revision, compact_revision, .. } = *applied;
-        let (activity, changes) = (Activity::default(), 0);
+        let Applied { position, revision, compact_revision, progress } = applied;
         Writer {
+            store,
+            commit_bytes: COMMIT_BYTES,
             overlay,
             counts,
+            position,
             revision,
             compact_revision,
+            progress,
             alarms,
             leases,
+            committed_leases: leases,
             auth,
-            activity,
-            changes,
+            activity: Activity::default(),
+            changes: 0,
         }
+    }
+
+    /// The `applied` row as of the last finished entry.
+    pub fn applied(&self) -> Applied {
+        let Writer { position, revision, compact_revision, progress, .. } = *self;
+        Applied { position, revision, compact_revision, progress }
+    }
+
+    /// Whether it is time to commit.
+    pub fn is_full(&self) -> bool {
+        self.overlay.memory_bytes() > self.commit_bytes
+    }
+
+    /// Commits the rows written so far. `inspect` sees the batch first.
+    pub fn commit(&mut self, inspect: impl FnOnce(&[Mutation])) -> Result<(), StorageError> {
+        self.applied().write(&mut self.overlay);
+        if self.leases != self.committed_leases {
+            meta::write_leases(&mut self.overlay, &self.leases);
+            self.committed_leases = self.leases;
+        }
+        self.overlay.commit(self.store.as_ref(), inspect)
+    }
+
+    /// Commits if the writer is full. Whatever the current command has written so far must be
+    /// something that [`roll_back`] can undo.
+    pub fn commit_if_full(&mut self) -> Result<(), StorageError> {
+        if self.is_full() { self.commit(|_| {}) } else { Ok(()) }
     }
 
     /// The readable state, with the changes of the current command so far.
@@ -88,6 +157,8 @@ impl Writer {
 
     /// Writes a key.
     pub fn put(&mut self, key: &Bytes, value: Bytes, lease: i64) -> Result<(), StorageError> {
+        self.commit_if_full()?;
+
         self.activity.puts += 1;
         self.activity.put_bytes += (key.len() + value.len()) as u64;
         let at = self.next_change();
@@ -109,9 +180,28 @@ impl Writer {
         Ok(())
     }
 
+    /// Takes the first keys of a scan, to be deleted. No scan can stay open while the writer
+    /// writes.
+    pub fn portion(&self, mut scan: Keys<'_>) -> Result<Portion, StorageError> {
+        let mut keys = Vec::new();
+        let mut bytes = 0;
+        while bytes <= self.commit_bytes
+            && let Some((key, version)) = scan.next().transpose()?
+        {
+            bytes += key.len() + CHANGED_ROW_OVERHEAD as usize;
+            keys.push((key, version));
+        }
+
+        let has_ended = bytes <= self.commit_bytes;
+        let next = if has_ended { None } else { scan.next().transpose()? };
+        Ok(Portion { keys, next: next.map(|(key, _)| key) })
+    }
+
     /// Deletes keys. `found` pairs each key with its latest version.
     pub fn delete(&mut self, found: Vec<(Bytes, Version)>) -> Result<(), StorageError> {
         for (key, old) in found {
+            self.commit_if_full()?;
+
             let at = self.next_change();
             self.overlay.delete(LATEST, key.clone());
             leases::move_key(&mut self.overlay, &key, Some(&old), None)?;
@@ -130,6 +220,68 @@ impl Writer {
         write_change(&mut self.overlay, at, kind, key, ended);
         self.changes = self.changes.checked_add(1).expect("the sub-revision fits in a u32");
     }
+}
+
+/// Undoes the changes after `revision`, which belong to a command that a crash has interrupted. The
+/// history has all that is needed for that. Raft then applies the command again.
+///
+/// The last change is undone first, so a crash in here leaves the same kind of state.
+pub(crate) fn roll_back(store: &dyn StateStore, revision: i64) -> Result<(), StorageError> {
+    let view = store.view();
+    let mut overlay = Overlay::new(Arc::clone(&view), RowCache::default());
+    let first = Change::first_of(revision + 1).encode();
+
+    for row in view.scan(CHANGES, &first, None, Order::Descending) {
+        let (id, row) = row?;
+        let change = ChangeRow::decode(&id, &row)?;
+        // A command makes one revision.
+        if change.at.main != revision + 1 {
+            return Err(corrupt("changes", &id));
+        }
+
+        let ended = view.get(ENDED, &id)?.map(|row| Version::decode("ended", &row)).transpose()?;
+        undo(&mut overlay, change, ended)?;
+        if overlay.memory_bytes() > COMMIT_BYTES {
+            overlay.commit(store, |_| {})?;
+        }
+    }
+
+    if overlay.memory_bytes() > 0 {
+        overlay.commit(store, |_| {})?;
+    }
+    Ok(())
+}
+
+/// Undoes the last change of a key. `ended` is the version that it replaced or deleted.
+fn undo(
+    overlay: &mut Overlay,
+    change: ChangeRow,
+    ended: Option<Version>,
+) -> Result<(), StorageError> {
+    let ChangeRow { at, kind, is_marked, key, .. } = change;
+    let id = Bytes::copy_from_slice(&at.encode());
+    if ended.as_ref().map(|version| version.written) != kind.previous() {
+        return Err(corrupt("ended", &id));
+    }
+
+    let written = latest(overlay, &key)?;
+    leases::move_key(overlay, &key, written.as_ref(), ended.as_ref())?;
+    if written.is_some_and(|version| version.is_large()) {
+        overlay.delete(VALUES, id.clone());
+    }
+    if is_marked {
+        overlay.delete(MARKS, mark_key(&key, at));
+    }
+    overlay.delete(CHANGES, id.clone());
+
+    match ended {
+        Some(version) => {
+            overlay.delete(ENDED, id);
+            overlay.put(LATEST, key, version.encode());
+        }
+        None => overlay.delete(LATEST, key),
+    }
+    Ok(())
 }
 
 /// Makes a version the latest one of its key. A large value gets a separate row.

@@ -19,7 +19,7 @@ use crate::codec;
 use crate::exec::Executor;
 use crate::exec::compaction::remove_compacted;
 use crate::exec::txn::ResponseReads;
-use crate::exec::writer::Writer;
+use crate::exec::writer::{Writer, roll_back};
 use crate::machine::activity::FinishedCompaction;
 use crate::machine::reader::KvReader;
 use crate::mvcc::counts::Counts;
@@ -28,7 +28,7 @@ use crate::mvcc::rows::KEYSPACE_NAMES;
 use crate::read::view::KvView;
 use crate::state::auth::AuthState;
 use crate::state::meta::{self, Applied};
-use crate::types::limits::MAX_RESPONSE_BYTES;
+use crate::types::limits::{COMMIT_BYTES, MAX_RESPONSE_BYTES};
 use crate::types::response::Reply;
 
 /// The default number of changes that each batch examines for a pending compaction.
@@ -36,15 +36,11 @@ const REMOVAL_PACE: u32 = 256;
 /// An idle run examines this many times as many changes as a batch.
 const IDLE_FACTOR: usize = 16;
 
-/// A batch of entries that writes more than this many bytes is split into several commits. An entry
-/// can write far more than its own size.
-const COMMIT_BYTES: usize = 32 << 20;
-
 /// The replicated key-value store on a [`StateStore`].
 ///
 /// Each batch of entries becomes one commit, an atomic write to the store, or several commits if
-/// its changes are large. Every commit records the log position that it reaches. [`KvReader`]s see
-/// the state after each commit.
+/// its changes are large. Every commit records the last entry that it completes. [`KvReader`]s see
+/// only states between two entries.
 pub struct KvStateMachine {
     store: Arc<dyn StateStore>,
     /// The last applied position, and the membership as of it.
@@ -56,6 +52,8 @@ pub struct KvStateMachine {
     recent: RowCache,
     /// See [`KvStateMachine::set_removal_pace`].
     removal_pace: usize,
+    /// See [`KvStateMachine::set_commit_bytes`].
+    commit_bytes: usize,
     /// See [`KvStateMachine::set_clock`].
     clock: Box<dyn Fn() -> Duration + Send>,
     /// The revision and start time of each compaction whose history is still being removed.
@@ -70,7 +68,7 @@ impl KvStateMachine {
     /// Opens the state in a store. A new store is initialized from `bootstrap`, the position and
     /// membership at which a new node's log starts.
     ///
-    /// Reads all keys once to count them.
+    /// Rolls back an entry that a crash has interrupted, and reads all keys once to count them.
     ///
     /// # Errors
     ///
@@ -80,11 +78,16 @@ impl KvStateMachine {
         bootstrap: SnapshotMeta,
     ) -> Result<KvStateMachine, StorageError> {
         let view = store.view();
-        if Applied::read(view.as_ref())?.is_none() {
+        if let Some(Applied { revision, .. }) = Applied::read(view.as_ref())? {
+            meta::check_format(view.as_ref())?;
+            planted!(KeepsInterruptedEntry, let revision = crate::limits::MAX_REVISION);
+            roll_back(store.as_ref(), revision)?;
+        } else {
             let mut overlay = Overlay::new(view, RowCache::default());
             meta::initialize(&mut overlay, &bootstrap);
-            store.commit(overlay.finish().0)?;
+            overlay.commit(store.as_ref(), |_| {})?;
         }
+
         let (applied, current) = load(store.as_ref(), MAX_RESPONSE_BYTES)?;
         let reader = KvReader::new(current.clone());
         let removal_pace = REMOVAL_PACE as usize;
@@ -97,6 +100,7 @@ impl KvStateMachine {
             reader,
             recent,
             removal_pace,
+            commit_bytes: COMMIT_BYTES,
             clock,
             compactions,
         })
@@ -112,6 +116,12 @@ impl KvStateMachine {
     /// so that removal outpaces writes. Replicas may use different values.
     pub fn set_removal_pace(&mut self, changes: u32) {
         self.removal_pace = changes.max(1) as usize;
+    }
+
+    /// Sets how much memory uncommitted rows may take, in bytes. The default is [`COMMIT_BYTES`].
+    /// With 0, each change of a key is committed separately. Replicas may use different values.
+    pub fn set_commit_bytes(&mut self, bytes: usize) {
+        self.commit_bytes = bytes;
     }
 
     /// Lets writes read this many bytes for their responses, if that is more than
@@ -130,8 +140,9 @@ impl KvStateMachine {
     /// [`KvStateMachine::commit`] puts it back.
     fn writer(&mut self) -> Writer {
         let recent = std::mem::take(&mut self.recent);
-        let current = &self.current;
-        current.writer(Overlay::new(current.view.clone(), recent))
+        let mut writer = self.current.writer(Arc::clone(&self.store), recent);
+        writer.commit_bytes = self.commit_bytes;
+        writer
     }
 
     /// Commits the entries that have these replies, and returns the time. The commit's duration is
@@ -139,11 +150,10 @@ impl KvStateMachine {
     fn commit_entries(
         &mut self,
         writer: Writer,
-        applied: Applied,
         replies: &mut [Option<Reply>],
         began: Duration,
     ) -> Result<Duration, StorageError> {
-        self.commit(writer, applied, self.removal_pace.max(2 * replies.len()))?;
+        self.commit(writer, self.removal_pace.max(2 * replies.len()))?;
         let now = (self.clock)();
         if let Some(slowest) = replies.iter_mut().flatten().max_by_key(|reply| reply.took) {
             slowest.took += now - began;
@@ -153,30 +163,19 @@ impl KvStateMachine {
 
     /// Commits the writer's changes and publishes the new state to readers. Also continues removing
     /// compacted history, examining at most `max_examined` changes.
-    fn commit(
-        &mut self,
-        mut writer: Writer,
-        mut applied: Applied,
-        max_examined: usize,
-    ) -> Result<(), StorageError> {
-        applied.position = self.applied.position;
-        applied.revision = writer.revision;
-        applied.compact_revision = writer.compact_revision;
+    fn commit(&mut self, mut writer: Writer, max_examined: usize) -> Result<(), StorageError> {
         if self.may_remove(writer.compact_revision) {
-            remove_compacted(&mut writer, &mut applied.progress, max_examined)?;
+            remove_compacted(&mut writer, max_examined)?;
         }
-        applied.write(&mut writer.overlay);
-        if writer.leases != self.current.leases {
-            meta::write_leases(&mut writer.overlay, &writer.leases);
-        }
-        let (batch, recent) = writer.overlay.finish();
-        self.reader.watch_hub().offer(&batch);
-        self.store.commit(batch)?;
+        writer.commit(|batch| self.reader.watch_hub().offer(batch))?;
+
+        let applied = writer.applied();
+        let Writer { overlay, counts, alarms, leases, auth, activity, .. } = writer;
+        let (view, recent) = overlay.into_committed();
         self.recent = recent;
-        let Writer { counts, alarms, leases, auth, activity, .. } = writer;
         self.reader.add_activity(activity);
-        let (view, pages, response_limit) =
-            (self.store.view(), Arc::clone(&self.current.pages), self.current.response_limit);
+        let pages = Arc::clone(&self.current.pages);
+        let response_limit = self.current.response_limit;
         self.current =
             KvView { view, counts, applied, alarms, leases, auth, pages, response_limit };
         self.reader.publish(self.current.clone());
@@ -226,13 +225,12 @@ impl RawStateMachine for KvStateMachine {
             return Ok(());
         }
         let mut writer = self.writer();
-        let mut applied = self.current.applied;
         let mut uncommitted = replies.len();
         let mut began = (self.clock)();
         for entry in entries {
-            if writer.overlay.written() > COMMIT_BYTES {
-                began = self.commit_entries(writer, applied, &mut replies[uncommitted..], began)?;
-                (writer, applied) = (self.writer(), self.current.applied);
+            if writer.is_full() {
+                began = self.commit_entries(writer, &mut replies[uncommitted..], began)?;
+                writer = self.writer();
                 uncommitted = replies.len();
             }
             let compact_revision = writer.compact_revision;
@@ -252,7 +250,6 @@ impl RawStateMachine for KvStateMachine {
                             ResponseReads::new(is_awaited(entry), self.current.response_limit);
                         Some(executor.execute(
                             &mut writer,
-                            &mut applied,
                             &caller,
                             operation,
                             reads,
@@ -268,6 +265,7 @@ impl RawStateMachine for KvStateMachine {
                 EntryKind::NOOP => None,
                 _ => return Err(codec::unknown(entry, "entries of this kind are")),
             };
+            writer.position = self.applied.position;
             if writer.compact_revision != compact_revision {
                 self.compactions.push_back((writer.compact_revision, began));
             }
@@ -276,7 +274,7 @@ impl RawStateMachine for KvStateMachine {
             replies.push(reply.map(|reply| Reply { took: now - began, ..reply }));
             began = now;
         }
-        self.commit_entries(writer, applied, &mut replies[uncommitted..], began).map(drop)
+        self.commit_entries(writer, &mut replies[uncommitted..], began).map(drop)
     }
 
     fn flush(&mut self) -> Result<(), StorageError> {
@@ -292,7 +290,7 @@ impl RawStateMachine for KvStateMachine {
             return Ok(true);
         }
         let writer = self.writer();
-        self.commit(writer, self.current.applied, self.removal_pace * IDLE_FACTOR)?;
+        self.commit(writer, self.removal_pace * IDLE_FACTOR)?;
         Ok(!self.current.is_compaction_finished())
     }
 

@@ -7,7 +7,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raft_storage::{Keyspace, Mutation, Order, Scan, StateView, StorageError};
+use raft_storage::{Keyspace, Mutation, Order, Scan, StateStore, StateView, StorageError};
 use twox_hash::XxHash3_128;
 
 use super::rows::{KEYSPACE_COUNT, LATEST};
@@ -21,45 +21,65 @@ pub(crate) struct Overlay {
     recent: RowCache,
     /// The new values by keyspace and key; `None` is a tombstone.
     changed: [BTreeMap<Bytes, Option<Bytes>>; KEYSPACE_COUNT],
-    /// The size of all written keys and values, in bytes.
-    written: usize,
+    /// See [`Overlay::memory_bytes`].
+    memory_bytes: usize,
 }
+
+/// The memory that a changed row takes beyond its key and value, in bytes: its place in the map and
+/// in the batch, and its allocations.
+const CHANGE_OVERHEAD: usize = 256;
 
 impl Overlay {
     pub fn new(base: Arc<dyn StateView>, recent: RowCache) -> Overlay {
-        Overlay { base, recent, changed: Default::default(), written: 0 }
+        Overlay { base, recent, changed: Default::default(), memory_bytes: 0 }
     }
 
-    /// The number of bytes written, which is an upper bound on the size of the batch.
-    pub fn written(&self) -> usize {
-        self.written
+    /// An upper bound on the memory that the changes take, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        self.memory_bytes
     }
 
     pub fn put(&mut self, space: Keyspace, key: Bytes, value: Bytes) {
-        self.written += key.len() + value.len();
+        self.memory_bytes += CHANGE_OVERHEAD + key.len() + value.len();
         self.changed[usize::from(space.0)].insert(key, Some(value));
     }
 
     pub fn delete(&mut self, space: Keyspace, key: Bytes) {
-        self.written += key.len();
+        self.memory_bytes += CHANGE_OVERHEAD + key.len();
         self.changed[usize::from(space.0)].insert(key, None);
     }
 
-    /// Returns the changes as one atomic batch, ordered by keyspace and key, and the row cache as
-    /// of after the commit.
-    pub fn finish(mut self) -> (Vec<Mutation>, RowCache) {
-        for (key, row) in &self.changed[usize::from(LATEST.0)] {
+    /// Commits the changes as one atomic batch, and continues on top of the result. `inspect` sees
+    /// the batch first, ordered by keyspace and key.
+    pub fn commit(
+        &mut self,
+        store: &dyn StateStore,
+        inspect: impl FnOnce(&[Mutation]),
+    ) -> Result<(), StorageError> {
+        let changed = std::mem::take(&mut self.changed);
+        self.memory_bytes = 0;
+        for (key, row) in &changed[usize::from(LATEST.0)] {
             self.recent.set(key, row.as_ref());
         }
-        let mut batch = Vec::with_capacity(self.changed.iter().map(BTreeMap::len).sum());
-        let spaces = (0..).map(Keyspace).zip(self.changed);
+
+        let mut batch = Vec::with_capacity(changed.iter().map(BTreeMap::len).sum());
+        let spaces = (0..).map(Keyspace).zip(changed);
         for (space, changed) in spaces.filter(|(_, changed)| !changed.is_empty()) {
             batch.extend(changed.into_iter().map(|(key, value)| match value {
                 Some(value) => Mutation::Put(space, key, value),
                 None => Mutation::Delete(space, key),
             }));
         }
-        (batch, self.recent)
+
+        inspect(&batch);
+        store.commit(batch)?;
+        self.base = store.view();
+        Ok(())
+    }
+
+    /// Returns the state and the row cache as of the last commit.
+    pub fn into_committed(self) -> (Arc<dyn StateView>, RowCache) {
+        (self.base, self.recent)
     }
 }
 
@@ -202,7 +222,6 @@ fn size(key: &[u8], row: &Bytes) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use raft_storage::StateStore;
     use raft_storage::memory::{MemoryDisk, MemoryState};
 
     use super::*;

@@ -5,13 +5,13 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use budget::Meter;
 use bytes::Bytes;
 use raft_core::{Membership, NodeId, Position};
-use raft_storage::{Keyspace, StateView, StorageError};
+use raft_storage::{Keyspace, StateStore, StateView, StorageError};
 
 use crate::exec::measure::{WriteCost, measure};
 use crate::exec::txn::read_txn;
 use crate::exec::writer::Writer;
 use crate::mvcc::counts::Counts;
-use crate::mvcc::overlay::Overlay;
+use crate::mvcc::overlay::{Overlay, RowCache};
 use crate::mvcc::pages::PageCounts;
 use crate::mvcc::range::range;
 use crate::mvcc::rows::{LATEST, VALUES};
@@ -310,10 +310,11 @@ impl KvView {
         Ok(meta::read_applied(self.view.as_ref())?.0.membership)
     }
 
-    /// Creates a writer on top of this state. `overlay` must be based on the same rows.
-    pub(crate) fn writer(&self, overlay: Overlay) -> Writer {
-        let (counts, alarms, auth) = (self.counts.clone(), self.alarms.clone(), self.auth.clone());
-        Writer::new(overlay, &self.applied, counts, alarms, self.leases, auth)
+    /// Creates a writer on top of this state, which must be the latest one of `store`.
+    pub(crate) fn writer(&self, store: Arc<dyn StateStore>, recent: RowCache) -> Writer {
+        let overlay = Overlay::new(Arc::clone(&self.view), recent);
+        let KvView { applied, counts, alarms, leases, auth, .. } = self;
+        Writer::new(store, overlay, *applied, counts.clone(), alarms.clone(), *leases, auth.clone())
     }
 
     pub(super) fn snapshot(&self) -> Snapshot<'_> {

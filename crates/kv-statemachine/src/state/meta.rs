@@ -12,7 +12,7 @@
 //!
 //! All numbers are big-endian. Revisions are stored as two's complement, since the compact revision
 //! is -1 before the first compaction. `applied` is part of every batch, so that position and data
-//! change together.
+//! change together. Only the changes of an [unfinished command](crate::exec::writer) can be ahead.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use raft_core::{Index, Membership, NodeId, Position, SnapshotMeta, Term};

@@ -23,14 +23,14 @@
 //! A command touches the same keys on all replicas. If there are too many, all replicas reject it
 //! and it changes nothing. Usually the receiving node rejects it earlier, before it reaches the
 //! log.
+//!
+//! These limits bound time and disk space. The memory for applying a command does not depend on how
+//! many keys it changes; see [`COMMIT_BYTES`].
 
 /// How many bytes of keys one request may compare, delete or, if it is read-only, read. Each key is
 /// charged an extra [`READ_ROW_OVERHEAD`] or [`CHANGED_ROW_OVERHEAD`], and a large value only if it
 /// is read. So one request can delete a million keys of 100 bytes, whatever their values. A lease
 /// holds no more keys than that, since they are deleted in one revision.
-///
-/// Until a delete is committed to the store, it takes about three times this much memory, and
-/// three copies of each value of up to 256 bytes.
 pub const MAX_TOUCHED_BYTES: u64 = 384 << 20;
 
 /// How many scans of the latest keys one request may run to find what it touches, and again to
@@ -53,14 +53,18 @@ pub const MAX_RESPONSE_BYTES: u64 = 64 << 20;
 /// The charge for reading a key, in addition to its length.
 pub const READ_ROW_OVERHEAD: u64 = 128;
 
-/// The charge for deleting a key, in addition to its length. This is a third
-/// of the memory that its rows occupy until they are committed, excluding their data.
+/// The charge for deleting a key, in addition to its length. It stands for the key's rows of
+/// history, which include a value of up to 256 bytes.
 pub const CHANGED_ROW_OVERHEAD: u64 = 288;
 
+/// Changed rows are committed to the store once they take this much memory, in bytes, even in the
+/// middle of a command.
+pub const COMMIT_BYTES: usize = 4 << 20;
+
 /// A compaction step ends once the keys in the examined changes add up to this many bytes. Every
-/// committed batch includes one step. The batch's other rows usually total at most 32 MiB and
-/// contain each key at least twice, so removal outpaces writes.
-pub const MAX_REMOVED_BYTES: usize = 16 << 20;
+/// committed batch includes one step. The batch's other rows usually total at most
+/// [`COMMIT_BYTES`] and contain each key at least twice, so removal outpaces writes.
+pub const MAX_REMOVED_BYTES: usize = COMMIT_BYTES;
 
 /// The maximum number of alarms. At the limit, a node stops proposing operator alarms.
 pub const MAX_ALARMS: usize = 1000;

@@ -6,6 +6,7 @@ use budget::Meter;
 use bytes::Bytes;
 use kv_model::{Change, Model};
 use kv_statemachine::auth::{Access, AuthChange, Caller, Need, ROOT};
+use kv_statemachine::limits::COMMIT_BYTES;
 use kv_statemachine::{
     HashKv, KeyRange, KeyValue, KvError, KvView, Operation, PutRequest, RangeRequest,
     RangeResponse, ReadError, Reply, RequestOp, Response, TxnRequest, check_txn, codec,
@@ -75,6 +76,7 @@ fn run_sequence(seed: u64, steps: u64) {
     let pace = 1 + rng.below(30) as u32;
     for step in 0..steps {
         node.machine.set_removal_pace(pace);
+        node.machine.set_commit_bytes(if seed.is_multiple_of(3) { 0 } else { COMMIT_BYTES });
         let at = format!("seed {seed} step {step}");
         let operation = match rng.below(300) {
             0 => Operation::BumpRevision { to: model.revision() - 2 + rng.below(10) as i64 },

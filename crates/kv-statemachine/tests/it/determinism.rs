@@ -79,6 +79,63 @@ fn compare_replicas(seeds: u64) {
     }
 }
 
+/// With small commits, many of them end in the middle of an entry. A replica that starts from any
+/// of them has the state after some entry, and continues like one that never crashed.
+#[test]
+fn a_crash_after_any_commit_leaves_whole_entries() {
+    crash_after_each_commit(12);
+}
+
+#[test]
+#[ignore = "more seeds; run by `make test-long`"]
+fn a_crash_after_any_commit_leaves_whole_entries_long() {
+    crash_after_each_commit(200);
+}
+
+fn crash_after_each_commit(seeds: u64) {
+    let hash = |node: &Node| node.view().state_hash().unwrap();
+    let mut rollbacks = 0;
+    for seed in 0..seeds {
+        let mut rng = Random::new(seed);
+        let log = random_log(&mut rng, 60);
+        let mut whole = Node::new();
+        let mut hashes = vec![hash(&whole)];
+        let mut expected = Vec::new();
+        for entry in &log {
+            expected.extend(whole.apply(std::slice::from_ref(entry)).unwrap());
+            hashes.push(hash(&whole));
+        }
+        whole.finish_compaction();
+
+        let mut in_parts = Node::recover(&[]);
+        in_parts.machine.set_commit_bytes(rng.below(4) as usize * 1000);
+        assert_eq!(in_parts.apply(&log).unwrap(), expected, "seed {seed}");
+
+        let commits = in_parts.store.commits();
+        for kept in 1..=commits.len() {
+            let at = format!("seed {seed}, after {kept} commits");
+            let mut recovered = Node::recover(&commits[..kept]);
+            let applied = recovered.index().0 as usize;
+            assert_eq!(hash(&recovered), hashes[applied], "{at}");
+            if recovered.store.commits().len() == kept {
+                continue;
+            }
+
+            rollbacks += 1;
+            let mut never_began = Node::new();
+            never_began.apply(&log[..applied]).unwrap();
+            never_began.finish_compaction();
+            recovered.finish_compaction();
+            assert_eq!(recovered.rows(), never_began.rows(), "{at}");
+
+            assert_eq!(recovered.apply(&log[applied..]).unwrap(), expected[applied..], "{at}");
+            recovered.finish_compaction();
+            assert_eq!(recovered.rows(), whole.rows(), "{at}");
+        }
+    }
+    assert!(rollbacks > seeds, "only {rollbacks} commits ended in the middle of an entry");
+}
+
 /// Response data is read only if a client is waiting, which must not affect the state.
 #[test]
 fn the_state_does_not_depend_on_waiting_clients() {

@@ -3,13 +3,13 @@
 
 use allocation_counter::measure;
 use bytes::Bytes;
-use kv_statemachine::limits::{CHANGED_ROW_OVERHEAD, MAX_RESPONSE_BYTES, MAX_TOUCHED_BYTES};
+use kv_statemachine::limits::{CHANGED_ROW_OVERHEAD, COMMIT_BYTES, MAX_RESPONSE_BYTES, MAX_TOUCHED_BYTES};
 use kv_statemachine::{
-    CompactRequest, Compare, CompareOperand, CompareResult, DeleteRangeRequest, KeyRange, KvError,
+    CompactRequest, Compare, CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest, KeyRange, KvError, LeaseTimeEvent, LeaseTimeRequest,
     Operation, PutRequest, RangeRequest, RequestOp, Response, ResponseOp, SortTarget, TxnRequest,
     WriteCost, check_txn,
 };
-use raft_core::{Entry, Index};
+use raft_core::{Entry, Index, Term};
 use raft_storage::{Keyspace, Mutation, RawStateMachine, StateStore};
 
 use crate::support::Node;
@@ -179,18 +179,73 @@ fn only_requests_that_need_large_values_read_them() {
     assert_eq!(values(&node), 0);
 }
 
-/// Small keys need more memory than their size, and are charged for it.
+/// The memory for a batch of large commands depends neither on their number nor on their keys, and
+/// neither does the memory for rolling one back.
 #[test]
-fn a_deletion_needs_at_most_three_times_the_counted_memory() {
-    const KEYS: usize = 12_500;
+fn large_commands_and_their_rollback_are_committed_in_parts() {
+    /// The size of a batch in memory, roughly.
+    fn bytes(batch: &[Mutation]) -> usize {
+        let size = |mutation: &Mutation| match mutation {
+            Mutation::Put(_, key, value) => size_of::<Mutation>() + key.len() + value.len(),
+            Mutation::Delete(_, key) => size_of::<Mutation>() + key.len(),
+        };
+        batch.iter().map(size).sum()
+    }
+    const KEYS: usize = 48;
+    const KEY_BYTES: usize = 64 << 10;
+    const PART_BYTES: usize = 4 * KEY_BYTES;
+
+    let mut node = Node::recover(&[]);
+    node.machine.set_commit_bytes(PART_BYTES);
+    for lease in 1..=4 {
+        node.run(Operation::GrantLease(GrantLeaseRequest { lease, ttl_seconds: 10 }));
+        let long = |n| [format!("{lease}{}", key(n)).into_bytes(), vec![b'k'; KEY_BYTES]].concat();
+        let put = |n| Operation::Put(PutRequest { lease, ..PutRequest::of(long(n), "") });
+        node.run_all((0..KEYS).map(put));
+    }
+
+    let renewed_at = node.view().lease(2).unwrap().expect("the lease exists").renewed_at;
+    let event = LeaseTimeEvent::Expired { lease: 2, renewed_at };
+    let before = node.store.commits().len();
+    node.run_all([
+        Operation::RevokeLease { lease: 1 },
+        Operation::LeaseTime(LeaseTimeRequest { term: Term(1), event }),
+        Operation::Txn(nested([RequestOp::DeleteRange(delete(KeyRange::prefix("3")))])),
+        Operation::DeleteRange(delete(KeyRange::prefix("4"))),
+    ]);
+    assert_eq!(node.view().key_count(), 0);
+    let commits = node.store.commits();
+    let largest = commits[before..].iter().map(|batch| bytes(batch)).max().unwrap();
+    assert!(largest < PART_BYTES + 5 * KEY_BYTES, "a commit of {largest} bytes");
+
+    let interrupted = &commits[..commits.len() - 1];
+    let commits = Node::recover(interrupted).store.commits();
+    let rollback = &commits[interrupted.len()..];
+    assert!(rollback.len() > 1, "the rollback is one commit");
+    assert!(rollback.iter().all(|batch| bytes(batch) < COMMIT_BYTES + 5 * KEY_BYTES));
+
+    let crashed_again = Node::recover(&commits[..=interrupted.len()]);
+    assert_eq!(crashed_again.view().lease_keys(4).count(), KEYS);
+    assert_eq!(crashed_again.view().key_count(), KEYS as u64);
+}
+
+/// The rows of short keys take much more memory than their size.
+#[test]
+fn deleting_more_keys_takes_no_more_memory() {
+    const KEYS: usize = 10_000;
+    const PART_BYTES: usize = 64 << 10;
     let mut node = Node::new();
     node.run_all((0..KEYS).map(|n| Operation::Put(PutRequest::of(format!("k{n:05}"), ""))));
+    // The store is in memory too. Its flushed state keeps the old rows, so it only grows.
+    node.restart_in_place().expect("open store");
+    node.machine.set_commit_bytes(PART_BYTES);
+
     let all = Operation::DeleteRange(delete(KeyRange::prefix("k")));
-    let mut deleted = None;
-    let memory = measure(|| deleted = node.run(all).outcome.ok());
-    assert!(matches!(deleted, Some(Response::DeleteRange(done)) if done.deleted == KEYS as i64));
-    let each = memory.bytes_max / KEYS as u64;
-    assert!(each <= 3 * CHANGED_ROW_OVERHEAD, "{each} bytes for each key");
+    let memory = measure(|| assert!(node.run(all).outcome.is_ok()));
+
+    assert_eq!(node.view().key_count(), 0);
+    let transient = memory.bytes_max as i64 - memory.bytes_current;
+    assert!(transient < 4 * PART_BYTES as i64, "{transient} bytes");
 }
 
 /// Reads all keys several times, and writes one key.

@@ -1,7 +1,7 @@
 //! Test support: a single replica without Raft, whose entries are applied directly.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use kv_statemachine::{
@@ -73,9 +73,25 @@ impl Node {
         self.apply(&[entry]).expect("access in-memory store");
     }
 
+    /// Starts a replica on the state that these commits leave, as after a crash.
+    pub fn recover(commits: &[Vec<Mutation>]) -> Node {
+        let disk = MemoryDisk::new();
+        let memory = MemoryState::open(&disk, &KvStateMachine::KEYSPACES).expect("open store");
+        memory.commit(commits.concat()).expect("access in-memory store");
+        memory.flush().expect("access in-memory store");
+        Node::boot_with(disk, Some(commits.to_vec())).expect("open store")
+    }
+
     fn boot(disk: MemoryDisk) -> Result<Node, StorageError> {
+        Node::boot_with(disk, None)
+    }
+
+    fn boot_with(
+        disk: MemoryDisk,
+        commits: Option<Vec<Vec<Mutation>>>,
+    ) -> Result<Node, StorageError> {
         let memory = MemoryState::open(&disk, &KvStateMachine::KEYSPACES)?;
-        let store = Arc::new(CountingStore::new(memory));
+        let store = Arc::new(CountingStore { commits: Mutex::new(commits), ..CountingStore::new(memory) });
         let machine = KvStateMachine::open(store.clone(), SnapshotMeta::bootstrap(membership()))?;
         Ok(Node { disk, store, machine })
     }
@@ -199,11 +215,17 @@ pub fn correct_lease_index(operation: Operation, view: &KvView, rng: &mut Random
 pub struct CountingStore {
     inner: MemoryState,
     reads: Arc<AtomicU64>,
+    commits: Mutex<Option<Vec<Vec<Mutation>>>>,
 }
 
 impl CountingStore {
     pub fn new(inner: MemoryState) -> CountingStore {
-        CountingStore { inner, reads: Arc::default() }
+        CountingStore { inner, reads: Arc::default(), commits: Mutex::default() }
+    }
+
+    /// All commits so far. Only a replica from [`Node::recover`] records them.
+    pub fn commits(&self) -> Vec<Vec<Mutation>> {
+        self.commits.lock().unwrap().clone().expect("the commits are recorded")
     }
 
     /// The number of rows that all views have returned. A lookup counts as one.
@@ -218,6 +240,9 @@ impl StateStore for CountingStore {
     }
 
     fn commit(&self, batch: Vec<Mutation>) -> Result<(), StorageError> {
+        if let Some(commits) = self.commits.lock().unwrap().as_mut() {
+            commits.push(batch.clone());
+        }
         self.inner.commit(batch)
     }
 

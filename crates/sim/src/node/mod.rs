@@ -57,6 +57,8 @@ pub struct ProcessConfig {
     pub caller: Caller,
     /// The lease timing.
     pub lease_timing: LeaseTiming,
+    /// How much memory the uncommitted rows of the state machine may take, in bytes.
+    pub commit_bytes: usize,
     /// The watch limits, or `None` for the defaults.
     pub watch_limits: Option<WatchConfig>,
     /// The retention of auto-compaction on the leader. With `None`, only clients compact.
@@ -430,7 +432,8 @@ fn open(
     let storage_id = log.storage_id();
     let snapshots: Arc<dyn SnapshotStore> = Arc::new(disks.open_snapshots()?);
     let durable = DurableIndex::default();
-    let machine = disks.open_machine(&config.bootstrap)?;
+    let mut machine = disks.open_machine(&config.bootstrap)?;
+    machine.set_commit_bytes(config.commit_bytes);
     let machine = ObservedMachine::new(machine, observations.clone(), durable.clone())?;
     let reader = machine.reader();
     let log = ObservedLog::new(Box::new(log), observations.clone(), durable, snapshots.clone());

@@ -198,6 +198,7 @@ impl World {
             bootstrap: node.bootstrap.clone(),
             caller: if self.setup.has_users { Caller::Node } else { Caller::Anonymous },
             lease_timing: self.setup.lease_timing,
+            commit_bytes: self.setup.commit_bytes,
             watch_limits: self.setup.watch_limits,
             auto_compaction: self.setup.auto_compaction,
         };

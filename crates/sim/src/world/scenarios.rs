@@ -47,6 +47,7 @@ impl Eq for Scenario {}
 pub const ALL: &[&Scenario] = &[
     &SOLE_VOTER,
     &POWER_LOSSES,
+    &INTERRUPTED_ENTRIES,
     &DAMAGED_LOG_END,
     &SPLIT_VOTES,
     &RUNAWAY_TERM,
@@ -133,6 +134,13 @@ pub const POWER_LOSSES: Scenario = Scenario {
         script.inject(Fault::PowerLossAll).wait_ms(1_000);
     },
     ..BASE
+};
+
+/// Each change of a key is committed separately, so a power loss often leaves a part of an entry.
+pub const INTERRUPTED_ENTRIES: Scenario = Scenario {
+    name: "interrupted-entries",
+    configure: |setup| setup.commit_bytes = 0,
+    ..POWER_LOSSES
 };
 
 /// A follower loses power, and with it the unsynced record of where its log ends. It restarts, gets

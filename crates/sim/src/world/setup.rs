@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use kv_statemachine::background::AutoCompaction;
 use kv_statemachine::background::leases::LeaseTiming;
+use kv_statemachine::limits::COMMIT_BYTES;
 use kv_statemachine::watch::WatchConfig;
 use raft_core::{Config, Entry, Incarnation, Limits, Member, Membership, NodeId, Random, Time};
 use raft_driver::{DriverConfig, DriverLimits};
@@ -60,6 +61,8 @@ pub struct Setup {
     pub has_users: bool,
     /// The lease timing.
     pub lease_timing: LeaseTiming,
+    /// How much memory the uncommitted rows of a state machine may take, in bytes.
+    pub commit_bytes: usize,
     /// Small watch limits, or `None` for the defaults, which no run reaches.
     pub watch_limits: Option<WatchConfig>,
     /// The minimum and maximum time between two steps of a watch client, in microseconds.
@@ -143,6 +146,7 @@ impl Setup {
                 clock_interval: Duration::from_millis(300),
                 ..LeaseTiming::new(election_timeout)
             },
+            commit_bytes: if is_minimal { 0 } else { COMMIT_BYTES },
             watch_limits: watch_limits(&mut rng.fork("watches"), is_minimal),
             watch_step_us: (50_000, 1_500_000),
             late_thread_one_in: 20,

@@ -12,7 +12,7 @@ const DOCUMENT: &str = "docs/known-failures.md";
 const SCRIPTS: &str = "crates/raft-core/tests/scripts/failures";
 
 /// The number of failures: F01 to F68.
-const FAILURES: usize = 70;
+const FAILURES: usize = 71;
 
 /// The placeholder in the tests column if there is no test yet.
 const PENDING: &str = "pending";
