@@ -18,7 +18,7 @@ pub enum Error {
     /// The request exceeds the size limit.
     #[error("request is too large")]
     TooLarge,
-    /// The deletion or transaction was executed, but its response exceeds the size limit.
+    /// The write was executed, but its response exceeds the size limit.
     #[error(
         "the write is done, in revision {revision}, but what it reads is too large for a \
          response: read it separately"

@@ -4,7 +4,7 @@
 //! client connection has an account with each pool.
 //!
 //! ```text
-//!   calls ─▶ requests ─▶ responses ─▶ proposals      a write
+//!   calls ─▶ requests ─▶ proposals                   a write, whose response is then a read
 //!   calls ─▶ requests ─▶ responses ─▶ read threads   a read
 //! ```
 //!
@@ -59,12 +59,6 @@ impl MemoryLimit {
     /// Under load there are about eight.
     pub fn write_buffer_bytes(self) -> u64 {
         self.0 / 64
-    }
-
-    /// How much a write may read for its response, in bytes. Two copies of it must fit in what the
-    /// pool for responses can borrow, and all other writes wait while it is read.
-    pub(crate) fn response_bytes(self) -> u64 {
-        (self.0 / 14).min(256 << 20)
     }
 
     /// The memory for the buffers of client connections, in bytes.

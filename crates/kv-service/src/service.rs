@@ -74,7 +74,6 @@ impl KvService {
         let bump = PendingBump::prepare(&opened, revision_bump)?;
         let began = Instant::now();
         machine.set_clock(move || began.elapsed());
-        machine.set_response_limit(memory_limit.response_bytes());
         opened.limit_catch_up_log(disk.as_ref().and_then(Disk::total_bytes));
         let (name, election_timeout) =
             (opened.settings.name.clone(), opened.settings.election_timeout);

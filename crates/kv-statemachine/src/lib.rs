@@ -99,10 +99,10 @@ mod state;
 mod types;
 pub mod watch;
 
-pub use exec::measure::WriteCost;
 pub use machine::KvStateMachine;
 pub use machine::activity::{Activity, FinishedCompaction};
 pub use machine::reader::KvReader;
+pub use machine::reply::Reply;
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
 pub use read::browse;
@@ -124,7 +124,7 @@ pub use types::request::{
 };
 pub use types::response::{
     CompactResponse, DeleteRangeResponse, GrantLeaseResponse, HashKv, KeyValue, Lease, PutResponse,
-    RangeResponse, Reply, Response, ResponseOp, StateHash, TxnResponse,
+    RangeResponse, Response, ResponseOp, StateHash, TxnResponse,
 };
 
 // The crates whose types appear in this crate's signatures.

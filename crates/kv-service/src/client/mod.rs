@@ -37,8 +37,8 @@ use kv_statemachine::limits::{CHANGED_ROW_OVERHEAD, MAX_ALARMS};
 use kv_statemachine::watch::WatchCounts;
 use kv_statemachine::{
     Activity, Alarm, AlarmAction, AlarmRequest, AlarmSource, CompactRequest, CompactResponse,
-    DeleteRangeRequest, DeleteRangeResponse, FinishedCompaction, KeyRange, KvReader, KvView,
-    Operation, PutRequest, PutResponse, Reply, Response, TxnRequest, TxnResponse, WriteCost,
+    DeleteRangeRequest, DeleteRangeResponse, FinishedCompaction, KeyRange, KvError, KvReader,
+    KvView, Operation, PutRequest, PutResponse, Reply, Response, TxnRequest, TxnResponse,
     check_delete_range, check_put, check_txn, codec, cost_bytes,
 };
 use raft_core::{Index, NodeId, RoleName, Term};
@@ -72,6 +72,9 @@ use renewals::{LeaseQueue, Leases};
 
 /// The memory that each step of a write takes while it is applied, in bytes.
 const STEP_BYTES: u64 = 3 * CHANGED_ROW_OVERHEAD;
+/// How long the response to an applied write may wait to be read. Meanwhile its view keeps old data
+/// on disk.
+const DEFERRED_READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often [`Client::compact`] checks whether a physical compaction is finished.
 const COMPACTION_POLL: Duration = Duration::from_millis(10);
 
@@ -480,7 +483,7 @@ impl Client {
         Ok(self.serve_write(operation).await?.response)
     }
 
-    /// Replicates a write, once there is memory for it and for its response.
+    /// Replicates a write, once there is memory for it.
     async fn serve_write(&self, operation: Operation) -> Result<Served<Response>, Error> {
         let admitted = self.admit_write(&operation).await?;
         self.replicate(&operation, admitted).await
@@ -489,7 +492,7 @@ impl Client {
     /// Checks a write, and waits for its turn.
     async fn admit_write(&self, operation: &Operation) -> Result<AdmittedWrite, Error> {
         self.authorize_write(operation).await?;
-        let WriteCost { rewritten_bytes, response_bytes } = self.measure(operation).await?;
+        let rewritten_bytes = self.measure(operation).await?;
         let payload = codec::encode_as(&self.identity.caller, operation);
         if payload.len() > self.inner.limits.request_bytes {
             return Err(Error::TooLarge);
@@ -504,12 +507,6 @@ impl Client {
             self.inner.space.check_once().await;
         }
         self.inner.space.admit_put(put_bytes).await?;
-        // A write must not fail because of this member's memory limit, so a response that exceeds
-        // it gets all memory for responses.
-        let memory = match response_bytes * self.copies {
-            ..=SMALL_BYTES => Permit::default(),
-            bytes => self.accounts.responses.acquire(bytes).await,
-        };
         // A small entry can write a lot (`ignore_value`), and the free disk space reflects that
         // only once it is applied. So this limit protects the disk too.
         let bytes = payload.len() as u64 + rewritten_bytes + operation.steps() * STEP_BYTES;
@@ -519,7 +516,7 @@ impl Client {
             // The disk may have filled up while this write waited.
             self.inner.space.check_put()?;
         }
-        Ok(AdmittedWrite { payload, in_flight, memory })
+        Ok(AdmittedWrite { payload, in_flight })
     }
 
     async fn replicate(
@@ -527,16 +524,22 @@ impl Client {
         operation: &Operation,
         admitted: AdmittedWrite,
     ) -> Result<Served<Response>, Error> {
-        let AdmittedWrite { payload, in_flight, mut memory } = admitted;
+        let AdmittedWrite { payload, in_flight } = admitted;
         let written = self.inner.handle.write(codec::FORMAT, payload, Some(Arc::new(in_flight)));
-        let Reply { outcome, took } = written.await?;
+        let Reply { outcome, took, view } = written.await?;
         let outcome = outcome.map_err(Error::from);
+
         match outcome.inspect_err(|error| self.record_rejection(operation, error))? {
-            Response::TooLarge { revision } => Err(Error::ResponseTooLarge { revision }),
+            Response::Deferred(outline) => {
+                let view = view.expect("a deferred response comes with a view");
+                let served = Box::pin(self.read_deferred(&view, operation, *outline)).await?;
+                Ok(Served { took: took + served.took, ..served })
+            }
             response => {
-                // An earlier write may have made the response larger than expected.
+                // Apply has read little for it, but each step of a transaction adds some.
                 let bytes = response.memory_bytes() * self.copies;
-                if bytes > SMALL_BYTES.max(memory.amount()) {
+                let mut memory = Permit::default();
+                if bytes > SMALL_BYTES {
                     memory = self.accounts.responses.empty_permit();
                     memory.force_resize(bytes);
                 }
@@ -545,15 +548,42 @@ impl Client {
         }
     }
 
-    /// Measures how much a write would read and write, and rejects it if it costs too much or its
-    /// response is too large. Once it is in the log, every replica would do that much reading just
-    /// to reject it.
-    async fn measure(&self, operation: &Operation) -> Result<WriteCost, Error> {
-        if !self.inner.reader.must_measure(operation) {
-            return Ok(self.inner.reader.estimate(operation)?);
-        }
+    /// Reads the large response to a write that has been applied, once there is memory for it.
+    async fn read_deferred(
+        &self,
+        view: &KvView,
+        operation: &Operation,
+        outline: Response,
+    ) -> Result<Served<Response>, Error> {
+        let revision = outline.revision().expect("the response to a write has a revision");
         let operation = operation.clone();
-        let measure = move |view: &KvView, _: &mut Meter| Ok(view.measure(&operation)?);
+        let read = move |view: &KvView, meter: &mut Meter| {
+            Ok(view.read_deferred(&operation, &outline, meter)?)
+        };
+
+        let served = tokio::select! {
+            served = self.scan_view(Some(view), 0, read) => served,
+            () = self.inner.handle.sleep(DEFERRED_READ_TIMEOUT) => Err(Error::TimedOut),
+        };
+        served.map_err(|error| match error {
+            Error::ReadTooLarge { .. } | Error::Request(KvError::TooLarge) => {
+                Error::ResponseTooLarge { revision }
+            }
+            error => error,
+        })
+    }
+
+    /// Rejects a write if it costs too much or its response is too large. Once it is in the log,
+    /// every replica would do that much reading just to reject it. Returns the size of the values
+    /// that it rewrites, in bytes.
+    async fn measure(&self, operation: &Operation) -> Result<u64, Error> {
+        if !self.inner.reader.must_measure(operation) {
+            return Ok(0);
+        }
+
+        let operation = operation.clone();
+        let limit = self.accounts.responses.largest() / self.copies;
+        let measure = move |view: &KvView, _: &mut Meter| Ok(view.measure(&operation, limit)?);
         Ok(Box::pin(self.scan(measure)).await?.response)
     }
 
@@ -574,9 +604,8 @@ impl Client {
 /// A write that may be proposed.
 struct AdmittedWrite {
     payload: Bytes,
-    /// Its permits for the time in Raft, and for its response.
+    /// Its permit for the time in Raft.
     in_flight: Permit,
-    memory: Permit,
 }
 
 /// Status, members and alarms.

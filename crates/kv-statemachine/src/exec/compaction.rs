@@ -99,7 +99,7 @@ pub(crate) fn remove_compacted(
     }
     match rows.last() {
         Some(last) if !is_end => {
-            writer.progress.next = Change { main: last.at.main, sub: last.at.sub + 1 };
+            writer.progress.next = last.at.next();
         }
         _ => writer.progress = RemovalProgress { through: target, next: Change::first_of(target) },
     }

@@ -6,22 +6,11 @@
 
 use std::borrow::Cow;
 
-use bytes::Bytes;
-
 use crate::exec::txn::check_cost;
 use crate::mvcc::snapshot::Snapshot;
 use crate::types::error::{Failed, KvError};
 use crate::types::limits::MAX_REWRITTEN_BYTES;
 use crate::types::request::{DeleteRangeRequest, KeyRange, Operation, RequestOp, TxnRequest};
-
-/// What a write costs beyond its own size.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct WriteCost {
-    /// The size of the values that it rewrites (`ignore_value`), in bytes.
-    pub rewritten_bytes: u64,
-    /// The memory that the keys and values in its response would take, in bytes.
-    pub response_bytes: u64,
-}
 
 /// Whether a write may cost much more than its own size: it deletes a large range, rewrites values,
 /// or returns more than one value.
@@ -40,8 +29,7 @@ pub(crate) fn may_be_expensive(
                 RequestOp::DeleteRange(deletion) => values_of_deletion(deletion, is_small_range),
                 RequestOp::Txn(_) => unreachable!("nested transactions are flattened"),
             });
-            // Nested transactions can name any number of keys in branches that do not run.
-            values > 1 || (values == 1 && returned_keys(operation).len() > 2)
+            values > 1
         }
         Operation::Compact(_)
         | Operation::BumpRevision { .. }
@@ -74,36 +62,13 @@ fn values_read(range: &KeyRange) -> u64 {
     if range.is_single() { 1 } else { u64::MAX }
 }
 
-/// The keys whose values a write may return. There is at most one per branch, unless the write
-/// [may be expensive](may_be_expensive).
-pub(crate) fn returned_keys(operation: &Operation) -> Vec<&Bytes> {
-    fn of_txn<'a>(txn: &'a TxnRequest, keys: &mut Vec<&'a Bytes>) {
-        for step in txn.success.iter().chain(&txn.failure) {
-            match step {
-                RequestOp::Range(read) => keys.push(&read.range.key),
-                RequestOp::Put(put) if put.prev_kv => keys.push(&put.key),
-                RequestOp::DeleteRange(delete) if delete.prev_kv => keys.push(&delete.range.key),
-                RequestOp::Txn(txn) => of_txn(txn, keys),
-                RequestOp::Put(_) | RequestOp::DeleteRange(_) => {}
-            }
-        }
-    }
-    let mut keys = Vec::new();
-    match operation {
-        Operation::Put(put) if put.prev_kv => keys.push(&put.key),
-        Operation::DeleteRange(delete) if delete.prev_kv => keys.push(&delete.range.key),
-        Operation::Txn(txn) => of_txn(txn, &mut keys),
-        _ => {}
-    }
-    keys
-}
-
-/// Measures a write, and rejects it if it is too expensive.
+/// Measures a write, and rejects it if it is too expensive. Returns the size of the values that it
+/// rewrites, in bytes.
 pub(crate) fn measure(
     before: Snapshot<'_>,
     operation: &Operation,
     response_limit: u64,
-) -> Result<WriteCost, Failed> {
+) -> Result<u64, Failed> {
     let of_step = |step| TxnRequest { success: vec![step], ..TxnRequest::default() };
     let txn = match operation {
         Operation::Txn(txn) => Cow::Borrowed(txn),
@@ -120,17 +85,17 @@ pub(crate) fn measure(
         | Operation::RenewLease { .. }
         | Operation::LeaseTime(_)
         | Operation::Auth(_)
-        | Operation::Login { .. } => return Ok(WriteCost::default()),
+        | Operation::Login { .. } => return Ok(0),
     };
-    let response_bytes = match check_cost(before, &txn, response_limit) {
+    match check_cost(before, &txn, response_limit) {
         Err(Failed::Request(KvError::TooLarge))
             if matches!(operation, Operation::DeleteRange(_)) =>
         {
             return Err(KvError::DeletionTooLarge.into());
         }
-        bytes => bytes?,
-    };
-    Ok(WriteCost { rewritten_bytes: rewritten_bytes(before, &txn), response_bytes })
+        checked => checked?,
+    }
+    Ok(rewritten_bytes(before, &txn))
 }
 
 /// How many bytes of values a transaction rewrites. It is charged for its more expensive branch,

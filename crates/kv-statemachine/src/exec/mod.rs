@@ -2,7 +2,8 @@
 //!
 //! [`Executor::execute`] authorizes a command, checks the alarms, and dispatches to [`txn`],
 //! [`leases`] or [`compaction`]. These write through a [`Writer`], which buffers rows until they
-//! are committed. [`measure`] estimates the cost of a write before it is proposed.
+//! are committed. [`measure`] estimates the cost of a write before it is proposed, and
+//! [`response`] reads the keys that it returns.
 //!
 //! Every replica must reach the same result, so execution depends only on the command and the
 //! state: never on a clock, on randomness, or on this replica's role.
@@ -10,16 +11,15 @@
 pub(crate) mod compaction;
 pub(crate) mod leases;
 pub(crate) mod measure;
+pub(crate) mod response;
 pub(crate) mod txn;
 pub(crate) mod writer;
-
-use std::time::Duration;
 
 use raft_core::{NodeId, SnapshotMeta};
 use raft_storage::StorageError;
 
 use crate::exec::compaction::{bump_revision, compact};
-use crate::exec::txn::ResponseReads;
+use crate::exec::response::ResponseReads;
 use crate::exec::writer::Writer;
 use crate::state::meta;
 use crate::types::alarm::{Alarm, AlarmAction, AlarmRequest, AlarmSource};
@@ -28,7 +28,7 @@ use crate::types::check::{check_delete_range, check_put, check_txn};
 use crate::types::error::{Failed, KvError};
 use crate::types::permissions::needs;
 use crate::types::request::{MemberAttributes, Operation};
-use crate::types::response::{CompactResponse, Reply, Response};
+use crate::types::response::{CompactResponse, Response};
 
 /// Executes the entry that is being applied.
 pub(crate) struct Executor<'a> {
@@ -39,14 +39,14 @@ pub(crate) struct Executor<'a> {
 }
 
 impl Executor<'_> {
-    /// Executes one command.
+    /// Executes one command. The inner error is its reply.
     pub fn execute(
         &self,
         writer: &mut Writer,
         caller: &Caller,
         operation: Operation,
         reads: ResponseReads,
-    ) -> Result<Reply, StorageError> {
+    ) -> Result<Result<Response, KvError>, StorageError> {
         // Even if the command is rejected, an older release could not read it from the log.
         meta::raise_format(&mut writer.overlay, operation.format_version())?;
         let outcome = match self.perform(writer, caller, operation, reads) {
@@ -55,7 +55,7 @@ impl Executor<'_> {
             Err(Failed::Storage(error)) => return Err(error),
         };
         writer.finish();
-        Ok(Reply { outcome, took: Duration::ZERO })
+        Ok(outcome)
     }
 
     fn perform(
@@ -74,7 +74,7 @@ impl Executor<'_> {
         match operation {
             Operation::Put(request) => {
                 check_put(&request)?;
-                Ok(Response::Put(txn::put(writer, &request, reads)?))
+                txn::put(writer, &request, reads)
             }
             Operation::DeleteRange(request) => {
                 check_delete_range(&request)?;

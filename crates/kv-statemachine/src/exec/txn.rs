@@ -11,12 +11,12 @@
 //! see [`limits`](crate::limits).
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
 
 use budget::Meter;
 use bytes::Bytes;
-use raft_storage::{StateView, StorageError};
+use raft_storage::StorageError;
 
+use crate::exec::response::ResponseReads;
 use crate::exec::writer::Writer;
 use crate::mvcc::range::{range, visit_range};
 use crate::mvcc::rows::Version;
@@ -24,89 +24,25 @@ use crate::mvcc::snapshot::{ReadBudget, Snapshot, read_within};
 use crate::state::leases::{self, LeaseGrowth};
 use crate::types::error::{Failed, KvError, ReadError};
 use crate::types::limits::{
-    CHANGED_ROW_OVERHEAD, MAX_REWRITTEN_BYTES, MAX_TOUCHED_BYTES, READ_ROW_OVERHEAD,
+    CHANGED_ROW_OVERHEAD, MAX_RESPONSE_BYTES, MAX_REWRITTEN_BYTES, MAX_TOUCHED_BYTES, READ_ROW_OVERHEAD,
 };
 use crate::types::request::{
     Compare, CompareOperand, CompareResult, DeleteRangeRequest, KeyRange, PutRequest, RangeRequest,
     RequestOp, TxnRequest,
 };
 use crate::types::response::{
-    DeleteRangeResponse, KeyValue, PutResponse, RangeResponse, Response, ResponseOp, TxnResponse,
+    DeleteRangeResponse, PutResponse, Response, ResponseOp, TxnResponse,
 };
 
-/// The read budget for a command's response. The state never depends on it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ResponseReads {
-    /// No client is waiting on this replica, so nothing is read for the response.
-    Skip,
-    /// A client is waiting for the response, and this much of the budget remains.
-    Within(ReadBudget),
-    /// Reading for the response exceeded the budget.
-    TooLarge,
-}
-
-impl ResponseReads {
-    pub fn new(is_awaited: bool, bytes: u64) -> ResponseReads {
-        if is_awaited { ResponseReads::Within(ReadBudget::of(bytes)) } else { ResponseReads::Skip }
-    }
-
-    fn is_awaited(self) -> bool {
-        matches!(self, ResponseReads::Within(_))
-    }
-
-    /// Reads a range that has already been checked. Returns an empty response if reads are skipped.
-    fn range(
-        &mut self,
-        snapshot: Snapshot<'_>,
-        request: &RangeRequest,
-    ) -> Result<RangeResponse, StorageError> {
-        let ResponseReads::Within(budget) = self else { return Ok(RangeResponse::default()) };
-        let read = |snapshot: Snapshot<'_>| range(snapshot, request, &mut Meter::unlimited());
-        match read_within(snapshot, budget, READ_ROW_OVERHEAD, read) {
-            Ok(response) => Ok(response),
-            Err(Failed::Request(KvError::TooLarge)) => {
-                *self = ResponseReads::TooLarge;
-                Ok(RangeResponse::default())
-            }
-            Err(Failed::Storage(error)) => Err(error),
-            // A transaction must never be partially applied.
-            Err(Failed::Request(error)) => panic!("a checked range was rejected: {error}"),
-        }
-    }
-
-    /// Returns a key's previous version for the response, or `None` if reads are skipped.
-    fn previous(
-        &mut self,
-        view: &dyn StateView,
-        key: &Bytes,
-        version: &Version,
-    ) -> Option<Result<KeyValue, StorageError>> {
-        let ResponseReads::Within(budget) = self else { return None };
-        let Some(rest) = budget.bytes.checked_sub(version.memory_bytes(key)) else {
-            *self = ResponseReads::TooLarge;
-            return None;
-        };
-        budget.bytes = rest;
-        Some(version.to_kv(view, key))
-    }
-
-    /// Returns the response, or [`Response::TooLarge`] if part of it was not read.
-    fn or_too_large(self, response: Response, revision: i64) -> Response {
-        match self {
-            ResponseReads::TooLarge => Response::TooLarge { revision },
-            ResponseReads::Skip | ResponseReads::Within(_) => response,
-        }
-    }
-}
-
-/// Executes a put. A single previous value always fits in the response.
+/// Executes a put.
 pub(crate) fn put(
     writer: &mut Writer,
     request: &PutRequest,
     mut reads: ResponseReads,
-) -> Result<PutResponse, Failed> {
+) -> Result<Response, Failed> {
     check_put_against_state(writer.snapshot(), request, &mut PutTotals::default())?;
-    Ok(do_put(writer, request, &mut reads)?)
+    let response = do_put(writer, request, &mut reads)?;
+    Ok(reads.finish(Response::Put(response)))
 }
 
 /// Executes a deletion.
@@ -123,8 +59,7 @@ pub(crate) fn delete_range(
     }
 
     let response = do_delete(writer, request, &mut reads)?;
-    let revision = response.revision;
-    Ok(reads.or_too_large(Response::DeleteRange(response), revision))
+    Ok(reads.finish(Response::DeleteRange(response)))
 }
 
 fn do_delete(
@@ -163,23 +98,19 @@ pub(crate) fn txn(
 ) -> Result<Response, Failed> {
     let budget = &mut ReadBudget::for_txn(MAX_TOUCHED_BYTES, request);
     let taken = evaluate_and_check(writer.snapshot(), request, budget)?;
-    if let ResponseReads::Within(budget) = &mut reads {
-        *budget = ReadBudget::for_txn(budget.bytes, request);
-    }
     let mut response = do_steps(writer, request, &taken, &mut reads)?;
     writer.activity.txns += u64::from(response.responses.len() > 1);
     response.revision = writer.seen_revision();
-    let revision = response.revision;
-    Ok(reads.or_too_large(Response::Txn(response), revision))
+    Ok(reads.finish(Response::Txn(response)))
 }
 
 /// Checks, before proposing, that a transaction neither touches too much of this state nor reads
-/// too much for its response. Returns the memory that the response would take, in bytes.
+/// too much for its response. `response_limit` is the memory that the response may take, in bytes.
 pub(crate) fn check_cost(
     before: Snapshot<'_>,
     request: &TxnRequest,
     response_limit: u64,
-) -> Result<u64, Failed> {
+) -> Result<(), Failed> {
     let mut budget = ReadBudget::for_txn(MAX_TOUCHED_BYTES, request);
     let taken = evaluate(before, request, &mut budget)?;
     match check_steps(before, request, &taken, &mut budget) {
@@ -188,22 +119,11 @@ pub(crate) fn check_cost(
         }
         checked => checked?,
     }
-    let (mut budget, mut bytes) = (ReadBudget::for_txn(response_limit, request), 0);
-    // A step also returns what earlier steps have written.
-    let (mut written, mut all_written, mut own_bytes) = (BTreeMap::new(), 0, 0);
+
+    let mut budget = ReadBudget::for_txn(MAX_RESPONSE_BYTES, request);
+    let mut bytes = 0;
     read_within(before, &mut budget, READ_ROW_OVERHEAD, |before| {
         taken.try_each(request, &mut |step| {
-            match step {
-                RequestOp::Put(put) => {
-                    all_written += (put.key.len() + put.value.len()) as u64;
-                    written.insert(put.key.clone(), (put.key.len() + put.value.len()) as u64);
-                }
-                RequestOp::Range(read) if read.range.is_single() => {
-                    own_bytes += written.get(&read.range.key).unwrap_or(&0)
-                }
-                RequestOp::Range(_) => own_bytes += all_written,
-                _ => {}
-            }
             let read = match step {
                 RequestOp::Range(read) => read.clone(),
                 RequestOp::Put(put) if put.prev_kv => {
@@ -225,10 +145,11 @@ pub(crate) fn check_cost(
             }
         })
     })?;
-    if bytes > response_limit {
+
+    if bytes > response_limit.min(MAX_RESPONSE_BYTES) {
         return Err(KvError::TooLarge.into());
     }
-    Ok((bytes + own_bytes).min(response_limit))
+    Ok(())
 }
 
 /// Executes a read-only transaction.
@@ -471,7 +392,7 @@ fn do_put(
     reads: &mut ResponseReads,
 ) -> Result<PutResponse, StorageError> {
     let snapshot = writer.snapshot();
-    let prev_kv = request.prev_kv && reads.is_awaited();
+    let prev_kv = request.prev_kv && reads.is_reading();
     let needs_previous = prev_kv || request.ignore_value || request.ignore_lease;
     let previous =
         if needs_previous { snapshot.get(&request.key, snapshot.revision)? } else { None };

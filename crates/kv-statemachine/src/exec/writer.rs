@@ -140,6 +140,7 @@ impl Writer {
             revision: self.seen_revision(),
             compact_revision: self.compact_revision,
             pages: None,
+            cut: None,
         }
     }
 

@@ -3,6 +3,7 @@
 
 pub(crate) mod activity;
 pub(crate) mod reader;
+pub(crate) mod reply;
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -18,18 +19,18 @@ use raft_storage::{
 use crate::codec;
 use crate::exec::Executor;
 use crate::exec::compaction::remove_compacted;
-use crate::exec::txn::ResponseReads;
+use crate::exec::response::ResponseReads;
 use crate::exec::writer::{Writer, roll_back};
 use crate::machine::activity::FinishedCompaction;
 use crate::machine::reader::KvReader;
+use crate::machine::reply::Reply;
 use crate::mvcc::counts::Counts;
 use crate::mvcc::overlay::{Overlay, RowCache};
 use crate::mvcc::rows::KEYSPACE_NAMES;
 use crate::read::view::KvView;
 use crate::state::auth::AuthState;
 use crate::state::meta::{self, Applied};
-use crate::types::limits::{COMMIT_BYTES, MAX_RESPONSE_BYTES};
-use crate::types::response::Reply;
+use crate::types::limits::{APPLY_READ_BYTES, COMMIT_BYTES};
 
 /// The default number of changes that each batch examines for a pending compaction.
 const REMOVAL_PACE: u32 = 256;
@@ -54,6 +55,8 @@ pub struct KvStateMachine {
     removal_pace: usize,
     /// See [`KvStateMachine::set_commit_bytes`].
     commit_bytes: usize,
+    /// See [`KvStateMachine::set_read_bytes`].
+    read_bytes: u64,
     /// See [`KvStateMachine::set_clock`].
     clock: Box<dyn Fn() -> Duration + Send>,
     /// The revision and start time of each compaction whose history is still being removed.
@@ -88,7 +91,7 @@ impl KvStateMachine {
             overlay.commit(store.as_ref(), |_| {})?;
         }
 
-        let (applied, current) = load(store.as_ref(), MAX_RESPONSE_BYTES)?;
+        let (applied, current) = load(store.as_ref())?;
         let reader = KvReader::new(current.clone());
         let removal_pace = REMOVAL_PACE as usize;
         let (recent, clock) = (RowCache::default(), Box::new(Duration::default));
@@ -101,6 +104,7 @@ impl KvStateMachine {
             recent,
             removal_pace,
             commit_bytes: COMMIT_BYTES,
+            read_bytes: APPLY_READ_BYTES,
             clock,
             compactions,
         })
@@ -124,11 +128,11 @@ impl KvStateMachine {
         self.commit_bytes = bytes;
     }
 
-    /// Lets writes read this many bytes for their responses, if that is more than
-    /// [`MAX_RESPONSE_BYTES`]. Replicas may use different values.
-    pub fn set_response_limit(&mut self, bytes: u64) {
-        self.current.response_limit = bytes.max(MAX_RESPONSE_BYTES);
-        self.reader.publish(self.current.clone());
+    /// Sets how many bytes apply reads for the response to a write. A larger response is
+    /// [deferred](crate::Response::Deferred). The default is [`APPLY_READ_BYTES`]. Replicas may use
+    /// different values.
+    pub fn set_read_bytes(&mut self, bytes: u64) {
+        self.read_bytes = bytes;
     }
 
     /// Returns a reader for use on other threads.
@@ -153,7 +157,16 @@ impl KvStateMachine {
         replies: &mut [Option<Reply>],
         began: Duration,
     ) -> Result<Duration, StorageError> {
-        self.commit(writer, self.removal_pace.max(2 * replies.len()))?;
+        // A deferred response may be read at a revision that a later entry of this batch compacts.
+        // The view after this commit must still have that history.
+        let has_compacted = writer.compact_revision != self.current.compact_revision();
+        let keeps_history = has_compacted && replies.iter().flatten().any(Reply::is_deferred);
+        let max_examined = if keeps_history { 0 } else { self.removal_pace.max(2 * replies.len()) };
+        self.commit(writer, max_examined)?;
+        for reply in replies.iter_mut().flatten().filter(|reply| reply.is_deferred()) {
+            reply.view = Some(Box::new(self.current.clone()));
+        }
+
         let now = (self.clock)();
         if let Some(slowest) = replies.iter_mut().flatten().max_by_key(|reply| reply.took) {
             slowest.took += now - began;
@@ -164,7 +177,7 @@ impl KvStateMachine {
     /// Commits the writer's changes and publishes the new state to readers. Also continues removing
     /// compacted history, examining at most `max_examined` changes.
     fn commit(&mut self, mut writer: Writer, max_examined: usize) -> Result<(), StorageError> {
-        if self.may_remove(writer.compact_revision) {
+        if max_examined > 0 && self.may_remove(writer.compact_revision) {
             remove_compacted(&mut writer, max_examined)?;
         }
         writer.commit(|batch| self.reader.watch_hub().offer(batch))?;
@@ -175,9 +188,8 @@ impl KvStateMachine {
         self.recent = recent;
         self.reader.add_activity(activity);
         let pages = Arc::clone(&self.current.pages);
-        let response_limit = self.current.response_limit;
         self.current =
-            KvView { view, counts, applied, alarms, leases, auth, pages, response_limit };
+            KvView { view, counts, applied, alarms, leases, auth, pages };
         self.reader.publish(self.current.clone());
         while let Some(&(revision, began)) = self.compactions.front()
             && !applied.progress.is_pending(revision)
@@ -237,7 +249,7 @@ impl RawStateMachine for KvStateMachine {
             advance(&mut self.applied, entry);
             let executor =
                 Executor { applied: &self.applied, report: &|event| self.reader.report(event) };
-            let reply = match entry.kind {
+            let outcome = match entry.kind {
                 EntryKind::COMMAND => match codec::decode(entry)? {
                     Ok((caller, operation)) => {
                         planted!(ChecksOnlyBeforeProposing, let caller = caller.into_node());
@@ -246,16 +258,10 @@ impl RawStateMachine for KvStateMachine {
                         planted!(ExpiresByOwnClock, let operation = operation.expired_in(entries));
                         planted!(ObeysExpiryOfEarlierTerm, let operation = operation.in_term_of(entry));
                         planted!(ObeysExpiryOfEarlierGrant, let operation = writer.regrant(operation));
-                        let reads =
-                            ResponseReads::new(is_awaited(entry), self.current.response_limit);
-                        Some(executor.execute(
-                            &mut writer,
-                            &caller,
-                            operation,
-                            reads,
-                        )?)
+                        let reads = ResponseReads::new(is_awaited(entry), self.read_bytes);
+                        Some(executor.execute(&mut writer, &caller, operation, reads)?)
                     }
-                    Err(error) => Some(Reply { outcome: Err(error), took: Duration::ZERO }),
+                    Err(error) => Some(Err(error)),
                 },
                 EntryKind::MEMBERSHIP => {
                     meta::change_membership(&mut writer.overlay, &self.applied.membership)?;
@@ -271,7 +277,7 @@ impl RawStateMachine for KvStateMachine {
             }
             // A single entry is timed together with its commit.
             let now = if entries.len() > 1 { (self.clock)() } else { began };
-            replies.push(reply.map(|reply| Reply { took: now - began, ..reply }));
+            replies.push(outcome.map(|outcome| Reply { took: now - began, ..Reply::new(outcome) }));
             began = now;
         }
         self.commit_entries(writer, &mut replies[uncommitted..], began).map(drop)
@@ -302,7 +308,7 @@ impl RawStateMachine for KvStateMachine {
         self.recent = RowCache::default();
         self.store.install(snapshot)?;
         self.compactions.clear();
-        (self.applied, self.current) = load(self.store.as_ref(), self.current.response_limit)?;
+        (self.applied, self.current) = load(self.store.as_ref())?;
         self.reader.publish(self.current.clone());
         Ok(())
     }
@@ -328,10 +334,7 @@ impl SnapshotJob for KvSnapshotJob {
 }
 
 /// Loads the state from a store.
-fn load(
-    store: &dyn StateStore,
-    response_limit: u64,
-) -> Result<(SnapshotMeta, KvView), StorageError> {
+fn load(store: &dyn StateStore) -> Result<(SnapshotMeta, KvView), StorageError> {
     let view = store.view();
     meta::check_format(view.as_ref())?;
     let (snapshot_meta, applied) = meta::read_applied(view.as_ref())?;
@@ -339,17 +342,6 @@ fn load(
     let alarms = meta::alarms(view.as_ref())?;
     let leases = meta::leases(view.as_ref())?;
     let auth = AuthState::load(view.as_ref())?;
-    Ok((
-        snapshot_meta,
-        KvView {
-            view,
-            counts,
-            applied,
-            alarms,
-            leases,
-            auth,
-            pages: Arc::default(),
-            response_limit,
-        },
-    ))
+    let pages = Arc::default();
+    Ok((snapshot_meta, KvView { view, counts, applied, alarms, leases, auth, pages }))
 }

@@ -2,13 +2,11 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use crate::exec::measure::{WriteCost, may_be_expensive, returned_keys};
+use crate::exec::measure::may_be_expensive;
 use crate::machine::activity::{Activity, FinishedCompaction};
-use crate::mvcc::rows::latest;
 use crate::read::view::{KvView, LatestView};
 use crate::state::alarms::Alarms;
 use crate::types::auth::{AuthEvent, AuthStatus};
-use crate::types::error::ReadError;
 use crate::types::request::{KeyRange, Operation};
 use crate::watch::WatchHub;
 
@@ -96,22 +94,6 @@ impl KvReader {
             let view = self.view();
             may_be_expensive(operation, &|range| view.is_small_range(range))
         }
-    }
-
-    /// The cost of a write that need not be measured. This looks up only the keys whose values it
-    /// may return.
-    ///
-    /// # Errors
-    ///
-    /// If the disk fails.
-    pub fn estimate(&self, operation: &Operation) -> Result<WriteCost, ReadError> {
-        let mut cost = WriteCost::default();
-        for key in returned_keys(operation) {
-            let found = latest(self.view().view.as_ref(), key)?;
-            let bytes = found.map_or(0, |version| version.memory_bytes(key));
-            cost.response_bytes = cost.response_bytes.max(bytes);
-        }
-        Ok(cost)
     }
 
     /// The hub that delivers new changes to this store's watchers.

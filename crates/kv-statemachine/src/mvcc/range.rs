@@ -91,7 +91,7 @@ pub(crate) fn visit_range(
         return count();
     }
     let limit = usize::try_from(request.limit).unwrap_or(0);
-    let plan = Plan::of(request, revision == snapshot.revision);
+    let plan = Plan::of(request, snapshot.is_latest(revision));
     let keys = match plan {
         Plan::Backwards => snapshot.latest_descending(&request.range),
         _ => snapshot.keys(&request.range, revision)?,

@@ -261,6 +261,14 @@ impl Change {
         Change { main, sub: u32::MAX }
     }
 
+    /// The next possible change.
+    pub fn next(self) -> Change {
+        match self.sub.checked_add(1) {
+            Some(sub) => Change { sub, ..self },
+            None => Change::first_of(self.main + 1),
+        }
+    }
+
     pub fn encode(self) -> [u8; Change::LENGTH] {
         let mut out = [0; Change::LENGTH];
         out[..8].copy_from_slice(&(self.main as u64).to_be_bytes());

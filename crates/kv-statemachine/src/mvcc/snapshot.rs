@@ -29,6 +29,9 @@ pub(crate) struct Snapshot<'a> {
     pub compact_revision: i64,
     /// `None` in the middle of a transaction.
     pub pages: Option<&'a PageCounts>,
+    /// Reads at the revision of this change do not see the changes after it. Requires that `pages`
+    /// is `None`, since those are counted at whole revisions.
+    pub cut: Option<Change>,
 }
 
 /// Keys with their versions.
@@ -53,14 +56,25 @@ impl<'a> Snapshot<'a> {
         Ok(revision)
     }
 
+    /// Whether a read at a revision sees the latest version of each key.
+    pub fn is_latest(&self, revision: i64) -> bool {
+        self.last_change(revision) == Change::last_of(self.revision)
+    }
+
+    /// The last change that a read at a revision sees.
+    fn last_change(&self, revision: i64) -> Change {
+        self.cut.filter(|cut| cut.main == revision).unwrap_or(Change::last_of(revision))
+    }
+
     /// The version of a key at a revision that [`Snapshot::resolve`] returned.
     pub fn get(&self, key: &[u8], revision: i64) -> Result<Option<Version>, StorageError> {
+        let after = self.last_change(revision);
         match latest(self.view, key)? {
-            Some(version) if version.written.main <= revision => Ok(Some(version)),
-            _ if revision == self.revision => Ok(None),
+            Some(version) if version.written <= after => Ok(Some(version)),
+            _ if self.is_latest(revision) => Ok(None),
             newest => {
                 let newest = newest.map(|version| version.written);
-                let found = ended_version(self.view, key, newest, Change::last_of(revision))?;
+                let found = ended_version(self.view, key, newest, after)?;
                 Ok(found.map(|(version, _)| version))
             }
         }
@@ -76,18 +90,20 @@ impl<'a> Snapshot<'a> {
         if range.is_empty() {
             return Ok(Box::new(std::iter::empty()));
         }
-        if revision == self.revision {
+        if self.is_latest(revision) {
             let rows = self.view.scan(LATEST, &range.key, range.end(), Order::Ascending);
             return Ok(Box::new(rows.map(read_latest)));
         }
-        Ok(Box::new(KeysAt::new(self.view, &range.key, range.end(), revision).existing()))
+        let after = self.last_change(revision);
+        Ok(Box::new(KeysAt::new(self.view, &range.key, range.end(), after).existing()))
     }
 
     /// Like [`Snapshot::keys`], with the keys that it skips. At a past revision there may be any
     /// number of those between two results, and this lets the caller stop among them.
     pub fn examined_keys(&self, range: &KeyRange, revision: i64) -> ExaminedKeys<'a> {
-        if revision < self.revision && !range.is_single() && !range.is_empty() {
-            return Box::new(KeysAt::new(self.view, &range.key, range.end(), revision));
+        if !self.is_latest(revision) && !range.is_single() && !range.is_empty() {
+            let after = self.last_change(revision);
+            return Box::new(KeysAt::new(self.view, &range.key, range.end(), after));
         }
         match self.keys(range, revision) {
             Ok(keys) => {
@@ -137,13 +153,14 @@ impl<'a> Snapshot<'a> {
         if self.counts.at_most(&start, Some(&range.key)) > undone + 2 * BUCKET_MAX {
             return Ok(None);
         }
-        let mut passed = KeysAt::new(self.view, &start, Some(&range.key), revision).existing();
+        let after = Change::last_of(revision);
+        let mut passed = KeysAt::new(self.view, &start, Some(&range.key), after).existing();
         passed.try_fold(count, |count, key| key.map(|_| count - 1)).map(Some)
     }
 
     fn count_from_index(&self, range: &KeyRange, revision: i64) -> Result<u64, StorageError> {
         let now = self.counts.count(self.view, &range.key, range.end())?;
-        if revision == self.revision {
+        if self.is_latest(revision) {
             return Ok(now);
         }
         if let Some(change) = self.count_change_since(range, revision, now)? {
@@ -171,7 +188,7 @@ impl<'a> Snapshot<'a> {
         }
         let mut change = 0;
         let mut examined = 0;
-        for row in changes(self.view, Change::first_of(revision + 1), self.revision) {
+        for row in changes(self.view, self.last_change(revision).next(), self.revision) {
             let row = row?;
             examined += row.cost_rows() as u64;
             if examined > bound {
@@ -197,14 +214,14 @@ impl<'a> Snapshot<'a> {
     }
 }
 
-/// The [`ExaminedKeys`] of a range as of an older revision.
+/// The [`ExaminedKeys`] of a range right after an older change.
 ///
-/// Merges a scan over `latest` with a scan over the keys marked since that revision. Every deletion
+/// Merges a scan over `latest` with a scan over the keys marked since that change. Every deletion
 /// and every eighth change of a key is marked, so a key that existed then and has no later mark
 /// still exists, and has at most eight newer versions.
 struct KeysAt<'a> {
     view: &'a dyn StateView,
-    revision: i64,
+    after: Change,
     latest: Peekable<Scan<'a>>,
     marked: Peekable<MarkedKeys<'a>>,
 }
@@ -214,17 +231,17 @@ impl<'a> KeysAt<'a> {
         view: &'a dyn StateView,
         start: &[u8],
         end: Option<&[u8]>,
-        revision: i64,
+        after: Change,
     ) -> KeysAt<'a> {
         KeysAt {
             view,
-            revision,
+            after,
             latest: view.scan(LATEST, start, end, Order::Ascending).peekable(),
-            marked: MarkedKeys::new(view, start, end, revision).peekable(),
+            marked: MarkedKeys::new(view, start, end, after).peekable(),
         }
     }
 
-    /// Omits the keys that did not exist at the revision.
+    /// Omits the keys that did not exist then.
     fn existing(self) -> impl Iterator<Item = Result<(Bytes, Version), StorageError>> + 'a {
         self.filter_map(|examined| examined.map(|(key, version)| Some((key, version?))).transpose())
     }
@@ -249,14 +266,14 @@ impl<'a> KeysAt<'a> {
             None => {
                 let Some(row) = self.latest.next() else { return Ok(None) };
                 let (key, version) = read_latest(row)?;
-                if version.written.main <= self.revision {
+                if version.written <= self.after {
                     return Ok(Some((key, Some(version))));
                 }
                 (key, version.written)
             }
         };
 
-        let ended = follow_changes(self.view, change, Change::last_of(self.revision))?;
+        let ended = follow_changes(self.view, change, self.after)?;
         Ok(Some((key, ended.map(|(version, _)| version))))
     }
 }
@@ -272,14 +289,14 @@ impl Iterator for KeysAt<'_> {
 /// After skipping this many marks, the iterator seeks instead of stepping.
 const STEPS_BEFORE_SEEK: usize = 8;
 
-/// The keys of a range that have a mark after a revision, each with the first such mark.
+/// The keys of a range that have a mark after a change, each with the first such mark.
 ///
 /// The marks that it skips are returned too, as `None`. Otherwise looking one item ahead could read
 /// all older marks of the range, however short the page is.
 struct MarkedKeys<'a> {
     view: &'a dyn StateView,
     end: Option<Vec<u8>>,
-    revision: i64,
+    after: Change,
     rows: Scan<'a>,
     /// The last key that was returned.
     returned: Option<Bytes>,
@@ -288,31 +305,31 @@ struct MarkedKeys<'a> {
 }
 
 impl<'a> MarkedKeys<'a> {
-    fn new(view: &'a dyn StateView, start: &[u8], end: Option<&[u8]>, revision: i64) -> Self {
+    fn new(view: &'a dyn StateView, start: &[u8], end: Option<&[u8]>, after: Change) -> Self {
         let end = end.map(escape);
         let rows = view.scan(MARKS, &escape(start), end.as_deref(), Order::Ascending);
-        MarkedKeys { view, end, revision, rows, returned: None, steps: 0 }
+        MarkedKeys { view, end, after, rows, returned: None, steps: 0 }
     }
 
     fn advance(&mut self) -> Result<Option<(Bytes, Option<Change>)>, StorageError> {
         let Some(row) = self.rows.next() else { return Ok(None) };
         let (key, at) = decode_mark_key(&row?.0)?;
         let was_returned = self.returned.as_ref() == Some(&key);
-        if !was_returned && at.main > self.revision {
+        if !was_returned && at > self.after {
             (self.returned, self.steps) = (Some(key.clone()), 0);
             return Ok(Some((key, Some(at))));
         }
         self.steps += 1;
         if self.steps == STEPS_BEFORE_SEEK {
             self.steps = 0;
-            self.seek(&key, if was_returned { i64::MAX } else { self.revision });
+            self.seek(&key, if was_returned { Change::last_of(i64::MAX) } else { self.after });
         }
         Ok(Some((key, None)))
     }
 
-    /// Seeks to the first mark of a key after a revision, or to the next key.
-    fn seek(&mut self, key: &[u8], revision: i64) {
-        let start = [escape(key).as_slice(), &Change::last_of(revision).encode(), &[0]].concat();
+    /// Seeks to the first mark of a key after a change, or to the next key.
+    fn seek(&mut self, key: &[u8], after: Change) {
+        let start = [escape(key).as_slice(), &after.encode(), &[0]].concat();
         if self.end.as_ref().is_some_and(|end| *end <= start) {
             self.rows = Box::new(std::iter::empty());
         } else {

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use raft_core::{Membership, NodeId, Position};
 use raft_storage::{Keyspace, StateStore, StateView, StorageError};
 
-use crate::exec::measure::{WriteCost, measure};
+use crate::exec::measure::measure;
+use crate::exec::response::read_deferred;
 use crate::exec::txn::read_txn;
 use crate::exec::writer::Writer;
 use crate::mvcc::counts::Counts;
@@ -29,7 +30,7 @@ use crate::types::request::{
     KeyRange, LeaseTimeEvent, LeaseTimeRequest, MemberAttributes, Operation, RangeRequest,
     RequestOp, TxnRequest,
 };
-use crate::types::response::{HashKv, Lease, RangeResponse, StateHash, TxnResponse};
+use crate::types::response::{HashKv, Lease, RangeResponse, Response, StateHash, TxnResponse};
 
 /// The store as of one commit, with consistent data, revision and counts. It does not change as
 /// more entries are applied. A long-lived view pins old data on disk.
@@ -42,8 +43,6 @@ pub struct KvView {
     pub(crate) leases: LeaseTotals,
     pub(crate) auth: AuthState,
     pub(crate) pages: Arc<PageCounts>,
-    /// See [`KvStateMachine::set_response_limit`](crate::KvStateMachine::set_response_limit).
-    pub(crate) response_limit: u64,
 }
 
 impl KvView {
@@ -189,15 +188,36 @@ impl KvView {
     }
 
     /// Measures what a write costs beyond its own size, before it is proposed. This reads
-    /// all keys that the write would read.
+    /// all keys that the write would read. `response_limit` is the memory that its response may
+    /// take. Returns the size of the values that it rewrites (`ignore_value`). Both are in bytes.
     ///
     /// # Errors
     ///
     /// [`KvError::TooLarge`](crate::KvError::TooLarge) and
     /// [`KvError::DeletionTooLarge`](crate::KvError::DeletionTooLarge) if it touches too much or
     /// its response would be too large. Also if the disk fails.
-    pub fn measure(&self, operation: &Operation) -> Result<WriteCost, ReadError> {
-        Ok(measure(self.snapshot(), operation, self.response_limit)?)
+    pub fn measure(&self, operation: &Operation, response_limit: u64) -> Result<u64, ReadError> {
+        Ok(measure(self.snapshot(), operation, response_limit)?)
+    }
+
+    /// Reads the whole response to a write, given the outline in its [`Response::Deferred`]. This
+    /// view must be the one in the same [`Reply`](crate::Reply). Counts each key in `memory`.
+    ///
+    /// # Errors
+    ///
+    /// [`KvError::TooLarge`](crate::KvError::TooLarge) as soon as `memory` fails, or if the ranges
+    /// read more than a transaction may. Also if the disk fails.
+    ///
+    /// # Panics
+    ///
+    /// If the outline belongs to another operation.
+    pub fn read_deferred(
+        &self,
+        operation: &Operation,
+        outline: &Response,
+        memory: &mut Meter,
+    ) -> Result<Response, ReadError> {
+        Ok(read_deferred(self.snapshot(), operation, outline, memory)?)
     }
 
     /// Whether a cheap estimate shows that a range has few keys and little data.
@@ -324,6 +344,7 @@ impl KvView {
             revision: self.applied.revision,
             compact_revision: self.applied.compact_revision,
             pages: Some(&self.pages),
+            cut: None,
         }
     }
 }

@@ -107,7 +107,7 @@ impl FromIterator<(Alarm, AlarmSource)> for Alarms {
 
 /// Returns etcd's estimate of how many bytes an operation may add to the state, or 0 if it adds
 /// nothing. A transaction is charged for its more expensive branch. Rewritten values are not
-/// included; see [`WriteCost`](crate::WriteCost).
+/// included; see [`KvView::measure`](crate::KvView::measure).
 pub fn cost_bytes(operation: &Operation) -> u64 {
     match operation {
         Operation::Put(put) => put_cost(put),

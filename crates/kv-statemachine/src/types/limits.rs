@@ -10,7 +10,7 @@
 //! | deletion | the keys that it deletes become history | [`MAX_TOUCHED_BYTES`] |
 //! | transaction that writes | what it compares, and the ranges that it deletes | [`MAX_TOUCHED_BYTES`] in total |
 //! | | values that it rewrites (`ignore_value`) | [`MAX_REWRITTEN_BYTES`] of them |
-//! | write | what is read for its response, if a client waits for it | [`MAX_RESPONSE_BYTES`] |
+//! | write | what is read for its response, on one replica | [`MAX_RESPONSE_BYTES`]; [`APPLY_READ_BYTES`] of them by apply |
 //! | read-only transaction | what it compares and reads, on one replica | [`MAX_TOUCHED_BYTES`] |
 //! | each of them | scans, which may skip many tombstones | [`MAX_SCANS`] |
 //! | put with a lease | ending the lease deletes all its keys | [`MAX_TOUCHED_BYTES`] of them |
@@ -44,11 +44,14 @@ pub const MAX_SCANS: u64 = 512;
 /// How many bytes of values a transaction may rewrite with `ignore_value`.
 pub const MAX_REWRITTEN_BYTES: u64 = 64 << 20;
 
-/// How many bytes of keys and values ranges and `prev_kv` may read for the response to a write.
-/// Each key is charged an extra [`READ_ROW_OVERHEAD`], which stands for a value of up to 256 bytes.
-/// The apply thread does these reads, and only if a client is waiting for the response. A node with
-/// enough memory [raises this](crate::KvStateMachine::set_response_limit).
-pub const MAX_RESPONSE_BYTES: u64 = 64 << 20;
+/// A write is not proposed if its ranges and `prev_kv` would read more than this many bytes of keys
+/// and values. Each key is charged an extra [`READ_ROW_OVERHEAD`]. This leaves room below
+/// [`MAX_TOUCHED_BYTES`], which applies when they are read from the history after the write.
+pub const MAX_RESPONSE_BYTES: u64 = 256 << 20;
+
+/// How many bytes apply itself reads for the response to a write. That little needs no permit. A
+/// larger response is [deferred](crate::Response::Deferred).
+pub const APPLY_READ_BYTES: u64 = 4 << 10;
 
 /// The charge for reading a key, in addition to its length.
 pub const READ_ROW_OVERHEAD: u64 = 128;

@@ -1,4 +1,4 @@
-//! Replies and responses. Each response carries the revision that etcd puts in its header.
+//! Responses. Each one carries the revision that etcd puts in its header.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,18 +7,7 @@ use bytes::Bytes;
 use raft_core::Index;
 
 use crate::types::alarm::Alarm;
-use crate::types::error::KvError;
 use crate::types::limits::READ_ROW_OVERHEAD;
-
-/// The reply to a command.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Reply {
-    /// The outcome. If it is an error, the command changed nothing.
-    pub outcome: Result<Response, KvError>,
-    /// How long this replica took to apply the command; zero unless the state machine
-    /// [has a clock](crate::KvStateMachine::set_clock).
-    pub took: Duration,
-}
 
 /// The response to a command that was applied.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -29,11 +18,9 @@ pub enum Response {
     DeleteRange(DeleteRangeResponse),
     /// A transaction ran.
     Txn(TxnResponse),
-    /// A delete or transaction was applied, but its full response would exceed the size limit.
-    TooLarge {
-        /// The revision after the command.
-        revision: i64,
-    },
+    /// A put, delete or transaction was applied, and its response is large. This contains only an
+    /// outline, for [`KvView::read_deferred`](crate::KvView::read_deferred).
+    Deferred(Box<Response>),
     /// A compaction took effect.
     Compact(CompactResponse),
     /// A member's attributes were set.
@@ -77,7 +64,7 @@ impl Response {
             Response::Put(response) => Some(response.revision),
             Response::DeleteRange(response) => Some(response.revision),
             Response::Txn(response) => Some(response.revision),
-            Response::TooLarge { revision } => Some(*revision),
+            Response::Deferred(outline) => outline.revision(),
             Response::Compact(response) => Some(response.revision),
             Response::GrantLease(response) => Some(response.revision),
             Response::RevokeLease { revision } => Some(*revision),

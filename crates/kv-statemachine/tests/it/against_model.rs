@@ -6,7 +6,7 @@ use budget::Meter;
 use bytes::Bytes;
 use kv_model::{Change, Model};
 use kv_statemachine::auth::{Access, AuthChange, Caller, Need, ROOT};
-use kv_statemachine::limits::COMMIT_BYTES;
+use kv_statemachine::limits::{APPLY_READ_BYTES, COMMIT_BYTES};
 use kv_statemachine::{
     HashKv, KeyRange, KeyValue, KvError, KvView, Operation, PutRequest, RangeRequest,
     RangeResponse, ReadError, Reply, RequestOp, Response, TxnRequest, check_txn, codec,
@@ -77,6 +77,7 @@ fn run_sequence(seed: u64, steps: u64) {
     for step in 0..steps {
         node.machine.set_removal_pace(pace);
         node.machine.set_commit_bytes(if seed.is_multiple_of(3) { 0 } else { COMMIT_BYTES });
+        node.machine.set_read_bytes(if seed.is_multiple_of(2) { 0 } else { APPLY_READ_BYTES });
         let at = format!("seed {seed} step {step}");
         let operation = match rng.below(300) {
             0 => Operation::BumpRevision { to: model.revision() - 2 + rng.below(10) as i64 },
@@ -196,7 +197,7 @@ fn compare_authorization(seeds: u64) {
             let outcome = model.apply_as(caller, &operation, entry.position());
             assert_eq!(
                 node.apply(&[entry]).unwrap(),
-                [Some(Reply { outcome, took: Default::default() })],
+                [Some(Reply::new(outcome))],
                 "{at}: {operation:?}"
             );
             if rng.one_in(30) {

@@ -194,8 +194,7 @@ fn counting_at_an_old_revision_reads_no_values() {
         success: vec![RequestOp::Range(count), RequestOp::Put(PutRequest::of("x", "1"))],
         ..TxnRequest::default()
     };
-    let cost = node.view().measure(&Operation::Txn(txn)).expect("measure transaction");
-    assert!(cost.response_bytes < 1000, "{cost:?}");
+    node.view().measure(&Operation::Txn(txn), 1000).expect("the response is small");
 }
 
 /// A compaction makes progress even if each batch of commands contains the next one.

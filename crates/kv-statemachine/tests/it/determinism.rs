@@ -46,6 +46,8 @@ fn compare_replicas(seeds: u64) {
         let mut rest = log.as_slice();
         while !rest.is_empty() {
             batched.machine.set_removal_pace(pace);
+            // Deferred responses are read after the later entries of their batch.
+            batched.machine.set_read_bytes(seed % 2 * 300);
             let (batch, later) = rest.split_at(rest.len().min(1 + rng.below(9) as usize));
             rest = later;
             replies.extend(batched.apply(batch).unwrap());

@@ -3,11 +3,12 @@
 
 use allocation_counter::measure;
 use bytes::Bytes;
+use kv_statemachine::budget::{Limits, Meter, Pool};
 use kv_statemachine::limits::{CHANGED_ROW_OVERHEAD, COMMIT_BYTES, MAX_RESPONSE_BYTES, MAX_TOUCHED_BYTES};
 use kv_statemachine::{
     CompactRequest, Compare, CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest, KeyRange, KvError, LeaseTimeEvent, LeaseTimeRequest,
     Operation, PutRequest, RangeRequest, RequestOp, Response, ResponseOp, SortTarget, TxnRequest,
-    WriteCost, check_txn,
+    Reply, check_txn,
 };
 use raft_core::{Entry, Index, Term};
 use raft_storage::{Keyspace, Mutation, RawStateMachine, StateStore};
@@ -67,7 +68,7 @@ fn commands_that_touch_too_much_are_rejected() {
 
     check_rejections(&mut node);
     let portion = Operation::Txn(nested([delete_part(130, TOO_MANY)]));
-    assert!(node.view().measure(&portion).is_ok(), "smaller ranges are allowed");
+    assert!(node.view().measure(&portion, u64::MAX).is_ok(), "smaller ranges are allowed");
 }
 
 #[test]
@@ -130,7 +131,7 @@ fn check_rejections(node: &mut Node) {
             Operation::DeleteRange(_) => KvError::DeletionTooLarge,
             _ => KvError::TooLarge,
         };
-        let measured = node.view().measure(&operation).expect_err(form);
+        let measured = node.view().measure(&operation, u64::MAX).expect_err(form);
         assert_eq!(
             measured.to_string(),
             expected.to_string(),
@@ -274,40 +275,40 @@ fn ranges_are_read_only_where_a_client_waits() {
         });
         let (found, expected) = (found.sum::<usize>(), if is_awaited { 20_000 } else { 0 });
         assert_eq!(found, expected);
-        assert!(reads >= expected as u64 && reads < expected as u64 + 10, "{reads} rows");
+        // Apply gives up on a large response after a few rows.
+        assert!(reads >= expected as u64 && reads < expected as u64 + 50, "{reads} rows");
     }
 }
 
-/// A write is applied even if its response is too large, but is rejected if that is known before it
-/// is proposed.
+/// A write is rejected if it is known before the proposal that its response is too large.
 #[test]
-fn a_response_that_is_too_large_has_only_the_revision() {
+fn responses_are_measured_before_the_proposal() {
+    const LIMIT: u64 = 10_000;
     let mut node = Node::new();
-    let keys = MAX_RESPONSE_BYTES as usize / MIB / 4;
-    node.run_all((0..keys).map(|n| Operation::Put(PutRequest::of(key(n), vec![7; MIB]))));
-    let check = |node: &Node, operation: &Operation| {
-        let measured = node.view().measure(operation);
-        measured
-            .map(|measured| measured.response_bytes > MIB as u64)
-            .map_err(|error| error.to_string())
-    };
-    let (fits, does_not) = (read_and_write(3), read_and_write(4));
-    assert_eq!(check(&node, &fits), Ok(true), "the response is large");
-    assert_eq!(check(&node, &does_not), Err(KvError::TooLarge.to_string()));
+    let put = |n: usize| PutRequest { prev_kv: true, ..PutRequest::of(key(n), vec![7; 1000]) };
+    node.run_all((0..10).map(|n| Operation::Put(put(n))));
 
-    let before = node.view().revision();
-    assert!(matches!(node.run(fits).outcome, Ok(Response::Txn(_))));
-    let outcome = node.run(does_not).outcome;
-    assert_eq!(outcome, Ok(Response::TooLarge { revision: before + 2 }));
-    let written = node.view().range(&RangeRequest::of(KeyRange::single("written")));
-    assert_eq!(written.expect("access in-memory store").kvs[0].mod_revision, before + 2);
+    let all = deletion(KeyRange::prefix("k"), true);
+    let in_txn = nested([RequestOp::DeleteRange(all.clone())]);
+    let puts = nested((0..10).map(|n| RequestOp::Put(put(n))));
+    for (form, operation) in [
+        ("a range read", read_and_write(1)),
+        ("a range deleted", Operation::DeleteRange(all)),
+        ("a range deleted in a transaction", Operation::Txn(in_txn)),
+        ("keys replaced", Operation::Txn(puts)),
+    ] {
+        assert!(node.machine.reader().must_measure(&operation), "{form}");
+        node.view().measure(&operation, LIMIT).expect_err(form);
+        node.view().measure(&operation, 2 * LIMIT).expect(form);
+    }
 }
 
 /// All keys that a range reads count, whether they are in the response or not.
 #[test]
 fn filtered_ranges_count_all_keys_that_they_read() {
+    const RANGES: usize = 100;
     let mut node = Node::new();
-    let keys = MAX_RESPONSE_BYTES as usize / MIB + 1;
+    let keys = MAX_RESPONSE_BYTES as usize / MIB / RANGES + 1;
     node.run_all((0..keys).map(|n| Operation::Put(PutRequest::of(key(n) + &"k".repeat(MIB), ""))));
     let all = || RangeRequest::of(KeyRange::prefix("k"));
     let latest = node.view().revision();
@@ -316,39 +317,77 @@ fn filtered_ranges_count_all_keys_that_they_read() {
         ("at an old revision", RangeRequest { revision: 1, ..all() }),
         ("keys only", RangeRequest { keys_only: true, ..all() }),
     ] {
-        let success = vec![RequestOp::Put(PutRequest::of("a", "b")), RequestOp::Range(range)];
+        let mut success = vec![RequestOp::Range(range); RANGES];
+        success.push(RequestOp::Put(PutRequest::of("a", "b")));
         let txn = TxnRequest { success, ..TxnRequest::default() };
-        let rejected = node.view().measure(&Operation::Txn(txn)).expect_err(form);
+        let rejected = node.view().measure(&Operation::Txn(txn), u64::MAX).expect_err(form);
         assert_eq!(rejected.to_string(), KvError::TooLarge.to_string(), "{form}");
     }
 }
 
-/// Previous values count in the same way as ranges that are read.
+/// Apply builds no large response, whichever branch runs. It is read afterwards, within a meter,
+/// and even if a later entry of the batch has deleted its keys and compacted their history.
 #[test]
-fn previous_values_count_for_the_response_limit() {
+fn large_responses_are_left_to_the_client() {
+    const KEYS: usize = 20;
+    const VALUE_BYTES: usize = 100 << 10;
     let mut node = Node::new();
-    let keys = MAX_RESPONSE_BYTES as usize / MIB + 1;
-    let put = |n: usize| PutRequest { prev_kv: true, ..PutRequest::of(key(n), vec![7; MIB]) };
-    node.run_all((0..keys).map(|n| Operation::Put(put(n))));
-    let puts = nested((0..keys).map(|n| RequestOp::Put(PutRequest { value: "".into(), ..put(n) })));
-    let all = DeleteRangeRequest { prev_kv: true, ..delete(KeyRange::prefix("k")) };
-    let in_txn =
-        TxnRequest { success: vec![RequestOp::DeleteRange(all.clone())], ..TxnRequest::default() };
-    for (form, operation) in [
-        ("ranges deleted in a transaction", Operation::Txn(in_txn)),
-        ("a range deleted", Operation::DeleteRange(all)),
-        ("keys replaced", Operation::Txn(puts)),
-    ] {
-        assert!(node.machine.reader().must_measure(&operation), "{form}");
-        node.view().measure(&operation).expect_err(form);
-        let revision = node.view().revision() + 1;
-        let outcome = node.run(operation).outcome;
-        assert_eq!(outcome, Ok(Response::TooLarge { revision }), "{form}");
-        node.run_all((0..keys).map(|n| Operation::Put(put(n))));
+    let put = |n| PutRequest { prev_kv: true, ..PutRequest::of(key(n), vec![7; VALUE_BYTES]) };
+    node.run_all((0..KEYS).map(|n| Operation::Put(put(n))));
+
+    let create_or_list = Operation::Txn(TxnRequest {
+        compare: vec![exists(KeyRange::single("flag"))],
+        success: vec![get(KeyRange::prefix("k"))],
+        failure: vec![RequestOp::Put(PutRequest::of("flag", ""))],
+    });
+    node.view().measure(&create_or_list, 0).expect("the branch that creates returns nothing");
+    let mut operations = vec![create_or_list; 10];
+    operations.push(Operation::Put(put(0)));
+    operations.push(Operation::DeleteRange(deletion(KeyRange::prefix("k"), true)));
+    operations.push(Operation::Compact(CompactRequest { revision: node.view().revision() + 3 }));
+    let entries: Vec<Entry> = (node.index().next().0..)
+        .zip(&operations)
+        .map(|(index, operation)| Entry { index: Index(index), ..node.entry(operation.clone()) })
+        .collect();
+
+    let mut replies = Vec::new();
+    node.machine.apply(&entries, &|_| true, &mut replies).unwrap();
+    node.finish_compaction();
+
+    let no_memory = Pool::new(Limits { common: 0, reserve: 0, share: 0, minimum: 0 }).account();
+    for (operation, reply) in operations.iter().zip(replies).skip(1).take(operations.len() - 2) {
+        let Some(Reply { outcome: Ok(Response::Deferred(outline)), view: Some(view), .. }) = reply
+        else {
+            panic!("not deferred: {operation:?}")
+        };
+        let mut meter = Meter::new(no_memory.empty_permit(), 1);
+        view.read_deferred(operation, &outline, &mut meter).expect_err("there is no memory");
+
+        let mut meter = Meter::unlimited();
+        let response = view.read_deferred(operation, &outline, &mut meter).unwrap();
+        let keys = if matches!(operation, Operation::Put(_)) { 1 } else { KEYS };
+        assert_eq!(response.memory_bytes() as usize / VALUE_BYTES, keys);
+        assert_eq!(meter.needed(), response.memory_bytes());
     }
-    node.machine.set_response_limit(2 * MAX_RESPONSE_BYTES);
-    let all = Operation::DeleteRange(deletion(KeyRange::prefix("k"), true));
-    assert!(matches!(node.run(all).outcome, Ok(Response::DeleteRange(_))));
+}
+
+/// The batch's own commit must not remove history that one of its deferred responses needs.
+#[test]
+fn a_deferred_response_survives_a_compaction_in_its_batch() {
+    let mut node = Node::new();
+    node.machine.set_read_bytes(0);
+    node.run_all(["old", "new"].map(|value| Operation::Put(PutRequest::of("k", value))));
+
+    let read_old = RangeRequest { revision: 2, ..RangeRequest::of(KeyRange::single("k")) };
+    let first = node.entry(Operation::Txn(nested([RequestOp::Range(read_old)])));
+    let compact = node.entry(Operation::Compact(CompactRequest { revision: 3 }));
+    let second = Entry { index: first.index.next(), ..compact };
+    let reply = node.apply(&[first, second]).unwrap().remove(0).expect("a command has a reply");
+
+    let Ok(Response::Txn(outer)) = reply.outcome else { panic!("{reply:?}") };
+    let [ResponseOp::Txn(inner)] = &outer.responses[..] else { panic!("{outer:?}") };
+    let [ResponseOp::Range(range)] = &inner.responses[..] else { panic!("{inner:?}") };
+    assert_eq!(range.kvs.first().map(|kv| &kv.value[..]), Some(&b"old"[..]));
 }
 
 /// A scan must skip every tombstone, so the number of scans is limited even if they find nothing.
@@ -439,8 +478,8 @@ fn rewritten_values_are_measured() {
     );
     let keep = |n: u64| PutRequest { ignore_value: true, ..PutRequest::of(format!("k{n}"), "") };
     let steps = |count| (0..count).map(|n| RequestOp::Put(keep(n))).collect();
-    let rewritten = |operation| node.view().measure(&operation).expect("measure write");
-    let of = |mib: u64| WriteCost { rewritten_bytes: mib << 20, response_bytes: 0 };
+    let rewritten = |operation| node.view().measure(&operation, 0).expect("measure write");
+    let of = |mib: u64| mib << 20;
     assert_eq!(rewritten(Operation::Put(keep(1))), of(1));
     assert_eq!(rewritten(txn(steps(3), steps(40))), of(40));
     assert_eq!(

@@ -198,9 +198,7 @@ impl Session {
             Response::Compact(response) => writeln!(out, "ok revision={}", response.revision)?,
             Response::MemberAttributes => out.push_str("ok\n"),
             Response::Alarm(None) => out.push_str("no such alarm\n"),
-            Response::TooLarge { revision } => {
-                writeln!(out, "revision {revision}, the response is too large")?;
-            }
+            Response::Deferred(_) => unreachable!("the replica completes its responses"),
             Response::Alarm(Some(alarm)) => writeln!(out, "{} of {}", alarm.kind, alarm.member)?,
             Response::GrantLease(response) => {
                 let GrantLeaseResponse { revision, lease, ttl_seconds } = response;

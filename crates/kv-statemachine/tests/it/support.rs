@@ -125,7 +125,8 @@ impl Node {
         self.apply_for(entries, &|_| true)
     }
 
-    /// Like [`Node::apply`], with clients waiting for only some of the entries.
+    /// Like [`Node::apply`], with clients waiting for only some of the entries. Both read deferred
+    /// responses too.
     pub fn apply_for(
         &mut self,
         entries: &[Entry],
@@ -134,6 +135,11 @@ impl Node {
         let mut replies = Vec::new();
         self.machine.apply(entries, is_awaited, &mut replies)?;
         assert_eq!(replies.len(), entries.len(), "one item for each entry");
+        for (entry, reply) in entries.iter().zip(&mut replies) {
+            if let Some(reply) = reply {
+                reply.complete(entry).expect("read deferred response");
+            }
+        }
         Ok(replies)
     }
 

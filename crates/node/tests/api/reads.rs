@@ -1,6 +1,7 @@
 //! Tests of large reads, and of writes with large responses.
 
 use balsa::api::Options;
+use balsa::config::MemoryLimit;
 use kv_statemachine::{Alarm, AlarmKind};
 use proto::etcdserverpb as wire;
 use testkit::wait::until;
@@ -94,6 +95,12 @@ async fn a_nested_transaction_without_a_write_fails_where_it_does_in_etcd() {
     assert_eq!(error.message(), "etcdserver: request timed out");
 }
 
+/// A server on which the two copies of a response of 64 MiB would take all memory.
+async fn with_least_memory() -> TestServer {
+    let limit = MemoryLimit::of(MemoryLimit::MIN_BYTES);
+    TestServer::with_node(Options::default(), |node| node.memory_limit(limit)).await
+}
+
 /// Writes a value of 1 MiB and reads it `times` times in the same transaction.
 async fn write_and_read(served: &TestServer, times: usize) -> Result<(), Status> {
     let value = vec![7; 1 << 20];
@@ -107,7 +114,7 @@ async fn write_and_read(served: &TestServer, times: usize) -> Result<(), Status>
 /// the error states that the transaction was applied.
 #[tokio::test]
 async fn the_error_for_an_oversized_response_reports_whether_the_write_was_applied() {
-    let served = TestServer::start().await;
+    let served = with_least_memory().await;
     let error = write_and_read(&served, 100).await.expect_err("response is too large");
     assert_eq!(error.code(), Code::ResourceExhausted);
     assert!(error.message().contains("is done, in revision 2,"), "{error}");
@@ -124,7 +131,7 @@ async fn the_error_for_an_oversized_response_reports_whether_the_write_was_appli
 /// the delete is rejected before it runs.
 #[tokio::test]
 async fn a_deletion_with_too_large_previous_values_is_rejected() {
-    let served = TestServer::start().await;
+    let served = with_least_memory().await;
     for number in 0..65 {
         served.client.put(format!("k{number:02}"), vec![7; 1 << 20]).await.expect("put");
     }

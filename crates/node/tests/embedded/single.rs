@@ -6,12 +6,13 @@ use balsa::replica::Ending;
 use testkit::wait::until;
 // All types that a user needs must be exported by `balsa`.
 use balsa::auth::{Access, AuthError};
-use balsa::config::{AuthSettings, AutoCompaction};
+use balsa::config::{AuthSettings, AutoCompaction, MemoryLimit};
 use balsa::kv::{
     Compare, CompareOperand, CompareResult, KeyRange, KvError, PutRequest, RangeRequest, RequestOp,
-    TxnRequest,
+    ResponseOp, TxnRequest,
 };
 use balsa::{Client, Consistency, Error, Node};
+use futures_util::future::join_all;
 use tempfile::TempDir;
 
 use super::support::node_in;
@@ -304,4 +305,51 @@ async fn a_start_returns_after_the_replay_and_the_first_space_check() {
     assert_eq!(status.revision, 2001);
     assert!(status.free_bytes.is_some());
     node.stop().await;
+}
+
+/// Concurrent "create it, or else list" transactions may all be measured for the branch that
+/// creates. The responses of those that list must wait for memory all the same.
+#[tokio::test]
+async fn the_response_to_a_write_waits_for_memory_whichever_branch_runs() {
+    const CALLS: u64 = 4;
+    let directory = TempDir::new().unwrap();
+    let builder = node_in(directory.path().join("data")).state_in_memory();
+    let node = builder.memory_limit(MemoryLimit::of(MemoryLimit::MIN_BYTES)).start().await.unwrap();
+    let client = node.client();
+    let value = vec![7; 1 << 20];
+    let before = client.put("list/large", value.clone()).await.unwrap().revision;
+
+    let pool = &client.pools().responses;
+    let all_memory = pool.account().acquire(u64::MAX).await;
+    let put = |key: &'static str| RequestOp::Put(PutRequest::of(key, ""));
+    let exists = Compare {
+        range: KeyRange::single("flag"),
+        result: CompareResult::Greater,
+        operand: CompareOperand::Version(0),
+    };
+    let txn = TxnRequest {
+        compare: vec![exists],
+        success: vec![RequestOp::Range(keys(KeyRange::prefix("list/"))), put("listed")],
+        failure: vec![put("flag")],
+    };
+    let calls = join_all((0..CALLS).map(|_| client.txn(txn.clone(), Consistency::Linearizable)));
+
+    let free_memory = async {
+        until("the lists to wait for memory", async || pool.usage().waiting == CALLS - 1).await;
+        assert_eq!(client.revision(), before + CALLS as i64, "apply does not wait");
+        assert_eq!(pool.usage().used, all_memory.amount());
+
+        client.delete("list/large").await.unwrap();
+        client.compact(client.revision(), true).await.unwrap();
+        drop(all_memory);
+    };
+    let (responses, ()) = tokio::join!(calls, free_memory);
+
+    let lists: Vec<_> =
+        responses.into_iter().map(Result::unwrap).filter(|it| it.succeeded).collect();
+    assert_eq!(lists.len() as u64, CALLS - 1);
+    for list in lists {
+        let ResponseOp::Range(range) = &list.responses[0] else { panic!("not a range") };
+        assert!(range.kvs.len() == 1 && range.kvs[0].value == value, "the list has changed");
+    }
 }

@@ -179,10 +179,9 @@ fn new_revision(response: &Response) -> Option<i64> {
         Response::Put(_) => true,
         Response::DeleteRange(done) => done.deleted > 0,
         Response::Txn(done) => done.responses.iter().any(changes),
+        Response::Deferred(_) => unreachable!("a simulated node completes its responses"),
         // These responses do not reveal whether keys changed.
-        Response::TooLarge { .. } | Response::RevokeLease { .. } | Response::LeaseTime { .. } => {
-            false
-        }
+        Response::RevokeLease { .. } | Response::LeaseTime { .. } => false,
         Response::Compact(_)
         | Response::MemberAttributes
         | Response::Alarm(_)

@@ -434,6 +434,10 @@ fn open(
     let durable = DurableIndex::default();
     let mut machine = disks.open_machine(&config.bootstrap)?;
     machine.set_commit_bytes(config.commit_bytes);
+    // Simulated responses are all small. One node defers them anyway, so that both ways are checked.
+    if config.driver.raft.id.0 == 2 {
+        machine.set_read_bytes(0);
+    }
     let machine = ObservedMachine::new(machine, observations.clone(), durable.clone())?;
     let reader = machine.reader();
     let log = ObservedLog::new(Box::new(log), observations.clone(), durable, snapshots.clone());

@@ -213,7 +213,14 @@ impl RawStateMachine for ObservedMachine {
         replies: &mut Vec<Option<Reply>>,
     ) -> Result<(), StorageError> {
         self.observations.add(Observation::Applying(entries.to_vec()));
+        let first = replies.len();
         self.inner.apply(entries, is_awaited, replies)?;
+        for (entry, reply) in entries.iter().zip(&mut replies[first..]) {
+            if let Some(reply) = reply {
+                reply.complete(entry).expect("the history of a deferred response is intact");
+            }
+        }
+
         self.durable.set(self.inner.durable()?);
         match entries.last() {
             Some(last) if last.index.0 % HASHED_INDEXES == 0 => self.hash(),

@@ -1,0 +1,67 @@
+//! What the state machine returns for a command.
+
+use std::fmt;
+use std::time::Duration;
+
+use budget::Meter;
+use raft_core::Entry;
+
+use crate::codec;
+use crate::read::view::KvView;
+use crate::types::error::{KvError, ReadError};
+use crate::types::response::Response;
+
+/// The reply to a command. Two replies are equal if their outcomes are.
+#[derive(Clone)]
+pub struct Reply {
+    /// The outcome. If it is an error, the command changed nothing.
+    pub outcome: Result<Response, KvError>,
+    /// How long this replica took to apply the command; zero unless the state machine
+    /// [has a clock](crate::KvStateMachine::set_clock).
+    pub took: Duration,
+    /// The state to read the response from, if and only if it is [`Response::Deferred`].
+    pub view: Option<Box<KvView>>,
+}
+
+impl Reply {
+    /// A reply that took no time.
+    pub fn new(outcome: Result<Response, KvError>) -> Reply {
+        Reply { outcome, took: Duration::ZERO, view: None }
+    }
+
+    /// Reads a deferred response at once, however large it is. `entry` is the one that this reply
+    /// is for. A server uses [`KvView::read_deferred`] instead, to limit the memory.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`KvView::read_deferred`].
+    pub fn complete(&mut self, entry: &Entry) -> Result<(), ReadError> {
+        if let (Ok(Response::Deferred(outline)), Some(view)) = (&self.outcome, &self.view) {
+            let (_, operation) = codec::decode(entry)??;
+            self.outcome = Ok(view.read_deferred(&operation, outline, &mut Meter::unlimited())?);
+            self.view = None;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn is_deferred(&self) -> bool {
+        matches!(self.outcome, Ok(Response::Deferred(_)))
+    }
+}
+
+impl PartialEq for Reply {
+    fn eq(&self, other: &Reply) -> bool {
+        self.outcome == other.outcome
+    }
+}
+
+impl Eq for Reply {}
+
+impl fmt::Debug for Reply {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Reply")
+            .field("outcome", &self.outcome)
+            .field("took", &self.took)
+            .finish_non_exhaustive()
+    }
+}
