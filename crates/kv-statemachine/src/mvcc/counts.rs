@@ -94,39 +94,43 @@ impl Counts {
         to.saturating_sub(from)
     }
 
-    /// Counts the keys of `view` in `[start, end)`.
+    /// Counts the keys of `view` in `[start, end)`. Reads no key outside that range: those may be
+    /// another client's, and very long.
     pub fn count(
         &self,
         view: &dyn StateView,
         start: &[u8],
         end: Option<&[u8]>,
     ) -> Result<u64, StorageError> {
-        if end.is_some_and(|end| end <= start) {
-            return Ok(0);
-        }
-        let (from, from_bucket) = self.tree.find(start);
-        let Some(end) = end else {
-            return Ok(self.total() - from - before(view, &from_bucket, start)?);
-        };
-        let (to, to_bucket) = self.tree.find(end);
-        if to_bucket.low == from_bucket.low {
+        let (before_first, first) = self.tree.find(start);
+        if end.is_some_and(|end| first.high.as_deref().is_none_or(|high| end < high)) {
             return count_by_scan(view, start, end);
         }
-        Ok(to + before(view, &to_bucket, end)? - from - before(view, &from_bucket, start)?)
+
+        let in_first = if first.low == start {
+            first.count
+        } else {
+            count_by_scan(view, start, first.high.as_deref())?
+        };
+
+        let through_last = match end {
+            Some(end) => {
+                let (before_last, last) = self.tree.find(end);
+                before_last + count_by_scan(view, &last.low, Some(end))?
+            }
+            None => self.total(),
+        };
+        Ok(in_first + through_last - before_first - first.count)
     }
 }
 
-/// Counts the keys in a bucket that sort before `key`, which must be within the bucket's bounds.
-fn before(view: &dyn StateView, bucket: &Bucket, key: &[u8]) -> Result<u64, StorageError> {
-    if bucket.count == 0 { Ok(0) } else { count_by_scan(view, &bucket.low, key) }
-}
-
-fn count_by_scan(view: &dyn StateView, start: &[u8], end: &[u8]) -> Result<u64, StorageError> {
-    if end <= start {
-        return Ok(0);
-    }
+fn count_by_scan(
+    view: &dyn StateView,
+    start: &[u8],
+    end: Option<&[u8]>,
+) -> Result<u64, StorageError> {
     let mut count = 0;
-    for row in view.scan(LATEST, start, Some(end), Order::Ascending) {
+    for row in view.scan(LATEST, start, end, Order::Ascending) {
         row?;
         count += 1;
     }

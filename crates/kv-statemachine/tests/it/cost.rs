@@ -265,3 +265,20 @@ fn a_cancelled_read_ends_at_the_next_row_even_if_it_skips_all_rows() {
         assert!(node.store.reads() <= cancelled_at + 1, "read {number} went on");
     }
 }
+
+/// The keys next to a range may belong to another user, and be very long.
+#[test]
+fn a_count_reads_no_keys_outside_its_range() {
+    let mut node = Node::new();
+    let keys = [("a", 100), ("b", 300), ("c", 100)]
+        .into_iter()
+        .flat_map(|(prefix, count)| (0..count).map(move |n| (prefix, n)));
+    node.run_all(keys.map(|(prefix, n)| {
+        let padding = if prefix == "b" { 0 } else { 100_000 };
+        Operation::Put(PutRequest::of(format!("{prefix}{n:03}{}", "k".repeat(padding)), ""))
+    }));
+
+    let request = RangeRequest { count_only: true, ..RangeRequest::of(KeyRange::prefix("b")) };
+    let count = node.view().if_small(100_000, |view| view.range(&request).ok());
+    assert_eq!(count.flatten().map(|response| response.count), Some(300));
+}

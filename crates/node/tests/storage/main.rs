@@ -15,4 +15,6 @@ mod disks;
 #[cfg(target_os = "linux")]
 mod installations;
 #[cfg(target_os = "linux")]
+mod large_deletes;
+#[cfg(target_os = "linux")]
 mod watches;

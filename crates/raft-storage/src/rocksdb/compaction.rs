@@ -46,7 +46,7 @@ pub(super) fn compact(
     options.set_exclusive_manual_compaction(false);
     // Compact the bottommost level too. It may hold deleted values that a view needed until now.
     options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-    for name in database.names.iter() {
+    for name in database.family_names() {
         let Some(family) = database.rocks().cf_handle(name) else { continue };
         for KeyRange { from, to } in key_ranges(&files_of(database, name)?) {
             // The compaction may also flush what has been committed since.
@@ -101,7 +101,7 @@ impl Database {
         }
         let files = self.files()?;
         let (mut automatic, mut manual) = (0, 0);
-        for name in self.names.iter() {
+        for name in self.family_names() {
             let needed = self.space_needed(name, &files)?;
             (automatic, manual) = (automatic.max(needed.automatic), manual.max(needed.manual));
         }

@@ -1,5 +1,6 @@
 //! A RocksDB database, its views, and error conversion.
 
+use std::borrow::Cow;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -13,6 +14,7 @@ use rocksdb::{
 use self_cell::self_cell;
 
 use super::directory::Directory;
+use super::long_keys::{self, Keys, LongWrites};
 use super::memtable_bytes_of;
 use super::options::Setup;
 use crate::error::StorageError;
@@ -21,8 +23,17 @@ use crate::state_store::{Keyspace, Mutation, Order, Scan, StateView};
 /// RocksDB with a fixed set of column families.
 pub(super) type Rocks = DBWithThreadMode<SingleThreaded>;
 
-/// The column family that every database has.
-const DEFAULT_FAMILY: &str = "default";
+/// The column family that every database has. It holds the tails of [`long_keys`].
+pub(super) const TAILS_FAMILY: &str = "default";
+
+/// A column family.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Family {
+    /// That of a keyspace.
+    Of(Keyspace),
+    /// That of the tails of long keys.
+    Tails,
+}
 
 /// An open database: the current state, or a checkpoint of it.
 pub(super) struct Database {
@@ -117,12 +128,34 @@ impl Database {
         })
     }
 
+    fn handle(&self, family: Family) -> Result<&ColumnFamily, StorageError> {
+        match family {
+            Family::Of(keyspace) => self.family(keyspace),
+            Family::Tails => Ok(self.rocks.cf_handle(TAILS_FAMILY).expect("it is always opened")),
+        }
+    }
+
+    /// The column family and the key of the row that has the value of a key.
+    fn locate<'k>(
+        &self,
+        keyspace: Keyspace,
+        key: &'k [u8],
+    ) -> Result<(&ColumnFamily, Cow<'k, [u8]>), StorageError> {
+        let family = self.family(keyspace)?;
+        if long_keys::is_long(key) {
+            Ok((self.handle(Family::Tails)?, Vec::from(long_keys::value_row(keyspace, key)).into()))
+        } else {
+            Ok((family, key.into()))
+        }
+    }
+
     /// Atomically writes a batch to the memtables. Each mutation is dropped as soon as it is
-    /// copied.
-    pub(super) fn commit(&self, batch: Vec<Mutation>) -> Result<(), StorageError> {
+    /// copied. Commits must not run concurrently.
+    pub(super) fn commit(self: &Arc<Self>, batch: Vec<Mutation>) -> Result<(), StorageError> {
         let families: Vec<_> =
             (0..self.names.len()).map(|at| self.family(Keyspace(at as u8))).collect();
         let mut writes = WriteBatch::with_capacity_bytes(memtable_bytes_of(&batch) as usize);
+        let mut long_writes = LongWrites::default();
         for mutation in batch {
             let (Mutation::Put(keyspace, ..) | Mutation::Delete(keyspace, _)) = &mutation;
             let Some(Ok(family)) = families.get(usize::from(keyspace.0)) else {
@@ -131,10 +164,24 @@ impl Database {
                 continue;
             };
             match mutation {
+                Mutation::Put(keyspace, key, value) if long_keys::is_long(&key) => {
+                    long_writes.put(keyspace, &key, value);
+                }
+                Mutation::Delete(keyspace, key) if long_keys::is_long(&key) => {
+                    long_writes.delete(keyspace, &key);
+                }
                 Mutation::Put(_, key, value) => writes.put_cf(*family, key, value),
                 Mutation::Delete(_, key) => writes.delete_cf(*family, key),
             }
         }
+
+        for ((family, key), value) in long_writes.finish(|| RocksView::new(Arc::clone(self)))? {
+            match value {
+                Some(value) => writes.put_cf(self.handle(family)?, key, value),
+                None => writes.delete_cf(self.handle(family)?, key),
+            }
+        }
+
         let mut options = WriteOptions::default();
         options.disable_wal(true);
         self.rocks
@@ -167,7 +214,8 @@ impl Database {
     ) -> Result<Option<Bytes>, StorageError> {
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::Persisted);
-        let found = self.rocks.get_pinned_cf_opt(self.family(keyspace)?, key, &options);
+        let (family, key) = self.locate(keyspace, key)?;
+        let found = self.rocks.get_pinned_cf_opt(family, key, &options);
         let found = found.map_err(|error| failed("read", self.directory(), &error))?;
         Ok(found.map(|value| Bytes::copy_from_slice(&value)))
     }
@@ -224,23 +272,22 @@ impl Database {
 
     /// The names of all column families, including the default one.
     pub(super) fn family_names(&self) -> impl Iterator<Item = &str> {
-        let names = self.names.iter().map(String::as_str);
-        let others =
-            (!self.names.iter().any(|name| name == DEFAULT_FAMILY)).then_some(DEFAULT_FAMILY);
-        names.chain(others)
+        self.names.iter().map(String::as_str).chain([TAILS_FAMILY])
     }
 }
 
 fn descriptors(names: &[String], setup: &Setup) -> Vec<ColumnFamilyDescriptor> {
-    names.iter().map(|name| ColumnFamilyDescriptor::new(name, setup.keyspace(name))).collect()
+    let of_keyspace = |name: &String| ColumnFamilyDescriptor::new(name, setup.keyspace(name));
+    let tails = ColumnFamilyDescriptor::new(TAILS_FAMILY, setup.tails());
+    names.iter().map(of_keyspace).chain([tails]).collect()
 }
 
 /// Rejects a database that was written with different keyspaces.
 pub(super) fn check_families(directory: &Path, names: &[String]) -> Result<(), StorageError> {
     let mut found = Rocks::list_cf(&Options::default(), directory)
         .map_err(|error| failed_to_open(directory, &error))?;
-    found.retain(|name| name != DEFAULT_FAMILY);
-    let mut wanted: Vec<_> = names.iter().filter(|name| *name != DEFAULT_FAMILY).collect();
+    found.retain(|name| name != TAILS_FAMILY);
+    let mut wanted: Vec<_> = names.iter().collect();
     found.sort();
     wanted.sort();
     if found.iter().eq(wanted.iter().copied()) {
@@ -280,22 +327,10 @@ impl RocksView {
         RocksView { snapshot: SnapshotCell::new(database, |database| database.rocks().snapshot()) }
     }
 
-    fn database(&self) -> &Database {
-        self.snapshot.borrow_owner()
-    }
-}
-
-impl StateView for RocksView {
-    fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        let database = self.database();
-        let found = self.snapshot.borrow_dependent().get_pinned_cf(database.family(keyspace)?, key);
-        let found = found.map_err(|error| failed("read", database.directory(), &error))?;
-        Ok(found.map(|value| Bytes::copy_from_slice(&value)))
-    }
-
-    fn scan<'a>(
+    /// Scans the rows of a column family as they are stored.
+    pub(super) fn rows<'a>(
         &'a self,
-        keyspace: Keyspace,
+        family: Family,
         start: &[u8],
         end: Option<&[u8]>,
         order: Order,
@@ -304,7 +339,7 @@ impl StateView for RocksView {
             return Box::new(std::iter::empty());
         }
         let database = self.database();
-        let family = match database.family(keyspace) {
+        let family = match database.handle(family) {
             Ok(family) => family,
             Err(error) => return Box::new(std::iter::once(Err(error))),
         };
@@ -324,13 +359,41 @@ impl StateView for RocksView {
         }))
     }
 
+    fn database(&self) -> &Database {
+        self.snapshot.borrow_owner()
+    }
+}
+
+impl StateView for RocksView {
+    fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        let database = self.database();
+        let (family, key) = database.locate(keyspace, key)?;
+        let found = self.snapshot.borrow_dependent().get_pinned_cf(family, key);
+        let found = found.map_err(|error| failed("read", database.directory(), &error))?;
+        Ok(found.map(|value| Bytes::copy_from_slice(&value)))
+    }
+
+    fn scan<'a>(
+        &'a self,
+        keyspace: Keyspace,
+        start: &[u8],
+        end: Option<&[u8]>,
+        order: Order,
+    ) -> Scan<'a> {
+        Box::new(Keys::new(self, keyspace, start, end, order))
+    }
+
     fn disk_bytes(&self, keyspace: Keyspace, start: &[u8], end: Option<&[u8]>) -> u64 {
         let database = self.database();
-        let range = Range::new(start, end.unwrap_or(&LAST_KEY));
-        let sizes = database
-            .family(keyspace)
-            .map(|family| database.rocks().get_approximate_sizes_cf(family, &[range]));
-        sizes.map_or(0, |sizes| sizes.into_iter().sum())
+        let size = |family, start: &[u8], end: &[u8]| -> u64 {
+            let Ok(family) = database.handle(family) else { return 0 };
+            let ranges = [Range::new(start, end)];
+            database.rocks().get_approximate_sizes_cf(family, &ranges).into_iter().sum()
+        };
+
+        let [first_tail, end_of_tails] = long_keys::tails_between(keyspace, start, end);
+        size(Family::Of(keyspace), start, end.unwrap_or(&LAST_KEY))
+            + size(Family::Tails, &first_tail, &end_of_tails)
     }
 }
 

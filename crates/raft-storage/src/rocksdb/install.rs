@@ -46,7 +46,7 @@ pub(super) fn create_from_snapshot(
             // space for the whole state.
             let setup = setup.with_compactions();
             let database = Database::create(target.path().to_owned(), names, &setup)?;
-            fill_from_dump(&database, chunk, snapshot)?;
+            fill_from_dump(&Arc::new(database), chunk, snapshot)?;
             complete = true;
             break;
         }
@@ -108,7 +108,7 @@ pub(crate) fn read_snapshot(
 
 /// Durably writes the records of a dump (a snapshot of an in-memory state) to a new database.
 fn fill_from_dump(
-    database: &Database,
+    database: &Arc<Database>,
     first: Chunk,
     snapshot: &mut dyn SnapshotSource,
 ) -> Result<(), StorageError> {

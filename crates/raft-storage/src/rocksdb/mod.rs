@@ -25,6 +25,9 @@
 //! as installing. If the snapshot came from an [in-memory](crate::memory) state, its records are
 //! written to a new database.
 //!
+//! **Long keys** are split into several rows, so that they slow down no other keys; see the
+//! `long_keys` module.
+//!
 //! **Compactions** remove overwritten and deleted values from the SST files. RocksDB starts them
 //! automatically; [`StateStore::reclaim`] runs a manual compaction.
 //!
@@ -38,6 +41,7 @@ mod database;
 mod directory;
 mod install;
 pub mod log;
+mod long_keys;
 mod options;
 mod pointer;
 
@@ -51,7 +55,7 @@ use raft_core::{NodeId, Random};
 
 use self::checkpoint::{PinnedState, RocksCheckpoint};
 use self::compaction::compact;
-use self::database::{Database, RocksView, corrupt};
+use self::database::{Database, RocksView, TAILS_FAMILY, corrupt};
 use self::directory::failed;
 use self::options::{MAX_TOMBSTONES, Setup};
 use self::pointer::{POINTER, POINTER_TEMPORARY, Pointer};
@@ -138,11 +142,16 @@ impl RocksState {
     /// has an unsupported format, or was written with different keyspaces.
     /// [`StorageError::Corrupt`] if data is missing or corrupt. [`StorageError::Io`] if an I/O
     /// operation fails.
+    ///
+    /// # Panics
+    ///
+    /// If a keyspace has the reserved name `default`.
     pub fn open(
         directory: &Path,
         keyspaces: &[&str],
         config: RocksConfig,
     ) -> Result<RocksState, StorageError> {
+        assert!(!keyspaces.contains(&TAILS_FAMILY), "the keyspace {TAILS_FAMILY:?} is reserved");
         let files = OsFiles::new(directory).map_err(|error| failed("create", directory, error))?;
         let lock = lock(&files)?;
         let names = Arc::new(keyspaces.iter().map(|name| (*name).to_owned()).collect());
@@ -428,8 +437,8 @@ fn remove_all_but(root: &Path, database: u64) -> Result<(), StorageError> {
 /// An upper bound on the memtable memory that a batch needs, in bytes.
 fn memtable_bytes_of(batch: &[Mutation]) -> u64 {
     let size = |mutation: &Mutation| match mutation {
-        Mutation::Put(_, key, value) => key.len() + value.len(),
-        Mutation::Delete(_, key) => key.len(),
+        Mutation::Put(_, key, value) => long_keys::stored_bytes(key) + value.len() as u64,
+        Mutation::Delete(_, key) => long_keys::stored_bytes(key),
     };
-    batch.iter().map(|mutation| size(mutation) as u64 + ROW_OVERHEAD).sum()
+    batch.iter().map(size).sum()
 }

@@ -1,7 +1,10 @@
 //! RocksDB options.
 
-use rocksdb::{BlockBasedOptions, Cache, DBCompressionType, Env, LogLevel, Options};
+use rocksdb::{
+    BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, Env, LogLevel, Options,
+};
 
+use super::long_keys::SEGMENT_BYTES;
 use crate::error::StorageError;
 
 /// Tuning options for the memory, files and threads of a [`RocksState`].
@@ -83,6 +86,13 @@ pub(super) const MAX_TOMBSTONES: usize = 10_000;
 /// their sequence numbers; the first option delays that by a day. The second lets more tombstones
 /// collect in the upper levels, so that each rewrite of the last level frees more space.
 const APPENDED: &str = "bottommost_file_compaction_delay=86400;max_bytes_for_level_multiplier=3";
+
+/// Counts the index of a file towards its size. A compaction builds that index in memory, and keys
+/// that compress well could otherwise make it a hundred times as large as the file.
+const BOUNDED_INDEX: &str = "target_file_size_is_upper_bound=true";
+
+/// The size of a partition of a file's index, in bytes. It holds 16 of the longest keys.
+const INDEX_PARTITION_BYTES: usize = 16 << 10;
 
 /// The maximum number of memtables per keyspace, including the active one. A checkpoint needs an
 /// extra one, which must not stall commits.
@@ -193,25 +203,54 @@ impl Setup {
         Ok(options)
     }
 
-    /// The options of a column family.
+    /// The options of a keyspace's column family.
     pub(super) fn keyspace(&self, name: &str) -> Options {
-        let mut table = BlockBasedOptions::default();
-        table.set_block_cache(&self.cache);
-        table.set_cache_index_and_filter_blocks(true);
+        let mut table = self.table(INDEX_PARTITION_BYTES);
         table.set_pin_l0_filter_and_index_blocks_in_cache(true);
         if self.options.bloom_filter_keyspaces.iter().any(|filtered| filtered == name) {
             table.set_bloom_filter(FILTER_BITS, false);
             table.set_whole_key_filtering(true);
         }
-        let mut options = Options::default();
-        options.set_block_based_table_factory(&table);
+
+        let mut options = self.family(&table, self.is_scanned(name));
+        if self.options.appended_keyspaces.iter().any(|appended| appended == name) {
+            return options.get_options_from_string(APPENDED).expect("the options are valid");
+        }
+        options
+    }
+
+    /// The options of the column family for the tails of long keys. Its blocks hold several
+    /// segments each, or the index would be as large as the data. None of them is pinned, so they
+    /// take no more memory than the cache has.
+    pub(super) fn tails(&self) -> Options {
+        let mut table = self.table(16 * SEGMENT_BYTES);
+        table.set_block_size(4 * SEGMENT_BYTES);
+        table.set_pin_top_level_index_and_filter(false);
+        self.family(&table, true)
+    }
+
+    /// The index of a file is partitioned, so that a lookup reads only a part of it. A whole index
+    /// can be too large for its shard of the cache, and is then read again for each lookup.
+    fn table(&self, index_partition_bytes: usize) -> BlockBasedOptions {
+        let mut table = BlockBasedOptions::default();
+        table.set_block_cache(&self.cache);
+        table.set_cache_index_and_filter_blocks(true);
+        table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+        table.set_metadata_block_size(index_partition_bytes);
+        table
+    }
+
+    fn family(&self, table: &BlockBasedOptions, is_scanned: bool) -> Options {
+        let mut options =
+            Options::default().get_options_from_string(BOUNDED_INDEX).expect("the option is valid");
+        options.set_block_based_table_factory(table);
         options.set_compression_type(DBCompressionType::Lz4);
         options.set_write_buffer_size(self.options.write_buffer_bytes);
         options.set_max_write_buffer_number(MAX_MEMTABLES);
         options.set_target_file_size_base(self.memtable_size());
         options.set_max_bytes_for_level_base(LEVEL_MEMTABLES * self.memtable_size());
         options.set_max_compaction_bytes(self.compaction_bytes());
-        if self.is_scanned(name) {
+        if is_scanned {
             options.add_compact_on_deletion_collector_factory(
                 2 * MAX_TOMBSTONES,
                 MAX_TOMBSTONES,
@@ -219,9 +258,6 @@ impl Setup {
             );
         }
         options.set_disable_auto_compactions(!self.compactions_at_start());
-        if self.options.appended_keyspaces.iter().any(|appended| appended == name) {
-            return options.get_options_from_string(APPENDED).expect("the options are valid");
-        }
         options
     }
 }

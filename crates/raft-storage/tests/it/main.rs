@@ -7,6 +7,8 @@ mod rocksdb_corruption;
 #[cfg(feature = "rocksdb")]
 mod rocksdb_log_killed;
 #[cfg(feature = "rocksdb")]
+mod rocksdb_long_keys;
+#[cfg(feature = "rocksdb")]
 mod rocksdb_state;
 #[cfg(feature = "rocksdb")]
 mod rocksdb_state_killed;
