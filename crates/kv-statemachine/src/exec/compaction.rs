@@ -19,10 +19,7 @@ use crate::types::limits::{MAX_REMOVED_BYTES, MAX_REVISION};
 /// # Errors
 ///
 /// [`KvError::Compacted`] at or below the last compaction, [`KvError::FutureRevision`].
-pub(crate) fn compact(
-    writer: &mut Writer,
-    revision: i64,
-) -> Result<(), KvError> {
+pub(crate) fn compact(writer: &mut Writer, revision: i64) -> Result<(), KvError> {
     if revision <= writer.compact_revision {
         return Err(KvError::Compacted);
     }
@@ -45,10 +42,7 @@ pub(crate) fn compact(
 /// # Errors
 ///
 /// [`KvError::FutureRevision`] above [`MAX_REVISION`].
-pub(crate) fn bump_revision(
-    writer: &mut Writer,
-    to: i64,
-) -> Result<(), KvError> {
+pub(crate) fn bump_revision(writer: &mut Writer, to: i64) -> Result<(), KvError> {
     if to > MAX_REVISION {
         return Err(KvError::FutureRevision);
     }

@@ -79,12 +79,13 @@ pub(crate) fn revoke(writer: &mut Writer, id: i64) -> Result<Response, Failed> {
 fn delete(writer: &mut Writer, lease: Lease) -> Result<(), StorageError> {
     let mut next = Some(Bytes::new());
     while let Some(start) = next {
-        let scan = keys_between(&writer.overlay, lease.id, &start, None).map(|key| {
+        let mut scan = keys_between(&writer.overlay, lease.id, &start, None).map(|key| {
             let key = key?;
             let version = latest(&writer.overlay, &key)?.ok_or_else(|| corrupt("leases", &key))?;
             Ok((key, version))
         });
-        let portion = writer.portion(Box::new(scan))?;
+        let portion = writer.portion(&mut scan)?;
+        drop(scan);
 
         writer.activity.deletes += portion.keys.len() as u64;
         writer.delete(portion.keys)?;

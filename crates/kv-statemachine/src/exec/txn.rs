@@ -17,22 +17,21 @@ use bytes::Bytes;
 use raft_storage::StorageError;
 
 use crate::exec::response::ResponseReads;
-use crate::exec::writer::Writer;
+use crate::exec::writer::{Portion, Writer};
 use crate::mvcc::range::{range, visit_range};
 use crate::mvcc::rows::Version;
 use crate::mvcc::snapshot::{ReadBudget, Snapshot, read_within};
 use crate::state::leases::{self, LeaseGrowth};
 use crate::types::error::{Failed, KvError, ReadError};
 use crate::types::limits::{
-    CHANGED_ROW_OVERHEAD, MAX_RESPONSE_BYTES, MAX_REWRITTEN_BYTES, MAX_TOUCHED_BYTES, READ_ROW_OVERHEAD,
+    CHANGED_ROW_OVERHEAD, MAX_RESPONSE_BYTES, MAX_REWRITTEN_BYTES, MAX_TOUCHED_BYTES,
+    READ_ROW_OVERHEAD,
 };
 use crate::types::request::{
     Compare, CompareOperand, CompareResult, DeleteRangeRequest, KeyRange, PutRequest, RangeRequest,
     RequestOp, TxnRequest,
 };
-use crate::types::response::{
-    DeleteRangeResponse, PutResponse, Response, ResponseOp, TxnResponse,
-};
+use crate::types::response::{DeleteRangeResponse, PutResponse, Response, ResponseOp, TxnResponse};
 
 /// Executes a put.
 pub(crate) fn put(
@@ -52,28 +51,39 @@ pub(crate) fn delete_range(
     mut reads: ResponseReads,
 ) -> Result<Response, Failed> {
     let budget = &mut ReadBudget::of(MAX_TOUCHED_BYTES);
-    let check = |before: Snapshot<'_>| check_delete(before, request);
-    match read_within(writer.snapshot(), budget, CHANGED_ROW_OVERHEAD, check) {
+    let first = read_within(writer.snapshot(), budget, CHANGED_ROW_OVERHEAD, |before| {
+        let mut keys = before.keys(&request.range, before.revision)?;
+        let first = writer.portion(&mut keys)?;
+        // The other keys are read only to charge them to the budget.
+        if first.next.is_some() {
+            keys.try_for_each(|found| found.map(drop))?;
+        }
+        Ok(first)
+    });
+    let first = match first {
         Err(Failed::Request(KvError::TooLarge)) => return Err(KvError::DeletionTooLarge.into()),
-        checked => checked?,
-    }
+        first => first?,
+    };
 
-    let response = do_delete(writer, request, &mut reads)?;
+    let response = do_delete(writer, request, first, &mut reads)?;
     Ok(reads.finish(Response::DeleteRange(response)))
 }
 
+/// The first keys of a range that is to be deleted.
+fn find(writer: &Writer, range: &KeyRange) -> Result<Portion, StorageError> {
+    writer.portion(&mut writer.snapshot().keys(range, writer.seen_revision())?)
+}
+
+/// Deletes a range, beginning with the portion of its keys that has already been read.
 fn do_delete(
     writer: &mut Writer,
     request: &DeleteRangeRequest,
+    mut portion: Portion,
     reads: &mut ResponseReads,
 ) -> Result<DeleteRangeResponse, StorageError> {
     let mut deleted = 0;
     let mut prev_kvs = Vec::new();
-    let mut next = Some(request.range.key.clone());
-    while let Some(key) = next {
-        let rest = KeyRange { key, range_end: request.range.range_end.clone() };
-        let portion = writer.portion(writer.snapshot().keys(&rest, writer.seen_revision())?)?;
-
+    loop {
         if request.prev_kv {
             let keys = portion.keys.iter();
             for kv in keys.map_while(|(key, old)| reads.previous(&writer.overlay, key, old)) {
@@ -83,7 +93,9 @@ fn do_delete(
 
         deleted += portion.keys.len() as i64;
         writer.delete(portion.keys)?;
-        next = portion.next;
+
+        let Some(key) = portion.next else { break };
+        portion = find(writer, &KeyRange { key, range_end: request.range.range_end.clone() })?;
     }
 
     writer.activity.deletes += 1;
@@ -372,7 +384,8 @@ fn do_steps(
             RequestOp::Range(range) => ResponseOp::Range(reads.range(writer.snapshot(), range)?),
             RequestOp::Put(put) => ResponseOp::Put(do_put(writer, put, reads)?),
             RequestOp::DeleteRange(delete) => {
-                ResponseOp::DeleteRange(do_delete(writer, delete, reads)?)
+                let first = find(writer, &delete.range)?;
+                ResponseOp::DeleteRange(do_delete(writer, delete, first, reads)?)
             }
             RequestOp::Txn(txn) => {
                 let taken = nested.next().expect("each nested transaction has a branch");

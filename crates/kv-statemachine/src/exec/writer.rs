@@ -30,7 +30,7 @@ use crate::mvcc::rows::{
     CHANGES, Change, ChangeKind, ChangeRow, ENDED, LATEST, MARK_INTERVAL, MARKS, VALUES, Value,
     Version, corrupt, latest, mark_key,
 };
-use crate::mvcc::snapshot::{Keys, Snapshot};
+use crate::mvcc::snapshot::Snapshot;
 use crate::state::alarms::Alarms;
 use crate::state::auth::AuthState;
 use crate::state::leases::{self, LeaseTotals};
@@ -183,7 +183,10 @@ impl Writer {
 
     /// Takes the first keys of a scan, to be deleted. No scan can stay open while the writer
     /// writes.
-    pub fn portion(&self, mut scan: Keys<'_>) -> Result<Portion, StorageError> {
+    pub fn portion(
+        &self,
+        scan: &mut impl Iterator<Item = Result<(Bytes, Version), StorageError>>,
+    ) -> Result<Portion, StorageError> {
         let mut keys = Vec::new();
         let mut bytes = 0;
         while bytes <= self.commit_bytes

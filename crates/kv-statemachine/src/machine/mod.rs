@@ -188,8 +188,7 @@ impl KvStateMachine {
         self.recent = recent;
         self.reader.add_activity(activity);
         let pages = Arc::clone(&self.current.pages);
-        self.current =
-            KvView { view, counts, applied, alarms, leases, auth, pages };
+        self.current = KvView { view, counts, applied, alarms, leases, auth, pages };
         self.reader.publish(self.current.clone());
         while let Some(&(revision, began)) = self.compactions.front()
             && !applied.progress.is_pending(revision)

@@ -120,7 +120,7 @@ fn reads_at_old_revisions_do_not_read_whole_histories() {
 }
 
 #[test]
-fn a_deletion_reads_its_keys_once() {
+fn a_deletion_of_moderate_size_reads_its_keys_once() {
     let mut node = node_with_history();
     let before = node.store.reads();
     let range = KeyRange::prefix("k1");

@@ -4,11 +4,13 @@
 use allocation_counter::measure;
 use bytes::Bytes;
 use kv_statemachine::budget::{Limits, Meter, Pool};
-use kv_statemachine::limits::{CHANGED_ROW_OVERHEAD, COMMIT_BYTES, MAX_RESPONSE_BYTES, MAX_TOUCHED_BYTES};
+use kv_statemachine::limits::{
+    CHANGED_ROW_OVERHEAD, COMMIT_BYTES, MAX_RESPONSE_BYTES, MAX_TOUCHED_BYTES,
+};
 use kv_statemachine::{
-    CompactRequest, Compare, CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest, KeyRange, KvError, LeaseTimeEvent, LeaseTimeRequest,
-    Operation, PutRequest, RangeRequest, RequestOp, Response, ResponseOp, SortTarget, TxnRequest,
-    Reply, check_txn,
+    CompactRequest, Compare, CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest,
+    KeyRange, KvError, LeaseTimeEvent, LeaseTimeRequest, Operation, PutRequest, RangeRequest,
+    Reply, RequestOp, Response, ResponseOp, SortTarget, TxnRequest, check_txn,
 };
 use raft_core::{Entry, Index, Term};
 use raft_storage::{Keyspace, Mutation, RawStateMachine, StateStore};

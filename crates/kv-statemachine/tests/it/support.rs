@@ -91,7 +91,8 @@ impl Node {
         commits: Option<Vec<Vec<Mutation>>>,
     ) -> Result<Node, StorageError> {
         let memory = MemoryState::open(&disk, &KvStateMachine::KEYSPACES)?;
-        let store = Arc::new(CountingStore { commits: Mutex::new(commits), ..CountingStore::new(memory) });
+        let store =
+            Arc::new(CountingStore { commits: Mutex::new(commits), ..CountingStore::new(memory) });
         let machine = KvStateMachine::open(store.clone(), SnapshotMeta::bootstrap(membership()))?;
         Ok(Node { disk, store, machine })
     }
