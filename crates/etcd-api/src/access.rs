@@ -3,7 +3,9 @@
 //!
 //! - `--host-whitelist`: the allowed `Host` names. This prevents DNS rebinding, where a page points
 //!   its own name at the node. With TLS the certificate prevents that, so the list does not apply.
-//! - `--cors`: the origins whose pages may read responses.
+//! - `--cors`: the origins whose pages may send requests, besides the node's own. A browser sends a
+//!   plain POST or opens a WebSocket without asking first, so omitting the CORS headers would only
+//!   hide the response of a write that has been executed.
 //!
 //! gRPC calls are not checked: a web page cannot send them over HTTP/2, and those that it sends
 //! over HTTP/1 are rejected ([`go_grpc::check_head`]).
@@ -22,6 +24,11 @@ const ALL: HeaderValue = HeaderValue::from_static("*");
 const METHODS: HeaderValue = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
 const HEADERS: HeaderValue = HeaderValue::from_static("accept, content-type, authorization");
 
+/// How the page relates to the URL that it requests, according to the browser (Fetch Metadata).
+const SEC_FETCH_SITE: &str = "sec-fetch-site";
+/// The console sets this. A page of another origin cannot, since [`HEADERS`] does not list it.
+const REQUESTED_WITH: &str = "x-requested-with";
+
 /// Marks a request that came over TLS.
 #[derive(Clone, Copy)]
 pub struct OverTls;
@@ -35,7 +42,7 @@ pub struct Access {
     pub origins: Vec<String>,
 }
 
-/// Rejects requests for hosts that are not allowed, and adds CORS headers to the response.
+/// Rejects requests for hosts or from origins that are not allowed, and adds CORS headers.
 pub async fn check(
     State(access): State<Arc<Access>>,
     request: Request<Body>,
@@ -54,14 +61,13 @@ pub async fn check(
         return pages::failure(StatusCode::MISDIRECTED_REQUEST, &text);
     }
     let origin = access.allowed_origin(request.headers());
-    if origin.is_none() && is_foreign_websocket(&request) {
+    let is_preflight = request.method() == Method::OPTIONS;
+    if origin.is_none() && !is_preflight && is_cross_origin(&request) {
         return pages::failure(StatusCode::FORBIDDEN, "the origin is not an allowed CORS origin");
     }
-    let mut response = match *request.method() {
-        // A CORS preflight request.
-        Method::OPTIONS => Response::new(Body::empty()),
-        _ => next.run(request).await,
-    };
+
+    let mut response =
+        if is_preflight { Response::new(Body::empty()) } else { next.run(request).await };
     if let Some(origin) = origin {
         let headers = response.headers_mut();
         headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, METHODS);
@@ -78,25 +84,45 @@ impl Access {
             return Some(ALL);
         }
         let origin = headers.get(header::ORIGIN)?;
-        self.origins.iter().any(|allowed| allowed == origin).then(|| origin.clone())
+        let matches = |allowed: &String| allowed == origin || without_default_port(allowed) == origin;
+        self.origins.iter().any(matches).then(|| origin.clone())
     }
 }
 
-/// Whether this is a cross-origin WebSocket handshake. Browsers leave this check to the server.
-/// (etcd does not perform it.)
-fn is_foreign_websocket(request: &Request<Body>) -> bool {
-    let Some(origin) = request.headers().get(header::ORIGIN) else { return false };
-    let of_page = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
-    let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
-    request.headers().contains_key(header::SEC_WEBSOCKET_KEY)
-        && of_page.map(|(_, host)| host) != host
+/// An origin as browsers send it.
+fn without_default_port(origin: &str) -> &str {
+    let port = if origin.starts_with("https:") { ":443" } else { ":80" };
+    origin.strip_suffix(port).unwrap_or(origin)
+}
+
+/// Whether a browser has sent the request for a page of another origin.
+fn is_cross_origin<B>(request: &Request<B>) -> bool {
+    let headers = request.headers();
+    let Some(origin) = headers.get(header::ORIGIN) else { return false };
+
+    // These two headers also work behind a proxy that rewrites the host. Browsers send the first
+    // only over TLS and to loopback addresses.
+    if let Some(site) = headers.get(SEC_FETCH_SITE) {
+        return site != "same-origin";
+    }
+    if headers.contains_key(REQUESTED_WITH) {
+        return false;
+    }
+
+    let page = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
+    page.is_none_or(|(_scheme, page)| page != authority(request))
+}
+
+/// The host and the port in the request.
+fn authority<B>(request: &Request<B>) -> &str {
+    let named = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
+    let authority = request.uri().authority().map(|authority| authority.as_str());
+    authority.or(named).unwrap_or_default()
 }
 
 /// The host name in the request, without the port.
 fn host<B>(request: &Request<B>) -> &str {
-    let named = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
-    let authority = request.uri().authority().map(|authority| authority.as_str());
-    let host = authority.or(named).unwrap_or_default();
+    let host = authority(request);
     let Some((name, _port)) = host.rsplit_once(':') else { return host };
     let ip = name.strip_prefix('[').and_then(|name| name.strip_suffix(']'));
     match ip {
@@ -146,17 +172,28 @@ mod tests {
         assert_eq!(some.allowed_origin(&from("https://b:2")), from("https://b:2").remove("origin"));
         assert_eq!(some.allowed_origin(&from("http://b:2")), None);
         assert_eq!(some.allowed_origin(&HeaderMap::new()), None);
+
+        let with_ports = access(&["http://a:80", "https://b:443", "https://c:80"]);
+        let allowed = ["http://a", "https://b", "https://c"]
+            .map(|origin| with_ports.allowed_origin(&from(origin)).is_some());
+        assert_eq!(allowed, [true, true, false]);
     }
 
     #[test]
-    fn a_websocket_of_another_page_is_detected() {
-        let key = ("sec-websocket-key", "x");
-        let is_foreign =
-            |origin| is_foreign_websocket(&request(&[("host", "a:1"), key, ("origin", origin)]));
-        assert!(!is_foreign("http://a:1"));
-        assert!(is_foreign("http://a:2"));
-        assert!(is_foreign("null"));
-        assert!(!is_foreign_websocket(&request(&[("host", "a:1"), key])), "it is no browser");
-        assert!(!is_foreign_websocket(&request(&[("host", "a:1"), ("origin", "http://b")])));
+    fn a_request_of_another_page_is_detected() {
+        let detects = |headers: &[(&str, &str)]| {
+            is_cross_origin(&request(&[&[("host", "a:1")], headers].concat()))
+        };
+        assert!(!detects(&[]), "it is no browser");
+        assert!(!detects(&[("origin", "http://a:1")]));
+        assert!(detects(&[("origin", "http://a:2")]));
+        assert!(detects(&[("origin", "null")]));
+        assert!(detects(&[("origin", "https://a:1"), (SEC_FETCH_SITE, "cross-site")]));
+        assert!(detects(&[("origin", "http://a:2"), (SEC_FETCH_SITE, "same-site")]));
+        assert!(!detects(&[("origin", "https://proxy"), (SEC_FETCH_SITE, "same-origin")]));
+        assert!(!detects(&[("origin", "http://proxy"), (REQUESTED_WITH, "console")]));
+
+        let http2 = Request::post("https://a:1/v3/kv/put").header("origin", "https://a:1").body(());
+        assert!(!is_cross_origin(&http2.expect("the request is valid")));
     }
 }

@@ -187,6 +187,31 @@ async fn only_allowed_hosts_and_origins_are_served() {
 }
 
 #[tokio::test]
+async fn a_write_from_an_excluded_origin_is_not_executed() {
+    let allowed_origins = vec!["http://page:80".to_owned()];
+    let served = TestServer::with(Options { allowed_origins, ..Options::default() }).await;
+    for (headers, status, writes) in [
+        ("Origin: http://other", 403, 0),
+        ("Origin: null", 403, 0),
+        ("Origin: http://node:8080\r\nSec-Fetch-Site: same-site", 403, 0),
+        ("Origin: http://page\r\nSec-Fetch-Site: cross-site", 200, 1),
+        ("Origin: http://node:2379", 200, 1),
+        ("Origin: https://proxy\r\nSec-Fetch-Site: same-origin", 200, 1),
+        ("Origin: http://proxy\r\nX-Requested-With: balsa-console", 200, 1),
+        ("User-Agent: curl", 200, 1),
+    ] {
+        let revision = served.client.revision();
+        let request = format!(
+            "POST /v3/kv/put HTTP/1.1\r\nHost: node:2379\r\nConnection: close\r\n{headers}\r\n\
+             Content-Type: text/plain\r\nContent-Length: 14\r\n\r\n{{\"key\":\"YQ==\"}}"
+        );
+        let (head, _) = send_http(served.address, &request).await;
+        assert!(head.starts_with(&format!("HTTP/1.1 {status}")), "{headers}: {head}");
+        assert_eq!(served.client.revision(), revision + writes, "{headers}");
+    }
+}
+
+#[tokio::test]
 async fn the_gateway_can_be_switched_off() {
     let served = TestServer::with(Options { has_gateway: false, ..Options::default() }).await;
     let request = "POST /v3/kv/range HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\
