@@ -1,11 +1,15 @@
-//! A client's socket. It counts the traffic, limits how much is read at a time, and fails if the
-//! client does not read while others wait for its memory.
+//! A client's socket, below HTTP/1, HTTP/2 and WebSockets. It counts the traffic, limits how much is
+//! read at a time, and fails if the client does not read while others wait for its memory.
+//!
+//! **It is not read while writes block.** The protocol libraries respond to some input themselves,
+//! such as pings, and queue those responses without a limit. A stream that waits for its HTTP/2
+//! window does not block the socket, so the window's update is still read.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 
 use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
@@ -22,6 +26,11 @@ pub const MAX_FRAME_BYTES: usize = 16 << 10;
 /// Some clients send requests without waiting for the handshake. Reading ahead stops at this size.
 const MAX_UNREAD_BYTES: usize = 16 << 10;
 
+/// A large response on a slow link blocks writes all the time, and must not shut out cancellations
+/// and lease renewals. So a byte is still read for every this many that the client has taken. No
+/// response that is queued outside the budget is that much larger than its request.
+const WRITTEN_PER_READ_BYTE: usize = 32;
+
 /// How many more bytes may be read. At zero, reading is pending and no task is woken: a caller that
 /// lowers the credit must poll again after raising it.
 pub type ReadCredit = Arc<AtomicUsize>;
@@ -34,12 +43,26 @@ pub struct Socket<S> {
     unread: BytesMut,
     credit: ReadCredit,
     stall: Stall,
+    /// Whether the latest write or flush was pending.
+    is_blocked: bool,
+    /// How many bytes must be written before a blocked socket is read again.
+    write_debt: usize,
+    /// The task that waits for that.
+    reader: Option<Waker>,
 }
 
 impl<S: AsyncRead + Unpin> Socket<S> {
     pub fn new(inner: S, connection: Arc<ClientConnection>) -> Socket<S> {
-        let credit = Arc::new(usize::MAX.into());
-        Socket { inner, connection, unread: BytesMut::new(), credit, stall: Stall::default() }
+        Socket {
+            inner,
+            connection,
+            unread: BytesMut::new(),
+            credit: Arc::new(usize::MAX.into()),
+            stall: Stall::default(),
+            is_blocked: false,
+            write_debt: 0,
+            reader: None,
+        }
     }
 
     pub fn get_ref(&self) -> &S {
@@ -89,23 +112,32 @@ impl<S: AsyncRead + Unpin> Socket<S> {
 }
 
 impl<S> Socket<S> {
+    fn may_read(&self) -> bool {
+        !self.is_blocked || self.write_debt == 0
+    }
+
     /// Counts what a write has written. If it is pending, checks whether the client has stalled.
     fn count(
         &mut self,
         context: &mut Context<'_>,
         written: Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
+        self.is_blocked = written.is_pending();
+        if let Poll::Ready(Ok(bytes)) = written {
+            self.connection.sent.add(bytes as u64);
+            self.write_debt = self.write_debt.saturating_sub(bytes);
+        }
+        if self.may_read()
+            && let Some(reader) = self.reader.take()
+        {
+            reader.wake();
+        }
+
         let connection = &self.connection;
         let others_wait = || connection.accounts.responses.blocks_a_request();
-        match &written {
-            Poll::Ready(Ok(bytes)) => connection.sent.add(*bytes as u64),
-            Poll::Pending if self.stall.poll(context, [connection.sent.get(); 2], others_wait) => {
-                connection.clients.stalled.add(1);
-                return Poll::Ready(Err(io::Error::other(
-                    "the client does not read its responses",
-                )));
-            }
-            _ => {}
+        if self.is_blocked && self.stall.poll(context, [connection.sent.get(); 2], others_wait) {
+            connection.clients.stalled.add(1);
+            return Poll::Ready(Err(io::Error::other("the client does not read its responses")));
         }
         written
     }
@@ -117,20 +149,30 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if !self.unread.is_empty() {
-            let length = self.unread.len().min(buffer.remaining());
-            buffer.put_slice(&self.unread[..length]);
-            self.unread.advance(length);
-            return Poll::Ready(Ok(()));
+        if !self.may_read() {
+            self.reader = Some(context.waker().clone());
+            return Poll::Pending;
         }
-        let (credit, before) = (self.credit.load(Ordering::Relaxed), buffer.filled().len());
+        let credit = self.credit.load(Ordering::Relaxed);
         if credit == 0 {
             return Poll::Pending;
         }
-        ready!(Pin::new(&mut self.inner).poll_read(context, buffer))?;
-        let bytes = buffer.filled().len() - before;
+
+        let start = buffer.filled().len();
+        if self.unread.is_empty() {
+            ready!(Pin::new(&mut self.inner).poll_read(context, buffer))?;
+            self.connection.received.add((buffer.filled().len() - start) as u64);
+        } else {
+            let length = self.unread.len().min(buffer.remaining());
+            buffer.put_slice(&self.unread[..length]);
+            self.unread.advance(length);
+        }
+
+        let bytes = buffer.filled().len() - start;
         self.credit.store(credit.saturating_sub(bytes), Ordering::Relaxed);
-        self.connection.received.add(bytes as u64);
+        if self.is_blocked {
+            self.write_debt = bytes * WRITTEN_PER_READ_BYTE;
+        }
         Poll::Ready(Ok(()))
     }
 }
@@ -167,5 +209,59 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.inner).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use kv_service::MemoryLimit;
+    use kv_service::server::Pools;
+    use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
+
+    use super::*;
+    use crate::clients::Clients;
+    use crate::slow::Thresholds;
+
+    /// A client and its socket, with room for `capacity` bytes in each direction.
+    fn connect(pools: &Pools, capacity: usize) -> (DuplexStream, Socket<DuplexStream>) {
+        let (client, server) = duplex(capacity);
+        let clients = Arc::<Clients>::default();
+        let connection = clients.open(None, pools.accounts(), Thresholds::default());
+        (client, Socket::new(server, connection))
+    }
+
+    fn pools() -> Pools {
+        Pools::new(MemoryLimit::of(0))
+    }
+
+    /// How many bytes can be read now, up to `limit`.
+    fn try_read(socket: &mut Socket<DuplexStream>, limit: usize) -> Option<usize> {
+        socket.read(&mut vec![0; limit]).now_or_never().map(|read| read.expect("read"))
+    }
+
+    fn write_until_blocked(socket: &mut Socket<DuplexStream>) {
+        assert!(socket.write_all(&[0; 4096]).now_or_never().is_none());
+    }
+
+    #[tokio::test]
+    async fn a_blocked_socket_is_read_only_as_its_client_reads() {
+        let (mut client, mut socket) = connect(&pools(), 1000);
+        client.write_all(&[0; 1000]).await.expect("send");
+        write_until_blocked(&mut socket);
+        assert_eq!(try_read(&mut socket, 10), Some(10));
+        assert_eq!(try_read(&mut socket, 10), None);
+
+        client.read_exact(&mut [0; 10 * WRITTEN_PER_READ_BYTE - 1]).await.expect("receive");
+        write_until_blocked(&mut socket);
+        assert_eq!(try_read(&mut socket, 10), None);
+
+        client.read_exact(&mut [0; 1]).await.expect("receive");
+        write_until_blocked(&mut socket);
+        assert_eq!(try_read(&mut socket, 10), Some(10));
+
+        client.read_exact(&mut [0; 1]).await.expect("receive");
+        socket.write_all(&[0]).await.expect("the last byte fits");
+        assert_eq!(try_read(&mut socket, 1000), Some(980));
     }
 }

@@ -274,6 +274,38 @@ async fn a_websocket_is_a_connection_until_it_ends() {
     served.end().await;
 }
 
+/// Client and server share one thread, so the server has read all it will when the client's
+/// writes block for many turns.
+#[tokio::test]
+async fn a_websocket_is_not_read_while_its_pongs_are_unread() {
+    /// More than the kernel buffers in both directions.
+    const MAX_BYTES: usize = 64 << 20;
+
+    let served = serve();
+    let mut socket = served.websocket(None).await;
+    let ping = [&[0x89, 0x80 | 125, 0, 0, 0, 0][..], &[7; 125]].concat();
+    let pings = ping.repeat(500);
+    let mut sent = 0;
+    let mut blocked_turns = 0;
+    while blocked_turns < 10_000 {
+        match socket.get_ref().try_write(&pings[sent % ping.len()..]) {
+            Ok(bytes) => {
+                sent += bytes;
+                blocked_turns = 0;
+            }
+            Err(_) => blocked_turns += 1,
+        }
+        assert!(sent < MAX_BYTES, "the server keeps reading");
+        tokio::task::yield_now().await;
+    }
+
+    // Reading the pongs makes the server read the remaining pings.
+    let pong_bytes = ping.len() - 4;
+    let mut pongs = vec![0; sent / ping.len() * pong_bytes];
+    let read = timeout(LIMIT, socket.get_mut().read_exact(&mut pongs)).await;
+    read.expect("every ping gets its pong").expect("the connection is open");
+}
+
 /// `etcd` has a path for each method, except for one that is new in 3.7.
 #[test]
 fn each_method_has_a_path() {

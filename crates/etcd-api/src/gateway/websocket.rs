@@ -78,20 +78,24 @@ async fn run(
         }
     };
     let mut receive = pin!(receive);
+    let call = Arc::clone(Call::of(request.extensions()));
     let respond = async {
-        let call = Arc::clone(Call::of(request.extensions()));
         let response = gateway.handle(request).await;
         call.end_request();
-        if send_lines(response, &call, &mut sink).await.is_ok() {
+        send_lines(response, &call, &mut sink).await.is_ok()
+    };
+    let is_complete = tokio::select! {
+        () = receive.as_mut() => return,
+        is_complete = respond => is_complete,
+    };
+
+    let close = async {
+        if is_complete {
             let _ = sink.close().await;
         }
+        receive.await;
     };
-    tokio::select! {
-        () = receive.as_mut() => {}
-        () = respond => {
-            let _ = timeout(CLOSE_TIMEOUT, receive).await;
-        }
-    }
+    let _ = timeout(CLOSE_TIMEOUT, close).await;
 }
 
 async fn send_lines(
