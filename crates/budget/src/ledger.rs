@@ -237,8 +237,7 @@ impl Ledger {
         let accounts = (self.accounts.len() - self.vacant.len()).max(MIN_ACCOUNTS);
         let quota = self.limits.reserve / accounts as u64;
         let held = self.accounts[id].held.reserve.saturating_add(amount);
-        held <= self.limits.minimum
-            || (held <= quota && self.total.reserve + amount <= self.limits.reserve)
+        held <= quota.max(self.limits.minimum) && self.total.reserve + amount <= self.limits.reserve
     }
 
     /// Serves all requests that fit, after a change to the account `changed`.

@@ -56,8 +56,7 @@ pub struct Limits {
     pub reserve: u64,
     /// An account that holds this much of the common part gets no further permit from it.
     pub share: u64,
-    /// Every account gets this much, even if that exceeds the reserve. So the caller must limit the
-    /// number of accounts.
+    /// An account gets this much of the reserve while that lasts, however many accounts there are.
     pub minimum: u64,
 }
 

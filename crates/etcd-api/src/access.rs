@@ -84,7 +84,8 @@ impl Access {
             return Some(ALL);
         }
         let origin = headers.get(header::ORIGIN)?;
-        let matches = |allowed: &String| allowed == origin || without_default_port(allowed) == origin;
+        let matches =
+            |allowed: &String| allowed == origin || without_default_port(allowed) == origin;
         self.origins.iter().any(matches).then(|| origin.clone())
     }
 }

@@ -36,8 +36,8 @@ use crate::status;
 /// The memory of a call apart from its headers, in bytes: its task, and a small request or
 /// response.
 pub const CALL_BYTES: u64 = 12 << 10;
-/// The same for a call that stays open, which has buffers in both directions.
-const LONG_LIVED_BYTES: u64 = 24 << 10;
+/// The same for a call that stays open. More than half of it is tonic's buffer for requests.
+const LONG_LIVED_BYTES: u64 = 14 << 10;
 
 /// How many copies of a response exist while it is encoded as protobuf, and as JSON.
 const GRPC_COPIES: u64 = 2;
@@ -94,6 +94,9 @@ impl Call {
             connection.clients.rejected.add(1);
             return None;
         };
+        connection.open_calls.add(1);
+        *lock(&connection.last_used) = tokio::time::Instant::now();
+
         let (sent, unsent, chunk_sent, is_long_lived, is_json) = Default::default();
         Some(Arc::new(Call {
             connection: Arc::clone(connection),
@@ -143,6 +146,7 @@ impl Call {
     pub fn set_user(&self, user: &str) {
         user.clone_into(&mut self.state().summary.user);
         user.clone_into(&mut lock(&self.connection.user));
+        self.connection.has_had_user.fetch_or(!user.is_empty(), Ordering::Relaxed);
     }
 
     /// Adds to what is logged if the call turns out to be slow.
@@ -295,6 +299,7 @@ impl Call {
 impl Drop for Call {
     fn drop(&mut self) {
         self.end_request();
+        self.connection.open_calls.subtract(1);
         let (ClientConnection { clients, thresholds, address, .. }, state) =
             (&*self.connection, self.state());
         if let Some((method, took)) = &state.served {

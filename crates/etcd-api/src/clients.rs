@@ -3,11 +3,12 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Instant;
 
 use kv_service::server::Accounts;
+use tokio_util::sync::CancellationToken;
 
 use crate::slow::{SlowLog, Thresholds};
 
@@ -23,6 +24,8 @@ pub struct Clients {
     pub rejected: Count,
     /// The streams and connections that were reset because they made no progress.
     pub stalled: Count,
+    /// The connections that were closed to make room for others.
+    pub evicted: Count,
     /// The bytes of responses that are not written to their sockets yet.
     pub unsent_bytes: Count,
     /// The requests that took too long to read or apply, whether they were logged or not.
@@ -59,12 +62,20 @@ pub struct ClientConnection {
     pub thresholds: Thresholds,
     /// The user of its latest call.
     pub user: Mutex<String>,
+    /// Whether any of its calls had a user.
+    pub has_had_user: AtomicBool,
+    pub open_calls: Count,
+    /// When its latest call began, or else when it was accepted.
+    pub last_used: Mutex<tokio::time::Instant>,
+    /// Cancelled when it must close, to make room for others.
+    pub evicted: CancellationToken,
     pub requests: Count,
     /// In bytes, without TLS.
     pub received: Count,
     pub sent: Count,
     pub watches: Count,
-    number: u64,
+    /// Unique among the connections of a node.
+    pub number: u64,
 }
 
 /// Requests, bytes received, and bytes sent.
@@ -98,9 +109,16 @@ impl Default for Clients {
     fn default() -> Clients {
         let (open, closed, sampled_at) = (BTreeMap::new(), BTreeMap::new(), [Instant::now(); 2]);
         let table = Mutex::new(Table { last_number: 0, sampled_at, open, closed });
-        let (open_requests, rejected, stalled, unsent_bytes, slow_applies, slow_log) =
-            Default::default();
-        Clients { open_requests, rejected, stalled, unsent_bytes, slow_applies, slow_log, table }
+        Clients {
+            open_requests: Count::default(),
+            rejected: Count::default(),
+            stalled: Count::default(),
+            evicted: Count::default(),
+            unsent_bytes: Count::default(),
+            slow_applies: Count::default(),
+            slow_log: SlowLog::default(),
+            table,
+        }
     }
 }
 
@@ -122,6 +140,10 @@ impl Clients {
             clients,
             thresholds,
             user,
+            has_had_user: AtomicBool::new(false),
+            open_calls: Count::default(),
+            last_used: Mutex::new(tokio::time::Instant::now()),
+            evicted: CancellationToken::new(),
             requests,
             received,
             sent,

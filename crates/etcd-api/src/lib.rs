@@ -52,7 +52,7 @@
 //! |---|---|
 //! | `startup_probes` | liveness probes before there is a node |
 //! | `router` | the service or handler for each path |
-//! | `connection` | client connections, flow control, write coalescing, ping limits |
+//! | `connection` | client connections and their eviction, flow control, write coalescing, ping limits |
 //! | `admission` | the checks that run before a gRPC message is read |
 //! | `service` | the gRPC services |
 //! | `access` | host and origin checks for HTTP requests |
@@ -101,8 +101,9 @@ use std::net::{TcpListener, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
 
+use budget::{Limits, Pool};
+use kv_service::server::Pools;
 use kv_service::{Client, ClientLimits};
-use raft_net::listener::ConnectionLimit;
 use raft_net::socket::ListenAddress;
 use raft_replica::OwnedRuntime;
 use tokio::runtime::Builder;
@@ -113,7 +114,7 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use auth::Authenticator;
-use connection::ConnectionHandler;
+use connection::{ConnectionHandler, ConnectionTable};
 use router::Routers;
 
 pub use auth::{Jwt, JwtError};
@@ -135,6 +136,8 @@ pub use {kv_service, raft_net};
 const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of connections to the metrics listeners.
 const METRICS_CONNECTIONS: usize = 64;
+/// The memory for those connections and their calls, in bytes.
+const METRICS_CALLS: Limits = Limits { common: 8 << 20, reserve: 0, share: u64::MAX, minimum: 0 };
 
 /// Serves etcd's API for one node, on its own threads.
 ///
@@ -216,10 +219,11 @@ impl Server {
             addresses: Vec::new(),
             drain_timeout: options.drain_timeout,
         };
-        let connections = options.max_connections(client.memory_limit());
-        let for_clients = Arc::new(ConnectionLimit::new("client", connections));
-        // A separate limit, so that metrics can be scraped however many clients are connected.
-        let for_metrics = Arc::new(ConnectionLimit::new("client", METRICS_CONNECTIONS));
+        let for_clients =
+            server.add_table(options.max_connections(), client.pools().clone(), &client);
+        // Separate limits, so that probes and scrapes succeed whatever clients hold.
+        let metrics_pools = Pools { calls: Pool::new(METRICS_CALLS), ..client.pools().clone() };
+        let for_metrics = server.add_table(METRICS_CONNECTIONS, metrics_pools, &client);
         let router = if listeners.http.is_empty() { routers.all } else { routers.grpc };
 
         // While HTTP/2 is withheld, probes and browsers must not choose it.
@@ -228,7 +232,7 @@ impl Server {
         let with_grpc = listeners.clients.into_iter().map(prefer_http1).collect();
         server.spawn(follow_node(client.clone(), ready, server.health.clone()));
 
-        for (listeners, router, limit, withholds_http2_for) in [
+        for (listeners, router, (pools, table), withholds_http2_for) in [
             (with_grpc, router, &for_clients, Some(client.clone())),
             (listeners.http, routers.http, &for_clients, None),
             (listeners.metrics, routers.metrics, &for_metrics, None),
@@ -236,13 +240,14 @@ impl Server {
             let handler = ConnectionHandler {
                 router,
                 options: Arc::new(options.clone()),
-                pools: Arc::new(client.pools().clone()),
+                pools: Arc::clone(pools),
+                table: Arc::clone(table),
                 metrics: Arc::clone(&metrics),
                 withholds_http2_for,
                 stop: server.stop.clone(),
             };
             for listener in listeners {
-                server.listen(listener, limit, handler.clone()).map_err(ServeError::Socket)?;
+                server.listen(listener, handler.clone()).map_err(ServeError::Socket)?;
             }
         }
         if let Some((collector, interval)) = options.pushed_metrics.clone() {
@@ -272,15 +277,24 @@ impl Server {
         self.runtime.end().await;
     }
 
-    fn listen(
-        &mut self,
-        listener: Listener,
-        limit: &Arc<ConnectionLimit>,
-        handler: ConnectionHandler,
-    ) -> io::Result<()> {
+    /// Creates a table for connections that are charged to `pools`, and returns both.
+    fn add_table(
+        &self,
+        max_connections: usize,
+        pools: Pools,
+        client: &Client,
+    ) -> (Arc<Pools>, Arc<ConnectionTable>) {
+        let client = client.clone();
+        let is_auth_enabled = move || client.auth_status().is_enabled;
+        let memory = pools.calls.account().empty_permit();
+        let table = ConnectionTable::new(max_connections, memory, is_auth_enabled);
+        self.spawn(Arc::clone(&table).keep_headroom());
+        (Arc::new(pools), table)
+    }
+
+    fn listen(&mut self, listener: Listener, handler: ConnectionHandler) -> io::Result<()> {
         self.addresses.push(listener.address()?);
-        let serve = |stream| handler.serve(stream);
-        listener.serve(self.runtime.handle(), &self.tasks, &self.stop, limit, serve)
+        handler.listen(listener, self.runtime.handle(), &self.tasks)
     }
 
     /// Runs a task until the server stops.

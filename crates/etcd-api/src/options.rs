@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use kv_service::MemoryLimit;
 use raft_net::listener::Listener;
 
 use crate::auth::Jwt;
@@ -14,9 +13,6 @@ use crate::slow::Thresholds;
 /// 512 for a state that replaces it, and the rest for the log, snapshots and peers. If the
 /// process's limit is less than twice this number, half of the limit is reserved.
 const FILES_OF_NODE: usize = 1536;
-
-/// The buffers of a busy connection, in bytes.
-const CONNECTION_BYTES: u64 = 64 << 10;
 
 /// Listening sockets.
 #[derive(Debug, Default)]
@@ -40,9 +36,9 @@ pub struct Options {
     pub sending_timeout: Duration,
     /// When a request is logged as slow.
     pub slow_requests: Thresholds,
-    /// The maximum number of client connections, not counting the metrics listeners. Further
-    /// connections wait to be accepted. `None` allows as many as the memory limit and the process's
-    /// file descriptor limit do, minus a reserve for the node.
+    /// The maximum number of client connections, not counting the metrics listeners. `None` allows
+    /// as many as the process's file descriptor limit does, minus a reserve for the node. At this
+    /// limit, or when the memory budget is used up, a new connection evicts an idle one or waits.
     pub connections: Option<usize>,
     /// The maximum number of concurrent requests per connection, or 0 for no limit. The memory
     /// limit may lower it.
@@ -91,12 +87,10 @@ impl Options {
     pub const MESSAGE_OVERHEAD: usize = 512 * 1024;
 
     /// The maximum number of client connections.
-    pub(super) fn max_connections(&self, memory: MemoryLimit) -> usize {
+    pub(super) fn max_connections(&self) -> usize {
         let limit = open_files_limit();
         let files = limit - FILES_OF_NODE.min(limit / 2) - max_duplicated_sockets();
-        let buffers =
-            usize::try_from(memory.connection_bytes() / CONNECTION_BYTES).unwrap_or(usize::MAX);
-        self.connections.unwrap_or(files.min(buffers))
+        self.connections.unwrap_or(files)
     }
 
     /// The maximum size of a message, in bytes.

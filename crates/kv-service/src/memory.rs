@@ -29,7 +29,7 @@ pub const SMALL_BYTES: u64 = 4 << 10;
 /// A connection that has this many bytes of responses gets no more until it has read some.
 const RESPONSE_SHARE: u64 = 64 << 20;
 
-/// Whatever others do, a connection has room for a keep-alive stream, a watch and a few calls.
+/// What a connection gets from the reserve: room for a keep-alive stream, a watch and a few calls.
 const MIN_CALL_BYTES: u64 = 96 << 10;
 
 /// How much memory the process may use, in bytes.
@@ -59,11 +59,6 @@ impl MemoryLimit {
     /// Under load there are about eight.
     pub fn write_buffer_bytes(self) -> u64 {
         self.0 / 64
-    }
-
-    /// The memory for the buffers of client connections, in bytes.
-    pub fn connection_bytes(self) -> u64 {
-        self.0 / 8
     }
 }
 
@@ -99,8 +94,9 @@ fn system_limit(read: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
 /// One value for each resource that clients compete for: a [`Pool`], or an [`Account`] with it.
 #[derive(Clone, Debug)]
 pub struct Resources<T> {
-    /// Bytes of open calls, streams and watchers, and of requests that wait to be read. These may
-    /// stay forever, so nothing waits for this pool: a call for which there is no room is rejected.
+    /// Bytes of connections, open calls, streams and watchers, and of requests that wait to be
+    /// read. These may stay forever, so nothing queues for this pool: a call for which there is no
+    /// room is rejected.
     pub calls: T,
     /// Bytes of the requests that are being received or served.
     pub requests: T,
@@ -136,7 +132,7 @@ impl Pools {
         let long_reads = cores.clamp(2, 12);
 
         let shared = limit.0 / 3;
-        let calls = Limits { minimum: MIN_CALL_BYTES, ..bytes(limit.0 / 16, u64::MAX) };
+        let calls = Limits { minimum: MIN_CALL_BYTES, ..bytes(limit.0 / 8, u64::MAX) };
         let requests = bytes(limit.0 / 32, limit.0 / 128);
         let responses = bytes(limit.0 / 16, (limit.0 / 24).min(RESPONSE_SHARE));
         let [calls, requests, responses] = Pool::sharing(shared, [calls, requests, responses]);

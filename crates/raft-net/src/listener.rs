@@ -7,6 +7,7 @@
 //! The loop never waits for a client or a peer. Each connection has its own task.
 
 use std::collections::BTreeMap;
+use std::future::ready;
 use std::io;
 use std::net::{self, IpAddr, SocketAddr};
 use std::os::unix::net as unix;
@@ -143,6 +144,31 @@ impl Listener {
         P: FnOnce(Connection) -> S + Clone + Send + 'static,
         S: Future<Output = ()> + Send + 'static,
     {
+        let admit = move |_| ready((handler.clone(), CancellationToken::new()));
+        self.serve_admitted(runtime, tasks, stop, limit, admit)
+    }
+
+    /// Like [`Listener::serve`], for a port that decides itself when it has room.
+    ///
+    /// `admit` gets the address of each accepted connection, and no other is accepted until it
+    /// completes. It returns the connection's handler, and a token that aborts the TLS handshake.
+    ///
+    /// # Errors
+    ///
+    /// If the socket cannot be registered with the runtime.
+    pub fn serve_admitted<A, P, S>(
+        self,
+        runtime: &Handle,
+        tasks: &TaskTracker,
+        stop: &CancellationToken,
+        limit: &Arc<ConnectionLimit>,
+        mut admit: impl FnMut(Option<SocketAddr>) -> A + Send + 'static,
+    ) -> io::Result<()>
+    where
+        A: Future<Output = (P, CancellationToken)> + Send,
+        P: FnOnce(Connection) -> S + Send + 'static,
+        S: Future<Output = ()> + Send + 'static,
+    {
         let tls = self.tls.clone();
         let http1_until = self.prefers_http1_until.clone();
         let listener = self.open(runtime)?;
@@ -156,7 +182,10 @@ impl Listener {
                 };
                 match accepted {
                     Ok(socket) => {
-                        let (handler, abort) = (handler.clone(), stop.child_token());
+                        let admitted = stop.run_until_cancelled(admit(remote_address(&socket)));
+                        let Some((handler, evicted)) = admitted.await else { return };
+
+                        let abort = stop.child_token();
                         let slot = match (&tls, &limit.handshakes) {
                             (Some(_), Some(pending)) => Some(pending.admit(&socket, &abort).await),
                             _ => None,
@@ -165,8 +194,11 @@ impl Listener {
                             http1_until.as_ref().is_some_and(|end| !end.is_cancelled());
                         let handshake =
                             handshake(socket, tls.clone(), prefers_http1, Arc::clone(&limit));
+                        // Boxed, so that open connections do not pay for the size of this future.
+                        let handshake = Box::pin(handshake);
                         tracker.spawn(async move {
-                            let connection = abort.run_until_cancelled(handshake).await;
+                            let handshake = evicted.run_until_cancelled(handshake);
+                            let connection = abort.run_until_cancelled(handshake).await.flatten();
                             // The handshake is no longer pending.
                             abort.cancel();
                             drop(slot);
@@ -378,10 +410,17 @@ impl HandshakeLimit {
 /// Counts an event that may repeat often. It is logged immediately, and then at most once per
 /// interval.
 #[derive(Debug)]
-struct LogLimit {
+pub struct LogLimit {
     interval: Duration,
     /// When the event was last logged, and how often it has happened since.
     state: Mutex<(Option<Instant>, u64)>,
+}
+
+impl Default for LogLimit {
+    /// An interval of one minute.
+    fn default() -> LogLimit {
+        LogLimit::new(LOG_INTERVAL)
+    }
 }
 
 impl LogLimit {
@@ -391,7 +430,7 @@ impl LogLimit {
 
     /// Counts an event. If it should be logged, returns the number of events since the last log
     /// message.
-    fn count(&self, now: Instant) -> Option<u64> {
+    pub fn count(&self, now: Instant) -> Option<u64> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let (logged_at, events) = &mut *state;
         *events += 1;

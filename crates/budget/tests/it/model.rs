@@ -119,7 +119,8 @@ impl Model {
         let usage = self.pools[owner.pool].usage();
         let is_newcomer = account.held() == 0;
         let is_due = is_newcomer && usage.waiting == 0 && usage.used + amount <= account.largest();
-        let is_minimum = account.held() + amount <= self.limits[owner.pool].minimum;
+        let Limits { minimum, reserve, .. } = self.limits[owner.pool];
+        let is_minimum = account.held() + amount <= minimum && usage.used + amount <= reserve;
 
         match account.try_acquire(amount) {
             Some(permit) => {
@@ -202,8 +203,8 @@ impl Model {
             assert_eq!(usage.waiting, waiting as u64);
             assert!(usage.used > 0 || waiting == 0, "requests wait for an empty pool");
 
-            let Limits { common, reserve, minimum, .. } = self.limits[index];
-            borrowed += usage.used.saturating_sub(common + reserve + minimum * self.opened as u64);
+            let Limits { common, reserve, .. } = self.limits[index];
+            borrowed += usage.used.saturating_sub(common + reserve);
         }
         assert!(self.forces || borrowed <= self.shared, "the pools have borrowed {borrowed}");
 

@@ -39,11 +39,11 @@ fn a_large_request_is_overtaken_only_while_it_waits_for_older_permits() {
 }
 
 #[test]
-fn every_account_gets_the_minimum() {
-    let pool = Pool::new(Limits { common: 10, reserve: 0, share: 10, minimum: 3 });
+fn every_account_gets_the_minimum_while_the_reserve_lasts() {
+    let pool = Pool::new(Limits { common: 10, reserve: 7, share: 10, minimum: 3 });
     let _all = pool.account().try_acquire(10);
-    let permits = [3, 3, 4].map(|amount| pool.account().try_acquire(amount));
-    assert_eq!(permits.each_ref().map(Option::is_some), [true, true, false]);
+    let permits = [4, 3, 3, 3].map(|amount| pool.account().try_acquire(amount));
+    assert_eq!(permits.each_ref().map(Option::is_some), [false, true, true, false]);
 }
 
 #[test]

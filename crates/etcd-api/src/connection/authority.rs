@@ -21,10 +21,9 @@ use httlib_huffman::DecoderSpeed;
 use http::uri::Authority;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::socket::{FRAME_HEAD_BYTES, MAX_FRAME_BYTES, PREFACE};
+use super::socket::{FRAME_HEAD_BYTES, HEADERS, MAX_FRAME_BYTES, PREFACE};
 
-/// The type of a HEADERS frame, and its flags that put fields before the header block.
-const HEADERS: u8 = 0x1;
+/// The flags of a HEADERS frame that put fields before the header block.
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 

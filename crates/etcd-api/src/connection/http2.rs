@@ -31,16 +31,19 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use super::authority::AuthorityFilter;
-use super::socket::ReadCredit;
+use super::socket::{ReadCredit, STREAM_CREDIT};
 use super::{ConnectionHandler, Endpoint, rejection};
 use crate::call::{CALL_BYTES, Call, Chunk, Stall};
 use crate::clients::{ClientConnection, lock};
 use crate::options::Options;
 use crate::{go_grpc, status};
 
-/// How many bytes a connection reads in one turn, and how many streams it accepts.
-const TURN_BYTES: usize = 32 << 10;
+/// How many streams a connection accepts in one turn, or how many bytes it reads instead.
 const TURN_STREAMS: usize = 32;
+const TURN_BYTES: usize = TURN_STREAMS * STREAM_CREDIT;
+
+/// The memory that `h2` keeps for each stream that a connection has had open at the same time.
+const STREAM_SLOT_BYTES: u64 = 1 << 10;
 
 /// The largest window that HTTP/2 allows.
 const MAX_WINDOW: u32 = (1 << 31) - 1;
@@ -63,14 +66,16 @@ pub async fn serve(
     credit: ReadCredit,
     endpoint: Endpoint,
 ) -> Result<(), h2::Error> {
-    // One connection can get half of the pool. Beyond that, the client queues its calls itself.
+    // One connection can get half of the pool. The client should queue the calls that can never
+    // fit in that, since they would be rejected.
     let pool = endpoint.connection.accounts.calls.largest();
-    let streams = u32::try_from(pool / 4 / CALL_BYTES).unwrap_or(u32::MAX);
+    let streams = u32::try_from(pool / 2 / (CALL_BYTES + 2 * STREAM_SLOT_BYTES)).unwrap_or(u32::MAX);
     let streams = match handler.options.concurrent_streams {
         0 => streams,
         limit => streams.min(limit),
     };
-    let mut connection = Builder::new()
+    let mut evicted = pin!(endpoint.connection.evicted.cancelled());
+    let handshake = Builder::new()
         .max_concurrent_streams(streams)
         .initial_window_size((pool / WINDOW_DIVISOR).clamp(16 << 10, 1 << 20) as u32)
         .initial_connection_window_size(MAX_WINDOW)
@@ -78,13 +83,22 @@ pub async fn serve(
         // A client may cancel every call that one turn reads.
         .max_pending_accept_reset_streams(TURN_BYTES / 16)
         .max_header_list_size(HEADER_BYTES)
-        .handshake(AuthorityFilter::new(stream))
-        .await?;
+        .handshake(AuthorityFilter::new(stream));
+    let mut connection = tokio::select! {
+        connection = handshake => connection?,
+        () = &mut evicted => return Ok(()),
+    };
+
+    let mut slots = endpoint.connection.accounts.calls.empty_permit();
     let pings = connection.ping_pong().expect("the pings of a new connection are not taken");
     let mut silent = pin!(until_silent(pings, &endpoint.connection, &handler.options));
     let mut stop = pin!(handler.stop.cancelled());
     let (endpoint, mut is_stopping) = (Arc::new(endpoint.clone()), false);
     poll_fn(|context| {
+        if evicted.as_mut().poll(context).is_ready() {
+            close_now(&mut connection, &credit, context);
+            return Poll::Ready(Ok(()));
+        }
         if !is_stopping && stop.as_mut().poll(context).is_ready() {
             is_stopping = true;
             connection.graceful_shutdown();
@@ -92,30 +106,41 @@ pub async fn serve(
         if silent.as_mut().poll(context).is_ready() {
             return Poll::Ready(Ok(()));
         }
-        take_turn(&mut connection, &credit, &endpoint, context)
+        take_turn(&mut connection, &credit, &mut slots, &endpoint, context)
     })
     .await
 }
 
-/// Reads and writes frames, and starts a task for each new stream.
+/// Writes what the socket takes at once: the ends of responses, and a GOAWAY frame. That tells the
+/// client which calls were not read, so that it can retry them on a new connection.
+fn close_now(
+    connection: &mut Connection<impl AsyncRead + AsyncWrite + Unpin, Chunk>,
+    credit: &ReadCredit,
+    context: &mut Context<'_>,
+) {
+    credit.store(0, Ordering::Relaxed);
+    if connection.poll_closed(context).is_pending() {
+        connection.abrupt_shutdown(Reason::NO_ERROR);
+        let _ = connection.poll_closed(context);
+    }
+}
+
+/// Reads and writes frames, and starts a task for each new stream. `slots` covers the streams that
+/// `h2` has room for.
 fn take_turn(
     connection: &mut Connection<impl AsyncRead + AsyncWrite + Unpin, Chunk>,
     credit: &ReadCredit,
+    slots: &mut Permit,
     endpoint: &Arc<Endpoint>,
     context: &mut Context<'_>,
 ) -> Poll<Result<(), h2::Error>> {
-    credit.fetch_min(TURN_BYTES, Ordering::Relaxed);
-    for _ in 0..TURN_STREAMS {
-        let Poll::Ready(accepted) = connection.poll_accept(context) else {
-            // The credit is renewed only now that all streams that were read are accepted.
-            if credit.swap(TURN_BYTES, Ordering::Relaxed) == 0 {
-                break;
-            }
-            return Poll::Pending;
-        };
+    credit.store(TURN_BYTES, Ordering::Relaxed);
+    let mut streams = endpoint.connection.open_calls.get();
+    while let Poll::Ready(accepted) = connection.poll_accept(context) {
         let Some((request, mut respond)) = accepted.transpose()? else {
             return Poll::Ready(Ok(()));
         };
+        streams += 1;
         match Call::begin(&endpoint.connection, request.headers()) {
             Some(call) => {
                 drop(tokio::spawn(serve_stream(Arc::clone(endpoint), call, request, respond)))
@@ -124,7 +149,12 @@ fn take_turn(
             None => drop(respond.send_response(rejection(&request).map(drop), true)),
         }
     }
-    context.waker().wake_by_ref();
+
+    // This overdraws the pool by one turn at most, since calls are rejected from then on.
+    slots.force_resize(slots.amount().max(streams * STREAM_SLOT_BYTES));
+    if credit.load(Ordering::Relaxed) == 0 {
+        context.waker().wake_by_ref();
+    }
     Poll::Pending
 }
 
@@ -334,6 +364,10 @@ impl Receiver {
             self.has_ended = !matches!(frame, Some(Ok(_)));
             queue.push(frame, call);
             has_more = true;
+        }
+        if self.has_ended && has_more {
+            // Nobody reads trailers, and `h2` would keep them until the stream ends.
+            let _ = self.frames.poll_trailers(context);
         }
         // The reader is usually this task, which polls it next.
         let reader = queue.reader.take_if(|reader| has_more && !reader.will_wake(context.waker()));

@@ -2,12 +2,13 @@
 //!
 //! Each connection has its own accounts with the memory budget, and starts a [`Call`] for every
 //! request, whatever its path. Timeouts keep a slow, silent or disconnected client from holding
-//! resources forever.
+//! resources forever, and the [`ConnectionTable`] evicts idle connections when others need room.
 
 mod authority;
 mod http2;
 mod socket;
 mod stream;
+mod table;
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -30,13 +31,15 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use kv_service::Client;
 use kv_service::server::Pools;
-use raft_net::listener::{Connection, has_data, remote_address, socket_of};
+use raft_net::listener::{Connection, ConnectionLimit, Listener, has_data, socket_of};
 use tokio::io::Interest;
 use tokio::net::TcpStream;
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use tower_service::Service as _;
 
 use crate::access::OverTls;
@@ -48,6 +51,8 @@ use crate::options::{Options, max_duplicated_sockets};
 use crate::{go_grpc, pages, status};
 use socket::Socket;
 use stream::ClientStream;
+pub use table::ConnectionTable;
+use table::Slot;
 
 /// The idle time before the first TCP keepalive probe, and the interval between probes.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
@@ -65,6 +70,7 @@ pub struct ConnectionHandler {
     pub router: Router,
     pub options: Arc<Options>,
     pub pools: Arc<Pools>,
+    pub table: Arc<ConnectionTable>,
     pub metrics: Arc<Metrics>,
     /// On a port with gRPC, the node for whose readiness the HTTP/2 handshake waits.
     pub withholds_http2_for: Option<Client>,
@@ -82,10 +88,43 @@ struct Endpoint {
 }
 
 impl ConnectionHandler {
+    /// Accepts and serves connections, as `tasks` on the runtime.
+    ///
+    /// # Errors
+    ///
+    /// If the socket cannot be registered with the runtime.
+    pub fn listen(
+        self,
+        listener: Listener,
+        runtime: &Handle,
+        tasks: &TaskTracker,
+    ) -> io::Result<()> {
+        let stop = self.stop.clone();
+        let admit = move |address| {
+            let handler = self.clone();
+            let accounts = self.pools.accounts();
+            let connection =
+                self.metrics.clients().open(address, accounts, self.options.slow_requests);
+            async move {
+                let slot = handler.table.admit(connection).await;
+                let evicted = slot.connection.evicted.clone();
+                (move |stream| handler.serve(stream, slot), evicted)
+            }
+        };
+
+        // The table is the limit.
+        let unlimited = Arc::new(ConnectionLimit::new("client", usize::MAX));
+        listener.serve_admitted(runtime, tasks, &stop, &unlimited, admit)
+    }
+
     /// Serves a connection until it ends.
-    pub async fn serve(self, stream: Connection) {
+    async fn serve(self, stream: Connection, slot: Slot) {
+        let connection = &slot.connection;
+        // Each phase is boxed, so that a connection does not pay for the futures of the others.
+        let start = Box::pin(timeout(self.options.head_timeout, self.start(stream, connection)));
         let started = tokio::select! {
-            started = timeout(self.options.head_timeout, self.start(stream)) => started,
+            started = start => started,
+            () = connection.evicted.cancelled() => return,
             () = self.stop.cancelled() => return,
         };
         // The client disconnected, or the connection could not be started in time.
@@ -94,12 +133,17 @@ impl ConnectionHandler {
         let (alive, closed) = oneshot::channel();
         let duplicate = if is_http2 { None } else { duplicate(socket.get_ref()) };
         let stream = ClientStream::new(socket, self.options.keepalive_min_time).signal_end(alive);
-        let ended = match is_http2 {
-            true => http2::serve(&self, stream, credit, endpoint).await.map_err(BoxError::from),
-            false => tokio::select! {
+        let stream = Box::new(stream);
+        let ended = if is_http2 {
+            http2::serve(&self, stream, credit, endpoint).await.map_err(BoxError::from)
+        } else {
+            tokio::select! {
+                // No request may begin after the eviction.
+                biased;
+                () = connection.evicted.cancelled() => Ok(()),
                 ended = Box::pin(self.serve_http1(stream, endpoint)) => ended.map_err(BoxError::from),
                 () = until_hung_up(duplicate) => Ok(()),
-            },
+            }
         };
         if let Err(error) = ended {
             self.metrics.count_broken_connection();
@@ -110,7 +154,11 @@ impl ConnectionHandler {
     }
 
     /// Waits until the connection can be served. Also returns whether it speaks HTTP/2.
-    async fn start(&self, mut stream: Connection) -> Option<(Socket<Connection>, Endpoint, bool)> {
+    async fn start(
+        &self,
+        mut stream: Connection,
+        connection: &Arc<ClientConnection>,
+    ) -> Option<(Socket<Connection>, Endpoint, bool)> {
         if !has_data(&mut stream).await || enable_keepalive(&stream).is_err() {
             return None;
         }
@@ -121,10 +169,11 @@ impl ConnectionHandler {
             }
             _ => None,
         };
-        let remote = Remote { address: remote_address(socket_of(&stream)), user };
-        let (clients, accounts) = (self.metrics.clients(), self.pools.accounts());
-        let connection = clients.open(remote.address, accounts, self.options.slow_requests);
-        let mut socket = Socket::new(stream, Arc::clone(&connection));
+        let remote = Remote { address: connection.address, user };
+        let mut socket = Socket::new(stream, Arc::clone(connection));
+        if is_tls {
+            socket.charge_tls().ok()?;
+        }
         let is_http2 = socket.read_preface().await.ok()?;
 
         // A gRPC balancer sends calls to every server that has completed the handshake. Closing the
@@ -137,16 +186,14 @@ impl ConnectionHandler {
             }
         }
 
-        Some((
-            socket,
-            Endpoint { router: self.router.clone(), connection, remote, is_tls },
-            is_http2,
-        ))
+        let connection = Arc::clone(connection);
+        let endpoint = Endpoint { router: self.router.clone(), connection, remote, is_tls };
+        Some((socket, endpoint, is_http2))
     }
 
     async fn serve_http1(
         &self,
-        stream: ClientStream<Socket<Connection>>,
+        stream: Box<ClientStream<Socket<Connection>>>,
         endpoint: Endpoint,
     ) -> hyper::Result<()> {
         let has_served = AtomicBool::new(false);

@@ -4,6 +4,9 @@
 //! **It is not read while writes block.** The protocol libraries respond to some input themselves,
 //! such as pings, and queue those responses without a limit. A stream that waits for its HTTP/2
 //! window does not block the socket, so the window's update is still read.
+//!
+//! **It pays for the buffers above it.** The libraries do not report their sizes, so the socket
+//! estimates them from the reads and writes that it sees. It fails if there is no memory for them.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -11,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker, ready};
 
+use budget::Permit;
 use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 
@@ -31,6 +35,19 @@ const MAX_UNREAD_BYTES: usize = 16 << 10;
 /// response that is queued outside the budget is that much larger than its request.
 const WRITTEN_PER_READ_BYTE: usize = 32;
 
+/// The libraries begin with a read buffer of this size, and a quiet connection uses half of it.
+const INITIAL_READ_BUFFER_BYTES: usize = 8 << 10;
+/// The most that TLS holds while writes block, and the same for write coalescing.
+const TLS_WRITE_BUFFER_BYTES: usize = 64 << 10;
+const WRITE_BUFFER_BYTES: usize = 16 << 10;
+/// The memory of a quiet TLS session.
+const TLS_SESSION_BYTES: usize = 12 << 10;
+
+/// The type of a HEADERS frame.
+pub const HEADERS: u8 = 0x1;
+/// The credit that an HTTP/2 stream takes. A few bytes can open one, and refer to large headers.
+pub const STREAM_CREDIT: usize = 1 << 10;
+
 /// How many more bytes may be read. At zero, reading is pending and no task is woken: a caller that
 /// lowers the credit must poll again after raising it.
 pub type ReadCredit = Arc<AtomicUsize>;
@@ -39,7 +56,7 @@ pub type ReadCredit = Arc<AtomicUsize>;
 pub struct Socket<S> {
     inner: S,
     connection: Arc<ClientConnection>,
-    /// Bytes that were read before the connection was served, and must be read again.
+    /// Bytes that were received, and are not passed on yet.
     unread: BytesMut,
     credit: ReadCredit,
     stall: Stall,
@@ -49,12 +66,20 @@ pub struct Socket<S> {
     write_debt: usize,
     /// The task that waits for that.
     reader: Option<Waker>,
+    /// Set if the client speaks HTTP/2.
+    frames: Option<FrameScanner>,
+    is_tls: bool,
+    /// How much the read buffers have grown, in bytes. They do not shrink.
+    read_buffer_growth: usize,
+    /// Covers what the buffers take beyond those of a quiet connection without TLS.
+    memory: Permit,
 }
 
 impl<S: AsyncRead + Unpin> Socket<S> {
     pub fn new(inner: S, connection: Arc<ClientConnection>) -> Socket<S> {
         Socket {
             inner,
+            memory: connection.accounts.calls.empty_permit(),
             connection,
             unread: BytesMut::new(),
             credit: Arc::new(usize::MAX.into()),
@@ -62,7 +87,20 @@ impl<S: AsyncRead + Unpin> Socket<S> {
             is_blocked: false,
             write_debt: 0,
             reader: None,
+            frames: None,
+            is_tls: false,
+            read_buffer_growth: 0,
         }
+    }
+
+    /// Charges the connection for its TLS session.
+    ///
+    /// # Errors
+    ///
+    /// If there is no memory for it.
+    pub fn charge_tls(&mut self) -> io::Result<()> {
+        self.is_tls = true;
+        self.charge()
     }
 
     pub fn get_ref(&self) -> &S {
@@ -95,6 +133,7 @@ impl<S: AsyncRead + Unpin> Socket<S> {
         };
         self.connection.received.add(start.len() as u64);
         self.unread = start;
+        self.frames = is_http2.then_some(FrameScanner { skip: PREFACE.len(), head: 0, length: 0 });
         Ok(is_http2)
     }
 
@@ -106,6 +145,9 @@ impl<S: AsyncRead + Unpin> Socket<S> {
                 Ok(0) | Err(_) => return,
                 Ok(bytes) => self.connection.received.add(bytes as u64),
             }
+            if self.charge_read(self.unread.len(), 0).is_err() {
+                return;
+            }
         }
         std::future::pending().await
     }
@@ -116,6 +158,33 @@ impl<S> Socket<S> {
         !self.is_blocked || self.write_debt == 0
     }
 
+    /// Charges for a read of `bytes` into a buffer that had `room` for that many.
+    fn charge_read(&mut self, bytes: usize, room: usize) -> io::Result<()> {
+        // Large room gives away a frame or a head that arrives in small pieces.
+        let size = bytes.max(room.saturating_sub(INITIAL_READ_BUFFER_BYTES));
+        if size > INITIAL_READ_BUFFER_BYTES / 2 {
+            // Buffers grow by doubling.
+            self.read_buffer_growth = self.read_buffer_growth.max(2 * size);
+        }
+        self.charge()
+    }
+
+    fn charge(&mut self) -> io::Result<()> {
+        let mut bytes = self.read_buffer_growth;
+        if self.is_tls {
+            bytes += TLS_SESSION_BYTES;
+        }
+        if self.is_blocked {
+            bytes += WRITE_BUFFER_BYTES + if self.is_tls { TLS_WRITE_BUFFER_BYTES } else { 0 };
+        }
+
+        if self.memory.force_resize(bytes as u64) {
+            return Ok(());
+        }
+        self.connection.clients.rejected.add(1);
+        Err(io::Error::other("there is no memory for the buffers of the connection"))
+    }
+
     /// Counts what a write has written. If it is pending, checks whether the client has stalled.
     fn count(
         &mut self,
@@ -123,6 +192,7 @@ impl<S> Socket<S> {
         written: Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
         self.is_blocked = written.is_pending();
+        self.charge()?;
         if let Poll::Ready(Ok(bytes)) = written {
             self.connection.sent.add(bytes as u64);
             self.write_debt = self.write_debt.saturating_sub(bytes);
@@ -153,22 +223,37 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
             self.reader = Some(context.waker().clone());
             return Poll::Pending;
         }
-        let credit = self.credit.load(Ordering::Relaxed);
+        let mut credit = self.credit.load(Ordering::Relaxed);
         if credit == 0 {
             return Poll::Pending;
         }
 
         let start = buffer.filled().len();
-        if self.unread.is_empty() {
-            ready!(Pin::new(&mut self.inner).poll_read(context, buffer))?;
-            self.connection.received.add((buffer.filled().len() - start) as u64);
+        let room = buffer.remaining();
+        let has_unread = !self.unread.is_empty();
+        if has_unread {
+            buffer.put_slice(&self.unread[..self.unread.len().min(room)]);
         } else {
-            let length = self.unread.len().min(buffer.remaining());
-            buffer.put_slice(&self.unread[..length]);
-            self.unread.advance(length);
+            ready!(Pin::new(&mut self.inner).poll_read(context, buffer))?;
+            let received = buffer.filled().len() - start;
+            self.connection.received.add(received as u64);
+            self.charge_read(received, room)?;
         }
 
-        let bytes = buffer.filled().len() - start;
+        // Hold back the streams that the credit does not cover.
+        let read = &buffer.filled()[start..];
+        let bytes =
+            self.frames.as_mut().map_or(read.len(), |frames| frames.scan(read, &mut credit));
+        if !has_unread {
+            self.unread.extend_from_slice(&read[bytes..]);
+        } else if bytes < self.unread.len() {
+            self.unread.advance(bytes);
+        } else {
+            // Free the memory, so that idle connections hold none.
+            self.unread = BytesMut::new();
+        }
+        buffer.set_filled(start + bytes);
+
         self.credit.store(credit.saturating_sub(bytes), Ordering::Relaxed);
         if self.is_blocked {
             self.write_debt = bytes * WRITTEN_PER_READ_BYTE;
@@ -209,6 +294,47 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.inner).poll_shutdown(context)
+    }
+}
+
+/// Follows the frames of an HTTP/2 connection (RFC 9113, section 4.1).
+#[derive(Debug)]
+struct FrameScanner {
+    /// How many bytes come before the next frame.
+    skip: usize,
+    /// How many bytes of that frame's length have passed, and their value.
+    head: usize,
+    length: usize,
+}
+
+impl FrameScanner {
+    /// Takes [`STREAM_CREDIT`] for each HEADERS frame, and stops within the head of the first one
+    /// for which nothing is left. Returns how many bytes pass: some, unless the credit was zero.
+    fn scan(&mut self, bytes: &[u8], credit: &mut usize) -> usize {
+        /// The length is followed by the type.
+        const LENGTH_BYTES: usize = 3;
+
+        let mut position = 0;
+        while let Some(&byte) = bytes.get(position) {
+            if self.skip > 0 {
+                let skipped = self.skip.min(bytes.len() - position);
+                self.skip -= skipped;
+                position += skipped;
+            } else if self.head < LENGTH_BYTES {
+                self.length = (self.length << 8) | usize::from(byte);
+                self.head += 1;
+                position += 1;
+            } else if byte == HEADERS && *credit == 0 {
+                break;
+            } else {
+                if byte == HEADERS {
+                    *credit = credit.saturating_sub(STREAM_CREDIT);
+                }
+                let skip = FRAME_HEAD_BYTES - LENGTH_BYTES + self.length;
+                *self = FrameScanner { skip, head: 0, length: 0 };
+            }
+        }
+        position
     }
 }
 
@@ -263,5 +389,56 @@ mod tests {
         client.read_exact(&mut [0; 1]).await.expect("receive");
         socket.write_all(&[0]).await.expect("the last byte fits");
         assert_eq!(try_read(&mut socket, 1000), Some(980));
+    }
+
+    #[tokio::test]
+    async fn a_turn_passes_on_only_the_streams_that_its_credit_covers() {
+        let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+        let headers = [0, 0, 4, HEADERS, 0, 0, 0, 0, 1, 0, 0, 0, HEADERS];
+        let sent = [PREFACE, &settings, &headers.repeat(20)].concat();
+        for bytes_per_read in [1, 5, 13, 1000] {
+            let (mut client, mut socket) = connect(&pools(), 1000);
+            client.write_all(&sent).await.expect("send");
+            assert!(socket.read_preface().await.expect("read the preface"));
+
+            let mut received = Vec::new();
+            let mut buffer = vec![0; bytes_per_read];
+            for turn in 1..=5 {
+                socket.credit().store(4 * STREAM_CREDIT, Ordering::Relaxed);
+                while let Some(read) = socket.read(&mut buffer).now_or_never() {
+                    received.extend_from_slice(&buffer[..read.expect("read")]);
+                }
+                let begun = received.len() - PREFACE.len() - settings.len() - 4;
+                assert_eq!(begun / headers.len() + 1, 4 * turn);
+            }
+
+            socket.credit().store(usize::MAX, Ordering::Relaxed);
+            drop(client);
+            socket.read_to_end(&mut received).await.expect("read the rest");
+            assert_eq!(received, sent);
+        }
+    }
+
+    #[tokio::test]
+    async fn buffers_are_charged_as_they_fill() {
+        let pools = pools();
+        let used = || pools.calls.usage().used as usize;
+        let (mut client, mut socket) = connect(&pools, 1000);
+        client.write_all(&[0; 1000]).await.expect("send");
+        socket.read_exact(&mut [0; 100]).await.expect("receive");
+        assert_eq!(used(), 0);
+
+        write_until_blocked(&mut socket);
+        assert_eq!(used(), WRITE_BUFFER_BYTES);
+        socket.flush().await.expect("flush");
+        assert_eq!(used(), 0);
+
+        try_read(&mut socket, 32 << 10);
+        assert!(used() >= 32 << 10);
+
+        let mut others = pools.calls.account().empty_permit();
+        others.force_resize(MemoryLimit::MIN_BYTES);
+        client.write_all(&[0]).await.expect("send");
+        socket.read(&mut vec![0; 8 << 20]).await.expect_err("the pool has no room");
     }
 }

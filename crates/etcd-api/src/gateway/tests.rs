@@ -6,7 +6,7 @@ use std::pin::pin;
 use futures_util::SinkExt as _;
 use proto::etcdserverpb as wire;
 use proto::etcdserverpb::watch_server::{Watch, WatchServer};
-use raft_net::listener::{ConnectionLimit, Listener};
+use raft_net::listener::Listener;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
@@ -21,7 +21,7 @@ use tonic::Streaming;
 use wire::watch_request::RequestUnion;
 
 use super::*;
-use crate::connection::ConnectionHandler;
+use crate::connection::{ConnectionHandler, ConnectionTable};
 use crate::metrics::Metrics;
 
 /// The timeout for everything that a test waits for.
@@ -101,14 +101,14 @@ fn serve() -> Served {
         router,
         options: Arc::new(options),
         pools: Arc::new(kv_service::server::Pools::new(kv_service::MemoryLimit::of(0))),
+        table: ConnectionTable::new(9, budget::Permit::default(), || false),
         metrics,
         stop: stop.clone(),
     };
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port is free");
     let address = listener.local_addr().expect("get the local address");
-    let limit = Arc::new(ConnectionLimit::new("client", 9));
-    Listener::from(listener)
-        .serve(&Handle::current(), &tasks, &stop, &limit, |stream| handler.serve(stream))
+    handler
+        .listen(Listener::from(listener), &Handle::current(), &tasks)
         .expect("the socket can be used");
     Served { address, ended, tasks, stop }
 }

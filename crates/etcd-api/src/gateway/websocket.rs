@@ -19,11 +19,13 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, header};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::Gateway;
+use super::{Gateway, rejection};
 use crate::call::Call;
 
 /// The maximum size of a client message. Streaming requests are small.
 const MESSAGE_BYTES: usize = 64 * 1024;
+/// The memory that a client can fill, with a frame and the earlier fragments of its message.
+const READ_BUFFER_BYTES: u64 = 2 * MESSAGE_BYTES as u64;
 /// How many messages may be queued for the service.
 const WAITING_MESSAGES: usize = 1;
 /// How long a client may take to complete the close handshake.
@@ -35,6 +37,11 @@ pub fn handle(
     upgrade: WebSocketUpgrade,
     request: &Request<Body>,
 ) -> Response<Body> {
+    let open_call = Arc::clone(Call::of(request.extensions()));
+    let Some(buffers) = open_call.connection.accounts.calls.try_acquire(READ_BUFFER_BYTES) else {
+        return rejection(&open_call.reject());
+    };
+
     let (sender, receiver) = mpsc::channel(WAITING_MESSAGES);
     let messages = stream::unfold(receiver, |mut receiver| async move {
         receiver.recv().await.map(|message| (Ok::<Bytes, Infallible>(message), receiver))
@@ -51,7 +58,11 @@ pub fn handle(
         .max_message_size(MESSAGE_BYTES)
         .max_frame_size(MESSAGE_BYTES)
         .read_buffer_size(MESSAGE_BYTES / 16)
-        .on_upgrade(move |socket| run(gateway, call, sender, socket))
+        .on_upgrade(async move |socket| {
+            let evicted = &open_call.connection.evicted;
+            evicted.run_until_cancelled(run(gateway, call, sender, socket)).await;
+            drop(buffers);
+        })
 }
 
 /// Translates the subprotocol list `Bearer, TOKEN` to `Authorization: Bearer TOKEN`.

@@ -191,6 +191,8 @@ pub fn set_clients(registry: &Registry, clients: &Clients) {
     count("balsa_requests_refused_total", help, clients.rejected.get());
     let help = "Calls and connections that were ended because they stalled while others waited.";
     count("balsa_stalled_clients_total", help, clients.stalled.get());
+    let help = "Idle or anonymous connections that were closed to make room for others.";
+    count("balsa_evicted_connections_total", help, clients.evicted.get());
     let help = "Requests served by this member that exceeded the warning apply duration.";
     count("etcd_server_slow_apply_total", help, clients.slow_applies.get());
 }

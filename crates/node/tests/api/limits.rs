@@ -7,9 +7,12 @@ use balsa::config::ClientLimits;
 use futures_util::future::join_all;
 use proto::etcdserverpb as wire;
 use proto::etcdserverpb::kv_client::KvClient;
+use testkit::process::Watches;
+use testkit::process::auth::{Caller, USERS, next};
 use testkit::wait::{STEP_TIMEOUT, until};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 use tonic::Code;
 use wire::request_op::Request as Op;
 
@@ -68,18 +71,25 @@ async fn large_transactions_are_rejected_by_steps_and_depth() {
     assert_eq!((rejected.code(), rejected.message()), (Code::InvalidArgument, too_many));
 }
 
+/// A new connection with an open watch of the key `a`.
+async fn watch_on_new_connection(served: &TestServer) -> Watches {
+    let watch = wire::WatchCreateRequest { key: "a".into(), ..Default::default() };
+    let mut watches = Watches::open(served.channel().await, watch).await.expect("open stream");
+    assert!(watches.next().await.expect("create watch").created);
+    watches
+}
+
 #[tokio::test]
-async fn connections_beyond_the_limit_wait_until_another_closes() {
+async fn connections_beyond_the_limit_wait_while_all_others_are_in_use() {
     let served = TestServer::with(Options { connections: Some(2), ..Options::default() }).await;
-    let mut first = served.kv().await;
-    let mut second = served.kv().await;
-    first.put(put("a", "1")).await.expect("put below the connection limit");
-    second.put(put("a", "2")).await.expect("put below the connection limit");
+    let mut first = watch_on_new_connection(&served).await;
+    let second = watch_on_new_connection(&served).await;
     let address = served.address;
     let page = "GET /version HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
     let third = tokio::spawn(async move { send_http(address, page).await });
     for _ in 0..50 {
-        first.put(put("a", "3")).await.expect("put on an open connection");
+        served.client.put("a", "1").await.expect("put");
+        first.next().await.expect("event on an open connection");
     }
     assert!(!third.is_finished(), "the limit was reached");
     assert!(
@@ -89,6 +99,63 @@ async fn connections_beyond_the_limit_wait_until_another_closes() {
     drop(second);
     let (head, _) = third.await.expect("join task");
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
+}
+
+#[tokio::test]
+async fn idle_connections_make_way_for_new_ones() {
+    let served = TestServer::with(Options { connections: Some(4), ..Options::default() }).await;
+    let mut watches = vec![watch_on_new_connection(&served).await];
+    let mut idle = Vec::new();
+    for sent in [
+        "",
+        "GET /version HTTP/1.1\r\nhost: a\r\n\r\nGET /hea",
+        "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0",
+    ] {
+        let mut stream = TcpStream::connect(served.address).await.expect("connect to node");
+        stream.write_all(sent.as_bytes()).await.expect("write to socket");
+        if !sent.is_empty() {
+            stream.read_u8().await.expect("the connection is served");
+        }
+        idle.push(stream);
+    }
+
+    for _ in &idle {
+        let watch = timeout(STEP_TIMEOUT, watch_on_new_connection(&served)).await;
+        watches.push(watch.expect("an idle connection is evicted"));
+    }
+    let mut received = Vec::new();
+    for stream in &mut idle {
+        stream.read_to_end(&mut received).await.expect("the connection is closed");
+    }
+    let go_away = [&[0, 0, 8, 7][..], &[0; 13]].concat();
+    assert!(received.ends_with(&go_away), "{received:?}");
+
+    served.client.put("a", "1").await.expect("put");
+    for watch in &mut watches {
+        assert_eq!(watch.next().await.expect("the watch is still open").events.len(), 1);
+    }
+    assert_line(&served.metrics_text().await, "balsa_evicted_connections_total 3");
+}
+
+#[tokio::test]
+async fn the_open_call_of_an_anonymous_client_does_not_keep_its_connection() {
+    let served = TestServer::with(Options { connections: Some(2), ..Options::default() }).await;
+    let anonymous = Caller { channel: served.channel().await, token: None };
+    anonymous.run(USERS).await;
+    let root = anonymous.login("root").await;
+    let mut watch = root.open("Watch {create_request: {key: a}}").await.expect("open stream");
+    next(&mut watch).await.expect("create watch");
+
+    // A login needs no token, and this one waits for its request.
+    let stream = TcpStream::connect(served.address).await.expect("connect to node");
+    let url = "ws://a/v3/auth/authenticate";
+    let (_socket, _) = tokio_tungstenite::client_async(url, stream).await.expect("open WebSocket");
+    let (head, _) = served.page("/livez").await;
+    assert!(head.starts_with("HTTP/1.1 200"), "{head}");
+    assert_line(&served.metrics_text().await, "balsa_evicted_connections_total 1");
+
+    root.run("Put {key: a}").await;
+    next(&mut watch).await.expect("the user's watch is still open");
 }
 
 /// A watch never ends, so the server never reads the second request, or the end of the connection.
@@ -226,7 +293,7 @@ async fn a_client_that_only_sends_pings_is_disconnected() {
             assert!(read > 0, "connection closed too early");
         }
     }
-    let closed = tokio::time::timeout(STEP_TIMEOUT, stream.read_to_end(&mut received)).await;
+    let closed = timeout(STEP_TIMEOUT, stream.read_to_end(&mut received)).await;
     closed.expect("connection closes in time").expect("connection closes cleanly");
     assert!(received.ends_with(b"\x00\x00\x00\x0btoo_many_pings"), "{received:?}");
 }

@@ -1,14 +1,17 @@
-//! Tests of what idle connections cost a node.
+//! Tests of what idle connections and streams cost a node.
 
 use std::fs;
 
 use futures_util::{StreamExt as _, stream};
-use proto::etcdserverpb::PutRequest;
+use proto::etcdserverpb::{PutRequest, WatchCreateRequest};
 use testkit::client::Connection;
-use testkit::process::{Cluster, Load, NO_ELECTIONS, STEP_TIMEOUT, anonymous_memory};
+use testkit::process::{
+    Cluster, Load, NO_ELECTIONS, STEP_TIMEOUT, Watches, anonymous_memory, connect,
+};
 use testkit::wait::until;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 /// How many connections are opened concurrently.
 const AT_ONCE: usize = 100;
@@ -31,6 +34,58 @@ async fn idle_connections_do_not_disturb_other_clients() {
 #[ignore = "opens 10,000 connections; run by `make test-long`"]
 async fn ten_thousand_idle_connections_do_not_disturb_other_clients() {
     hold_connections(Cluster::start(3, &[]).await, 10_000).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watches_are_served_while_the_member_has_memory_for_them() {
+    serve_watches(128, 400, 1).await;
+    serve_watches(128, 1, 400).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "opens 5,000 connections; run by `make test-long`"]
+async fn five_thousand_watches_are_served_within_512_mib() {
+    serve_watches(512, 5000, 1).await;
+    serve_watches(512, 1, 5000).await;
+}
+
+/// Every stream must get an event, and the budget must know what connections and streams cost.
+async fn serve_watches(limit_mib: u64, connections: usize, streams_per_connection: usize) {
+    let cluster = Cluster::start(1, &[&format!("--memory-limit={limit_mib}MiB")]).await;
+    let pid = cluster.pids()[0];
+    let endpoint = cluster.endpoints().swap_remove(0);
+    let memory = anonymous_memory(pid);
+
+    let mut watches = Vec::new();
+    for _ in 0..connections {
+        let channel = connect(&endpoint).await;
+        for _ in 0..streams_per_connection {
+            let request = WatchCreateRequest { key: "a".into(), ..WatchCreateRequest::default() };
+            let opened = timeout(STEP_TIMEOUT, Watches::open(channel.clone(), request)).await;
+            let mut watch = opened.expect("the stream is accepted").expect("open stream");
+            let response = watch.next().await.expect("create watch");
+            assert!(response.created && !response.canceled, "{response:?}");
+            watches.push(watch);
+        }
+    }
+
+    let put = PutRequest { key: "a".into(), ..PutRequest::default() };
+    Connection::new(&endpoint).put(put, STEP_TIMEOUT).await.expect("put from a new client");
+    for watch in &mut watches {
+        assert_eq!(watch.next().await.expect("receive event").events.len(), 1);
+    }
+
+    let charged = cluster.metric(0, "balsa_memory_used_bytes{pool=\"calls\"}").await as u64;
+    let used = anonymous_memory(pid);
+    let grown = used.saturating_sub(memory);
+    let count = watches.len() as u64;
+    println!("each watch takes {} bytes, and is charged {}", grown / count, charged / count);
+    assert!(used < limit_mib << 20, "the member uses {used} bytes");
+    // With huge pages, the untouched parts of buffers are resident too.
+    assert!(
+        grown <= charged * 3 / 2 + OTHER_BYTES,
+        "{charged} bytes are charged, and {grown} are used"
+    );
 }
 
 /// Idle connections must use little memory and not disturb other clients. When they are closed,
