@@ -26,6 +26,8 @@ pub struct Clients {
     pub stalled: Count,
     /// The connections that were closed to make room for others.
     pub evicted: Count,
+    /// The connections that have a large receive window.
+    pub large_windows: Count,
     /// The bytes of responses that are not written to their sockets yet.
     pub unsent_bytes: Count,
     /// The requests that took too long to read or apply, whether they were logged or not.
@@ -114,6 +116,7 @@ impl Default for Clients {
             rejected: Count::default(),
             stalled: Count::default(),
             evicted: Count::default(),
+            large_windows: Count::default(),
             unsent_bytes: Count::default(),
             slow_applies: Count::default(),
             slow_log: SlowLog::default(),

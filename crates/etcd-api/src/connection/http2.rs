@@ -5,7 +5,8 @@
 //! - **Receiving is separate from flow control.** A stream's frames are always taken from `h2` at
 //!   once, which would otherwise close the connection over many small ones. The client gets its
 //!   window back only when the service reads them. The window of the connection is as large as
-//!   possible, so streams that wait never block the others.
+//!   possible, so streams that wait never block the others. That of a stream follows the load
+//!   ([`Window`]).
 //! - **A stream can be reset at any time**, even while its response waits for the client's window.
 //! - **Connections take turns.** Each reads and accepts only a little before the next one runs.
 
@@ -32,6 +33,7 @@ use tonic::Status;
 
 use super::authority::AuthorityFilter;
 use super::socket::{ReadCredit, STREAM_CREDIT};
+use super::window::{MAX_WINDOW, Registration, Streams, Window};
 use super::{ConnectionHandler, Endpoint, rejection};
 use crate::call::{CALL_BYTES, Call, Chunk, Stall};
 use crate::clients::{ClientConnection, lock};
@@ -44,13 +46,6 @@ const TURN_BYTES: usize = TURN_STREAMS * STREAM_CREDIT;
 
 /// The memory that `h2` keeps for each stream that a connection has had open at the same time.
 const STREAM_SLOT_BYTES: u64 = 1 << 10;
-
-/// The largest window that HTTP/2 allows.
-const MAX_WINDOW: u32 = (1 << 31) - 1;
-
-/// A stream's window is the pool for calls divided by this, between 16 KiB and 1 MiB. That is how
-/// much of a request may queue while it waits for memory.
-const WINDOW_DIVISOR: u64 = 2048;
 
 /// `h2` counts 256 bytes for each small frame that is not taken yet, and closes the connection
 /// above this many. A turn reads far fewer, but a stream's task may run late.
@@ -68,27 +63,31 @@ pub async fn serve(
 ) -> Result<(), h2::Error> {
     // One connection can get half of the pool. The client should queue the calls that can never
     // fit in that, since they would be rejected.
-    let pool = endpoint.connection.accounts.calls.largest();
-    let streams = u32::try_from(pool / 2 / (CALL_BYTES + 2 * STREAM_SLOT_BYTES)).unwrap_or(u32::MAX);
+    let pool = handler.pools.calls.usage().capacity;
+    let streams =
+        u32::try_from(pool / 2 / (CALL_BYTES + 2 * STREAM_SLOT_BYTES)).unwrap_or(u32::MAX);
     let streams = match handler.options.concurrent_streams {
         0 => streams,
         limit => streams.min(limit),
     };
     let mut evicted = pin!(endpoint.connection.evicted.cancelled());
-    let handshake = Builder::new()
-        .max_concurrent_streams(streams)
-        .initial_window_size((pool / WINDOW_DIVISOR).clamp(16 << 10, 1 << 20) as u32)
-        .initial_connection_window_size(MAX_WINDOW)
-        .data_frame_budget(FRAME_BUDGET_BYTES)
-        // A client may cancel every call that one turn reads.
-        .max_pending_accept_reset_streams(TURN_BYTES / 16)
-        .max_header_list_size(HEADER_BYTES)
-        .handshake(AuthorityFilter::new(stream));
+    let handshake = Box::pin(
+        Builder::new()
+            .max_concurrent_streams(streams)
+            .initial_connection_window_size(MAX_WINDOW)
+            .data_frame_budget(FRAME_BUDGET_BYTES)
+            // A client may cancel every call that one turn reads.
+            .max_pending_accept_reset_streams(TURN_BYTES / 16)
+            .max_header_list_size(HEADER_BYTES)
+            .handshake(AuthorityFilter::new(stream)),
+    );
     let mut connection = tokio::select! {
         connection = handshake => connection?,
         () = &mut evicted => return Ok(()),
     };
 
+    let mut window =
+        Window::new(&endpoint.connection.clients, pool, handler.options.message_bytes());
     let mut slots = endpoint.connection.accounts.calls.empty_permit();
     let pings = connection.ping_pong().expect("the pings of a new connection are not taken");
     let mut silent = pin!(until_silent(pings, &endpoint.connection, &handler.options));
@@ -106,7 +105,11 @@ pub async fn serve(
         if silent.as_mut().poll(context).is_ready() {
             return Poll::Ready(Ok(()));
         }
-        take_turn(&mut connection, &credit, &mut slots, &endpoint, context)
+
+        let turn =
+            take_turn(&mut connection, &credit, &mut slots, window.streams(), &endpoint, context);
+        window.adjust(&mut connection, context);
+        turn
     })
     .await
 }
@@ -131,6 +134,7 @@ fn take_turn(
     connection: &mut Connection<impl AsyncRead + AsyncWrite + Unpin, Chunk>,
     credit: &ReadCredit,
     slots: &mut Permit,
+    receiving: &Arc<Streams>,
     endpoint: &Arc<Endpoint>,
     context: &mut Context<'_>,
 ) -> Poll<Result<(), h2::Error>> {
@@ -143,7 +147,8 @@ fn take_turn(
         streams += 1;
         match Call::begin(&endpoint.connection, request.headers()) {
             Some(call) => {
-                drop(tokio::spawn(serve_stream(Arc::clone(endpoint), call, request, respond)))
+                let receiving = Arc::clone(receiving);
+                tokio::spawn(serve_stream(Arc::clone(endpoint), receiving, call, request, respond));
             }
             // The client may have reset the stream.
             None => drop(respond.send_response(rejection(&request).map(drop), true)),
@@ -181,13 +186,15 @@ async fn until_silent(mut pings: PingPong, connection: &ClientConnection, option
 
 async fn serve_stream(
     endpoint: Arc<Endpoint>,
+    receiving: Arc<Streams>,
     call: Arc<Call>,
     request: Request<RecvStream>,
     mut respond: SendResponse<Chunk>,
 ) {
     let is_grpc = go_grpc::is_call(&request);
     let (head, frames) = request.into_parts();
-    let (body, mut receiver) = poll_once(|context| Receiver::start(frames, &call, context)).await;
+    let (body, mut receiver) =
+        poll_once(|context| Receiver::start(frames, &receiving, &call, context)).await;
     let mut serving = pin!(async {
         let mut response = pin!(endpoint.respond(Request::from_parts(head, body), &call));
         let response = poll_fn(|context| match response.as_mut().poll(context) {
@@ -282,12 +289,15 @@ struct Receiver {
     frames: RecvStream,
     queue: Arc<Mutex<Queue>>,
     has_ended: bool,
+    registration: Registration,
 }
 
 #[derive(Default)]
 struct Queue {
     data: Vec<u8>,
     memory: Permit,
+    /// How many bytes have arrived in total.
+    received: u64,
     /// How the request has ended.
     end: Option<Result<(), Status>>,
     reader: Option<Waker>,
@@ -319,6 +329,7 @@ impl Receiver {
     /// receiver.
     fn start(
         mut frames: RecvStream,
+        receiving: &Arc<Streams>,
         call: &Call,
         context: &mut Context<'_>,
     ) -> (Body, Option<Receiver>) {
@@ -338,7 +349,9 @@ impl Receiver {
             lock(&queue).push(first, call);
         }
         let window = frames.flow_control().clone();
-        let receiver = Receiver { frames, queue: Arc::clone(&queue), has_ended: false };
+        let registration = receiving.register(window.clone());
+        let receiver =
+            Receiver { frames, queue: Arc::clone(&queue), has_ended: false, registration };
         let body = stream::poll_fn(move |context| {
             let mut queue = lock(&queue);
             if queue.data.is_empty() {
@@ -369,6 +382,8 @@ impl Receiver {
             // Nobody reads trailers, and `h2` would keep them until the stream ends.
             let _ = self.frames.poll_trailers(context);
         }
+        self.registration.update(call, queue.received);
+
         // The reader is usually this task, which polls it next.
         let reader = queue.reader.take_if(|reader| has_more && !reader.will_wake(context.waker()));
         drop(queue);
@@ -383,6 +398,7 @@ impl Queue {
             None => Ok(()),
             Some(Err(_)) => Err(Status::cancelled("the client has reset the stream")),
             Some(Ok(data)) => {
+                self.received += data.len() as u64;
                 // Grow by a quarter, since the capacity is charged.
                 if data.len() > self.data.capacity() - self.data.len() {
                     self.data.reserve_exact(data.len().max(self.data.len() / 4));

@@ -9,6 +9,7 @@ mod http2;
 mod socket;
 mod stream;
 mod table;
+mod window;
 
 use std::convert::Infallible;
 use std::future::pending;

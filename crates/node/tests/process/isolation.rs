@@ -23,6 +23,7 @@ use testkit::process::methods::{framed, parse_request, path_of};
 use testkit::process::{Cluster, FAST_ELECTIONS, STEP_TIMEOUT, Watches, connect};
 use testkit::wait::until;
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 use tonic::{Code, Status};
 
 const MEMORY_LIMIT: &str = "--memory-limit=256MiB";
@@ -66,6 +67,8 @@ impl RawClient {
         socket.set_nodelay(true).expect("set TCP_NODELAY");
         let (client, connection) = h2::client::Builder::new()
             .initial_window_size(bytes)
+            // So that only the member's window limits the capacity of a stream.
+            .max_send_buffer_size(1 << 30)
             .handshake(socket)
             .await
             .expect("handshake");
@@ -101,6 +104,77 @@ async fn more_large_writes_than_fit_in_memory_are_delayed_and_not_rejected() {
     for response in join_all(calls.iter_mut().map(|(response, _)| response)).await {
         let status = Status::from_header_map(response.expect("put").headers());
         assert!(status.is_none(), "{status:?}");
+    }
+    assert_eq!(cluster.metric(0, "balsa_requests_refused_total").await, 0.0);
+}
+
+async fn assert_succeeds(response: ResponseFuture) {
+    let response = timeout(STEP_TIMEOUT, response).await.expect("the call ends in time");
+    let status = Status::from_header_map(response.expect("head of the response").headers());
+    assert!(status.is_none(), "{status:?}");
+}
+
+/// Each wait for the window is a round trip. etcd needs one on a warm connection, and doubles the
+/// window of a new one from 64 KiB.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_put_takes_two_round_trips_on_a_new_connection_and_then_one() {
+    let cluster = Cluster::start(1, &[MEMORY_LIMIT]).await;
+    let client = RawClient::connect(&cluster).await;
+    let message = Bytes::from(framed(0, &put("a".to_owned(), 1_000_000).encode_to_vec()));
+    for first_flight in [65_535, 0] {
+        let (response, mut body, _) = client.begin("Put {}").await;
+        body.send_data(message.slice(..first_flight), false).expect("send the first flight");
+
+        let rest = message.slice(first_flight..);
+        body.reserve_capacity(rest.len());
+        until("a window for the whole rest", async || body.capacity() >= rest.len()).await;
+        body.send_data(rest, true).expect("send the rest");
+        assert_succeeds(response).await;
+    }
+}
+
+/// With a window for a whole message each, the waiting puts would exhaust the pool for calls.
+#[tokio::test(flavor = "multi_thread")]
+async fn many_large_requests_shrink_the_window_and_no_stream_gets_stuck() {
+    let cluster = Cluster::start(1, &["--memory-limit=128MiB"]).await;
+    let client = RawClient::connect(&cluster).await;
+    let range = RangeRequest { key: vec![7; 500_000].into(), ..RangeRequest::default() };
+    let message = Bytes::from(framed(0, &range.encode_to_vec()));
+    let begin_range = async || {
+        let (response, mut body, _) = client.begin("Range {}").await;
+        body.send_data(message.clone(), true).expect("send request");
+        response
+    };
+    assert_succeeds(begin_range().await).await;
+
+    // This stream uses more than a small window, but too little of the large one for an update.
+    let (response, mut renewals, _) = client.begin("LeaseKeepAlive {}").await;
+    let mut padded = Vec::new();
+    prost::encoding::bytes::encode(1000, &vec![0; 200_000], &mut padded);
+    let renewal = Bytes::from(framed(0, &padded));
+    renewals.send_data(renewal.clone(), false).expect("send renewal");
+    let mut confirmations = response.await.expect("open stream").into_body();
+    confirmations.data().await.expect("the stream is open").expect("receive confirmation");
+
+    // These stay incomplete, which keeps the window small.
+    let mut unfinished = Vec::new();
+    for _ in 0..100 {
+        let (response, mut body, _) = client.begin("Range {}").await;
+        body.send_data(message.slice(..400_000), false).expect("send a part");
+        unfinished.push((response, body));
+    }
+    let waiting = "balsa_memory_waiting_requests{pool=\"requests\"}";
+    until("the requests to wait", async || cluster.metric(0, waiting).await >= 50.0).await;
+    renewals.send_data(renewal, false).expect("send renewal");
+    let confirmation = timeout(STEP_TIMEOUT, confirmations.data()).await;
+    confirmation.expect("the stream has a window").expect("the stream is open").expect("receive");
+
+    for (_, body) in &mut unfinished {
+        let _ = body.send_data(message.slice(400_000..), true);
+    }
+    for (response, _) in unfinished {
+        // A request that has stalled for seconds may have been ended, so any status will do.
+        timeout(STEP_TIMEOUT, response).await.expect("the call ends in time").expect("response");
     }
     assert_eq!(cluster.metric(0, "balsa_requests_refused_total").await, 0.0);
 }
