@@ -17,6 +17,7 @@ use axum::extract::State;
 use axum::middleware::Next;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 
+use crate::quote::excerpt;
 use crate::{go_grpc, pages};
 
 /// The `Access-Control-Allow-Origin` value that allows every origin.
@@ -54,6 +55,7 @@ pub async fn check(
     let host = host(&request);
     let checks_host = !access.hosts.is_empty() && request.extensions().get::<OverTls>().is_none();
     if checks_host && !access.hosts.iter().any(|allowed| allowed == host) {
+        let host = excerpt(host);
         let text = format!(
             "the host {host:?} is not allowed; if it is a name of this node, add it to the \
              node's host whitelist"

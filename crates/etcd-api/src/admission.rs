@@ -153,8 +153,13 @@ impl Body for ResponseBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let bytes = std::mem::take(&mut self.unencoded_bytes);
-        if let Poll::Ready(frame) = convert(bytes, || Pin::new(&mut self.inner).poll_frame(context))
-        {
+        let polled = convert(bytes, || Pin::new(&mut self.inner).poll_frame(context));
+        if let Poll::Ready(mut frame) = polled {
+            if let Some(Ok(frame)) = &mut frame
+                && let Some(trailers) = frame.trailers_mut()
+            {
+                go_grpc::shorten_reflection_error(trailers);
+            }
             if let (Some(traffic), Some(Ok(frame))) = (&self.traffic, &frame) {
                 let sent = frame.data_ref().map_or(0, Bytes::len) as u64;
                 traffic.sent.fetch_add(sent, Ordering::Relaxed);

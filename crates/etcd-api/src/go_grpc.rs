@@ -1,10 +1,13 @@
 //! Mimics grpc-go's server, because some clients depend on it: checks request headers in the same
-//! order, and uses the same error codes and messages.
+//! order, and uses the same error codes and messages. Unlike grpc-go, it quotes only the beginning
+//! of a long value.
 
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderName, Method, Request, StatusCode, Version, header};
 use tonic::{Code, Status};
+
+use crate::quote::{MAX_QUOTED_BYTES, excerpt};
 
 const GRPC: &str = "application/grpc";
 
@@ -35,7 +38,7 @@ pub fn check_head<B>(request: &Request<B>) -> Result<Option<Duration>, HeadRejec
         |http, code, text: String| Err(HeadRejection { status: Status::new(code, text), http });
     let kind = headers.get(header::CONTENT_TYPE).map_or("", |kind| kind.to_str().unwrap_or(""));
     if !is_grpc(kind) {
-        let text = format!("invalid gRPC request content-type {kind:?}");
+        let text = format!("invalid gRPC request content-type {:?}", excerpt(kind));
         return reject(StatusCode::UNSUPPORTED_MEDIA_TYPE, Code::InvalidArgument, text);
     }
     if request.version() != Version::HTTP_2 && headers.contains_key(header::ORIGIN) {
@@ -49,7 +52,7 @@ pub fn check_head<B>(request: &Request<B>) -> Result<Option<Duration>, HeadRejec
         Err(text) => return reject(StatusCode::BAD_REQUEST, Code::Internal, text),
     };
     if request.method() != Method::POST {
-        let method = request.method().as_str();
+        let method = excerpt(request.method().as_str());
         let text = format!("Received a HEADERS frame with :method {method:?} which should be POST");
         return reject(StatusCode::METHOD_NOT_ALLOWED, Code::Internal, text);
     }
@@ -57,7 +60,7 @@ pub fn check_head<B>(request: &Request<B>) -> Result<Option<Duration>, HeadRejec
         && encoding != "identity"
         && encoding != "gzip"
     {
-        let encoding = encoding.to_str().unwrap_or("");
+        let encoding = excerpt(encoding.to_str().unwrap_or(""));
         let text = format!("grpc: Decompressor is not installed for grpc-encoding {encoding:?}");
         return reject(StatusCode::OK, Code::Unimplemented, text);
     }
@@ -89,7 +92,8 @@ fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, String> {
 fn check_metadata(headers: &HeaderMap) -> Result<(), String> {
     for (name, value) in headers.iter().filter(|(name, _)| name.as_str().ends_with("-bin")) {
         if let Some(place) = not_base64(value.as_bytes()) {
-            let (name, value) = (name.as_str(), String::from_utf8_lossy(value.as_bytes()));
+            let name = excerpt(name);
+            let value = excerpt(value);
             return Err(format!(
                 "malformed binary metadata {value:?} in header {name:?}: \
                  illegal base64 data at input byte {place}"
@@ -126,7 +130,7 @@ pub fn parse_timeout(text: &str) -> Result<Duration, String> {
         return Err(format!("transport: timeout string is too short: {text:?}"));
     }
     if text.len() > MAX_TIMEOUT_LENGTH {
-        return Err(format!("transport: timeout string is too long: {text:?}"));
+        return Err(format!("transport: timeout string is too long: {:?}", excerpt(text)));
     }
     let unit: fn(u64) -> Duration = match text.as_bytes()[text.len() - 1] {
         b'H' => |n| Duration::from_secs(n * 3600),
@@ -159,6 +163,23 @@ pub fn reword_status(headers: &mut HeaderMap, path: &str, message_bytes: usize) 
     }
     let Some(status) = Status::from_header_map(headers) else { return };
     let Some(status) = reworded(&status, path, message_bytes) else { return };
+    replace_status(headers, &status);
+}
+
+/// Shortens the name in the error `symbol '…' not found` or `file '…' not found`, which tonic's
+/// reflection service quotes in full.
+pub fn shorten_reflection_error(trailers: &mut HeaderMap) {
+    if trailers.get(&GRPC_MESSAGE).is_some_and(|message| message.len() > MAX_QUOTED_BYTES)
+        && let Some(status) = Status::from_header_map(trailers)
+        && let Some((kind @ ("symbol" | "file"), rest)) = status.message().split_once(" '")
+        && let Some(name) = rest.strip_suffix("' not found")
+    {
+        let message = format!("{kind} '{}' not found", excerpt(name));
+        replace_status(trailers, &Status::new(status.code(), message));
+    }
+}
+
+fn replace_status(headers: &mut HeaderMap, status: &Status) {
     headers.remove(&GRPC_STATUS);
     headers.remove(&GRPC_MESSAGE);
     // This cannot fail: invalid characters are escaped.
@@ -169,11 +190,18 @@ pub fn reword_status(headers: &mut HeaderMap, path: &str, message_bytes: usize) 
 pub fn unknown_method(path: &str) -> Status {
     let name = path.strip_prefix('/').unwrap_or(path);
     let text = match name.rsplit_once('/') {
-        Some((service, _)) if service.contains('/') => format!("unknown service {service}"),
-        Some((service, method)) => format!("unknown method {method} for service {service}"),
-        None => format!("malformed method name: {path:?}"),
+        Some((service, _)) if service.contains('/') => return unknown_service(service),
+        Some((service, method)) => {
+            format!("unknown method {} for service {}", excerpt(method), excerpt(service))
+        }
+        None => format!("malformed method name: {:?}", excerpt(path)),
     };
     Status::unimplemented(text)
+}
+
+/// The status for a service that does not exist.
+pub fn unknown_service(service: &str) -> Status {
+    Status::unimplemented(format!("unknown service {}", excerpt(service)))
 }
 
 /// grpc-go's version of the status, or `None` if it is the same.
@@ -213,7 +241,7 @@ fn broken_message(message: &str) -> Option<Status> {
 mod tests {
     use super::*;
 
-    fn rejected(name: &'static str, value: &'static str) -> (StatusCode, Code, String) {
+    fn rejected(name: &'static str, value: &str) -> (StatusCode, Code, String) {
         let request = Request::post("/a/b").header(header::CONTENT_TYPE, "application/grpc");
         let mut request = request.body(()).expect("the request is valid");
         request.headers_mut().insert(name, value.parse().expect("parse the header value"));
@@ -240,6 +268,25 @@ mod tests {
         assert!(text.starts_with("malformed grpc-timeout: "), "{text}");
         let (http, code, _) = rejected("grpc-encoding", "zstd");
         assert_eq!((http, code), (StatusCode::OK, Code::Unimplemented));
+    }
+
+    #[test]
+    fn errors_quote_only_the_beginning_of_a_long_value() {
+        let long = "!".repeat(4000);
+        let headers = ["content-type", "grpc-timeout", "grpc-encoding", "x-bin"];
+        let mut messages = headers.map(|name| rejected(name, &long).2).to_vec();
+        for path in [format!("/{long}"), format!("/a/{long}"), format!("/{long}/b/c")] {
+            messages.push(unknown_method(&path).message().to_owned());
+        }
+
+        let mut trailers = HeaderMap::new();
+        replace_status(&mut trailers, &Status::not_found(format!("symbol '{long}' not found")));
+        shorten_reflection_error(&mut trailers);
+        messages.extend(Status::from_header_map(&trailers).map(|it| it.message().to_owned()));
+
+        for message in messages {
+            assert!((99..=100).contains(&message.matches('!').count()), "{message}");
+        }
     }
 
     #[test]

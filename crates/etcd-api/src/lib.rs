@@ -68,6 +68,7 @@
 //! | `clients` | the connections, their accounts and their load |
 //! | `slow` | the log of slow requests |
 //! | `go_grpc` | grpc-go's header checks and error messages |
+//! | `quote` | how much of a client's input errors and logs show |
 //! | `convert` | from the store's responses to etcd's messages |
 //! | `status` | from errors to gRPC statuses |
 //! | `version` | the versions reported to clients |
@@ -88,6 +89,7 @@ mod metrics;
 mod options;
 mod otlp;
 mod pages;
+mod quote;
 mod readiness;
 mod router;
 mod service;

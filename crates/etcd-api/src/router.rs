@@ -28,7 +28,7 @@ use tower_service::Service;
 use crate::access::{self, Access};
 use crate::admission::{Admission, Checks};
 use crate::auth::Authenticator;
-use crate::go_grpc::unknown_method;
+use crate::go_grpc::{unknown_method, unknown_service};
 use crate::metrics::{Counted, Metrics};
 use crate::options::Options;
 use crate::pages::Pages;
@@ -228,7 +228,7 @@ impl Fallback {
         }
         match name.rsplit_once('/') {
             Some((service, _)) if !self.metrics.methods().has_service(service) => {
-                Status::unimplemented(format!("unknown service {service}"))
+                unknown_service(service)
             }
             _ => unknown_method(path),
         }

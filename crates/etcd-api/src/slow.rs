@@ -9,14 +9,12 @@ use kv_service::server::SMALL_BYTES;
 use kv_statemachine::KeyRange;
 
 use crate::clients::lock;
+use crate::quote::{MAX_QUOTED_BYTES, escaped};
 
 /// At most this many lines per message are logged in each interval, and one per client. So a single
 /// client cannot hide the others.
 const LINES: usize = 10;
 const INTERVAL: Duration = Duration::from_secs(1);
-
-/// A longer key or user name is cut off, in bytes.
-const MAX_TEXT_BYTES: usize = 1024;
 
 /// When a request counts as slow. The defaults are those of etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +46,8 @@ pub struct Summary {
 impl Summary {
     /// Records the keys, without keeping a large request in memory.
     pub fn set_keys(&mut self, keys: &KeyRange) {
-        let copy = |key: &Bytes| Bytes::copy_from_slice(&key[..key.len().min(MAX_TEXT_BYTES + 1)]);
+        let copy =
+            |key: &Bytes| Bytes::copy_from_slice(&key[..key.len().min(MAX_QUOTED_BYTES + 1)]);
         self.keys = Some(match self.request_bytes <= SMALL_BYTES {
             true => keys.clone(),
             false => KeyRange { key: copy(&keys.key), range_end: copy(&keys.range_end) },
@@ -90,13 +89,13 @@ impl SlowLog {
                 let (key, range_end) = summary
                     .keys
                     .as_ref()
-                    .map(|keys| (shorten(&keys.key), shorten(&keys.range_end)))
+                    .map(|keys| (escaped(&keys.key), escaped(&keys.range_end)))
                     .unzip();
                 tracing::warn!(
                     ?took,
                     "expected-duration" = ?expected,
                     remote = remote.map_or_else(|| "unix".to_owned(), |it| it.to_string()),
-                    user = shorten(summary.user.as_bytes()),
+                    user = escaped(&summary.user),
                     method,
                     key,
                     range_end,
@@ -123,12 +122,6 @@ impl Window {
         self.logged.push(remote);
         Some(std::mem::take(&mut self.suppressed))
     }
-}
-
-/// Bytes from a client as text for a log.
-pub fn shorten(text: &[u8]) -> String {
-    let (shown, rest) = text.split_at(text.len().min(MAX_TEXT_BYTES));
-    format!("{}{}", shown.escape_ascii(), if rest.is_empty() { "" } else { "…" })
 }
 
 #[cfg(test)]

@@ -21,8 +21,7 @@ use kv_statemachine::auth::Need;
 use serde_json::{Value, json};
 
 use crate::metrics::Metrics;
-use crate::slow::shorten;
-use crate::{clients, status};
+use crate::{clients, quote, status};
 
 /// How often buffered lines are written.
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
@@ -32,6 +31,9 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_WAITING_BYTES: usize = 32 << 20;
 /// The maximum number of keys logged for a rejected request.
 const MAX_REJECTED_KEYS: usize = 16;
+/// A longer key or user name is cut off, in bytes. This is more than other logs quote, because an
+/// audit must tell keys apart that share a long prefix.
+const MAX_NAME_BYTES: usize = 1024;
 
 /// An open audit log. Dropping it flushes the buffered lines.
 pub struct AuditLog {
@@ -73,7 +75,8 @@ impl AuditLog {
         user: &str,
         from: Option<SocketAddr>,
     ) -> Arc<dyn Auditor> {
-        let [method, user] = [method, user].map(|text| Value::from(shorten(text.as_bytes())));
+        let method = Value::from(quote::escaped(method));
+        let user = Value::from(shorten(user.as_bytes()));
         let head =
             format!(r#""user":{user},"from":"{}","method":{method}"#, clients::describe(from));
         Arc::new(Call {
@@ -223,6 +226,10 @@ fn describe(need: &Need) -> Option<Value> {
         }
         Need::AllLeaseKeys => json!({ "access": "read", "lease": "all" }),
     })
+}
+
+fn shorten(name: &[u8]) -> String {
+    quote::escaped_up_to(name, MAX_NAME_BYTES)
 }
 
 fn now() -> humantime::Rfc3339Timestamp {

@@ -49,7 +49,7 @@ use crate::call::Call;
 use crate::clients::ClientConnection;
 use crate::metrics::Metrics;
 use crate::options::{Options, max_duplicated_sockets};
-use crate::{go_grpc, pages, status};
+use crate::{go_grpc, pages, quote, status};
 use socket::Socket;
 use stream::ClientStream;
 pub use table::ConnectionTable;
@@ -148,7 +148,8 @@ impl ConnectionHandler {
         };
         if let Err(error) = ended {
             self.metrics.count_broken_connection();
-            tracing::debug!(error, "connection broken");
+            // The error may have the text of the client's GOAWAY frame.
+            tracing::debug!(error = quote::escaped(error.to_string()), "connection broken");
         }
         // A WebSocket outlives its HTTP request, and counts as a connection until it ends.
         let _ = closed.await;

@@ -17,6 +17,7 @@ use tonic::Status;
 
 use crate::call::convert;
 use crate::messages::{Incoming, STEP_BYTES};
+use crate::quote::excerpt;
 
 /// How many copies of a request's JSON exist while it is converted, apart from its fields.
 const COPIES: u64 = 3;
@@ -158,8 +159,17 @@ fn to_message(kind: &MessageDescriptor, json: &[u8]) -> Result<Bytes, Status> {
     let message = NoDuplicates(kind.clone()).deserialize(&mut read()).and_then(|()| {
         DynamicMessage::deserialize_with_options(kind.clone(), &mut read(), &options)
     });
-    let message = message.map_err(|error| Status::invalid_argument(error.to_string()))?;
-    Ok(message.encode_to_vec().into())
+    Ok(message.map_err(invalid_json)?.encode_to_vec().into())
+}
+
+/// The status for a parser's error, which may quote a whole string of the input.
+fn invalid_json(error: serde_json::Error) -> Status {
+    let position = format!(" at line {} column {}", error.line(), error.column());
+    let text = error.to_string();
+    Status::invalid_argument(match text.strip_suffix(&position) {
+        Some(problem) => excerpt(problem) + &position,
+        None => excerpt(text),
+    })
 }
 
 /// Walks the JSON of a message or a list of messages, and rejects duplicate fields, as etcd does.
@@ -432,6 +442,14 @@ mod tests {
         }
         let deep = "{\"success\":[{\"request_txn\":".repeat(1000);
         to_message(&kind("TxnRequest"), deep.as_bytes()).expect_err("it is too deep");
+    }
+
+    #[test]
+    fn an_error_quotes_only_the_beginning_of_a_long_string() {
+        let json = format!(r#"{{"serializable":"{}"}}"#, "!".repeat(4000));
+        let rejected = to_message(&kind("RangeRequest"), json.as_bytes()).expect_err("no boolean");
+        assert!(rejected.message().matches('!').count() <= 100, "{rejected}");
+        assert!(rejected.message().ends_with("!… at line 1 column 4018"), "{rejected}");
     }
 
     #[test]

@@ -51,6 +51,7 @@ use crate::go_grpc::parse_timeout;
 use crate::messages::{Incoming, PREFIX_BYTES};
 use crate::metrics::Metrics;
 use crate::options::Options;
+use crate::quote::excerpt;
 use crate::readiness::ReadinessGate;
 use json::JsonMessages;
 
@@ -353,8 +354,9 @@ fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
     if let Some(timeout) = headers.get("grpc-timeout") {
         let text = timeout.to_str().unwrap_or_default();
         let parsed = parse_timeout(text);
-        let parsed = parsed
-            .map_err(|_| Status::invalid_argument(format!("invalid grpc-timeout: {text}")))?;
+        let parsed = parsed.map_err(|_| {
+            Status::invalid_argument(format!("invalid grpc-timeout: {}", excerpt(text)))
+        })?;
         // As in etcd, zero means no timeout.
         if parsed != Duration::ZERO {
             metadata.insert("grpc-timeout", timeout.clone());
