@@ -1,14 +1,13 @@
 //! Stateless validation of requests, before they are proposed or served. It rejects the same
 //! requests as etcd, and returns the same error as etcd if a request has several problems.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use bytes::Bytes;
+use std::ops::Range;
 
 use crate::types::error::KvError;
 use crate::types::limits::MAX_LEASE_TTL_SECONDS;
 use crate::types::request::{
-    DeleteRangeRequest, GrantLeaseRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    DeleteRangeRequest, GrantLeaseRequest, KeyRange, PutRequest, RangeRequest, RequestOp,
+    TxnRequest,
 };
 
 /// The maximum nesting depth of transactions. Deeper ones could not be decoded from the log, and
@@ -74,8 +73,7 @@ pub fn check_txn(request: &TxnRequest, max_ops: u64) -> Result<(), KvError> {
     check_steps(request, max_ops, 1)?;
     // The overlap check is expensive, so the number of steps is checked first.
     check_overlaps(&request.success)?;
-    check_overlaps(&request.failure)?;
-    Ok(())
+    check_overlaps(&request.failure)
 }
 
 /// Validates one step of a transaction, without descending into nested transactions.
@@ -110,13 +108,6 @@ fn check_steps(request: &TxnRequest, max_ops: u64, depth: u32) -> Result<(), KvE
     Ok(())
 }
 
-/// The keys that a list of steps puts and deletes.
-#[derive(Default)]
-struct WrittenKeys {
-    puts: BTreeSet<Bytes>,
-    deletes: Intervals,
-}
-
 /// Checks that a list of steps does not write a key twice.
 ///
 /// The rule is etcd's, with its corner cases, because clients rely on them:
@@ -128,90 +119,139 @@ struct WrittenKeys {
 ///   it, and of the nested transactions *before* it in this list, but not of those after it.
 /// - A deletion without an upper bound (`range_end` is `"\0"`) is not checked against anything,
 ///   since its end sorts before every key.
-fn check_overlaps(ops: &[RequestOp]) -> Result<WrittenKeys, KvError> {
-    let mut written = WrittenKeys::default();
-    for op in ops {
-        if let RequestOp::DeleteRange(delete) = op {
-            let range = &delete.range;
-            let end =
-                if range.is_single() { next_key(&range.key) } else { range.range_end.clone() };
-            written.deletes.insert(range.key.clone(), end);
-        }
+///
+/// So if the writes are listed as in [`list_writes`], a put conflicts with every earlier write of
+/// its key, except those in the other branch of a transaction. Those are told apart by listing the
+/// writes twice: once with each success branch first, and once with each failure branch first. Two
+/// writes change their order exactly if only one of them can run:
+///
+/// ```text
+///   a; if … { b } else { c }; d        success first:  a b c d
+///                                      failure first:  a c b d
+/// ```
+///
+/// A put therefore conflicts with a write that precedes it in both lists. Finding those takes one
+/// pass and O(n log n) time. Merging the keys of each nested transaction into its parent's, as etcd
+/// does, would repeat the work at every level, also on the apply thread of every replica.
+fn check_overlaps(ops: &[RequestOp]) -> Result<(), KvError> {
+    let mut writes = Vec::new();
+    list_writes(ops, &mut writes);
+    if writes.len() < 2 {
+        return Ok(());
     }
-    for op in ops {
-        if let RequestOp::Txn(txn) = op {
-            let success = check_overlaps(&txn.success)?;
-            let failure = check_overlaps(&txn.failure)?;
-            for key in success.puts.union(&failure.puts) {
-                written.add_put(key)?;
-            }
-            written.deletes.union(success.deletes);
-            written.deletes.union(failure.deletes);
-        }
-    }
-    for op in ops {
-        if let RequestOp::Put(put) = op {
-            written.add_put(&put.key)?;
-        }
-    }
-    Ok(written)
-}
 
-impl WrittenKeys {
-    fn add_put(&mut self, key: &Bytes) -> Result<(), KvError> {
-        if self.deletes.contains(key) || !self.puts.insert(key.clone()) {
+    // Only keys that are put can conflict.
+    let puts = writes.iter().filter(|write| write.is_put);
+    let mut keys: Vec<&[u8]> = puts.map(|put| put.key).collect();
+    keys.sort_unstable();
+    keys.dedup();
+
+    let mut first_writes = MinTree::new(keys.len());
+    for write in &writes {
+        let covered = write.covered(&keys);
+        if write.is_put && first_writes.get(covered.start) < write.position {
             return Err(KvError::DuplicateKey);
         }
-        Ok(())
+        first_writes.lower(covered, write.position);
+    }
+    Ok(())
+}
+
+/// A put or a deletion in a transaction.
+struct Write<'a> {
+    /// Its index if success branches are listed first.
+    position: usize,
+    is_put: bool,
+    key: &'a [u8],
+    /// Empty for a single key.
+    range_end: &'a [u8],
+}
+
+impl Write<'_> {
+    /// The indexes of the sorted `keys` that this writes.
+    fn covered(&self, keys: &[&[u8]]) -> Range<usize> {
+        let start = keys.partition_point(|key| *key < self.key);
+        let end = if self.range_end.is_empty() {
+            start + usize::from(keys.get(start) == Some(&self.key))
+        } else {
+            keys.partition_point(|key| *key < self.range_end)
+        };
+        start..end
     }
 }
 
-/// Returns the key's immediate successor.
-fn next_key(key: &[u8]) -> Bytes {
-    let mut end = key.to_vec();
-    end.push(0);
-    Bytes::from(end)
-}
-
-/// A set of keys, stored as disjoint half-open intervals. A membership test takes one lookup.
-#[derive(Debug, Default)]
-struct Intervals {
-    /// The end of each interval, by its start.
-    ends: BTreeMap<Bytes, Bytes>,
-}
-
-impl Intervals {
-    /// Adds the interval `[start, end)`. Does nothing if it is empty.
-    fn insert(&mut self, start: Bytes, end: Bytes) {
-        if end <= start {
-            return;
-        }
-        let (mut start, mut end) = (start, end);
-        if let Some((before, before_end)) = self.ends.range(..=start.clone()).next_back()
-            && *before_end >= start
-        {
-            end = end.max(before_end.clone());
-            start = before.clone();
-        }
-        while let Some((inside, inside_end)) = self.ends.range(start.clone()..=end.clone()).next() {
-            let inside = inside.clone();
-            end = end.max(inside_end.clone());
-            self.ends.remove(&inside);
-        }
-        self.ends.insert(start, end);
-    }
-
-    /// Adds all keys of another set.
-    fn union(&mut self, other: Intervals) {
-        for (start, end) in other.ends {
-            self.insert(start, end);
+/// Appends the writes of a list of steps: its deletions, then the writes of its nested transactions
+/// with each failure branch first, then its puts.
+fn list_writes<'a>(ops: &'a [RequestOp], writes: &mut Vec<Write<'a>>) {
+    for op in ops {
+        if let RequestOp::DeleteRange(DeleteRangeRequest { range, .. }) = op {
+            let KeyRange { key, range_end } = range;
+            writes.push(Write { position: writes.len(), is_put: false, key, range_end });
         }
     }
 
-    /// Whether the set contains the key.
-    fn contains(&self, key: &[u8]) -> bool {
-        let up_to_key = (std::ops::Bound::Unbounded, std::ops::Bound::Included(key));
-        self.ends.range::<[u8], _>(up_to_key).next_back().is_some_and(|(_, end)| key < end.as_ref())
+    for op in ops {
+        if let RequestOp::Txn(txn) = op {
+            let start = writes.len();
+            list_writes(&txn.success, writes);
+            let success_writes = writes.len() - start;
+            list_writes(&txn.failure, writes);
+            writes[start..].rotate_left(success_writes);
+        }
+    }
+
+    for op in ops {
+        if let RequestOp::Put(PutRequest { key, .. }) = op {
+            writes.push(Write { position: writes.len(), is_put: true, key, range_end: &[] });
+        }
+    }
+}
+
+/// An array of numbers that start at `usize::MAX`. Lowering a range of them, or reading one, takes
+/// O(log n) time.
+///
+/// This is a segment tree: node `i` has the children `2i` and `2i + 1`, the second half of the
+/// nodes are the leaves, and an element is the minimum on the path from its leaf to the root.
+struct MinTree {
+    nodes: Vec<usize>,
+}
+
+impl MinTree {
+    fn new(len: usize) -> MinTree {
+        MinTree { nodes: vec![usize::MAX; 2 * len] }
+    }
+
+    fn get(&self, index: usize) -> usize {
+        let mut node = self.leaf(index);
+        let mut minimum = usize::MAX;
+        while node > 0 {
+            minimum = minimum.min(self.nodes[node]);
+            node /= 2;
+        }
+        minimum
+    }
+
+    /// Lowers the elements in a range to at most `value`. An inverted range is empty.
+    fn lower(&mut self, range: Range<usize>, value: usize) {
+        let mut start = self.leaf(range.start);
+        let mut end = self.leaf(range.end);
+        while start < end {
+            // A node at the edge is lowered itself if its sibling is outside the range.
+            if start % 2 == 1 {
+                self.nodes[start] = self.nodes[start].min(value);
+                start += 1;
+            }
+            if end % 2 == 1 {
+                end -= 1;
+                self.nodes[end] = self.nodes[end].min(value);
+            }
+            start /= 2;
+            end /= 2;
+        }
+    }
+
+    fn leaf(&self, index: usize) -> usize {
+        self.nodes.len() / 2 + index
     }
 }
 
@@ -219,26 +259,21 @@ impl Intervals {
 mod tests {
     use super::*;
 
-    /// Compares every set of three intervals over six keys with a plain list of intervals.
+    /// Compares every pair of ranges in trees of up to nine elements with a plain array.
     #[test]
-    fn a_set_contains_the_keys_of_its_intervals() {
-        let key = |n: usize| Bytes::from(vec![b'a' + n as u8]);
-        for case in 0..36usize.pow(3) {
-            let mut set = Intervals::default();
-            let mut list = Vec::new();
-            let mut rest = case;
-            for _ in 0..3 {
-                let (start, end) = (rest % 6, rest / 6 % 6);
-                rest /= 36;
-                set.insert(key(start), key(end));
-                list.push((start, end));
+    fn a_tree_has_the_minimum_of_the_ranges_that_cover_an_element() {
+        for len in 0..10 {
+            let ranges = || (0..=len).flat_map(move |start| (0..=len).map(move |end| start..end));
+            for (first, second) in ranges().flat_map(|a| ranges().map(move |b| (a.clone(), b))) {
+                let mut tree = MinTree::new(len);
+                let mut array = vec![usize::MAX; len];
+                for (range, value) in [(first, 1), (second, 2)] {
+                    tree.lower(range.clone(), value);
+                    range.for_each(|index| array[index] = array[index].min(value));
+                }
+
+                assert_eq!((0..len).map(|index| tree.get(index)).collect::<Vec<_>>(), array);
             }
-            for n in 0..6 {
-                let expected = list.iter().any(|(start, end)| *start <= n && n < *end);
-                assert_eq!(set.contains(&key(n)), expected, "key {n} in {list:?}");
-            }
-            let ends: Vec<_> = set.ends.iter().collect();
-            assert!(ends.windows(2).all(|w| w[0].1 < w[1].0), "not disjoint: {ends:?}");
         }
     }
 }

@@ -107,17 +107,22 @@ pub fn needs(operation: &Operation) -> Vec<Need> {
 /// Returns the permissions that a transaction requires. Comparisons count as reads because their
 /// results reveal values. Both branches count, regardless of which one runs.
 pub fn needs_of_txn(txn: &TxnRequest) -> Vec<Need> {
+    let mut needs = Vec::new();
+    add_needs_of_txn(txn, &mut needs);
+    needs
+}
+
+fn add_needs_of_txn(txn: &TxnRequest, needs: &mut Vec<Need>) {
     let read = |range: &KeyRange| Need::Keys(Access::Read, range.clone());
-    let mut needs: Vec<Need> = txn.compare.iter().map(|compare| read(&compare.range)).collect();
+    needs.extend(txn.compare.iter().map(|compare| read(&compare.range)));
     for step in txn.success.iter().chain(&txn.failure) {
         match step {
             RequestOp::Range(request) => needs.push(read(&request.range)),
             RequestOp::Put(put) => needs.extend(needs_of_put(put)),
             RequestOp::DeleteRange(deletion) => needs.push(need_of_deletion(deletion)),
-            RequestOp::Txn(nested) => needs.extend(needs_of_txn(nested)),
+            RequestOp::Txn(nested) => add_needs_of_txn(nested, needs),
         }
     }
-    needs
 }
 
 /// A put also requires access to the other keys of its lease. Otherwise anyone could attach a key

@@ -8,8 +8,9 @@ use kv_model::{Change, Model};
 use kv_statemachine::auth::{Access, AuthChange, Caller, Need, ROOT};
 use kv_statemachine::limits::{APPLY_READ_BYTES, COMMIT_BYTES};
 use kv_statemachine::{
-    HashKv, KeyRange, KeyValue, KvError, KvView, Operation, PutRequest, RangeRequest,
-    RangeResponse, ReadError, Reply, RequestOp, Response, TxnRequest, check_txn, codec,
+    DeleteRangeRequest, HashKv, KeyRange, KeyValue, KvError, KvView, Operation, PutRequest,
+    RangeRequest, RangeResponse, ReadError, Reply, RequestOp, Response, TxnRequest, check_txn,
+    codec,
 };
 use raft_core::{EntryKind, NodeId, Position, Random, Term};
 use raft_storage::RawStateMachine;
@@ -234,6 +235,38 @@ fn duplicate_key_detection_matches_a_naive_check() {
         assert_eq!(check_txn(&txn, u64::MAX), expected, "transaction {number}: {txn:?}");
     }
     assert!(duplicates > 1000, "only {duplicates} wrote a key twice");
+}
+
+#[test]
+fn duplicate_key_detection_matches_a_naive_check_in_deep_branches() {
+    let mut rng = Random::new(1);
+    let mut duplicates = 0;
+    for number in 0..5000 {
+        let txn = branching_txn(&mut rng, 4);
+        let expected = check_naively(&txn);
+        duplicates += u64::from(expected.is_err());
+        assert_eq!(check_txn(&txn, u64::MAX), expected, "transaction {number}: {txn:?}");
+    }
+    assert!((1000..4000).contains(&duplicates), "{duplicates} wrote a key twice");
+}
+
+/// A transaction of which most steps are transactions, and whose other steps write few keys.
+fn branching_txn(rng: &mut Random, depth: u32) -> TxnRequest {
+    let key = |rng: &mut Random| Bytes::from(vec![rng.below(12) as u8]);
+    let step = |rng: &mut Random| {
+        if depth > 0 && rng.percent(70) {
+            RequestOp::Txn(branching_txn(rng, depth - 1))
+        } else if rng.percent(70) {
+            RequestOp::Put(PutRequest::of(key(rng), ""))
+        } else {
+            let range_end = if rng.one_in(2) { key(rng) } else { Bytes::new() };
+            let range = KeyRange { key: key(rng), range_end };
+            RequestOp::DeleteRange(DeleteRangeRequest { range, prev_kv: false })
+        }
+    };
+
+    let mut branch = || (0..rng.below(3)).map(|_| step(rng)).collect();
+    TxnRequest { compare: Vec::new(), success: branch(), failure: branch() }
 }
 
 fn check_naively(txn: &TxnRequest) -> Result<(), KvError> {

@@ -1,6 +1,8 @@
 //! Each error, with etcd's message.
 
+use allocation_counter::measure;
 use bytes::Bytes;
+use kv_statemachine::auth::needs_of_txn;
 use kv_statemachine::{
     CompactRequest, Compare, CompareOperand, CompareResult, DeleteRangeRequest, KeyRange, KvError,
     MAX_TXN_DEPTH, MemberAttributes, Operation, PutRequest, RangeRequest, ReadError, RequestOp,
@@ -108,6 +110,26 @@ fn nesting_is_bounded() {
     // A transaction of the maximum depth can be decoded from the log.
     let mut node = Node::new();
     assert!(node.run(Operation::Txn(deep(MAX_TXN_DEPTH))).outcome.is_ok());
+}
+
+#[test]
+fn nesting_does_not_multiply_the_cost_of_checking_a_transaction() {
+    let step = |number: u32| {
+        let key = number.to_string();
+        if number.is_multiple_of(2) {
+            RequestOp::Put(PutRequest::of(key, ""))
+        } else {
+            delete(KeyRange::single(key))
+        }
+    };
+    let allocated_bytes = |depth: u32| {
+        let innermost = then((0..1000).map(step).collect());
+        let txn = (1..depth).fold(innermost, |txn, _| then(vec![RequestOp::Txn(txn)]));
+        let validation = measure(|| assert_eq!(check_txn(&txn, u64::MAX), Ok(())));
+        let needs = measure(|| assert_eq!(needs_of_txn(&txn).len(), 1000));
+        (validation.bytes_total, needs.bytes_total)
+    };
+    assert_eq!(allocated_bytes(MAX_TXN_DEPTH), allocated_bytes(1));
 }
 
 #[test]
