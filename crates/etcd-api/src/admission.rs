@@ -7,7 +7,8 @@
 //! ```
 //!
 //! While a message waits, its body is not read, so flow control pushes back on the client. The call
-//! ends at the client's deadline.
+//! ends at the client's deadline. If a message turns out to be expensive, the service continues on
+//! another thread; see `offload`.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -30,7 +31,7 @@ use crate::call::{Call, convert};
 use crate::messages::{Incoming, Requests, take_stream};
 use crate::metrics::{ClientBytes, Metrics};
 use crate::readiness::ReadinessGate;
-use crate::{go_grpc, status};
+use crate::{go_grpc, offload, status};
 
 /// What the admission checks of all services share.
 pub struct Checks {
@@ -54,7 +55,7 @@ impl<S> Service<Request<HttpBody>> for Admission<S>
 where
     S: Service<Request<HttpBody>, Response = Response<tonic::body::Body>, Error = Infallible>,
     S: Clone + Send + 'static,
-    S::Future: Send + 'static,
+    S::Future: Unpin + Send + 'static,
 {
     type Response = Response<ResponseBody>;
     type Error = Infallible;
@@ -92,6 +93,7 @@ impl Checks {
     ) -> Result<Response<ResponseBody>, Status>
     where
         S: Service<Request<HttpBody>, Response = Response<tonic::body::Body>, Error = Infallible>,
+        S::Future: Unpin + Send + 'static,
     {
         let (call, uri) = (Arc::clone(Call::of(request.extensions())), request.uri().clone());
         match self.metrics.methods().is_short(uri.path()) {
@@ -113,7 +115,8 @@ impl Checks {
             is_txn: uri.path() == "/etcdserverpb.KV/Txn",
             traffic: self.metrics.client_bytes(),
         };
-        let Ok(mut response) = service.call(request.map(|body| requests(body).into_body())).await;
+        let serving = service.call(request.map(|body| requests(body).into_body()));
+        let Ok(mut response) = offload::drive(&call, serving).await?;
         take_stream(&mut response);
         go_grpc::reword_status(response.headers_mut(), uri.path(), self.message_bytes);
         let (unencoded_bytes, traffic) = (call.held(), Some(self.metrics.client_bytes()));

@@ -26,6 +26,7 @@ use futures_util::task::AtomicWaker;
 use http::{Extensions, HeaderMap, Uri};
 use kv_service::Client;
 use kv_service::server::SMALL_BYTES;
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::{Sleep, sleep};
 use tonic::Status;
 
@@ -44,11 +45,16 @@ const GRPC_COPIES: u64 = 2;
 const JSON_COPIES: u64 = 5;
 
 /// Converting more than this many bytes must not block the other clients of a thread.
-const BLOCKING_BYTES: u64 = 256 << 10;
+pub const BLOCKING_BYTES: u64 = 256 << 10;
 
-/// Runs a conversion of this many bytes. For a large one, other tasks first move to another thread.
+/// Runs a conversion of a response of this many bytes. For a large one, other tasks first move to
+/// another thread, if the runtime can do that.
 pub fn convert<T>(bytes: u64, conversion: impl FnOnce() -> T) -> T {
-    if bytes > BLOCKING_BYTES { tokio::task::block_in_place(conversion) } else { conversion() }
+    if bytes > BLOCKING_BYTES && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
+        tokio::task::block_in_place(conversion)
+    } else {
+        conversion()
+    }
 }
 
 /// A call, from its head until its response is sent.
@@ -66,6 +72,7 @@ pub struct Call {
     is_long_lived: AtomicBool,
     is_json: AtomicBool,
     has_parts: AtomicBool,
+    is_expensive: AtomicBool,
     began: Instant,
     state: Mutex<State>,
 }
@@ -107,6 +114,7 @@ impl Call {
             is_long_lived,
             is_json,
             has_parts: AtomicBool::new(false),
+            is_expensive: AtomicBool::new(false),
             began: Instant::now(),
             state: Mutex::new(State { overhead, ..State::default() }),
         }))
@@ -140,6 +148,15 @@ impl Call {
     /// Whether each chunk of the response must be sent before the next one is produced.
     pub fn is_streaming(&self) -> bool {
         self.is_long_lived() || self.has_parts.load(Ordering::Relaxed)
+    }
+
+    /// Records that the request is too expensive for the thread of its connection.
+    pub fn set_expensive(&self) {
+        self.is_expensive.store(true, Ordering::Relaxed);
+    }
+
+    pub fn is_expensive(&self) -> bool {
+        self.is_expensive.load(Ordering::Relaxed)
     }
 
     /// Records the name of the caller.

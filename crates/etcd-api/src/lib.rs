@@ -64,6 +64,7 @@
 //! | [`auth`] | authentication, per-method rules, JWTs, the audit log |
 //! | `metrics` | Prometheus metrics, also pushed over OTLP |
 //! | `otlp` | the OpenTelemetry collector, and tracing |
+//! | `offload` | moving expensive work off the threads that serve connections |
 //! | `call` | the memory that one call holds; detecting stalled clients |
 //! | `clients` | the connections, their accounts and their load |
 //! | `slow` | the log of slow requests |
@@ -86,6 +87,7 @@ mod gateway;
 mod go_grpc;
 mod messages;
 mod metrics;
+mod offload;
 mod options;
 mod otlp;
 mod pages;

@@ -26,10 +26,10 @@ use tokio::time::{Sleep, sleep};
 use tonic::codegen::BoxStream;
 use tonic::{Response, Status};
 
-use crate::call::{Call, Stall, convert};
+use crate::call::{BLOCKING_BYTES, Call, Stall, convert};
 use crate::clients::lock;
 use crate::metrics::ClientBytes;
-use crate::status;
+use crate::{offload, status};
 
 /// A gRPC message starts with a flag and its length.
 pub const PREFIX_BYTES: usize = 5;
@@ -40,9 +40,21 @@ const COMPRESSED: u8 = 1;
 /// Decompressing a byte is counted as this many times the work of copying it.
 const GZIP_COST: u64 = 8;
 
+/// A message that is more than this many times as large after decompression is expensive: the
+/// client has paid for only a part of the work on it.
+const MAX_CHEAP_EXPANSION: usize = 4;
+
 /// The memory for each decoded comparison or step of a transaction, in bytes. Its encoding may have
 /// only two.
 pub const STEP_BYTES: u64 = 384;
+
+/// A message with more fields than this is expensive.
+const MAX_CHEAP_FIELDS: u64 = BLOCKING_BYTES / STEP_BYTES;
+
+/// A call lets other tasks run after this many bytes of messages, of which each counts
+/// [`MESSAGE_COST_BYTES`] more than its length.
+const TURN_BYTES: usize = 32 << 10;
+const MESSAGE_COST_BYTES: usize = 32;
 
 /// Small messages of a stream are sent together, up to this many bytes.
 const BATCH_BYTES: usize = 32 << 10;
@@ -56,6 +68,8 @@ pub struct Incoming {
     /// The time limits of the current message, from when it was first waited for.
     limits: Option<(Pin<Box<Sleep>>, Stall)>,
     has_restarted: bool,
+    /// The messages of this turn; see [`TURN_BYTES`].
+    turn_bytes: usize,
 }
 
 impl Incoming {
@@ -68,6 +82,7 @@ impl Incoming {
             received: 0,
             limits: None,
             has_restarted: false,
+            turn_bytes: 0,
         }
     }
 
@@ -77,6 +92,16 @@ impl Incoming {
         if self.call.is_long_lived() || !std::mem::replace(&mut self.has_restarted, true) {
             self.limits = None;
         }
+    }
+
+    /// Call this before a message is processed. A whole window of tiny messages may have arrived,
+    /// and without this, the task would process all of them before any other task runs.
+    pub async fn take_turns(&mut self, message_bytes: usize) {
+        if self.turn_bytes >= TURN_BYTES {
+            self.turn_bytes = 0;
+            let_others_run().await;
+        }
+        self.turn_bytes += MESSAGE_COST_BYTES + message_bytes;
     }
 
     /// The next bytes. A long-lived call may be idle unless a message `has_begun`.
@@ -148,15 +173,26 @@ impl Requests {
         }
         self.fill(length).await?;
         let mut message = self.buffer.split_to(length.min(self.buffer.len()));
+        let received = message.len();
+        if received == 0 {
+            return Ok(message);
+        }
+        self.incoming.take_turns(received).await;
+
         if self.is_gzip && message.first() == Some(&COMPRESSED) {
             // Boxed, so that other calls do not pay for the size of this future.
-            message = Box::pin(self.decompress(&message)).await?;
+            message = Box::pin(self.decompress(message)).await?;
         }
-        if self.is_txn
-            && let Some(txn) = message.get(PREFIX_BYTES..)
-        {
-            call.reserve_decoded(2 * message.len() as u64, txn_items(txn, 0) * STEP_BYTES).await?;
+        let encoded = message.get(PREFIX_BYTES..).unwrap_or_default();
+        let items =
+            if self.is_txn { txn_items(encoded, 0) } else { fields(encoded).count() as u64 };
+        if self.is_txn {
+            call.reserve_decoded(2 * message.len() as u64, items * STEP_BYTES).await?;
         }
+        if items > MAX_CHEAP_FIELDS || message.len() > MAX_CHEAP_EXPANSION * received {
+            offload::leave_connection_thread(&call).await;
+        }
+
         if call.is_long_lived() {
             self.incoming.restart();
         }
@@ -166,8 +202,8 @@ impl Requests {
     }
 
     /// Decompresses a message with its prefix. No byte is produced before there is memory for it.
-    async fn decompress(&mut self, message: &[u8]) -> Result<Bytes, Status> {
-        let compressed = message.get(PREFIX_BYTES..).unwrap_or_default();
+    async fn decompress(&mut self, message: Bytes) -> Result<Bytes, Status> {
+        let compressed = message.slice(PREFIX_BYTES.min(message.len())..);
         if !message[1..].starts_with(&(compressed.len() as u32).to_be_bytes()) {
             // It is too long or cut off, which the service reports.
             return Ok([&[0], &message[1..]].concat().into());
@@ -181,10 +217,19 @@ impl Requests {
         for capacity in [hint, limit].into_iter().filter(|capacity| *capacity <= limit) {
             let bytes = capacity.max(compressed.len()) as u64;
             self.incoming.call.reserve_request(2 * bytes).await?;
-            // One read from the socket may hold a thousand messages that each expand.
-            tokio::task::yield_now().await;
 
-            if let Some(message) = convert(GZIP_COST * bytes, || gunzip(compressed, capacity))? {
+            let is_cheap = GZIP_COST * bytes <= BLOCKING_BYTES
+                && capacity <= MAX_CHEAP_EXPANSION * compressed.len();
+            let decompressed = if is_cheap {
+                // Even for a tiny message, setting up the decoder is a turn's work.
+                let_others_run().await;
+                gunzip(&compressed, capacity)
+            } else {
+                let compressed = compressed.clone();
+                offload::run(&self.incoming.call, move || gunzip(&compressed, capacity)).await?
+            };
+
+            if let Some(message) = decompressed? {
                 let used = compressed.len().max(message.len() - PREFIX_BYTES);
                 self.anonymous_bytes = allowance.map(|allowance| allowance - used);
                 return Ok(message);
@@ -218,6 +263,15 @@ impl Requests {
         self.buffer = joined.freeze();
         Ok(())
     }
+}
+
+/// Waits until the other tasks that are ready have run.
+///
+/// `yield_now` alone is ready at its second poll. A stream that finds no further request sends the
+/// responses that it has, and then polls again within the same turn.
+async fn let_others_run() {
+    // This fails only if the server stops.
+    let _ = tokio::spawn(tokio::task::yield_now()).await;
 }
 
 /// Decompresses a message and adds its prefix. Returns `None` as soon as it exceeds `capacity`

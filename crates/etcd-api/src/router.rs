@@ -157,7 +157,7 @@ trait GrpcService:
         Request<Body>,
         Response = Response<tonic::body::Body>,
         Error = Infallible,
-        Future: Send + 'static,
+        Future: Unpin + Send + 'static,
     > + NamedService
     + Clone
     + Send
@@ -171,7 +171,7 @@ impl<S> GrpcService for S where
             Request<Body>,
             Response = Response<tonic::body::Body>,
             Error = Infallible,
-            Future: Send + 'static,
+            Future: Unpin + Send + 'static,
         > + NamedService
         + Clone
         + Send

@@ -110,6 +110,8 @@ pub struct Resources<T> {
     pub quick_reads: T,
     /// Threads for large reads.
     pub long_reads: T,
+    /// Threads for parsing and checking expensive requests. The holder of one waits for no pool.
+    pub conversions: T,
 }
 
 /// The resources of one node.
@@ -149,6 +151,7 @@ impl Pools {
             events: Pool::new(bytes(events, events / 4)),
             quick_reads: threads(4, 3),
             long_reads: threads(long_reads, long_reads - 1),
+            conversions: threads(long_reads, long_reads - 1),
         }
     }
 
@@ -162,6 +165,7 @@ impl Pools {
             events: self.events.account(),
             quick_reads: self.quick_reads.account(),
             long_reads: self.long_reads.account(),
+            conversions: self.conversions.account(),
         }
     }
 }

@@ -109,6 +109,11 @@ impl Jwt {
         self.0.keys.sign(&claims)
     }
 
+    /// Whether [`Jwt::verify`] can do without checking the token's signature.
+    pub(super) fn is_cached(&self, token: &str) -> bool {
+        self.0.verified.lock().unwrap_or_else(PoisonError::into_inner).contains_key(token)
+    }
+
     /// The user and the auth revision in a token, if it is valid now.
     pub fn verify(&self, token: &str) -> Option<(String, u64)> {
         let lock = || self.0.verified.lock().unwrap_or_else(PoisonError::into_inner);

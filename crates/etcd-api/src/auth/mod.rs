@@ -29,7 +29,7 @@ use tonic::Status;
 
 use crate::call::Call;
 use crate::metrics::Metrics;
-use crate::status;
+use crate::{offload, status};
 use audit::AuditLog;
 
 pub use jwt::{Jwt, JwtError};
@@ -223,14 +223,15 @@ impl Authenticator {
             return Ok(false);
         }
         let (remote, token) = (Remote::of(request.extensions()), token_in(request).cloned());
-        let (mut identity, error) = match self.identify(token, &remote).await {
+        let call = Arc::clone(Call::of(request.extensions()));
+        let (mut identity, error) = match self.identify(&call, token, &remote).await {
             Ok(identity) => (identity, None),
             Err(error) => {
                 (Identity { token_error: error.auth(), ..Identity::default() }, Some(error))
             }
         };
         let user = identity.caller.name().unwrap_or_default();
-        Call::of(request.extensions()).set_user(user);
+        call.set_user(user);
         let (has_name, is_outdated) = (!user.is_empty(), identity.token_error.is_some());
         let auditor = self.audit.as_ref().map(|log| log.begin(method, user, remote.address));
         identity.auditor.clone_from(&auditor);
@@ -260,12 +261,13 @@ impl Authenticator {
     /// token is ignored.
     async fn identify(
         &self,
+        call: &Call,
         token: Option<HeaderValue>,
         remote: &Remote,
     ) -> Result<Identity, Error> {
         if let Some(token) = token {
             let token = token.to_str().unwrap_or_default();
-            let verified = self.verify(token.strip_prefix("Bearer ").unwrap_or(token)).await;
+            let verified = self.verify(call, token.strip_prefix("Bearer ").unwrap_or(token)).await;
             if verified.is_ok() || self.client.auth_status().is_enabled {
                 return verified;
             }
@@ -274,11 +276,20 @@ impl Authenticator {
         Ok(Identity::of(remote.user.as_deref().map(user).unwrap_or_default()))
     }
 
-    async fn verify(&self, token: &str) -> Result<Identity, Error> {
+    async fn verify(&self, call: &Call, token: &str) -> Result<Identity, Error> {
         let Some(jwt) = &self.jwt else {
             return self.client.verify_simple_token(token).await.map(Identity::of);
         };
-        let (name, revision) = jwt.verify(token).ok_or(AuthError::InvalidToken)?;
+        let claims = if jwt.is_cached(token) {
+            jwt.verify(token)
+        } else {
+            // Checking a signature can take a millisecond, and anybody can send a forged one.
+            let jwt = jwt.clone();
+            let token = token.to_owned();
+            offload::run(call, move || jwt.verify(&token)).await.map_err(|_| Error::Stopped)?
+        };
+
+        let (name, revision) = claims.ok_or(AuthError::InvalidToken)?;
         if revision > self.client.auth_status().revision {
             self.client.catch_up().await?;
         }

@@ -15,12 +15,16 @@ use serde::de::{
 };
 use tonic::Status;
 
-use crate::call::convert;
+use crate::call::{BLOCKING_BYTES, convert};
 use crate::messages::{Incoming, STEP_BYTES};
+use crate::offload;
 use crate::quote::excerpt;
 
 /// How many copies of a request's JSON exist while it is converted, apart from its fields.
 const COPIES: u64 = 3;
+
+/// Converting even an empty object is as much work as converting this many bytes.
+const PARSER_COST_BYTES: usize = 64;
 
 /// Reads consecutive JSON objects from a request body, ignoring whitespace between them.
 pub struct JsonMessages {
@@ -76,7 +80,13 @@ impl JsonMessages {
             (COPIES * length as u64, std::mem::take(&mut self.end).fields * STEP_BYTES);
         self.incoming.call.reserve_decoded(bytes, extra).await?;
         self.incoming.restart();
-        convert(bytes + extra, || to_message(&self.kind, &json)).map(Some)
+        self.incoming.take_turns(length + PARSER_COST_BYTES).await;
+
+        if bytes + extra <= BLOCKING_BYTES {
+            return to_message(&self.kind, &json).map(Some);
+        }
+        let kind = self.kind.clone();
+        offload::run(&self.incoming.call, move || to_message(&kind, &json)).await?.map(Some)
     }
 
     /// Adds bytes once there is memory for them. A short call reserves its whole request, if it has

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use balsa::api::Options;
+use balsa::api::{Jwt, Options};
 use balsa::config::ClientLimits;
 use futures_util::future::join_all;
 use proto::etcdserverpb as wire;
@@ -20,6 +20,42 @@ use super::support::{TestServer, assert_line, builder, get, op, put, send_http};
 
 fn small_limits() -> Options {
     Options { request_bytes: 1000, txn_ops: 3, ..Options::default() }
+}
+
+#[tokio::test]
+async fn only_expensive_requests_wait_for_a_conversion_thread() {
+    let jwt = Jwt::new("HS256", Some(&[7; 32]), None, STEP_TIMEOUT).expect("the key is valid");
+    let served = TestServer::with(Options { jwt: Some(jwt), ..Options::default() }).await;
+    let threads = &served.client.pools().conversions;
+    let taken: Vec<_> = std::iter::from_fn(|| threads.account().try_acquire(1)).collect();
+
+    let reads = vec![op(Op::RequestRange(get("a"))); 40];
+    let nested = op(Op::RequestTxn(wire::TxnRequest { success: reads, ..Default::default() }));
+    let mut success = vec![nested; 40];
+    success.push(op(Op::RequestPut(put("b", "1"))));
+    let mut kv = served.kv().await;
+    let many_steps = kv.txn(wire::TxnRequest { success, ..Default::default() });
+
+    let mut with_token = tonic::Request::new(get("a"));
+    with_token.metadata_mut().insert("token", "a.b.c".parse().expect("a metadata value"));
+    let mut kv = served.kv().await;
+    let unknown_token = kv.range(with_token);
+
+    let json = format!(r#"{{"key":"YQ==","unknown":[{}0]}}"#, "0,".repeat(2000));
+    let head = format!("POST /v3/kv/range HTTP/1.0\r\ncontent-length: {}", json.len());
+    let request = format!("{head}\r\n\r\n{json}");
+    let many_fields = send_http(served.address, &request);
+
+    let small_put = async {
+        until("three calls to wait", async || threads.usage().waiting == 3).await;
+        served.kv().await.put(put("a", "1")).await.expect("a small put needs no thread");
+        drop(taken);
+    };
+
+    let (txn, range, (head, _), ()) = tokio::join!(many_steps, unknown_token, many_fields, small_put);
+    assert_eq!(txn.expect("execute the transaction").into_inner().responses.len(), 41);
+    assert_eq!(range.expect("the token is ignored without authentication").into_inner().count, 1);
+    assert!(head.contains(" 200 OK"), "{head}");
 }
 
 #[tokio::test]

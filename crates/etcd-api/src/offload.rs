@@ -1,0 +1,162 @@
+//! Moves expensive work on requests off the threads that serve connections.
+//!
+//! Lease renewals pass through those threads, so each of their turns must be short. Work that grows
+//! faster than the bytes received, or that is large for any other reason, runs on a blocking thread
+//! instead. Connections take turns for these threads (the pool `conversions`).
+//!
+//! - [`run`] moves one function, such as decompressing or parsing a message.
+//! - [`drive`] moves the rest of a call. A large transaction is expensive at every step: when it is
+//!   decoded, validated, authorized, encoded for the log and dropped.
+
+use std::future::poll_fn;
+use std::ops::ControlFlow;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+
+use raft_replica::Trace;
+use tokio::sync::Notify;
+use tokio::task::spawn_blocking;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
+
+use crate::call::Call;
+use crate::status;
+
+/// Runs `work` on a blocking thread, when it is the connection's turn. Dropping the future cancels
+/// the work unless it has begun.
+///
+/// # Errors
+///
+/// If the server stops.
+pub async fn run<T: Send + 'static>(
+    call: &Call,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Status> {
+    // A separate task waits for the turn, because the caller may not be polled for a long time: a
+    // stream is not while its client does not read. It would keep the thread from everybody else.
+    let turn = call.connection.accounts.conversions.acquire(1);
+    let task = tokio::spawn(async move {
+        let thread = turn.await;
+        let work = move || {
+            let _thread = thread;
+            work()
+        };
+        spawn_blocking(work).await
+    });
+
+    match AbortOnDropHandle::new(task).await {
+        Ok(Ok(output)) => Ok(output),
+        Ok(Err(_)) | Err(_) => Err(status::stopped()),
+    }
+}
+
+/// Completes the future that serves a call. After [`leave_connection_thread`], each of its polls
+/// takes a turn on a blocking thread. It holds no thread while it waits.
+///
+/// # Errors
+///
+/// If the server stops.
+pub async fn drive<F>(call: &Call, mut future: F) -> Result<F::Output, Status>
+where
+    F: Future<Output: Send> + Unpin + Send + 'static,
+{
+    let while_cheap = poll_fn(|context| match Pin::new(&mut future).poll(context) {
+        Poll::Pending if !call.is_expensive() => Poll::Pending,
+        poll => Poll::Ready(poll),
+    });
+    match while_cheap.await {
+        Poll::Ready(output) => Ok(output),
+        // Boxed, so that other calls do not pay for the size of this future.
+        Poll::Pending => Box::pin(poll_on_threads(call, Trace::continue_in(future))).await,
+    }
+}
+
+/// Within [`drive`], continues on a blocking thread.
+pub async fn leave_connection_thread(call: &Call) {
+    call.set_expensive();
+    tokio::task::yield_now().await;
+}
+
+async fn poll_on_threads<F>(call: &Call, future: F) -> Result<F::Output, Status>
+where
+    F: Future<Output: Send> + Send + 'static,
+{
+    let mut future = Box::pin(future);
+    let wakeup = Arc::new(Wakeup::default());
+    loop {
+        let waker = Waker::from(Arc::clone(&wakeup));
+        let poll = move || match future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            Poll::Ready(output) => ControlFlow::Break(output),
+            Poll::Pending => ControlFlow::Continue(future),
+        };
+        future = match run(call, poll).await? {
+            ControlFlow::Break(output) => return Ok(output),
+            ControlFlow::Continue(future) => future,
+        };
+
+        wakeup.0.notified().await;
+    }
+}
+
+/// Remembers that a future was woken, even while it is still being polled.
+#[derive(Default)]
+struct Wakeup(Notify);
+
+impl Wake for Wakeup {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use futures_util::FutureExt as _;
+    use http::HeaderMap;
+    use kv_service::MemoryLimit;
+    use kv_service::server::Pools;
+    use tokio::sync::oneshot;
+
+    use super::*;
+    use crate::metrics::Metrics;
+    use crate::slow::Thresholds;
+
+    fn new_call() -> (Pools, Arc<Call>) {
+        let pools = Pools::new(MemoryLimit::of(MemoryLimit::MIN_BYTES));
+        let metrics = Metrics::new(false);
+        let connection = metrics.clients().open(None, pools.accounts(), Thresholds::default());
+        (pools, Call::begin(&connection, &HeaderMap::new()).expect("there is room for a call"))
+    }
+
+    #[tokio::test]
+    async fn an_expensive_call_stays_off_the_thread_of_its_connection() {
+        let (_pools, call) = new_call();
+        let own_call = Arc::clone(&call);
+        let future = async move {
+            let before = thread::current().id();
+            leave_connection_thread(&own_call).await;
+            let after = thread::current().id();
+            tokio::task::yield_now().await;
+            [before, after, thread::current().id()]
+        };
+
+        let threads = drive(&call, future.boxed()).await.expect("the runtime is running");
+        assert_eq!(threads.map(|id| id == thread::current().id()), [true, false, false]);
+    }
+
+    #[tokio::test]
+    async fn a_caller_that_is_not_polled_keeps_no_thread() {
+        let (pools, call) = new_call();
+        let take = || pools.conversions.account().try_acquire(1);
+        let others: Vec<_> = std::iter::from_fn(take).collect();
+
+        let (sender, has_run) = oneshot::channel();
+        let mut neglected = Box::pin(run(&call, move || sender.send(())));
+        assert!(neglected.as_mut().now_or_never().is_none());
+
+        drop(others);
+        has_run.await.expect("the work runs without its caller");
+    }
+}
