@@ -102,10 +102,11 @@ impl Routers {
             .max_decoding_message_size(max_request_bytes);
         let monitor = MonitorServer::new(MonitorService::new(context))
             .max_decoding_message_size(max_request_bytes);
+        let health_service = health_service.max_decoding_message_size(max_request_bytes);
         let services =
             services.add(kv).add(lease).add(auth).add(cluster).add(maintenance).add(monitor);
         let services = services.add(watch).add(lock).add(election).add(health_service);
-        let grpc = with_reflection(services).router;
+        let grpc = with_reflection(services, max_request_bytes).router;
         let fallback = Counted::new(Fallback::new(Arc::clone(metrics)), Arc::clone(metrics));
         let grpc = grpc.fallback_service(fallback.clone());
         let pages = Pages::new(client.clone(), Arc::clone(metrics));
@@ -143,6 +144,8 @@ struct Services {
 }
 
 impl Services {
+    /// The service must reject messages above [`Checks::message_bytes`]. Admission reserves no
+    /// memory for those, while tonic allocates whatever a message within its own limit announces.
     fn add<S: GrpcService>(self, inner: S) -> Services {
         let path = format!("/{}/{{*method}}", S::NAME);
         let admission = Admission { inner, checks: Arc::clone(&self.checks) };
@@ -181,7 +184,7 @@ impl<S> GrpcService for S where
 }
 
 /// Adds gRPC reflection, with which clients can list the services and their messages.
-fn with_reflection(services: Services) -> Services {
+fn with_reflection(services: Services, max_request_bytes: usize) -> Services {
     let builder = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(proto::FILE_DESCRIPTOR_SET)
@@ -198,7 +201,11 @@ fn with_reflection(services: Services) -> Services {
             .with_service_name("grpc.health.v1.Health")
     };
     let valid = "decode the built-in descriptors";
-    services.add(builder().build_v1().expect(valid)).add(builder().build_v1alpha().expect(valid))
+    let v1 = builder().build_v1().expect(valid);
+    let v1alpha = builder().build_v1alpha().expect(valid);
+    services
+        .add(v1.max_decoding_message_size(max_request_bytes))
+        .add(v1alpha.max_decoding_message_size(max_request_bytes))
 }
 
 /// Handles all unrouted paths: etcd methods that are not implemented yet, and unknown paths.

@@ -14,6 +14,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tonic::Code;
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_client::HealthClient;
 use wire::request_op::Request as Op;
 
 use super::support::{TestServer, assert_line, builder, get, op, put, send_http};
@@ -52,10 +54,21 @@ async fn only_expensive_requests_wait_for_a_conversion_thread() {
         drop(taken);
     };
 
-    let (txn, range, (head, _), ()) = tokio::join!(many_steps, unknown_token, many_fields, small_put);
+    let (txn, range, (head, _), ()) =
+        tokio::join!(many_steps, unknown_token, many_fields, small_put);
     assert_eq!(txn.expect("execute the transaction").into_inner().responses.len(), 41);
     assert_eq!(range.expect("the token is ignored without authentication").into_inner().count, 1);
     assert!(head.contains(" 200 OK"), "{head}");
+}
+
+#[tokio::test]
+async fn the_health_service_has_the_same_size_limit_as_the_others() {
+    let served = TestServer::with(small_limits()).await;
+    let service = "\0".repeat(small_limits().message_bytes());
+
+    let checked =
+        HealthClient::new(served.channel().await).check(HealthCheckRequest { service }).await;
+    assert_eq!(checked.expect_err("the message is too large").code(), Code::ResourceExhausted);
 }
 
 #[tokio::test]
