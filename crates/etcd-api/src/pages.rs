@@ -17,6 +17,7 @@ use kv_statemachine::{Alarm, AlarmKind, KeyRange, RangeRequest};
 use raft_core::RoleName;
 use raft_net::MemberStatus;
 use raft_net::grpc::Page;
+use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::Mutex;
 
@@ -80,7 +81,18 @@ impl Pages {
 }
 
 /// The query parameters, in order.
-type Parameters = Query<Vec<(String, String)>>;
+type Parameters = Query<Vec<(Parameter, String)>>;
+
+/// The name of a query parameter. A query may have 30,000, so they are not copied into strings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(field_identifier, rename_all = "lowercase")]
+pub enum Parameter {
+    Exclude,
+    Serializable,
+    Verbose,
+    #[serde(other)]
+    Unknown,
+}
 
 /// All endpoints.
 pub fn router(pages: Pages) -> Router {
@@ -201,8 +213,8 @@ fn not_allowed() -> Response<Body> {
 }
 
 /// The non-empty values of a query parameter.
-fn values(parameters: &[(String, String)], name: &str) -> BTreeSet<String> {
-    let of_name = parameters.iter().filter(|(key, value)| key == name && !value.is_empty());
+fn values(parameters: &[(Parameter, String)], name: Parameter) -> BTreeSet<String> {
+    let of_name = parameters.iter().filter(|(key, value)| *key == name && !value.is_empty());
     of_name.map(|(_, value)| value.clone()).collect()
 }
 
@@ -216,9 +228,9 @@ pub async fn health(
     if method != Method::GET {
         return not_allowed();
     }
-    let serializable = parameters.iter().find(|(key, _)| key == "serializable");
+    let serializable = parameters.iter().find(|(key, _)| *key == Parameter::Serializable);
     let is_serializable = serializable.is_some_and(|(_, value)| value == "true");
-    let excluded = values(&parameters, "exclude");
+    let excluded = values(&parameters, Parameter::Exclude);
     let problem = check_health(&pages, is_serializable, &excluded).await.err();
     pages.metrics.count_health(problem.is_none());
     let (health, reason) = match &problem {
@@ -355,7 +367,7 @@ async fn handle_probe(
     probe: Probe<'_>,
     parameters: &Parameters,
 ) -> Response<Body> {
-    run_checks(pages, method, probe, &values(parameters, "exclude"), parameters).await
+    run_checks(pages, method, probe, &values(parameters, Parameter::Exclude), parameters).await
 }
 
 /// Runs the checks that are not excluded, and returns their results.
@@ -391,7 +403,7 @@ async fn run_checks(
         tracing::warn!(checks = lines, "health check failed");
         return failure(StatusCode::SERVICE_UNAVAILABLE, &lines);
     }
-    let is_verbose = parameters.iter().any(|(key, _)| key == "verbose");
+    let is_verbose = parameters.iter().any(|(key, _)| *key == Parameter::Verbose);
     let body = if is_verbose { lines + "ok\n" } else { "ok\n".to_owned() };
     let mut response = page(StatusCode::OK, PLAIN, body);
     let nosniff = HeaderValue::from_static("nosniff");
