@@ -110,7 +110,7 @@ use kv_service::server::Pools;
 use kv_service::{Client, ClientLimits};
 use raft_net::socket::ListenAddress;
 use raft_replica::OwnedRuntime;
-use tokio::runtime::Builder;
+use tokio::runtime::{Builder, Handle};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -149,7 +149,9 @@ const METRICS_CALLS: Limits = Limits { common: 8 << 20, reserve: 0, share: u64::
 /// requests. The node keeps running in both cases.
 #[must_use = "dropping the server stops it"]
 pub struct Server {
-    runtime: OwnedRuntime,
+    runtime: Handle,
+    /// `None` if the runtime is the caller's.
+    own_runtime: Option<OwnedRuntime>,
     tasks: TaskTracker,
     stop: CancellationToken,
     health: HealthReporter,
@@ -202,21 +204,42 @@ impl Server {
         metrics: Arc<Metrics>,
         options: &Options,
     ) -> Result<Server, ServeError> {
-        let (jwt, audit_log) = (options.jwt.clone(), options.audit_log.as_deref());
-        let authenticator = Authenticator::new(client.clone(), jwt, audit_log, &metrics);
-        let authenticator = Arc::new(authenticator.map_err(ServeError::AuditLog)?);
         let runtime = Builder::new_multi_thread()
             .thread_name("balsa-api")
             .worker_threads(options.threads.max(1))
             .enable_all()
             .build()
             .map_err(ServeError::Threads)?;
+        let runtime = OwnedRuntime::new(runtime);
+
+        let server = Server::start_on(runtime.handle(), listeners, client, metrics, options)?;
+        Ok(Server { own_runtime: Some(runtime), ..server })
+    }
+
+    /// Like [`Server::start`], but serves on the caller's runtime and ignores [`Options::threads`].
+    /// The runtime needs I/O and timers. Dropping such a server does not stop it: call
+    /// [`Server::shutdown`], or end the runtime.
+    ///
+    /// # Errors
+    ///
+    /// See [`ServeError`].
+    pub fn start_on(
+        runtime: &Handle,
+        listeners: Listeners,
+        client: Client,
+        metrics: Arc<Metrics>,
+        options: &Options,
+    ) -> Result<Server, ServeError> {
+        let (jwt, audit_log) = (options.jwt.clone(), options.audit_log.as_deref());
+        let authenticator = Authenticator::new(client.clone(), jwt, audit_log, &metrics);
+        let authenticator = Arc::new(authenticator.map_err(ServeError::AuditLog)?);
         client.serve_peer_pages(pages::peer_page);
         metrics.operations().observe_compactions(&client);
         let stop = CancellationToken::new();
         let routers = Routers::new(&client, authenticator, &metrics, options, &stop);
         let mut server = Server {
-            runtime: OwnedRuntime::new(runtime),
+            runtime: runtime.clone(),
+            own_runtime: None,
             tasks: TaskTracker::new(),
             stop,
             health: routers.health,
@@ -278,7 +301,9 @@ impl Server {
                 "closing connections that did not drain in time"
             );
         }
-        self.runtime.end().await;
+        if let Some(runtime) = self.own_runtime {
+            runtime.end().await;
+        }
     }
 
     /// Creates a table for connections that are charged to `pools`, and returns both.
@@ -298,7 +323,7 @@ impl Server {
 
     fn listen(&mut self, listener: Listener, handler: ConnectionHandler) -> io::Result<()> {
         self.addresses.push(listener.address()?);
-        handler.listen(listener, self.runtime.handle(), &self.tasks)
+        handler.listen(listener, &self.runtime, &self.tasks)
     }
 
     /// Runs a task until the server stops.
@@ -311,7 +336,7 @@ impl Server {
                     () = stop.cancelled() => {}
                 }
             },
-            self.runtime.handle(),
+            &self.runtime,
         );
     }
 }
@@ -330,6 +355,8 @@ async fn follow_node(client: Client, ready: CancellationToken, health: HealthRep
 async fn run_metrics_upkeep(metrics: Arc<Metrics>) {
     loop {
         tokio::time::sleep(METRICS_UPKEEP_INTERVAL).await;
-        metrics.upkeep();
+        // This takes longer the more requests there were, so no connection must wait for it.
+        let metrics = Arc::clone(&metrics);
+        let _ = tokio::task::spawn_blocking(move || metrics.upkeep()).await;
     }
 }

@@ -5,6 +5,7 @@ mod command;
 mod dev_command;
 mod elections;
 mod gateway;
+mod generated;
 mod grpc;
 mod http;
 mod leases;
