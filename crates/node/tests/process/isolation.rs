@@ -140,12 +140,9 @@ async fn many_large_requests_shrink_the_window_and_no_stream_gets_stuck() {
     let client = RawClient::connect(&cluster).await;
     let range = RangeRequest { key: vec![7; 500_000].into(), ..RangeRequest::default() };
     let message = Bytes::from(framed(0, &range.encode_to_vec()));
-    let begin_range = async || {
-        let (response, mut body, _) = client.begin("Range {}").await;
-        body.send_data(message.clone(), true).expect("send request");
-        response
-    };
-    assert_succeeds(begin_range().await).await;
+    let (response, mut body, _) = client.begin("Range {}").await;
+    body.send_data(message.clone(), true).expect("send request");
+    assert_succeeds(response).await;
 
     // This stream uses more than a small window, but too little of the large one for an update.
     let (response, mut renewals, _) = client.begin("LeaseKeepAlive {}").await;
