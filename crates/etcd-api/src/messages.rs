@@ -510,7 +510,7 @@ mod tests {
         let error = anonymous.next().await.expect_err("both together are not");
         assert_eq!(error.message(), status::too_large_without_user().message());
 
-        let mut txn = compressed(&pools(), &[&[0x12, 0x00].repeat(100_000)]);
+        let mut txn = compressed(&pools(), &[&[0x12, 0x00].repeat(200_000)]);
         txn.is_txn = true;
         let error = txn.next().await.expect_err("the decoded steps do not fit");
         assert_eq!(error.message(), status::too_many_fields().message());

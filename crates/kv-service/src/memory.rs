@@ -121,7 +121,7 @@ pub type Pools = Resources<Pool>;
 pub type Accounts = Resources<Account>;
 
 impl Pools {
-    /// Divides the memory. The rest is for the state, Raft's log, and applying large deletes.
+    /// Divides the memory. The rest is for the state, and for storing and applying Raft's log.
     pub fn new(limit: MemoryLimit) -> Pools {
         let bytes = |capacity: u64, share| Limits {
             common: capacity - capacity / 8,
