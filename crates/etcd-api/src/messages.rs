@@ -48,8 +48,12 @@ const MAX_CHEAP_EXPANSION: usize = 4;
 /// only two.
 pub const STEP_BYTES: u64 = 384;
 
-/// A message with more fields than this is expensive.
-const MAX_CHEAP_FIELDS: u64 = BLOCKING_BYTES / STEP_BYTES;
+/// A message with more fields than this is expensive. A step of a transaction counts as two.
+const MAX_CHEAP_FIELDS: usize = 1400;
+
+/// The field of a step that holds a nested transaction, and of a transaction's comparisons.
+const NESTED: u32 = 4;
+const COMPARE: u32 = 1;
 
 /// A call lets other tasks run after this many bytes of messages, of which each counts
 /// [`MESSAGE_COST_BYTES`] more than its length.
@@ -184,13 +188,12 @@ impl Requests {
             message = Box::pin(self.decompress(message)).await?;
         }
         let encoded = message.get(PREFIX_BYTES..).unwrap_or_default();
-        let items =
-            if self.is_txn { txn_items(encoded, 0) } else { fields(encoded).count() as u64 };
-        if self.is_txn {
-            call.reserve_decoded(2 * message.len() as u64, items * STEP_BYTES).await?;
-        }
-        if items > MAX_CHEAP_FIELDS || message.len() > MAX_CHEAP_EXPANSION * received {
+        if message.len() > MAX_CHEAP_EXPANSION * received || has_many_fields(encoded, self.is_txn) {
             offload::leave_connection_thread(&call).await;
+        }
+        if self.is_txn {
+            let decoded_bytes = txn_items(encoded, 0) * STEP_BYTES;
+            call.reserve_decoded(2 * message.len() as u64, decoded_bytes).await?;
         }
 
         if call.is_long_lived() {
@@ -297,11 +300,35 @@ fn gunzip(compressed: &[u8], capacity: usize) -> Result<Option<Bytes>, Status> {
     Ok((length <= capacity).then(|| message.into()))
 }
 
+/// Whether a message has more than [`MAX_CHEAP_FIELDS`], including those of a transaction's steps
+/// and nested transactions. This looks no further, since even counting a million is expensive.
+fn has_many_fields(message: &[u8], is_txn: bool) -> bool {
+    if !is_txn {
+        return fields(message).nth(MAX_CHEAP_FIELDS).is_some();
+    }
+
+    let mut count = 0;
+    let mut pending = Vec::new();
+    let mut next = Some(message);
+    while let Some(txn) = next {
+        for (field, item) in fields(txn) {
+            count += 1;
+            let step = if field == COMPARE { &[] } else { item };
+            for (variant, content) in fields(step).take(MAX_CHEAP_FIELDS) {
+                count += 1;
+                pending.extend((variant == NESTED).then_some(content));
+            }
+            if count > MAX_CHEAP_FIELDS {
+                return true;
+            }
+        }
+        next = pending.pop();
+    }
+    false
+}
+
 /// The number of comparisons and steps in an encoded transaction, as far as it is valid.
 fn txn_items(txn: &[u8], depth: u32) -> u64 {
-    /// The field of a step that holds a nested transaction, and of a transaction's comparisons.
-    const NESTED: u32 = 4;
-    const COMPARE: u32 = 1;
     /// The decoder rejects a message that is nested more deeply.
     const MAX_DEPTH: u32 = 50;
     let item = |(field, item)| {
