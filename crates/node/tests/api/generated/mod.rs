@@ -46,6 +46,9 @@ const PER_VALUE: Cost = Cost { allocations: 2, bytes: 512 };
 const PER_JSON_VALUE: Cost = Cost { allocations: 8, bytes: 1 << 10 };
 const PER_FRAME: Cost = Cost { allocations: 1, bytes: 2 << 10 };
 const PER_KIB_RECEIVED: Cost = Cost { allocations: 16, bytes: 16 << 10 };
+/// In addition. For a mistyped string, the parser builds an error with all of it, escaped to up to
+/// six times its length, before the gateway can shorten that.
+const PER_KIB_OF_JSON: Cost = Cost { allocations: 0, bytes: 64 << 10 };
 const PER_KIB_OF_RESULTS: Cost = Cost { allocations: 16, bytes: 16 << 10 };
 
 /// What one poll of a task may allocate, whatever the request.
@@ -214,6 +217,9 @@ impl Run {
         bound.add(case.calls * (case.body_bytes() / case.frame_bytes) as u64, PER_FRAME);
         bound.add(received_bytes >> 10, PER_KIB_RECEIVED);
         bound.add(traffic.result_bytes.get() >> 10, PER_KIB_OF_RESULTS);
+        if case.transport != Transport::Grpc {
+            bound.add((case.calls * case.body_bytes() as u64) >> 10, PER_KIB_OF_JSON);
+        }
 
         [
             ("allocated bytes", total.bytes, bound.bytes),
