@@ -81,11 +81,7 @@ impl KvStateMachine {
         bootstrap: SnapshotMeta,
     ) -> Result<KvStateMachine, StorageError> {
         let view = store.view();
-        if let Some(Applied { revision, .. }) = Applied::read(view.as_ref())? {
-            meta::check_format(view.as_ref())?;
-            planted!(KeepsInterruptedEntry, let revision = crate::limits::MAX_REVISION);
-            roll_back(store.as_ref(), revision)?;
-        } else {
+        if Applied::read(view.as_ref())?.is_none() {
             let mut overlay = Overlay::new(view, RowCache::default());
             meta::initialize(&mut overlay, &bootstrap);
             overlay.commit(store.as_ref(), |_| {})?;
@@ -332,11 +328,18 @@ impl SnapshotJob for KvSnapshotJob {
     }
 }
 
-/// Loads the state from a store.
+/// Loads the state from a store, without the parts of an unfinished entry. A crash may leave those,
+/// and so may a checkpoint that has captured more commits than it was asked to.
 fn load(store: &dyn StateStore) -> Result<(SnapshotMeta, KvView), StorageError> {
     let view = store.view();
     meta::check_format(view.as_ref())?;
     let (snapshot_meta, applied) = meta::read_applied(view.as_ref())?;
+
+    let revision = applied.revision;
+    planted!(KeepsInterruptedEntry, let revision = crate::limits::MAX_REVISION);
+    roll_back(store, revision)?;
+
+    let view = store.view();
     let counts = Counts::build(view.as_ref())?;
     let alarms = meta::alarms(view.as_ref())?;
     let leases = meta::leases(view.as_ref())?;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kv_statemachine::KvView;
 use raft_core::{Entry, EntryKind, Random};
-use raft_storage::RawStateMachine;
+use raft_storage::{RawStateMachine, StateStore};
 
 use crate::support::{Node, correct_lease_index, membership, random};
 
@@ -124,6 +124,14 @@ fn crash_after_each_commit(seeds: u64) {
             }
 
             rollbacks += 1;
+            let mut sender = Node::recover(&commits[..kept]);
+            for batch in &commits[..kept] {
+                sender.store.commit(batch.clone()).unwrap();
+            }
+            let mut receiver = Node::new();
+            sender.send_snapshot(&mut receiver).unwrap();
+            assert_eq!(receiver.rows(), recovered.rows(), "{at}: a snapshot with these commits");
+
             let mut never_began = Node::new();
             never_began.apply(&log[..applied]).unwrap();
             never_began.finish_compaction();
