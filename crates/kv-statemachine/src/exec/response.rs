@@ -21,7 +21,7 @@ use crate::mvcc::range::range;
 use crate::mvcc::rows::{Change, ENDED, Version, changes, corrupt};
 use crate::mvcc::snapshot::{ReadBudget, Snapshot, read_within};
 use crate::types::error::{Failed, KvError};
-use crate::types::limits::{MAX_TOUCHED_BYTES, READ_ROW_OVERHEAD};
+use crate::types::limits::READ_ROW_OVERHEAD;
 use crate::types::request::{
     DeleteRangeRequest, Operation, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
@@ -29,25 +29,33 @@ use crate::types::response::{
     DeleteRangeResponse, KeyValue, PutResponse, RangeResponse, Response, ResponseOp, TxnResponse,
 };
 
+/// Apply may scan this many times what it may keep. A count, or the first key in some order, is
+/// small. It is also cheapest at the latest revision, which a deferred read may no longer have.
+const SCANNED_PER_KEPT: u64 = 128;
+
 /// What apply reads for a command's response. The state never depends on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ResponseReads {
     /// No client is waiting on this replica, so nothing is read for the response.
     Skip,
-    /// A client is waiting for the response, and this much of the budget remains.
-    Within(ReadBudget),
+    /// A client is waiting for the response. It may still keep and scan this much.
+    Within { kept_bytes: u64, scanned: ReadBudget },
     /// The budget was exceeded, so the response is left to [`read_deferred`].
     Deferred,
 }
 
 impl ResponseReads {
     pub fn new(is_awaited: bool, bytes: u64) -> ResponseReads {
-        if is_awaited { ResponseReads::Within(ReadBudget::of(bytes)) } else { ResponseReads::Skip }
+        if !is_awaited {
+            return ResponseReads::Skip;
+        }
+        let scanned = ReadBudget::of(bytes.saturating_mul(SCANNED_PER_KEPT));
+        ResponseReads::Within { kept_bytes: bytes, scanned }
     }
 
     /// Whether anything is still read.
     pub fn is_reading(self) -> bool {
-        matches!(self, ResponseReads::Within(_))
+        matches!(self, ResponseReads::Within { .. })
     }
 
     /// Reads a range that has already been checked. Returns an empty response if it is not read.
@@ -56,11 +64,15 @@ impl ResponseReads {
         snapshot: Snapshot<'_>,
         request: &RangeRequest,
     ) -> Result<RangeResponse, StorageError> {
-        let ResponseReads::Within(budget) = self else { return Ok(RangeResponse::default()) };
+        let ResponseReads::Within { scanned, .. } = self else {
+            return Ok(RangeResponse::default());
+        };
         let read = |snapshot: Snapshot<'_>| range(snapshot, request, &mut Meter::unlimited());
-        match read_within(snapshot, budget, READ_ROW_OVERHEAD, read) {
-            Ok(response) => Ok(response),
-            Err(Failed::Request(KvError::TooLarge)) => {
+        match read_within(snapshot, scanned, READ_ROW_OVERHEAD, read) {
+            Ok(response) if self.keep(response.kvs.iter().map(KeyValue::memory_bytes).sum()) => {
+                Ok(response)
+            }
+            Ok(_) | Err(Failed::Request(KvError::TooLarge)) => {
                 *self = ResponseReads::Deferred;
                 Ok(RangeResponse::default())
             }
@@ -77,30 +89,36 @@ impl ResponseReads {
         key: &Bytes,
         version: &Version,
     ) -> Option<Result<KeyValue, StorageError>> {
-        let ResponseReads::Within(budget) = self else { return None };
-        let Some(rest) = budget.bytes.checked_sub(version.memory_bytes(key)) else {
-            *self = ResponseReads::Deferred;
-            return None;
-        };
-        budget.bytes = rest;
-        Some(version.to_kv(view, key))
+        self.keep(version.memory_bytes(key)).then(|| version.to_kv(view, key))
     }
 
     /// Returns the response, marked as [`Response::Deferred`] if part of it was not read.
     pub fn finish(self, response: Response) -> Response {
         match self {
             ResponseReads::Deferred => Response::Deferred(Box::new(response)),
-            ResponseReads::Skip | ResponseReads::Within(_) => response,
+            ResponseReads::Skip | ResponseReads::Within { .. } => response,
         }
+    }
+
+    /// Whether the response may keep this much more. If it is too much, the response is deferred.
+    fn keep(&mut self, bytes: u64) -> bool {
+        let ResponseReads::Within { kept_bytes, .. } = self else { return false };
+        match kept_bytes.checked_sub(bytes) {
+            Some(rest) => *kept_bytes = rest,
+            None => *self = ResponseReads::Deferred,
+        }
+        self.is_reading()
     }
 }
 
 /// Fills the outline of the response to `operation`, and counts each key in `memory`. `after` must
 /// have the command's changes, and all history that existed when it was applied.
 ///
+/// What it scans is not limited: the write is done, and its client needs the result.
+///
 /// # Errors
 ///
-/// [`KvError::TooLarge`] if `memory` fails, or the ranges read more than a transaction may.
+/// [`KvError::TooLarge`] if `memory` fails.
 pub(crate) fn read_deferred(
     after: Snapshot<'_>,
     operation: &Operation,
@@ -113,7 +131,6 @@ pub(crate) fn read_deferred(
         revision: outline.revision().expect("the response to a write has a revision"),
         past_changes: 0,
         all_changes: 0,
-        budget: ReadBudget::of(0),
         memory,
     };
 
@@ -126,7 +143,6 @@ pub(crate) fn read_deferred(
         }
         (Operation::Txn(request), Response::Txn(outline)) => {
             reader.all_changes = count_changes(outline);
-            reader.budget = ReadBudget::for_txn(MAX_TOUCHED_BYTES, request);
             Response::Txn(reader.txn(request, outline)?)
         }
         _ => panic!("the outline belongs to another operation"),
@@ -142,8 +158,6 @@ struct DeferredReader<'a> {
     past_changes: u32,
     /// How many changes the whole transaction has made.
     all_changes: u32,
-    /// What its ranges may still read.
-    budget: ReadBudget,
     memory: &'a mut Meter,
 }
 
@@ -182,9 +196,7 @@ impl DeferredReader<'_> {
         let revision = if request.revision > 0 { request.revision } else { seen };
         let request = RangeRequest { revision, ..request.clone() };
 
-        let snapshot = Snapshot { cut, ..self.after };
-        let read = |snapshot: Snapshot<'_>| range(snapshot, &request, self.memory);
-        let response = read_within(snapshot, &mut self.budget, READ_ROW_OVERHEAD, read)?;
+        let response = range(Snapshot { cut, ..self.after }, &request, self.memory)?;
         Ok(RangeResponse { revision: seen, ..response })
     }
 

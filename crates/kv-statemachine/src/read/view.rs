@@ -205,8 +205,8 @@ impl KvView {
     ///
     /// # Errors
     ///
-    /// [`KvError::TooLarge`](crate::KvError::TooLarge) as soon as `memory` fails, or if the ranges
-    /// read more than a transaction may. Also if the disk fails.
+    /// [`KvError::TooLarge`](crate::KvError::TooLarge) as soon as `memory` fails. Also if the disk
+    /// fails.
     ///
     /// # Panics
     ///

@@ -49,7 +49,7 @@ pub const MAX_REWRITTEN_BYTES: u64 = 64 << 20;
 /// [`MAX_TOUCHED_BYTES`], which applies when they are read from the history after the write.
 pub const MAX_RESPONSE_BYTES: u64 = 256 << 20;
 
-/// How many bytes apply itself reads for the response to a write. That little needs no permit. A
+/// How many bytes apply itself keeps for the response to a write. That little needs no permit. A
 /// larger response is [deferred](crate::Response::Deferred).
 pub const APPLY_READ_BYTES: u64 = 4 << 10;
 

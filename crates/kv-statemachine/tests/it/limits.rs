@@ -10,7 +10,7 @@ use kv_statemachine::limits::{
 use kv_statemachine::{
     CompactRequest, Compare, CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest,
     KeyRange, KvError, LeaseTimeEvent, LeaseTimeRequest, Operation, PutRequest, RangeRequest,
-    Reply, RequestOp, Response, ResponseOp, SortTarget, TxnRequest, check_txn,
+    Reply, RequestOp, Response, ResponseOp, SortOrder, SortTarget, TxnRequest, check_txn,
 };
 use raft_core::{Entry, Index, Term};
 use raft_storage::{Keyspace, Mutation, RawStateMachine, StateStore};
@@ -277,8 +277,9 @@ fn ranges_are_read_only_where_a_client_waits() {
         });
         let (found, expected) = (found.sum::<usize>(), if is_awaited { 20_000 } else { 0 });
         assert_eq!(found, expected);
-        // Apply gives up on a large response after a few rows.
-        assert!(reads >= expected as u64 && reads < expected as u64 + 50, "{reads} rows");
+        // Apply gives up on a large response after its first range.
+        let wasted = if is_awaited { 1000 } else { 0 };
+        assert!((expected..expected + wasted + 50).contains(&(reads as usize)), "{reads} rows");
     }
 }
 
@@ -371,6 +372,23 @@ fn large_responses_are_left_to_the_client() {
         assert_eq!(response.memory_bytes() as usize / VALUE_BYTES, keys);
         assert_eq!(meter.needed(), response.memory_bytes());
     }
+}
+
+/// After the write, these would have to scan the whole range at the previous revision.
+#[test]
+fn small_results_of_large_ranges_are_read_before_the_write() {
+    let mut node = Node::new();
+    node.run_all((0..2000).map(|n| Operation::Put(PutRequest::of(key(n), "v"))));
+    let all = RangeRequest::of(KeyRange::prefix("k"));
+    let count = RangeRequest { count_only: true, ..all.clone() };
+    let last = RangeRequest { sort_order: SortOrder::Descend, limit: 1, ..all };
+    let put = RequestOp::Put(PutRequest::of("a", ""));
+    let success = vec![RequestOp::Range(count), RequestOp::Range(last), put];
+
+    let entry = node.entry(Operation::Txn(TxnRequest { success, ..TxnRequest::default() }));
+    let mut replies = Vec::new();
+    node.machine.apply(&[entry], &|_| true, &mut replies).unwrap();
+    assert!(matches!(replies[..], [Some(Reply { outcome: Ok(Response::Txn(_)), .. })]));
 }
 
 /// The batch's own commit must not remove history that one of its deferred responses needs.
