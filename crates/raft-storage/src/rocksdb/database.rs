@@ -359,7 +359,7 @@ impl RocksView {
         }))
     }
 
-    fn database(&self) -> &Database {
+    pub(super) fn database(&self) -> &Database {
         self.snapshot.borrow_owner()
     }
 }

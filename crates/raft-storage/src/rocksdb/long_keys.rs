@@ -30,7 +30,7 @@ use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use bytes::Bytes;
 
 use super::ROW_OVERHEAD;
-use super::database::{Family, RocksView};
+use super::database::{Family, RocksView, corrupt};
 use crate::error::StorageError;
 use crate::state_store::{Keyspace, Order, Scan};
 
@@ -237,6 +237,12 @@ impl<'a> Keys<'a> {
                 if !is_long(&key) {
                     return Ok(Some((key, value)));
                 }
+                // Following such a row as a link would skip its key in silence.
+                if key[HEAD_BYTES..] != [0] || !value.is_empty() {
+                    let directory = self.view.database().directory();
+                    return Err(corrupt(directory, "a long key is not split into rows"));
+                }
+
                 let head = &key[..HEAD_BYTES];
                 self.nodes.push(Node::new(first_id(self.keyspace, head), head, &self.bounds));
                 self.prefix = head.to_vec();
