@@ -196,11 +196,19 @@ impl State {
 
         // A flood replaces what it loses, so the end of this order would soon be wrong. And skipping
         // its new connections would evict those of other addresses instead.
-        let Some(&(first_group, Reverse(most), ..)) = order.first() else { return Vec::new() };
-        let due = order.iter().take_while(|&&(group, Reverse(left_at_address), is_new, ..)| {
-            group == first_group && left_at_address > most / 2 && !is_new
-        });
-        order[..due.count()].iter().rev().map(|&(group, .., number)| (number, group)).collect()
+        for members in order.chunk_by(|one, other| one.0 == other.0) {
+            let (group, Reverse(most), ..) = members[0];
+            let due = members.iter().take_while(|&&(_, Reverse(left_at_address), is_new, ..)| {
+                left_at_address > most / 2 && !is_new
+            });
+            let due = &members[..due.count()];
+
+            // Otherwise one new connection would protect all those of the next group.
+            if !due.is_empty() {
+                return due.iter().rev().map(|&(.., number)| (number, group)).collect();
+            }
+        }
+        Vec::new()
     }
 }
 
@@ -335,6 +343,18 @@ mod tests {
             assert!(victim.evicted.is_cancelled());
         }
         assert!(timeout(MINUTE, port.connect(3)).await.is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_idle_connection_does_not_protect_anonymous_calls() {
+        let port = Port::new(2, true);
+        let anonymous = port.connect_busy(1).await;
+        sleep(MINUTE).await;
+        let new = port.connect(1).await;
+
+        port.connect(2).await;
+        assert!(anonymous.connection.evicted.is_cancelled());
+        assert!(!new.evicted.is_cancelled());
     }
 
     #[tokio::test(start_paused = true)]
