@@ -140,9 +140,17 @@ impl Call {
         self.is_json.load(Ordering::Relaxed)
     }
 
-    /// Records that the one message of the response is produced in parts.
-    pub fn set_has_parts(&self) {
+    /// Records that the one message of the response is produced in parts. The request is needed
+    /// until the last part, which may be any time, so its memory moves to the pool for calls.
+    ///
+    /// # Errors
+    ///
+    /// If that pool has no room.
+    pub fn set_has_parts(&self) -> Result<(), Status> {
         self.has_parts.store(true, Ordering::Relaxed);
+        let mut state = self.state();
+        let bytes = state.overhead.amount() + state.request.amount();
+        if state.overhead.try_resize(bytes) { Ok(()) } else { Err(self.reject()) }
     }
 
     /// Whether each chunk of the response must be sent before the next one is produced.

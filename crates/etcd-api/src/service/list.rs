@@ -43,7 +43,7 @@ pub async fn serve(
     let end = RangeResponse { more: first.more, count: first.count, ..RangeResponse::default() };
     let first = encode(Some(length), RangeResponse { more: false, count: 0, ..first });
 
-    context.call.set_has_parts();
+    context.call.set_has_parts()?;
     let others =
         stream::try_unfold(
             Some(Remaining { context, rest, end }),

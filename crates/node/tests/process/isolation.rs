@@ -244,6 +244,19 @@ async fn an_unread_list_holds_one_part_and_outlives_its_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_unread_list_is_charged_for_its_request() {
+    let (cluster, _connection) = with_large_values(3, &[LEAST_MEMORY]).await;
+    let client = RawClient::connect(&cluster).await;
+    let request = RangeRequest { range_end: vec![b'm'; 1_000_000].into(), ..list("large") };
+    let (response, mut body, _) = client.begin("Range {}").await;
+    body.send_data(framed(0, &request.encode_to_vec()).into(), true).expect("send request");
+    let _unread = response.await.expect("head of the response").into_body();
+
+    let used = cluster.metric(0, "balsa_memory_used_bytes{pool=\"calls\"}").await;
+    assert!(used > 1e6, "{used} bytes");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn unread_responses_are_counted_and_make_way_for_other_clients() {
     let (mut cluster, mut connection) = with_large_values(19, &[LEAST_MEMORY]).await;
     let client = RawClient::with_window(&cluster, 1024).await;
