@@ -3,7 +3,7 @@
 use std::task::Waker;
 
 use crate::ledger::Ledger;
-use crate::{Limits, Usage};
+use crate::{Borrower, Usage};
 
 /// The ledgers of some pools. Each one's credit always reflects what the others have borrowed, so
 /// together they never borrow more than `shared`, unless a permit is forced.
@@ -11,12 +11,15 @@ use crate::{Limits, Usage};
 pub struct Group {
     shared: u64,
     ledgers: Vec<Ledger>,
+    /// The [`Borrower::headroom`] of each pool.
+    headrooms: Vec<u64>,
 }
 
 impl Group {
-    pub fn new(shared: u64, limits: &[Limits]) -> Group {
-        let ledgers = limits.iter().copied().map(Ledger::new).collect();
-        let mut group = Group { shared, ledgers };
+    pub fn new(shared: u64, pools: &[Borrower]) -> Group {
+        let ledgers = pools.iter().map(|pool| Ledger::new(pool.limits)).collect();
+        let headrooms = pools.iter().map(|pool| pool.headroom).collect();
+        let mut group = Group { shared, ledgers, headrooms };
         group.update_credits();
         group
     }
@@ -41,7 +44,7 @@ impl Group {
     }
 
     pub fn usage(&self, pool: usize) -> Usage {
-        self.ledgers[pool].usage(credit(self.shared))
+        self.ledgers[pool].usage(self.credit(pool, 0))
     }
 
     pub fn blocks_a_request(&self, pool: usize, account: usize) -> bool {
@@ -53,6 +56,11 @@ impl Group {
         self.ledgers.iter().map(Ledger::borrowed).sum()
     }
 
+    /// How much a pool may borrow while the `others` have borrowed this much.
+    fn credit(&self, pool: usize, others: u64) -> u64 {
+        self.shared.saturating_sub(others).saturating_sub(self.headrooms[pool])
+    }
+
     /// A new credit may serve requests, which lowers the credits of the other pools. So this repeats
     /// until nothing more is borrowed.
     fn update_credits(&mut self) {
@@ -60,16 +68,12 @@ impl Group {
             let before = self.borrowed();
             for pool in 0..self.ledgers.len() {
                 let others = self.borrowed() - self.ledgers[pool].borrowed();
-                self.ledgers[pool].set_credit(credit(self.shared.saturating_sub(others)));
+                let credit = self.credit(pool, others);
+                self.ledgers[pool].set_credit(credit);
             }
             if self.borrowed() == before {
                 return;
             }
         }
     }
-}
-
-/// How much a pool may borrow of what the others have left. The rest keeps room for them to grow.
-fn credit(left: u64) -> u64 {
-    left - left / 8
 }

@@ -60,6 +60,16 @@ pub struct Limits {
     pub minimum: u64,
 }
 
+/// One of the pools of [`Pool::sharing`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Borrower {
+    /// What the pool owns.
+    pub limits: Limits,
+    /// The pool borrows only while this much of the shared part stays free. So pools with less
+    /// headroom can always grow, and it must then make do with less.
+    pub headroom: u64,
+}
+
 /// A limited resource. Clones are the same pool.
 #[derive(Clone, Debug)]
 pub struct Pool {
@@ -83,14 +93,13 @@ pub struct Usage {
 impl Pool {
     /// An unused pool that cannot borrow.
     pub fn new(limits: Limits) -> Pool {
-        let [pool] = Pool::sharing(0, [limits]);
+        let [pool] = Pool::sharing(0, [Borrower { limits, headroom: 0 }]);
         pool
     }
 
-    /// Unused pools that together may borrow up to `shared` beyond their own limits. Each may take
-    /// seven eighths of what the others have left.
-    pub fn sharing<const N: usize>(shared: u64, limits: [Limits; N]) -> [Pool; N] {
-        let group = Arc::new(Mutex::new(Group::new(shared, &limits)));
+    /// Unused pools that together may borrow up to `shared` beyond their own limits.
+    pub fn sharing<const N: usize>(shared: u64, pools: [Borrower; N]) -> [Pool; N] {
+        let group = Arc::new(Mutex::new(Group::new(shared, &pools)));
         std::array::from_fn(|index| Pool { group: Arc::clone(&group), index })
     }
 

@@ -19,7 +19,7 @@ use std::fs;
 use std::num::NonZero;
 use std::path::Path;
 
-use budget::{Account, Limits, Pool};
+use budget::{Account, Borrower, Limits, Pool};
 use raft_driver::DriverLimits;
 
 /// Requests and responses of up to this many bytes need no permit of their own. The permit of their
@@ -135,9 +135,17 @@ impl Pools {
 
         let shared = limit.0 / 3;
         let calls = Limits { minimum: MIN_CALL_BYTES, ..bytes(limit.0 / 8, u64::MAX) };
-        let requests = bytes(limit.0 / 32, limit.0 / 128);
+        let requests = bytes(limit.0 / 32, limit.0 / 16);
         let responses = bytes(limit.0 / 16, (limit.0 / 24).min(RESPONSE_SHARE));
-        let [calls, requests, responses] = Pool::sharing(shared, [calls, requests, responses]);
+        // Requests and responses can wait, so they leave room for new connections and calls.
+        let [calls, requests, responses] = Pool::sharing(
+            shared,
+            [
+                Borrower { limits: calls, headroom: 0 },
+                Borrower { limits: requests, headroom: shared / 8 },
+                Borrower { limits: responses, headroom: shared / 8 },
+            ],
+        );
 
         // More proposals would only queue for longer, and Raft never rejects this many for overload.
         let proposals = (limit.0 / 64).min(DriverLimits::default().admitted_bytes);

@@ -5,7 +5,7 @@
 
 use std::sync::atomic::Ordering;
 
-use budget::{Account, Limits, Meter, Permit, Pool};
+use budget::{Account, Borrower, Limits, Meter, Permit, Pool};
 use testkit::Random;
 
 use crate::Request;
@@ -42,6 +42,7 @@ struct Model {
     random: Random,
     shared: u64,
     limits: [Limits; POOLS],
+    headrooms: [u64; POOLS],
     pools: [Pool; POOLS],
     /// Whether this run forces permits, and so may overdraw the pools.
     forces: bool,
@@ -68,12 +69,14 @@ impl Model {
             share: 1 + random.below(150),
             minimum: random.below(2) * random.below(8),
         });
+        let borrowers = limits.map(|limits| Borrower { limits, headroom: 40 * random.below(2) });
         let mut model = Model {
             forces: random.one_in(2),
             random,
             shared,
             limits,
-            pools: Pool::sharing(shared, limits),
+            headrooms: borrowers.map(|borrower| borrower.headroom),
+            pools: Pool::sharing(shared, borrowers),
             accounts: Vec::new(),
             opened: 0,
             permits: Vec::new(),
@@ -215,7 +218,8 @@ impl Model {
                 self.held(|owner| owner.pool == pool).saturating_sub(self.limits[pool].common)
             };
             let left = self.shared.saturating_sub(others.map(loan).sum());
-            assert!(account.largest() >= self.limits[owner.pool].common + left * 7 / 8);
+            let credit = left.saturating_sub(self.headrooms[owner.pool]);
+            assert!(account.largest() >= self.limits[owner.pool].common + credit);
         }
     }
 

@@ -1,6 +1,6 @@
 //! The rules of fairness and borrowing, one example each.
 
-use budget::{Limits, Meter, Pool};
+use budget::{Borrower, Limits, Meter, Pool};
 
 use crate::Request;
 
@@ -125,19 +125,25 @@ fn a_request_may_lose_its_turn_and_get_it_back_while_it_is_overtaken() {
     assert!(request.is_served());
 }
 
-/// Two pools that own 100 each, and share 800.
+/// Two pools that own 100 each, and share 800. The first leaves 100 of that free.
 fn neighbours() -> [Pool; 2] {
-    Pool::sharing(800, [Limits { common: 100, reserve: 0, share: u64::MAX, minimum: 0 }; 2])
+    let limits = Limits { common: 100, reserve: 0, share: u64::MAX, minimum: 0 };
+    Pool::sharing(800, [100, 0].map(|headroom| Borrower { limits, headroom }))
 }
 
 #[test]
-fn a_pool_borrows_most_of_what_the_others_leave() {
+fn a_pool_borrows_what_the_others_leave_except_for_its_headroom() {
     let [first, second] = neighbours().map(|pool| pool.account());
     assert!(first.try_acquire(801).is_none());
     let mut loan = first.try_acquire(800).expect("borrow 700");
-    assert_eq!(second.largest(), 100 + 88);
+    assert_eq!(second.largest(), 100 + 100);
 
     assert!(loan.try_resize(100));
+    assert_eq!(second.largest(), 900);
+
+    // However much the second one holds, the first leaves it room to grow.
+    let _held = second.try_acquire(700).expect("borrow 600");
+    assert!(!loan.try_resize(201) && loan.try_resize(200));
     assert_eq!(second.largest(), 800);
 }
 
@@ -163,7 +169,7 @@ fn a_request_never_waits_for_another_pool() {
 
     drop(held);
     assert!(request.is_served());
-    assert_eq!(second.usage().used, 188, "it gets what its pool can have now");
+    assert_eq!(second.usage().used, 200, "it gets what its pool can have now");
 }
 
 #[test]
