@@ -101,7 +101,7 @@ impl KvView {
     }
 
     /// The numbers of rows that are known to be live, for
-    /// [`StateStore::bytes_in_use`](raft_storage::StateStore::bytes_in_use). This is cheap.
+    /// [`StateStore::bytes_in_use`]. This is cheap.
     pub fn row_counts(&self) -> [(Keyspace, u64); 2] {
         [(LATEST, self.key_count()), (VALUES, self.counts.separate_values)]
     }
