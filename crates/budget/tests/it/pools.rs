@@ -164,7 +164,7 @@ fn a_repayment_serves_the_requests_of_another_pool() {
 fn a_request_never_waits_for_another_pool() {
     let [first, second] = neighbours();
     let held = second.account().try_acquire(50).expect("the pool is empty");
-    let mut request = Request::new(&second.account(), 790);
+    let mut request = Request::new(&second.account(), 890);
     let _loan = first.account().try_acquire(800).expect("borrow 700");
 
     drop(held);
