@@ -138,16 +138,18 @@ impl Pools {
         let requests = bytes(limit.0 / 32, limit.0 / 16);
         let responses = bytes(limit.0 / 16, (limit.0 / 24).min(RESPONSE_SHARE));
         // Requests and responses can wait, so they leave room for new connections and calls.
+        // Requests borrow little: a flood of them fills whatever it gets, and the allocator keeps
+        // their freed buffers for some seconds.
         let [calls, requests, responses] = Pool::sharing(
             shared,
             [
                 Borrower { limits: calls, headroom: 0 },
-                Borrower { limits: requests, headroom: shared / 8 },
+                Borrower { limits: requests, headroom: shared - shared / 4 },
                 Borrower { limits: responses, headroom: shared / 8 },
             ],
         );
 
-        // More proposals would only queue for longer, and Raft never rejects this many for overload.
+        // More proposals would only queue for longer, and Raft never rejects this many.
         let proposals = (limit.0 / 64).min(DriverLimits::default().admitted_bytes);
         // A watch whose events do not fit reads them from the history later.
         let events = limit.0 / 32;
