@@ -230,7 +230,8 @@ impl Server {
         metrics: Arc<Metrics>,
         options: &Options,
     ) -> Result<Server, ServeError> {
-        let (jwt, audit_log) = (options.jwt.clone(), options.audit_log.as_deref());
+        let jwt = options.jwt.clone();
+        let audit_log = options.audit_log.as_deref();
         let authenticator = Authenticator::new(client.clone(), jwt, audit_log, &metrics);
         let authenticator = Arc::new(authenticator.map_err(ServeError::AuditLog)?);
         client.serve_peer_pages(pages::peer_page);

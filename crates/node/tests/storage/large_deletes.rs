@@ -42,7 +42,8 @@ async fn delete_long_keys(limit_mib: u64, keys: u32) {
     let mut connection = cluster.connection(0);
     for number in 0..keys {
         // Zeros take twice their size in the history. Some keys differ only at their ends.
-        let (zeros, number) = (&vec![0; 1_000_000][..], &number.to_be_bytes()[..]);
+        let zeros = &vec![0; 1_000_000][..];
+        let number = &number.to_be_bytes()[..];
         for (parts, lease) in [([b"a", number, zeros], LEASE), ([b"b", zeros, number], 0)] {
             let put = PutRequest { key: parts.concat().into(), lease, ..Default::default() };
             connection.put(put, STEP_TIMEOUT).await.expect("put");

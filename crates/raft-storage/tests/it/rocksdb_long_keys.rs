@@ -53,7 +53,8 @@ fn compare_with_memory(seeds: u64) {
             store.commit(batch.clone()).unwrap();
             model.commit(batch).unwrap();
 
-            let (found, expected) = (store.view(), model.view());
+            let found = store.view();
+            let expected = model.view();
             for key in &keys[step % 3 * 10..][..10] {
                 let at = format!("seed {seed}, step {step}");
                 assert_eq!(found.get(ONE, key).unwrap(), expected.get(ONE, key).unwrap(), "{at}");
