@@ -1,7 +1,7 @@
 //! Sends the response to a list as one gRPC message that is never in memory as a whole.
 //!
 //! Concatenated protobuf messages decode as one, with their repeated fields joined. So each part is
-//! encoded as a `RangeResponse` of its own, and the bytes are those of the whole response:
+//! encoded as a separate `RangeResponse`, and the bytes are those of the whole response:
 //!
 //! ```text
 //!   ├ length of all ┼ header, keys ┤├ keys ┤├ keys ┤ … ├ keys, more, count ┤

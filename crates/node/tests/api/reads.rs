@@ -66,7 +66,7 @@ async fn a_nested_transaction_without_a_write_does_not_go_through_the_log() {
         let response = kv.txn(nested_read(get("k"))).await.expect("read");
         assert!(format!("{response:?}").contains(r#"value: b"v""#), "{response:?}");
     }
-    // A node that has just started may add an entry of its own.
+    // A node that has just started may propose an entry itself.
     let entries = served.client.status().commit.0 - before.0;
     assert!(entries < 20, "{entries} new entries");
 }
