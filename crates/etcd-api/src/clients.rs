@@ -66,6 +66,8 @@ pub struct ClientConnection {
     pub user: Mutex<String>,
     /// Whether any of its calls had a user.
     pub has_had_user: AtomicBool,
+    /// Whether it speaks HTTP/1, or has become a WebSocket.
+    pub is_http1: AtomicBool,
     pub open_calls: Count,
     /// When its latest call began, or else when it was accepted.
     pub last_used: Mutex<tokio::time::Instant>,
@@ -144,6 +146,7 @@ impl Clients {
             thresholds,
             user,
             has_had_user: AtomicBool::new(false),
+            is_http1: AtomicBool::new(false),
             open_calls: Count::default(),
             last_used: Mutex::new(tokio::time::Instant::now()),
             evicted: CancellationToken::new(),

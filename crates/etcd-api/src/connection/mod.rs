@@ -130,6 +130,7 @@ impl ConnectionHandler {
         };
         // The client disconnected, or the connection could not be started in time.
         let Ok(Some((socket, endpoint, is_http2))) = started else { return };
+        connection.is_http1.store(!is_http2, Ordering::Relaxed);
         let credit = socket.credit();
         let (alive, closed) = oneshot::channel();
         let duplicate = if is_http2 { None } else { duplicate(socket.get_ref()) };

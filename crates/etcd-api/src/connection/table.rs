@@ -6,6 +6,9 @@
 //! 1. Connections without an open call.
 //! 2. If authentication is on, connections that have never had a user. Anybody can keep a call
 //!    open, for example by not reading its response.
+//! 3. HTTP/1 connections that hold much memory, and have not begun a call lately. Their clients may
+//!    be gone: HTTP/1 is not read while a request waits, so the end of the connection stays queued
+//!    behind the unread bytes, on the client's machine.
 //!
 //! In each group, the address with the most connections loses its least recently used one. So a
 //! flood displaces its own connections. All other connections stay open.
@@ -37,6 +40,9 @@ const EVICTION_HEADROOM_DIVISOR: u64 = 16;
 /// slot would evict each other before their first request.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
+/// An HTTP/1 connection that holds more bytes of the pool has received a large request.
+const BULKY_BYTES: u64 = 192 << 10;
+
 /// How often the connections are sorted for eviction, at most, and the headroom is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -66,6 +72,7 @@ struct State {
 enum Group {
     Idle,
     Anonymous,
+    Bulky,
 }
 
 /// A connection's place in the table. Drop it after the socket is closed.
@@ -220,6 +227,11 @@ impl Group {
             Some(Group::Idle)
         } else if is_auth_enabled && !connection.has_had_user.load(Ordering::Relaxed) {
             Some(Group::Anonymous)
+        } else if connection.is_http1.load(Ordering::Relaxed)
+            && connection.accounts.calls.held() > BULKY_BYTES
+            && lock(&connection.last_used).elapsed() >= GRACE_PERIOD
+        {
+            Some(Group::Bulky)
         } else {
             None
         }
@@ -323,6 +335,24 @@ mod tests {
         }
         assert!(!other.evicted.is_cancelled());
         assert!(start.elapsed() >= 4 * GRACE_PERIOD);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_an_http1_connection_is_evicted_for_the_memory_of_its_call() {
+        let port = Port::new(3, false);
+        let small = port.connect_busy(1).await;
+        let bulky = port.connect_busy(1).await;
+        let grpc = port.connect_busy(1).await;
+        for call in [&small, &bulky] {
+            call.connection.is_http1.store(true, Ordering::Relaxed);
+        }
+        let _buffers = [&bulky, &grpc].map(|call| {
+            call.connection.accounts.calls.try_acquire(BULKY_BYTES).expect("the pool has room")
+        });
+
+        let _new = timeout(MINUTE, port.connect_busy(2)).await.expect("a connection is evicted");
+        assert!(bulky.connection.evicted.is_cancelled());
+        assert!(timeout(MINUTE, port.connect(2)).await.is_err(), "the others stay");
     }
 
     #[tokio::test(start_paused = true)]
