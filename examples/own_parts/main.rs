@@ -13,6 +13,7 @@ use own_parts::{Counters, CountersReader, FileLog};
 use raft_core::{Config, Incarnation, Membership, NodeId, RoleName, SnapshotMeta};
 use raft_driver::DriverConfig;
 use raft_driver::recovery::Stores;
+use raft_replica::environment::Environment;
 use raft_replica::{Replica, ReplicaHandle, Threads, Unobserved};
 use raft_storage::files::{Files, OsFiles};
 use raft_storage::snapshots::FileSnapshots;
@@ -53,7 +54,7 @@ fn start(directory: &Path) -> Result<(Replica<Reply>, CountersReader), Box<dyn E
     let config = DriverConfig::new(Config::new(NODE, Incarnation(getrandom::u64()?)));
     let stores = Stores { log, machine, snapshots };
     let (replica, _found) =
-        Replica::start(&config, stores, &Threads::default(), Arc::new(Unobserved))?;
+        Replica::start(&config, stores, &Threads::default(), &Environment::default(), Arc::new(Unobserved))?;
     Ok((replica, reader))
 }
 

@@ -16,9 +16,9 @@
 //! that they share (docs/adr/0037-limits-follow-use.md).
 
 use std::fs;
-use std::num::NonZero;
 use std::path::Path;
 
+use raft_replica::environment::Environment;
 use budget::{Account, Borrower, Limits, Pool};
 use raft_driver::DriverLimits;
 
@@ -123,6 +123,11 @@ pub type Accounts = Resources<Account>;
 impl Pools {
     /// Divides the memory. The rest is for the state, and for storing and applying Raft's log.
     pub fn new(limit: MemoryLimit) -> Pools {
+        Pools::for_cores(limit, Environment::default().cores())
+    }
+
+    /// Like [`Pools::new`], for a machine with this many cores.
+    pub(crate) fn for_cores(limit: MemoryLimit, cores: usize) -> Pools {
         let bytes = |capacity: u64, share| Limits {
             common: capacity - capacity / 8,
             reserve: capacity / 8,
@@ -130,7 +135,7 @@ impl Pools {
             minimum: 0,
         };
         let threads = |common, share| Pool::new(Limits { common, reserve: 0, share, minimum: 0 });
-        let cores = std::thread::available_parallelism().map_or(1, NonZero::get) as u64;
+        let cores = cores as u64;
         let long_reads = cores.clamp(2, 12);
 
         let shared = limit.0 / 3;

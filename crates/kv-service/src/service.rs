@@ -1,7 +1,6 @@
 //! Starts the key-value store on a node whose log and state are open, and stops it.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use kv_statemachine::background::AutoCompaction;
 use kv_statemachine::{FinishedCompaction, KvStateMachine, MemberAttributes, Reply};
@@ -72,8 +71,9 @@ impl KvService {
             revision_bump,
         } = settings;
         let bump = PendingBump::prepare(&opened, revision_bump)?;
-        let began = Instant::now();
-        machine.set_clock(move || began.elapsed());
+        let environment = opened.settings.environment.clone();
+        let start = environment.now();
+        machine.set_clock(move || environment.now() - start);
         opened.limit_catch_up_log(disk.as_ref().and_then(Disk::total_bytes));
         let (name, election_timeout) =
             (opened.settings.name.clone(), opened.settings.election_timeout);

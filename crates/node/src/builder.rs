@@ -18,6 +18,7 @@ use raft_net::listener::Encryption;
 use raft_net::socket::ListenAddress;
 use raft_net::tls::Tls;
 use raft_replica::directory::{self, DiskReserve, DiskSpaceSource, Owner};
+use raft_replica::environment::Environment;
 use raft_replica::membership::ChangePolicy;
 use raft_replica::{Builder, Observer, Threads, TransportFactory};
 use raft_storage::memory::{MemoryDisk, MemoryState};
@@ -176,6 +177,7 @@ impl NodeBuilder {
         raft_limits(change: impl FnOnce(&mut Limits));
         driver_limits(change: impl FnOnce(&mut DriverLimits));
         threads(threads: Threads);
+        environment(environment: Environment);
         log_store(store: impl LogStore + 'static);
         snapshot_store(store: Arc<dyn SnapshotStore>);
         transport(factory: TransportFactory);

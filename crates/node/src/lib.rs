@@ -105,6 +105,7 @@ pub mod config {
     pub use raft_net::socket::ListenAddress;
     pub use raft_net::tls::{CertFiles, Tls, TlsConfig, TlsError, TlsStatus, TlsVersion};
     pub use raft_replica::directory::{DiskReserve, DiskSpaceSource};
+    pub use raft_replica::environment::{Environment, SimulatedProcess};
     pub use raft_replica::membership::ChangePolicy;
     pub use raft_replica::{Observer, Threads, TransportFactory};
     pub use tokio_util::sync::CancellationToken;

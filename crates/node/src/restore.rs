@@ -119,7 +119,7 @@ impl NodeBuilder {
         revision_bump: u64,
     ) -> Result<Restored, RestoreError> {
         let settings = self.replica.settings();
-        let (data_dir, seed) = (&settings.data_dir, raft_replica::random()?);
+        let (data_dir, seed) = (&settings.data_dir, settings.random()?);
         let store = open_store(
             &restore.temporary(),
             &owner,

@@ -17,6 +17,7 @@ use raft_storage::{LogStore, SnapshotStore};
 use tokio_util::sync::CancellationToken;
 
 use crate::directory::DiskReserve;
+use crate::environment::Environment;
 use crate::error::StartError;
 use crate::membership::{self, ChangePolicy, InitialMember};
 use crate::replica::{Observer, Threads};
@@ -60,7 +61,8 @@ impl Builder {
     ///
     /// See [`StartError`].
     pub async fn open(self) -> Result<Opened, StartError> {
-        start::open(self.settings, NodeRuntime::new()?).await
+        let runtime = NodeRuntime::new(&self.settings.environment)?;
+        start::open(self.settings, runtime).await
     }
 }
 
@@ -375,6 +377,13 @@ impl<S> Builder<S> {
     /// Uses a custom transport instead of gRPC.
     pub fn transport(mut self, factory: TransportFactory) -> Self {
         self.settings.transport = Some(factory);
+        self
+    }
+
+    /// Where the node gets its time, its random numbers and its threads; by default, from the
+    /// operating system. See [`SimulatedProcess`](crate::environment::SimulatedProcess).
+    pub fn environment(mut self, environment: Environment) -> Self {
+        self.settings.environment = environment;
         self
     }
 

@@ -17,7 +17,6 @@ use crate::directory::{is_just_restored, note_path, read_note, remove_note, writ
 use crate::error::StartError;
 use crate::membership::short_hash;
 use crate::settings::{DEFAULT_TOKEN, Settings};
-use crate::start::random;
 
 const NEWCOMER: &str = "newcomer";
 const CLUSTER: &str = "cluster";
@@ -213,7 +212,7 @@ pub(crate) fn record_dismissal(data_dir: &Path, reason: &StopReason) -> Result<(
 /// The member id of a node with an empty directory. It survives a restart, since another node may
 /// already have made it a voter. A copy of the directory under another name gets its own id.
 pub(crate) fn newcomer_id(settings: &Settings) -> Result<NodeId, StartError> {
-    let new_id = NodeId(random()?.max(1));
+    let new_id = NodeId(settings.random()?.max(1));
     if !settings.has_log_in_data_dir() {
         return Ok(new_id);
     }

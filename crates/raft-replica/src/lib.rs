@@ -43,6 +43,7 @@
 //! | wait for the cluster after a start | [`wait_until_ready`](ReplicatedNode::wait_until_ready), [`check_ready`](ReplicatedNode::check_ready) |
 //! | run a task on one node | [`while_leader`](ReplicatedNode::while_leader) |
 //! | test with crashes and partitions | `testing::TestCluster`, with the feature `testing` |
+//! | simulate nodes deterministically | [`environment::SimulatedProcess`] |
 //!
 //! # A cluster
 //!
@@ -93,6 +94,7 @@
 
 mod builder;
 pub mod directory;
+pub mod environment;
 mod error;
 pub mod identity;
 pub mod membership;
@@ -122,7 +124,7 @@ pub use replicated::testing;
 pub use replicated::{ReplicatedNode, ReplicationError};
 pub use runtime::{NodeRuntime, OwnedRuntime};
 pub use settings::{SettingNames, Settings, TransportFactory};
-pub use start::{Opened, StartReport, Started, random};
+pub use start::{Opened, StartReport, Started};
 
 // The crates whose types appear in this crate's signatures.
 pub use {bytes, raft_core, raft_driver, raft_net, raft_storage, tokio_util};

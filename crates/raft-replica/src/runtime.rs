@@ -1,13 +1,14 @@
 //! The tokio runtimes of a node.
 
 use std::io;
-use std::num::NonZero;
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 
+use crate::environment::{Environment, Executor, TaskGroup};
 use crate::error::StartError;
 
 /// How long [`OwnedRuntime::end`] waits for threads that are busy.
@@ -77,56 +78,87 @@ const BULK_NICENESS: i32 = 10;
 ///
 /// The transport resolves peer host names on its pool. If the DNS server does not respond, each
 /// lookup blocks a thread for ten seconds or more, so reads have a separate pool.
+///
+/// In a simulation, all three are one group of tasks on the simulation's runtime.
 pub struct NodeRuntime {
-    net: OwnedRuntime,
+    net: Executor,
     /// Only its blocking threads are used.
-    read_threads: OwnedRuntime,
+    read_threads: Executor,
     /// Likewise. It is a separate pool because a thread cannot raise its priority again.
-    bulk_threads: OwnedRuntime,
+    bulk_threads: Executor,
+    /// What the executors run on. Dropping it cancels their tasks.
+    owned: Owned,
+}
+
+enum Owned {
+    Runtimes(Box<[OwnedRuntime; 3]>),
+    Tasks(CancelOnDrop),
+}
+
+struct CancelOnDrop(Arc<TaskGroup>);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.cancel();
+    }
 }
 
 impl NodeRuntime {
-    pub(crate) fn new() -> Result<NodeRuntime, StartError> {
-        let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
+    pub(crate) fn new(environment: &Environment) -> Result<NodeRuntime, StartError> {
+        if let Some((group, executor)) = environment.task_group() {
+            return Ok(NodeRuntime {
+                net: executor.clone(),
+                read_threads: executor.clone(),
+                bulk_threads: executor,
+                owned: Owned::Tasks(CancelOnDrop(group)),
+            });
+        }
+
         let net = Builder::new_multi_thread()
             .thread_name("balsa-net")
-            .worker_threads(cores.div_ceil(CORES_PER_NET_THREAD))
+            .worker_threads(environment.cores().div_ceil(CORES_PER_NET_THREAD))
             .enable_all()
             .build();
         let mut pool = Builder::new_current_thread();
         pool.max_blocking_threads(READ_THREADS);
         let read_threads = pool.thread_name("balsa-read").build();
         let bulk_threads = pool.thread_name("balsa-bulk").on_thread_start(lower_priority).build();
+
         let own = |runtime: io::Result<Runtime>| {
             let failed = |error| StartError::System { what: "cannot start threads", error };
             runtime.map(OwnedRuntime::new).map_err(failed)
         };
-        Ok(NodeRuntime {
-            net: own(net)?,
-            read_threads: own(read_threads)?,
-            bulk_threads: own(bulk_threads)?,
-        })
+        let runtimes = Box::new([own(net)?, own(read_threads)?, own(bulk_threads)?]);
+        let [net, read_threads, bulk_threads] =
+            runtimes.each_ref().map(|runtime| Executor::from(runtime.handle().clone()));
+        Ok(NodeRuntime { net, read_threads, bulk_threads, owned: Owned::Runtimes(runtimes) })
     }
 
     /// The runtime for tasks.
-    pub fn handle(&self) -> Handle {
-        self.net.handle().clone()
+    pub fn handle(&self) -> Executor {
+        self.net.clone()
     }
 
-    /// The threads for slow reads. Use `spawn_blocking` only.
-    pub fn read_threads(&self) -> Handle {
-        self.read_threads.handle().clone()
+    /// The threads for slow reads. Use `spawn_blocking` and `spawn_loop` only.
+    pub fn read_threads(&self) -> Executor {
+        self.read_threads.clone()
     }
 
     /// The threads for work that should yield the CPU to requests, such as backups and large reads.
     /// Use `spawn_blocking` only.
-    pub fn bulk_threads(&self) -> Handle {
-        self.bulk_threads.handle().clone()
+    pub fn bulk_threads(&self) -> Executor {
+        self.bulk_threads.clone()
     }
 
     /// Cancels all tasks and waits for the threads.
     pub async fn end(self) {
-        tokio::join!(self.net.end(), self.read_threads.end(), self.bulk_threads.end());
+        match self.owned {
+            Owned::Runtimes(runtimes) => {
+                let [net, read_threads, bulk_threads] = *runtimes;
+                tokio::join!(net.end(), read_threads.end(), bulk_threads.end());
+            }
+            Owned::Tasks(tasks) => tasks.0.end().await,
+        }
     }
 
     /// Runs blocking work on a thread where it delays no other task.
@@ -143,7 +175,7 @@ impl NodeRuntime {
         E: Send + 'static,
         StartError: From<E>,
     {
-        let done = self.handle().spawn_blocking(work).await;
+        let done = self.net.spawn_blocking(work).await;
         let failed =
             |error| StartError::System { what: "opening panicked", error: io::Error::other(error) };
         Ok(done.map_err(failed)??)
@@ -170,7 +202,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_read_finds_a_thread_while_hosts_are_looked_up() {
-        let runtime = NodeRuntime::new().expect("threads can be started");
+        let runtime = NodeRuntime::new(&Environment::default()).expect("threads can be started");
         // These simulate lookups. They end only when the read runs.
         let end = Arc::new(Barrier::new(READ_THREADS + 1));
         for _ in 0..READ_THREADS {
@@ -187,7 +219,7 @@ mod tests {
     #[cfg(target_os = "linux")]
     async fn only_bulk_threads_have_a_lower_priority() {
         let niceness = || rustix::process::getpriority_process(None).unwrap();
-        let (runtime, usual) = (NodeRuntime::new().unwrap(), niceness());
+        let (runtime, usual) = (NodeRuntime::new(&Environment::default()).unwrap(), niceness());
         let bulk = runtime.bulk_threads().spawn_blocking(niceness).await.unwrap();
         let read = runtime.read_threads().spawn_blocking(niceness).await.unwrap();
         assert_eq!((bulk, read, niceness()), ((usual + BULK_NICENESS).min(19), usual, usual));

@@ -16,6 +16,7 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use crate::directory::{self, DiskReserve, Owner};
+use crate::environment::{Environment, Executor};
 use crate::error::StartError;
 use crate::membership::{self, ChangePolicy, InitialMember};
 use crate::replica::{EventSink, Observer, Threads, Unobserved};
@@ -37,6 +38,8 @@ pub struct Settings {
     pub election_timeout: Duration,
     /// How much disk space is kept free.
     pub disk_reserve: DiskReserve,
+    /// The clocks, the random numbers and the threads.
+    pub environment: Environment,
     /// The settings of all connections to peers.
     pub peer_options: Options,
     pub(crate) application: Application,
@@ -152,6 +155,7 @@ impl Default for Settings {
             reply_table_bytes: 32 << 20,
             names: &SettingNames::BUILDER_METHODS,
             disk_reserve: DiskReserve::default(),
+            environment: Environment::default(),
             threads: Threads::default(),
             log: LogLocation::Directory,
             snapshot_store: None,
@@ -198,12 +202,18 @@ impl Settings {
     }
 
     /// Sleeps, unless the start is cancelled.
-    pub(crate) async fn wait(&self, runtime: &Handle, time: Duration) -> Result<(), StartError> {
-        let sleep = {
-            let _entered = runtime.enter();
-            tokio::time::sleep(time)
-        };
-        self.cancelled.run_until_cancelled(sleep).await.ok_or(StartError::Cancelled)
+    pub(crate) async fn wait(&self, runtime: &Executor, time: Duration) -> Result<(), StartError> {
+        self.cancelled.run_until_cancelled(runtime.sleep(time)).await.ok_or(StartError::Cancelled)
+    }
+
+    /// A random number from the environment, such as the seed of a new data directory's id.
+    ///
+    /// # Errors
+    ///
+    /// If the system's random number generator fails.
+    pub fn random(&self) -> Result<u64, StartError> {
+        let what = "cannot get random numbers from the system";
+        self.environment.random().map_err(|error| StartError::System { what, error })
     }
 
     /// The initial members. By default the node itself is the only one.

@@ -23,7 +23,7 @@ use kv_statemachine::KeyRange;
 use proto::etcdserverpb::ResponseHeader;
 use raft_core::RoleName;
 use raft_replica::Leadership;
-use tokio::sync::watch::Receiver;
+use raft_replica::environment::watch::Receiver;
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};

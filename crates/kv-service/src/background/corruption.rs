@@ -19,15 +19,16 @@
 //! includes it.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use raft_replica::environment::Executor;
+use tokio::time::Instant;
 use kv_statemachine::{Alarm, AlarmKind, HashKv, KvView, ReadError};
 use raft_core::{Membership, NodeId};
 use raft_net::Lineage;
 use raft_net::grpc::{DialError, Options};
 use raft_replica::membership::peers;
 use raft_replica::{Opened, RETRY_BACKOFF, StartError};
-use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
 use crate::calls::{DataHash, HashRequest, fetch_hash};
@@ -195,7 +196,7 @@ type Responses = JoinSet<(NodeId, Result<DataHash, DialError>)>;
 
 /// Requests a hash up to the view's revision from all members except `member`.
 fn request_hashes(
-    runtime: &Handle,
+    runtime: &Executor,
     options: &Options,
     membership: &Membership,
     member: NodeId,
@@ -209,7 +210,7 @@ fn request_hashes(
         let options = options.clone();
         let fetch =
             async move { (peer.id, fetch_hash(&options, &peer, lineage, request, timeout).await) };
-        responses.spawn_on(fetch, runtime);
+        runtime.spawn_in(&mut responses, fetch);
     }
     responses
 }

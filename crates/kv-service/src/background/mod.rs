@@ -5,8 +5,9 @@ pub mod corruption;
 mod reclaim;
 pub mod space;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use tokio::time::Instant;
 use kv_statemachine::background::{AutoCompaction, Compactor};
 use kv_statemachine::{CompactRequest, KvError, MemberAttributes, Operation};
 use raft_core::{RoleName, Time};

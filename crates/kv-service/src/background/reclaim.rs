@@ -1,7 +1,8 @@
 //! Decides when to defragment the state and when to take a snapshot while disk space is low.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use tokio::time::Instant;
 use kv_statemachine::KvView;
 use raft_net::Backoff;
 use raft_storage::StateStore;

@@ -1,17 +1,17 @@
 //! Checks the free disk space on a timer, and acts on it as [`crate::space`] describes.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kv_statemachine::background::{Shortage, SpaceAlarm, SpaceUsage};
 use kv_statemachine::{AlarmRequest, Operation};
 use raft_replica::{NodeObserver, SnapshotOffer};
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::reclaim::{AutoDefragmentation, SnapshotRenewal, has_garbage};
 use crate::client::Client;
-use crate::space::{Disk, DiskThread, SpaceReport, allow_all_compactions};
+use crate::space::{Disk, DiskChecker, SpaceReport, allow_all_compactions};
 
 /// The interval between checks.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -32,7 +32,7 @@ pub struct SpaceMonitor {
     client: Client,
     observer: Arc<NodeObserver>,
     /// `None` if the log is not in the data directory.
-    disk: Option<DiskThread>,
+    disk: Option<DiskChecker>,
     alarm: SpaceAlarm,
     /// The task that last proposed to raise or clear the alarm.
     alarm_change: Option<JoinHandle<()>>,
@@ -51,7 +51,7 @@ impl SpaceMonitor {
     pub fn new(client: Client, observer: Arc<NodeObserver>, disk: Option<Disk>) -> SpaceMonitor {
         let (state, reader) = (Arc::clone(&client.inner.store), client.inner.reader.clone());
         let deletable = move || reader.view().deletable_bytes();
-        let disk = disk.map(|disk| disk.start_thread(state, deletable, &client.inner.runtime));
+        let disk = disk.map(|disk| disk.into_checker(state, deletable, &client.inner.runtime));
         let alarm = SpaceAlarm::new(client.inner.handle.member);
         SpaceMonitor {
             client,
@@ -81,6 +81,7 @@ impl SpaceMonitor {
             self.act(&disk).await;
             let interval = if disk.is_nearly_short() { INTERVAL_NEAR_LIMIT } else { INTERVAL };
             tokio::select! {
+                biased;
                 () = tokio::time::sleep(interval) => {}
                 () = self.client.inner.space.check_requested() => {}
             }

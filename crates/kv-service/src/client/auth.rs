@@ -15,6 +15,7 @@ use kv_statemachine::auth::{
     Access, AuthChange, AuthError, AuthEvent, AuthStatus, Caller, Need, Permission, ROOT,
 };
 use kv_statemachine::{KeyRange, KvReader, KvView, Operation};
+use raft_replica::environment::Environment;
 use tokio::sync::{Notify, Semaphore};
 
 use super::passwords::Passwords;
@@ -52,9 +53,9 @@ pub(crate) struct NodeAuth {
 }
 
 impl NodeAuth {
-    pub fn new(settings: AuthSettings, reader: &KvReader) -> NodeAuth {
+    pub fn new(settings: AuthSettings, reader: &KvReader, environment: &Environment) -> NodeAuth {
         let auth = NodeAuth {
-            passwords: Passwords::new(settings.bcrypt_cost),
+            passwords: Passwords::new(settings.bcrypt_cost, environment.cores()),
             tokens: Arc::new(SimpleTokens::new(settings.token_ttl)),
             changed: Arc::default(),
             catching_up: Semaphore::new(MAX_CATCHING_UP),

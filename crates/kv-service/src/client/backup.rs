@@ -9,7 +9,8 @@ use bytes::Bytes;
 use kv_statemachine::KvView;
 use kv_statemachine::auth::Need;
 use kv_statemachine::backup::{BackupError, Export};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::Client;
@@ -87,7 +88,10 @@ impl Client {
         let permit = permit.map_err(|_| Error::TooManyRequests)?;
 
         let (measured, size) = oneshot::channel();
-        let (written, mut unsent) = mpsc::channel(QUEUE_LENGTH);
+        // In a simulation the writer cannot wait for the reader, so the whole backup is queued.
+        let is_simulated = self.inner.environment().is_simulated();
+        let queue_length = if is_simulated { Semaphore::MAX_PERMITS } else { QUEUE_LENGTH };
+        let (written, mut unsent) = mpsc::channel(queue_length);
         self.inner.bulk_threads.spawn_blocking(move || {
             write_backup(view, measured, &written);
             drop(permit);
@@ -97,9 +101,10 @@ impl Client {
         let stopping = self.inner.stopping.clone();
         self.inner.runtime.spawn(async move {
             tokio::select! {
-                () = forward(&mut unsent, &sender, READER_TIMEOUT) => {}
-                () = sender.closed() => {}
+                biased;
                 () = stopping.cancelled() => {}
+                () = sender.closed() => {}
+                () = forward(&mut unsent, &sender, READER_TIMEOUT) => {}
             }
         });
         let remaining_bytes = size.await.map_err(|_| Error::Stopped)??;
@@ -129,10 +134,19 @@ fn write_backup(
     let written = export.write(&mut out).and_then(|()| Ok(out.flush()?));
     let hash = out.into_parts().0.hash.finish();
     let last = written.map(|()| Bytes::copy_from_slice(hash.as_ref())).map_err(failed);
-    match (last.is_ok(), chunks.blocking_send(last)) {
+    match (last.is_ok(), send(chunks, last)) {
         (true, Ok(())) => tracing::info!(revision, bytes, "backup sent"),
         _ => tracing::warn!(revision, bytes, "backup not completed"),
     }
+}
+
+/// Sends a chunk, and blocks only if the queue is full.
+fn send(chunks: &mpsc::Sender<Chunk>, chunk: Chunk) -> io::Result<()> {
+    let is_sent = match chunks.try_send(chunk) {
+        Err(TrySendError::Full(chunk)) => chunks.blocking_send(chunk).is_ok(),
+        sent => sent.is_ok(),
+    };
+    if is_sent { Ok(()) } else { Err(io::ErrorKind::BrokenPipe.into()) }
 }
 
 /// Forwards chunks until the reader is too slow.
@@ -156,8 +170,8 @@ impl Write for ChunkSender<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let chunk = &bytes[..bytes.len().min(BATCH_BYTES)];
         self.hash.update(chunk);
-        let sent = self.chunks.blocking_send(Ok(Bytes::copy_from_slice(chunk)));
-        sent.map(|()| chunk.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        send(self.chunks, Ok(Bytes::copy_from_slice(chunk)))?;
+        Ok(chunk.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -1,11 +1,12 @@
 //! Defragmentation: frees the disk space of overwritten, deleted and compacted data.
 
 use std::sync::Arc;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::Client;
 use crate::error::Error;
+
+use tokio::time::Instant;
 
 /// During a defragmentation, the newest snapshot pins the state's old files. A new snapshot, which
 /// releases them, is taken each time the free space has shrunk by this many bytes.
@@ -31,33 +32,32 @@ impl Client {
         self.authorize_root("").await?;
         let lock = Arc::clone(&self.inner.defragmenting).lock_owned().await;
         let client = self.clone();
-        let defragment = move || {
+        let defragment = async move {
             let _lock = lock;
-            client.defragment_blocking()
+            client.defragment_state().await
         };
-        self.inner.runtime.spawn_blocking(defragment).await.unwrap_or(Err(Error::Stopped))
+        self.inner.runtime.spawn(defragment).await.unwrap_or(Err(Error::Stopped))
     }
 
-    fn defragment_blocking(&self) -> Result<(), Error> {
+    async fn defragment_state(&self) -> Result<(), Error> {
         let inner = &self.inner;
         let before_bytes = inner.store.size_bytes();
-        let mut free_before = self.free_for_compactions();
-        // Whether this many bytes are free. The store asks before it writes the next part.
-        let mut has_room = |bytes| {
-            let free = self.free_for_compactions();
-            // Once puts are rejected, pinned files would use up the space that is kept for deletes.
-            let max_kept = if inner.space.check_put().is_ok() { MAX_KEPT_BYTES } else { 0 };
-            if free < bytes || free.saturating_add(max_kept) < free_before {
-                self.renew_snapshot();
-                free_before = self.free_for_compactions();
-            }
-            !inner.replica.has_ended() && self.free_for_compactions() >= bytes
+        let mut free_before = self.free_for_compactions().await;
+
+        // The store asks before it writes the next part. One in memory, as in a simulation, never
+        // does.
+        let client = self.clone();
+        let reclaim = move || {
+            let runtime = client.inner.runtime.tokio();
+            let mut has_room = |bytes| runtime.block_on(client.has_room(bytes, &mut free_before));
+            client.inner.store.reclaim(&mut has_room)
         };
-        let done = inner.store.reclaim(&mut has_room);
+        let done = inner.runtime.spawn_blocking(reclaim).await.map_err(|_| Error::Stopped)?;
         let done = done.map_err(|error| Error::Storage(error.to_string()))?;
-        self.renew_snapshot();
+
+        self.renew_snapshot().await;
         // Check the disk, so that puts are accepted again before this returns.
-        self.free_for_compactions();
+        self.free_for_compactions().await;
         let after_bytes = inner.store.size_bytes();
         tracing::info!(before_bytes, after_bytes, done, "defragmentation finished");
         match done {
@@ -67,15 +67,27 @@ impl Client {
         }
     }
 
+    /// Whether this many bytes are free. `free_before` is the free space after the last snapshot.
+    async fn has_room(&self, bytes: u64, free_before: &mut u64) -> bool {
+        let free = self.free_for_compactions().await;
+        // Once puts are rejected, pinned files would use up the space that is kept for deletes.
+        let max_kept = if self.inner.space.check_put().is_ok() { MAX_KEPT_BYTES } else { 0 };
+        if free < bytes || free.saturating_add(max_kept) < *free_before {
+            self.renew_snapshot().await;
+            *free_before = self.free_for_compactions().await;
+        }
+        !self.inner.replica.has_ended() && self.free_for_compactions().await >= bytes
+    }
+
     /// Checks the disk, and returns how many bytes storage compactions may use.
-    fn free_for_compactions(&self) -> u64 {
-        self.inner.runtime.block_on(self.inner.space.check_now());
+    async fn free_for_compactions(&self) -> u64 {
+        self.inner.space.check_now().await;
         self.inner.space.free_for_compactions()
     }
 
     /// Takes a snapshot and waits for it. It replaces the previous snapshot, which pins files that
     /// the state no longer uses.
-    fn renew_snapshot(&self) {
+    async fn renew_snapshot(&self) {
         let replica = &self.inner.replica;
         let began = Instant::now();
         replica.reclaim_space(true);
@@ -83,7 +95,7 @@ impl Client {
             && !replica.has_ended()
             && began.elapsed() < SNAPSHOT_TIMEOUT
         {
-            thread::sleep(SNAPSHOT_POLL_INTERVAL);
+            self.inner.runtime.sleep(SNAPSHOT_POLL_INTERVAL).await;
         }
     }
 }

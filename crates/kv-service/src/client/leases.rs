@@ -3,8 +3,10 @@
 //! Grants and revocations are ordinary writes. Renewals and expiry are in `renewals.rs`.
 
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use raft_replica::environment::watch;
+use tokio::time::Instant;
 use budget::Meter;
 use bytes::Bytes;
 use kv_statemachine::auth::{Access, Need};
@@ -13,7 +15,6 @@ use kv_statemachine::{
     GrantLeaseRequest, GrantLeaseResponse, KvError, KvView, Operation, Response, check_grant,
 };
 use raft_replica::RETRY_BACKOFF;
-use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Client, Served};
@@ -70,7 +71,7 @@ impl Client {
     ) -> Result<GrantLeaseResponse, Error> {
         let GrantLeaseRequest { mut lease, ttl_seconds } = request;
         while lease == 0 {
-            let random = getrandom::u64().map_err(|error| Error::Storage(error.to_string()))?;
+            let random = u64::from_le_bytes(self.inner.random_bytes()?);
             lease = (random >> 1).cast_signed();
         }
         // As in etcd. A client must be able to renew its lease after an election.
@@ -216,7 +217,7 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn hold_lease(&self, ttl: Duration) -> Result<HeldLease, Error> {
-        let granted = Instant::now();
+        let granted = self.inner.environment().now();
         let GrantLeaseResponse { lease, ttl_seconds, .. } = self.grant_lease(ttl).await?;
         let ttl = Duration::from_secs(ttl_seconds.unsigned_abs());
         let (is_lost, lost) = watch::channel(false);

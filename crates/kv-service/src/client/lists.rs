@@ -6,10 +6,10 @@
 
 use std::time::Duration;
 
+use raft_replica::environment::Executor;
 use budget::Meter;
 use kv_statemachine::auth::{Access, Need};
 use kv_statemachine::{KeyValue, KvView, ListCursor, RangeRequest, RangeResponse, check_range};
-use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -102,7 +102,7 @@ struct Expiring<T> {
 }
 
 impl<T: Send + 'static> Expiring<T> {
-    fn new(value: T, lifetime: Duration, runtime: &Handle) -> Expiring<T> {
+    fn new(value: T, lifetime: Duration, runtime: &Executor) -> Expiring<T> {
         let (wanted, is_wanted) = oneshot::channel();
         let holder = runtime.spawn(async move {
             timeout(lifetime, is_wanted).await.ok()?.ok()?;
@@ -123,7 +123,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_value_is_kept_only_for_its_lifetime_and_its_owner() {
-        let runtime = Handle::current();
+        let runtime = Executor::from(tokio::runtime::Handle::current());
         let hour = Duration::from_secs(3600);
         assert_eq!(Expiring::new(7, hour, &runtime).take().await, Some(7));
 

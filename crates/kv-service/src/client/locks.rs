@@ -147,8 +147,9 @@ impl Client {
     ) -> Result<HeldLock, Error> {
         let (name, lease) = (name.into(), self.hold_lease(ttl).await?);
         let (lock_key, _) = tokio::select! {
-            acquired = self.acquire_lock(&name, lease.id(), value.into()) => acquired?,
+            biased;
             () = lease.lost() => return Err(Error::LockLost),
+            acquired = self.acquire_lock(&name, lease.id(), value.into()) => acquired?,
         };
         Ok(HeldLock { client: self.clone(), lock_key, lease })
     }

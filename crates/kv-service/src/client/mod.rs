@@ -30,6 +30,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use raft_replica::environment::{Environment, Executor};
 use budget::{Meter, Permit};
 use bytes::Bytes;
 use kv_statemachine::auth::{Caller, needs_of_txn};
@@ -45,7 +46,6 @@ use raft_core::{Index, NodeId, RoleName, Term};
 use raft_net::grpc::{DialError, Page, PeerCounts};
 use raft_replica::{NodeHandle, NotReady, ReplicaHandle, RunningNode};
 use raft_storage::StateStore;
-use tokio::runtime::Handle;
 use tokio::sync::{Mutex, Semaphore};
 use tokio_util::sync::CancellationToken;
 
@@ -206,12 +206,13 @@ impl Client {
         store: Arc<dyn StateStore>,
         settings: ClientSettings,
     ) -> (Client, LeaseQueue) {
-        let (leases, lease_queue) = Leases::new(settings.election_timeout);
-        let pools = Pools::new(settings.memory_limit);
+        let environment = node.handle.runtime.environment();
+        let (leases, lease_queue) = Leases::new(settings.election_timeout, environment);
+        let pools = Pools::for_cores(settings.memory_limit, environment.cores());
         let client = Client::of_node(Arc::new(Inner {
             handle: Arc::clone(&node.handle),
             replica: node.replica.handle(),
-            auth: NodeAuth::new(settings.auth, &reader),
+            auth: NodeAuth::new(settings.auth, &reader, environment),
             reader,
             store,
             limits: settings.limits,
@@ -313,12 +314,23 @@ pub(crate) struct Inner {
     pub peer_pages: OnceLock<PeerPages>,
     read_indexes: reads::ReadIndexCounters,
     /// The runtime for background tasks.
-    pub runtime: Handle,
+    pub runtime: Executor,
     /// The threads for slow reads.
-    read_threads: Handle,
-    bulk_threads: Handle,
+    read_threads: Executor,
+    bulk_threads: Executor,
     /// Cancelled when the node stops. Then all watches end.
     pub stopping: CancellationToken,
+}
+
+impl Inner {
+    pub fn environment(&self) -> &Environment {
+        self.runtime.environment()
+    }
+
+    /// Random bytes that are suitable for secrets.
+    fn random_bytes<const N: usize>(&self) -> Result<[u8; N], Error> {
+        self.environment().random_bytes().map_err(|error| Error::Storage(error.to_string()))
+    }
 }
 
 type EncodeStatus = Box<dyn Fn(&Client) -> Bytes + Send + Sync>;
@@ -562,6 +574,7 @@ impl Client {
         };
 
         let served = tokio::select! {
+            biased;
             served = self.scan_view(Some(view), 0, read) => served,
             () = self.inner.handle.sleep(DEFERRED_READ_TIMEOUT) => Err(Error::TimedOut),
         };

@@ -21,14 +21,14 @@
 //!
 //! Both depend on the user's stored hash, so neither matches after a change of the password.
 
-use std::collections::{HashMap, VecDeque};
-use std::hash::{BuildHasher as _, Hash, RandomState};
+use std::collections::{BTreeMap, VecDeque};
+use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
-use std::num::NonZero;
 use std::ops::RangeInclusive;
 use std::sync::{Arc, PoisonError, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use tokio::time::Instant;
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use bcrypt::HashParts;
 use bytes::Bytes;
@@ -57,21 +57,21 @@ const MAX_WRONG_PASSWORDS: usize = 16;
 pub struct Passwords {
     cost: u32,
     threads: Arc<Semaphore>,
-    by_address: std::sync::Mutex<HashMap<Option<IpAddr>, Weak<AddressQueue>>>,
+    by_address: std::sync::Mutex<Queues<Option<IpAddr>, Weak<AddressQueue>>>,
     /// By the hash of address and user, since a name may be long.
-    by_user: std::sync::Mutex<HashMap<u64, Arc<UserQueue>>>,
-    /// Has a random key, so that nobody can construct collisions.
+    by_user: std::sync::Mutex<Queues<u64, Arc<UserQueue>>>,
+    /// Has a random key, so that nobody can construct collisions. Only whether two hashes are equal
+    /// has an effect, so a simulation needs no seed for it.
     hasher: RandomState,
 }
 
 impl Passwords {
-    pub fn new(cost: u32) -> Passwords {
-        let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
+    pub fn new(cost: u32, cores: usize) -> Passwords {
         Passwords {
             cost: cost.clamp(*COSTS.start(), *COSTS.end()),
             threads: Arc::new(Semaphore::new(cores.div_ceil(2))),
-            by_address: Default::default(),
-            by_user: Default::default(),
+            by_address: Queues::new().into(),
+            by_user: Queues::new().into(),
             hasher: RandomState::new(),
         }
     }
@@ -83,9 +83,9 @@ impl Passwords {
     /// The queue of an address, which exists until its last login has ended.
     fn address_queue(&self, address: Option<IpAddr>) -> Result<Arc<AddressQueue>, Error> {
         let mut queues = self.by_address.lock().unwrap_or_else(PoisonError::into_inner);
-        prune(&mut queues, |queue| queue.strong_count() > 0);
+        queues.prune(|queue| queue.strong_count() > 0);
 
-        let entry = queues.entry(address).or_default();
+        let entry = queues.by_key.entry(address).or_default();
         if entry.strong_count() >= MAX_LOGINS {
             return Err(Error::TooManyRequests);
         }
@@ -97,10 +97,10 @@ impl Passwords {
     /// The queue of a user at an address, which exists while it has logins or recent failures.
     fn user_queue(&self, address: Option<IpAddr>, name: &str) -> Arc<UserQueue> {
         let mut queues = self.by_user.lock().unwrap_or_else(PoisonError::into_inner);
-        prune(&mut queues, |queue| {
+        queues.prune(|queue| {
             Arc::get_mut(queue).is_none_or(|unused| unused.get_mut().are_recent())
         });
-        Arc::clone(queues.entry(self.hasher.hash_one((address, name))).or_default())
+        Arc::clone(queues.by_key.entry(self.hasher.hash_one((address, name))).or_default())
     }
 
     fn verifier(&self, name: &str, stored: Option<&[u8]>) -> Verifier {
@@ -126,7 +126,8 @@ impl Client {
         }
         let passwords = &self.inner.auth.passwords;
         let (password, cost) = (password.to_owned(), passwords.cost);
-        let hash = move || bcrypt::hash(password, cost);
+        let salt = self.inner.random_bytes()?;
+        let hash = move || bcrypt::hash_with_salt(password, cost, salt).map(|hash| hash.to_string());
         let hash = self.run_bcrypt(passwords.free_thread().await, hash).await?;
         hash.map(Bytes::from).map_err(|error| Error::Storage(error.to_string()))
     }
@@ -153,7 +154,7 @@ impl Client {
         let address_queue = passwords.address_queue(address)?;
         let arrived = Instant::now();
         let mut failures = passwords.user_queue(address, name).lock_owned().await;
-        let backoff = failures.backoff(Instant::now());
+        let backoff = failures.backoff(self.inner.environment().now());
         // Otherwise the backoffs would add up, and a few guesses would lock the user out for a long
         // time.
         if !backoff.is_zero() && arrived.elapsed() > MAX_BACKOFF {
@@ -311,12 +312,24 @@ impl Failures {
     }
 }
 
-/// Removes the queues that are no longer needed, if the map would otherwise grow.
-fn prune<K: Eq + Hash, V>(queues: &mut HashMap<K, V>, is_needed: impl Fn(&mut V) -> bool) {
-    if queues.len() == queues.capacity() {
-        queues.retain(|_, queue| is_needed(queue));
-        // Otherwise each further login might have to look at all queues again.
-        queues.reserve(queues.len());
+/// Queues that exist only as long as they are needed.
+struct Queues<K, V> {
+    by_key: BTreeMap<K, V>,
+    /// How many were left after the last pruning.
+    kept: usize,
+}
+
+impl<K: Ord, V> Queues<K, V> {
+    fn new() -> Queues<K, V> {
+        Queues { by_key: BTreeMap::new(), kept: 0 }
+    }
+
+    /// Removes the queues that are no longer needed, each time that their number has doubled.
+    fn prune(&mut self, is_needed: impl Fn(&mut V) -> bool) {
+        if self.by_key.len() > 2 * self.kept {
+            self.by_key.retain(|_, queue| is_needed(queue));
+            self.kept = self.by_key.len();
+        }
     }
 }
 
@@ -391,7 +404,7 @@ mod tests {
 
     #[test]
     fn nothing_matches_a_missing_or_invalid_hash_and_retries_are_still_recognized() {
-        let passwords = Passwords::new(4);
+        let passwords = Passwords::new(4, 2);
         let bad_cost = bcrypt::hash("", 4).unwrap().replace("$04$", "$99$");
         for stored in [None, Some(""), Some(bad_cost.as_str())] {
             let stored = stored.map(str::as_bytes);
@@ -417,6 +430,7 @@ mod tests {
             }
         };
         tokio::select! {
+            biased;
             _ = client.check_password("root", "guess", None) => {}
             () = began => {}
         }
@@ -435,7 +449,7 @@ mod tests {
 
     #[test]
     fn queues_are_limited_and_only_unused_ones_are_removed() {
-        let passwords = Passwords::new(4);
+        let passwords = Passwords::new(4, 2);
         let _waiting: Vec<_> =
             (0..MAX_LOGINS).map(|_| passwords.address_queue(None).unwrap()).collect();
         let guessed = passwords.user_queue(None, "root");
@@ -451,7 +465,7 @@ mod tests {
         assert_eq!(passwords.address_queue(None).err(), Some(Error::TooManyRequests));
         let guessed = passwords.user_queue(None, "root");
         assert_eq!(guessed.try_lock().unwrap().counted.0.len(), MAX_WRONG_PASSWORDS);
-        assert!(passwords.by_address.lock().unwrap().len() < 100);
-        assert!(passwords.by_user.lock().unwrap().len() < 100);
+        assert!(passwords.by_address.lock().unwrap().by_key.len() < 100);
+        assert!(passwords.by_user.lock().unwrap().by_key.len() < 100);
     }
 }

@@ -16,8 +16,10 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use raft_replica::environment::Executor;
+use tokio::time::Instant;
 use budget::{Meter, Permit};
 use bytes::Bytes;
 use kv_statemachine::auth::{Access, Need};
@@ -25,7 +27,6 @@ use kv_statemachine::{
     HashKv, KeyRange, KeyValue, KvView, RangeRequest, RangeResponse, StateHash, check_range,
 };
 use raft_core::Index;
-use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Client, Consistency};
@@ -299,7 +300,7 @@ fn while_caller_waits(view: KvView) -> (KvView, Arc<()>) {
 
 /// Runs blocking work. If the caller is gone before it has begun, it is cancelled.
 async fn run_on<T: Send + 'static>(
-    pool: &Handle,
+    pool: &Executor,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Error> {
     AbortOnDropHandle::new(pool.spawn_blocking(work)).await.map_err(|_cancelled| Error::Stopped)
@@ -338,6 +339,7 @@ mod tests {
             }
         };
         tokio::select! {
+            biased;
             _ = scan => panic!("the scan has ended by itself"),
             () = long_attempt => {}
         }
@@ -345,6 +347,7 @@ mod tests {
 
         let read = client.read_latest(move |view| read_forever(view, &sender));
         tokio::select! {
+            biased;
             _ = read => panic!("the read has ended by itself"),
             _started = reports.recv() => {}
         }

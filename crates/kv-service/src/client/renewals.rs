@@ -13,16 +13,17 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kv_statemachine::auth::{Access, Caller, Need};
 use kv_statemachine::background::leases::{LeaseCall, LeaseKeeper, LeaseResponse, LeaseTiming};
 use kv_statemachine::{Lease, LeaseTimeEvent, LeaseTimeRequest, Operation, codec};
 use raft_core::{Position, RoleName, Term, Time};
 use raft_replica::RETRY_BACKOFF;
+use raft_replica::environment::Environment;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{Client, Inner, LeaseTime};
 use crate::calls::{self, LeaseReply, LeaseRequest, MAX_LEASE_REQUESTS};
@@ -38,6 +39,10 @@ const COMMIT_WAIT_DIVISOR: u32 = 10;
 
 /// How often a node that is not the leader checks whether it has ended.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The resolution of timers. A keeper that cannot read a lease that is due asks to run again at once,
+/// and simulated time would then stand still.
+const MIN_RUN_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Tracks lease deadlines while this node is the leader, and queues requests for the leader.
 pub struct Leases {
@@ -61,11 +66,11 @@ pub type LeaseQueue = mpsc::UnboundedReceiver<Waiting>;
 
 impl Leases {
     /// Starts the clock. Also returns the queue of requests to the leader, for [`run`].
-    pub fn new(election_timeout: Duration) -> (Leases, LeaseQueue) {
+    pub fn new(election_timeout: Duration, environment: &Environment) -> (Leases, LeaseQueue) {
         let (to_leader, queue) = mpsc::unbounded_channel();
         let leases = Leases {
             keeper: Mutex::new(LeaseKeeper::new(LeaseTiming::new(election_timeout))),
-            began: Instant::now(),
+            began: environment.now(),
             election_timeout,
             to_leader,
             waiting: AtomicUsize::new(0),
@@ -318,9 +323,9 @@ async fn send_to_leader(inner: Arc<Inner>, mut queue: LeaseQueue) {
             }
             next = queue.try_recv().ok();
         }
-        let inner = Arc::clone(&inner);
-        in_flight.spawn(async move {
-            let mut replies = ask_leader(&inner, &requests).await.into_iter();
+        let sender = Arc::clone(&inner);
+        inner.runtime.spawn_in(&mut in_flight, async move {
+            let mut replies = ask_leader(&sender, &requests).await.into_iter();
             for (count, caller) in callers {
                 // The caller may be gone.
                 let _ = caller.send(replies.by_ref().take(count).collect());
@@ -359,7 +364,7 @@ async fn expire_leases(client: Client) {
                 let keeper = inner.leases.keeper.lock().await;
                 // The keeper begins when the first entry of the term is applied.
                 if keeper.has_begun(term) {
-                    keeper.next_run_in(inner.leases.now())
+                    keeper.next_run_in(inner.leases.now()).max(MIN_RUN_INTERVAL)
                 } else {
                     RETRY_BACKOFF
                 }
@@ -367,10 +372,12 @@ async fn expire_leases(client: Client) {
         };
         // When the leadership changes, the keeper must run again without waiting for the proposals.
         tokio::select! {
+            biased;
             () = propose(&client, due) => {}
             _ = leadership.changed() => continue,
         }
         tokio::select! {
+            biased;
             () = sleep(interval) => {}
             _ = leadership.changed() => {}
         }
@@ -383,7 +390,9 @@ async fn run_keeper(inner: &Arc<Inner>) -> Result<Vec<Operation>, Error> {
     // the thread, so that it is not held while waiting for one.
     let (runtime, inner) = (&inner.runtime, Arc::clone(inner));
     let run = move || {
-        let mut keeper = inner.leases.keeper.blocking_lock();
+        // No task holds the lock while it waits, so on the one thread of a simulation it is free.
+        let keeper = &inner.leases.keeper;
+        let mut keeper = keeper.try_lock().unwrap_or_else(|_| keeper.blocking_lock());
         let view = inner.reader.view();
         keeper.run(inner.leases.now(), &view, inner.leading_term())
     };

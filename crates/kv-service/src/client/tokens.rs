@@ -11,8 +11,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use tokio::time::Instant;
 use aws_lc_rs::digest::{SHA256, digest};
 use kv_statemachine::auth::{AuthError, Caller};
 use kv_statemachine::{Operation, Response};
@@ -106,9 +107,7 @@ impl Client {
     /// See [`Error`].
     pub async fn issue_simple_token(&self, caller: Caller) -> Result<String, Error> {
         self.catch_up_tokens().await?;
-        let mut random = [0; 16];
-        getrandom::fill(&mut random).map_err(|error| Error::Storage(error.to_string()))?;
-        let secret = format!("{:032x}", u128::from_be_bytes(random));
+        let secret = format!("{:032x}", u128::from_be_bytes(self.inner.random_bytes()?));
         let login = Operation::Login { token_hash: hash(&secret).into() };
         match self.with_identity(Identity::of(caller)).write(login).await? {
             Response::Login(index) => Ok(format!("{secret}.{}", index.0)),
@@ -117,7 +116,7 @@ impl Client {
     }
 
     async fn catch_up_tokens(&self) -> Result<(), Error> {
-        let began = Instant::now();
+        let began = self.inner.environment().now();
         self.ready().await?;
         self.inner.auth.tokens.caught_up(began);
         Ok(())
@@ -134,7 +133,7 @@ impl Client {
         if index > self.inner.reader.view().applied().index {
             self.catch_up().await?;
         }
-        let caller = self.inner.auth.tokens.find(index, secret, Instant::now());
+        let caller = self.inner.auth.tokens.find(index, secret, self.inner.environment().now());
         let is_valid = |caller: &Caller| self.inner.reader.view().auth().user_of(caller).is_ok();
         Ok(caller.filter(is_valid).ok_or(AuthError::InvalidToken)?)
     }

@@ -8,8 +8,9 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use std::{thread, vec};
+use std::vec;
 
+use raft_replica::environment::{Executor, Parker};
 use budget::Permit;
 use futures_core::Stream;
 use kv_statemachine::auth::{Access, AuthError, AuthStatus, Need};
@@ -17,7 +18,6 @@ use kv_statemachine::watch::{
     Event, HistoryReader, WatchMemory, WatchRequest, WatchStream, WatchUpdate,
 };
 use kv_statemachine::{KvError, KvReader};
-use tokio::runtime::Handle;
 use tokio::sync::futures::OwnedNotified;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tokio_util::task::AbortOnDropHandle;
@@ -274,8 +274,8 @@ pub(crate) fn distribute_changes(
     reader: KvReader,
     stopping: CancellationToken,
     ended: impl Future<Output = ()> + Send + 'static,
-    runtime: &Handle,
-    threads: &Handle,
+    runtime: &Executor,
+    threads: &Executor,
 ) {
     let end = EndDistribution { reader: reader.clone(), stopping: stopping.clone() };
     runtime.spawn(async move {
@@ -283,12 +283,15 @@ pub(crate) fn distribute_changes(
         let end = end;
         let ended = pin!(ended);
         tokio::select! {
+            biased;
             () = ended => {}
             () = end.stopping.cancelled() => {}
         }
     });
-    threads.spawn_blocking(move || {
-        let own = thread::current();
+    let environment = threads.environment().clone();
+    threads.spawn_loop(async move {
+        let parker = Parker::new(&environment);
+        let own = parker.clone();
         let hub = reader.watch_hub();
         hub.set_wake(move || own.unpark());
         let mut revision = reader.view().revision();
@@ -302,8 +305,8 @@ pub(crate) fn distribute_changes(
             match distributed {
                 // There are more changes.
                 Ok(true) => {}
-                Ok(false) if is_busy => thread::sleep(BATCH_DELAY),
-                Ok(false) => thread::park(),
+                Ok(false) if is_busy => parker.sleep(BATCH_DELAY).await,
+                Ok(false) => parker.park(None).await,
                 Err(error) => {
                     tracing::error!(%error, "watches have ended: the state cannot be read");
                     stopping.cancel();

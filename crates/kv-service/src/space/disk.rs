@@ -9,15 +9,14 @@ use std::fmt::Display;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use kv_statemachine::limits::MAX_TOUCHED_BYTES;
 use raft_replica::Settings;
 use raft_replica::directory::{self, DiskReserve, DiskSpaceSource};
 use raft_storage::StateStore;
 use raft_storage::files::{DiskSpace, Files, OsFiles};
-use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use raft_replica::environment::Executor;
 
 /// The disk of the data directory.
 pub struct Disk {
@@ -155,23 +154,19 @@ impl Disk {
         }
     }
 
-    /// Starts a thread that checks the disk on request, since a disk may block. `deletable` returns
-    /// how many bytes clients could delete. The runtime waits for the thread when it ends, and so
-    /// for the state that the thread holds.
-    pub(crate) fn start_thread(
-        mut self,
+    /// Returns a checker, which runs each check on a blocking thread, since a disk may block.
+    /// `deletable` returns how many bytes clients could delete.
+    pub(crate) fn into_checker(
+        self,
         state: Arc<dyn StateStore>,
-        deletable: impl Fn() -> u64 + Send + 'static,
-        runtime: &Handle,
-    ) -> DiskThread {
-        let (sender, requests) = mpsc::channel::<oneshot::Sender<SpaceReport>>();
-        runtime.spawn_blocking(move || {
-            while let Ok(sender) = requests.recv() {
-                // The caller may be gone.
-                let _ = sender.send(self.check(&*state, deletable()));
-            }
-        });
-        DiskThread(sender)
+        deletable: impl Fn() -> u64 + Send + Sync + 'static,
+        runtime: &Executor,
+    ) -> DiskChecker {
+        let disk = Mutex::new(self);
+        let check = move || {
+            disk.lock().unwrap_or_else(PoisonError::into_inner).check(&*state, deletable())
+        };
+        DiskChecker { check: Arc::new(check), runtime: runtime.clone() }
     }
 
     /// Deletes the ballast if the disk is nearly full, or creates it if there is enough space.
@@ -209,15 +204,17 @@ pub fn allow_all_compactions(state: &dyn StateStore) {
     let _ = state.keep_compactions_within(u64::MAX);
 }
 
-/// Sends requests to the thread that checks the disk. The thread ends when this is dropped.
-pub struct DiskThread(mpsc::Sender<oneshot::Sender<SpaceReport>>);
+/// Checks the disk on request.
+pub struct DiskChecker {
+    check: Arc<dyn Fn() -> SpaceReport + Send + Sync>,
+    runtime: Executor,
+}
 
-impl DiskThread {
-    /// Checks the disk; `None` if the thread is gone.
+impl DiskChecker {
+    /// Checks the disk; `None` if the node's runtime has ended.
     pub async fn check(&self) -> Option<SpaceReport> {
-        let (sender, report) = oneshot::channel();
-        self.0.send(sender).ok()?;
-        report.await.ok()
+        let check = Arc::clone(&self.check);
+        self.runtime.spawn_blocking(move || check()).await.ok()
     }
 }
 
@@ -278,8 +275,6 @@ impl Ballast {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
-
     use raft_replica::directory::DirectoryDiskSpace;
     use raft_storage::memory::{MemoryDisk, MemoryState};
 
@@ -416,7 +411,7 @@ mod tests {
         let source = Arc::new(FakeSource(Mutex::new(Ok(1 << 30))));
         let reserve = DiskReserve::Bytes(64 << 10);
         let disk = Disk::new(reserve, Arc::clone(&source) as _, ballast());
-        let disk = disk.start_thread(state(), || 0, &Handle::current());
+        let disk = disk.into_checker(state(), || 0, &tokio::runtime::Handle::current().into());
         // With a reserve of 64 KiB, the ballast has 32 KiB. It is created when 160 KiB are free,
         // and deleted when less than 16 KiB are free.
         for (free, held) in [

@@ -42,5 +42,5 @@
 mod disk;
 mod limiter;
 
-pub use disk::{Disk, DiskThread, SpaceReport, allow_all_compactions};
+pub use disk::{Disk, DiskChecker, SpaceReport, allow_all_compactions};
 pub use limiter::SpaceLimiter;

@@ -7,6 +7,7 @@ mod leaks;
 mod leases;
 mod locks;
 mod members;
+mod simulated;
 mod single;
 mod space;
 mod stalls;

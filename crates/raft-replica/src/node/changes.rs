@@ -14,8 +14,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
+use tokio::time::Instant;
 use raft_core::{Change, InvalidChange, Leave, NodeId, Rejection, RoleName, Status, Step};
 use raft_driver::join::{self, Decision};
 use raft_driver::leader_priority::LeaderPriority;
@@ -106,6 +107,7 @@ impl<R: Send + 'static> NodeHandle<R> {
         let proposing = self.replica.change_membership(steps, left);
         let proposed = match adds_second_voter {
             true => tokio::select! {
+                biased;
                 proposed = proposing => proposed.map(drop),
                 () = self.wait_until_durable(member) => Ok(()),
             },
@@ -280,7 +282,7 @@ impl<R: Send + 'static> NodeHandle<R> {
             matched,
             is_connected: &is_connected,
         };
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now = self.runtime.environment().system_time().duration_since(UNIX_EPOCH).unwrap_or_default();
         let checked = rules::check(change, &cluster, self.policy, now.as_secs());
         if let Err(rejection) = &checked {
             tracing::warn!(%change, %rejection, "membership change rejected");

@@ -2,16 +2,17 @@
 //! the replicated state.
 
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use tokio::time::Instant;
 use bytes::Bytes;
 use raft_core::{Incarnation, Membership, NodeId, Rejection};
 use raft_driver::request::{NotDone, RequestError};
 use raft_net::grpc::{GrpcTransport, Options};
 use raft_net::{Lineage, MemberStatus};
 use raft_storage::StorageError;
-use tokio::runtime::Handle;
 
+use crate::environment::Executor;
 use super::Readiness;
 use crate::membership::ChangePolicy;
 use crate::replica::{CallError, Guard, ReplicaHandle};
@@ -28,7 +29,7 @@ pub struct NodeHandle<R> {
     /// The replica, for requests without retries.
     pub replica: ReplicaHandle<R>,
     /// The node's runtime. Callers may run on any other.
-    pub runtime: Handle,
+    pub runtime: Executor,
     /// The timeout of a request.
     pub timeout: Duration,
     /// The id of this node.
@@ -120,6 +121,7 @@ impl<R: Send + 'static> NodeHandle<R> {
     pub async fn wait_for_leader_change(&self) {
         let mut leadership = self.replica.leadership();
         tokio::select! {
+            biased;
             _ = leadership.changed() => {}
             () = self.sleep(RETRY_BACKOFF) => {}
         }
@@ -127,8 +129,7 @@ impl<R: Send + 'static> NodeHandle<R> {
 
     /// Sleeps on the node's runtime, so this also works outside a tokio runtime.
     pub fn sleep(&self, time: Duration) -> tokio::time::Sleep {
-        let _entered = self.runtime.enter();
-        tokio::time::sleep(time)
+        self.runtime.sleep(time)
     }
 }
 

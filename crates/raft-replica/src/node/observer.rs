@@ -9,8 +9,8 @@ use raft_core::{Membership, NodeId};
 use raft_driver::Worker;
 use raft_driver::queues::Notice;
 use raft_net::{Epoch, HandshakeError, Peer, PeerAddress, Transport, member_label};
-use tokio::sync::watch;
 
+use crate::environment::watch;
 use crate::identity::record_dismissal;
 use crate::membership::{InitialMember, peers};
 use crate::replica::{Ending, Observer, Span, lock};

@@ -94,6 +94,7 @@ impl<R: Send + 'static> RunningNode<R> {
         let readiness = &self.handle.readiness;
         while self.handle.replica.status().applied < readiness.recorded_commit {
             tokio::select! {
+                biased;
                 ending = self.replica.wait() => return Err(StartError::Ended(ending)),
                 () = readiness.start_cancelled.cancelled() => return Err(StartError::Cancelled),
                 () = self.handle.sleep(REPLAY_POLL_INTERVAL) => {}
@@ -170,6 +171,7 @@ impl<R: Send + 'static> NodeHandle<R> {
             }
         };
         tokio::select! {
+            biased;
             () = read => {}
             () = self.log_progress() => {}
         }

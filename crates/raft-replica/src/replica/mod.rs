@@ -31,13 +31,14 @@ use raft_driver::request::{Done, LogTail, RequestBody, RequestError, TooManyRequ
 use raft_driver::{AnyWorker, DriverConfig, Fatal, Found, OpenError, Worker, Workers};
 use raft_net::{Transport, TransportEvent};
 use raft_storage::RawStateMachine;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 
 pub use observer::{Observer, TRACE_TARGET, Unobserved};
 pub(crate) use shared::lock;
 pub use shared::{Leadership, Threads};
 pub use traces::{Span, Trace};
 
+use crate::environment::{Environment, Thread, watch};
 use crate::error::StartError;
 use shared::{Clock, Shared, Started, WorkerThread, panic_message};
 
@@ -68,6 +69,8 @@ pub enum Ending {
     Failed(Arc<Fatal>),
     /// A worker panicked because of a broken invariant.
     Panicked(String),
+    /// A simulation has [crashed](crate::environment::SimulatedProcess::crash) its process.
+    Crashed,
 }
 
 impl fmt::Display for Ending {
@@ -78,6 +81,7 @@ impl fmt::Display for Ending {
             Ending::Conflict(error) => write!(f, "{error}"),
             Ending::Failed(fatal) => write!(f, "{fatal}"),
             Ending::Panicked(message) => write!(f, "a broken invariant: {message}"),
+            Ending::Crashed => f.write_str("crashed"),
         }
     }
 }
@@ -97,10 +101,11 @@ impl<R: Send + 'static> Replica<R> {
         config: &DriverConfig,
         stores: Stores<S>,
         threads: &Threads,
+        environment: &Environment,
         observer: Arc<dyn Observer>,
     ) -> Result<(Replica<R>, Found), OpenError> {
         assert!(threads.is_complete(), "each worker is served by exactly one thread");
-        let clock = Clock::start();
+        let clock = Clock::start(environment);
         let (workers, found) = Workers::open(config, stores, clock.now())?;
         let Workers { raft, log, apply, fetch, snapshot } = workers;
         let shared = Arc::new(Shared::new(clock, raft, &config.limits, observer));
@@ -120,14 +125,13 @@ impl<R: Send + 'static> Replica<R> {
             started.push((names.contains(&Worker::Log), thread));
         }
         let (sender, ending) = watch::channel(None);
-        let supervised = Arc::clone(&shared);
-        std::thread::Builder::new()
-            .name("balsa-end".to_owned())
-            .spawn(move || supervise(&supervised, started, &sender))
-            .map_err(|error| {
+        let supervisor = Supervisor { shared: Arc::clone(&shared), ending: sender };
+        Thread::spawn(environment, "balsa-end".to_owned(), supervisor.run(started)).map_err(
+            |error| {
                 shared.stop();
                 OpenError::Thread(error)
-            })?;
+            },
+        )?;
         Ok((Replica { shared, ending }, found))
     }
 
@@ -419,12 +423,16 @@ pub(crate) async fn yield_now() {
     .await;
 }
 
+/// Waits for the end of a replica.
+struct Supervisor<R> {
+    shared: Arc<Shared<R>>,
+    ending: watch::Sender<Option<Ending>>,
+}
+
+impl<R: Send + 'static> Supervisor<R> {
 /// Joins all threads, completes the remaining calls, and publishes why the replica ended.
-fn supervise<R>(
-    shared: &Shared<R>,
-    mut threads: Vec<(bool, Started<R>)>,
-    ending: &watch::Sender<Option<Ending>>,
-) {
+async fn run(self, mut threads: Vec<(bool, Started<R>)>) {
+    let shared = &self.shared;
     let mut failure = None;
     // Join the log thread last, since its disk may hang. Calls waiting on the other workers
     // complete before that.
@@ -433,7 +441,7 @@ fn supervise<R>(
         if writes_log && number > 0 {
             shared.end_calls();
         }
-        match thread.join() {
+        match thread.join().await {
             Ok((workers, result)) => {
                 let ended = workers.end_workers(failure.is_some() || result.is_err());
                 if let Err(fatal) = result.and(ended) {
@@ -453,5 +461,18 @@ fn supervise<R>(
     let dismissed = || shared.stop_reason.get().cloned();
     let how = failure.or_else(dismissed).unwrap_or(Ending::Stopped);
     shared.observer.ended(&how);
-    ending.send_replace(Some(how));
+    self.ending.send_replace(Some(how));
+}
+}
+
+impl<R> Drop for Supervisor<R> {
+    /// A simulated crash drops the supervisor with the workers, while their callers live on.
+    fn drop(&mut self) {
+        if self.shared.environment.has_crashed() {
+            self.shared.end_calls();
+            self.ending.send_modify(|ending| {
+                ending.get_or_insert(Ending::Crashed);
+            });
+        }
+    }
 }

@@ -14,15 +14,18 @@
 //!   log's and apply's ──┤                         check for new input
 //!   the Raft worker's ──┘ timers
 //! ```
+//!
+//! A thread's loop is an `async fn` only so that a simulation can run it as a task; see
+//! [`crate::environment`].
 
 use std::any::Any;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, TryLockError};
-use std::thread::{self, JoinHandle, Thread};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::Duration;
 
+use tokio::time::Instant;
 use raft_core::{Event, Index, NodeId, RoleName, Status, Term, Time};
 use raft_driver::queues::{Inboxes, Notice, Outgoing, Output, RaftInbox};
 use raft_driver::raft_worker::RaftWorker;
@@ -31,8 +34,9 @@ use raft_driver::request::{
 };
 use raft_driver::{AnyWorker, DriverLimits, Fatal, Worker};
 use raft_net::{Transport, TransportEvent};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 
+use crate::environment::{Environment, Parker, Thread, watch};
 use super::Ending;
 use super::observer::{self, Observer};
 use super::traces::Tracer;
@@ -89,22 +93,25 @@ pub struct Leadership {
 }
 
 /// The time since the start of the replica: monotonic, and the same for all threads.
-#[derive(Clone, Copy, Debug)]
-pub struct Clock(Instant);
+#[derive(Clone, Debug)]
+pub struct Clock {
+    environment: Environment,
+    start: Instant,
+}
 
 impl Clock {
     /// A clock that starts now.
-    pub fn start() -> Clock {
-        Clock(Instant::now())
+    pub fn start(environment: &Environment) -> Clock {
+        Clock { environment: environment.clone(), start: environment.now() }
     }
 
     /// The current time.
     pub fn now(&self) -> Time {
-        self.at(Instant::now())
+        self.at(self.environment.now())
     }
 
     fn at(&self, instant: Instant) -> Time {
-        Time(0).after(instant.saturating_duration_since(self.0))
+        Time(0).after(instant.saturating_duration_since(self.start))
     }
 
     /// The duration until `time`; `None` if it never comes.
@@ -135,6 +142,7 @@ struct Raft {
 
 /// The data that the threads of a replica share.
 pub struct Shared<R> {
+    pub environment: Environment,
     /// The clock of all workers.
     clock: Clock,
     /// The input that no thread has taken yet. Locked only briefly.
@@ -155,7 +163,7 @@ pub struct Shared<R> {
     pub stop_reason: OnceLock<Ending>,
     /// The message of a panic in the Raft worker.
     pub panicked: OnceLock<String>,
-    threads: [OnceLock<Thread>; Worker::ALL.len()],
+    threads: [OnceLock<Parker>; Worker::ALL.len()],
     /// The apply worker's thread will wake by itself within [`APPLY_INTERVAL`].
     is_apply_scheduled: AtomicBool,
     is_stopping: AtomicBool,
@@ -176,6 +184,7 @@ impl<R> Shared<R> {
         let Status { role, hard_state, leader, .. } = raft_worker.status();
         let inboxes = Inboxes { raft: RaftInbox::at_start(), ..Inboxes::default() };
         Shared {
+            environment: clock.environment.clone(),
             clock,
             inboxes: Mutex::new(inboxes),
             raft: Mutex::new(Raft { worker: raft_worker, thread_wakes_at: Time(0) }),
@@ -200,9 +209,9 @@ impl<R> Shared<R> {
         assert!(self.transport.set(transport).is_ok(), "a replica has one transport");
     }
 
-    /// Sets the calling thread as the one that [`Shared::wake`] wakes for this worker.
-    fn set_thread(&self, worker: Worker) {
-        let set = self.threads[worker as usize].set(thread::current());
+    /// Sets the thread that [`Shared::wake`] wakes for this worker.
+    fn set_thread(&self, worker: Worker, parker: &Parker) {
+        let set = self.threads[worker as usize].set(parker.clone());
         assert!(set.is_ok(), "a worker is served by one thread");
     }
 
@@ -220,9 +229,10 @@ impl<R> Shared<R> {
         Worker::ALL.into_iter().for_each(|worker| self.wake(worker));
     }
 
-    /// Whether the threads must exit.
+    /// Whether the threads must exit. Callers outlive a simulated crash, and must not run the Raft
+    /// worker after it.
     pub fn is_stopping(&self) -> bool {
-        self.is_stopping.load(Ordering::SeqCst)
+        self.is_stopping.load(Ordering::SeqCst) || self.environment.has_crashed()
     }
 
     /// A copy of the protocol's state.
@@ -263,7 +273,7 @@ impl<R> Shared<R> {
         let deadline = self.clock.now().after(timeout.min(MAX_TIMEOUT));
         observer::trace_request();
         if let Some(tracer) = &self.tracer {
-            Tracer::submitted(tracer, call);
+            Tracer::submitted(tracer, call, &self.environment);
         }
         lock(&self.inboxes).raft.requests.push_back(Request { call, deadline, body });
         Ok(is_alone)
@@ -277,7 +287,7 @@ impl<R> Shared<R> {
         if let (Some(tracer), TransportEvent::Frame { frame, .. }) = (&self.tracer, &event)
             && !frame.traces.is_empty()
         {
-            lock(tracer).received(frame, SystemTime::now());
+            lock(tracer).received(frame, self.environment.system_time());
         }
         lock(&self.inboxes).raft.peers.push_back(event);
         self.run_raft();
@@ -308,12 +318,12 @@ impl<R> Shared<R> {
     ) -> Result<bool, Fatal> {
         let Buffers { inboxes, output } = buffers;
         self.take_input(worker, inboxes);
-        let began = Instant::now();
+        let began = self.environment.now();
         let result = run(self.clock.at(began), inboxes, output);
         if matches!(result, Ok(false)) {
             return result;
         }
-        let took = began.elapsed();
+        let took = self.environment.now() - began;
         self.observer.worker_ran(worker, took);
         observer::trace_run(worker, took, output);
         match &self.tracer {
@@ -326,7 +336,7 @@ impl<R> Shared<R> {
 
     /// Routes the output of a run that has just ended, and then reports its spans.
     fn route_with_traces(&self, tracer: &Mutex<Tracer>, took: Duration, output: &mut Output<R>) {
-        let now = SystemTime::now();
+        let now = self.environment.system_time();
         let spans = lock(tracer).ran(now - took, now, output);
         self.route(output);
         spans.iter().for_each(|span| self.observer.span(span));
@@ -522,7 +532,7 @@ impl ApplySchedule {
 
 /// A running thread. It returns its workers when it exits, so that the calls waiting on them can be
 /// completed.
-pub type Started<R> = JoinHandle<(WorkerThread<R>, Result<(), Fatal>)>;
+pub type Started<R> = Thread<(WorkerThread<R>, Result<(), Fatal>)>;
 
 impl<R: Send + 'static> WorkerThread<R> {
     /// Starts a thread for these workers, which it takes out of `workers`.
@@ -540,15 +550,16 @@ impl<R: Send + 'static> WorkerThread<R> {
             runs_raft: names.contains(&Worker::Raft),
             workers: workers.extract_if(.., |(name, _)| names.contains(name)).collect(),
             buffers: Buffers::new(),
-            last_work: Instant::now(),
+            last_work: shared.environment.now(),
             apply_schedule: ApplySchedule::default(),
         };
         let label: Vec<_> = names.iter().map(|name| format!("{name:?}").to_lowercase()).collect();
         let names = names.to_vec();
-        thread::Builder::new().name(format!("balsa-{}", label.join("+"))).spawn(move || {
+        Thread::spawn(&shared.environment, format!("balsa-{}", label.join("+")), async move {
             let _stop = StopOthers(Arc::clone(&thread.shared));
-            names.into_iter().for_each(|name| thread.shared.set_thread(name));
-            let result = thread.run();
+            let parker = Parker::new(&thread.shared.environment);
+            names.into_iter().for_each(|name| thread.shared.set_thread(name, &parker));
+            let result = thread.run(&parker).await;
             (thread, result)
         })
     }
@@ -556,26 +567,35 @@ impl<R: Send + 'static> WorkerThread<R> {
 
 impl<R> WorkerThread<R> {
     /// Runs the workers until the replica stops or one of them fails.
-    fn run(&mut self) -> Result<(), Fatal> {
+    async fn run(&mut self, parker: &Parker) -> Result<(), Fatal> {
         loop {
             let is_stopping = self.shared.is_stopping();
-            if !self.run_each(is_stopping)? {
+            if !self.run_each(is_stopping, parker).await? {
                 if is_stopping {
                     return Ok(());
                 }
-                self.sleep()?;
+                self.sleep(parker).await?;
             }
         }
     }
 
     /// Runs each worker that has work once, and returns whether any had. During a stop, only the
     /// log and apply workers drain their inboxes.
-    fn run_each(&mut self, is_stopping: bool) -> Result<bool, Fatal> {
+    async fn run_each(&mut self, is_stopping: bool, parker: &Parker) -> Result<bool, Fatal> {
         let mut had_work = self.runs_raft && !is_stopping && self.shared.wait_and_run_raft();
         for (name, worker) in &mut self.workers {
             if is_stopping && !matches!(name, Worker::Log | Worker::Apply) {
                 continue;
             }
+            if self.shared.environment.is_simulated() {
+                // The delay stands for the time of the run. Other tasks run meanwhile, and one of
+                // them may crash the process.
+                self.shared.take_input(*name, &mut self.buffers.inboxes);
+                if worker.has_work(&self.buffers.inboxes, self.shared.clock.now()) {
+                    parker.sleep(self.shared.environment.worker_delay(*name)).await;
+                }
+            }
+
             let (mut tasks, mut has_responded) = (0, false);
             if self.shared.run(*name, &mut self.buffers, |now, inboxes, output| {
                 tasks = inboxes.apply.items.len();
@@ -584,7 +604,7 @@ impl<R> WorkerThread<R> {
                 result
             })? {
                 had_work = true;
-                self.last_work = Instant::now();
+                self.last_work = self.shared.environment.now();
                 if *name == Worker::Apply {
                     self.apply_schedule.ran(self.last_work, tasks, has_responded);
                 }
@@ -595,28 +615,27 @@ impl<R> WorkerThread<R> {
 
     /// Sleeps until it is woken or a timer is due. If there was no work for [`IDLE_AFTER`], the
     /// workers do their background work first.
-    fn sleep(&mut self) -> Result<(), Fatal> {
+    async fn sleep(&mut self, parker: &Parker) -> Result<(), Fatal> {
         let raft_wakeup = if self.runs_raft { self.shared.raft_wakeup() } else { Time::NEVER };
         let wakeups = self.workers.iter().map(|(_, worker)| worker.next_wakeup());
         let mut timeout = self.shared.clock.until(wakeups.fold(raft_wakeup, Time::min));
+        let now = self.shared.environment.now();
         let inboxes = &self.buffers.inboxes;
         if self.workers.iter().any(|(_, worker)| worker.has_idle_work(inboxes)) {
-            let left = IDLE_AFTER.saturating_sub(self.last_work.elapsed());
+            let left = IDLE_AFTER.saturating_sub(now - self.last_work);
             if left.is_zero() {
                 let mut idle = self.workers.iter_mut().filter(|(_, it)| it.has_idle_work(inboxes));
                 return idle.try_for_each(|(_, worker)| worker.idle(inboxes));
             }
             timeout = Some(timeout.map_or(left, |timeout| timeout.min(left)));
         }
-        match (timeout, self.apply_schedule.left(Instant::now())) {
-            (_, Some(left)) => {
-                self.shared.is_apply_scheduled.store(true, Ordering::SeqCst);
-                thread::park_timeout(timeout.map_or(left, |timeout| timeout.min(left)));
-                // The inbox is read after this, so it has all input for which a wake-up was skipped.
-                self.shared.is_apply_scheduled.store(false, Ordering::SeqCst);
-            }
-            (Some(timeout), None) => thread::park_timeout(timeout),
-            (None, None) => thread::park(),
+        if let Some(left) = self.apply_schedule.left(now) {
+            self.shared.is_apply_scheduled.store(true, Ordering::SeqCst);
+            parker.park(Some(timeout.map_or(left, |timeout| timeout.min(left)))).await;
+            // The inbox is read after this, so it has all input for which a wake-up was skipped.
+            self.shared.is_apply_scheduled.store(false, Ordering::SeqCst);
+        } else {
+            parker.park(timeout).await;
         }
         Ok(())
     }

@@ -32,6 +32,7 @@ use raft_driver::request::{CallId, Done, RequestError};
 use raft_net::{Frame, FrameBody, TraceContext, TracedWrite};
 
 use super::lock;
+use crate::environment::Environment;
 
 /// The maximum number of traced entries, and of traced forwarded writes. Beyond that the oldest are
 /// evicted, and their traces miss spans.
@@ -147,9 +148,9 @@ impl OpenSpan {
 
 impl Tracer {
     /// Records a request, if the current task is traced.
-    pub fn submitted(tracer: &Mutex<Tracer>, call: CallId) {
+    pub fn submitted(tracer: &Mutex<Tracer>, call: CallId, environment: &Environment) {
         let Some(trace) = Trace::current() else { return };
-        let now = SystemTime::now();
+        let now = environment.system_time();
         lock(&trace.times).0.get_or_insert(now);
         lock(tracer).calls.insert(call, (trace, now));
     }

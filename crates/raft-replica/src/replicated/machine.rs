@@ -7,8 +7,8 @@ use raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta};
 use raft_machine::{Applier, Outcome, StateMachine};
 use raft_net::MemberStatus;
 use raft_storage::{RawStateMachine, SnapshotJob, SnapshotSource, StorageError};
-use tokio::sync::watch;
 
+use crate::environment::watch;
 use super::telemetry::Metrics;
 use crate::membership;
 use crate::node::MemberRecords;

@@ -16,8 +16,8 @@ mod writes;
 
 use std::fmt::Display;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
 
+use tokio::time::Instant;
 use raft_core::{Index, NodeId, RoleName, Term};
 use raft_driver::request::{NotDone, RequestError, Unknown};
 use raft_machine::{Commands, Outcome, StateMachine};
@@ -410,6 +410,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
         self.replica().reclaim_space(true);
         loop {
             tokio::select! {
+                biased;
                 _ = self.wait() => return Err(STOPPED),
                 _ = last.changed() => {}
             }

@@ -83,9 +83,10 @@ impl<S: StateMachine> Builder<S> {
         settings.listens_at_own_urls = true;
         let metrics = Arc::new(Metrics::register(&settings.name, settings.observer));
         settings.observer = Arc::clone(&metrics) as _;
-        let session = Session::new(start::random()?, settings.reply_table_bytes);
+        let session = Session::new(settings.random()?, settings.reply_table_bytes);
         let disk = directory::disk_space(&settings.data_dir, settings.disk_reserve);
-        let mut opened = start::open(settings, NodeRuntime::new()?).await?;
+        let runtime = NodeRuntime::new(&settings.environment)?;
+        let mut opened = start::open(settings, runtime).await?;
         opened.limit_catch_up_log(disk.disk_space().ok().map(|space| space.total_bytes));
 
         let (bootstrap, snapshot) = (opened.bootstrap(), opened.newest_snapshot());

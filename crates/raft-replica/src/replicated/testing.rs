@@ -28,8 +28,9 @@
 use std::fmt::Debug;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use tokio::time::Instant;
 use raft_core::{Index, NodeId};
 use raft_machine::{BoxError, StateMachine};
 use raft_net::local::LocalNetwork;
@@ -181,6 +182,7 @@ impl<S: StateMachine> TestCluster<S> {
     pub async fn snapshot(&self) {
         for (number, node) in self.running() {
             let taken = tokio::select! {
+                biased;
                 taken = node.take_snapshot() => taken,
                 () = node.0.running.handle.sleep(TIMEOUT) => panic!("node {number} needs a leader"),
             };

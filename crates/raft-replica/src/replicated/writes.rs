@@ -15,14 +15,16 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use tokio::time::Instant;
 use raft_driver::request::{NotDone, RequestError, Unknown};
 use raft_machine::{Commands, FORMAT, Outcome, PendingWrite, Session, StateMachine};
 use tokio::runtime::{Handle, Id, RuntimeFlavor};
 use tokio::sync::oneshot;
 
 use super::{Inner, ReplicationError};
+use crate::environment::Executor;
 use crate::node::{RETRY_BACKOFF, is_overload, lacks_leader};
 use crate::replica::{CallError, Trace, lock, yield_now};
 
@@ -153,8 +155,10 @@ impl<S: StateMachine> Inner<S> {
         // A runtime with a single thread runs tasks only while its owner blocks on it.
         let current = Handle::try_current().ok();
         let current = current.filter(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
-        let handle = current.as_ref().unwrap_or(&self.running.handle.runtime);
-        let (runtime, (caller, reply)) = (handle.id(), oneshot::channel());
+        let current = current.map(Executor::from);
+        let executor = current.as_ref().unwrap_or(&self.running.handle.runtime);
+        let runtime = executor.tokio().id();
+        let (caller, reply) = oneshot::channel();
         let mut guard = lock(&self.writes);
         let writes = &mut *guard;
         let turn = match writes.groups.iter_mut().rfind(|group| group.runtime == runtime) {
@@ -174,7 +178,7 @@ impl<S: StateMachine> Inner<S> {
             callers: vec![caller],
         });
         drop(guard);
-        handle.spawn(GroupTask(Some(Arc::clone(self)), runtime).run(turn));
+        executor.spawn(GroupTask(Some(Arc::clone(self)), runtime).run(turn));
         Some(reply)
     }
 }

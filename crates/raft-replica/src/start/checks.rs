@@ -5,8 +5,8 @@ use raft_core::{Index, Membership, NodeId, StopReason};
 use raft_net::grpc::check_lost_data_directory;
 use raft_net::{ClusterView, Identity};
 use raft_storage::RecoveredLog;
-use tokio::runtime::Handle;
 
+use crate::environment::Executor;
 use super::sole_voter::SoleVoterCheck;
 use crate::directory;
 use crate::error::StartError;
@@ -16,7 +16,7 @@ use crate::settings::Settings;
 
 /// Runs all checks. The peer port must not be bound.
 pub async fn check_directory(
-    runtime: &Handle,
+    runtime: &Executor,
     settings: &Settings,
     identity: Identity,
     record: &ClusterRecord,
@@ -94,7 +94,7 @@ fn dismissed(settings: &Settings, reason: StopReason) -> StartError {
 
 /// This node does not listen yet, so whatever responds as its member is another process.
 async fn check_is_no_copy(
-    runtime: &Handle,
+    runtime: &Executor,
     settings: &Settings,
     identity: Identity,
     membership: &Membership,

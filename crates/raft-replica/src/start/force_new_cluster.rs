@@ -21,11 +21,9 @@ use raft_driver::OpenError;
 use raft_driver::join::GONE_TIMEOUTS;
 use raft_net::{Epoch, HandshakeError, Identity, NodeReport, member_label};
 use raft_storage::StorageError;
-use tokio::runtime::Handle;
-use tokio::sync::watch;
 
+use crate::environment::{Executor, watch};
 use super::checks::dismiss;
-use super::random;
 use super::survey::Survey;
 use crate::error::StartError;
 use crate::identity::{ClusterRecord, Force};
@@ -48,7 +46,7 @@ impl ClusterRecord {
 /// Takes steps 1 and 2 if this start forces a new cluster. `found` is the node's last log position,
 /// with the membership at that position.
 pub async fn begin(
-    runtime: &Handle,
+    runtime: &Executor,
     settings: &Settings,
     identity: &Identity,
     found: &SnapshotMeta,
@@ -65,7 +63,7 @@ pub async fn begin(
                  Acknowledged writes that are not in this member's log are lost; everything in its \
                  log is kept, acknowledged or not"
             );
-            record.epoch = record.epoch.next(random()?);
+            record.epoch = record.epoch.next(settings.random()?);
             record.force = Force::Begun;
             record.token = record.presented_token(settings);
             record.abandoned_urls = other_urls(&found.membership, identity.node);
@@ -162,7 +160,7 @@ async fn has_quorum<R: Send + 'static>(node: &NodeHandle<R>) -> bool {
 }
 
 async fn check_is_needed(
-    runtime: &Handle,
+    runtime: &Executor,
     settings: &Settings,
     identity: &Identity,
     membership: &Membership,

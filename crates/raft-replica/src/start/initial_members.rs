@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use raft_core::{Index, NodeId, SnapshotMeta};
 use raft_net::grpc::{
@@ -21,10 +21,10 @@ use raft_net::grpc::{
 };
 use raft_net::{Application, ClusterView, HandshakeError, Identity, NodeReport, Peer, PeerAddress};
 use tokio::net::lookup_host;
-use tokio::runtime::Handle;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
+use crate::environment::Executor;
 use crate::directory::Owner;
 use crate::error::StartError;
 use crate::membership::{InitialMember, peers_of};
@@ -39,7 +39,7 @@ const SLOW_CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Fetches this node's id from the other members, and returns it with the member list. Retries
 /// while they are slow.
 pub async fn wait_for_own_id(
-    runtime: &Handle,
+    runtime: &Executor,
     settings: &Settings,
     own: &InitialMember,
 ) -> Result<(Owner, ClusterView), StartError> {
@@ -65,7 +65,7 @@ pub async fn wait_for_own_id(
 /// One attempt of [`wait_for_own_id`]. Sets `may_be_slow` if a member that may be running did not
 /// respond.
 async fn find_own_id(
-    runtime: &Handle,
+    runtime: &Executor,
     settings: &Settings,
     own: &InitialMember,
     may_be_slow: &mut bool,
@@ -110,7 +110,7 @@ async fn find_own_id(
 
 /// Fetches the member list from all addresses of the other initial members, concurrently.
 fn query_initial_members(
-    runtime: &Handle,
+    runtime: &Executor,
     options: &Options,
     initial_members: &[InitialMember],
     own: &InitialMember,
@@ -128,7 +128,7 @@ fn query_initial_members(
             });
             (view, address)
         };
-        responses.spawn_on(request, runtime);
+        runtime.spawn_in(&mut responses, request);
     }
     responses
 }
@@ -144,7 +144,7 @@ fn check_application(expected: Application, reported: &ClusterView) -> Result<()
 /// Finds this node among the members, which may know it by another host name. `given` are the
 /// members in the settings.
 async fn find_own(
-    runtime: &Handle,
+    runtime: &Executor,
     reported: &ClusterView,
     given: &[InitialMember],
     own: &InitialMember,
@@ -214,7 +214,7 @@ const RECHECK_TIMEOUTS: u32 = 5;
 /// initial members, and no other initial member belongs to a running cluster. `owner` has the ids
 /// of the new cluster and of this node.
 pub async fn check_bootstrap(
-    runtime: &Handle,
+    runtime: &Executor,
     settings: &Settings,
     own: &InitialMember,
     owner: &Owner,
@@ -269,8 +269,7 @@ impl Bootstrap {
     }
 
     /// Logs an error while another cluster is running, until this one has committed an entry.
-    pub async fn watch_for_other_cluster<R: Send + 'static>(self, replica: ReplicaHandle<R>) {
-        let runtime = Handle::current();
+    pub async fn watch_for_other_cluster<R: Send + 'static>(self, runtime: Executor, replica: ReplicaHandle<R>) {
         loop {
             tokio::time::sleep(self.recheck_interval).await;
             if replica.status().commit > Index::ZERO {
@@ -282,7 +281,7 @@ impl Bootstrap {
         }
     }
 
-    async fn check_no_running_cluster(&self, runtime: &Handle) -> Result<(), StartError> {
+    async fn check_no_running_cluster(&self, runtime: &Executor) -> Result<(), StartError> {
         let Bootstrap { application, options, initial_members, own, owner, names, .. } = self;
         let mut responses = query_initial_members(runtime, options, initial_members, own);
         while let Some(response) = responses.join_next().await {
@@ -448,7 +447,7 @@ async fn query_peers(
             .await;
             Some((id, response.ok()?.ok()?))
         };
-        responses.spawn_on(request, &runtime.handle());
+        runtime.handle().spawn_in(&mut responses, request);
     }
     responses.join_all().await.into_iter().flatten().collect()
 }
@@ -465,7 +464,7 @@ struct ResolvedUrls(BTreeMap<String, BTreeSet<SocketAddr>>);
 
 impl ResolvedUrls {
     /// Resolves the hosts of URLs. An unknown host has no address.
-    async fn look_up(runtime: &Handle, urls: Vec<String>) -> ResolvedUrls {
+    async fn look_up(runtime: &Executor, urls: Vec<String>) -> ResolvedUrls {
         // The caller may run on another runtime.
         runtime.spawn(look_up(urls)).await.unwrap_or_default()
     }
@@ -599,7 +598,7 @@ mod tests {
         let addresses = urls(&["unix:///a", "http://127.0.0.1:1"]);
         assert!(!ResolvedUrls::default().are_same(&names, &addresses), "nothing was looked up");
         let all = [names.clone(), addresses.clone()].concat();
-        let resolved = ResolvedUrls::look_up(&Handle::current(), all).await;
+        let resolved = ResolvedUrls::look_up(&tokio::runtime::Handle::current().into(), all).await;
         assert!(resolved.are_same(&names, &addresses));
         assert!(!resolved.are_same(&names, &urls(&["http://127.0.0.1:2", "unix:///a"])));
         assert!(!resolved.are_same(&names, &names[..1]));

@@ -9,8 +9,9 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use tokio::time::Instant;
 use raft_core::{Index, LogSummary, NodeId, RoleName, SnapshotMeta, StopReason, Time};
 use raft_driver::join::{Discovery, Joiner, Mistake, Next, find_cluster};
 use raft_net::grpc::{DialError, Options, request_join};
@@ -18,9 +19,9 @@ use raft_net::{
     ClusterView, Epoch, HandshakeError, Identity, JoinRequest, JoinStatus, MemberStatus, Newcomer,
     NodeReport, PeerAddress, member_label,
 };
-use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
+use crate::environment::Executor;
 use super::sole_voter::is_sole_voter;
 use super::survey::{Survey, WaitLog, may_share_join_url, poll_interval, respond_with};
 use crate::directory::Owner;
@@ -34,7 +35,7 @@ use crate::settings::{SettingNames, Settings};
 /// Waits until there is a cluster to join, or until this node may bootstrap one. Returns what the
 /// new data directory will belong to.
 pub async fn find_owner(
-    runtime: &Handle,
+    runtime: &Executor,
     settings: &Settings,
 ) -> Result<(Owner, ClusterRecord), StartError> {
     let node = Newcomer {
@@ -214,7 +215,7 @@ impl Applicant {
     /// Asks until the replica may start.
     pub async fn admit(
         &mut self,
-        runtime: &Handle,
+        runtime: &Executor,
         settings: &Settings,
     ) -> Result<Admission, StartError> {
         tracing::debug!(member = format!("{:x}", self.request.member), "asking to join");
@@ -286,7 +287,7 @@ impl Applicant {
 
     /// Sends the request to all known addresses, and returns the leader's response. `None` if no
     /// member of the cluster responds.
-    async fn ask(&mut self, runtime: &Handle) -> Option<JoinStatus> {
+    async fn ask(&mut self, runtime: &Executor) -> Option<JoinStatus> {
         let limit = self.options.handshake_timeout + self.election_timeout;
         let mut responses = JoinSet::new();
         for address in self.urls.iter().filter_map(|url| url.parse::<PeerAddress>().ok()) {
@@ -295,7 +296,7 @@ impl Applicant {
                 let response = request_join(&options, &address, request, limit).await;
                 response.map_err(|error| (address, error))
             };
-            responses.spawn_on(ask, runtime);
+            runtime.spawn_in(&mut responses, ask);
         }
 
         let mut best = None;

@@ -33,8 +33,8 @@ use raft_net::{Identity, Lineage, MemberService, Peer, PeerAddress};
 use raft_storage::memory::{MemoryFiles, MemoryLog, MemoryLogDisk};
 use raft_storage::snapshots::FileSnapshots;
 use raft_storage::{LogStore, RawStateMachine, SnapshotStore, StorageError};
-use tokio::runtime::Handle;
 
+use crate::environment::Executor;
 use crate::directory::{self, Owner};
 use crate::error::StartError;
 use crate::identity::{self, ClusterRecord};
@@ -129,8 +129,8 @@ async fn try_open(
         listen_by_default(&mut settings, &runtime, &own.peer_urls).await?;
     }
     // The incarnation identifies this run of the process.
-    let incarnation = Incarnation(random()?);
-    let seed = random()?;
+    let incarnation = Incarnation(settings.random()?);
+    let seed = settings.random()?;
     let is_new = settings.needs_initial_members()?;
     let (owner, record, others) = find_owner(&runtime.handle(), &settings, &own, is_new).await?;
     let lineage = record.lineage(owner.cluster);
@@ -366,7 +366,8 @@ impl Opened {
         names.insert(identity.node, settings.name.clone());
         let observer = Arc::new(NodeObserver::new(names, &settings));
         let (threads, replica_observer) = (settings.threads.clone(), Arc::clone(&observer));
-        let start = move || Replica::start(&config, stores, &threads, replica_observer);
+        let environment = settings.environment.clone();
+        let start = move || Replica::start(&config, stores, &threads, &environment, replica_observer);
         let (replica, found) = runtime.blocking(start).await?;
         let readiness =
             Readiness::new(replica.handle().status().commit, settings.cancelled.clone());
@@ -463,7 +464,7 @@ impl<R: Send + 'static> Started<R> {
                 let bootstrap = initial_members::Bootstrap::new(&settings, own, owner);
                 match applicant {
                     Some(applicant) => runtime.spawn(applicant.finish(Arc::clone(&node.handle))),
-                    None => runtime.spawn(bootstrap.watch_for_other_cluster(node.replica.handle())),
+                    None => runtime.spawn(bootstrap.watch_for_other_cluster(runtime.clone(), node.replica.handle())),
                 };
             }
             Ok(())
@@ -483,7 +484,7 @@ impl<R: Send + 'static> Started<R> {
 /// What the data directory belongs to, or will belong to. Also returns the members that may know a
 /// new directory's member id from an earlier one.
 async fn find_owner(
-    runtime: &Handle,
+    runtime: &Executor,
     settings: &Settings,
     own: &InitialMember,
     is_new: bool,
@@ -557,28 +558,15 @@ fn create_transport<R: Send + 'static>(
 ) -> Result<Net, StartError> {
     let failed = |error| StartError::System { what: "cannot start the transport", error };
     if let Some(factory) = settings.transport.take() {
-        let transport = factory(identity, replica.events(), &runtime.handle());
+        let transport = factory(identity, replica.events(), runtime.handle().tokio());
         return Ok(Net::Other(transport.map_err(failed)?));
     }
     if sockets.is_empty() {
         return Ok(Net::Alone);
     }
     let (options, events) = (settings.peer_options.clone(), replica.events());
-    let transport = GrpcTransport::new(&runtime.handle(), identity, options, events);
+    let transport = GrpcTransport::new(runtime.handle().tokio(), identity, options, events);
     Ok(Net::Grpc(Arc::new(transport)))
-}
-
-/// A random number from the operating system, such as the seed of a new data directory's id.
-///
-/// # Errors
-///
-/// If the system's random number generator fails.
-pub fn random() -> Result<u64, StartError> {
-    let failed = |error| StartError::System {
-        what: "cannot get random numbers from the system",
-        error: io::Error::other(error),
-    };
-    getrandom::u64().map_err(failed)
 }
 
 /// The listen backlog of the peer port.
@@ -620,10 +608,10 @@ impl PeerSockets {
     fn listen(
         self,
         tls: Option<&Tls>,
-        runtime: &Handle,
+        runtime: &Executor,
         serve: impl Fn(Listener) -> io::Result<()>,
     ) -> Result<(), StartError> {
-        let _entered = runtime.enter();
+        let _entered = runtime.tokio().enter();
         for (address, socket, encryption) in self.0 {
             let listener = socket.listen(BACKLOG).and_then(|plain| plain.with_tls(tls, encryption));
             listener.and_then(&serve).map_err(|error| StartError::Listen { address, error })?;

@@ -13,8 +13,8 @@ use raft_core::{Index, Membership, NodeId, StopReason};
 use raft_driver::join::{Conflict, find_conflict};
 use raft_net::grpc::Options;
 use raft_net::{ClusterView, NodeReport};
-use tokio::runtime::Handle;
 
+use crate::environment::Executor;
 use super::checks::dismiss;
 use super::survey::{Survey, WaitLog, may_share_join_url, poll_interval, respond_with};
 use crate::error::StartError;
@@ -81,7 +81,7 @@ impl SoleVoterCheck {
     /// `is_restored` waits for them: they may have been restored as sole voters too.
     pub async fn before_start(
         &self,
-        runtime: &Handle,
+        runtime: &Executor,
         settings: &Settings,
         own: ClusterView,
         log_end: Index,
@@ -144,7 +144,7 @@ impl SoleVoterCheck {
         }
     }
 
-    async fn survey(&self, runtime: &Handle) -> Others {
+    async fn survey(&self, runtime: &Executor) -> Others {
         let (expected, abandoned) = tokio::join!(
             Survey::take(runtime, &self.options, &self.expected_urls),
             Survey::take(runtime, &self.options, &self.abandoned_urls)

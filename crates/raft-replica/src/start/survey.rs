@@ -3,14 +3,15 @@
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use tokio::time::Instant;
 use raft_driver::join::Probe;
 use raft_net::grpc::{DialError, Options, WaitingPort, fetch_report};
 use raft_net::{NodeReport, PeerAddress};
-use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
+use crate::environment::Executor;
 use super::PeerSockets;
 use crate::error::StartError;
 use crate::settings::Settings;
@@ -27,7 +28,7 @@ pub struct Survey {
 
 impl Survey {
     /// Probes all URLs concurrently.
-    pub async fn take(runtime: &Handle, options: &Options, urls: &[String]) -> Survey {
+    pub async fn take(runtime: &Executor, options: &Options, urls: &[String]) -> Survey {
         let mut probes = JoinSet::new();
         for address in urls.iter().filter_map(|url| url.parse::<PeerAddress>().ok()) {
             let options = options.clone();
@@ -36,7 +37,7 @@ impl Survey {
                 let result = format!("{}: {}", address.url(), describe(&response));
                 (response.ok(), result)
             };
-            probes.spawn_on(probe, runtime);
+            runtime.spawn_in(&mut probes, probe);
         }
 
         let mut survey = Survey { probes: Vec::new(), results: BTreeSet::new() };
@@ -76,13 +77,13 @@ fn describe(response: &Result<NodeReport, DialError>) -> String {
 
 /// Responds to the surveys of other nodes with `report`, until the port is closed.
 pub fn respond_with(
-    runtime: &Handle,
+    runtime: &Executor,
     settings: &Settings,
     report: NodeReport,
 ) -> Result<WaitingPort, StartError> {
     let port = WaitingPort::new(report);
     let options = &settings.peer_options;
-    let serve = |socket| port.serve(socket, options, runtime);
+    let serve = |socket| port.serve(socket, options, runtime.tokio());
     PeerSockets::bind(settings)?.listen(options.tls.as_ref(), runtime, serve)?;
     Ok(port)
 }

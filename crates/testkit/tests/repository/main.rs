@@ -4,6 +4,7 @@
 //! asserts the expected errors.
 
 mod dependency_rules;
+mod determinism;
 mod documents;
 mod exceptions;
 mod known_failures;

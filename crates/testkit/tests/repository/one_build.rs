@@ -10,8 +10,8 @@ use testkit::repository;
 
 #[test]
 fn tests_change_no_features() {
-    let built = packages_with_features("normal,build");
-    let tested = packages_with_features("normal,build,dev");
+    let built = packages_with_features("normal,build", &[]);
+    let tested = packages_with_features("normal,build,dev", &[]);
     assert!(built.iter().any(|package| package.starts_with("tokio ")), "{built:?}");
 
     let rebuilt: Vec<_> = built.difference(&tested).collect();
@@ -21,9 +21,23 @@ fn tests_change_no_features() {
     );
 }
 
-fn packages_with_features(edges: &str) -> BTreeSet<String> {
+/// `make build` and `make dist` select these packages. The feature makes tokio's clock pausable,
+/// which only tests and simulations need.
+#[test]
+fn released_binaries_have_no_test_util() {
+    let has_test_util = |packages: &[&str]| {
+        let built = packages_with_features("normal,build", packages);
+        built.iter().any(|package| package.starts_with("tokio ") && package.contains("test-util"))
+    };
+    assert!(has_test_util(&[]));
+    assert!(!has_test_util(&["balsa-node", "balsa-cli", "balsa-bench"]));
+}
+
+/// What is built for these packages, or for the default ones.
+fn packages_with_features(edges: &str, packages: &[&str]) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
         .args(["tree", "--quiet", "--prefix", "none", "--format", "{p} {f}", "--edges", edges])
+        .args(packages.iter().flat_map(|package| ["--package", package]))
         .current_dir(repository::root())
         .output()
         .expect("start cargo");

@@ -447,7 +447,7 @@ fn exit_code(ended: &Ending) -> ExitCode {
             ExitCode::from(EXIT_NEEDS_OPERATOR)
         }
         Ending::Conflict(error) => start_exit_code(error),
-        Ending::Failed(_) | Ending::Dismissed(_) | Ending::Panicked(_) => {
+        Ending::Failed(_) | Ending::Dismissed(_) | Ending::Panicked(_) | Ending::Crashed => {
             tracing::error!(reason = %ended, "the node is exiting");
             ExitCode::from(EXIT_FAILURE)
         }

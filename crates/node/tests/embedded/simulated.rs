@@ -1,0 +1,211 @@
+//! Whole nodes on one thread, in virtual time.
+
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, UNIX_EPOCH};
+
+use balsa::config::{MemoryLimit, Observer, SimulatedProcess};
+use balsa::cluster::Ending;
+use balsa::kv::{KeyRange, PutRequest};
+use balsa::{Client, Error, Node, NodeBuilder};
+use raft_core::Random;
+use raft_driver::Worker;
+use raft_driver::queues::Notice;
+use tempfile::TempDir;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+const TTL: Duration = Duration::from_secs(5);
+
+#[test]
+fn a_seed_decides_the_run_of_a_single_node() {
+    assert_is_deterministic(async |seed, history| {
+        let directory = TempDir::new().unwrap();
+        let (_process, node) = start(seed, &history, single(&directory)).await;
+        use_every_feature(&history, &[node.client()]).await;
+        history.record(node.stop().await);
+    });
+}
+
+#[test]
+fn a_crash_ends_all_tasks_and_calls_and_writes_nothing() {
+    simulate(async {
+        let directory = TempDir::new().unwrap();
+        let history = History::new();
+        let (process, node) = start(1, &history, single(&directory)).await;
+        let client = node.client();
+        client.put("synced", "").await.unwrap();
+        let lock = client.lock("job", TTL).await.unwrap();
+        let mut watch = client.watch(KeyRange::single("unsynced")).unwrap();
+
+        // The put waits for the log worker, which a graceful stop would let finish.
+        process.delay_workers(|_| Duration::from_millis(100));
+        let put = tokio::spawn({
+            let client = client.clone();
+            async move { client.put("unsynced", "").await }
+        });
+        sleep(Duration::from_millis(50)).await;
+        assert!(!put.is_finished());
+
+        let events = history.lines().len();
+        let crashed = Instant::now();
+        process.crash();
+        assert!(client.get("synced").await.is_err());
+        assert!(put.await.unwrap().is_err());
+        assert_eq!(watch.next().await, Some(Err(Error::Stopped)));
+        assert!(matches!(node.wait().await, Ending::Crashed));
+        lock.lost().await;
+        assert_eq!(crashed.elapsed(), Duration::ZERO, "nothing waits for a timeout");
+
+        // This would revoke the lease in a new task.
+        drop(lock);
+        sleep(TTL).await;
+        assert_eq!(history.lines()[events..], [""; 0], "a worker has run after the crash");
+        assert_eq!(tokio::runtime::Handle::current().metrics().num_alive_tasks(), 0);
+
+        let (_process, node) = start(2, &history, single(&directory)).await;
+        assert!(node.client().get("synced").await.unwrap().is_some());
+        assert!(node.client().get("unsynced").await.unwrap().is_none());
+    });
+}
+
+/// Leases, a contended lock, a watch, a login, a backup and a defragmentation, spread over clients.
+async fn use_every_feature(history: &Arc<History>, clients: &[Client]) {
+    let first = &clients[0];
+    let last = &clients[clients.len() - 1];
+    last.wait_until_ready().await.unwrap();
+    let mut watch = last.watch(KeyRange::from_key("")).unwrap();
+
+    let held = last.hold_lease(TTL).await.unwrap();
+    let abandoned = first.grant_lease(TTL).await.unwrap().lease;
+    for (key, lease) in [("held", held.id()), ("abandoned", abandoned)] {
+        first.put_with(PutRequest { lease, ..PutRequest::of(key, "") }).await.unwrap();
+    }
+
+    let mut holders = JoinSet::new();
+    for (number, client) in clients.iter().cloned().cycle().take(4).enumerate() {
+        let history = Arc::clone(history);
+        holders.spawn(async move {
+            let lock = client.lock("job", TTL).await.unwrap();
+            history.record((number, lock.key()));
+            sleep(2 * TTL).await;
+            assert!(client.get(lock.key().clone()).await.unwrap().is_some(), "the lock is lost");
+            lock.release().await.unwrap();
+        });
+    }
+    holders.join_all().await;
+    assert!(first.get("held").await.unwrap().is_some());
+    assert!(first.get("abandoned").await.unwrap().is_none());
+
+    // Two puts and an expiry, and a put and a deletion for each lock.
+    for _ in 0..3 + 4 * 2 {
+        history.record(watch.next().await.unwrap().unwrap());
+    }
+
+    first.add_user("root", Some("secret")).await.unwrap();
+    first.grant_role("root", "root").await.unwrap();
+    first.enable_auth().await.unwrap();
+    let caller = last.check_password("root", "secret", None).await.unwrap();
+    history.record(last.issue_simple_token(caller).await.unwrap());
+
+    // More than a backup queues outside a simulation.
+    for number in 0..3 {
+        first.put(format!("large/{number}"), vec![0; 1 << 20]).await.unwrap();
+    }
+    let mut backup = last.backup().await.unwrap();
+    while let Some(chunk) = backup.next().await.unwrap() {
+        if backup.remaining_bytes() == 0 {
+            history.record(chunk);
+        }
+    }
+    last.defragment().await.unwrap();
+    history.record(last.state_hash().await.unwrap());
+}
+
+fn single(directory: &TempDir) -> NodeBuilder {
+    Node::builder().data_dir(directory.path())
+}
+
+/// Starts a node in a new process, whose workers take up to 3 ms for a run.
+async fn start(seed: u64, history: &Arc<History>, builder: NodeBuilder) -> (SimulatedProcess, Node) {
+    let process = SimulatedProcess::new(seed, UNIX_EPOCH + history.start.elapsed());
+    let mut random = Random::new(seed).fork("delays");
+    process.delay_workers(move |_| Duration::from_millis(random.below(4)));
+
+    let builder = builder
+        .environment(process.environment())
+        .state_in_memory()
+        .memory_limit(MemoryLimit::of(1 << 30))
+        .auth(balsa::config::AuthSettings { bcrypt_cost: 4, ..Default::default() })
+        .observer(Arc::clone(history) as _);
+    let node = process.spawn(builder.start()).await.unwrap().expect("start node");
+    (process, node)
+}
+
+fn assert_is_deterministic(scenario: impl AsyncFn(u64, Arc<History>)) {
+    let run = |seed| {
+        simulate(async {
+            let history = History::new();
+            scenario(seed, Arc::clone(&history)).await;
+            history.lines()
+        })
+    };
+
+    let mut runs = BTreeSet::new();
+    for seed in [1, 2] {
+        let first = run(seed);
+        let second = run(seed);
+        let difference = first.iter().zip(&second).find(|(one, other)| one != other);
+        assert_eq!(difference, None, "seed {seed}");
+        assert_eq!(first.len(), second.len(), "seed {seed}");
+        assert!(runs.insert(first), "seed {seed} repeats the run of another");
+    }
+}
+
+/// Runs a simulation, and fails if it has used a second thread or does not end in a virtual hour.
+fn simulate<T>(simulation: impl Future<Output = T>) -> T {
+    let threads = Arc::new(Mutex::new(0));
+    let counter = Arc::clone(&threads);
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .on_thread_start(move || *counter.lock().unwrap() += 1)
+        .build()
+        .unwrap();
+
+    let bounded = async { tokio::time::timeout(Duration::from_secs(3600), simulation).await };
+    let output = runtime.block_on(bounded).expect("the simulation ends");
+    assert_eq!(*threads.lock().unwrap(), 0, "blocking work has left the simulation's thread");
+    output
+}
+
+/// Everything that nodes and clients have done, in order and with its time.
+struct History {
+    start: Instant,
+    lines: Mutex<Vec<String>>,
+}
+
+impl History {
+    fn new() -> Arc<History> {
+        Arc::new(History { start: Instant::now(), lines: Mutex::default() })
+    }
+
+    fn record(&self, event: impl Debug) {
+        self.lines.lock().unwrap().push(format!("{:?} {event:?}", self.start.elapsed()));
+    }
+
+    fn lines(&self) -> Vec<String> {
+        self.lines.lock().unwrap().clone()
+    }
+}
+
+impl Observer for History {
+    fn notice(&self, notice: &Notice) {
+        self.record(notice);
+    }
+
+    fn worker_ran(&self, worker: Worker, took: Duration) {
+        self.record((worker, took));
+    }
+}

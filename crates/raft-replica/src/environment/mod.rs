@@ -1,0 +1,209 @@
+//! Where a node gets its time, its random numbers and its threads.
+//!
+//! | | By default | In a [`SimulatedProcess`] |
+//! |---|---|---|
+//! | time | the system's clocks | tokio's paused clock |
+//! | random numbers | the system's | from a seed |
+//! | tasks | the node's own runtime | the caller's runtime |
+//! | blocking work | thread pools | a task, which runs it inline |
+//! | workers and other loops | a thread each | a task each |
+//!
+//! The code of a node is the same in both. It stays deterministic by following these rules, which
+//! the repository's tests enforce:
+//!
+//! - Spawn through an [`Executor`], so that a crash ends the task.
+//! - Measure time with [`tokio::time`]. An instant that passes from a caller to the node's threads
+//!   comes from [`Environment::now`], since the caller's runtime may have a paused clock of its own.
+//! - Begin every `select!` with `biased;`, and use [`watch`] instead of tokio's channel of that name.
+//!   Otherwise tokio's random numbers decide what runs first.
+//! - Blocking work may wait for a disk, but not for another task.
+
+mod simulated;
+mod threads;
+pub mod watch;
+
+use std::io;
+use std::num::NonZero;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use raft_driver::Worker;
+use tokio::runtime::Handle;
+use tokio::task::{AbortHandle, JoinHandle, JoinSet};
+use tokio::time::{Instant, Sleep};
+
+pub use simulated::SimulatedProcess;
+pub(crate) use simulated::TaskGroup;
+pub use threads::Parker;
+pub(crate) use threads::Thread;
+
+use simulated::Process;
+
+/// The number of cores of a simulated machine. A seed must give the same run on every real one.
+const SIMULATED_CORES: usize = 4;
+
+/// The clocks, the random numbers and the threads of a node. The default is those of the operating
+/// system; [`SimulatedProcess::environment`] returns the alternative.
+#[derive(Clone, Debug, Default)]
+pub struct Environment(Option<Arc<Process>>);
+
+impl Environment {
+    /// The monotonic time, which is the same for all threads of the node and for its callers.
+    pub fn now(&self) -> Instant {
+        match &self.0 {
+            None => Instant::from_std(std::time::Instant::now()),
+            Some(_) => Instant::now(),
+        }
+    }
+
+    /// The time of day, which may jump.
+    pub fn system_time(&self) -> SystemTime {
+        match &self.0 {
+            None => SystemTime::now(),
+            Some(process) => process.system_time(),
+        }
+    }
+
+    /// Returns random bytes. Outside a simulation they are suitable for secrets.
+    ///
+    /// # Errors
+    ///
+    /// If the system's random number generator fails.
+    pub fn random_bytes<const N: usize>(&self) -> io::Result<[u8; N]> {
+        let mut bytes = [0; N];
+        match &self.0 {
+            None => getrandom::fill(&mut bytes).map_err(io::Error::other)?,
+            Some(process) => process.fill(&mut bytes),
+        }
+        Ok(bytes)
+    }
+
+    /// Returns a random number.
+    ///
+    /// # Errors
+    ///
+    /// If the system's random number generator fails.
+    pub fn random(&self) -> io::Result<u64> {
+        self.random_bytes().map(u64::from_le_bytes)
+    }
+
+    /// The number of cores that the process may use.
+    pub fn cores(&self) -> usize {
+        match &self.0 {
+            None => std::thread::available_parallelism().map_or(1, NonZero::get),
+            Some(_) => SIMULATED_CORES,
+        }
+    }
+
+    /// Whether everything runs on one thread, so that blocking work must not wait for a task.
+    pub fn is_simulated(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Whether [`SimulatedProcess::crash`] was called.
+    pub(crate) fn has_crashed(&self) -> bool {
+        self.0.as_ref().is_some_and(|process| process.tasks.has_ended())
+    }
+
+    /// How long a worker that has work waits before it runs.
+    pub(crate) fn worker_delay(&self, worker: Worker) -> Duration {
+        self.0.as_ref().map_or(Duration::ZERO, |process| process.worker_delay(worker))
+    }
+
+    /// A new group of tasks in the simulated process, and its executor; `None` outside a simulation.
+    pub(crate) fn task_group(&self) -> Option<(Arc<TaskGroup>, Executor)> {
+        let handle = self.0.as_ref()?.runtime.clone();
+        let group = Arc::new(TaskGroup::new());
+        let executor =
+            Executor { handle, environment: self.clone(), group: Some(Arc::clone(&group)) };
+        Some((group, executor))
+    }
+}
+
+/// Spawns the tasks and the blocking work of a node. It is used like tokio's [`Handle`].
+///
+/// The tasks are cancelled when the [`NodeRuntime`](crate::NodeRuntime) ends. A task that is spawned
+/// after that is cancelled before it runs.
+#[derive(Clone, Debug)]
+pub struct Executor {
+    handle: Handle,
+    environment: Environment,
+    /// The node's tasks, if it shares the runtime with other nodes.
+    group: Option<Arc<TaskGroup>>,
+}
+
+impl From<Handle> for Executor {
+    fn from(handle: Handle) -> Executor {
+        Executor { handle, environment: Environment::default(), group: None }
+    }
+}
+
+impl Executor {
+    /// The node's environment.
+    pub fn environment(&self) -> &Environment {
+        &self.environment
+    }
+
+    /// The tokio runtime, for a transport. A simulated crash does not end the tasks that are spawned
+    /// on it directly.
+    pub fn tokio(&self) -> &Handle {
+        &self.handle
+    }
+
+    /// Spawns a task.
+    pub fn spawn<F>(&self, future: F) -> JoinHandle<F::Output>
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+    {
+        let task = self.handle.spawn(future);
+        self.track(|| task.abort_handle());
+        task
+    }
+
+    /// Spawns a task that belongs to a set.
+    pub fn spawn_in<F>(&self, set: &mut JoinSet<F::Output>, future: F)
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+    {
+        let task = set.spawn_on(future, &self.handle);
+        self.track(|| task.clone());
+    }
+
+    /// Runs work that blocks on a disk or takes much CPU time.
+    pub fn spawn_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> JoinHandle<T> {
+        if self.environment.is_simulated() {
+            self.spawn(async move { work() })
+        } else {
+            self.handle.spawn_blocking(work)
+        }
+    }
+
+    /// Runs a loop that occupies one of the blocking threads until it ends. The loop may block, and
+    /// must await nothing but its [`Parker`].
+    pub fn spawn_loop(&self, run: impl Future<Output = ()> + Send + 'static) {
+        if self.environment.is_simulated() {
+            self.spawn(run);
+        } else {
+            self.handle.spawn_blocking(move || threads::run_on_this_thread(run));
+        }
+    }
+
+    /// Sleeps on the node's runtime, so this also works outside a tokio runtime.
+    pub fn sleep(&self, time: Duration) -> Sleep {
+        let _entered = self.handle.enter();
+        tokio::time::sleep(time)
+    }
+
+    /// Makes a simulated task end with its node, and with its process.
+    fn track(&self, task: impl Fn() -> AbortHandle) {
+        if let Some(group) = &self.group {
+            group.add(task());
+        }
+        if let Some(process) = &self.environment.0 {
+            process.tasks.add(task());
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! A simulated process, whose threads are tasks on the runtime of a simulation.
+
+use std::fmt;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
+
+use raft_core::Random;
+use raft_driver::Worker;
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::task::{AbortHandle, JoinHandle};
+use tokio::time::Instant;
+
+use super::Environment;
+use crate::replica::{lock, yield_now};
+
+/// One run of a program in a deterministic simulation, from its start to its crash. Clones are
+/// handles to the same process.
+///
+/// All processes of a simulation share one current-thread tokio runtime that is built with
+/// `start_paused`, which needs tokio's feature `test-util`. Time then passes only while no task can
+/// run, in steps of whole milliseconds. With a transport and files that are simulated too, the same
+/// seeds give the same run.
+///
+/// ```
+/// use std::time::UNIX_EPOCH;
+///
+/// use raft_replica::environment::SimulatedProcess;
+/// use raft_replica::{Replicated, ReplicatedNode};
+///
+/// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+/// # struct Counter(u64);
+/// # impl Replicated for Counter {
+/// #     type Command = u64;
+/// #     type Reply = u64;
+/// #     fn apply(&mut self, amount: u64) -> u64 {
+/// #         self.0 += amount;
+/// #         self.0
+/// #     }
+/// # }
+/// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let process = SimulatedProcess::new(7, UNIX_EPOCH);
+/// let builder = ReplicatedNode::<Counter>::builder().environment(process.environment());
+/// let node = process.spawn(builder.in_memory().start()).await??;
+/// assert_eq!(node.write(5).await?, 5);
+///
+/// process.crash();
+/// assert!(node.write(1).await.is_err());
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+pub struct SimulatedProcess(Arc<Process>);
+
+impl SimulatedProcess {
+    /// Starts a process on the current runtime. Its random numbers come from `seed`, so each process
+    /// of a simulation needs its own, also after a restart. Its time of day begins at `system_time`.
+    ///
+    /// # Panics
+    ///
+    /// If the caller does not run on a current-thread runtime.
+    pub fn new(seed: u64, system_time: SystemTime) -> SimulatedProcess {
+        let runtime = Handle::current();
+        let is_single = runtime.runtime_flavor() == RuntimeFlavor::CurrentThread;
+        assert!(is_single, "a simulation needs a current-thread runtime");
+
+        SimulatedProcess(Arc::new(Process {
+            runtime,
+            tasks: TaskGroup::new(),
+            started: Instant::now(),
+            system_time_at_start: system_time,
+            random: Mutex::new(Random::new(seed)),
+            worker_delay: Mutex::new(Box::new(|_| Duration::ZERO)),
+        }))
+    }
+
+    /// The environment for [`Builder::environment`](crate::Builder::environment).
+    pub fn environment(&self) -> Environment {
+        Environment(Some(Arc::clone(&self.0)))
+    }
+
+    /// Spawns a task that ends with this process, such as the start of its node.
+    pub fn spawn<F>(&self, future: F) -> JoinHandle<F::Output>
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+    {
+        self.0.spawn(future)
+    }
+
+    /// Sets how long the runs of workers take; by default, no time. `delay` is called whenever a
+    /// worker has work. The worker waits that long, and then runs on all the input that it has.
+    ///
+    /// It is not called for the Raft worker, which never blocks.
+    pub fn delay_workers(&self, delay: impl FnMut(Worker) -> Duration + Send + 'static) {
+        *lock(&self.0.worker_delay) = Box::new(delay);
+    }
+
+    /// Ends the process at once, as `SIGKILL` does. None of its tasks or workers runs again, and
+    /// nothing is flushed. The transport and the files are not affected.
+    ///
+    /// The runtime drops the tasks before any time passes. That releases what they hold, fails all
+    /// pending calls, and ends the node with [`Ending::Crashed`](crate::Ending::Crashed).
+    pub fn crash(&self) {
+        self.0.tasks.cancel();
+    }
+}
+
+pub(super) struct Process {
+    pub runtime: Handle,
+    pub tasks: TaskGroup,
+    started: Instant,
+    system_time_at_start: SystemTime,
+    random: Mutex<Random>,
+    worker_delay: Mutex<Box<dyn FnMut(Worker) -> Duration + Send>>,
+}
+
+impl Process {
+    pub fn spawn<F>(&self, future: F) -> JoinHandle<F::Output>
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+    {
+        let task = self.runtime.spawn(future);
+        self.tasks.add(task.abort_handle());
+        task
+    }
+
+    pub fn system_time(&self) -> SystemTime {
+        self.system_time_at_start + self.started.elapsed()
+    }
+
+    pub fn fill(&self, bytes: &mut [u8]) {
+        let mut random = lock(&self.random);
+        for chunk in bytes.chunks_mut(size_of::<u64>()) {
+            chunk.copy_from_slice(&random.bits().to_le_bytes()[..chunk.len()]);
+        }
+    }
+
+    pub fn worker_delay(&self, worker: Worker) -> Duration {
+        let mut delay = lock(&self.worker_delay);
+        (*delay)(worker)
+    }
+}
+
+impl fmt::Debug for Process {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Process").field("has_crashed", &self.tasks.has_ended()).finish()
+    }
+}
+
+/// Tasks that end together, although their runtime goes on. The list is `None` from then on.
+#[derive(Debug)]
+pub(crate) struct TaskGroup(Mutex<Option<Vec<AbortHandle>>>);
+
+impl TaskGroup {
+    pub fn new() -> TaskGroup {
+        TaskGroup(Mutex::new(Some(Vec::new())))
+    }
+
+    /// Adds a task, or cancels it if the group has ended.
+    pub fn add(&self, task: AbortHandle) {
+        let Some(tasks) = &mut *lock(&self.0) else { return task.abort() };
+        if tasks.len() == tasks.capacity() {
+            tasks.retain(|task| !task.is_finished());
+            // Otherwise each further task might have to look at all others again.
+            tasks.reserve(tasks.len());
+        }
+        tasks.push(task);
+    }
+
+    pub fn has_ended(&self) -> bool {
+        lock(&self.0).is_none()
+    }
+
+    /// Cancels all tasks, and returns them. They are not polled again.
+    pub fn cancel(&self) -> Vec<AbortHandle> {
+        let tasks = lock(&self.0).take().unwrap_or_default();
+        tasks.iter().for_each(AbortHandle::abort);
+        tasks
+    }
+
+    /// Cancels all tasks, and waits until they are dropped.
+    pub async fn end(&self) {
+        for task in self.cancel() {
+            while !task.is_finished() {
+                yield_now().await;
+            }
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Loops that have a thread of their own, and are tasks in a simulation.
+//!
+//! Such a loop is written once, as an `async fn` that awaits only a [`Parker`] or another
+//! [`Thread`]. On a real thread these block instead of returning `Pending`, so the loop needs no
+//! runtime: a single poll runs it to its end.
+
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::thread;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+use super::Environment;
+use crate::replica::yield_now;
+
+/// The resolution of tokio's timers. Simulated time stands still while any task can run, so a loop
+/// that parks for no time at all could keep it from ever passing.
+const TICK: Duration = Duration::from_millis(1);
+
+/// Lets a loop sleep until it is woken, like [`thread::park`]. Only the loop that has created it may
+/// park or sleep; any clone may wake it.
+#[derive(Clone, Debug)]
+pub struct Parker(Sleeper);
+
+#[derive(Clone, Debug)]
+enum Sleeper {
+    Thread(thread::Thread),
+    Task(Arc<Notify>),
+}
+
+impl Parker {
+    /// A parker for the calling loop.
+    pub fn new(environment: &Environment) -> Parker {
+        if environment.is_simulated() {
+            Parker(Sleeper::Task(Arc::default()))
+        } else {
+            Parker(Sleeper::Thread(thread::current()))
+        }
+    }
+
+    /// Wakes the loop. If it is not parked, its next [`Parker::park`] returns at once.
+    pub fn unpark(&self) {
+        match &self.0 {
+            Sleeper::Thread(thread) => thread.unpark(),
+            Sleeper::Task(woken) => woken.notify_one(),
+        }
+    }
+
+    /// Waits until the loop is woken, or for `limit` if there is one. It may return earlier.
+    pub async fn park(&self, limit: Option<Duration>) {
+        match (&self.0, limit) {
+            (Sleeper::Thread(_), None) => thread::park(),
+            (Sleeper::Thread(_), Some(limit)) => thread::park_timeout(limit),
+            (Sleeper::Task(woken), None) => woken.notified().await,
+            (Sleeper::Task(woken), Some(limit)) => {
+                let _timed_out = timeout(limit.max(TICK), woken.notified()).await;
+            }
+        }
+    }
+
+    /// Waits for this long, even if the loop is woken. In a simulation, other tasks run meanwhile
+    /// even if the time is zero.
+    pub async fn sleep(&self, time: Duration) {
+        match &self.0 {
+            Sleeper::Thread(_) => thread::sleep(time),
+            Sleeper::Task(_) if time.is_zero() => yield_now().await,
+            Sleeper::Task(_) => sleep(time).await,
+        }
+    }
+}
+
+/// A running loop. It continues when this is dropped.
+pub(crate) enum Thread<T> {
+    Real(thread::JoinHandle<T>),
+    Simulated(tokio::task::JoinHandle<T>),
+}
+
+impl<T: Send + 'static> Thread<T> {
+    /// Starts a loop on a new thread.
+    ///
+    /// # Errors
+    ///
+    /// If the thread cannot be spawned.
+    pub fn spawn(
+        environment: &Environment,
+        name: String,
+        run: impl Future<Output = T> + Send + 'static,
+    ) -> io::Result<Thread<T>> {
+        if let Some(process) = &environment.0 {
+            return Ok(Thread::Simulated(process.spawn(run)));
+        }
+        thread::Builder::new().name(name).spawn(move || run_on_this_thread(run)).map(Thread::Real)
+    }
+
+    /// Waits until the loop has ended. Only another loop may call this, since it blocks.
+    ///
+    /// # Errors
+    ///
+    /// The payload of the loop's panic.
+    pub async fn join(self) -> thread::Result<T> {
+        match self {
+            Thread::Real(thread) => thread.join(),
+            Thread::Simulated(task) => task.await.map_err(|error| {
+                error.try_into_panic().unwrap_or_else(|_| Box::new("the task was cancelled"))
+            }),
+        }
+    }
+}
+
+/// Runs a loop to its end.
+pub(super) fn run_on_this_thread<T>(run: impl Future<Output = T>) -> T {
+    match pin!(run).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(output) => output,
+        Poll::Pending => panic!("a loop on a thread has awaited something other than its parker"),
+    }
+}
