@@ -53,8 +53,13 @@ fn start(directory: &Path) -> Result<(Replica<Reply>, CountersReader), Box<dyn E
     // A random number identifies this run of the process.
     let config = DriverConfig::new(Config::new(NODE, Incarnation(getrandom::u64()?)));
     let stores = Stores { log, machine, snapshots };
-    let (replica, _found) =
-        Replica::start(&config, stores, &Threads::default(), &Environment::default(), Arc::new(Unobserved))?;
+    let (replica, _found) = Replica::start(
+        &config,
+        stores,
+        &Threads::default(),
+        &Environment::default(),
+        Arc::new(Unobserved),
+    )?;
     Ok((replica, reader))
 }
 

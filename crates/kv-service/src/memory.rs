@@ -18,9 +18,9 @@
 use std::fs;
 use std::path::Path;
 
-use raft_replica::environment::Environment;
 use budget::{Account, Borrower, Limits, Pool};
 use raft_driver::DriverLimits;
+use raft_replica::environment::Environment;
 
 /// Requests and responses of up to this many bytes need no permit of their own. The permit of their
 /// call covers them.

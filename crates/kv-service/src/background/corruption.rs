@@ -21,15 +21,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_replica::environment::Executor;
-use tokio::time::Instant;
 use kv_statemachine::{Alarm, AlarmKind, HashKv, KvView, ReadError};
 use raft_core::{Membership, NodeId};
 use raft_net::Lineage;
 use raft_net::grpc::{DialError, Options};
+use raft_replica::environment::Executor;
 use raft_replica::membership::peers;
 use raft_replica::{Opened, RETRY_BACKOFF, StartError};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use crate::calls::{DataHash, HashRequest, fetch_hash};
 use crate::client::Client;

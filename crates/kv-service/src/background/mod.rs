@@ -7,10 +7,10 @@ pub mod space;
 
 use std::time::Duration;
 
-use tokio::time::Instant;
 use kv_statemachine::background::{AutoCompaction, Compactor};
 use kv_statemachine::{CompactRequest, KvError, MemberAttributes, Operation};
 use raft_core::{RoleName, Time};
+use tokio::time::Instant;
 
 use crate::client::Client;
 use crate::error::Error;

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use tokio::time::Instant;
 use kv_statemachine::KvView;
 use raft_net::Backoff;
 use raft_storage::StateStore;
 use raft_storage::files::DiskSpace;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 use crate::client::Client;
 use crate::error::Error;

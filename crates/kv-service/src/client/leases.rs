@@ -5,8 +5,6 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raft_replica::environment::watch;
-use tokio::time::Instant;
 use budget::Meter;
 use bytes::Bytes;
 use kv_statemachine::auth::{Access, Need};
@@ -15,6 +13,8 @@ use kv_statemachine::{
     GrantLeaseRequest, GrantLeaseResponse, KvError, KvView, Operation, Response, check_grant,
 };
 use raft_replica::RETRY_BACKOFF;
+use raft_replica::environment::watch;
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Client, Served};

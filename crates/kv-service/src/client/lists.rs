@@ -6,10 +6,10 @@
 
 use std::time::Duration;
 
-use raft_replica::environment::Executor;
 use budget::Meter;
 use kv_statemachine::auth::{Access, Need};
 use kv_statemachine::{KeyValue, KvView, ListCursor, RangeRequest, RangeResponse, check_range};
+use raft_replica::environment::Executor;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;

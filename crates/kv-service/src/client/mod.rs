@@ -30,7 +30,6 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use raft_replica::environment::{Environment, Executor};
 use budget::{Meter, Permit};
 use bytes::Bytes;
 use kv_statemachine::auth::{Caller, needs_of_txn};
@@ -44,6 +43,7 @@ use kv_statemachine::{
 };
 use raft_core::{Index, NodeId, RoleName, Term};
 use raft_net::grpc::{DialError, Page, PeerCounts};
+use raft_replica::environment::{Environment, Executor};
 use raft_replica::{NodeHandle, NotReady, ReplicaHandle, RunningNode};
 use raft_storage::StateStore;
 use tokio::sync::{Mutex, Semaphore};

@@ -28,12 +28,12 @@ use std::ops::RangeInclusive;
 use std::sync::{Arc, PoisonError, Weak};
 use std::time::Duration;
 
-use tokio::time::Instant;
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use bcrypt::HashParts;
 use bytes::Bytes;
 use kv_statemachine::auth::{AuthError, Caller};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 
 use super::{Client, Consistency};
 use crate::error::Error;
@@ -97,9 +97,8 @@ impl Passwords {
     /// The queue of a user at an address, which exists while it has logins or recent failures.
     fn user_queue(&self, address: Option<IpAddr>, name: &str) -> Arc<UserQueue> {
         let mut queues = self.by_user.lock().unwrap_or_else(PoisonError::into_inner);
-        queues.prune(|queue| {
-            Arc::get_mut(queue).is_none_or(|unused| unused.get_mut().are_recent())
-        });
+        queues
+            .prune(|queue| Arc::get_mut(queue).is_none_or(|unused| unused.get_mut().are_recent()));
         Arc::clone(queues.by_key.entry(self.hasher.hash_one((address, name))).or_default())
     }
 
@@ -127,7 +126,8 @@ impl Client {
         let passwords = &self.inner.auth.passwords;
         let (password, cost) = (password.to_owned(), passwords.cost);
         let salt = self.inner.random_bytes()?;
-        let hash = move || bcrypt::hash_with_salt(password, cost, salt).map(|hash| hash.to_string());
+        let hash =
+            move || bcrypt::hash_with_salt(password, cost, salt).map(|hash| hash.to_string());
         let hash = self.run_bcrypt(passwords.free_thread().await, hash).await?;
         hash.map(Bytes::from).map_err(|error| Error::Storage(error.to_string()))
     }

@@ -18,8 +18,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use raft_replica::environment::Executor;
-use tokio::time::Instant;
 use budget::{Meter, Permit};
 use bytes::Bytes;
 use kv_statemachine::auth::{Access, Need};
@@ -27,6 +25,8 @@ use kv_statemachine::{
     HashKv, KeyRange, KeyValue, KvView, RangeRequest, RangeResponse, StateHash, check_range,
 };
 use raft_core::Index;
+use raft_replica::environment::Executor;
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Client, Consistency};

@@ -13,11 +13,11 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::time::Instant;
 use aws_lc_rs::digest::{SHA256, digest};
 use kv_statemachine::auth::{AuthError, Caller};
 use kv_statemachine::{Operation, Response};
 use raft_core::Index;
+use tokio::time::Instant;
 
 use super::{Client, Identity};
 use crate::error::Error;

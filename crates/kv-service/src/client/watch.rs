@@ -10,7 +10,6 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use std::vec;
 
-use raft_replica::environment::{Executor, Parker};
 use budget::Permit;
 use futures_core::Stream;
 use kv_statemachine::auth::{Access, AuthError, AuthStatus, Need};
@@ -18,6 +17,7 @@ use kv_statemachine::watch::{
     Event, HistoryReader, WatchMemory, WatchRequest, WatchStream, WatchUpdate,
 };
 use kv_statemachine::{KvError, KvReader};
+use raft_replica::environment::{Executor, Parker};
 use tokio::sync::futures::OwnedNotified;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tokio_util::task::AbortOnDropHandle;

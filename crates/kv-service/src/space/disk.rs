@@ -14,9 +14,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use kv_statemachine::limits::MAX_TOUCHED_BYTES;
 use raft_replica::Settings;
 use raft_replica::directory::{self, DiskReserve, DiskSpaceSource};
+use raft_replica::environment::Executor;
 use raft_storage::StateStore;
 use raft_storage::files::{DiskSpace, Files, OsFiles};
-use raft_replica::environment::Executor;
 
 /// The disk of the data directory.
 pub struct Disk {
@@ -163,9 +163,8 @@ impl Disk {
         runtime: &Executor,
     ) -> DiskChecker {
         let disk = Mutex::new(self);
-        let check = move || {
-            disk.lock().unwrap_or_else(PoisonError::into_inner).check(&*state, deletable())
-        };
+        let check =
+            move || disk.lock().unwrap_or_else(PoisonError::into_inner).check(&*state, deletable());
         DiskChecker { check: Arc::new(check), runtime: runtime.clone() }
     }
 

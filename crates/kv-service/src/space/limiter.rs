@@ -2,8 +2,8 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use raft_replica::environment::watch;
 use kv_statemachine::KvError;
+use raft_replica::environment::watch;
 use tokio::sync::{Notify, OnceCell};
 
 use super::disk::SpaceReport;

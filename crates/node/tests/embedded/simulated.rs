@@ -5,8 +5,8 @@ use std::fmt::Debug;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
-use balsa::config::{MemoryLimit, Observer, SimulatedProcess};
 use balsa::cluster::Ending;
+use balsa::config::{MemoryLimit, Observer, SimulatedProcess};
 use balsa::kv::{KeyRange, PutRequest};
 use balsa::{Client, Error, Node, NodeBuilder};
 use raft_core::Random;
@@ -128,7 +128,11 @@ fn single(directory: &TempDir) -> NodeBuilder {
 }
 
 /// Starts a node in a new process, whose workers take up to 3 ms for a run.
-async fn start(seed: u64, history: &Arc<History>, builder: NodeBuilder) -> (SimulatedProcess, Node) {
+async fn start(
+    seed: u64,
+    history: &Arc<History>,
+    builder: NodeBuilder,
+) -> (SimulatedProcess, Node) {
     let process = SimulatedProcess::new(seed, UNIX_EPOCH + history.start.elapsed());
     let mut random = Random::new(seed).fork("delays");
     process.delay_workers(move |_| Duration::from_millis(random.below(4)));
@@ -139,7 +143,7 @@ async fn start(seed: u64, history: &Arc<History>, builder: NodeBuilder) -> (Simu
         .memory_limit(MemoryLimit::of(1 << 30))
         .auth(balsa::config::AuthSettings { bcrypt_cost: 4, ..Default::default() })
         .observer(Arc::clone(history) as _);
-    let node = process.spawn(builder.start()).await.unwrap().expect("start node");
+    let node = builder.start().await.expect("start node");
     (process, node)
 }
 

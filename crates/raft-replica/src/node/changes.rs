@@ -16,7 +16,6 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, UNIX_EPOCH};
 
-use tokio::time::Instant;
 use raft_core::{Change, InvalidChange, Leave, NodeId, Rejection, RoleName, Status, Step};
 use raft_driver::join::{self, Decision};
 use raft_driver::leader_priority::LeaderPriority;
@@ -26,6 +25,7 @@ use raft_net::{
     ChangeFailure, ChangeFuture, ChangeOutcome, ChangeRejection, Changed, ClusterView, JoinFuture,
     JoinRequest, JoinStatus, MemberChange, MemberService,
 };
+use tokio::time::Instant;
 
 use super::handle::{NodeHandle, RETRY_BACKOFF};
 use crate::membership::rules::{self, Cluster};
@@ -282,7 +282,8 @@ impl<R: Send + 'static> NodeHandle<R> {
             matched,
             is_connected: &is_connected,
         };
-        let now = self.runtime.environment().system_time().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now =
+            self.runtime.environment().system_time().duration_since(UNIX_EPOCH).unwrap_or_default();
         let checked = rules::check(change, &cluster, self.policy, now.as_secs());
         if let Err(rejection) = &checked {
             tracing::warn!(%change, %rejection, "membership change rejected");

@@ -4,16 +4,16 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tokio::time::Instant;
 use bytes::Bytes;
 use raft_core::{Incarnation, Membership, NodeId, Rejection};
 use raft_driver::request::{NotDone, RequestError};
 use raft_net::grpc::{GrpcTransport, Options};
 use raft_net::{Lineage, MemberStatus};
 use raft_storage::StorageError;
+use tokio::time::Instant;
 
-use crate::environment::Executor;
 use super::Readiness;
+use crate::environment::Executor;
 use crate::membership::ChangePolicy;
 use crate::replica::{CallError, Guard, ReplicaHandle};
 

@@ -430,39 +430,39 @@ struct Supervisor<R> {
 }
 
 impl<R: Send + 'static> Supervisor<R> {
-/// Joins all threads, completes the remaining calls, and publishes why the replica ended.
-async fn run(self, mut threads: Vec<(bool, Started<R>)>) {
-    let shared = &self.shared;
-    let mut failure = None;
-    // Join the log thread last, since its disk may hang. Calls waiting on the other workers
-    // complete before that.
-    threads.sort_by_key(|(writes_log, _)| *writes_log);
-    for (number, (writes_log, thread)) in threads.into_iter().enumerate() {
-        if writes_log && number > 0 {
-            shared.end_calls();
-        }
-        match thread.join().await {
-            Ok((workers, result)) => {
-                let ended = workers.end_workers(failure.is_some() || result.is_err());
-                if let Err(fatal) = result.and(ended) {
-                    failure.get_or_insert(Ending::Failed(Arc::new(fatal)));
+    /// Joins all threads, completes the remaining calls, and publishes why the replica ended.
+    async fn run(self, mut threads: Vec<(bool, Started<R>)>) {
+        let shared = &self.shared;
+        let mut failure = None;
+        // Join the log thread last, since its disk may hang. Calls waiting on the other workers
+        // complete before that.
+        threads.sort_by_key(|(writes_log, _)| *writes_log);
+        for (number, (writes_log, thread)) in threads.into_iter().enumerate() {
+            if writes_log && number > 0 {
+                shared.end_calls();
+            }
+            match thread.join().await {
+                Ok((workers, result)) => {
+                    let ended = workers.end_workers(failure.is_some() || result.is_err());
+                    if let Err(fatal) = result.and(ended) {
+                        failure.get_or_insert(Ending::Failed(Arc::new(fatal)));
+                    }
+                }
+                Err(panic) => {
+                    failure.get_or_insert(Ending::Panicked(panic_message(panic.as_ref())));
                 }
             }
-            Err(panic) => {
-                failure.get_or_insert(Ending::Panicked(panic_message(panic.as_ref())));
-            }
         }
+        shared.end_calls();
+        // A panic of the Raft worker is the root cause of any later failure.
+        if let Some(message) = shared.panicked.get() {
+            failure = Some(Ending::Panicked(message.clone()));
+        }
+        let dismissed = || shared.stop_reason.get().cloned();
+        let how = failure.or_else(dismissed).unwrap_or(Ending::Stopped);
+        shared.observer.ended(&how);
+        self.ending.send_replace(Some(how));
     }
-    shared.end_calls();
-    // A panic of the Raft worker is the root cause of any later failure.
-    if let Some(message) = shared.panicked.get() {
-        failure = Some(Ending::Panicked(message.clone()));
-    }
-    let dismissed = || shared.stop_reason.get().cloned();
-    let how = failure.or_else(dismissed).unwrap_or(Ending::Stopped);
-    shared.observer.ended(&how);
-    self.ending.send_replace(Some(how));
-}
 }
 
 impl<R> Drop for Supervisor<R> {

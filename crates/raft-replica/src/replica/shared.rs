@@ -25,7 +25,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, TryLockError};
 use std::time::Duration;
 
-use tokio::time::Instant;
 use raft_core::{Event, Index, NodeId, RoleName, Status, Term, Time};
 use raft_driver::queues::{Inboxes, Notice, Outgoing, Output, RaftInbox};
 use raft_driver::raft_worker::RaftWorker;
@@ -35,12 +34,13 @@ use raft_driver::request::{
 use raft_driver::{AnyWorker, DriverLimits, Fatal, Worker};
 use raft_net::{Transport, TransportEvent};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
-use crate::environment::{Environment, Parker, Thread, watch};
 use super::Ending;
 use super::observer::{self, Observer};
 use super::traces::Tracer;
 use super::{CallError, Guard};
+use crate::environment::{Environment, Parker, Thread, watch};
 
 /// The maximum number of consecutive runs of the Raft worker before a thread returns to its own
 /// work.

@@ -8,8 +8,8 @@ use raft_machine::{Applier, Outcome, StateMachine};
 use raft_net::MemberStatus;
 use raft_storage::{RawStateMachine, SnapshotJob, SnapshotSource, StorageError};
 
-use crate::environment::watch;
 use super::telemetry::Metrics;
+use crate::environment::watch;
 use crate::membership;
 use crate::node::MemberRecords;
 use crate::replica::lock;

@@ -17,11 +17,11 @@ mod writes;
 use std::fmt::Display;
 use std::sync::{Arc, Mutex};
 
-use tokio::time::Instant;
 use raft_core::{Index, NodeId, RoleName, Term};
 use raft_driver::request::{NotDone, RequestError, Unknown};
 use raft_machine::{Commands, Outcome, StateMachine};
 use raft_net::{ChangeFailure, MemberChange, MemberStatus};
+use tokio::time::Instant;
 use tracing::{Instrument, debug_span};
 
 use crate::builder::Builder;

@@ -30,11 +30,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::Instant;
 use raft_core::{Index, NodeId};
 use raft_machine::{BoxError, StateMachine};
 use raft_net::local::LocalNetwork;
 use tempfile::TempDir;
+use tokio::time::Instant;
 
 use super::ReplicatedNode;
 use crate::builder::Builder;

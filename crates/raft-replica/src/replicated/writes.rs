@@ -17,11 +17,11 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::time::Instant;
 use raft_driver::request::{NotDone, RequestError, Unknown};
 use raft_machine::{Commands, FORMAT, Outcome, PendingWrite, Session, StateMachine};
 use tokio::runtime::{Handle, Id, RuntimeFlavor};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::{Inner, ReplicationError};
 use crate::environment::Executor;

@@ -6,9 +6,9 @@ use raft_net::grpc::check_lost_data_directory;
 use raft_net::{ClusterView, Identity};
 use raft_storage::RecoveredLog;
 
-use crate::environment::Executor;
 use super::sole_voter::SoleVoterCheck;
 use crate::directory;
+use crate::environment::Executor;
 use crate::error::StartError;
 use crate::identity::{self, ClusterRecord};
 use crate::membership::{self, InitialMember};

@@ -22,9 +22,9 @@ use raft_driver::join::GONE_TIMEOUTS;
 use raft_net::{Epoch, HandshakeError, Identity, NodeReport, member_label};
 use raft_storage::StorageError;
 
-use crate::environment::{Executor, watch};
 use super::checks::dismiss;
 use super::survey::Survey;
+use crate::environment::{Executor, watch};
 use crate::error::StartError;
 use crate::identity::{ClusterRecord, Force};
 use crate::membership;

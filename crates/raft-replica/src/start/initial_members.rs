@@ -24,8 +24,8 @@ use tokio::net::lookup_host;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use crate::environment::Executor;
 use crate::directory::Owner;
+use crate::environment::Executor;
 use crate::error::StartError;
 use crate::membership::{InitialMember, peers_of};
 use crate::replica::ReplicaHandle;
@@ -269,7 +269,11 @@ impl Bootstrap {
     }
 
     /// Logs an error while another cluster is running, until this one has committed an entry.
-    pub async fn watch_for_other_cluster<R: Send + 'static>(self, runtime: Executor, replica: ReplicaHandle<R>) {
+    pub async fn watch_for_other_cluster<R: Send + 'static>(
+        self,
+        runtime: Executor,
+        replica: ReplicaHandle<R>,
+    ) {
         loop {
             tokio::time::sleep(self.recheck_interval).await;
             if replica.status().commit > Index::ZERO {

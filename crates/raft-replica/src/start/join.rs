@@ -11,7 +11,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::Instant;
 use raft_core::{Index, LogSummary, NodeId, RoleName, SnapshotMeta, StopReason, Time};
 use raft_driver::join::{Discovery, Joiner, Mistake, Next, find_cluster};
 use raft_net::grpc::{DialError, Options, request_join};
@@ -20,11 +19,12 @@ use raft_net::{
     NodeReport, PeerAddress, member_label,
 };
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
-use crate::environment::Executor;
 use super::sole_voter::is_sole_voter;
 use super::survey::{Survey, WaitLog, may_share_join_url, poll_interval, respond_with};
 use crate::directory::Owner;
+use crate::environment::Executor;
 use crate::error::StartError;
 use crate::identity::{ClusterRecord, newcomer_id};
 use crate::membership::{self, InitialMember};

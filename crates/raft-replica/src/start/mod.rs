@@ -34,8 +34,8 @@ use raft_storage::memory::{MemoryFiles, MemoryLog, MemoryLogDisk};
 use raft_storage::snapshots::FileSnapshots;
 use raft_storage::{LogStore, RawStateMachine, SnapshotStore, StorageError};
 
-use crate::environment::Executor;
 use crate::directory::{self, Owner};
+use crate::environment::Executor;
 use crate::error::StartError;
 use crate::identity::{self, ClusterRecord};
 use crate::membership::{self, InitialMember, peers, peers_of};
@@ -367,7 +367,8 @@ impl Opened {
         let observer = Arc::new(NodeObserver::new(names, &settings));
         let (threads, replica_observer) = (settings.threads.clone(), Arc::clone(&observer));
         let environment = settings.environment.clone();
-        let start = move || Replica::start(&config, stores, &threads, &environment, replica_observer);
+        let start =
+            move || Replica::start(&config, stores, &threads, &environment, replica_observer);
         let (replica, found) = runtime.blocking(start).await?;
         let readiness =
             Readiness::new(replica.handle().status().commit, settings.cancelled.clone());
@@ -464,7 +465,9 @@ impl<R: Send + 'static> Started<R> {
                 let bootstrap = initial_members::Bootstrap::new(&settings, own, owner);
                 match applicant {
                     Some(applicant) => runtime.spawn(applicant.finish(Arc::clone(&node.handle))),
-                    None => runtime.spawn(bootstrap.watch_for_other_cluster(runtime.clone(), node.replica.handle())),
+                    None => runtime.spawn(
+                        bootstrap.watch_for_other_cluster(runtime.clone(), node.replica.handle()),
+                    ),
                 };
             }
             Ok(())

@@ -14,9 +14,9 @@ use raft_driver::join::{Conflict, find_conflict};
 use raft_net::grpc::Options;
 use raft_net::{ClusterView, NodeReport};
 
-use crate::environment::Executor;
 use super::checks::dismiss;
 use super::survey::{Survey, WaitLog, may_share_join_url, poll_interval, respond_with};
+use crate::environment::Executor;
 use crate::error::StartError;
 use crate::identity::ClusterRecord;
 use crate::node::NodeHandle;

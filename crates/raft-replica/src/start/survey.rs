@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use std::fmt::{self, Display};
 use std::time::Duration;
 
-use tokio::time::Instant;
 use raft_driver::join::Probe;
 use raft_net::grpc::{DialError, Options, WaitingPort, fetch_report};
 use raft_net::{NodeReport, PeerAddress};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
-use crate::environment::Executor;
 use super::PeerSockets;
+use crate::environment::Executor;
 use crate::error::StartError;
 use crate::settings::Settings;
 

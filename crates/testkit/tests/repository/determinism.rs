@@ -48,7 +48,8 @@ const EXCEPTIONS: &[(&str, &str, &str)] = &[
 
 #[test]
 fn simulated_code_uses_only_its_environment() {
-    let is_in = |source: &Source, paths: &[&str]| paths.iter().any(|it| source.path.starts_with(it));
+    let is_in =
+        |source: &Source, paths: &[&str]| paths.iter().any(|it| source.path.starts_with(it));
     let sources = repository::rust();
     let simulated = sources.iter().filter(|it| is_in(it, SIMULATED) && !is_in(it, EXEMPT));
     let found: Vec<String> = simulated.flat_map(violations).collect();

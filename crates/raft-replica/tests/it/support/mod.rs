@@ -14,7 +14,6 @@ use raft_driver::recovery::Stores;
 use raft_driver::request::{RequestError, Unknown};
 use raft_replica::environment::Environment;
 use raft_replica::testing::TestCluster;
-use raft_replica::environment::Environment;
 use raft_replica::{
     Builder, CallError, Observer, Replica, ReplicaHandle, StateMachine, Threads, Unobserved,
 };
@@ -98,8 +97,9 @@ impl TestNode {
             snapshots: Arc::new(snapshots.expect("the snapshots open")),
         };
         let observer = self.observer.clone();
-        let (replica, _) = Replica::start(&self.config, stores, &self.threads, &Environment::default(), observer)
-            .expect("the replica starts");
+        let (replica, _) =
+            Replica::start(&self.config, stores, &self.threads, &Environment::default(), observer)
+                .expect("the replica starts");
         replica
     }
 
