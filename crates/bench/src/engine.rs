@@ -45,14 +45,11 @@ pub async fn run(mode: Mode, clients: u32, duration: Duration) -> Result<f64, Bo
     let (directory, network) = (tempfile::tempdir()?, LocalNetwork::default());
     let members = ["a", "b", "c"].map(|name| (name, ports::address().to_string()));
     let mut nodes = Vec::new();
-    for (name, _) in &members {
+    for (name, address) in &members {
         let node = ReplicatedNode::<Count>::builder().name(*name).initial_members(members.clone());
-        let network = network.clone();
         let node = match mode {
             Mode::Durable => node.data_dir(directory.path().join(name)),
-            Mode::Memory => node
-                .in_memory()
-                .transport(Box::new(move |id, events, _| Ok(network.connect(id, events)))),
+            Mode::Memory => node.in_memory().transport(network.transport(address)),
         };
         nodes.push(node.start().await?);
     }

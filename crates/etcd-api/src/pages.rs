@@ -16,7 +16,7 @@ use kv_service::{Client, Consistency, Error};
 use kv_statemachine::{Alarm, AlarmKind, KeyRange, RangeRequest};
 use raft_core::RoleName;
 use raft_net::MemberStatus;
-use raft_net::grpc::Page;
+use raft_net::Page;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::Mutex;

@@ -49,7 +49,7 @@ impl PendingBump {
         let (settings, data_dir) = (&opened.settings, opened.settings.data_dir.clone());
         let step = match read_step(&data_dir)? {
             None | Some(Step::By(_)) if amount > 0 && opened.will_force_new_cluster() => {
-                if settings.peer_options.format_version < FORMAT_WITH_BUMP {
+                if settings.max_format_version < FORMAT_WITH_BUMP {
                     let why = Error::NeedsUpgrade { format_version: FORMAT_WITH_BUMP };
                     return Err(failed(why));
                 }

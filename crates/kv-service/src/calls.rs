@@ -16,17 +16,12 @@ use bytes::Bytes;
 use prost::Message;
 use proto::balsa::kv::v1 as wire;
 use raft_core::{Index, NodeId};
-use raft_net::grpc::{
-    ApplicationCall, ApplicationError, DialError, GrpcTransport, Options, dial_and_call,
-};
-use raft_net::{HandshakeError, Lineage, Peer};
+use raft_net::{ApplicationCall, HandshakeError, Lineage, Peer, PeerClient, PeerError};
 
 const LEASES: &str = "Leases";
 const HASH: &str = "Hash";
 const STATUS: &str = "Status";
 const TRANSFER: &str = "Transfer";
-/// The names of all methods.
-pub const METHODS: &[&str] = &[LEASES, HASH, STATUS, TRANSFER];
 
 /// A request from another member.
 #[derive(Debug, PartialEq, Eq)]
@@ -96,82 +91,96 @@ pub struct DataHash {
     pub compact_revision: i64,
 }
 
-/// Sends a batch of lease requests to the leader. The replies are in the order of the requests.
-/// They are [`LeaseReply::Retry`] if there is no connection, or no response within the timeout.
-pub async fn forward_leases(
-    transport: &GrpcTransport,
-    leader: NodeId,
-    requests: &[LeaseRequest],
-    timeout: Duration,
-) -> Vec<LeaseReply> {
-    let request =
-        encode(&wire::LeasesRequest { leases: requests.iter().map(lease_to_wire).collect() });
-    let response =
-        transport.call(leader, ApplicationCall { method: LEASES, request, timeout }).await;
-    let response: wire::LeasesReply = response.and_then(decode).unwrap_or_default();
-    let mut replies: Vec<_> = response.leases.iter().map(lease_reply_from_wire).collect();
-    replies.resize(requests.len(), LeaseReply::Retry);
-    replies
+/// Makes the store's calls to the other members of its cluster.
+#[derive(Clone, Debug)]
+pub struct Peers {
+    pub client: PeerClient,
+    pub lineage: Lineage,
 }
 
-/// Fetches a hash of a member's data, on a new connection.
-///
-/// # Errors
-///
-/// If the member cannot be reached, another one responds, or the call times out.
-pub async fn fetch_hash(
-    options: &Options,
-    peer: &Peer,
-    lineage: Lineage,
-    request: HashRequest,
-    timeout: Duration,
-) -> Result<DataHash, DialError> {
-    let request =
-        encode(&wire::HashRequest { revision: request.revision, applied: request.applied.0 });
-    let call = ApplicationCall { method: HASH, request, timeout };
-    hash_from(peer.id, dial_and_call(options, &peer.addresses, lineage, call).await?)
-}
+impl Peers {
+    /// Sends a batch of lease requests to the leader. The replies are in the order of the requests.
+    /// They are [`LeaseReply::Retry`] if there is no connection, or no response within the timeout.
+    pub async fn forward_leases(
+        &self,
+        leader: NodeId,
+        requests: &[LeaseRequest],
+        timeout: Duration,
+    ) -> Vec<LeaseReply> {
+        let request = wire::LeasesRequest { leases: requests.iter().map(lease_to_wire).collect() };
+        let response = self.client.call(leader, self.prepare(LEASES, &request, timeout)).await;
+        let response: wire::LeasesReply = response.and_then(decode).unwrap_or_default();
+        let mut replies: Vec<_> = response.leases.iter().map(lease_reply_from_wire).collect();
+        replies.resize(requests.len(), LeaseReply::Retry);
+        replies
+    }
 
-/// Fetches a member's encoded status.
-///
-/// # Errors
-///
-/// If there is no connection, or the call times out.
-pub async fn fetch_status(
-    transport: &GrpcTransport,
-    member: NodeId,
-    timeout: Duration,
-) -> Result<Bytes, DialError> {
-    let call = ApplicationCall { method: STATUS, request: Bytes::new(), timeout };
-    let wire::StatusReply { status } = decode(transport.call(member, call).await?)?;
-    Ok(status)
-}
+    /// Fetches a hash of a member's data. This also works before this member runs.
+    ///
+    /// # Errors
+    ///
+    /// If the member cannot be reached, another one responds, or the call times out.
+    pub async fn fetch_hash(
+        &self,
+        peer: &Peer,
+        request: HashRequest,
+        timeout: Duration,
+    ) -> Result<DataHash, PeerError> {
+        let request = wire::HashRequest { revision: request.revision, applied: request.applied.0 };
+        let call = self.prepare(HASH, &request, timeout);
+        hash_from(peer.id, self.client.call_at(&peer.addresses, call).await?)
+    }
 
-/// Asks the leader to transfer its leadership, and waits until it has.
-///
-/// # Errors
-///
-/// If there is no connection, the transfer fails, or the call times out.
-pub async fn forward_transfer(
-    transport: &GrpcTransport,
-    leader: NodeId,
-    to: NodeId,
-    timeout: Duration,
-) -> Result<(), DialError> {
-    let request = encode(&wire::TransferRequest { to: to.0 });
-    transport.call(leader, ApplicationCall { method: TRANSFER, request, timeout }).await.map(drop)
+    /// Fetches a member's encoded status.
+    ///
+    /// # Errors
+    ///
+    /// If there is no connection, or the call times out.
+    pub async fn fetch_status(
+        &self,
+        member: NodeId,
+        timeout: Duration,
+    ) -> Result<Bytes, PeerError> {
+        let response = self.client.call(member, self.prepare(STATUS, &(), timeout)).await?;
+        let wire::StatusReply { status } = decode(response)?;
+        Ok(status)
+    }
+
+    /// Asks the leader to transfer its leadership, and waits until it has.
+    ///
+    /// # Errors
+    ///
+    /// If there is no connection, the transfer fails, or the call times out.
+    pub async fn forward_transfer(
+        &self,
+        leader: NodeId,
+        to: NodeId,
+        timeout: Duration,
+    ) -> Result<(), PeerError> {
+        let call = self.prepare(TRANSFER, &wire::TransferRequest { to: to.0 }, timeout);
+        self.client.call(leader, call).await.map(drop)
+    }
+
+    fn prepare(
+        &self,
+        method: &'static str,
+        request: &impl Message,
+        timeout: Duration,
+    ) -> ApplicationCall {
+        ApplicationCall { lineage: self.lineage, method, request: encode(request), timeout }
+    }
 }
 
 impl Request {
-    /// Decodes a request to one of the [`METHODS`].
-    pub fn decode(method: &str, request: Bytes) -> Result<Request, ApplicationError> {
-        let invalid = |error: prost::DecodeError| ApplicationError::Invalid(error.to_string());
+    /// Decodes a request to one of the methods.
+    pub fn decode(method: &str, request: Bytes) -> Result<Request, PeerError> {
+        let invalid = |error: prost::DecodeError| PeerError::InvalidRequest(error.to_string());
         match method {
             LEASES => {
                 let wire::LeasesRequest { leases } = Message::decode(request).map_err(invalid)?;
                 if leases.len() > MAX_LEASE_REQUESTS {
                     let why = "too many leases in one request";
-                    return Err(ApplicationError::Invalid(why.to_owned()));
+                    return Err(PeerError::InvalidRequest(why.to_owned()));
                 }
                 Ok(Request::Leases(leases.iter().map(lease_from_wire).collect()))
             }
@@ -185,7 +194,7 @@ impl Request {
                 let wire::TransferRequest { to } = Message::decode(request).map_err(invalid)?;
                 Ok(Request::Transfer { to: NodeId(to) })
             }
-            _ => Err(ApplicationError::Invalid(format!("unknown method {method}"))),
+            _ => Err(PeerError::UnknownMethod),
         }
     }
 }
@@ -206,11 +215,11 @@ impl Response {
 }
 
 /// Decodes a hash, which must come from the expected member.
-fn hash_from(expected: NodeId, response: Bytes) -> Result<DataHash, DialError> {
+fn hash_from(expected: NodeId, response: Bytes) -> Result<DataHash, PeerError> {
     let wire::HashReply { sender, hash, compact_revision } = decode(response)?;
     if sender != expected.0 {
         let error = HandshakeError::Receiver { expected: expected.0, found: sender };
-        return Err(DialError::Rejected { by_peer: false, error });
+        return Err(PeerError::Rejected { by_peer: false, error });
     }
     Ok(DataHash { hash, compact_revision })
 }
@@ -219,9 +228,8 @@ fn encode(message: &impl Message) -> Bytes {
     message.encode_to_vec().into()
 }
 
-fn decode<T: Message + Default>(response: Bytes) -> Result<T, DialError> {
-    T::decode(response)
-        .map_err(|error| DialError::Unreachable(format!("invalid response: {error}")))
+fn decode<T: Message + Default>(response: Bytes) -> Result<T, PeerError> {
+    T::decode(response).map_err(|error| PeerError::Failed(format!("invalid response: {error}")))
 }
 
 fn lease_to_wire(request: &LeaseRequest) -> wire::leases_request::Lease {
@@ -284,7 +292,7 @@ mod tests {
             Request::decode(LEASES, encode(&wire::LeasesRequest { leases }))
         };
         assert!(decode(MAX_LEASE_REQUESTS).is_ok());
-        assert!(matches!(decode(MAX_LEASE_REQUESTS + 1), Err(ApplicationError::Invalid(_))));
+        assert!(matches!(decode(MAX_LEASE_REQUESTS + 1), Err(PeerError::InvalidRequest(_))));
     }
 
     #[test]

@@ -3,10 +3,11 @@
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use raft_net::grpc::{ApplicationError, ApplicationFuture, ApplicationService, Page};
+use raft_net::async_trait::async_trait;
+use raft_net::{ApplicationService, Page, PeerError};
 
 use crate::background::corruption;
-use crate::calls::{METHODS, Request, Response};
+use crate::calls::{Request, Response};
 use crate::client::{Client, Inner};
 
 /// Serves application calls. The reference is weak, so that a connection does not keep the store
@@ -19,18 +20,13 @@ impl PeerService {
     }
 }
 
+#[async_trait]
 impl ApplicationService for PeerService {
-    fn methods(&self) -> &[&str] {
-        METHODS
-    }
-
-    fn call(&self, method: &str, request: Bytes) -> ApplicationFuture {
-        let (client, request) =
-            (self.0.upgrade().map(Client::of_node), Request::decode(method, request));
-        Box::pin(async move {
-            let client = client.ok_or_else(|| unavailable("it has stopped"))?;
-            Ok(handle(&client, request?).await?.encode())
-        })
+    async fn call(&self, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
+        let request = Request::decode(method, request)?;
+        let client = self.0.upgrade().map(Client::of_node);
+        let client = client.ok_or_else(|| unavailable("it has stopped"))?;
+        Ok(handle(&client, request).await?.encode())
     }
 
     fn page(&self, path: &str) -> Option<Page> {
@@ -39,7 +35,7 @@ impl ApplicationService for PeerService {
     }
 }
 
-async fn handle(client: &Client, request: Request) -> Result<Response, ApplicationError> {
+async fn handle(client: &Client, request: Request) -> Result<Response, PeerError> {
     Ok(match request {
         Request::Leases(requests) => {
             Response::Leases(client.inner.handle_lease_requests(&requests).await)
@@ -61,6 +57,6 @@ async fn handle(client: &Client, request: Request) -> Result<Response, Applicati
     })
 }
 
-fn unavailable(why: impl ToString) -> ApplicationError {
-    ApplicationError::Unavailable(why.to_string())
+fn unavailable(why: impl ToString) -> PeerError {
+    PeerError::Failed(why.to_string())
 }

@@ -14,13 +14,14 @@ use kv_statemachine::KvStateMachine;
 use kv_statemachine::background::AutoCompaction;
 use raft_core::{Limits, SnapshotMeta};
 use raft_driver::DriverLimits;
+use raft_net::Transport;
 use raft_net::listener::Encryption;
 use raft_net::socket::ListenAddress;
 use raft_net::tls::Tls;
 use raft_replica::directory::{self, DiskReserve, DiskSpaceSource, Owner};
 use raft_replica::environment::Environment;
 use raft_replica::membership::ChangePolicy;
-use raft_replica::{Builder, Observer, Threads, TransportFactory};
+use raft_replica::{Builder, Observer, Threads};
 use raft_storage::memory::{MemoryDisk, MemoryState};
 use raft_storage::{LogStore, RawStateMachine, SnapshotStore, StateStore, StorageError};
 use tokio_util::sync::CancellationToken;
@@ -180,7 +181,7 @@ impl NodeBuilder {
         environment(environment: Environment);
         log_store(store: impl LogStore + 'static);
         snapshot_store(store: Arc<dyn SnapshotStore>);
-        transport(factory: TransportFactory);
+        transport(transport: Arc<dyn Transport>);
         observer(observer: Arc<dyn Observer>);
     }
 }

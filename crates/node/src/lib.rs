@@ -89,7 +89,7 @@ pub mod cluster {
     pub use kv_statemachine::watch::WatchCounts;
     pub use kv_statemachine::{Activity, Alarm, AlarmKind, FinishedCompaction, HashKv, StateHash};
     pub use raft_core::{Index, NodeId, RoleName, Term};
-    pub use raft_net::grpc::PeerCounts;
+    pub use raft_net::PeerCounts;
     pub use raft_net::{ChangeRejection, FORMAT_VERSION, MemberChange, MemberStatus};
     pub use raft_replica::membership::{InitialMember, cluster_id, member_id};
     pub use raft_replica::{Ending, NotReady};
@@ -101,13 +101,15 @@ pub mod config {
     pub use kv_statemachine::background::AutoCompaction;
     pub use raft_core::Limits;
     pub use raft_driver::DriverLimits;
+    pub use raft_net::Transport;
     pub use raft_net::listener::Encryption;
+    pub use raft_net::local::LocalNetwork;
     pub use raft_net::socket::ListenAddress;
     pub use raft_net::tls::{CertFiles, Tls, TlsConfig, TlsError, TlsStatus, TlsVersion};
     pub use raft_replica::directory::{DiskReserve, DiskSpaceSource};
     pub use raft_replica::environment::{Environment, SimulatedProcess};
     pub use raft_replica::membership::ChangePolicy;
-    pub use raft_replica::{Observer, Threads, TransportFactory};
+    pub use raft_replica::{Observer, Threads};
     pub use tokio_util::sync::CancellationToken;
 
     pub use crate::builder::SettingNames;

@@ -1,7 +1,7 @@
 //! A running node of the key-value store.
 
 use kv_service::{Client, KvService};
-use raft_net::grpc::PeerCounts;
+use raft_net::PeerCounts;
 use raft_replica::Ending;
 
 /// A running node.

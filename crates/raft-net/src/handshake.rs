@@ -148,6 +148,22 @@ impl HandshakeError {
         matches!(self, HandshakeError::Receiver { .. })
     }
 
+    /// The same reason, as the other side sees it.
+    pub fn reversed(self) -> HandshakeError {
+        use HandshakeError::{Application, Cluster, Epoch, ProtocolVersion};
+        match self {
+            ProtocolVersion { expected, found } => {
+                ProtocolVersion { expected: found, found: expected }
+            }
+            Application { expected, found } => Application { expected: found, found: expected },
+            Cluster { expected, found } => Cluster { expected: found, found: expected },
+            Epoch { expected, found } => Epoch { expected: found, found: expected },
+            HandshakeError::Receiver { .. }
+            | HandshakeError::Storage { .. }
+            | HandshakeError::Removed { .. } => self,
+        }
+    }
+
     /// Whether the peer's cluster was forced, and has left this node's history behind.
     pub fn is_superseded(&self) -> bool {
         matches!(self, HandshakeError::Epoch { expected, found } if found.supersedes(*expected))

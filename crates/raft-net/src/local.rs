@@ -1,104 +1,570 @@
-//! A network inside one process, for tests and benchmarks: sending a frame is a function call.
+//! A network inside one process, for tests, benchmarks and simulations.
 //!
-//! There is no handshake, so nothing rejects a node of another cluster or one that has lost its
-//! data directory.
+//! Each process of a node gets a [`LocalTransport`] on a *host*, which is named by the URL at which
+//! it listens. Handshakes and calls work as with gRPC. The network uses only tokio's clock and no
+//! random numbers, so it is deterministic on one thread with a paused clock.
+//!
+//! This is also the smallest complete [`Transport`], to read before you write one:
+//!
+//! ```text
+//!   send ──▶ the peer's Link ──▶ its Connection ──▶ the events of the remote Process
+//!                 │ is made by a task that dials, waits until the connection breaks, and repeats
+//!   call ──▶ the Process that listens at the address ──▶ its PeerService
+//! ```
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::fmt;
+use std::io::ErrorKind;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::time::Duration;
 
-use raft_core::NodeId;
+use async_trait::async_trait;
+use bytes::Bytes;
+use raft_core::{Incarnation, NodeId};
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, mpsc};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
 
-use crate::frame::Frame;
-use crate::handshake::Identity;
-use crate::transport::{Peer, Transport, TransportEvent};
+use crate::address::PeerAddress;
+use crate::client::no_address;
+use crate::frame::{Frame, Lane};
+use crate::handshake::{HandshakeError, Identity, Welcome};
+use crate::service::PeerService;
+use crate::transport::{
+    EventSink, ListenError, Peer, PeerError, Target, Transport, TransportEvent,
+};
+
+/// The longest time between two attempts to connect. A change of the network ends the wait.
+const REDIAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Connects nodes in one process. Clones are the same network.
 #[derive(Clone, Default)]
-pub struct LocalNetwork(Arc<Mutex<Links>>);
+pub struct LocalNetwork(Arc<Network>);
 
 #[derive(Default)]
-struct Links {
-    nodes: BTreeMap<NodeId, Arc<Endpoint>>,
-    /// The sender and the receiver of each link that drops all frames.
-    cut: BTreeSet<(NodeId, NodeId)>,
+struct Network {
+    hosts: Mutex<Hosts>,
+    latency: RwLock<Option<Latency>>,
+    observer: RwLock<Option<FrameObserver>>,
+    /// Notified when a process starts or stops listening, a route changes, or a node's peers do.
+    changed: Notify,
 }
 
-struct Endpoint {
-    identity: Identity,
-    /// Never called with the lock held, since it may send.
-    deliver: Box<dyn Fn(TransportEvent) + Send + Sync>,
+type Latency = Box<dyn Fn(&str, &str) -> Duration + Send + Sync>;
+type FrameObserver = Box<dyn Fn(&str, &str, &Frame) + Send + Sync>;
+
+#[derive(Default)]
+struct Hosts {
+    /// The processes that have not ended.
+    processes: Vec<Arc<Process>>,
+    /// The process that has bound each URL, with its service once it listens.
+    ports: BTreeMap<String, (Arc<Process>, Option<Arc<PeerService>>)>,
+    /// The sending and the receiving host of each route that is cut.
+    cut: BTreeSet<(String, String)>,
 }
 
 impl LocalNetwork {
-    /// Adds a node whose events go to `deliver`, and returns its transport. It replaces an earlier
-    /// node with the same id.
-    pub fn connect(
-        &self,
-        identity: Identity,
-        deliver: impl Fn(TransportEvent) + Send + Sync + 'static,
-    ) -> Arc<dyn Transport> {
-        self.disconnect(identity.node);
-        let own = Arc::new(Endpoint { identity, deliver: Box::new(deliver) });
-        let mut links = self.lock();
-        let peers: Vec<_> = links.nodes.values().cloned().collect();
-        links.nodes.insert(identity.node, Arc::clone(&own));
-        drop(links);
-        for (from, to) in peers.iter().flat_map(|peer| [(peer, &own), (&own, peer)]) {
-            let Identity { node: peer, incarnation, storage_id, .. } = from.identity;
-            (to.deliver)(TransportEvent::PeerConnected { peer, incarnation, storage_id });
-        }
-        Arc::new(LocalTransport { network: self.clone(), own })
+    /// The transport for a new process on the host with this peer URL, such as `http://a:2380`.
+    pub fn transport(&self, url: &str) -> Arc<LocalTransport> {
+        let process = Arc::new(Process {
+            network: self.clone(),
+            host: canonical(url),
+            node: OnceLock::new(),
+            links: Mutex::default(),
+            ended: CancellationToken::new(),
+        });
+        self.hosts().processes.push(Arc::clone(&process));
+        Arc::new(LocalTransport(process))
     }
 
-    /// Removes a node, and tells the others that its process has ended.
-    pub fn disconnect(&self, node: NodeId) {
-        let mut links = self.lock();
-        let Some(gone) = links.nodes.remove(&node) else { return };
-        let peers: Vec<_> = links.nodes.values().cloned().collect();
-        drop(links);
-        let incarnation = gone.identity.incarnation;
-        for peer in peers {
-            (peer.deliver)(TransportEvent::PeerGone { peer: node, incarnation });
+    /// Ends the processes on a host immediately. Their frames in flight are lost. Peers that can
+    /// reach the host notice it.
+    pub fn kill(&self, url: &str) {
+        let host = canonical(url);
+        let processes = self.hosts().processes.clone();
+        for process in processes.iter().filter(|process| process.host == host) {
+            process.end();
         }
     }
 
-    /// Drops all frames from one node to another. The other direction is not affected.
-    pub fn cut(&self, from: NodeId, to: NodeId) {
-        self.lock().cut.insert((from, to));
+    /// Drops everything from one host to another. Frames still pass in the other direction, but
+    /// calls do not.
+    pub fn cut(&self, from: &str, to: &str) {
+        self.hosts().cut.insert((canonical(from), canonical(to)));
+        self.0.changed.notify_waiters();
     }
 
-    /// Restores all links that were cut.
+    /// Undoes one [`LocalNetwork::cut`].
+    pub fn restore(&self, from: &str, to: &str) {
+        self.hosts().cut.remove(&(canonical(from), canonical(to)));
+        self.0.changed.notify_waiters();
+    }
+
+    /// Restores all routes.
     pub fn heal(&self) {
-        self.lock().cut.clear();
+        self.hosts().cut.clear();
+        self.0.changed.notify_waiters();
     }
 
-    fn lock(&self) -> MutexGuard<'_, Links> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Sets the time that a message takes from one host to another. It is asked for each message,
+    /// and the frames of a lane stay in order. Without it, sending a frame is a function call.
+    /// Call this before the nodes start.
+    pub fn set_latency(&self, latency: impl Fn(&str, &str) -> Duration + Send + Sync + 'static) {
+        *self.0.latency.write().unwrap_or_else(PoisonError::into_inner) = Some(Box::new(latency));
     }
-}
 
-struct LocalTransport {
-    network: LocalNetwork,
-    own: Arc<Endpoint>,
-}
+    /// Reports each frame as it is delivered, with the sending and the receiving host.
+    pub fn observe(&self, observer: impl Fn(&str, &str, &Frame) + Send + Sync + 'static) {
+        *self.0.observer.write().unwrap_or_else(PoisonError::into_inner) = Some(Box::new(observer));
+    }
 
-impl Transport for LocalTransport {
-    fn send(&self, to: NodeId, frame: Frame) {
-        let Identity { node: from, incarnation, .. } = self.own.identity;
-        let links = self.network.lock();
-        let is_connected = links.nodes.get(&from).is_some_and(|own| Arc::ptr_eq(own, &self.own));
-        let is_up = is_connected && !links.cut.contains(&(from, to));
-        let receiver = links.nodes.get(&to).filter(|_| is_up).cloned();
-        drop(links);
-        match receiver {
-            Some(peer) => (peer.deliver)(TransportEvent::Frame { from, incarnation, frame }),
-            None => (self.own.deliver)(TransportEvent::PeerUnreachable(to)),
+    fn hosts(&self) -> MutexGuard<'_, Hosts> {
+        lock(&self.0.hosts)
+    }
+
+    fn is_cut(&self, from: &str, to: &str) -> bool {
+        self.hosts().cut.iter().any(|route| route.0 == from && route.1 == to)
+    }
+
+    fn latency(&self, from: &str, to: &str) -> Option<Duration> {
+        let latency = self.0.latency.read().unwrap_or_else(PoisonError::into_inner);
+        latency.as_ref().map(|latency| latency(from, to))
+    }
+
+    /// Waits while one message travels.
+    async fn travel(&self, from: &str, to: &str) {
+        if let Some(latency) = self.latency(from, to) {
+            sleep(latency).await;
         }
     }
 
-    /// [`LocalNetwork::disconnect`] has already reported every node that is gone.
-    fn probe(&self, _peer: NodeId) {}
+    /// Reaches the process that listens at `to`.
+    async fn dial(&self, from: &str, to: &str) -> Result<Listener, PeerError> {
+        self.travel(from, to).await;
+        if self.is_cut(from, to) {
+            return Err(no_route());
+        }
 
-    /// Nodes are found by their ids, without addresses.
-    fn set_peers(&self, _peers: Vec<Peer>) {}
+        match self.hosts().ports.get(to) {
+            Some((process, Some(service))) => Ok((Arc::clone(process), Arc::clone(service))),
+            Some((_, None)) | None => Err(PeerError::ConnectionRefused),
+        }
+    }
+}
+
+impl fmt::Debug for LocalNetwork {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LocalNetwork").finish_non_exhaustive()
+    }
+}
+
+/// The transport of one process on a [`LocalNetwork`]. Dropping it ends the process.
+pub struct LocalTransport(Arc<Process>);
+
+#[async_trait]
+impl Transport for LocalTransport {
+    async fn bind(&self, _own: &[PeerAddress]) -> Result<Vec<String>, ListenError> {
+        self.0.occupy_port(None)?;
+        Ok(vec![self.0.host.clone()])
+    }
+
+    async fn listen(&self, service: Arc<PeerService>) -> Result<(), ListenError> {
+        self.0.occupy_port(Some(service))
+    }
+
+    async fn close(&self) {
+        if self.0.node.get().is_some() {
+            self.0.end();
+        } else {
+            self.0.release_port();
+        }
+    }
+
+    async fn call(&self, to: Target<'_>, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
+        let Process { network, host, ended, .. } = &*self.0;
+        let to = match to {
+            Target::Address(address) => Some(address.url()),
+            Target::Member(peer) => self.0.connection(peer).map(|it| it.remote.host.clone()),
+        };
+        let to = to.ok_or_else(no_route)?;
+        if ended.is_cancelled() || network.is_cut(&to, host) {
+            return Err(no_route());
+        }
+
+        let (remote, service) = network.dial(host, &to).await?;
+        let response = remote.ended.run_until_cancelled(service.call(method, request)).await;
+        network.travel(&to, host).await;
+        match response {
+            Some(response) if !network.is_cut(&to, host) => response,
+            _ => Err(PeerError::Failed("the connection broke".to_owned())),
+        }
+    }
+
+    async fn connect(&self, identity: Identity, events: EventSink) {
+        let node = LocalNode { identity, events, runtime: Handle::current() };
+        assert!(self.0.node.set(node).is_ok(), "a transport is connected once");
+
+        // Like a socket, the port closes when the node's runtime is dropped.
+        let guard = LocalTransport(Arc::clone(&self.0));
+        tokio::spawn(async move {
+            guard.0.ended.cancelled().await;
+            drop(guard)
+        });
+    }
+
+    fn set_peers(&self, peers: Vec<Peer>) {
+        let own = self.0.node().identity.node;
+        let mut links = lock(&self.0.links);
+        for link in links.values_mut() {
+            link.is_wanted = false;
+        }
+        for peer in peers.into_iter().filter(|peer| peer.id != own) {
+            let link = links.entry(peer.id).or_default();
+            link.hosts = peer.addresses.iter().map(PeerAddress::url).collect();
+            link.storage_id = peer.storage_id;
+            self.0.keep_connected(peer.id, link);
+        }
+        drop(links);
+        self.0.network.0.changed.notify_waiters();
+    }
+
+    fn send(&self, to: NodeId, frame: Frame) {
+        let mut links = lock(&self.0.links);
+        let Some(link) = links.get_mut(&to) else { return };
+        self.0.keep_connected(to, link);
+        let Some(connection) = link.connection.clone() else {
+            link.has_lost_frames = true;
+            return;
+        };
+        drop(links);
+
+        let network = &self.0.network;
+        match network.latency(&self.0.host, &connection.remote.host) {
+            None => self.0.deliver(&connection.remote, frame),
+            Some(latency) => {
+                // This fails if the connection has broken, which its task reports.
+                let lane = &connection.lanes[frame.lane() as usize];
+                let _ = lane.send((Instant::now() + latency, frame));
+            }
+        }
+    }
+
+    fn welcome(&self, peer: NodeId) -> Option<Welcome> {
+        self.0.connection(peer).map(|connection| connection.welcome)
+    }
+}
+
+impl Drop for LocalTransport {
+    fn drop(&mut self) {
+        self.0.end();
+    }
+}
+
+impl fmt::Debug for LocalTransport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("LocalTransport").field(&self.0.host).finish()
+    }
+}
+
+/// One run of a node on a host.
+struct Process {
+    network: LocalNetwork,
+    host: String,
+    node: OnceLock<LocalNode>,
+    links: Mutex<BTreeMap<NodeId, Link>>,
+    ended: CancellationToken,
+}
+
+type Listener = (Arc<Process>, Arc<PeerService>);
+
+struct LocalNode {
+    identity: Identity,
+    /// Never called with a lock held, since it may send.
+    events: EventSink,
+    runtime: Handle,
+}
+
+/// What a process knows of one peer.
+#[derive(Default)]
+struct Link {
+    /// The peer's hosts in the membership.
+    hosts: Vec<String>,
+    /// The host from which the peer has last connected.
+    reported_host: Option<String>,
+    /// The id of its data directory in the membership.
+    storage_id: Option<u64>,
+    connection: Option<Arc<Connection>>,
+    /// The process of the peer that was last reported as connected, and not yet as gone.
+    incarnation: Option<Incarnation>,
+    /// The last reported rejection by this node, and by the peer.
+    rejections: [Option<HandshakeError>; 2],
+    /// Whether the peer is a member, or a frame was sent to it since the peers were set.
+    is_wanted: bool,
+    has_task: bool,
+    has_lost_frames: bool,
+}
+
+/// Carries frames in one direction.
+struct Connection {
+    remote: Arc<Process>,
+    welcome: Welcome,
+    /// The frames in flight, each with the time of its arrival.
+    lanes: [mpsc::UnboundedSender<(Instant, Frame)>; Lane::ALL.len()],
+}
+
+impl Process {
+    fn node(&self) -> &LocalNode {
+        self.node.get().expect("the transport is connected")
+    }
+
+    fn emit(&self, event: TransportEvent) {
+        if !self.ended.is_cancelled() {
+            (self.node().events)(event);
+        }
+    }
+
+    fn connection(&self, peer: NodeId) -> Option<Arc<Connection>> {
+        lock(&self.links).get(&peer)?.connection.clone()
+    }
+
+    fn with_link<T>(&self, peer: NodeId, change: impl FnOnce(&mut Link) -> T) -> T {
+        change(lock(&self.links).entry(peer).or_default())
+    }
+
+    fn occupy_port(
+        self: &Arc<Process>,
+        service: Option<Arc<PeerService>>,
+    ) -> Result<(), ListenError> {
+        let mut hosts = self.network.hosts();
+        let owner = hosts.ports.get(&self.host).map(|(owner, _)| owner);
+        if self.ended.is_cancelled() || owner.is_some_and(|owner| !Arc::ptr_eq(owner, self)) {
+            let address = self.host.clone();
+            return Err(ListenError { address, error: ErrorKind::AddrInUse.into() });
+        }
+
+        let replaced = hosts.ports.insert(self.host.clone(), (Arc::clone(self), service));
+        drop(hosts);
+        drop(replaced);
+        self.network.0.changed.notify_waiters();
+        Ok(())
+    }
+
+    fn release_port(self: &Arc<Process>) {
+        let mut hosts = self.network.hosts();
+        let is_own = hosts.ports.get(&self.host).is_some_and(|(owner, _)| Arc::ptr_eq(owner, self));
+        let released = is_own.then(|| hosts.ports.remove(&self.host));
+        // A service may own a transport, whose end needs the lock.
+        drop(hosts);
+        drop(released);
+        self.network.0.changed.notify_waiters();
+    }
+
+    fn end(self: &Arc<Process>) {
+        self.ended.cancel();
+        lock(&self.links).clear();
+        self.network.hosts().processes.retain(|other| !Arc::ptr_eq(other, self));
+        self.release_port();
+    }
+
+    fn deliver(&self, remote: &Process, frame: Frame) {
+        if self.ended.is_cancelled() || self.network.is_cut(&self.host, &remote.host) {
+            return;
+        }
+
+        let observer = &self.network.0.observer;
+        if let Some(observer) = &*observer.read().unwrap_or_else(PoisonError::into_inner) {
+            observer(&self.host, &remote.host, &frame);
+        }
+        let Identity { node: from, incarnation, .. } = self.node().identity;
+        remote.emit(TransportEvent::Frame { from, incarnation, frame });
+    }
+
+    /// Starts the task of a link, unless it is running.
+    fn keep_connected(self: &Arc<Process>, peer: NodeId, link: &mut Link) {
+        link.is_wanted = true;
+        if !std::mem::replace(&mut link.has_task, true) {
+            let task = Arc::clone(self).run_link(peer);
+            self.node().runtime.spawn(self.ended.clone().run_until_cancelled_owned(task));
+        }
+    }
+
+    /// Connects to a peer again and again, until it is no longer wanted.
+    async fn run_link(self: Arc<Process>, peer: NodeId) {
+        loop {
+            let changed = self.network.0.changed.notified();
+            match self.dial(peer).await {
+                Ok((remote, welcome)) => {
+                    self.serve(remote, welcome).await;
+                    self.emit(TransportEvent::PeerUnreachable(peer));
+                    continue;
+                }
+                Err(PeerError::ConnectionRefused) => self.report_process(peer, None),
+                Err(PeerError::Rejected { by_peer, error }) => {
+                    self.report_rejection(peer, by_peer, error);
+                }
+                Err(_) => {}
+            }
+
+            if self.with_link(peer, |link| std::mem::take(&mut link.has_lost_frames)) {
+                self.emit(TransportEvent::PeerUnreachable(peer));
+            }
+            // The next attempt follows in either case.
+            let _ = timeout(REDIAL_INTERVAL, changed).await;
+            let goes_on = |link: &mut Link| {
+                link.has_task = link.is_wanted;
+                link.has_task
+            };
+            if !self.with_link(peer, goes_on) {
+                return;
+            }
+        }
+    }
+
+    /// Tries the peer's hosts in order.
+    async fn dial(&self, peer: NodeId) -> Result<(Arc<Process>, Welcome), PeerError> {
+        let hosts: Vec<String> = self.with_link(peer, |link| {
+            let reported = link.reported_host.iter().filter(|host| !link.hosts.contains(host));
+            link.hosts.iter().chain(reported).cloned().collect()
+        });
+
+        let mut failures = Vec::new();
+        for host in hosts {
+            match self.handshake(peer, &host).await {
+                Ok(accepted) => return Ok(accepted),
+                Err(error) => failures.push(error),
+            }
+        }
+        Err(failures.into_iter().reduce(PeerError::or).unwrap_or_else(no_address))
+    }
+
+    async fn handshake(
+        &self,
+        peer: NodeId,
+        host: &str,
+    ) -> Result<(Arc<Process>, Welcome), PeerError> {
+        let own = self.node().identity;
+        let (remote, service) = self.network.dial(&self.host, host).await?;
+        let reply = match service.accept(&own.hello(peer, Lane::Urgent)) {
+            Ok(welcome) => {
+                remote.with_link(own.node, |link| link.reported_host = Some(self.host.clone()));
+                remote.report_process(own.node, Some(own));
+                Ok(welcome)
+            }
+            Err(PeerError::Rejected { error, .. }) => {
+                remote.report_rejection(own.node, false, error);
+                Err(PeerError::Rejected { by_peer: true, error: error.reversed() })
+            }
+            Err(error) => Err(error),
+        };
+
+        self.network.travel(host, &self.host).await;
+        let welcome = reply?;
+        let recorded = self.with_link(peer, |link| link.storage_id);
+        let checked = own.check_welcome(&welcome, peer, recorded);
+        checked.map_err(|error| PeerError::Rejected { by_peer: false, error })?;
+        Ok((remote, welcome))
+    }
+
+    /// Delivers frames until the connection breaks.
+    async fn serve(&self, remote: Arc<Process>, welcome: Welcome) {
+        let peer = welcome.sender.node;
+        let [urgent, bulk, snapshot] = Lane::ALL.map(|_| mpsc::unbounded_channel());
+        let lanes = [urgent.0, bulk.0, snapshot.0];
+        let connection = Arc::new(Connection { remote: Arc::clone(&remote), welcome, lanes });
+        let has_lost_frames = self.with_link(peer, |link| {
+            link.connection = Some(connection);
+            std::mem::take(&mut link.has_lost_frames)
+        });
+        self.report_process(peer, Some(welcome.sender));
+        if has_lost_frames {
+            self.emit(TransportEvent::PeerUnreachable(peer));
+        }
+
+        tokio::select! {
+            biased;
+            () = self.wait_until_broken(&remote) => {}
+            () = self.carry(&remote, urgent.1) => {}
+            () = self.carry(&remote, bulk.1) => {}
+            () = self.carry(&remote, snapshot.1) => {}
+        }
+        self.with_link(peer, |link| link.connection = None);
+    }
+
+    async fn carry(&self, remote: &Process, mut lane: mpsc::UnboundedReceiver<(Instant, Frame)>) {
+        while let Some((arrival, frame)) = lane.recv().await {
+            sleep_until(arrival).await;
+            self.deliver(remote, frame);
+        }
+    }
+
+    /// Waits until the route is cut, one side has ended, or the membership has another data
+    /// directory for one of them.
+    async fn wait_until_broken(&self, remote: &Process) {
+        let disowns = |judge: &Process, other: &Process| {
+            let Identity { node, storage_id, .. } = other.node().identity;
+            let recorded = lock(&judge.links).get(&node).and_then(|link| link.storage_id);
+            recorded.is_some_and(|recorded| recorded != storage_id)
+        };
+        loop {
+            let changed = self.network.0.changed.notified();
+            if remote.ended.is_cancelled()
+                || self.network.is_cut(&self.host, &remote.host)
+                || disowns(self, remote)
+                || disowns(remote, self)
+            {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Reports which process of a peer is running now, if that has changed.
+    fn report_process(&self, peer: NodeId, running: Option<Identity>) {
+        let now = running.map(|identity| identity.incarnation);
+        let before = self.with_link(peer, |link| {
+            if now.is_some() {
+                link.rejections = [None; 2];
+            }
+            std::mem::replace(&mut link.incarnation, now)
+        });
+        if before == now {
+            return;
+        }
+
+        // The earlier process may still run, as a copy on another host.
+        let is_running = |incarnation| {
+            let hosts = self.network.hosts();
+            let mut nodes = hosts.processes.iter().filter_map(|process| process.node.get());
+            nodes.any(|node| node.identity.incarnation == incarnation)
+        };
+        if let Some(incarnation) = before.filter(|before| !is_running(*before)) {
+            self.emit(TransportEvent::PeerGone { peer, incarnation });
+        }
+        if let Some(Identity { incarnation, storage_id, .. }) = running {
+            self.emit(TransportEvent::PeerConnected { peer, incarnation, storage_id });
+        }
+    }
+
+    fn report_rejection(&self, peer: NodeId, by_peer: bool, error: HandshakeError) {
+        let before =
+            self.with_link(peer, |link| link.rejections[usize::from(by_peer)].replace(error));
+        if before != Some(error) {
+            tracing::error!(peer = format!("{peer:x}"), by_peer, %error, "handshake rejected");
+            self.emit(TransportEvent::Rejected { peer, by_peer, error });
+        }
+    }
+}
+
+/// The URL with its scheme, as [`PeerAddress::url`] writes it.
+fn canonical(url: &str) -> String {
+    url.parse::<PeerAddress>().map_or_else(|_| url.to_owned(), |address| address.url())
+}
+
+fn no_route() -> PeerError {
+    PeerError::Unreachable("there is no connection to it".to_owned())
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -5,8 +5,6 @@
 //! have been executed.
 
 use std::fmt;
-use std::pin::Pin;
-use std::time::Duration;
 
 use raft_core::{Incarnation, Index, Membership, NodeId};
 
@@ -191,9 +189,6 @@ pub enum ChangeFailure {
 /// The outcome of a change.
 pub type ChangeOutcome = Result<Changed, ChangeFailure>;
 
-/// A change in progress.
-pub type ChangeFuture = Pin<Box<dyn Future<Output = ChangeOutcome> + Send>>;
-
 /// A node's request to be a member at its current address. `raft_driver::join` describes how the
 /// leader decides.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -293,20 +288,13 @@ impl fmt::Display for JoinStatus {
     }
 }
 
-/// A [`JoinRequest`] in progress.
-pub type JoinFuture = Pin<Box<dyn Future<Output = JoinStatus> + Send>>;
-
-/// Serves membership requests from other members on the peer port.
-pub trait MemberService: Send + Sync {
-    /// What this node knows of its cluster; `None` once it has shut down.
-    fn view(&self) -> Option<ClusterView>;
-
-    /// Whether the removal of the node is committed.
-    fn is_removed(&self, id: NodeId) -> bool;
-
-    /// Makes a change within the timeout, if this node is the leader.
-    fn change(&self, change: MemberChange, timeout: Duration) -> ChangeFuture;
-
-    /// Makes the changes that a node asks for, if this node is the leader.
-    fn join(&self, request: JoinRequest) -> JoinFuture;
+/// What a member knows of another one. A node with an empty data directory asks for its own record
+/// before it starts: if it had another directory, its votes and entries are lost, and it must not
+/// start (docs/rules.md, rule 13).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemberRecord {
+    /// The id of the member's data directory; `None` if it has never started.
+    pub storage_id: Option<u64>,
+    /// Whether the member's removal is committed.
+    pub is_removed: bool,
 }

@@ -1,34 +1,233 @@
 //! The interface between a node and its network.
+//!
+//! Everything that passes between nodes uses one [`Transport`]: *frames*, which carry the protocol
+//! and may be lost, and *calls*, which have a response. A transport only moves them. The node's
+//! [`PeerService`] decides whom to accept, so the same checks apply on every transport.
+//!
+//! ```text
+//!   bind ──▶ listen ──▶ close                while the node looks for its cluster; repeatable
+//!   bind ──▶ connect ──▶ listen ──▶ close    once it knows its identity
+//!               └─▶ set_peers, send, probe
+//!   call                                     at any time
+//! ```
 
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
+use bytes::Bytes;
 use raft_core::{Incarnation, NodeId};
 
 use crate::address::PeerAddress;
+use crate::codec::DecodeError;
 use crate::frame::Frame;
-use crate::handshake::HandshakeError;
+use crate::handshake::{HandshakeError, Identity, Welcome};
+use crate::service::PeerService;
 
-/// Sends frames to peers. Its methods do not block and do not fail. A frame that cannot be sent is
-/// dropped, and the node gets [`TransportEvent::PeerUnreachable`].
+/// Connects one process of a node with its peers.
 ///
-/// The transport is created with a callback that receives the [`TransportEvent`]s. Many threads
-/// call it concurrently, and it must not block. The callback may call [`Transport::send`], so the
-/// transport must not hold a lock that `send` needs. The frames of one lane arrive in the order in
-/// which they were sent.
+/// The node runs the async methods on its own tokio runtime, on which a transport may spawn tasks.
+/// The other methods are called from any thread, and must not block. Dropping a transport must
+/// release its addresses.
+///
+/// # The handshake
+///
+/// Before a transport sends frames to a process, it passes [`Identity::hello`] to that process's
+/// [`PeerService::accept`], and checks the reply with [`Identity::check_welcome`]. Both sides then
+/// report [`TransportEvent::PeerConnected`] or [`TransportEvent::Rejected`].
+#[async_trait]
 pub trait Transport: Send + Sync {
-    /// Sends a frame to a peer, on the frame's [`Lane`](crate::Lane). If the receiver is not among
-    /// the peers, the frame goes to the address that the receiver gave when it connected to this
-    /// node.
+    /// Reserves the node's addresses, and returns them for the log. Callers are still refused. If
+    /// there are none, the node has no peers.
+    ///
+    /// `own` has the node's peer URLs if it needs to be reachable, for a transport that was given
+    /// no addresses of its own.
+    ///
+    /// # Errors
+    ///
+    /// If an address is in use, or invalid.
+    async fn bind(&self, own: &[PeerAddress]) -> Result<Vec<String>, ListenError>;
+
+    /// Passes the calls and handshakes that arrive at the bound addresses to `service`.
+    ///
+    /// # Errors
+    ///
+    /// If the transport cannot listen.
+    async fn listen(&self, service: Arc<PeerService>) -> Result<(), ListenError>;
+
+    /// Releases the addresses. After [`Transport::connect`], it first tries briefly to send the
+    /// queued frames, and the transport is not used again.
+    async fn close(&self);
+
+    /// Passes a request to another node's [`PeerService::call`], at most once, and returns the
+    /// response. The caller sets the timeout, by dropping the future. The transport must detect
+    /// damaged bytes.
+    ///
+    /// # Errors
+    ///
+    /// The error of the service, or why it was not reached. [`PeerError::Failed`] is right for any
+    /// error that the transport cannot describe better.
+    async fn call(&self, to: Target<'_>, method: &str, request: Bytes) -> Result<Bytes, PeerError>;
+
+    /// Gives the transport the node's identity, once. From now on it reports to `events`.
+    async fn connect(&self, identity: Identity, events: EventSink);
+
+    /// Sets the peers. This node itself may be among them, with the addresses that it tells others
+    /// in the handshake. The transport connects to new peers. A peer that was removed must still
+    /// learn about its removal, so the transport keeps sending to it.
+    fn set_peers(&self, peers: Vec<Peer>);
+
+    /// Sends a frame to a peer. The frames of one [`Lane`](crate::Lane) arrive in order. A frame that
+    /// cannot be sent is dropped, and the node gets [`TransportEvent::PeerUnreachable`].
+    ///
+    /// If the receiver is not among the peers, the frame goes to the address that the receiver gave
+    /// when it connected to this node. A joining node has no peers yet, but must respond.
     fn send(&self, to: NodeId, frame: Frame);
 
-    /// Checks immediately whether a peer's process still exists, whatever the state of the
-    /// connection. If not, [`TransportEvent::PeerGone`] follows.
-    fn probe(&self, peer: NodeId);
+    /// A peer's reply to the handshake; `None` while there is no connection to it.
+    fn welcome(&self, peer: NodeId) -> Option<Welcome>;
 
-    /// Sets the peers. This node itself may be among them and is ignored. The transport connects to
-    /// new peers. A peer that was removed must still learn about its removal. So the transport
-    /// disconnects it only when nothing was sent to it for some time.
-    fn set_peers(&self, peers: Vec<Peer>);
+    /// Checks immediately whether a peer's process still exists, whatever the state of the
+    /// connection. If not, [`TransportEvent::PeerGone`] follows. Without this, followers notice a
+    /// dead leader at their election timeout.
+    fn probe(&self, _peer: NodeId) {}
+
+    /// Resolves a host name, so that a node can tell whether two URLs name the same member. By
+    /// default, different URLs never do.
+    ///
+    /// # Errors
+    ///
+    /// If the name cannot be resolved now.
+    async fn resolve(&self, _address: &PeerAddress) -> io::Result<Vec<SocketAddr>> {
+        Ok(Vec::new())
+    }
+
+    /// The counters for the node's metrics. By default there are none.
+    fn stats(&self) -> TransportStats {
+        TransportStats::default()
+    }
+}
+
+/// Receives a transport's events. Many threads may call it concurrently, and it does not block. It
+/// may call the transport's synchronous methods, so the transport must not hold a lock that they
+/// need.
+pub type EventSink = Box<dyn Fn(TransportEvent) + Send + Sync>;
+
+/// The receiver of a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Target<'a> {
+    /// A peer, on the connection that the transport has to it.
+    Member(NodeId),
+    /// Whichever node listens at this address. The caller needs no identity.
+    Address(&'a PeerAddress),
+}
+
+/// Why a call or a handshake has failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum PeerError {
+    /// No process is listening at the address.
+    #[error("connection refused")]
+    ConnectionRefused,
+    /// No connection could be made, so nothing was sent.
+    #[error("{0}")]
+    Unreachable(String),
+    /// The node is still looking for its cluster.
+    #[error("the node is waiting to start")]
+    NotStarted,
+    /// The receiver has no such method. It may not be a node's peer port.
+    #[error("the method is not served there")]
+    UnknownMethod,
+    /// The request is malformed, or from another cluster or protocol version. It was not executed.
+    #[error("{0}")]
+    InvalidRequest(String),
+    /// The connection broke, or the receiver reported an error. The call may have been executed.
+    #[error("{0}")]
+    Failed(String),
+    /// There was no response in time. The call may have been executed.
+    #[error("no response within {} ms", .0.as_millis())]
+    TimedOut(Duration),
+    /// The response cannot be decoded.
+    #[error("invalid response: {0}")]
+    InvalidResponse(#[from] DecodeError),
+    /// The two nodes must not work together.
+    #[error("{error}")]
+    Rejected {
+        /// Whether the peer rejected this node.
+        by_peer: bool,
+        /// Why.
+        error: HandshakeError,
+    },
+}
+
+impl PeerError {
+    /// Chooses the error for a peer whose addresses have failed with `self` and then with `later`.
+    /// A rejection has priority, and [`PeerError::ConnectionRefused`] must hold for all addresses.
+    pub fn or(self, later: PeerError) -> PeerError {
+        match (self, later) {
+            (earlier @ PeerError::Rejected { .. }, _) => earlier,
+            (earlier, PeerError::ConnectionRefused) => earlier,
+            (_, later) => later,
+        }
+    }
+}
+
+/// A transport cannot listen at an address.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot listen for peers on {address}: {error}")]
+pub struct ListenError {
+    /// The address.
+    pub address: String,
+    /// Why.
+    pub error: io::Error,
+}
+
+/// What a transport has counted since its start.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TransportStats {
+    /// The counts of each peer that was ever known or connected.
+    pub peers: BTreeMap<NodeId, PeerCounts>,
+    /// The incoming connections that broke or made no valid request.
+    pub connections_broken: u64,
+}
+
+/// The counts of one peer since the transport was started.
+///
+/// A lane is one of this node's connections to the peer. Each lane has one stream of frames. The
+/// lanes of the peer are streams from the peer to this node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PeerCounts {
+    /// Frames passed to a connection.
+    pub frames_sent: u64,
+    /// Their bytes.
+    pub bytes_sent: u64,
+    /// Valid frames received.
+    pub frames_received: u64,
+    /// Their bytes.
+    pub bytes_received: u64,
+    /// Frames dropped because a queue was full or the peer could not be reached.
+    pub frames_dropped: u64,
+    /// Frames not sent because they were too large.
+    pub frames_too_large: u64,
+    /// Lanes that this node opened to the peer.
+    pub lanes_opened: u64,
+    /// Lanes to the peer that broke.
+    pub lanes_broken: u64,
+    /// Attempts to connect that failed.
+    pub dials_failed: u64,
+    /// Handshakes that one of the two sides rejected.
+    pub handshakes_rejected: u64,
+    /// Streams closed because of invalid input.
+    pub streams_rejected: u64,
+    /// Corrupt messages. Each one ends its stream.
+    pub messages_damaged: u64,
+    /// Processes of the peer that ended.
+    pub processes_gone: u64,
+    /// Streams open now, from the peer and to it. Only this value can decrease.
+    pub streams_open: u64,
 }
 
 /// A peer and its addresses.

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use raft_core::{Limits, SnapshotMeta};
 use raft_driver::DriverLimits;
-use raft_net::Application;
 use raft_net::listener::Encryption;
 use raft_net::socket::ListenAddress;
 use raft_net::tls::Tls;
+use raft_net::{Application, Transport};
 use raft_storage::{LogStore, SnapshotStore};
 use tokio_util::sync::CancellationToken;
 
@@ -22,7 +22,7 @@ use crate::error::StartError;
 use crate::membership::{self, ChangePolicy, InitialMember};
 use crate::replica::{Observer, Threads};
 use crate::runtime::NodeRuntime;
-use crate::settings::{LogLocation, SettingNames, Settings, TransportFactory};
+use crate::settings::{LogLocation, SettingNames, Settings};
 use crate::start::{self, Opened};
 
 /// Configures a node. Every setting has a default, which is etcd's where etcd has one: a single
@@ -186,7 +186,7 @@ impl<S> Builder<S> {
     /// The leader hands over to the member with the highest priority, once that member has been
     /// healthy and caught up for five election timeouts. The default is 0.
     pub fn leader_priority(mut self, priority: u32) -> Self {
-        self.settings.peer_options.leader_priority = priority;
+        self.settings.leader_priority = priority;
         self
     }
 
@@ -223,7 +223,7 @@ impl<S> Builder<S> {
 
     /// Adds an address on which the node listens for peers. A node without peers needs none.
     pub fn listen_peer(mut self, address: impl Into<ListenAddress>) -> Self {
-        self.settings.listen_peer.push((address.into(), None));
+        self.settings.transport.grpc.listen.push((address.into(), None));
         self
     }
 
@@ -233,7 +233,7 @@ impl<S> Builder<S> {
         address: impl Into<ListenAddress>,
         encryption: Encryption,
     ) -> Self {
-        self.settings.listen_peer.push((address.into(), Some(encryption)));
+        self.settings.transport.grpc.listen.push((address.into(), Some(encryption)));
         self
     }
 
@@ -254,7 +254,7 @@ impl<S> Builder<S> {
     /// # }
     /// ```
     pub fn peer_tls(mut self, tls: Tls) -> Self {
-        self.settings.peer_options.tls = Some(tls);
+        self.settings.transport.grpc.tls = Some(tls);
         self
     }
 
@@ -262,7 +262,7 @@ impl<S> Builder<S> {
     /// with several addresses it may choose one that the node's certificate or a firewall does not
     /// allow. Peers must be reachable in the same address family.
     pub fn peer_local_address(mut self, address: IpAddr) -> Self {
-        self.settings.peer_options.local_address = Some(address);
+        self.settings.transport.grpc.local_address = Some(address);
         self
     }
 
@@ -270,7 +270,7 @@ impl<S> Builder<S> {
     /// default and the maximum is [`FORMAT_VERSION`](raft_net::FORMAT_VERSION). This has no effect
     /// on a version that is already in use.
     pub fn max_format_version(mut self, version: u32) -> Self {
-        self.settings.peer_options.format_version = version.clamp(1, raft_net::FORMAT_VERSION);
+        self.settings.max_format_version = version.clamp(1, raft_net::FORMAT_VERSION);
         self
     }
 
@@ -374,9 +374,11 @@ impl<S> Builder<S> {
         self
     }
 
-    /// Uses a custom transport instead of gRPC.
-    pub fn transport(mut self, factory: TransportFactory) -> Self {
-        self.settings.transport = Some(factory);
+    /// Uses a custom transport instead of gRPC, such as one of a
+    /// [`LocalNetwork`](raft_net::local::LocalNetwork). All features work on any transport. The
+    /// listen addresses, the source address and the certificates for peers apply only to gRPC.
+    pub fn transport(mut self, transport: Arc<dyn Transport>) -> Self {
+        self.settings.transport.custom = Some(transport);
         self
     }
 

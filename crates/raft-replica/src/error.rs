@@ -5,8 +5,7 @@ use std::path::PathBuf;
 
 use raft_core::{NodeId, StopReason};
 use raft_driver::OpenError;
-use raft_net::InvalidAddress;
-use raft_net::socket::ListenAddress;
+use raft_net::{InvalidAddress, ListenError};
 use raft_storage::StorageError;
 
 use crate::replica::Ending;
@@ -31,13 +30,8 @@ pub enum StartError {
     #[error(transparent)]
     Open(#[from] OpenError),
     /// The node cannot listen for peers at an address.
-    #[error("cannot listen for peers on {address}: {error}")]
-    Listen {
-        /// The address.
-        address: ListenAddress,
-        /// The error of the operating system.
-        error: io::Error,
-    },
+    #[error(transparent)]
+    Listen(#[from] ListenError),
     /// This member has run before with another data directory, which holds its votes and
     /// acknowledged entries (docs/rules.md, rule 13).
     #[error(

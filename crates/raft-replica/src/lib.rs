@@ -116,14 +116,14 @@ pub use raft_machine::{
     Batch, BoxError, Outcome, Replicated, Row, RowChanges, SnapshotWriter, StateMachine,
 };
 pub use replica::{
-    CallError, Ending, EventSink, Guard, Leadership, Observer, Replica, ReplicaHandle, Span,
-    TRACE_TARGET, Threads, Trace, Unobserved,
+    CallError, Ending, Guard, Leadership, Observer, Replica, ReplicaHandle, Span, TRACE_TARGET,
+    Threads, Trace, Unobserved,
 };
 #[cfg(feature = "testing")]
 pub use replicated::testing;
 pub use replicated::{ReplicatedNode, ReplicationError};
 pub use runtime::{NodeRuntime, OwnedRuntime};
-pub use settings::{SettingNames, Settings, TransportFactory};
+pub use settings::{SettingNames, Settings};
 pub use start::{Opened, StartReport, Started};
 
 // The crates whose types appear in this crate's signatures.

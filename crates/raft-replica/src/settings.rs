@@ -1,25 +1,21 @@
 //! The settings of a node, and their validation. The [`Builder`](crate::Builder) sets them.
 
-use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use raft_core::{Config, Limits, NodeId, SnapshotMeta};
 use raft_driver::DriverLimits;
-use raft_net::grpc::Options;
-use raft_net::listener::Encryption;
-use raft_net::socket::ListenAddress;
-use raft_net::{Application, Identity, PeerAddress, Transport};
+use raft_net::grpc::{GrpcTransport, Options};
+use raft_net::{Application, FORMAT_VERSION, PeerAddress, PeerClient, Transport};
 use raft_storage::{LogStore, SnapshotStore, StorageError};
-use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use crate::directory::{self, DiskReserve, Owner};
 use crate::environment::{Environment, Executor};
 use crate::error::StartError;
 use crate::membership::{self, ChangePolicy, InitialMember};
-use crate::replica::{EventSink, Observer, Threads, Unobserved};
+use crate::replica::{Observer, Threads, Unobserved};
 
 /// The token of a cluster that was given none, as in etcd.
 pub(crate) const DEFAULT_TOKEN: &str = "etcd-cluster";
@@ -40,8 +36,9 @@ pub struct Settings {
     pub disk_reserve: DiskReserve,
     /// The clocks, the random numbers and the threads.
     pub environment: Environment,
-    /// The settings of all connections to peers.
-    pub peer_options: Options,
+    /// The newest format version that the cluster may use with this node.
+    pub max_format_version: u32,
+    pub(crate) leader_priority: u32,
     pub(crate) application: Application,
     pub(crate) token: String,
     pub(crate) join_urls: Vec<String>,
@@ -51,9 +48,9 @@ pub struct Settings {
     pub(crate) initial_members: Vec<InitialMember>,
     pub(crate) stores_initial_member_names: bool,
     pub(crate) advertised: Vec<String>,
-    /// With `None`, TLS is required if the node has certificates for peers.
-    pub(crate) listen_peer: Vec<(ListenAddress, Option<Encryption>)>,
-    /// Whether the node listens at its own peer URLs if `listen_peer` is empty.
+    /// Where the node listens if its transport has no addresses of its own.
+    pub(crate) default_listen: Vec<PeerAddress>,
+    /// Whether a node without peers listens at its own peer URLs too.
     pub(crate) listens_at_own_urls: bool,
     pub(crate) heartbeat_interval: Duration,
     pub(crate) pre_vote: bool,
@@ -67,15 +64,20 @@ pub struct Settings {
     pub(crate) threads: Threads,
     pub(crate) log: LogLocation,
     pub(crate) snapshot_store: Option<Arc<dyn SnapshotStore>>,
-    pub(crate) transport: Option<TransportFactory>,
+    pub(crate) transport: TransportSettings,
     pub(crate) observer: Arc<dyn Observer>,
     pub(crate) names: &'static SettingNames,
 }
 
-/// Creates a transport from the node's identity, the sink for its events, and the runtime for its
-/// tasks.
-pub type TransportFactory =
-    Box<dyn FnOnce(Identity, EventSink, &Handle) -> io::Result<Arc<dyn Transport>> + Send>;
+/// Which transport a node uses. Only this and the [`Builder`](crate::Builder) know about gRPC.
+#[derive(Default)]
+pub(crate) struct TransportSettings {
+    pub grpc: Options,
+    /// Takes the place of gRPC.
+    pub custom: Option<Arc<dyn Transport>>,
+    /// Set when the start first needs the network.
+    in_use: OnceLock<Arc<dyn Transport>>,
+}
 
 /// Where a node keeps its log.
 pub(crate) enum LogLocation {
@@ -139,9 +141,10 @@ impl Default for Settings {
             initial_members: Vec::new(),
             stores_initial_member_names: true,
             advertised: Vec::new(),
-            listen_peer: Vec::new(),
+            default_listen: Vec::new(),
             listens_at_own_urls: false,
-            peer_options: Options::default(),
+            max_format_version: FORMAT_VERSION,
+            leader_priority: 0,
             election_timeout: config.election_timeout,
             heartbeat_interval: config.heartbeat_interval,
             pre_vote: true,
@@ -159,7 +162,7 @@ impl Default for Settings {
             threads: Threads::default(),
             log: LogLocation::Directory,
             snapshot_store: None,
-            transport: None,
+            transport: TransportSettings::default(),
             observer: Arc::new(Unobserved),
         }
     }
@@ -178,8 +181,8 @@ impl Settings {
             return Ok(());
         }
         let setting = if self.join_urls.is_empty() { names.relocate } else { names.join };
-        if self.transport.is_some() || matches!(self.log, LogLocation::Custom(_)) {
-            return fail(format!("{setting} does not work with a custom transport or log store"));
+        if matches!(self.log, LogLocation::Custom(_)) {
+            return fail(format!("{setting} does not work with a custom log store"));
         }
         if self.advertised.is_empty() {
             return fail(format!("{setting} needs {}", names.advertise_peer));
@@ -194,6 +197,23 @@ impl Settings {
     /// The URLs for joining, without those that this node advertises itself.
     pub(crate) fn other_join_urls(&self) -> Vec<String> {
         self.join_urls.iter().filter(|url| !self.advertised.contains(url)).cloned().collect()
+    }
+
+    /// Calls other nodes through the node's transport.
+    pub fn peer_client(&self) -> PeerClient {
+        let TransportSettings { grpc, custom, in_use } = &self.transport;
+        let default = || Arc::new(GrpcTransport::new(grpc.clone())) as Arc<dyn Transport>;
+        let transport = in_use.get_or_init(|| custom.clone().unwrap_or_else(default));
+        PeerClient::new(Arc::clone(transport))
+    }
+
+    /// Makes the node listen at these URLs, unless it has other addresses.
+    pub(crate) fn listen_by_default(&mut self, urls: &[String]) -> Result<(), StartError> {
+        if self.default_listen.is_empty() && self.transport.grpc.listen.is_empty() {
+            urls.iter().try_for_each(|url| self.check_tls_for(url))?;
+            self.default_listen = urls.iter().map(|url| url.parse()).collect::<Result<_, _>>()?;
+        }
+        Ok(())
     }
 
     /// Whether the node needs a peer port from the start.
@@ -306,8 +326,8 @@ impl Settings {
     }
 
     /// Checks that this node has certificates, if a peer URL needs them.
-    pub(crate) fn check_tls_for(&self, url: &str) -> Result<(), StartError> {
-        let has_tls = self.peer_options.tls.is_some() || self.transport.is_some();
+    fn check_tls_for(&self, url: &str) -> Result<(), StartError> {
+        let has_tls = self.transport.grpc.tls.is_some() || self.transport.custom.is_some();
         if url.parse::<PeerAddress>()?.is_tls() && !has_tls {
             let setting = self.names.peer_tls;
             return Err(StartError::Config(format!(

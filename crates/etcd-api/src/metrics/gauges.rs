@@ -9,7 +9,7 @@ use kv_service::{FormatVersions, LeaseCounts, MemoryLimit, NodeActivity, NodeSta
 use kv_statemachine::Alarm;
 use kv_statemachine::watch::WatchCounts;
 use raft_core::{NodeId, RoleName};
-use raft_net::grpc::PeerCounts;
+use raft_net::PeerCounts;
 use raft_net::tls::TlsStatus;
 use rustix::process::{Resource, getrlimit};
 

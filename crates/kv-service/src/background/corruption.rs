@@ -23,15 +23,14 @@ use std::time::Duration;
 
 use kv_statemachine::{Alarm, AlarmKind, HashKv, KvView, ReadError};
 use raft_core::{Membership, NodeId};
-use raft_net::Lineage;
-use raft_net::grpc::{DialError, Options};
+use raft_net::PeerError;
 use raft_replica::environment::Executor;
 use raft_replica::membership::peers;
 use raft_replica::{Opened, RETRY_BACKOFF, StartError};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::calls::{DataHash, HashRequest, fetch_hash};
+use crate::calls::{DataHash, HashRequest, Peers};
 use crate::client::Client;
 use crate::error::Error;
 
@@ -89,11 +88,9 @@ async fn compare(client: &Client) -> Result<(), Error> {
     let inner = &client.inner;
     let (view, membership) = (inner.reader.view(), inner.replica.status().membership);
     let member = inner.handle.member;
-    let lineage = inner.handle.lineage;
     let revision = view.revision();
-    let (runtime, options) = (&inner.runtime, &inner.handle.peer_options);
     let others =
-        request_hashes(runtime, options, &membership, member, lineage, &view, HASH_TIMEOUT);
+        request_hashes(&inner.runtime, &inner.peers(), &membership, member, &view, HASH_TIMEOUT);
     let own = client.hash_view(view, revision).await?;
     let hashes = hashes(member, own, others).await;
     for member in corrupt(&hashes) {
@@ -134,18 +131,17 @@ pub async fn find_inconsistency(
     opened: &Opened,
     view: KvView,
 ) -> Result<Option<Inconsistent>, StartError> {
-    let (runtime, options, owner) = (&opened.runtime, &opened.settings.peer_options, &opened.owner);
+    let runtime = &opened.runtime;
     let (membership, revision) = (view.membership()?, view.revision());
     // A new member has no data yet.
     if revision <= 1 || membership.members.len() < 2 {
         return Ok(None);
     }
     tracing::info!(revision, "starting initial corruption check");
-    let member = owner.node;
-    let lineage = opened.lineage();
+    let member = opened.owner.node;
+    let client = Peers { client: opened.settings.peer_client(), lineage: opened.lineage() };
     let handle = runtime.handle();
-    let others =
-        request_hashes(&handle, options, &membership, member, lineage, &view, START_TIMEOUT);
+    let others = request_hashes(&handle, &client, &membership, member, &view, START_TIMEOUT);
     let hash = move || match view.hash_kv(revision) {
         Err(ReadError::Storage(error)) => Err(error),
         hash => Ok(hash.expect("the revision is that of the view")),
@@ -192,24 +188,22 @@ pub async fn hash(client: &Client, request: HashRequest) -> Result<DataHash, Err
 type Hashes = BTreeMap<NodeId, Option<u32>>;
 
 /// The other members' responses to a hash request.
-type Responses = JoinSet<(NodeId, Result<DataHash, DialError>)>;
+type Responses = JoinSet<(NodeId, Result<DataHash, PeerError>)>;
 
 /// Requests a hash up to the view's revision from all members except `member`.
 fn request_hashes(
     runtime: &Executor,
-    options: &Options,
+    client: &Peers,
     membership: &Membership,
     member: NodeId,
-    lineage: Lineage,
     view: &KvView,
     timeout: Duration,
 ) -> Responses {
     let request = HashRequest { revision: view.revision(), applied: view.applied().index };
     let mut responses = JoinSet::new();
     for peer in peers(membership).into_iter().filter(|peer| peer.id != member) {
-        let options = options.clone();
-        let fetch =
-            async move { (peer.id, fetch_hash(&options, &peer, lineage, request, timeout).await) };
+        let client = client.clone();
+        let fetch = async move { (peer.id, client.fetch_hash(&peer, request, timeout).await) };
         runtime.spawn_in(&mut responses, fetch);
     }
     responses

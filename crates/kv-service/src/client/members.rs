@@ -13,7 +13,6 @@ use raft_replica::{CallError, MemberRecords};
 use raft_storage::StorageError;
 
 use super::{Client, Consistency};
-use crate::calls;
 use crate::error::Error;
 
 impl Client {
@@ -137,15 +136,15 @@ impl Client {
         self.ready().await?;
         let status = self.inner.replica.status();
         let leader = status.leader.filter(|leader| *leader != self.inner.handle.member);
-        let (Some(leader), Some(transport)) = (leader, self.inner.handle.transport.upgrade())
-        else {
+        let Some(leader) = leader else {
             return self.move_leader(to).await;
         };
         self.authorize(&[Need::Root], &format!("make {to:x} the leader")).await?;
         if !status.membership.voters.contains(&to) {
             return Err(Error::BadTransferee);
         }
-        let forwarded = calls::forward_transfer(&transport, leader, to, self.inner.limits.timeout);
+        let peers = self.inner.peers();
+        let forwarded = peers.forward_transfer(leader, to, self.inner.limits.timeout);
         forwarded.await.map_err(|error| {
             tracing::warn!(%error, "the leader did not transfer its leadership");
             Error::TransferTimedOut

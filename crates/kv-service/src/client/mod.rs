@@ -42,14 +42,14 @@ use kv_statemachine::{
     check_delete_range, check_put, check_txn, codec, cost_bytes,
 };
 use raft_core::{Index, NodeId, RoleName, Term};
-use raft_net::grpc::{DialError, Page, PeerCounts};
+use raft_net::{Page, PeerCounts, PeerError};
 use raft_replica::environment::{Environment, Executor};
 use raft_replica::{NodeHandle, NotReady, ReplicaHandle, RunningNode};
 use raft_storage::StateStore;
 use tokio::sync::{Mutex, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-use crate::calls;
+use crate::calls::Peers;
 use crate::error::Error;
 use crate::memory::{Accounts, MemoryLimit, Pools, SMALL_BYTES};
 use crate::space::SpaceLimiter;
@@ -334,6 +334,13 @@ impl Inner {
 }
 
 type EncodeStatus = Box<dyn Fn(&Client) -> Bytes + Send + Sync>;
+impl Inner {
+    /// Calls the other members.
+    pub fn peers(&self) -> Peers {
+        Peers { client: self.handle.peers.clone(), lineage: self.handle.lineage }
+    }
+}
+
 type PeerPages = fn(&Client, &str) -> Option<Page>;
 
 /// Writes.
@@ -731,24 +738,21 @@ impl Client {
         self.inner.reader.observe_compactions(observer);
     }
 
-    /// The other members, and whether this node has a connection to each; empty without gRPC.
+    /// The other members, and whether this node has a connection to each.
     pub fn peer_connections(&self) -> BTreeMap<NodeId, bool> {
-        let Some(transport) = self.inner.handle.transport.upgrade() else { return BTreeMap::new() };
         let members = self.inner.replica.status().membership.members.into_keys();
         let others = members.filter(|id| *id != self.inner.handle.member);
-        others.map(|id| (id, transport.format_version(id).is_some())).collect()
+        others.map(|id| (id, self.inner.handle.welcome(id).is_some())).collect()
     }
 
-    /// The traffic with each peer; empty without gRPC.
+    /// The traffic with each peer.
     pub fn peer_counts(&self) -> BTreeMap<NodeId, PeerCounts> {
-        let transport = self.inner.handle.transport.upgrade();
-        transport.map(|transport| transport.counts()).unwrap_or_default()
+        self.inner.handle.peers.transport().stats().peers
     }
 
-    /// How many connections to the peer port broke or made no valid call; 0 without gRPC.
+    /// How many connections to the peer port broke or made no valid call.
     pub fn peer_connections_broken(&self) -> u64 {
-        let transport = self.inner.handle.transport.upgrade();
-        transport.map(|transport| transport.connections_broken()).unwrap_or_default()
+        self.inner.handle.peers.transport().stats().connections_broken
     }
 
     /// Sets how this node encodes its status for other members. Only the first call has an effect.
@@ -773,11 +777,8 @@ impl Client {
         &self,
         member: NodeId,
         timeout: Duration,
-    ) -> Result<Bytes, DialError> {
-        match self.inner.handle.transport.upgrade() {
-            Some(transport) => calls::fetch_status(&transport, member, timeout).await,
-            None => Err(DialError::Unreachable("this member has no gRPC transport".to_owned())),
-        }
+    ) -> Result<Bytes, PeerError> {
+        self.inner.peers().fetch_status(member, timeout).await
     }
 
     /// The Raft replica of this node.

@@ -26,7 +26,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Client, Inner, LeaseTime};
-use crate::calls::{self, LeaseReply, LeaseRequest, MAX_LEASE_REQUESTS};
+use crate::calls::{LeaseReply, LeaseRequest, MAX_LEASE_REQUESTS};
 use crate::error::Error;
 
 /// The maximum number of lease batches in flight to the leader. Requests that arrive meanwhile
@@ -337,14 +337,14 @@ async fn send_to_leader(inner: Arc<Inner>, mut queue: LeaseQueue) {
 /// Returns no replies if there is no leader.
 async fn ask_leader(inner: &Arc<Inner>, requests: &[LeaseRequest]) -> Vec<LeaseReply> {
     let leader = inner.replica.leadership().borrow().leader;
-    match (leader, inner.handle.transport.upgrade()) {
-        (Some(leader), _) if leader == inner.handle.member => {
+    match leader {
+        Some(leader) if leader == inner.handle.member => {
             inner.handle_lease_requests(requests).await
         }
-        (Some(leader), Some(transport)) => {
-            calls::forward_leases(&transport, leader, requests, inner.leases.election_timeout).await
+        Some(leader) => {
+            inner.peers().forward_leases(leader, requests, inner.leases.election_timeout).await
         }
-        _ => Vec::new(),
+        None => Vec::new(),
     }
 }
 

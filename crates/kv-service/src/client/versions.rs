@@ -36,14 +36,11 @@ impl Client {
     pub fn format_versions(&self) -> Result<FormatVersions, Error> {
         let data = self.inner.reader.view().format_version();
         let data = data.map_err(|error| Error::Storage(error.to_string()))?;
-        let allowed = self.inner.handle.peer_options.format_version;
-        let transport = self.inner.handle.transport.upgrade();
+        let handle = &self.inner.handle;
         // A member that is not connected may come back as the oldest release that can connect.
-        let version_of = |id| transport.as_ref()?.format_version(id);
-        let members = self.inner.replica.status().membership.members;
-        let others = members.into_keys().filter(|id| *id != self.inner.handle.member);
-        let known = others.map(|id| version_of(id).unwrap_or(PROTOCOL_VERSION));
-        let cluster = known.fold(allowed, u32::min).max(data);
+        let version_of = |id| handle.welcome(id).map_or(PROTOCOL_VERSION, |it| it.format_version);
+        let members = self.inner.replica.status().membership.members.into_keys();
+        let cluster = members.map(version_of).fold(version_of(handle.member), u32::min).max(data);
         Ok(FormatVersions { member: FORMAT_VERSION, cluster, data })
     }
 

@@ -4,9 +4,16 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 
-use balsa::NodeBuilder;
 use balsa::replica::Ending;
+use balsa::{Bytes, NodeBuilder};
+use raft_core::NodeId;
+use raft_net::async_trait::async_trait;
+use raft_net::{
+    EventSink, Frame, Identity, ListenError, Peer, PeerAddress, PeerError, PeerService, Target,
+    Transport, Welcome,
+};
 use tempfile::TempDir;
 use testkit::ports;
 use testkit::wait::until;
@@ -87,12 +94,41 @@ async fn a_directory_is_free_as_soon_as_its_node_has_stopped() {
     }
 }
 
+/// A transport that fails in the last step of a start, when all files are open.
+struct CannotListen;
+
+#[async_trait]
+impl Transport for CannotListen {
+    async fn bind(&self, _: &[PeerAddress]) -> Result<Vec<String>, ListenError> {
+        Ok(vec!["somewhere".to_owned()])
+    }
+
+    async fn listen(&self, _: Arc<PeerService>) -> Result<(), ListenError> {
+        Err(ListenError { address: "somewhere".to_owned(), error: io::ErrorKind::AddrInUse.into() })
+    }
+
+    async fn close(&self) {}
+
+    async fn call(&self, _: Target<'_>, _: &str, _: Bytes) -> Result<Bytes, PeerError> {
+        Err(PeerError::ConnectionRefused)
+    }
+
+    async fn connect(&self, _: Identity, _: EventSink) {}
+
+    fn set_peers(&self, _: Vec<Peer>) {}
+
+    fn send(&self, _: NodeId, _: Frame) {}
+
+    fn welcome(&self, _: NodeId) -> Option<Welcome> {
+        None
+    }
+}
+
 #[tokio::test]
 async fn a_directory_is_free_as_soon_as_a_start_has_failed() {
     let directory = TempDir::new().expect("create temp dir");
     for _ in 0..RUNS {
-        let no_transport = Box::new(|_, _, _: &_| Err(io::ErrorKind::AddrInUse.into()));
-        let started = node_in(directory.path()).transport(no_transport).start();
+        let started = node_in(directory.path()).transport(Arc::new(CannotListen)).start();
         assert!(started.await.is_err());
         assert_eq!(open_files(directory.path()), Vec::<PathBuf>::new());
     }

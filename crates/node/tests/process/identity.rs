@@ -3,12 +3,14 @@
 
 use std::fs;
 use std::process::Command;
+use std::sync::Arc;
 
 use balsa::replica::{Replicated, ReplicatedNode};
 use proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use proto::etcdserverpb::{PutRequest, RangeRequest, SnapshotRequest};
 use raft_net::NodeReport;
-use raft_net::grpc::{Options, fetch_report};
+use raft_net::PeerClient;
+use raft_net::grpc::{GrpcTransport, Options};
 use testkit::binaries::balsa;
 use testkit::process::{CALL_TIMEOUT, Cluster, FAST_ELECTIONS, STEP_TIMEOUT, connect};
 
@@ -238,13 +240,13 @@ async fn all_nodes_of_a_bootstrap_vote_even_after_a_crash() {
     }
     start(&mut cluster, &[0, 1, 2]);
     let address = cluster.peer_url(0).parse().expect("parse the URL");
-    let bootstrapped =
-        cluster.until("the bootstrap", STEP_TIMEOUT, async |_| {
-            match fetch_report(&Options::default(), &address).await {
-                Ok(NodeReport::Running(view)) => Ok(Some(view)),
-                _ => Ok(None),
-            }
-        });
+    let client = PeerClient::new(Arc::new(GrpcTransport::new(Options::default())));
+    let bootstrapped = cluster.until("the bootstrap", STEP_TIMEOUT, async |_| {
+        match client.report(&address, STEP_TIMEOUT).await {
+            Ok(NodeReport::Running(view)) => Ok(Some(view)),
+            _ => Ok(None),
+        }
+    });
     let view = bootstrapped.await.expect("the first node bootstraps");
     assert_eq!(view.membership.voters.len(), 3);
 

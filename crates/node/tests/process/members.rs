@@ -1,11 +1,12 @@
 //! Tests that add, remove and replace members.
 
 use std::fs;
+use std::sync::Arc;
 
 use proto::etcdserverpb::RangeRequest;
-use raft_core::{Incarnation, NodeId};
-use raft_net::grpc::{Options, check_lost_data_directory};
-use raft_net::{Identity, Lineage, PeerAddress};
+use raft_core::NodeId;
+use raft_net::grpc::{GrpcTransport, Options};
+use raft_net::{Peer, PeerClient};
 use testkit::process::{CALL_TIMEOUT, Cluster, FAST_ELECTIONS, Load, STEP_TIMEOUT};
 use testkit::wait::until;
 use tonic::Status;
@@ -179,23 +180,13 @@ async fn the_last_member_makes_a_new_cluster() {
 async fn wait_until_recorded(cluster: &mut Cluster, node: usize, by: usize) {
     let header =
         cluster.status(node).await.expect("get node status").header.expect("response header");
-    let identity = Identity {
-        lineage: Lineage::new("balsa-kv", header.cluster_id),
-        node: NodeId(header.member_id),
-        incarnation: Incarnation(0),
-        storage_id: 0,
-    };
-    let peer = NodeId(cluster.id(by).await);
-    let address: PeerAddress = cluster.peer_url(by).parse().expect("parse address");
+    let addresses = vec![cluster.peer_url(by).parse().expect("parse address")];
+    let id = NodeId(cluster.id(by).await);
+    let peer = Peer { id, name: String::new(), addresses, storage_id: None };
+    let client = PeerClient::new(Arc::new(GrpcTransport::new(Options::default())));
     cluster
         .until("the directory is recorded", STEP_TIMEOUT, async |_| {
-            let response = check_lost_data_directory(
-                &identity,
-                &Options::default(),
-                peer,
-                std::slice::from_ref(&address),
-            )
-            .await;
+            let response = client.inquire(&peer, header.cluster_id, NodeId(header.member_id)).await;
             let earlier = response.map_err(|error| Status::unavailable(error.to_string()))?;
             Ok(earlier.storage_id.map(drop))
         })

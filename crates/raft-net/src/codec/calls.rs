@@ -125,8 +125,7 @@ pub(crate) fn rejection_to_wire(error: &HandshakeError) -> wire::Rejection {
     wire::Rejection { reason: reason.into(), expected, found, ..wire::Rejection::default() }
 }
 
-/// The rejection as the rejected node sees it: `expected` and `found` are swapped where the two
-/// sides are compared.
+/// The rejection as the rejected node sees it.
 pub(crate) fn rejection_from_wire(
     rejection: &wire::Rejection,
 ) -> Result<HandshakeError, DecodeError> {
@@ -136,21 +135,22 @@ pub(crate) fn rejection_from_wire(
         u32::try_from(value)
             .map_err(|_| DecodeError::OutOfRange { what: "a protocol version", value })
     };
-    Ok(match rejection.reason() {
+    let error = match rejection.reason() {
         Reason::Unspecified => return Err(DecodeError::Missing("the reason of a rejection")),
         Reason::ProtocolVersion => {
-            HandshakeError::ProtocolVersion { expected: version(found)?, found: version(expected)? }
+            HandshakeError::ProtocolVersion { expected: version(expected)?, found: version(found)? }
         }
-        Reason::Cluster => HandshakeError::Cluster { expected: found, found: expected },
-        Reason::Epoch => HandshakeError::Epoch { expected: Epoch(found), found: Epoch(expected) },
+        Reason::Cluster => HandshakeError::Cluster { expected, found },
+        Reason::Epoch => HandshakeError::Epoch { expected: Epoch(expected), found: Epoch(found) },
         Reason::Application => HandshakeError::Application {
-            expected: Application::new(&rejection.found_application),
-            found: Application::new(&rejection.expected_application),
+            expected: Application::new(&rejection.expected_application),
+            found: Application::new(&rejection.found_application),
         },
         Reason::Receiver => HandshakeError::Receiver { expected, found },
         Reason::Storage => HandshakeError::Storage { expected, found },
         Reason::Removed => HandshakeError::Removed { member: found },
-    })
+    };
+    Ok(error.reversed())
 }
 
 pub(crate) fn report_to_wire(report: NodeReport) -> wire::MembersReply {

@@ -5,8 +5,8 @@
 //! memberships are valid, and chunks match their checksums. The core checks whether a frame fits
 //! the current state.
 
-#[cfg(feature = "grpc")]
-mod calls;
+#[cfg_attr(not(feature = "grpc"), expect(dead_code, reason = "a service alone only responds"))]
+pub(crate) mod calls;
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message as _;
@@ -23,13 +23,6 @@ use crate::frame::{
     SnapshotProgress, TraceContext, TracedWrite,
 };
 
-#[cfg(feature = "grpc")]
-pub(crate) use calls::{
-    change_from_wire, change_to_wire, hello_from_wire, hello_to_wire, join_from_wire,
-    join_status_from_wire, join_status_to_wire, join_to_wire, lineage_from_wire, lineage_to_wire,
-    members_from_wire, members_to_wire, outcome_from_wire, outcome_to_wire, rejection_from_wire,
-    rejection_to_wire, report_from_wire, report_to_wire, welcome_from_wire, welcome_to_wire,
-};
 pub use proto::append::MAX_ENTRIES;
 
 /// The largest frame that is decoded, in bytes.

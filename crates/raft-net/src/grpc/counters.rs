@@ -6,45 +6,11 @@ use std::sync::{Arc, Mutex};
 
 use raft_core::NodeId;
 
+use crate::transport::PeerCounts;
+
 /// The maximum number of peers with separate counters, since unknown nodes may use any id. All
 /// further peers are counted together, as node 0.
 pub const MAX_PEERS: usize = 1024;
-
-/// The counts of one peer since the transport was started.
-///
-/// A lane is one of this node's connections to the peer. Each lane has one stream of frames. The
-/// lanes of the peer are streams from the peer to this node.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct PeerCounts {
-    /// Frames passed to a connection.
-    pub frames_sent: u64,
-    /// Their bytes.
-    pub bytes_sent: u64,
-    /// Valid frames received.
-    pub frames_received: u64,
-    /// Their bytes.
-    pub bytes_received: u64,
-    /// Frames dropped because a queue was full or the peer could not be reached.
-    pub frames_dropped: u64,
-    /// Frames not sent because they were too large.
-    pub frames_too_large: u64,
-    /// Lanes that this node opened to the peer.
-    pub lanes_opened: u64,
-    /// Lanes to the peer that broke.
-    pub lanes_broken: u64,
-    /// Attempts to connect that failed.
-    pub dials_failed: u64,
-    /// Handshakes that one of the two sides rejected.
-    pub handshakes_rejected: u64,
-    /// Streams closed because of invalid input.
-    pub streams_rejected: u64,
-    /// Corrupt messages. Each one ends its stream.
-    pub messages_damaged: u64,
-    /// Processes of the peer that ended.
-    pub processes_gone: u64,
-    /// Streams open now, from the peer and to it. Only this value can decrease.
-    pub streams_open: u64,
-}
 
 /// The counters behind [`PeerCounts`], of all peers.
 #[derive(Default)]

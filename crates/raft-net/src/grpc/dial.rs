@@ -18,49 +18,23 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tokio_stream::Stream;
 use tokio_util::either::Either;
+use tonic::Streaming;
 use tonic::codegen::BoxFuture;
 use tonic::transport::{Channel, Endpoint, Uri};
-use tonic::{Status, Streaming};
 use tower_service::Service;
 
 use super::Options;
+use super::calls::from_status;
 use super::counters::PeerCounters;
 use super::lane::LaneQueue;
 use crate::address::{Address, PeerAddress};
-use crate::codec::{self, DecodeError};
+use crate::client::no_address;
+use crate::codec;
 use crate::frame::Lane;
 use crate::handshake::{HandshakeError, Identity, PROTOCOL_VERSION, Welcome};
 use crate::socket::{Socket, host_of_unix_socket};
 use crate::tls::ClientStream;
-
-/// Why a peer could not be reached.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum DialError {
-    /// The connection was refused, so no process is listening there.
-    #[error("connection refused")]
-    ConnectionRefused,
-    /// The node there is still looking for its cluster.
-    #[error("the node is waiting to start")]
-    NotStarted,
-    /// The connection failed or broke.
-    #[error("{0}")]
-    Unreachable(String),
-    /// No response within this many milliseconds.
-    #[error("no response within {0} ms")]
-    TimedOut(u128),
-    /// The response is invalid.
-    #[error("invalid response: {0}")]
-    InvalidResponse(#[from] DecodeError),
-    /// The handshake was rejected.
-    #[error("{error}")]
-    Rejected {
-        /// Whether the peer rejected this node.
-        by_peer: bool,
-        /// Why.
-        error: HandshakeError,
-    },
-}
+use crate::transport::PeerError;
 
 /// An open lane.
 pub struct Session {
@@ -73,7 +47,7 @@ pub struct Session {
     pub start: oneshot::Sender<()>,
     /// Makes requests on the same connection.
     pub client: PeerClient<Channel>,
-    /// The connection itself, for application calls.
+    /// The connection itself, for the calls of the node.
     pub channel: Channel,
 }
 
@@ -97,7 +71,7 @@ impl Call<'_> {
     ///
     /// # Errors
     ///
-    /// The error of the last address. [`DialError::ConnectionRefused`] only if all addresses
+    /// The error of the last address. [`PeerError::ConnectionRefused`] only if all addresses
     /// refused the connection.
     pub async fn open_lane(
         &self,
@@ -105,15 +79,15 @@ impl Call<'_> {
         lane: Lane,
         queue: &Arc<LaneQueue>,
         counters: &Arc<PeerCounters>,
-    ) -> Result<Session, DialError> {
-        let mut failure = None;
+    ) -> Result<Session, PeerError> {
+        let mut failures = Vec::new();
         for address in addresses {
             match self.open_lane_at(address, lane, queue, counters).await {
                 Ok(session) => return Ok(session),
-                Err(error) => failure = Some(more_important(failure, error)),
+                Err(error) => failures.push(error),
             }
         }
-        Err(failure.unwrap_or_else(no_address))
+        Err(failures.into_iter().reduce(PeerError::or).unwrap_or_else(no_address))
     }
 
     async fn open_lane_at(
@@ -122,11 +96,11 @@ impl Call<'_> {
         lane: Lane,
         queue: &Arc<LaneQueue>,
         counters: &Arc<PeerCounters>,
-    ) -> Result<Session, DialError> {
+    ) -> Result<Session, PeerError> {
         let channel = open_channel(address, self.options).await?;
         let mut client = peer_client(channel.clone(), self.options);
         let (start, started) = oneshot::channel();
-        let mut hello = codec::hello_to_wire(&self.identity.hello(self.peer, lane));
+        let mut hello = codec::calls::hello_to_wire(&self.identity.hello(self.peer, lane));
         hello.addresses.clone_from(&self.addresses);
         let outgoing = Outgoing {
             hello: Some(hello),
@@ -144,14 +118,14 @@ impl Call<'_> {
         let (first, replies) = self.with_timeout(handshake).await?;
         match first {
             wire::lane_reply::Message::Rejection(rejection) => {
-                let error = codec::rejection_from_wire(&rejection)?;
-                Err(DialError::Rejected { by_peer: true, error })
+                let error = codec::calls::rejection_from_wire(&rejection)?;
+                Err(PeerError::Rejected { by_peer: true, error })
             }
             wire::lane_reply::Message::Welcome(welcome) => {
-                let welcome = codec::welcome_from_wire(&welcome)?;
+                let welcome = codec::calls::welcome_from_wire(&welcome)?;
                 match self.identity.check_welcome(&welcome, self.peer, self.recorded_storage_id) {
                     Ok(()) => Ok(Session { welcome, replies, start, client, channel }),
-                    Err(error) => Err(DialError::Rejected { by_peer: false, error }),
+                    Err(error) => Err(PeerError::Rejected { by_peer: false, error }),
                 }
             }
         }
@@ -166,22 +140,22 @@ impl Call<'_> {
         &self,
         addresses: &[PeerAddress],
         member: NodeId,
-    ) -> Result<wire::InquireReply, DialError> {
-        let mut failure = None;
+    ) -> Result<wire::InquireReply, PeerError> {
+        let mut failures = Vec::new();
         for address in addresses {
             match self.inquire_at(address, member).await {
                 Ok(reply) => return Ok(reply),
-                Err(error) => failure = Some(more_important(failure, error)),
+                Err(error) => failures.push(error),
             }
         }
-        Err(failure.unwrap_or_else(no_address))
+        Err(failures.into_iter().reduce(PeerError::or).unwrap_or_else(no_address))
     }
 
     async fn inquire_at(
         &self,
         address: &PeerAddress,
         member: NodeId,
-    ) -> Result<wire::InquireReply, DialError> {
+    ) -> Result<wire::InquireReply, PeerError> {
         let mut client = connect(address, self.options).await?;
         self.inquire_on(&mut client, member).await
     }
@@ -195,7 +169,7 @@ impl Call<'_> {
         &self,
         client: &mut PeerClient<Channel>,
         member: NodeId,
-    ) -> Result<wire::InquireReply, DialError> {
+    ) -> Result<wire::InquireReply, PeerError> {
         let request = wire::InquireRequest {
             protocol_version: PROTOCOL_VERSION,
             cluster: self.identity.lineage.cluster,
@@ -205,7 +179,7 @@ impl Call<'_> {
         let reply = self.with_timeout(reply).await?;
         if reply.sender != self.peer.0 {
             let error = HandshakeError::Receiver { expected: self.peer.0, found: reply.sender };
-            return Err(DialError::Rejected { by_peer: false, error });
+            return Err(PeerError::Rejected { by_peer: false, error });
         }
         Ok(reply)
     }
@@ -218,17 +192,17 @@ impl Call<'_> {
     pub async fn fetch_incarnation(
         &self,
         addresses: &[PeerAddress],
-    ) -> Result<Incarnation, DialError> {
+    ) -> Result<Incarnation, PeerError> {
         let reply = self.inquire(addresses, self.identity.node).await?;
         Ok(Incarnation(reply.incarnation))
     }
 
     async fn with_timeout<T>(
         &self,
-        response: impl Future<Output = Result<T, DialError>>,
-    ) -> Result<T, DialError> {
+        response: impl Future<Output = Result<T, PeerError>>,
+    ) -> Result<T, PeerError> {
         let limit = self.options.handshake_timeout;
-        timeout(limit, response).await.unwrap_or(Err(DialError::TimedOut(limit.as_millis())))
+        timeout(limit, response).await.unwrap_or(Err(PeerError::TimedOut(limit)))
     }
 }
 
@@ -237,11 +211,11 @@ impl Call<'_> {
 ///
 /// # Errors
 ///
-/// [`DialError::ConnectionRefused`] and [`DialError::Unreachable`].
+/// [`PeerError::ConnectionRefused`] and [`PeerError::Unreachable`].
 pub async fn connect_as_client(
     address: &PeerAddress,
     options: &Options,
-) -> Result<Channel, DialError> {
+) -> Result<Channel, PeerError> {
     // The connector ignores this URL. The server sees the origin, and a proxy may route by it.
     let mut endpoint = Endpoint::from_static("http://localhost");
     if let (Address::Tcp { .. }, Ok(origin)) = (&address.address, address.url().parse()) {
@@ -251,17 +225,17 @@ pub async fn connect_as_client(
     endpoint.connect_with_connector(connector).await.map_err(|error| why_unreachable(&error))
 }
 
-pub(super) async fn connect(
+async fn connect(
     address: &PeerAddress,
     options: &Options,
-) -> Result<PeerClient<Channel>, DialError> {
+) -> Result<PeerClient<Channel>, PeerError> {
     Ok(peer_client(open_channel(address, options).await?, options))
 }
 
 pub(super) async fn open_channel(
     address: &PeerAddress,
     options: &Options,
-) -> Result<Channel, DialError> {
+) -> Result<Channel, PeerError> {
     // The connector ignores this URL.
     let endpoint = Endpoint::from_static("http://peer")
         .initial_stream_window_size(options.window_bytes)
@@ -332,7 +306,7 @@ impl Service<Uri> for Connector {
 }
 
 /// The error of the system call is the innermost source of tonic's and hyper's errors.
-fn why_unreachable(error: &(dyn Error + 'static)) -> DialError {
+pub(super) fn why_unreachable(error: &(dyn Error + 'static)) -> PeerError {
     let mut deepest = error;
     while let Some(source) = deepest.source() {
         deepest = source;
@@ -342,34 +316,10 @@ fn why_unreachable(error: &(dyn Error + 'static)) -> DialError {
         Some(error)
             if matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound) =>
         {
-            DialError::ConnectionRefused
+            PeerError::ConnectionRefused
         }
-        _ => DialError::Unreachable(deepest.to_string()),
+        _ => PeerError::Unreachable(deepest.to_string()),
     }
-}
-
-/// The error to return after two failed addresses. `Rejected` has priority, and `ConnectionRefused`
-/// must hold for all addresses.
-fn more_important(earlier: Option<DialError>, error: DialError) -> DialError {
-    match (earlier, error) {
-        (Some(earlier @ DialError::Rejected { .. }), _) => earlier,
-        (Some(earlier), DialError::ConnectionRefused) => earlier,
-        (_, error) => error,
-    }
-}
-
-pub(super) fn no_address() -> DialError {
-    DialError::Unreachable("no address is known".to_owned())
-}
-
-pub(super) fn from_status(status: Status) -> DialError {
-    if (status.code(), status.message()) == super::waiting::NOT_STARTED {
-        return DialError::NotStarted;
-    }
-    // If the connection failed, the source says why; for example, a certificate was rejected.
-    let cause = status.source().map(|source| format!(" ({})", why_unreachable(source)));
-    let cause = cause.unwrap_or_default();
-    DialError::Unreachable(format!("{:?}: {}{cause}", status.code(), status.message()))
 }
 
 /// What a connection sends: the handshake, then, once the peer has accepted it, the frames in the

@@ -17,14 +17,14 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 use super::counters::PeerCounters;
-use super::dial::{DialError, Session};
+use super::dial::Session;
 use super::shared::Shared;
 use crate::Backoff;
 use crate::address::PeerAddress;
 use crate::frame::Lane;
 use crate::handshake::Welcome;
 use crate::tls::Tls;
-use crate::transport::TransportEvent;
+use crate::transport::{PeerError, TransportEvent};
 
 /// The interval of round-trip measurements.
 const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(5);
@@ -104,7 +104,7 @@ impl LaneTask {
                             self.addresses.borrow().iter().map(PeerAddress::url).collect();
                         tracing::warn!(peer = self.label, ?urls, %error, "peer cannot be reached");
                     }
-                    if let DialError::Rejected { by_peer, error } = error {
+                    if let PeerError::Rejected { by_peer, error } = error {
                         backoff.slow_down();
                         self.shared.report_rejection(self.peer, by_peer, error);
                     }
@@ -138,7 +138,7 @@ impl LaneTask {
         }
     }
 
-    async fn dial(&self) -> Result<Session, DialError> {
+    async fn dial(&self) -> Result<Session, PeerError> {
         let processes = &self.shared.processes;
         let start = processes.begin_dial();
         let call = self.shared.call(self.peer);
@@ -157,7 +157,7 @@ impl LaneTask {
             Err(error) => {
                 self.counters.dials_failed.increment();
                 tracing::debug!(peer = self.label, lane = %self.lane, %error, "dial failed");
-                if *error == DialError::ConnectionRefused {
+                if *error == PeerError::ConnectionRefused {
                     self.shared
                         .report_gone(self.peer, processes.connection_refused(self.peer, start));
                 }
@@ -243,7 +243,7 @@ impl LaneTask {
             let call = self.shared.call(self.peer);
             match call.inquire_on(client, self.shared.identity.node).await {
                 // Without a response, report the timeout as the round-trip time.
-                Ok(_) | Err(DialError::TimedOut(_)) => {
+                Ok(_) | Err(PeerError::TimedOut(_)) => {
                     let took = began.elapsed();
                     self.shared.emit(TransportEvent::RoundTrip { peer: self.peer, took });
                 }
@@ -280,10 +280,10 @@ impl Outage {
     const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
     /// Records a failed attempt. Returns whether to log it.
-    fn should_log(&mut self, error: &DialError, now: Instant) -> bool {
+    fn should_log(&mut self, error: &PeerError, now: Instant) -> bool {
         let since = *self.since.get_or_insert(now);
         let log_after = match error {
-            DialError::Rejected { error, .. } if error.is_wrong_address() => {
+            PeerError::Rejected { error, .. } if error.is_wrong_address() => {
                 Outage::LOG_OTHER_MEMBER_AFTER
             }
             _ => Outage::LOG_AFTER,
@@ -492,7 +492,7 @@ mod tests {
     fn an_outage_is_logged_after_a_while_and_then_periodically() {
         let mut outage = Outage::default();
         let began = Instant::now();
-        let error = DialError::ConnectionRefused;
+        let error = PeerError::ConnectionRefused;
         let mut logs = |seconds| outage.should_log(&error, began + Duration::from_secs(seconds));
         assert!(!logs(0) && !logs(1));
         assert!(logs(2));
@@ -506,7 +506,7 @@ mod tests {
         let mut outage = Outage::default();
         let began = Instant::now();
         let error = HandshakeError::Receiver { expected: 2, found: 3 };
-        let other = DialError::Rejected { by_peer: true, error };
+        let other = PeerError::Rejected { by_peer: true, error };
         let mut logs = |seconds| outage.should_log(&other, began + Duration::from_secs(seconds));
         assert!(!logs(0) && !logs(29));
         assert!(logs(30));

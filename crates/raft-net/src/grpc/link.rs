@@ -11,7 +11,6 @@ use tokio_util::task::TaskTracker;
 use tonic::transport::Channel;
 
 use super::counters::PeerCounters;
-use super::dial::DialError;
 use super::lane::{LaneQueue, LaneTask, OpenChannel, Pushed};
 use super::shared::Shared;
 use crate::address::PeerAddress;
@@ -19,7 +18,7 @@ use crate::codec;
 use crate::frame::{Frame, Lane};
 use crate::handshake::Welcome;
 use crate::members::member_label;
-use crate::transport::{Peer, TransportEvent};
+use crate::transport::{Peer, PeerError, TransportEvent};
 
 /// The link to one peer.
 pub struct Link {
@@ -140,7 +139,7 @@ impl Link {
         self.probing.store(false, Ordering::Release);
         let gone = match outcome {
             Some(Ok(incarnation)) => shared.processes.reached(self.peer, incarnation, start),
-            Some(Err(DialError::ConnectionRefused)) => {
+            Some(Err(PeerError::ConnectionRefused)) => {
                 shared.processes.connection_refused(self.peer, start)
             }
             Some(Err(_)) | None => Vec::new(),

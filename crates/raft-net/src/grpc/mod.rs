@@ -27,54 +27,51 @@
 //! are dropped and the node is notified, so the core resends what is still needed. `processes.rs`
 //! describes how a dead process is told apart from an unreachable one.
 
-mod application;
+mod calls;
 mod counters;
 mod dial;
 mod headers;
 mod lane;
 mod link;
-mod member_calls;
 mod processes;
 mod server;
 mod shared;
-mod waiting;
 
 use std::collections::BTreeMap;
-use std::io;
-use std::net::IpAddr;
-use std::sync::Arc;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
+use std::{fmt, io};
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use raft_core::NodeId;
+use tokio::net::lookup_host;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::address::{Address, PeerAddress};
 use crate::frame::Frame;
-use crate::handshake::{FORMAT_VERSION, Identity};
-use crate::listener::{ConnectionLimit, Listener};
-use crate::members::MemberService;
+use crate::handshake::{Identity, Welcome};
+use crate::listener::{ConnectionLimit, Encryption, Listener};
+use crate::service::PeerService;
+use crate::socket::{BoundSocket, ListenAddress};
 use crate::tls::Tls;
-use crate::transport::{Peer, Transport};
-
-pub use application::{
-    ApplicationCall, ApplicationError, ApplicationFuture, ApplicationService, Page, dial_and_call,
+use crate::transport::{
+    EventSink, ListenError, Peer, PeerError, Target, Transport, TransportStats,
 };
-pub use counters::PeerCounts;
-pub use dial::{DialError, connect_as_client};
-pub use member_calls::{
-    ChangeCall, LostDataDirectory, check_lost_data_directory, fetch_report, request_change,
-    request_join,
-};
-pub use shared::EventSink;
-pub use waiting::WaitingPort;
 
+pub use dial::connect_as_client;
+
+use counters::Counters;
 use link::Link;
 use server::PeerPort;
 use shared::Shared;
 
+/// The listen backlog of the peer port.
+const BACKLOG: u32 = 128;
 /// The maximum overhead of the gRPC message around a frame, in bytes.
 const ENVELOPE_BYTES: usize = 64;
 /// The maximum number of unfinished TLS handshakes on one socket for peers.
@@ -83,6 +80,9 @@ const MAX_HANDSHAKES: usize = 64;
 /// The settings of a [`GrpcTransport`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
+    /// The addresses of the peer port. Without any, the node listens at its peer URLs. With `None`
+    /// for an address, TLS is required there if the node has [certificates](Options::tls).
+    pub listen: Vec<(ListenAddress, Option<Encryption>)>,
     /// The maximum number of frames in the queue of one lane.
     pub queue_frames: usize,
     /// The maximum bytes in the queue of one lane. One frame is always allowed.
@@ -113,19 +113,14 @@ pub struct Options {
     pub linger: Duration,
     /// How long a shutdown waits until queued frames are sent.
     pub drain_timeout: Duration,
-    /// The certificates for connections to `https` and `unixs` addresses. For incoming connections,
-    /// see [`Listener::with_tls`].
+    /// The certificates for the peer port, and for connections to `https` and `unixs` addresses.
     pub tls: Option<Tls>,
-    /// The newest format version that the cluster may use with this node. Peers learn it in the
-    /// handshake. At most [`FORMAT_VERSION`].
-    pub format_version: u32,
-    /// This node's priority for the leadership. Peers learn it in the handshake.
-    pub leader_priority: u32,
 }
 
 impl Default for Options {
     fn default() -> Options {
         Options {
+            listen: Vec::new(),
             queue_frames: 4096,
             queue_bytes: 64 << 20,
             max_frame_bytes: crate::codec::MAX_FRAME_BYTES,
@@ -140,8 +135,6 @@ impl Default for Options {
             linger: Duration::from_secs(10),
             drain_timeout: Duration::from_millis(500),
             tls: None,
-            format_version: FORMAT_VERSION,
-            leader_priority: 0,
         }
     }
 }
@@ -157,9 +150,28 @@ impl Options {
     }
 }
 
-/// A transport over gRPC. On drop it ends immediately. [`GrpcTransport::shutdown`] first sends what
-/// is queued.
+/// A transport over gRPC. On drop it ends immediately. [`Transport::close`] first sends what is
+/// queued.
 pub struct GrpcTransport {
+    options: Options,
+    counters: Arc<Counters>,
+    port: Mutex<Port>,
+    /// Set by [`Transport::connect`].
+    links: OnceLock<Links>,
+}
+
+/// The peer port, from [`Transport::bind`] to [`Transport::close`].
+#[derive(Default)]
+struct Port {
+    /// The sockets that do not listen yet. Peers get "connection refused" and know that the node is
+    /// down. Otherwise they would wait for a restarting leader before electing another one.
+    bound: Vec<(ListenAddress, BoundSocket, Encryption)>,
+    tasks: TaskTracker,
+    stop: CancellationToken,
+}
+
+/// The links to all peers.
+struct Links {
     shared: Arc<Shared>,
     runtime: Handle,
     tasks: TaskTracker,
@@ -167,98 +179,217 @@ pub struct GrpcTransport {
 }
 
 impl GrpcTransport {
-    /// Creates a transport that runs on the given runtime and passes incoming events to `events`.
-    /// It dials peers after [`Transport::set_peers`], and accepts connections after
-    /// [`GrpcTransport::serve`].
-    pub fn new(
-        runtime: &Handle,
-        identity: Identity,
-        options: Options,
-        events: EventSink,
-    ) -> GrpcTransport {
-        let shared = Arc::new(Shared::new(identity, options.bounded(), events));
-        let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
-        GrpcTransport { shared, runtime: runtime.clone(), tasks, stop }
+    /// A transport that has no connections and does not listen yet.
+    pub fn new(options: Options) -> GrpcTransport {
+        GrpcTransport {
+            options: options.bounded(),
+            counters: Arc::default(),
+            port: Mutex::default(),
+            links: OnceLock::new(),
+        }
     }
 
-    /// Accepts peer connections. A peer is checked against [`Transport::set_peers`] and
-    /// `member_service`, so both must know the members before this call. `member_service` also
-    /// serves membership requests, and `application` serves [`GrpcTransport::call`].
+    /// Like [`Transport::listen`], on a socket that the caller has opened.
     ///
     /// # Errors
     ///
     /// If the listener cannot be registered with the runtime.
+    ///
+    /// # Panics
+    ///
+    /// Outside a tokio runtime.
     pub fn serve(
         &self,
         listener: impl Into<Listener>,
-        member_service: Arc<dyn MemberService>,
-        application: Option<Arc<dyn ApplicationService>>,
+        service: Arc<PeerService>,
     ) -> io::Result<()> {
-        let port =
-            PeerPort::new(&self.shared, member_service, application, &self.tasks, &self.stop);
+        let shared = self.links.get().map(|links| Arc::clone(&links.shared));
+        let counters = Arc::clone(&self.counters);
+        let Port { tasks, stop, .. } = &*self.port();
+        let port = PeerPort::new(&self.options, service, shared, counters, tasks, stop);
+
         // The limit of the client port leaves enough file descriptors for peers.
         let limit = ConnectionLimit::new("peer", usize::MAX);
         let limit = Arc::new(limit.with_handshake_limit(MAX_HANDSHAKES));
         let serve = |stream| port.serve(stream);
-        listener.into().serve(&self.runtime, &self.tasks, &self.stop, &limit, serve)
+        listener.into().serve(&Handle::current(), tasks, stop, &limit, serve)
     }
 
-    /// The counts of each peer that was ever known or connected.
-    pub fn counts(&self) -> BTreeMap<NodeId, PeerCounts> {
-        self.shared.counters.read()
+    fn port(&self) -> MutexGuard<'_, Port> {
+        self.port.lock().expect("lock is not poisoned")
     }
 
-    /// The [`Options::format_version`] of a peer. `None` while it is not connected, since it may
-    /// come back as another release.
-    pub fn format_version(&self, peer: NodeId) -> Option<u32> {
-        Some(self.shared.link(peer)?.welcome()?.format_version)
+    fn link(&self, peer: NodeId) -> Option<Arc<Link>> {
+        self.links.get()?.shared.link(peer)
     }
 
-    /// The [`Options::leader_priority`] of this node or a peer; `None` while it is not connected.
-    pub fn leader_priority(&self, member: NodeId) -> Option<u32> {
-        if member == self.shared.identity.node {
-            return Some(self.shared.options.leader_priority);
+    /// The listen address for a member with this peer URL.
+    async fn listen_address(&self, url: &PeerAddress) -> Result<ListenAddress, ListenError> {
+        let host = match &url.address {
+            Address::Unix(path) => return Ok(ListenAddress::Unix(path.into())),
+            Address::Tcp { host, .. } => host.trim_matches(['[', ']']),
+        };
+        let Some(found) = self.resolve(url).await.unwrap_or_default().first().copied() else {
+            let error = io::Error::other("cannot resolve the host: set a listen address");
+            return Err(ListenError { address: url.url(), error });
+        };
+
+        let is_explicit = host == "localhost" || host.parse::<IpAddr>().is_ok();
+        if found.ip().is_loopback() && !is_explicit {
+            let url = url.url();
+            tracing::warn!(url, %found, "listening on loopback, which other machines cannot reach");
         }
-        Some(self.shared.link(member)?.welcome()?.leader_priority)
+        Ok(ListenAddress::Tcp(found))
     }
+}
 
-    /// How many incoming connections broke or did not speak valid HTTP.
-    pub fn connections_broken(&self) -> u64 {
-        self.shared.counters.connections_broken.read()
-    }
-
-    /// Calls the application of another member, on the open connection of the urgent lane.
-    ///
-    /// # Errors
-    ///
-    /// If there is no connection, or the member fails the call or times out.
-    pub async fn call(&self, member: NodeId, call: ApplicationCall) -> Result<Bytes, DialError> {
-        let channel = self.shared.link(member).and_then(|link| link.channel());
-        let no_connection = || DialError::Unreachable("there is no connection to it".to_owned());
-        let Shared { options, identity, .. } = &*self.shared;
-        application::call_on(channel.ok_or_else(no_connection)?, options, identity.lineage, call)
-            .await
-    }
-
-    /// Accepts no more frames, sends those that are queued (for at most
-    /// [`Options::drain_timeout`]), and closes all connections.
-    pub async fn shutdown(&self) {
-        let links: Vec<_> = self.shared.links().values().cloned().collect();
-        let drained = async {
-            for link in &links {
-                link.close();
+#[async_trait]
+impl Transport for GrpcTransport {
+    async fn bind(&self, own: &[PeerAddress]) -> Result<Vec<String>, ListenError> {
+        let mut addresses = self.options.listen.clone();
+        if addresses.is_empty() {
+            for url in own {
+                addresses.push((self.listen_address(url).await?, None));
             }
-            for link in &links {
-                link.wait_until_drained().await;
+        }
+
+        let default =
+            if self.options.tls.is_some() { Encryption::Required } else { Encryption::Off };
+        let mut bound = Vec::new();
+        for (address, encryption) in addresses {
+            let failed = |error| ListenError { address: address.to_string(), error };
+            let socket = address.bind().map_err(failed)?;
+            // The system chooses the port if it is 0.
+            let actual = socket.address().map_err(failed)?;
+            bound.push((actual, socket, encryption.unwrap_or(default)));
+        }
+
+        let names = bound.iter().map(|(address, ..)| address.to_string()).collect();
+        self.port().bound = bound;
+        Ok(names)
+    }
+
+    async fn listen(&self, service: Arc<PeerService>) -> Result<(), ListenError> {
+        let bound = std::mem::take(&mut self.port().bound);
+        for (address, socket, encryption) in bound {
+            let failed = |error| ListenError { address: address.to_string(), error };
+            let listener = socket.listen(BACKLOG).map_err(failed)?;
+            let listener =
+                listener.with_tls(self.options.tls.as_ref(), encryption).map_err(failed)?;
+            self.serve(listener, Arc::clone(&service)).map_err(failed)?;
+        }
+        Ok(())
+    }
+
+    async fn close(&self) {
+        let limit = self.options.drain_timeout;
+        let links = self.links.get();
+        if let Some(links) = links {
+            // Frames that are not sent by then are lost, as if the network had lost them.
+            let _ = timeout(limit, links.drain()).await;
+            links.stop.cancel();
+            links.tasks.close();
+        }
+
+        let Port { bound, tasks, stop } = std::mem::take(&mut *self.port());
+        drop(bound);
+        stop.cancel();
+        tasks.close();
+        match links {
+            // The addresses are about to be bound again.
+            None => tasks.wait().await,
+            Some(links) => {
+                // A call in progress may keep its connection open.
+                let ended = async { tokio::join!(tasks.wait(), links.tasks.wait()) };
+                let _ = timeout(limit, ended).await;
+            }
+        }
+    }
+
+    /// A call to a member uses the connection of the urgent lane, and any other a new connection.
+    async fn call(&self, to: Target<'_>, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
+        let channel = match to {
+            Target::Address(address) => dial::open_channel(address, &self.options).await?,
+            Target::Member(peer) => {
+                let channel = self.link(peer).and_then(|link| link.channel());
+                let why = "there is no connection to it";
+                channel.ok_or_else(|| PeerError::Unreachable(why.to_owned()))?
             }
         };
-        let limit = self.shared.options.drain_timeout;
-        // Frames that are not sent by then are lost, as if the network had lost them.
-        let _ = timeout(limit, drained).await;
-        self.stop.cancel();
-        self.tasks.close();
-        // An idle connection may keep the listener's task running.
-        let _ = timeout(limit, self.tasks.wait()).await;
+        calls::call(channel, &self.options, method, request).await
+    }
+
+    async fn connect(&self, identity: Identity, events: EventSink) {
+        let counters = Arc::clone(&self.counters);
+        let links = Links {
+            shared: Arc::new(Shared::new(identity, self.options.clone(), events, counters)),
+            runtime: Handle::current(),
+            tasks: TaskTracker::new(),
+            stop: CancellationToken::new(),
+        };
+        assert!(self.links.set(links).is_ok(), "a transport is connected once");
+    }
+
+    fn set_peers(&self, peers: Vec<Peer>) {
+        self.links.get().expect("the transport is connected").set_peers(&peers);
+    }
+
+    fn send(&self, to: NodeId, frame: Frame) {
+        let Some(links) = self.links.get() else { return };
+        if let Some(link) = links.shared.link(to).or_else(|| links.link_to_non_member(to)) {
+            link.send(&links.shared, &frame);
+        }
+    }
+
+    fn welcome(&self, peer: NodeId) -> Option<Welcome> {
+        self.link(peer)?.welcome()
+    }
+
+    fn probe(&self, peer: NodeId) {
+        let Some(links) = self.links.get() else { return };
+        let Some(link) = links.shared.link(peer) else { return };
+        let shared = Arc::clone(&links.shared);
+        links.tasks.spawn_on(async move { link.probe(&shared).await }, &links.runtime);
+    }
+
+    async fn resolve(&self, address: &PeerAddress) -> io::Result<Vec<SocketAddr>> {
+        match address.address {
+            Address::Tcp { .. } => Ok(lookup_host(address.to_string()).await?.collect()),
+            Address::Unix(_) => Ok(Vec::new()),
+        }
+    }
+
+    fn stats(&self) -> TransportStats {
+        let connections_broken = self.counters.connections_broken.read();
+        TransportStats { peers: self.counters.read(), connections_broken }
+    }
+}
+
+impl Drop for GrpcTransport {
+    fn drop(&mut self) {
+        self.port().stop.cancel();
+        if let Some(links) = self.links.get() {
+            links.stop.cancel();
+        }
+    }
+}
+
+impl fmt::Debug for GrpcTransport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GrpcTransport").field("options", &self.options).finish_non_exhaustive()
+    }
+}
+
+impl Links {
+    /// Accepts no more frames, and waits until those in the queues are sent.
+    async fn drain(&self) {
+        let links: Vec<_> = self.shared.links().values().cloned().collect();
+        for link in &links {
+            link.close();
+        }
+        for link in &links {
+            link.wait_until_drained().await;
+        }
     }
 
     /// Opens a link to a node that is not in the membership, at the addresses that it reported.
@@ -305,22 +436,8 @@ impl GrpcTransport {
             &self.runtime,
         );
     }
-}
 
-impl Transport for GrpcTransport {
-    fn send(&self, to: NodeId, frame: Frame) {
-        if let Some(link) = self.shared.link(to).or_else(|| self.link_to_non_member(to)) {
-            link.send(&self.shared, &frame);
-        }
-    }
-
-    fn probe(&self, peer: NodeId) {
-        let Some(link) = self.shared.link(peer) else { return };
-        let shared = Arc::clone(&self.shared);
-        self.tasks.spawn_on(async move { link.probe(&shared).await }, &self.runtime);
-    }
-
-    fn set_peers(&self, peers: Vec<Peer>) {
+    fn set_peers(&self, peers: &[Peer]) {
         let own = self.shared.identity.node;
         if let Some(peer) = peers.iter().find(|peer| peer.id == own) {
             self.shared.reported_addresses.set_own(&peer.addresses);
@@ -343,7 +460,7 @@ impl Transport for GrpcTransport {
             }
         }
         drop(links);
-        for peer in &peers {
+        for peer in peers {
             if let Some(storage_id) = peer.storage_id {
                 self.shared.processes.require_storage_id(peer.id, storage_id);
             }
@@ -353,12 +470,6 @@ impl Transport for GrpcTransport {
                 self.remove_when_idle(&link, peer);
             }
         }
-    }
-}
-
-impl Drop for GrpcTransport {
-    fn drop(&mut self) {
-        self.stop.cancel();
     }
 }
 

@@ -1,10 +1,11 @@
 //! The server on the peer port. It accepts lanes, the connections on which peers send their frames,
-//! and serves membership requests, application calls, and the application's pages.
+//! and passes calls and requests for pages to the node's [`PeerService`].
 //!
 //! A connection that makes no request within the handshake timeout is closed. Connections that end
 //! with an error are counted.
 
 use std::convert::Infallible;
+use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -15,8 +16,9 @@ use hyper::{StatusCode, Version, header};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use prost::Message as _;
+use proto::ChecksumCodec;
 use proto::balsa::raft::v1 as wire;
-use proto::balsa::raft::v1::peer_server::{self, PeerServer};
+use proto::balsa::raft::v1::peer_server::SERVICE_NAME;
 use raft_core::NodeId;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -25,50 +27,54 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::body::Body;
 use tonic::codegen::BoxFuture;
-use tonic::server::Grpc;
+use tonic::server::{Grpc, StreamingService};
 use tonic::{Code, Request, Response, Status, Streaming};
-use tower_service::Service as _;
 
-use super::application::{ApplicationService, Method, OpaqueCodec, Page, check_version, rejected};
-use super::counters::PeerCounters;
+use super::calls::{Method, to_status};
+use super::counters::{Counters, PeerCounters};
 use super::headers::CheckedHeaders;
 use super::shared::{OpenStream, Shared};
 use super::{Options, message_limit};
 use crate::codec::{self, DecodeError};
 use crate::frame::{Frame, FrameBody, Lane};
-use crate::handshake::{HandshakeError, Hello, Identity, Welcome};
+use crate::handshake::Identity;
 use crate::listener::{Connection, remote_address, socket_of};
-use crate::members::{MemberService, NodeReport};
-use crate::transport::TransportEvent;
+use crate::service::{Page, PeerService};
+use crate::transport::{PeerError, TransportEvent};
 
-/// The maximum timeout of a membership change.
-const MAX_CHANGE_TIMEOUT: Duration = Duration::from_secs(600);
+/// The method that opens a lane. All others are calls.
+const OPEN_LANE: &str = "OpenLane";
 /// The maximum size of the head of an HTTP/1 request, in bytes.
 const MAX_HEAD_BYTES: usize = 16 * 1024;
 
-/// The service on the peer port.
-pub struct PeerService {
-    /// What all tasks of the transport share.
-    pub shared: Arc<Shared>,
-    /// Serves membership requests, and knows the removed members.
-    pub member_service: Arc<dyn MemberService>,
+type Replies = mpsc::Sender<Result<wire::LaneReply, Status>>;
+type ReplyStream = ReceiverStream<Result<wire::LaneReply, Status>>;
+
+/// Accepts the lanes of peers.
+#[derive(Clone)]
+struct LaneAcceptor {
+    shared: Arc<Shared>,
+    service: Arc<PeerService>,
     /// Closes all streams.
-    pub stop: CancellationToken,
-    /// The transport's tasks.
-    pub tasks: TaskTracker,
+    stop: CancellationToken,
+    tasks: TaskTracker,
 }
 
-type Replies = mpsc::Sender<Result<wire::LaneReply, Status>>;
+impl StreamingService<wire::LaneRequest> for LaneAcceptor {
+    type Response = wire::LaneReply;
+    type ResponseStream = ReplyStream;
+    type Future = BoxFuture<Response<ReplyStream>, Status>;
 
-#[tonic::async_trait]
-impl peer_server::Peer for PeerService {
-    type OpenLaneStream = ReceiverStream<Result<wire::LaneReply, Status>>;
+    fn call(&mut self, request: Request<Streaming<wire::LaneRequest>>) -> Self::Future {
+        Box::pin(self.clone().accept(request.into_inner()))
+    }
+}
 
-    async fn open_lane(
-        &self,
-        request: Request<Streaming<wire::LaneRequest>>,
-    ) -> Result<Response<Self::OpenLaneStream>, Status> {
-        let mut requests = request.into_inner();
+impl LaneAcceptor {
+    async fn accept(
+        self,
+        mut requests: Streaming<wire::LaneRequest>,
+    ) -> Result<Response<ReplyStream>, Status> {
         let first = timeout(self.shared.options.handshake_timeout, requests.message())
             .await
             .map_err(|_| Status::deadline_exceeded("no hello message arrived in time"))?
@@ -80,16 +86,13 @@ impl peer_server::Peer for PeerService {
             }
         };
         let addresses = hello.addresses.clone();
-        let hello = codec::hello_from_wire(Some(hello)).map_err(invalid)?;
+        let hello = codec::calls::hello_from_wire(Some(hello)).map_err(invalid)?;
+
         let peer = hello.sender;
         let (replies, stream) = mpsc::channel(2);
-        let response = match self.check_hello(&hello) {
-            Ok(()) => {
+        let response = match self.service.accept(&hello) {
+            Ok(welcome) => {
                 self.shared.reported_addresses.record(peer.node, &addresses);
-                let Options { format_version, leader_priority, .. } = self.shared.options;
-                let welcome =
-                    Welcome { format_version, leader_priority, ..self.shared.identity.welcome() };
-                let welcome = codec::welcome_to_wire(&welcome);
                 let inbound = Inbound {
                     shared: Arc::clone(&self.shared),
                     counters: self.shared.counters.of(peer.node),
@@ -99,90 +102,18 @@ impl peer_server::Peer for PeerService {
                     replies: replies.clone(),
                 };
                 self.tasks.spawn(inbound.run(requests, self.stop.clone()));
-                wire::lane_reply::Message::Welcome(welcome)
+                wire::lane_reply::Message::Welcome(codec::calls::welcome_to_wire(&welcome))
             }
-            Err(error) => {
+            Err(PeerError::Rejected { error, .. }) => {
                 self.shared.report_rejection(peer.node, false, error);
-                wire::lane_reply::Message::Rejection(codec::rejection_to_wire(&error))
+                wire::lane_reply::Message::Rejection(codec::calls::rejection_to_wire(&error))
             }
+            Err(error) => return Err(to_status(error)),
         };
+
         let response = wire::LaneReply { message: Some(response) };
         replies.try_send(Ok(response)).expect("the channel is new and has room");
         Ok(Response::new(ReceiverStream::new(stream)))
-    }
-
-    async fn inquire(
-        &self,
-        request: Request<wire::InquireRequest>,
-    ) -> Result<Response<wire::InquireReply>, Status> {
-        let request = request.into_inner();
-        check_version(request.protocol_version)?;
-        let Identity { lineage, node, incarnation, .. } = self.shared.identity;
-        // The epoch is not compared, since a node that has lost its directory does not know it.
-        if request.cluster != lineage.cluster {
-            let error =
-                HandshakeError::Cluster { expected: lineage.cluster, found: request.cluster };
-            return Err(rejected(error));
-        }
-        Ok(Response::new(wire::InquireReply {
-            sender: node.0,
-            incarnation: incarnation.0,
-            storage_id: self.shared.recorded_storage_id(NodeId(request.member)),
-            removed: self.member_service.is_removed(NodeId(request.member)),
-        }))
-    }
-
-    async fn members(
-        &self,
-        request: Request<wire::MembersRequest>,
-    ) -> Result<Response<wire::MembersReply>, Status> {
-        check_version(request.get_ref().protocol_version)?;
-        let view = self.member_service.view();
-        let view = view.ok_or_else(|| Status::unavailable("the node has shut down"))?;
-        Ok(Response::new(codec::report_to_wire(NodeReport::Running(view))))
-    }
-
-    async fn change_members(
-        &self,
-        request: Request<wire::ChangeMembersRequest>,
-    ) -> Result<Response<wire::ChangeMembersReply>, Status> {
-        let request = request.into_inner();
-        check_version(request.protocol_version)?;
-        let lineage = codec::lineage_from_wire(request.lineage.as_ref());
-        self.shared.identity.lineage.check(&lineage).map_err(rejected)?;
-        let change = codec::change_from_wire(request.change).map_err(invalid)?;
-        let timeout = Duration::from_millis(request.timeout_ms).min(MAX_CHANGE_TIMEOUT);
-        let outcome = self.member_service.change(change, timeout).await;
-        Ok(Response::new(codec::outcome_to_wire(outcome)))
-    }
-
-    async fn join(
-        &self,
-        request: Request<wire::JoinRequest>,
-    ) -> Result<Response<wire::JoinReply>, Status> {
-        let request = request.into_inner();
-        check_version(request.protocol_version)?;
-        let request = codec::join_from_wire(request).map_err(invalid)?;
-        if let Err(error) = self.shared.identity.lineage.check(&request.lineage) {
-            let rejection = Some(codec::rejection_to_wire(&error));
-            return Ok(Response::new(wire::JoinReply { rejection, ..wire::JoinReply::default() }));
-        }
-        let status = codec::join_status_to_wire(self.member_service.join(request).await).into();
-        let members = self.member_service.view().map(|view| view.members).unwrap_or_default();
-        let members = codec::members_to_wire(members);
-        Ok(Response::new(wire::JoinReply { status, members, rejection: None }))
-    }
-}
-
-impl PeerService {
-    /// Checks a node that connects.
-    fn check_hello(&self, hello: &Hello) -> Result<(), HandshakeError> {
-        let sender = hello.sender.node;
-        self.shared.identity.check_hello(hello, self.shared.recorded_storage_id(sender))?;
-        if self.member_service.is_removed(sender) {
-            return Err(HandshakeError::Removed { member: sender.0 });
-        }
-        Ok(())
     }
 
     /// Counts a corrupt handshake for node 0, since the sender is unknown.
@@ -281,28 +212,32 @@ fn invalid(error: DecodeError) -> Status {
 #[derive(Clone)]
 pub struct PeerPort {
     builder: Builder<TokioExecutor>,
-    service: PeerServer<PeerService>,
-    application: Option<Arc<dyn ApplicationService>>,
-    shared: Arc<Shared>,
+    service: Arc<PeerService>,
+    /// `None` while the node has no identity.
+    lanes: Option<LaneAcceptor>,
+    counters: Arc<Counters>,
+    message_limit: usize,
+    handshake_timeout: Duration,
     stop: CancellationToken,
 }
 
 impl PeerPort {
     /// Lanes that peers open run as tasks in `tasks`, until `stop`.
     pub fn new(
-        shared: &Arc<Shared>,
-        member_service: Arc<dyn MemberService>,
-        application: Option<Arc<dyn ApplicationService>>,
+        options: &Options,
+        service: Arc<PeerService>,
+        shared: Option<Arc<Shared>>,
+        counters: Arc<Counters>,
         tasks: &TaskTracker,
         stop: &CancellationToken,
     ) -> PeerPort {
-        let options = &shared.options;
-        let (shared, tasks, stop) = (Arc::clone(shared), tasks.clone(), stop.clone());
-        let service =
-            PeerService { shared: Arc::clone(&shared), member_service, stop: stop.clone(), tasks };
-        let service = PeerServer::new(service)
-            .max_decoding_message_size(message_limit(options))
-            .max_encoding_message_size(message_limit(options));
+        let lanes = shared.map(|shared| LaneAcceptor {
+            shared,
+            service: Arc::clone(&service),
+            stop: stop.clone(),
+            tasks: tasks.clone(),
+        });
+
         let mut builder = Builder::new(TokioExecutor::new());
         // HTTP/1 has no pings, so an idle connection could stay open forever.
         builder.http1().keep_alive(false).max_buf_size(MAX_HEAD_BYTES);
@@ -313,21 +248,29 @@ impl PeerPort {
             .initial_connection_window_size(options.window_bytes)
             .keep_alive_interval(Some(options.keepalive_interval))
             .keep_alive_timeout(options.keepalive_timeout);
-        PeerPort { builder, service, application, shared, stop }
+
+        PeerPort {
+            builder,
+            service,
+            lanes,
+            counters,
+            message_limit: message_limit(options),
+            handshake_timeout: options.handshake_timeout,
+            stop: stop.clone(),
+        }
     }
 
     /// Serves a connection until it ends, or soon after the transport is stopped.
     pub async fn serve(self, stream: Connection) {
         let from = remote_address(socket_of(&stream));
         if let Err(why) = self.serve_http(stream).await {
-            self.shared.counters.connections_broken.increment();
+            self.counters.connections_broken.increment();
             // This is common. Important events are logged with the peer's lanes.
             tracing::debug!(?from, why, "peer connection broken");
         }
     }
 
-    /// Passes a gRPC call to the application if it is for one of its methods, and to
-    /// [`PeerService`] otherwise. Any other request is for a page.
+    /// A gRPC request opens a lane, or is a call. Any other request is for a page.
     fn route(
         &self,
         request: hyper::Request<Incoming>,
@@ -336,23 +279,30 @@ impl PeerPort {
             let page = self.page(request.method(), request.uri().path());
             return Box::pin(async move { Ok(page.map(Body::new)) });
         }
+
+        let path = request.uri().path().trim_start_matches('/').to_owned();
         let request = request.map(CheckedHeaders::new);
-        let path = request.uri().path();
-        let lineage = self.shared.identity.lineage;
-        let application = self.application.as_ref();
-        let Some(method) = application.and_then(|service| Method::find(service, path, lineage))
-        else {
-            return self.service.clone().call(request);
+        let limit = Some(self.message_limit);
+        let error = match (path.split_once('/'), self.lanes.clone()) {
+            (Some((SERVICE_NAME, OPEN_LANE)), Some(lanes)) => {
+                let mut server =
+                    Grpc::new(ChecksumCodec::default()).apply_max_message_size_config(limit, limit);
+                return Box::pin(async move { Ok(server.streaming(lanes, request).await) });
+            }
+            (Some((SERVICE_NAME, OPEN_LANE)), None) => PeerError::NotStarted,
+            (Some((SERVICE_NAME, name)), _) => {
+                let method = Method { service: Arc::clone(&self.service), name: name.to_owned() };
+                let mut server =
+                    Grpc::new(ChecksumCodec::default()).apply_max_message_size_config(limit, limit);
+                return Box::pin(async move { Ok(server.unary(method, request).await) });
+            }
+            _ => PeerError::UnknownMethod,
         };
-        let limit = message_limit(&self.shared.options);
-        let mut server = Grpc::new(OpaqueCodec::default())
-            .max_decoding_message_size(limit)
-            .max_encoding_message_size(limit);
-        Box::pin(async move { Ok(server.unary(method, request).await) })
+        Box::pin(ready(Ok(to_status(error).into_http())))
     }
 
     fn page(&self, method: &hyper::Method, path: &str) -> Page {
-        let failure = match self.application.as_ref().and_then(|service| service.page(path)) {
+        let failure = match self.service.page(path) {
             Some(page) if method == hyper::Method::GET => return page,
             Some(_) => hyper::Response::builder()
                 .status(StatusCode::METHOD_NOT_ALLOWED)
@@ -373,13 +323,17 @@ impl PeerPort {
         };
         let connection = self.builder.serve_connection(TokioIo::new(stream), service);
         let mut connection = std::pin::pin!(connection);
-        let limit = self.shared.options.handshake_timeout;
+        let limit = self.handshake_timeout;
         let ended = tokio::select! {
             ended = connection.as_mut() => ended,
             () = without_request(&has_request, limit) => {
                 return Err(format!("no request was made within {} ms", limit.as_millis()));
             }
             () = self.stop.cancelled() => {
+                // The callers of a waiting node ask again, and must not delay its start.
+                if self.lanes.is_none() {
+                    return Ok(());
+                }
                 connection.as_mut().graceful_shutdown();
                 connection.await
             }

@@ -14,16 +14,13 @@ use super::processes::{Closed, PeerProcesses};
 use crate::address::PeerAddress;
 use crate::handshake::{HandshakeError, Identity};
 use crate::members::member_label;
-use crate::transport::TransportEvent;
+use crate::transport::{EventSink, TransportEvent};
 
 /// How many reported addresses of one node are kept. A member has one or two.
 const MAX_ADDRESSES: usize = 16;
 /// The reported addresses of this many nodes are kept. There is a limit, since unknown nodes may
 /// use any id. Further nodes can be reached only at their addresses in the membership.
 const MAX_NODES: usize = 64;
-
-/// Receives a transport's events. Many threads call it concurrently, and it must not block.
-pub type EventSink = Box<dyn Fn(TransportEvent) + Send + Sync>;
 
 /// The shared state.
 pub struct Shared {
@@ -34,7 +31,7 @@ pub struct Shared {
     /// The processes of the peers.
     pub processes: PeerProcesses,
     /// The counters.
-    pub counters: Counters,
+    pub counters: Arc<Counters>,
     /// The addresses that nodes report themselves.
     pub reported_addresses: ReportedAddresses,
     events: EventSink,
@@ -45,12 +42,17 @@ pub struct Shared {
 }
 
 impl Shared {
-    pub fn new(identity: Identity, options: Options, events: EventSink) -> Shared {
+    pub fn new(
+        identity: Identity,
+        options: Options,
+        events: EventSink,
+        counters: Arc<Counters>,
+    ) -> Shared {
         Shared {
             identity,
             options,
             processes: PeerProcesses::default(),
-            counters: Counters::default(),
+            counters,
             reported_addresses: ReportedAddresses::default(),
             events,
             links: Mutex::default(),

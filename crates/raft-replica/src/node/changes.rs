@@ -20,10 +20,10 @@ use raft_core::{Change, InvalidChange, Leave, NodeId, Rejection, RoleName, Statu
 use raft_driver::join::{self, Decision};
 use raft_driver::leader_priority::LeaderPriority;
 use raft_driver::request::{NotDone, RequestError};
-use raft_net::grpc::{ChangeCall, request_change, request_join};
+use raft_net::async_trait::async_trait;
 use raft_net::{
-    ChangeFailure, ChangeFuture, ChangeOutcome, ChangeRejection, Changed, ClusterView, JoinFuture,
-    JoinRequest, JoinStatus, MemberChange, MemberService,
+    ChangeFailure, ChangeOutcome, ChangeRejection, Changed, ClusterView, JoinRequest, JoinStatus,
+    MemberChange, MemberRecord, MemberService,
 };
 use tokio::time::Instant;
 
@@ -67,9 +67,10 @@ impl<R: Send + 'static> NodeHandle<R> {
         let membership = self.replica.status().membership;
         let addresses = peers(&membership).into_iter().find(|peer| peer.id == leader);
         let addresses = addresses.map(|peer| peer.addresses).unwrap_or_default();
-        let call = ChangeCall { lineage: self.lineage, change: change.clone(), timeout: left };
-        let options = self.peer_options.clone();
-        let request = async move { request_change(&options, &addresses, call).await };
+        let client = self.peers.clone();
+        let lineage = self.lineage;
+        let change = change.clone();
+        let request = async move { client.change(&addresses, lineage, change, left).await };
         self.runtime.spawn(request).await.unwrap_or(Err(ChangeFailure::Unknown))
     }
 
@@ -187,7 +188,7 @@ impl<R: Send + 'static> NodeHandle<R> {
             lineage: self.lineage,
             token: self.token.clone(),
             responder: self.member,
-            incarnation: self.incarnation,
+            incarnation: self.welcome.sender.incarnation,
             commit,
             // After a read error, a joining node tries another member.
             members: self.records.members(&membership).unwrap_or_default(),
@@ -198,7 +199,7 @@ impl<R: Send + 'static> NodeHandle<R> {
 
     /// Records this node's name in the membership, if it was added by its address alone.
     pub(crate) async fn publish_name(self: Arc<Self>, name: String) {
-        while !self.replica.has_ended() && self.transport.strong_count() > 0 {
+        while !self.replica.has_ended() && self.has_peer_port {
             let Status { membership, leader, .. } = self.replica.status();
             let members = membership::members(&membership);
             if members.get(&self.member).is_some_and(|own| !own.name.is_empty()) {
@@ -223,8 +224,8 @@ impl<R: Send + 'static> NodeHandle<R> {
                 };
                 for address in &leader.addresses {
                     // The membership will show whether this has succeeded.
-                    let (options, timeout) = (&self.peer_options, self.election_timeout * 5);
-                    let _ = request_join(options, address, request.clone(), timeout).await;
+                    let timeout = self.election_timeout * 5;
+                    let _ = self.peers.join(address, request.clone(), timeout).await;
                 }
             }
             self.sleep(self.election_timeout / 4).await;
@@ -236,7 +237,7 @@ impl<R: Send + 'static> NodeHandle<R> {
         let mut priorities = LeaderPriority::default();
         while !self.replica.has_ended() {
             self.sleep(self.election_timeout).await;
-            let priority = |member| self.transport.upgrade()?.leader_priority(member);
+            let priority = |member| Some(self.welcome(member)?.leader_priority);
             let Some(to) = priorities.check(&self.replica.status(), priority) else { continue };
             let next = format!("{to:x}");
             match self.replica.transfer_leadership(Some(to), self.timeout).await {
@@ -265,13 +266,7 @@ impl<R: Send + 'static> NodeHandle<R> {
     ) -> Result<(NodeId, Step), ChangeFailure> {
         let members = self.records.members(&status.membership);
         let members = members.map_err(|_| ChangeFailure::NotMade)?;
-        let transport = self.transport.upgrade();
-        let counts = transport.as_ref().map(|transport| transport.counts());
-        // A custom transport does not report its connections, so all members count as connected.
-        let is_connected = |id: NodeId| match &counts {
-            Some(counts) => counts.get(&id).is_some_and(|peer| peer.streams_open > 0),
-            None => true,
-        };
+        let is_connected = |id: NodeId| self.welcome(id).is_some();
         let matched: BTreeMap<_, _> =
             status.peers.iter().map(|peer| (peer.id, peer.matched)).collect();
         let cluster = Cluster {
@@ -321,32 +316,32 @@ fn convert_change_error(error: CallError) -> Result<(), ChangeFailure> {
 /// Serves membership requests on the peer port while the node exists.
 pub struct NodeMemberService<R>(pub Weak<NodeHandle<R>>);
 
+#[async_trait]
 impl<R: Send + 'static> MemberService for NodeMemberService<R> {
     fn view(&self) -> Option<ClusterView> {
         Some(self.0.upgrade()?.view())
     }
 
-    fn is_removed(&self, id: NodeId) -> bool {
-        self.0.upgrade().is_some_and(|node| node.records.is_removed(id))
+    fn record(&self, member: NodeId) -> MemberRecord {
+        let Some(node) = self.0.upgrade() else {
+            return MemberRecord { storage_id: None, is_removed: false };
+        };
+        let members = node.replica.status().membership.members;
+        let storage_id = members.get(&member).and_then(|member| member.storage_id);
+        MemberRecord { storage_id, is_removed: node.records.is_removed(member) }
     }
 
-    fn join(&self, request: JoinRequest) -> JoinFuture {
-        let node = self.0.upgrade();
-        Box::pin(async move {
-            match node {
-                Some(node) => node.join_as_leader(request).await,
-                None => JoinStatus::NotLeader,
-            }
-        })
+    async fn join(&self, request: JoinRequest) -> JoinStatus {
+        match self.0.upgrade() {
+            Some(node) => node.join_as_leader(request).await,
+            None => JoinStatus::NotLeader,
+        }
     }
 
-    fn change(&self, change: MemberChange, timeout: Duration) -> ChangeFuture {
-        let node = self.0.clone();
-        Box::pin(async move {
-            match node.upgrade() {
-                Some(node) => node.change_as_leader(&change, timeout).await,
-                None => Err(ChangeFailure::NotMade),
-            }
-        })
+    async fn change(&self, change: MemberChange, timeout: Duration) -> ChangeOutcome {
+        match self.0.upgrade() {
+            Some(node) => node.change_as_leader(&change, timeout).await,
+            None => Err(ChangeFailure::NotMade),
+        }
     }
 }

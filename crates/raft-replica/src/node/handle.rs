@@ -1,14 +1,13 @@
 //! Writes, reads and membership changes, with retries: the part of a client that does not depend on
 //! the replicated state.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_core::{Incarnation, Membership, NodeId, Rejection};
+use raft_core::{Membership, NodeId, Rejection};
 use raft_driver::request::{NotDone, RequestError};
-use raft_net::grpc::{GrpcTransport, Options};
-use raft_net::{Lineage, MemberStatus};
+use raft_net::{Lineage, MemberStatus, PeerClient, Welcome};
 use raft_storage::StorageError;
 use tokio::time::Instant;
 
@@ -34,7 +33,8 @@ pub struct NodeHandle<R> {
     pub timeout: Duration,
     /// The id of this node.
     pub member: NodeId,
-    pub(crate) incarnation: Incarnation,
+    /// This node's reply to handshakes.
+    pub(crate) welcome: Welcome,
     /// The application, the id and the epoch of the cluster.
     pub lineage: Lineage,
     /// The cluster token.
@@ -43,10 +43,10 @@ pub struct NodeHandle<R> {
     pub(crate) policy: ChangePolicy,
     /// Held by the leader during a membership change.
     pub(crate) change_lock: tokio::sync::Mutex<()>,
-    /// Dangling if the node has no gRPC transport, or has shut down.
-    pub transport: Weak<GrpcTransport>,
-    /// The settings of connections to peers.
-    pub peer_options: Options,
+    /// Calls other nodes.
+    pub peers: PeerClient,
+    /// Whether the transport has an address, without which the node can have no peers.
+    pub(crate) has_peer_port: bool,
     pub(crate) records: Arc<dyn MemberRecords>,
     pub(crate) election_timeout: Duration,
     pub(crate) readiness: Readiness,
@@ -94,6 +94,15 @@ impl<R: Send + 'static> NodeHandle<R> {
         self.retry(attempt).await?;
         self.readiness.set_ready();
         Ok(())
+    }
+
+    /// What this node, or a peer that it is connected to, says about itself in the handshake.
+    pub fn welcome(&self, member: NodeId) -> Option<Welcome> {
+        if member == self.member {
+            Some(self.welcome)
+        } else {
+            self.peers.transport().welcome(member)
+        }
     }
 
     /// Retries a request while there is no leader or a queue is full, until its timeout.

@@ -8,12 +8,10 @@ mod handle;
 mod observer;
 mod readiness;
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use raft_core::RoleName;
-use raft_net::Transport;
-use raft_net::grpc::GrpcTransport;
 
 use crate::replica::{Ending, Replica};
 use crate::runtime::NodeRuntime;
@@ -36,7 +34,6 @@ pub struct RunningNode<R> {
     pub handle: Arc<NodeHandle<R>>,
     /// Receives the notices of the replica.
     pub observer: Arc<NodeObserver>,
-    pub(crate) net: Net,
     /// The threads of the transport and of background tasks.
     pub runtime: NodeRuntime,
 }
@@ -44,7 +41,7 @@ pub struct RunningNode<R> {
 impl<R: Send + 'static> RunningNode<R> {
     /// Whether this node can have peers.
     pub fn has_transport(&self) -> bool {
-        self.net.transport().is_some()
+        self.handle.has_peer_port
     }
 
     /// Transfers leadership, if this node is the leader and there is another voter, then stops like
@@ -59,19 +56,17 @@ impl<R: Send + 'static> RunningNode<R> {
     /// Completes all pending calls, makes the state durable and closes the connections.
     pub async fn stop_without_transfer(&self) -> Ending {
         let ending = self.replica.stop().await;
-        if let Net::Grpc(transport) = &self.net {
-            let transport = Arc::clone(transport);
-            let closed = self.runtime.handle().spawn(async move { transport.shutdown().await });
-            // The shutdown has its own timeouts. An error means that the runtime is gone.
-            let _ = closed.await;
-        }
+        let transport = Arc::clone(self.handle.peers.transport());
+        let closed = self.runtime.handle().spawn(async move { transport.close().await });
+        // The transport has its own timeouts. An error means that the runtime is gone.
+        let _ = closed.await;
         ending
     }
 
     /// Waits until a stopped node's threads have exited and released their resources.
     pub async fn close(self) {
-        let RunningNode { replica, handle, observer, net, runtime } = self;
-        drop((replica, handle, observer, net));
+        let RunningNode { replica, handle, observer, runtime } = self;
+        drop((replica, handle, observer));
         runtime.end().await;
     }
 
@@ -86,34 +81,6 @@ impl<R: Send + 'static> RunningNode<R> {
                 tracing::info!(leader = format!("{leader:x}"), "leadership transferred")
             }
             Err(error) => tracing::warn!(%error, "leader transfer failed"),
-        }
-    }
-}
-
-/// The transport of a node.
-pub(crate) enum Net {
-    /// The node has no peers.
-    Alone,
-    /// The default transport.
-    Grpc(Arc<GrpcTransport>),
-    /// A custom transport.
-    Other(Arc<dyn Transport>),
-}
-
-impl Net {
-    /// The gRPC transport; dangling if the node does not use it.
-    pub fn grpc(&self) -> Weak<GrpcTransport> {
-        match self {
-            Net::Grpc(transport) => Arc::downgrade(transport),
-            Net::Alone | Net::Other(_) => Weak::new(),
-        }
-    }
-
-    pub fn transport(&self) -> Option<Arc<dyn Transport>> {
-        match self {
-            Net::Alone => None,
-            Net::Grpc(transport) => Some(Arc::clone(transport) as Arc<dyn Transport>),
-            Net::Other(transport) => Some(Arc::clone(transport)),
         }
     }
 }

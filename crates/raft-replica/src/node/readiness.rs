@@ -185,9 +185,8 @@ impl<R: Send + 'static> NodeHandle<R> {
             let Err(reason) = self.check_ready() else { return };
 
             // While a snapshot arrives, this is the only number that changes.
-            let received_bytes = self.transport.upgrade().map(|transport| {
-                transport.counts().values().map(|peer| peer.bytes_received).sum::<u64>()
-            });
+            let peers = self.peers.transport().stats().peers;
+            let received_bytes: u64 = peers.values().map(|peer| peer.bytes_received).sum();
             let waited_s = start.elapsed().as_secs();
             tracing::warn!(%reason, received_bytes, waited_s, "not ready yet");
         }

@@ -29,7 +29,7 @@ use raft_core::{Change, Index, NodeId, Position, Status, StopReason};
 use raft_driver::recovery::Stores;
 use raft_driver::request::{Done, LogTail, RequestBody, RequestError, TooManyRequests, Unknown};
 use raft_driver::{AnyWorker, DriverConfig, Fatal, Found, OpenError, Worker, Workers};
-use raft_net::{Transport, TransportEvent};
+use raft_net::{EventSink, Transport, TransportEvent};
 use raft_storage::RawStateMachine;
 use tokio::sync::oneshot;
 
@@ -41,10 +41,6 @@ pub use traces::{Span, Trace};
 use crate::environment::{Environment, Thread, watch};
 use crate::error::StartError;
 use shared::{Clock, Shared, Started, WorkerThread, panic_message};
-
-/// Handles a transport event synchronously. It may call `send` on the same transport, so the caller
-/// must not hold a lock that `send` needs.
-pub type EventSink = Box<dyn Fn(TransportEvent) + Send + Sync>;
 
 /// A value that the replica keeps until it has completed a request, even if the caller has given
 /// up. With a permit in it, a caller's limit also covers the requests that it has cancelled.

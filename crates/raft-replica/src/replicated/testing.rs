@@ -30,7 +30,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_core::{Index, NodeId};
+use raft_core::Index;
 use raft_machine::{BoxError, StateMachine};
 use raft_net::local::LocalNetwork;
 use tempfile::TempDir;
@@ -52,7 +52,6 @@ type Configure<S> = Box<dyn Fn(Builder<S>) -> Builder<S> + Send + Sync>;
 pub struct TestCluster<S: StateMachine> {
     /// `None` for a node that has crashed.
     nodes: Vec<Option<ReplicatedNode<S>>>,
-    ids: Vec<NodeId>,
     network: LocalNetwork,
     open: Open<S>,
     configure: Configure<S>,
@@ -94,7 +93,6 @@ impl<S: StateMachine> TestCluster<S> {
     ) -> TestCluster<S> {
         let mut cluster = TestCluster {
             nodes: vec![None; nodes],
-            ids: vec![NodeId(0); nodes],
             network: LocalNetwork::default(),
             open: Arc::new(open),
             configure: Box::new(configure),
@@ -132,7 +130,7 @@ impl<S: StateMachine> TestCluster<S> {
     /// Disconnects a node and stops it without a leader transfer. Its state machine is dropped, and
     /// its files stay. Unlike a power failure, this does not discard unsynced data.
     pub async fn crash(&mut self, number: usize) {
-        self.network.disconnect(self.node(number).id());
+        self.network.kill(&url(number));
         self.node(number).0.running.replica.stop().await;
         self.nodes[number] = None;
     }
@@ -140,8 +138,8 @@ impl<S: StateMachine> TestCluster<S> {
     /// Starts a crashed node from its files.
     pub async fn restart(&mut self, number: usize) {
         assert!(self.nodes[number].is_none(), "node {number} is running");
-        let members = (0..self.nodes.len()).map(|it| (format!("n{it}"), format!("n{it}.test:1")));
-        let (network, open) = (self.network.clone(), Arc::clone(&self.open));
+        let members = (0..self.nodes.len()).map(|it| (format!("n{it}"), url(it)));
+        let open = Arc::clone(&self.open);
         let mut builder = ReplicatedNode::builder()
             .name(format!("n{number}"))
             .initial_members(members)
@@ -149,17 +147,16 @@ impl<S: StateMachine> TestCluster<S> {
             .heartbeat_interval(Duration::from_millis(30))
             .election_timeout(Duration::from_millis(300))
             .request_timeout(TIMEOUT)
-            .transport(Box::new(move |id, events, _| Ok(network.connect(id, events))));
+            .transport(self.network.transport(&url(number)));
         builder.settings.raft_limits.trailing_bytes = 0;
         let started = (self.configure)(builder).start_with(move |path| open(path)).await;
         let node = started.unwrap_or_else(|error| panic!("node {number} cannot start: {error}"));
-        self.ids[number] = node.id();
         self.nodes[number] = Some(node);
     }
 
     /// Separates these nodes from the others, until [`TestCluster::heal`].
     pub fn partition(&self, group: &[usize]) {
-        for outside in (0..self.ids.len()).filter(|number| !group.contains(number)) {
+        for outside in (0..self.nodes.len()).filter(|number| !group.contains(number)) {
             for &inside in group {
                 self.cut(inside, outside);
                 self.cut(outside, inside);
@@ -169,7 +166,7 @@ impl<S: StateMachine> TestCluster<S> {
 
     /// Drops the messages from one node to another, until [`TestCluster::heal`].
     pub fn cut(&self, from: usize, to: usize) {
-        self.network.cut(self.ids[from], self.ids[to]);
+        self.network.cut(&url(from), &url(to));
     }
 
     /// Restores the whole network.
@@ -224,4 +221,9 @@ impl<S: StateMachine> TestCluster<S> {
     fn running(&self) -> impl Iterator<Item = (usize, &ReplicatedNode<S>)> {
         self.nodes.iter().enumerate().filter_map(|(number, node)| Some((number, node.as_ref()?)))
     }
+}
+
+/// The peer URL of a node.
+fn url(number: usize) -> String {
+    format!("http://n{number}.test:1")
 }

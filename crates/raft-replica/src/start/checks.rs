@@ -2,8 +2,7 @@
 //! a member that was dismissed, a restore with the wrong members, and a copy of a running member.
 
 use raft_core::{Index, Membership, NodeId, StopReason};
-use raft_net::grpc::check_lost_data_directory;
-use raft_net::{ClusterView, Identity};
+use raft_net::{ClusterView, Identity, Peer};
 use raft_storage::RecoveredLog;
 
 use super::sole_voter::SoleVoterCheck;
@@ -101,7 +100,7 @@ async fn check_is_no_copy(
 ) -> Result<(), StartError> {
     // Unrelated single nodes with the default settings have the same ids, and never meet.
     let is_alone = membership.members.len() < 2 && settings.join_urls.is_empty();
-    if is_alone || settings.transport.is_some() {
+    if is_alone {
         return Ok(());
     }
 
@@ -110,11 +109,11 @@ async fn check_is_no_copy(
     urls.extend(settings.advertised.iter().cloned());
     urls.sort();
     urls.dedup();
-    let addresses: Vec<_> = urls.iter().filter_map(|url| url.parse().ok()).collect();
-    let options = settings.peer_options.clone();
-    let responds = runtime.spawn(async move {
-        check_lost_data_directory(&identity, &options, identity.node, &addresses).await.is_ok()
-    });
+    let addresses = urls.iter().filter_map(|url| url.parse().ok()).collect();
+    let own = Peer { id: identity.node, name: String::new(), addresses, storage_id: None };
+    let peers = settings.peer_client();
+    let responds = runtime
+        .spawn(async move { peers.inquire(&own, identity.lineage.cluster, own.id).await.is_ok() });
     if responds.await.unwrap_or(false) {
         return Err(StartError::NotAdmitted(format!(
             "{} is a copy of the directory of member {:x}, which is running: start with an empty \

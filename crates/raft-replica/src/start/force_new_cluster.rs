@@ -168,13 +168,10 @@ async fn check_is_needed(
     if !membership.members.contains_key(&identity.node) {
         return Err(OpenError::NotAMember(identity.node).into());
     }
-    if settings.transport.is_some() {
-        return Ok(());
-    }
 
     let mut urls = settings.other_join_urls();
     urls.extend(other_urls(membership, identity.node));
-    let survey = Survey::take(runtime, &settings.peer_options, &urls).await;
+    let survey = Survey::take(runtime, &settings.peer_client(), &urls).await;
     let mut running = Vec::new();
     for report in survey.reports() {
         let NodeReport::Running(view) = report else { continue };

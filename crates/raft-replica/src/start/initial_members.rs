@@ -16,11 +16,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use raft_core::{Index, NodeId, SnapshotMeta};
-use raft_net::grpc::{
-    DialError, LostDataDirectory, Options, check_lost_data_directory, fetch_report,
+use raft_net::{
+    Application, ClusterView, HandshakeError, Identity, MemberRecord, NodeReport, Peer,
+    PeerAddress, PeerClient, PeerError,
 };
-use raft_net::{Application, ClusterView, HandshakeError, Identity, NodeReport, Peer, PeerAddress};
-use tokio::net::lookup_host;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
@@ -70,23 +69,23 @@ async fn find_own_id(
     own: &InitialMember,
     may_be_slow: &mut bool,
 ) -> Result<(Owner, ClusterView), StartError> {
-    let options =
-        Options { handshake_timeout: SLOW_RESPONSE_TIMEOUT, ..settings.peer_options.clone() };
-    let mut responses = query_initial_members(runtime, &options, &settings.initial_members, own);
+    let peers = settings.peer_client();
+    let members = &settings.initial_members;
+    let mut responses = query_initial_members(runtime, &peers, members, own, SLOW_RESPONSE_TIMEOUT);
     let mut failures = Vec::new();
     let mut mismatch = None;
     while let Some(response) = responses.join_next().await {
         match response {
             Ok((Ok(reported), _)) => {
                 check_application(settings.application, &reported)?;
-                match find_own(runtime, &reported, &settings.initial_members, own).await {
+                match find_own(runtime, &peers, &reported, members, own).await {
                     Ok(owner) => return Ok((owner, reported)),
                     // Another member may have applied more entries.
                     Err(why) => mismatch = Some(why),
                 }
             }
             Ok((Err(error), address)) => {
-                *may_be_slow |= error != DialError::ConnectionRefused;
+                *may_be_slow |= error != PeerError::ConnectionRefused;
                 failures.push(format!("{}: {error}", address.url()));
             }
             Err(error) => failures.push(error.to_string()),
@@ -111,20 +110,21 @@ async fn find_own_id(
 /// Fetches the member list from all addresses of the other initial members, concurrently.
 fn query_initial_members(
     runtime: &Executor,
-    options: &Options,
+    peers: &PeerClient,
     initial_members: &[InitialMember],
     own: &InitialMember,
-) -> JoinSet<(Result<ClusterView, DialError>, PeerAddress)> {
+    limit: Duration,
+) -> JoinSet<(Result<ClusterView, PeerError>, PeerAddress)> {
     let mut responses = JoinSet::new();
     let others = initial_members.iter().filter(|initial_member| initial_member.name != own.name);
     for url in others.flat_map(|initial_member| &initial_member.peer_urls) {
         // All URLs are valid: the settings were checked.
         let Ok(address) = url.parse::<PeerAddress>() else { continue };
-        let options = options.clone();
+        let peers = peers.clone();
         let request = async move {
-            let view = fetch_report(&options, &address).await.and_then(|report| match report {
+            let view = peers.report(&address, limit).await.and_then(|report| match report {
                 NodeReport::Running(view) => Ok(view),
-                NodeReport::Empty(_) | NodeReport::Waiting(_) => Err(DialError::NotStarted),
+                NodeReport::Empty(_) | NodeReport::Waiting(_) => Err(PeerError::NotStarted),
             });
             (view, address)
         };
@@ -145,6 +145,7 @@ fn check_application(expected: Application, reported: &ClusterView) -> Result<()
 /// members in the settings.
 async fn find_own(
     runtime: &Executor,
+    peers: &PeerClient,
     reported: &ClusterView,
     given: &[InitialMember],
     own: &InitialMember,
@@ -156,7 +157,7 @@ async fn find_own(
     let known = reported.members.iter().flat_map(|member| &member.peer_urls);
     let named = given.iter().flat_map(|initial_member| &initial_member.peer_urls);
     let urls = known.chain(named).cloned().collect();
-    find_own_by(&ResolvedUrls::look_up(runtime, urls).await, reported, given, own)
+    find_own_by(&ResolvedUrls::look_up(runtime, peers, urls).await, reported, given, own)
 }
 
 /// Finds this node among the reported members, and checks that the settings list exactly these
@@ -226,7 +227,9 @@ pub async fn check_bootstrap(
     let urls = || advertised.iter().chain(&own.peer_urls).cloned().collect();
     if !advertised.is_empty()
         && !ResolvedUrls::default().are_same(advertised, &own.peer_urls)
-        && !ResolvedUrls::look_up(runtime, urls()).await.are_same(advertised, &own.peer_urls)
+        && !ResolvedUrls::look_up(runtime, &settings.peer_client(), urls())
+            .await
+            .are_same(advertised, &own.peer_urls)
     {
         return Err(StartError::Config(format!(
             "{} has {} at {}, but {} is {}, which is a different address",
@@ -237,16 +240,13 @@ pub async fn check_bootstrap(
             advertised.join(",")
         )));
     }
-    if settings.transport.is_some() {
-        return Ok(());
-    }
     Bootstrap::new(settings, own.clone(), owner.clone()).check_no_running_cluster(runtime).await
 }
 
 /// The cluster that this node bootstraps.
 pub struct Bootstrap {
     application: Application,
-    options: Options,
+    peers: PeerClient,
     initial_members: Vec<InitialMember>,
     own: InitialMember,
     /// The ids of the new cluster and of this node in it.
@@ -259,7 +259,7 @@ impl Bootstrap {
     pub fn new(settings: &Settings, own: InitialMember, owner: Owner) -> Bootstrap {
         Bootstrap {
             application: settings.application,
-            options: settings.peer_options.clone(),
+            peers: settings.peer_client(),
             initial_members: settings.initial_members.clone(),
             own,
             owner,
@@ -286,8 +286,9 @@ impl Bootstrap {
     }
 
     async fn check_no_running_cluster(&self, runtime: &Executor) -> Result<(), StartError> {
-        let Bootstrap { application, options, initial_members, own, owner, names, .. } = self;
-        let mut responses = query_initial_members(runtime, options, initial_members, own);
+        let Bootstrap { application, peers, initial_members, own, owner, names, .. } = self;
+        let mut responses =
+            query_initial_members(runtime, peers, initial_members, own, PeerClient::QUERY_TIMEOUT);
         while let Some(response) = responses.join_next().await {
             let Ok((Ok(reported), address)) = response else { continue };
             check_application(*application, &reported)?;
@@ -406,10 +407,7 @@ pub async fn check_unknown_to_peers(
     identity: &Identity,
     others: Vec<Peer>,
 ) -> Result<(), StartError> {
-    if settings.transport.is_some() {
-        return Ok(());
-    }
-    for (responder, LostDataDirectory { storage_id, is_removed, .. }) in
+    for (responder, MemberRecord { storage_id, is_removed }) in
         query_peers(runtime, settings, identity, others).await
     {
         if is_removed {
@@ -439,17 +437,14 @@ async fn query_peers(
     settings: &Settings,
     identity: &Identity,
     others: Vec<Peer>,
-) -> Vec<(NodeId, LostDataDirectory)> {
+) -> Vec<(NodeId, MemberRecord)> {
     let mut responses = JoinSet::new();
-    for Peer { id, addresses, .. } in others.into_iter().filter(|peer| peer.id != identity.node) {
-        let (identity, options) = (*identity, settings.peer_options.clone());
+    let Identity { lineage, node, .. } = *identity;
+    for peer in others.into_iter().filter(|peer| peer.id != node) {
+        let peers = settings.peer_client();
         let request = async move {
-            let response = timeout(
-                RESPONSE_TIMEOUT,
-                check_lost_data_directory(&identity, &options, id, &addresses),
-            )
-            .await;
-            Some((id, response.ok()?.ok()?))
+            let response = timeout(RESPONSE_TIMEOUT, peers.inquire(&peer, lineage.cluster, node));
+            Some((peer.id, response.await.ok()?.ok()?))
         };
         runtime.handle().spawn_in(&mut responses, request);
     }
@@ -468,9 +463,9 @@ struct ResolvedUrls(BTreeMap<String, BTreeSet<SocketAddr>>);
 
 impl ResolvedUrls {
     /// Resolves the hosts of URLs. An unknown host has no address.
-    async fn look_up(runtime: &Executor, urls: Vec<String>) -> ResolvedUrls {
+    async fn look_up(runtime: &Executor, peers: &PeerClient, urls: Vec<String>) -> ResolvedUrls {
         // The caller may run on another runtime.
-        runtime.spawn(look_up(urls)).await.unwrap_or_default()
+        runtime.spawn(look_up(peers.clone(), urls)).await.unwrap_or_default()
     }
 
     /// Whether two lists of URLs resolve to the same addresses.
@@ -488,15 +483,14 @@ impl ResolvedUrls {
     }
 }
 
-async fn look_up(urls: Vec<String>) -> ResolvedUrls {
+async fn look_up(peers: PeerClient, urls: Vec<String>) -> ResolvedUrls {
     let began = Instant::now();
     let mut resolved = ResolvedUrls::default();
     for url in urls {
-        // URLs of Unix sockets have no host.
-        let Some(("http" | "https", host)) = url.split_once("://") else { continue };
+        let Ok(address) = url.parse() else { continue };
         let addresses = loop {
-            let error = match lookup_host(host.trim_end_matches('/')).await {
-                Ok(addresses) => break addresses.collect(),
+            let error = match peers.transport().resolve(&address).await {
+                Ok(addresses) => break addresses.into_iter().collect(),
                 Err(error) => error,
             };
             tracing::warn!(url, %error, "cannot resolve the host of a peer URL");
@@ -602,7 +596,12 @@ mod tests {
         let addresses = urls(&["unix:///a", "http://127.0.0.1:1"]);
         assert!(!ResolvedUrls::default().are_same(&names, &addresses), "nothing was looked up");
         let all = [names.clone(), addresses.clone()].concat();
-        let resolved = ResolvedUrls::look_up(&tokio::runtime::Handle::current().into(), all).await;
+        let resolved = ResolvedUrls::look_up(
+            &tokio::runtime::Handle::current().into(),
+            &Settings::default().peer_client(),
+            all,
+        )
+        .await;
         assert!(resolved.are_same(&names, &addresses));
         assert!(!resolved.are_same(&names, &urls(&["http://127.0.0.1:2", "unix:///a"])));
         assert!(!resolved.are_same(&names, &names[..1]));

@@ -13,16 +13,16 @@ use std::time::Duration;
 
 use raft_core::{Index, LogSummary, NodeId, RoleName, SnapshotMeta, StopReason, Time};
 use raft_driver::join::{Discovery, Joiner, Mistake, Next, find_cluster};
-use raft_net::grpc::{DialError, Options, request_join};
 use raft_net::{
     ClusterView, Epoch, HandshakeError, Identity, JoinRequest, JoinStatus, MemberStatus, Newcomer,
-    NodeReport, PeerAddress, member_label,
+    NodeReport, PeerAddress, PeerClient, PeerError, member_label,
 };
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::port::PeerPort;
 use super::sole_voter::is_sole_voter;
-use super::survey::{Survey, WaitLog, may_share_join_url, poll_interval, respond_with};
+use super::survey::{Survey, WaitLog, may_share_join_url, poll_interval};
 use crate::directory::Owner;
 use crate::environment::Executor;
 use crate::error::StartError;
@@ -47,14 +47,14 @@ pub async fn find_owner(
     };
     let may_bootstrap = settings.bootstrap_member.as_ref() == Some(&settings.name);
     let report = NodeReport::Empty(node.clone());
-    let port = respond_with(runtime, settings, report.clone())?;
+    let port = PeerPort::waiting(runtime, settings, report.clone()).await?;
 
     let mut log = WaitLog::default();
     let found = loop {
-        let survey = Survey::take(runtime, &settings.peer_options, &settings.join_urls).await;
+        let survey = Survey::take(runtime, &settings.peer_client(), &settings.join_urls).await;
         // A name for all members may lead to this node whenever it listens, and never to the others.
         if may_share_join_url(settings) && survey.reports().eq([&report]) {
-            port.close().await;
+            port.close().await?;
             settings.wait(runtime, poll_interval(settings.election_timeout)).await?;
             continue;
         }
@@ -72,7 +72,7 @@ pub async fn find_owner(
         }
         settings.wait(runtime, poll_interval(settings.election_timeout)).await?;
     };
-    port.close().await;
+    port.close().await?;
     found
 }
 
@@ -138,7 +138,7 @@ pub struct Applicant {
     urls: BTreeSet<String>,
     /// The members whose recorded URLs are known to be outdated.
     relocated: Vec<InitialMember>,
-    options: Options,
+    peers: PeerClient,
     election_timeout: Duration,
     began: Instant,
     log: WaitLog,
@@ -205,7 +205,7 @@ impl Applicant {
             relocated: settings.relocated.clone(),
             errors: String::new(),
             urls,
-            options: settings.peer_options.clone(),
+            peers: settings.peer_client(),
             election_timeout: settings.election_timeout,
             began: Instant::now(),
             log: WaitLog::default(),
@@ -288,12 +288,13 @@ impl Applicant {
     /// Sends the request to all known addresses, and returns the leader's response. `None` if no
     /// member of the cluster responds.
     async fn ask(&mut self, runtime: &Executor) -> Option<JoinStatus> {
-        let limit = self.options.handshake_timeout + self.election_timeout;
+        let limit = PeerClient::QUERY_TIMEOUT + self.election_timeout;
         let mut responses = JoinSet::new();
         for address in self.urls.iter().filter_map(|url| url.parse::<PeerAddress>().ok()) {
-            let (options, request) = (self.options.clone(), self.request.clone());
+            let peers = self.peers.clone();
+            let request = self.request.clone();
             let ask = async move {
-                let response = request_join(&options, &address, request, limit).await;
+                let response = peers.join(&address, request, limit).await;
                 response.map_err(|error| (address, error))
             };
             runtime.spawn_in(&mut responses, ask);
@@ -306,7 +307,7 @@ impl Applicant {
             let (status, members) = match response {
                 Ok(response) => response,
                 Err((address, error)) => {
-                    if let DialError::Rejected {
+                    if let PeerError::Rejected {
                         error: HandshakeError::Epoch { expected, found },
                         ..
                     } = error

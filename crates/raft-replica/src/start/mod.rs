@@ -12,24 +12,18 @@ mod checks;
 mod force_new_cluster;
 mod initial_members;
 mod join;
+mod port;
 mod sole_voter;
 mod survey;
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::io;
-use std::net::{SocketAddr, ToSocketAddrs};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use raft_core::{Config, Incarnation, Index, NodeId, Position, SnapshotMeta};
 use raft_driver::recovery::{Stores, install_newest_snapshot};
 use raft_driver::{DriverConfig, Found};
-use raft_net::grpc::{ApplicationService, GrpcTransport};
-use raft_net::listener::{Encryption, Listener};
-use raft_net::socket::{BoundSocket, ListenAddress};
-use raft_net::tls::Tls;
-use raft_net::{Identity, Lineage, MemberService, Peer, PeerAddress};
+use raft_net::{ApplicationService, Identity, Lineage, Peer, PeerService, Welcome};
 use raft_storage::memory::{MemoryFiles, MemoryLog, MemoryLogDisk};
 use raft_storage::snapshots::FileSnapshots;
 use raft_storage::{LogStore, RawStateMachine, SnapshotStore, StorageError};
@@ -40,13 +34,14 @@ use crate::error::StartError;
 use crate::identity::{self, ClusterRecord};
 use crate::membership::{self, InitialMember, peers, peers_of};
 use crate::node::{
-    MemberRecords, Net, NodeHandle, NodeMemberService, NodeObserver, Readiness, RunningNode,
+    MemberRecords, NodeHandle, NodeMemberService, NodeObserver, Readiness, RunningNode,
 };
 use crate::replica::Replica;
 use crate::runtime::NodeRuntime;
 use crate::settings::{DEFAULT_PEER_URL, LogLocation, Settings};
 use checks::{check_directory, check_not_dismissed, dismiss};
 use join::{Admission, Applicant};
+use port::PeerPort;
 use sole_voter::SoleVoterCheck;
 
 /// The log retained for members that are catching up is capped at the disk size divided by this
@@ -69,7 +64,7 @@ pub struct Opened {
     record: ClusterRecord,
     /// The id of the log directory; `None` for a custom log store.
     storage_id: Option<u64>,
-    sockets: PeerSockets,
+    port: PeerPort,
     applicant: Option<Applicant>,
     log: Box<dyn LogStore>,
     snapshots: Arc<dyn SnapshotStore>,
@@ -82,7 +77,7 @@ pub struct Started<R> {
     /// What the node found when it started.
     pub report: StartReport,
     settings: Settings,
-    sockets: PeerSockets,
+    port: PeerPort,
     own: InitialMember,
     owner: Owner,
     applicant: Option<Applicant>,
@@ -126,7 +121,7 @@ async fn try_open(
     settings.initial_members = settings.all_initial_members();
     let mut own = settings.own_initial_member()?;
     if has_own_urls && settings.listens_at_own_urls {
-        listen_by_default(&mut settings, &runtime, &own.peer_urls).await?;
+        settings.listen_by_default(&own.peer_urls)?;
     }
     // The incarnation identifies this run of the process.
     let incarnation = Incarnation(settings.random()?);
@@ -136,7 +131,7 @@ async fn try_open(
     let lineage = record.lineage(owner.cluster);
     let mut identity = Identity { lineage, node: owner.node, incarnation, storage_id: 0 };
     // Fail on an address that is in use before the directory is created.
-    drop(PeerSockets::bind(&settings)?);
+    PeerPort::bind(&runtime.handle(), &settings).await?.close().await?;
     if is_new {
         let handle = runtime.handle();
         let (bootstrap_check, peer_check) = tokio::join!(
@@ -174,7 +169,7 @@ async fn try_open(
         && (first_membership.members.len() > 1
             || settings.listens_at_own_urls && recorded.peer_urls != [DEFAULT_PEER_URL])
     {
-        listen_by_default(&mut settings, &runtime, &recorded.peer_urls).await?;
+        settings.listen_by_default(&recorded.peer_urls)?;
     }
     if is_unused
         && !settings.stores_initial_member_names
@@ -197,7 +192,7 @@ async fn try_open(
         check_directory(&runtime.handle(), &settings, identity, &record, recovered).await?;
     }
 
-    let sockets = PeerSockets::bind(&settings)?;
+    let port = PeerPort::bind(&runtime.handle(), &settings).await?;
     let applies = !settings.join_urls.is_empty() || !settings.relocated.is_empty();
     let mut applicant =
         applies.then(|| Applicant::new(&settings, &identity, &record, &recovered.log));
@@ -215,7 +210,8 @@ async fn try_open(
     if starts_over {
         // The directory has no entries, and belongs to a removed member or to a cluster that never
         // formed. Clear it, and start over as a new member.
-        drop((log, sockets));
+        drop(log);
+        port.close().await?;
         if !is_in_memory {
             directory::clear(&settings.data_dir)?;
         }
@@ -242,46 +238,11 @@ async fn try_open(
         identity,
         record,
         storage_id,
-        sockets,
+        port,
         applicant,
         log,
         snapshots,
     }))
-}
-
-/// Makes the node listen at its own peer URLs, unless it has listen addresses or another transport.
-async fn listen_by_default(
-    settings: &mut Settings,
-    runtime: &NodeRuntime,
-    urls: &[String],
-) -> Result<(), StartError> {
-    if !settings.listen_peer.is_empty() || settings.transport.is_some() {
-        return Ok(());
-    }
-    urls.iter().try_for_each(|url| settings.check_tls_for(url))?;
-    let urls = urls.to_vec();
-    let resolve = move || urls.iter().map(|url| Ok((listen_address(url)?, None))).collect();
-    settings.listen_peer = runtime.blocking::<_, StartError>(resolve).await?;
-    Ok(())
-}
-
-/// The listen address for a member with this peer URL.
-fn listen_address(url: &str) -> Result<ListenAddress, StartError> {
-    if let Some(("unix" | "unixs", path)) = url.split_once("://") {
-        return Ok(ListenAddress::Unix(path.into()));
-    }
-    let address = url.parse::<PeerAddress>()?.to_string();
-    let found = address.to_socket_addrs().ok().and_then(|mut found| found.next());
-    let is_explicit = address.starts_with("localhost:") || address.parse::<SocketAddr>().is_ok();
-    if let Some(found) = found.filter(|found| found.ip().is_loopback() && !is_explicit) {
-        tracing::warn!(url, %found, "listening on loopback, which other machines cannot reach");
-    }
-    found.map(ListenAddress::Tcp).ok_or_else(|| {
-        StartError::Config(format!(
-            "cannot resolve the host of {url}: set the listen address with \
-             `Builder::listen_peer`"
-        ))
-    })
 }
 
 impl Opened {
@@ -337,14 +298,14 @@ impl Opened {
         member_names: impl FnOnce() -> Result<BTreeMap<NodeId, String>, StorageError>,
     ) -> Result<Started<S::Reply>, StartError> {
         let Opened {
-            mut settings,
+            settings,
             runtime,
             owner,
             own,
             mut identity,
             mut record,
             storage_id,
-            sockets,
+            port,
             ..
         } = self;
         let mut stores = Stores { log: self.log, machine, snapshots: self.snapshots };
@@ -375,36 +336,40 @@ impl Opened {
         let membership = replica.handle().status().membership;
         let members = membership::members(&membership);
         let peer_urls = members.get(&identity.node).map(|own| own.peer_urls.join(","));
-        let report =
-            StartReport { peer_urls, listens_for_peers: sockets.to_string(), applied, found };
+        let has_peer_port = !port.addresses.is_empty();
+        let listens_for_peers =
+            if has_peer_port { port.addresses.join(",") } else { "nowhere".to_owned() };
+        let report = StartReport { peer_urls, listens_for_peers, applied, found };
 
-        let net = match create_transport(&mut settings, identity, &sockets, &replica, &runtime) {
-            Ok(net) => net,
-            Err(error) => {
-                // The threads have the files open until they end.
-                replica.stop().await;
-                drop(replica);
-                runtime.end().await;
-                return Err(error);
-            }
-        };
+        if has_peer_port && let Err(error) = port.connect(identity, replica.events()).await {
+            // The threads have the files open until they end.
+            replica.stop().await;
+            drop(replica);
+            runtime.end().await;
+            return Err(error);
+        }
         let handle = Arc::new(NodeHandle {
             replica: replica.handle(),
             runtime: runtime.handle(),
             timeout: settings.request_timeout,
             member: identity.node,
-            incarnation: identity.incarnation,
+            welcome: Welcome {
+                format_version: settings.max_format_version,
+                leader_priority: settings.leader_priority,
+                ..identity.welcome()
+            },
             lineage: identity.lineage,
             token: record.token.clone(),
             policy: settings.policy,
             change_lock: tokio::sync::Mutex::new(()),
-            transport: net.grpc(),
-            peer_options: settings.peer_options.clone(),
+            peers: settings.peer_client(),
+            has_peer_port,
             records,
             readiness,
             election_timeout: settings.election_timeout,
         });
-        if let Some(transport) = net.transport() {
+        if has_peer_port {
+            let transport = Arc::clone(handle.peers.transport());
             replica.connect(Arc::clone(&transport));
             observer.connect(transport, &replica.handle().status().membership);
         }
@@ -414,18 +379,9 @@ impl Opened {
             record.outlived,
             settings.data_dir.clone(),
         ));
-        let node = RunningNode { replica, handle, observer, net, runtime };
+        let node = RunningNode { replica, handle, observer, runtime };
         node.track_readiness();
-        Ok(Started {
-            node,
-            report,
-            settings,
-            sockets,
-            own,
-            owner,
-            applicant: self.applicant,
-            record,
-        })
+        Ok(Started { node, report, settings, port, own, owner, applicant: self.applicant, record })
     }
 }
 
@@ -445,16 +401,15 @@ impl<R: Send + 'static> Started<R> {
         self,
         application: Option<Arc<dyn ApplicationService>>,
     ) -> Result<RunningNode<R>, StartError> {
-        let Started { node, settings, sockets, own, owner, applicant, record, .. } = self;
+        let Started { node, settings, port, own, owner, applicant, record, .. } = self;
         let listening = async {
             force_new_cluster::finish(&settings, &record)?;
-            if let Net::Grpc(transport) = &node.net {
-                let (runtime, tls) = (node.runtime.handle(), settings.peer_options.tls.as_ref());
-                let members: Arc<dyn MemberService> =
-                    Arc::new(NodeMemberService(Arc::downgrade(&node.handle)));
-                sockets.listen(tls, &runtime, |listener| {
-                    transport.serve(listener, Arc::clone(&members), application.clone())
-                })?;
+            if node.handle.has_peer_port {
+                let members = Arc::new(NodeMemberService(Arc::downgrade(&node.handle)));
+                port.listen(PeerService::running(node.handle.welcome, members, application))
+                    .await?;
+
+                let runtime = node.runtime.handle();
                 runtime.spawn(Arc::clone(&node.handle).follow_leader_priorities());
                 let membership = node.handle.replica.status().membership;
                 if let Some(check) =
@@ -476,7 +431,7 @@ impl<R: Send + 'static> Started<R> {
             Ok(()) => Ok(node),
             Err(error) => {
                 // The threads have the files open until they end.
-                node.replica.stop().await;
+                node.stop_without_transfer().await;
                 node.close().await;
                 Err(error)
             }
@@ -549,87 +504,4 @@ fn driver_config(
     raft.limits = settings.raft_limits.clone();
     let limits = settings.driver_limits.clone();
     DriverConfig { storage_id, limits, ..DriverConfig::new(raft) }
-}
-
-/// Creates the transport.
-fn create_transport<R: Send + 'static>(
-    settings: &mut Settings,
-    identity: Identity,
-    sockets: &PeerSockets,
-    replica: &Replica<R>,
-    runtime: &NodeRuntime,
-) -> Result<Net, StartError> {
-    let failed = |error| StartError::System { what: "cannot start the transport", error };
-    if let Some(factory) = settings.transport.take() {
-        let transport = factory(identity, replica.events(), runtime.handle().tokio());
-        return Ok(Net::Other(transport.map_err(failed)?));
-    }
-    if sockets.is_empty() {
-        return Ok(Net::Alone);
-    }
-    let (options, events) = (settings.peer_options.clone(), replica.events());
-    let transport = GrpcTransport::new(runtime.handle().tokio(), identity, options, events);
-    Ok(Net::Grpc(Arc::new(transport)))
-}
-
-/// The listen backlog of the peer port.
-const BACKLOG: u32 = 128;
-
-/// The bound sockets of the peer port. They do not listen until the node can respond, so peers get
-/// "connection refused" and know that the node is down. Otherwise they would wait for a restarting
-/// leader before electing another one.
-struct PeerSockets(Vec<(ListenAddress, BoundSocket, Encryption)>);
-
-impl PeerSockets {
-    /// Binds the sockets. There are none with a custom transport.
-    fn bind(settings: &Settings) -> Result<PeerSockets, StartError> {
-        if settings.transport.is_some() {
-            return Ok(PeerSockets(Vec::new()));
-        }
-        if settings.listen_peer.is_empty() && settings.expects_peers() {
-            let text = "a node with peers needs a peer listen address";
-            return Err(StartError::Config(text.to_owned()));
-        }
-        let has_tls = settings.peer_options.tls.is_some();
-        let default = if has_tls { Encryption::Required } else { Encryption::Off };
-        let bind = |(address, encryption): &(ListenAddress, Option<Encryption>)| {
-            let encryption = encryption.unwrap_or(default);
-            let bound =
-                address.bind().and_then(|socket| Ok((socket.address()?, socket, encryption)));
-            bound.map_err(|error| StartError::Listen { address: address.clone(), error })
-        };
-        let bound: Result<Vec<_>, StartError> = settings.listen_peer.iter().map(bind).collect();
-        bound.map(PeerSockets)
-    }
-
-    /// Whether there are no sockets.
-    fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    /// Starts listening, and passes each listener to `serve`.
-    fn listen(
-        self,
-        tls: Option<&Tls>,
-        runtime: &Executor,
-        serve: impl Fn(Listener) -> io::Result<()>,
-    ) -> Result<(), StartError> {
-        let _entered = runtime.tokio().enter();
-        for (address, socket, encryption) in self.0 {
-            let listener = socket.listen(BACKLOG).and_then(|plain| plain.with_tls(tls, encryption));
-            listener.and_then(&serve).map_err(|error| StartError::Listen { address, error })?;
-        }
-        Ok(())
-    }
-}
-
-impl fmt::Display for PeerSockets {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.is_empty() {
-            return f.write_str("nowhere");
-        }
-        let addresses: Vec<String> =
-            self.0.iter().map(|(address, ..)| address.to_string()).collect();
-        f.write_str(&addresses.join(","))
-    }
 }

@@ -11,11 +11,11 @@ use std::sync::Arc;
 
 use raft_core::{Index, Membership, NodeId, StopReason};
 use raft_driver::join::{Conflict, find_conflict};
-use raft_net::grpc::Options;
-use raft_net::{ClusterView, NodeReport};
+use raft_net::{ClusterView, NodeReport, PeerClient};
 
 use super::checks::dismiss;
-use super::survey::{Survey, WaitLog, may_share_join_url, poll_interval, respond_with};
+use super::port::PeerPort;
+use super::survey::{Survey, WaitLog, may_share_join_url, poll_interval};
 use crate::environment::Executor;
 use crate::error::StartError;
 use crate::identity::ClusterRecord;
@@ -34,7 +34,7 @@ pub struct SoleVoterCheck {
     expected_urls: Vec<String>,
     /// The members that a force has removed. Their machines may run another cluster by now.
     abandoned_urls: Vec<String>,
-    options: Options,
+    peers: PeerClient,
     data_dir: PathBuf,
     names: &'static SettingNames,
 }
@@ -64,12 +64,11 @@ impl SoleVoterCheck {
         let mut expected_urls = settings.other_join_urls();
         expected_urls.retain(|url| !record.abandoned_urls.contains(url));
         let knows_others = !expected_urls.is_empty() || !record.abandoned_urls.is_empty();
-        let applies =
-            knows_others && settings.transport.is_none() && is_sole_voter(membership, member);
+        let applies = knows_others && is_sole_voter(membership, member);
         applies.then(|| SoleVoterCheck {
             expected_urls,
             abandoned_urls: record.abandoned_urls.clone(),
-            options: settings.peer_options.clone(),
+            peers: settings.peer_client(),
             data_dir: settings.data_dir.clone(),
             names: settings.names,
         })
@@ -87,10 +86,10 @@ impl SoleVoterCheck {
         log_end: Index,
         is_restored: bool,
     ) -> Result<(), StartError> {
-        let port = respond_with(runtime, settings, NodeReport::Waiting(own.clone()))?;
+        let port = PeerPort::waiting(runtime, settings, NodeReport::Waiting(own.clone())).await?;
         if may_share_join_url(settings) {
             // The node could take its own response for that of the others.
-            port.close().await;
+            port.close().await?;
         }
 
         let mut log = WaitLog::default();
@@ -116,7 +115,7 @@ impl SoleVoterCheck {
             ));
             settings.wait(runtime, poll_interval(settings.election_timeout)).await?;
         };
-        port.close().await;
+        port.close().await?;
         result
     }
 
@@ -146,8 +145,8 @@ impl SoleVoterCheck {
 
     async fn survey(&self, runtime: &Executor) -> Others {
         let (expected, abandoned) = tokio::join!(
-            Survey::take(runtime, &self.options, &self.expected_urls),
-            Survey::take(runtime, &self.options, &self.abandoned_urls)
+            Survey::take(runtime, &self.peers, &self.expected_urls),
+            Survey::take(runtime, &self.peers, &self.abandoned_urls)
         );
         Others { expected, abandoned }
     }

@@ -1,19 +1,16 @@
 //! How nodes find out about each other before their replicas start: each asks the others to
-//! describe themselves, and describes itself on a [`WaitingPort`] meanwhile.
+//! describe themselves, and describes itself on its peer port meanwhile.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
 use std::time::Duration;
 
 use raft_driver::join::Probe;
-use raft_net::grpc::{DialError, Options, WaitingPort, fetch_report};
-use raft_net::{NodeReport, PeerAddress};
+use raft_net::{NodeReport, PeerAddress, PeerClient, PeerError};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::PeerSockets;
 use crate::environment::Executor;
-use crate::error::StartError;
 use crate::settings::Settings;
 
 /// How often a node logs that it is still waiting for the same reason.
@@ -28,12 +25,12 @@ pub struct Survey {
 
 impl Survey {
     /// Probes all URLs concurrently.
-    pub async fn take(runtime: &Executor, options: &Options, urls: &[String]) -> Survey {
+    pub async fn take(runtime: &Executor, peers: &PeerClient, urls: &[String]) -> Survey {
         let mut probes = JoinSet::new();
         for address in urls.iter().filter_map(|url| url.parse::<PeerAddress>().ok()) {
-            let options = options.clone();
+            let peers = peers.clone();
             let probe = async move {
-                let response = fetch_report(&options, &address).await;
+                let response = peers.report(&address, PeerClient::QUERY_TIMEOUT).await;
                 let result = format!("{}: {}", address.url(), describe(&response));
                 (response.ok(), result)
             };
@@ -62,30 +59,15 @@ impl Display for Survey {
     }
 }
 
-fn describe(response: &Result<NodeReport, DialError>) -> String {
+fn describe(response: &Result<NodeReport, PeerError>) -> String {
     match response {
         Ok(NodeReport::Empty(node)) => format!("{:?} has no data yet", node.name),
         Ok(NodeReport::Waiting(view) | NodeReport::Running(view)) => {
             format!("cluster {:x} in epoch {}", view.lineage.cluster, view.lineage.epoch)
         }
-        Err(DialError::Unreachable(why)) if why.starts_with("Unimplemented") => {
-            "this is not a peer port (2380 by default)".to_owned()
-        }
+        Err(PeerError::UnknownMethod) => "this is not a peer port (2380 by default)".to_owned(),
         Err(error) => error.to_string(),
     }
-}
-
-/// Responds to the surveys of other nodes with `report`, until the port is closed.
-pub fn respond_with(
-    runtime: &Executor,
-    settings: &Settings,
-    report: NodeReport,
-) -> Result<WaitingPort, StartError> {
-    let port = WaitingPort::new(report);
-    let options = &settings.peer_options;
-    let serve = |socket| port.serve(socket, options, runtime.tokio());
-    PeerSockets::bind(settings)?.listen(options.tls.as_ref(), runtime, serve)?;
-    Ok(port)
 }
 
 /// Whether the only URL for joining may be a DNS name for all members, this one included.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use raft_core::Body;
 use raft_net::grpc::Options;
-use raft_net::{Frame, FrameBody, Peer, Transport, TransportEvent};
+use raft_net::{Frame, FrameBody, Peer, TransportEvent};
 use testkit::wait::{STEP_TIMEOUT, until_blocking};
 
 use super::support::{STREAMS_ONE_WAY, TestNode, append, appended, identity, listen};
@@ -88,7 +88,7 @@ fn a_flipped_bit_is_always_detected() {
     let (proxy, bit_to_flip) = (listen(), BitToFlip::default());
     let address = proxy.local_addr().expect("get the local address").into();
     start_corrupting_proxy(proxy, two.address, Arc::clone(&bit_to_flip));
-    one.transport.set_peers(vec![Peer { addresses: vec![address], ..two.as_peer() }]);
+    one.set_peers(vec![Peer { addresses: vec![address], ..two.as_peer() }]);
     until_blocking("the lanes to be open", || one.counts_of(&two).streams_open == STREAMS_ONE_WAY);
 
     let mut index = 1;

@@ -1,11 +1,10 @@
 //! Rejected handshakes, and what both sides report.
 
+use super::support::outsider;
 use proto::balsa::raft::v1 as wire;
 use raft_core::NodeId;
-use raft_net::grpc::{DialError, LostDataDirectory, check_lost_data_directory};
-use raft_net::{
-    Epoch, HandshakeError, Identity, Lineage, PROTOCOL_VERSION, Peer, Transport, TransportEvent,
-};
+use raft_net::{Epoch, HandshakeError, Identity, Lineage, PROTOCOL_VERSION, Peer, TransportEvent};
+use raft_net::{MemberRecord, PeerError};
 use testkit::wait::until_blocking;
 use tokio::runtime::Runtime;
 
@@ -64,7 +63,7 @@ fn nodes_of_another_application_or_epoch_are_rejected() {
 #[test]
 fn a_node_at_another_members_address_is_rejected() {
     let (one, two) = two_nodes(identity(1, 101), identity(2, 102));
-    one.transport.set_peers(vec![Peer { id: NodeId(3), ..two.as_peer() }]);
+    one.set_peers(vec![Peer { id: NodeId(3), ..two.as_peer() }]);
     let error = HandshakeError::Receiver { expected: 2, found: 3 };
     assert_eq!(rejection(&two), (NodeId(1), false, error));
     assert_eq!(rejection(&one), (NodeId(3), true, error));
@@ -73,7 +72,7 @@ fn a_node_at_another_members_address_is_rejected() {
 #[test]
 fn a_member_that_lost_its_data_directory_is_rejected_when_it_dials() {
     let (one, two) = two_nodes(identity(1, 101), identity(2, 102));
-    two.transport.set_peers(vec![Peer { storage_id: Some(0xf01d), ..one.as_peer() }]);
+    two.set_peers(vec![Peer { storage_id: Some(0xf01d), ..one.as_peer() }]);
     one.knows(&[&two]);
     let error = HandshakeError::Storage { expected: 0xf01d, found: 0x5001 };
     // Node 2 rejects in both directions.
@@ -84,10 +83,10 @@ fn a_member_that_lost_its_data_directory_is_rejected_when_it_dials() {
 #[test]
 fn a_member_that_lost_its_data_directory_is_rejected_when_it_is_dialled() {
     let (one, two) = two_nodes(identity(1, 101), identity(2, 102));
-    one.transport.set_peers(vec![Peer { storage_id: Some(0xf01d), ..two.as_peer() }]);
+    one.set_peers(vec![Peer { storage_id: Some(0xf01d), ..two.as_peer() }]);
     let error = HandshakeError::Storage { expected: 0xf01d, found: 0x5002 };
     assert_eq!(rejection(&one), (NodeId(2), false, error));
-    one.transport.set_peers(vec![Peer { storage_id: Some(0x5002), ..two.as_peer() }]);
+    one.set_peers(vec![Peer { storage_id: Some(0x5002), ..two.as_peer() }]);
     one.wait_until_connected_to(&two);
 }
 
@@ -97,7 +96,7 @@ fn a_connection_is_closed_when_another_storage_id_is_recorded_for_the_peer() {
     let (one, two) = two_nodes(identity(1, 101), identity(2, 102));
     one.knows(&[&two]);
     until_blocking("the lanes to be open", || one.counts_of(&two).streams_open == STREAMS_ONE_WAY);
-    one.transport.set_peers(vec![Peer { storage_id: Some(0xf01d), ..two.as_peer() }]);
+    one.set_peers(vec![Peer { storage_id: Some(0xf01d), ..two.as_peer() }]);
     let error = HandshakeError::Storage { expected: 0xf01d, found: 0x5002 };
     assert_eq!(rejection(&one), (NodeId(2), false, error));
     until_blocking("the lanes to be closed", || one.counts_of(&two).streams_open == 0);
@@ -123,36 +122,25 @@ fn another_protocol_version_is_rejected_and_both_versions_are_reported() {
 #[test]
 fn a_member_reports_the_lost_data_directory_of_another_one() {
     let (one, two) = two_nodes(identity(1, 101), identity(2, 102));
-    one.transport.set_peers(vec![Peer { storage_id: Some(0xf01d), ..two.as_peer() }]);
+    one.set_peers(vec![Peer { storage_id: Some(0xf01d), ..two.as_peer() }]);
     let runtime = Runtime::new().expect("build a runtime");
-    let options = test_options();
-    let ask = |new_member: Identity, peer| {
-        runtime.block_on(check_lost_data_directory(
-            &new_member,
-            &options,
-            peer,
-            &[one.address.into()],
-        ))
+    let ask = |peer: &Peer, cluster, member| {
+        runtime.block_on(outsider().inquire(peer, cluster, NodeId(member)))
     };
-    let incarnation = one.identity.incarnation;
-    assert_eq!(
-        ask(identity(2, 202), NodeId(1)),
-        Ok(LostDataDirectory { incarnation, storage_id: Some(0xf01d), is_removed: false })
-    );
-    let never_started = LostDataDirectory { incarnation, storage_id: None, is_removed: false };
-    assert_eq!(ask(identity(3, 203), NodeId(1)), Ok(never_started));
+    let first = one.as_peer();
+    let cluster = one.identity.lineage.cluster;
+    let recorded = MemberRecord { storage_id: Some(0xf01d), is_removed: false };
+    assert_eq!(ask(&first, cluster, 2), Ok(recorded));
+    assert_eq!(ask(&first, cluster, 3), Ok(MemberRecord { storage_id: None, is_removed: false }));
 
     let error = HandshakeError::Receiver { expected: 9, found: 1 };
-    let rejected = DialError::Rejected { by_peer: false, error };
-    assert_eq!(ask(identity(3, 203), NodeId(9)), Err(rejected));
-    let stranger = Identity { lineage: lineage(0xbad), ..identity(3, 203) };
-    let rejected = ask(stranger, NodeId(1)).expect_err("another cluster").to_string();
+    let rejected = PeerError::Rejected { by_peer: false, error };
+    assert_eq!(ask(&Peer { id: NodeId(9), ..one.as_peer() }, cluster, 3), Err(rejected));
+    let rejected = ask(&first, 0xbad, 3).expect_err("another cluster").to_string();
     assert!(rejected.contains("cluster bad") && rejected.contains("cluster c1"), "{rejected}");
 
     let address = one.address;
     one.kill();
     until_blocking("the port to be free", || std::net::TcpListener::bind(address).is_ok());
-    let addresses = [address.into()];
-    let refused = check_lost_data_directory(&two.identity, &options, NodeId(1), &addresses);
-    assert_eq!(runtime.block_on(refused), Err(DialError::ConnectionRefused));
+    assert_eq!(ask(&first, cluster, 2), Err(PeerError::ConnectionRefused));
 }

@@ -33,12 +33,12 @@ fn frames_of_a_lane_arrive_in_order() {
 fn frames_are_pipelined() {
     let one = TestNode::start(listen(), identity(1, 101), test_options());
     let two = SlowPeer::start(listen(), identity(2, 102), test_options().window_bytes);
-    one.transport.set_peers(vec![two.as_peer()]);
+    one.set_peers(vec![two.as_peer()]);
     for index in 1..=1000 {
         one.send_to(NodeId(2), append(index, 1000));
     }
     until_blocking("all frames to leave", || {
-        one.transport.counts()[&NodeId(2)].frames_sent == 1000
+        one.transport.stats().peers[&NodeId(2)].frames_sent == 1000
     });
     two.read_bulk();
     for index in 1..=1000 {
@@ -51,13 +51,13 @@ fn frames_are_pipelined() {
 fn heartbeats_do_not_wait_for_appends() {
     let one = TestNode::start(listen(), identity(1, 101), test_options());
     let two = SlowPeer::start(listen(), identity(2, 102), 64 << 10);
-    one.transport.set_peers(vec![two.as_peer()]);
+    one.set_peers(vec![two.as_peer()]);
     for index in 1..=100 {
         one.send_to(NodeId(2), append(index, 100_000));
     }
     one.send_to(NodeId(2), heartbeat(7));
     assert_eq!(two.next_frame(), (Lane::Urgent, 7));
-    let sent = one.transport.counts()[&NodeId(2)].frames_sent;
+    let sent = one.transport.stats().peers[&NodeId(2)].frames_sent;
     assert!(sent < 101, "the bulk lane was never blocked");
     two.read_bulk();
     for index in 1..=100 {

@@ -128,7 +128,7 @@ fn a_full_queue_drops_frames_and_reports_the_peer_as_unreachable() {
     let address = silent_listener.local_addr().expect("the listener is bound").into();
     let name = String::new();
     let two = Peer { id: NodeId(2), name, addresses: vec![address], storage_id: None };
-    one.transport.set_peers(vec![two]);
+    one.set_peers(vec![two]);
     // Only the id of this node is used. The frames for it go to the silent listener.
     let two = TestNode::start(listen(), identity(2, 102), test_options());
     for index in 1..=5 {
@@ -146,7 +146,7 @@ fn nothing_is_sent_to_an_unknown_peer() {
     let two = TestNode::start(listen(), identity(2, 102), test_options());
     one.send(&two, heartbeat(1));
     one.transport.probe(two.id());
-    assert_eq!(one.counts_of(&two), raft_net::grpc::PeerCounts::default());
+    assert_eq!(one.counts_of(&two), raft_net::PeerCounts::default());
 }
 
 #[test]
@@ -204,9 +204,9 @@ fn an_invalid_frame_ends_the_stream_and_is_not_delivered() {
     assert_eq!(rejected.code(), Code::InvalidArgument);
     assert!(rejected.message().contains("the frame's body is missing"), "{rejected}");
     until_blocking("the stream to be closed", || {
-        node.transport.counts()[&NodeId(2)].streams_open == 0
+        node.transport.stats().peers[&NodeId(2)].streams_open == 0
     });
-    assert_eq!(node.transport.counts()[&NodeId(2)].streams_rejected, 1);
+    assert_eq!(node.transport.stats().peers[&NodeId(2)].streams_rejected, 1);
     assert_no_frames(&node);
 }
 

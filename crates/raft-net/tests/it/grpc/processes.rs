@@ -27,7 +27,7 @@ fn the_end_of_a_killed_process_is_reported_after_its_last_message() {
     two.kill();
 
     assert_eq!(one.wait_until_gone(peer), incarnation);
-    let counts = one.transport.counts()[&peer];
+    let counts = one.transport.stats().peers[&peer];
     assert_eq!((counts.processes_gone, counts.streams_open), (1, 0));
     let later = one.events_so_far();
     assert!(!later.iter().any(|event| matches!(event, TransportEvent::Frame { .. })), "{later:?}");
@@ -145,7 +145,7 @@ fn closed_connections_are_not_reported_as_the_end_of_a_process() {
     let one = TestNode::start(listen(), identity(1, 101), test_options());
     let two = TestNode::start(listen(), identity(2, 102), test_options());
     let proxy = TestProxy::to(two.address, listen());
-    one.transport.set_peers(vec![proxy.peer_behind(&two)]);
+    one.set_peers(vec![proxy.peer_behind(&two)]);
     until_blocking("the lanes to be open", || one.counts_of(&two).streams_open == STREAMS_ONE_WAY);
     for round in 1..=20 {
         proxy.cut();
@@ -177,7 +177,7 @@ fn a_probe_finds_that_a_process_was_replaced_behind_an_open_connection() {
     let two = TestNode::start(listen(), identity(2, 102), test_options());
     let proxy = TestProxy::to(two.address, listen());
     proxy.set(|state| state.forwards_close = false);
-    one.transport.set_peers(vec![proxy.peer_behind(&two)]);
+    one.set_peers(vec![proxy.peer_behind(&two)]);
     until_blocking("the lanes to be open", || one.counts_of(&two).streams_open == STREAMS_ONE_WAY);
     two.kill();
     let two = TestNode::start(listen(), identity(2, 202), test_options());

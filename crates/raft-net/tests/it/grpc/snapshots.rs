@@ -83,7 +83,7 @@ fn a_damaged_chunk_is_rejected_and_not_delivered() {
         "{rejected}"
     );
     until_blocking("the stream to be closed", || {
-        node.transport.counts()[&NodeId(2)].streams_open == 0
+        node.transport.stats().peers[&NodeId(2)].streams_open == 0
     });
     let events = node.events_so_far();
     assert!(

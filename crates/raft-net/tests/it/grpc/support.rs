@@ -1,8 +1,8 @@
 //! Test nodes that can be killed, and functions that wait for events.
 
 use std::net::{SocketAddr, TcpListener};
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -10,10 +10,12 @@ use proto::balsa::raft::v1 as wire;
 use raft_core::{
     Body, Entry, EntryKind, Incarnation, Index, Message, NodeId, Position, Round, Term,
 };
-use raft_net::grpc::{GrpcTransport, Options, PeerCounts};
+use raft_net::async_trait::async_trait;
+use raft_net::grpc::{GrpcTransport, Options};
 use raft_net::{
-    ChangeFailure, ChangeFuture, ClusterView, Frame, FrameBody, Identity, Lineage, MemberChange,
-    MemberService, Peer, Transport, TransportEvent,
+    ApplicationService, ChangeOutcome, ChangeRejection, Changed, ClusterView, Frame, FrameBody,
+    Identity, JoinRequest, JoinStatus, Lineage, MemberChange, MemberRecord, MemberService, Peer,
+    PeerClient, PeerCounts, PeerService, Transport, TransportEvent,
 };
 use testkit::ports;
 use testkit::wait::{STEP_TIMEOUT, until_blocking};
@@ -34,7 +36,8 @@ pub const CLUSTER: u64 = 0xc1;
 pub struct TestNode {
     pub identity: Identity,
     pub address: SocketAddr,
-    pub transport: GrpcTransport,
+    pub transport: Arc<GrpcTransport>,
+    pub members: Arc<TestMembers>,
     runtime: Runtime,
     events: Receiver<TransportEvent>,
 }
@@ -74,31 +77,50 @@ pub fn test_options() -> Options {
     }
 }
 
-/// Knows no members.
-struct NoMembers;
+/// What a test node knows about members. It allows only removals.
+#[derive(Default)]
+pub struct TestMembers {
+    pub view: Mutex<Option<ClusterView>>,
+    pub removed: Mutex<Vec<NodeId>>,
+    /// The changes that were requested, with their timeouts.
+    pub received: Mutex<Vec<(MemberChange, Duration)>>,
+    peers: Mutex<Vec<Peer>>,
+}
 
-impl MemberService for NoMembers {
+#[async_trait]
+impl MemberService for TestMembers {
     fn view(&self) -> Option<ClusterView> {
-        None
+        self.view.lock().unwrap().clone()
     }
 
-    fn is_removed(&self, _: NodeId) -> bool {
-        false
+    fn record(&self, member: NodeId) -> MemberRecord {
+        let peers = self.peers.lock().unwrap();
+        let storage_id = peers.iter().find(|peer| peer.id == member).and_then(|it| it.storage_id);
+        MemberRecord { storage_id, is_removed: self.removed.lock().unwrap().contains(&member) }
     }
 
-    fn join(&self, _: raft_net::JoinRequest) -> raft_net::JoinFuture {
-        Box::pin(async { raft_net::JoinStatus::NotLeader })
+    async fn join(&self, _: JoinRequest) -> JoinStatus {
+        JoinStatus::NotLeader
     }
 
-    fn change(&self, _: MemberChange, _: Duration) -> ChangeFuture {
-        Box::pin(async { Err(ChangeFailure::NotMade) })
+    async fn change(&self, change: MemberChange, timeout: Duration) -> ChangeOutcome {
+        self.received.lock().unwrap().push((change.clone(), timeout));
+        match change {
+            MemberChange::Remove(member) => Ok(Changed { member, members: Vec::new() }),
+            _ => Err(ChangeRejection::Unhealthy.into()),
+        }
     }
+}
+
+/// The client of a node that is not running.
+pub fn outsider() -> PeerClient {
+    PeerClient::new(Arc::new(GrpcTransport::new(test_options())))
 }
 
 impl TestNode {
     pub fn start(listener: TcpListener, identity: Identity, options: Options) -> TestNode {
         let node = TestNode::at(&listener, identity, options);
-        node.serve(listener, Arc::new(NoMembers));
+        node.serve(listener, None);
         node
     }
 
@@ -114,13 +136,22 @@ impl TestNode {
             // The test may have ended and dropped the receiver.
             let _ = sender.send(event);
         });
-        let transport = GrpcTransport::new(runtime.handle(), identity, options, sink);
+        let transport = Arc::new(GrpcTransport::new(options));
+        runtime.block_on(transport.connect(identity, sink));
         let address = listener.local_addr().expect("get the local address");
-        TestNode { identity, address, transport, runtime, events }
+        TestNode { identity, address, transport, members: Arc::default(), runtime, events }
     }
 
-    pub fn serve(&self, listener: TcpListener, member_service: Arc<dyn MemberService>) {
-        self.transport.serve(listener, member_service, None).expect("the listener can be used");
+    pub fn serve(&self, listener: TcpListener, application: Option<Arc<dyn ApplicationService>>) {
+        let members = Arc::clone(&self.members);
+        let service = PeerService::running(self.identity.welcome(), members, application);
+        let _entered = self.runtime.enter();
+        self.transport.serve(listener, Arc::new(service)).expect("the listener can be used");
+    }
+
+    pub fn set_peers(&self, peers: Vec<Peer>) {
+        self.members.peers.lock().unwrap().clone_from(&peers);
+        self.transport.set_peers(peers);
     }
 
     pub fn id(&self) -> NodeId {
@@ -139,7 +170,7 @@ impl TestNode {
 
     /// Sets the peers of this node.
     pub fn knows(&self, peers: &[&TestNode]) {
-        self.transport.set_peers(peers.iter().map(|peer| peer.as_peer()).collect());
+        self.set_peers(peers.iter().map(|peer| peer.as_peer()).collect());
     }
 
     pub fn send(&self, to: &TestNode, body: Body) {
@@ -208,7 +239,7 @@ impl TestNode {
     }
 
     pub fn counts_of(&self, peer: &TestNode) -> PeerCounts {
-        self.transport.counts().get(&peer.id()).copied().unwrap_or_default()
+        self.transport.stats().peers.get(&peer.id()).copied().unwrap_or_default()
     }
 
     pub fn kill(self) {
@@ -216,7 +247,7 @@ impl TestNode {
     }
 
     pub fn shut_down(self) {
-        self.runtime.block_on(self.transport.shutdown());
+        self.runtime.block_on(self.transport.close());
     }
 }
 

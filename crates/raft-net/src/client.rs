@@ -1,0 +1,264 @@
+//! The calling side of the methods that a [`PeerService`](crate::PeerService) serves.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message;
+use proto::balsa::raft::v1 as wire;
+use raft_core::NodeId;
+
+use crate::address::PeerAddress;
+use crate::codec::{DecodeError, calls};
+use crate::handshake::{HandshakeError, PROTOCOL_VERSION};
+use crate::lineage::Lineage;
+use crate::members::{
+    ChangeFailure, ChangeOutcome, JoinRequest, JoinStatus, MemberChange, MemberRecord,
+    MemberStatus, NodeReport,
+};
+use crate::service::{CHANGE_MEMBERS, INQUIRE, JOIN, MEMBERS};
+use crate::transport::{Peer, PeerError, Target, Transport};
+
+/// The caller waits this much longer for the outcome of a change than the leader.
+const EXTRA_WAIT: Duration = Duration::from_millis(500);
+
+/// Calls other nodes through any transport. Its methods need a tokio runtime.
+#[derive(Clone)]
+pub struct PeerClient {
+    transport: Arc<dyn Transport>,
+}
+
+/// A call to the [`ApplicationService`](crate::ApplicationService) of another member.
+#[derive(Clone, Debug)]
+pub struct ApplicationCall {
+    /// The caller's lineage.
+    pub lineage: Lineage,
+    /// The name of the method: letters and digits.
+    pub method: &'static str,
+    /// An encoded protobuf message that does not use the field numbers 1 and 2.
+    pub request: Bytes,
+    /// How long to wait for the response.
+    pub timeout: Duration,
+}
+
+impl PeerClient {
+    /// How long a node may take to describe itself or a member, which needs no other node.
+    pub const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+
+    /// A client that uses this transport.
+    pub fn new(transport: Arc<dyn Transport>) -> PeerClient {
+        PeerClient { transport }
+    }
+
+    /// The transport.
+    pub fn transport(&self) -> &Arc<dyn Transport> {
+        &self.transport
+    }
+
+    /// Asks the node at an address to describe itself. The caller needs no identity, since a joining
+    /// node does not know its cluster yet.
+    ///
+    /// # Errors
+    ///
+    /// If no node responds within the timeout, or the response is invalid.
+    pub async fn report(
+        &self,
+        address: &PeerAddress,
+        timeout: Duration,
+    ) -> Result<NodeReport, PeerError> {
+        let request = encode(&wire::MembersRequest { protocol_version: PROTOCOL_VERSION });
+        let reply = self.send(Target::Address(address), MEMBERS, request, timeout).await?;
+        Ok(calls::report_from_wire(decode(reply)?)?)
+    }
+
+    /// Asks a peer what it knows of a member of `cluster`. Tries its addresses in order.
+    ///
+    /// # Errors
+    ///
+    /// If the peer does not respond, or belongs to another cluster. [`PeerError::Rejected`] if
+    /// another member responds.
+    pub async fn inquire(
+        &self,
+        peer: &Peer,
+        cluster: u64,
+        member: NodeId,
+    ) -> Result<MemberRecord, PeerError> {
+        let request =
+            wire::InquireRequest { protocol_version: PROTOCOL_VERSION, cluster, member: member.0 };
+        let mut failure: Option<PeerError> = None;
+        for address in &peer.addresses {
+            let error = match self.inquire_at(address, peer.id, encode(&request)).await {
+                Ok(record) => return Ok(record),
+                Err(error) => error,
+            };
+            failure = Some(match failure {
+                Some(earlier) => earlier.or(error),
+                None => error,
+            });
+        }
+        Err(failure.unwrap_or_else(no_address))
+    }
+
+    /// Sends a join request to the node at an address. Returns its response, with the members that
+    /// it knows.
+    ///
+    /// # Errors
+    ///
+    /// If no node responds within the timeout. [`PeerError::Rejected`] if it has another lineage.
+    pub async fn join(
+        &self,
+        address: &PeerAddress,
+        request: JoinRequest,
+        timeout: Duration,
+    ) -> Result<(JoinStatus, Vec<MemberStatus>), PeerError> {
+        let request = encode(&calls::join_to_wire(request));
+        let reply = self.send(Target::Address(address), JOIN, request, timeout).await?;
+        let reply: wire::JoinReply = decode(reply)?;
+        if let Some(rejection) = &reply.rejection {
+            let error = calls::rejection_from_wire(rejection)?;
+            return Err(PeerError::Rejected { by_peer: true, error });
+        }
+
+        let status = calls::join_status_from_wire(reply.status())?;
+        Ok((status, calls::members_from_wire(reply.members)?))
+    }
+
+    /// Sends a membership change to the leader, which has `timeout` to make it.
+    ///
+    /// # Errors
+    ///
+    /// The leader's [`ChangeFailure`]. If it does not respond, [`ChangeFailure::NotMade`] or
+    /// [`ChangeFailure::Unknown`].
+    pub async fn change(
+        &self,
+        leader: &[PeerAddress],
+        lineage: Lineage,
+        change: MemberChange,
+        timeout: Duration,
+    ) -> ChangeOutcome {
+        let request = encode(&wire::ChangeMembersRequest {
+            protocol_version: PROTOCOL_VERSION,
+            lineage: Some(calls::lineage_to_wire(&lineage)),
+            timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
+            change: Some(calls::change_to_wire(change)),
+        });
+        let timeout = timeout.saturating_add(EXTRA_WAIT);
+
+        match self.send_to_any(leader, CHANGE_MEMBERS, request, timeout).await {
+            Ok(reply) => {
+                let outcome = decode(reply).and_then(calls::outcome_from_wire);
+                outcome.unwrap_or(Err(ChangeFailure::Unknown))
+            }
+            Err(PeerError::ConnectionRefused | PeerError::Unreachable(_)) => {
+                Err(ChangeFailure::NotMade)
+            }
+            Err(
+                error @ (PeerError::NotStarted
+                | PeerError::UnknownMethod
+                | PeerError::InvalidRequest(_)),
+            ) => {
+                tracing::warn!(%error, "the leader rejected the change");
+                Err(ChangeFailure::NotMade)
+            }
+            Err(_) => Err(ChangeFailure::Unknown),
+        }
+    }
+
+    /// Calls the application of a peer that the transport is connected to.
+    ///
+    /// # Errors
+    ///
+    /// If there is no connection, the member fails the call, or it times out.
+    pub async fn call(&self, member: NodeId, call: ApplicationCall) -> Result<Bytes, PeerError> {
+        self.send(Target::Member(member), call.method, call.encode(), call.timeout).await
+    }
+
+    /// Calls the application at the first of the addresses that can be reached. This works before
+    /// the node runs, and keeps a slow call off the connections that carry frames.
+    ///
+    /// # Errors
+    ///
+    /// If the member cannot be reached, belongs to another cluster, fails the call or times out.
+    pub async fn call_at(
+        &self,
+        addresses: &[PeerAddress],
+        call: ApplicationCall,
+    ) -> Result<Bytes, PeerError> {
+        self.send_to_any(addresses, call.method, call.encode(), call.timeout).await
+    }
+
+    async fn inquire_at(
+        &self,
+        address: &PeerAddress,
+        peer: NodeId,
+        request: Bytes,
+    ) -> Result<MemberRecord, PeerError> {
+        let reply = self.send(Target::Address(address), INQUIRE, request, Self::QUERY_TIMEOUT);
+        let reply: wire::InquireReply = decode(reply.await?)?;
+        if reply.sender != peer.0 {
+            let error = HandshakeError::Receiver { expected: peer.0, found: reply.sender };
+            return Err(PeerError::Rejected { by_peer: false, error });
+        }
+        Ok(MemberRecord { storage_id: reply.storage_id, is_removed: reply.removed })
+    }
+
+    /// Tries the addresses until one gets the request. From then on it may have been executed.
+    async fn send_to_any(
+        &self,
+        addresses: &[PeerAddress],
+        method: &str,
+        request: Bytes,
+        timeout: Duration,
+    ) -> Result<Bytes, PeerError> {
+        let mut failure = no_address();
+        for address in addresses {
+            match self.send(Target::Address(address), method, request.clone(), timeout).await {
+                Err(error @ (PeerError::ConnectionRefused | PeerError::Unreachable(_))) => {
+                    failure = error;
+                }
+                result => return result,
+            }
+        }
+        Err(failure)
+    }
+
+    async fn send(
+        &self,
+        to: Target<'_>,
+        method: &str,
+        request: Bytes,
+        timeout: Duration,
+    ) -> Result<Bytes, PeerError> {
+        let response = tokio::time::timeout(timeout, self.transport.call(to, method, request));
+        response.await.unwrap_or(Err(PeerError::TimedOut(timeout)))
+    }
+}
+
+impl fmt::Debug for PeerClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PeerClient").finish_non_exhaustive()
+    }
+}
+
+impl ApplicationCall {
+    fn encode(&self) -> Bytes {
+        let lineage = Some(calls::lineage_to_wire(&self.lineage));
+        let header = wire::CallHeader { protocol_version: PROTOCOL_VERSION, lineage };
+        let mut bytes = header.encode_to_vec();
+        bytes.extend_from_slice(&self.request);
+        bytes.into()
+    }
+}
+
+pub(crate) fn no_address() -> PeerError {
+    PeerError::Unreachable("no address is known".to_owned())
+}
+
+fn encode(request: &impl Message) -> Bytes {
+    request.encode_to_vec().into()
+}
+
+fn decode<T: Message + Default>(response: Bytes) -> Result<T, DecodeError> {
+    T::decode(response).map_err(|error| DecodeError::Malformed(error.to_string()))
+}

@@ -1,0 +1,241 @@
+//! The receiving side of a node: whom it accepts, and how it responds to calls.
+//!
+//! | Method | Purpose | The caller must have |
+//! |---|---|---|
+//! | `Members` | describes the node, even while it waits to start | |
+//! | `Inquire` | returns a [`MemberRecord`] | the cluster id |
+//! | `Join` | makes the caller a member at its address | the [`Lineage`](crate::Lineage) |
+//! | `ChangeMembers` | forwards a membership change to the leader | the lineage |
+//! | any other | belongs to the [`ApplicationService`] | the lineage |
+//!
+//! Every caller needs a compatible protocol version. Requests and responses are the protobuf
+//! messages of `balsa.raft.v1.Peer`. A request to the application is a `CallHeader` followed by the
+//! application's own fields. Concatenated messages decode as one, so each side reads its fields and
+//! skips the others.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use prost::Message;
+use proto::balsa::raft::v1 as wire;
+use raft_core::NodeId;
+
+use crate::codec::calls;
+use crate::handshake::{HandshakeError, Hello, Welcome, check_version};
+use crate::members::{
+    ChangeOutcome, ClusterView, JoinRequest, JoinStatus, MemberChange, MemberRecord, NodeReport,
+};
+use crate::transport::PeerError;
+
+pub(crate) const MEMBERS: &str = "Members";
+pub(crate) const INQUIRE: &str = "Inquire";
+pub(crate) const JOIN: &str = "Join";
+pub(crate) const CHANGE_MEMBERS: &str = "ChangeMembers";
+
+/// The maximum timeout of a membership change.
+const MAX_CHANGE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// A node, as its [`Transport`](crate::Transport) sees it.
+pub struct PeerService(State);
+
+enum State {
+    Waiting(NodeReport),
+    Running(RunningNode),
+}
+
+struct RunningNode {
+    welcome: Welcome,
+    members: Arc<dyn MemberService>,
+    application: Option<Arc<dyn ApplicationService>>,
+}
+
+/// What a running node knows about the members of its cluster, and the changes to them.
+#[async_trait]
+pub trait MemberService: Send + Sync {
+    /// What this node knows of its cluster; `None` once it has shut down.
+    fn view(&self) -> Option<ClusterView>;
+
+    /// What this node knows of a member, or of a former one.
+    fn record(&self, member: NodeId) -> MemberRecord;
+
+    /// Makes a change within the timeout, if this node is the leader.
+    async fn change(&self, change: MemberChange, timeout: Duration) -> ChangeOutcome;
+
+    /// Makes the changes that a node asks for, if this node is the leader.
+    async fn join(&self, request: JoinRequest) -> JoinStatus;
+}
+
+/// The methods that an application adds, to talk to another member outside the log. For example,
+/// it may ask the leader for something that only the leader tracks.
+#[async_trait]
+pub trait ApplicationService: Send + Sync {
+    /// Handles a call from a member of this cluster, and returns the encoded response. The request
+    /// is a protobuf message, whose fields 1 and 2 must be ignored.
+    ///
+    /// # Errors
+    ///
+    /// [`PeerError::UnknownMethod`], [`PeerError::InvalidRequest`] or [`PeerError::Failed`], which
+    /// the caller gets.
+    async fn call(&self, method: &str, request: Bytes) -> Result<Bytes, PeerError>;
+
+    /// The page at this path, for a transport that speaks HTTP. It must not block. Anyone who can
+    /// connect may get it, without a check of the cluster or the protocol version.
+    fn page(&self, _path: &str) -> Option<Page> {
+        None
+    }
+}
+
+/// The response to an HTTP `GET` on the peer port, with its status and headers.
+pub type Page = http::Response<String>;
+
+impl PeerService {
+    /// The service of a node that is waiting to start. It only describes the node, so that nodes
+    /// that start together can tell that none of them has data, or that their data conflicts.
+    pub fn waiting(report: NodeReport) -> PeerService {
+        PeerService(State::Waiting(report))
+    }
+
+    /// The service of a running node, which replies to handshakes with `welcome`.
+    pub fn running(
+        welcome: Welcome,
+        members: Arc<dyn MemberService>,
+        application: Option<Arc<dyn ApplicationService>>,
+    ) -> PeerService {
+        PeerService(State::Running(RunningNode { welcome, members, application }))
+    }
+
+    /// Decides whether a process may send frames to this node.
+    ///
+    /// # Errors
+    ///
+    /// [`PeerError::NotStarted`], or [`PeerError::Rejected`] with the reason as this node sees it.
+    /// The other side reports its [reverse](HandshakeError::reversed).
+    pub fn accept(&self, hello: &Hello) -> Result<Welcome, PeerError> {
+        let State::Running(node) = &self.0 else { return Err(PeerError::NotStarted) };
+        let rejected = |error| PeerError::Rejected { by_peer: false, error };
+
+        let sender = hello.sender.node;
+        let record = node.members.record(sender);
+        node.welcome.sender.check_hello(hello, record.storage_id).map_err(rejected)?;
+        if record.is_removed {
+            return Err(rejected(HandshakeError::Removed { member: sender.0 }));
+        }
+        Ok(node.welcome)
+    }
+
+    /// Handles a call from any sender, and returns the response.
+    ///
+    /// # Errors
+    ///
+    /// [`PeerError::NotStarted`], [`PeerError::UnknownMethod`], [`PeerError::InvalidRequest`] or
+    /// [`PeerError::Failed`], for the caller.
+    pub async fn call(&self, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
+        // All requests begin with the version. Those of another version may not decode.
+        let wire::MembersRequest { protocol_version } = decode(request.clone())?;
+        check_version(protocol_version).map_err(invalid)?;
+
+        let node = match &self.0 {
+            State::Running(node) => node,
+            State::Waiting(report) if method == MEMBERS => {
+                return Ok(encode(&calls::report_to_wire(report.clone())));
+            }
+            State::Waiting(_) => return Err(PeerError::NotStarted),
+        };
+        match method {
+            MEMBERS => Ok(encode(&node.describe()?)),
+            INQUIRE => Ok(encode(&node.inquire(decode(request)?)?)),
+            JOIN => Ok(encode(&node.join(decode(request)?).await?)),
+            CHANGE_MEMBERS => Ok(encode(&node.change(decode(request)?).await?)),
+            _ => node.call_application(method, request).await,
+        }
+    }
+
+    /// The application's [page](ApplicationService::page) at this path.
+    pub fn page(&self, path: &str) -> Option<Page> {
+        let State::Running(node) = &self.0 else { return None };
+        node.application.as_ref()?.page(path)
+    }
+}
+
+impl fmt::Debug for PeerService {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.0 {
+            State::Waiting(report) => f.debug_tuple("Waiting").field(report).finish(),
+            State::Running(node) => f.debug_tuple("Running").field(&node.welcome).finish(),
+        }
+    }
+}
+
+impl RunningNode {
+    fn describe(&self) -> Result<wire::MembersReply, PeerError> {
+        let view = self.members.view();
+        let view = view.ok_or_else(|| PeerError::Failed("the node has shut down".to_owned()))?;
+        Ok(calls::report_to_wire(NodeReport::Running(view)))
+    }
+
+    fn inquire(&self, request: wire::InquireRequest) -> Result<wire::InquireReply, PeerError> {
+        let own = self.welcome.sender;
+        // The epoch is not compared, since a node that has lost its directory does not know it.
+        let expected = own.lineage.cluster;
+        if request.cluster != expected {
+            return Err(invalid(HandshakeError::Cluster { expected, found: request.cluster }));
+        }
+
+        let record = self.members.record(NodeId(request.member));
+        Ok(wire::InquireReply {
+            sender: own.node.0,
+            incarnation: own.incarnation.0,
+            storage_id: record.storage_id,
+            removed: record.is_removed,
+        })
+    }
+
+    async fn join(&self, request: wire::JoinRequest) -> Result<wire::JoinReply, PeerError> {
+        let request = calls::join_from_wire(request).map_err(invalid)?;
+        // The caller needs the reason, since a later epoch means that it must stop.
+        if let Err(error) = self.welcome.sender.lineage.check(&request.lineage) {
+            let rejection = Some(calls::rejection_to_wire(&error));
+            return Ok(wire::JoinReply { rejection, ..wire::JoinReply::default() });
+        }
+
+        let status = calls::join_status_to_wire(self.members.join(request).await).into();
+        let members = self.members.view().map(|view| view.members).unwrap_or_default();
+        Ok(wire::JoinReply { status, members: calls::members_to_wire(members), rejection: None })
+    }
+
+    async fn change(
+        &self,
+        request: wire::ChangeMembersRequest,
+    ) -> Result<wire::ChangeMembersReply, PeerError> {
+        self.check_lineage(request.lineage.as_ref())?;
+        let change = calls::change_from_wire(request.change).map_err(invalid)?;
+        let timeout = Duration::from_millis(request.timeout_ms).min(MAX_CHANGE_TIMEOUT);
+        Ok(calls::outcome_to_wire(self.members.change(change, timeout).await))
+    }
+
+    async fn call_application(&self, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
+        let application = self.application.as_ref().ok_or(PeerError::UnknownMethod)?;
+        let header: wire::CallHeader = decode(request.clone())?;
+        self.check_lineage(header.lineage.as_ref())?;
+        application.call(method, request).await
+    }
+
+    fn check_lineage(&self, caller: Option<&wire::Lineage>) -> Result<(), PeerError> {
+        self.welcome.sender.lineage.check(&calls::lineage_from_wire(caller)).map_err(invalid)
+    }
+}
+
+fn encode(response: &impl Message) -> Bytes {
+    response.encode_to_vec().into()
+}
+
+fn decode<T: Message + Default>(request: Bytes) -> Result<T, PeerError> {
+    T::decode(request).map_err(|error| invalid(format!("not a peer's message: {error}")))
+}
+
+fn invalid(why: impl ToString) -> PeerError {
+    PeerError::InvalidRequest(why.to_string())
+}

@@ -1,0 +1,71 @@
+//! The peer port of a node that is starting.
+
+use std::io;
+use std::sync::Arc;
+
+use raft_net::{EventSink, Identity, NodeReport, PeerService, Transport};
+
+use crate::environment::Executor;
+use crate::error::StartError;
+use crate::settings::Settings;
+
+/// A transport whose addresses are bound. Its methods run on the node's runtime, whichever runtime
+/// starts the node.
+pub struct PeerPort {
+    transport: Arc<dyn Transport>,
+    runtime: Executor,
+    /// Empty if the node has no peers.
+    pub addresses: Vec<String>,
+}
+
+impl PeerPort {
+    /// Reserves the addresses. Peers are refused until [`PeerPort::listen`].
+    pub async fn bind(runtime: &Executor, settings: &Settings) -> Result<PeerPort, StartError> {
+        let transport = Arc::clone(settings.peer_client().transport());
+        let mut port = PeerPort { transport, runtime: runtime.clone(), addresses: Vec::new() };
+        let own = settings.default_listen.clone();
+        port.addresses = port.run(|transport| async move { transport.bind(&own).await }).await??;
+
+        if port.addresses.is_empty() && settings.expects_peers() {
+            let text = "a node with peers needs a peer listen address";
+            return Err(StartError::Config(text.to_owned()));
+        }
+        Ok(port)
+    }
+
+    /// Responds to the surveys of other nodes with `report`, until the port is closed.
+    pub async fn waiting(
+        runtime: &Executor,
+        settings: &Settings,
+        report: NodeReport,
+    ) -> Result<PeerPort, StartError> {
+        let port = PeerPort::bind(runtime, settings).await?;
+        port.listen(PeerService::waiting(report)).await?;
+        Ok(port)
+    }
+
+    pub async fn connect(&self, identity: Identity, events: EventSink) -> Result<(), StartError> {
+        self.run(|transport| async move { transport.connect(identity, events).await }).await
+    }
+
+    pub async fn listen(&self, service: PeerService) -> Result<(), StartError> {
+        Ok(self.run(|transport| async move { transport.listen(Arc::new(service)).await }).await??)
+    }
+
+    /// Releases the addresses, so that they can be bound again.
+    pub async fn close(&self) -> Result<(), StartError> {
+        self.run(|transport| async move { transport.close().await }).await
+    }
+
+    async fn run<F>(
+        &self,
+        method: impl FnOnce(Arc<dyn Transport>) -> F,
+    ) -> Result<F::Output, StartError>
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+    {
+        let result = self.runtime.spawn(method(Arc::clone(&self.transport))).await;
+        let what = "the transport has failed";
+        result.map_err(|error| StartError::System { what, error: io::Error::other(error) })
+    }
+}
