@@ -4,6 +4,15 @@
 //! The cost of a write grows with the length of the log, so this store suits only services with few
 //! commands. It shows what a log store must guarantee: writes are durable on return, a group is
 //! written atomically, nothing is written after an error, and readers see only durable entries.
+//!
+//! A node opens it through its factory. The node itself locks the directory, records whom it
+//! belongs to, and lets the other members detect a wiped disk.
+//!
+//! ```
+//! use std::sync::Arc;
+//!
+//! let builder = balsa::Node::builder().log_store(Arc::new(own_parts::FileLogFactory));
+//! ```
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,13 +22,56 @@ use raft_core::{
     BrokenLog, Entry, EntryKind, HardState, Incarnation, Index, LogSummary, NodeId, Position,
     RequestId, SnapshotMeta, Term,
 };
-use raft_storage::files::{Files, Lock};
-use raft_storage::{LogReader, LogStore, LogWrite, RecoveredLog, StorageError};
+use raft_storage::{
+    LogDirectory, LogFactory, LogReader, LogStore, LogWrite, ReadOnlyLog, RecoveredLog,
+    StorageError,
+};
 
 use crate::replaced_file::{DecodeError, ReplacedFile, put_bytes, put_meta, take_bytes, take_meta};
 
 const FILE: &str = "log";
-const LOCK: &str = "log.lock";
+
+/// Creates and opens a [`FileLog`].
+#[derive(Clone, Copy, Debug)]
+pub struct FileLogFactory;
+
+impl LogFactory for FileLogFactory {
+    fn name(&self) -> &str {
+        "one-file"
+    }
+
+    fn create(
+        &self,
+        directory: &mut LogDirectory,
+        bootstrap: &SnapshotMeta,
+    ) -> Result<(), StorageError> {
+        let mut file = ReplacedFile::open(directory.files.clone(), FILE)?;
+        // An interrupted creation may have left a log, but one without a term.
+        if file.read()?.is_some() && read(&file)?.hard_state != HardState::default() {
+            return Err(file.corrupt("it holds a log, but the identity file is missing"));
+        }
+        file.replace(Log::new(bootstrap.clone()).encode())
+    }
+
+    fn open(&self, directory: LogDirectory) -> Result<Box<dyn LogStore>, StorageError> {
+        let file = ReplacedFile::open(directory.files.clone(), FILE)?;
+        let log = read(&file)?;
+        let recovered = log.recovered();
+        Ok(Box::new(FileLog { file, recovered, durable: Durable::new(log), _directory: directory }))
+    }
+
+    fn open_read_only(&self, directory: &LogDirectory) -> Result<ReadOnlyLog, StorageError> {
+        let log = read(&ReplacedFile::read_only(directory.files.clone(), FILE))?;
+        let recovered = log.recovered();
+        Ok(ReadOnlyLog { recovered, reader: Arc::new(FileLogReader(Durable::new(log))) })
+    }
+}
+
+/// Reads the log. A missing file is an error: with an empty log the node could vote twice.
+fn read(file: &ReplacedFile) -> Result<Log, StorageError> {
+    let bytes = file.read()?.ok_or_else(|| file.corrupt("it is missing"))?;
+    Log::decode(bytes).map_err(|error| file.corrupt(&error.to_string()))
+}
 
 /// A [`LogStore`] in one file.
 pub struct FileLog {
@@ -27,32 +79,8 @@ pub struct FileLog {
     recovered: RecoveredLog,
     /// The durable log, shared with the readers.
     durable: Durable,
-    /// Prevents other processes from opening the log.
-    _lock: Box<dyn Lock>,
-}
-
-impl FileLog {
-    /// Opens the log in a directory. A new log is empty and starts after `bootstrap`.
-    ///
-    /// # Errors
-    ///
-    /// If another process has the log open, the file is corrupt, or an I/O operation fails.
-    pub fn open(files: Arc<dyn Files>, bootstrap: SnapshotMeta) -> Result<FileLog, StorageError> {
-        let locked = files.lock(LOCK);
-        let lock = locked.map_err(|error| StorageError::io("lock", files.describe(LOCK), error))?;
-        let file = ReplacedFile::open(files, FILE)?;
-        let log = match file.read()? {
-            Some(bytes) => Log::decode(bytes).map_err(|error| file.corrupt(&error.to_string()))?,
-            None => Log::new(bootstrap),
-        };
-        let recovered = RecoveredLog {
-            hard_state: log.hard_state,
-            log: log.summary.clone(),
-            committed: log.summary.base().index,
-            cut_off_bytes: 0,
-        };
-        Ok(FileLog { file, recovered, durable: Durable::new(log), _lock: lock })
-    }
+    /// Its lock prevents other processes from opening the log.
+    _directory: LogDirectory,
 }
 
 impl LogStore for FileLog {
@@ -144,6 +172,16 @@ impl Log {
     pub fn new(base: SnapshotMeta) -> Log {
         let summary = LogSummary::new(base.clone());
         Log { hard_state: HardState::default(), summary, base, entries: Vec::new() }
+    }
+
+    /// What a node that starts on this log must know.
+    pub fn recovered(&self) -> RecoveredLog {
+        RecoveredLog {
+            hard_state: self.hard_state,
+            log: self.summary.clone(),
+            committed: self.summary.base().index,
+            cut_off_bytes: 0,
+        }
     }
 
     /// Applies one write. The log must not be used after an error.

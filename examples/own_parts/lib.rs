@@ -3,7 +3,7 @@
 //! | Module | What it is | What it replaces |
 //! |---|---|---|
 //! | [`counters`] | a state machine: named counters | the key-value store |
-//! | [`file_log`] | a log store: the whole log in one file | segments, or RocksDB |
+//! | [`file_log`] | a log store and its factory: the whole log in one file | segments, or RocksDB |
 //! | [`replaced_file`] | the file in which both store their data | |
 //!
 //! The binary in `main.rs` runs them in a [`Replica`](raft_replica::Replica). The tests run the
@@ -16,7 +16,7 @@ pub mod file_log;
 pub mod replaced_file;
 
 pub use counters::{Counters, CountersReader};
-pub use file_log::FileLog;
+pub use file_log::{FileLog, FileLogFactory};
 pub use replaced_file::ReplacedFile;
 
 /// Compiles the Rust blocks of the repository's README and of the embedding tutorial as doc tests.

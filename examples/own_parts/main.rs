@@ -9,16 +9,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use own_parts::counters::{FORMAT, Reply, add};
-use own_parts::{Counters, CountersReader, FileLog};
+use own_parts::{Counters, CountersReader, FileLogFactory};
 use raft_core::{Config, Incarnation, Membership, NodeId, RoleName, SnapshotMeta};
 use raft_driver::DriverConfig;
 use raft_driver::recovery::Stores;
+use raft_replica::directory::{DiskReserve, Owner};
 use raft_replica::environment::Environment;
-use raft_replica::{Replica, ReplicaHandle, Threads, Unobserved};
-use raft_storage::files::{Files, OsFiles};
-use raft_storage::snapshots::FileSnapshots;
+use raft_replica::{DataDir, Replica, ReplicaHandle, Threads, Unobserved};
 
 const NODE: NodeId = NodeId(1);
+const CLUSTER: u64 = 1;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 #[tokio::main]
@@ -44,10 +44,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
 /// Opens the stores and starts the replica. It has no peers, so it needs no transport.
 fn start(directory: &Path) -> Result<(Replica<Reply>, CountersReader), Box<dyn Error>> {
     let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters([NODE]));
-    let files: Arc<dyn Files> = Arc::new(OsFiles::new(directory)?);
-    let log = Box::new(FileLog::open(files.clone(), bootstrap.clone())?);
-    let machine = Counters::open(files.clone(), bootstrap)?;
-    let snapshots = Arc::new(FileSnapshots::open(files.directory("snapshots")?)?);
+    let owner = Owner { node: NODE, cluster: CLUSTER, bootstrap };
+    let data_dir = DataDir::from(directory);
+    let (log, _storage_id) =
+        data_dir.open_log(Some(Arc::new(FileLogFactory)), &owner, getrandom::u64()?)?;
+    let machine = Counters::open(data_dir.state_files()?, owner.bootstrap)?;
+    let snapshots = data_dir.open_snapshots(DiskReserve::Auto)?;
 
     let reader = machine.reader();
     // A random number identifies this run of the process.

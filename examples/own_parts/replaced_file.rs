@@ -44,6 +44,11 @@ impl ReplacedFile {
         Ok(file)
     }
 
+    /// Opens the file without changing the directory. All writes are rejected.
+    pub fn read_only(files: Arc<dyn Files>, name: &'static str) -> ReplacedFile {
+        ReplacedFile { files, name, has_failed: true }
+    }
+
     /// Reads the contents. Returns `None` before the first replacement.
     ///
     /// # Errors

@@ -7,6 +7,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use raft_net::local::LocalNetwork;
+use raft_replica::raft_core::SnapshotMeta;
+use raft_replica::raft_storage::memory::{MemoryLog, MemoryLogDisk};
+use raft_replica::raft_storage::{LogDirectory, LogFactory, LogStore, StorageError};
 use raft_replica::{Replicated, ReplicatedNode};
 use serde::{Deserialize, Serialize};
 use testkit::ports;
@@ -35,6 +38,25 @@ impl Replicated for Count {
     }
 }
 
+/// Keeps the entries of one node as they are, so that no log format is measured.
+#[derive(Default)]
+struct MemoryLogFactory(MemoryLogDisk);
+
+impl LogFactory for MemoryLogFactory {
+    fn name(&self) -> &str {
+        "memory"
+    }
+
+    fn create(&self, _: &mut LogDirectory, bootstrap: &SnapshotMeta) -> Result<(), StorageError> {
+        MemoryLog::open(&self.0, bootstrap.clone());
+        Ok(())
+    }
+
+    fn open(&self, _: LogDirectory) -> Result<Box<dyn LogStore>, StorageError> {
+        Ok(Box::new(MemoryLog::open(&self.0, SnapshotMeta::default())))
+    }
+}
+
 /// Starts a cluster, lets `clients` write for `duration`, and returns the writes per second. The
 /// data directories are in the system's temporary directory.
 ///
@@ -49,7 +71,10 @@ pub async fn run(mode: Mode, clients: u32, duration: Duration) -> Result<f64, Bo
         let node = ReplicatedNode::<Count>::builder().name(*name).initial_members(members.clone());
         let node = match mode {
             Mode::Durable => node.data_dir(directory.path().join(name)),
-            Mode::Memory => node.in_memory().transport(network.transport(address)),
+            Mode::Memory => node
+                .in_memory()
+                .log_store(Arc::new(MemoryLogFactory::default()))
+                .transport(network.transport(address)),
         };
         nodes.push(node.start().await?);
     }

@@ -18,12 +18,10 @@
 //! After a crash, the next start continues from what the file says, with or without the settings.
 //! If the other members are still there, step 2 has not happened, and the file is deleted.
 
-use std::path::{Path, PathBuf};
-
 use kv_statemachine::auth::Caller;
 use kv_statemachine::limits::MAX_REVISION;
 use kv_statemachine::{FORMAT_WITH_BUMP, KvReader, Operation, Reply, codec};
-use raft_replica::directory::{note_path, read_note, remove_note, write_note};
+use raft_replica::directory::DataDir;
 use raft_replica::{NodeHandle, Opened, StartError};
 
 use crate::error::Error;
@@ -33,7 +31,7 @@ const FILE: &str = "revision-bump";
 
 /// A bump that has been asked for and may not have been applied.
 pub struct PendingBump {
-    data_dir: PathBuf,
+    data_dir: DataDir,
     step: Step,
 }
 
@@ -53,7 +51,7 @@ impl PendingBump {
                     let why = Error::NeedsUpgrade { format_version: FORMAT_WITH_BUMP };
                     return Err(failed(why));
                 }
-                write_note(&data_dir, FILE, &format!("by {amount}\n"))?;
+                data_dir.write_note(FILE, &format!("by {amount}\n"))?;
                 Some(Step::By(amount))
             }
             found => found,
@@ -76,7 +74,7 @@ impl PendingBump {
             Step::By(amount) => from.saturating_add_unsigned(amount).min(MAX_REVISION),
             Step::To(revision) => revision,
         };
-        write_note(&self.data_dir, FILE, &format!("to {to}\n"))?;
+        self.data_dir.write_note(FILE, &format!("to {to}\n"))?;
         let command = codec::encode_as(&Caller::Node, &Operation::BumpRevision { to });
         let reply = node.write(codec::FORMAT, command, None).await;
         let outcome = reply.map_err(|error| failed(error.into()))?.outcome;
@@ -90,18 +88,18 @@ impl PendingBump {
     /// Deletes the file. The forced start must be recorded by now, or the next start would repeat
     /// it with another bump.
     pub fn finish(self) -> Result<(), StartError> {
-        Ok(remove_note(&self.data_dir, FILE)?)
+        Ok(self.data_dir.remove_note(FILE)?)
     }
 }
 
-fn read_step(data_dir: &Path) -> Result<Option<Step>, StartError> {
-    let Some(text) = read_note(data_dir, FILE)? else { return Ok(None) };
+fn read_step(data_dir: &DataDir) -> Result<Option<Step>, StartError> {
+    let Some(text) = data_dir.read_note(FILE)? else { return Ok(None) };
     let step = match text.trim_end().split_once(' ') {
         Some(("by", amount)) => amount.parse().ok().map(Step::By),
         Some(("to", revision)) => revision.parse().ok().map(Step::To),
         _ => None,
     };
-    let file = note_path(data_dir, FILE);
+    let file = data_dir.note_path(FILE);
     let why = || format!("{} is corrupt: delete it, and ask for the bump again", file.display());
     step.map(Some).ok_or_else(|| StartError::NotForced(why()))
 }

@@ -29,7 +29,7 @@ use std::path::Path;
 use kv_statemachine::backup::EtcdMember;
 use raft_core::NodeId;
 use raft_net::PeerAddress;
-use raft_replica::directory::{self, Owner, Restore};
+use raft_replica::directory::{DataDir, Owner, Restore};
 use raft_replica::membership::{InitialMember, bootstrap_with_ids};
 use serde_json::Value;
 
@@ -52,13 +52,14 @@ impl NodeBuilder {
         wal_dir: Option<&Path>,
     ) -> Result<Option<Restored>, RestoreError> {
         let data_dir = &self.replica.settings().data_dir;
+        let Some(root) = data_dir.path() else { return Ok(None) };
         let Some(name) = database_to_adopt(data_dir)? else { return Ok(None) };
-        let path = data_dir.join(name);
+        let path = root.join(name);
         let rejected = |why| RestoreError::Source { path: path.clone(), why };
         let database = open_unused(&path).map_err(rejected)?;
 
         let convert = (self.names.convert_etcd_data)(&data_dir.display().to_string());
-        let wal_dir = wal_dir.map_or_else(|| data_dir.join(ETCD_WAL), Path::to_owned);
+        let wal_dir = wal_dir.map_or_else(|| root.join(ETCD_WAL), Path::to_owned);
         let member = read_complete_member(&database, &wal_dir, self.names).map_err(rejected)?;
         let owner = owner(&member).map_err(|why| {
             rejected(format!(
@@ -72,7 +73,7 @@ impl NodeBuilder {
         tracing::info!(from = %path.display(), "adopting etcd's data");
         let restored = self.import(&restore, owner, &path, &database, 0)?;
 
-        let adopted = data_dir.join(ADOPTED_DATABASE);
+        let adopted = root.join(ADOPTED_DATABASE);
         let [from, to] =
             [&path, &adopted].map(|file| file.parent().expect("the path has a parent"));
         if from != to {
@@ -103,19 +104,20 @@ impl NodeBuilder {
 }
 
 /// The path of the database to adopt, relative to the data directory.
-fn database_to_adopt(data_dir: &Path) -> Result<Option<&'static str>, RestoreError> {
-    let is_interrupted = directory::is_converting(data_dir)?;
-    let is_in_place = exists(&data_dir.join(ETCD_DATABASE))?;
-    let is_renamed = exists(&data_dir.join(ADOPTED_DATABASE))?;
+fn database_to_adopt(data_dir: &DataDir) -> Result<Option<&'static str>, RestoreError> {
+    let is_interrupted = data_dir.is_converting()?;
+    let is_in_place = exists(data_dir, ETCD_DATABASE)?;
+    let is_renamed = exists(data_dir, ADOPTED_DATABASE)?;
 
     if is_renamed && is_in_place && is_interrupted {
         // The crash came between the rename and the guard.
         let why = "etcd created it while an adoption of snap.adopted/db was unfinished. If etcd \
                    served clients then, move snap.adopted away; otherwise move snap away";
-        Err(RestoreError::Source { path: data_dir.join(ETCD_DATABASE), why: why.to_owned() })
+        let path = data_dir.files().describe(ETCD_DATABASE).into();
+        Err(RestoreError::Source { path, why: why.to_owned() })
     } else if is_renamed {
         Ok(is_interrupted.then_some(ADOPTED_DATABASE))
-    } else if is_in_place && (is_interrupted || directory::identify(data_dir)?.is_none()) {
+    } else if is_in_place && (is_interrupted || data_dir.identify()?.is_none()) {
         Ok(Some(ETCD_DATABASE))
     } else {
         Ok(None)

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,12 +18,12 @@ use raft_net::Transport;
 use raft_net::listener::Encryption;
 use raft_net::socket::ListenAddress;
 use raft_net::tls::Tls;
-use raft_replica::directory::{self, DiskReserve, DiskSpaceSource, Owner};
+use raft_replica::directory::{DataDir, DiskReserve, DiskSpaceSource, Owner};
 use raft_replica::environment::Environment;
 use raft_replica::membership::ChangePolicy;
 use raft_replica::{Builder, Observer, Threads};
 use raft_storage::memory::{MemoryDisk, MemoryState};
-use raft_storage::{LogStore, RawStateMachine, SnapshotStore, StateStore, StorageError};
+use raft_storage::{LogFactory, RawStateMachine, SnapshotStore, StateStore, StorageError};
 use tokio_util::sync::CancellationToken;
 
 use crate::etcd_files;
@@ -40,7 +40,7 @@ pub(crate) const APPLICATION: &str = "balsa-kv";
 pub struct NodeBuilder {
     pub(crate) replica: Builder,
     pub(crate) kv: KvSettings,
-    etcd_data_dir: Option<PathBuf>,
+    etcd_data_dir: Option<DataDir>,
     disk_space_source: Option<Arc<dyn DiskSpaceSource>>,
     pub(crate) in_memory: bool,
     store: Option<Arc<dyn StateStore>>,
@@ -151,7 +151,7 @@ macro_rules! forward {
 impl NodeBuilder {
     forward! {
         name(name: impl Into<String>);
-        data_dir(data_dir: impl Into<PathBuf>);
+        data_dir(data_dir: impl Into<DataDir>);
         cluster_token(token: impl Into<String>);
         initial_member(name: impl Into<String>, urls: impl IntoIterator<Item = impl Into<String>>);
         initial_members(members: impl IntoIterator<Item = (impl Into<String>, impl Display)>);
@@ -179,7 +179,7 @@ impl NodeBuilder {
         driver_limits(change: impl FnOnce(&mut DriverLimits));
         threads(threads: Threads);
         environment(environment: Environment);
-        log_store(store: impl LogStore + 'static);
+        log_store(factory: Arc<dyn LogFactory>);
         snapshot_store(store: Arc<dyn SnapshotStore>);
         transport(transport: Arc<dyn Transport>);
         observer(observer: Arc<dyn Observer>);
@@ -198,7 +198,7 @@ impl NodeBuilder {
     /// The directory where etcd would keep this member's data. If it or the data directory holds
     /// etcd's data, the node does not bootstrap an empty cluster.
     pub fn etcd_data_dir(mut self, directory: impl Into<PathBuf>) -> NodeBuilder {
-        self.etcd_data_dir = Some(directory.into());
+        self.etcd_data_dir = Some(DataDir::from(directory));
         self
     }
 
@@ -267,7 +267,7 @@ impl NodeBuilder {
     }
 
     /// Keeps the state in memory. Log and snapshots stay on disk, so no write is lost, but each
-    /// start reads them all.
+    /// start reads them all. This is implied if the [`DataDir`] is in memory or simulated.
     pub fn state_in_memory(mut self) -> NodeBuilder {
         self.in_memory = true;
         self
@@ -328,15 +328,12 @@ impl NodeBuilder {
         self.check_no_etcd_data()?;
         let NodeBuilder { replica, kv, disk_space_source, in_memory, store, .. } = self;
         let disk = Disk::prepare(replica.settings(), disk_space_source);
-        let has_log_in_data_dir = replica.settings().has_log_in_data_dir();
         let opened = replica.open().await?;
 
         let (data_dir, owner) = (opened.settings.data_dir.clone(), opened.owner.clone());
         let (seed, bootstrap, memory) = (opened.seed, opened.bootstrap(), kv.memory_limit);
         let open = move || {
-            if has_log_in_data_dir {
-                etcd_files::create_guard(&data_dir)?;
-            }
+            etcd_files::create_guard(&data_dir)?;
             let store = match store {
                 Some(store) => store,
                 None => open_store(&data_dir, &owner, seed, memory, in_memory, StoreUse::Node)?,
@@ -360,10 +357,7 @@ impl NodeBuilder {
     /// cluster's members one by one in that way would lose all data.
     fn check_no_etcd_data(&self) -> Result<(), StartError> {
         let settings = self.replica.settings();
-        if !settings.has_log_in_data_dir() {
-            return Ok(());
-        }
-        let has_own_data = directory::identify(&settings.data_dir)?.is_some();
+        let has_own_data = settings.data_dir.identify()?.is_some();
         etcd_files::check_one_history(&settings.data_dir, has_own_data)?;
         if has_own_data {
             return Ok(());
@@ -390,10 +384,10 @@ pub(crate) enum StoreUse {
     Temporary,
 }
 
-/// Opens the store on RocksDB, or an empty one in memory.
+/// Opens the store on RocksDB, or an empty one in memory. RocksDB needs a real directory.
 #[cfg_attr(not(feature = "rocksdb"), expect(unused_variables, reason = "only RocksDB needs them"))]
 pub(crate) fn open_store(
-    data_dir: &Path,
+    data_dir: &DataDir,
     owner: &Owner,
     seed: u64,
     memory: MemoryLimit,
@@ -401,20 +395,22 @@ pub(crate) fn open_store(
     used_by: StoreUse,
 ) -> Result<Arc<dyn StateStore>, StorageError> {
     #[cfg(feature = "rocksdb")]
-    if !in_memory {
-        return open_rocksdb(data_dir, owner, seed, memory, used_by);
+    if !in_memory && let Some(path) = data_dir.path() {
+        return open_rocksdb(&path, owner, seed, memory, used_by);
     }
     Ok(Arc::new(MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES)?))
 }
 
 #[cfg(feature = "rocksdb")]
 fn open_rocksdb(
-    data_dir: &Path,
+    data_dir: &std::path::Path,
     owner: &Owner,
     seed: u64,
     memory: MemoryLimit,
     used_by: StoreUse,
 ) -> Result<Arc<dyn StateStore>, StorageError> {
+    use raft_replica::directory::state_dir;
+    use raft_storage::files::scaled;
     use raft_storage::rocksdb::{RocksConfig, RocksState};
 
     /// A write buffer is limited to the file system's size divided by this number. SST files are as
@@ -422,17 +418,16 @@ fn open_rocksdb(
     const STATE_BUFFER_DIVISOR: u64 = 256;
 
     let mut config = RocksConfig::new(owner.node, owner.cluster, seed);
-    let directory = directory::state_dir(data_dir);
+    let files = DataDir::from(data_dir).state_files()?;
     let cache = memory.cache_bytes().min(config.options.block_cache_bytes as u64);
     config.options.block_cache_bytes = cache as usize;
     let buffer = memory.write_buffer_bytes().min(config.options.write_buffer_bytes as u64);
-    config.options.write_buffer_bytes =
-        directory::scaled(&directory, buffer, STATE_BUFFER_DIVISOR) as usize;
+    config.options.write_buffer_bytes = scaled(&*files, buffer, STATE_BUFFER_DIVISOR) as usize;
     // `latest` holds the current version of each key: every write and every read looks there. Each
     // large value is looked up in `values`.
     config.options.bloom_filter_keyspaces = vec!["latest".to_owned(), "values".to_owned()];
     config.options.scanned_keyspaces = vec!["latest".to_owned()];
     config.options.appended_keyspaces = vec!["values".to_owned()];
     config.options.compactions_wait_for_space = used_by == StoreUse::Node;
-    Ok(Arc::new(RocksState::open(&directory, &KvStateMachine::KEYSPACES, config)?))
+    Ok(Arc::new(RocksState::open(&state_dir(data_dir), &KvStateMachine::KEYSPACES, config)?))
 }

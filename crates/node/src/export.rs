@@ -15,8 +15,7 @@ use kv_statemachine::backup::{BackupError, Export};
 use kv_statemachine::{KvStateMachine, KvView};
 use raft_core::Index;
 use raft_net::Application;
-use raft_replica::directory::{Owner, member_dir};
-use raft_replica::identity::ClusterRecord;
+use raft_replica::directory::{DataDir, Owner, member_dir};
 use raft_replica::offline::{ReplayError, StoppedMember};
 use raft_storage::StorageError;
 
@@ -45,7 +44,7 @@ pub struct Exported {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ExportError {
-    /// The member is running, or its state cannot be rebuilt at this index.
+    /// The state cannot be rebuilt at this index.
     #[error(transparent)]
     Replay(#[from] ReplayError),
     /// The backup cannot be written there.
@@ -76,15 +75,18 @@ impl From<StorageError> for ExportError {
 /// # Errors
 ///
 /// See [`ExportError`].
-pub fn export(data_dir: &Path, file: &Path, last: Option<Index>) -> Result<Exported, ExportError> {
-    let member = StoppedMember::open(data_dir)?;
-    check_application(data_dir)?;
+pub fn export(
+    member: StoppedMember,
+    file: &Path,
+    last: Option<Index>,
+) -> Result<Exported, ExportError> {
+    check_application(&member)?;
     let index = last.unwrap_or(member.last().index);
     let unconfirmed_entries = index.0.saturating_sub(member.committed().0);
     let omitted_entries = member.last().index.0.saturating_sub(index.0);
 
     let unwritable = |error| ExportError::Output { path: file.to_owned(), error };
-    let parent = output_dir(data_dir, file).map_err(unwritable)?;
+    let parent = output_dir(member.data_dir(), file).map_err(unwritable)?;
     let temporary = TemporaryDir::next_to(file).map_err(unwritable)?;
 
     let node = member.id().node;
@@ -92,7 +94,8 @@ pub fn export(data_dir: &Path, file: &Path, last: Option<Index>) -> Result<Expor
     let memory = MemoryLimit::of(MemoryLimit::default().bytes().min(MEMORY_BYTES));
     let machine = member.replay(index, |bootstrap| {
         let owner = Owner { node, cluster, bootstrap };
-        let store = open_store(&temporary.0, &owner, 0, memory, false, StoreUse::Temporary)?;
+        let directory = DataDir::from(&temporary.0);
+        let store = open_store(&directory, &owner, 0, memory, false, StoreUse::Temporary)?;
         KvStateMachine::open(store, owner.bootstrap)
     })?;
 
@@ -115,10 +118,10 @@ pub fn export(data_dir: &Path, file: &Path, last: Option<Index>) -> Result<Expor
 }
 
 /// Rejects the directory of another application, whose log could pass for that of an empty store.
-fn check_application(data_dir: &Path) -> Result<(), StorageError> {
-    match ClusterRecord::read(data_dir)?.map(|record| record.application) {
+fn check_application(member: &StoppedMember) -> Result<(), StorageError> {
+    match member.cluster()?.map(|record| record.application) {
         Some(other) if other != Application::new(APPLICATION) => Err(StorageError::Rejected {
-            directory: data_dir.display().to_string(),
+            directory: member.data_dir().display().to_string(),
             why: format!("it belongs to the application {other:?}; name a directory of the store"),
         }),
         _ => Ok(()),
@@ -126,14 +129,16 @@ fn check_application(data_dir: &Path) -> Result<(), StorageError> {
 }
 
 /// The directory of `file`, if a backup may be written there.
-fn output_dir(data_dir: &Path, file: &Path) -> io::Result<PathBuf> {
+fn output_dir(data_dir: &DataDir, file: &Path) -> io::Result<PathBuf> {
     // The rename would replace a device, or a link such as /dev/stdout.
     if file.symlink_metadata().is_ok_and(|metadata| !metadata.is_file()) {
         return Err(io::Error::other("it is not a regular file; choose another name"));
     }
     let mut parent = path::absolute(file)?;
     parent.pop();
-    if parent.canonicalize()?.starts_with(member_dir(data_dir).canonicalize()?) {
+    if let Some(data_dir) = data_dir.path()
+        && parent.canonicalize()?.starts_with(member_dir(&data_dir).canonicalize()?)
+    {
         return Err(io::Error::other("it is among the member's files; choose another directory"));
     }
     Ok(parent)

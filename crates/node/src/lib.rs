@@ -76,6 +76,7 @@ pub mod auth {
 /// restoring one with [`NodeBuilder::restore`].
 pub mod backup {
     pub use kv_service::Backup;
+    pub use raft_replica::offline::StoppedMember;
 
     pub use crate::export::{ExportError, Exported, export};
     pub use crate::restore::{RestoreError, RestoreSource, Restored};
@@ -106,10 +107,14 @@ pub mod config {
     pub use raft_net::local::LocalNetwork;
     pub use raft_net::socket::ListenAddress;
     pub use raft_net::tls::{CertFiles, Tls, TlsConfig, TlsError, TlsStatus, TlsVersion};
-    pub use raft_replica::directory::{DiskReserve, DiskSpaceSource};
+    pub use raft_replica::directory::{DataDir, DiskReserve, DiskSpaceSource};
     pub use raft_replica::environment::{Environment, SimulatedProcess};
     pub use raft_replica::membership::ChangePolicy;
     pub use raft_replica::{Observer, Threads};
+    #[cfg(feature = "rocksdb")]
+    pub use raft_storage::rocksdb::RocksLogFactory;
+    pub use raft_storage::segments::SegmentLogFactory;
+    pub use raft_storage::{LogFactory, built_in_log_store};
     pub use tokio_util::sync::CancellationToken;
 
     pub use crate::builder::SettingNames;

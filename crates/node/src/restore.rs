@@ -4,10 +4,11 @@
 //! empty log after it. A node reads its state from this snapshot at its first start.
 
 use std::fs::{File, TryLockError};
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufReader, Cursor, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::digest::{self, SHA256, SHA256_OUTPUT_LEN};
+use bytes::Bytes;
 use kv_statemachine::backup::{BackupError, EtcdMember, Imported, import};
 use raft_core::{HardState, NodeId};
 use raft_replica::StartError;
@@ -27,6 +28,8 @@ pub enum RestoreSource {
     File(PathBuf),
     /// The same, but its SHA-256 may be wrong or missing, as in a copy of etcd's `member/snap/db`.
     UncheckedFile(PathBuf),
+    /// The contents of a backup or a snapshot, with its SHA-256.
+    Bytes(Bytes),
     /// The data directory of a stopped etcd. It is not modified.
     EtcdDataDir {
         /// etcd's `--data-dir`.
@@ -104,7 +107,7 @@ impl NodeBuilder {
         let (path, file) = source.open(self.names)?;
         let restore = directory::Restore::begin(&settings.data_dir)?;
         create_guard(&settings.data_dir)?;
-        let restored = self.import(&restore, owner, &path, &file, revision_bump)?;
+        let restored = self.import(&restore, owner, &path, file, revision_bump)?;
         restore.finish()?;
         Ok(restored)
     }
@@ -115,13 +118,13 @@ impl NodeBuilder {
         restore: &directory::Restore<'_>,
         owner: Owner,
         path: &Path,
-        file: &File,
+        file: impl Read + Seek,
         revision_bump: u64,
     ) -> Result<Restored, RestoreError> {
         let settings = self.replica.settings();
         let (data_dir, seed) = (&settings.data_dir, settings.random()?);
         let store = open_store(
-            &restore.temporary(),
+            restore.temporary(),
             &owner,
             seed,
             self.kv.memory_limit,
@@ -134,14 +137,15 @@ impl NodeBuilder {
                 BackupError::Storage(error) => error.into(),
                 error => unusable(path, error),
             })?;
-        let mut sink = directory::open_snapshots(data_dir, settings.disk_reserve)?.create()?;
+        let mut sink = data_dir.open_snapshots(settings.disk_reserve)?.create()?;
         let covered = machine.prepare_snapshot()?.run(sink.as_mut())?;
         sink.finish(covered.clone())?;
 
         let view = machine.reader().view();
         let cluster = restored_cluster_id(owner.cluster, view.state_hash()?.0);
         ClusterRecord::new(settings).save(data_dir)?;
-        let (mut log, _) = directory::open_log(data_dir, &Owner { cluster, ..owner }, seed)?;
+        let log_store = settings.log_store.clone();
+        let (mut log, _) = data_dir.open_log(log_store, &Owner { cluster, ..owner }, seed)?;
         let hard_state = HardState { term: covered.position.term, vote: None };
         log.write(&[LogWrite::HardState(hard_state), LogWrite::Reset(covered)])?;
         Ok(Restored {
@@ -156,10 +160,23 @@ impl NodeBuilder {
     }
 }
 
+/// An open backup.
+trait Database: Read + Seek {}
+
+impl<T: Read + Seek> Database for T {}
+
 impl RestoreSource {
     /// Opens the database, and checks that it is complete.
-    fn open(&self, names: &SettingNames) -> Result<(PathBuf, File), RestoreError> {
+    fn open(&self, names: &SettingNames) -> Result<(PathBuf, Box<dyn Database>), RestoreError> {
         let path = match self {
+            RestoreSource::Bytes(bytes) => {
+                let path = PathBuf::from("the backup");
+                let mut database = Cursor::new(bytes.clone());
+                return match check_hash(&mut database, names) {
+                    Ok(()) => Ok((path, Box::new(database))),
+                    Err(problem) => Err(unusable(&path, problem)),
+                };
+            }
             RestoreSource::File(path) | RestoreSource::UncheckedFile(path) => path.clone(),
             RestoreSource::EtcdDataDir { data_dir, .. } => data_dir.join(ETCD_DATABASE),
         };
@@ -173,8 +190,8 @@ impl RestoreSource {
         }
         let file = open_unused(&path).map_err(|why| unusable(&path, why))?;
         let problem = match self {
-            RestoreSource::File(_) => {
-                check_hash(&file, names).unwrap_or_else(|error| Some(error.to_string()))
+            RestoreSource::File(_) | RestoreSource::Bytes(_) => {
+                check_hash(&file, names).err().map(|error| error.to_string())
             }
             RestoreSource::UncheckedFile(_) => None,
             RestoreSource::EtcdDataDir { data_dir, wal_dir } => {
@@ -187,17 +204,18 @@ impl RestoreSource {
         };
         match problem {
             Some(problem) => Err(unusable(&path, problem)),
-            None => Ok((path, file)),
+            None => Ok((path, Box::new(file))),
         }
     }
 }
 
-/// Checks the SHA-256 at the end of a file. Returns the problem, if any.
-fn check_hash(mut file: &File, names: &SettingNames) -> io::Result<Option<String>> {
-    let length = file.metadata()?.len();
+/// Checks the SHA-256 at the end of a file.
+fn check_hash(mut file: impl Read + Seek, names: &SettingNames) -> io::Result<()> {
+    let length = file.seek(SeekFrom::End(0))?;
+    file.rewind()?;
     // A database consists of whole pages.
     if length % 512 != SHA256_OUTPUT_LEN as u64 {
-        return Ok(Some(format!(
+        return Err(io::Error::other(format!(
             "it does not end with a SHA-256: it is incomplete, or not a snapshot. A copy of etcd's \
              member/snap/db needs {}",
             names.unchecked_file
@@ -214,8 +232,11 @@ fn check_hash(mut file: &File, names: &SettingNames) -> io::Result<Option<String
     }
     let mut expected = [0; SHA256_OUTPUT_LEN];
     file.read_exact(&mut expected)?;
-    let why = "it is damaged: its SHA-256 does not match. Use another snapshot";
-    Ok((hash.finish().as_ref() != expected).then(|| why.to_owned()))
+    if hash.finish().as_ref() != expected {
+        let why = "it is damaged: its SHA-256 does not match. Use another snapshot";
+        return Err(io::Error::other(why));
+    }
+    Ok(())
 }
 
 /// Opens a database unless etcd is running on it. etcd cannot start until the file is closed.

@@ -3,7 +3,6 @@
 use std::fmt;
 use std::marker::PhantomData;
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,16 +12,16 @@ use raft_net::listener::Encryption;
 use raft_net::socket::ListenAddress;
 use raft_net::tls::Tls;
 use raft_net::{Application, Transport};
-use raft_storage::{LogStore, SnapshotStore};
+use raft_storage::{LogFactory, SnapshotStore};
 use tokio_util::sync::CancellationToken;
 
-use crate::directory::DiskReserve;
+use crate::directory::{DataDir, DiskReserve};
 use crate::environment::Environment;
 use crate::error::StartError;
 use crate::membership::{self, ChangePolicy, InitialMember};
 use crate::replica::{Observer, Threads};
 use crate::runtime::NodeRuntime;
-use crate::settings::{LogLocation, SettingNames, Settings};
+use crate::settings::{SettingNames, Settings};
 use crate::start::{self, Opened};
 
 /// Configures a node. Every setting has a default, which is etcd's where etcd has one: a single
@@ -79,7 +78,8 @@ impl<S> Builder<S> {
     }
 
     /// The directory for all data; `default.balsa` by default. It is created if it does not exist.
-    pub fn data_dir(mut self, data_dir: impl Into<PathBuf>) -> Self {
+    /// Give a path, or a [`DataDir`] on other files, such as a simulated disk.
+    pub fn data_dir(mut self, data_dir: impl Into<DataDir>) -> Self {
         self.settings.data_dir = data_dir.into();
         self
     }
@@ -357,14 +357,13 @@ impl<S> Builder<S> {
         self
     }
 
-    /// Uses a custom log store. A new store must be initialized with [`Builder::bootstrap`].
+    /// Chooses the store of the log: [segments](raft_storage::segments::SegmentLogFactory),
+    /// `raft_storage::rocksdb::RocksLogFactory` or your own. The members of a cluster may differ.
     ///
-    /// A member must not restart with an empty log store, since its votes would be lost. With the
-    /// log in the data directory, the other members detect this and reject the member; with a
-    /// custom store they cannot. The epoch of a [forced](Builder::force_new_cluster) cluster is kept in
-    /// the data directory, and a new member with a custom store cannot join such a cluster.
-    pub fn log_store(mut self, store: impl LogStore + 'static) -> Self {
-        self.settings.log = LogLocation::Custom(Some(Box::new(store)));
+    /// The data directory records the store, and a start with another one fails. Without this
+    /// setting, an existing directory keeps its built-in store, and a new one gets segments.
+    pub fn log_store(mut self, factory: Arc<dyn LogFactory>) -> Self {
+        self.settings.log_store = Some(factory);
         self
     }
 

@@ -3,42 +3,49 @@
 //! ```text
 //!   data_dir/
 //!     member/
-//!       log/         the log and the hard state, in segments
+//!       log/         the log and the hard state, and the name of the store that holds them
 //!       snapshots/   complete snapshots, local and received
 //!       state/       the state machine, if it is on disk
 //!       …            markers of unfinished work, and notes
 //! ```
 //!
 //! Everything that a node remembers is below `member`, so moving, deleting or replacing that one
-//! directory does the same to the member. The functions here take the data directory.
+//! directory does the same to the member.
 //!
 //! The log directory is created first. It records which node and cluster own the data; see
 //! [`DirectoryId`].
 //!
 //! An in-memory state machine has no `state/`. On startup the node then loads the newest snapshot
 //! and replays the log after it. It does the same if `state/` is empty or older than the snapshot.
+//!
+//! All of this goes through the trait [`Files`], so a node runs the same way on a real directory, in
+//! memory and on a simulated disk.
 
-use std::fs;
+use std::fmt;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raft_core::{NodeId, SnapshotMeta};
-use raft_storage::files::{DiskSpace, OsFiles};
-use raft_storage::segments::{SegmentLog, SegmentsConfig};
+use raft_storage::files::{
+    DiskSpace, Files, Lock, OsFiles, ReadOnlyFiles, read_file, replace_file,
+};
+use raft_storage::memory::MemoryFiles;
+use raft_storage::segments::SegmentLogFactory;
 use raft_storage::snapshots::FileSnapshots;
-use raft_storage::{DirectoryId, LogStore, SnapshotStore, StorageError};
-
-/// The log preallocates at most the file system's size divided by this number: about a third of the
-/// default disk reserve.
-const LOG_BUFFER_DIVISOR: u64 = 64;
-/// The lower limit of a [`scaled`] buffer, in bytes.
-const MIN_BUFFER_BYTES: u64 = 1024 * 1024;
+use raft_storage::{
+    DirectoryId, LogDirectory, LogFactory, LogStore, SnapshotStore, StorageError,
+    built_in_log_store,
+};
 
 const MEMBER: &str = "member";
 pub(crate) const LOG: &str = "log";
 pub(crate) const SNAPSHOTS: &str = "snapshots";
 const STATE: &str = "state";
+/// The parts of a member's data. Each may be a symlink or a mount point.
+const PARTS: [&str; 3] = [LOG, SNAPSHOTS, STATE];
+/// This file in [`LOG`] has the name of the log's store.
+const STORE: &str = "store";
 /// This file exists while the data directory is being cleared.
 pub(crate) const CLEARING: &str = "clearing";
 /// This directory exists from the start of a [`Restore`] until the restore has succeeded.
@@ -55,238 +62,27 @@ pub fn member_dir(data_dir: &Path) -> PathBuf {
     data_dir.join(MEMBER)
 }
 
-/// Returns the node and cluster that own a data directory; `None` if it is new. Opens and creates
-/// nothing. If a crash interrupted the clearing of the directory, this completes it.
-///
-/// # Errors
-///
-/// If the directory cannot be read, or holds an unfinished restore.
-pub fn identify(data_dir: &Path) -> Result<Option<DirectoryId>, StorageError> {
-    check_usable(data_dir)?;
-    if exists(&member_dir(data_dir).join(CLEARING))? {
-        clear(data_dir)?;
-    }
-    let log = member_dir(data_dir).join(LOG);
-    if exists(&log)? { DirectoryId::read(&files(&log)?) } else { Ok(None) }
+/// The directory in which an on-disk state machine keeps its files.
+pub fn state_dir(data_dir: &Path) -> PathBuf {
+    member_dir(data_dir).join(STATE)
 }
 
-/// Rejects a directory that would be mistaken for a new or a complete one.
-pub(crate) fn check_usable(data_dir: &Path) -> Result<(), StorageError> {
-    if exists(&member_dir(data_dir).join(RESTORING))? {
-        let why = "a restore into it has not finished: run the restore again, or delete the \
-                   directory to start with an empty state";
-        return Err(rejected(data_dir, why));
-    }
-    if is_converting(data_dir)? {
-        let why = "a conversion of other data into it has not finished: put that data back, or \
-                   delete the directory to start with an empty state";
-        return Err(rejected(data_dir, why));
-    }
-    if data_dir.join(LOG).join("identity").exists() && !exists(&member_dir(data_dir).join(LOG))? {
-        let why = "it holds a member's files, which belong in the subdirectory `member` of a data \
-                   directory: name its parent if this is that subdirectory, or else move them there";
-        return Err(rejected(data_dir, why));
-    }
-    Ok(())
+/// A data directory, which need not exist yet. Any path converts into one. The methods block.
+#[derive(Clone)]
+pub struct DataDir {
+    files: Arc<dyn Files>,
 }
 
-/// Whether a [conversion](Restore::convert) into this directory has begun and not finished.
-///
-/// # Errors
-///
-/// If the directory cannot be read.
-pub fn is_converting(data_dir: &Path) -> Result<bool, StorageError> {
-    exists(&member_dir(data_dir).join(CONVERTING))
-}
-
-/// A data directory that is being restored from a backup. No node can start on it before
-/// [`Restore::finish`], since the node would start with an empty state.
-pub struct Restore<'a> {
-    data_dir: &'a Path,
-    /// [`RESTORING`] or [`CONVERTING`].
-    marker: &'static str,
-    /// The [`member_dir`], locked against other restores.
-    _lock: fs::File,
-}
-
-impl Restore<'_> {
-    /// Starts a restore. The [`member_dir`] must have no files, or only those of an unfinished
-    /// restore.
-    ///
-    /// # Errors
-    ///
-    /// If the directory has other files, is locked by another restore, or cannot be written.
-    pub fn begin(data_dir: &Path) -> Result<Restore<'_>, StorageError> {
-        Restore::begin_with(data_dir, RESTORING, &[member_dir(data_dir)])
-    }
-
-    /// Like [`Restore::begin`], for a conversion that the application makes by itself at startup.
-    /// The directory may hold the files of another program, which are left alone. The first start
-    /// does not compare the members with the settings.
-    ///
-    /// # Errors
-    ///
-    /// As [`Restore::begin`], if other files are where a node keeps its own.
-    pub fn convert(data_dir: &Path) -> Result<Restore<'_>, StorageError> {
-        let parts = [LOG, SNAPSHOTS, STATE].map(|name| member_dir(data_dir).join(name));
-        Restore::begin_with(data_dir, CONVERTING, &parts)
-    }
-
-    /// Unless an earlier attempt has left `marker`, the directories `unused` must have no files. A
-    /// later attempt would delete them.
-    fn begin_with<'a>(
-        data_dir: &'a Path,
-        marker: &'static str,
-        unused: &[PathBuf],
-    ) -> Result<Restore<'a>, StorageError> {
-        let failed = |error| StorageError::io("prepare", data_dir.display().to_string(), error);
-        files(&member_dir(data_dir))?;
-        let lock = fs::File::open(member_dir(data_dir)).map_err(failed)?;
-        lock.try_lock().map_err(|_| rejected(data_dir, "another restore is using it"))?;
-        let temporary = member_dir(data_dir).join(marker);
-        if exists(&temporary)? {
-            empty(&temporary).map_err(failed)?;
-            clear(data_dir)?;
-        } else {
-            // This fails if the other kind of restore is unfinished.
-            identify(data_dir)?;
-            for directory in unused {
-                if exists(directory)? && has_files(directory).map_err(failed)? {
-                    return Err(rejected(
-                        directory,
-                        "it is not empty; restore into a new directory",
-                    ));
-                }
-            }
-        }
-        files(&temporary)?;
-        Ok(Restore { data_dir, marker, _lock: lock })
-    }
-
-    /// A directory for temporary files.
-    pub fn temporary(&self) -> PathBuf {
-        member_dir(self.data_dir).join(self.marker)
-    }
-
-    /// Deletes the temporary files. From now on a node can start.
-    ///
-    /// # Errors
-    ///
-    /// If the directory cannot be written.
-    pub fn finish(self) -> Result<(), StorageError> {
-        if self.marker == RESTORING {
-            write_note(self.data_dir, RESTORED, "")?;
-        }
-        let marker = self.temporary();
-        let removed = fs::remove_dir_all(&marker).and_then(|()| sync(&member_dir(self.data_dir)));
-        removed.map_err(|error| StorageError::io("remove", marker.display().to_string(), error))
+impl<P: Into<PathBuf>> From<P> for DataDir {
+    fn from(path: P) -> DataDir {
+        DataDir::new(OsFiles::at(path))
     }
 }
 
-impl Drop for Restore<'_> {
-    /// Frees the space of a failed restore. The marker stays.
-    fn drop(&mut self) {
-        let _ = empty(&self.temporary());
+impl fmt::Debug for DataDir {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("DataDir").field(&self.files.describe("")).finish()
     }
-}
-
-/// The path of the file that [`write_note`] writes.
-pub fn note_path(data_dir: &Path, name: &str) -> PathBuf {
-    member_dir(data_dir).join(name)
-}
-
-/// Writes a small file in the [`member_dir`], durably, and creates that directory if necessary. A
-/// crash leaves the old text or the new one.
-///
-/// # Errors
-///
-/// If the directory cannot be written.
-pub fn write_note(data_dir: &Path, name: &str, text: &str) -> Result<(), StorageError> {
-    let member = member_dir(data_dir);
-    files(&member)?;
-
-    let path = member.join(name);
-    let part = member.join(format!("{name}.part"));
-    let write = || {
-        fs::write(&part, text)?;
-        fs::File::open(&part)?.sync_all()?;
-        fs::rename(&part, &path)?;
-        sync(&member)
-    };
-    write().map_err(|error| StorageError::io("create", path.display().to_string(), error))
-}
-
-/// Reads the text of [`write_note`]; `None` if there is no such file.
-///
-/// # Errors
-///
-/// If the file cannot be read.
-pub fn read_note(data_dir: &Path, name: &str) -> Result<Option<String>, StorageError> {
-    let path = member_dir(data_dir).join(name);
-    match fs::read_to_string(&path) {
-        Ok(text) => Ok(Some(text)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(StorageError::io("read", path.display().to_string(), error)),
-    }
-}
-
-/// Deletes the file of [`write_note`], durably.
-///
-/// # Errors
-///
-/// If there is no such file, or the directory cannot be written.
-pub fn remove_note(data_dir: &Path, name: &str) -> Result<(), StorageError> {
-    let path = member_dir(data_dir).join(name);
-    let removed = fs::remove_file(&path).and_then(|()| sync(&member_dir(data_dir)));
-    removed.map_err(|error| StorageError::io("remove", path.display().to_string(), error))
-}
-
-/// Whether a node has run with this directory, so that the settings for bootstrapping no longer
-/// matter. The first start after a restore still compares them with the restored members.
-///
-/// # Errors
-///
-/// Those of [`identify`].
-pub fn has_started(data_dir: &Path) -> Result<bool, StorageError> {
-    Ok(identify(data_dir)?.is_some() && !is_just_restored(data_dir)?)
-}
-
-/// Whether the directory was restored, and no node has run with it yet.
-pub(crate) fn is_just_restored(data_dir: &Path) -> Result<bool, StorageError> {
-    exists(&member_dir(data_dir).join(RESTORED))
-}
-
-/// Records that a node has started on a restored directory.
-pub(crate) fn use_restored(data_dir: &Path) -> Result<(), StorageError> {
-    remove_note(data_dir, RESTORED)
-}
-
-/// Whether a directory contains anything but empty directories, which may be symlinks or mount
-/// points.
-fn has_files(directory: &Path) -> io::Result<bool> {
-    for entry in fs::read_dir(directory)? {
-        let path = entry?.path();
-        if !path.ends_with(LOST_AND_FOUND) && (!path.is_dir() || has_files(&path)?) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
-pub(crate) fn rejected(directory: &Path, why: &str) -> StorageError {
-    StorageError::Rejected { directory: directory.display().to_string(), why: why.to_owned() }
-}
-
-pub(crate) fn exists(path: &Path) -> Result<bool, StorageError> {
-    let failed = |error| StorageError::io("look into", path.display().to_string(), error);
-    path.try_exists().map_err(failed)
-}
-
-/// Measures the free space of a data directory, whose parts may be on different file systems.
-pub fn disk_space(data_dir: &Path, reserve: DiskReserve) -> DirectoryDiskSpace {
-    let below = [LOG, SNAPSHOTS, STATE].map(|name| member_dir(data_dir).join(name));
-    let directories = [vec![member_dir(data_dir)], below.into()].concat();
-    DirectoryDiskSpace { directories, state: member_dir(data_dir).join(STATE), reserve }
 }
 
 /// The node and cluster that a data directory belongs to.
@@ -300,105 +96,403 @@ pub struct Owner {
     pub bootstrap: SnapshotMeta,
 }
 
-/// Opens or creates the log in a data directory, and returns it with the directory's id. A new
-/// directory derives its id from the random `seed`.
-///
-/// # Errors
-///
-/// If the log is locked, corrupt or owned by another node, or on an I/O error.
-pub fn open_log(
-    data_dir: &Path,
-    owner: &Owner,
-    seed: u64,
-) -> Result<(Box<dyn LogStore>, u64), StorageError> {
-    let files = Arc::new(files(&member_dir(data_dir).join(LOG))?);
-    let bootstrap = owner.bootstrap.clone();
-    let mut config = SegmentsConfig::new(owner.node, owner.cluster, seed, bootstrap);
-    config.segment_bytes =
-        scaled(&member_dir(data_dir).join(LOG), config.segment_bytes, LOG_BUFFER_DIVISOR);
-    let log = SegmentLog::open(files, config)?;
-    let storage_id = log.storage_id();
-    Ok((Box::new(log), storage_id))
-}
+impl DataDir {
+    /// A data directory at the root of `files`, such as a simulated disk.
+    pub fn new(files: impl Files + 'static) -> DataDir {
+        DataDir { files: Arc::new(files) }
+    }
 
-/// Deletes the log, the snapshots and the state; notes stay. After a crash midway, the rest of the
-/// log would be rejected as corrupt, so a marker file makes the next start complete the deletion.
-pub(crate) fn clear(data_dir: &Path) -> Result<(), StorageError> {
-    let marker = member_dir(data_dir).join(CLEARING);
-    let marked = fs::File::create(&marker).and_then(|_| sync(&member_dir(data_dir)));
-    marked.map_err(|error| StorageError::io("create", marker.display().to_string(), error))?;
-    for part in [LOG, SNAPSHOTS, STATE].map(|name| member_dir(data_dir).join(name)) {
-        if exists(&part)? {
-            let failed = |error| StorageError::io("empty", part.display().to_string(), error);
-            empty(&part).map_err(failed)?;
+    /// An empty directory in memory, which lasts until its last clone is dropped.
+    pub fn in_memory() -> DataDir {
+        DataDir::new(MemoryFiles::new())
+    }
+
+    /// The files, of which the node uses only the subdirectory `member`.
+    pub fn files(&self) -> &dyn Files {
+        &*self.files
+    }
+
+    /// The path; `None` if the directory is in memory or simulated.
+    pub fn path(&self) -> Option<PathBuf> {
+        self.files.real_path("")
+    }
+
+    /// The directory's name in messages.
+    pub fn display(&self) -> impl fmt::Display + use<> {
+        self.files.describe("")
+    }
+
+    /// Returns the node and cluster that own the directory; `None` if it is new. Opens and creates
+    /// nothing. If a crash interrupted the clearing of the directory, this completes it.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Rejected`] if it holds an unfinished restore; other variants if it cannot be
+    /// read.
+    pub fn identify(&self) -> Result<Option<DirectoryId>, StorageError> {
+        self.check_usable()?;
+        if self.has(CLEARING)? {
+            self.clear()?;
+        }
+        if self.has(LOG)? { DirectoryId::read(&*self.part(LOG)?) } else { Ok(None) }
+    }
+
+    /// Whether a node has run with this directory, so that the settings for bootstrapping no longer
+    /// matter. The first start after a restore still compares them with the restored members.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`DataDir::identify`].
+    pub fn has_started(&self) -> Result<bool, StorageError> {
+        Ok(self.identify()?.is_some() && !self.is_just_restored()?)
+    }
+
+    /// Whether a [conversion](Restore::convert) into this directory has begun and not finished.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Io`] if the directory cannot be read.
+    pub fn is_converting(&self) -> Result<bool, StorageError> {
+        self.has(CONVERTING)
+    }
+
+    /// Opens or creates the log, and returns it with its storage id, which a new log derives from
+    /// the random `seed`. Without a `chosen` store, an existing log is opened by the built-in store
+    /// that has created it, and a new one is kept in segments.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Rejected`] if the log is locked, owned by another node or kept by another
+    /// store. Otherwise the errors of the store.
+    pub fn open_log(
+        &self,
+        chosen: Option<Arc<dyn LogFactory>>,
+        owner: &Owner,
+        seed: u64,
+    ) -> Result<(Box<dyn LogStore>, u64), StorageError> {
+        let files = self.part(LOG)?;
+        let factory = self.log_factory(&*files, chosen)?;
+        let directory = LogDirectory::open(files, owner.node, owner.cluster, seed, |directory| {
+            let text = format!("{}\n", factory.name());
+            replace_file(&*directory.files, STORE, &format!("{STORE}.part"), text.as_bytes())?;
+            factory.create(directory, &owner.bootstrap)
+        })?;
+        // A process may have been killed before it had synced the name of the identity file.
+        self.sync(&member(LOG))?;
+
+        let storage_id = directory.id.storage_id;
+        Ok((factory.open(directory)?, storage_id))
+    }
+
+    /// Opens the snapshots. A received snapshot must leave half of the reserve free; until it is
+    /// installed, the node writes very little else.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`FileSnapshots::open`].
+    pub fn open_snapshots(
+        &self,
+        reserve: DiskReserve,
+    ) -> Result<Arc<dyn SnapshotStore>, StorageError> {
+        let files = self.part(SNAPSHOTS)?;
+        // If the size of the disk is unknown, its free space is unknown too.
+        let disk_space = files.disk_space("").unwrap_or_default();
+        let reserve = disk_space.map_or(0, |disk_space| reserve.bytes(disk_space.total_bytes) / 2);
+        Ok(Arc::new(FileSnapshots::open(files)?.with_reserve(reserve)))
+    }
+
+    /// The directory of an on-disk state machine, which is created if it does not exist.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Io`] if it cannot be created.
+    pub fn state_files(&self) -> Result<Arc<dyn Files>, StorageError> {
+        self.part(STATE)
+    }
+
+    /// The directory `member`, which is created if it does not exist.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Io`] if it cannot be created.
+    pub fn member_files(&self) -> Result<Arc<dyn Files>, StorageError> {
+        self.files.directory(MEMBER).map_err(self.failed("create", MEMBER))
+    }
+
+    /// Measures the free space of the directory, whose parts may be on different file systems.
+    pub fn disk_space(&self, reserve: DiskReserve) -> DirectoryDiskSpace {
+        DirectoryDiskSpace { files: Arc::clone(&self.files), reserve }
+    }
+
+    /// Durably writes a small file in the directory `member`, and creates that directory if
+    /// necessary. A crash leaves the old text or the new one.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Io`] if the directory cannot be written.
+    pub fn write_note(&self, name: &str, text: &str) -> Result<(), StorageError> {
+        replace_file(&*self.member_files()?, name, &format!("{name}.part"), text.as_bytes())
+    }
+
+    /// Reads the text of [`DataDir::write_note`]; `None` if there is no such file.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Io`] if the file cannot be read.
+    pub fn read_note(&self, name: &str) -> Result<Option<String>, StorageError> {
+        read_text(&*ReadOnlyFiles::protect(Arc::clone(&self.files)), &member(name))
+    }
+
+    /// Durably deletes the file of [`DataDir::write_note`].
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Io`] if there is no such file, or the directory cannot be written.
+    pub fn remove_note(&self, name: &str) -> Result<(), StorageError> {
+        let path = member(name);
+        self.files.remove_all(&path).map_err(self.failed("remove", &path))?;
+        self.sync(MEMBER)
+    }
+
+    /// The path of a note, for messages.
+    pub fn note_path(&self, name: &str) -> PathBuf {
+        self.files.describe(&member(name)).into()
+    }
+
+    /// Makes the notes and markers durable as they are now. Call it before a start relies on them:
+    /// a process that was killed may have left a change unsynced, which a power loss would undo.
+    pub(crate) fn sync_notes(&self) -> Result<(), StorageError> {
+        if self.exists(MEMBER)? { self.sync(MEMBER) } else { Ok(()) }
+    }
+
+    /// Rejects a directory that would be mistaken for a new or a complete one.
+    pub(crate) fn check_usable(&self) -> Result<(), StorageError> {
+        let why = if self.has(RESTORING)? {
+            "a restore into it has not finished: run the restore again, or delete the directory to \
+             start with an empty state"
+        } else if self.is_converting()? {
+            "a conversion of other data into it has not finished: put that data back, or delete \
+             the directory to start with an empty state"
+        } else if self.exists("log/identity").unwrap_or(false) && !self.has(LOG)? {
+            "it holds a member's files, which belong in the subdirectory `member` of a data \
+             directory: name its parent if this is that subdirectory, or else move them there"
+        } else {
+            return Ok(());
+        };
+        Err(self.rejected(why))
+    }
+
+    /// Whether the directory was restored, and no node has run with it yet.
+    pub(crate) fn is_just_restored(&self) -> Result<bool, StorageError> {
+        self.has(RESTORED)
+    }
+
+    /// Records that a node has started on a restored directory.
+    pub(crate) fn use_restored(&self) -> Result<(), StorageError> {
+        self.remove_note(RESTORED)
+    }
+
+    /// Deletes the log, the snapshots and the state; notes stay. After a crash midway, the rest of
+    /// the log would be rejected as corrupt, so a marker makes the next start complete the deletion.
+    pub(crate) fn clear(&self) -> Result<(), StorageError> {
+        let marker = member(CLEARING);
+        if !self.exists(&marker)? {
+            self.files.create(&marker).map_err(self.failed("create", &marker))?;
+        }
+        self.sync(MEMBER)?;
+
+        for part in PARTS {
+            if self.has(part)? {
+                self.empty(&member(part))?;
+            }
+        }
+        self.remove_note(CLEARING)
+    }
+
+    /// The store of the log in `log`. Another one would not find the log, or would misread it.
+    pub(crate) fn log_factory(
+        &self,
+        log: &dyn Files,
+        chosen: Option<Arc<dyn LogFactory>>,
+    ) -> Result<Arc<dyn LogFactory>, StorageError> {
+        let recorded = match read_text(log, STORE)? {
+            Some(text) => text.trim_end().to_owned(),
+            // A program that uses the log without a node does not write the file.
+            None if DirectoryId::read(log)?.is_some() => SegmentLogFactory::NAME.to_owned(),
+            None => return Ok(chosen.unwrap_or_else(|| Arc::new(SegmentLogFactory::default()))),
+        };
+        match chosen {
+            Some(chosen) if chosen.name() == recorded => Ok(chosen),
+            Some(chosen) => Err(self.rejected(&format!(
+                "its log store is {recorded:?}, not {:?}: keep the recorded one. To change it, \
+                 replace this member by one with an empty directory, or restore a backup",
+                chosen.name()
+            ))),
+            None => built_in_log_store(&recorded).ok_or_else(|| {
+                self.rejected(&format!(
+                    "its log store is {recorded:?}, which is not built into this program: use the \
+                     build and the settings that have created it"
+                ))
+            }),
         }
     }
-    let unmarked = fs::remove_file(&marker).and_then(|()| sync(&member_dir(data_dir)));
-    unmarked.map_err(|error| StorageError::io("remove", marker.display().to_string(), error))
-}
 
-/// Deletes the contents of a directory. The directory itself stays, since it may be a symlink or a
-/// mount point, and so does `lost+found`.
-fn empty(directory: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(directory)? {
-        let entry = entry?;
-        if entry.file_name() == LOST_AND_FOUND {
-            continue;
-        }
-        match entry.file_type()?.is_dir() {
-            true => fs::remove_dir_all(entry.path())?,
-            false => fs::remove_file(entry.path())?,
-        }
+    /// A subdirectory of `member`, which is created if it does not exist.
+    pub(crate) fn part(&self, name: &str) -> Result<Arc<dyn Files>, StorageError> {
+        self.member_files()?.directory(name).map_err(self.failed("create", &member(name)))
     }
-    sync(directory)
-}
 
-/// Fsyncs a directory, which makes its entries durable.
-fn sync(directory: &Path) -> io::Result<()> {
-    fs::File::open(directory)?.sync_all()
-}
+    /// Whether `member` has a file or a directory with this name.
+    pub(crate) fn has(&self, name: &str) -> Result<bool, StorageError> {
+        self.exists(&member(name))
+    }
 
-/// Opens the snapshots in a data directory. A received snapshot must leave half of the reserve
-/// free; until it is installed, the node writes very little else.
-///
-/// # Errors
-///
-/// If the snapshots are locked or corrupt, or on an I/O error.
-pub fn open_snapshots(
-    data_dir: &Path,
-    reserve: DiskReserve,
-) -> Result<Arc<dyn SnapshotStore>, StorageError> {
-    let directory = member_dir(data_dir).join(SNAPSHOTS);
-    let snapshots = FileSnapshots::open(Arc::new(files(&directory)?))?;
-    // If the size of the disk is unknown, its free space is unknown too.
-    let reserve =
-        DiskSpace::at(&directory).map_or(0, |disk_space| reserve.bytes(disk_space.total_bytes) / 2);
-    Ok(Arc::new(snapshots.with_reserve(reserve)))
-}
+    pub(crate) fn rejected(&self, why: &str) -> StorageError {
+        StorageError::Rejected { directory: self.files.describe(""), why: why.to_owned() }
+    }
 
-/// The directory in which an on-disk state machine keeps its files.
-pub fn state_dir(data_dir: &Path) -> PathBuf {
-    member_dir(data_dir).join(STATE)
-}
+    fn exists(&self, path: &str) -> Result<bool, StorageError> {
+        self.files.exists(path).map_err(self.failed("look into", path))
+    }
 
-/// Creates [`state_dir`] if it does not exist.
-pub(crate) fn create_state_dir(data_dir: &Path) -> Result<(), StorageError> {
-    files(&state_dir(data_dir)).map(drop)
-}
+    /// Whether `path` is anything but a tree of empty directories, which may be symlinks or mount
+    /// points.
+    fn has_files(&self, path: &str) -> Result<bool, StorageError> {
+        let names = match self.files.list(path) {
+            Err(error)
+                if matches!(error.kind(), ErrorKind::NotADirectory | ErrorKind::NotFound) =>
+            {
+                return Ok(true);
+            }
+            names => names.map_err(self.failed("list", path))?,
+        };
+        for name in names.iter().filter(|name| *name != LOST_AND_FOUND) {
+            if self.has_files(&format!("{path}/{name}"))? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
 
-/// Caps a buffer of `bytes` at the file system's size divided by `divisor`; the cap is at least 1
-/// MiB. The directory need not exist yet.
-pub fn scaled(directory: &Path, bytes: u64, divisor: u64) -> u64 {
-    match directory.ancestors().find_map(|directory| DiskSpace::at(directory).ok()) {
-        Some(disk_space) => bytes.min((disk_space.total_bytes / divisor).max(MIN_BUFFER_BYTES)),
-        // The next write reports the error.
-        None => bytes,
+    /// Durably deletes the contents of a directory. The directory itself stays, since it may be a
+    /// symlink or a mount point, and so does `lost+found`.
+    fn empty(&self, path: &str) -> Result<(), StorageError> {
+        let names = self.files.list(path).map_err(self.failed("list", path))?;
+        for name in names.iter().filter(|name| *name != LOST_AND_FOUND) {
+            self.files.remove_all(&format!("{path}/{name}")).map_err(self.failed("empty", path))?;
+        }
+        self.sync(path)
+    }
+
+    fn sync(&self, path: &str) -> Result<(), StorageError> {
+        self.files.sync_dir(path).map_err(self.failed("sync", path))
+    }
+
+    fn failed(&self, operation: &'static str, path: &str) -> impl Fn(io::Error) -> StorageError {
+        move |error| StorageError::io(operation, self.files.describe(path), error)
     }
 }
 
-fn files(directory: &Path) -> Result<OsFiles, StorageError> {
-    OsFiles::new(directory)
-        .map_err(|error| StorageError::io("create", directory.display().to_string(), error))
+/// The path of a file in `member`, relative to the data directory.
+fn member(name: &str) -> String {
+    format!("{MEMBER}/{name}")
+}
+
+fn read_text(files: &dyn Files, path: &str) -> Result<Option<String>, StorageError> {
+    let failed = |error| StorageError::io("read", files.describe(path), error);
+    let Some(bytes) = read_file(files, path).map_err(failed)? else { return Ok(None) };
+    let text = String::from_utf8(bytes);
+    text.map(Some).map_err(|error| failed(io::Error::new(ErrorKind::InvalidData, error)))
+}
+
+/// A data directory that is being restored from a backup. No node can start on it before
+/// [`Restore::finish`], since the node would start with an empty state.
+pub struct Restore<'a> {
+    data_dir: &'a DataDir,
+    /// [`RESTORING`] or [`CONVERTING`].
+    marker: &'static str,
+    temporary: DataDir,
+    /// The directory `member`, locked against other restores.
+    _lock: Box<dyn Lock>,
+}
+
+impl Restore<'_> {
+    /// Starts a restore. The directory `member` must have no files, or only those of an unfinished
+    /// restore.
+    ///
+    /// # Errors
+    ///
+    /// If the directory has other files, is locked by another restore, or cannot be written.
+    pub fn begin(data_dir: &DataDir) -> Result<Restore<'_>, StorageError> {
+        Restore::begin_with(data_dir, RESTORING, &[MEMBER.to_owned()])
+    }
+
+    /// Like [`Restore::begin`], for a conversion that the application makes by itself at startup.
+    /// The directory may hold the files of another program, which are left alone. The first start
+    /// does not compare the members with the settings.
+    ///
+    /// # Errors
+    ///
+    /// As [`Restore::begin`], if other files are where a node keeps its own.
+    pub fn convert(data_dir: &DataDir) -> Result<Restore<'_>, StorageError> {
+        Restore::begin_with(data_dir, CONVERTING, &PARTS.map(member))
+    }
+
+    /// Unless an earlier attempt has left `marker`, the directories `unused` must have no files. A
+    /// later attempt would delete them.
+    fn begin_with<'a>(
+        data_dir: &'a DataDir,
+        marker: &'static str,
+        unused: &[String],
+    ) -> Result<Restore<'a>, StorageError> {
+        data_dir.member_files()?;
+        let lock = data_dir.files.lock(MEMBER).map_err(|error| match error.kind() {
+            ErrorKind::WouldBlock => data_dir.rejected("another restore is using it"),
+            _ => data_dir.failed("lock", MEMBER)(error),
+        })?;
+
+        if data_dir.has(marker)? {
+            data_dir.empty(&member(marker))?;
+            data_dir.clear()?;
+        } else {
+            // This fails if the other kind of restore is unfinished.
+            data_dir.identify()?;
+            for path in unused {
+                if data_dir.exists(path)? && data_dir.has_files(path)? {
+                    return Err(StorageError::Rejected {
+                        directory: data_dir.files.describe(path),
+                        why: "it is not empty; restore into a new directory".to_owned(),
+                    });
+                }
+            }
+        }
+        let temporary = DataDir { files: data_dir.part(marker)? };
+        Ok(Restore { data_dir, marker, temporary, _lock: lock })
+    }
+
+    /// A directory for temporary files.
+    pub fn temporary(&self) -> &DataDir {
+        &self.temporary
+    }
+
+    /// Deletes the temporary files. From now on a node can start.
+    ///
+    /// # Errors
+    ///
+    /// If the directory cannot be written.
+    pub fn finish(self) -> Result<(), StorageError> {
+        if self.marker == RESTORING {
+            self.data_dir.write_note(RESTORED, "")?;
+        }
+        self.data_dir.remove_note(self.marker)
+    }
+}
+
+impl Drop for Restore<'_> {
+    /// Frees the space of a failed restore. The marker stays.
+    fn drop(&mut self) {
+        let _ = self.data_dir.empty(&member(self.marker));
+    }
 }
 
 /// How much space a node keeps free on the file systems of its data directory.
@@ -451,127 +545,167 @@ pub trait DiskSpaceSource: Send + Sync {
     }
 }
 
-/// Measures the file systems of the directories that exist.
+/// Measures the file systems of the parts of a data directory that exist.
 pub struct DirectoryDiskSpace {
-    /// The directories.
-    pub directories: Vec<PathBuf>,
-    /// The directory of the state.
-    pub state: PathBuf,
-    /// The reserve on each of their file systems.
-    pub reserve: DiskReserve,
+    files: Arc<dyn Files>,
+    reserve: DiskReserve,
 }
 
-impl DiskSpaceSource for DirectoryDiskSpace {
-    fn disk_space(&self) -> io::Result<DiskSpace> {
-        let mut least: Option<DiskSpace> = None;
-        for directory in &self.directories {
-            let disk_space = match DiskSpace::at(directory) {
-                Ok(disk_space) => disk_space,
-                Err(error) if error.kind() == ErrorKind::NotFound => continue,
-                Err(error) => return Err(error),
-            };
-            least = least
-                .filter(|least| !self.reserve.is_nearer_to_limit(disk_space, *least))
-                .or(Some(disk_space));
-        }
-        least.ok_or_else(|| ErrorKind::NotFound.into())
+impl DirectoryDiskSpace {
+    /// Whether the directory is in memory, so that there is nothing to measure.
+    pub fn is_unlimited(&self) -> bool {
+        matches!(self.files.disk_space(""), Ok(None))
     }
 
-    fn state_disk_space(&self) -> io::Result<DiskSpace> {
-        match DiskSpace::at(&self.state) {
-            // The state is in memory.
-            Err(error) if error.kind() == ErrorKind::NotFound => self.disk_space(),
+    fn measure(&self, path: &str) -> io::Result<Option<DiskSpace>> {
+        match self.files.disk_space(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             found => found,
         }
     }
 }
 
+impl DiskSpaceSource for DirectoryDiskSpace {
+    fn disk_space(&self) -> io::Result<DiskSpace> {
+        let mut least = self.measure(MEMBER)?;
+        for part in PARTS {
+            if let Some(disk_space) = self.measure(&member(part))?
+                && least.is_none_or(|least| self.reserve.is_nearer_to_limit(disk_space, least))
+            {
+                least = Some(disk_space);
+            }
+        }
+        least.ok_or_else(|| ErrorKind::NotFound.into())
+    }
+
+    fn state_disk_space(&self) -> io::Result<DiskSpace> {
+        // A state in memory has no directory.
+        self.measure(&member(STATE))?.map_or_else(|| self.disk_space(), Ok)
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::symlink;
+
+    use raft_storage::testing::{Outage, SimFiles};
 
     use super::*;
 
-    fn begin_log(data_dir: &Path) {
+    fn begin_log(data_dir: &DataDir) {
         let owner = Owner { node: NodeId(1), cluster: 1, bootstrap: SnapshotMeta::default() };
-        open_log(data_dir, &owner, 1).expect("open the log");
-        assert!(identify(data_dir).expect("identify the directory").is_some());
+        let segments = Arc::new(SegmentLogFactory { segment_bytes: 1024 });
+        data_dir.open_log(Some(segments), &owner, 1).expect("open the log");
+        assert!(data_dir.identify().expect("identify the directory").is_some());
     }
 
     #[test]
     fn a_cleared_directory_is_new_and_keeps_links_and_mounts() {
-        let (home, disk) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let data_dir = home.path();
-        fs::create_dir(member_dir(data_dir)).expect("create a directory");
-        symlink(disk.path(), member_dir(data_dir).join(LOG)).expect("create a symlink");
-        fs::create_dir(disk.path().join("lost+found")).expect("create a directory");
-        fs::create_dir_all(member_dir(data_dir).join(STATE).join("db-1"))
-            .expect("create a directory");
-        begin_log(data_dir);
-        clear(data_dir).expect("clear the directory");
-        assert!(identify(data_dir).expect("identify the directory").is_none());
-        assert_eq!(
-            fs::read_dir(member_dir(data_dir).join(STATE)).expect("list the directory").count(),
-            0
-        );
-        assert_eq!(
-            fs::read_dir(disk.path()).expect("list the directory").count(),
-            1,
-            "lost+found stays"
-        );
-        begin_log(data_dir);
+        let home = tempfile::tempdir().unwrap();
+        let disk = tempfile::tempdir().unwrap();
+        fs::create_dir_all(state_dir(home.path()).join("db-1")).unwrap();
+        fs::create_dir(disk.path().join("lost+found")).unwrap();
+        symlink(disk.path(), member_dir(home.path()).join(LOG)).unwrap();
+        let data_dir = DataDir::from(home.path());
+        begin_log(&data_dir);
+
+        data_dir.clear().expect("clear the directory");
+        assert!(data_dir.identify().expect("identify the directory").is_none());
+        assert_eq!(fs::read_dir(state_dir(home.path())).unwrap().count(), 0);
+        assert_eq!(fs::read_dir(disk.path()).unwrap().count(), 1, "lost+found stays");
+
+        begin_log(&data_dir);
         assert!(disk.path().join("identity").exists());
     }
 
     #[test]
     fn an_interrupted_conversion_starts_over_and_keeps_other_files() {
-        let home = tempfile::tempdir().expect("create a directory");
-        let data_dir = home.path();
-        let other = member_dir(data_dir).join("other");
-        write_note(data_dir, "other", "").expect("write a file");
-        let conversion = Restore::convert(data_dir).expect("begin a conversion");
+        let home = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::from(home.path());
+        data_dir.write_note("other", "").unwrap();
+        let conversion = Restore::convert(&data_dir).expect("begin a conversion");
         let owner = Owner { node: NodeId(2), cluster: 2, bootstrap: SnapshotMeta::default() };
-        open_log(data_dir, &owner, 1).expect("open the log");
+        data_dir.open_log(None, &owner, 1).expect("open the log");
+        assert!(Restore::convert(&data_dir).is_err(), "the directory is locked");
         drop(conversion);
-        assert!(identify(data_dir).is_err(), "no node starts on half of the data");
-        assert!(Restore::begin(data_dir).is_err());
+        assert!(data_dir.identify().is_err(), "no node starts on half of the data");
+        assert!(Restore::begin(&data_dir).is_err());
 
-        Restore::convert(data_dir).and_then(Restore::finish).expect("convert again");
-        assert!(identify(data_dir).expect("identify the directory").is_none());
-        assert!(other.exists());
+        Restore::convert(&data_dir).and_then(Restore::finish).expect("convert again");
+        assert!(data_dir.identify().expect("identify the directory").is_none());
+        assert!(data_dir.note_path("other").exists());
     }
 
     #[test]
     fn a_conversion_does_not_take_over_files_that_it_would_delete() {
-        let home = tempfile::tempdir().expect("create a directory");
-        fs::create_dir_all(member_dir(home.path()).join(SNAPSHOTS)).expect("create a directory");
-        fs::write(member_dir(home.path()).join(SNAPSHOTS).join("backup.db"), "")
-            .expect("write a file");
-        assert!(Restore::convert(home.path()).is_err());
-        assert!(!is_converting(home.path()).expect("read the directory"));
+        let data_dir = DataDir::in_memory();
+        data_dir.part(SNAPSHOTS).unwrap().create("backup.db").unwrap();
+        assert!(Restore::convert(&data_dir).is_err());
+        assert!(!data_dir.is_converting().expect("read the directory"));
     }
 
     #[test]
     fn the_member_directory_is_not_taken_for_a_new_data_directory() {
-        let home = tempfile::tempdir().expect("create a directory");
-        begin_log(home.path());
-        let error = identify(&member_dir(home.path())).expect_err("it is not a data directory");
+        let home = tempfile::tempdir().unwrap();
+        begin_log(&DataDir::from(home.path()));
+        let error = DataDir::from(member_dir(home.path())).identify().unwrap_err();
         assert!(error.to_string().contains("name its parent"), "{error}");
     }
 
     #[test]
-    fn a_start_completes_an_interrupted_clearing() {
-        let home = tempfile::tempdir().expect("create a directory");
-        begin_log(home.path());
-        fs::write(member_dir(home.path()).join(CLEARING), "").expect("write a file");
-        for file in fs::read_dir(member_dir(home.path()).join(LOG)).expect("list the directory") {
-            let path = file.expect("list the directory").path();
-            if !path.ends_with("identity") {
-                fs::remove_file(path).expect("the file is deleted");
+    fn a_clearing_happens_completely_or_not_at_all_wherever_the_power_fails() {
+        for seed in 0..20 {
+            for operation in 1.. {
+                let files = SimFiles::new(seed);
+                let data_dir = DataDir::new(files.clone());
+                begin_log(&data_dir);
+                data_dir.state_files().unwrap().directory("db").unwrap();
+                files.crash_at(Some(files.counters().operations + operation));
+                let is_complete = data_dir.clear().is_ok();
+
+                let data_dir = DataDir::new(files.restart(Outage::PowerLoss));
+                let is_new = data_dir.identify().unwrap().is_none();
+                let has_state = data_dir.has("state/db").unwrap();
+                assert_eq!(is_new, !has_state, "seed {seed}, operation {operation}");
+                begin_log(&data_dir);
+                if is_complete {
+                    assert!(is_new, "seed {seed}");
+                    break;
+                }
             }
         }
-        assert!(identify(home.path()).expect("identify the directory").is_none());
-        assert!(!member_dir(home.path()).join(CLEARING).exists());
-        begin_log(home.path());
+    }
+
+    #[test]
+    fn a_note_that_a_start_has_read_survives_a_power_loss() {
+        for seed in 0..20 {
+            for operation in 1.. {
+                let files = SimFiles::new(seed);
+                files.crash_at(Some(operation));
+                if DataDir::new(files.clone()).write_note("note", "text").is_ok() {
+                    break;
+                }
+
+                let files = files.restart(Outage::Kill);
+                let data_dir = DataDir::new(files.clone());
+                data_dir.sync_notes().unwrap();
+                let read = data_dir.read_note("note").unwrap();
+                let left = DataDir::new(files.restart(Outage::PowerLoss)).read_note("note");
+                assert_eq!(left.unwrap(), read, "seed {seed}, operation {operation}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_space_of_the_parts_that_exist_is_measured() {
+        let home = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::from(home.path());
+        let space = data_dir.disk_space(DiskReserve::Auto);
+        assert!(space.disk_space().is_err() && !space.is_unlimited());
+
+        data_dir.member_files().unwrap();
+        assert!(space.disk_space().is_ok());
+        assert!(space.state_disk_space().is_ok(), "the state is in memory");
     }
 }

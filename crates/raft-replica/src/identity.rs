@@ -7,13 +7,13 @@
 //! | `cluster` | as long as the log | the [`ClusterRecord`] |
 //! | `dismissed` | once the member must not run again | why |
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use raft_core::{NodeId, StopReason};
 use raft_net::{Application, ClusterView, Epoch, Lineage};
 use raft_storage::StorageError;
 
-use crate::directory::{is_just_restored, note_path, read_note, remove_note, write_note};
+use crate::directory::DataDir;
 use crate::error::StartError;
 use crate::membership::short_hash;
 use crate::settings::{DEFAULT_TOKEN, Settings};
@@ -67,8 +67,8 @@ impl ClusterRecord {
     /// # Errors
     ///
     /// If the file is corrupt or cannot be read.
-    pub fn read(data_dir: &Path) -> Result<Option<ClusterRecord>, StorageError> {
-        let Some(text) = read_note(data_dir, CLUSTER)? else { return Ok(None) };
+    pub fn read(data_dir: &DataDir) -> Result<Option<ClusterRecord>, StorageError> {
+        let Some(text) = data_dir.read_note(CLUSTER)? else { return Ok(None) };
         ClusterRecord::decode(&text).map(Some).ok_or_else(|| corrupt(data_dir, CLUSTER))
     }
 
@@ -102,7 +102,7 @@ impl ClusterRecord {
     pub(crate) fn load(settings: &Settings) -> Result<ClusterRecord, StartError> {
         let record = ClusterRecord::read(&settings.data_dir)?;
         let mut record = record.unwrap_or_else(|| ClusterRecord::new(settings));
-        if is_just_restored(&settings.data_dir)? {
+        if settings.data_dir.is_just_restored()? {
             record.token = record.presented_token(settings);
         }
         if record.application != settings.application {
@@ -123,12 +123,12 @@ impl ClusterRecord {
     /// # Errors
     ///
     /// If the directory cannot be written.
-    pub fn save(&self, data_dir: &Path) -> Result<(), StorageError> {
+    pub fn save(&self, data_dir: &DataDir) -> Result<(), StorageError> {
         let text = self.encode();
-        if read_note(data_dir, CLUSTER)?.as_ref() == Some(&text) {
+        if data_dir.read_note(CLUSTER)?.as_ref() == Some(&text) {
             return Ok(());
         }
-        write_note(data_dir, CLUSTER, &text)
+        data_dir.write_note(CLUSTER, &text)
     }
 
     /// The token in the settings, or the recorded one if they have none.
@@ -187,8 +187,8 @@ impl ClusterRecord {
 /// # Errors
 ///
 /// If the file is corrupt or cannot be read.
-pub fn dismissal(data_dir: &Path) -> Result<Option<StopReason>, StorageError> {
-    let Some(text) = read_note(data_dir, DISMISSED)? else { return Ok(None) };
+pub fn dismissal(data_dir: &DataDir) -> Result<Option<StopReason>, StorageError> {
+    let Some(text) = data_dir.read_note(DISMISSED)? else { return Ok(None) };
     match DISMISSALS.into_iter().find(|(_, written)| *written == text) {
         Some((reason, _)) => Ok(Some(reason)),
         None => Err(corrupt(data_dir, DISMISSED)),
@@ -196,15 +196,18 @@ pub fn dismissal(data_dir: &Path) -> Result<Option<StopReason>, StorageError> {
 }
 
 /// The file that holds a [`dismissal`].
-pub(crate) fn dismissal_path(data_dir: &Path) -> PathBuf {
-    note_path(data_dir, DISMISSED)
+pub(crate) fn dismissal_path(data_dir: &DataDir) -> PathBuf {
+    data_dir.note_path(DISMISSED)
 }
 
 /// Keeps the member from starting again, if the reason is permanent. A supervisor would otherwise
 /// restart it until the node that knows better happens to be unreachable.
-pub(crate) fn record_dismissal(data_dir: &Path, reason: &StopReason) -> Result<(), StorageError> {
+pub(crate) fn record_dismissal(
+    data_dir: &DataDir,
+    reason: &StopReason,
+) -> Result<(), StorageError> {
     match DISMISSALS.iter().find(|(permanent, _)| permanent == reason) {
-        Some((_, text)) => write_note(data_dir, DISMISSED, text),
+        Some((_, text)) => data_dir.write_note(DISMISSED, text),
         None => Ok(()),
     }
 }
@@ -213,40 +216,36 @@ pub(crate) fn record_dismissal(data_dir: &Path, reason: &StopReason) -> Result<(
 /// already have made it a voter. A copy of the directory under another name gets its own id.
 pub(crate) fn newcomer_id(settings: &Settings) -> Result<NodeId, StartError> {
     let new_id = NodeId(settings.random()?.max(1));
-    if !settings.has_log_in_data_dir() {
-        return Ok(new_id);
-    }
-
     let suffix = format!(" {}\n", settings.name);
-    let text = read_note(&settings.data_dir, NEWCOMER)?.unwrap_or_default();
+    let text = settings.data_dir.read_note(NEWCOMER)?.unwrap_or_default();
     if let Some(Ok(id)) = text.strip_suffix(&suffix).map(|id| u64::from_str_radix(id, 16)) {
         return Ok(NodeId(id));
     }
-    write_note(&settings.data_dir, NEWCOMER, &format!("{new_id:x}{suffix}"))?;
+    settings.data_dir.write_note(NEWCOMER, &format!("{new_id:x}{suffix}"))?;
     Ok(new_id)
 }
 
 /// Prepares a directory for the log of a new member.
-pub(crate) fn begin_member(data_dir: &Path, record: &ClusterRecord) -> Result<(), StorageError> {
+pub(crate) fn begin_member(data_dir: &DataDir, record: &ClusterRecord) -> Result<(), StorageError> {
     remove_if_present(data_dir, DISMISSED)?;
     record.save(data_dir)
 }
 
 /// Leaves the member id to the log, so that a node that loses its log loses its id too.
-pub(crate) fn forget_newcomer_id(data_dir: &Path) -> Result<(), StorageError> {
+pub(crate) fn forget_newcomer_id(data_dir: &DataDir) -> Result<(), StorageError> {
     remove_if_present(data_dir, NEWCOMER)
 }
 
-fn remove_if_present(data_dir: &Path, name: &str) -> Result<(), StorageError> {
-    match read_note(data_dir, name)? {
-        Some(_) => remove_note(data_dir, name),
+fn remove_if_present(data_dir: &DataDir, name: &str) -> Result<(), StorageError> {
+    match data_dir.read_note(name)? {
+        Some(_) => data_dir.remove_note(name),
         None => Ok(()),
     }
 }
 
-fn corrupt(data_dir: &Path, name: &str) -> StorageError {
+fn corrupt(data_dir: &DataDir, name: &str) -> StorageError {
     StorageError::Corrupt {
-        file: note_path(data_dir, name).display().to_string(),
+        file: data_dir.note_path(name).display().to_string(),
         offset: 0,
         index: None,
         what: "its contents are invalid".to_owned(),

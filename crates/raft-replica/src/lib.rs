@@ -107,6 +107,7 @@ mod settings;
 mod start;
 
 pub use builder::Builder;
+pub use directory::DataDir;
 pub use error::StartError;
 pub use node::{
     MemberRecords, NodeHandle, NodeObserver, NotReady, RETRY_BACKOFF, RunningNode, SnapshotOffer,

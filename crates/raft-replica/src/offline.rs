@@ -11,18 +11,19 @@
 //! may be unflushed, damaged, or beyond the index that is wanted.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::{Path, PathBuf};
 use std::slice;
 use std::sync::Arc;
 
 use raft_core::{Entry, Index, LogSummary, Membership, Position, SnapshotMeta, StopReason, Term};
 use raft_driver::recovery::must_be_reset;
 use raft_storage::files::ReadOnlyFiles;
-use raft_storage::segments::ReadOnlyLog;
 use raft_storage::snapshots::FileSnapshots;
-use raft_storage::{DirectoryId, RawStateMachine, SnapshotSource, StorageError};
+use raft_storage::{
+    DirectoryId, LogDirectory, LogFactory, RawStateMachine, ReadOnlyLog, SnapshotSource,
+    StorageError,
+};
 
-use crate::directory::{CLEARING, LOG, SNAPSHOTS, check_usable, exists, member_dir, rejected};
+use crate::directory::{CLEARING, DataDir, LOG, SNAPSHOTS};
 use crate::identity::{self, ClusterRecord};
 
 /// How much of the log is read at a time.
@@ -30,8 +31,10 @@ const READ_BYTES: u64 = 4 * 1024 * 1024;
 
 /// A member's data as its next start would find it. The member cannot start while this value exists.
 pub struct StoppedMember {
-    data_dir: PathBuf,
+    data_dir: DataDir,
     log: ReadOnlyLog,
+    log_store: Arc<dyn LogFactory>,
+    log_directory: LogDirectory,
     snapshot: Option<Box<dyn SnapshotSource>>,
 }
 
@@ -70,22 +73,47 @@ impl StoppedMember {
     ///
     /// # Errors
     ///
-    /// [`StorageError::Rejected`] if the member is running, or the directory has no complete
-    /// member. Other variants if it is corrupt or cannot be read.
-    pub fn open(data_dir: &Path) -> Result<StoppedMember, StorageError> {
-        check_usable(data_dir)?;
-        let member = member_dir(data_dir);
-        if exists(&member.join(CLEARING))? {
-            return Err(rejected(data_dir, "its data is being deleted; use another member"));
+    /// [`StorageError::Rejected`] if the member is running, the directory has no complete member,
+    /// or its log store is not built in. Other variants if it is corrupt or cannot be read.
+    pub fn open(data_dir: impl Into<DataDir>) -> Result<StoppedMember, StorageError> {
+        StoppedMember::read(data_dir.into(), None)
+    }
+
+    /// Like [`StoppedMember::open`], for a member with a custom log store.
+    ///
+    /// # Errors
+    ///
+    /// The same, and [`StorageError::Rejected`] if the member has another log store.
+    pub fn open_with(
+        data_dir: impl Into<DataDir>,
+        log_store: Arc<dyn LogFactory>,
+    ) -> Result<StoppedMember, StorageError> {
+        StoppedMember::read(data_dir.into(), Some(log_store))
+    }
+
+    fn read(
+        data_dir: DataDir,
+        log_store: Option<Arc<dyn LogFactory>>,
+    ) -> Result<StoppedMember, StorageError> {
+        data_dir.check_usable()?;
+        if data_dir.has(CLEARING)? {
+            return Err(data_dir.rejected("its data is being deleted; use another member"));
         }
 
-        let Some(mut log) = ReadOnlyLog::open(&ReadOnlyFiles::new(member.join(LOG)))? else {
-            let why = "it has no log in member/log; name the data directory of a Balsa member";
-            return Err(rejected(data_dir, why));
+        let log_directory = if data_dir.has(LOG)? {
+            LogDirectory::open_read_only(data_dir.part(LOG)?)?
+        } else {
+            None
         };
-        let snapshots = member.join(SNAPSHOTS);
-        let snapshot = if exists(&snapshots)? {
-            FileSnapshots::read_newest(Arc::new(ReadOnlyFiles::new(snapshots)))?
+        let Some(log_directory) = log_directory else {
+            let why = "it has no log in member/log; name the data directory of a Balsa member";
+            return Err(data_dir.rejected(why));
+        };
+        let log_store = data_dir.log_factory(&*log_directory.files, log_store)?;
+        let mut log = log_store.open_read_only(&log_directory)?;
+
+        let snapshot = if data_dir.has(SNAPSHOTS)? {
+            FileSnapshots::read_newest(ReadOnlyFiles::protect(data_dir.part(SNAPSHOTS)?))?
         } else {
             None
         };
@@ -98,12 +126,22 @@ impl StoppedMember {
             }
             recovered.committed = recovered.committed.max(covered.position.index);
         }
-        Ok(StoppedMember { data_dir: data_dir.to_owned(), log, snapshot })
+        Ok(StoppedMember { data_dir, log, log_store, log_directory, snapshot })
+    }
+
+    /// The data directory.
+    pub fn data_dir(&self) -> &DataDir {
+        &self.data_dir
     }
 
     /// The member and the cluster that own the directory.
     pub fn id(&self) -> &DirectoryId {
-        &self.log.id
+        &self.log_directory.id
+    }
+
+    /// The name of the store that holds the log.
+    pub fn log_store(&self) -> &str {
+        self.log_store.name()
     }
 
     /// The application, the epoch and the token of its cluster.

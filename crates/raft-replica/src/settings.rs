@@ -1,6 +1,5 @@
 //! The settings of a node, and their validation. The [`Builder`](crate::Builder) sets them.
 
-use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -8,10 +7,10 @@ use raft_core::{Config, Limits, NodeId, SnapshotMeta};
 use raft_driver::DriverLimits;
 use raft_net::grpc::{GrpcTransport, Options};
 use raft_net::{Application, FORMAT_VERSION, PeerAddress, PeerClient, Transport};
-use raft_storage::{LogStore, SnapshotStore, StorageError};
+use raft_storage::{LogFactory, SnapshotStore};
 use tokio_util::sync::CancellationToken;
 
-use crate::directory::{self, DiskReserve, Owner};
+use crate::directory::{DataDir, DiskReserve, Owner};
 use crate::environment::{Environment, Executor};
 use crate::error::StartError;
 use crate::membership::{self, ChangePolicy, InitialMember};
@@ -27,7 +26,9 @@ pub struct Settings {
     /// The member's name.
     pub name: String,
     /// The data directory.
-    pub data_dir: PathBuf,
+    pub data_dir: DataDir,
+    /// The store of the log; `None` for the one that the directory records, or else segments.
+    pub log_store: Option<Arc<dyn LogFactory>>,
     /// Whether the node joins a running cluster instead of bootstrapping one.
     pub joins: bool,
     /// The election timeout.
@@ -62,7 +63,6 @@ pub struct Settings {
     pub(crate) max_command_bytes: usize,
     pub(crate) reply_table_bytes: u64,
     pub(crate) threads: Threads,
-    pub(crate) log: LogLocation,
     pub(crate) snapshot_store: Option<Arc<dyn SnapshotStore>>,
     pub(crate) transport: TransportSettings,
     pub(crate) observer: Arc<dyn Observer>,
@@ -77,16 +77,6 @@ pub(crate) struct TransportSettings {
     pub custom: Option<Arc<dyn Transport>>,
     /// Set when the start first needs the network.
     in_use: OnceLock<Arc<dyn Transport>>,
-}
-
-/// Where a node keeps its log.
-pub(crate) enum LogLocation {
-    /// In the data directory.
-    Directory,
-    /// In memory, like the snapshots.
-    Memory,
-    /// In a custom store, which is taken when the node starts.
-    Custom(Option<Box<dyn LogStore>>),
 }
 
 /// How messages refer to settings. A message that tells an operator what to change must use the
@@ -131,7 +121,7 @@ impl Default for Settings {
         let config = Config::new(NodeId(1), raft_core::Incarnation(0));
         Settings {
             name: "default".to_owned(),
-            data_dir: PathBuf::from("default.balsa"),
+            data_dir: DataDir::from("default.balsa"),
             application: Application::new("default"),
             token: DEFAULT_TOKEN.to_owned(),
             join_urls: Vec::new(),
@@ -160,7 +150,7 @@ impl Default for Settings {
             disk_reserve: DiskReserve::default(),
             environment: Environment::default(),
             threads: Threads::default(),
-            log: LogLocation::Directory,
+            log_store: None,
             snapshot_store: None,
             transport: TransportSettings::default(),
             observer: Arc::new(Unobserved),
@@ -181,9 +171,6 @@ impl Settings {
             return Ok(());
         }
         let setting = if self.join_urls.is_empty() { names.relocate } else { names.join };
-        if matches!(self.log, LogLocation::Custom(_)) {
-            return fail(format!("{setting} does not work with a custom log store"));
-        }
         if self.advertised.is_empty() {
             return fail(format!("{setting} needs {}", names.advertise_peer));
         }
@@ -271,11 +258,6 @@ impl Settings {
         Ok(Owner { node, cluster, bootstrap })
     }
 
-    /// Whether the log is in the data directory, and not in memory or in a custom store.
-    pub fn has_log_in_data_dir(&self) -> bool {
-        matches!(self.log, LogLocation::Directory)
-    }
-
     /// Whether the node has no log yet, so that starting it requires the initial members.
     ///
     /// # Errors
@@ -283,7 +265,7 @@ impl Settings {
     /// If the data directory cannot be read, or is empty although
     /// [`Builder::force_new_cluster`](crate::Builder::force_new_cluster) is set.
     pub fn needs_initial_members(&self) -> Result<bool, StartError> {
-        let is_new = self.is_new()?;
+        let is_new = self.data_dir.identify()?.is_none();
         if is_new && self.forces_new_cluster {
             return Err(StartError::NotForced(format!(
                 "{} needs a member's data, but {} is empty: use the data directory of a member",
@@ -294,22 +276,13 @@ impl Settings {
         Ok(is_new)
     }
 
-    /// Whether the node has no log yet.
-    fn is_new(&self) -> Result<bool, StorageError> {
-        Ok(match self.log {
-            LogLocation::Directory => directory::identify(&self.data_dir)?.is_none(),
-            LogLocation::Memory => true,
-            LogLocation::Custom(_) => false,
-        })
-    }
-
     /// Validates the initial members. A node that has run before knows its members from its log,
     /// so it discards an invalid list instead of failing.
     pub(crate) fn check_initial_members(&mut self) -> Result<(), StartError> {
         let Err(error) = self.bootstrap_owner().and_then(|_| self.check_peer_tls()) else {
             return Ok(());
         };
-        if !self.has_log_in_data_dir() || !directory::has_started(&self.data_dir)? {
+        if !self.data_dir.has_started()? {
             return Err(error);
         }
         let setting = self.names.initial_members;

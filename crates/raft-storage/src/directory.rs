@@ -97,8 +97,12 @@ impl DirectoryId {
 }
 
 /// Atomically and durably replaces a file, by writing a temporary file and renaming it. A crash
-/// leaves either the old or the new contents.
-pub(crate) fn replace_file(
+/// leaves either the old or the new contents. Both names must be directly in `files`.
+///
+/// # Errors
+///
+/// [`StorageError::Io`] if an I/O operation fails.
+pub fn replace_file(
     files: &dyn Files,
     name: &str,
     temporary: &str,

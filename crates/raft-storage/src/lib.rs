@@ -4,6 +4,7 @@
 //! | Trait | Stores | Implementations |
 //! |---|---|---|
 //! | [`LogStore`] | the log, the term and the vote | [`memory`], [`segments`], `rocksdb::log` |
+//! | [`LogFactory`] | nothing: it opens a log for a node | [`segments`], `rocksdb::log` |
 //! | [`SnapshotStore`] | local and received snapshots | [`snapshots`] |
 //! | [`StateStore`] | an ordered map, for a state machine | [`memory`], `rocksdb` |
 //! | [`RawStateMachine`] | the replicated state | provided by the application |
@@ -65,10 +66,12 @@ mod dump;
 mod encoding;
 mod error;
 pub mod files;
+mod log_factory;
 mod log_store;
 pub mod memory;
 #[cfg(feature = "planted-bugs")]
 mod planted;
+mod progress;
 #[cfg(feature = "rocksdb")]
 pub mod rocksdb;
 pub mod segments;
@@ -81,6 +84,7 @@ pub mod testing;
 
 pub use directory::DirectoryId;
 pub use error::StorageError;
+pub use log_factory::{LogDirectory, LogFactory, ReadOnlyLog, built_in_log_store};
 pub use log_store::{LogReader, LogStore, LogWrite, RecoveredLog};
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;

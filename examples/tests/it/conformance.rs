@@ -6,13 +6,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use own_parts::{Counters, FileLog, counters};
-use raft_core::SnapshotMeta;
+use own_parts::{Counters, FileLogFactory, counters};
+use raft_core::{NodeId, SnapshotMeta};
 use raft_storage::files::{File, Files, Lock};
 use raft_storage::snapshots::FileSnapshots;
 use raft_storage::testing::conformance::{LogFixture, MachineFixture, log_store, state_machine};
 use raft_storage::testing::{Failure, Outage, SimFiles};
-use raft_storage::{LogStore, RawStateMachine, SnapshotStore, StorageError};
+use raft_storage::{
+    LogDirectory, LogFactory, LogStore, RawStateMachine, SnapshotStore, StorageError,
+};
 
 /// A simulated disk.
 struct Disk {
@@ -98,9 +100,17 @@ impl Files for FilesWithoutDirectorySync {
     }
 }
 
+fn open_log(
+    files: Arc<dyn Files>,
+    bootstrap: &SnapshotMeta,
+) -> Result<Box<dyn LogStore>, StorageError> {
+    let create = |directory: &mut LogDirectory| FileLogFactory.create(directory, bootstrap);
+    FileLogFactory.open(LogDirectory::open(files, NodeId(1), 1, 1, create)?)
+}
+
 impl LogFixture for Disk {
     fn open(&mut self, bootstrap: &SnapshotMeta) -> Result<Box<dyn LogStore>, StorageError> {
-        Ok(Box::new(FileLog::open(self.files(), bootstrap.clone())?))
+        open_log(self.files(), bootstrap)
     }
 
     fn crash_at(&mut self, operation: u64) -> bool {
@@ -188,7 +198,7 @@ fn the_suite_detects_counters_that_never_sync_their_directory() {
 fn each_flipped_byte_of_a_file_is_found() {
     let bootstrap = SnapshotMeta::default();
     let files = SimFiles::new(1);
-    let mut log = FileLog::open(Arc::new(files.clone()), bootstrap.clone()).expect("open store");
+    let mut log = open_log(Arc::new(files.clone()), &bootstrap).expect("open store");
     log.write(&[raft_storage::LogWrite::HardState(raft_core::HardState::default())])
         .expect("write to log");
     let mut counters =
@@ -201,7 +211,7 @@ fn each_flipped_byte_of_a_file_is_found() {
             files.damage(name, offset as u64, &[byte ^ 1]).expect("overwrite file");
             let files: Arc<dyn Files> = Arc::new(files.clone());
             let error = match name {
-                "log" => FileLog::open(files, bootstrap.clone()).err(),
+                "log" => open_log(files, &bootstrap).err(),
                 _ => Counters::open(files, bootstrap.clone()).err(),
             };
             let is_reported = matches!(error, Some(StorageError::Corrupt { .. }));

@@ -6,17 +6,15 @@
 //! frees any.
 
 use std::fmt::Display;
-use std::fs;
 use std::io::{self, ErrorKind};
-use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use kv_statemachine::limits::MAX_TOUCHED_BYTES;
 use raft_replica::Settings;
-use raft_replica::directory::{self, DiskReserve, DiskSpaceSource};
+use raft_replica::directory::{DataDir, DiskReserve, DiskSpaceSource};
 use raft_replica::environment::Executor;
 use raft_storage::StateStore;
-use raft_storage::files::{DiskSpace, Files, OsFiles};
+use raft_storage::files::DiskSpace;
 
 /// The disk of the data directory.
 pub struct Disk {
@@ -72,17 +70,16 @@ impl SpaceReport {
 impl Disk {
     /// The disk that the data directory is on, measured by `source` if there is one. If the disk is
     /// nearly full, this frees space on it. Call it before the log is opened, which may need that
-    /// space. `None` if the log is not in the data directory.
+    /// space. `None` if the data directory is in memory.
     pub fn prepare(settings: &Settings, source: Option<Arc<dyn DiskSpaceSource>>) -> Option<Disk> {
         let (data_dir, reserve) = (&settings.data_dir, settings.disk_reserve);
+        let measured = data_dir.disk_space(reserve);
         let source = match source {
             Some(source) => source,
-            None if settings.has_log_in_data_dir() => {
-                Arc::new(directory::disk_space(data_dir, reserve))
-            }
-            None => return None,
+            None if measured.is_unlimited() => return None,
+            None => Arc::new(measured),
         };
-        let mut disk = Disk::new(reserve, source, Ballast::new(&directory::member_dir(data_dir)));
+        let mut disk = Disk::new(reserve, source, Ballast::new(data_dir.clone()));
         disk.free_space_for_opening();
         Some(disk)
     }
@@ -217,18 +214,18 @@ impl DiskChecker {
     }
 }
 
-const BALLAST: &str = "ballast";
+const BALLAST: &str = "member/ballast";
 
 /// A file in the data directory that only reserves disk space. It is safe to delete at any time,
 /// even by hand.
 struct Ballast {
-    directory: PathBuf,
+    data_dir: DataDir,
 }
 
 impl Ballast {
     /// The ballast in this directory, which may not exist yet.
-    fn new(directory: &Path) -> Ballast {
-        Ballast { directory: directory.to_owned() }
+    fn new(data_dir: impl Into<DataDir>) -> Ballast {
+        Ballast { data_dir: data_dir.into() }
     }
 
     /// Its size in bytes; 0 if it does not exist.
@@ -237,8 +234,8 @@ impl Ballast {
     ///
     /// If the disk reports an error.
     fn bytes(&self) -> io::Result<u64> {
-        match fs::metadata(self.directory.join(BALLAST)) {
-            Ok(found) => Ok(found.len()),
+        match self.data_dir.files().open(BALLAST) {
+            Ok(file) => file.length(),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(0),
             Err(error) => Err(error),
         }
@@ -251,8 +248,8 @@ impl Ballast {
     /// If there is not enough space. Then there is no ballast.
     fn create(&self, bytes: u64) -> io::Result<()> {
         self.delete()?;
-        let files = OsFiles::new(&self.directory)?;
-        let file = files.create(BALLAST)?;
+        self.data_dir.member_files().map_err(io::Error::other)?;
+        let file = self.data_dir.files().create(BALLAST)?;
         file.preallocate(bytes).inspect_err(|_| {
             // The first error is returned. The next check finds what is left of the file.
             let _ = self.delete();
@@ -265,7 +262,7 @@ impl Ballast {
     ///
     /// If the disk reports an error.
     fn delete(&self) -> io::Result<()> {
-        match fs::remove_file(self.directory.join(BALLAST)) {
+        match self.data_dir.files().remove_all(BALLAST) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
@@ -274,7 +271,6 @@ impl Ballast {
 
 #[cfg(test)]
 mod tests {
-    use raft_replica::directory::DirectoryDiskSpace;
     use raft_storage::memory::{MemoryDisk, MemoryState};
 
     use super::*;
@@ -285,23 +281,6 @@ mod tests {
         assert_eq!(DiskReserve::Auto.bytes(200 * mib), 10 * mib);
         assert_eq!(DiskReserve::Auto.bytes(1 << 40), 256 * mib);
         assert_eq!(DiskReserve::Bytes(7).bytes(1 << 40), 7);
-    }
-
-    #[test]
-    fn missing_directories_are_skipped() {
-        let temp = tempfile::tempdir().unwrap();
-        let (here, missing) = (temp.path().to_owned(), temp.path().join("missing"));
-        let state = missing.clone();
-        let of = |directories| DirectoryDiskSpace {
-            directories,
-            state: state.clone(),
-            reserve: DiskReserve::Auto,
-        };
-        assert!(of(vec![here.clone()]).disk_space().is_ok());
-        assert!(of(vec![here.clone()]).state_disk_space().is_ok(), "the state is in memory");
-        assert!(of(vec![here, missing.clone()]).disk_space().is_ok());
-        assert!(of(vec![missing]).disk_space().is_err());
-        assert!(of(Vec::new()).disk_space().is_err());
     }
 
     #[test]

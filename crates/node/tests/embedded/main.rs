@@ -8,6 +8,7 @@ mod leases;
 mod locks;
 mod members;
 mod simulated;
+mod simulated_disks;
 mod single;
 mod space;
 mod stalls;

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 
-use balsa::config::ClientLimits;
+use balsa::config::{ClientLimits, DataDir};
 use balsa::{Node, NodeBuilder};
 use tempfile::TempDir;
 use testkit::election::{LONG_TIMEOUT, campaign};
@@ -15,7 +14,7 @@ use testkit::wait::{STEP_TIMEOUT, until};
 const STREAMS: u64 = 4;
 
 /// A single node, with the default state store.
-pub fn node_in(data_dir: impl Into<PathBuf>) -> NodeBuilder {
+pub fn node_in(data_dir: impl Into<DataDir>) -> NodeBuilder {
     let limits = ClientLimits { timeout: STEP_TIMEOUT, ..ClientLimits::default() };
     Node::builder().data_dir(data_dir).election_timeout(LONG_TIMEOUT).client_limits(limits)
 }

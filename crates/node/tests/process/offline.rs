@@ -7,7 +7,7 @@ use std::process::Command;
 
 use proto::etcdserverpb::PutRequest;
 use raft_core::{Entry, EntryKind, HardState, Index, SnapshotMeta, Term};
-use raft_replica::directory::{self, Owner};
+use raft_replica::directory::{DataDir, Owner};
 use raft_replica::offline::StoppedMember;
 use raft_storage::LogWrite;
 use serde_json::{Value, json};
@@ -164,7 +164,7 @@ fn commit_unknown_command(cluster: &Cluster) -> Index {
         let owner =
             Owner { node: id.node, cluster: id.cluster, bootstrap: SnapshotMeta::default() };
         drop(member);
-        directory::open_log(&data_dir, &owner, 1).expect("open the log").0
+        DataDir::from(&data_dir).open_log(None, &owner, 1).expect("open the log").0
     });
     let shortest = logs.iter().map(|log| log.recovered().log.last().index).min();
     let index = shortest.expect("there are three logs").next();

@@ -7,7 +7,7 @@ use std::path::Path;
 use bytes::Bytes;
 use proto::etcdserverpb::{AlarmType, PutRequest};
 use raft_core::{Index, SnapshotMeta};
-use raft_replica::directory::{self, Owner};
+use raft_replica::directory::{self, DataDir, Owner};
 use raft_replica::offline::StoppedMember;
 use raft_storage::LogWrite;
 use testkit::process::snapshots::INSTALLED;
@@ -32,7 +32,7 @@ fn damage(data_dir: &Path) {
     let last = member.last().index;
     drop(member);
 
-    let mut log = directory::open_log(data_dir, &owner, 1).expect("open the log").0;
+    let mut log = DataDir::from(data_dir).open_log(None, &owner, 1).expect("open the log").0;
     let mut entries = log.reader().read(Index(1), last, u64::MAX).expect("read the log");
     let found = entries.iter_mut().find_map(|entry| {
         let mut windows = entry.payload.windows(LAST_VALUE.len());

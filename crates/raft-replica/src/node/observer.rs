@@ -1,7 +1,6 @@
 //! The observer of every node: it logs events and updates the transport's list of peers.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -10,6 +9,7 @@ use raft_driver::Worker;
 use raft_driver::queues::Notice;
 use raft_net::{Epoch, HandshakeError, Peer, PeerAddress, Transport, member_label};
 
+use crate::directory::DataDir;
 use crate::environment::watch;
 use crate::identity::record_dismissal;
 use crate::membership::{InitialMember, peers};
@@ -29,8 +29,8 @@ pub struct NodeObserver {
     setting_names: &'static SettingNames,
     /// Addresses that the membership may not have yet.
     relocated: Vec<InitialMember>,
-    /// Where a dismissal is recorded; `None` if the log is elsewhere.
-    data_dir: Option<PathBuf>,
+    /// Where a dismissal is recorded.
+    data_dir: DataDir,
     /// The last epoch that a peer has reported and that supersedes this node's, or else
     /// [`Epoch::FIRST`].
     pub(crate) later_epoch: watch::Sender<Epoch>,
@@ -60,7 +60,7 @@ impl NodeObserver {
             user_observer: Arc::clone(&settings.observer),
             setting_names: settings.names,
             relocated: settings.relocated.clone(),
-            data_dir: settings.has_log_in_data_dir().then(|| settings.data_dir.clone()),
+            data_dir: settings.data_dir.clone(),
             later_epoch: watch::Sender::new(Epoch::FIRST),
         }
     }
@@ -185,8 +185,7 @@ impl Observer for NodeObserver {
 
     fn ended(&self, ending: &Ending) {
         if let Ending::Dismissed(reason) = ending
-            && let Some(data_dir) = &self.data_dir
-            && let Err(error) = record_dismissal(data_dir, reason)
+            && let Err(error) = record_dismissal(&self.data_dir, reason)
         {
             tracing::error!(%error, "cannot record that this member must not start again");
         }

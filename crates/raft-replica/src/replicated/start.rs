@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raft_machine::{Applier, BoxError, Session, StateMachine};
@@ -12,11 +12,10 @@ use super::telemetry::Metrics;
 use super::writes::Writes;
 use super::{Inner, ReplicatedNode};
 use crate::builder::Builder;
-use crate::directory::{self, DiskSpaceSource as _};
+use crate::directory::{self, DataDir, DiskSpaceSource as _};
 use crate::error::StartError;
 use crate::membership::InitialMember;
 use crate::runtime::NodeRuntime;
-use crate::settings::LogLocation;
 use crate::start;
 
 /// Settings for a [`ReplicatedNode`], and starting it.
@@ -41,11 +40,10 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
-    /// Keeps log and snapshots in memory, for tests. Such a member must not be restarted, since its
-    /// votes are lost; the other members reject it.
-    pub fn in_memory(mut self) -> Self {
-        self.settings.log = LogLocation::Memory;
-        self
+    /// Keeps the data directory in memory, for tests of a state machine that is in memory too. Such
+    /// a member must not be restarted, since its votes are lost; the other members reject it.
+    pub fn in_memory(self) -> Self {
+        self.data_dir(DataDir::in_memory())
     }
 
     /// Starts the node; a new cluster begins with the default state. On return the node has
@@ -84,7 +82,7 @@ impl<S: StateMachine> Builder<S> {
         let metrics = Arc::new(Metrics::register(&settings.name, settings.observer));
         settings.observer = Arc::clone(&metrics) as _;
         let session = Session::new(settings.random()?, settings.reply_table_bytes);
-        let disk = directory::disk_space(&settings.data_dir, settings.disk_reserve);
+        let disk = settings.data_dir.disk_space(settings.disk_reserve);
         let runtime = NodeRuntime::new(&settings.environment)?;
         let mut opened = start::open(settings, runtime).await?;
         opened.limit_catch_up_log(disk.disk_space().ok().map(|space| space.total_bytes));
@@ -92,10 +90,7 @@ impl<S: StateMachine> Builder<S> {
         let (bootstrap, snapshot) = (opened.bootstrap(), opened.newest_snapshot());
         let data_dir = opened.settings.data_dir.clone();
         let open = move || {
-            if !S::IN_MEMORY {
-                directory::create_state_dir(&data_dir)?;
-            }
-            let state = open(&directory::state_dir(&data_dir)).map_err(StartError::StateMachine)?;
+            let state = open(&state_dir::<S>(&data_dir)?).map_err(StartError::StateMachine)?;
             Ok::<_, StartError>(Applier::open(state, bootstrap, snapshot)?)
         };
         let applier = opened.runtime.blocking(open).await?;
@@ -123,4 +118,14 @@ impl<S: StateMachine> Builder<S> {
         let writes = Writes::new(session);
         Ok(ReplicatedNode(Arc::new(Inner { running, state, writes, metrics, max_command_bytes })))
     }
+}
+
+/// The directory for the files of a state machine. It is created only for one that has files.
+fn state_dir<S: StateMachine>(data_dir: &DataDir) -> Result<PathBuf, StartError> {
+    if S::IN_MEMORY {
+        return Ok(directory::state_dir(&data_dir.path().unwrap_or_default()));
+    }
+    data_dir.state_files()?.real_path("").ok_or_else(|| {
+        StartError::Config("a state machine with files needs a data directory on disk".to_owned())
+    })
 }

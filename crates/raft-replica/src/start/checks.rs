@@ -6,7 +6,6 @@ use raft_net::{ClusterView, Identity, Peer};
 use raft_storage::RecoveredLog;
 
 use super::sole_voter::SoleVoterCheck;
-use crate::directory;
 use crate::environment::Executor;
 use crate::error::StartError;
 use crate::identity::{self, ClusterRecord};
@@ -27,8 +26,7 @@ pub async fn check_directory(
     if log_end > Index::ZERO {
         check_not_dismissed(settings)?;
     }
-    let is_restored =
-        settings.has_log_in_data_dir() && directory::is_just_restored(&settings.data_dir)?;
+    let is_restored = settings.data_dir.is_just_restored()?;
     if is_restored {
         check_restored_members(settings, membership, identity.node)?;
     }
@@ -56,16 +54,14 @@ pub async fn check_directory(
 
     if is_restored {
         record.save(&settings.data_dir)?;
-        directory::use_restored(&settings.data_dir)?;
+        settings.data_dir.use_restored()?;
     }
     Ok(())
 }
 
 /// Fails if an earlier run has learned that the member must not run again.
 pub fn check_not_dismissed(settings: &Settings) -> Result<(), StartError> {
-    if settings.has_log_in_data_dir()
-        && let Some(reason) = identity::dismissal(&settings.data_dir)?
-    {
+    if let Some(reason) = identity::dismissal(&settings.data_dir)? {
         return Err(dismissed(settings, reason));
     }
     Ok(())

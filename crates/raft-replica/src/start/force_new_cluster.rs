@@ -13,7 +13,6 @@
 //! Operators often leave the setting in a unit file or a manifest, where it would remove newly
 //! added members on a later start. So after step 4 it is ignored, until a start without it.
 
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raft_core::{Membership, NodeId, SnapshotMeta, StopReason};
@@ -24,6 +23,7 @@ use raft_storage::StorageError;
 
 use super::checks::dismiss;
 use super::survey::Survey;
+use crate::directory::DataDir;
 use crate::environment::{Executor, watch};
 use crate::error::StartError;
 use crate::identity::{ClusterRecord, Force};
@@ -106,7 +106,7 @@ pub async fn stop_if_left_behind<R: Send + 'static>(
     node: Arc<NodeHandle<R>>,
     mut later_epoch: watch::Receiver<Epoch>,
     mut outlived: Epoch,
-    data_dir: PathBuf,
+    data_dir: DataDir,
 ) {
     let mut leadership = node.replica.leadership();
     let mut has_had_leader = false;
@@ -140,7 +140,7 @@ pub async fn stop_if_left_behind<R: Send + 'static>(
     }
 }
 
-fn record_outlived(data_dir: &Path, outlived: Epoch) -> Result<(), StorageError> {
+fn record_outlived(data_dir: &DataDir, outlived: Epoch) -> Result<(), StorageError> {
     match ClusterRecord::read(data_dir)? {
         Some(record) => ClusterRecord { outlived, ..record }.save(data_dir),
         None => Ok(()),

@@ -24,11 +24,9 @@ use raft_core::{Config, Incarnation, Index, NodeId, Position, SnapshotMeta};
 use raft_driver::recovery::{Stores, install_newest_snapshot};
 use raft_driver::{DriverConfig, Found};
 use raft_net::{ApplicationService, Identity, Lineage, Peer, PeerService, Welcome};
-use raft_storage::memory::{MemoryFiles, MemoryLog, MemoryLogDisk};
-use raft_storage::snapshots::FileSnapshots;
 use raft_storage::{LogStore, RawStateMachine, SnapshotStore, StorageError};
 
-use crate::directory::{self, Owner};
+use crate::directory::Owner;
 use crate::environment::Executor;
 use crate::error::StartError;
 use crate::identity::{self, ClusterRecord};
@@ -38,7 +36,7 @@ use crate::node::{
 };
 use crate::replica::Replica;
 use crate::runtime::NodeRuntime;
-use crate::settings::{DEFAULT_PEER_URL, LogLocation, Settings};
+use crate::settings::{DEFAULT_PEER_URL, Settings};
 use checks::{check_directory, check_not_dismissed, dismiss};
 use join::{Admission, Applicant};
 use port::PeerPort;
@@ -62,8 +60,6 @@ pub struct Opened {
     own: InitialMember,
     identity: Identity,
     record: ClusterRecord,
-    /// The id of the log directory; `None` for a custom log store.
-    storage_id: Option<u64>,
     port: PeerPort,
     applicant: Option<Applicant>,
     log: Box<dyn LogStore>,
@@ -102,6 +98,7 @@ pub(crate) async fn open(
     mut settings: Settings,
     mut runtime: NodeRuntime,
 ) -> Result<Opened, StartError> {
+    settings.data_dir.sync_notes()?;
     loop {
         (settings, runtime) = match Box::pin(try_open(settings, runtime)).await? {
             ControlFlow::Break(opened) => return Ok(opened),
@@ -141,27 +138,18 @@ async fn try_open(
         bootstrap_check.and(peer_check)?;
     }
 
-    let (log, storage_id) = match &mut settings.log {
-        LogLocation::Directory => {
-            if is_new {
-                identity::begin_member(&settings.data_dir, &record)?;
-            }
-            let data_dir = settings.data_dir.clone();
-            let owner = owner.clone();
-            let open = move || directory::open_log(&data_dir, &owner, seed);
-            let (log, storage_id) = runtime.blocking(open).await?;
-            identity::forget_newcomer_id(&settings.data_dir)?;
-            (log, Some(storage_id))
-        }
-        LogLocation::Memory => {
-            let log = MemoryLog::open(&MemoryLogDisk::new(), owner.bootstrap.clone());
-            (Box::new(log) as Box<dyn LogStore>, Some(seed))
-        }
-        LogLocation::Custom(log) => (log.take().expect("a custom log is opened once"), None),
+    if is_new {
+        identity::begin_member(&settings.data_dir, &record)?;
+    }
+    let (log, storage_id) = {
+        let data_dir = settings.data_dir.clone();
+        let store = settings.log_store.clone();
+        let owner = owner.clone();
+        runtime.blocking(move || data_dir.open_log(store, &owner, seed)).await?
     };
-    let is_in_memory = matches!(settings.log, LogLocation::Memory);
+    identity::forget_newcomer_id(&settings.data_dir)?;
     let recovered = &log.recovered().clone();
-    let is_unused = storage_id.is_some() && recovered.log.last().index == Index::ZERO;
+    let is_unused = recovered.log.last().index == Index::ZERO;
     let first_membership = recovered.log.membership();
     // A member that restarts without its settings must still be reachable.
     if !settings.forces_new_cluster
@@ -185,8 +173,7 @@ async fn try_open(
             membership::members(first_membership).into_iter().map(named).collect();
         own = settings.own_initial_member()?;
     }
-    // A custom log store has no id, so use the member id instead.
-    identity.storage_id = storage_id.unwrap_or(identity.node.0);
+    identity.storage_id = storage_id;
     let will_force = record.will_force(&settings);
     if !is_new {
         check_directory(&runtime.handle(), &settings, identity, &record, recovered).await?;
@@ -212,9 +199,7 @@ async fn try_open(
         // formed. Clear it, and start over as a new member.
         drop(log);
         port.close().await?;
-        if !is_in_memory {
-            directory::clear(&settings.data_dir)?;
-        }
+        settings.data_dir.clear()?;
         return Ok(ControlFlow::Continue((settings, runtime)));
     }
     if is_unused {
@@ -223,10 +208,9 @@ async fn try_open(
 
     let snapshots = match settings.snapshot_store.take() {
         Some(snapshots) => snapshots,
-        None if is_in_memory => Arc::new(FileSnapshots::open(Arc::new(MemoryFiles::new()))?),
         None => {
             let (data_dir, reserve) = (settings.data_dir.clone(), settings.disk_reserve);
-            runtime.blocking(move || directory::open_snapshots(&data_dir, reserve)).await?
+            runtime.blocking(move || data_dir.open_snapshots(reserve)).await?
         }
     };
     Ok(ControlFlow::Break(Opened {
@@ -237,7 +221,6 @@ async fn try_open(
         own,
         identity,
         record,
-        storage_id,
         port,
         applicant,
         log,
@@ -297,17 +280,7 @@ impl Opened {
         records: Arc<dyn MemberRecords>,
         member_names: impl FnOnce() -> Result<BTreeMap<NodeId, String>, StorageError>,
     ) -> Result<Started<S::Reply>, StartError> {
-        let Opened {
-            settings,
-            runtime,
-            owner,
-            own,
-            mut identity,
-            mut record,
-            storage_id,
-            port,
-            ..
-        } = self;
+        let Opened { settings, runtime, owner, own, mut identity, mut record, port, .. } = self;
         let mut stores = Stores { log: self.log, machine, snapshots: self.snapshots };
         let install =
             move || install_newest_snapshot(&mut stores).map(|installed| (stores, installed));
@@ -321,7 +294,7 @@ impl Opened {
             .await?;
         identity.lineage = record.lineage(owner.cluster);
 
-        let mut config = driver_config(&settings, &identity, storage_id);
+        let mut config = driver_config(&settings, &identity);
         config.force_new_cluster = record.will_force(&settings);
         let (applied, mut names) = (stores.machine.applied().position.index, member_names()?);
         names.insert(identity.node, settings.name.clone());
@@ -468,15 +441,10 @@ async fn find_owner(
     }
 }
 
-/// The node and cluster that own the data directory. For a custom log store they are computed from
-/// the settings.
+/// The node and cluster that own the data directory.
 fn identify_owner(settings: &Settings) -> Result<Owner, StartError> {
     let initial = settings.bootstrap_owner()?;
-    let found = match settings.log {
-        LogLocation::Directory => directory::identify(&settings.data_dir)?,
-        LogLocation::Memory | LogLocation::Custom(_) => None,
-    };
-    Ok(match found {
+    Ok(match settings.data_dir.identify()? {
         Some(found) => Owner { node: found.node, cluster: found.cluster, ..initial },
         None => initial,
     })
@@ -492,16 +460,12 @@ fn members_found<S: RawStateMachine>(stores: &Stores<S>) -> SnapshotMeta {
     SnapshotMeta { position: log.last(), membership: log.membership().clone() }
 }
 
-fn driver_config(
-    settings: &Settings,
-    identity: &Identity,
-    storage_id: Option<u64>,
-) -> DriverConfig {
+fn driver_config(settings: &Settings, identity: &Identity) -> DriverConfig {
     let mut raft = Config::new(identity.node, identity.incarnation);
     raft.election_timeout = settings.election_timeout;
     raft.heartbeat_interval = settings.heartbeat_interval;
     raft.pre_vote = settings.pre_vote;
     raft.limits = settings.raft_limits.clone();
     let limits = settings.driver_limits.clone();
-    DriverConfig { storage_id, limits, ..DriverConfig::new(raft) }
+    DriverConfig { storage_id: Some(identity.storage_id), limits, ..DriverConfig::new(raft) }
 }

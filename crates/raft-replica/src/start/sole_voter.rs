@@ -6,7 +6,6 @@
 //! itself with them: before it starts, and afterwards for as long as it is the only voter. A forced
 //! member also looks at the members that it has abandoned, in case one of them was forced too.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use raft_core::{Index, Membership, NodeId, StopReason};
@@ -16,6 +15,7 @@ use raft_net::{ClusterView, NodeReport, PeerClient};
 use super::checks::dismiss;
 use super::port::PeerPort;
 use super::survey::{Survey, WaitLog, may_share_join_url, poll_interval};
+use crate::directory::DataDir;
 use crate::environment::Executor;
 use crate::error::StartError;
 use crate::identity::ClusterRecord;
@@ -35,7 +35,7 @@ pub struct SoleVoterCheck {
     /// The members that a force has removed. Their machines may run another cluster by now.
     abandoned_urls: Vec<String>,
     peers: PeerClient,
-    data_dir: PathBuf,
+    data_dir: DataDir,
     names: &'static SettingNames,
 }
 

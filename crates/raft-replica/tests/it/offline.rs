@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use raft_core::{Entry, EntryKind, Index, Membership, NodeId, Position, SnapshotMeta, Term};
-use raft_replica::directory::{self, DiskReserve, Owner};
+use raft_replica::directory::{DataDir, DiskReserve, Owner};
 use raft_replica::offline::{ReplayError, StoppedMember};
 use raft_storage::memory::{MemoryDisk, MemoryState};
 use raft_storage::{LogStore, LogWrite, RawStateMachine, StorageError};
@@ -34,7 +34,7 @@ fn a_received_snapshot_replaces_a_log_that_was_not_reset_yet() {
     write_log(&follower, 1, &["x", "y", "z"]);
 
     let job = replay(&leader, 2).expect("replay").prepare_snapshot().expect("prepare a snapshot");
-    let snapshots = directory::open_snapshots(&follower, DiskReserve::Auto);
+    let snapshots = DataDir::from(&follower).open_snapshots(DiskReserve::Auto);
     let mut sink = snapshots.and_then(|store| store.create()).expect("create a snapshot");
     let covered = job.run(sink.as_mut()).expect("write the snapshot");
     sink.finish(covered.clone()).expect("finish the snapshot");
@@ -59,7 +59,7 @@ fn a_received_snapshot_replaces_a_log_that_was_not_reset_yet() {
 fn open_log(data_dir: &Path) -> Result<Box<dyn LogStore>, StorageError> {
     let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters([NodeId(1)]));
     let owner = Owner { node: NodeId(1), cluster: 1, bootstrap };
-    Ok(directory::open_log(data_dir, &owner, 1)?.0)
+    Ok(DataDir::from(data_dir).open_log(None, &owner, 1)?.0)
 }
 
 /// Replaces the log with these commands.

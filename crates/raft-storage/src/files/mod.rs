@@ -1,10 +1,10 @@
-//! The file system operations that the log and the snapshot store need.
+//! The file system operations that a node needs for its data directory.
 //!
 //! ```text
-//!   segments ──┐                 ┌── OsFiles              a real directory
-//!              │                 ├── ReadOnlyFiles        the same, for reading only
-//!              ├──▶ Files, File ─┼── memory::MemoryFiles  for nodes without a disk
-//!   snapshots ─┘                 └── testing::SimFiles    simulates crashes and I/O errors
+//!   segments ───┐                 ┌── OsFiles              a real directory
+//!               │                 ├── ReadOnlyFiles        the same, for reading only
+//!   snapshots ──┼──▶ Files, File ─┼── memory::MemoryFiles  for nodes without a disk
+//!   small files ┘                 └── testing::SimFiles    simulates crashes and I/O errors
 //! ```
 //!
 //! Only two calls make anything durable: [`File::sync`] for a file's contents, and
@@ -14,12 +14,16 @@
 mod os;
 mod read_only;
 
-use std::io;
+use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+pub use crate::directory::replace_file;
 pub use os::{DiskSpace, OsFiles};
 pub use read_only::ReadOnlyFiles;
+
+/// The lower limit of a [`scaled`] buffer, in bytes.
+const MIN_BUFFER_BYTES: u64 = 1024 * 1024;
 
 /// A directory tree. Names are relative paths with `/` as the separator. The empty name is the root
 /// directory.
@@ -88,6 +92,48 @@ pub trait Files: Send + Sync {
     /// If it does not exist, is not empty, or an I/O operation fails.
     fn remove_dir(&self, name: &str) -> io::Result<()>;
 
+    /// Removes a file, or a directory with all its contents, and frees the space immediately.
+    /// Symbolic links are not followed.
+    ///
+    /// # Errors
+    ///
+    /// If it does not exist or an I/O operation fails.
+    fn remove_all(&self, name: &str) -> io::Result<()> {
+        let entries = match self.list(name) {
+            Err(error) if error.kind() == ErrorKind::NotADirectory => return self.remove(name),
+            entries => entries?,
+        };
+        for entry in entries {
+            self.remove_all(&format!("{name}/{entry}"))?;
+        }
+        self.remove_dir(name)
+    }
+
+    /// Whether there is a file or a directory with this name.
+    ///
+    /// # Errors
+    ///
+    /// [`io::ErrorKind::NotADirectory`] if the name leads through a file; otherwise if an I/O
+    /// operation fails.
+    fn exists(&self, name: &str) -> io::Result<bool> {
+        let (parent, name) = name.rsplit_once('/').unwrap_or(("", name));
+        match self.list(parent) {
+            Ok(entries) => Ok(name.is_empty() || entries.iter().any(|entry| entry == name)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The space on the file system that holds `name`. `None`, the default, stands for files in
+    /// memory, which have no fixed limit.
+    ///
+    /// # Errors
+    ///
+    /// [`io::ErrorKind::NotFound`] if the file system is unknown because `name` does not exist.
+    fn disk_space(&self, _name: &str) -> io::Result<Option<DiskSpace>> {
+        Ok(None)
+    }
+
     /// Whether two names are hard links to the same file.
     ///
     /// # Errors
@@ -109,8 +155,8 @@ pub trait Files: Send + Sync {
     /// If it does not exist or an I/O operation fails.
     fn list(&self, name: &str) -> io::Result<Vec<String>>;
 
-    /// Locks a file until the returned value is dropped or the process ends. The file need not
-    /// exist.
+    /// Locks a file or a directory until the returned value is dropped or the process ends. A file
+    /// need not exist.
     ///
     /// # Errors
     ///
@@ -168,3 +214,31 @@ pub trait File: Send + Sync {
 
 /// A lock that is released when it is dropped.
 pub trait Lock: Send + Sync {}
+
+/// Reads a small file; `None` if it does not exist.
+///
+/// # Errors
+///
+/// If an I/O operation fails.
+pub fn read_file(files: &dyn Files, name: &str) -> io::Result<Option<Vec<u8>>> {
+    let file = match files.open(name) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        file => file?,
+    };
+    let mut bytes = vec![0; usize::try_from(file.length()?).map_err(io::Error::other)?];
+    file.read_at(0, &mut bytes)?;
+    Ok(Some(bytes))
+}
+
+/// Caps a buffer of `bytes` at the size of the file system divided by `divisor`. The cap is at
+/// least 1 MiB, which is also the cap for files in memory.
+pub fn scaled(files: &dyn Files, bytes: u64, divisor: u64) -> u64 {
+    match files.disk_space("") {
+        Ok(space) => {
+            let total_bytes = space.map_or(0, |space| space.total_bytes);
+            bytes.min((total_bytes / divisor).max(MIN_BUFFER_BYTES))
+        }
+        // The next write reports the error.
+        Err(_) => bytes,
+    }
+}

@@ -19,7 +19,7 @@ use super::{File, Files, Lock};
 /// A real directory.
 #[derive(Clone, Debug)]
 pub struct OsFiles {
-    pub(super) root: PathBuf,
+    root: PathBuf,
 }
 
 impl OsFiles {
@@ -32,6 +32,11 @@ impl OsFiles {
         let root = root.into();
         create_all(&root)?;
         Ok(OsFiles { root })
+    }
+
+    /// The directory at `root`, which need not exist. [`Files::directory`] creates it.
+    pub fn at(root: impl Into<PathBuf>) -> OsFiles {
+        OsFiles { root: root.into() }
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
@@ -79,6 +84,23 @@ impl Files for OsFiles {
         fs::remove_dir(self.path(name))
     }
 
+    fn remove_all(&self, name: &str) -> io::Result<()> {
+        let path = self.path(name);
+        if path.symlink_metadata()?.is_dir() {
+            fs::remove_dir_all(path)
+        } else {
+            fs::remove_file(path)
+        }
+    }
+
+    fn exists(&self, name: &str) -> io::Result<bool> {
+        self.path(name).try_exists()
+    }
+
+    fn disk_space(&self, name: &str) -> io::Result<Option<DiskSpace>> {
+        DiskSpace::at(&self.path(name)).map(Some)
+    }
+
     fn is_same_file(&self, one: &str, other: &str) -> io::Result<bool> {
         let (one, other) = (fs::metadata(self.path(one))?, fs::metadata(self.path(other))?);
         Ok((one.dev(), one.ino()) == (other.dev(), other.ino()))
@@ -101,12 +123,12 @@ impl Files for OsFiles {
     }
 
     fn lock(&self, name: &str) -> io::Result<Box<dyn Lock>> {
-        let file = fs::OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(self.path(name))?;
+        let path = self.path(name);
+        let file = if path.is_dir() {
+            fs::File::open(path)?
+        } else {
+            fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?
+        };
         match file.try_lock() {
             Ok(()) => Ok(Box::new(OsLock { file })),
             Err(fs::TryLockError::WouldBlock) => Err(ErrorKind::WouldBlock.into()),

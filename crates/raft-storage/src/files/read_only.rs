@@ -17,7 +17,15 @@ pub struct ReadOnlyFiles(OsFiles);
 impl ReadOnlyFiles {
     /// The directory at `root`, which is not created if it is missing.
     pub fn new(root: impl Into<PathBuf>) -> ReadOnlyFiles {
-        ReadOnlyFiles(OsFiles { root: root.into() })
+        ReadOnlyFiles(OsFiles::at(root))
+    }
+
+    /// A read-only view of `files` if they are in a real directory, or else `files`.
+    pub fn protect(files: Arc<dyn Files>) -> Arc<dyn Files> {
+        match files.real_path("") {
+            Some(path) => Arc::new(ReadOnlyFiles::new(path)),
+            None => files,
+        }
     }
 }
 
@@ -36,6 +44,10 @@ impl Files for ReadOnlyFiles {
 
     fn is_same_file(&self, one: &str, other: &str) -> io::Result<bool> {
         self.0.is_same_file(one, other)
+    }
+
+    fn exists(&self, name: &str) -> io::Result<bool> {
+        self.0.exists(name)
     }
 
     fn list(&self, name: &str) -> io::Result<Vec<String>> {

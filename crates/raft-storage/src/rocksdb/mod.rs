@@ -66,7 +66,7 @@ use crate::snapshot_store::SnapshotSource;
 use crate::state_store::{Checkpoint, Keyspace, Mutation, StateStore, StateView};
 
 pub(crate) use self::install::read_snapshot;
-pub use self::log::{RocksLog, RocksLogConfig};
+pub use self::log::{RocksLog, RocksLogConfig, RocksLogFactory};
 pub use self::options::{RocksOptions, lower_compaction_priority};
 
 /// The name prefixes of database and checkpoint directories.

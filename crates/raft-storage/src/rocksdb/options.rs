@@ -109,7 +109,7 @@ const AMPLE_MEMTABLES: u64 = 36 + 6 * COMPACTION_MEMTABLES;
 
 /// Files are synced incrementally while they are written, in steps of this many bytes. One large
 /// fsync would delay the log's small ones.
-const BYTES_PER_SYNC: u64 = 1024 * 1024;
+pub(super) const BYTES_PER_SYNC: u64 = 1024 * 1024;
 
 /// The size at which the `MANIFEST` is rewritten, in bytes. Each checkpoint copies it.
 const MANIFEST_BYTES: usize = 16 * 1024 * 1024;

@@ -40,8 +40,6 @@
 
 mod buffered;
 mod frame;
-mod progress;
-mod read_only;
 mod reader;
 mod recovery;
 mod segment;
@@ -51,25 +49,86 @@ mod tests;
 use std::io;
 use std::sync::Arc;
 
-use raft_core::{HardState, Index, LogSummary, NodeId, Random, SnapshotMeta, planted};
+use raft_core::{HardState, Index, LogSummary, NodeId, SnapshotMeta, planted};
 
 use self::frame::{FrameHeader, MAX_ENTRY_BYTES, MAX_PAYLOAD_BYTES, WritePart, split_into_frames};
-use self::progress::{Progress, ProgressFile};
 use self::reader::{Location, SharedIndex};
 use self::recovery::Recovered;
 use self::segment::{Chain, SegmentFile, SegmentHeader, SegmentName};
-use crate::directory::{self, DirectoryId};
 use crate::error::StorageError;
-use crate::files::{Files, Lock};
+use crate::files::{Files, scaled};
+use crate::log_factory::{LogDirectory, LogFactory, ReadOnlyLog};
 use crate::log_store::{LogReader, LogStore, LogWrite, RecoveredLog};
+use crate::progress::{Progress, ProgressFile};
 
 pub use self::frame::SECTOR;
-pub use self::read_only::ReadOnlyLog;
 
 /// The sequence number of a log's first frame.
 const FIRST_SEQ: u64 = 1;
 
-/// The configuration of a [`SegmentLog`].
+/// A node's log preallocates at most the file system's size divided by this number: about a third
+/// of the default disk reserve.
+const SEGMENT_DIVISOR: u64 = 64;
+
+/// Opens a node's log as a [`SegmentLog`]. This is the default.
+#[derive(Clone, Copy, Debug)]
+pub struct SegmentLogFactory {
+    /// The length of a segment, in bytes; 64 MiB by default. Segments are [shorter](scaled) on a
+    /// small disk.
+    pub segment_bytes: u64,
+}
+
+impl SegmentLogFactory {
+    /// The name of the store.
+    pub const NAME: &'static str = "segments";
+
+    fn segment_bytes(&self, directory: &LogDirectory) -> u64 {
+        scaled(&*directory.files, self.segment_bytes, SEGMENT_DIVISOR)
+    }
+}
+
+impl Default for SegmentLogFactory {
+    fn default() -> SegmentLogFactory {
+        SegmentLogFactory { segment_bytes: SegmentsConfig::SEGMENT_BYTES }
+    }
+}
+
+impl LogFactory for SegmentLogFactory {
+    fn name(&self) -> &str {
+        SegmentLogFactory::NAME
+    }
+
+    fn create(
+        &self,
+        directory: &mut LogDirectory,
+        bootstrap: &SnapshotMeta,
+    ) -> Result<(), StorageError> {
+        let segment_bytes = self.segment_bytes(directory);
+        create_log(directory, bootstrap, segment_bytes)
+    }
+
+    fn open(&self, directory: LogDirectory) -> Result<Box<dyn LogStore>, StorageError> {
+        let segment_bytes = self.segment_bytes(&directory);
+        Ok(Box::new(SegmentLog::recover(directory, segment_bytes)?))
+    }
+
+    /// A torn last group is skipped instead of truncated.
+    fn open_read_only(&self, directory: &LogDirectory) -> Result<ReadOnlyLog, StorageError> {
+        let files = &*directory.files;
+        let storage_id = directory.id.storage_id;
+        let Progress { synced, committed } = ProgressFile::open(files, storage_id)?.current();
+        let (Recovered { hard_state, log, index, cut_off_bytes, .. }, _) =
+            recovery::scan(files, storage_id, synced)?;
+
+        let committed = committed.clamp(log.base().index, log.last().index);
+        Ok(ReadOnlyLog {
+            recovered: RecoveredLog { hard_state, log, committed, cut_off_bytes },
+            reader: Arc::new(SharedIndex::new(index)),
+        })
+    }
+}
+
+/// The configuration of a [`SegmentLog`] that is opened without a node.
 #[derive(Clone, Debug)]
 pub struct SegmentsConfig {
     /// The node that the log belongs to.
@@ -97,11 +156,8 @@ impl SegmentsConfig {
 
 /// A [`LogStore`] in segment files; see the [module](self).
 pub struct SegmentLog {
-    files: Arc<dyn Files>,
-    _lock: Box<dyn Lock>,
-    storage_id: u64,
+    directory: LogDirectory,
     segment_bytes: u64,
-    random: Random,
     recovered: RecoveredLog,
     hard_state: HardState,
     log: LogSummary,
@@ -132,29 +188,32 @@ impl SegmentLog {
     /// data that may have been synced is missing or corrupt. [`StorageError::Io`] if an I/O
     /// operation fails.
     pub fn open(files: Arc<dyn Files>, config: SegmentsConfig) -> Result<SegmentLog, StorageError> {
-        let lock = directory::lock(&*files)?;
-        let mut random = Random::new(config.seed);
-        let storage_id = match DirectoryId::read(&*files)? {
-            Some(id) => {
-                id.check(&*files, config.node, config.cluster)?;
-                id.storage_id
-            }
-            None => create_dir(&*files, &config, &mut random)?,
-        };
-        let mut progress = ProgressFile::open(&*files, storage_id)?;
+        let SegmentsConfig { node, cluster, seed, segment_bytes, bootstrap } = config;
+        let directory = LogDirectory::open(files, node, cluster, seed, |directory| {
+            create_log(directory, &bootstrap, segment_bytes)
+        })?;
+        SegmentLog::recover(directory, segment_bytes)
+    }
+
+    /// The random id of the directory, chosen when it was created.
+    pub fn storage_id(&self) -> u64 {
+        self.directory.id.storage_id
+    }
+
+    fn recover(directory: LogDirectory, segment_bytes: u64) -> Result<SegmentLog, StorageError> {
+        let files = &*directory.files;
+        let storage_id = directory.id.storage_id;
+        let mut progress = ProgressFile::open(files, storage_id)?;
         let Progress { synced, committed } = progress.current();
         let Recovered { hard_state, log, index, segments, end, chain, has_marker, cut_off_bytes } =
-            recovery::recover(&*files, storage_id, synced)?;
+            recovery::recover(files, storage_id, synced)?;
         let last_frame = chain.next_seq - 1;
         planted!(MarksEndOnlyAfterWrite, let last_frame = synced);
-        progress.raise(&*files, Progress { synced: last_frame, committed })?;
+        progress.raise(files, Progress { synced: last_frame, committed })?;
         let committed = committed.clamp(log.base().index, log.last().index);
         let mut store = SegmentLog {
-            files,
-            _lock: lock,
-            storage_id,
-            segment_bytes: config.segment_bytes,
-            random,
+            directory,
+            segment_bytes,
             recovered: RecoveredLog { hard_state, log: log.clone(), committed, cut_off_bytes },
             hard_state,
             log,
@@ -172,18 +231,13 @@ impl SegmentLog {
         Ok(store)
     }
 
-    /// The random id of the directory, chosen when it was created.
-    pub fn storage_id(&self) -> u64 {
-        self.storage_id
-    }
-
     /// Runs a step that writes to disk. After one error, all later steps are rejected.
     fn guarded(
         &mut self,
         step: impl FnOnce(&mut SegmentLog) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         if self.failed {
-            return Err(StorageError::rejected_after_error(self.files.describe("")));
+            return Err(StorageError::rejected_after_error(self.directory.files.describe("")));
         }
         let done = step(self);
         self.failed = done.is_err();
@@ -241,7 +295,7 @@ impl SegmentLog {
     fn note_progress(&mut self) -> Result<(), StorageError> {
         let (synced, committed) = (self.chain.next_seq - 1, self.log.last().index);
         let committed = committed.min(self.committed);
-        self.progress.raise(&*self.files, Progress { synced, committed })
+        self.progress.raise(&*self.directory.files, Progress { synced, committed })
     }
 
     /// Syncs the group that was just written, so that it can be reported as durable.
@@ -282,7 +336,7 @@ impl SegmentLog {
             WritePart::Append(entries) => {
                 for entry in *entries {
                     self.log.append(entry).map_err(|broken| StorageError::BrokenLog {
-                        file: self.files.describe(""),
+                        file: self.directory.files.describe(""),
                         broken,
                     })?;
                 }
@@ -321,8 +375,8 @@ impl SegmentLog {
     fn begin_segment(&mut self, frame_length: u64) -> Result<(), StorageError> {
         let base = self.log.base().index;
         let mut header = SegmentHeader {
-            storage_id: self.storage_id,
-            name: SegmentName { first_seq: self.chain.next_seq, id: self.random.bits() },
+            storage_id: self.storage_id(),
+            name: SegmentName { first_seq: self.chain.next_seq, id: self.directory.random.bits() },
             length: 0,
             previous: self.chain.previous,
             hard_state: self.hard_state,
@@ -332,7 +386,7 @@ impl SegmentLog {
         let header_length = header.encode().len() as u64;
         header.length =
             self.segment_bytes.max(header_length + frame_length + SECTOR).next_multiple_of(SECTOR);
-        let segment = create_segment(&*self.files, &header)?;
+        let segment = create_segment(&*self.directory.files, &header)?;
         self.index.lock().add_segment(segment.clone());
         self.segments.push(segment);
         self.end = header_length;
@@ -352,8 +406,11 @@ impl SegmentLog {
         self.index.lock().remove_segments_before(oldest);
         for segment in self.segments.drain(..count) {
             let failed = |error| StorageError::io("remove", segment.path.clone(), error);
-            self.files.remove_gradually(&segment.name.file_name(), segment.file).map_err(failed)?;
-            self.files.sync_dir("").map_err(failed)?;
+            self.directory
+                .files
+                .remove_gradually(&segment.name.file_name(), segment.file)
+                .map_err(failed)?;
+            self.directory.files.sync_dir("").map_err(failed)?;
         }
         Ok(())
     }
@@ -364,7 +421,7 @@ impl SegmentLog {
 
     fn invalid_input(&self, what: String) -> StorageError {
         let source = io::Error::new(io::ErrorKind::InvalidInput, what);
-        StorageError::io("write", self.files.describe(""), source)
+        StorageError::io("write", self.directory.files.describe(""), source)
     }
 }
 
@@ -399,13 +456,13 @@ impl LogStore for SegmentLog {
     }
 }
 
-/// Creates a log in a directory that has no identity, and returns its storage id. The identity is
-/// written last, and the next attempt cleans up after a crash before that.
-fn create_dir(
-    files: &dyn Files,
-    config: &SegmentsConfig,
-    random: &mut Random,
-) -> Result<u64, StorageError> {
+/// Creates the first segment, after removing that of an interrupted attempt.
+fn create_log(
+    directory: &mut LogDirectory,
+    bootstrap: &SnapshotMeta,
+    segment_bytes: u64,
+) -> Result<(), StorageError> {
+    let files = &*directory.files;
     for name in recovery::list(files)? {
         let segment = SegmentFile::open(files, name)?;
         if name.first_seq != FIRST_SEQ || !recovery::has_no_frames(&segment)? {
@@ -416,20 +473,18 @@ fn create_dir(
         files.remove(&name.file_name()).map_err(failed)?;
         files.sync_dir("").map_err(failed)?;
     }
-    let storage_id = random.bits();
+
     let mut header = SegmentHeader {
-        storage_id,
-        name: SegmentName { first_seq: FIRST_SEQ, id: random.bits() },
+        storage_id: directory.id.storage_id,
+        name: SegmentName { first_seq: FIRST_SEQ, id: directory.random.bits() },
         length: 0,
         previous: 0,
         hard_state: HardState::default(),
-        last: config.bootstrap.position,
-        base: config.bootstrap.clone(),
+        last: bootstrap.position,
+        base: bootstrap.clone(),
     };
-    header.length = config.segment_bytes.max(header.encode().len() as u64).next_multiple_of(SECTOR);
-    create_segment(files, &header)?;
-    DirectoryId { storage_id, node: config.node, cluster: config.cluster }.write(files)?;
-    Ok(storage_id)
+    header.length = segment_bytes.max(header.encode().len() as u64).next_multiple_of(SECTOR);
+    create_segment(files, &header).map(drop)
 }
 
 /// Durably creates a segment with its header.

@@ -30,7 +30,7 @@ use self::builder::SnapshotBuilder;
 use self::registry::{Registry, StoredSnapshot, missing};
 use crate::directory;
 use crate::error::StorageError;
-use crate::files::{DiskSpace, File, Files};
+use crate::files::{File, Files};
 use crate::snapshot_store::{Chunk, ChunkSink, SnapshotSink, SnapshotSource, SnapshotStore};
 
 /// A [`SnapshotStore`] in a directory; see the [module](self).
@@ -93,10 +93,10 @@ impl SnapshotStore for FileSnapshots {
     }
 
     fn check_space(&self, bytes: u64) -> Result<(), StorageError> {
-        let Some(directory) = self.registry.real_path("") else { return Ok(()) };
-        let path = directory.display().to_string();
-        let disk_space =
-            DiskSpace::at(&directory).map_err(|error| StorageError::io("stat", &*path, error))?;
+        let path = self.registry.files.describe("");
+        let disk_space = self.registry.files.disk_space("");
+        let disk_space = disk_space.map_err(|error| StorageError::io("stat", &*path, error))?;
+        let Some(disk_space) = disk_space else { return Ok(()) };
         if disk_space.free_bytes >= bytes.saturating_add(self.reserve) {
             return Ok(());
         }

@@ -14,6 +14,7 @@ use std::io::{self, ErrorKind};
 
 use raft_core::Random;
 
+use crate::files::DiskSpace;
 use crate::segments::SECTOR;
 
 const ROOT: u64 = 0;
@@ -138,6 +139,11 @@ impl SimDisk {
     pub(super) fn limit_space(&mut self, bytes: Option<u64>) {
         self.remove_unreachable();
         self.space_limit = bytes;
+    }
+
+    pub(super) fn space(&mut self) -> Option<DiskSpace> {
+        let total_bytes = self.space_limit?;
+        Some(DiskSpace { free_bytes: total_bytes.saturating_sub(self.used()), total_bytes })
     }
 
     pub(super) fn crash(&mut self) {

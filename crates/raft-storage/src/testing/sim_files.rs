@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::sim_disk::{Failure, Outage, SimCounters, SimDisk};
-use crate::files::{File, Files, Lock};
+use crate::files::{DiskSpace, File, Files, Lock};
 
 /// One process's view of a simulated disk. Clones share the disk.
 #[derive(Clone)]
@@ -58,7 +58,8 @@ impl SimFiles {
         self.disk().schedule_read_failure(read);
     }
 
-    /// Limits the total size of all files. Writes beyond the limit fail.
+    /// Limits the total size of all files. Writes beyond the limit fail, and [`Files::disk_space`]
+    /// reports it as the size of the disk.
     pub fn limit_space(&self, bytes: Option<u64>) {
         self.disk().limit_space(bytes);
     }
@@ -90,7 +91,8 @@ impl SimFiles {
         }
     }
 
-    /// An independent copy of the whole disk.
+    /// An independent copy of the whole disk, including its locks and its unsynced data. Another
+    /// process gets its files from [`SimFiles::restart`] on the copy.
     pub fn fork(&self) -> SimFiles {
         let disk = self.disk().clone();
         let incarnation = disk.incarnation();
@@ -178,6 +180,10 @@ impl Files for SimFiles {
 
     fn is_same_file(&self, one: &str, other: &str) -> io::Result<bool> {
         self.disk().is_same_file(self.incarnation, &self.path(one), &self.path(other))
+    }
+
+    fn disk_space(&self, _name: &str) -> io::Result<Option<DiskSpace>> {
+        Ok(self.disk().space())
     }
 
     fn sync_dir(&self, name: &str) -> io::Result<()> {

@@ -262,7 +262,10 @@ fn the_snapshot_store_passes_all_checks_on_in_memory_files() {
 
 #[cfg(feature = "rocksdb")]
 mod on_rocksdb {
+    use raft_core::{Entry, EntryKind, Index, Position, Term};
+    use raft_storage::LogWrite;
     use raft_storage::rocksdb::{RocksLog, RocksLogConfig};
+    use testkit::wait::until_blocking;
 
     use super::*;
 
@@ -298,6 +301,46 @@ mod on_rocksdb {
     #[ignore = "more seeds; run by `make test-long`"]
     fn the_rocksdb_log_passes_all_checks_long() {
         check_log(12);
+    }
+
+    #[test]
+    fn the_rocksdb_log_recovers_its_commit_index() {
+        let mut logs = RocksLogs { directory: temp_dir() };
+        let mut log = logs.open(&SnapshotMeta::default()).expect("open the log");
+        (1..=3).for_each(|index| append(&mut *log, index));
+        log.note_committed(Index(2)).and_then(|()| log.idle()).expect("record the index");
+        drop(log);
+
+        let log = logs.open(&SnapshotMeta::default()).expect("open the log again");
+        assert_eq!(log.recovered().committed, Index(2));
+    }
+
+    /// A node whose disk is full purges its log, and then writes nothing more.
+    #[test]
+    fn the_rocksdb_log_frees_purged_entries_without_further_writes() {
+        let mut logs = RocksLogs { directory: temp_dir() };
+        let mut log = logs.open(&SnapshotMeta::default()).expect("open the log");
+        (1..=40).for_each(|index| append(&mut *log, index));
+        assert!(log.size_bytes() > 30 * ENTRY_BYTES);
+
+        let purged = SnapshotMeta { position: Position::new(1, 39), ..SnapshotMeta::default() };
+        log.write(&[LogWrite::Purge(purged)]).expect("purge the log");
+        until_blocking("a small log", || log.size_bytes() < 10 * ENTRY_BYTES);
+        assert_eq!(log.reader().read(Index(40), Index(u64::MAX), 0).expect("read").len(), 1);
+    }
+
+    const ENTRY_BYTES: u64 = 8 * 1024;
+
+    fn append(log: &mut dyn LogStore, index: u64) {
+        let entry = Entry {
+            term: Term(1),
+            index: Index(index),
+            kind: EntryKind::COMMAND,
+            format: 1,
+            payload: vec![7; ENTRY_BYTES as usize].into(),
+            request: None,
+        };
+        log.write(&[LogWrite::Append(vec![entry])]).expect("append an entry");
     }
 
     fn check_log(seeds: u64) {

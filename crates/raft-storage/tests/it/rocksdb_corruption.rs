@@ -57,39 +57,65 @@ fn corrupt_a_state(flips: usize) {
 }
 
 #[test]
-fn a_corrupt_log_loses_entries_only_if_it_was_not_idle_before() {
+fn a_corrupt_log_is_rejected_or_loses_nothing() {
     corrupt_a_log(4);
 }
 
 #[test]
 #[ignore = "flips more bytes; run by `make test-long`"]
-fn a_corrupt_log_loses_entries_only_if_it_was_not_idle_before_long() {
+fn a_corrupt_log_is_rejected_or_loses_nothing_long() {
     corrupt_a_log(32);
 }
 
 fn corrupt_a_log(flips: usize) {
-    for is_idle in [false, true] {
-        let directory = temp_dir();
-        let states = make_log(directory.path(), is_idle);
-        let outcomes = each_damage(directory.path(), flips, |damaged| {
-            let found = open_log(damaged).map(|log| {
-                let found = log.recovered();
-                (found.hard_state.term.0, found.log.last().index.0)
-            });
-            outcome_of(found, &states)
+    let directory = temp_dir();
+    let states = make_log(directory.path());
+    let outcomes = each_damage(directory.path(), flips, |damaged| {
+        let found = open_log(damaged).map(|log| {
+            let found = log.recovered();
+            (found.hard_state.term.0, found.log.last().index.0)
         });
-        for (case @ (file, damage), found) in &outcomes {
-            let allowed: &[Outcome] = match (file.as_str(), *damage) {
-                ("IDENTITY" | "OPTIONS-" | "durable", _) => &[Outcome::Intact],
-                (".log", "truncated" | "deleted") if !is_idle => &[Outcome::Earlier],
-                (".log", "flipped") if !is_idle => &[Outcome::Earlier, Outcome::Rejected],
-                ("MANIFEST-", "truncated" | "flipped") => &[Outcome::Intact, Outcome::Rejected],
-                _ => &[Outcome::Rejected],
-            };
-            let right = found.keys().all(|found| allowed.contains(found));
-            assert!(right, "{case:?}: {found:?}, idles: {is_idle}");
+        outcome_of(found, &states)
+    });
+    for (case @ (file, damage), found) in &outcomes {
+        let allowed: &[Outcome] = match (file.as_str(), *damage) {
+            ("IDENTITY" | "OPTIONS-" | "progress", _) => &[Outcome::Intact],
+            ("MANIFEST-", "truncated" | "flipped") => &[Outcome::Intact, Outcome::Rejected],
+            _ => &[Outcome::Rejected],
+        };
+        assert!(found.keys().all(|found| allowed.contains(found)), "{case:?}: {found:?}");
+    }
+    assert!(outcomes.contains_key(&(".log".to_owned(), "flipped")));
+}
+
+/// The power fails during a sync: the WAL has its new length, but one sector was not written.
+#[test]
+fn a_torn_group_is_dropped_unless_it_was_synced() {
+    for was_synced in [false, true] {
+        let directory = temp_dir();
+        let progress = directory.path().join("progress");
+        let mut log = open_log(directory.path()).expect("open store");
+        log.write(&[LogWrite::Append(vec![entry(1, 1)])]).expect("write to log");
+        let earlier_progress = fs::read(&progress).expect("read file");
+        let entries = (2..30).map(|index| entry(1, index)).collect();
+        log.write(&[LogWrite::Append(entries)]).expect("write to log");
+        drop(log);
+
+        let wal = files_below(directory.path()).into_iter().rfind(|name| name.ends_with(".log"));
+        let wal = directory.path().join(wal.expect("there is a WAL"));
+        let mut bytes = fs::read(&wal).expect("read file");
+        bytes[1024..1536].fill(0);
+        fs::write(wal, bytes).expect("write file");
+        if !was_synced {
+            fs::write(progress, earlier_progress).expect("write file");
         }
-        assert!(outcomes.contains_key(&(".log".to_owned(), "flipped")));
+
+        // The first attempt must not destroy the evidence.
+        for _ in 0..2 {
+            let last = open_log(directory.path()).map(|log| log.recovered().log.last().index);
+            let expected = if was_synced { Outcome::Rejected } else { Outcome::Intact };
+            assert_eq!(outcome_of(last, &[Index(1)]), expected);
+        }
     }
 }
 
@@ -213,9 +239,8 @@ fn rows(store: &RocksState) -> Result<Rows, StorageError> {
     Ok(rows)
 }
 
-/// Writes 20 groups. Returns the term and the last index after each. With `is_idle`, calls `idle`
-/// after the last group.
-fn make_log(directory: &Path, is_idle: bool) -> Vec<(u64, u64)> {
+/// Writes 20 groups. Returns the term and the last index after each.
+fn make_log(directory: &Path) -> Vec<(u64, u64)> {
     let mut log = open_log(directory).expect("open store");
     let mut states = vec![(0, 0)];
     for number in 1..=20 {
@@ -224,9 +249,6 @@ fn make_log(directory: &Path, is_idle: bool) -> Vec<(u64, u64)> {
         log.write(&[LogWrite::HardState(hard_state), LogWrite::Append(entries)])
             .expect("write to log");
         states.push((number, number * 3));
-    }
-    if is_idle {
-        log.idle().expect("idle the log");
     }
     states
 }

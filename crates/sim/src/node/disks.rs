@@ -190,7 +190,8 @@ impl Disks {
 
     /// Whether space is limited and `error` is an out-of-space error.
     pub fn is_space_error(&self, error: &str) -> bool {
-        self.has_space_limit() && error.contains(&ErrorKind::StorageFull.to_string())
+        let is_full = error.contains(&ErrorKind::StorageFull.to_string());
+        self.has_space_limit() && (is_full || error.contains("does not fit"))
     }
 
     /// Whether a file is corrupt.

@@ -38,8 +38,7 @@ pub fn inspect(line: impl IntoIterator<Item = String>) -> Result<String, FlagErr
         other => return Err(FlagError::invalid("write-out", other, "it must be simple or json")),
     };
 
-    let unreadable = |error: StorageError| FlagError::Invalid(error.to_string());
-    let member = StoppedMember::open(data_dir(&values)?).map_err(unreadable)?;
+    let member = open(&values)?;
     Ok(format(&member, fields(&member).map_err(unreadable)?))
 }
 
@@ -54,7 +53,8 @@ pub fn export(line: impl IntoIterator<Item = String>) -> Result<String, FlagErro
     };
     let last = values.is_given("to-index").then(|| values.number("to-index")).transpose()?;
 
-    match backup::export(data_dir(&values)?, Path::new(file), last.map(Index)) {
+    let member = open(&values)?;
+    match backup::export(member, Path::new(file), last.map(Index)) {
         Ok(Exported { index, unconfirmed_entries, omitted_entries, revision, keys, .. }) => {
             Ok(format!(
                 "Exported {file} up to index {index}\n\
@@ -70,11 +70,15 @@ pub fn export(line: impl IntoIterator<Item = String>) -> Result<String, FlagErro
     }
 }
 
-fn data_dir(values: &Values) -> Result<&Path, FlagError> {
+fn open(values: &Values) -> Result<StoppedMember, FlagError> {
     match values.text("data-dir") {
         "" => Err(FlagError::Usage("name the member's data directory with --data-dir".to_owned())),
-        directory => Ok(Path::new(directory)),
+        directory => StoppedMember::open(directory).map_err(unreadable),
     }
+}
+
+fn unreadable(error: StorageError) -> FlagError {
+    FlagError::Invalid(error.to_string())
 }
 
 type Fields = Vec<(&'static str, Value)>;
@@ -92,6 +96,7 @@ fn fields(member: &StoppedMember) -> Result<Fields, StorageError> {
         ("epoch", json!(cluster.map(|cluster| cluster.epoch.to_string()))),
         ("member_id", json!(format!("{:x}", id.node))),
         ("storage_id", json!(format!("{:016x}", id.storage_id))),
+        ("log_store", json!(member.log_store())),
         ("term", json!(member.term().0)),
         ("last_term", json!(member.last().term.0)),
         ("last_index", json!(member.last().index.0)),

@@ -7,7 +7,8 @@ use balsa::backup::{RestoreSource, Restored};
 
 use crate::flags::table::{Flag, Kind, Role, flag, implemented};
 use crate::flags::{
-    FlagError, InitialMember, Values, initial_members, node_builder, parse_args, revision_bump,
+    FlagError, InitialMember, Values, initial_members, log_store, node_builder, parse_args,
+    revision_bump, with_log_store,
 };
 
 /// Flags shared with a node have the same defaults.
@@ -37,6 +38,12 @@ pub const FLAGS: &[Flag] = &[
         "false",
         "compact all history; requires --bump-revision",
     ),
+    implemented(
+        "log-store",
+        Kind::Text,
+        "auto",
+        "the Raft log: segments or rocksdb; auto: segments",
+    ),
     flag("initial-memory-map-size", Kind::Number, "0", Role::NoEffect),
 ];
 
@@ -47,6 +54,7 @@ pub struct RestoreSettings {
     revision_bump: u64,
     name: String,
     data_dir: PathBuf,
+    log_store: Option<&'static str>,
     token: String,
     initial_members: Vec<InitialMember>,
 }
@@ -95,14 +103,25 @@ impl RestoreSettings {
             return Err(FlagError::invalid(urls, values.text(urls), why));
         }
         let token = values.text("initial-cluster-token").to_owned();
-        Ok(RestoreSettings { source, revision_bump, name, data_dir, token, initial_members })
+        let log_store = log_store(values)?;
+        Ok(RestoreSettings {
+            source,
+            revision_bump,
+            name,
+            data_dir,
+            log_store,
+            token,
+            initial_members,
+        })
     }
 
     /// Restores, and prints the result.
     pub fn run(self) -> Result<(), balsa::backup::RestoreError> {
         let members = self.initial_members.len();
-        let mut node =
-            node_builder().name(&self.name).data_dir(&self.data_dir).cluster_token(self.token);
+        let mut node = with_log_store(node_builder(), self.log_store)
+            .name(&self.name)
+            .data_dir(&self.data_dir)
+            .cluster_token(self.token);
         for InitialMember { name, peer_urls } in self.initial_members {
             node = node.initial_member(name, peer_urls);
         }

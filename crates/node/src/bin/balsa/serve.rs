@@ -13,7 +13,7 @@ use balsa::api::{
     Listener, Listeners, Metrics, Options, ServeError, Server, StartupProbes, Traces,
 };
 use balsa::config::{ClientLimits, Encryption, ListenAddress, Tls, TlsError};
-use balsa::replica::{self, Ending, directory};
+use balsa::replica::{self, DataDir, Ending};
 use balsa::{Client, Node, StartError};
 use raft_core::StopReason;
 use raft_driver::Fatal;
@@ -21,7 +21,7 @@ use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::flags::{ClusterState, Settings, Sockets, node_builder};
+use crate::flags::{ClusterState, Settings, Sockets, node_builder, with_log_store};
 use crate::{discovery, help, ignored, log};
 
 /// The log message when the node serves reads and writes.
@@ -179,7 +179,7 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
 /// Without `--data-dir`, uses etcd's default directory if only that one exists, or if it holds
 /// Balsa's data, as it does after an adoption or a restore under the name `etcdutl`.
 fn choose_data_dir(settings: &mut Settings) -> Result<(), RunError> {
-    let has_data = |path: &Path| Ok::<_, StartError>(directory::identify(path)?.is_some());
+    let has_data = |path: &Path| Ok::<_, StartError>(DataDir::from(path).identify()?.is_some());
     let Some(other) = &settings.etcd_data_dir else { return Ok(()) };
     // A member that joins must not adopt what etcd has left there.
     let joins =
@@ -198,7 +198,7 @@ fn choose_data_dir(settings: &mut Settings) -> Result<(), RunError> {
 
 /// Converts the data that etcd has left for this member, if there is any.
 fn adopt_etcd_data(settings: &Settings) -> Result<(), balsa::backup::RestoreError> {
-    let mut builder = node_builder()
+    let mut builder = with_log_store(node_builder(), settings.log_store)
         .data_dir(&settings.data_dir)
         .cluster_token(&settings.token)
         .memory_limit(settings.memory_limit)
@@ -263,7 +263,7 @@ async fn start(
     metrics: Arc<Metrics>,
     cancel: CancellationToken,
 ) -> Result<Node, StartError> {
-    let mut builder = node_builder()
+    let mut builder = with_log_store(node_builder(), settings.log_store)
         .name(&settings.name)
         .data_dir(&settings.data_dir)
         .cluster_token(&settings.token)

@@ -1,10 +1,10 @@
-//! A log store on RocksDB. It is not the default, because [`segments`](crate::segments) is faster
-//! and detects more kinds of corruption.
+//! A log store on RocksDB. It is not the default, because [`segments`](crate::segments) writes each
+//! entry only once and detects more kinds of corruption.
 //!
 //! ```text
 //!   identity   lock
 //!   db/        a separate database with one column family
-//!   durable    the number of the last group, written when the log is idle
+//!   progress   the number of the last synced group, and the commit index
 //! ```
 //!
 //! Each group of writes is one write batch with a synced WAL. There are three kinds of rows; see
@@ -25,32 +25,38 @@
 //! belong to a group in the chain; and the last group's checksum is recomputed. This detects
 //! missing, corrupt and stale rows.
 //!
-//! **What is not detected.** RocksDB replays its WAL with `TolerateCorruptedTailRecords`, which
-//! rejects a corrupt record that is followed by valid ones. But a record with a corrupt length in
-//! the last 32 KiB looks like the end of the WAL. Synced groups are then dropped, an older hard
-//! state is recovered, and the shorter chain is valid. The `durable` file reveals this only if the
-//! store was idle after those groups. [`RecoveredLog::cut_off_bytes`] is always zero, because
-//! RocksDB does not report it.
+//! **Torn writes.** A power loss may leave any part of the last, unsynced group in the WAL. So
+//! RocksDB replays its WAL up to the first damaged record, and drops the rest. The shorter chain is
+//! valid, and only `progress` tells whether a dropped group was synced, in which case recovery
+//! fails. That file is written after each sync but is never synced itself. So synced groups are
+//! lost unnoticed if power fails before the kernel has written it back, and the WAL is also
+//! corrupted within the groups that it would have covered. [`RecoveredLog::cut_off_bytes`] is always
+//! zero, because RocksDB does not report it.
+//!
+//! **Purging** only writes a tombstone. A background thread then compacts the range, since RocksDB
+//! by itself would keep the space until much more has been written.
 
+mod compactor;
 mod reader;
 mod recovery;
 mod rows;
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
-use raft_core::{Entry, HardState, Index, LogSummary, NodeId, Position, Random, SnapshotMeta};
+use raft_core::{Entry, HardState, Index, LogSummary, NodeId, Position, SnapshotMeta};
 use rocksdb::{WriteBatch, WriteOptions};
 
+use self::compactor::Compactor;
 use self::reader::{IndexRange, RocksLogReader, SharedLog};
-use self::recovery::{DURABLE, Recovered};
+use self::recovery::{Access, Recovered};
 use self::rows::{Group, HEAD, Head};
-use crate::directory::{DirectoryId, lock};
 use crate::error::StorageError;
-use crate::files::{File, Files, Lock, OsFiles};
+use crate::files::{OsFiles, scaled};
+use crate::log_factory::{LogDirectory, LogFactory, ReadOnlyLog};
 use crate::log_store::{LogReader, LogStore, LogWrite, RecoveredLog};
+use crate::progress::{Progress, ProgressFile};
 use crate::rocksdb::database::{Rocks, corrupt, failed, invalid_input};
 use crate::rocksdb::directory;
 
@@ -60,7 +66,60 @@ const DATABASE: &str = "db";
 /// The maximum length of an entry's payload, in bytes. RocksDB does not support much longer values.
 const MAX_ENTRY_BYTES: usize = 1024 * 1024 * 1024;
 
-/// The configuration of a [`RocksLog`].
+/// A node's memtable is at most the file system's size divided by this number. The disk may hold
+/// the WALs of two memtables and the file of one that is being flushed.
+const WRITE_BUFFER_DIVISOR: u64 = 256;
+
+/// Opens a node's log as a [`RocksLog`]. It needs a directory on a real file system.
+#[derive(Clone, Copy, Debug)]
+pub struct RocksLogFactory {
+    /// The memtable size, in bytes; 16 MiB by default, and [less](scaled) on a small disk. The log
+    /// has up to two memtables.
+    pub write_buffer_bytes: usize,
+}
+
+impl RocksLogFactory {
+    fn write_buffer_bytes(&self, directory: &LogDirectory) -> usize {
+        scaled(&*directory.files, self.write_buffer_bytes as u64, WRITE_BUFFER_DIVISOR) as usize
+    }
+}
+
+impl Default for RocksLogFactory {
+    fn default() -> RocksLogFactory {
+        RocksLogFactory { write_buffer_bytes: RocksLogConfig::WRITE_BUFFER_BYTES }
+    }
+}
+
+impl LogFactory for RocksLogFactory {
+    fn name(&self) -> &str {
+        "rocksdb"
+    }
+
+    fn create(
+        &self,
+        directory: &mut LogDirectory,
+        bootstrap: &SnapshotMeta,
+    ) -> Result<(), StorageError> {
+        create(directory, bootstrap, self.write_buffer_bytes(directory))
+    }
+
+    fn open(&self, directory: LogDirectory) -> Result<Box<dyn LogStore>, StorageError> {
+        let write_buffer_bytes = self.write_buffer_bytes(&directory);
+        Ok(Box::new(RocksLog::recover(directory, write_buffer_bytes)?))
+    }
+
+    fn open_read_only(&self, directory: &LogDirectory) -> Result<ReadOnlyLog, StorageError> {
+        let path = directory.path()?.join(DATABASE);
+        let progress = ProgressFile::open(&*directory.files, directory.id.storage_id)?;
+        let rocks = recovery::open(&path, self.write_buffer_bytes, Access::ReadOnly)?;
+        let Recovered { recovered, .. } = recovery::recover(&rocks, &path, progress.current())?;
+
+        let shared = Arc::new(SharedLog::new(rocks, path, range_of(&recovered.log)));
+        Ok(ReadOnlyLog { recovered, reader: Arc::new(RocksLogReader { shared }) })
+    }
+}
+
+/// The configuration of a [`RocksLog`] that is opened without a node.
 #[derive(Clone, Debug)]
 pub struct RocksLogConfig {
     /// The node that the log belongs to.
@@ -77,7 +136,7 @@ pub struct RocksLogConfig {
 
 impl RocksLogConfig {
     /// The default of [`RocksLogConfig::write_buffer_bytes`].
-    pub const WRITE_BUFFER_BYTES: usize = 64 * 1024 * 1024;
+    pub const WRITE_BUFFER_BYTES: usize = 16 * 1024 * 1024;
 
     /// A configuration with the default memtable size.
     pub fn new(node: NodeId, cluster: u64, seed: u64, bootstrap: SnapshotMeta) -> RocksLogConfig {
@@ -95,13 +154,13 @@ pub struct RocksLog {
     recovered: RecoveredLog,
     log: LogSummary,
     head: Head,
-    /// The open `durable` file.
-    durable: Arc<dyn File>,
-    /// The group recorded in the `durable` file.
-    recorded: u64,
+    progress: ProgressFile,
+    /// The commit index to record in the next update of `progress`.
+    committed: Index,
     failed: bool,
-    storage_id: u64,
-    _lock: Box<dyn Lock>,
+    compactor: Compactor,
+    /// Declared last, so that it is unlocked after the database is closed.
+    directory: LogDirectory,
 }
 
 impl RocksLog {
@@ -115,43 +174,43 @@ impl RocksLog {
     pub fn open(directory: &Path, config: RocksLogConfig) -> Result<RocksLog, StorageError> {
         let files = OsFiles::new(directory)
             .map_err(|error| directory::failed("create", directory, error))?;
-        let lock = lock(&files)?;
-        let storage_id = match DirectoryId::read(&files)? {
-            Some(id) => {
-                id.check(&files, config.node, config.cluster)?;
-                id.storage_id
-            }
-            None => create(&files, directory, &config)?,
-        };
-        let path = directory.join(DATABASE);
-        let rocks = recovery::open(&path, config.write_buffer_bytes, false)?;
-        let Recovered { head, log } = recovery::recover(&rocks, &path, &files)?;
-        let durable = files.open(DURABLE).or_else(|_| files.create(DURABLE));
-        let durable =
-            durable.map_err(|error| StorageError::io("open", files.describe(DURABLE), error))?;
-        let recovered = RecoveredLog {
-            hard_state: head.hard_state,
-            log: log.clone(),
-            committed: log.base().index,
-            cut_off_bytes: 0,
-        };
-        let shared = Arc::new(SharedLog::new(rocks, path, range_of(&log)));
-        Ok(RocksLog {
-            shared,
-            recovered,
-            log,
-            head,
-            durable,
-            recorded: 0,
-            failed: false,
-            storage_id,
-            _lock: lock,
-        })
+        let RocksLogConfig { node, cluster, seed, write_buffer_bytes, bootstrap } = config;
+        let directory = LogDirectory::open(Arc::new(files), node, cluster, seed, |directory| {
+            create(directory, &bootstrap, write_buffer_bytes)
+        })?;
+        RocksLog::recover(directory, write_buffer_bytes)
     }
 
     /// The random id of the directory, chosen when it was created.
     pub fn storage_id(&self) -> u64 {
-        self.storage_id
+        self.directory.id.storage_id
+    }
+
+    fn recover(
+        directory: LogDirectory,
+        write_buffer_bytes: usize,
+    ) -> Result<RocksLog, StorageError> {
+        let path = directory.path()?.join(DATABASE);
+        let progress = ProgressFile::open(&*directory.files, directory.id.storage_id)?;
+        // RocksDB flushes what it replays, so a group that a killed process had not synced yet is
+        // durable from here on.
+        let rocks = recovery::open(&path, write_buffer_bytes, Access::Write)?;
+        let Recovered { head, recovered } = recovery::recover(&rocks, &path, progress.current())?;
+
+        let shared = Arc::new(SharedLog::new(rocks, path, range_of(&recovered.log)));
+        let mut store = RocksLog {
+            compactor: Compactor::start(Arc::clone(&shared))?,
+            shared,
+            log: recovered.log.clone(),
+            committed: recovered.committed,
+            recovered,
+            head,
+            progress,
+            failed: false,
+            directory,
+        };
+        store.note_progress()?;
+        Ok(store)
     }
 
     /// Runs a step that writes to disk. After one error, all later steps are rejected.
@@ -160,7 +219,7 @@ impl RocksLog {
         step: impl FnOnce(&mut RocksLog) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         if self.failed {
-            return Err(StorageError::rejected_after_error(self.directory().display().to_string()));
+            return Err(StorageError::rejected_after_error(self.path().display().to_string()));
         }
         let done = step(self);
         self.failed = done.is_err();
@@ -184,9 +243,20 @@ impl RocksLog {
         // Hide the entries that this write removes before writing. Publish the new entries only
         // once they are durable.
         self.shared.shrink(range_of(&self.log));
-        write_synced(&self.shared.rocks, self.directory(), batch)?;
+        write_synced(&self.shared.rocks, self.path(), batch)?;
         self.shared.publish(range_of(&self.log));
-        Ok(())
+
+        if writes.iter().any(|write| matches!(write, LogWrite::Purge(_) | LogWrite::Reset(_))) {
+            self.compactor.wake();
+        }
+        self.note_progress()
+    }
+
+    /// Records which groups are synced and which entries are committed.
+    fn note_progress(&mut self) -> Result<(), StorageError> {
+        let synced = self.head.group.number;
+        let committed = self.committed.min(self.log.last().index);
+        self.progress.raise(&*self.directory.files, Progress { synced, committed })
     }
 
     /// Applies a write to the log summary and the batch, or rejects it as invalid.
@@ -234,7 +304,7 @@ impl RocksLog {
                 )));
             }
             self.log.append(entry).map_err(|broken| StorageError::BrokenLog {
-                file: self.directory().display().to_string(),
+                file: self.path().display().to_string(),
                 broken,
             })?;
             group.put_entry(entry);
@@ -249,19 +319,19 @@ impl RocksLog {
         }
         let key = rows::entry_key(index);
         let row = self.shared.rocks.get_pinned(key);
-        let row = row.map_err(|error| failed("read", self.directory(), &error))?;
+        let row = row.map_err(|error| failed("read", self.path(), &error))?;
         let row =
-            row.ok_or_else(|| corrupt(self.directory(), &format!("its entry {index} is missing")))?;
-        let row = rows::decode_entry(&key, &row).map_err(|what| corrupt(self.directory(), what))?;
+            row.ok_or_else(|| corrupt(self.path(), &format!("its entry {index} is missing")))?;
+        let row = rows::decode_entry(&key, &row).map_err(|what| corrupt(self.path(), what))?;
         Ok(row.group)
     }
 
-    fn directory(&self) -> &Path {
+    fn path(&self) -> &Path {
         &self.shared.directory
     }
 
     fn invalid_input(&self, what: String) -> StorageError {
-        invalid_input("write", self.directory(), what)
+        invalid_input("write", self.path(), what)
     }
 }
 
@@ -275,19 +345,12 @@ impl LogStore for RocksLog {
     }
 
     fn idle(&mut self) -> Result<(), StorageError> {
-        self.guarded(|store| {
-            let number = store.head.group.number;
-            if store.recorded == number {
-                return Ok(());
-            }
-            let path = || store.directory().with_file_name(DURABLE).display().to_string();
-            store
-                .durable
-                .write_at(0, &recovery::durable_row(number))
-                .map_err(|error| StorageError::io("write", path(), error))?;
-            store.recorded = number;
-            Ok(())
-        })
+        self.guarded(RocksLog::note_progress)
+    }
+
+    fn note_committed(&mut self, index: Index) -> Result<(), StorageError> {
+        self.committed = self.committed.max(index);
+        Ok(())
     }
 
     fn reader(&self) -> Arc<dyn LogReader> {
@@ -323,43 +386,44 @@ impl GroupBuilder {
     }
 }
 
-/// Creates a log in a directory that has no identity, and returns its storage id. The identity is
-/// written last, and the next attempt cleans up after a crash before that.
-fn create(files: &OsFiles, root: &Path, config: &RocksLogConfig) -> Result<u64, StorageError> {
-    let path = root.join(DATABASE);
-    remove_empty_database(&path, config)?;
-    let rocks = recovery::open(&path, config.write_buffer_bytes, true)?;
+/// Creates the database, after removing that of an interrupted attempt.
+fn create(
+    directory: &LogDirectory,
+    bootstrap: &SnapshotMeta,
+    write_buffer_bytes: usize,
+) -> Result<(), StorageError> {
+    let path = directory.path()?.join(DATABASE);
+    remove_empty_database(&path, write_buffer_bytes)?;
+
+    let rocks = recovery::open(&path, write_buffer_bytes, Access::Create)?;
     let mut head = Head {
         group: Group { number: 0, previous: 0, checksum: 0 },
         hard_state: HardState::default(),
-        end: config.bootstrap.position,
-        base: config.bootstrap.clone(),
+        end: bootstrap.position,
+        base: bootstrap.clone(),
     };
     head.group.checksum = head.group_checksum(std::iter::empty());
     let mut batch = WriteBatch::default();
     batch.put(rows::group_key(0), head.group.encode());
     batch.put(HEAD, head.encode());
     write_synced(&rocks, &path, batch)?;
-    directory::sync(root)?;
-    let storage_id = Random::new(config.seed).bits();
-    DirectoryId { storage_id, node: config.node, cluster: config.cluster }.write(files)?;
-    Ok(storage_id)
+    directory::sync(directory.path()?)
 }
 
 /// Removes a database without groups, left behind by an interrupted creation.
-fn remove_empty_database(path: &PathBuf, config: &RocksLogConfig) -> Result<(), StorageError> {
+fn remove_empty_database(path: &Path, write_buffer_bytes: usize) -> Result<(), StorageError> {
     let failed = |error| directory::failed("remove", path, error);
     if !path.try_exists().map_err(failed)? {
         return Ok(());
     }
     // If this file is missing, the database was never fully created.
     if path.join("CURRENT").try_exists().map_err(failed)? {
-        let rocks = recovery::open(path, config.write_buffer_bytes, false)?;
+        let rocks = recovery::open(path, write_buffer_bytes, Access::ReadOnly)?;
         if !recovery::has_no_groups(&rocks, path)? {
             return Err(corrupt(path, "it holds a log, but the identity file is missing"));
         }
     }
-    fs::remove_dir_all(path).map_err(failed)
+    std::fs::remove_dir_all(path).map_err(failed)
 }
 
 fn write_synced(rocks: &Rocks, directory: &Path, batch: WriteBatch) -> Result<(), StorageError> {

@@ -61,6 +61,11 @@ impl SharedLog {
         *readable = Readable { range, changes: readable.changes + 1 };
     }
 
+    /// The index of the first entry, or of the next one if the log is empty.
+    pub(super) fn first_index(&self) -> Index {
+        self.readable().range.first
+    }
+
     fn readable(&self) -> MutexGuard<'_, Readable> {
         self.readable.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -71,9 +76,7 @@ impl SharedLog {
         last: Index,
         max_bytes: u64,
     ) -> Result<Vec<Entry>, StorageError> {
-        let mut bounds = ReadOptions::default();
-        bounds.set_iterate_lower_bound(rows::entry_key(first));
-        bounds.set_iterate_upper_bound(rows::entry_key(last.next()));
+        let bounds = scan(&rows::entry_key(first), &rows::entry_key(last.next()));
         let mut bytes = 0;
         let mut entries: Vec<Entry> = Vec::new();
         for (row, index) in self.rocks.iterator_opt(IteratorMode::Start, bounds).zip(first.0..) {
@@ -90,6 +93,16 @@ impl SharedLog {
     }
 }
 
+/// The options for reading the keys in `start..end`. Rows are rarely read twice, so they are not
+/// cached.
+pub(super) fn scan(start: &[u8], end: &[u8]) -> ReadOptions {
+    let mut options = ReadOptions::default();
+    options.set_iterate_lower_bound(start);
+    options.set_iterate_upper_bound(end);
+    options.fill_cache(false);
+    options
+}
+
 pub(super) struct RocksLogReader {
     pub(super) shared: Arc<SharedLog>,
 }
@@ -102,7 +115,7 @@ impl LogReader for RocksLogReader {
             if !before.range.holds(first) || last < first {
                 return Err(StorageError::missing_entry(first));
             }
-            let entries = shared.read_rows(first, last, max_bytes)?;
+            let entries = shared.read_rows(first, last.min(before.range.last), max_bytes)?;
             if !entries.is_empty() {
                 return Ok(entries);
             }

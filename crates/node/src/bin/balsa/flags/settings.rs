@@ -5,13 +5,14 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use balsa::NodeBuilder;
 use balsa::api::{Collector, ConsoleMode, Jwt, Thresholds};
 use balsa::cluster::FORMAT_VERSION;
 use balsa::config::{
     AuthSettings, AutoCompaction, ChangePolicy, CorruptionChecks, DiskReserve, Encryption,
-    ListenAddress, MemoryLimit,
+    ListenAddress, MemoryLimit, built_in_log_store,
 };
-use balsa::replica::directory;
+use balsa::replica::DataDir;
 use raft_driver::request::MAX_COMMAND_BYTES;
 
 use super::args::FlagError;
@@ -150,6 +151,8 @@ pub struct Settings {
     pub revision_bump: u64,
     /// The newest format version that the cluster may use.
     pub max_format_version: u32,
+    /// The store of the Raft log; `None` for the one that the data directory records.
+    pub log_store: Option<&'static str>,
     /// Whether the state is kept in memory.
     pub state_in_memory: bool,
     /// Whether the node stops at the end of its standard input.
@@ -208,7 +211,7 @@ impl Settings {
         let mut given: BTreeSet<_> =
             NEW_CLUSTER_FLAGS.into_iter().filter(|flag| values.is_given(flag)).collect();
         // If the directory cannot be read, the start fails either way.
-        let has_started = |path: &Path| directory::has_started(path).unwrap_or(false);
+        let has_started = |path: &Path| DataDir::from(path).has_started().unwrap_or(false);
         let (discovery, initial_members) = match bootstrap(values, &name, &advertised) {
             _ if !joining.urls.is_empty() => {
                 (None, vec![InitialMember::new(name.clone(), &advertised)])
@@ -310,6 +313,7 @@ impl Settings {
             force_new_cluster: values.switch("force-new-cluster")?,
             revision_bump: revision_bump(values)?,
             max_format_version: max_format_version(values)?,
+            log_store: log_store(values)?,
             state_in_memory: values.switch("state-in-memory")?,
             stop_with_stdin: values.switch("stop-with-stdin")?,
             name,
@@ -319,6 +323,26 @@ impl Settings {
     /// The request timeout, which leaves time for an election during a write.
     pub fn request_timeout(&self) -> Duration {
         REQUEST_TIME + 2 * self.election_timeout
+    }
+}
+
+/// The name that `--log-store` gives, unless it is `auto`.
+pub fn log_store(values: &Values) -> Result<Option<&'static str>, FlagError> {
+    let choices = [("auto", None), ("segments", Some("segments")), ("rocksdb", Some("rocksdb"))];
+    match values.choose("log-store", &choices)? {
+        Some(name) if built_in_log_store(name).is_none() => {
+            let why = "this program was built without RocksDB; use `make build`";
+            Err(FlagError::invalid("log-store", name, why))
+        }
+        name => Ok(name),
+    }
+}
+
+/// Applies the result of [`log_store`].
+pub fn with_log_store(builder: NodeBuilder, name: Option<&str>) -> NodeBuilder {
+    match name.and_then(built_in_log_store) {
+        Some(factory) => builder.log_store(factory),
+        None => builder,
     }
 }
 

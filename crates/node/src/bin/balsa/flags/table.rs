@@ -503,6 +503,12 @@ pub const FLAGS: &[Flag] = &[
     ),
     implemented("otlp-metrics-interval", Time, "60s", "interval between metrics pushes"),
     implemented(
+        "log-store",
+        Text,
+        "auto",
+        "where the Raft log is kept: segments or rocksdb; auto: as the data directory records, or segments in a new one",
+    ),
+    implemented(
         "state-in-memory",
         Bool,
         "false",

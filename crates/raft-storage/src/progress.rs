@@ -4,12 +4,12 @@
 //!   synced u64   committed u64   checksum u32
 //! ```
 //!
-//! `synced` is a frame's sequence number, and `committed` is a log index. The checksum is the
+//! `synced` is the number of a frame or a group of writes, and `committed` is a log index. The checksum is the
 //! CRC-32C of the directory's storage id and these two numbers. All integers are little-endian. The
 //! file is written after the fsync that it records, and is never synced itself. After a crash it
 //! may be stale, but it is still a valid lower bound. It is ignored if its checksum does not match.
 //!
-//! The file is separate from the segments, so that corruption of the log's tail cannot also destroy
+//! The file is separate from the log's data, so that corruption of the log's tail cannot also destroy
 //! the evidence that the tail existed.
 
 use std::io::{self, ErrorKind};
@@ -24,7 +24,7 @@ const FILE_NAME: &str = "progress";
 const LENGTH: usize = 20;
 
 /// The open file and its contents.
-pub(super) struct ProgressFile {
+pub(crate) struct ProgressFile {
     file: Option<Arc<dyn File>>,
     storage_id: u64,
     current: Progress,
@@ -32,11 +32,11 @@ pub(super) struct ProgressFile {
 
 /// Lower bounds on how far the log is synced and committed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Progress {
-    /// All frames up to this number are synced.
-    pub(super) synced: u64,
+pub(crate) struct Progress {
+    /// All frames or groups up to this number are synced.
+    pub(crate) synced: u64,
     /// All entries up to this index are committed and synced.
-    pub(super) committed: Index,
+    pub(crate) committed: Index,
 }
 
 impl ProgressFile {
@@ -45,7 +45,7 @@ impl ProgressFile {
     /// # Errors
     ///
     /// If an I/O operation fails.
-    pub(super) fn open(files: &dyn Files, storage_id: u64) -> Result<ProgressFile, StorageError> {
+    pub(crate) fn open(files: &dyn Files, storage_id: u64) -> Result<ProgressFile, StorageError> {
         let failed = |error| StorageError::io("read", files.describe(FILE_NAME), error);
         let file = match files.open(FILE_NAME) {
             Ok(file) => Some(file),
@@ -60,12 +60,12 @@ impl ProgressFile {
     }
 
     /// The recorded progress.
-    pub(super) fn current(&self) -> Progress {
+    pub(crate) fn current(&self) -> Progress {
         self.current
     }
 
     /// Records progress. Neither value ever decreases.
-    pub(super) fn raise(&mut self, files: &dyn Files, later: Progress) -> Result<(), StorageError> {
+    pub(crate) fn raise(&mut self, files: &dyn Files, later: Progress) -> Result<(), StorageError> {
         let synced = self.current.synced.max(later.synced);
         let committed = self.current.committed.max(later.committed);
         let progress = Progress { synced, committed };

@@ -1,0 +1,171 @@
+//! How a node opens its log, whichever store holds it.
+//!
+//! A store only creates and opens logs ([`LogFactory`]). What makes a log safe to use in a cluster
+//! is the same for all stores, and is done by [`LogDirectory`]:
+//!
+//! ```text
+//!   lock the directory
+//!   it has no identity:   LogFactory::create, then write the identity with a new storage id
+//!   it has one:           check that it belongs to this node and cluster
+//!   LogFactory::open
+//! ```
+//!
+//! So a log is created once for each storage id. A member whose log is gone either fails to open
+//! it, or has a new storage id, by which the other members notice that its votes are lost
+//! (docs/rules.md, rule 13).
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use raft_core::{NodeId, Random, SnapshotMeta};
+
+use crate::directory::{self, DirectoryId};
+use crate::error::StorageError;
+use crate::files::{Files, Lock, ReadOnlyFiles};
+use crate::log_store::{LogReader, LogStore, RecoveredLog};
+
+/// Creates and opens the logs of one kind of [`LogStore`]. All methods may block.
+pub trait LogFactory: Send + Sync {
+    /// The name of the store, such as `segments`. A node records it with its log, and does not
+    /// open that log with a factory of another name.
+    fn name(&self) -> &str;
+
+    /// Durably creates an empty log that starts after `bootstrap`. The directory may hold what an
+    /// interrupted call has left behind.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Corrupt`] if there is a log that has been written to: its identity is lost.
+    /// [`StorageError::Io`] if an I/O operation fails.
+    fn create(
+        &self,
+        directory: &mut LogDirectory,
+        bootstrap: &SnapshotMeta,
+    ) -> Result<(), StorageError>;
+
+    /// Opens the log that [`LogFactory::create`] has created. The store must keep `directory`,
+    /// which holds the lock.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Corrupt`] if the log is damaged or missing. Never start an empty log
+    /// instead: the member would forget its vote, and nobody would notice.
+    fn open(&self, directory: LogDirectory) -> Result<Box<dyn LogStore>, StorageError>;
+
+    /// Reads the log of a stopped member as [`LogFactory::open`] would recover it, and changes
+    /// nothing. The default calls `open`, which suits a store that does not write when it is
+    /// opened.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`LogFactory::open`].
+    fn open_read_only(&self, directory: &LogDirectory) -> Result<ReadOnlyLog, StorageError> {
+        let log = self.open(directory.clone())?;
+        Ok(ReadOnlyLog { recovered: log.recovered().clone(), reader: log.reader() })
+    }
+}
+
+/// The factory of this crate's log store with that name, with its default settings: `segments`, or
+/// `rocksdb` if the feature is enabled.
+pub fn built_in_log_store(name: &str) -> Option<Arc<dyn LogFactory>> {
+    let factories: &[Arc<dyn LogFactory>] = &[
+        Arc::new(crate::segments::SegmentLogFactory::default()),
+        #[cfg(feature = "rocksdb")]
+        Arc::new(crate::rocksdb::RocksLogFactory::default()),
+    ];
+    factories.iter().find(|factory| factory.name() == name).cloned()
+}
+
+/// A log that is open for reading only.
+pub struct ReadOnlyLog {
+    /// The hard state, the shape of the log and the recorded commit index.
+    pub recovered: RecoveredLog,
+    /// Reads the entries.
+    pub reader: Arc<dyn LogReader>,
+}
+
+impl fmt::Debug for ReadOnlyLog {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReadOnlyLog").field("recovered", &self.recovered).finish_non_exhaustive()
+    }
+}
+
+/// The directory of a log, which is locked until the last clone is dropped. The file names
+/// `identity`, `lock` and `store`, with any extension, are reserved.
+#[derive(Clone)]
+pub struct LogDirectory {
+    /// The files.
+    pub files: Arc<dyn Files>,
+    /// The node and the cluster that own the log, and its storage id.
+    pub id: DirectoryId,
+    /// Random numbers that differ at each start.
+    pub random: Random,
+    path: Option<PathBuf>,
+    _lock: Arc<dyn Lock>,
+}
+
+impl LogDirectory {
+    /// Locks a directory for this node of this cluster. If it has no identity, calls `create` and
+    /// then writes one. `seed` must be a fresh random number.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Rejected`] if the directory is in use, belongs to another node or cluster,
+    /// or has an unsupported format. Otherwise the errors of `create`, or [`StorageError::Io`].
+    pub fn open(
+        files: Arc<dyn Files>,
+        node: NodeId,
+        cluster: u64,
+        seed: u64,
+        create: impl FnOnce(&mut LogDirectory) -> Result<(), StorageError>,
+    ) -> Result<LogDirectory, StorageError> {
+        let lock = directory::lock(&*files)?.into();
+        let path = files.real_path("");
+        let mut random = Random::new(seed);
+        if let Some(id) = DirectoryId::read(&*files)? {
+            id.check(&*files, node, cluster)?;
+            return Ok(LogDirectory { files, id, random, path, _lock: lock });
+        }
+
+        let id = DirectoryId { storage_id: random.bits(), node, cluster };
+        let mut directory = LogDirectory { files, id, random, path, _lock: lock };
+        create(&mut directory)?;
+        id.write(&*directory.files)?;
+        Ok(directory)
+    }
+
+    /// Locks a directory against writers; `None` if it has no log. A real directory may be on a
+    /// read-only file system.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Rejected`] if the directory is in use or has an unsupported format,
+    /// [`StorageError::Corrupt`] if its identity is damaged.
+    pub fn open_read_only(files: Arc<dyn Files>) -> Result<Option<LogDirectory>, StorageError> {
+        let path = files.real_path("");
+        let files = ReadOnlyFiles::protect(files);
+        let lock = directory::lock(&*files)?.into();
+        let Some(id) = DirectoryId::read(&*files)? else { return Ok(None) };
+        Ok(Some(LogDirectory { files, id, random: Random::new(0), path, _lock: lock }))
+    }
+
+    /// The directory's path, for a store that does its own I/O.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Rejected`] if the directory is in memory or simulated.
+    pub fn path(&self) -> Result<&Path, StorageError> {
+        self.path.as_deref().ok_or_else(|| StorageError::Rejected {
+            directory: self.files.describe(""),
+            why: "this log store needs a directory on a real file system".to_owned(),
+        })
+    }
+}
+
+impl fmt::Debug for LogDirectory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut out = f.debug_struct("LogDirectory");
+        out.field("path", &self.files.describe("")).field("id", &self.id).finish_non_exhaustive()
+    }
+}
