@@ -132,6 +132,8 @@ test-full: deps $(TARGET_DIR)/etcd/etcd ## Run the tests whose outcome depends o
 	install $(TARGET_DIR)/debug/balsa $(TARGET_DIR)/debug/rocksdb
 	cargo test --locked --features balsa-node/rocksdb --test embedded -- --test-threads=6
 	$(call test-server,$(TARGET_DIR)/debug/rocksdb/balsa,$(STATEFUL))
+	PROCESS_TESTS_ON="$(abspath $(TARGET_DIR))/debug/rocksdb/balsa" PROCESS_TESTS_FLAGS=--log-store=rocksdb \
+		cargo test --locked --test process -- --test-threads=6 crashes:: durability::
 	$(WITH_ROCKSDB) cargo test --locked --package balsa-raft-storage --features rocksdb rocksdb
 
 test-long: ## Run what CI leaves out, on an idle machine; PARTS=timings runs one part (see docs/testing.md)
@@ -267,6 +269,7 @@ long-nodes long-stress long-timings: export PROCESS_TESTS_ON := $(abspath $(TARG
 
 long-nodes: build $(TARGET_DIR)/etcd/etcd
 	cargo test $(FULL) --test '*' $(ONE_AT_A_TIME) --ignored
+	PROCESS_TESTS_FLAGS=--log-store=rocksdb cargo test $(FULL) --test process $(ONE_AT_A_TIME) --ignored crashes:: durability::
 
 long-stress: build $(TARGET_DIR)/etcd/etcd
 	cargo test $(FULL) --test stress $(ONE_AT_A_TIME)

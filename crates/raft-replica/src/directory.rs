@@ -654,6 +654,19 @@ mod tests {
     }
 
     #[test]
+    fn a_log_of_a_store_that_is_not_built_in_is_rejected_and_kept() {
+        let data_dir = DataDir::in_memory();
+        begin_log(&data_dir);
+        replace_file(&*data_dir.part(LOG).unwrap(), STORE, "new", b"tape\n").unwrap();
+
+        let owner = Owner { node: NodeId(1), cluster: 1, bootstrap: SnapshotMeta::default() };
+        let open = |chosen| data_dir.open_log(chosen, &owner, 1).err().unwrap().to_string();
+        assert!(open(None).contains(r#""tape", which is not built into this program"#));
+        assert!(open(built_in_log_store("segments")).contains(r#""tape", not "segments""#));
+        assert!(data_dir.identify().unwrap().is_some());
+    }
+
+    #[test]
     fn a_clearing_happens_completely_or_not_at_all_wherever_the_power_fails() {
         for seed in 0..20 {
             for operation in 1.. {

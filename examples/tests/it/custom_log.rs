@@ -16,7 +16,7 @@ async fn a_custom_log_is_recorded_exported_and_restored() {
     let limits = ClientLimits { timeout: STEP_TIMEOUT, ..ClientLimits::default() };
     let plain = |name: &str| {
         let builder = Node::builder().data_dir(home.path().join(name));
-        builder.election_timeout(LONG_TIMEOUT).client_limits(limits)
+        builder.election_timeout(LONG_TIMEOUT).client_limits(limits.clone())
     };
     let custom = |name: &str| plain(name).log_store(Arc::new(FileLogFactory));
     let node = custom("old").start().await.expect("start the node");

@@ -17,6 +17,8 @@
 //! ```text
 //! PROCESS_TESTS_ON=$PWD/target/release/balsa cargo test --test process -- crashes::
 //! ```
+//!
+//! `PROCESS_TESTS_FLAGS` gives its clusters more flags, such as `--log-store=rocksdb`.
 
 mod abandoned_calls;
 mod alarms;

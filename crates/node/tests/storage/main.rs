@@ -5,6 +5,7 @@ mod broken_streams;
 mod builds;
 mod clusters;
 mod corruption;
+mod log_stores;
 mod upgrades;
 
 // These need `LD_PRELOAD`, mount namespaces or `/proc`.

@@ -28,9 +28,12 @@ impl Cluster {
         cluster
     }
 
-    /// Creates a cluster without starting its nodes.
+    /// Creates a cluster without starting its nodes. They also get the flags in the environment
+    /// variable `PROCESS_TESTS_FLAGS`, which `args` override.
     pub fn unstarted(nodes: usize, args: &[&str], env: &[(&str, OsString)]) -> Self {
-        Self::unstarted_on(&binaries::balsa(), nodes, args, env)
+        let flags = std::env::var("PROCESS_TESTS_FLAGS").unwrap_or_default();
+        let args: Vec<&str> = flags.split_whitespace().chain(args.iter().copied()).collect();
+        Self::unstarted_on(&binaries::balsa(), nodes, &args, env)
     }
 
     /// Like [`unstarted`](Self::unstarted), with a different binary.

@@ -10,7 +10,8 @@
  *                   its name
  *   SYNC_FAIL       a directory: syncs fail with EIO while it has a file with the process
  *                   id as its name
- *   SYNC_DROP       syncs return at once without doing anything
+ *   SYNC_DROP       a directory: syncs return at once without doing anything while it has
+ *                   a file with the process id as its name
  *
  * The functions use system calls directly, so that they do not call themselves.
  */
@@ -41,7 +42,7 @@ struct record {
 
 static int journal = -1;
 static long delay_ms;
-static int drops_syncs;
+static char drop_path[PATH_MAX];
 static char hang_path[PATH_MAX];
 static char fail_path[PATH_MAX];
 static uint64_t syncs_begun;
@@ -52,14 +53,16 @@ __attribute__((constructor)) static void begin(void)
     const char *directory = getenv("SYNC_JOURNAL");
     const char *hanging = getenv("SYNC_HANG");
     const char *failing = getenv("SYNC_FAIL");
+    const char *dropping = getenv("SYNC_DROP");
     char path[PATH_MAX];
 
-    drops_syncs = getenv("SYNC_DROP") != NULL;
     delay_ms = delay ? strtol(delay, NULL, 10) : 0;
     if (hanging)
         snprintf(hang_path, sizeof hang_path, "%s/%d", hanging, (int)getpid());
     if (failing)
         snprintf(fail_path, sizeof fail_path, "%s/%d", failing, (int)getpid());
+    if (dropping)
+        snprintf(drop_path, sizeof drop_path, "%s/%d", dropping, (int)getpid());
     if (!directory)
         return;
     snprintf(path, sizeof path, "%s/%d", directory, (int)getpid());
@@ -160,7 +163,7 @@ static int sync_file(int file, long call)
     int is_recorded, result, error;
     uint64_t size;
 
-    if (drops_syncs)
+    if (*drop_path && syscall(SYS_faccessat, AT_FDCWD, drop_path, F_OK) == 0)
         return 0;
     while (*hang_path && syscall(SYS_faccessat, AT_FDCWD, hang_path, F_OK) == 0)
         nanosleep(&poll_interval, NULL);

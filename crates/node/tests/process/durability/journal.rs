@@ -4,6 +4,10 @@
 //! `syncs.c` therefore records every write and every sync in a journal. [`lose_power`] replays the
 //! journal: it truncates each file to its size at the last completed sync, and zeroes the unsynced
 //! ranges before that point.
+//!
+//! That covers RocksDB too, which appends with `write` and syncs with `fdatasync` or `fsync`.
+//! `sync_file_range` promises nothing, and does not count as a sync. Directory entries are never
+//! lost here; the simulated disk of `raft_storage` does that for the segments.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -36,11 +40,9 @@ struct History {
     begun: BTreeMap<u64, (u64, usize)>,
 }
 
-/// What was lost in a power loss.
+/// What a power loss found in the files that hold the Raft log: the segments, or RocksDB's WAL.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Loss {
-    /// Files that lost data.
-    pub files: usize,
     /// Bytes that were truncated or zeroed.
     pub bytes: u64,
     /// Completed syncs of files that still exist.
@@ -63,15 +65,20 @@ pub fn lose_power(data: &Path, journals: &Path) -> io::Result<Loss> {
         let born = facts.created()?.duration_since(UNIX_EPOCH).map_err(io::Error::other)?;
         let born = u64::try_from(born.as_nanos()).map_err(io::Error::other)?;
         let id = (facts.ino(), born);
-        loss.syncs += syncs.get(&id).copied().unwrap_or_default();
-        if let Some(history) = histories.get(&id) {
-            let bytes = remove_unsynced(path, facts.len(), history)?;
+        let Some(history) = histories.get(&id) else { return Ok(()) };
+        let bytes = remove_unsynced(path, facts.len(), history)?;
+        if holds_log(path) {
             loss.bytes += bytes;
-            loss.files += usize::from(bytes > 0);
+            loss.syncs += syncs.get(&id).copied().unwrap_or_default();
         }
         Ok(())
     })?;
     Ok(loss)
+}
+
+fn holds_log(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "log")
+        && path.ancestors().any(|directory| directory.ends_with("member/log"))
 }
 
 /// Reads a journal, and counts the completed syncs of each file. The last record may be torn if the

@@ -4,7 +4,6 @@
 
 mod journal;
 
-use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -34,11 +33,12 @@ async fn nodes_sync_a_write_in_parallel_and_it_waits_for_a_quorum() {
 
         // This write needs the working node, so none of its earlier syncs is counted below.
         let follower = *others.iter().find(|node| **node != leader).expect("another follower");
-        hang_disk(&mut cluster, follower);
+        create_marker(&mut cluster, follower);
         let earlier = PutRequest { key: "earlier".into(), ..PutRequest::default() };
         connection.put(earlier, STEP_TIMEOUT).await.expect("two disks are a quorum");
 
-        let markers: Vec<_> = others.iter().map(|node| hang_disk(&mut cluster, *node)).collect();
+        let markers: Vec<_> =
+            others.iter().map(|node| create_marker(&mut cluster, *node)).collect();
         let syncs = cluster.metric(working, SYNCS).await;
         let mut writer = connection.clone();
         let write = tokio::spawn(async move { writer.put(put, STEP_TIMEOUT).await });
@@ -61,7 +61,7 @@ async fn a_leader_with_a_hanging_disk_is_replaced() {
     let load = Load::start("hanging", &cluster.endpoints(), 3).paced();
     let leader = cluster.wait_leader().await;
 
-    let marker = hang_disk(&mut cluster, leader);
+    let marker = create_marker(&mut cluster, leader);
     cluster.wait_other_leader(leader).await;
     load.wait_for_more_writes(10).await;
 
@@ -81,10 +81,19 @@ async fn many_acknowledged_writes_survive_a_power_loss() {
     survive_a_power_loss(5_000).await;
 }
 
+/// The second power loss also hits the files that the recovery from the first one has written.
 async fn survive_a_power_loss(writes: usize) {
     let journals = TempDir::with_prefix("balsa-journals-").expect("create temp dir");
-    let (mut cluster, mut record, loss) = lose_power_under_load(journals.path(), writes, &[]).await;
-    assert!(loss.syncs > writes as u64 / 8, "too few syncs were recorded: {loss:?}");
+    let mut cluster = with_journals(journals.path());
+    let mut record = Record::default();
+    for name in ["first", "second"] {
+        cluster.start_all().await;
+        let (written, loss) =
+            lose_power_under_load(&mut cluster, journals.path(), name, writes).await;
+        assert!(loss.syncs > writes as u64 / 8, "too few syncs were recorded: {loss:?}");
+        record.join(written);
+    }
+
     cluster.start_all().await;
     let load = Load::start("after", &cluster.endpoints(), 8);
     load.wait_for_writes(writes / 10).await;
@@ -92,49 +101,61 @@ async fn survive_a_power_loss(writes: usize) {
     cluster.verify(&record).await;
 }
 
-/// Control for the test above: without syncs, the nodes must fail to start or lose writes.
+/// Control for the test above: without syncs, the nodes must fail to start or lose writes. The
+/// syncs end only after the start, so that it is the log that is lost, and not its identity.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_syncs_a_power_loss_is_noticed() {
     let journals = TempDir::with_prefix("balsa-journals-").expect("create temp dir");
-    let drop_syncs = [("SYNC_DROP", "1".into())];
-    let (mut cluster, record, loss) = lose_power_under_load(journals.path(), 10, &drop_syncs).await;
-    assert_eq!(loss.syncs, 0, "a node synced with fsync disabled");
-    assert!(loss.bytes > 0, "no bytes were lost without syncs: {loss:?}");
+    let mut cluster = with_journals(journals.path());
+    watch_markers(&mut cluster, "SYNC_DROP");
+    cluster.start_all().await;
+    for node in 0..3 {
+        create_marker(&mut cluster, node);
+    }
+
+    let (record, loss) = lose_power_under_load(&mut cluster, journals.path(), "lost", 10).await;
+    assert!(loss.bytes > 0, "the log lost no bytes without syncs: {loss:?}");
     if cluster.try_start_all().await.is_ok() {
         let lost = cluster.differences(&record).await;
-        assert!(!lost.is_empty(), "all files were emptied, yet no write was lost: {loss:?}");
+        assert!(!lost.is_empty(), "the log was not synced, yet no write was lost: {loss:?}");
     }
 }
 
-/// Simulates a power loss on three nodes under load. Returns the stopped cluster, the writes and
-/// the loss.
+/// Simulates a power loss on all nodes under load. Returns the writes and the loss.
 async fn lose_power_under_load(
+    cluster: &mut Cluster,
     journals: &Path,
+    name: &str,
     writes: usize,
-    more_env: &[(&str, OsString)],
-) -> (Cluster, Record, Loss) {
-    let env = [preload_sync_hooks(), ("SYNC_JOURNAL", journals.as_os_str().to_owned())];
-    let mut cluster =
-        Cluster::start_with_env(3, &[FAST_ELECTIONS], &[&env, more_env].concat()).await;
-    let load = Load::start("before", &cluster.endpoints(), 8);
+) -> (Record, Loss) {
+    let load = Load::start(name, &cluster.endpoints(), 8);
     load.wait_for_writes(writes).await;
     cluster.kill().expect("kill all nodes");
     let record = load.stop().await;
-    let loss = lose_power(cluster.directory(), journals).expect("simulate power loss");
-    (cluster, record, loss)
+    (record, lose_power(cluster.directory(), journals).expect("simulate power loss"))
+}
+
+fn with_journals(journals: &Path) -> Cluster {
+    let env = [preload_sync_hooks(), ("SYNC_JOURNAL", journals.into())];
+    Cluster::unstarted(3, &[FAST_ELECTIONS], &env)
 }
 
 fn with_disks_that_can_hang(flags: &[&str]) -> Cluster {
     let mut cluster = Cluster::unstarted(3, flags, &[preload_sync_hooks()]);
-    for node in 0..3 {
-        let markers = cluster.directory().into();
-        cluster.process(node).spec_mut().env.push(("SYNC_HANG".into(), markers));
-    }
+    watch_markers(&mut cluster, "SYNC_HANG");
     cluster
 }
 
-/// Blocks a node's syncs until the returned file is removed.
-fn hang_disk(cluster: &mut Cluster, node: usize) -> PathBuf {
+/// Makes the hook of this variable act on a node's syncs while the node has a marker.
+fn watch_markers(cluster: &mut Cluster, variable: &str) {
+    for node in 0..3 {
+        let markers = cluster.directory().into();
+        cluster.process(node).spec_mut().env.push((variable.into(), markers));
+    }
+}
+
+/// Starts the fault of [`watch_markers`], which lasts until the returned file is removed.
+fn create_marker(cluster: &mut Cluster, node: usize) -> PathBuf {
     let pid = cluster.process(node).pid().expect("node is running");
     let marker = cluster.directory().join(pid.to_string());
     fs::write(&marker, "").expect("create the marker");
