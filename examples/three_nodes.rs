@@ -66,7 +66,7 @@ async fn colour(client: &Client) -> Result<String, Box<dyn Error>> {
 
 /// Waits for a leader and returns its id.
 async fn leader(client: &Client) -> Result<u64, Box<dyn Error>> {
-    let mut leadership = client.replica().leadership();
+    let mut leadership = client.cluster().replica().leadership();
     let known = leadership.wait_for(|now| now.leader.is_some()).await?;
     Ok(known.leader.ok_or("there is no leader")?.0)
 }

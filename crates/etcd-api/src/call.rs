@@ -24,8 +24,7 @@ use budget::Permit;
 use bytes::{Buf, Bytes};
 use futures_util::task::AtomicWaker;
 use http::{Extensions, HeaderMap, Uri};
-use kv_service::Client;
-use kv_service::server::SMALL_BYTES;
+use kv_service::server::{Backend, SMALL_BYTES};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::{Sleep, sleep};
 use tonic::Status;
@@ -126,7 +125,7 @@ impl Call {
     }
 
     /// A client that uses the accounts of this call's connection.
-    pub fn client(&self, client: &Client) -> Client {
+    pub fn client(&self, client: &Backend) -> Backend {
         let copies = if self.is_json() { JSON_COPIES } else { GRPC_COPIES };
         client.with_accounts(Arc::clone(&self.connection.accounts), copies)
     }

@@ -41,7 +41,7 @@
 //! # The path of a request
 //!
 //! ```text
-//!   client ─▶ connection ─▶ router ─┬▶ admission ─▶ service ─▶ Client
+//!   client ─▶ connection ─▶ router ─┬▶ admission ─▶ service ─▶ Backend
 //!             (HTTP/1, HTTP/2)      └▶ access ─┬▶ gateway: /v3/…, calls the services
 //!                                              └▶ pages: /health, /metrics, /console
 //! ```
@@ -106,7 +106,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use budget::{Limits, Pool};
-use kv_service::server::Pools;
+use kv_service::server::{Backend, Pools};
 use kv_service::{Client, ClientLimits};
 use raft_net::socket::ListenAddress;
 use raft_replica::OwnedRuntime;
@@ -184,7 +184,7 @@ impl Server {
     pub fn bind(address: impl ToSocketAddrs, client: Client) -> Result<Server, ServeError> {
         let socket = TcpListener::bind(address).map_err(ServeError::Socket)?;
         let listeners = Listeners { clients: vec![socket.into()], ..Listeners::default() };
-        let &ClientLimits { request_bytes, txn_ops, .. } = client.limits();
+        let &ClientLimits { request_bytes, txn_ops, .. } = Backend::from(client.clone()).limits();
         let options = Options { request_bytes, txn_ops, ..Options::default() };
         Server::start(listeners, client, Arc::new(Metrics::new(false)), &options)
     }
@@ -230,6 +230,7 @@ impl Server {
         metrics: Arc<Metrics>,
         options: &Options,
     ) -> Result<Server, ServeError> {
+        let client = Backend::from(client);
         let jwt = options.jwt.clone();
         let audit_log = options.audit_log.as_deref();
         let authenticator = Authenticator::new(client.clone(), jwt, audit_log, &metrics);
@@ -312,10 +313,10 @@ impl Server {
         &self,
         max_connections: usize,
         pools: Pools,
-        client: &Client,
+        client: &Backend,
     ) -> (Arc<Pools>, Arc<ConnectionTable>) {
         let client = client.clone();
-        let is_auth_enabled = move || client.auth_status().is_enabled;
+        let is_auth_enabled = move || client.auth().status().is_enabled;
         let memory = pools.calls.account().empty_permit();
         let table = ConnectionTable::new(max_connections, memory, is_auth_enabled);
         self.spawn(Arc::clone(&table).keep_headroom());
@@ -344,7 +345,7 @@ impl Server {
 
 /// Cancels `ready` once the node is ready, and reports the node's end to gRPC's health service. Like
 /// every service, that one is silent until the node is ready.
-async fn follow_node(client: Client, ready: CancellationToken, health: HealthReporter) {
+async fn follow_node(client: Backend, ready: CancellationToken, health: HealthReporter) {
     if client.wait_until_ready().await.is_ok() {
         ready.cancel();
     }

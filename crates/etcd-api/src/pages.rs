@@ -12,7 +12,8 @@ use axum::extract::{Extension, Path, Query, State};
 use axum::routing::any;
 use bytes::Bytes;
 use http::{HeaderValue, Method, Response, StatusCode, Uri, header};
-use kv_service::{Client, Consistency, Error};
+use kv_service::server::Backend;
+use kv_service::{Consistency, Error};
 use kv_statemachine::{Alarm, AlarmKind, KeyRange, RangeRequest};
 use raft_core::RoleName;
 use raft_net::MemberStatus;
@@ -33,7 +34,7 @@ const PROMETHEUS: HeaderValue =
 /// The state shared by the handlers.
 #[derive(Clone)]
 pub struct Pages {
-    client: Client,
+    client: Backend,
     metrics: Arc<Metrics>,
     /// The metrics page as it was last rendered, and when that began. Locked while it is rendered.
     rendered: Arc<Mutex<(Instant, Bytes)>>,
@@ -42,7 +43,7 @@ pub struct Pages {
 }
 
 impl Pages {
-    pub fn new(client: Client, metrics: Arc<Metrics>) -> Pages {
+    pub fn new(client: Backend, metrics: Arc<Metrics>) -> Pages {
         let rendered = Arc::new(Mutex::new((Instant::now(), Bytes::new())));
         Pages { client, metrics, rendered, rendered_bytes: Arc::new((256 << 10).into()) }
     }
@@ -76,7 +77,7 @@ impl Pages {
         if self.client.check_ready().is_err() {
             return Vec::new();
         }
-        self.client.alarms(Consistency::Serializable).await.unwrap_or_default()
+        self.client.maintenance().alarms(Consistency::Serializable).await.unwrap_or_default()
     }
 }
 
@@ -127,11 +128,11 @@ pub fn console_router(mode: console::Mode, has_gateway: bool) -> Router {
 }
 
 /// The pages of the peer port. Clients such as Patroni read them to find the client URLs.
-pub fn peer_page(client: &Client, path: &str) -> Option<Page> {
+pub fn peer_page(client: &Backend, path: &str) -> Option<Page> {
     let json = Response::builder().header(header::CONTENT_TYPE, JSON);
     let page = match path {
         "/version" => json.body(version::json()),
-        "/members" => match client.known_members() {
+        "/members" => match client.cluster().known_members() {
             Ok(members) => {
                 let members: Vec<String> = members.into_iter().map(member_json).collect();
                 json.header("x-etcd-cluster-id", format!("{:x}", client.header().cluster))
@@ -437,7 +438,8 @@ impl Check {
                 read_one_key(pages, false).await.map_err(|error| status::message(&error))
             }
             Check::NonLearner
-                if pages.client.replica().leadership().borrow().role == RoleName::Learner =>
+                if pages.client.cluster().replica().leadership().borrow().role
+                    == RoleName::Learner =>
             {
                 Err("not supported for learner".to_owned())
             }

@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use kv_service::Client;
+use kv_service::server::Backend;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -22,7 +22,7 @@ use crate::status;
 /// Holds calls back until the node is ready.
 #[derive(Clone)]
 pub struct ReadinessGate {
-    pub client: Client,
+    pub client: Backend,
     /// How long a call may wait. It bounds the calls whose clients have left unnoticed.
     pub timeout: Duration,
     /// Cancelled when the server stops.

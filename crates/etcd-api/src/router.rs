@@ -9,7 +9,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::middleware::from_fn_with_state;
 use http::{Request, Response, header};
-use kv_service::Client;
+use kv_service::server::Backend;
 use proto::balsa::monitor::v1::monitor_server::MonitorServer;
 use proto::etcdserverpb::auth_server::AuthServer;
 use proto::etcdserverpb::cluster_server::ClusterServer;
@@ -56,7 +56,7 @@ pub struct Routers {
 impl Routers {
     /// The services end their long-lived streams when `stop` is cancelled.
     pub fn new(
-        client: &Client,
+        client: &Backend,
         authenticator: Arc<Authenticator>,
         metrics: &Arc<Metrics>,
         options: &Options,

@@ -1,8 +1,9 @@
 //! The key-value store as a running service: [`kv_statemachine`] on a [`raft_replica`] node.
 //!
-//! A [`Client`] reads, writes and watches keys, and manages leases, locks, users, members and
-//! backups, within the process. The gRPC API is built on the same client. To embed a store, start
-//! with the crate `balsa-node`, which opens the disks and returns a `Client`.
+//! A [`Client`] reads, writes and watches keys, and manages leases and locks, within the process.
+//! Its [`Auth`], [`Cluster`] and [`Maintenance`] are for administration, and the gRPC API is built
+//! on a [`server::Backend`]. To embed a store, start with the crate `balsa-node`, which opens the
+//! disks and returns a `Client`.
 //!
 //! # Example
 //!
@@ -63,8 +64,9 @@ mod space;
 
 pub use background::corruption::{CorruptionChecks, Inconsistent, find_inconsistency};
 pub use client::{
-    AuthSettings, Backup, Client, ClientLimits, Consistency, ElectionObserver, FormatVersions,
-    Header, HeldLease, HeldLock, LeaseCounts, LeaseTime, NodeActivity, NodeStatus, Watch,
+    Auth, AuthSettings, Backup, Client, ClientLimits, Cluster, Consistency, ElectionObserver,
+    FormatVersions, Header, HeldLease, HeldLock, LeaseCounts, LeaseTime, Maintenance, NodeActivity,
+    NodeStatus, Watch,
 };
 pub use error::Error;
 pub use memory::MemoryLimit;
@@ -78,7 +80,7 @@ pub use {budget, bytes, kv_statemachine, raft_core, raft_net, raft_replica, raft
 /// accounting for its memory, and many watchers or leases on one stream.
 pub mod server {
     pub use crate::client::{
-        Auditor, Browsed, Identity, ListRest, LockKey, NodeWatchStream, Renewals, Served,
+        Auditor, Backend, Browsed, Identity, ListRest, LockKey, NodeWatchStream, Renewals, Served,
         StreamItem, keys_below, network,
     };
     pub use crate::memory::{Accounts, Pools, Resources, SMALL_BYTES};

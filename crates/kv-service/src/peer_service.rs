@@ -8,7 +8,7 @@ use raft_net::{ApplicationService, Page, PeerError};
 
 use crate::background::corruption;
 use crate::calls::{Request, Response};
-use crate::client::{Client, Inner};
+use crate::client::{Backend, Client, Inner};
 
 /// Serves application calls. The reference is weak, so that a connection does not keep the store
 /// open.
@@ -31,7 +31,8 @@ impl ApplicationService for PeerService {
 
     fn page(&self, path: &str) -> Option<Page> {
         let client = Client::of_node(self.0.upgrade()?);
-        client.inner.peer_pages.get()?(&client, path)
+        let backend = Backend::from(client);
+        backend.inner.peer_pages.get()?(&backend, path)
     }
 }
 
@@ -41,18 +42,17 @@ async fn handle(client: &Client, request: Request) -> Result<Response, PeerError
             Response::Leases(client.inner.handle_lease_requests(&requests).await)
         }
         Request::Hash(request) => {
-            let hash = corruption::hash(client, request).await.map_err(unavailable)?;
+            let hash = corruption::hash(&client.inner, request).await.map_err(unavailable)?;
             Response::Hash { sender: client.inner.handle.member, hash }
         }
         Request::Transfer { to } => {
-            client.move_leader(to).await.map_err(unavailable)?;
+            client.cluster().move_leader(to).await.map_err(unavailable)?;
             Response::Transferred
         }
         Request::Status => {
             let encode = client.inner.encode_status.get();
-            Response::Status(encode.ok_or_else(|| unavailable("it does not serve clients"))?(
-                client,
-            ))
+            let encode = encode.ok_or_else(|| unavailable("it does not serve clients"))?;
+            Response::Status(encode(&Backend::from(client.clone())))
         }
     })
 }

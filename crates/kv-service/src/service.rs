@@ -102,7 +102,7 @@ impl KvService {
         }
 
         let settings = ClientSettings { limits, quota, auth, election_timeout, memory_limit };
-        let (client, lease_queue) = Client::new(&started.node, reader, store, settings);
+        let (client, lease_queue) = Client::new(&started.node, reader.clone(), store, settings);
         let node = started.listen(Some(Arc::new(PeerService::new(&client)))).await?;
         if let Some(Err(error)) = bump.map(PendingBump::finish) {
             drop(client);
@@ -110,11 +110,11 @@ impl KvService {
         }
 
         client.start_tasks(&node, lease_queue);
-        corruption_checks.run(&client);
+        corruption_checks.run(&client.inner);
         let runtime = node.runtime.handle();
         runtime.spawn(publish(client.clone(), MemberAttributes { name, client_urls }));
         if let Some(setting) = auto_compaction {
-            runtime.spawn(compact_automatically(client.clone(), setting));
+            runtime.spawn(compact_automatically(client.clone(), reader, setting));
         }
         runtime.spawn(SpaceMonitor::new(client.clone(), Arc::clone(&node.observer), disk).run());
         // Until its first check, the limiter would admit any put.

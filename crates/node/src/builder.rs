@@ -102,7 +102,7 @@ impl SettingNames {
     pub const LIBRARY: SettingNames = SettingNames {
         replica: raft_replica::SettingNames {
             add_member: |member| {
-                format!("`Client::member_add` with {}", member.peer_urls.join(","))
+                format!("`Cluster::member_add` with {}", member.peer_urls.join(","))
             },
             ..raft_replica::SettingNames::BUILDER_METHODS
         },
@@ -241,7 +241,7 @@ impl NodeBuilder {
         self
     }
 
-    /// The settings for passwords and tokens. [`Client`](crate::Client) manages users and roles.
+    /// The settings for passwords and tokens. [`Auth`](crate::auth::Auth) manages users and roles.
     pub fn auth(mut self, settings: AuthSettings) -> NodeBuilder {
         self.kv.auth = settings;
         self

@@ -67,13 +67,14 @@ pub use etcd_api as api;
 pub use kv_service as service;
 pub use raft_replica as replica;
 
-/// Users, roles and permissions. [`Client`] manages them.
+/// Users, roles and permissions. [`Client::auth`] manages them.
 pub mod auth {
+    pub use kv_service::Auth;
     pub use kv_statemachine::auth::{Access, AuthChange, AuthError, AuthStatus, Permission};
 }
 
-/// Taking a backup with [`Client::backup`] or, from a stopped member, with [`backup::export`], and
-/// restoring one with [`NodeBuilder::restore`].
+/// Taking a backup with [`Maintenance::backup`](cluster::Maintenance::backup) or, from a stopped
+/// member, with [`backup::export`], and restoring one with [`NodeBuilder::restore`].
 pub mod backup {
     pub use kv_service::Backup;
     pub use raft_replica::offline::StoppedMember;
@@ -82,10 +83,11 @@ pub mod backup {
     pub use crate::restore::{RestoreError, RestoreSource, Restored};
 }
 
-/// Members, their status and their alarms.
+/// Members, their status and their alarms: [`Client::cluster`] and [`Client::maintenance`].
 pub mod cluster {
     pub use kv_service::{
-        FormatVersions, Header, Inconsistent, LeaseCounts, NodeActivity, NodeStatus,
+        Cluster, FormatVersions, Header, Inconsistent, LeaseCounts, Maintenance, NodeActivity,
+        NodeStatus,
     };
     pub use kv_statemachine::watch::WatchCounts;
     pub use kv_statemachine::{Activity, Alarm, AlarmKind, FinishedCompaction, HashKv, StateHash};

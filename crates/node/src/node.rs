@@ -50,7 +50,7 @@ impl Node {
 
     /// The traffic with each peer; empty without gRPC.
     pub fn peer_counts(&self) -> Vec<(raft_core::NodeId, PeerCounts)> {
-        self.client().peer_counts().into_iter().collect()
+        self.client().cluster().peer_counts().into_iter().collect()
     }
 
     /// Waits until the node has stopped, for any reason.

@@ -3,7 +3,7 @@
 //! ```text
 //!   token, or name in the certificate ─▶ Caller ─▶ the method's row in RULES ─▶ service
 //!                                                                                 │
-//!                     a Client that acts as this caller, and checks the keys ◀────┘
+//!                     a Backend that acts as this caller, and checks the keys ◀───┘
 //! ```
 //!
 //! This happens before the message is read. A client could delay its message until after it has
@@ -22,8 +22,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use http::{Extensions, HeaderValue, Request, header};
-use kv_service::server::{Identity, network};
-use kv_service::{Client, Error};
+use kv_service::Error;
+use kv_service::server::{Backend, Identity, network};
 use kv_statemachine::auth::{AuthError, Caller, Need};
 use tonic::Status;
 
@@ -43,7 +43,7 @@ enum Rule {
     Anybody,
     /// A token or a certificate.
     User,
-    /// A user with the described permission. The [`Client`] checks it, since it depends on the
+    /// A user with the described permission. The [`Backend`] checks it, since it depends on the
     /// message.
     UserWith(&'static str),
     /// Like [`Rule::UserWith`], but each message of the stream is checked separately.
@@ -162,7 +162,7 @@ struct Admitted(Option<Arc<AnonymousCall>>);
 
 /// Issues and verifies tokens, and checks which methods a caller may use.
 pub struct Authenticator {
-    client: Client,
+    client: Backend,
     /// `None` for simple tokens.
     jwt: Option<Jwt>,
     audit: Option<Arc<AuditLog>>,
@@ -175,7 +175,7 @@ impl Authenticator {
     ///
     /// If the audit log cannot be opened.
     pub fn new(
-        client: Client,
+        client: Backend,
         jwt: Option<Jwt>,
         audit_log: Option<&Path>,
         metrics: &Arc<Metrics>,
@@ -190,10 +190,10 @@ impl Authenticator {
         self.audit.is_none()
             && token_in(request).is_none()
             && request.extensions().get::<Remote>().is_none_or(|remote| remote.user.is_none())
-            && !self.client.auth_status().is_enabled
+            && !self.client.auth().status().is_enabled
     }
 
-    /// Checks a call, and puts a [`Client`] that acts as its caller into the extensions. The
+    /// Checks a call, and puts a [`Backend`] that acts as its caller into the extensions. The
     /// gateway does this before it reads any JSON; a second call returns the same result.
     pub async fn admit<B>(
         &self,
@@ -203,7 +203,7 @@ impl Authenticator {
             return Ok(anonymous.clone());
         }
         let mut anonymous = None;
-        if !self.check(request).await? && self.client.auth_status().is_enabled {
+        if !self.check(request).await? && self.client.auth().status().is_enabled {
             let remote = Remote::of(request.extensions());
             anonymous = Some(Arc::new(AnonymousCall::begin(&self.anonymous, &remote)?));
             Call::of(request.extensions())
@@ -268,7 +268,7 @@ impl Authenticator {
         if let Some(token) = token {
             let token = token.to_str().unwrap_or_default();
             let verified = self.verify(call, token.strip_prefix("Bearer ").unwrap_or(token)).await;
-            if verified.is_ok() || self.client.auth_status().is_enabled {
+            if verified.is_ok() || self.client.auth().status().is_enabled {
                 return verified;
             }
         }
@@ -290,10 +290,10 @@ impl Authenticator {
         };
 
         let (name, revision) = claims.ok_or(AuthError::InvalidToken)?;
-        if revision > self.client.auth_status().revision {
+        if revision > self.client.auth().status().revision {
             self.client.catch_up().await?;
         }
-        let current = self.client.auth_status().revision;
+        let current = self.client.auth().status().revision;
         // A token with a future revision would survive password changes.
         if revision > current {
             return Err(AuthError::InvalidToken.into());
@@ -312,7 +312,7 @@ impl Authenticator {
         remote: &Remote,
     ) -> Result<String, Status> {
         if self.jwt.as_ref().is_some_and(|jwt| !jwt.can_sign())
-            && self.client.auth_status().is_enabled
+            && self.client.auth().status().is_enabled
         {
             return Err(Status::unknown("auth: token signing attempted with verify-only key"));
         }

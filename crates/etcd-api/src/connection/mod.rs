@@ -30,8 +30,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use kv_service::Client;
-use kv_service::server::Pools;
+use kv_service::server::{Backend, Pools};
 use raft_net::listener::{Connection, ConnectionLimit, Listener, has_data, socket_of};
 use tokio::io::Interest;
 use tokio::net::TcpStream;
@@ -74,7 +73,7 @@ pub struct ConnectionHandler {
     pub table: Arc<ConnectionTable>,
     pub metrics: Arc<Metrics>,
     /// On a port with gRPC, the node for whose readiness the HTTP/2 handshake waits.
-    pub withholds_http2_for: Option<Client>,
+    pub withholds_http2_for: Option<Backend>,
     /// After this is cancelled, only open requests are completed.
     pub stop: CancellationToken,
 }

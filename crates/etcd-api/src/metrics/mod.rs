@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 
 use ::histogram::AtomicHistogram;
 use ::metrics::{Counter, Gauge, Histogram, Key, Label, Level, Metadata, Recorder};
-use kv_service::{Client, NodeStatus};
+use kv_service::NodeStatus;
+use kv_service::server::Backend;
 use kv_statemachine::Alarm;
 use metrics_exporter_prometheus::{
     Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder,
@@ -243,9 +244,9 @@ impl Metrics {
     }
 
     /// Renders all metrics in the Prometheus text format, with the node's current status.
-    pub fn render(&self, client: &Client) -> String {
+    pub fn render(&self, client: &Backend) -> String {
         let broken = client.peer_connections_broken();
-        gauges::set_peer_counters(&self.registry, &client.peer_counts(), broken);
+        gauges::set_peer_counters(&self.registry, &client.cluster().peer_counts(), broken);
         for (port, tls) in &self.tls {
             gauges::set_tls(&self.registry, port, tls.status());
         }
@@ -261,17 +262,17 @@ impl Metrics {
         }
         let help = "The auth revision, which increases with every change to users or roles.";
         let revision = self.registry.gauge("etcd_debugging_auth_revision", help, &[]);
-        revision.set(client.auth_status().revision as f64);
-        match client.format_versions() {
+        revision.set(client.auth().status().revision as f64);
+        match client.cluster().format_versions() {
             Ok(versions) => gauges::set_format_versions(&self.registry, versions),
             Err(error) => tracing::warn!(%error, "failed to read the format versions"),
         }
-        gauges::set_activity(&self.registry, &client.activity());
+        gauges::set_activity(&self.registry, &client.maintenance().activity());
         let (own, connections) = (client.header().member, client.peer_connections());
         let mut known = self.known_peers.lock().unwrap_or_else(PoisonError::into_inner);
         gauges::set_peers(&self.registry, own, &mut known, &connections);
         gauges::set_memory(&self.registry, client.memory_limit(), client.pools());
-        self.render_status(&client.status())
+        self.render_status(&client.maintenance().status())
     }
 
     /// Aggregates recorded values, so that memory does not grow while nobody scrapes the metrics.

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use ::metrics::{Gauge, Histogram};
-use kv_service::Client;
+use kv_service::server::Backend;
 
 use super::Registry;
 
@@ -75,7 +75,7 @@ impl Operations {
     }
 
     /// Records the compactions of this client's node from now on.
-    pub fn observe_compactions(&self, client: &Client) {
+    pub fn observe_compactions(&self, client: &Backend) {
         let (durations, last) = (self.compactions.clone(), self.last_compaction.clone());
         client.observe_compactions(move |compaction| {
             durations.record(compaction.took.as_secs_f64() * 1000.0);

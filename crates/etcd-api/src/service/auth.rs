@@ -35,7 +35,7 @@ impl AuthService {
 
     async fn change<T>(&self, request: &Request<T>, change: AuthChange) -> Result<Header, Status> {
         let context = self.context.admit(request, OnLearner::Reject)?;
-        context.client.change_auth(change).await.map_err(|error| context.write_error(error))?;
+        context.client.auth().change(change).await.map_err(|error| context.write_error(error))?;
         Ok(self.header())
     }
 
@@ -69,7 +69,7 @@ impl Auth for AuthService {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         context.client.ready().await.map_err(status::of_error)?;
         let AuthStatus { is_enabled: enabled, revision: auth_revision, .. } =
-            context.client.auth_status();
+            context.client.auth().status();
         Ok(Response::new(wire::AuthStatusResponse {
             header: self.header(),
             enabled,
@@ -197,7 +197,7 @@ impl Auth for AuthService {
         request: Request<wire::AuthUserListRequest>,
     ) -> Reply<wire::AuthUserListResponse> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
-        let users = context.client.users().await.map_err(status::of_error)?;
+        let users = context.client.auth().users().await.map_err(status::of_error)?;
         Ok(Response::new(wire::AuthUserListResponse { header: self.header(), users }))
     }
 
@@ -206,7 +206,7 @@ impl Auth for AuthService {
         request: Request<wire::AuthRoleListRequest>,
     ) -> Reply<wire::AuthRoleListResponse> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
-        let roles = context.client.roles().await.map_err(status::of_error)?;
+        let roles = context.client.auth().roles().await.map_err(status::of_error)?;
         Ok(Response::new(wire::AuthRoleListResponse { header: self.header(), roles }))
     }
 
@@ -215,8 +215,12 @@ impl Auth for AuthService {
         request: Request<wire::AuthUserGetRequest>,
     ) -> Reply<wire::AuthUserGetResponse> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
-        let roles =
-            context.client.roles_of(&request.get_ref().name).await.map_err(status::of_error)?;
+        let roles = context
+            .client
+            .auth()
+            .roles_of(&request.get_ref().name)
+            .await
+            .map_err(status::of_error)?;
         Ok(Response::new(wire::AuthUserGetResponse { header: self.header(), roles }))
     }
 
@@ -227,6 +231,7 @@ impl Auth for AuthService {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let perm = context
             .client
+            .auth()
             .permissions_of(&request.get_ref().role)
             .await
             .map_err(status::of_error)?;

@@ -38,7 +38,7 @@ impl Cluster for ClusterService {
             false => Consistency::Serializable,
         };
         let (header, members) =
-            self.header_and_members(context.client.members(consistency).await)?;
+            self.header_and_members(context.client.cluster().members(consistency).await)?;
         Ok(Response::new(wire::MemberListResponse { header, members }))
     }
 
@@ -48,8 +48,12 @@ impl Cluster for ClusterService {
     ) -> Result<Response<wire::MemberAddResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let wire::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
-        let (member, members) =
-            context.client.member_add(peer_ur_ls, is_learner).await.map_err(status::of_error)?;
+        let (member, members) = context
+            .client
+            .cluster()
+            .member_add(peer_ur_ls, is_learner)
+            .await
+            .map_err(status::of_error)?;
         Ok(Response::new(wire::MemberAddResponse {
             header: Some(context.header(0)),
             member: Some(convert::member(member)),
@@ -62,7 +66,7 @@ impl Cluster for ClusterService {
         request: Request<wire::MemberRemoveRequest>,
     ) -> Result<Response<wire::MemberRemoveResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
-        let left = context.client.member_remove(NodeId(request.get_ref().id)).await;
+        let left = context.client.cluster().member_remove(NodeId(request.get_ref().id)).await;
         let (header, members) = self.header_and_members(left)?;
         Ok(Response::new(wire::MemberRemoveResponse { header, members }))
     }
@@ -73,7 +77,7 @@ impl Cluster for ClusterService {
     ) -> Result<Response<wire::MemberUpdateResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let wire::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
-        let updated = context.client.member_update(NodeId(id), peer_ur_ls).await;
+        let updated = context.client.cluster().member_update(NodeId(id), peer_ur_ls).await;
         let (header, members) = self.header_and_members(updated)?;
         Ok(Response::new(wire::MemberUpdateResponse { header, members }))
     }
@@ -83,7 +87,7 @@ impl Cluster for ClusterService {
         request: Request<wire::MemberPromoteRequest>,
     ) -> Result<Response<wire::MemberPromoteResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
-        let promoted = context.client.member_promote(NodeId(request.get_ref().id)).await;
+        let promoted = context.client.cluster().member_promote(NodeId(request.get_ref().id)).await;
         let (header, members) = self.header_and_members(promoted)?;
         Ok(Response::new(wire::MemberPromoteResponse { header, members }))
     }

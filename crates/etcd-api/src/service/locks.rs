@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::stream;
-use kv_service::server::{LockKey, keys_below};
-use kv_service::{Client, ElectionObserver};
+use kv_service::ElectionObserver;
+use kv_service::server::{Backend, LockKey, keys_below};
 use kv_statemachine::{DeleteRangeRequest, GrantLeaseRequest, KeyRange};
 use proto::v3electionpb::{self as wire, election_server::Election};
 use proto::v3lockpb::{
@@ -35,7 +35,7 @@ impl LockService {
 }
 
 /// The client's lease, or a new one.
-async fn lease_or_new(client: &Client, lease: i64) -> Result<i64, Status> {
+async fn lease_or_new(client: &Backend, lease: i64) -> Result<i64, Status> {
     if lease != 0 {
         return Ok(lease);
     }

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::stream;
-use kv_service::{Client, Consistency, Error, NodeStatus};
+use kv_service::server::Backend;
+use kv_service::{Consistency, Error, NodeStatus};
 use kv_statemachine::Alarm;
 use kv_statemachine::auth::Need;
 use kv_statemachine::backup::STORAGE_VERSION;
@@ -34,7 +35,7 @@ impl MaintenanceService {
     /// Executes an alarm request, and returns the alarms it lists or changes.
     async fn execute_alarm(
         &self,
-        client: &Client,
+        client: &Backend,
         request: &wire::AlarmRequest,
     ) -> Result<Vec<Alarm>, Status> {
         let action = AlarmAction::try_from(request.action);
@@ -42,8 +43,11 @@ impl MaintenanceService {
         let alarm = requests::alarm_of(request);
         if action == AlarmAction::Get {
             client.authorize(&[], "").await.map_err(status::of_error)?;
-            let mut alarms =
-                client.alarms(Consistency::Linearizable).await.map_err(status::of_error)?;
+            let mut alarms = client
+                .maintenance()
+                .alarms(Consistency::Linearizable)
+                .await
+                .map_err(status::of_error)?;
             alarms.retain(|found| alarm.is_none_or(|requested| requested.kind == found.kind));
             return Ok(alarms);
         }
@@ -56,8 +60,8 @@ impl MaintenanceService {
                 .map_err(status::of_error);
         };
         let has_effect = match action {
-            AlarmAction::Deactivate => client.clear_alarm(alarm).await,
-            _ => client.raise_alarm(alarm).await.map(|()| true),
+            AlarmAction::Deactivate => client.maintenance().clear_alarm(alarm).await,
+            _ => client.maintenance().raise_alarm(alarm).await.map(|()| true),
         };
         let has_effect = has_effect.map_err(|error| self.context.write_error(error))?;
         Ok(has_effect.then_some(alarm).into_iter().collect())
@@ -74,7 +78,7 @@ impl Maintenance for MaintenanceService {
     ) -> Result<Response<wire::StatusResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Serve)?;
         context.client.authorize(&[], "").await.map_err(status::of_error)?;
-        let status = context.client.status();
+        let status = context.client.maintenance().status();
         let header = context.header(status.revision);
         Ok(Response::new(status_response(&status, header)))
     }
@@ -96,8 +100,12 @@ impl Maintenance for MaintenanceService {
     ) -> Result<Response<wire::HashKvResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let began = Instant::now();
-        let hash =
-            context.client.hash_kv(request.get_ref().revision).await.map_err(status::of_error)?;
+        let hash = context
+            .client
+            .maintenance()
+            .hash_kv(request.get_ref().revision)
+            .await
+            .map_err(status::of_error)?;
         context.metrics.operations().history_hashes.record(began.elapsed());
         Ok(Response::new(wire::HashKvResponse {
             header: Some(context.header(hash.revision)),
@@ -113,7 +121,8 @@ impl Maintenance for MaintenanceService {
     ) -> Result<Response<wire::HashResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let began = Instant::now();
-        let (revision, hash) = context.client.hash().await.map_err(status::of_error)?;
+        let (revision, hash) =
+            context.client.maintenance().hash().await.map_err(status::of_error)?;
         context.metrics.operations().hashes.record(began.elapsed());
         Ok(Response::new(wire::HashResponse { header: Some(context.header(revision)), hash }))
     }
@@ -124,7 +133,7 @@ impl Maintenance for MaintenanceService {
     ) -> Result<Response<wire::DefragmentResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let began = Instant::now();
-        context.client.defragment().await.map_err(status::of_error)?;
+        context.client.maintenance().defragment().await.map_err(status::of_error)?;
         context.metrics.operations().defragmentations.record(began.elapsed());
         // As in etcd, there is no header.
         Ok(Response::new(wire::DefragmentResponse { header: None }))
@@ -138,6 +147,7 @@ impl Maintenance for MaintenanceService {
             .context
             .admit(&request, OnLearner::Serve)?
             .client
+            .maintenance()
             .backup()
             .await
             .map_err(status::of_error)?;
@@ -164,6 +174,7 @@ impl Maintenance for MaintenanceService {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         context
             .client
+            .cluster()
             .move_leader(NodeId(request.get_ref().target_id))
             .await
             .map_err(status::of_error)?;

@@ -17,8 +17,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_service::server::{Identity, Served};
-use kv_service::{Client, Consistency, Error, Header};
+use kv_service::server::{Backend, Identity, Served};
+use kv_service::{Consistency, Error, Header};
 use kv_statemachine::KeyRange;
 use proto::etcdserverpb::ResponseHeader;
 use raft_core::RoleName;
@@ -48,7 +48,7 @@ const HAS_LEADER: &str = "hasleader";
 /// What all services share.
 pub struct Context {
     /// An anonymous client of the node. A call has its own, [`CallContext::client`].
-    pub client: Client,
+    pub client: Backend,
     /// The maximum number of operations in each branch of a transaction.
     pub txn_ops: u64,
     /// The target size of one streamed message, in bytes.
@@ -68,7 +68,7 @@ pub struct Context {
 /// The context of one call.
 pub struct CallContext {
     /// Acts as the caller, within the accounts of its connection.
-    pub client: Client,
+    pub client: Backend,
     pub call: Arc<Call>,
     shared: Arc<Context>,
 }
@@ -127,13 +127,13 @@ fn consistency(is_serializable: bool) -> Consistency {
 impl Context {
     /// The context for the node of this client.
     pub fn new(
-        client: Client,
+        client: Backend,
         options: &Options,
         metrics: Arc<Metrics>,
         stop: CancellationToken,
     ) -> Context {
         Context {
-            leadership: client.replica().leadership(),
+            leadership: client.cluster().replica().leadership(),
             identity: client.header(),
             client: client.with_identity(Identity::default()),
             txn_ops: options.txn_ops,

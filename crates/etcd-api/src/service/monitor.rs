@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use kv_service::{Client, Consistency, Error, NodeStatus};
+use kv_service::server::Backend;
+use kv_service::{Consistency, Error, NodeStatus};
 use kv_statemachine::auth::Need;
 use kv_statemachine::{Alarm, KvView, PrefixCounter, PrefixSummary, RecentWrites};
 use prost::Message;
@@ -69,8 +70,8 @@ struct Space {
 impl MonitorService {
     pub fn new(context: Arc<Context>) -> MonitorService {
         let metrics = Arc::clone(&context.metrics);
-        let encode = move |client: &Client| {
-            Bytes::from(member_status(&client.status(), &metrics).encode_to_vec())
+        let encode = move |client: &Backend| {
+            Bytes::from(member_status(&client.maintenance().status(), &metrics).encode_to_vec())
         };
         context.client.report_status(encode);
         MonitorService {
@@ -104,7 +105,7 @@ impl MonitorService {
     async fn ask(&self, member: NodeId) -> Result<wire::MemberStatus, String> {
         let client = &self.context.client;
         if member == client.header().member {
-            return Ok(member_status(&client.status(), &self.context.metrics));
+            return Ok(member_status(&client.maintenance().status(), &self.context.metrics));
         }
         let status = client.fetch_status(member, STATUS_TIMEOUT).await;
         let status = status.map_err(|error| error.to_string())?;
@@ -153,7 +154,7 @@ impl MonitorService {
 
 /// Scans all keys in batches. After each batch it sleeps for as long as the batch took, without
 /// holding a view.
-async fn count_space(client: &Client) -> Result<Space, Error> {
+async fn count_space(client: &Backend) -> Result<Space, Error> {
     let began = Instant::now();
     let (mut counter, mut next) = (PrefixCounter::default(), Some(Bytes::new()));
     while let Some(start) = next {
@@ -179,8 +180,13 @@ impl Monitor for MonitorService {
         let context = self.context.admit(&request, OnLearner::Serve)?;
         let client = &context.client;
         client.authorize(&[], "").await.map_err(status::of_error)?;
-        let members = client.members(Consistency::Serializable).await.map_err(status::of_error)?;
-        let alarms = client.alarms(Consistency::Serializable).await.map_err(status::of_error)?;
+        let members =
+            client.cluster().members(Consistency::Serializable).await.map_err(status::of_error)?;
+        let alarms = client
+            .maintenance()
+            .alarms(Consistency::Serializable)
+            .await
+            .map_err(status::of_error)?;
         let members = members.into_iter().map(|member| self.member(member, &alarms));
         let mut members = join_all(members).await;
         let is_root = client.is_root();
@@ -255,7 +261,8 @@ impl Monitor for MonitorService {
         request: Request<wire::TransferLeadershipRequest>,
     ) -> Result<Response<wire::TransferLeadershipResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
-        let transferred = context.client.transfer_leadership(NodeId(request.get_ref().to)).await;
+        let transferred =
+            context.client.cluster().transfer_leadership(NodeId(request.get_ref().to)).await;
         transferred.map_err(status::of_error)?;
         Ok(Response::new(wire::TransferLeadershipResponse {}))
     }

@@ -19,6 +19,7 @@
 //! includes it.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use kv_statemachine::{Alarm, AlarmKind, HashKv, KvView, ReadError};
@@ -26,12 +27,12 @@ use raft_core::{Membership, NodeId};
 use raft_net::PeerError;
 use raft_replica::environment::Executor;
 use raft_replica::membership::peers;
-use raft_replica::{Opened, RETRY_BACKOFF, StartError};
+use raft_replica::{NodeRuntime, Opened, RETRY_BACKOFF, StartError};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::calls::{DataHash, HashRequest, Peers};
-use crate::client::Client;
+use crate::client::{Client, Inner};
 use crate::error::Error;
 
 /// How long the other members may take to hash their data.
@@ -55,28 +56,28 @@ pub struct CorruptionChecks {
 
 impl CorruptionChecks {
     /// Runs the checks of a node that has started.
-    pub(crate) fn run(self, client: &Client) {
+    pub(crate) fn run(self, node: &Arc<Inner>) {
         let checks = [(self.interval, false), (self.compaction_check_interval, true)];
         for (interval, is_for_compactions) in checks {
             if let Some(interval) = interval {
-                let check = check_regularly(client.clone(), interval, is_for_compactions);
-                client.inner.runtime.spawn(check);
+                let check = check_regularly(Arc::clone(node), interval, is_for_compactions);
+                node.runtime.spawn(check);
             }
         }
     }
 }
 
-async fn check_regularly(client: Client, interval: Duration, is_for_compactions: bool) {
+async fn check_regularly(node: Arc<Inner>, interval: Duration, is_for_compactions: bool) {
     // The last compaction after which the members were compared.
     let mut checked = -1;
-    while !client.inner.replica.has_ended() {
+    while !node.replica.has_ended() {
         tokio::time::sleep(interval).await;
-        let compacted = client.inner.reader.view().compact_revision();
+        let compacted = node.reader.view().compact_revision();
         let is_due = !is_for_compactions || compacted > checked;
-        if !is_due || client.inner.leading_term().is_none() {
+        if !is_due || node.leading_term().is_none() {
             continue;
         }
-        match compare(&client).await {
+        match compare(&node).await {
             Ok(()) => checked = compacted,
             Err(error) => tracing::warn!(%error, "corruption check failed"),
         }
@@ -84,14 +85,13 @@ async fn check_regularly(client: Client, interval: Duration, is_for_compactions:
 }
 
 /// Compares all members, and raises an alarm for each corrupt one.
-async fn compare(client: &Client) -> Result<(), Error> {
-    let inner = &client.inner;
-    let (view, membership) = (inner.reader.view(), inner.replica.status().membership);
-    let member = inner.handle.member;
+async fn compare(node: &Arc<Inner>) -> Result<(), Error> {
+    let (view, membership) = (node.reader.view(), node.replica.status().membership);
+    let member = node.handle.member;
     let revision = view.revision();
     let others =
-        request_hashes(&inner.runtime, &inner.peers(), &membership, member, &view, HASH_TIMEOUT);
-    let own = client.hash_view(view, revision).await?;
+        request_hashes(&node.runtime, &node.peers(), &membership, member, &view, HASH_TIMEOUT);
+    let own = node.hash_view(view, revision).await?;
     let hashes = hashes(member, own, others).await;
     for member in corrupt(&hashes) {
         let found = hashes.iter().filter_map(|(id, hash)| Some(format!("{id:x}={:x}", (*hash)?)));
@@ -99,8 +99,8 @@ async fn compare(client: &Client) -> Result<(), Error> {
         let id = format!("{member:x}");
         tracing::error!(member = id, revision, hashes = found, "found hash mismatch");
         let alarm = Alarm { kind: AlarmKind::CORRUPT, member };
-        if inner.reader.alarms().source(alarm).is_none() {
-            client.raise_alarm(alarm).await?;
+        if node.reader.alarms().source(alarm).is_none() {
+            Client::of_node(Arc::clone(node)).maintenance().raise_alarm(alarm).await?;
         }
     }
     let (members, compared) = (hashes.len(), hashes.values().flatten().count());
@@ -127,19 +127,27 @@ pub struct Inconsistent {
 /// # Errors
 ///
 /// If the state cannot be read.
-pub async fn find_inconsistency(
+pub fn find_inconsistency(
     opened: &Opened,
     view: KvView,
+) -> impl Future<Output = Result<Option<Inconsistent>, StartError>> + Send {
+    // The log is not `Sync`, so a future that borrowed all of `opened` could not be spawned.
+    let client = Peers { client: opened.settings.peer_client(), lineage: opened.lineage() };
+    compare_at_start(&opened.runtime, client, opened.owner.node, view)
+}
+
+async fn compare_at_start(
+    runtime: &NodeRuntime,
+    client: Peers,
+    member: NodeId,
+    view: KvView,
 ) -> Result<Option<Inconsistent>, StartError> {
-    let runtime = &opened.runtime;
     let (membership, revision) = (view.membership()?, view.revision());
     // A new member has no data yet.
     if revision <= 1 || membership.members.len() < 2 {
         return Ok(None);
     }
     tracing::info!(revision, "starting initial corruption check");
-    let member = opened.owner.node;
-    let client = Peers { client: opened.settings.peer_client(), lineage: opened.lineage() };
     let handle = runtime.handle();
     let others = request_hashes(&handle, &client, &membership, member, &view, START_TIMEOUT);
     let hash = move || match view.hash_kv(revision) {
@@ -165,10 +173,10 @@ pub async fn find_inconsistency(
 /// # Errors
 ///
 /// If this member is far behind the other one, or has compacted the revision.
-pub async fn hash(client: &Client, request: HashRequest) -> Result<DataHash, Error> {
+pub async fn hash(node: &Inner, request: HashRequest) -> Result<DataHash, Error> {
     let began = Instant::now();
     let view = loop {
-        let view = client.inner.reader.view();
+        let view = node.reader.view();
         if view.applied().index >= request.applied {
             break view;
         }
@@ -180,7 +188,7 @@ pub async fn hash(client: &Client, request: HashRequest) -> Result<DataHash, Err
     // If this member has applied the entry but is at a lower revision, it has lost writes. It then
     // hashes what it has, and the hash differs.
     let revision = request.revision.min(view.revision());
-    let HashKv { hash, compact_revision, .. } = client.hash_view(view, revision).await?;
+    let HashKv { hash, compact_revision, .. } = node.hash_view(view, revision).await?;
     Ok(DataHash { hash, compact_revision })
 }
 

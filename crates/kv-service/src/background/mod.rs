@@ -1,5 +1,5 @@
 //! Background jobs: publishing the member's name, automatic compaction, corruption checks and the
-//! disk space monitor. Each one acts through a [`Client`].
+//! disk space monitor. Each one writes through the node's own [`Client`].
 
 pub mod corruption;
 mod reclaim;
@@ -8,7 +8,7 @@ pub mod space;
 use std::time::Duration;
 
 use kv_statemachine::background::{AutoCompaction, Compactor};
-use kv_statemachine::{CompactRequest, KvError, MemberAttributes, Operation};
+use kv_statemachine::{CompactRequest, KvError, KvReader, MemberAttributes, Operation};
 use raft_core::{RoleName, Time};
 use tokio::time::Instant;
 
@@ -37,13 +37,14 @@ pub async fn publish(client: Client, attributes: MemberAttributes) {
 }
 
 /// Runs the [`Compactor`] on a timer until the node has ended. Only the leader compacts.
-pub async fn compact_automatically(client: Client, setting: AutoCompaction) {
+pub async fn compact_automatically(client: Client, reader: KvReader, setting: AutoCompaction) {
+    let replica = client.cluster().replica();
     let began = Instant::now();
     let mut compactor = Compactor::new(setting);
-    while !client.inner.replica.has_ended() {
+    while !replica.has_ended() {
         let now = Time(0).after(began.elapsed());
-        let is_leader = client.inner.replica.leadership().borrow().role == RoleName::Leader;
-        let request = compactor.run(now, &client.inner.reader.view(), is_leader);
+        let is_leader = replica.leadership().borrow().role == RoleName::Leader;
+        let request = compactor.run(now, &reader.view(), is_leader);
         if let Some(CompactRequest { revision }) = request {
             match client.compact(revision, false).await {
                 // A client may have compacted more in the meantime.

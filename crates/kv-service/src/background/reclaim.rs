@@ -56,7 +56,8 @@ impl AutoDefragmentation {
         {
             let client = client.clone();
             let runtime = client.inner.runtime.clone();
-            self.running = Some(runtime.spawn(async move { client.defragment().await }));
+            self.running =
+                Some(runtime.spawn(async move { client.maintenance().defragment().await }));
         }
     }
 

@@ -20,7 +20,7 @@ use tokio::sync::{Notify, Semaphore};
 
 use super::passwords::Passwords;
 use super::tokens::SimpleTokens;
-use super::{Client, Consistency};
+use super::{Auth, Backend, Client, Consistency};
 use crate::error::Error;
 
 /// The maximum number of requests that wait for this node to catch up before they are rejected.
@@ -99,22 +99,22 @@ pub trait Auditor: Send + Sync {
 /// Users and roles.
 ///
 /// A node's own client may do everything. Permissions apply to clients of the etcd API, and to
-/// those from [`Client::login`] and [`Client::as_user`].
+/// those from [`Auth::login`] and [`Auth::as_user`].
 ///
 /// ```no_run
 /// # async fn run(client: kv_service::Client) -> Result<(), kv_service::Error> {
 /// use kv_statemachine::KeyRange;
 /// use kv_statemachine::auth::Access;
 ///
-/// client.add_user("root", Some("a long secret")).await?;
-/// client.grant_role("root", "root").await?;
-/// client.add_role("jobs").await?;
-/// client.grant_permission("jobs", Access::ReadWrite, KeyRange::prefix("jobs/")).await?;
-/// client.add_user("worker", Some("another one")).await?;
-/// client.grant_role("worker", "jobs").await?;
-/// client.enable_auth().await?;
+/// client.auth().add_user("root", Some("a long secret")).await?;
+/// client.auth().grant_role("root", "root").await?;
+/// client.auth().add_role("jobs").await?;
+/// client.auth().grant_permission("jobs", Access::ReadWrite, KeyRange::prefix("jobs/")).await?;
+/// client.auth().add_user("worker", Some("another one")).await?;
+/// client.auth().grant_role("worker", "jobs").await?;
+/// client.auth().enable().await?;
 ///
-/// let worker = client.login("worker", "another one").await?;
+/// let worker = client.auth().login("worker", "another one").await?;
 /// worker.put("jobs/7", "done").await?;
 /// assert!(worker.get("secrets/1").await.is_err());
 /// # Ok(())
@@ -124,108 +124,122 @@ pub trait Auditor: Send + Sync {
 /// # Errors
 ///
 /// Rejections are [`AuthError`]s, which [`Error::auth`] returns. See [`Error`] for the others.
-impl Client {
+impl Auth<'_> {
     /// A client with a user's permissions, valid until that user's password changes.
-    pub async fn login(&self, user: &str, password: &str) -> Result<Client, Error> {
-        Ok(self.with_identity(Identity::of(self.check_password(user, password, None).await?)))
+    pub async fn login(self, user: &str, password: &str) -> Result<Client, Error> {
+        Ok(self
+            .client
+            .with_identity(Identity::of(self.client.check_password(user, password, None).await?)))
     }
 
     /// A client with a user's permissions, without a password check. Requires the role `root`.
-    pub async fn as_user(&self, user: &str) -> Result<Client, Error> {
-        self.check(&[Need::Root]).await?;
+    pub async fn as_user(self, user: &str) -> Result<Client, Error> {
+        self.client.check(&[Need::Root]).await?;
         let caller = Caller::User { name: user.to_owned(), auth_revision: None };
-        Ok(self.with_identity(Identity::of(caller)))
+        Ok(self.client.with_identity(Identity::of(caller)))
     }
 
     /// Adds a user. A user without a password can authenticate only with a client certificate.
-    pub async fn add_user(&self, user: &str, password: Option<&str>) -> Result<(), Error> {
+    pub async fn add_user(self, user: &str, password: Option<&str>) -> Result<(), Error> {
         let password_hash = match password {
-            Some(password) => Some(self.hash_password(password).await?),
+            Some(password) => Some(self.client.hash_password(password).await?),
             None => None,
         };
-        self.change_auth(AuthChange::AddUser { user: user.to_owned(), password_hash }).await
+        self.change(AuthChange::AddUser { user: user.to_owned(), password_hash }).await
     }
 
     /// Sets a user's password, which invalidates all of that user's tokens.
-    pub async fn change_password(&self, user: &str, password: &str) -> Result<(), Error> {
-        let password_hash = self.hash_password(password).await?;
-        self.change_auth(AuthChange::ChangePassword { user: user.to_owned(), password_hash }).await
+    pub async fn change_password(self, user: &str, password: &str) -> Result<(), Error> {
+        let password_hash = self.client.hash_password(password).await?;
+        self.change(AuthChange::ChangePassword { user: user.to_owned(), password_hash }).await
     }
 
     /// Adds a role without permissions.
-    pub async fn add_role(&self, role: &str) -> Result<(), Error> {
-        self.change_auth(AuthChange::AddRole { role: role.to_owned() }).await
+    pub async fn add_role(self, role: &str) -> Result<(), Error> {
+        self.change(AuthChange::AddRole { role: role.to_owned() }).await
     }
 
     /// Grants a role to a user.
-    pub async fn grant_role(&self, user: &str, role: &str) -> Result<(), Error> {
-        self.change_auth(AuthChange::GrantRole { user: user.into(), role: role.into() }).await
+    pub async fn grant_role(self, user: &str, role: &str) -> Result<(), Error> {
+        self.change(AuthChange::GrantRole { user: user.into(), role: role.into() }).await
     }
 
     /// Grants a role access to a range of keys.
     pub async fn grant_permission(
-        &self,
+        self,
         role: &str,
         access: Access,
         range: KeyRange,
     ) -> Result<(), Error> {
         let permission = Permission { access, range };
-        self.change_auth(AuthChange::GrantPermission { role: role.to_owned(), permission }).await
+        self.change(AuthChange::GrantPermission { role: role.to_owned(), permission }).await
     }
 
     /// Enables authentication. The user `root` must have the role `root`.
-    pub async fn enable_auth(&self) -> Result<(), Error> {
-        self.change_auth(AuthChange::SetEnabled(true)).await
+    pub async fn enable(self) -> Result<(), Error> {
+        self.change(AuthChange::SetEnabled(true)).await
     }
 
     /// Applies any change to users and roles, including deletions and revocations.
-    pub async fn change_auth(&self, change: AuthChange) -> Result<(), Error> {
-        self.write(Operation::Auth(change)).await.map(drop)
+    pub async fn change(self, change: AuthChange) -> Result<(), Error> {
+        self.client.write(Operation::Auth(change)).await.map(drop)
     }
 
     /// Whether authentication is enabled, as far as this node knows. See [`Client::ready`].
-    pub fn auth_status(&self) -> AuthStatus {
-        self.inner.reader.auth_status()
+    pub fn status(self) -> AuthStatus {
+        self.client.inner.reader.auth_status()
     }
 
     /// The names of all users, in order.
-    pub async fn users(&self) -> Result<Vec<String>, Error> {
-        let view = self.view(Consistency::Linearizable).await?;
-        self.authorize_on(&view, &[Need::Root])?;
+    pub async fn users(self) -> Result<Vec<String>, Error> {
+        let view = self.client.view(Consistency::Linearizable).await?;
+        self.client.authorize_on(&view, &[Need::Root])?;
         Ok(view.auth().users().map(|(name, _)| name.clone()).collect())
     }
 
     /// The names of all roles, in order.
-    pub async fn roles(&self) -> Result<Vec<String>, Error> {
-        let view = self.view(Consistency::Linearizable).await?;
-        self.authorize_on(&view, &[Need::Root])?;
+    pub async fn roles(self) -> Result<Vec<String>, Error> {
+        let view = self.client.view(Consistency::Linearizable).await?;
+        self.client.authorize_on(&view, &[Need::Root])?;
         Ok(view.auth().roles().map(|(name, _)| name.clone()).collect())
     }
 
     /// A user's roles, in order. Users may query their own.
-    pub async fn roles_of(&self, user: &str) -> Result<Vec<String>, Error> {
-        let view = self.view(Consistency::Linearizable).await?;
-        let is_own = self.identity.caller.name() == Some(user);
-        self.authorize_on(&view, (!is_own).then_some(Need::Root).as_slice())?;
+    pub async fn roles_of(self, user: &str) -> Result<Vec<String>, Error> {
+        let view = self.client.view(Consistency::Linearizable).await?;
+        let is_own = self.client.identity.caller.name() == Some(user);
+        self.client.authorize_on(&view, (!is_own).then_some(Need::Root).as_slice())?;
         Ok(view.auth().user(user)?.roles.iter().cloned().collect())
     }
 
     /// A role's permissions. Users may query their own roles.
-    pub async fn permissions_of(&self, role: &str) -> Result<Vec<Permission>, Error> {
-        let view = self.view(Consistency::Linearizable).await?;
-        let user = view.auth().user_of(&self.identity.caller).ok().flatten();
+    pub async fn permissions_of(self, role: &str) -> Result<Vec<Permission>, Error> {
+        let view = self.client.view(Consistency::Linearizable).await?;
+        let user = view.auth().user_of(&self.client.identity.caller).ok().flatten();
         let is_own = user.is_some_and(|user| user.roles.contains(role));
-        self.authorize_on(&view, (!is_own).then_some(Need::Root).as_slice())?;
+        self.client.authorize_on(&view, (!is_own).then_some(Need::Root).as_slice())?;
         let granted = view.auth().role(role)?.permissions();
         let all = Permission { access: Access::ReadWrite, range: KeyRange::from_key("") };
         Ok(if role == ROOT { vec![all] } else { granted.to_vec() })
     }
 }
 
+impl Backend {
+    /// The name of this client's user, while authentication is enabled.
+    pub fn user(&self) -> Option<&str> {
+        self.identity.caller.name().filter(|_| self.is_restricted())
+    }
+
+    /// Whether this client has the role `root`, or needs none, as far as this node knows.
+    pub fn is_root(&self) -> bool {
+        self.check_on(&self.inner.reader.view(), &[Need::Root]).is_ok()
+    }
+}
+
 /// Permission checks. Those named `authorize…` are recorded in the audit log.
 impl Client {
-    /// A client of the same node with another identity.
-    pub fn with_identity(&self, identity: Identity) -> Client {
+    /// See [`Backend::with_identity`].
+    pub(crate) fn with_identity(&self, identity: Identity) -> Client {
         Client { identity: Arc::new(identity), ..self.clone() }
     }
 
@@ -234,12 +248,8 @@ impl Client {
         self.recorded(needs, "", self.check_on(view, needs))
     }
 
-    /// Authorizes a request that is not served from a view.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`Client::check`].
-    pub async fn authorize(&self, needs: &[Need], detail: &str) -> Result<(), Error> {
+    /// See [`Backend::authorize`].
+    pub(crate) async fn authorize(&self, needs: &[Need], detail: &str) -> Result<(), Error> {
         self.recorded(needs, detail, self.check(needs).await)
     }
 
@@ -285,13 +295,8 @@ impl Client {
         outcome
     }
 
-    /// Checks a request against the latest state. Before rejecting it, this node catches up: the
-    /// permission may just have been granted through another member.
-    ///
-    /// # Errors
-    ///
-    /// An [`AuthError`] if the request is denied, or the errors of [`Client::catch_up`].
-    pub async fn check(&self, needs: &[Need]) -> Result<(), Error> {
+    /// See [`Backend::check`].
+    pub(crate) async fn check(&self, needs: &[Need]) -> Result<(), Error> {
         if !self.is_restricted() || self.check_on(&self.inner.reader.view(), needs).is_ok() {
             return Ok(());
         }
@@ -322,28 +327,12 @@ impl Client {
         }
     }
 
-    /// The name of this client's user, while authentication is enabled.
-    pub fn user(&self) -> Option<&str> {
-        self.identity.caller.name().filter(|_| self.is_restricted())
-    }
-
-    /// Whether this client has the role `root`, or needs none, as far as this node knows.
-    pub fn is_root(&self) -> bool {
-        self.check_on(&self.inner.reader.view(), &[Need::Root]).is_ok()
-    }
-
     fn is_restricted(&self) -> bool {
-        self.identity.caller != Caller::Node && self.auth_status().is_enabled
+        self.identity.caller != Caller::Node && self.auth().status().is_enabled
     }
 
-    /// Waits until this node has applied everything committed, for a request that would otherwise
-    /// be rejected. Returns immediately if there is no leader, so that operators can still inspect
-    /// a broken cluster, or if too many requests are already waiting.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`Client::ready`].
-    pub async fn catch_up(&self) -> Result<(), Error> {
+    /// See [`Backend::catch_up`].
+    pub(crate) async fn catch_up(&self) -> Result<(), Error> {
         let Ok(_permit) = self.inner.auth.catching_up.try_acquire() else { return Ok(()) };
         if self.has_leader() { self.ready().await } else { Ok(()) }
     }

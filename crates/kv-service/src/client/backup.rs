@@ -13,7 +13,7 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 
-use super::Client;
+use super::Maintenance;
 use crate::error::Error;
 
 /// The maximum number of concurrent backups. Each occupies a bulk thread, and pins old data on
@@ -65,7 +65,7 @@ impl Backup {
     }
 }
 
-impl Client {
+impl Maintenance<'_> {
     /// Starts a backup of the keys with their history, the leases, the users and the roles. Returns
     /// once the backup's size is known, which takes one pass over all keys. Reads and writes
     /// continue.
@@ -76,30 +76,30 @@ impl Client {
     /// # Errors
     ///
     /// [`Error::TooManyRequests`] while this node is sending two other backups; see [`Error`].
-    pub async fn backup(&self) -> Result<Backup, Error> {
-        if self.has_leader()
-            && let Err(error) = self.ready().await
+    pub async fn backup(self) -> Result<Backup, Error> {
+        if self.client.has_leader()
+            && let Err(error) = self.client.ready().await
         {
             tracing::warn!(%error, "the backup may lack the latest writes");
         }
-        let view = self.inner.reader.view();
-        self.authorize_on(&view, &[Need::Root])?;
-        let permit = Arc::clone(&self.inner.backups).try_acquire_owned();
+        let view = self.client.inner.reader.view();
+        self.client.authorize_on(&view, &[Need::Root])?;
+        let permit = Arc::clone(&self.client.inner.backups).try_acquire_owned();
         let permit = permit.map_err(|_| Error::TooManyRequests)?;
 
         let (measured, size) = oneshot::channel();
         // In a simulation the writer cannot wait for the reader, so the whole backup is queued.
-        let is_simulated = self.inner.environment().is_simulated();
+        let is_simulated = self.client.inner.environment().is_simulated();
         let queue_length = if is_simulated { Semaphore::MAX_PERMITS } else { QUEUE_LENGTH };
         let (written, mut unsent) = mpsc::channel(queue_length);
-        self.inner.bulk_threads.spawn_blocking(move || {
+        self.client.inner.bulk_threads.spawn_blocking(move || {
             write_backup(view, measured, &written);
             drop(permit);
         });
         // The thread has no timers. This task ends it by dropping `unsent`.
         let (sender, chunks) = mpsc::channel(2);
-        let stopping = self.inner.stopping.clone();
-        self.inner.runtime.spawn(async move {
+        let stopping = self.client.inner.stopping.clone();
+        self.client.inner.runtime.spawn(async move {
             tokio::select! {
                 biased;
                 () = stopping.cancelled() => {}

@@ -6,7 +6,7 @@ use kv_statemachine::auth::{Access, Need};
 use kv_statemachine::browse::{Cursor, History, Level, Query, Scope, SearchStep};
 use kv_statemachine::{KeyRange, KvError, KvView, ReadError};
 
-use super::{Client, Consistency, Served};
+use super::{Backend, Consistency, Served};
 use crate::error::Error;
 
 /// A page of results, with the revisions that could be read when it was served.
@@ -26,7 +26,7 @@ pub struct Browsed<T> {
 ///
 /// Permission is denied if the client may read none of the requested keys. See [`Error`] for the
 /// others.
-impl Client {
+impl Backend {
     /// Lists a page of one level of the key tree.
     pub async fn serve_level(
         &self,

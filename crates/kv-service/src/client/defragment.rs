@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Client;
+use super::{Client, Maintenance};
 use crate::error::Error;
 
 use tokio::time::Instant;
@@ -17,7 +17,7 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often to poll whether the snapshot is complete.
 const SNAPSHOT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-impl Client {
+impl Maintenance<'_> {
     /// Frees the disk space that this node's state uses for overwritten, deleted and compacted
     /// data. Reads and writes continue meanwhile. This takes several times as long as writing the
     /// state. It continues if the returned future is dropped; a second call waits for the first. On
@@ -28,17 +28,19 @@ impl Client {
     /// [`Error::NoSpaceToReclaim`] if the disk has too little space to write the next part of the
     /// state before the old one is deleted. What was freed until then stays free.
     /// [`Error::Storage`] if the disk fails, [`Error::Stopped`] if the node stops.
-    pub async fn defragment(&self) -> Result<(), Error> {
-        self.authorize_root("").await?;
-        let lock = Arc::clone(&self.inner.defragmenting).lock_owned().await;
-        let client = self.clone();
+    pub async fn defragment(self) -> Result<(), Error> {
+        self.client.authorize_root("").await?;
+        let lock = Arc::clone(&self.client.inner.defragmenting).lock_owned().await;
+        let client = self.client.clone();
         let defragment = async move {
             let _lock = lock;
             client.defragment_state().await
         };
-        self.inner.runtime.spawn(defragment).await.unwrap_or(Err(Error::Stopped))
+        self.client.inner.runtime.spawn(defragment).await.unwrap_or(Err(Error::Stopped))
     }
+}
 
+impl Client {
     async fn defragment_state(&self) -> Result<(), Error> {
         let inner = &self.inner;
         let before_bytes = inner.store.size_bytes();

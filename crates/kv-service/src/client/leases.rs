@@ -136,12 +136,8 @@ impl Client {
         Ok(self.serve_leases().await?.response)
     }
 
-    /// Like [`Client::leases`], for a server.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
-    pub async fn serve_leases(&self) -> Result<Served<Vec<i64>>, Error> {
+    /// See [`Backend::serve_leases`](super::Backend::serve_leases).
+    pub(crate) async fn serve_leases(&self) -> Result<Served<Vec<i64>>, Error> {
         let read = |view: &KvView, meter: &mut Meter| {
             view.leases()
                 .map(|lease| counted(lease?.id, 2 * size_of::<i64>() as u64, meter))
@@ -150,12 +146,11 @@ impl Client {
         self.read_authorized(vec![Need::AllLeaseKeys], read).await
     }
 
-    /// Like [`Client::lease_keys`], for a server. This reads the local state, which may be stale.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
-    pub async fn serve_lease_keys(&self, lease: i64) -> Result<Served<Option<Vec<Bytes>>>, Error> {
+    /// See [`Backend::serve_lease_keys`](super::Backend::serve_lease_keys).
+    pub(crate) async fn serve_lease_keys(
+        &self,
+        lease: i64,
+    ) -> Result<Served<Option<Vec<Bytes>>>, Error> {
         let read = move |view: &KvView, meter: &mut Meter| {
             let keys = view.lease_keys(lease).map(|key| {
                 let key = key?;
@@ -167,8 +162,8 @@ impl Client {
         self.read_authorized(vec![Need::LeaseKeys(Access::Read, lease)], read).await
     }
 
-    /// The election timeout of the node.
-    pub fn election_timeout(&self) -> Duration {
+    /// See [`Backend::election_timeout`](super::Backend::election_timeout).
+    pub(crate) fn election_timeout(&self) -> Duration {
         self.inner.leases.election_timeout
     }
 

@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::{Client, Consistency, Served};
+use super::{Backend, Client, Consistency, Served};
 use crate::error::Error;
 
 /// The size of a part, in bytes. Each part costs a seek and two thread switches.
@@ -23,8 +23,8 @@ const PART_BYTES: u64 = 1 << 20;
 /// A list loses its view if its client takes no part for this long.
 const VIEW_TIMEOUT: Duration = Duration::from_secs(60);
 
-impl Client {
-    /// Like [`Client::serve_range`], but the response to a large [list](RangeRequest::is_list) has
+impl Backend {
+    /// Like [`Backend::serve_range`], but the response to a large [list](RangeRequest::is_list) has
     /// only its first keys, and comes with a reader of the others.
     ///
     /// # Errors
@@ -45,7 +45,9 @@ impl Client {
         let served = self.scan_view(Some(&view), 0, read).await?;
         Ok(self.with_rest(served, view))
     }
+}
 
+impl Client {
     fn with_rest<T>(
         &self,
         served: Served<(T, Option<ListCursor>)>,
@@ -61,7 +63,7 @@ impl Client {
     }
 }
 
-/// The keys of a list that have not been read yet; see [`Client::serve_list`].
+/// The keys of a list that have not been read yet; see [`Backend::serve_list`].
 pub struct ListRest {
     client: Client,
     cursor: ListCursor,

@@ -29,7 +29,7 @@ use kv_statemachine::{
 };
 use raft_replica::Trace;
 
-use super::{Client, Consistency, HeldLease, Served, Watch};
+use super::{Backend, Client, Consistency, HeldLease, Served, Watch};
 use crate::error::Error;
 
 /// A guard for a lock, or for the leadership won in an election.
@@ -260,12 +260,8 @@ impl Client {
         }
     }
 
-    /// Writes a new value, if the key was not deleted since it was created. Returns the revision.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotElected`] if it was deleted; see [`Error`].
-    pub async fn set_value(
+    /// See [`Backend::set_value`].
+    pub(crate) async fn set_value(
         &self,
         lock_key: &LockKey,
         lease: i64,
@@ -274,15 +270,6 @@ impl Client {
         let put = PutRequest { lease, ..PutRequest::of(lock_key.key.clone(), value) };
         let response = self.if_not_deleted(lock_key, RequestOp::Put(put)).await?;
         if response.succeeded { Ok(response.revision) } else { Err(Error::NotElected) }
-    }
-
-    /// Deletes a key, unless it was already deleted. Returns the revision.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
-    pub async fn resign(&self, lock_key: &LockKey) -> Result<i64, Error> {
-        Ok(self.if_not_deleted(lock_key, delete(&lock_key.key)).await?.revision)
     }
 
     /// Executes the operation, if the key was not deleted since it was created.
@@ -295,12 +282,11 @@ impl Client {
         self.txn(request, Consistency::Linearizable).await
     }
 
-    /// The store's revision, and the elected key among `keys` if there is one.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
-    pub async fn elected(&self, keys: &KeyRange) -> Result<Served<(i64, Option<KeyValue>)>, Error> {
+    /// See [`Backend::elected`].
+    pub(crate) async fn elected(
+        &self,
+        keys: &KeyRange,
+    ) -> Result<Served<(i64, Option<KeyValue>)>, Error> {
         let request = RangeRequest {
             limit: 1,
             sort_order: SortOrder::Ascend,
@@ -309,6 +295,17 @@ impl Client {
         };
         let served = self.serve_range(request, Consistency::Linearizable).await?;
         Ok(served.map(|response| (response.revision, response.kvs.into_iter().next())))
+    }
+}
+
+impl Backend {
+    /// Deletes a key, unless it was already deleted. Returns the revision.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
+    pub async fn resign(&self, lock_key: &LockKey) -> Result<i64, Error> {
+        Ok(self.if_not_deleted(lock_key, delete(&lock_key.key)).await?.revision)
     }
 }
 

@@ -3,26 +3,28 @@
 //! [`NodeHandle::change`](raft_replica::NodeHandle::change) does the work. This module adds
 //! authorization, etcd's errors, and the names and client URLs that members publish in the store.
 
+use std::collections::BTreeMap;
+
 use kv_statemachine::auth::{Caller, Need};
-use kv_statemachine::{KvReader, KvView};
+use kv_statemachine::{KvReader, KvView, Reply};
 use raft_core::{Membership, NodeId, Rejection, RoleName};
 use raft_driver::request::{NotDone, RequestError, Unknown};
-use raft_net::{ChangeFailure, ChangeRejection, Changed, MemberChange, MemberStatus};
+use raft_net::{ChangeFailure, ChangeRejection, Changed, MemberChange, MemberStatus, PeerCounts};
 use raft_replica::membership::{self, InitialMember};
-use raft_replica::{CallError, MemberRecords};
+use raft_replica::{CallError, MemberRecords, ReplicaHandle};
 use raft_storage::StorageError;
 
-use super::{Client, Consistency};
+use super::{Cluster, Consistency};
 use crate::error::Error;
 
-impl Client {
+impl<'a> Cluster<'a> {
     /// The members of the cluster.
     ///
     /// # Errors
     ///
     /// See [`Error`].
-    pub async fn members(&self, consistency: Consistency) -> Result<Vec<MemberStatus>, Error> {
-        self.view(consistency).await?;
+    pub async fn members(self, consistency: Consistency) -> Result<Vec<MemberStatus>, Error> {
+        self.client.view(consistency).await?;
         self.known_members()
     }
 
@@ -31,8 +33,8 @@ impl Client {
     /// # Errors
     ///
     /// If the disk cannot be read.
-    pub fn known_members(&self) -> Result<Vec<MemberStatus>, Error> {
-        members(&self.inner.reader.view(), &self.inner.replica.status().membership)
+    pub fn known_members(self) -> Result<Vec<MemberStatus>, Error> {
+        members(&self.client.inner.reader.view(), &self.client.inner.replica.status().membership)
             .map_err(|error| Error::Storage(error.to_string()))
     }
 
@@ -44,7 +46,7 @@ impl Client {
     /// [`Error::Members`] if it is rejected, [`Error::ChangeUnknown`] if it may have been made; see
     /// [`Error`].
     pub async fn member_add<U: Into<String>>(
-        &self,
+        self,
         peer_urls: impl IntoIterator<Item = U>,
         is_learner: bool,
     ) -> Result<(MemberStatus, Vec<MemberStatus>), Error> {
@@ -59,8 +61,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// As [`Client::member_add`].
-    pub async fn member_remove(&self, id: NodeId) -> Result<Vec<MemberStatus>, Error> {
+    /// As [`Cluster::member_add`].
+    pub async fn member_remove(self, id: NodeId) -> Result<Vec<MemberStatus>, Error> {
         Ok(self.change(MemberChange::Remove(id)).await?.members)
     }
 
@@ -68,8 +70,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// As [`Client::member_add`].
-    pub async fn member_promote(&self, id: NodeId) -> Result<Vec<MemberStatus>, Error> {
+    /// As [`Cluster::member_add`].
+    pub async fn member_promote(self, id: NodeId) -> Result<Vec<MemberStatus>, Error> {
         Ok(self.change(MemberChange::Promote(id)).await?.members)
     }
 
@@ -77,9 +79,9 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// As [`Client::member_add`].
+    /// As [`Cluster::member_add`].
     pub async fn member_update<U: Into<String>>(
-        &self,
+        self,
         id: NodeId,
         peer_urls: impl IntoIterator<Item = U>,
     ) -> Result<Vec<MemberStatus>, Error> {
@@ -93,20 +95,20 @@ impl Client {
     ///
     /// [`Error::NotLeader`], [`Error::BadTransferee`], [`Error::TransferTimedOut`]; see
     /// [`Error`].
-    pub async fn move_leader(&self, to: NodeId) -> Result<(), Error> {
-        self.authorize_root(&format!("make {to:x} the leader")).await?;
-        let status = self.inner.replica.status();
+    pub async fn move_leader(self, to: NodeId) -> Result<(), Error> {
+        self.client.authorize_root(&format!("make {to:x} the leader")).await?;
+        let status = self.client.inner.replica.status();
         if status.role != RoleName::Leader {
             return Err(Error::NotLeader);
         }
         if !status.membership.voters.contains(&to) {
             return Err(Error::BadTransferee);
         }
-        if to == self.inner.handle.member {
+        if to == self.client.inner.handle.member {
             return Ok(());
         }
-        let limit = self.inner.limits.timeout;
-        match self.inner.replica.transfer_leadership(Some(to), limit).await {
+        let limit = self.client.inner.limits.timeout;
+        match self.client.inner.replica.transfer_leadership(Some(to), limit).await {
             Ok(_) => Ok(()),
             Err(CallError::TooMany(_)) => Err(Error::TooManyRequests),
             Err(CallError::Request(error)) => Err(match error {
@@ -126,32 +128,42 @@ impl Client {
         }
     }
 
-    /// Like [`Client::move_leader`], but any member accepts it and forwards it to the leader.
+    /// Like [`Cluster::move_leader`], but any member accepts it and forwards it to the leader.
     ///
     /// # Errors
     ///
-    /// Those of [`Client::move_leader`].
-    pub async fn transfer_leadership(&self, to: NodeId) -> Result<(), Error> {
+    /// Those of [`Cluster::move_leader`].
+    pub async fn transfer_leadership(self, to: NodeId) -> Result<(), Error> {
         // The leader does not check the caller again; see `change`.
-        self.ready().await?;
-        let status = self.inner.replica.status();
-        let leader = status.leader.filter(|leader| *leader != self.inner.handle.member);
+        self.client.ready().await?;
+        let status = self.client.inner.replica.status();
+        let leader = status.leader.filter(|leader| *leader != self.client.inner.handle.member);
         let Some(leader) = leader else {
             return self.move_leader(to).await;
         };
-        self.authorize(&[Need::Root], &format!("make {to:x} the leader")).await?;
+        self.client.authorize(&[Need::Root], &format!("make {to:x} the leader")).await?;
         if !status.membership.voters.contains(&to) {
             return Err(Error::BadTransferee);
         }
-        let peers = self.inner.peers();
-        let forwarded = peers.forward_transfer(leader, to, self.inner.limits.timeout);
+        let peers = self.client.inner.peers();
+        let forwarded = peers.forward_transfer(leader, to, self.client.inner.limits.timeout);
         forwarded.await.map_err(|error| {
             tracing::warn!(%error, "the leader did not transfer its leadership");
             Error::TransferTimedOut
         })
     }
 
-    async fn change(&self, change: MemberChange) -> Result<Changed, Error> {
+    /// The traffic with each peer.
+    pub fn peer_counts(self) -> BTreeMap<NodeId, PeerCounts> {
+        self.client.inner.handle.peers.transport().stats().peers
+    }
+
+    /// The Raft replica of this node.
+    pub fn replica(self) -> &'a ReplicaHandle<Reply> {
+        &self.client.inner.replica
+    }
+
+    async fn change(self, change: MemberChange) -> Result<Changed, Error> {
         let detail = match &change {
             MemberChange::Add { peer_urls, .. } => format!("member at {}", peer_urls.join(",")),
             MemberChange::Update { id, peer_urls } => {
@@ -161,15 +173,15 @@ impl Client {
         };
         // The leader does not check the caller again, so this node must first apply all changes to
         // users. Otherwise, before it has a leader, authentication could appear to be disabled.
-        if self.identity.caller != Caller::Node {
-            self.ready().await?;
+        if self.client.identity.caller != Caller::Node {
+            self.client.ready().await?;
         }
-        self.authorize(&[Need::Root], &detail).await?;
-        let changed = self.inner.handle.change(change).await;
+        self.client.authorize(&[Need::Root], &detail).await?;
+        let changed = self.client.inner.handle.change(change).await;
         changed.map_err(|failure| match failure {
             ChangeFailure::Rejected(rejection) => Error::Members(rejection),
             ChangeFailure::Unknown => Error::ChangeUnknown,
-            ChangeFailure::NotMade if self.inner.replica.has_ended() => Error::Stopped,
+            ChangeFailure::NotMade if self.client.inner.replica.has_ended() => Error::Stopped,
             ChangeFailure::NotMade => Error::TimedOut,
         })
     }

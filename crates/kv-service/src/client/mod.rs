@@ -1,4 +1,10 @@
-//! A node's in-process client. The gRPC services use it too.
+//! A node's in-process client. A file has one feature, with its calls for users and for servers.
+//!
+//! | Type | Calls |
+//! |---|---|
+//! | [`Client`] | keys, watches, leases and locks |
+//! | [`Auth`], [`Cluster`], [`Maintenance`] | administration, through methods of the client |
+//! | [`Backend`] | what only a server needs |
 //!
 //! ```text
 //!   put ─▶ serve_write ─────────────────────────────▶ NodeHandle::write ─▶ ReplicaHandle::write
@@ -7,10 +13,10 @@
 //! ```
 //!
 //! Every client has [accounts](crate::memory) for memory and threads, and waits while it is over
-//! its share. The methods named `serve_…` also return the permit for their response, which a server
-//! keeps until the response is sent.
+//! its share.
 
 mod auth;
+mod backend;
 mod backup;
 mod browse;
 mod defragment;
@@ -25,7 +31,7 @@ mod tokens;
 mod versions;
 mod watch;
 
-use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -37,12 +43,12 @@ use kv_statemachine::limits::{CHANGED_ROW_OVERHEAD, MAX_ALARMS};
 use kv_statemachine::watch::WatchCounts;
 use kv_statemachine::{
     Activity, Alarm, AlarmAction, AlarmRequest, AlarmSource, CompactRequest, CompactResponse,
-    DeleteRangeRequest, DeleteRangeResponse, FinishedCompaction, KeyRange, KvError, KvReader,
-    KvView, Operation, PutRequest, PutResponse, Reply, Response, TxnRequest, TxnResponse,
-    check_delete_range, check_put, check_txn, codec, cost_bytes,
+    DeleteRangeRequest, DeleteRangeResponse, KeyRange, KvError, KvReader, KvView, Operation,
+    PutRequest, PutResponse, Reply, Response, TxnRequest, TxnResponse, check_delete_range,
+    check_put, check_txn, codec, cost_bytes,
 };
 use raft_core::{Index, NodeId, RoleName, Term};
-use raft_net::{Page, PeerCounts, PeerError};
+use raft_net::Page;
 use raft_replica::environment::{Environment, Executor};
 use raft_replica::{NodeHandle, NotReady, ReplicaHandle, RunningNode};
 use raft_storage::StateStore;
@@ -55,6 +61,7 @@ use crate::memory::{Accounts, MemoryLimit, Pools, SMALL_BYTES};
 use crate::space::SpaceLimiter;
 
 pub use auth::{Auditor, AuthSettings, Identity};
+pub use backend::Backend;
 pub use backup::Backup;
 pub use browse::Browsed;
 pub use leases::{HeldLease, LeaseCounts, LeaseTime};
@@ -139,7 +146,7 @@ pub struct NodeStatus {
     /// The size of the state on disk, in bytes.
     pub db_bytes: u64,
     /// How much of that is in use, in bytes (an estimate).
-    /// [`Client::defragment`] frees the rest.
+    /// [`Maintenance::defragment`] frees the rest.
     pub db_bytes_in_use: u64,
     /// Whether this node needs a snapshot that does not fit on its disk. Until there is space,
     /// its state does not change.
@@ -189,6 +196,9 @@ impl NodeStatus {
 /// A request that was certainly not executed, because there was no leader, is retried until its
 /// timeout. A request that may have been executed is never retried; the error says so. Under
 /// overload, requests wait for their turn.
+///
+/// Its own methods are for keys, watches, leases and locks. [`Client::auth`], [`Client::cluster`]
+/// and [`Client::maintenance`] have those for administration.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) inner: Arc<Inner>,
@@ -198,7 +208,49 @@ pub struct Client {
     copies: u64,
 }
 
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client")
+            .field("member", &self.inner.handle.member)
+            .field("caller", &self.identity.caller)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Manages users, roles and permissions. [`Client::auth`] returns it.
+#[derive(Clone, Copy, Debug)]
+pub struct Auth<'a> {
+    client: &'a Client,
+}
+
+/// Lists and changes the members, and moves the leader. [`Client::cluster`] returns it.
+#[derive(Clone, Copy, Debug)]
+pub struct Cluster<'a> {
+    client: &'a Client,
+}
+
+/// A node's status, alarms, hashes, backups and defragmentation; see [`Client::maintenance`].
+#[derive(Clone, Copy, Debug)]
+pub struct Maintenance<'a> {
+    client: &'a Client,
+}
+
 impl Client {
+    /// The calls for users, roles and permissions.
+    pub fn auth(&self) -> Auth<'_> {
+        Auth { client: self }
+    }
+
+    /// The calls for members and the leader.
+    pub fn cluster(&self) -> Cluster<'_> {
+        Cluster { client: self }
+    }
+
+    /// The calls for status, alarms, hashes, backups and defragmentation.
+    pub fn maintenance(&self) -> Maintenance<'_> {
+        Maintenance { client: self }
+    }
+
     /// Builds the client of a node that has just started. [`Client::start_tasks`] must follow.
     pub(crate) fn new(
         node: &RunningNode<Reply>,
@@ -252,26 +304,15 @@ impl Client {
         Client { inner, identity: Arc::new(identity), accounts, copies: 1 }
     }
 
-    /// The same client with other accounts. `copies` is the number of copies of a response that
-    /// exist while the caller sends it.
-    pub fn with_accounts(&self, accounts: Arc<Accounts>, copies: u64) -> Client {
+    /// See [`Backend::with_accounts`].
+    pub(crate) fn with_accounts(&self, accounts: Arc<Accounts>, copies: u64) -> Client {
         let (inner, identity) = (Arc::clone(&self.inner), Arc::clone(&self.identity));
         Client { inner, identity, accounts, copies }
     }
 
-    /// The resources that the clients of this node share.
-    pub fn pools(&self) -> &Pools {
+    /// See [`Backend::pools`].
+    pub(crate) fn pools(&self) -> &Pools {
         &self.inner.pools
-    }
-
-    /// The limit from which they are sized.
-    pub fn memory_limit(&self) -> MemoryLimit {
-        self.inner.memory_limit
-    }
-
-    /// The timeout and the size limits of requests.
-    pub fn limits(&self) -> &ClientLimits {
-        &self.inner.limits
     }
 }
 
@@ -308,9 +349,9 @@ pub(crate) struct Inner {
     /// Held while the state is defragmented.
     defragmenting: Arc<Mutex<()>>,
     backups: Arc<Semaphore>,
-    /// Encodes the status of this node for other members. Set by [`Client::report_status`].
+    /// Encodes the status of this node for other members. Set by [`Backend::report_status`].
     pub encode_status: OnceLock<EncodeStatus>,
-    /// Set by [`Client::serve_peer_pages`].
+    /// Set by [`Backend::serve_peer_pages`].
     pub peer_pages: OnceLock<PeerPages>,
     read_indexes: reads::ReadIndexCounters,
     /// The runtime for background tasks.
@@ -333,7 +374,7 @@ impl Inner {
     }
 }
 
-type EncodeStatus = Box<dyn Fn(&Client) -> Bytes + Send + Sync>;
+type EncodeStatus = Box<dyn Fn(&Backend) -> Bytes + Send + Sync>;
 impl Inner {
     /// Calls the other members.
     pub fn peers(&self) -> Peers {
@@ -341,7 +382,7 @@ impl Inner {
     }
 }
 
-type PeerPages = fn(&Client, &str) -> Option<Page>;
+type PeerPages = fn(&Backend, &str) -> Option<Page>;
 
 /// Writes.
 impl Client {
@@ -423,12 +464,11 @@ impl Client {
         Ok(response)
     }
 
-    /// Like [`Client::put_with`], for a server.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
-    pub async fn serve_put(&self, request: PutRequest) -> Result<Served<PutResponse>, Error> {
+    /// See [`Backend::serve_put`].
+    pub(crate) async fn serve_put(
+        &self,
+        request: PutRequest,
+    ) -> Result<Served<PutResponse>, Error> {
         check_put(&request)?;
         Ok(self.serve_write(Operation::Put(request)).await?.map(|response| match response {
             Response::Put(response) => response,
@@ -436,12 +476,8 @@ impl Client {
         }))
     }
 
-    /// Like [`Client::delete_range`], for a server.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
-    pub async fn serve_delete_range(
+    /// See [`Backend::serve_delete_range`].
+    pub(crate) async fn serve_delete_range(
         &self,
         request: DeleteRangeRequest,
     ) -> Result<Served<DeleteRangeResponse>, Error> {
@@ -454,12 +490,8 @@ impl Client {
         ))
     }
 
-    /// Like [`Client::txn`], for a server.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
-    pub async fn serve_txn(
+    /// See [`Backend::serve_txn`].
+    pub(crate) async fn serve_txn(
         &self,
         request: TxnRequest,
         consistency: Consistency,
@@ -628,7 +660,7 @@ struct AdmittedWrite {
     in_flight: Permit,
 }
 
-/// Status, members and alarms.
+/// Readiness.
 impl Client {
     /// Waits until this node can serve linearizable reads, which needs a leader. Unlike
     /// [`Client::wait_until_ready`], each call asks the leader again.
@@ -661,11 +693,6 @@ impl Client {
         self.inner.handle.check_ready()
     }
 
-    /// Waits until the node has ended, for any reason.
-    pub async fn wait_until_ended(&self) {
-        self.inner.handle.wait_until_ended().await;
-    }
-
     /// The header for a response.
     pub fn header(&self) -> Header {
         let term = self.inner.replica.leadership().borrow().term;
@@ -689,19 +716,21 @@ impl Client {
     pub fn has_leader(&self) -> bool {
         self.inner.replica.leadership().borrow().leader.is_some()
     }
+}
 
+impl Maintenance<'_> {
     /// The status of the node.
-    pub fn status(&self) -> NodeStatus {
+    pub fn status(self) -> NodeStatus {
         // This comes first, so that it holds for the view.
-        let is_ready = self.check_ready().is_ok();
-        let status = self.inner.replica.status();
-        let view = self.inner.reader.view();
+        let is_ready = self.client.check_ready().is_ok();
+        let status = self.client.inner.replica.status();
+        let view = self.client.inner.reader.view();
         // A new state has no files yet, and etcdctl divides by this size.
-        let db_bytes = self.inner.store.size_bytes().max(1);
+        let db_bytes = self.client.inner.store.size_bytes().max(1);
         // A disk error is reported by the next write. Here the whole size is returned instead.
-        let in_use = self.inner.store.bytes_in_use(&view.row_counts()).unwrap_or(db_bytes);
+        let in_use = self.client.inner.store.bytes_in_use(&view.row_counts()).unwrap_or(db_bytes);
         NodeStatus {
-            header: self.header_in(status.hard_state.term),
+            header: self.client.header_in(status.hard_state.term),
             role: status.role,
             leader: status.leader,
             is_ready,
@@ -710,20 +739,20 @@ impl Client {
             revision: view.revision(),
             db_bytes,
             db_bytes_in_use: in_use.clamp(1, db_bytes),
-            lacks_space_for_snapshot: self.inner.space.lacks_space_for_snapshot(),
+            lacks_space_for_snapshot: self.client.inner.space.lacks_space_for_snapshot(),
             keys: view.key_count(),
-            quota_bytes: self.inner.quota,
-            free_bytes: self.inner.space.free_bytes(),
+            quota_bytes: self.client.inner.quota,
+            free_bytes: self.client.inner.space.free_bytes(),
             alarms: view.alarms().iter().map(|(alarm, _)| alarm).collect(),
-            waiting: self.inner.replica.pending_calls(),
-            leases: self.lease_counts(),
-            watches: self.inner.reader.watch_hub().counts(),
+            waiting: self.client.inner.replica.pending_calls(),
+            leases: self.client.lease_counts(),
+            watches: self.client.inner.reader.watch_hub().counts(),
         }
     }
 
     /// What the node has done since it started.
-    pub fn activity(&self) -> NodeActivity {
-        let Inner { reader, read_indexes, defragmenting, .. } = &*self.inner;
+    pub fn activity(self) -> NodeActivity {
+        let Inner { reader, read_indexes, defragmenting, .. } = &*self.client.inner;
         NodeActivity {
             applied: reader.activity(),
             compact_revision: reader.view().compact_revision(),
@@ -733,77 +762,24 @@ impl Client {
         }
     }
 
-    /// See [`KvReader::observe_compactions`].
-    pub fn observe_compactions(&self, observer: impl Fn(FinishedCompaction) + Send + 'static) {
-        self.inner.reader.observe_compactions(observer);
-    }
-
-    /// The other members, and whether this node has a connection to each.
-    pub fn peer_connections(&self) -> BTreeMap<NodeId, bool> {
-        let members = self.inner.replica.status().membership.members.into_keys();
-        let others = members.filter(|id| *id != self.inner.handle.member);
-        others.map(|id| (id, self.inner.handle.welcome(id).is_some())).collect()
-    }
-
-    /// The traffic with each peer.
-    pub fn peer_counts(&self) -> BTreeMap<NodeId, PeerCounts> {
-        self.inner.handle.peers.transport().stats().peers
-    }
-
-    /// How many connections to the peer port broke or made no valid call.
-    pub fn peer_connections_broken(&self) -> u64 {
-        self.inner.handle.peers.transport().stats().connections_broken
-    }
-
-    /// Sets how this node encodes its status for other members. Only the first call has an effect.
-    pub fn report_status(&self, encode: impl Fn(&Client) -> Bytes + Send + Sync + 'static) {
-        // An error means that it is set already.
-        let _ = self.inner.encode_status.set(Box::new(encode));
-    }
-
-    /// Sets the function that returns the page at a path of the peer port. It must not block. Only
-    /// the first call has an effect.
-    pub fn serve_peer_pages(&self, pages: fn(&Client, &str) -> Option<Page>) {
-        // An error means that it is set already.
-        let _ = self.inner.peer_pages.set(pages);
-    }
-
-    /// Fetches another member's status, as encoded by its [`Client::report_status`].
-    ///
-    /// # Errors
-    ///
-    /// If there is no connection to the member, or no response within the timeout.
-    pub async fn fetch_status(
-        &self,
-        member: NodeId,
-        timeout: Duration,
-    ) -> Result<Bytes, PeerError> {
-        self.inner.peers().fetch_status(member, timeout).await
-    }
-
-    /// The Raft replica of this node.
-    pub fn replica(&self) -> &ReplicaHandle<Reply> {
-        &self.inner.replica
-    }
-
     /// The raised alarms of all members.
     ///
     /// # Errors
     ///
     /// See [`Error`].
-    pub async fn alarms(&self, consistency: Consistency) -> Result<Vec<Alarm>, Error> {
-        let view = self.view(consistency).await?;
+    pub async fn alarms(self, consistency: Consistency) -> Result<Vec<Alarm>, Error> {
+        let view = self.client.view(consistency).await?;
         Ok(view.alarms().iter().map(|(alarm, _)| alarm).collect())
     }
 
-    /// Raises an alarm, which stays until [`Client::clear_alarm`] clears it. As in etcd, it may
-    /// name any member. The number of alarms is limited to a thousand.
+    /// Raises an alarm, which stays until [`Maintenance::clear_alarm`] clears it. As in etcd, it
+    /// may name any member. The number of alarms is limited to a thousand.
     ///
     /// # Errors
     ///
     /// See [`Error`].
-    pub async fn raise_alarm(&self, alarm: Alarm) -> Result<(), Error> {
-        let raised = self.inner.reader.alarms();
+    pub async fn raise_alarm(self, alarm: Alarm) -> Result<(), Error> {
+        let raised = self.client.inner.reader.alarms();
         if raised.iter().count() >= MAX_ALARMS && raised.source(alarm).is_none() {
             return Err(Error::TooManyRequests);
         }
@@ -816,17 +792,13 @@ impl Client {
     /// # Errors
     ///
     /// See [`Error`].
-    pub async fn clear_alarm(&self, alarm: Alarm) -> Result<bool, Error> {
+    pub async fn clear_alarm(self, alarm: Alarm) -> Result<bool, Error> {
         Ok(self.change_alarm(AlarmAction::Clear, alarm).await?.is_some())
     }
 
-    async fn change_alarm(
-        &self,
-        action: AlarmAction,
-        alarm: Alarm,
-    ) -> Result<Option<Alarm>, Error> {
+    async fn change_alarm(self, action: AlarmAction, alarm: Alarm) -> Result<Option<Alarm>, Error> {
         let request = AlarmRequest { action, alarm, source: AlarmSource::Operator };
-        match self.write(Operation::Alarm(request)).await? {
+        match self.client.write(Operation::Alarm(request)).await? {
             Response::Alarm(alarm) => Ok(alarm),
             _ => unreachable!("the response to an alarm request is an alarm response"),
         }

@@ -114,12 +114,8 @@ impl Passwords {
 }
 
 impl Client {
-    /// Hashes a new password.
-    ///
-    /// # Errors
-    ///
-    /// [`AuthError::PasswordTooLong`] above 72 bytes; see [`Error`].
-    pub async fn hash_password(&self, password: &str) -> Result<Bytes, Error> {
+    /// See [`Backend::hash_password`](super::Backend::hash_password).
+    pub(crate) async fn hash_password(&self, password: &str) -> Result<Bytes, Error> {
         if password.len() > MAX_PASSWORD_BYTES {
             return Err(AuthError::PasswordTooLong.into());
         }
@@ -132,14 +128,8 @@ impl Client {
         hash.map(Bytes::from).map_err(|error| Error::Storage(error.to_string()))
     }
 
-    /// Verifies the password of a login from an address, and returns the caller. Each check that
-    /// fails is logged.
-    ///
-    /// # Errors
-    ///
-    /// An [`AuthError`] if the login fails, [`Error::TooManyRequests`] if it is throttled; see
-    /// [`Error`].
-    pub async fn check_password(
+    /// See [`Backend::check_password`](super::Backend::check_password).
+    pub(crate) async fn check_password(
         &self,
         name: &str,
         password: &str,
@@ -347,9 +337,9 @@ mod tests {
     async fn add_root(client: &Client) {
         let password_hash = Some(cheap_hash("new"));
         let add = AuthChange::AddUser { user: "root".into(), password_hash };
-        client.change_auth(add).await.expect("add the user");
-        client.grant_role("root", "root").await.expect("the user exists");
-        client.enable_auth().await.expect("root has its role");
+        client.auth().change(add).await.expect("add the user");
+        client.auth().grant_role("root", "root").await.expect("the user exists");
+        client.auth().enable().await.expect("root has its role");
     }
 
     async fn fail_login(client: &Client, password: &str) {
@@ -393,7 +383,7 @@ mod tests {
 
         let change =
             AuthChange::ChangePassword { user: "root".into(), password_hash: cheap_hash("old") };
-        client.change_auth(change).await.expect("change the password back");
+        client.auth().change(change).await.expect("change the password back");
         client.check_password("root", "old", None).await.expect("the password is right again");
 
         drop(other_login);
@@ -418,9 +408,9 @@ mod tests {
     async fn a_cancelled_login_keeps_the_turn_of_its_address_while_it_has_a_thread() {
         let (service, _directory) = crate::service::tests::single_node().await;
         let client = service.client();
-        client.add_user("root", None).await.expect("add the user");
-        client.grant_role("root", "root").await.expect("the user exists");
-        client.enable_auth().await.expect("root has its role");
+        client.auth().add_user("root", None).await.expect("add the user");
+        client.auth().grant_role("root", "root").await.expect("the user exists");
+        client.auth().enable().await.expect("root has its role");
         let passwords = &client.inner.auth.passwords;
         let all_threads = passwords.threads.available_permits();
         let has_thread = || passwords.threads.available_permits() < all_threads;

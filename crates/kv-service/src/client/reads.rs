@@ -29,7 +29,7 @@ use raft_replica::environment::Executor;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Client, Consistency};
+use super::{Client, Consistency, Inner, Maintenance};
 use crate::error::Error;
 use crate::memory::SMALL_BYTES;
 
@@ -89,12 +89,8 @@ impl Client {
         Ok(self.serve_range(request, consistency).await?.response)
     }
 
-    /// Like [`Client::range`], for a server.
-    ///
-    /// # Errors
-    ///
-    /// The same.
-    pub async fn serve_range(
+    /// See [`Backend::serve_range`](super::Backend::serve_range).
+    pub(crate) async fn serve_range(
         &self,
         request: RangeRequest,
         consistency: Consistency,
@@ -120,60 +116,8 @@ impl Client {
         Box::pin(self.read_authorized(needs.into(), read)).await
     }
 
-    /// The etcd hash of all versions up to a revision; 0 means the latest revision.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
-    pub async fn hash_kv(&self, revision: i64) -> Result<HashKv, Error> {
-        self.authorize_root("").await?;
-        self.hash_view(self.inner.reader.view(), revision).await
-    }
-
-    /// Hashes a view. This may take minutes, so it is cancelled if the caller is gone or the node
-    /// stops.
-    pub(crate) async fn hash_view(&self, view: KvView, revision: i64) -> Result<HashKv, Error> {
-        let turn = self.inner.hashing.clone().lock_owned().await;
-        let (view, _caller) = while_caller_waits(view);
-        let stopping = self.inner.stopping.clone();
-        let view = view.cancellable(move || stopping.is_cancelled());
-        let hash = move || {
-            let _turn = turn;
-            view.hash_kv(revision)
-        };
-        match run_on(&self.inner.bulk_threads, hash).await? {
-            Err(_) if self.inner.stopping.is_cancelled() => Err(Error::Stopped),
-            hash => Ok(hash?),
-        }
-    }
-
-    /// A hash of the whole store, with the index of the last entry that it includes.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
-    pub async fn state_hash(&self) -> Result<(Index, StateHash), Error> {
-        self.authorize_root("").await?;
-        self.read_latest(|view| Ok((view.applied().index, view.state_hash()?))).await
-    }
-
-    /// The latest revision, and the lowest 32 bits of [`Client::state_hash`]. Members that have
-    /// applied the same entries return the same hash.
-    ///
-    /// # Errors
-    ///
-    /// See [`Error`].
-    pub async fn hash(&self) -> Result<(i64, u32), Error> {
-        self.authorize_root("").await?;
-        self.read_latest(|view| Ok((view.revision(), view.state_hash()?.0 as u32))).await
-    }
-
-    /// Reads the latest state on a thread for long reads.
-    ///
-    /// # Errors
-    ///
-    /// The error of `read`, or [`Error::Stopped`].
-    pub async fn read_latest<T: Send + 'static>(
+    /// See [`Backend::read_latest`](super::Backend::read_latest).
+    pub(crate) async fn read_latest<T: Send + 'static>(
         &self,
         read: impl FnOnce(&KvView) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
@@ -287,6 +231,58 @@ impl Client {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
         run_on(&self.inner.read_threads, work).await
+    }
+}
+
+impl Maintenance<'_> {
+    /// The etcd hash of all versions up to a revision; 0 means the latest revision.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
+    pub async fn hash_kv(self, revision: i64) -> Result<HashKv, Error> {
+        self.client.authorize_root("").await?;
+        self.client.inner.hash_view(self.client.inner.reader.view(), revision).await
+    }
+
+    /// A hash of the whole store, with the index of the last entry that it includes.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
+    pub async fn state_hash(self) -> Result<(Index, StateHash), Error> {
+        self.client.authorize_root("").await?;
+        self.client.read_latest(|view| Ok((view.applied().index, view.state_hash()?))).await
+    }
+
+    /// The latest revision, and the lowest 32 bits of [`Maintenance::state_hash`]. Members that
+    /// have applied the same entries return the same hash.
+    ///
+    /// # Errors
+    ///
+    /// See [`Error`].
+    pub async fn hash(self) -> Result<(i64, u32), Error> {
+        self.client.authorize_root("").await?;
+        self.client.read_latest(|view| Ok((view.revision(), view.state_hash()?.0 as u32))).await
+    }
+}
+
+impl Inner {
+    /// Hashes a view. This may take minutes, so it is cancelled if the caller is gone or the node
+    /// stops.
+    pub async fn hash_view(&self, view: KvView, revision: i64) -> Result<HashKv, Error> {
+        let turn = self.hashing.clone().lock_owned().await;
+        let (view, _caller) = while_caller_waits(view);
+        let stopping = self.stopping.clone();
+        let view = view.cancellable(move || stopping.is_cancelled());
+        let hash = move || {
+            let _turn = turn;
+            view.hash_kv(revision)
+        };
+        match run_on(&self.bulk_threads, hash).await? {
+            Err(_) if self.stopping.is_cancelled() => Err(Error::Stopped),
+            hash => Ok(hash?),
+        }
     }
 }
 

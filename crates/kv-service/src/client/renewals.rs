@@ -86,7 +86,7 @@ impl Leases {
 }
 
 /// Renews many leases of one client in batches, as a keep-alive stream does.
-/// [`Client::renewals`] returns it.
+/// [`Backend::renewals`](crate::server::Backend::renewals) returns it.
 pub struct Renewals {
     client: Client,
     /// In the order of arrival, with its time.
@@ -96,8 +96,8 @@ pub struct Renewals {
 }
 
 impl Client {
-    /// Starts a series of renewals.
-    pub fn renewals(&self) -> Renewals {
+    /// See [`Backend::renewals`](super::Backend::renewals).
+    pub(crate) fn renewals(&self) -> Renewals {
         Renewals { client: self.clone(), pending: Vec::new(), retries: 0 }
     }
 

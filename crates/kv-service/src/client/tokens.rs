@@ -19,7 +19,7 @@ use kv_statemachine::{Operation, Response};
 use raft_core::Index;
 use tokio::time::Instant;
 
-use super::{Client, Identity};
+use super::{Backend, Client, Identity};
 use crate::error::Error;
 
 /// The maximum number of tokens. Each takes about 200 bytes.
@@ -99,7 +99,7 @@ impl SimpleTokens {
     }
 }
 
-impl Client {
+impl Backend {
     /// Issues a token for a caller whose password was verified.
     ///
     /// # Errors
@@ -113,13 +113,6 @@ impl Client {
             Response::Login(index) => Ok(format!("{secret}.{}", index.0)),
             _ => unreachable!("the response to a login is a login response"),
         }
-    }
-
-    async fn catch_up_tokens(&self) -> Result<(), Error> {
-        let began = self.inner.environment().now();
-        self.ready().await?;
-        self.inner.auth.tokens.caught_up(began);
-        Ok(())
     }
 
     /// The caller that a token was issued to.
@@ -136,6 +129,15 @@ impl Client {
         let caller = self.inner.auth.tokens.find(index, secret, self.inner.environment().now());
         let is_valid = |caller: &Caller| self.inner.reader.view().auth().user_of(caller).is_ok();
         Ok(caller.filter(is_valid).ok_or(AuthError::InvalidToken)?)
+    }
+}
+
+impl Client {
+    async fn catch_up_tokens(&self) -> Result<(), Error> {
+        let began = self.inner.environment().now();
+        self.ready().await?;
+        self.inner.auth.tokens.caught_up(began);
+        Ok(())
     }
 }
 

@@ -12,7 +12,7 @@
 use kv_statemachine::{FIRST_FORMAT, Operation};
 use raft_net::{FORMAT_VERSION, PROTOCOL_VERSION};
 
-use super::Client;
+use super::{Client, Cluster};
 use crate::error::Error;
 
 /// The format versions that a node knows of.
@@ -27,28 +27,30 @@ pub struct FormatVersions {
     pub data: u32,
 }
 
-impl Client {
+impl Cluster<'_> {
     /// The format versions of this member, of the cluster and of the data.
     ///
     /// # Errors
     ///
     /// If the disk cannot be read.
-    pub fn format_versions(&self) -> Result<FormatVersions, Error> {
-        let data = self.inner.reader.view().format_version();
+    pub fn format_versions(self) -> Result<FormatVersions, Error> {
+        let data = self.client.inner.reader.view().format_version();
         let data = data.map_err(|error| Error::Storage(error.to_string()))?;
-        let handle = &self.inner.handle;
+        let handle = &self.client.inner.handle;
         // A member that is not connected may come back as the oldest release that can connect.
         let version_of = |id| handle.welcome(id).map_or(PROTOCOL_VERSION, |it| it.format_version);
-        let members = self.inner.replica.status().membership.members.into_keys();
+        let members = self.client.inner.replica.status().membership.members.into_keys();
         let cluster = members.map(version_of).fold(version_of(handle.member), u32::min).max(data);
         Ok(FormatVersions { member: FORMAT_VERSION, cluster, data })
     }
+}
 
+impl Client {
     /// Rejects a command that some member could not apply.
     pub(crate) fn check_format_version(&self, operation: &Operation) -> Result<(), Error> {
         let needed = operation.format_version();
         // Every release knows most commands.
-        if needed > FIRST_FORMAT && needed > self.format_versions()?.cluster {
+        if needed > FIRST_FORMAT && needed > self.cluster().format_versions()?.cluster {
             return Err(Error::NeedsUpgrade { format_version: needed });
         }
         Ok(())

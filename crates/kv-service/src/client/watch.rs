@@ -74,15 +74,15 @@ impl Client {
         Ok(Watch { stream, events: Vec::new().into_iter(), memory: Vec::new(), has_ended: false })
     }
 
-    /// A stream without watchers.
-    pub fn watch_stream(&self) -> NodeWatchStream {
+    /// See [`Backend::watch_stream`](super::Backend::watch_stream).
+    pub(crate) fn watch_stream(&self) -> NodeWatchStream {
         let (watchers, events) = (self.accounts.calls.clone(), self.accounts.events.clone());
         let memory = WatchMemory { watchers, events, copies: self.copies };
         NodeWatchStream {
             watchers: WatchStream::new(self.inner.reader.clone(), memory),
             reading: None,
             auth_changed: self.auth_changed(),
-            checked: self.auth_status(),
+            checked: self.auth().status(),
             denied: Vec::new(),
             stopping: Box::pin(self.inner.stopping.clone().cancelled_owned()),
             client: self.clone(),
@@ -209,7 +209,7 @@ impl NodeWatchStream {
 
     /// Checks all watchers again, if users or roles have changed.
     fn end_denied_watchers(&mut self) -> Result<(), Error> {
-        if self.client.auth_status() == self.checked {
+        if self.client.auth().status() == self.checked {
             return Ok(());
         }
         let view = self.client.inner.reader.view();

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use balsa::api::{Jwt, Options};
 use balsa::config::ClientLimits;
+use balsa::service::server::Backend;
 use futures_util::future::join_all;
 use proto::etcdserverpb as wire;
 use proto::etcdserverpb::kv_client::KvClient;
@@ -28,7 +29,8 @@ fn small_limits() -> Options {
 async fn only_expensive_requests_wait_for_a_conversion_thread() {
     let jwt = Jwt::new("HS256", Some(&[7; 32]), None, STEP_TIMEOUT).expect("the key is valid");
     let served = TestServer::with(Options { jwt: Some(jwt), ..Options::default() }).await;
-    let threads = &served.client.pools().conversions;
+    let backend = Backend::from(served.client.clone());
+    let threads = &backend.pools().conversions;
     let taken: Vec<_> = std::iter::from_fn(|| threads.account().try_acquire(1)).collect();
 
     let reads = vec![op(Op::RequestRange(get("a"))); 40];

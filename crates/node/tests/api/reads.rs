@@ -60,14 +60,14 @@ async fn a_nested_transaction_without_a_write_does_not_go_through_the_log() {
     let served = TestServer::start().await;
     served.client.put("k", "v").await.expect("put");
     let mut kv = served.kv().await;
-    let before = served.client.status().commit;
+    let before = served.client.maintenance().status().commit;
 
     for _ in 0..20 {
         let response = kv.txn(nested_read(get("k"))).await.expect("read");
         assert!(format!("{response:?}").contains(r#"value: b"v""#), "{response:?}");
     }
     // A node that has just started may propose an entry itself.
-    let entries = served.client.status().commit.0 - before.0;
+    let entries = served.client.maintenance().status().commit.0 - before.0;
     assert!(entries < 20, "{entries} new entries");
 }
 
@@ -81,10 +81,20 @@ async fn a_nested_transaction_without_a_write_fails_where_it_does_in_etcd() {
     assert_eq!(error.message(), "etcdserver: request is too large");
 
     let alarm = |kind| Alarm { kind, member: served.client.header().member };
-    served.client.raise_alarm(alarm(AlarmKind::NO_SPACE)).await.expect("raise the alarm");
+    served
+        .client
+        .maintenance()
+        .raise_alarm(alarm(AlarmKind::NO_SPACE))
+        .await
+        .expect("raise the alarm");
     kv.txn(nested_read(get("k"))).await.expect("a read needs no space");
 
-    served.client.raise_alarm(alarm(AlarmKind::CORRUPT)).await.expect("raise the alarm");
+    served
+        .client
+        .maintenance()
+        .raise_alarm(alarm(AlarmKind::CORRUPT))
+        .await
+        .expect("raise the alarm");
     let error = kv.txn(nested_read(get("k"))).await.unwrap_err();
     assert_eq!(error.message(), "etcdserver: corrupt cluster");
     kv.txn(wire::TxnRequest::default()).await.expect("a flat read ignores alarms");

@@ -86,7 +86,7 @@ impl TestServer {
         peer.stop_without_transfer().await;
 
         // Once it campaigns, no message of the peer is still on its way.
-        let replica = served.client.replica();
+        let replica = served.client.cluster().replica();
         until("a campaign", async || replica.status().role == RoleName::PreCandidate).await;
         until("the loss of the leader", async || !served.client.has_leader()).await;
         served

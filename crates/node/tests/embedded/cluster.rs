@@ -28,7 +28,10 @@ async fn every_node_accepts_writes_and_serves_reads() {
     }
     cluster.assert_equal().await;
     for node in cluster.nodes.values() {
-        assert_eq!(node.client().members(Consistency::Linearizable).await.unwrap().len(), 3);
+        assert_eq!(
+            node.client().cluster().members(Consistency::Linearizable).await.unwrap().len(),
+            3
+        );
     }
 }
 
@@ -54,7 +57,7 @@ async fn a_member_that_lost_its_directory_is_rejected() {
     let mut cluster = Cluster::without_leader(|_, builder| builder.election_timeout(timeout)).await;
     for node in cluster.nodes.values() {
         until("all storage ids to be recorded", async || {
-            let status = node.client().replica().status();
+            let status = node.client().cluster().replica().status();
             status.applied >= status.membership_index
                 && status.membership.members.values().all(|member| member.storage_id.is_some())
         })
@@ -99,23 +102,32 @@ async fn a_new_command_is_used_once_all_members_know_it() {
     };
     let mut cluster = Cluster::start_with(older).await;
     let client = cluster.nodes["n1"].client();
-    let versions = || client.format_versions().expect("read format versions");
+    let versions = || client.cluster().format_versions().expect("read format versions");
     until("the older member to be connected", async || versions().cluster == 3).await;
     client.put("old", "command").await.expect("put in the old format");
-    assert_eq!(client.add_role("first").await, Err(Error::NeedsUpgrade { format_version: 4 }));
+    assert_eq!(
+        client.auth().add_role("first").await,
+        Err(Error::NeedsUpgrade { format_version: 4 })
+    );
 
     cluster.stop("n3").await;
     cluster.restart("n3").await;
     until("all to be upgraded", async || versions().cluster == FORMAT_VERSION).await;
     assert_eq!(versions().data, 3, "an upgrade writes nothing");
-    client.add_role("first").await.expect("add role after the upgrade");
+    client.auth().add_role("first").await.expect("add role after the upgrade");
     assert_eq!(versions().data, 4);
 
     cluster.stop("n2").await;
     until("a stopped member counts as older", async || versions().cluster < FORMAT_VERSION).await;
     let limited = cluster.builder("n2").max_format_version(3).start().await.expect("start node");
     limited.client().ready().await.expect("node becomes ready");
-    let limited_versions = limited.client().format_versions().expect("read format versions");
+    let limited_versions =
+        limited.client().cluster().format_versions().expect("read format versions");
     assert_eq!(limited_versions.cluster, 4, "4 is in use");
-    limited.client().add_role("second").await.expect("add role in the format already in use");
+    limited
+        .client()
+        .auth()
+        .add_role("second")
+        .await
+        .expect("add role in the format already in use");
 }

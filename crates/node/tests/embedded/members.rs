@@ -44,8 +44,8 @@ async fn a_new_member_started_as_an_initial_member_reports_the_running_cluster()
         rejected.expect("start fails while the cluster is running").to_string()
     };
     let why = message(new_member().start().await.err());
-    assert!(why.contains("is already running") && why.contains("`Client::member_add`"), "{why}");
-    let added = one.client().member_add([url(second)], true).await.expect("add member").0;
+    assert!(why.contains("is already running") && why.contains("`Cluster::member_add`"), "{why}");
+    let added = one.client().cluster().member_add([url(second)], true).await.expect("add member").0;
     let why = message(new_member().start().await.err());
     assert!(why.ends_with(": start this member with `Builder::join_existing`"), "{why}");
 
@@ -75,9 +75,10 @@ async fn only_the_directory_of_a_removed_member_is_cleared() {
     let second = ports::address();
     let one = builder(&home, "n1", first).start().await.expect("start first node");
     let client = one.client();
-    let (removed, _) = client.member_add([url(ports::address())], true).await.expect("add member");
-    client.member_remove(removed.id).await.expect("remove member");
-    let (added, _) = client.member_add([url(second)], true).await.expect("add member");
+    let (removed, _) =
+        client.cluster().member_add([url(ports::address())], true).await.expect("add member");
+    client.cluster().member_remove(removed.id).await.expect("remove member");
+    let (added, _) = client.cluster().member_add([url(second)], true).await.expect("add member");
 
     // The running member does not know member 7, which may have been added in the meantime.
     for (owner, expected) in [(NodeId(7), NodeId(7)), (removed.id, added.id)] {
@@ -112,7 +113,8 @@ async fn a_new_member_gets_a_snapshot_and_replaces_the_first_one() {
     assert!(matches!(early, StartError::Replica(balsa::replica::StartError::Join(_))), "{early}");
     assert!(early.to_string().contains("member count is unequal"), "{early}");
 
-    let (added, members) = client.member_add([url(second)], false).await.expect("add member");
+    let (added, members) =
+        client.cluster().member_add([url(second)], false).await.expect("add member");
     assert_eq!((added.name.as_str(), added.peer_urls.as_slice()), ("", &[url(second)][..]));
     assert_eq!(members.len(), 2);
     let two = new_member().start().await.expect("join cluster");
@@ -120,23 +122,24 @@ async fn a_new_member_gets_a_snapshot_and_replaces_the_first_one() {
     two.client().ready().await.expect("new member catches up");
     until_equal(&[&one, &two]).await;
     until("the new member's name to be published", async || {
-        let members = two.client().members(Consistency::Linearizable).await;
+        let members = two.client().cluster().members(Consistency::Linearizable).await;
         members.expect("list members").iter().any(|member| member.name == "n2")
     })
     .await;
 
     // A follower rejects requests that only the leader can serve.
-    assert_eq!(two.client().move_leader(added.id).await, Err(Error::NotLeader));
-    assert_eq!(client.move_leader(NodeId(7)).await, Err(Error::BadTransferee));
-    client.move_leader(added.id).await.expect("transfer leadership");
-    assert_eq!(two.client().status().role, RoleName::Leader);
+    assert_eq!(two.client().cluster().move_leader(added.id).await, Err(Error::NotLeader));
+    assert_eq!(client.cluster().move_leader(NodeId(7)).await, Err(Error::BadTransferee));
+    client.cluster().move_leader(added.id).await.expect("transfer leadership");
+    assert_eq!(two.client().maintenance().status().role, RoleName::Leader);
 
-    let remaining = client.member_remove(own_id(&one)).await.expect("leader removes itself");
+    let remaining =
+        client.cluster().member_remove(own_id(&one)).await.expect("leader removes itself");
     assert_eq!(remaining.iter().map(|member| member.id).collect::<Vec<_>>(), [added.id]);
     let ending = one.wait().await;
     assert!(matches!(ending, Ending::Dismissed(StopReason::Removed)), "{ending}");
     two.client().put("alone", "value").await.expect("write on the remaining member");
-    let rejected = two.client().member_remove(added.id).await;
+    let rejected = two.client().cluster().member_remove(added.id).await;
     assert_eq!(rejected, Err(Error::Members(ChangeRejection::LastVoter)));
 }
 
@@ -148,7 +151,7 @@ async fn a_member_moves_to_another_address() {
     let elsewhere = ports::address();
     let one = builder(&directory, "n1", first).start().await.expect("start first node");
     let client = one.client();
-    let (added, _) = client.member_add([url(second)], true).await.expect("add member");
+    let (added, _) = client.cluster().member_add([url(second)], true).await.expect("add member");
     assert!(added.is_learner);
     let new_member =
         |at| builder(&directory, "n2", at).initial_member("n1", [url(first)]).join_existing();
@@ -156,22 +159,25 @@ async fn a_member_moves_to_another_address() {
     until_equal(&[&one, &two]).await;
     two.stop().await;
 
-    let members = client.member_update(added.id, [url(elsewhere)]).await.expect("update member");
+    let members =
+        client.cluster().member_update(added.id, [url(elsewhere)]).await.expect("update member");
     let moved = members.iter().find(|member| member.id == added.id).expect("member is listed");
     assert_eq!(moved.peer_urls, [url(elsewhere)]);
     client.put("meanwhile", "value").await.expect("put while the learner is down");
     let two = new_member(elsewhere).start().await.expect("start node at its new address");
     assert_eq!(own_id(&two), added.id);
     until_equal(&[&one, &two]).await;
-    until("the learner to be promoted", async || match client.member_promote(added.id).await {
-        Ok(members) => members.iter().all(|member| !member.is_learner),
-        Err(error) => {
-            assert_eq!(error, Error::Members(ChangeRejection::LearnerNotReady));
-            false
+    until("the learner to be promoted", async || {
+        match client.cluster().member_promote(added.id).await {
+            Ok(members) => members.iter().all(|member| !member.is_learner),
+            Err(error) => {
+                assert_eq!(error, Error::Members(ChangeRejection::LearnerNotReady));
+                false
+            }
         }
     })
     .await;
-    let again = client.member_promote(added.id).await;
+    let again = client.cluster().member_promote(added.id).await;
     assert_eq!(again, Err(Error::Members(ChangeRejection::NotLearner)));
 }
 

@@ -5,13 +5,15 @@ use std::fmt::Debug;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
-use balsa::cluster::Ending;
-use balsa::config::{MemoryLimit, Observer, SimulatedProcess};
+use balsa::cluster::{Ending, RoleName};
+use balsa::config::{AuthSettings, MemoryLimit, Observer, SimulatedProcess};
 use balsa::kv::{KeyRange, PutRequest};
+use balsa::service::server::Backend;
 use balsa::{Client, Error, Node, NodeBuilder};
 use raft_core::Random;
 use raft_driver::Worker;
 use raft_driver::queues::Notice;
+use raft_net::local::LocalNetwork;
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -25,6 +27,44 @@ fn a_seed_decides_the_run_of_a_single_node() {
         let (_process, node) = start(seed, &history, single(&directory)).await;
         use_every_feature(&history, &[node.client()]).await;
         history.record(node.stop().await);
+    });
+}
+
+#[test]
+fn a_seed_decides_the_run_of_a_cluster_whose_leader_crashes() {
+    assert_is_deterministic(async |seed, history| {
+        let directory = TempDir::new().unwrap();
+        let urls = ["http://10.0.0.1:2380", "http://10.0.0.2:2380", "http://10.0.0.3:2380"];
+        let network = LocalNetwork::default();
+        let latencies = Mutex::new(Random::new(seed));
+        network.set_latency(move |_, _| Duration::from_millis(latencies.lock().unwrap().below(5)));
+        let mut seeds = Random::new(seed).fork("processes");
+        let mut start_member = async |url: &str| {
+            let builder = Node::builder()
+                .name(url)
+                .data_dir(directory.path().join(url.replace('/', "")))
+                .initial_members(urls.map(|url| (url, url)))
+                .transport(network.transport(url));
+            start(seeds.bits(), &history, builder).await
+        };
+
+        let mut members = Vec::new();
+        for url in urls {
+            members.push(start_member(url).await);
+        }
+        members[0].1.client().wait_until_ready().await.unwrap();
+        let is_leader = |node: &Node| node.client().maintenance().status().role == RoleName::Leader;
+        let leader = members.iter().position(|(_, node)| is_leader(node)).unwrap();
+        members[leader].0.crash();
+        network.kill(urls[leader]);
+        sleep(TTL).await;
+        members[leader] = start_member(urls[leader]).await;
+
+        let clients: Vec<Client> = members.iter().map(|(_, node)| node.client()).collect();
+        use_every_feature(&history, &clients).await;
+        // The new member's id depends on the time of day.
+        let added = clients[0].cluster().member_add(["http://10.0.0.4:2380"], true).await;
+        history.record(added.unwrap());
     });
 }
 
@@ -103,24 +143,25 @@ async fn use_every_feature(history: &Arc<History>, clients: &[Client]) {
         history.record(watch.next().await.unwrap().unwrap());
     }
 
-    first.add_user("root", Some("secret")).await.unwrap();
-    first.grant_role("root", "root").await.unwrap();
-    first.enable_auth().await.unwrap();
-    let caller = last.check_password("root", "secret", None).await.unwrap();
-    history.record(last.issue_simple_token(caller).await.unwrap());
+    first.auth().add_user("root", Some("secret")).await.unwrap();
+    first.auth().grant_role("root", "root").await.unwrap();
+    first.auth().enable().await.unwrap();
+    let backend = Backend::from(last.clone());
+    let caller = backend.check_password("root", "secret", None).await.unwrap();
+    history.record(backend.issue_simple_token(caller).await.unwrap());
 
     // More than a backup queues outside a simulation.
     for number in 0..3 {
         first.put(format!("large/{number}"), vec![0; 1 << 20]).await.unwrap();
     }
-    let mut backup = last.backup().await.unwrap();
+    let mut backup = last.maintenance().backup().await.unwrap();
     while let Some(chunk) = backup.next().await.unwrap() {
         if backup.remaining_bytes() == 0 {
             history.record(chunk);
         }
     }
-    last.defragment().await.unwrap();
-    history.record(last.state_hash().await.unwrap());
+    last.maintenance().defragment().await.unwrap();
+    history.record(last.maintenance().state_hash().await.unwrap());
 }
 
 fn single(directory: &TempDir) -> NodeBuilder {
@@ -141,9 +182,9 @@ async fn start(
         .environment(process.environment())
         .state_in_memory()
         .memory_limit(MemoryLimit::of(1 << 30))
-        .auth(balsa::config::AuthSettings { bcrypt_cost: 4, ..Default::default() })
+        .auth(AuthSettings { bcrypt_cost: 4, ..Default::default() })
         .observer(Arc::clone(history) as _);
-    let node = builder.start().await.expect("start node");
+    let node = process.spawn(builder.start()).await.unwrap().expect("start node");
     (process, node)
 }
 

@@ -57,7 +57,7 @@ async fn backup_of_green() -> RestoreSource {
     let node = node_in(DataDir::in_memory()).start().await.expect("start the node");
     node.client().put("colour", "green").await.expect("put");
 
-    let mut backup = node.client().backup().await.expect("start the backup");
+    let mut backup = node.client().maintenance().backup().await.expect("start the backup");
     let mut bytes = Vec::new();
     while let Some(chunk) = backup.next().await.expect("read the backup") {
         bytes.extend(chunk);

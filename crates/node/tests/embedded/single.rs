@@ -11,6 +11,7 @@ use balsa::kv::{
     Compare, CompareOperand, CompareResult, KeyRange, KvError, PutRequest, RangeRequest, RequestOp,
     ResponseOp, TxnRequest,
 };
+use balsa::service::server::Backend;
 use balsa::{Client, Consistency, Error, Node};
 use futures_util::future::join_all;
 use tempfile::TempDir;
@@ -47,7 +48,7 @@ async fn writes_can_be_read_and_survive_a_restart() {
     let client = node.client();
     assert_eq!(value(&client, "a").await, None);
     assert_eq!(value(&client, "b").await.as_deref(), Some("2"));
-    assert_eq!(client.status().revision, 4);
+    assert_eq!(client.maintenance().status().revision, 4);
     // This time the node is dropped without being stopped.
     drop((node, client));
     let node = until("the dropped node to release its directory", async || {
@@ -102,14 +103,14 @@ async fn invalid_requests_get_the_errors_of_etcd() {
     };
     let rejected = client.txn(many, Consistency::Linearizable).await;
     assert_eq!(rejected, Err(Error::Request(KvError::TooManyOps)));
-    assert_eq!(client.status().revision, 1, "nothing was written");
+    assert_eq!(client.maintenance().status().revision, 1, "nothing was written");
 }
 
 #[tokio::test]
 async fn default_ids_are_those_of_etcd() {
     let directory = TempDir::new().unwrap();
     let node = start(&directory).await;
-    let header = node.client().status().header;
+    let header = node.client().maintenance().status().header;
     // etcd computes these ids when started without flags.
     let ids_of_etcd = (0x8e9e_05c5_2164_694d, 0xcdf8_1819_4e3a_8c32);
     assert_eq!((header.member.0, header.cluster), ids_of_etcd);
@@ -134,11 +135,11 @@ async fn transactions_compactions_and_hashes_work() {
     let all = keys(KeyRange::prefix("k"));
     assert_eq!(client.range(all, Consistency::Linearizable).await.unwrap().kvs.len(), 200);
 
-    let revision = client.status().revision;
+    let revision = client.maintenance().status().revision;
     client.compact(revision, true).await.unwrap();
     let rejected = client.compact(revision, false).await;
     assert_eq!(rejected, Err(Error::Request(KvError::Compacted)));
-    let hash = client.hash_kv(0).await.unwrap();
+    let hash = client.maintenance().hash_kv(0).await.unwrap();
     assert_eq!((hash.compact_revision, hash.hash_revision), (revision, revision));
 }
 
@@ -149,7 +150,7 @@ async fn a_member_publishes_its_name_and_urls() {
     let node = builder.client_urls(["http://127.0.0.1:1"]).start().await.unwrap();
     let client = node.client();
     until("the URLs to be published", async || {
-        let members = client.members(Consistency::Linearizable).await.unwrap();
+        let members = client.cluster().members(Consistency::Linearizable).await.unwrap();
         assert_eq!(members[0].name, "default");
         assert_eq!(members[0].peer_urls, ["http://localhost:2380"]);
         members[0].client_urls == ["http://127.0.0.1:1"]
@@ -226,24 +227,24 @@ async fn a_client_that_has_logged_in_has_only_the_permissions_of_its_user() -> R
     let node = node.expect("start node");
     let client = node.client();
     for name in ["root", "jobs"] {
-        client.add_user(name, Some("pw")).await?;
-        client.add_role(name).await?;
-        client.grant_role(name, name).await?;
+        client.auth().add_user(name, Some("pw")).await?;
+        client.auth().add_role(name).await?;
+        client.auth().grant_role(name, name).await?;
     }
-    client.grant_permission("jobs", Access::ReadWrite, KeyRange::prefix("jobs/")).await?;
-    client.enable_auth().await?;
-    let too_long = client.change_password("jobs", &"x".repeat(73)).await;
+    client.auth().grant_permission("jobs", Access::ReadWrite, KeyRange::prefix("jobs/")).await?;
+    client.auth().enable().await?;
+    let too_long = client.auth().change_password("jobs", &"x".repeat(73)).await;
     assert_eq!(too_long, Err(AuthError::PasswordTooLong.into()));
 
-    let worker = client.login("jobs", "pw").await?;
+    let worker = client.auth().login("jobs", "pw").await?;
     worker.put("jobs/1", "done").await?;
     let denied = Some(AuthError::PermissionDenied.into());
     assert_eq!(worker.get("other").await.err(), denied);
-    assert_eq!(worker.as_user("root").await.err(), denied);
-    assert_eq!(worker.member_add(["http://a:1"], true).await.err(), denied);
-    client.change_password("jobs", "new").await?;
+    assert_eq!(worker.auth().as_user("root").await.err(), denied);
+    assert_eq!(worker.cluster().member_add(["http://a:1"], true).await.err(), denied);
+    client.auth().change_password("jobs", "new").await?;
     assert_eq!(worker.get("jobs/1").await, Err(AuthError::OldRevision.into()));
-    assert!(client.as_user("jobs").await?.get("jobs/1").await?.is_some());
+    assert!(client.auth().as_user("jobs").await?.get("jobs/1").await?.is_some());
     node.stop().await;
     Ok(())
 }
@@ -255,7 +256,8 @@ async fn a_backup_is_restored_with_the_state_in_memory() {
     let node = builder("old").start().await.expect("start node");
     node.client().put("colour", "green").await.expect("put");
     let expected = node.client().get("colour").await;
-    let (mut backup, mut bytes) = (node.client().backup().await.expect("start backup"), Vec::new());
+    let (mut backup, mut bytes) =
+        (node.client().maintenance().backup().await.expect("start backup"), Vec::new());
     while let Some(chunk) = backup.next().await.expect("read backup chunk") {
         bytes.extend(chunk);
     }
@@ -301,7 +303,7 @@ async fn a_start_returns_after_the_replay_and_the_first_space_check() {
     node.stop().await;
 
     let node = builder().start().await.expect("restart node");
-    let status = node.client().status();
+    let status = node.client().maintenance().status();
     assert_eq!(status.revision, 2001);
     assert!(status.free_bytes.is_some());
     node.stop().await;
@@ -319,7 +321,8 @@ async fn the_response_to_a_write_waits_for_memory_whichever_branch_runs() {
     let value = vec![7; 1 << 20];
     let before = client.put("list/large", value.clone()).await.unwrap().revision;
 
-    let pool = &client.pools().responses;
+    let backend = Backend::from(client.clone());
+    let pool = &backend.pools().responses;
     let all_memory = pool.account().acquire(u64::MAX).await;
     let put = |key: &'static str| RequestOp::Put(PutRequest::of(key, ""));
     let exists = Compare {

@@ -56,7 +56,7 @@ fn own_alarm(client: &Client) -> Alarm {
 }
 
 async fn alarms(client: &Client) -> Vec<Alarm> {
-    client.alarms(Consistency::Linearizable).await.expect("list alarms")
+    client.maintenance().alarms(Consistency::Linearizable).await.expect("list alarms")
 }
 
 /// Waits until puts are rejected for lack of space.
@@ -80,7 +80,10 @@ async fn until_accepted(client: &Client) {
 
 /// Waits until the node has noticed the current free space.
 async fn until_noticed(client: &Client, free: u64) {
-    until("the free space to be noticed", async || client.status().free_bytes == Some(free)).await;
+    until("the free space to be noticed", async || {
+        client.maintenance().status().free_bytes == Some(free)
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -102,9 +105,9 @@ async fn puts_are_rejected_while_the_disk_is_nearly_full() {
     let txn = TxnRequest { failure: vec![put], ..TxnRequest::default() };
     let rejected = client.txn(txn, Consistency::Linearizable).await;
     assert_eq!(rejected, Err(Error::Request(KvError::NoSpace)));
-    let last = client.replica().status().last;
+    let last = client.cluster().replica().status().last;
     assert!(client.put("b", "2").await.is_err());
-    assert_eq!(client.replica().status().last, last, "a rejected put is not in the log");
+    assert_eq!(client.cluster().replica().status().last, last, "a rejected put is not in the log");
     assert!(client.get("a").await.expect("read under an alarm").is_some());
     assert!(client.delete("a").await.expect("delete under an alarm"));
     client.compact(client.revision(), true).await.expect("compact under an alarm");
@@ -141,13 +144,13 @@ async fn the_disk_is_checked_while_the_alarm_cannot_be_applied() {
     let client = node.client();
     client.put("a", "1").await.expect("put with enough space");
     let stall = store.stall();
-    let before = client.replica().status().last.index;
+    let before = client.cluster().replica().status().last.index;
     // A monitor that waited for each attempt to time out would propose the alarm at every check.
     for free in (SHORT - 9..=SHORT).rev() {
         disk.set(free);
         until_noticed(&client, free).await;
     }
-    let proposals = client.replica().status().last.index.0 - before.0;
+    let proposals = client.cluster().replica().status().last.index.0 - before.0;
     assert!(proposals < 9, "10 checks made {proposals} proposals");
 
     drop(stall);
@@ -177,7 +180,7 @@ async fn an_alarm_survives_a_restart_and_is_deactivated_after_it() {
     until_rejected(&client).await;
 
     // An operator can deactivate the alarm, because the free space is above the lower limit.
-    assert!(client.clear_alarm(own_alarm(&client)).await.expect("clear alarm"));
+    assert!(client.maintenance().clear_alarm(own_alarm(&client)).await.expect("clear alarm"));
     until_accepted(&client).await;
     disk.set(SHORT);
     until_rejected(&client).await;
@@ -193,20 +196,26 @@ async fn an_alarm_of_an_operator_stays_until_an_operator_deactivates_it() {
     let node = builder(&directory, &disk).start().await.unwrap();
     let client = node.client();
     client.ready().await.unwrap();
-    client.raise_alarm(own_alarm(&client)).await.expect("raise alarm");
+    client.maintenance().raise_alarm(own_alarm(&client)).await.expect("raise alarm");
     disk.set(ENOUGH + 1);
     until_noticed(&client, ENOUGH + 1).await;
     assert_eq!(client.put("a", "1").await, Err(Error::Request(KvError::NoSpace)));
-    assert!(client.clear_alarm(own_alarm(&client)).await.expect("clear alarm"));
-    assert!(!client.clear_alarm(own_alarm(&client)).await.expect("deactivate an inactive alarm"));
+    assert!(client.maintenance().clear_alarm(own_alarm(&client)).await.expect("clear alarm"));
+    assert!(
+        !client
+            .maintenance()
+            .clear_alarm(own_alarm(&client))
+            .await
+            .expect("deactivate an inactive alarm")
+    );
     client.put("a", "1").await.expect("puts are accepted");
 
     let corrupt = Alarm { kind: AlarmKind::CORRUPT, member: NodeId(3) };
-    client.raise_alarm(corrupt).await.expect("raise alarm");
+    client.maintenance().raise_alarm(corrupt).await.expect("raise alarm");
     let rejected = client.delete("a").await;
     assert_eq!(rejected, Err(Error::Request(KvError::Corrupt)));
     assert!(client.get("a").await.expect("read under an alarm").is_some());
-    assert!(client.clear_alarm(corrupt).await.expect("clear alarm"));
+    assert!(client.maintenance().clear_alarm(corrupt).await.expect("clear alarm"));
     assert!(client.delete("a").await.expect("delete after the alarm is cleared"));
     node.stop().await;
 }
@@ -237,7 +246,7 @@ async fn puts_are_rejected_when_the_state_reaches_its_quota() {
         alarms(&client).await == [own_alarm(&client)]
     })
     .await;
-    assert_eq!(client.status().quota_bytes, quota);
+    assert_eq!(client.maintenance().status().quota_bytes, quota);
     for key in 0..keys {
         assert!(client.delete(format!("k{key:03}")).await.expect("delete under an alarm"));
     }

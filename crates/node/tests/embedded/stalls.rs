@@ -74,7 +74,7 @@ async fn stall(stalled: Stalled, duration: Duration, writes: usize) {
         .filter(|(name, _)| is_stalled(name))
         .map(|(_, store)| store.stall())
         .collect();
-    let applied = client.replica().status().applied;
+    let applied = client.cluster().replica().status().applied;
 
     // These writes fill the queues.
     let mut writers = JoinSet::new();
@@ -82,7 +82,10 @@ async fn stall(stalled: Stalled, duration: Duration, writes: usize) {
         let client = client.clone();
         writers.spawn(async move { client.put("large", vec![0; 1 << 20]).await });
     }
-    until("committed writes", async || client.replica().status().commit.0 >= applied.0 + 2).await;
+    until("committed writes", async || {
+        client.cluster().replica().status().commit.0 >= applied.0 + 2
+    })
+    .await;
 
     let renew_for = async |duration| {
         let began = Instant::now();

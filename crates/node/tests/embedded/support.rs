@@ -37,7 +37,7 @@ pub async fn until_equal(nodes: &[&Node]) {
     until("equal state hashes", async || {
         let mut hashes = Vec::new();
         for node in nodes {
-            hashes.push(node.client().state_hash().await.expect("hash state"));
+            hashes.push(node.client().maintenance().state_hash().await.expect("hash state"));
         }
         hashes.windows(2).all(|pair| pair[0] == pair[1])
     })
@@ -68,7 +68,9 @@ impl Cluster {
         })
         .await;
         let first = cluster.nodes["n1"].client();
-        campaign(&first.replica().status(), |event| first.replica().deliver(event));
+        campaign(&first.cluster().replica().status(), |event| {
+            first.cluster().replica().deliver(event)
+        });
         cluster.wait_for_leader().await;
         cluster
     }

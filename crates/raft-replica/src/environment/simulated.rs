@@ -41,7 +41,7 @@ use crate::replica::{lock, yield_now};
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let process = SimulatedProcess::new(7, UNIX_EPOCH);
 /// let builder = ReplicatedNode::<Counter>::builder().environment(process.environment());
-/// let node = builder.in_memory().start().await?;
+/// let node = process.spawn(builder.in_memory().start()).await??;
 /// assert_eq!(node.write(5).await?, 5);
 ///
 /// process.crash();

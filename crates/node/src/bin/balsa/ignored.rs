@@ -26,7 +26,7 @@ pub async fn warn(settings: &Settings, client: &Client) {
         return;
     }
     let header = client.header();
-    let members = match client.members(Consistency::Serializable).await {
+    let members = match client.cluster().members(Consistency::Serializable).await {
         Ok(members) => members,
         Err(error) => {
             tracing::warn!(%error, "cannot compare the flags with the data directory");

@@ -12,6 +12,7 @@ use balsa::api::{Listeners, Metrics, Options, Server, Thresholds};
 use balsa::auth::Access;
 use balsa::config::AuthSettings;
 use balsa::kv::{DeleteRangeRequest, KeyRange};
+use balsa::service::server::Backend;
 use balsa::{Client, Error, Node};
 use tempfile::TempDir;
 use testkit::ports;
@@ -108,7 +109,7 @@ impl MeasuredServer {
             let _ = client.revoke_lease(lease).await;
         }
 
-        if client.status().keys > 0 {
+        if client.maintenance().status().keys > 0 {
             let all = DeleteRangeRequest { range: KeyRange::prefix(""), prev_kv: false };
             let revision = client.delete_range(all).await?.revision;
             client.compact(revision, false).await?;
@@ -132,16 +133,20 @@ async fn yield_once() {
 
 /// Enables authentication, and returns a token of the restricted user.
 async fn add_users(client: &Client) -> Result<String, Error> {
-    client.add_user("root", None).await?;
-    client.grant_role("root", "root").await?;
+    client.auth().add_user("root", None).await?;
+    client.auth().grant_role("root", "root").await?;
 
-    client.add_role(USER).await?;
-    client.grant_permission(USER, Access::ReadWrite, KeyRange::prefix(PERMITTED_PREFIX)).await?;
-    client.add_user(USER, Some(USER)).await?;
-    client.grant_role(USER, USER).await?;
+    client.auth().add_role(USER).await?;
+    client
+        .auth()
+        .grant_permission(USER, Access::ReadWrite, KeyRange::prefix(PERMITTED_PREFIX))
+        .await?;
+    client.auth().add_user(USER, Some(USER)).await?;
+    client.auth().grant_role(USER, USER).await?;
 
-    client.enable_auth().await?;
-    client.issue_simple_token(client.check_password(USER, USER, None).await?).await
+    client.auth().enable().await?;
+    let backend = Backend::from(client.clone());
+    backend.issue_simple_token(backend.check_password(USER, USER, None).await?).await
 }
 
 /// Records the length of the longest field of any log line.
