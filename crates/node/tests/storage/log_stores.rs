@@ -6,9 +6,11 @@ use std::path::Path;
 use std::process::Command;
 use std::time::SystemTime;
 
+use raft_replica::offline::StoppedMember;
 use testkit::binaries::balsa;
 use testkit::process::discovery::expect_rejection;
-use testkit::process::{Load, NO_ELECTIONS, STEP_TIMEOUT};
+use testkit::process::{FAST_ELECTIONS, Load, NO_ELECTIONS, STEP_TIMEOUT};
+use testkit::wait::until;
 
 use super::clusters;
 
@@ -44,7 +46,7 @@ async fn a_directory_keeps_its_log_store() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_on_rocksdb_catches_up_with_segments_and_is_rejected_once_wiped() {
+async fn members_with_different_log_stores_purge_catch_up_and_restart() {
     let mut cluster = clusters::unstarted(3, &["--snapshot-count=20", NO_ELECTIONS]);
     cluster.add_flags(1, "--log-store=rocksdb");
     cluster.add_flags(2, "--log-store=rocksdb");
@@ -52,7 +54,7 @@ async fn a_member_on_rocksdb_catches_up_with_segments_and_is_rejected_once_wiped
     let leader = cluster.wait_leader().await;
     let [other, lagging] = cluster.others(leader)[..] else { panic!("there are three members") };
 
-    // Two logs are purged, and the third is reset by a snapshot.
+    // Two logs are purged, and the third, which is on RocksDB, is reset by a snapshot.
     cluster.kill_node(lagging);
     cluster.write_past_snapshots(&[leader, other]).await;
     cluster.start_node(lagging).await;
@@ -63,15 +65,37 @@ async fn a_member_on_rocksdb_catches_up_with_segments_and_is_rejected_once_wiped
         cluster.start_node(node).await;
         assert_eq!(cluster.revision(node).await, revision);
     }
+}
 
-    cluster.kill_node(lagging);
-    let log = cluster.directory().join(format!("n{}/member/log", lagging + 1));
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_whose_rocksdb_log_is_wiped_is_rejected() {
+    let mut cluster = clusters::unstarted(3, &[FAST_ELECTIONS]);
+    cluster.add_flags(0, "--log-store=segments");
+    cluster.add_flags(2, "--log-store=rocksdb");
+    cluster.start_all().await;
+
+    // Only a member that has the storage id in its log can notice.
+    let witness = cluster.directory().join("n1");
+    until("all storage ids in the log of n1", async || {
+        cluster.kill_node(0);
+        let stopped = StoppedMember::open(&witness).expect("read the directory");
+        let mut members = stopped.membership().members.values();
+        let has_all_ids = members.all(|member| member.storage_id.is_some());
+        let is_committed = stopped.committed() == stopped.last().index;
+        drop(stopped);
+        cluster.start_node(0).await;
+        has_all_ids && is_committed
+    })
+    .await;
+
+    cluster.kill_node(2);
+    let log = cluster.directory().join("n3/member/log");
     assert!(log.join("db").exists(), "the log is on RocksDB");
     fs::remove_dir_all(log).expect("wipe the log");
-    cluster.process(lagging).start().expect("start the node");
-    let status = cluster.process(lagging).wait(STEP_TIMEOUT).expect("the node exits");
+    cluster.process(2).start().expect("start the node");
+    let status = cluster.process(2).wait(STEP_TIMEOUT).expect("the node exits");
     assert_eq!(status.code(), Some(78));
-    assert!(cluster.log(lagging).contains("was in the cluster before"));
+    assert!(cluster.log(2).contains("was in the cluster before"));
 }
 
 /// Runs a command of `balsa`, and returns what it printed.
