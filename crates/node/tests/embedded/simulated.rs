@@ -14,6 +14,8 @@ use raft_core::Random;
 use raft_driver::Worker;
 use raft_driver::queues::Notice;
 use raft_net::local::LocalNetwork;
+use raft_replica::{Replicated, ReplicatedNode};
+use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -65,6 +67,41 @@ fn a_seed_decides_the_run_of_a_cluster_whose_leader_crashes() {
         // The new member's id depends on the time of day.
         let added = clients[0].cluster().member_add(["http://10.0.0.4:2380"], true).await;
         history.record(added.unwrap());
+    });
+}
+
+#[test]
+fn a_seed_decides_the_run_of_replicated_nodes_that_join() {
+    assert_is_deterministic(async |seed, history| {
+        let urls = ["http://10.0.0.1:2380", "http://10.0.0.2:2380", "http://10.0.0.3:2380"];
+        let network = LocalNetwork::default();
+        network.set_latency(|_, _| Duration::from_millis(1));
+        let mut seeds = Random::new(seed);
+        let mut nodes = Vec::new();
+        for url in urls {
+            let process = process(seeds.bits(), &history);
+            let builder = ReplicatedNode::<Counter>::builder()
+                .name(url)
+                .address(url)
+                .join(urls.into_iter().take(nodes.len().min(1)))
+                .in_memory()
+                .environment(process.environment())
+                .transport(network.transport(url))
+                .observer(Arc::clone(&history) as _);
+            let node = process.spawn(builder.start()).await.unwrap().expect("start node");
+            node.wait_until_voter().await.unwrap();
+            nodes.push(node);
+        }
+
+        // Concurrent writes through one node share an entry.
+        let mut writes = JoinSet::new();
+        for (node, amount) in nodes.iter().cloned().cycle().zip(1..=12) {
+            writes.spawn(async move { node.write(amount).await.unwrap() });
+        }
+        history.record(writes.join_all().await);
+        for node in &nodes {
+            assert_eq!(node.read(|counter| counter.0).await, Ok(78));
+        }
     });
 }
 
@@ -168,16 +205,21 @@ fn single(directory: &TempDir) -> NodeBuilder {
     Node::builder().data_dir(directory.path())
 }
 
-/// Starts a node in a new process, whose workers take up to 3 ms for a run.
+/// A process whose workers take up to 3 ms for a run.
+fn process(seed: u64, history: &History) -> SimulatedProcess {
+    let process = SimulatedProcess::new(seed, UNIX_EPOCH + history.start.elapsed());
+    let mut random = Random::new(seed).fork("delays");
+    process.delay_workers(move |_| Duration::from_millis(random.below(4)));
+    process
+}
+
+/// Starts a store node in a new process.
 async fn start(
     seed: u64,
     history: &Arc<History>,
     builder: NodeBuilder,
 ) -> (SimulatedProcess, Node) {
-    let process = SimulatedProcess::new(seed, UNIX_EPOCH + history.start.elapsed());
-    let mut random = Random::new(seed).fork("delays");
-    process.delay_workers(move |_| Duration::from_millis(random.below(4)));
-
+    let process = process(seed, history);
     let builder = builder
         .environment(process.environment())
         .state_in_memory()
@@ -223,6 +265,19 @@ fn simulate<T>(simulation: impl Future<Output = T>) -> T {
     let output = runtime.block_on(bounded).expect("the simulation ends");
     assert_eq!(*threads.lock().unwrap(), 0, "blocking work has left the simulation's thread");
     output
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Counter(u64);
+
+impl Replicated for Counter {
+    type Command = u64;
+    type Reply = u64;
+
+    fn apply(&mut self, amount: u64) -> u64 {
+        self.0 += amount;
+        self.0
+    }
 }
 
 /// Everything that nodes and clients have done, in order and with its time.

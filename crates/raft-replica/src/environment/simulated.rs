@@ -96,7 +96,8 @@ impl SimulatedProcess {
     }
 
     /// Ends the process at once, as `SIGKILL` does. None of its tasks or workers runs again, and
-    /// nothing is flushed. The transport and the files are not affected.
+    /// nothing is flushed. The transport and the files are not part of it: also call
+    /// [`LocalNetwork::kill`](raft_net::local::LocalNetwork::kill), and crash the disk.
     ///
     /// The runtime drops the tasks before any time passes. That releases what they hold, fails all
     /// pending calls, and ends the node with [`Ending::Crashed`](crate::Ending::Crashed).

@@ -39,6 +39,8 @@ const RULES: &[(&[&str], &str)] = &[
 
 /// A file, a word that it may use, and why that does no harm.
 const EXCEPTIONS: &[(&str, &str, &str)] = &[
+    ("raft-net/src/local.rs", "Handle::current", "`LocalNetwork::kill` ends the network's tasks"),
+    ("raft-net/src/local.rs", "tokio::spawn", "`LocalNetwork::kill` ends the network's tasks"),
     ("replica/observer.rs", "SystemTime::now", "only for the log"),
     ("replica/traces.rs", "static ", "the key of a task-local value"),
     ("client/backup.rs", "blocking_", "only if the queue is full, and a simulation's never is"),
