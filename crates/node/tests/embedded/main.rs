@@ -7,6 +7,7 @@ mod leaks;
 mod leases;
 mod locks;
 mod members;
+mod parts;
 mod simulated;
 mod simulated_disks;
 mod single;
