@@ -21,7 +21,7 @@ use raft_net::tls::Tls;
 use raft_replica::directory::{DataDir, DiskReserve, DiskSpaceSource, Owner};
 use raft_replica::environment::Environment;
 use raft_replica::membership::ChangePolicy;
-use raft_replica::{Builder, Observer, Threads};
+use raft_replica::{Builder, Observer, StartMode, Threads};
 use raft_storage::memory::{MemoryDisk, MemoryState};
 use raft_storage::{LogFactory, RawStateMachine, SnapshotStore, StateStore, StorageError};
 use tokio_util::sync::CancellationToken;
@@ -157,6 +157,7 @@ impl NodeBuilder {
         initial_members(members: impl IntoIterator<Item = (impl Into<String>, impl Display)>);
         unnamed_initial_members();
         advertise_peer(urls: impl IntoIterator<Item = impl Into<String>>);
+        start_mode(mode: StartMode);
         join(addresses: impl IntoIterator<Item = impl Display>);
         bootstrap_member(name: impl Into<String>);
         relocate(name: impl Into<String>, addresses: impl IntoIterator<Item = impl Display>);
@@ -364,7 +365,7 @@ impl NodeBuilder {
         }
 
         // A member that joins a cluster gets its data from the other members.
-        let etcd_data_dir = self.etcd_data_dir.as_ref().filter(|_| !settings.joins);
+        let etcd_data_dir = self.etcd_data_dir.as_ref().filter(|_| !settings.joins());
         for data_dir in [&settings.data_dir].into_iter().chain(etcd_data_dir) {
             if etcd_files::has_etcd_data(data_dir)? {
                 let directory = data_dir.display().to_string();

@@ -112,7 +112,7 @@ pub mod config {
     pub use raft_replica::directory::{DataDir, DiskReserve, DiskSpaceSource};
     pub use raft_replica::environment::{Environment, SimulatedProcess};
     pub use raft_replica::membership::ChangePolicy;
-    pub use raft_replica::{Observer, Threads};
+    pub use raft_replica::{Observer, StartMode, Threads};
     #[cfg(feature = "rocksdb")]
     pub use raft_storage::rocksdb::RocksLogFactory;
     pub use raft_storage::segments::SegmentLogFactory;

@@ -21,7 +21,7 @@ use crate::error::StartError;
 use crate::membership::{self, ChangePolicy, InitialMember};
 use crate::replica::{Observer, Threads};
 use crate::runtime::NodeRuntime;
-use crate::settings::{SettingNames, Settings};
+use crate::settings::{SettingNames, Settings, StartMode};
 use crate::start::{self, Opened};
 
 /// Configures a node. Every setting has a default, which is etcd's where etcd has one: a single
@@ -144,6 +144,17 @@ impl<S> Builder<S> {
         self
     }
 
+    /// How the node finds its cluster while its data directory is empty; by default it bootstraps
+    /// one. [`Builder::join`], [`Builder::bootstrap_member`] and [`Builder::join_existing`] are
+    /// shorter ways to set this.
+    pub fn start_mode(mut self, mut mode: StartMode) -> Self {
+        if let StartMode::Join { addresses, .. } = &mut mode {
+            *addresses = addresses.iter().map(membership::peer_url).collect();
+        }
+        self.settings.start_mode = mode;
+        self
+    }
+
     /// Makes the node manage its own membership, in the cluster that has a member at one of these
     /// addresses, such as `10.0.0.1:2380`. It needs a unique [name](Builder::name) and
     /// [its own address](Builder::address), and ignores the initial members.
@@ -154,10 +165,15 @@ impl<S> Builder<S> {
     /// - With data and a new address, the node changes its member's address on the same conditions.
     ///
     /// The start waits for as long as there is no such cluster, or it has no quorum.
-    pub fn join<A: fmt::Display>(mut self, addresses: impl IntoIterator<Item = A>) -> Self {
-        self.settings.join_urls.extend(addresses.into_iter().map(membership::peer_url));
-        self.settings.joins |= !self.settings.join_urls.is_empty();
-        self
+    pub fn join<A: fmt::Display>(self, addresses: impl IntoIterator<Item = A>) -> Self {
+        let (known, bootstrap_member) = self.settings.start_mode.join_settings();
+        let bootstrap_member = bootstrap_member.map(str::to_owned);
+        let new = addresses.into_iter().map(|address| address.to_string());
+        let addresses: Vec<String> = known.iter().cloned().chain(new).collect();
+        if addresses.is_empty() {
+            return self;
+        }
+        self.start_mode(StartMode::Join { addresses, bootstrap_member })
     }
 
     /// Lets the node with this name bootstrap the cluster if the nodes at all addresses of
@@ -165,9 +181,9 @@ impl<S> Builder<S> {
     /// list needs one address for each node, including this one. Give all nodes the same name and
     /// addresses, so that they can share one configuration. The addresses must cover a node with
     /// data for as long as the cluster exists.
-    pub fn bootstrap_member(mut self, name: impl Into<String>) -> Self {
-        self.settings.bootstrap_member = Some(name.into());
-        self
+    pub fn bootstrap_member(self, name: impl Into<String>) -> Self {
+        let addresses = self.settings.join_urls().to_vec();
+        self.start_mode(StartMode::Join { addresses, bootstrap_member: Some(name.into()) })
     }
 
     /// Sets the new address of a member, after so many members have moved that the rest have no
@@ -200,10 +216,9 @@ impl<S> Builder<S> {
     /// Joins a running cluster that this node was added to. With an empty data directory, the node
     /// fetches its id and the data from the other members. The members given with
     /// [`Builder::initial_member`] must be the cluster's current members. A node that already has
-    /// data ignores this setting.
-    pub fn join_existing(mut self) -> Self {
-        self.settings.joins = true;
-        self
+    /// data ignores this setting, and so does one that [joins by itself](Builder::join).
+    pub fn join_existing(self) -> Self {
+        if self.settings.joins() { self } else { self.start_mode(StartMode::Existing) }
     }
 
     /// Forces a new cluster with only this member and its data, after a permanent loss of quorum.

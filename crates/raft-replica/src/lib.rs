@@ -124,7 +124,7 @@ pub use replica::{
 pub use replicated::testing;
 pub use replicated::{ReplicatedNode, ReplicationError};
 pub use runtime::{NodeRuntime, OwnedRuntime};
-pub use settings::{SettingNames, Settings};
+pub use settings::{SettingNames, Settings, StartMode};
 pub use start::{Opened, StartReport, Started};
 
 // The crates whose types appear in this crate's signatures.

@@ -29,8 +29,7 @@ pub struct Settings {
     pub data_dir: DataDir,
     /// The store of the log; `None` for the one that the directory records, or else segments.
     pub log_store: Option<Arc<dyn LogFactory>>,
-    /// Whether the node joins a running cluster instead of bootstrapping one.
-    pub joins: bool,
+    pub(crate) start_mode: StartMode,
     /// The election timeout.
     pub election_timeout: Duration,
     /// How much disk space is kept free.
@@ -42,8 +41,6 @@ pub struct Settings {
     pub(crate) leader_priority: u32,
     pub(crate) application: Application,
     pub(crate) token: String,
-    pub(crate) join_urls: Vec<String>,
-    pub(crate) bootstrap_member: Option<String>,
     pub(crate) relocated: Vec<InitialMember>,
     pub(crate) cancelled: CancellationToken,
     pub(crate) initial_members: Vec<InitialMember>,
@@ -67,6 +64,40 @@ pub struct Settings {
     pub(crate) transport: TransportSettings,
     pub(crate) observer: Arc<dyn Observer>,
     pub(crate) names: &'static SettingNames,
+}
+
+/// How a node with an empty data directory finds its cluster. A node with data knows its cluster.
+///
+/// [Forcing a new cluster](crate::Builder::force_new_cluster) and
+/// [relocating](crate::Builder::relocate) repair a cluster that has data, and work in every mode.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum StartMode {
+    /// The node bootstraps a cluster together with the other
+    /// [initial members](crate::Builder::initial_member).
+    #[default]
+    Bootstrap,
+    /// An operator has added the node to a running cluster, whose members are the initial members.
+    /// See [`Builder::join_existing`](crate::Builder::join_existing).
+    Existing,
+    /// The node manages its own membership. See [`Builder::join`](crate::Builder::join).
+    Join {
+        /// Where members may be, such as `10.0.0.1:2380` or `https://10.0.0.1:2380`.
+        addresses: Vec<String>,
+        /// See [`Builder::bootstrap_member`](crate::Builder::bootstrap_member).
+        bootstrap_member: Option<String>,
+    },
+}
+
+impl StartMode {
+    /// The addresses and the bootstrap member; none unless the mode is [`StartMode::Join`].
+    pub(crate) fn join_settings(&self) -> (&[String], Option<&str>) {
+        match self {
+            StartMode::Join { addresses, bootstrap_member } => {
+                (addresses, bootstrap_member.as_deref())
+            }
+            StartMode::Bootstrap | StartMode::Existing => (&[], None),
+        }
+    }
 }
 
 /// Which transport a node uses. Only this and the [`Builder`](crate::Builder) know about gRPC.
@@ -124,8 +155,6 @@ impl Default for Settings {
             data_dir: DataDir::from("default.balsa"),
             application: Application::new("default"),
             token: DEFAULT_TOKEN.to_owned(),
-            join_urls: Vec::new(),
-            bootstrap_member: None,
             relocated: Vec::new(),
             cancelled: CancellationToken::new(),
             initial_members: Vec::new(),
@@ -139,7 +168,7 @@ impl Default for Settings {
             heartbeat_interval: config.heartbeat_interval,
             pre_vote: true,
             raft_limits: Limits { snapshot_entries: 100_000, ..Limits::default() },
-            joins: false,
+            start_mode: StartMode::default(),
             forces_new_cluster: false,
             policy: ChangePolicy::default(),
             driver_limits: DriverLimits::default(),
@@ -164,26 +193,43 @@ impl Settings {
     pub(crate) fn prepare_joining(&mut self) -> Result<(), StartError> {
         let names = self.names;
         let fail = |text: String| Err(StartError::Config(text));
-        if self.join_urls.is_empty() && self.bootstrap_member.is_some() {
-            return fail(format!("a bootstrap member needs {}", names.join));
+        if let StartMode::Join { addresses, bootstrap_member } = &self.start_mode
+            && addresses.is_empty()
+        {
+            let what = if bootstrap_member.is_some() { "a bootstrap member" } else { "joining" };
+            return fail(format!("{what} needs {}", names.join));
         }
-        if self.join_urls.is_empty() && self.relocated.is_empty() {
+        if self.join_urls().is_empty() && self.relocated.is_empty() {
             return Ok(());
         }
-        let setting = if self.join_urls.is_empty() { names.relocate } else { names.join };
+        let setting = if self.join_urls().is_empty() { names.relocate } else { names.join };
         if self.advertised.is_empty() {
             return fail(format!("{setting} needs {}", names.advertise_peer));
         }
-        if !self.join_urls.is_empty() {
+        if !self.join_urls().is_empty() {
             let own = InitialMember { name: self.name.clone(), peer_urls: self.advertised.clone() };
             self.initial_members = vec![own];
         }
         Ok(())
     }
 
+    /// Whether an empty node gets its data from a running cluster, instead of bootstrapping one.
+    pub fn joins(&self) -> bool {
+        self.start_mode != StartMode::Bootstrap
+    }
+
+    pub(crate) fn join_urls(&self) -> &[String] {
+        self.start_mode.join_settings().0
+    }
+
+    /// Whether this node may bootstrap a cluster of the nodes that it finds.
+    pub(crate) fn is_bootstrap_member(&self) -> bool {
+        self.start_mode.join_settings().1 == Some(&self.name)
+    }
+
     /// The URLs for joining, without those that this node advertises itself.
     pub(crate) fn other_join_urls(&self) -> Vec<String> {
-        self.join_urls.iter().filter(|url| !self.advertised.contains(url)).cloned().collect()
+        self.join_urls().iter().filter(|url| !self.advertised.contains(url)).cloned().collect()
     }
 
     /// Calls other nodes through the node's transport.
@@ -205,7 +251,7 @@ impl Settings {
 
     /// Whether the node needs a peer port from the start.
     pub(crate) fn expects_peers(&self) -> bool {
-        self.initial_members.len() > 1 || !self.join_urls.is_empty()
+        self.initial_members.len() > 1 || !self.join_urls().is_empty()
     }
 
     /// Sleeps, unless the start is cancelled.
@@ -294,7 +340,7 @@ impl Settings {
     /// Checks that this node has certificates, if it needs them to reach an initial member.
     fn check_peer_tls(&self) -> Result<(), StartError> {
         let members = self.initial_members.iter().chain(&self.relocated);
-        let mut urls = members.flat_map(|member| &member.peer_urls).chain(&self.join_urls);
+        let mut urls = members.flat_map(|member| &member.peer_urls).chain(self.join_urls());
         urls.try_for_each(|url| self.check_tls_for(url))
     }
 

@@ -95,7 +95,7 @@ async fn check_is_no_copy(
     membership: &Membership,
 ) -> Result<(), StartError> {
     // Unrelated single nodes with the default settings have the same ids, and never meet.
-    let is_alone = membership.members.len() < 2 && settings.join_urls.is_empty();
+    let is_alone = membership.members.len() < 2 && settings.join_urls().is_empty();
     if is_alone {
         return Ok(());
     }

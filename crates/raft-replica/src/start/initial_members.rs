@@ -220,7 +220,7 @@ pub async fn check_bootstrap(
     own: &InitialMember,
     owner: &Owner,
 ) -> Result<(), StartError> {
-    if settings.joins {
+    if settings.joins() {
         return Ok(());
     }
     let advertised = &settings.advertised;
@@ -365,7 +365,7 @@ pub async fn is_dir_abandoned(
     own: &InitialMember,
     identity: &Identity,
 ) -> bool {
-    if !settings.joins {
+    if !settings.joins() {
         return false;
     }
     // Without a response, the directory's cluster may still form.

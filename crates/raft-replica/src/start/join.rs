@@ -45,13 +45,13 @@ pub async fn find_owner(
         name: settings.name.clone(),
         peer_urls: settings.advertised.clone(),
     };
-    let may_bootstrap = settings.bootstrap_member.as_ref() == Some(&settings.name);
+    let may_bootstrap = settings.is_bootstrap_member();
     let report = NodeReport::Empty(node.clone());
     let port = PeerPort::waiting(runtime, settings, report.clone()).await?;
 
     let mut log = WaitLog::default();
     let found = loop {
-        let survey = Survey::take(runtime, &settings.peer_client(), &settings.join_urls).await;
+        let survey = Survey::take(runtime, &settings.peer_client(), settings.join_urls()).await;
         // A name for all members may lead to this node whenever it listens, and never to the others.
         if may_share_join_url(settings) && survey.reports().eq([&report]) {
             port.close().await?;
@@ -175,7 +175,7 @@ impl Applicant {
             || (record.is_initial_voter && recorded.is_none());
 
         let relocated_urls = settings.relocated.iter().flat_map(|member| &member.peer_urls);
-        let mut urls: BTreeSet<_> = relocated_urls.chain(&settings.join_urls).cloned().collect();
+        let mut urls: BTreeSet<_> = relocated_urls.chain(settings.join_urls()).cloned().collect();
         // At a new address, the directory may be a clone in another installation. Through the URLs
         // in its log, it would take the original's place as soon as that one restarts.
         if is_at_recorded_address {
@@ -196,7 +196,7 @@ impl Applicant {
                 is_relocated,
             },
             joiner: Joiner::new(settings.election_timeout, may_run_unconfirmed),
-            joins: !settings.join_urls.is_empty(),
+            joins: !settings.join_urls().is_empty(),
             is_dispensable: log_end == Index::ZERO
                 && members.is_empty()
                 && !record.is_initial_voter,

@@ -36,7 +36,7 @@ use crate::node::{
 };
 use crate::replica::Replica;
 use crate::runtime::NodeRuntime;
-use crate::settings::{DEFAULT_PEER_URL, Settings};
+use crate::settings::{DEFAULT_PEER_URL, Settings, StartMode};
 use checks::{check_directory, check_not_dismissed, dismiss};
 use join::{Admission, Applicant};
 use port::PeerPort;
@@ -180,7 +180,7 @@ async fn try_open(
     }
 
     let port = PeerPort::bind(&runtime.handle(), &settings).await?;
-    let applies = !settings.join_urls.is_empty() || !settings.relocated.is_empty();
+    let applies = !settings.join_urls().is_empty() || !settings.relocated.is_empty();
     let mut applicant =
         applies.then(|| Applicant::new(&settings, &identity, &record, &recovered.log));
     let starts_over = match &mut applicant {
@@ -421,23 +421,28 @@ async fn find_owner(
     is_new: bool,
 ) -> Result<(Owner, ClusterRecord, Vec<Peer>), StartError> {
     if !is_new {
-        Ok((identify_owner(settings)?, ClusterRecord::load(settings)?, Vec::new()))
-    } else if !settings.join_urls.is_empty() {
-        let (owner, record) = join::find_owner(runtime, settings).await?;
-        Ok((owner, record, Vec::new()))
-    } else if !settings.relocated.is_empty() {
-        Err(StartError::Config(format!(
+        return Ok((identify_owner(settings)?, ClusterRecord::load(settings)?, Vec::new()));
+    }
+
+    match settings.start_mode {
+        StartMode::Join { .. } => {
+            let (owner, record) = join::find_owner(runtime, settings).await?;
+            Ok((owner, record, Vec::new()))
+        }
+        _ if !settings.relocated.is_empty() => Err(StartError::Config(format!(
             "{} needs a member's data, but {} is empty",
             settings.names.relocate,
             settings.data_dir.display()
-        )))
-    } else if settings.joins {
-        let (owner, cluster) = initial_members::wait_for_own_id(runtime, settings, own).await?;
-        Ok((owner, ClusterRecord::joining(&cluster), peers_of(&cluster.members)))
-    } else {
-        let owner = settings.bootstrap_owner()?;
-        let others = peers(&owner.bootstrap.membership);
-        Ok((owner, ClusterRecord::new(settings), others))
+        ))),
+        StartMode::Existing => {
+            let (owner, cluster) = initial_members::wait_for_own_id(runtime, settings, own).await?;
+            Ok((owner, ClusterRecord::joining(&cluster), peers_of(&cluster.members)))
+        }
+        StartMode::Bootstrap => {
+            let owner = settings.bootstrap_owner()?;
+            let others = peers(&owner.bootstrap.membership);
+            Ok((owner, ClusterRecord::new(settings), others))
+        }
     }
 }
 
