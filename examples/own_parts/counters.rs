@@ -17,7 +17,9 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use raft_core::{Entry, EntryKind, Index, SnapshotMeta};
+use raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta};
+use raft_replica::raft_net::MemberStatus;
+use raft_replica::{MemberRecords, membership};
 use raft_storage::files::Files;
 use raft_storage::{
     RawStateMachine, SnapshotJob, SnapshotSink, SnapshotSource, StorageError, advance,
@@ -74,6 +76,26 @@ impl CountersReader {
     pub fn get(&self, name: &str) -> u64 {
         let state = self.0.read().unwrap_or_else(PoisonError::into_inner);
         state.counters.get(name).copied().unwrap_or(0)
+    }
+}
+
+/// What the node tells its peers about the members.
+impl MemberRecords for CountersReader {
+    fn members(&self, membership: &Membership) -> Result<Vec<MemberStatus>, StorageError> {
+        let members =
+            membership::members(membership).into_iter().map(|(id, member)| MemberStatus {
+                id,
+                name: member.name,
+                peer_urls: member.peer_urls,
+                client_urls: Vec::new(),
+                is_learner: membership.is_learner(id),
+            });
+        Ok(members.collect())
+    }
+
+    fn is_removed(&self, id: NodeId) -> bool {
+        let state = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        state.applied.membership.removed.contains(&id)
     }
 }
 

@@ -22,7 +22,7 @@ use kv_statemachine::auth::Caller;
 use kv_statemachine::limits::MAX_REVISION;
 use kv_statemachine::{FORMAT_WITH_BUMP, KvReader, Operation, Reply, codec};
 use raft_replica::directory::DataDir;
-use raft_replica::{NodeHandle, Opened, StartError};
+use raft_replica::{Opened, ReplicaHandle, StartError};
 
 use crate::error::Error;
 
@@ -62,10 +62,10 @@ impl PendingBump {
     /// Applies the bump, if the node is the only member.
     pub async fn apply(
         &self,
-        node: &NodeHandle<Reply>,
+        node: &ReplicaHandle<Reply>,
         state: &KvReader,
     ) -> Result<(), StartError> {
-        if !node.replica.status().membership.members.keys().eq([&node.member]) {
+        if !node.status().membership.members.keys().eq([&node.member]) {
             return Ok(());
         }
         node.wait_until_ready().await.map_err(|_| failed(Error::Stopped))?;

@@ -43,7 +43,7 @@ async fn handle(client: &Client, request: Request) -> Result<Response, PeerError
         }
         Request::Hash(request) => {
             let hash = corruption::hash(&client.inner, request).await.map_err(unavailable)?;
-            Response::Hash { sender: client.inner.handle.member, hash }
+            Response::Hash { sender: client.inner.replica.member, hash }
         }
         Request::Transfer { to } => {
             client.cluster().move_leader(to).await.map_err(unavailable)?;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use kv_statemachine::background::AutoCompaction;
 use kv_statemachine::{FinishedCompaction, KvStateMachine, MemberAttributes, Reply};
-use raft_replica::{Ending, Opened, RunningNode, StartError, StartReport, Started};
+use raft_replica::{Ending, Opened, Replica, StartError, StartReport, Started};
 use raft_storage::StateStore;
 
 use crate::background::corruption::CorruptionChecks;
@@ -41,7 +41,7 @@ pub struct KvSettings {
 /// crash.
 pub struct KvService {
     client: Client,
-    node: RunningNode<Reply>,
+    node: Replica<Reply>,
 }
 
 impl KvService {
@@ -130,7 +130,7 @@ impl KvService {
     ///
     /// # Errors
     ///
-    /// Those of [`RunningNode::wait_until_recovered`]. The node is shut down on error.
+    /// Those of [`Replica::wait_until_recovered`]. The node is shut down on error.
     pub async fn recovered(self) -> Result<KvService, StartError> {
         if let Err(error) = self.node.wait_until_recovered().await {
             self.stop_without_transfer().await;
@@ -148,10 +148,10 @@ impl KvService {
 
     /// Waits until the node has ended, for any reason.
     pub async fn wait(&self) -> Ending {
-        self.node.replica.wait().await
+        self.node.wait().await
     }
 
-    /// Ends all watches, then stops as [`RunningNode::stop`] does, and waits for the threads.
+    /// Ends all watches, then stops as [`Replica::stop`] does, and waits for the threads.
     pub async fn stop(self) -> Ending {
         self.client.inner.stopping.cancel();
         let ending = self.node.stop().await;
@@ -175,7 +175,7 @@ impl KvService {
 }
 
 /// Shuts down a node that has failed to start. Its threads have the files open until they end.
-async fn abandon(node: RunningNode<Reply>, error: StartError) -> StartError {
+async fn abandon(node: Replica<Reply>, error: StartError) -> StartError {
     node.stop_without_transfer().await;
     node.close().await;
     error

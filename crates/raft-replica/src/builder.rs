@@ -19,10 +19,10 @@ use crate::directory::{DataDir, DiskReserve};
 use crate::environment::Environment;
 use crate::error::StartError;
 use crate::membership::{self, ChangePolicy, InitialMember};
-use crate::replica::{Observer, Threads};
 use crate::runtime::NodeRuntime;
 use crate::settings::{SettingNames, Settings, StartMode};
 use crate::start::{self, Opened};
+use crate::workers::{Observer, Threads};
 
 /// Configures a node. Every setting has a default, which is etcd's where etcd has one: a single
 /// node `default` of the cluster `etcd-cluster`. The stores, the transport and the observer can be

@@ -8,7 +8,7 @@ use raft_driver::OpenError;
 use raft_net::{InvalidAddress, ListenError};
 use raft_storage::StorageError;
 
-use crate::replica::Ending;
+use crate::workers::Ending;
 
 /// Why a node failed to start.
 #[derive(Debug, thiserror::Error)]

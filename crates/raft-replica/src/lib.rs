@@ -89,43 +89,49 @@
 //! # Lower levels
 //!
 //! [`Builder::open`] runs a [`RawStateMachine`](raft_storage::RawStateMachine), which sees raw log
-//! entries and has no exactly-once writes. [`Replica`] is only the [driver](raft_driver) on threads,
-//! with your own stores and transport.
+//! entries and has no exactly-once writes. It ends in a [`Replica`], which owns the threads, and
+//! its [`ReplicaHandle`], through which all requests pass. A [`ReplicatedNode`] wraps these two.
 
+mod application;
 mod builder;
 pub mod directory;
 pub mod environment;
 mod error;
 pub mod identity;
 pub mod membership;
-mod node;
 pub mod offline;
 mod replica;
-mod replicated;
 mod runtime;
 mod settings;
 mod start;
+mod workers;
 
+#[cfg(feature = "testing")]
+pub use application::testing;
+pub use application::{ReplicatedNode, ReplicationError};
 pub use builder::Builder;
 pub use directory::DataDir;
 pub use error::StartError;
-pub use node::{
-    MemberRecords, NodeHandle, NodeObserver, NotReady, RETRY_BACKOFF, RunningNode, SnapshotOffer,
-    lacks_leader,
-};
 pub use raft_machine::{
     Batch, BoxError, Outcome, Replicated, Row, RowChanges, SnapshotWriter, StateMachine,
 };
 pub use replica::{
-    CallError, Ending, Guard, Leadership, Observer, Replica, ReplicaHandle, Span, TRACE_TARGET,
-    Threads, Trace, Unobserved,
+    MemberRecords, NodeObserver, NotReady, RETRY_BACKOFF, Replica, ReplicaHandle, SnapshotOffer,
+    lacks_leader,
 };
-#[cfg(feature = "testing")]
-pub use replicated::testing;
-pub use replicated::{ReplicatedNode, ReplicationError};
 pub use runtime::{NodeRuntime, OwnedRuntime};
 pub use settings::{SettingNames, Settings, StartMode};
 pub use start::{Opened, StartReport, Started};
+pub use workers::{
+    CallError, Ending, Guard, Leadership, Observer, Span, TRACE_TARGET, Threads, Trace, Unobserved,
+};
+
+/// For the tests of this crate, which run the workers on failing stores.
+#[cfg(feature = "testing")]
+#[doc(hidden)]
+pub mod internals {
+    pub use crate::workers::{WorkerHandle, WorkerSet};
+}
 
 // The crates whose types appear in this crate's signatures.
 pub use {bytes, raft_core, raft_driver, raft_net, raft_storage, tokio_util};

@@ -14,7 +14,7 @@ use crate::directory::{DataDir, DiskReserve, Owner};
 use crate::environment::{Environment, Executor};
 use crate::error::StartError;
 use crate::membership::{self, ChangePolicy, InitialMember};
-use crate::replica::{Observer, Threads, Unobserved};
+use crate::workers::{Observer, Threads, Unobserved};
 
 /// The token of a cluster that was given none, as in etcd.
 pub(crate) const DEFAULT_TOKEN: &str = "etcd-cluster";

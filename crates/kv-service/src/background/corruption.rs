@@ -87,7 +87,7 @@ async fn check_regularly(node: Arc<Inner>, interval: Duration, is_for_compaction
 /// Compares all members, and raises an alarm for each corrupt one.
 async fn compare(node: &Arc<Inner>) -> Result<(), Error> {
     let (view, membership) = (node.reader.view(), node.replica.status().membership);
-    let member = node.handle.member;
+    let member = node.replica.member;
     let revision = view.revision();
     let others =
         request_hashes(&node.runtime, &node.peers(), &membership, member, &view, HASH_TIMEOUT);

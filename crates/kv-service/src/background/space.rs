@@ -52,7 +52,7 @@ impl SpaceMonitor {
         let (state, reader) = (Arc::clone(&client.inner.store), client.inner.reader.clone());
         let deletable = move || reader.view().deletable_bytes();
         let disk = disk.map(|disk| disk.into_checker(state, deletable, &client.inner.runtime));
-        let alarm = SpaceAlarm::new(client.inner.handle.member);
+        let alarm = SpaceAlarm::new(client.inner.replica.member);
         SpaceMonitor {
             client,
             observer,

@@ -62,7 +62,7 @@ impl Backend {
 
     /// Waits until the node has ended, for any reason.
     pub async fn wait_until_ended(&self) {
-        self.inner.handle.wait_until_ended().await;
+        self.inner.replica.wait_until_ended().await;
     }
 
     /// See [`KvReader::observe_compactions`](kv_statemachine::KvReader::observe_compactions).
@@ -73,13 +73,13 @@ impl Backend {
     /// The other members, and whether this node has a connection to each.
     pub fn peer_connections(&self) -> BTreeMap<NodeId, bool> {
         let members = self.inner.replica.status().membership.members.into_keys();
-        let others = members.filter(|id| *id != self.inner.handle.member);
-        others.map(|id| (id, self.inner.handle.welcome(id).is_some())).collect()
+        let others = members.filter(|id| *id != self.inner.replica.member);
+        others.map(|id| (id, self.inner.replica.welcome(id).is_some())).collect()
     }
 
     /// How many connections to the peer port broke or made no valid call.
     pub fn peer_connections_broken(&self) -> u64 {
-        self.inner.handle.peers.transport().stats().connections_broken
+        self.inner.replica.peers.transport().stats().connections_broken
     }
 
     /// Sets how this node encodes its status for other members. Only the first call has an effect.

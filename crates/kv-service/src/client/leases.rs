@@ -123,7 +123,7 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn lease_keys(&self, lease: i64) -> Result<Option<Vec<Bytes>>, Error> {
-        self.inner.handle.read_index().await?;
+        self.inner.replica.read_index().await?;
         Ok(self.serve_lease_keys(lease).await?.response)
     }
 

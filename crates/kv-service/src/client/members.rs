@@ -1,6 +1,6 @@
 //! The members of the cluster: listing and changing them, and moving the leader.
 //!
-//! [`NodeHandle::change`](raft_replica::NodeHandle::change) does the work. This module adds
+//! [`ReplicaHandle::change`](raft_replica::ReplicaHandle::change) does the work. This module adds
 //! authorization, etcd's errors, and the names and client URLs that members publish in the store.
 
 use std::collections::BTreeMap;
@@ -104,7 +104,7 @@ impl<'a> Cluster<'a> {
         if !status.membership.voters.contains(&to) {
             return Err(Error::BadTransferee);
         }
-        if to == self.client.inner.handle.member {
+        if to == self.client.inner.replica.member {
             return Ok(());
         }
         let limit = self.client.inner.limits.timeout;
@@ -137,7 +137,7 @@ impl<'a> Cluster<'a> {
         // The leader does not check the caller again; see `change`.
         self.client.ready().await?;
         let status = self.client.inner.replica.status();
-        let leader = status.leader.filter(|leader| *leader != self.client.inner.handle.member);
+        let leader = status.leader.filter(|leader| *leader != self.client.inner.replica.member);
         let Some(leader) = leader else {
             return self.move_leader(to).await;
         };
@@ -155,7 +155,7 @@ impl<'a> Cluster<'a> {
 
     /// The traffic with each peer.
     pub fn peer_counts(self) -> BTreeMap<NodeId, PeerCounts> {
-        self.client.inner.handle.peers.transport().stats().peers
+        self.client.inner.replica.peers.transport().stats().peers
     }
 
     /// The Raft replica of this node.
@@ -177,7 +177,7 @@ impl<'a> Cluster<'a> {
             self.client.ready().await?;
         }
         self.client.authorize(&[Need::Root], &detail).await?;
-        let changed = self.client.inner.handle.change(change).await;
+        let changed = self.client.inner.replica.change(change).await;
         changed.map_err(|failure| match failure {
             ChangeFailure::Rejected(rejection) => Error::Members(rejection),
             ChangeFailure::Unknown => Error::ChangeUnknown,

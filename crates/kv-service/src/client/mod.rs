@@ -7,7 +7,7 @@
 //! | [`Backend`] | what only a server needs |
 //!
 //! ```text
-//!   put ─▶ serve_write ─────────────────────────────▶ NodeHandle::write ─▶ ReplicaHandle::write
+//!   put ─▶ serve_write ─────────────────────────────▶ ReplicaHandle::write ─▶ ReplicaHandle::write
 //!          authorizes and measures it, waits for      retries while there
 //!          memory, checks alarms and disk space       is no leader
 //! ```
@@ -50,7 +50,7 @@ use kv_statemachine::{
 use raft_core::{Index, NodeId, RoleName, Term};
 use raft_net::Page;
 use raft_replica::environment::{Environment, Executor};
-use raft_replica::{NodeHandle, NotReady, ReplicaHandle, RunningNode};
+use raft_replica::{NotReady, Replica, ReplicaHandle};
 use raft_storage::StateStore;
 use tokio::sync::{Mutex, Semaphore};
 use tokio_util::sync::CancellationToken;
@@ -211,7 +211,7 @@ pub struct Client {
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Client")
-            .field("member", &self.inner.handle.member)
+            .field("member", &self.inner.replica.member)
             .field("caller", &self.identity.caller)
             .finish_non_exhaustive()
     }
@@ -253,7 +253,7 @@ impl Client {
 
     /// Builds the client of a node that has just started. [`Client::start_tasks`] must follow.
     pub(crate) fn new(
-        node: &RunningNode<Reply>,
+        node: &Replica<Reply>,
         reader: KvReader,
         store: Arc<dyn StateStore>,
         settings: ClientSettings,
@@ -262,8 +262,7 @@ impl Client {
         let (leases, lease_queue) = Leases::new(settings.election_timeout, environment);
         let pools = Pools::for_cores(settings.memory_limit, environment.cores());
         let client = Client::of_node(Arc::new(Inner {
-            handle: Arc::clone(&node.handle),
-            replica: node.replica.handle(),
+            replica: Arc::clone(&node.handle),
             auth: NodeAuth::new(settings.auth, &reader, environment),
             reader,
             store,
@@ -289,9 +288,9 @@ impl Client {
     }
 
     /// Starts the tasks that deliver events to watchers and expire leases.
-    pub(crate) fn start_tasks(&self, node: &RunningNode<Reply>, lease_queue: LeaseQueue) {
+    pub(crate) fn start_tasks(&self, node: &Replica<Reply>, lease_queue: LeaseQueue) {
         let Inner { reader, stopping, runtime, read_threads, .. } = &*self.inner;
-        let ended = node.replica.wait();
+        let ended = node.wait();
         let ended = async move { drop(ended.await) };
         watch::distribute_changes(reader.clone(), stopping.clone(), ended, runtime, read_threads);
         renewals::run(self, lease_queue);
@@ -327,8 +326,7 @@ pub(crate) struct ClientSettings {
 
 /// What all clients of a node share.
 pub(crate) struct Inner {
-    pub handle: Arc<NodeHandle<Reply>>,
-    pub replica: ReplicaHandle<Reply>,
+    pub replica: Arc<ReplicaHandle<Reply>>,
     pub reader: KvReader,
     pub store: Arc<dyn StateStore>,
     pub limits: ClientLimits,
@@ -378,7 +376,7 @@ type EncodeStatus = Box<dyn Fn(&Backend) -> Bytes + Send + Sync>;
 impl Inner {
     /// Calls the other members.
     pub fn peers(&self) -> Peers {
-        Peers { client: self.handle.peers.clone(), lineage: self.handle.lineage }
+        Peers { client: self.replica.peers.clone(), lineage: self.replica.lineage }
     }
 }
 
@@ -459,7 +457,7 @@ impl Client {
             if self.inner.replica.has_ended() {
                 return Err(Error::Stopped);
             }
-            self.inner.handle.sleep(COMPACTION_POLL).await;
+            self.inner.replica.sleep(COMPACTION_POLL).await;
         }
         Ok(response)
     }
@@ -576,7 +574,7 @@ impl Client {
         admitted: AdmittedWrite,
     ) -> Result<Served<Response>, Error> {
         let AdmittedWrite { payload, in_flight } = admitted;
-        let written = self.inner.handle.write(codec::FORMAT, payload, Some(Arc::new(in_flight)));
+        let written = self.inner.replica.write(codec::FORMAT, payload, Some(Arc::new(in_flight)));
         let Reply { outcome, took, view } = written.await?;
         let outcome = outcome.map_err(Error::from);
 
@@ -615,7 +613,7 @@ impl Client {
         let served = tokio::select! {
             biased;
             served = self.scan_view(Some(view), 0, read) => served,
-            () = self.inner.handle.sleep(DEFERRED_READ_TIMEOUT) => Err(Error::TimedOut),
+            () = self.inner.replica.sleep(DEFERRED_READ_TIMEOUT) => Err(Error::TimedOut),
         };
         served.map_err(|error| match error {
             Error::ReadTooLarge { .. } | Error::Request(KvError::TooLarge) => {
@@ -680,7 +678,7 @@ impl Client {
     ///
     /// [`Error::Stopped`].
     pub async fn wait_until_ready(&self) -> Result<(), Error> {
-        self.inner.handle.wait_until_ready().await.map_err(|_| Error::Stopped)
+        self.inner.replica.wait_until_ready().await.map_err(|_| Error::Stopped)
     }
 
     /// Like [`Client::wait_until_ready`], without waiting. A server must serve no data until this
@@ -690,7 +688,7 @@ impl Client {
     ///
     /// What the node is waiting for.
     pub fn check_ready(&self) -> Result<(), NotReady> {
-        self.inner.handle.check_ready()
+        self.inner.replica.check_ready()
     }
 
     /// The header for a response.
@@ -701,8 +699,8 @@ impl Client {
 
     fn header_in(&self, term: Term) -> Header {
         Header {
-            cluster: self.inner.handle.lineage.cluster,
-            member: self.inner.handle.member,
+            cluster: self.inner.replica.lineage.cluster,
+            member: self.inner.replica.member,
             term,
         }
     }

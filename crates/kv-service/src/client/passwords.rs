@@ -150,7 +150,7 @@ impl Client {
         if !backoff.is_zero() && arrived.elapsed() > MAX_BACKOFF {
             return Err(Error::TooManyRequests);
         }
-        self.inner.handle.sleep(backoff).await;
+        self.inner.replica.sleep(backoff).await;
         let mut address_turn = address_queue.lock_owned().await;
 
         let auth = self.inner.reader.view().auth().clone();

@@ -141,7 +141,7 @@ impl Client {
     /// Waits for the read index, and counts the wait if it fails or is slow.
     async fn read_index(&self) -> Result<(), Error> {
         let (began, counters) = (Instant::now(), &self.inner.read_indexes);
-        let result = self.inner.handle.read_index().await;
+        let result = self.inner.replica.read_index().await;
         if began.elapsed() > SLOW_READ_INDEX {
             counters.slow.fetch_add(1, Ordering::Relaxed);
         }

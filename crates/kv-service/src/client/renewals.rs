@@ -188,7 +188,7 @@ impl Renewals {
             if inner.replica.has_ended() {
                 return Err(Error::Stopped);
             }
-            inner.handle.wait_for_leader_change().await;
+            inner.replica.wait_for_leader_change().await;
         }
         Ok(served)
     }
@@ -338,7 +338,7 @@ async fn send_to_leader(inner: Arc<Inner>, mut queue: LeaseQueue) {
 async fn ask_leader(inner: &Arc<Inner>, requests: &[LeaseRequest]) -> Vec<LeaseReply> {
     let leader = inner.replica.leadership().borrow().leader;
     match leader {
-        Some(leader) if leader == inner.handle.member => {
+        Some(leader) if leader == inner.replica.member => {
             inner.handle_lease_requests(requests).await
         }
         Some(leader) => {

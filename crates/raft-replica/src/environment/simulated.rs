@@ -11,7 +11,7 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
 
 use super::Environment;
-use crate::replica::{lock, yield_now};
+use crate::workers::{lock, yield_now};
 
 /// One run of a program in a deterministic simulation, from its start to its crash. Clones are
 /// handles to the same process.

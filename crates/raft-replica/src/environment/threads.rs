@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::Environment;
-use crate::replica::yield_now;
+use crate::workers::yield_now;
 
 /// The resolution of tokio's timers. Simulated time stands still while any task can run, so a loop
 /// that parks for no time at all could keep it from ever passing.

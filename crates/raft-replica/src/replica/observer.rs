@@ -1,96 +1,202 @@
-//! The interface through which a replica reports events for logs and metrics.
-//!
-//! An [`Observer`] is called for each notice and after each run of a worker. For debugging there
-//! are also trace events with the target [`TRACE_TARGET`]: `turn` for each run that had work,
-//! `asked` for each request, and `answered` for each batch of responses. They show how a request
-//! passes through the threads of several nodes. Their field `at_us` is the Unix time in
-//! microseconds (for a run, its end), so events of several processes on one machine can be
-//! compared. Without a subscriber they cost almost nothing.
+//! The observer of every node: it logs events and updates the transport's list of peers.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
+use raft_core::{Membership, NodeId};
 use raft_driver::Worker;
-use raft_driver::queues::{Notice, Output};
-use tracing::{Level, enabled, trace};
+use raft_driver::queues::Notice;
+use raft_net::{Epoch, HandshakeError, Peer, PeerAddress, Transport, member_label};
 
-use super::{Ending, Span};
+use crate::directory::DataDir;
+use crate::environment::watch;
+use crate::identity::record_dismissal;
+use crate::membership::{InitialMember, peers};
+use crate::settings::{SettingNames, Settings};
+use crate::workers::{Ending, Observer, Span, lock};
 
-/// The target of the trace events. Their level is `trace`.
-pub const TRACE_TARGET: &str = "balsa::turns";
+/// Logs the replica's notices, updates the transport's peers, and forwards each notice to the
+/// user's observer.
+pub struct NodeObserver {
+    link: Mutex<Link>,
+    /// Member names, from the state at startup and from memberships.
+    names: Mutex<BTreeMap<NodeId, String>>,
+    /// The last offer that [`NodeObserver::take_snapshot_offer`] has not returned yet.
+    offer: Mutex<Option<SnapshotOffer>>,
+    /// The user's observer.
+    user_observer: Arc<dyn Observer>,
+    setting_names: &'static SettingNames,
+    /// Addresses that the membership may not have yet.
+    relocated: Vec<InitialMember>,
+    /// Where a dismissal is recorded.
+    data_dir: DataDir,
+    /// The last epoch that a peer has reported and that supersedes this node's, or else
+    /// [`Epoch::FIRST`].
+    pub(crate) later_epoch: watch::Sender<Epoch>,
+}
 
-/// Receives a replica's events. It is called on worker, caller and transport threads, so it must
-/// not block, and must not call the replica except for its status. The default methods do nothing.
-pub trait Observer: Send + Sync {
-    /// Called for each event for logs and metrics.
+/// A snapshot offer from the leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SnapshotOffer {
+    /// Whether the disk has space for it.
+    pub fits: bool,
+}
+
+/// The transport, once the node has connected it.
+enum Link {
+    /// There is no transport yet. Holds the last membership that was reported.
+    Awaited(Option<Membership>),
+    Connected(Arc<dyn Transport>),
+}
+
+impl NodeObserver {
+    /// An observer without a transport. `names` are the known names of members.
+    pub(crate) fn new(names: BTreeMap<NodeId, String>, settings: &Settings) -> NodeObserver {
+        NodeObserver {
+            link: Mutex::new(Link::Awaited(None)),
+            names: Mutex::new(names),
+            offer: Mutex::default(),
+            user_observer: Arc::clone(&settings.observer),
+            setting_names: settings.names,
+            relocated: settings.relocated.clone(),
+            data_dir: settings.data_dir.clone(),
+            later_epoch: watch::Sender::new(Epoch::FIRST),
+        }
+    }
+
+    /// The last offer since the previous call.
+    pub fn take_snapshot_offer(&self) -> Option<SnapshotOffer> {
+        lock(&self.offer).take()
+    }
+
+    /// Sets the transport, and keeps its peers up to date from now on. The peers are initially
+    /// those in `found`, unless another membership has already been reported.
+    pub(crate) fn connect(&self, transport: Arc<dyn Transport>, found: &Membership) {
+        let mut link = lock(&self.link);
+        let Link::Awaited(last_reported) = &*link else { panic!("a node has one transport") };
+        transport.set_peers(self.peers(last_reported.as_ref().unwrap_or(found)));
+        *link = Link::Connected(transport);
+        let names = lock(&self.names);
+        for InitialMember { name, peer_urls } in &self.relocated {
+            match names.values().any(|known| known == name) {
+                true => tracing::info!(name, ?peer_urls, "using the new address of a member"),
+                false => tracing::warn!(name, "{} names no member", self.setting_names.relocate),
+            }
+        }
+    }
+
+    /// The members as peers, with the names that are known.
+    fn peers(&self, membership: &Membership) -> Vec<Peer> {
+        let mut names = lock(&self.names);
+        let mut peers = peers(membership);
+        for peer in &mut peers {
+            let name = names.entry(peer.id).or_default();
+            if name.is_empty() {
+                name.clone_from(&peer.name);
+            }
+            peer.name.clone_from(name);
+            let relocated = self.relocated.iter().filter(|member| member.name == peer.name);
+            let mut addresses: Vec<PeerAddress> =
+                relocated.flat_map(|it| &it.peer_urls).filter_map(|url| url.parse().ok()).collect();
+            // The setting may be left over from before another move, so keep the recorded ones.
+            peer.addresses.retain(|recorded| !addresses.contains(recorded));
+            addresses.append(&mut peer.addresses);
+            peer.addresses = addresses;
+        }
+        peers
+    }
+
+    /// The name and id of a member, for the log.
+    fn label(&self, id: NodeId) -> String {
+        member_label(id, lock(&self.names).get(&id).map_or("", String::as_str))
+    }
+
+    fn labels(&self, ids: impl Iterator<Item = NodeId>) -> String {
+        ids.map(|id| self.label(id)).collect::<Vec<_>>().join(", ")
+    }
+}
+
+impl Observer for NodeObserver {
+    #[warn(clippy::wildcard_enum_match_arm)]
     fn notice(&self, notice: &Notice) {
-        let _ = notice;
+        match notice {
+            Notice::RoleChanged { role, term, leader } => {
+                let leader = leader.map(|leader| self.label(leader));
+                tracing::info!(%role, term = term.0, leader, "role changed");
+            }
+            Notice::SteppedDown { reason, other } => {
+                let other = other.map(|other| self.label(other));
+                tracing::warn!(%reason, other, "leader stepping down");
+            }
+            Notice::MembershipChanged { index, membership } => {
+                let peers = self.peers(membership);
+                let voters = self.labels(membership.voters.iter().copied());
+                let learners = self.labels(membership.learners());
+                tracing::info!(index = index.0, voters, learners, "membership changed");
+                match &mut *lock(&self.link) {
+                    Link::Awaited(last_reported) => *last_reported = Some(membership.clone()),
+                    Link::Connected(transport) => transport.set_peers(peers),
+                }
+            }
+            Notice::Ignored { from, reason } => {
+                let from = from.map(|from| format!("{from:x}"));
+                tracing::debug!(from, ?reason, "input ignored");
+            }
+            Notice::PeerRejected {
+                by_peer: true,
+                error: HandshakeError::Epoch { expected, found },
+                ..
+            } if found.supersedes(*expected) => {
+                self.later_epoch.send_replace(*found);
+            }
+            Notice::PeerRejected { .. } | Notice::RoundBegun(_) | Notice::RoundTrip { .. } => {}
+            Notice::SnapshotTaken(meta) => {
+                tracing::info!(position = %meta.position, "snapshot taken");
+            }
+            Notice::SnapshotInstalled(meta) => {
+                tracing::info!(position = %meta.position, "snapshot installed");
+            }
+            Notice::SnapshotOffered { fits } => {
+                *lock(&self.offer) = Some(SnapshotOffer { fits: *fits });
+            }
+            Notice::NeedsAnotherSnapshot(member) => {
+                tracing::warn!(
+                    member = self.label(*member),
+                    "a member was catching up, but the log after its snapshot has grown beyond \
+                     {}: the member needs another snapshot",
+                    self.setting_names.catch_up_log_bytes
+                );
+            }
+            Notice::SnapshotFailed(error) => {
+                tracing::warn!(what = "take a snapshot", %error, "operation failed, will retry");
+            }
+            Notice::Failed { what, error } => {
+                tracing::warn!(what, %error, "operation failed, will retry");
+            }
+            _ => {}
+        }
+        self.user_observer.notice(notice);
     }
 
-    /// Called after each run of a worker that had work.
     fn worker_ran(&self, worker: Worker, took: Duration) {
-        let _ = (worker, took);
+        self.user_observer.worker_ran(worker, took);
     }
 
-    /// Called once, when all workers have ended and before [`Replica::wait`](super::Replica::wait)
-    /// returns. Unlike the other methods, it may block.
     fn ended(&self, ending: &Ending) {
-        let _ = ending;
+        if let Ending::Dismissed(reason) = ending
+            && let Err(error) = record_dismissal(&self.data_dir, reason)
+        {
+            tracing::error!(%error, "cannot record that this member must not start again");
+        }
+        self.user_observer.ended(ending);
     }
 
-    /// Whether the replica records spans for [traced](super::Trace) requests. Called once, at
-    /// startup.
     fn wants_spans(&self) -> bool {
-        false
+        self.user_observer.wants_spans()
     }
 
-    /// Called after each step of a traced request, even one that another member received.
     fn span(&self, span: &Span) {
-        let _ = span;
+        self.user_observer.span(span);
     }
-}
-
-/// An observer that does nothing.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Unobserved;
-
-impl Observer for Unobserved {}
-
-/// Traces a run of a worker. Its output is not routed yet.
-pub(super) fn trace_run<R>(worker: Worker, took: Duration, out: &Output<R>) {
-    if enabled!(target: TRACE_TARGET, Level::TRACE) {
-        trace!(
-            target: TRACE_TARGET,
-            at_us = now_us(),
-            took_us = micros(took),
-            worker = ?worker,
-            writes = out.writes.len(),
-            frames = out.outgoing.frames.len(),
-            apply = out.apply.len(),
-            completions = out.completions.len(),
-            answers = out.outgoing.responses.len(),
-            "turn"
-        );
-    }
-}
-
-/// Traces the arrival of a request.
-pub(super) fn trace_request() {
-    if enabled!(target: TRACE_TARGET, Level::TRACE) {
-        trace!(target: TRACE_TARGET, at_us = now_us(), "asked");
-    }
-}
-
-/// Traces a batch of responses that is about to be sent.
-pub(super) fn trace_responses(requests: usize) {
-    if enabled!(target: TRACE_TARGET, Level::TRACE) {
-        trace!(target: TRACE_TARGET, at_us = now_us(), requests, "answered");
-    }
-}
-
-fn now_us() -> u64 {
-    micros(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
-}
-
-fn micros(duration: Duration) -> u64 {
-    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }

@@ -28,9 +28,9 @@ use crate::environment::{Executor, watch};
 use crate::error::StartError;
 use crate::identity::{ClusterRecord, Force};
 use crate::membership;
-use crate::node::NodeHandle;
-use crate::replica::Ending;
+use crate::replica::ReplicaHandle;
 use crate::settings::Settings;
+use crate::workers::Ending;
 
 impl ClusterRecord {
     /// Whether a start with these settings forces a new cluster.
@@ -103,12 +103,12 @@ pub fn finish(settings: &Settings, record: &ClusterRecord) -> Result<(), Storage
 /// A member that still has a quorum keeps serving: then the force was the mistake. It remembers
 /// that it has `outlived` that epoch, since after a restart it has no quorum at first.
 pub async fn stop_if_left_behind<R: Send + 'static>(
-    node: Arc<NodeHandle<R>>,
+    node: Arc<ReplicaHandle<R>>,
     mut later_epoch: watch::Receiver<Epoch>,
     mut outlived: Epoch,
     data_dir: DataDir,
 ) {
-    let mut leadership = node.replica.leadership();
+    let mut leadership = node.workers.leadership();
     let mut has_had_leader = false;
     loop {
         let epoch = tokio::select! {
@@ -123,7 +123,7 @@ pub async fn stop_if_left_behind<R: Send + 'static>(
             }
         };
         if !has_had_leader || !has_quorum(&node).await {
-            return node.replica.stop_because(Ending::Dismissed(StopReason::Superseded));
+            return node.workers.stop_because(Ending::Dismissed(StopReason::Superseded));
         }
 
         outlived = epoch;
@@ -148,11 +148,11 @@ fn record_outlived(data_dir: &DataDir, outlived: Epoch) -> Result<(), StorageErr
 }
 
 /// Whether a leader confirms its quorum, allowing time for an election.
-async fn has_quorum<R: Send + 'static>(node: &NodeHandle<R>) -> bool {
+async fn has_quorum<R: Send + 'static>(node: &ReplicaHandle<R>) -> bool {
     let confirmed = async {
         // Unlike a read, this does not wait for the state machine.
-        let last = node.replica.status().last.index;
-        while node.replica.read_log(last, node.election_timeout).await.is_err() {
+        let last = node.workers.status().last.index;
+        while node.workers.read_log(last, node.election_timeout).await.is_err() {
             node.wait_for_leader_change().await;
         }
     };

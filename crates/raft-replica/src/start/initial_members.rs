@@ -27,9 +27,9 @@ use crate::directory::Owner;
 use crate::environment::Executor;
 use crate::error::StartError;
 use crate::membership::{InitialMember, peers_of};
-use crate::replica::ReplicaHandle;
 use crate::runtime::NodeRuntime;
 use crate::settings::{SettingNames, Settings};
+use crate::workers::WorkerHandle;
 
 /// How long a joining node waits for one response, as in etcd, and for how long it retries.
 const SLOW_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -272,7 +272,7 @@ impl Bootstrap {
     pub async fn watch_for_other_cluster<R: Send + 'static>(
         self,
         runtime: Executor,
-        replica: ReplicaHandle<R>,
+        replica: WorkerHandle<R>,
     ) {
         loop {
             tokio::time::sleep(self.recheck_interval).await;

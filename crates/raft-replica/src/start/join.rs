@@ -28,9 +28,9 @@ use crate::environment::Executor;
 use crate::error::StartError;
 use crate::identity::{ClusterRecord, newcomer_id};
 use crate::membership::{self, InitialMember};
-use crate::node::NodeHandle;
-use crate::replica::Ending;
+use crate::replica::ReplicaHandle;
 use crate::settings::{SettingNames, Settings};
+use crate::workers::Ending;
 
 /// Waits until there is a cluster to join, or until this node may bootstrap one. Returns what the
 /// new data directory will belong to.
@@ -252,14 +252,14 @@ impl Applicant {
 
     /// Asks until this node is a voter. Stops the node if another process turns out to be its
     /// member.
-    pub async fn finish<R: Send + 'static>(mut self, node: Arc<NodeHandle<R>>) {
+    pub async fn finish<R: Send + 'static>(mut self, node: Arc<ReplicaHandle<R>>) {
         self.request.log_end = None;
-        while !node.replica.has_ended() {
+        while !node.workers.has_ended() {
             // A learner has caught up if it applies all committed entries within an election
             // timeout (Raft thesis, section 4.2.1).
-            let is_current = node.replica.read_index(self.election_timeout).await.is_ok();
+            let is_current = node.workers.read_index(self.election_timeout).await.is_ok();
             self.request.wants_vote = self.joins && is_current;
-            let role = node.replica.leadership().borrow().role;
+            let role = node.workers.leadership().borrow().role;
             let response = match role {
                 // A leader knows its own address, and is never silent.
                 RoleName::Leader => {
@@ -277,7 +277,7 @@ impl Applicant {
                 Next::Fail(why) => {
                     tracing::error!(%why, "stopping: this node is not a member");
                     return node
-                        .replica
+                        .workers
                         .stop_because(Ending::Conflict(Arc::new(self.rejection(why))));
                 }
                 Next::Run | Next::Wait => node.sleep(poll_interval(self.election_timeout)).await,

@@ -31,12 +31,12 @@ use crate::environment::Executor;
 use crate::error::StartError;
 use crate::identity::{self, ClusterRecord};
 use crate::membership::{self, InitialMember, peers, peers_of};
-use crate::node::{
-    MemberRecords, NodeHandle, NodeMemberService, NodeObserver, Readiness, RunningNode,
+use crate::replica::{
+    MemberRecords, NodeMemberService, NodeObserver, Readiness, Replica, ReplicaHandle,
 };
-use crate::replica::Replica;
 use crate::runtime::NodeRuntime;
 use crate::settings::{DEFAULT_PEER_URL, Settings, StartMode};
+use crate::workers::WorkerSet;
 use checks::{check_directory, check_not_dismissed, dismiss};
 use join::{Admission, Applicant};
 use port::PeerPort;
@@ -69,7 +69,7 @@ pub struct Opened {
 /// A node whose replica runs, and whose peer port is not open yet.
 pub struct Started<R> {
     /// The node.
-    pub node: RunningNode<R>,
+    pub node: Replica<R>,
     /// What the node found when it started.
     pub report: StartReport,
     settings: Settings,
@@ -302,7 +302,7 @@ impl Opened {
         let (threads, replica_observer) = (settings.threads.clone(), Arc::clone(&observer));
         let environment = settings.environment.clone();
         let start =
-            move || Replica::start(&config, stores, &threads, &environment, replica_observer);
+            move || WorkerSet::start(&config, stores, &threads, &environment, replica_observer);
         let (replica, found) = runtime.blocking(start).await?;
         let readiness =
             Readiness::new(replica.handle().status().commit, settings.cancelled.clone());
@@ -321,8 +321,8 @@ impl Opened {
             runtime.end().await;
             return Err(error);
         }
-        let handle = Arc::new(NodeHandle {
-            replica: replica.handle(),
+        let handle = Arc::new(ReplicaHandle {
+            workers: replica.handle(),
             runtime: runtime.handle(),
             timeout: settings.request_timeout,
             member: identity.node,
@@ -352,7 +352,7 @@ impl Opened {
             record.outlived,
             settings.data_dir.clone(),
         ));
-        let node = RunningNode { replica, handle, observer, runtime };
+        let node = Replica { workers: replica, handle, observer, runtime };
         node.track_readiness();
         Ok(Started { node, report, settings, port, own, owner, applicant: self.applicant, record })
     }
@@ -373,7 +373,7 @@ impl<R: Send + 'static> Started<R> {
     pub async fn listen(
         self,
         application: Option<Arc<dyn ApplicationService>>,
-    ) -> Result<RunningNode<R>, StartError> {
+    ) -> Result<Replica<R>, StartError> {
         let Started { node, settings, port, own, owner, applicant, record, .. } = self;
         let listening = async {
             force_new_cluster::finish(&settings, &record)?;
@@ -384,7 +384,7 @@ impl<R: Send + 'static> Started<R> {
 
                 let runtime = node.runtime.handle();
                 runtime.spawn(Arc::clone(&node.handle).follow_leader_priorities());
-                let membership = node.handle.replica.status().membership;
+                let membership = node.handle.workers.status().membership;
                 if let Some(check) =
                     SoleVoterCheck::new(&settings, &record, &membership, owner.node)
                 {
@@ -394,7 +394,7 @@ impl<R: Send + 'static> Started<R> {
                 match applicant {
                     Some(applicant) => runtime.spawn(applicant.finish(Arc::clone(&node.handle))),
                     None => runtime.spawn(
-                        bootstrap.watch_for_other_cluster(runtime.clone(), node.replica.handle()),
+                        bootstrap.watch_for_other_cluster(runtime.clone(), node.workers.handle()),
                     ),
                 };
             }

@@ -19,9 +19,9 @@ use crate::directory::DataDir;
 use crate::environment::Executor;
 use crate::error::StartError;
 use crate::identity::ClusterRecord;
-use crate::node::NodeHandle;
-use crate::replica::Ending;
+use crate::replica::ReplicaHandle;
 use crate::settings::{SettingNames, Settings};
+use crate::workers::Ending;
 
 /// Whether a member is a quorum by itself.
 pub fn is_sole_voter(membership: &Membership, member: NodeId) -> bool {
@@ -121,10 +121,10 @@ impl SoleVoterCheck {
 
     /// Stops the node if a running node conflicts with it. One that is still waiting gives way.
     /// Returns once there is another voter, whose consent shows that this is the right cluster.
-    pub async fn while_running<R: Send + 'static>(self, node: Arc<NodeHandle<R>>) {
-        while !node.replica.has_ended() {
+    pub async fn while_running<R: Send + 'static>(self, node: Arc<ReplicaHandle<R>>) {
+        while !node.workers.has_ended() {
             let others = self.survey(&node.runtime).await;
-            let log_end = node.replica.status().last.index;
+            let log_end = node.workers.status().last.index;
             let own = node.view();
             if !is_sole_voter(&own.membership, node.member) {
                 return;
@@ -132,11 +132,11 @@ impl SoleVoterCheck {
 
             match self.judge(&own, log_end, &others, running_view) {
                 Some(Verdict::Dismissed(reason)) => {
-                    node.replica.stop_because(Ending::Dismissed(reason))
+                    node.workers.stop_because(Ending::Dismissed(reason))
                 }
                 Some(Verdict::Undecided(error)) => {
                     tracing::error!(%error, "stopping: another node contradicts this one");
-                    node.replica.stop_because(Ending::Conflict(Arc::new(error)));
+                    node.workers.stop_because(Ending::Conflict(Arc::new(error)));
                 }
                 None => node.sleep(node.election_timeout).await,
             }

@@ -4,7 +4,8 @@
 use raft_core::Change;
 use raft_driver::Fatal;
 use raft_driver::request::{NotDone, RequestError};
-use raft_replica::{CallError, Ending, Replica, ReplicaHandle};
+use raft_replica::internals::{WorkerHandle, WorkerSet};
+use raft_replica::{CallError, Ending};
 use testkit::journal::Reply;
 use testkit::wait::{STEP_TIMEOUT, until};
 
@@ -109,7 +110,7 @@ async fn the_write_of_a_client_that_stops_waiting_is_done() {
 }
 
 /// Waits until the replica has ended, and checks that it rejects all later calls.
-async fn ended(replica: &Replica<Reply>, handle: &ReplicaHandle<Reply>) -> Ending {
+async fn ended(replica: &WorkerSet<Reply>, handle: &WorkerHandle<Reply>) -> Ending {
     let ending = in_time("it ends", replica.wait()).await;
     let late = CallError::Request(RequestError::NotDone(NotDone::Stopping));
     assert_eq!(write(handle, "late").await, Err(late));

@@ -8,7 +8,8 @@ use std::time::Duration;
 use raft_core::{Incarnation, NodeId};
 use raft_driver::queues::Notice;
 use raft_net::{HandshakeError, TransportEvent};
-use raft_replica::{Ending, Observer, ReplicaHandle};
+use raft_replica::internals::WorkerHandle;
+use raft_replica::{Ending, Observer};
 use testkit::journal::{Reply, command};
 use testkit::wait::until;
 
@@ -81,7 +82,7 @@ async fn input_that_arrives_during_a_run_is_handled_after_it() {
 /// Delivers a new event each time that the last one is handled, `left` times.
 struct Chain {
     left: AtomicU64,
-    handle: OnceLock<ReplicaHandle<Reply>>,
+    handle: OnceLock<WorkerHandle<Reply>>,
 }
 
 impl Observer for Chain {

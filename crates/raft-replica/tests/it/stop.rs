@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use raft_driver::request::RequestError;
-use raft_replica::{CallError, Ending, ReplicaHandle};
+use raft_replica::internals::WorkerHandle;
+use raft_replica::{CallError, Ending};
 use testkit::journal::Reply;
 use testkit::wait::{STEP_TIMEOUT, until};
 
@@ -57,7 +58,7 @@ async fn all_responses_are_correct_when_a_replica_stops_under_load() {
 /// Writes one text after the other until one fails.
 async fn write_until_error(
     name: &str,
-    handle: &ReplicaHandle<Reply>,
+    handle: &WorkerHandle<Reply>,
     count: &AtomicUsize,
 ) -> ClientResults {
     let mut acknowledged = Vec::new();

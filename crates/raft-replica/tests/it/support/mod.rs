@@ -13,10 +13,9 @@ use raft_driver::Worker::{self, Apply, Fetch, Log, Raft, Snapshot};
 use raft_driver::recovery::Stores;
 use raft_driver::request::{RequestError, Unknown};
 use raft_replica::environment::Environment;
+use raft_replica::internals::{WorkerHandle, WorkerSet};
 use raft_replica::testing::TestCluster;
-use raft_replica::{
-    Builder, CallError, Observer, Replica, ReplicaHandle, StateMachine, Threads, Unobserved,
-};
+use raft_replica::{Builder, CallError, Observer, StateMachine, Threads, Unobserved};
 use raft_storage::memory::{MemoryDisk, MemoryState};
 use raft_storage::segments::{SegmentLog, SegmentsConfig};
 use raft_storage::snapshots::FileSnapshots;
@@ -82,7 +81,7 @@ impl TestNode {
     }
 
     /// Starts the replica.
-    pub fn start(&mut self) -> Replica<Reply> {
+    pub fn start(&mut self) -> WorkerSet<Reply> {
         self.starts += 1;
         self.config.raft.incarnation = Incarnation(self.starts);
         let mut segments = SegmentsConfig::new(NodeId(1), 1, self.starts, self.bootstrap.clone());
@@ -97,14 +96,19 @@ impl TestNode {
             snapshots: Arc::new(snapshots.expect("the snapshots open")),
         };
         let observer = self.observer.clone();
-        let (replica, _) =
-            Replica::start(&self.config, stores, &self.threads, &Environment::default(), observer)
-                .expect("the replica starts");
+        let (replica, _) = WorkerSet::start(
+            &self.config,
+            stores,
+            &self.threads,
+            &Environment::default(),
+            observer,
+        )
+        .expect("the replica starts");
         replica
     }
 
     /// Starts the replica and waits until it is the leader.
-    pub async fn start_as_leader(&mut self) -> (Replica<Reply>, ReplicaHandle<Reply>) {
+    pub async fn start_as_leader(&mut self) -> (WorkerSet<Reply>, WorkerHandle<Reply>) {
         let replica = self.start();
         let handle = replica.handle();
         let mut leadership = handle.leadership();
@@ -156,7 +160,7 @@ pub fn thread_layouts() -> Vec<Threads> {
 }
 
 /// Writes a text.
-pub async fn write(handle: &ReplicaHandle<Reply>, text: &str) -> Written {
+pub async fn write(handle: &WorkerHandle<Reply>, text: &str) -> Written {
     in_time("the write completes", handle.write(FORMAT, command(text), STEP_TIMEOUT)).await
 }
 
@@ -164,7 +168,7 @@ pub async fn write(handle: &ReplicaHandle<Reply>, text: &str) -> Written {
 /// disk.
 pub async fn write_while_log_hangs(
     node: &TestNode,
-    handle: &ReplicaHandle<Reply>,
+    handle: &WorkerHandle<Reply>,
     texts: impl IntoIterator<Item = String>,
 ) -> Vec<JoinHandle<Written>> {
     node.log_faults.writes.block();

@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_core::{Membership, NodeId, Rejection};
-use raft_driver::request::{NotDone, RequestError};
-use raft_net::{Lineage, MemberStatus, PeerClient, Welcome};
+use raft_core::{Index, Membership, NodeId, Position, Rejection, Status};
+use raft_driver::request::{LogTail, NotDone, RequestError};
+use raft_net::{Lineage, MemberStatus, PeerClient, TransportEvent, Welcome};
 use raft_storage::StorageError;
 use tokio::time::Instant;
 
 use super::Readiness;
-use crate::environment::Executor;
+use crate::environment::{Executor, watch};
 use crate::membership::ChangePolicy;
-use crate::replica::{CallError, Guard, ReplicaHandle};
+use crate::workers::{CallError, Guard, Leadership, WorkerHandle};
 
 /// The maximum backoff before a retry while there is no leader.
 pub const RETRY_BACKOFF: Duration = Duration::from_millis(20);
@@ -24,9 +24,9 @@ pub const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 /// A request that was certainly not executed, because there was no leader or a queue was full, is
 /// retried until its timeout. A request that may have been executed is never retried
 /// (docs/rules.md, rule 11).
-pub struct NodeHandle<R> {
-    /// The replica, for requests without retries.
-    pub replica: ReplicaHandle<R>,
+pub struct ReplicaHandle<R> {
+    /// For requests without retries.
+    pub(crate) workers: WorkerHandle<R>,
     /// The node's runtime. Callers may run on any other.
     pub runtime: Executor,
     /// The timeout of a request.
@@ -65,7 +65,7 @@ pub trait MemberRecords: Send + Sync {
     fn is_removed(&self, id: NodeId) -> bool;
 }
 
-impl<R: Send + 'static> NodeHandle<R> {
+impl<R: Send + 'static> ReplicaHandle<R> {
     /// Replicates a command through the leader, and returns its result.
     ///
     /// # Errors
@@ -78,7 +78,7 @@ impl<R: Send + 'static> NodeHandle<R> {
         guard: Option<Guard>,
     ) -> Result<R, CallError> {
         let attempt = |timeout| {
-            self.replica.write_with_guard(format, payload.clone(), timeout, guard.clone())
+            self.workers.write_with_guard(format, payload.clone(), timeout, guard.clone())
         };
         Ok(self.retry(attempt).await?.1)
     }
@@ -90,7 +90,7 @@ impl<R: Send + 'static> NodeHandle<R> {
     ///
     /// See [`CallError`].
     pub async fn read_index(&self) -> Result<(), CallError> {
-        let attempt = |timeout| self.replica.read_index(timeout);
+        let attempt = |timeout| self.workers.read_index(timeout);
         self.retry(attempt).await?;
         self.readiness.set_ready();
         Ok(())
@@ -128,7 +128,7 @@ impl<R: Send + 'static> NodeHandle<R> {
 
     /// Waits for a leader change, up to [`RETRY_BACKOFF`].
     pub async fn wait_for_leader_change(&self) {
-        let mut leadership = self.replica.leadership();
+        let mut leadership = self.workers.leadership();
         tokio::select! {
             biased;
             _ = leadership.changed() => {}
@@ -139,6 +139,83 @@ impl<R: Send + 'static> NodeHandle<R> {
     /// Sleeps on the node's runtime, so this also works outside a tokio runtime.
     pub fn sleep(&self, time: Duration) -> tokio::time::Sleep {
         self.runtime.sleep(time)
+    }
+}
+
+/// Requests that are made once, and the state of the node.
+impl<R: Send + 'static> ReplicaHandle<R> {
+    /// Like [`ReplicaHandle::read_index`], but does not wait for the state machine. Returns the
+    /// committed entries after `after` that it has not applied instead. This is never rejected for
+    /// the number of pending calls.
+    ///
+    /// # Errors
+    ///
+    /// [`CallError::Request`] if there is no leader or no quorum, or the node stops.
+    pub async fn read_log(&self, after: Index, timeout: Duration) -> Result<LogTail, CallError> {
+        self.workers.read_log(after, timeout).await
+    }
+
+    /// Replicates one or more small commands, and returns the last one's position as soon as it is
+    /// committed. This works only on the leader, but also while ordinary writes are rejected for
+    /// overload, and while the state machine is stalled.
+    ///
+    /// # Errors
+    ///
+    /// [`CallError::Request`] if this node does not lead, or has no quorum. Some of the commands may
+    /// be committed in spite of any error.
+    pub async fn commit(
+        &self,
+        format: u8,
+        payloads: Vec<Bytes>,
+        timeout: Duration,
+    ) -> Result<Position, CallError> {
+        self.workers.commit(format, payloads, timeout).await
+    }
+
+    /// Transfers leadership to the given voter, or to the most suitable one, and returns the new
+    /// leader.
+    ///
+    /// # Errors
+    ///
+    /// [`CallError::Request`] if this node does not lead, or the voter does not take over in time.
+    pub async fn transfer_leadership(
+        &self,
+        to: Option<NodeId>,
+        timeout: Duration,
+    ) -> Result<NodeId, CallError> {
+        self.workers.transfer_leadership(to, timeout).await
+    }
+
+    /// A watch channel with this node's role and the current leader.
+    pub fn leadership(&self) -> watch::Receiver<Leadership> {
+        self.workers.leadership()
+    }
+
+    /// A copy of the protocol's state. It includes the membership, so it is too slow for every
+    /// request.
+    pub fn status(&self) -> Status {
+        self.workers.status()
+    }
+
+    /// The number of calls in flight.
+    pub fn pending_calls(&self) -> u64 {
+        self.workers.pending_calls()
+    }
+
+    /// Whether the node is ending, or has ended.
+    pub fn has_ended(&self) -> bool {
+        self.workers.has_ended()
+    }
+
+    /// Takes a snapshot even if none is due, and purges the log up to it. If `is_space_short`,
+    /// entries that are kept for members that are catching up are purged too.
+    pub fn reclaim_space(&self, is_space_short: bool) {
+        self.workers.reclaim_space(is_space_short);
+    }
+
+    /// Handles an event as if it came from the transport, for tests.
+    pub fn deliver(&self, event: TransportEvent) {
+        self.workers.deliver(event);
     }
 }
 

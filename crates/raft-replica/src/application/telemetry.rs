@@ -8,7 +8,7 @@ use raft_core::{Index, RoleName};
 use raft_driver::Worker;
 use raft_driver::queues::Notice;
 
-use crate::replica::{Ending, Observer, Span};
+use crate::workers::{Ending, Observer, Span};
 
 /// Handles of the recorder that was installed when the node started.
 pub struct Metrics {

@@ -27,15 +27,15 @@ use raft_net::{
 };
 use tokio::time::Instant;
 
-use super::handle::{NodeHandle, RETRY_BACKOFF};
+use super::handle::{RETRY_BACKOFF, ReplicaHandle};
 use crate::membership::rules::{self, Cluster};
 use crate::membership::{self, InitialMember, peers};
-use crate::replica::CallError;
+use crate::workers::CallError;
 
 /// How often to poll whether a change is durable.
 const DISK_POLL: Duration = Duration::from_millis(2);
 
-impl<R: Send + 'static> NodeHandle<R> {
+impl<R: Send + 'static> ReplicaHandle<R> {
     /// Sends a change to the leader, and retries as long as it was certainly not executed.
     ///
     /// # Errors
@@ -47,7 +47,7 @@ impl<R: Send + 'static> NodeHandle<R> {
             let left = self.timeout.saturating_sub(began.elapsed());
             match self.send_to_leader(&change, left).await {
                 Err(ChangeFailure::NotMade)
-                    if !self.replica.has_ended()
+                    if !self.workers.has_ended()
                         && began.elapsed() + RETRY_BACKOFF < self.timeout =>
                 {
                     self.wait_for_leader_change().await;
@@ -58,13 +58,13 @@ impl<R: Send + 'static> NodeHandle<R> {
     }
 
     async fn send_to_leader(&self, change: &MemberChange, left: Duration) -> ChangeOutcome {
-        let Some(leader) = self.replica.leadership().borrow().leader else {
+        let Some(leader) = self.workers.leadership().borrow().leader else {
             return Err(ChangeFailure::NotMade);
         };
         if leader == self.member {
             return self.change_as_leader(change, left).await;
         }
-        let membership = self.replica.status().membership;
+        let membership = self.workers.status().membership;
         let addresses = peers(&membership).into_iter().find(|peer| peer.id == leader);
         let addresses = addresses.map(|peer| peer.addresses).unwrap_or_default();
         let client = self.peers.clone();
@@ -81,15 +81,15 @@ impl<R: Send + 'static> NodeHandle<R> {
         let Ok(_lock) = self.change_lock.try_lock() else { return Err(ChangeFailure::NotMade) };
         // Wait until all committed entries are applied here. They record which members have started
         // and which were removed.
-        self.replica.read_index(timeout).await.map_err(|_| ChangeFailure::NotMade)?;
-        let status = self.replica.status();
+        self.workers.read_index(timeout).await.map_err(|_| ChangeFailure::NotMade)?;
+        let status = self.workers.status();
         if status.role != RoleName::Leader {
             return Err(ChangeFailure::NotMade);
         }
         let (member, step) = self.check(change, &status)?;
         let left = timeout.saturating_sub(began.elapsed());
         if *change == MemberChange::Remove(self.member) && status.membership.voters.len() > 1 {
-            match self.replica.transfer_leadership(None, left).await {
+            match self.workers.transfer_leadership(None, left).await {
                 Ok(next) => {
                     tracing::info!(
                         next = format!("{next:x}"),
@@ -105,7 +105,7 @@ impl<R: Send + 'static> NodeHandle<R> {
         let adds_second_voter =
             matches!(step, Step::AddVoter { .. }) && status.membership.voters.len() == 1;
         let steps = Change::Steps { steps: vec![step], leave: Leave::Auto };
-        let proposing = self.replica.change_membership(steps, left);
+        let proposing = self.workers.change_membership(steps, left);
         let proposed = match adds_second_voter {
             true => tokio::select! {
                 biased;
@@ -117,7 +117,7 @@ impl<R: Send + 'static> NodeHandle<R> {
         if let Err(error) = proposed {
             convert_change_error(error)?;
         }
-        let members = self.records.members(&self.replica.status().membership);
+        let members = self.records.members(&self.workers.status().membership);
         Ok(Changed { member, members: members.map_err(|_| ChangeFailure::Unknown)? })
     }
 
@@ -130,7 +130,7 @@ impl<R: Send + 'static> NodeHandle<R> {
             Ok(urls) if is_valid => request.peer_urls = urls,
             _ => return JoinStatus::Invalid,
         }
-        if self.replica.leadership().borrow().role != RoleName::Leader {
+        if self.workers.leadership().borrow().role != RoleName::Leader {
             return JoinStatus::NotLeader;
         }
         let Ok(_lock) = self.change_lock.try_lock() else { return JoinStatus::Busy };
@@ -138,8 +138,8 @@ impl<R: Send + 'static> NodeHandle<R> {
             InitialMember { name: request.name.clone(), peer_urls: request.peer_urls.clone() };
         loop {
             // This confirms the leadership, and applies the names that members have published.
-            let is_current = self.replica.read_index(self.election_timeout).await.is_ok();
-            let status = self.replica.status();
+            let is_current = self.workers.read_index(self.election_timeout).await.is_ok();
+            let status = self.workers.status();
             let (true, Ok(members)) = (is_current, self.records.members(&status.membership)) else {
                 return JoinStatus::Busy;
             };
@@ -175,7 +175,7 @@ impl<R: Send + 'static> NodeHandle<R> {
                 );
             }
             let change = Change::Steps { steps, leave: Leave::Auto };
-            if self.replica.change_membership(change, self.timeout).await.is_err() {
+            if self.workers.change_membership(change, self.timeout).await.is_err() {
                 return JoinStatus::Busy;
             }
         }
@@ -183,7 +183,7 @@ impl<R: Send + 'static> NodeHandle<R> {
 
     /// What this node knows of its cluster.
     pub(crate) fn view(&self) -> ClusterView {
-        let Status { commit, membership, membership_index, .. } = self.replica.status();
+        let Status { commit, membership, membership_index, .. } = self.workers.status();
         ClusterView {
             lineage: self.lineage,
             token: self.token.clone(),
@@ -199,8 +199,8 @@ impl<R: Send + 'static> NodeHandle<R> {
 
     /// Records this node's name in the membership, if it was added by its address alone.
     pub(crate) async fn publish_name(self: Arc<Self>, name: String) {
-        while !self.replica.has_ended() && self.has_peer_port {
-            let Status { membership, leader, .. } = self.replica.status();
+        while !self.workers.has_ended() && self.has_peer_port {
+            let Status { membership, leader, .. } = self.workers.status();
             let members = membership::members(&membership);
             if members.get(&self.member).is_some_and(|own| !own.name.is_empty()) {
                 return;
@@ -235,12 +235,12 @@ impl<R: Send + 'static> NodeHandle<R> {
     /// Hands the leadership to members with a higher priority, until the node has ended.
     pub(crate) async fn follow_leader_priorities(self: Arc<Self>) {
         let mut priorities = LeaderPriority::default();
-        while !self.replica.has_ended() {
+        while !self.workers.has_ended() {
             self.sleep(self.election_timeout).await;
             let priority = |member| Some(self.welcome(member)?.leader_priority);
-            let Some(to) = priorities.check(&self.replica.status(), priority) else { continue };
+            let Some(to) = priorities.check(&self.workers.status(), priority) else { continue };
             let next = format!("{to:x}");
-            match self.replica.transfer_leadership(Some(to), self.timeout).await {
+            match self.workers.transfer_leadership(Some(to), self.timeout).await {
                 Ok(_) => tracing::info!(next, "leadership transferred to a higher priority"),
                 Err(error) => tracing::warn!(next, %error, "leader transfer failed"),
             }
@@ -250,7 +250,7 @@ impl<R: Send + 'static> NodeHandle<R> {
     /// Waits until a membership that includes `member` is durable on this node.
     async fn wait_until_durable(&self, member: NodeId) {
         loop {
-            let status = self.replica.status();
+            let status = self.workers.status();
             let is_member = status.membership.members.contains_key(&member);
             if is_member && status.durable >= status.membership_index {
                 return;
@@ -314,7 +314,7 @@ fn convert_change_error(error: CallError) -> Result<(), ChangeFailure> {
 }
 
 /// Serves membership requests on the peer port while the node exists.
-pub struct NodeMemberService<R>(pub Weak<NodeHandle<R>>);
+pub struct NodeMemberService<R>(pub Weak<ReplicaHandle<R>>);
 
 #[async_trait]
 impl<R: Send + 'static> MemberService for NodeMemberService<R> {
@@ -326,7 +326,7 @@ impl<R: Send + 'static> MemberService for NodeMemberService<R> {
         let Some(node) = self.0.upgrade() else {
             return MemberRecord { storage_id: None, is_removed: false };
         };
-        let members = node.replica.status().membership.members;
+        let members = node.workers.status().membership.members;
         let storage_id = members.get(&member).and_then(|member| member.storage_id);
         MemberRecord { storage_id, is_removed: node.records.is_removed(member) }
     }

@@ -26,8 +26,8 @@ use tracing::{Instrument, debug_span};
 
 use crate::builder::Builder;
 use crate::membership;
-use crate::node::{MemberRecords as _, NotReady, RunningNode};
-use crate::replica::{CallError, Ending, Leadership, ReplicaHandle};
+use crate::replica::{MemberRecords as _, NotReady, Replica, ReplicaHandle};
+use crate::workers::{CallError, Ending, Leadership};
 
 use machine::SharedState;
 use telemetry::Metrics;
@@ -44,7 +44,7 @@ const MAX_KEY_BYTES: usize = 1024;
 pub struct ReplicatedNode<S: StateMachine>(Arc<Inner<S>>);
 
 struct Inner<S: StateMachine> {
-    running: RunningNode<Outcome<S::Reply>>,
+    running: Replica<Outcome<S::Reply>>,
     state: Arc<SharedState<S>>,
     writes: Mutex<Writes<S::Reply>>,
     metrics: Arc<Metrics>,
@@ -308,12 +308,12 @@ impl<S: StateMachine> ReplicatedNode<S> {
 
     /// The leader, if this node knows it.
     pub fn leader(&self) -> Option<NodeId> {
-        self.0.running.handle.replica.leadership().borrow().leader
+        self.0.running.handle.workers.leadership().borrow().leader
     }
 
     /// The members of the cluster, as far as this node knows.
     pub fn members(&self) -> Vec<MemberStatus> {
-        let membership = self.0.running.handle.replica.status().membership;
+        let membership = self.0.running.handle.workers.status().membership;
         self.0.state.members(&membership).unwrap_or_default()
     }
 
@@ -406,7 +406,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// If the snapshot cannot be written, or the node stops first.
     pub async fn take_snapshot(&self) -> Result<Index, ReplicationError> {
-        let (wanted, mut last) = (self.applied_index(), self.replica().snapshots());
+        let (wanted, mut last) = (self.applied_index(), self.replica().workers.snapshots());
         self.replica().reclaim_space(true);
         loop {
             tokio::select! {
@@ -424,12 +424,12 @@ impl<S: StateMachine> ReplicatedNode<S> {
 
     /// This node's Raft replica, for its status and for leader transfers.
     pub fn replica(&self) -> &ReplicaHandle<Outcome<S::Reply>> {
-        &self.0.running.handle.replica
+        &self.0.running.handle
     }
 
     /// Waits until the node has ended, for any reason.
     pub async fn wait(&self) -> Ending {
-        self.0.running.replica.wait().await
+        self.0.running.workers.wait().await
     }
 
     /// Stops the node: transfers leadership if this node is the leader, completes all pending

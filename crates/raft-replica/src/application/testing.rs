@@ -116,7 +116,7 @@ impl<S: StateMachine> TestCluster<S> {
             for (number, node) in self.running() {
                 let (handle, leads) = (&node.0.running.handle, || node.leader() == Some(node.id()));
                 if leads()
-                    && handle.replica.read_index(handle.election_timeout).await.is_ok()
+                    && handle.workers.read_index(handle.election_timeout).await.is_ok()
                     && leads()
                 {
                     return number;
@@ -131,7 +131,7 @@ impl<S: StateMachine> TestCluster<S> {
     /// its files stay. Unlike a power failure, this does not discard unsynced data.
     pub async fn crash(&mut self, number: usize) {
         self.network.kill(&url(number));
-        self.node(number).0.running.replica.stop().await;
+        self.node(number).0.running.workers.stop().await;
         self.nodes[number] = None;
     }
 

@@ -11,8 +11,8 @@ use raft_storage::{RawStateMachine, SnapshotJob, SnapshotSource, StorageError};
 use super::telemetry::Metrics;
 use crate::environment::watch;
 use crate::membership;
-use crate::node::MemberRecords;
-use crate::replica::lock;
+use crate::replica::MemberRecords;
+use crate::workers::lock;
 
 /// The apply worker's side. Dropping it closes the state machine, even if there are readers.
 pub struct Machine<S> {

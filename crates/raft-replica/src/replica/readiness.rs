@@ -22,7 +22,7 @@ use tokio::sync::SetOnce;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::{NodeHandle, RunningNode};
+use super::{Replica, ReplicaHandle};
 use crate::error::StartError;
 
 /// How often a start checks whether the replay has finished.
@@ -84,7 +84,7 @@ impl Readiness {
     }
 }
 
-impl<R: Send + 'static> RunningNode<R> {
+impl<R: Send + 'static> Replica<R> {
     /// Waits until the log is applied up to the recorded commit index. This needs no quorum.
     ///
     /// # Errors
@@ -92,10 +92,10 @@ impl<R: Send + 'static> RunningNode<R> {
     /// [`StartError::Ended`] or [`StartError::Cancelled`]. The caller must then stop the node.
     pub async fn wait_until_recovered(&self) -> Result<(), StartError> {
         let readiness = &self.handle.readiness;
-        while self.handle.replica.status().applied < readiness.recorded_commit {
+        while self.handle.workers.status().applied < readiness.recorded_commit {
             tokio::select! {
                 biased;
-                ending = self.replica.wait() => return Err(StartError::Ended(ending)),
+                ending = self.workers.wait() => return Err(StartError::Ended(ending)),
                 () = readiness.start_cancelled.cancelled() => return Err(StartError::Cancelled),
                 () = self.handle.sleep(REPLAY_POLL_INTERVAL) => {}
             }
@@ -111,7 +111,7 @@ impl<R: Send + 'static> RunningNode<R> {
 
         // The guard also fires if the runtime is dropped first.
         let guard = ended.drop_guard();
-        let ending = self.replica.wait();
+        let ending = self.workers.wait();
         self.handle.runtime.spawn(async move {
             ending.await;
             drop(guard);
@@ -119,7 +119,7 @@ impl<R: Send + 'static> RunningNode<R> {
     }
 }
 
-impl<R: Send + 'static> NodeHandle<R> {
+impl<R: Send + 'static> ReplicaHandle<R> {
     /// Checks that the local state is at least as new as any that this member had before its start.
     /// Once this has succeeded, it always does, at the cost of one atomic load.
     ///
@@ -131,9 +131,9 @@ impl<R: Send + 'static> NodeHandle<R> {
             return Ok(());
         }
 
-        let status = self.replica.status();
+        let status = self.workers.status();
         let commit = self.readiness.recorded_commit;
-        Err(if self.replica.has_ended() {
+        Err(if self.workers.has_ended() {
             NotReady::Stopped
         } else if status.applied < commit {
             NotReady::Replaying { applied: status.applied, commit }
@@ -144,7 +144,7 @@ impl<R: Send + 'static> NodeHandle<R> {
         })
     }
 
-    /// Waits until [`NodeHandle::check_ready`] succeeds. This needs a quorum, and has no timeout.
+    /// Waits until [`ReplicaHandle::check_ready`] succeeds. This needs a quorum, and has no timeout.
     ///
     /// # Errors
     ///

@@ -25,8 +25,8 @@ use tokio::time::Instant;
 
 use super::{Inner, ReplicationError};
 use crate::environment::Executor;
-use crate::node::{RETRY_BACKOFF, is_overload, lacks_leader};
-use crate::replica::{CallError, Trace, lock, yield_now};
+use crate::replica::{RETRY_BACKOFF, is_overload, lacks_leader};
+use crate::workers::{CallError, Trace, lock, yield_now};
 
 /// A group takes no command that would make it larger than this.
 const GROUP_BYTES: usize = 64 * 1024;
@@ -103,7 +103,7 @@ impl<S: StateMachine> Inner<S> {
         let (mut patience, mut left) = (node.election_timeout * 2, node.timeout);
         loop {
             let payload = write.payload(*self.state.applied.borrow());
-            let error = match node.replica.write(FORMAT, payload, patience.min(left)).await {
+            let error = match node.workers.write(FORMAT, payload, patience.min(left)).await {
                 Ok((_, Outcome::Applied(replies))) => return Ok(replies),
                 Ok((_, Outcome::Duplicate(replies))) => {
                     self.metrics.duplicates.increment(1);

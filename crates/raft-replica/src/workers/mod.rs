@@ -1,0 +1,457 @@
+//! The driver's workers on threads, with a transport and a clock.
+//!
+//! A replica runs the [driver](raft_driver) for any [`RawStateMachine`]. Each worker has a dedicated
+//! or a shared thread ([`Threads`]), which sleeps while the worker's inbox is empty and drains the
+//! inbox when it wakes. The Raft worker never blocks on a disk, so other threads run it too; see
+//! `shared.rs`.
+//!
+//! ```text
+//!   WorkerHandle ── requests ─▶ ┌ Raft ┐ ─ frames ─▶ transport
+//!        ▲                      └──────┘ ◀─ events ─
+//!        └───── responses ────── Log, Apply, Fetch, Snapshot
+//! ```
+//!
+//! A [`WorkerSet`] ends when it is stopped, when the protocol requires it, or when a worker fails.
+//! [`WorkerSet::wait`] returns the reason. In every case, all pending calls get a response.
+
+mod observer;
+mod shared;
+mod traces;
+
+use std::fmt;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_core::{Change, Index, NodeId, Position, Status, StopReason};
+use raft_driver::recovery::Stores;
+use raft_driver::request::{Done, LogTail, RequestBody, RequestError, TooManyRequests, Unknown};
+use raft_driver::{AnyWorker, DriverConfig, Fatal, Found, OpenError, Worker, Workers};
+use raft_net::{EventSink, Transport, TransportEvent};
+use raft_storage::RawStateMachine;
+use tokio::sync::oneshot;
+
+pub use observer::{Observer, TRACE_TARGET, Unobserved};
+pub(crate) use shared::lock;
+pub use shared::{Leadership, Threads};
+pub use traces::{Span, Trace};
+
+use crate::environment::{Environment, Thread, watch};
+use crate::error::StartError;
+use shared::{Clock, Shared, Started, WorkerThread, panic_message};
+
+/// A value that the replica keeps until it has completed a request, even if the caller has given
+/// up. With a permit in it, a caller's limit also covers the requests that it has cancelled.
+pub type Guard = Arc<dyn Send + Sync>;
+
+/// The running workers of a replica. Dropping this stops them; [`WorkerSet::stop`] also waits.
+pub struct WorkerSet<R> {
+    shared: Arc<Shared<R>>,
+    ending: watch::Receiver<Option<Ending>>,
+}
+
+/// Why a replica ended.
+#[derive(Clone, Debug)]
+pub enum Ending {
+    /// It was stopped. Everything it had applied is durable.
+    Stopped,
+    /// The protocol required it. The node must not be started again with the same data.
+    Dismissed(StopReason),
+    /// Another node has reported something that would have kept this one from starting.
+    Conflict(Arc<StartError>),
+    /// A disk failed.
+    Failed(Arc<Fatal>),
+    /// A worker panicked because of a broken invariant.
+    Panicked(String),
+    /// A simulation has [crashed](crate::environment::SimulatedProcess::crash) its process.
+    Crashed,
+}
+
+impl fmt::Display for Ending {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Ending::Stopped => f.write_str("stopped"),
+            Ending::Dismissed(reason) => write!(f, "{reason}"),
+            Ending::Conflict(error) => write!(f, "{error}"),
+            Ending::Failed(fatal) => write!(f, "{fatal}"),
+            Ending::Panicked(message) => write!(f, "a broken invariant: {message}"),
+            Ending::Crashed => f.write_str("crashed"),
+        }
+    }
+}
+
+impl<R: Send + 'static> WorkerSet<R> {
+    /// Recovers the workers from disk and starts their threads. The replica sends nothing before
+    /// [`WorkerSet::connect`].
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Workers::open`], or if a thread cannot be spawned.
+    ///
+    /// # Panics
+    ///
+    /// If `threads` does not have each worker exactly once.
+    pub fn start<S: RawStateMachine<Reply = R>>(
+        config: &DriverConfig,
+        stores: Stores<S>,
+        threads: &Threads,
+        environment: &Environment,
+        observer: Arc<dyn Observer>,
+    ) -> Result<(WorkerSet<R>, Found), OpenError> {
+        assert!(threads.is_complete(), "each worker is served by exactly one thread");
+        let clock = Clock::start(environment);
+        let (workers, found) = Workers::open(config, stores, clock.now())?;
+        let Workers { raft, log, apply, fetch, snapshot } = workers;
+        let shared = Arc::new(Shared::new(clock, raft, &config.limits, observer));
+        let mut workers: Vec<(Worker, Box<dyn AnyWorker<R>>)> = vec![
+            (Worker::Log, Box::new(log)),
+            (Worker::Apply, Box::new(apply)),
+            (Worker::Fetch, Box::new(fetch)),
+            (Worker::Snapshot, Box::new(snapshot)),
+        ];
+        let mut started = Vec::new();
+        for names in &threads.0 {
+            let thread = WorkerThread::start(&shared, names, &mut workers).map_err(|error| {
+                // If a thread does not start, the threads that already run must be stopped.
+                shared.stop();
+                OpenError::Thread(error)
+            })?;
+            started.push((names.contains(&Worker::Log), thread));
+        }
+        let (sender, ending) = watch::channel(None);
+        let supervisor = Supervisor { shared: Arc::clone(&shared), ending: sender };
+        Thread::spawn(environment, "balsa-end".to_owned(), supervisor.run(started)).map_err(
+            |error| {
+                shared.stop();
+                OpenError::Thread(error)
+            },
+        )?;
+        Ok((WorkerSet { shared, ending }, found))
+    }
+
+    /// Sets the transport that sends the replica's frames. The transport's events go to
+    /// [`WorkerSet::events`].
+    ///
+    /// # Panics
+    ///
+    /// If a transport is already set.
+    pub fn connect(&self, transport: Arc<dyn Transport>) {
+        self.shared.connect(transport);
+    }
+
+    /// Returns the sink for the transport's events. It holds only a weak reference to the replica,
+    /// since the replica owns the transport, which owns the sink.
+    pub fn events(&self) -> EventSink {
+        let shared = Arc::downgrade(&self.shared);
+        Box::new(move |event| {
+            if let Some(shared) = shared.upgrade() {
+                shared.deliver(event);
+            }
+        })
+    }
+
+    /// Returns a handle, which sends requests to the replica.
+    pub fn handle(&self) -> WorkerHandle<R> {
+        WorkerHandle { shared: Arc::clone(&self.shared) }
+    }
+
+    /// Whether the replica has ended, for any reason.
+    pub fn has_ended(&self) -> bool {
+        self.ending.borrow().is_some()
+    }
+
+    /// Waits until the replica has ended, for any reason.
+    pub fn wait(&self) -> impl Future<Output = Ending> + Send + use<R> {
+        let mut ending = self.ending.clone();
+        async move {
+            match ending.wait_for(Option::is_some).await {
+                Ok(ended) => ended.clone().unwrap_or(Ending::Stopped),
+                Err(_) => Ending::Panicked("the replica's supervisor thread is gone".to_owned()),
+            }
+        }
+    }
+
+    /// Stops the replica: completes all pending calls and makes the state durable. Does not
+    /// transfer leadership; see [`WorkerHandle::transfer_leadership`].
+    pub async fn stop(&self) -> Ending {
+        self.shared.stop();
+        self.wait().await
+    }
+}
+
+impl<R> Drop for WorkerSet<R> {
+    fn drop(&mut self) {
+        self.shared.stop();
+    }
+}
+
+/// Sends requests to a running replica. Clones use the same replica. Any thread or task can use
+/// it, with any async runtime.
+///
+/// Each call returns within its timeout, and must be polled until then. Dropping a call does not
+/// cancel it: its write may still be applied. The replica may do some of its work on the caller's
+/// thread while the call is polled.
+pub struct WorkerHandle<R> {
+    shared: Arc<Shared<R>>,
+}
+
+impl<R> Clone for WorkerHandle<R> {
+    fn clone(&self) -> WorkerHandle<R> {
+        WorkerHandle { shared: Arc::clone(&self.shared) }
+    }
+}
+
+impl<R: Send + 'static> WorkerHandle<R> {
+    /// Replicates a command through the leader, which may be another node. When the command is
+    /// durable on a majority and applied on this node, returns its position in the log and the
+    /// state machine's reply.
+    ///
+    /// # Errors
+    ///
+    /// See [`CallError`]. After [`RequestError::NotDone`] the command may be sent again.
+    pub async fn write(
+        &self,
+        format: u8,
+        payload: Bytes,
+        timeout: Duration,
+    ) -> Result<(Position, R), CallError> {
+        self.write_with_guard(format, payload, timeout, None).await
+    }
+
+    pub(crate) async fn write_with_guard(
+        &self,
+        format: u8,
+        payload: Bytes,
+        timeout: Duration,
+        guard: Option<Guard>,
+    ) -> Result<(Position, R), CallError> {
+        match self.call_with_guard(RequestBody::Write { format, payload }, timeout, guard).await? {
+            Done::Written { position, reply } => Ok((position, reply)),
+            _ => unreachable!("the response to a write is `Written`"),
+        }
+    }
+
+    /// Waits until the local state includes all writes that any node acknowledged before this call
+    /// (ReadIndex). Returns the applied index at that point.
+    ///
+    /// # Errors
+    ///
+    /// See [`CallError`].
+    pub async fn read_index(&self, timeout: Duration) -> Result<Index, CallError> {
+        match self.call(RequestBody::Read, timeout).await? {
+            Done::Readable(index) => Ok(index),
+            _ => unreachable!("the response to a read is `Readable`"),
+        }
+    }
+
+    /// See [`ReplicaHandle::read_log`](crate::ReplicaHandle::read_log).
+    pub async fn read_log(&self, after: Index, timeout: Duration) -> Result<LogTail, CallError> {
+        match self.call(RequestBody::ReadLog { after }, timeout).await? {
+            Done::Log(tail) => Ok(tail),
+            _ => unreachable!("the response to a read of the log is `Log`"),
+        }
+    }
+
+    /// See [`ReplicaHandle::commit`](crate::ReplicaHandle::commit).
+    pub async fn commit(
+        &self,
+        format: u8,
+        payloads: Vec<Bytes>,
+        timeout: Duration,
+    ) -> Result<Position, CallError> {
+        match self.call(RequestBody::Commit { format, payloads }, timeout).await? {
+            Done::Committed(position) => Ok(position),
+            _ => unreachable!("the response to a commit is `Committed`"),
+        }
+    }
+
+    /// Changes the membership. This works only on the leader.
+    ///
+    /// # Errors
+    ///
+    /// See [`CallError`].
+    pub async fn change_membership(
+        &self,
+        change: Change,
+        timeout: Duration,
+    ) -> Result<Position, CallError> {
+        match self.call(RequestBody::ChangeMembership(change), timeout).await? {
+            Done::Changed(position) => Ok(position),
+            _ => unreachable!("the response to a change is `Changed`"),
+        }
+    }
+
+    /// See [`ReplicaHandle::transfer_leadership`](crate::ReplicaHandle::transfer_leadership).
+    pub async fn transfer_leadership(
+        &self,
+        to: Option<NodeId>,
+        timeout: Duration,
+    ) -> Result<NodeId, CallError> {
+        match self.call(RequestBody::TransferLeadership(to), timeout).await? {
+            Done::Transferred(leader) => Ok(leader),
+            _ => unreachable!("the response to a transfer is `Transferred`"),
+        }
+    }
+
+    /// A watch channel with this node's role and the current leader.
+    pub fn leadership(&self) -> watch::Receiver<Leadership> {
+        self.shared.leadership.subscribe()
+    }
+
+    /// A watch channel with the index of each new snapshot, or why taking it failed.
+    pub(crate) fn snapshots(&self) -> watch::Receiver<Result<Index, String>> {
+        self.shared.last_snapshot.subscribe()
+    }
+
+    /// A copy of the protocol's state. It includes the membership, so it is too slow for every
+    /// request.
+    pub fn status(&self) -> Status {
+        self.shared.status()
+    }
+
+    /// The number of calls in flight.
+    pub fn pending_calls(&self) -> u64 {
+        self.shared.pending_calls()
+    }
+
+    /// Whether the replica is ending, or has ended.
+    pub fn has_ended(&self) -> bool {
+        self.shared.is_stopping()
+    }
+
+    /// Like [`WorkerSet::stop`], but does not wait, and makes the replica end with this reason.
+    pub(crate) fn stop_because(&self, reason: Ending) {
+        self.shared.stop_because(reason);
+    }
+
+    /// Takes a snapshot even if none is due, and purges the log up to it. That frees the disk space
+    /// of data that the state machine has deleted since the last snapshot. If `is_space_short`,
+    /// entries that are kept for members that are catching up are purged too.
+    pub fn reclaim_space(&self, is_space_short: bool) {
+        self.shared.reclaim_space(is_space_short);
+    }
+
+    /// Handles an event of the transport; see [`raft_net::Transport`].
+    pub fn deliver(&self, event: TransportEvent) {
+        self.shared.deliver(event);
+    }
+
+    fn call(
+        &self,
+        body: RequestBody,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Done<R>, CallError>> {
+        self.call_with_guard(body, timeout, None)
+    }
+
+    async fn call_with_guard(
+        &self,
+        body: RequestBody,
+        timeout: Duration,
+        guard: Option<Guard>,
+    ) -> Result<Done<R>, CallError> {
+        let (caller, response) = oneshot::channel();
+        let is_alone = self.shared.submit(body, timeout, (caller, guard))?;
+        if !is_alone {
+            // Batch requests that arrive together into one run of the Raft worker: one log write,
+            // one frame to each peer, one ReadIndex round.
+            let if_dropped = WakeRaft(&self.shared);
+            yield_now().await;
+            std::mem::forget(if_dropped);
+        }
+        self.shared.run_raft();
+        // The sender is dropped without a response when the replica ends.
+        let result = response.await.unwrap_or(Err(RequestError::Unknown(Unknown::Stopping)));
+        Ok(result?)
+    }
+}
+
+/// Why a request failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CallError {
+    /// The request was not admitted, and had no effect.
+    #[error(transparent)]
+    TooMany(#[from] TooManyRequests),
+    /// The request was admitted, and failed.
+    #[error(transparent)]
+    Request(#[from] RequestError),
+}
+
+/// Wakes the Raft worker's own thread if a call is dropped before it has run the worker. The
+/// dropping thread may hold locks, so it must not run the worker itself.
+struct WakeRaft<'a, R>(&'a Shared<R>);
+
+impl<R> Drop for WakeRaft<'_, R> {
+    fn drop(&mut self) {
+        self.0.wake(Worker::Raft);
+    }
+}
+
+/// Yields once to the other ready tasks on this thread, in any async runtime.
+pub(crate) async fn yield_now() {
+    let mut have_run = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut have_run, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+/// Waits for the end of a replica.
+struct Supervisor<R> {
+    shared: Arc<Shared<R>>,
+    ending: watch::Sender<Option<Ending>>,
+}
+
+impl<R: Send + 'static> Supervisor<R> {
+    /// Joins all threads, completes the remaining calls, and publishes why the replica ended.
+    async fn run(self, mut threads: Vec<(bool, Started<R>)>) {
+        let shared = &self.shared;
+        let mut failure = None;
+        // Join the log thread last, since its disk may hang. Calls waiting on the other workers
+        // complete before that.
+        threads.sort_by_key(|(writes_log, _)| *writes_log);
+        for (number, (writes_log, thread)) in threads.into_iter().enumerate() {
+            if writes_log && number > 0 {
+                shared.end_calls();
+            }
+            match thread.join().await {
+                Ok((workers, result)) => {
+                    let ended = workers.end_workers(failure.is_some() || result.is_err());
+                    if let Err(fatal) = result.and(ended) {
+                        failure.get_or_insert(Ending::Failed(Arc::new(fatal)));
+                    }
+                }
+                Err(panic) => {
+                    failure.get_or_insert(Ending::Panicked(panic_message(panic.as_ref())));
+                }
+            }
+        }
+        shared.end_calls();
+        // A panic of the Raft worker is the root cause of any later failure.
+        if let Some(message) = shared.panicked.get() {
+            failure = Some(Ending::Panicked(message.clone()));
+        }
+        let dismissed = || shared.stop_reason.get().cloned();
+        let how = failure.or_else(dismissed).unwrap_or(Ending::Stopped);
+        shared.observer.ended(&how);
+        self.ending.send_replace(Some(how));
+    }
+}
+
+impl<R> Drop for Supervisor<R> {
+    /// A simulated crash drops the supervisor with the workers, while their callers live on.
+    fn drop(&mut self) {
+        if self.shared.environment.has_crashed() {
+            self.shared.end_calls();
+            self.ending.send_modify(|ending| {
+                ending.get_or_insert(Ending::Crashed);
+            });
+        }
+    }
+}
