@@ -91,7 +91,12 @@ async fn run_suite(network: Option<LocalNetwork>, log: Arc<dyn LogFactory>) {
     let alarms = async || first.client().maintenance().alarms(Consistency::Linearizable).await;
     assert_eq!(until("the alarms", alarms).await, []);
     second.corrupt();
-    let alarm = until("an alarm", async || alarms().await.ok()?.pop()).await;
+    let alarm = until("an alarm", async || {
+        // A member reads a view from its last write. Writes fail once the alarm is raised.
+        let _ = first.client().put("other", "").await;
+        alarms().await.ok()?.pop()
+    })
+    .await;
     assert_eq!((alarm.kind, alarm.member), (AlarmKind::CORRUPT, second.id()));
 }
 
