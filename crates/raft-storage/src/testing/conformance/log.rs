@@ -135,7 +135,8 @@ fn random_runs_match_the_model(seed: u64, fixture: &mut dyn LogFixture) {
     let mut random = Random::new(seed);
     let mut model = Model::new(bootstrap());
     for run in 0..6 {
-        let mut store = fixture.open(&bootstrap()).expect("open store");
+        let opened = fixture.open(&bootstrap());
+        let mut store = opened.unwrap_or_else(|error| panic!("seed {seed}, run {run}: {error}"));
         let difference = model.difference(&*store);
         assert_eq!(difference, None, "seed {seed}: found in run {run}");
         for group in 0..random.below(25) {
