@@ -17,8 +17,9 @@ BINARIES := --locked --package balsa-node --package balsa-cli
 FULL := $(BINARIES) --package balsa-bench --release --features balsa-node/rocksdb
 # Selecting binaries instead of packages gives the dependencies the features of `make test`.
 BUILD_QUICK := cargo build --locked --bin balsa --bin kvctl
-# The simulator. Its planted bugs are off until a test or a flag switches one on.
-SIMULATOR := --locked --release --package balsa-sim --features planted-bugs
+# The simulator. Its planted bugs are off until a test or a flag switches one on. Whole nodes are
+# simulated in the quick build instead, which has compiled their dependencies already.
+SIMULATOR := --locked --release --package balsa-sim --no-default-features --features planted-bugs
 # All code, for clippy and rustdoc.
 EVERYTHING := --locked --features balsa-node/rocksdb,balsa-sim/planted-bugs
 
@@ -45,6 +46,9 @@ endif
 FIRST_SEED ?= 1
 SEEDS ?= 200
 SHORT_SEEDS ?= 100
+# The seeds of whole nodes that `make sim` runs in the quick build, and those of `make sim-nodes`.
+QUICK_NODE_SEEDS ?= 40
+NODE_SEEDS ?= 2000
 
 # What `make bench` runs: the number of rounds, the loads (see `kvbench compare --help`), the
 # program that it compares with etcd, and where it writes the charts.
@@ -74,7 +78,7 @@ STATEFUL := a_restart_keeps auth::restarts:: basics:: compaction:: crashes:: dur
 FUZZ_TARGETS ?= frames memberships log snapshots commands installations backups requests tokens
 FUZZ_SECONDS ?= 60
 
-.PHONY: help run test deps build dist test-all test-full test-long compat deploy-test check sim
+.PHONY: help run test deps build dist test-all test-full test-long compat deploy-test check sim sim-nodes
 .PHONY: console test-console screenshots simulator proto proto-check $(LONG_PARTS:%=long-%)
 .PHONY: instructions fuzz bench fmt doc docs test-docs clean announce fmt-check clippy doc-check deny
 
@@ -163,6 +167,12 @@ sim: simulator ## Catch the planted bugs, simulate SEEDS (200) clusters from FIR
 	done
 	$(SIM) exactly-once --first-seed $(FIRST_SEED) --seeds $(SEEDS)
 	$(SIM) explore
+	$(TARGET_DIR)/debug/sim nodes run --first-seed $(FIRST_SEED) --seeds $(QUICK_NODE_SEEDS)
+	cargo test --locked --features balsa-sim/planted-bugs --test planted_nodes
+
+sim-nodes: ## Simulate NODE_SEEDS (2000) clusters of whole nodes from FIRST_SEED (1), on an optimized build
+	cargo run --locked --release --package balsa-sim --features planted-bugs -- \
+		nodes run --first-seed $(FIRST_SEED) --seeds $(NODE_SEEDS) --keep-going
 
 instructions: announce ## Count the instructions of a put and of a get; fail if they have grown by over 10 %
 	@scripts/deps instructions
@@ -277,7 +287,7 @@ long-stress: build $(TARGET_DIR)/etcd/etcd
 long-timings: build $(TARGET_DIR)/etcd/benchmark
 	cargo test $(FULL) --bench timings $(ONE_AT_A_TIME)
 
-long-sim: sim
+long-sim: sim sim-nodes
 
 long-instructions: instructions
 

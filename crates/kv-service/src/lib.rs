@@ -59,6 +59,8 @@ mod client;
 mod error;
 mod memory;
 mod peer_service;
+#[cfg(feature = "planted-bugs")]
+mod planted;
 mod service;
 mod space;
 
@@ -70,6 +72,8 @@ pub use client::{
 };
 pub use error::Error;
 pub use memory::MemoryLimit;
+#[cfg(feature = "planted-bugs")]
+pub use planted::Bug;
 pub use service::{KvService, KvSettings};
 pub use space::Disk;
 

@@ -112,6 +112,8 @@ pub enum Bug {
     RespondsBeforeSync,
     /// A voter does not compare the candidate's log with its own (Raft paper, section 5.4.1).
     VotesForAnyLog,
+    /// A follower goes on although a heartbeat commits entries that it has lost.
+    IgnoresRollback,
 }
 
 impl Bug {
@@ -156,6 +158,7 @@ impl Bug {
         Bug::ReadRequestConfirmsRound,
         Bug::RespondsBeforeSync,
         Bug::VotesForAnyLog,
+        Bug::IgnoresRollback,
     ];
 
     /// The name that selects the bug.
@@ -200,6 +203,7 @@ impl Bug {
             Bug::ReadRequestConfirmsRound => "read-request-confirms-round",
             Bug::RespondsBeforeSync => "responds-before-sync",
             Bug::VotesForAnyLog => "votes-for-any-log",
+            Bug::IgnoresRollback => "ignores-rollback",
         }
     }
 
@@ -245,6 +249,7 @@ impl Bug {
             Bug::ReadRequestConfirmsRound => 46,
             Bug::RespondsBeforeSync => 66,
             Bug::VotesForAnyLog => 67,
+            Bug::IgnoresRollback => 74,
         }
     }
 }

@@ -100,6 +100,8 @@ mod error;
 pub mod identity;
 pub mod membership;
 pub mod offline;
+#[cfg(feature = "planted-bugs")]
+mod planted;
 mod replica;
 mod runtime;
 mod settings;
@@ -112,6 +114,8 @@ pub use application::{ReplicatedNode, ReplicationError};
 pub use builder::Builder;
 pub use directory::DataDir;
 pub use error::StartError;
+#[cfg(feature = "planted-bugs")]
+pub use planted::Bug;
 pub use raft_machine::{
     Batch, BoxError, Outcome, Replicated, Row, RowChanges, SnapshotWriter, StateMachine,
 };

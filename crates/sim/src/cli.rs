@@ -47,6 +47,9 @@ enum Command {
     Explore(explore::cli::Explore),
     /// Simulate retried writes to an application's state machine, and check that none applies twice.
     ExactlyOnce(ExactlyOnceArgs),
+    /// Simulate whole nodes with their real start and clients, and an operator who makes mistakes.
+    #[cfg(feature = "nodes")]
+    Nodes(crate::nodes::cli::NodesArgs),
     /// Write the pages with the runs of the course into a directory.
     #[cfg(feature = "planted-bugs")]
     Course { directory: PathBuf },
@@ -185,6 +188,8 @@ impl Cli {
             Command::Bench(args) => args.run(out)?,
             Command::Explore(args) => args.run(out)?,
             Command::ExactlyOnce(args) => args.run(out)?,
+            #[cfg(feature = "nodes")]
+            Command::Nodes(args) => args.run(out)?,
             #[cfg(feature = "planted-bugs")]
             Command::Course { directory } => {
                 crate::course::write_pages(directory).map(|()| true)?
@@ -259,7 +264,7 @@ impl RunArgs {
     }
 }
 
-fn cores() -> usize {
+pub(crate) fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 

@@ -25,6 +25,7 @@
 //! | [`recording`], `course` | pages for the viewer; the runs of the course |
 //! | [`explore`] | a bounded model checker for the Raft core |
 //! | [`exactly_once`] | a smaller simulation, of retried writes to an application's state machine |
+//! | `nodes` | a simulation of whole nodes, with their start, their clients and a careless operator |
 //!
 //! A run has two phases. During the *chaos phase* faults are injected. During the *recovery phase*
 //! the cluster must prove its liveness. Safety is checked throughout.
@@ -49,6 +50,8 @@ pub mod linearizability;
 pub mod mutation;
 pub mod network;
 pub mod node;
+#[cfg(feature = "nodes")]
+pub mod nodes;
 pub mod options;
 pub mod queue;
 pub mod recording;

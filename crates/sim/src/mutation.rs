@@ -199,6 +199,15 @@ pub const OTHER_PROPERTIES: &[(&str, Bug, &Scenario)] = &[
     (property::LINEARIZABLE_KEYS, Bug::Core(Core::ReadsByLease), &TWO_LEADERS),
 ];
 
+/// The names of the bugs that random seeds of whole nodes (`sim nodes`) must catch.
+pub const IN_WHOLE_NODES: [&str; 5] = [
+    "serves-before-ready",
+    "force-keeps-epoch",
+    "bootstraps-as-only-voter",
+    "ignores-rollback",
+    "failed-lock-call-unlocks",
+];
+
 /// Looks up a property by name.
 ///
 /// # Errors

@@ -94,7 +94,7 @@ impl fmt::Display for Failure {
 }
 
 thread_local! {
-    /// `Some` while panics are caught on this thread, with the message of the last panic.
+    /// `Some` while panics are caught on this thread, with the message of the first panic.
     static CAUGHT: RefCell<Option<Option<String>>> = const { RefCell::new(None) };
 }
 
@@ -114,13 +114,19 @@ pub fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     result.map_err(|_| message.unwrap_or_else(|| "panic without a message".to_owned()))
 }
 
+/// The message of the first panic since the last call, inside [`catch_panic`]. This finds a panic
+/// that something else has caught, such as an async runtime.
+pub fn take_caught_panic() -> Option<String> {
+    CAUGHT.with(|caught| caught.borrow_mut().as_mut()?.take())
+}
+
 /// Installs a hook that captures the messages of caught panics. Other panics print as usual.
 fn install_hook() {
     let previous_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
         let is_caught = CAUGHT.with(|caught| match caught.borrow_mut().as_mut() {
             Some(message) => {
-                *message = Some(info.to_string());
+                message.get_or_insert_with(|| info.to_string());
                 true
             }
             None => false,

@@ -80,8 +80,25 @@ pub fn run(
     options: &Options,
     mut each: impl FnMut(&Report) -> bool,
 ) -> Summary {
-    let next = AtomicU64::new(0);
     let mut tally = Tally::default();
+    let run_seed = |seed| world::run(seed, options, Trace::silent());
+    for_each_seed(seeds, jobs, run_seed, |report| {
+        tally.add(&report);
+        each(&report)
+    });
+    tally.summary
+}
+
+/// Calls `run_seed` for the seeds on `jobs` threads, and passes each result to `each`, in seed
+/// order. Stops when `each` returns `false`.
+pub fn for_each_seed<R: Send>(
+    seeds: Seeds,
+    jobs: usize,
+    run_seed: impl Fn(u64) -> R + Sync,
+    mut each: impl FnMut(R) -> bool,
+) {
+    let next = AtomicU64::new(0);
+    let run_seed = &run_seed;
     thread::scope(|scope| {
         let (reports, arriving) = mpsc::channel();
         let jobs = u64::try_from(jobs.max(1)).unwrap_or(u64::MAX);
@@ -93,8 +110,7 @@ pub fn run(
                     if position >= seeds.number {
                         return;
                     }
-                    let seed = seeds.first.wrapping_add(position);
-                    let report = world::run(seed, options, Trace::silent());
+                    let report = run_seed(seeds.first.wrapping_add(position));
                     if reports.send((position, report)).is_err() {
                         return;
                     }
@@ -109,15 +125,13 @@ pub fn run(
             waiting.insert(position, report);
             while let Some(report) = waiting.remove(&next_position) {
                 next_position += 1;
-                tally.add(&report);
-                if !each(&report) {
+                if !each(report) {
                     next.store(seeds.number, Ordering::Relaxed);
                     return;
                 }
             }
         }
     });
-    tally.summary
 }
 
 /// Aggregates reports.

@@ -6,11 +6,13 @@ use std::{env, fs};
 
 /// The files that define the planted bugs, one per crate, in the order in which a row lists their
 /// names.
-const PLANTED: [&str; 6] = [
+const PLANTED: [&str; 8] = [
     "crates/raft-core/src/planted.rs",
     "crates/raft-driver/src/planted.rs",
     "crates/raft-machine/src/planted.rs",
+    "crates/raft-replica/src/planted.rs",
     "crates/raft-storage/src/planted.rs",
+    "crates/kv-service/src/planted.rs",
     "crates/kv-statemachine/src/planted.rs",
     "crates/sim/src/mutation.rs",
 ];

@@ -104,6 +104,7 @@ impl Drop for DeleteOnDrop {
             // If this fails, the key is deleted when its lease expires.
             let is_unchanged = CompareOperand::ModRevision(lock_key.create_revision);
             let request = only_if(equals(&lock_key.key, is_unchanged), delete(&lock_key.key));
+            raft_core::planted!(FailedLockCallUnlocks, let request = TxnRequest { compare: vec![], ..request });
             if let Err(error) = client.txn(request, Consistency::Linearizable).await {
                 tracing::debug!(%error, "a key that waited for a lock is not deleted");
             }
@@ -227,6 +228,7 @@ impl Client {
             let existing = found(response).map(|kv| kv.create_revision);
             let lock_key = LockKey { key, create_revision: existing.unwrap_or(revision), revision };
             let created = existing.is_none().then(|| lock_key.clone());
+            raft_core::planted!(FailedLockCallUnlocks, let created = Some(lock_key.clone()));
             Ok((lock_key, DeleteOnDrop { client, lock_key: created }))
         }));
         enqueued.await.unwrap_or(Err(Error::Stopped))

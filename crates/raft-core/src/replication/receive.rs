@@ -68,6 +68,7 @@ impl Raft {
         // A heartbeat's commit index is at most what this node has acknowledged in this term. The
         // leader never sends those entries again, so a node that has lost them would not catch up,
         // and could help to elect a leader that lacks them too (docs/rules.md, rule 13).
+        planted!(IgnoresRollback, let commit = commit.min(self.log.last_index()));
         if commit > self.log.last_index() {
             fx.push(Effect::Stop(StopReason::RolledBack));
             return;

@@ -163,6 +163,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     }
 
     async fn become_ready(self: Arc<Self>) {
+        raft_core::planted!(ServesBeforeReady, self.readiness.set_ready());
         // Each attempt asks for a new index. A node that took minutes to reach the first one would
         // be minutes behind again, and would attract clients whose calls then time out.
         let read = async {

@@ -63,7 +63,9 @@ pub async fn begin(
                  Acknowledged writes that are not in this member's log are lost; everything in its \
                  log is kept, acknowledged or not"
             );
-            record.epoch = record.epoch.next(settings.random()?);
+            let epoch = record.epoch.next(settings.random()?);
+            raft_core::planted!(ForceKeepsEpoch, let epoch = record.epoch);
+            record.epoch = epoch;
             record.force = Force::Begun;
             record.token = record.presented_token(settings);
             record.abandoned_urls = other_urls(&found.membership, identity.node);

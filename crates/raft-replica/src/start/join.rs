@@ -91,6 +91,7 @@ fn join(cluster: &ClusterView, node: NodeId) -> (Owner, ClusterRecord) {
 /// The member ids are random, so an earlier cluster at the same addresses had another cluster id.
 fn bootstrap(node: NodeId, voters: &[&Newcomer]) -> Owner {
     tracing::warn!(voters = voters.len(), "no node has any data: bootstrapping a new cluster");
+    raft_core::planted!(BootstrapsAsOnlyVoter, let voters = planted::only(node, voters));
     let ids = voters.iter().map(|voter| voter.id);
     let members: Vec<InitialMember> = voters
         .iter()

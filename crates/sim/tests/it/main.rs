@@ -3,4 +3,6 @@
 mod determinism;
 mod exactly_once;
 mod explore;
+#[cfg(feature = "nodes")]
+mod nodes;
 mod seeds;

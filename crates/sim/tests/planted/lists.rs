@@ -8,7 +8,7 @@ use raft_driver::Bug as Driver;
 use raft_storage::Bug as Storage;
 use sim::checks::Checks;
 use sim::explore;
-use sim::mutation::{ALL, Bug, Mutation, NodeBug, OTHER_PROPERTIES, by_name};
+use sim::mutation::{ALL, Bug, IN_WHOLE_NODES, Mutation, NodeBug, OTHER_PROPERTIES, by_name};
 use sim::report::{LEASES_HOLD, LIVENESS, STARTS_AGAIN};
 use sim::world::scenarios;
 
@@ -28,7 +28,8 @@ fn every_planted_bug_has_a_test_that_catches_it() {
     let simulated = ALL.iter().filter(|mutation| mutation.scenario.is_some()).map(Mutation::name);
     let explored = explore::bugs::ALL.iter().map(|case| case.bug.name());
     let exactly_once = raft_machine::Bug::ALL.iter().map(|bug| bug.name());
-    let caught: BTreeSet<&str> = simulated.chain(explored).chain(exactly_once).collect();
+    let caught: BTreeSet<&str> =
+        simulated.chain(explored).chain(exactly_once).chain(IN_WHOLE_NODES).collect();
 
     let unmatched: Vec<_> = planted.symmetric_difference(&caught).collect();
     assert!(unmatched.is_empty(), "{unmatched:?} need a scenario and a row in known-failures.md");
@@ -48,7 +49,8 @@ fn the_listed_scenarios_are_those_that_catch_bugs() {
 fn every_bug_that_can_be_planted_is_listed_once() {
     let listed: BTreeSet<Bug> = ALL.iter().map(|mutation| mutation.bug).collect();
     assert_eq!(listed.len(), ALL.len(), "a bug is listed twice");
-    let bugs = (Core::ALL.iter().map(|bug| Bug::Core(*bug)))
+    let of_core = Core::ALL.iter().filter(|bug| !IN_WHOLE_NODES.contains(&bug.name()));
+    let bugs = (of_core.map(|bug| Bug::Core(*bug)))
         .chain(Driver::ALL.iter().map(|bug| Bug::Driver(*bug)))
         .chain(Storage::ALL.iter().map(|bug| Bug::Storage(*bug)))
         .chain(Store::ALL.iter().map(|bug| Bug::Store(*bug)))

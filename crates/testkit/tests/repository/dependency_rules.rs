@@ -280,7 +280,7 @@ const RULES: &[Rule] = &[
     },
     Rule {
         package: "balsa-sim",
-        features: &["--all-features"],
+        features: &["--no-default-features", "--features", "planted-bugs"],
         ours: &[
             "balsa-budget",
             "balsa-kv-model",
@@ -293,6 +293,25 @@ const RULES: &[Rule] = &[
             "balsa-raft-storage",
         ],
         others: WITHOUT_SYSTEM_ACCESS,
+    },
+    // Whole nodes are simulated without the API and RocksDB.
+    Rule {
+        package: "balsa-sim",
+        features: &["--all-features"],
+        ours: &[
+            "balsa-budget",
+            "balsa-kv-model",
+            "balsa-kv-service",
+            "balsa-kv-statemachine",
+            "balsa-proto",
+            "balsa-raft-core",
+            "balsa-raft-driver",
+            "balsa-raft-machine",
+            "balsa-raft-net",
+            "balsa-raft-replica",
+            "balsa-raft-storage",
+        ],
+        others: WITHOUT_BUILD_TOOLS,
     },
 ];
 

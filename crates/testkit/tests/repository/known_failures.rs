@@ -11,8 +11,8 @@ const DOCUMENT: &str = "docs/known-failures.md";
 /// The failure scripts, each named after its row: `F01_…`.
 const SCRIPTS: &str = "crates/raft-core/tests/scripts/failures";
 
-/// The number of failures: F01 to F68.
-const FAILURES: usize = 71;
+/// The number of failures, from F01 on.
+const FAILURES: usize = 75;
 
 /// The placeholder in the tests column if there is no test yet.
 const PENDING: &str = "pending";

@@ -31,7 +31,8 @@ const BANS: &[Ban] = &[
             "crates/kv-model/src/",
             "crates/sim/src/",
         ],
-        but: &[],
+        // It reads tokio's paused clock.
+        but: &["crates/sim/src/nodes/world.rs"],
         words: &["HashMap", "HashSet", "Instant::now", "SystemTime", "rand::", "thread_rng"],
         why: "the same input must give the same output, byte for byte",
     },

@@ -1,0 +1,41 @@
+//! The bugs that can be planted in the start of a node. Compiled only with the feature
+//! `planted-bugs`; see [`raft_core::plant`].
+
+use raft_core::NodeId;
+use raft_net::Newcomer;
+
+/// A bug that only the simulation of whole nodes can find; see `docs/known-failures.md`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Bug {
+    /// A node is ready as soon as it has started.
+    ServesBeforeReady,
+    /// A forced cluster keeps the epoch of the one that it leaves behind.
+    ForceKeepsEpoch,
+    /// The bootstrap member begins as the only voter, and the others join it later.
+    BootstrapsAsOnlyVoter,
+}
+
+impl Bug {
+    /// The name that selects the bug.
+    pub fn name(self) -> &'static str {
+        match self {
+            Bug::ServesBeforeReady => "serves-before-ready",
+            Bug::ForceKeepsEpoch => "force-keeps-epoch",
+            Bug::BootstrapsAsOnlyVoter => "bootstraps-as-only-voter",
+        }
+    }
+
+    /// Its row in the table in `docs/known-failures.md`.
+    pub fn row(self) -> u8 {
+        match self {
+            Bug::ServesBeforeReady => 68,
+            Bug::ForceKeepsEpoch => 72,
+            Bug::BootstrapsAsOnlyVoter => 73,
+        }
+    }
+}
+
+/// [`Bug::BootstrapsAsOnlyVoter`].
+pub(crate) fn only<'a>(node: NodeId, voters: &'a [&'a Newcomer]) -> &'a [&'a Newcomer] {
+    voters.iter().find(|voter| voter.id == node).map_or(voters, std::slice::from_ref)
+}

@@ -1,0 +1,345 @@
+//! A machine: its disk, the settings of its node, and the supervisor that restarts that node.
+//!
+//! ```text
+//!          operator            when due              error that a retry cannot cure
+//!   Off ─────────────▶ Down ─────────────▶ Up ────────────────────────────────────▶ Reported
+//!                        ▲                  │
+//!                        └──────────────────┘ crash or graceful stop
+//! ```
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use raft_core::NodeId;
+use raft_replica::{Ending, StartError};
+use raft_storage::testing::{Outage, SimFiles};
+use tokio::time::sleep;
+
+use super::clients::watch_node;
+use super::history::HistoryId;
+use super::process::{Node, Process};
+use super::property;
+use super::world::{Milestone, World};
+
+/// How often a supervisor looks at its machine.
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+/// What the operator has configured on a machine. A change takes effect at the next start.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Settings {
+    pub name: String,
+    pub url: String,
+    /// Whether the node belongs to the second cluster, which has its own token.
+    pub is_second_cluster: bool,
+    /// Names and URLs.
+    pub initial_members: Vec<(String, String)>,
+    pub join_existing: bool,
+    pub join: Vec<String>,
+    pub bootstrap_member: Option<String>,
+    /// Names and new URLs.
+    pub relocated: Vec<(String, String)>,
+    pub force: bool,
+    pub priority: u32,
+    pub snapshot_entries: u64,
+}
+
+/// A machine. Its id is its number in the trace, and stays when its member is replaced.
+pub(super) struct Machine {
+    pub id: NodeId,
+    pub settings: RefCell<Settings>,
+    pub state: RefCell<State>,
+    pub standing: Cell<Standing>,
+    /// The disk as the running or the next process sees it.
+    pub disk: RefCell<SimFiles>,
+    /// The longest time that a worker takes at present, in milliseconds.
+    pub max_delay_ms: Arc<AtomicU64>,
+    /// The history of its directory, once a node has started with it.
+    pub history: Cell<Option<HistoryId>>,
+    /// The member that the operator takes it for.
+    pub member: Cell<Option<NodeId>>,
+    /// Whether its last start had [`Settings::force`], so that the next one would ignore it.
+    pub was_forced: Cell<bool>,
+    /// For the viewer.
+    pub is_partitioned: Cell<bool>,
+    /// The member that was told that it must never run again with this directory.
+    dismissed: Cell<Option<NodeId>>,
+}
+
+pub(super) enum State {
+    /// It waits for the operator.
+    Off,
+    /// Its supervisor starts the node at this time.
+    Down {
+        until: Duration,
+    },
+    Up(Rc<Process>),
+    /// The node has ended with a message for the operator.
+    Reported(Complaint),
+}
+
+/// Why a node needs the operator.
+#[derive(Clone, Debug)]
+pub(super) struct Complaint {
+    pub message: String,
+    pub kind: ComplaintKind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ComplaintKind {
+    /// The member must never run again.
+    Dismissed,
+    NotForced,
+    Other,
+}
+
+/// What the operator knows about a machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Standing {
+    /// It is set up correctly, but was not seen as a voter yet.
+    New,
+    /// It was seen as a voter, and the operator has done nothing wrong with it since.
+    Confirmed,
+    /// A mistake may keep its node from running. No other machine's node may complain.
+    Damaged,
+}
+
+impl Machine {
+    pub fn new(id: NodeId, settings: Settings, disk_seed: u64) -> Machine {
+        Machine {
+            id,
+            settings: RefCell::new(settings),
+            state: RefCell::new(State::Off),
+            standing: Cell::new(Standing::New),
+            disk: RefCell::new(SimFiles::new(disk_seed)),
+            max_delay_ms: Arc::default(),
+            history: Cell::new(None),
+            member: Cell::new(None),
+            was_forced: Cell::new(false),
+            is_partitioned: Cell::new(false),
+            dismissed: Cell::new(None),
+        }
+    }
+
+    pub fn name(&self) -> String {
+        self.settings.borrow().name.clone()
+    }
+
+    pub fn url(&self) -> String {
+        self.settings.borrow().url.clone()
+    }
+
+    pub fn process(&self) -> Option<Rc<Process>> {
+        match &*self.state.borrow() {
+            State::Up(process) => Some(Rc::clone(process)),
+            _ => None,
+        }
+    }
+
+    /// Its node, once that has started.
+    pub fn node(&self) -> Option<Rc<Node>> {
+        self.process()?.node.get().cloned()
+    }
+
+    pub fn ready_node(&self) -> Option<Rc<Node>> {
+        self.node().filter(|node| node.is_ready.get())
+    }
+
+    pub fn complaint(&self) -> Option<Complaint> {
+        match &*self.state.borrow() {
+            State::Reported(complaint) => Some(complaint.clone()),
+            _ => None,
+        }
+    }
+
+    pub fn is_off(&self) -> bool {
+        matches!(*self.state.borrow(), State::Off)
+    }
+
+    /// What the machine is doing, for a failure's message.
+    pub fn describe(&self) -> String {
+        match &*self.state.borrow() {
+            State::Off => "is off".to_owned(),
+            State::Down { .. } => "is down".to_owned(),
+            State::Reported(complaint) => format!("reports: {}", complaint.message),
+            State::Up(process) => {
+                process.node.get().map_or("is starting".to_owned(), |node| node.describe())
+            }
+        }
+    }
+
+    /// Kills the node if it is running, and keeps it off.
+    pub fn turn_off(&self, world: &World, outage: Outage) {
+        if let State::Up(process) = self.state.replace(State::Off) {
+            process.crash(world);
+            let disk = self.disk.borrow().clone();
+            let outage = if disk.is_down() { Outage::PowerLoss } else { outage };
+            self.disk.replace(disk.restart(outage));
+            world.trace(self.id, "crash", format!("{outage:?}"));
+        }
+    }
+
+    /// Kills the node if it is running, and starts it after `delay`.
+    pub fn restart(&self, world: &World, outage: Outage, delay: Duration) {
+        self.turn_off(world, outage);
+        self.state.replace(State::Down { until: world.now() + delay });
+    }
+
+    /// Turns the machine off, and gives it another disk with the data of `history`.
+    pub fn replace_disk(&self, world: &World, disk: SimFiles, history: Option<HistoryId>) {
+        self.turn_off(world, Outage::Kill);
+        self.disk.replace(disk);
+        self.history.set(history);
+        self.standing.set(Standing::Damaged);
+        self.dismissed.set(None);
+    }
+
+    /// Turns the machine off, and gives it an empty disk.
+    pub fn wipe(&self, world: &World) {
+        self.replace_disk(world, SimFiles::new(world.bits()), None);
+        self.member.set(None);
+        self.was_forced.set(false);
+    }
+
+    /// A copy of the disk, such as a snapshot of a volume in use.
+    pub fn copy_disk(&self) -> SimFiles {
+        self.disk.borrow().fork().restart(Outage::PowerLoss)
+    }
+}
+
+/// Runs the node of a machine whenever it is due.
+pub(super) async fn supervise(world: Rc<World>, id: NodeId) {
+    let machine = world.machine(id);
+    loop {
+        if !matches!(*machine.state.borrow(), State::Down { until } if until <= world.now()) {
+            sleep(POLL_INTERVAL).await;
+            continue;
+        }
+
+        let process = Rc::new(Process::new(&world, machine));
+        machine.state.replace(State::Up(Rc::clone(&process)));
+        world.trace(id, "boot", format!("as {} at {}", machine.name(), machine.url()));
+        let exit = tokio::select! {
+            biased;
+            () = process.ended.cancelled() => continue,
+            () = monitor(&world, machine) => Exit::Stopped,
+            exit = serve(&world, machine, &process) => exit,
+        };
+        handle_exit(&world, machine, exit);
+    }
+}
+
+/// How a process has ended by itself.
+enum Exit {
+    Stopped,
+    Complaint(Complaint),
+    /// Nothing but a failed disk can excuse this.
+    Failure(String),
+}
+
+async fn serve(world: &World, machine: &Machine, process: &Process) -> Exit {
+    let is_forced = machine.settings.borrow().force;
+    let (service, node) = match process.start(world, machine).await {
+        Ok(started) => started,
+        Err(error) => return error.into(),
+    };
+    machine.history.set(Some(node.history));
+    machine.member.set(Some(node.member));
+    machine.was_forced.set(is_forced);
+    world.trace(machine.id, "started", format!("member {:x} of {}", node.member, node.history));
+    world.reach(machine.id, Milestone::Started);
+
+    let become_ready = async {
+        if node.client.wait_until_ready().await.is_ok() {
+            on_ready(world, machine, &node);
+            watch_node(world, &node).await;
+        }
+        std::future::pending().await
+    };
+    tokio::select! {
+        biased;
+        ending = service.wait() => return ending.into(),
+        () = process.stopping.cancelled() => {}
+        () = become_ready => {}
+    }
+    service.stop().await.into()
+}
+
+fn on_ready(world: &World, machine: &Machine, node: &Node) {
+    world.count("nodes ready");
+    world.trace(machine.id, "ready", format!("at revision {}", node.reader.view().revision()));
+    if machine.dismissed.get() == Some(node.member) {
+        world.fail(machine.id, property::DISMISSALS_LAST, "it is ready again".to_owned());
+    }
+
+    world.check_ready(node);
+    node.is_ready.set(true);
+    world.reach(machine.id, Milestone::Ready);
+}
+
+/// Checks the node's state at intervals. Returns when the machine has lost power in a disk operation.
+async fn monitor(world: &World, machine: &Machine) {
+    while !machine.disk.borrow().is_down() {
+        if let Some(node) = machine.ready_node() {
+            world.check_state(&node);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn handle_exit(world: &World, machine: &Machine, exit: Exit) {
+    let has_lost_power = machine.disk.borrow().is_down();
+    machine.restart(world, Outage::Kill, world.duration(0, 1000));
+    if has_lost_power {
+        return world.count("power losses in a disk operation");
+    }
+
+    match exit {
+        Exit::Stopped => world.count("graceful stops"),
+        Exit::Failure(message) => world.fail(machine.id, property::NO_FALSE_ALARMS, message),
+        Exit::Complaint(complaint) => {
+            world.count("errors for the operator");
+            world.trace(machine.id, "reports", complaint.message.clone());
+            let is_needless_force =
+                complaint.kind == ComplaintKind::NotForced && machine.settings.borrow().force;
+            if machine.standing.get() != Standing::Damaged && !is_needless_force {
+                world.fail(machine.id, property::NO_FALSE_ALARMS, complaint.message.clone());
+            }
+            if complaint.kind == ComplaintKind::Dismissed {
+                machine.dismissed.set(machine.member.get());
+            }
+            machine.state.replace(State::Reported(complaint));
+        }
+    }
+}
+
+impl From<StartError> for Exit {
+    fn from(error: StartError) -> Exit {
+        let message = error.to_string();
+        let kind = match error {
+            StartError::Cancelled => return Exit::Stopped,
+            StartError::Ended(ending) => return ending.into(),
+            StartError::Dismissed { .. } => ComplaintKind::Dismissed,
+            StartError::NotForced(_) => ComplaintKind::NotForced,
+            StartError::Config(_) | StartError::Join(_) => ComplaintKind::Other,
+            error if error.needs_operator() => ComplaintKind::Other,
+            _ => return Exit::Failure(message),
+        };
+        Exit::Complaint(Complaint { message, kind })
+    }
+}
+
+impl From<Ending> for Exit {
+    fn from(ending: Ending) -> Exit {
+        let message = ending.to_string();
+        let kind = match ending {
+            Ending::Stopped => return Exit::Stopped,
+            Ending::Dismissed(_) => ComplaintKind::Dismissed,
+            Ending::Conflict(_) => ComplaintKind::Other,
+            _ => return Exit::Failure(message),
+        };
+        Exit::Complaint(Complaint { message, kind })
+    }
+}

@@ -1,0 +1,373 @@
+//! What an operator does to a cluster, rightly or wrongly.
+//!
+//! The operator stays within what nodes can detect (docs/adr/0033-identity.md), and destroys a quorum
+//! only to force or restore afterwards. So it makes a new mistake only when the last one is
+//! repaired. Faults continue meanwhile, except around a rollback and a clone, which only a healthy
+//! cluster is sure to notice.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raft_core::{Index, NodeId};
+use raft_storage::testing::{Outage, SimFiles};
+use tokio::time::timeout;
+
+use super::history::{HistoryId, Origin};
+use super::machine::{Machine, Settings, Standing};
+use super::operator::{Operator, Style, url};
+use super::process::{Backup, restore};
+use super::property;
+
+/// How long a node in a healthy cluster may take to notice a mistake.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Something that the operator does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mistake {
+    /// Empties the directories of a minority, and starts their nodes as before.
+    Wipe,
+    /// Puts an old copy of a directory back.
+    RollBack,
+    /// Starts a second node with a member's name, and often with a copy of its directory.
+    Clone,
+    Rename,
+    /// Gives one machine a new address.
+    Move,
+    /// Gives all machines new addresses.
+    Relocate,
+    SetPriority,
+    /// Forces a new cluster, whether the other members are destroyed, stopped or running.
+    Force,
+    /// Restores a backup, and sometimes forgets a machine.
+    Restore,
+    /// Gives a node or the cluster the address of the second cluster.
+    Misdirect,
+}
+
+impl Mistake {
+    pub const ALL: [Mistake; 10] = [
+        Mistake::Wipe,
+        Mistake::RollBack,
+        Mistake::Clone,
+        Mistake::Rename,
+        Mistake::Move,
+        Mistake::Relocate,
+        Mistake::SetPriority,
+        Mistake::Force,
+        Mistake::Restore,
+        Mistake::Misdirect,
+    ];
+
+    /// In how many of a hundred runs the operator makes this mistake. Those that can lose data are
+    /// in most.
+    pub fn percent_of_runs(self) -> u64 {
+        match self {
+            Mistake::Wipe | Mistake::RollBack | Mistake::Force => 70,
+            _ => 35,
+        }
+    }
+}
+
+/// An operator of at least three voters, with its copies and its other machines.
+pub(super) struct CarelessOperator<'a> {
+    operator: &'a Operator<'a>,
+    /// The machine for clones.
+    spare: &'a Machine,
+    /// The only member of the second cluster.
+    foreign: &'a Machine,
+    copies: BTreeMap<NodeId, DirectoryCopy>,
+    backup: Option<Backup>,
+    /// The revision of the last restored backup. A second restore of the same data gets the same
+    /// cluster id, and no node could tell the two apart.
+    restored: i64,
+    has_acted: bool,
+}
+
+struct DirectoryCopy {
+    disk: SimFiles,
+    history: HistoryId,
+    log_end: Index,
+}
+
+impl<'a> CarelessOperator<'a> {
+    pub fn new(operator: &'a Operator<'a>, spare: &'a Machine, foreign: &'a Machine) -> Self {
+        CarelessOperator {
+            operator,
+            spare,
+            foreign,
+            copies: BTreeMap::new(),
+            backup: None,
+            restored: 0,
+            has_acted: false,
+        }
+    }
+
+    /// Whether the cluster can get over this mistake, if it is made now.
+    pub fn may_make(&self, mistake: Mistake) -> bool {
+        let operator = self.operator;
+        let is_in_order = operator.is_in_order();
+        match (mistake, operator.style) {
+            // A node that joins needs no earlier record of itself, even in a cluster that is forming.
+            (Mistake::Wipe, Style::Join) => is_in_order || !self.has_acted,
+            // All others must know the directory's id, or the names of the members.
+            (Mistake::Wipe | Mistake::Misdirect, Style::InitialMembers)
+            | (Mistake::Relocate, _) => is_in_order && operator.is_healthy(),
+            _ => is_in_order,
+        }
+    }
+
+    /// Makes a mistake, on this machine if it concerns only one.
+    pub async fn make(&mut self, mistake: Mistake, target: &Machine) {
+        let world = self.operator.world;
+        world.announce("operator", format!("{mistake:?} at {}", target.id));
+        self.has_acted = true;
+        match mistake {
+            Mistake::Wipe => self.wipe(target),
+            Mistake::RollBack => self.roll_back(target).await,
+            Mistake::Clone => self.start_clone(target).await,
+            Mistake::Rename => {
+                world.count("renames");
+                target.settings.borrow_mut().name = format!("{}-{}", target.id, world.tick());
+                self.start_soon(target);
+            }
+            Mistake::Move => {
+                world.count("moves");
+                self.give_new_address(target);
+                self.operator.correct_settings();
+            }
+            Mistake::Relocate => self.relocate(),
+            Mistake::SetPriority => {
+                world.count("priorities set");
+                target.settings.borrow_mut().priority = world.below(4) as u32;
+                self.start_soon(target);
+            }
+            Mistake::Force => self.force(target),
+            Mistake::Restore => self.restore(target).await,
+            Mistake::Misdirect => self.misdirect(target).await,
+        }
+    }
+
+    /// Copies a member's directory, and takes a backup from it.
+    pub async fn save_copies(&mut self, machine: &Machine) {
+        if self.operator.is_in_order() && self.operator.is_healthy() {
+            self.copies.insert(machine.id, DirectoryCopy::of(machine));
+            self.take_backup(machine).await;
+        }
+    }
+
+    fn wipe(&self, target: &Machine) {
+        let Operator { world, cluster, .. } = *self.operator;
+        let second = world.pick(cluster).filter(|_| cluster.len() >= 5);
+        for machine in [target].into_iter().chain(second) {
+            world.count("wipes");
+            machine.wipe(world);
+            self.start_soon(machine);
+        }
+    }
+
+    async fn roll_back(&mut self, target: &Machine) {
+        let operator = self.operator;
+        let world = operator.world;
+        operator.recover().await;
+        // The rollback of a leader is one across an election.
+        let leader = operator.leader().map(|leader| leader.id);
+        let mut candidates = [target].into_iter().chain(operator.cluster);
+        let target = candidates.find(|it| Some(it.id) != leader).expect("there is a follower");
+        let copy = self.copies.remove(&target.id).unwrap_or_else(|| DirectoryCopy::of(target));
+
+        // The leader must know that the member has had more. An election may still hide the
+        // rollback, so the others must have everything that is committed.
+        let is_detectable = || {
+            let Some(leader) = operator.leader().filter(|leader| leader.id != target.id) else {
+                return false;
+            };
+            let Some(status) = leader.node().map(|node| node.status()) else { return false };
+            (status.commit > copy.log_end || Some(copy.history) != world.current.get())
+                && status.peers.iter().all(|peer| peer.matched >= status.commit)
+        };
+        if !world.wait_for(Duration::from_secs(1), is_detectable).await {
+            return;
+        }
+
+        world.count("rollbacks");
+        target.turn_off(world, Outage::Kill);
+        let volume = target.disk.borrow().clone();
+        let member = target.member.get();
+        target.replace_disk(world, copy.disk, Some(copy.history));
+        target.restart(world, Outage::Kill, Duration::ZERO);
+        if Some(copy.history) != world.current.get() {
+            return;
+        }
+
+        let has_reacted = || target.complaint().is_some() || target.ready_node().is_some();
+        if !world.wait_for(DETECTION_TIMEOUT, has_reacted).await {
+            operator.give_up("a rolled-back node neither serves nor reports an error").await;
+        }
+        if target.complaint().is_some() && world.percent(50) {
+            world.trace(target.id, "operator", "puts the current volume back".to_owned());
+            target.replace_disk(world, volume, world.current.get());
+            target.member.set(member);
+            target.standing.set(Standing::Confirmed);
+            self.start_soon(target);
+        }
+    }
+
+    async fn start_clone(&self, original: &Machine) {
+        let CarelessOperator { operator, spare, .. } = *self;
+        let world = operator.world;
+        operator.recover().await;
+
+        world.count("clones");
+        spare.wipe(world);
+        spare.settings.replace(Settings { url: spare.url(), ..original.settings.borrow().clone() });
+        if operator.style == Style::InitialMembers || world.percent(60) {
+            spare.replace_disk(world, original.copy_disk(), original.history.get());
+        }
+        if operator.style == Style::Join && world.percent(50) {
+            // Now only the leader can tell that the original is running.
+            world.network.cut(&spare.url(), &original.url());
+        }
+        spare.restart(world, Outage::Kill, Duration::ZERO);
+
+        let has_started = || spare.node().is_some();
+        world.wait_for(DETECTION_TIMEOUT, || spare.complaint().is_some() || has_started()).await;
+        if has_started() {
+            let what = format!("it runs beside {}, whose name it has", original.id);
+            world.fail(spare.id, property::ONE_PROCESS, what);
+        }
+        spare.turn_off(world, Outage::Kill);
+        world.heal_network();
+    }
+
+    fn relocate(&self) {
+        let operator = self.operator;
+        operator.world.count("relocations");
+        operator.cluster.iter().for_each(|machine| self.give_new_address(machine));
+        operator.correct_settings();
+
+        let members = operator.members();
+        for machine in operator.cluster {
+            machine.settings.borrow_mut().relocated.clone_from(&members);
+        }
+    }
+
+    fn give_new_address(&self, machine: &Machine) {
+        self.start_soon(machine);
+        // It has done nothing wrong, but it has no vote until the others know its address.
+        machine.standing.set(Standing::New);
+        let world = self.operator.world;
+        machine.settings.borrow_mut().url = url(world.machines.len() as u64 + world.tick());
+    }
+
+    fn force(&self, survivor: &Machine) {
+        let Operator { world, cluster, .. } = *self.operator;
+        let (Some(parent), Some(member)) = (world.current.get(), survivor.member.get()) else {
+            return;
+        };
+        if survivor.was_forced.get() {
+            return self.start_soon(survivor);
+        }
+
+        world.count("forces");
+        self.start_soon(survivor);
+        survivor.settings.borrow_mut().force = true;
+        let revision = world.history(parent).shown_by(member);
+        world.origin.set(Some(Origin { parent, revision }));
+
+        let fate = world.below(3);
+        for machine in cluster.iter().filter(|machine| machine.id != survivor.id) {
+            machine.standing.set(Standing::Damaged);
+            match fate {
+                0 => self.operator.replace(machine),
+                1 => machine.restart(world, Outage::PowerLoss, world.duration(500, 5000)),
+                _ => {}
+            }
+        }
+    }
+
+    async fn take_backup(&mut self, machine: &Machine) {
+        if let Some(node) = machine.ready_node()
+            && let Ok(Ok(backup)) = timeout(Duration::from_secs(1), node.backup()).await
+        {
+            self.operator.world.count("backups");
+            self.backup = Some(backup);
+        }
+    }
+
+    async fn restore(&mut self, target: &Machine) {
+        let Operator { world, cluster, .. } = *self.operator;
+        if self.backup.is_none() {
+            self.take_backup(target).await;
+        }
+        let Some(backup) = self.backup.take() else { return };
+        if backup.origin.revision <= self.restored {
+            return;
+        }
+
+        world.count("restores");
+        self.restored = backup.max_revision;
+        world.origin.set(Some(backup.origin));
+        let members = self.operator.members();
+        let forgotten = world.percent(30).then_some(target.id);
+        for machine in cluster {
+            machine.standing.set(Standing::Damaged);
+            if Some(machine.id) == forgotten {
+                continue;
+            }
+
+            machine.wipe(world);
+            restore(world, machine, &members, &backup);
+            machine.standing.set(Standing::New);
+            if self.operator.style == Style::InitialMembers {
+                let mut settings = machine.settings.borrow_mut();
+                settings.initial_members.clone_from(&members);
+                settings.join_existing = false;
+            }
+            self.start_soon(machine);
+        }
+    }
+
+    async fn misdirect(&self, target: &Machine) {
+        let Operator { world, style, .. } = *self.operator;
+        let foreign_url = self.foreign.url();
+        world.count("wrong addresses");
+        if world.percent(30) {
+            if let Some(node) = target.ready_node() {
+                let adding = node.call(node.client.cluster().member_add([foreign_url], true));
+                // Whatever the outcome, the next repair removes the learner.
+                let _ = timeout(Duration::from_secs(1), adding).await;
+            }
+            return;
+        }
+
+        if world.percent(50) {
+            target.wipe(world);
+        }
+        self.start_soon(target);
+        let mut settings = target.settings.borrow_mut();
+        match style {
+            Style::Join => settings.join = vec![foreign_url],
+            Style::InitialMembers => {
+                let own = (settings.name.clone(), settings.url.clone());
+                settings.initial_members = vec![own, (self.foreign.name(), foreign_url)];
+                settings.join_existing = true;
+            }
+        }
+    }
+
+    fn start_soon(&self, machine: &Machine) {
+        let world = self.operator.world;
+        machine.restart(world, Outage::Kill, world.duration(0, 300));
+    }
+}
+
+impl DirectoryCopy {
+    fn of(machine: &Machine) -> DirectoryCopy {
+        let node = machine.node().expect("all nodes of a healthy cluster are running");
+        DirectoryCopy {
+            disk: machine.copy_disk(),
+            history: node.history,
+            log_end: node.status().last.index,
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! A simulation of whole nodes: the real start, replica, store and [`Client`](kv_service::Client),
+//! on one thread with tokio's paused clock (docs/adr/0041-whole-nodes.md).
+//!
+//! ```text
+//!   clients ── Client ──▶ nodes ◀── LocalNetwork ──▶ nodes        faults: crashes, partitions
+//!      │                    │ SimFiles                            operator: mistakes, repairs
+//!      ▼                    ▼
+//!   history ◀─── revisions, watch events, frames
+//! ```
+//!
+//! | module | contents |
+//! |---|---|
+//! | `process`, `machine` | one run of a real node; its disk, settings and supervisor |
+//! | `clients`, `leases` | writes, reads, watches and users; leases and a lock |
+//! | `faults`, `mistakes`, `operator` | what goes wrong, and the repairs that the errors ask for |
+//! | `history` | the checks of [`property`] |
+//! | `run`, `scenarios` | a random run; directed tests |
+//! | `world`, `recorder` | what the tasks share; the trace |
+
+pub mod cli;
+mod clients;
+mod faults;
+mod history;
+mod leases;
+mod machine;
+mod mistakes;
+mod operator;
+mod process;
+mod recorder;
+mod run;
+#[cfg(test)]
+mod scenarios;
+mod world;
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use raft_core::{Random, Time};
+use raft_storage::testing::Outage;
+use tokio::task::{LocalSet, spawn_local};
+
+use crate::report::{Failure, catch_panic, take_caught_panic};
+use crate::trace::{Trace, TraceHash};
+use machine::Settings;
+use recorder::{Events, Recorder};
+use run::Plan;
+use world::{Clock, World};
+
+/// The names of the properties.
+pub mod property {
+    /// Nodes with the same cluster id and epoch show the same change in each revision, and nodes
+    /// that differ in these exchange no frame.
+    pub const SAME_HISTORY: &str = "members that accept each other have the same history";
+    /// Each history is linearizable. A new one begins only with a force or a restore, and has all
+    /// that the forced member had shown, or that the backup holds.
+    pub const ACKNOWLEDGED_WRITES: &str = "acknowledged writes are kept";
+    /// This holds across restarts.
+    pub const MONOTONIC_REVISIONS: &str = "a ready member's revision never goes back";
+    /// A client holds the lock until it releases it, or its lease may have expired.
+    pub const ONE_HOLDER: &str = "a lock has one holder";
+    /// A lease lasts for its TTL from a successful renewal, and every member of a healthy cluster
+    /// can keep one alive.
+    pub const LEASES_SURVIVE: &str = "a lease that is renewed on time survives";
+    /// A watch skips and repeats no revision, also when it resumes on another member.
+    pub const COMPLETE_WATCHES: &str = "watches are complete";
+    /// A new user is accepted, and a deleted one is rejected.
+    pub const PERMISSIONS: &str = "only current users are accepted";
+    /// A node ends with an error only if the operator has done something to its machine, or has
+    /// abandoned it.
+    pub const NO_FALSE_ALARMS: &str = "only mistakes stop a node";
+    /// Restarting a member that was removed, left behind or rolled back does not help.
+    pub const DISMISSALS_LAST: &str = "a dismissed member never serves again";
+    /// A clone or a namesake of a running member does not start.
+    pub const ONE_PROCESS: &str = "a member runs once";
+    /// When the faults end, and the operator does what the errors say, the cluster is whole again.
+    pub const RECOVERY: &str = "every node becomes ready or reports what to do";
+}
+
+/// How often each kind of event has occurred.
+pub type Counts = BTreeMap<&'static str, u64>;
+
+/// The settings of a run that its seed does not decide.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Options {
+    /// For how long there are faults and mistakes.
+    pub chaos: Duration,
+    /// Whether the trace has the nodes' log lines. This changes its hash, but not the run.
+    pub has_logs: bool,
+    /// The name of a bug to plant.
+    #[cfg(feature = "planted-bugs")]
+    pub bug: Option<&'static str>,
+}
+
+impl Default for Options {
+    fn default() -> Options {
+        Options {
+            chaos: Duration::from_secs(30),
+            has_logs: false,
+            #[cfg(feature = "planted-bugs")]
+            bug: None,
+        }
+    }
+}
+
+/// The result of a run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Report {
+    /// The seed.
+    pub seed: u64,
+    /// The hash of the whole trace.
+    pub trace_hash: TraceHash,
+    /// What has happened.
+    pub counts: Counts,
+    /// The simulated time at the end.
+    pub ended: Time,
+    /// Why the run failed, if it did.
+    pub failure: Option<Failure>,
+}
+
+/// Runs a seed.
+pub fn run(seed: u64, options: &Options, trace: Trace) -> Report {
+    let plan = Plan::new(Random::new(seed).fork("plan"));
+    let script = async |world: &Rc<World>| plan.run(world, options.chaos).await;
+    simulate(seed, plan.settings(), options, trace, script)
+}
+
+/// Runs a script in a world with these machines, until it ends or a property is violated.
+fn simulate(
+    seed: u64,
+    machines: Vec<Settings>,
+    options: &Options,
+    trace: Trace,
+    script: impl AsyncFnOnce(&Rc<World>),
+) -> Report {
+    #[cfg(feature = "planted-bugs")]
+    let _planted = options.bug.map(raft_core::plant);
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = builder.enable_time().start_paused(true).build().expect("build a runtime");
+    let _entered = runtime.enter();
+
+    let events = Events::new(Clock::start());
+    let _logs = options.has_logs.then(|| tracing::subscriber::set_default(events.clone()));
+    let mut recorder = Recorder::new(trace, events.clone());
+    let world = Rc::new(World::new(Random::new(seed).fork("world"), machines, events));
+
+    let run = async {
+        for machine in &world.machines {
+            spawn_local(machine::supervise(Rc::clone(&world), machine.id));
+        }
+        tokio::select! {
+            biased;
+            () = world.failed.cancelled() => None,
+            () = recorder.run(&world) => None,
+            message = panic_of_a_task() => Some(message),
+            () = script(&world) => take_caught_panic(),
+        }
+    };
+    let panic = catch_panic(|| LocalSet::new().block_on(&runtime, run)).unwrap_or_else(Some);
+    recorder.record_queued(&world);
+
+    let violation = || world.violation.get().cloned().or_else(|| world.finish().err());
+    let report = Report {
+        seed,
+        trace_hash: recorder.trace.hash(),
+        counts: world.counts.take(),
+        ended: Time(0).after(world.now()),
+        failure: panic.map(Failure::Panicked).or_else(|| violation().map(Failure::Violated)),
+    };
+    // The network and its processes refer to each other, and would never be freed.
+    world.machines.iter().for_each(|machine| machine.turn_off(&world, Outage::Kill));
+    report
+}
+
+/// Returns the message once a task has panicked. Tokio would let the other tasks go on.
+async fn panic_of_a_task() -> String {
+    loop {
+        if let Some(message) = take_caught_panic() {
+            return message;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}

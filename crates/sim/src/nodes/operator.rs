@@ -1,0 +1,284 @@
+//! The operator, who sets a cluster up and repairs it. Its mistakes are in `mistakes.rs`.
+//!
+//! The operator follows docs/operations/members.md. It replaces the nodes that report an error, and
+//! those that it has abandoned itself. It never touches a node that is merely stuck, so that such a
+//! node fails the run.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use kv_service::{Consistency, Error};
+use raft_core::NodeId;
+use raft_net::MemberStatus;
+use raft_storage::testing::Outage;
+use tokio::time::{sleep, timeout};
+
+use super::machine::{ComplaintKind, Machine, Settings, Standing};
+use super::process::Node;
+use super::world::World;
+use super::{faults, property};
+
+/// How long a cluster without faults may take to become healthy, repairs included.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the operator waits for the response to a command.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time between two rounds of repairs.
+const REPAIR_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How the nodes of a cluster find each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Style {
+    /// Each has the list of initial members, and the operator changes the membership, as with etcd.
+    InitialMembers,
+    /// Each has `join` and `bootstrap_member`, and manages its own membership.
+    Join,
+}
+
+impl Style {
+    /// The settings of `machines` machines, of which the first `voters` form the cluster.
+    pub fn settings(self, voters: u64, machines: u64, snapshot_entries: u64) -> Vec<Settings> {
+        let member = |number| (format!("n{number}"), url(number));
+        let members: Vec<_> = (1..=voters).map(member).collect();
+        let common = match self {
+            Style::InitialMembers => Settings { initial_members: members, ..Settings::default() },
+            Style::Join => Settings {
+                join: members.into_iter().map(|(_, url)| url).collect(),
+                bootstrap_member: Some("n1".to_owned()),
+                ..Settings::default()
+            },
+        };
+        let settings = |(name, url)| Settings { name, url, snapshot_entries, ..common.clone() };
+        (1..=machines).map(member).map(settings).collect()
+    }
+}
+
+/// The peer URL with this number.
+pub(super) fn url(number: u64) -> String {
+    format!("http://10.0.{}.{}:2380", number / 256, number % 256)
+}
+
+/// The operator of a cluster.
+pub(super) struct Operator<'a> {
+    pub world: &'a World,
+    pub style: Style,
+    /// The machines that are meant to be the voters.
+    pub cluster: &'a [Machine],
+}
+
+impl Operator<'_> {
+    /// Ends all faults, and repairs the cluster until it is healthy.
+    pub async fn recover(&self) {
+        let world = self.world;
+        faults::end_all(world);
+        let deadline = world.now() + RECOVERY_TIMEOUT;
+        loop {
+            self.repair().await;
+            if self.is_healthy() && self.is_in_order() {
+                return;
+            }
+            if world.now() >= deadline {
+                return self.give_up("the cluster is not healthy").await;
+            }
+            sleep(REPAIR_INTERVAL).await;
+        }
+    }
+
+    /// Fails the run, because something has not happened although the faults have ended.
+    pub async fn give_up(&self, what: &str) {
+        let describe = |machine: &Machine| format!("{} {}", machine.id, machine.describe());
+        let states: Vec<_> = self.cluster.iter().map(describe).collect();
+        let unready = self.cluster.iter().find(|machine| machine.ready_node().is_none());
+        let machine = unready.unwrap_or(&self.cluster[0]).id;
+        self.world.fail(machine, property::RECOVERY, format!("{what}: {}", states.join("; ")));
+        std::future::pending().await
+    }
+
+    /// Takes the next step for each machine that needs one.
+    pub async fn repair(&self) {
+        for machine in self.cluster {
+            self.repair_machine(machine);
+        }
+        self.correct_settings();
+
+        let Some(current) = self.world.current.get() else { return };
+        if self.world.origin.get().is_none()
+            && !self.is_healthy()
+            && let Some(node) = self.world.any_node(Some(current))
+        {
+            // After a failure, the next round looks at the members again.
+            let _ = timeout(COMMAND_TIMEOUT, node.call(self.repair_membership(&node))).await;
+        }
+    }
+
+    /// Whether every earlier mistake is repaired. Faults may still keep nodes from running.
+    pub fn is_in_order(&self) -> bool {
+        self.confirm_voters();
+        self.world.origin.get().is_none()
+            && self.cluster.iter().all(|machine| {
+                let settings = machine.settings.borrow();
+                machine.standing.get() == Standing::Confirmed
+                    && !settings.force
+                    && settings.relocated.is_empty()
+                    && settings.join == self.join_urls()
+            })
+    }
+
+    /// Whether all nodes are ready, and know each other as the only members.
+    pub fn is_healthy(&self) -> bool {
+        let expected = |machine: &Machine| {
+            Some((machine.member.get()?, machine.name(), vec![machine.url()], false))
+        };
+        let expected: Option<BTreeSet<_>> = self.cluster.iter().map(expected).collect();
+        self.cluster.iter().all(|machine| {
+            let Some(node) = machine.ready_node() else { return false };
+            let status = node.status();
+            let listed = |it: MemberStatus| (it.id, it.name, it.peer_urls, it.is_learner);
+            Some(node.history) == self.world.current.get()
+                && machine.process().is_some_and(|process| !process.stopping.is_cancelled())
+                && !machine.disk.borrow().is_down()
+                && status.leader.is_some()
+                && status.commit >= status.membership_index
+                && status.membership.members.values().all(|member| member.storage_id.is_some())
+                && Some(node.members().into_iter().map(listed).collect()) == expected
+        })
+    }
+
+    /// The machine that leads the current history, as far as it knows.
+    pub fn leader(&self) -> Option<&Machine> {
+        self.cluster.iter().find(|machine| {
+            machine.node().is_some_and(|node| {
+                Some(node.history) == self.world.current.get() && node.leader() == Some(node.member)
+            })
+        })
+    }
+
+    /// The names and URLs of the cluster's machines.
+    pub fn members(&self) -> Vec<(String, String)> {
+        self.cluster.iter().map(|machine| (machine.name(), machine.url())).collect()
+    }
+
+    /// Gives all machines the current addresses, and removes the settings that have done their job.
+    pub fn correct_settings(&self) {
+        let is_healthy = self.is_healthy();
+        let join = self.join_urls();
+        for machine in self.cluster {
+            let mut settings = machine.settings.borrow_mut();
+            settings.join.clone_from(&join);
+            settings.force &= self.world.origin.get().is_some();
+            if is_healthy {
+                settings.relocated.clear();
+            }
+        }
+    }
+
+    /// Empties a machine's directory, so that it returns as a new member.
+    pub fn replace(&self, machine: &Machine) {
+        self.world.count("members replaced");
+        self.world.trace(machine.id, "operator", "empties the directory for a new member".into());
+        machine.wipe(self.world);
+        machine.settings.borrow_mut().relocated.clear();
+        // Otherwise it stays off until it is added.
+        if self.style == Style::Join {
+            machine.restart(self.world, Outage::Kill, Duration::ZERO);
+        }
+    }
+
+    fn join_urls(&self) -> Vec<String> {
+        match self.style {
+            Style::InitialMembers => Vec::new(),
+            Style::Join => self.cluster.iter().map(Machine::url).collect(),
+        }
+    }
+
+    /// Notes which machines have become voters.
+    fn confirm_voters(&self) {
+        if self.world.origin.get().is_some() {
+            return;
+        }
+        for machine in self.cluster {
+            let Some(node) = machine.ready_node() else { continue };
+            let status = node.status();
+            let is_own = |member: &MemberStatus| {
+                member.id == node.member
+                    && !member.is_learner
+                    && member.peer_urls == [machine.url()]
+            };
+            if Some(node.history) == self.world.current.get()
+                && status.commit >= status.membership_index
+                && node.members().iter().any(is_own)
+            {
+                machine.standing.set(Standing::Confirmed);
+            }
+        }
+    }
+
+    fn repair_machine(&self, machine: &Machine) {
+        let world = self.world;
+        let complaint = machine.complaint().map(|complaint| complaint.kind);
+        let is_forcing = machine.settings.borrow().force && world.origin.get().is_some();
+        let histories = machine.history.get().zip(world.current.get());
+        let is_abandoned =
+            world.origin.get().is_none() && histories.is_some_and(|(own, current)| own != current);
+
+        if is_forcing && complaint == Some(ComplaintKind::NotForced) {
+            world.count("needless forces rejected");
+            world.trace(machine.id, "operator", "starts the node without the force".to_owned());
+            world.origin.set(None);
+            machine.restart(world, Outage::Kill, Duration::ZERO);
+        } else if complaint.is_some() || is_abandoned {
+            self.replace(machine);
+        }
+    }
+
+    /// Makes one change that the nodes do not make by themselves.
+    async fn repair_membership(&self, node: &Node) -> Result<(), Error> {
+        let client = node.client.cluster();
+        let members = client.members(Consistency::Linearizable).await?;
+        let log = |what: &str, id: NodeId| {
+            self.world.count("membership commands");
+            self.world.trace(node.machine, "operator", format!("{what} member {id:x}"));
+        };
+
+        for member in &members {
+            let is_at = |machine: &Machine| member.peer_urls == [machine.url()];
+            let owner = self.cluster.iter().find(|it| it.member.get() == Some(member.id));
+            let Some(machine) = owner else {
+                // A node that is running at the member's address is this member, or replaces it.
+                if self.cluster.iter().any(|machine| is_at(machine) && !machine.is_off()) {
+                    continue;
+                }
+                log("removes", member.id);
+                return client.member_remove(member.id).await.map(drop);
+            };
+
+            if self.style == Style::Join || !machine.settings.borrow().relocated.is_empty() {
+                continue;
+            }
+            if !is_at(machine) {
+                log("updates", member.id);
+                return client.member_update(member.id, [machine.url()]).await.map(drop);
+            }
+            if member.is_learner && machine.ready_node().is_some() {
+                log("promotes", member.id);
+                return client.member_promote(member.id).await.map(drop);
+            }
+        }
+
+        let Some(machine) = self.cluster.iter().find(|machine| machine.is_off()) else {
+            return Ok(());
+        };
+        let (added, members) = client.member_add([machine.url()], true).await?;
+        log("has added", added.id);
+        let entry = |member: MemberStatus| {
+            let name = if member.id == added.id { machine.name() } else { member.name };
+            (name, member.peer_urls.concat())
+        };
+        let initial_members = members.into_iter().map(entry).collect();
+        let mut settings = machine.settings.borrow_mut();
+        settings.initial_members = initial_members;
+        settings.join_existing = true;
+        machine.member.set(Some(added.id));
+        machine.restart(self.world, Outage::Kill, Duration::ZERO);
+        Ok(())
+    }
+}

@@ -1,0 +1,245 @@
+//! Starts and crashes a real node, and restores its directory. These are the steps of `balsa-node`,
+//! with the state in memory, and with the environment, the files and the transport of the simulation.
+
+use std::cell::{Cell, OnceCell};
+use std::io::Cursor;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, UNIX_EPOCH};
+
+use bytes::Bytes;
+use kv_service::{AuthSettings, Client, Error, KvService, KvSettings};
+use kv_statemachine::backup::import;
+use kv_statemachine::{KvReader, KvStateMachine};
+use raft_core::{HardState, NodeId, Random, Status};
+use raft_net::MemberStatus;
+use raft_replica::directory::{DataDir, Owner, Restore};
+use raft_replica::environment::SimulatedProcess;
+use raft_replica::identity::ClusterRecord;
+use raft_replica::membership::restored_cluster_id;
+use raft_replica::{BoxError, Builder, StartError};
+use raft_storage::memory::{MemoryDisk, MemoryState};
+use raft_storage::{LogWrite, RawStateMachine, StateStore, StorageError};
+use tokio_util::sync::CancellationToken;
+
+use super::history::{HistoryId, Origin};
+use super::machine::{Machine, Settings};
+use super::world::World;
+
+/// Half as many heartbeats as by default. They are most of the cost of a run.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
+
+/// One run of a node's program.
+pub(super) struct Process {
+    simulated: SimulatedProcess,
+    pub url: String,
+    pub node: OnceCell<Rc<Node>>,
+    /// Cancel this to stop the node gracefully.
+    pub stopping: CancellationToken,
+    pub ended: CancellationToken,
+}
+
+/// A node that has started.
+pub(super) struct Node {
+    pub machine: NodeId,
+    pub member: NodeId,
+    pub history: HistoryId,
+    pub client: Client,
+    /// For the checks, which look at the state without a request.
+    pub reader: KvReader,
+    pub is_ready: Cell<bool>,
+    pub has_written: Cell<bool>,
+    ended: CancellationToken,
+}
+
+/// A backup, and the point in a history that it holds.
+pub(super) struct Backup {
+    file: Vec<u8>,
+    pub origin: Origin,
+    /// It may have more than its origin says, but no later revision than this.
+    pub max_revision: i64,
+}
+
+impl Process {
+    pub fn new(world: &World, machine: &Machine) -> Process {
+        let simulated = SimulatedProcess::new(world.bits(), UNIX_EPOCH + world.now());
+        let mut random = Random::new(world.bits());
+        let max_delay_ms = Arc::clone(&machine.max_delay_ms);
+        simulated.delay_workers(move |_| {
+            Duration::from_millis(random.between(0, 1 + max_delay_ms.load(Ordering::Relaxed)))
+        });
+        Process {
+            simulated,
+            url: machine.url(),
+            node: OnceCell::new(),
+            stopping: CancellationToken::new(),
+            ended: CancellationToken::new(),
+        }
+    }
+
+    /// Starts the node. Like the server, this does not wait until it has replayed its log.
+    pub async fn start(
+        &self,
+        world: &World,
+        machine: &Machine,
+    ) -> Result<(KvService, Rc<Node>), StartError> {
+        let builder = builder(machine, &machine.settings.borrow())
+            .environment(self.simulated.environment())
+            .transport(world.network.transport(&self.url))
+            .cancel_start_with(self.stopping.clone());
+        let start = async move {
+            let opened = builder.open().await?;
+            let store = empty_store()?;
+            let state = KvStateMachine::open(Arc::clone(&store), opened.bootstrap())?;
+            let reader = state.reader();
+            let auth = AuthSettings { bcrypt_cost: 4, ..AuthSettings::default() };
+            let settings = KvSettings { auth, ..KvSettings::default() };
+            let service = KvService::start(opened, state, store, None, settings).await?;
+            Ok::<_, StartError>((service, reader))
+        };
+        let (service, reader) =
+            self.simulated.spawn(start).await.expect("the start has panicked")?;
+
+        let client = service.client();
+        let header = client.header();
+        let record = ClusterRecord::read(&DataDir::new(machine.disk.borrow().clone()))?;
+        let epoch = record.expect("a node that has started has a record").epoch.0;
+        let node = Node {
+            machine: machine.id,
+            member: header.member,
+            history: HistoryId { cluster: header.cluster, epoch },
+            client,
+            reader,
+            is_ready: Cell::new(false),
+            has_written: Cell::new(false),
+            ended: self.ended.clone(),
+        };
+        Ok((service, Rc::clone(self.node.get_or_init(|| Rc::new(node)))))
+    }
+
+    /// Ends the process at once. The caller decides what its disk keeps.
+    pub fn crash(&self, world: &World) {
+        self.ended.cancel();
+        self.simulated.crash();
+        world.network.kill(&self.url);
+    }
+}
+
+impl Node {
+    /// Makes a call that fails when the process ends, as one over a connection would.
+    pub async fn call<T>(&self, call: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        tokio::select! {
+            biased;
+            () = self.ended.cancelled() => Err(Error::Stopped),
+            result = call => result,
+        }
+    }
+
+    pub fn has_ended(&self) -> bool {
+        self.ended.is_cancelled()
+    }
+
+    pub fn status(&self) -> Status {
+        self.client.cluster().replica().status()
+    }
+
+    pub fn leader(&self) -> Option<NodeId> {
+        self.client.cluster().replica().leadership().borrow().leader
+    }
+
+    pub fn members(&self) -> Vec<MemberStatus> {
+        self.client.cluster().known_members().expect("the state is in memory")
+    }
+
+    /// The call behind the API's `Lock`.
+    pub async fn acquire_lock(&self, name: &Bytes, lease: i64) -> Result<(), Error> {
+        self.client.acquire_lock(name, lease, Bytes::new()).await.map(drop)
+    }
+
+    pub async fn backup(&self) -> Result<Backup, Error> {
+        let origin = Origin { parent: self.history, revision: self.reader.view().revision() };
+        let mut chunks = self.call(self.client.maintenance().backup()).await?;
+        let mut file = Vec::new();
+        while let Some(chunk) = self.call(chunks.next()).await? {
+            file.extend_from_slice(&chunk);
+        }
+        Ok(Backup { file, origin, max_revision: self.reader.view().revision() })
+    }
+
+    pub fn describe(&self) -> String {
+        let Status { role, membership, .. } = self.status();
+        let readiness =
+            self.client.check_ready().map_or_else(|why| why.to_string(), |()| "ready".into());
+        format!("is {role} {:x} of {} with {membership} ({readiness})", self.member, self.history)
+    }
+}
+
+/// Restores a backup into the empty directory of a machine, for a cluster with these members.
+pub(super) fn restore(
+    world: &World,
+    machine: &Machine,
+    members: &[(String, String)],
+    backup: &Backup,
+) {
+    let settings = Settings {
+        name: machine.name(),
+        url: machine.url(),
+        initial_members: members.to_vec(),
+        ..Settings::default()
+    };
+    let builder = builder(machine, &settings);
+    write_restored(builder.settings(), backup, world.bits()).expect("restore a backup");
+}
+
+fn write_restored(
+    settings: &raft_replica::Settings,
+    backup: &Backup,
+    seed: u64,
+) -> Result<(), BoxError> {
+    let data_dir = &settings.data_dir;
+    let owner = settings.bootstrap_owner()?;
+    let restore = Restore::begin(data_dir)?;
+    let membership = owner.bootstrap.membership.clone();
+    let mut state = import(Cursor::new(&backup.file), empty_store()?, membership, 0)?.machine;
+
+    let mut sink = data_dir.open_snapshots(settings.disk_reserve)?.create()?;
+    let covered = state.prepare_snapshot()?.run(sink.as_mut())?;
+    sink.finish(covered.clone())?;
+
+    let cluster = restored_cluster_id(owner.cluster, state.reader().view().state_hash()?.0);
+    ClusterRecord::new(settings).save(data_dir)?;
+    let (mut log, _) = data_dir.open_log(None, &Owner { cluster, ..owner }, seed)?;
+    let hard_state = HardState { term: covered.position.term, vote: None };
+    log.write(&[LogWrite::HardState(hard_state), LogWrite::Reset(covered)])?;
+    Ok(restore.finish()?)
+}
+
+fn builder(machine: &Machine, settings: &Settings) -> Builder {
+    let mut builder = Builder::new()
+        .name(&settings.name)
+        .data_dir(DataDir::new(machine.disk.borrow().clone()))
+        .advertise_peer([&settings.url])
+        .cluster_token(if settings.is_second_cluster { "second" } else { "first" })
+        .initial_members(settings.initial_members.iter().cloned())
+        .leader_priority(settings.priority)
+        .heartbeat_interval(HEARTBEAT_INTERVAL)
+        .snapshot_entries(settings.snapshot_entries);
+    if !settings.join.is_empty() {
+        builder = builder.join(&settings.join);
+    }
+    if let Some(name) = &settings.bootstrap_member {
+        builder = builder.bootstrap_member(name);
+    }
+    if settings.join_existing {
+        builder = builder.join_existing();
+    }
+    if settings.force {
+        builder = builder.force_new_cluster();
+    }
+    settings.relocated.iter().fold(builder, |builder, (name, url)| builder.relocate(name, [url]))
+}
+
+fn empty_store() -> Result<Arc<dyn StateStore>, StorageError> {
+    Ok(Arc::new(MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES)?))
+}

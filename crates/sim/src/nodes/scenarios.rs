@@ -1,0 +1,408 @@
+//! Directed tests of joining, identity, leases and priorities. They go where the random operator
+//! does not, and assert which error a node reports. All properties are checked meanwhile.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use kv_service::Consistency;
+use kv_statemachine::PutRequest;
+use raft_storage::testing::Outage;
+use tokio::time::sleep;
+
+use super::history::Origin;
+use super::machine::{Machine, Settings, Standing};
+use super::operator::{Operator, Style, url};
+use super::process::Node;
+use super::world::World;
+use super::{Options, clients, faults, simulate};
+use crate::trace::Trace;
+
+/// Nothing takes longer than this, in simulated time.
+const LIMIT: Duration = Duration::from_secs(60);
+/// Long enough for elections, and for a leader to regard a silent member as gone.
+const A_WHILE: Duration = Duration::from_secs(10);
+
+const FORCED_ELSEWHERE: &str = "a new cluster was forced from another member";
+
+#[test]
+fn a_cluster_grows_from_one_to_five_under_load() {
+    scenario(joining(1, 5), async |it| {
+        tokio::task::spawn_local(clients::use_keys(Rc::clone(it.world)));
+        for (machines, voters) in [(&[1][..], 1), (&[2], 2), (&[3, 4], 4), (&[5], 5)] {
+            it.start(machines);
+            it.wait_for_voters(voters).await;
+            it.put(1).await;
+        }
+        it.get(5).await;
+    });
+}
+
+#[test]
+fn a_node_that_loses_power_at_any_step_of_joining_leaves_no_orphan() {
+    scenario(joining(3, 4), async |it| {
+        it.start(&[1, 2, 3]);
+        it.wait_for_voters(3).await;
+
+        // Each attempt begins with an empty directory, and gets a little further.
+        let machine = it.machine(4);
+        for operations in (1..).step_by(3) {
+            machine.wipe(it.world);
+            machine.disk.borrow().crash_at(Some(operations));
+            let losses = it.count("power losses in a disk operation");
+            it.start(&[4]);
+            let has_crashed = || it.count("power losses in a disk operation") > losses;
+            it.until("a crash or a vote", || has_crashed() || it.are_voters(4)).await;
+            if !has_crashed() {
+                assert!(operations > 20, "joining took only {operations} disk operations");
+                break;
+            }
+            // The node must get over the crash by itself, unless it loses its directory too.
+            if operations % 2 == 0 {
+                it.wait_for_voters(4).await;
+            }
+        }
+    });
+}
+
+#[test]
+fn all_nodes_of_a_bootstrap_vote_even_after_a_crash() {
+    scenario(joining(3, 3), async |it| {
+        // The second and third node announce their ids, but look for the cluster at a dead address.
+        for number in [2, 3] {
+            it.settings(number).join = vec![url(number), url(9)];
+        }
+        it.start(&[1, 2, 3]);
+        it.until("the bootstrap", || it.machine(1).node().is_some()).await;
+        assert_eq!(it.machine(1).node().unwrap().status().membership.voters.len(), 3);
+
+        it.crash(&[2, 3]);
+        for number in [2, 3] {
+            it.settings(number).join = vec![url(1), url(2), url(3)];
+        }
+        it.start(&[2]);
+        it.put(1).await;
+
+        // Now there is no leader without the vote of a node that has never had an entry.
+        it.crash(&[2]);
+        it.machine(1).wipe(it.world);
+        it.start(&[1, 2, 3]);
+        it.wait_for_voters(3).await;
+        it.get(1).await;
+    });
+}
+
+#[test]
+fn an_initial_member_that_is_told_to_join_helps_to_bootstrap() {
+    scenario(listed(2), async |it| {
+        it.start(&[1]);
+        it.until("the first start", || it.machine(1).node().is_some()).await;
+        it.settings(2).join_existing = true;
+        it.start(&[2]);
+        it.wait_for_voters(2).await;
+    });
+}
+
+#[test]
+fn a_rebuilt_machine_with_a_new_name_replaces_the_member_at_its_address() {
+    scenario(joining(3, 3), async |it| {
+        it.start(&[1, 2, 3]);
+        it.wait_for_voters(3).await;
+
+        it.machine(3).wipe(it.world);
+        it.settings(3).name = "rebuilt".to_owned();
+        it.start(&[3]);
+        it.wait_for_voters(3).await;
+    });
+}
+
+#[test]
+fn a_namesake_and_a_copy_of_a_running_member_are_rejected() {
+    scenario(joining(3, 4), async |it| {
+        it.start(&[1, 2, 3]);
+        it.wait_for_voters(3).await;
+
+        it.settings(4).name = "n2".to_owned();
+        it.assert_reports(4, &["is running", "empty directory"]).await;
+        it.machine(4).replace_disk(it.world, it.machine(2).copy_disk(), None);
+        it.assert_reports(4, &["is running", "empty directory"]).await;
+        assert!(it.are_voters(3));
+    });
+}
+
+#[test]
+fn a_clone_never_takes_the_place_of_its_original() {
+    scenario(joining(3, 4), async |it| {
+        it.start(&[1, 2, 3]);
+        it.wait_for_voters(3).await;
+        it.machine(4).replace_disk(it.world, it.machine(3).copy_disk(), None);
+        *it.settings(4) = Settings { name: "n3".to_owned(), url: url(4), ..single() };
+        it.assert_reports(4, &["is a copy", "restore a backup"]).await;
+
+        // While the original reboots, the clone looks only at its own installation.
+        it.crash(&[3]);
+        it.settings(4).join = vec![url(9)];
+        it.start(&[4]);
+        sleep(A_WHILE).await;
+        assert_eq!(it.machine(4).describe(), "is starting");
+
+        it.crash(&[4]);
+        it.start(&[3]);
+        it.wait_for_voters(3).await;
+    });
+}
+
+/// The forced member has never heard of the one that returns, so it has not removed it either.
+#[test]
+fn a_cluster_that_is_forced_from_an_old_copy_rejects_later_members() {
+    scenario(joining(1, 2), async |it| {
+        it.start(&[1]);
+        let cluster = it.ready(1).await.history.cluster;
+        let copy = it.machine(1).copy_disk();
+        it.start(&[2]);
+        it.wait_for_voters(2).await;
+        it.put(2).await;
+
+        it.crash(&[2]);
+        it.machine(1).replace_disk(it.world, copy, None);
+        it.force(1).await;
+        it.put(1).await;
+        it.assert_reports(2, &[FORCED_ELSEWHERE, "empty data directory"]).await;
+
+        it.machine(2).wipe(it.world);
+        it.start(&[2]);
+        it.wait_for_voters(2).await;
+        it.crash(&[1, 2]);
+        it.start(&[1, 2]);
+        it.get(2).await;
+        assert_eq!(it.ready(2).await.history.cluster, cluster);
+    });
+}
+
+#[test]
+fn members_that_were_forced_in_turn_do_not_run_together() {
+    scenario(listed(2), async |it| {
+        it.start(&[1, 2]);
+        it.wait_for_voters(2).await;
+        for number in [1, 2] {
+            it.crash(&[1, 2]);
+            it.force(number).await;
+        }
+
+        it.assert_reports(1, &[FORCED_ELSEWHERE, "Keep the data of one"]).await;
+        it.put(2).await;
+    });
+}
+
+#[test]
+fn a_needless_force_does_not_stop_the_majority() {
+    scenario(listed(3), async |it| {
+        it.start(&[1, 2, 3]);
+        it.wait_for_voters(3).await;
+        it.crash(&[1]);
+        it.put(2).await;
+
+        faults::isolate(it.world, it.machine(1));
+        it.force(1).await;
+        faults::heal(it.world);
+        sleep(A_WHILE).await;
+
+        // After a restart it has no quorum at first, and must remember that it has had one.
+        it.crash(&[2]);
+        it.start(&[2]);
+        it.put(2).await;
+        assert_ne!(it.ready(2).await.history, it.ready(1).await.history);
+    });
+}
+
+#[test]
+fn a_sole_voter_stops_when_the_cluster_that_it_should_join_returns() {
+    scenario(joining(3, 4), async |it| {
+        it.start(&[1, 2, 3]);
+        it.wait_for_voters(3).await;
+        it.crash(&[1, 2, 3]);
+
+        let own = vec![("n4".to_owned(), url(4))];
+        *it.settings(4) = Settings {
+            name: "n4".to_owned(),
+            url: url(4),
+            initial_members: own,
+            is_second_cluster: true,
+            ..single()
+        };
+        it.start(&[4]);
+        it.ready(4).await;
+        it.crash(&[4]);
+        it.settings(4).join = vec![url(1)];
+        it.start(&[4]);
+        it.ready(4).await;
+
+        it.start(&[1, 2, 3]);
+        it.assert_reports(4, &["leads to another cluster"]).await;
+        it.wait_for_voters(3).await;
+    });
+}
+
+#[test]
+fn the_leadership_moves_to_the_highest_priority_that_is_up() {
+    scenario(listed(3), async |it| {
+        let leads = async |number| {
+            let is_leader = |node: Rc<Node>| node.leader() == Some(node.member);
+            it.until("the preferred leader", || it.machine(number).node().is_some_and(is_leader))
+                .await;
+            sleep(A_WHILE).await;
+            assert!(is_leader(it.ready(number).await), "n{number} has lost the leadership");
+        };
+        for number in [1, 2, 3] {
+            it.settings(number).priority = number as u32;
+        }
+
+        it.start(&[1, 2]);
+        leads(2).await;
+        it.start(&[3]);
+        leads(3).await;
+        it.crash(&[3]);
+        leads(2).await;
+    });
+}
+
+#[test]
+fn a_lease_that_a_follower_renews_survives_a_killed_leader_and_then_expires() {
+    scenario(listed(3), async |it| {
+        it.start(&[1, 2, 3]);
+        it.wait_for_voters(3).await;
+        let leader = it.operator(3).leader().expect("a healthy cluster has a leader").id.0;
+        let follower = it.ready(leader % 3 + 1).await;
+        let client = &follower.client;
+        let ttl = Duration::from_secs(5);
+        let lease = client.grant_lease(ttl).await.unwrap().lease;
+        client.put_with(PutRequest { lease, ..PutRequest::of("leased", "") }).await.unwrap();
+
+        let mut renewed = it.world.now();
+        for round in 0..15 {
+            if round == 7 {
+                it.crash(&[leader]);
+            }
+            sleep(Duration::from_secs(1)).await;
+            renewed = it.world.now();
+            assert_eq!(client.renew_lease(lease).await, Ok(Some(ttl)));
+        }
+
+        it.until("the expiry", || follower.reader.view().lease_count() == 0).await;
+        assert!(it.world.now() >= renewed + ttl, "the lease has expired early");
+        assert_eq!(client.get("leased").await, Ok(None));
+    });
+}
+
+/// Machines whose `join` names the first `seeds` of them.
+fn joining(seeds: u64, machines: u64) -> Vec<Settings> {
+    Style::Join.settings(seeds, machines, single().snapshot_entries)
+}
+
+/// Machines that are all initial members.
+fn listed(machines: u64) -> Vec<Settings> {
+    Style::InitialMembers.settings(machines, machines, single().snapshot_entries)
+}
+
+/// The settings of a node that is told of no other.
+fn single() -> Settings {
+    Settings { snapshot_entries: 50, ..Settings::default() }
+}
+
+fn scenario(machines: Vec<Settings>, script: impl AsyncFnOnce(&Scene<'_>)) {
+    let script = async |world: &Rc<World>| script(&Scene { world }).await;
+    let report = simulate(1, machines, &Options::default(), Trace::silent(), script);
+    assert_eq!(report.failure, None, "after {}", report.ended);
+}
+
+/// The steps of a script. Machines are numbered from 1.
+struct Scene<'a> {
+    world: &'a Rc<World>,
+}
+
+impl Scene<'_> {
+    fn machine(&self, number: u64) -> &Machine {
+        &self.world.machines[number as usize - 1]
+    }
+
+    fn settings(&self, number: u64) -> std::cell::RefMut<'_, Settings> {
+        self.machine(number).settings.borrow_mut()
+    }
+
+    fn operator(&self, voters: usize) -> Operator<'_> {
+        Operator { world: self.world, style: Style::Join, cluster: &self.world.machines[..voters] }
+    }
+
+    fn count(&self, what: &str) -> u64 {
+        self.world.counts.borrow().get(what).copied().unwrap_or_default()
+    }
+
+    fn start(&self, numbers: &[u64]) {
+        for machine in numbers.iter().map(|number| self.machine(*number)) {
+            machine.standing.set(Standing::New);
+            machine.restart(self.world, Outage::Kill, Duration::ZERO);
+        }
+    }
+
+    fn crash(&self, numbers: &[u64]) {
+        for number in numbers {
+            self.machine(*number).turn_off(self.world, Outage::PowerLoss);
+        }
+    }
+
+    /// Forces a new cluster, which may keep any part of the old history.
+    async fn force(&self, number: u64) {
+        let parent = self.world.current.get().expect("a cluster has formed");
+        self.world.origin.set(Some(Origin { parent, revision: 1 }));
+        self.settings(number).force = true;
+        self.start(&[number]);
+        self.ready(number).await;
+    }
+
+    async fn until(&self, what: &str, holds: impl Fn() -> bool) {
+        if !self.world.wait_for(LIMIT, holds).await {
+            self.operator(self.world.machines.len()).give_up(&format!("waited for {what}")).await;
+        }
+    }
+
+    async fn ready(&self, number: u64) -> Rc<Node> {
+        self.until("a ready node", || self.machine(number).ready_node().is_some()).await;
+        self.machine(number).ready_node().expect("the node is ready")
+    }
+
+    /// Whether the first machines are ready, and are all the members.
+    fn are_voters(&self, voters: usize) -> bool {
+        self.operator(voters).is_healthy()
+    }
+
+    async fn wait_for_voters(&self, voters: usize) {
+        self.until("all members to vote", || self.are_voters(voters)).await;
+    }
+
+    /// Starts a node unless it is running, and checks that it ends with all `words` in its error.
+    async fn assert_reports(&self, number: u64, words: &[&str]) {
+        let machine = self.machine(number);
+        if machine.process().is_none() {
+            self.start(&[number]);
+        }
+        machine.standing.set(Standing::Damaged);
+        self.until("an error", || machine.complaint().is_some()).await;
+
+        let message = machine.describe();
+        assert!(words.iter().all(|word| message.contains(word)), "n{number} {message}");
+    }
+
+    async fn put(&self, number: u64) {
+        let node = self.ready(number).await;
+        // A write to a leader that has just crashed times out.
+        if clients::put(self.world, &node, clients::key(0)).await.is_err() {
+            clients::put(self.world, &node, clients::key(0)).await.expect("put a key");
+        }
+    }
+
+    /// Reads the key. The history checks that no write to it is lost.
+    async fn get(&self, number: u64) {
+        let node = self.ready(number).await;
+        let read = clients::get(self.world, &node, clients::key(0), Consistency::Linearizable);
+        read.await.expect("get a key");
+    }
+}
