@@ -1,16 +1,15 @@
 //! Operators' mistakes that could fork a cluster. Each must end in an error that names it, and harm
 //! no running member (docs/adr/0033-identity.md).
+//!
+//! These tests check flags, exit codes and real files. More cases of the same logic are in
+//! crates/sim/src/nodes/scenarios.rs.
 
 use std::fs;
 use std::process::Command;
-use std::sync::Arc;
 
 use balsa::replica::{Replicated, ReplicatedNode};
 use proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use proto::etcdserverpb::{PutRequest, RangeRequest, SnapshotRequest};
-use raft_net::NodeReport;
-use raft_net::PeerClient;
-use raft_net::grpc::{GrpcTransport, Options};
 use testkit::binaries::balsa;
 use testkit::process::{CALL_TIMEOUT, Cluster, FAST_ELECTIONS, STEP_TIMEOUT, connect};
 
@@ -73,31 +72,6 @@ async fn another_application_is_kept_out_of_the_cluster_and_its_directories() {
     cluster.start_node(0).await;
 }
 
-/// The forced member has never heard of the one that returns, so it has not removed it either.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_that_is_forced_from_an_old_copy_rejects_later_members() {
-    let mut cluster = joining_nodes(2, 1);
-    cluster.start_node(0).await;
-    let cluster_id = cluster.cluster_id(0).await;
-    save_copy(&mut cluster, 0, "copy").await;
-    cluster.start_node(1).await;
-    put(&mut cluster, 1, "old").await;
-
-    cluster.kill_node(1);
-    roll_back(&mut cluster, 0, "copy");
-    force(&mut cluster, 0);
-    cluster.start_node(0).await;
-    put(&mut cluster, 0, "new").await;
-    assert_exits(&mut cluster, 1, 0, &[FORCED_ELSEWHERE, "empty data directory"]);
-
-    wipe(&mut cluster, 1);
-    cluster.start_node(1).await;
-    cluster.kill().expect("kill all nodes");
-    cluster.start_all().await;
-    assert_eq!(get(&mut cluster, 1).await, "new");
-    assert_eq!(cluster.cluster_id(1).await, cluster_id);
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_member_cannot_be_forced() {
     let mut cluster = Cluster::start(4, &[FAST_ELECTIONS]).await;
@@ -119,18 +93,6 @@ async fn a_second_member_cannot_be_forced() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn members_that_were_forced_in_turn_do_not_run_together() {
-    let mut cluster = Cluster::start(2, &[FAST_ELECTIONS]).await;
-    for node in [0, 1] {
-        cluster.kill().expect("kill all nodes");
-        force(&mut cluster, node);
-        cluster.start_node(node).await;
-    }
-    assert_exits(&mut cluster, 0, NEEDS_OPERATOR, &[FORCED_ELSEWHERE, "Keep the data of one"]);
-    put(&mut cluster, 1, "second").await;
-}
-
 /// Its settings name no other node, as in clusters that kubeadm has grown.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_first_member_on_a_copy_from_before_its_cluster_grew_stops() {
@@ -150,28 +112,6 @@ async fn a_first_member_on_a_copy_from_before_its_cluster_grew_stops() {
     start(&mut cluster, &[1, 2]);
     assert_exits(&mut cluster, 0, NEEDS_OPERATOR, &["was rolled back"]);
     assert_eq!(get(&mut cluster, 1).await, "grown");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_needless_force_does_not_stop_the_majority() {
-    let mut cluster = Cluster::start_stable(3, &[]).await;
-    cluster.kill_node(0);
-    put(&mut cluster, 1, "before").await;
-    for node in [1, 2] {
-        cluster.process(node).pause().expect("pause the member");
-    }
-    force(&mut cluster, 0);
-    cluster.start_node(0).await;
-    for node in [1, 2] {
-        cluster.process(node).resume().expect("resume the member");
-    }
-
-    for node in [1, 2] {
-        cluster.wait_for_log(node, &["still has its quorum"]).await;
-    }
-    cluster.kill_node(1);
-    cluster.start_node(1).await;
-    put(&mut cluster, 1, "majority").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -213,59 +153,6 @@ async fn members_that_are_restored_without_their_list_do_not_serve() {
     assert_eq!(get(&mut cluster, 2).await, "saved");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_sole_voter_stops_when_the_cluster_that_it_should_join_returns() {
-    let mut cluster = three_voters(4).await;
-    cluster.kill().expect("kill all nodes");
-    unset(&mut cluster, 3, "--join");
-    unset(&mut cluster, 3, "--bootstrap-member");
-    cluster.start_node(3).await;
-    cluster.kill_node(3);
-    let first = cluster.peer_url(0);
-    set(&mut cluster, 3, "--join", &first);
-    cluster.start_node(3).await;
-
-    start(&mut cluster, &[0, 1, 2]);
-    assert_exits(&mut cluster, 3, NEEDS_OPERATOR, &["--join leads to another cluster"]);
-    wait_for_voters(&mut cluster, 3).await;
-}
-
-/// The second and third node announce their ids, but look for their cluster at a dead address.
-#[tokio::test(flavor = "multi_thread")]
-async fn all_nodes_of_a_bootstrap_vote_even_after_a_crash() {
-    let mut cluster = joining_nodes(3, 3);
-    for node in [1, 2] {
-        let blind = format!("{},{}", cluster.peer_url(node), cluster.peer_url(9));
-        set(&mut cluster, node, "--join", &blind);
-    }
-    start(&mut cluster, &[0, 1, 2]);
-    let address = cluster.peer_url(0).parse().expect("parse the URL");
-    let client = PeerClient::new(Arc::new(GrpcTransport::new(Options::default())));
-    let bootstrapped = cluster.until("the bootstrap", STEP_TIMEOUT, async |_| {
-        match client.report(&address, STEP_TIMEOUT).await {
-            Ok(NodeReport::Running(view)) => Ok(Some(view)),
-            _ => Ok(None),
-        }
-    });
-    let view = bootstrapped.await.expect("the first node bootstraps");
-    assert_eq!(view.membership.voters.len(), 3);
-
-    let all = [0, 1, 2].map(|node| cluster.peer_url(node)).join(",");
-    for node in [1, 2] {
-        cluster.kill_node(node);
-        set(&mut cluster, node, "--join", &all);
-    }
-    cluster.start_node(1).await;
-    put(&mut cluster, 0, "acknowledged").await;
-
-    // Now there is no leader without the vote of a node that has never had an entry.
-    cluster.kill_node(1);
-    wipe(&mut cluster, 0);
-    start(&mut cluster, &[0, 1, 2]);
-    wait_for_voters(&mut cluster, 3).await;
-    assert_eq!(get(&mut cluster, 0).await, "acknowledged");
-}
-
 /// A DNS name for all members may resolve to the node itself, like this alias of its address.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_does_not_bootstrap_on_its_own_word() {
@@ -298,37 +185,6 @@ async fn a_member_on_a_rolled_back_volume_stops_for_good() {
 
     cluster.kill().expect("kill all nodes");
     assert_exits(&mut cluster, node, NEEDS_OPERATOR, &["was rolled back"]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_clone_never_takes_the_place_of_its_original() {
-    let mut cluster = three_voters(4).await;
-    let members = wait_for_voters(&mut cluster, 3).await;
-    save_copy(&mut cluster, 2, "n4").await;
-    set(&mut cluster, 3, "--name", "n3");
-    unset(&mut cluster, 3, "--bootstrap-member");
-    unset(&mut cluster, 3, "--join");
-    assert_exits(&mut cluster, 3, NEEDS_OPERATOR, &["is a copy", "restore a backup"]);
-
-    // While the original reboots, the clone looks only at its own installation, and finds nobody.
-    cluster.kill_node(2);
-    let elsewhere = cluster.peer_url(4);
-    set(&mut cluster, 3, "--join", &elsewhere);
-    start(&mut cluster, &[3]);
-    cluster.wait_for_log(3, &["waiting to join", &elsewhere, "connection refused"]).await;
-    cluster.kill_node(3);
-    cluster.start_node(2).await;
-    assert_eq!(wait_for_voters(&mut cluster, 3).await, members);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_rebuilt_machine_with_a_new_name_replaces_the_member_at_its_address() {
-    let mut cluster = three_voters(3).await;
-    wipe(&mut cluster, 2);
-    set(&mut cluster, 2, "--name", "rebuilt");
-    start(&mut cluster, &[2]);
-    let members = wait_for_voters(&mut cluster, 3).await;
-    assert!(members.iter().all(|member| member.name != "n3"), "{members:?}");
 }
 
 fn force(cluster: &mut Cluster, node: usize) {

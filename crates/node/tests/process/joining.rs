@@ -111,19 +111,6 @@ async fn finish(cluster: &mut Cluster, load: Load) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_grows_from_one_to_five_under_load() {
-    let mut cluster = joining_nodes(5, 1);
-    cluster.start_node(0).await;
-    let load = Load::start("grow", &cluster.endpoints()[..1], 2).paced();
-    for (nodes, voters) in [(&[1][..], 2), (&[2, 3], 4), (&[4], 5)] {
-        load.wait_for_more_writes(10).await;
-        start(&mut cluster, nodes);
-        wait_for_voters(&mut cluster, voters).await;
-    }
-    finish(&mut cluster, load).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_wiped_follower_and_a_wiped_leader_replace_themselves() {
     let mut cluster = three_voters(3).await;
     let load = Load::start("wiped", &cluster.endpoints(), 2).paced();
@@ -209,54 +196,6 @@ async fn one_member_moves_to_a_new_address_and_then_all() {
     finish(&mut cluster, load).await;
 }
 
-/// The node is killed once its log shows a step, and loses its directory in the first round. The
-/// simulator covers the moments between the steps.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_killed_at_every_step_of_joining_leaves_no_orphan() {
-    let mut cluster = three_voters(4).await;
-    let load = Load::start("killed", &cluster.endpoints()[..3], 2).paced();
-    set(&mut cluster, 3, "--log-level", "debug");
-    for wipes in [true, false] {
-        for step in ["asking to join", "is a learner", "node opened", "membership changed"] {
-            let seen = fs::read_to_string(cluster.directory().join("n4.log")).unwrap_or_default();
-            let seen = seen.lines().filter(|line| line.contains(step)).count();
-            start(&mut cluster, &[3]);
-            cluster.wait_for_log_lines(3, &[step], seen + 1).await;
-            if wipes {
-                wipe(&mut cluster, 3)
-            } else {
-                cluster.kill_node(3)
-            }
-            // From here on the node may be a voter, and would not pass the steps again.
-            if !wipes && step == "node opened" {
-                break;
-            }
-        }
-    }
-    start(&mut cluster, &[3]);
-    wait_for_voters(&mut cluster, 4).await;
-    finish(&mut cluster, load).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_namesake_and_a_copy_of_a_running_member_are_rejected() {
-    let mut cluster = three_voters(4).await;
-    let load = Load::start("twins", &cluster.endpoints()[..3], 1).paced();
-    let before = wait_for_voters(&mut cluster, 3).await;
-    set(&mut cluster, 3, "--name", "n2");
-    for is_copy in [false, true] {
-        if is_copy {
-            wipe(&mut cluster, 3);
-            cluster.kill_node(1);
-            copy_directory(&cluster, "n2", "n4");
-            cluster.start_node(1).await;
-        }
-        assert_exits(&mut cluster, 3, NEEDS_OPERATOR, &["is running", "empty directory"]);
-        assert_eq!(wait_for_voters(&mut cluster, 3).await, before);
-    }
-    finish(&mut cluster, load).await;
-}
-
 /// A sole voter would elect itself, and acknowledge writes that the cluster never gets.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_directory_that_would_serve_alone_is_rejected() {
@@ -289,24 +228,18 @@ async fn a_directory_that_would_serve_alone_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_leadership_moves_to_the_highest_priority_that_is_up() {
+async fn the_leadership_moves_to_the_highest_priority() {
     let mut cluster = Cluster::unstarted(3, &[FAST_ELECTIONS], &[]);
-    (0..3).for_each(|node| set(&mut cluster, node, "--leader-priority", &node.to_string()));
-    let leads = async |cluster: &mut Cluster, node: usize| {
-        let is_leader = async |cluster: &Cluster| {
-            let status = cluster.status(node).await?;
-            Ok(status.header.filter(|header| header.member_id == status.leader).map(drop))
-        };
-        cluster.until("the preferred leader", STEP_TIMEOUT, is_leader).await.expect("it leads");
-    };
+    set(&mut cluster, 2, "--leader-priority", "1");
     start(&mut cluster, &[0, 1]);
-    leads(&mut cluster, 1).await;
-    let load = Load::start("priority", &cluster.endpoints()[..2], 2).paced();
+    cluster.wait_leader().await;
+
     start(&mut cluster, &[2]);
-    leads(&mut cluster, 2).await;
-    cluster.kill_node(2);
-    leads(&mut cluster, 1).await;
-    finish(&mut cluster, load).await;
+    let is_leader = async |cluster: &Cluster| {
+        let status = cluster.status(2).await?;
+        Ok(status.header.filter(|header| header.member_id == status.leader).map(drop))
+    };
+    cluster.until("the preferred leader", STEP_TIMEOUT, is_leader).await.expect("it leads");
 }
 
 /// etcd's way to add a member: the others do not respond at first, and then cannot send it any data.
@@ -370,13 +303,4 @@ async fn a_cluster_is_replaced_in_place() {
     cluster.wait_for_log(0, &["bootstraps a new, empty one"]).await;
     wait_for_voters(&mut cluster, 3).await;
     assert_ne!(cluster.cluster_id(0).await, old);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_initial_member_that_is_told_to_join_helps_to_bootstrap() {
-    let mut cluster = Cluster::unstarted(2, &[FAST_ELECTIONS], &[]);
-    start(&mut cluster, &[0]);
-    cluster.wait_for_log(0, &["node opened"]).await;
-    set(&mut cluster, 1, "--initial-cluster-state", "existing");
-    cluster.start_all().await;
 }

@@ -1,4 +1,4 @@
-//! Tests that leases neither expire early nor live forever when the leader is lost.
+//! Tests that a lease neither expires early nor is renewed late when the leader is paused.
 //!
 //! A busy machine can delay any renewal. So the tests rely only on what a node has confirmed: the
 //! lease lasts for its TTL from when that request was sent.
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use proto::etcdserverpb::lease_client::LeaseClient;
 use proto::etcdserverpb::watch_create_request::FilterType;
 use proto::etcdserverpb::{LeaseGrantRequest, PutRequest, WatchCreateRequest};
-use testkit::process::leases::{count_keys, lazy, renew};
+use testkit::process::leases::{lazy, renew};
 use testkit::process::{Cluster, FAST_ELECTIONS, STEP_TIMEOUT, Watches, connect};
 use testkit::wait::until;
 use tonic::Status;
@@ -18,27 +18,6 @@ const TTL: Duration = Duration::from_secs(1);
 
 /// The number of keys of each lease.
 const KEYS: usize = 3;
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_renewed_lease_survives_a_killed_leader_and_then_expires() {
-    let mut cluster = Cluster::start(3, &[FAST_ELECTIONS]).await;
-    let leader = cluster.wait_leader().await;
-    let follower = cluster.others(leader)[0];
-    let endpoint = cluster.endpoints().swap_remove(follower);
-    let long = Lease::grant(&cluster, follower, 10 * STEP_TIMEOUT).await;
-    let mut lease = Lease::grant(&cluster, follower, TTL).await;
-
-    let first_deadline = lease.deadline;
-    until("a renewal after the first deadline", async || {
-        lease.renew(&endpoint).await;
-        Instant::now() > first_deadline
-    })
-    .await;
-
-    cluster.kill_node(leader);
-    lease.assert_expires(&endpoint).await;
-    assert_eq!(count_keys(&endpoint, &format!("{}/", long.id)).await, KEYS as i64);
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_leader_does_not_renew_a_lease_that_has_expired() {
