@@ -5,11 +5,14 @@
 //! node fails the run.
 
 use std::collections::BTreeSet;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use kv_service::{Consistency, Error};
 use raft_core::NodeId;
-use raft_net::MemberStatus;
+use raft_driver::queues::Notice;
+use raft_net::{HandshakeError, MemberStatus};
+use raft_replica::Observer;
 use raft_storage::testing::Outage;
 use tokio::time::{sleep, timeout};
 
@@ -55,6 +58,29 @@ impl Style {
 /// The peer URL with this number.
 pub(super) fn url(number: u64) -> String {
     format!("http://10.0.{}.{}:2380", number / 256, number % 256)
+}
+
+/// The members of which a node has logged that they have another data directory than the recorded
+/// one, and must be replaced. A wiped initial member exits only if a peer tells it so at its start.
+/// Otherwise it keeps running without a leader, and this error is all that the operator gets.
+#[derive(Debug, Default)]
+pub(super) struct DisownedMembers(Mutex<BTreeSet<NodeId>>);
+
+impl DisownedMembers {
+    /// Whether the error was logged for this member since the last call.
+    fn take(&self, member: NodeId) -> bool {
+        self.0.lock().expect("no panic under this lock").remove(&member)
+    }
+}
+
+impl Observer for DisownedMembers {
+    fn notice(&self, notice: &Notice) {
+        if let Notice::PeerRejected { peer, by_peer: false, error } = notice
+            && matches!(error, HandshakeError::Storage { .. })
+        {
+            self.0.lock().expect("no panic under this lock").insert(*peer);
+        }
+    }
 }
 
 /// The operator of a cluster.
@@ -219,13 +245,18 @@ impl Operator<'_> {
         let histories = machine.history.get().zip(world.current.get());
         let is_abandoned =
             world.origin.get().is_none() && histories.is_some_and(|(own, current)| own != current);
+        let is_disowned = machine.node().is_some_and(|node| {
+            machine.standing.get() == Standing::Damaged
+                && !node.is_ready.get()
+                && world.disowned.take(node.member)
+        });
 
         if is_forcing && complaint == Some(ComplaintKind::NotForced) {
             world.count("needless forces rejected");
             world.trace(machine.id, "operator", "starts the node without the force".to_owned());
             world.origin.set(None);
             machine.restart(world, Outage::Kill, Duration::ZERO);
-        } else if complaint.is_some() || is_abandoned {
+        } else if complaint.is_some() || is_abandoned || is_disowned {
             self.replace(machine);
         }
     }

@@ -18,7 +18,7 @@ use raft_replica::directory::{DataDir, Owner, Restore};
 use raft_replica::environment::SimulatedProcess;
 use raft_replica::identity::ClusterRecord;
 use raft_replica::membership::restored_cluster_id;
-use raft_replica::{BoxError, Builder, StartError};
+use raft_replica::{BoxError, Builder, Observer, StartError};
 use raft_storage::memory::{MemoryDisk, MemoryState};
 use raft_storage::{LogWrite, RawStateMachine, StateStore, StorageError};
 use tokio_util::sync::CancellationToken;
@@ -87,6 +87,7 @@ impl Process {
         let builder = builder(machine, &machine.settings.borrow())
             .environment(self.simulated.environment())
             .transport(world.network.transport(&self.url))
+            .observer(Arc::clone(&world.disowned) as Arc<dyn Observer>)
             .cancel_start_with(self.stopping.clone());
         let start = async move {
             let opened = builder.open().await?;
