@@ -104,7 +104,26 @@ impl NodeObserver {
             addresses.append(&mut peer.addresses);
             peer.addresses = addresses;
         }
+        self.add_unassigned_addresses(&mut peers);
         peers
+    }
+
+    /// Gives the new addresses whose names are unknown to each member that has no new address. Its
+    /// name may be in an entry that is not applied yet, and that cannot be committed before the
+    /// members have found each other. The handshake shows which of the addresses is the member's.
+    fn add_unassigned_addresses(&self, peers: &mut [Peer]) {
+        let is_unknown = |it: &&InitialMember| peers.iter().all(|peer| peer.name != it.name);
+        let urls = self.relocated.iter().filter(is_unknown).flat_map(|it| &it.peer_urls);
+        let unassigned: Vec<PeerAddress> = urls.filter_map(|url| url.parse().ok()).collect();
+
+        for peer in peers {
+            let is_assigned = self.relocated.iter().any(|member| member.name == peer.name);
+            if !is_assigned {
+                let is_new = |address: &&PeerAddress| !peer.addresses.contains(address);
+                let new: Vec<PeerAddress> = unassigned.iter().filter(is_new).cloned().collect();
+                peer.addresses.extend(new);
+            }
+        }
     }
 
     /// The name and id of a member, for the log.

@@ -115,6 +115,32 @@ fn a_rebuilt_machine_with_a_new_name_replaces_the_member_at_its_address() {
     });
 }
 
+/// The new names are only in the store, whose state a restarted node has yet to rebuild.
+#[test]
+fn members_relocate_under_names_that_their_membership_lacks() {
+    scenario(listed(3), async |it| {
+        it.start(&[1, 2, 3]);
+        it.wait_for_voters(3).await;
+        it.crash(&[1, 2, 3]);
+        for number in [1, 2, 3] {
+            it.settings(number).name = format!("renamed{number}");
+        }
+        it.start(&[1, 2, 3]);
+        it.wait_for_voters(3).await;
+
+        it.crash(&[1, 2, 3]);
+        for number in [1, 2, 3] {
+            it.settings(number).url = url(10 + number);
+        }
+        let members = it.operator(3).members();
+        for number in [1, 2, 3] {
+            it.settings(number).relocated.clone_from(&members);
+        }
+        it.start(&[1, 2, 3]);
+        it.wait_for_voters(3).await;
+    });
+}
+
 #[test]
 fn a_namesake_and_a_copy_of_a_running_member_are_rejected() {
     scenario(joining(3, 4), async |it| {
