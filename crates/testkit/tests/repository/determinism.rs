@@ -41,8 +41,8 @@ const RULES: &[(&[&str], &str)] = &[
 const EXCEPTIONS: &[(&str, &str, &str)] = &[
     ("raft-net/src/local.rs", "Handle::current", "`LocalNetwork::kill` ends the network's tasks"),
     ("raft-net/src/local.rs", "tokio::spawn", "`LocalNetwork::kill` ends the network's tasks"),
-    ("replica/observer.rs", "SystemTime::now", "only for the log"),
-    ("replica/traces.rs", "static ", "the key of a task-local value"),
+    ("workers/observer.rs", "SystemTime::now", "only for the log"),
+    ("workers/traces.rs", "static ", "the key of a task-local value"),
     ("client/backup.rs", "blocking_", "only if the queue is full, and a simulation's never is"),
     ("client/renewals.rs", "blocking_", "only if another thread has the lock"),
     ("client/defragment.rs", "block_on", "a state in memory never calls it"),
