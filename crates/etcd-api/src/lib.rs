@@ -23,7 +23,7 @@
 //! # let store = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES)?;
 //! # let store = std::sync::Arc::new(store);
 //! # let machine = KvStateMachine::open(store.clone(), opened.bootstrap())?;
-//! # let node = KvService::start(opened, machine, store, None, KvSettings::default()).await?;
+//! # let node = KvService::start(opened, machine, store, KvSettings::default()).await?;
 //! let server = Server::bind("127.0.0.1:0", node.client())?;
 //!
 //! let mut remote = KvClient::connect(format!("http://{}", server.addresses()[0])).await?;

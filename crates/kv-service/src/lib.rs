@@ -24,7 +24,7 @@
 //! let opened = Builder::new().data_dir(directory.path()).open().await?;
 //! let store = Arc::new(MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES)?);
 //! let machine = KvStateMachine::open(store.clone(), opened.bootstrap())?;
-//! let service = KvService::start(opened, machine, store, None, KvSettings::default()).await?;
+//! let service = KvService::start(opened, machine, store, KvSettings::default()).await?;
 //!
 //! // A key with a lease is deleted when the lease ends.
 //! let client = service.client();
@@ -45,8 +45,8 @@
 //! | `service`, `bump` | start and stop; bumping the revision of a forced new cluster |
 //! | `client` | every request, one file for each feature; follow a write from `client/mod.rs` |
 //! | `memory` | the memory budget: how it is sized and divided |
-//! | `background` | automatic compaction, corruption checks, the disk space monitor |
-//! | `space` | the disk reserve, and the limiter that rejects puts before the disk is full |
+//! | `background` | automatic compaction, corruption checks, the alarm `NOSPACE` |
+//! | `space` | which puts and deletes fit on the disk and into the quota |
 //! | `calls`, `peer_service` | calls between members: lease renewals, hashes, status, leader transfers |
 //!
 //! What must be the same on all replicas is in [`kv_statemachine`]. This crate adds what is local
@@ -75,7 +75,6 @@ pub use memory::MemoryLimit;
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
 pub use service::{KvService, KvSettings};
-pub use space::Disk;
 
 // The crates whose types appear in this crate's signatures.
 pub use {budget, bytes, kv_statemachine, raft_core, raft_net, raft_replica, raft_storage};

@@ -8,13 +8,13 @@ use raft_replica::{Ending, Opened, Replica, StartError, StartReport, Started};
 use raft_storage::StateStore;
 
 use crate::background::corruption::CorruptionChecks;
-use crate::background::space::SpaceMonitor;
+use crate::background::space::{defragment_when_short, keep_alarm};
 use crate::background::{compact_automatically, publish};
 use crate::bump::PendingBump;
 use crate::client::{AuthSettings, Client, ClientLimits, ClientSettings, PublishedMembers};
 use crate::memory::MemoryLimit;
 use crate::peer_service::PeerService;
-use crate::space::Disk;
+use crate::space::space_needs;
 
 /// The settings of the key-value store.
 #[derive(Clone, Debug, Default)]
@@ -45,8 +45,7 @@ pub struct KvService {
 }
 
 impl KvService {
-    /// Starts the store. `machine` must have been opened on `store`. Without a `disk`, the free
-    /// space is not monitored.
+    /// Starts the store. `machine` must have been opened on `store`.
     ///
     /// On return the node may still be replaying its log; see [`KvService::recovered`].
     ///
@@ -57,7 +56,6 @@ impl KvService {
         mut opened: Opened,
         mut machine: KvStateMachine,
         store: Arc<dyn StateStore>,
-        disk: Option<Disk>,
         settings: KvSettings,
     ) -> Result<KvService, StartError> {
         let KvSettings {
@@ -74,10 +72,14 @@ impl KvService {
         let environment = opened.settings.environment.clone();
         let start = environment.now();
         machine.set_clock(move || environment.now() - start);
-        opened.limit_catch_up_log(disk.as_ref().and_then(Disk::total_bytes));
         let (name, election_timeout) =
             (opened.settings.name.clone(), opened.settings.election_timeout);
         let reader = machine.reader();
+        opened.measure_state_with({
+            let store = Arc::clone(&store);
+            let reader = reader.clone();
+            move || space_needs(&*store, &reader)
+        });
         // Tools search logs for etcd's message.
         reader.observe_compactions(|FinishedCompaction { revision, took }| {
             tracing::info!(?took, "compact-revision" = revision, "finished scheduled compaction");
@@ -116,9 +118,8 @@ impl KvService {
         if let Some(setting) = auto_compaction {
             runtime.spawn(compact_automatically(client.clone(), reader, setting));
         }
-        runtime.spawn(SpaceMonitor::new(client.clone(), Arc::clone(&node.observer), disk).run());
-        // Until its first check, the limiter would admit any put.
-        client.inner.space.check_now().await;
+        runtime.spawn(keep_alarm(client.clone()));
+        runtime.spawn(defragment_when_short(client.clone()));
 
         // The embedding program's requests must not delay the background jobs.
         let client = client.with_accounts(Arc::new(client.pools().accounts()), 1);
@@ -136,8 +137,6 @@ impl KvService {
             self.stop_without_transfer().await;
             return Err(error);
         }
-
-        self.client.inner.space.check_now().await;
         Ok(self)
     }
 
@@ -239,7 +238,7 @@ pub(crate) mod tests {
         let machine = machine.expect("open the state machine");
         let limits = ClientLimits { timeout, ..ClientLimits::default() };
         let settings = KvSettings { limits, ..KvSettings::default() };
-        let service = KvService::start(opened, machine, store, None, settings).await;
+        let service = KvService::start(opened, machine, store, settings).await;
         (service.expect("start the service"), directory)
     }
 }

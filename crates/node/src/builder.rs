@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kv_service::{
-    AuthSettings, ClientLimits, CorruptionChecks, Disk, Inconsistent, KvService, KvSettings,
-    MemoryLimit, find_inconsistency,
+    AuthSettings, ClientLimits, CorruptionChecks, Inconsistent, KvService, KvSettings, MemoryLimit,
+    find_inconsistency,
 };
 use kv_statemachine::KvStateMachine;
 use kv_statemachine::background::AutoCompaction;
@@ -18,9 +18,10 @@ use raft_net::Transport;
 use raft_net::listener::Encryption;
 use raft_net::socket::ListenAddress;
 use raft_net::tls::Tls;
-use raft_replica::directory::{DataDir, DiskReserve, DiskSpaceSource, Owner};
+use raft_replica::directory::{DataDir, Owner};
 use raft_replica::environment::Environment;
 use raft_replica::membership::ChangePolicy;
+use raft_replica::space::DiskReserve;
 use raft_replica::{Builder, Observer, StartMode, Threads};
 use raft_storage::memory::{MemoryDisk, MemoryState};
 use raft_storage::{LogFactory, RawStateMachine, SnapshotStore, StateStore, StorageError};
@@ -41,7 +42,6 @@ pub struct NodeBuilder {
     pub(crate) replica: Builder,
     pub(crate) kv: KvSettings,
     etcd_data_dir: Option<DataDir>,
-    disk_space_source: Option<Arc<dyn DiskSpaceSource>>,
     pub(crate) in_memory: bool,
     store: Option<Arc<dyn StateStore>>,
     pub(crate) names: &'static SettingNames,
@@ -128,7 +128,6 @@ impl Default for NodeBuilder {
             replica: Builder::new().application(APPLICATION).setting_names(&names.replica),
             kv: KvSettings::default(),
             etcd_data_dir: None,
-            disk_space_source: None,
             in_memory: false,
             store: None,
             names,
@@ -176,6 +175,7 @@ impl NodeBuilder {
         pre_vote(pre_vote: bool);
         snapshot_entries(entries: u64);
         catch_up_log_bytes(bytes: u64);
+        disk_reserve(reserve: DiskReserve);
         raft_limits(change: impl FnOnce(&mut Limits));
         driver_limits(change: impl FnOnce(&mut DriverLimits));
         threads(threads: Threads);
@@ -254,19 +254,6 @@ impl NodeBuilder {
         self
     }
 
-    /// How much space to keep free on the data directory's file systems. Below that, puts are
-    /// rejected and the alarm NOSPACE is raised, until twice as much is free.
-    pub fn disk_reserve(mut self, reserve: DiskReserve) -> NodeBuilder {
-        self.replica = self.replica.disk_reserve(reserve);
-        self
-    }
-
-    /// Reads the free disk space from `source` instead of the file systems.
-    pub fn disk_space_source(mut self, source: Arc<dyn DiskSpaceSource>) -> NodeBuilder {
-        self.disk_space_source = Some(source);
-        self
-    }
-
     /// Keeps the state in memory. Log and snapshots stay on disk, so no write is lost, but each
     /// start reads them all. This is implied if the [`DataDir`] is in memory or simulated.
     pub fn state_in_memory(mut self) -> NodeBuilder {
@@ -327,8 +314,7 @@ impl NodeBuilder {
     /// See [`StartError`]. [`Node::wait`] reports a failure of the replay.
     pub async fn launch(self) -> Result<Node, StartError> {
         self.check_no_etcd_data()?;
-        let NodeBuilder { replica, kv, disk_space_source, in_memory, store, .. } = self;
-        let disk = Disk::prepare(replica.settings(), disk_space_source);
+        let NodeBuilder { replica, kv, in_memory, store, .. } = self;
         let opened = replica.open().await?;
 
         let (data_dir, owner) = (opened.settings.data_dir.clone(), opened.owner.clone());
@@ -351,7 +337,7 @@ impl NodeBuilder {
         {
             return Err(inconsistent.into());
         }
-        Ok(Node(KvService::start(opened, machine, store, disk, kv).await?))
+        Ok(Node(KvService::start(opened, machine, store, kv).await?))
     }
 
     /// Fails rather than start with an empty store where etcd keeps this member's data. Replacing a

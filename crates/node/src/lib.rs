@@ -109,9 +109,10 @@ pub mod config {
     pub use raft_net::local::LocalNetwork;
     pub use raft_net::socket::ListenAddress;
     pub use raft_net::tls::{CertFiles, Tls, TlsConfig, TlsError, TlsStatus, TlsVersion};
-    pub use raft_replica::directory::{DataDir, DiskReserve, DiskSpaceSource};
+    pub use raft_replica::directory::DataDir;
     pub use raft_replica::environment::{Environment, SimulatedProcess};
     pub use raft_replica::membership::ChangePolicy;
+    pub use raft_replica::space::DiskReserve;
     pub use raft_replica::{Observer, StartMode, Threads};
     #[cfg(feature = "rocksdb")]
     pub use raft_storage::rocksdb::RocksLogFactory;

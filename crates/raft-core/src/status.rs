@@ -82,6 +82,11 @@ impl Raft {
         self.log.summary().term_at(index)
     }
 
+    /// The size of the log after the newest snapshot, in bytes.
+    pub fn log_bytes_after_snapshot(&self) -> u64 {
+        self.log.summary().bytes_after(self.snapshots.newest)
+    }
+
     /// The status of this node.
     pub fn status(&self) -> Status {
         let summary = self.log.summary();

@@ -125,6 +125,11 @@ impl RaftWorker {
         self.raft.status()
     }
 
+    /// See [`Raft::log_bytes_after_snapshot`].
+    pub fn log_bytes_after_snapshot(&self) -> u64 {
+        self.raft.log_bytes_after_snapshot()
+    }
+
     /// See [`Raft::term_at`].
     pub fn term_at(&self, index: Index) -> Option<Term> {
         self.raft.term_at(index)

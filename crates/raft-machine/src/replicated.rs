@@ -53,6 +53,14 @@ pub trait Replicated: Clone + Serialize + DeserializeOwned + Send + Sync + 'stat
     /// and every other node that applies the command.
     fn apply(&mut self, command: Self::Command) -> Self::Reply;
 
+    /// Whether a command shrinks the state, or at least never grows it. Only such commands are
+    /// accepted while a member's disk is nearly full. By default no command does, so a state that
+    /// has filled the disk needs a larger disk.
+    fn frees_space(command: &Self::Command) -> bool {
+        let _ = command;
+        false
+    }
+
     /// Encodes the state for a snapshot.
     ///
     /// # Errors
@@ -89,6 +97,10 @@ impl<S: Replicated> StateMachine for S {
 
     fn apply_batch(&mut self, batch: Batch<'_, S>) -> Result<(), BoxError> {
         batch.apply(|command| Ok(self.apply(command))).map(drop)
+    }
+
+    fn frees_space(command: &Self::Command) -> bool {
+        <S as Replicated>::frees_space(command)
     }
 
     fn prepare_snapshot(&self) -> Result<SnapshotWriter, BoxError> {

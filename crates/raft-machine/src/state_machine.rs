@@ -124,6 +124,14 @@ pub trait StateMachine: Send + Sync + Sized + 'static {
     /// its reply, since an error or a panic would stop every node that applies the command.
     fn apply_batch(&mut self, batch: Batch<'_, Self>) -> Result<(), BoxError>;
 
+    /// Whether a command shrinks the state, or at least never grows it. Only such commands are
+    /// accepted while a member's disk is nearly full. By default no command does, so a state that
+    /// has filled the disk needs a larger disk.
+    fn frees_space(command: &Self::Command) -> bool {
+        let _ = command;
+        false
+    }
+
     /// Captures the current state, and returns a function that writes it to a stream. This method
     /// blocks writes and should be fast. The function runs on another thread while later batches are
     /// applied, and must not see them. The snapshot may include the rows or leave them out.

@@ -15,12 +15,13 @@ use raft_net::{Application, Transport};
 use raft_storage::{LogFactory, SnapshotStore};
 use tokio_util::sync::CancellationToken;
 
-use crate::directory::{DataDir, DiskReserve};
+use crate::directory::DataDir;
 use crate::environment::Environment;
 use crate::error::StartError;
 use crate::membership::{self, ChangePolicy, InitialMember};
 use crate::runtime::NodeRuntime;
 use crate::settings::{SettingNames, Settings, StartMode};
+use crate::space::DiskReserve;
 use crate::start::{self, Opened};
 use crate::workers::{Observer, Threads};
 
@@ -353,8 +354,8 @@ impl<S> Builder<S> {
         self
     }
 
-    /// How much space is kept free on the file systems of the data directory. A received snapshot
-    /// must leave half of it.
+    /// How much space is kept free on the file systems of the data directory, on top of what the
+    /// state needs. With less, writes are rejected; see [`space`](crate::space).
     pub fn disk_reserve(mut self, reserve: DiskReserve) -> Self {
         self.settings.disk_reserve = reserve;
         self

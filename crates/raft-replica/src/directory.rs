@@ -27,9 +27,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raft_core::{NodeId, SnapshotMeta};
-use raft_storage::files::{
-    DiskSpace, Files, Lock, OsFiles, ReadOnlyFiles, read_file, replace_file,
-};
+use raft_storage::files::{Files, Lock, OsFiles, ReadOnlyFiles, read_file, replace_file};
 use raft_storage::memory::MemoryFiles;
 use raft_storage::segments::SegmentLogFactory;
 use raft_storage::snapshots::FileSnapshots;
@@ -37,6 +35,8 @@ use raft_storage::{
     DirectoryId, LogDirectory, LogFactory, LogStore, SnapshotStore, StorageError,
     built_in_log_store,
 };
+
+use crate::space::DiskReserve;
 
 const MEMBER: &str = "member";
 pub(crate) const LOG: &str = "log";
@@ -184,8 +184,7 @@ impl DataDir {
         Ok((factory.open(directory)?, storage_id))
     }
 
-    /// Opens the snapshots. A received snapshot must leave half of the reserve free; until it is
-    /// installed, the node writes very little else.
+    /// Opens the snapshots. A new snapshot must leave half of the reserve free, for the log.
     ///
     /// # Errors
     ///
@@ -217,11 +216,6 @@ impl DataDir {
     /// [`StorageError::Io`] if it cannot be created.
     pub fn member_files(&self) -> Result<Arc<dyn Files>, StorageError> {
         self.files.directory(MEMBER).map_err(self.failed("create", MEMBER))
-    }
-
-    /// Measures the free space of the directory, whose parts may be on different file systems.
-    pub fn disk_space(&self, reserve: DiskReserve) -> DirectoryDiskSpace {
-        DirectoryDiskSpace { files: Arc::clone(&self.files), reserve }
     }
 
     /// Durably writes a small file in the directory `member`, and creates that directory if
@@ -495,95 +489,6 @@ impl Drop for Restore<'_> {
     }
 }
 
-/// How much space a node keeps free on the file systems of its data directory.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum DiskReserve {
-    /// 5% of the file system, up to 256 MiB.
-    #[default]
-    Auto,
-    /// This many bytes. With 0 nothing is checked, and the node fails when the disk is full.
-    Bytes(u64),
-}
-
-impl DiskReserve {
-    const AUTO_DIVISOR: u64 = 20;
-    const AUTO_MAX_BYTES: u64 = 256 * 1024 * 1024;
-
-    /// The reserve for a file system of this size, in bytes.
-    pub fn bytes(self, total_bytes: u64) -> u64 {
-        match self {
-            DiskReserve::Auto => {
-                (total_bytes / DiskReserve::AUTO_DIVISOR).min(DiskReserve::AUTO_MAX_BYTES)
-            }
-            DiskReserve::Bytes(bytes) => bytes,
-        }
-    }
-
-    /// Whether the free space of `one` is a smaller fraction of its reserve than that of `other`.
-    pub fn is_nearer_to_limit(self, one: DiskSpace, other: DiskSpace) -> bool {
-        let reserve = |disk_space: DiskSpace| u128::from(self.bytes(disk_space.total_bytes).max(1));
-        u128::from(one.free_bytes) * reserve(other) < u128::from(other.free_bytes) * reserve(one)
-    }
-}
-
-/// Measures the free disk space of a node.
-pub trait DiskSpaceSource: Send + Sync {
-    /// The file system whose free space is the smallest fraction of its reserve.
-    ///
-    /// # Errors
-    ///
-    /// If the file system cannot be queried.
-    fn disk_space(&self) -> io::Result<DiskSpace>;
-
-    /// The file system of the state. The default is [`DiskSpaceSource::disk_space`].
-    ///
-    /// # Errors
-    ///
-    /// If the file system cannot be queried.
-    fn state_disk_space(&self) -> io::Result<DiskSpace> {
-        self.disk_space()
-    }
-}
-
-/// Measures the file systems of the parts of a data directory that exist.
-pub struct DirectoryDiskSpace {
-    files: Arc<dyn Files>,
-    reserve: DiskReserve,
-}
-
-impl DirectoryDiskSpace {
-    /// Whether the directory is in memory, so that there is nothing to measure.
-    pub fn is_unlimited(&self) -> bool {
-        matches!(self.files.disk_space(""), Ok(None))
-    }
-
-    fn measure(&self, path: &str) -> io::Result<Option<DiskSpace>> {
-        match self.files.disk_space(path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            found => found,
-        }
-    }
-}
-
-impl DiskSpaceSource for DirectoryDiskSpace {
-    fn disk_space(&self) -> io::Result<DiskSpace> {
-        let mut least = self.measure(MEMBER)?;
-        for part in PARTS {
-            if let Some(disk_space) = self.measure(&member(part))?
-                && least.is_none_or(|least| self.reserve.is_nearer_to_limit(disk_space, least))
-            {
-                least = Some(disk_space);
-            }
-        }
-        least.ok_or_else(|| ErrorKind::NotFound.into())
-    }
-
-    fn state_disk_space(&self) -> io::Result<DiskSpace> {
-        // A state in memory has no directory.
-        self.measure(&member(STATE))?.map_or_else(|| self.disk_space(), Ok)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -708,17 +613,5 @@ mod tests {
                 assert_eq!(left.unwrap(), read, "seed {seed}, operation {operation}");
             }
         }
-    }
-
-    #[test]
-    fn the_space_of_the_parts_that_exist_is_measured() {
-        let home = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::from(home.path());
-        let space = data_dir.disk_space(DiskReserve::Auto);
-        assert!(space.disk_space().is_err() && !space.is_unlimited());
-
-        data_dir.member_files().unwrap();
-        assert!(space.disk_space().is_ok());
-        assert!(space.state_disk_space().is_ok(), "the state is in memory");
     }
 }

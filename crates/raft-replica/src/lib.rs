@@ -41,6 +41,7 @@
 //! | write | [`write`](ReplicatedNode::write), [`write_batch`](ReplicatedNode::write_batch), [`write_with_key`](ReplicatedNode::write_with_key) |
 //! | read, or wait for a change | [`read`](ReplicatedNode::read), [`read_local`](ReplicatedNode::read_local), [`wait_for`](ReplicatedNode::wait_for) |
 //! | wait for the cluster after a start | [`wait_until_ready`](ReplicatedNode::wait_until_ready), [`check_ready`](ReplicatedNode::check_ready) |
+//! | delete data while a disk is nearly full | [`Replicated::frees_space`], [`space`] |
 //! | run a task on one node | [`while_leader`](ReplicatedNode::while_leader) |
 //! | test with crashes and partitions | `testing::TestCluster`, with the feature `testing` |
 //! | simulate nodes deterministically | [`environment::SimulatedProcess`] |
@@ -105,6 +106,7 @@ mod planted;
 mod replica;
 mod runtime;
 mod settings;
+pub mod space;
 mod start;
 mod workers;
 
@@ -120,8 +122,7 @@ pub use raft_machine::{
     Batch, BoxError, Outcome, Replicated, Row, RowChanges, SnapshotWriter, StateMachine,
 };
 pub use replica::{
-    MemberRecords, NodeObserver, NotReady, RETRY_BACKOFF, Replica, ReplicaHandle, SnapshotOffer,
-    lacks_leader,
+    MemberRecords, NodeObserver, NotReady, RETRY_BACKOFF, Replica, ReplicaHandle, lacks_leader,
 };
 pub use runtime::{NodeRuntime, OwnedRuntime};
 pub use settings::{SettingNames, Settings, StartMode};

@@ -10,10 +10,11 @@ use raft_net::{Application, FORMAT_VERSION, PeerAddress, PeerClient, Transport};
 use raft_storage::{LogFactory, SnapshotStore};
 use tokio_util::sync::CancellationToken;
 
-use crate::directory::{DataDir, DiskReserve, Owner};
+use crate::directory::{DataDir, Owner};
 use crate::environment::{Environment, Executor};
 use crate::error::StartError;
 use crate::membership::{self, ChangePolicy, InitialMember};
+use crate::space::DiskReserve;
 use crate::workers::{Observer, Threads, Unobserved};
 
 /// The token of a cluster that was given none, as in etcd.

@@ -90,7 +90,9 @@ pub use log_store::{LogReader, LogStore, LogWrite, RecoveredLog};
 pub use planted::Bug;
 pub use snapshot_store::{Chunk, ChunkSink, SnapshotSink, SnapshotSource, SnapshotStore};
 pub use state_machine::{RawStateMachine, SnapshotJob, advance};
-pub use state_store::{Checkpoint, Keyspace, Mutation, Order, Scan, StateStore, StateView};
+pub use state_store::{
+    Checkpoint, Keyspace, Mutation, Order, Scan, SpaceNeeds, StateStore, StateView,
+};
 
 // The crates whose types appear in this crate's signatures.
 pub use {bytes, raft_core};

@@ -128,12 +128,23 @@ pub trait StateStore: Send + Sync {
     fn reclaim(&self, has_room: &mut dyn FnMut(u64) -> bool) -> Result<bool, StorageError>;
 
     /// The size of the state's files, or its estimated size if it is in memory, in bytes. It does
-    /// not include [`StateStore::buffered_bytes`].
+    /// not include write buffers.
     fn size_bytes(&self) -> u64;
 
-    /// The size of the write buffers, in bytes. A flush adds at most this much to the files.
-    fn buffered_bytes(&self) -> u64 {
-        0
+    /// How much disk space the store may need on top of [`StateStore::size_bytes`]. The default
+    /// suits a store in memory, whose snapshots are copies.
+    fn space_needs(&self) -> SpaceNeeds {
+        SpaceNeeds { flush_bytes: 0, headroom_bytes: self.size_bytes() }
+    }
+
+    /// Pauses background compactions if they might need more than `free_bytes`, or else resumes them.
+    ///
+    /// # Errors
+    ///
+    /// If an I/O operation fails. The caller may retry.
+    fn keep_compactions_within(&self, free_bytes: u64) -> Result<(), StorageError> {
+        let _ = free_bytes;
+        Ok(())
     }
 
     /// Starts a flush in the background, unless the store is too busy for that. Does not wait.
@@ -143,12 +154,6 @@ pub trait StateStore: Send + Sync {
     /// If an I/O operation fails. The error is fatal.
     fn begin_flush(&self) -> Result<(), StorageError> {
         Ok(())
-    }
-
-    /// An upper bound on the disk space that a new snapshot needs on top of the state and the
-    /// previous snapshot, in bytes.
-    fn snapshot_bytes(&self) -> u64 {
-        self.size_bytes()
     }
 
     /// Estimates how much of [`StateStore::size_bytes`] is live data. [`StateStore::reclaim`] frees
@@ -162,19 +167,15 @@ pub trait StateStore: Send + Sync {
         let _ = row_counts;
         Ok(self.size_bytes())
     }
+}
 
-    /// Sets how much disk space is available to background compactions, which write new files
-    /// before they remove the old ones. The store starts no automatic compaction that might need
-    /// more than `free_bytes`. Returns an upper bound on the bytes that running and future
-    /// compactions may still need.
-    ///
-    /// # Errors
-    ///
-    /// If an I/O operation fails. The caller may retry.
-    fn keep_compactions_within(&self, free_bytes: u64) -> Result<u64, StorageError> {
-        let _ = free_bytes;
-        Ok(0)
-    }
+/// Upper bounds on what a state writes to its disk before it frees anything, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SpaceNeeds {
+    /// A flush of the write buffers, with which every snapshot begins.
+    pub flush_bytes: u64,
+    /// Everything that may be written at the same time, such as a snapshot and compactions.
+    pub headroom_bytes: u64,
 }
 
 /// A point-in-time state that is retained until it is written to a snapshot.

@@ -222,9 +222,10 @@ pub fn set_client_bytes(registry: &Registry, bytes: &ClientBytes) {
 }
 
 /// The maximum size of the state, in bytes: the quota, or else the available disk space. etcd's
-/// alerts compare the size and its growth with this value, so they fire before the disk is full.
+/// alerts compare the size and its growth with this value, so they fire before puts are rejected.
 fn max_state_bytes(status: &NodeStatus) -> u64 {
-    let disk = status.free_bytes.map(|free| status.db_bytes.saturating_add(free));
+    let usable = status.free_bytes.map(|free| free.saturating_sub(status.kept_free_bytes));
+    let disk = usable.map(|usable| status.db_bytes.saturating_add(usable));
     status.quota_bytes.or(disk).unwrap_or(u64::MAX)
 }
 

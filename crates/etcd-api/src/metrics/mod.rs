@@ -563,6 +563,7 @@ mod tests {
             keys: 7,
             quota_bytes: Some(9),
             free_bytes: Some(10),
+            kept_free_bytes: 4,
             alarms: vec![Alarm { kind: AlarmKind::NO_SPACE, member: NodeId(0x2b) }],
             waiting: 8,
             leases: LeaseCounts { existing: 3, granted: 5, renewed: 6, expired: 1 },
@@ -665,7 +666,8 @@ mod tests {
             found.expect("the metric exists").parse::<f64>().expect("a number")
         };
         assert_eq!(quota_metric(Some(9), Some(10)), 9.0);
-        assert_eq!(quota_metric(None, Some(10)), 610.0);
+        assert_eq!(quota_metric(None, Some(10)), 606.0);
+        assert_eq!(quota_metric(None, Some(3)), 600.0, "puts are rejected");
         assert!(quota_metric(None, None) > 1e18, "without any limit the value is huge");
     }
 

@@ -244,6 +244,7 @@ mod tests {
             keys: 7,
             quota_bytes: None,
             free_bytes: None,
+            kept_free_bytes: 0,
             alarms: vec![Alarm { kind: AlarmKind::NO_SPACE, member: NodeId(2) }],
             waiting: 8,
             leases: LeaseCounts::default(),

@@ -1,8 +1,7 @@
 //! Background jobs: publishing the member's name, automatic compaction, corruption checks and the
-//! disk space monitor. Each one writes through the node's own [`Client`].
+//! alarm `NOSPACE`. Each one writes through the node's own [`Client`].
 
 pub mod corruption;
-mod reclaim;
 pub mod space;
 
 use std::time::Duration;

@@ -59,7 +59,7 @@ impl Client {
 
         self.renew_snapshot().await;
         // Check the disk, so that puts are accepted again before this returns.
-        self.free_for_compactions().await;
+        inner.replica.check_space().await;
         let after_bytes = inner.store.size_bytes();
         tracing::info!(before_bytes, after_bytes, done, "defragmentation finished");
         match done {
@@ -73,7 +73,7 @@ impl Client {
     async fn has_room(&self, bytes: u64, free_before: &mut u64) -> bool {
         let free = self.free_for_compactions().await;
         // Once puts are rejected, pinned files would use up the space that is kept for deletes.
-        let max_kept = if self.inner.space.check_put().is_ok() { MAX_KEPT_BYTES } else { 0 };
+        let max_kept = if self.inner.check_disk().is_ok() { MAX_KEPT_BYTES } else { 0 };
         if free < bytes || free.saturating_add(max_kept) < *free_before {
             self.renew_snapshot().await;
             *free_before = self.free_for_compactions().await;
@@ -83,8 +83,7 @@ impl Client {
 
     /// Checks the disk, and returns how many bytes storage compactions may use.
     async fn free_for_compactions(&self) -> u64 {
-        self.inner.space.check_now().await;
-        self.inner.space.free_for_compactions()
+        self.inner.replica.check_space().await.spare_bytes.unwrap_or(u64::MAX)
     }
 
     /// Takes a snapshot and waits for it. It replaces the previous snapshot, which pins files that
@@ -92,6 +91,10 @@ impl Client {
     async fn renew_snapshot(&self) {
         let replica = &self.inner.replica;
         let began = Instant::now();
+        if !self.inner.replica.space().has_room_for_flush() {
+            return;
+        }
+
         replica.reclaim_space(true);
         while replica.status().takes_snapshot
             && !replica.has_ended()

@@ -58,7 +58,7 @@ use tokio_util::sync::CancellationToken;
 use crate::calls::Peers;
 use crate::error::Error;
 use crate::memory::{Accounts, MemoryLimit, Pools, SMALL_BYTES};
-use crate::space::SpaceLimiter;
+use crate::space::{QuotaGuard, WriteLimits};
 
 pub use auth::{Auditor, AuthSettings, Identity};
 pub use backend::Backend;
@@ -157,6 +157,8 @@ pub struct NodeStatus {
     pub quota_bytes: Option<u64>,
     /// The free space on the disk at the last check, in bytes; `None` if unknown.
     pub free_bytes: Option<u64>,
+    /// The free space below which puts are rejected, in bytes.
+    pub kept_free_bytes: u64,
     /// The raised alarms that this node knows of.
     pub alarms: Vec<Alarm>,
     /// The number of requests in flight.
@@ -267,8 +269,7 @@ impl Client {
             reader,
             store,
             limits: settings.limits,
-            space: SpaceLimiter::new(),
-            quota: settings.quota,
+            space: WriteLimits::new(settings.quota),
             leases,
             memory_limit: settings.memory_limit,
             own_accounts: Arc::new(pools.accounts()),
@@ -330,10 +331,8 @@ pub(crate) struct Inner {
     pub reader: KvReader,
     pub store: Arc<dyn StateStore>,
     pub limits: ClientLimits,
-    /// The maximum size of the state, in bytes.
-    pub quota: Option<u64>,
-    /// Rejects writes while this node is short of disk space.
-    pub space: SpaceLimiter,
+    /// What still fits on the disk and into the quota.
+    pub space: WriteLimits,
     /// Tracks the deadlines of leases.
     leases: Leases,
     /// Passwords and tokens.
@@ -546,26 +545,21 @@ impl Client {
         if payload.len() > self.inner.limits.request_bytes {
             return Err(Error::TooLarge);
         }
-        // This comes before the permits, since it may wait for a write of the space monitor.
         let put_bytes = cost_bytes(operation) + rewritten_bytes;
-        // A check from before the node was ready may have seen only a small part of the state.
-        if self.inner.quota.is_some() && put_bytes > 0 {
-            if self.check_ready().is_err() {
-                Box::pin(self.ready()).await?;
-            }
-            self.inner.space.check_once().await;
+        let mut quota = None;
+        if put_bytes > 0 {
+            // This comes before the permits, since it may wait for other writes.
+            quota = self.inner.admit_put(put_bytes).await?;
         }
-        self.inner.space.admit_put(put_bytes).await?;
         // A small entry can write a lot (`ignore_value`), and the free disk space reflects that
         // only once it is applied. So this limit protects the disk too.
         let bytes = payload.len() as u64 + rewritten_bytes + operation.steps() * STEP_BYTES;
         let in_flight = self.accounts.proposals.acquire(bytes.max(SMALL_BYTES)).await;
-        self.admit(operation, rewritten_bytes)?;
         if put_bytes > 0 {
-            // The disk may have filled up while this write waited.
-            self.inner.space.check_put()?;
+            self.inner.check_disk()?;
         }
-        Ok(AdmittedWrite { payload, in_flight })
+        self.admit(operation, rewritten_bytes)?;
+        Ok(AdmittedWrite { payload, in_flight, quota })
     }
 
     async fn replicate(
@@ -573,9 +567,10 @@ impl Client {
         operation: &Operation,
         admitted: AdmittedWrite,
     ) -> Result<Served<Response>, Error> {
-        let AdmittedWrite { payload, in_flight } = admitted;
+        let AdmittedWrite { payload, in_flight, quota } = admitted;
         let written = self.inner.replica.write(codec::FORMAT, payload, Some(Arc::new(in_flight)));
         let Reply { outcome, took, view } = written.await?;
+        drop(quota);
         let outcome = outcome.map_err(Error::from);
 
         match outcome.inspect_err(|error| self.record_rejection(operation, error))? {
@@ -642,11 +637,9 @@ impl Client {
         self.check_format_version(operation)?;
         // The state machine checks the alarms too, but only after the write is in the log.
         self.inner.reader.alarms().permit(operation)?;
-        if self.inner.space.limits_deletions() {
-            // A rewritten value is stored again.
-            let deleted = self.inner.reader.view().deletion_bytes(operation);
-            self.inner.space.admit_deletion(deleted + rewritten_bytes)?;
-        }
+        // A rewritten value is stored again.
+        let deleted = || self.inner.reader.view().deletion_bytes(operation) + rewritten_bytes;
+        self.inner.space.admit_deletion(deleted)?;
         Ok(())
     }
 }
@@ -656,6 +649,7 @@ struct AdmittedWrite {
     payload: Bytes,
     /// Its permit for the time in Raft.
     in_flight: Permit,
+    quota: Option<QuotaGuard>,
 }
 
 /// Readiness.
@@ -723,6 +717,7 @@ impl Maintenance<'_> {
         let is_ready = self.client.check_ready().is_ok();
         let status = self.client.inner.replica.status();
         let view = self.client.inner.reader.view();
+        let space = self.client.inner.replica.space();
         // A new state has no files yet, and etcdctl divides by this size.
         let db_bytes = self.client.inner.store.size_bytes().max(1);
         // A disk error is reported by the next write. Here the whole size is returned instead.
@@ -737,10 +732,11 @@ impl Maintenance<'_> {
             revision: view.revision(),
             db_bytes,
             db_bytes_in_use: in_use.clamp(1, db_bytes),
-            lacks_space_for_snapshot: self.client.inner.space.lacks_space_for_snapshot(),
+            lacks_space_for_snapshot: space.lacks_space_for_snapshot,
             keys: view.key_count(),
-            quota_bytes: self.client.inner.quota,
-            free_bytes: self.client.inner.space.free_bytes(),
+            quota_bytes: self.client.inner.space.quota,
+            free_bytes: space.free_bytes,
+            kept_free_bytes: space.reserve_bytes.saturating_add(space.headroom_bytes),
             alarms: view.alarms().iter().map(|(alarm, _)| alarm).collect(),
             waiting: self.client.inner.replica.pending_calls(),
             leases: self.client.lease_counts(),

@@ -126,55 +126,6 @@ impl Compactor {
     }
 }
 
-/// A node's space usage at one point in time, in bytes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SpaceUsage {
-    /// The free disk space, or `None` if unknown.
-    pub free: Option<u64>,
-    /// The disk space that must stay free; may be 0.
-    pub reserve: u64,
-    /// The space that the store may temporarily need on top of the reserve, to compact its files
-    /// and to execute a delete.
-    pub temporary: u64,
-    /// The size of the state.
-    pub state: u64,
-    /// The size of the largest put that waits for room within the quota, or 0.
-    pub waiting: u64,
-    /// The maximum size of the state. With `None`, only the disk limits it.
-    pub quota: Option<u64>,
-}
-
-/// The kind of space that is running out.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shortage {
-    /// Free space on the disk.
-    Disk,
-    /// Space within the quota.
-    Quota,
-}
-
-impl SpaceUsage {
-    /// Returns why puts must be rejected, if they must. The check has hysteresis so that the alarm
-    /// does not flap: clearing it takes more free space than not raising it.
-    pub fn shortage(&self, is_raised: bool) -> Option<Shortage> {
-        let SpaceUsage { free, reserve, temporary, state, waiting, quota } = *self;
-        // If the free space is unknown, no alarm is raised.
-        if free.is_some_and(|free| free < reserve + temporary) {
-            return Some(Shortage::Disk);
-        }
-        if quota.is_some_and(|quota| state.saturating_add(waiting) >= quota) {
-            return Some(Shortage::Quota);
-        }
-        if !is_raised {
-            return None;
-        }
-        if !free.map_or(reserve == 0, |free| free >= 2 * reserve + temporary) {
-            return Some(Shortage::Disk);
-        }
-        quota.is_some_and(|quota| state > quota / 10 * 9).then_some(Shortage::Quota)
-    }
-}
-
 /// Raises a member's `NOSPACE` alarm while the member is low on space, and clears it afterwards.
 ///
 /// The alarm's status is read from the state, so it survives restarts. An alarm raised by an
@@ -198,11 +149,13 @@ impl SpaceAlarm {
     }
 
     /// Returns the alarm change to propose, if any. `is_offered` is whether a leader has offered a
-    /// snapshot since the last run, and `log_end` is the position of the last log entry.
+    /// snapshot since the last run, and `log_end` is the position of the last log entry. While the
+    /// alarm [is raised](SpaceAlarm::is_raised), `is_low_on_space` should hold until there is a
+    /// margin, or the alarm would flap.
     pub fn run(
         &mut self,
         alarms: &Alarms,
-        space: &SpaceUsage,
+        is_low_on_space: bool,
         is_offered: bool,
         log_end: Position,
     ) -> Option<AlarmRequest> {
@@ -210,7 +163,6 @@ impl SpaceAlarm {
             self.needs_snapshot_at = Some(log_end);
         }
         self.needs_snapshot_at.take_if(|end| *end != log_end);
-        let is_low_on_space = space.shortage(self.is_raised(alarms)).is_some();
         let action = match alarms.source(self.alarm) {
             // The local state is stale and may not show the alarm, so clear it once per offer.
             _ if self.needs_snapshot() => is_offered.then_some(AlarmAction::Clear)?,
@@ -319,64 +271,6 @@ mod tests {
         }
     }
 
-    const ENOUGH: SpaceUsage = SpaceUsage {
-        free: Some(200),
-        reserve: 100,
-        temporary: 0,
-        state: 0,
-        waiting: 0,
-        quota: None,
-    };
-    /// Enough free space not to raise the alarm, but not enough to clear it.
-    const BETWEEN: SpaceUsage = SpaceUsage { free: Some(199), ..ENOUGH };
-    const SHORT: SpaceUsage = SpaceUsage { free: Some(99), ..ENOUGH };
-
-    #[test]
-    fn the_alarm_has_hysteresis() {
-        let (disk, quota) = (Some(Shortage::Disk), Some(Shortage::Quota));
-        for (free, temporary, state, if_not_raised, if_raised) in [
-            (99, 0, 0, disk, disk),
-            (100, 0, 0, None, disk),
-            (199, 0, 0, None, disk),
-            (200, 0, 0, None, None),
-            (200, 0, 900, None, None),
-            (200, 0, 901, None, quota),
-            (200, 0, 999, None, quota),
-            (200, 0, 1000, quota, quota),
-            (0, 0, 2000, disk, disk),
-            (149, 50, 0, disk, disk),
-            (150, 50, 0, None, disk),
-            (249, 50, 0, None, disk),
-            (250, 50, 0, None, None),
-        ] {
-            let space =
-                SpaceUsage { free: Some(free), temporary, state, quota: Some(1000), ..ENOUGH };
-            let found = (space.shortage(false), space.shortage(true));
-            assert_eq!(found, (if_not_raised, if_raised), "{space:?}");
-        }
-    }
-
-    #[test]
-    fn a_waiting_put_must_fit_into_the_quota_with_the_state() {
-        let space = SpaceUsage { state: 500, waiting: 499, quota: Some(1000), ..ENOUGH };
-        assert_eq!((space.shortage(false), space.shortage(true)), (None, None));
-        let space = SpaceUsage { waiting: 500, ..space };
-        assert_eq!(space.shortage(false), Some(Shortage::Quota));
-        assert_eq!(space.shortage(true), Some(Shortage::Quota));
-    }
-
-    #[test]
-    fn unlimited_or_unknown_space_raises_no_alarm() {
-        let unlimited = SpaceUsage { free: Some(0), state: u64::MAX, ..SpaceUsage::default() };
-        let unknown = SpaceUsage { free: None, ..unlimited };
-        for space in [unlimited, unknown] {
-            assert_eq!((space.shortage(false), space.shortage(true)), (None, None), "{space:?}");
-        }
-        let unknown = SpaceUsage { free: None, ..ENOUGH };
-        assert_eq!(unknown.shortage(false), None);
-        assert_eq!(unknown.shortage(true), Some(Shortage::Disk), "the free space is unknown");
-    }
-
     fn at(index: u64) -> Position {
         Position { index: Index(index), term: Term(1) }
     }
@@ -390,18 +284,16 @@ mod tests {
     fn a_member_raises_its_alarm_and_clears_only_that() {
         let (none, own) = (Alarms::default(), raised_by(AlarmSource::Member));
         let operators = raised_by(AlarmSource::Operator);
-        for (alarms, space, expected) in [
-            (&none, ENOUGH, None),
-            (&none, BETWEEN, None),
-            (&none, SHORT, Some(AlarmAction::Raise)),
-            (&own, SHORT, None),
-            (&own, BETWEEN, None),
-            (&own, ENOUGH, Some(AlarmAction::Clear)),
-            (&operators, SHORT, None),
-            (&operators, ENOUGH, None),
+        for (alarms, is_low, expected) in [
+            (&none, false, None),
+            (&none, true, Some(AlarmAction::Raise)),
+            (&own, true, None),
+            (&own, false, Some(AlarmAction::Clear)),
+            (&operators, true, None),
+            (&operators, false, None),
         ] {
-            let request = SpaceAlarm::new(NodeId(7)).run(alarms, &space, false, at(3));
-            assert_eq!(request.map(|request| request.action), expected, "{alarms:?}, {space:?}");
+            let request = SpaceAlarm::new(NodeId(7)).run(alarms, is_low, false, at(3));
+            assert_eq!(request.map(|request| request.action), expected, "{alarms:?}, {is_low}");
         }
     }
 
@@ -410,7 +302,7 @@ mod tests {
         let mut job = SpaceAlarm::new(NodeId(7));
         let none = Alarms::default();
         let mut run = |is_offered, end| {
-            let request = job.run(&none, &SHORT, is_offered, at(end));
+            let request = job.run(&none, true, is_offered, at(end));
             (request.map(|request| request.action), job.needs_snapshot())
         };
         assert_eq!(run(true, 3), (Some(AlarmAction::Clear), true));

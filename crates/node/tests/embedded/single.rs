@@ -74,8 +74,8 @@ async fn a_state_moves_between_memory_and_disk() {
         let found = client.range(keys(KeyRange::prefix("k")), Consistency::Linearizable).await;
         assert_eq!(found.expect("range").count, written, "in memory: {in_memory}");
         // Write until the log is purged beyond everything that the previous run wrote.
-        let last_of_previous_run = client.replica().status().last.index;
-        while client.replica().status().base.index <= last_of_previous_run {
+        let last_of_previous_run = client.cluster().replica().status().last.index;
+        while client.cluster().replica().status().base.index <= last_of_previous_run {
             client.put(format!("k{written}"), "v").await.expect("put");
             written += 1;
         }

@@ -1,15 +1,16 @@
 //! Tests of a node whose disk is nearly full, with a simulated amount of free space.
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use balsa::cluster::{Alarm, AlarmKind};
-use balsa::config::{DiskReserve, DiskSpaceSource};
+use balsa::config::{DataDir, DiskReserve};
 use balsa::{Client, Consistency, Error, Node, NodeBuilder};
 use kv_statemachine::{KvError, PutRequest, RequestOp, TxnRequest};
 use raft_core::NodeId;
-use raft_storage::files::DiskSpace;
+use raft_storage::files::{DiskSpace, File, Files, Lock, OsFiles};
 use tempfile::TempDir;
 use testkit::wait::until;
 
@@ -38,17 +39,48 @@ impl SimulatedDisk {
     }
 }
 
-impl DiskSpaceSource for SimulatedDisk {
-    fn disk_space(&self) -> io::Result<DiskSpace> {
-        Ok(DiskSpace { free_bytes: self.0.load(Ordering::Relaxed), total_bytes: 1 << 40 })
+/// A real directory that reports the free space of a [`SimulatedDisk`].
+struct FilesOnDisk(OsFiles, Arc<SimulatedDisk>);
+
+/// Defines methods that call those of the real directory.
+macro_rules! forward {
+    ($($method:ident($($argument:ident),*) -> $output:ty;)*) => {$(
+        fn $method(&self, $($argument: &str),*) -> $output {
+            self.0.$method($($argument),*)
+        }
+    )*};
+}
+
+impl Files for FilesOnDisk {
+    fn disk_space(&self, _name: &str) -> io::Result<Option<DiskSpace>> {
+        let free_bytes = self.1.0.load(Ordering::Relaxed);
+        Ok(Some(DiskSpace { free_bytes, total_bytes: 1 << 40 }))
+    }
+
+    forward! {
+        describe(name) -> String;
+        create(name) -> io::Result<Arc<dyn File>>;
+        open(name) -> io::Result<Arc<dyn File>>;
+        create_dir(name) -> io::Result<()>;
+        directory(name) -> io::Result<Arc<dyn Files>>;
+        rename(from, to) -> io::Result<()>;
+        remove(name) -> io::Result<()>;
+        remove_dir(name) -> io::Result<()>;
+        is_same_file(one, other) -> io::Result<bool>;
+        sync_dir(name) -> io::Result<()>;
+        list(name) -> io::Result<Vec<String>>;
+        lock(name) -> io::Result<Box<dyn Lock>>;
+        real_path(name) -> Option<PathBuf>;
     }
 }
 
+fn on_disk(builder: NodeBuilder, directory: &TempDir, disk: &Arc<SimulatedDisk>) -> NodeBuilder {
+    let files = FilesOnDisk(OsFiles::at(directory.path().join("data")), Arc::clone(disk));
+    builder.data_dir(DataDir::new(files)).disk_reserve(DiskReserve::Bytes(RESERVE))
+}
+
 fn builder(directory: &TempDir, disk: &Arc<SimulatedDisk>) -> NodeBuilder {
-    node_in(directory.path().join("data"))
-        .state_in_memory()
-        .disk_reserve(DiskReserve::Bytes(RESERVE))
-        .disk_space_source(Arc::clone(disk) as _)
+    on_disk(node_in(directory.path()).state_in_memory(), directory, disk)
 }
 
 fn own_alarm(client: &Client) -> Alarm {
@@ -279,11 +311,10 @@ async fn values_that_are_written_again_count_against_the_quota() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_disk_of_one_member_stops_all_puts() {
+    let directory = TempDir::new().unwrap();
     let disk = SimulatedDisk::new(ENOUGH);
     let cluster = Cluster::start_with(|name, builder| match name {
-        "n1" => builder
-            .disk_reserve(DiskReserve::Bytes(RESERVE))
-            .disk_space_source(Arc::clone(&disk) as _),
+        "n1" => on_disk(builder, &directory, &disk),
         _ => builder,
     })
     .await;

@@ -206,6 +206,12 @@ impl LogSummary {
         self.sizes.tail(bytes).map_or(self.last, Index::prev).max(self.base.index)
     }
 
+    /// The size of the entries after an index, as counted by [`LogSizes`].
+    pub fn bytes_after(&self, index: Index) -> u64 {
+        let later = self.sizes.ranges.iter().rev().take_while(|(first, _)| *first > index);
+        later.map(|(_, bytes)| bytes).sum()
+    }
+
     /// Checks that these consecutive entries continue the log or replace its end.
     ///
     /// # Errors

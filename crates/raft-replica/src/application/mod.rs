@@ -8,6 +8,7 @@
 //! ```
 
 mod machine;
+mod space;
 mod start;
 mod telemetry;
 #[cfg(feature = "testing")]
@@ -30,8 +31,9 @@ use crate::replica::{MemberRecords as _, NotReady, Replica, ReplicaHandle};
 use crate::workers::{CallError, Ending, Leadership};
 
 use machine::SharedState;
+use space::Shortages;
 use telemetry::Metrics;
-use writes::Writes;
+use writes::{Admission, Writes};
 
 /// The maximum size of an idempotency key.
 const MAX_KEY_BYTES: usize = 1024;
@@ -47,6 +49,7 @@ struct Inner<S: StateMachine> {
     running: Replica<Outcome<S::Reply>>,
     state: Arc<SharedState<S>>,
     writes: Mutex<Writes<S::Reply>>,
+    shortages: Arc<Shortages>,
     metrics: Arc<Metrics>,
     max_command_bytes: usize,
 }
@@ -64,6 +67,15 @@ pub enum ReplicationError {
     /// The request was not executed and will not be. Retry it, on this node or another.
     #[error(transparent)]
     NotDone(CallError),
+    /// The write was not executed, because the [disk](crate::space) of a member is nearly full.
+    /// Retry it later. Reads, and commands that [free space](StateMachine::frees_space), still work.
+    #[error(
+        "not done: the disk of member {member:x} is nearly full; free space on it, or delete data"
+    )]
+    DiskFull {
+        /// The member, which may be this one.
+        member: NodeId,
+    },
     /// The request was not executed, and a retry would fail again.
     #[error("not done: {0}")]
     Rejected(String),
@@ -125,8 +137,8 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// See [`ReplicationError`].
     pub async fn write(&self, command: S::Command) -> Result<S::Reply, ReplicationError> {
-        let command = self.encode([command])?;
-        self.0.write_one(command).instrument(debug_span!("write")).await
+        let (command, admission) = self.encode([command])?;
+        self.0.write_one(command, admission).instrument(debug_span!("write")).await
     }
 
     /// Like [`ReplicatedNode::write`], but applies the command only if no write with this key was
@@ -150,7 +162,8 @@ impl<S: StateMachine> ReplicatedNode<S> {
             let why = format!("a key must have 1 to {MAX_KEY_BYTES} bytes, not {}", key.len());
             return Err(ReplicationError::Rejected(why));
         }
-        let write = self.0.replicate(self.encode([command])?, 1, Some(key));
+        let (command, admission) = self.encode([command])?;
+        let write = self.0.replicate(command, 1, Some(key), admission);
         write.instrument(debug_span!("write")).await?.pop().ok_or(ReplicationError::UnreadableReply)
     }
 
@@ -165,16 +178,28 @@ impl<S: StateMachine> ReplicatedNode<S> {
         commands: impl IntoIterator<Item = S::Command>,
     ) -> Result<Vec<S::Reply>, ReplicationError> {
         let mut count = 0;
-        let commands = self.encode(commands.into_iter().inspect(|_| count += 1))?;
-        self.0.replicate(commands, count, None).instrument(debug_span!("write", count)).await
+        let (commands, admission) = self.encode(commands.into_iter().inspect(|_| count += 1))?;
+        self.0
+            .replicate(commands, count, None, admission)
+            .instrument(debug_span!("write", count))
+            .await
     }
 
     fn encode(
         &self,
         commands: impl IntoIterator<Item = S::Command>,
-    ) -> Result<Commands, ReplicationError> {
+    ) -> Result<(Commands, Admission), ReplicationError> {
+        let mut admission = Admission::Always;
+        let commands = commands.into_iter().inspect(|command| {
+            if !S::frees_space(command) {
+                admission = Admission::IfSpace;
+            }
+        });
+
         let why = match Commands::encode(commands) {
-            Ok(encoded) if encoded.size_bytes() <= self.0.max_command_bytes => return Ok(encoded),
+            Ok(encoded) if encoded.size_bytes() <= self.0.max_command_bytes => {
+                return Ok((encoded, admission));
+            }
             Ok(encoded) => format!(
                 "write of {} bytes exceeds the limit of {}: write less at once, or raise \
                  `Builder::max_command_bytes`",

@@ -8,11 +8,12 @@ use std::sync::Arc;
 use raft_machine::{Applier, BoxError, Session, StateMachine};
 
 use super::machine::Machine;
+use super::space::{Shortages, announce_shortages};
 use super::telemetry::Metrics;
 use super::writes::Writes;
 use super::{Inner, ReplicatedNode};
 use crate::builder::Builder;
-use crate::directory::{self, DataDir, DiskSpaceSource as _};
+use crate::directory::{self, DataDir};
 use crate::error::StartError;
 use crate::membership::InitialMember;
 use crate::runtime::NodeRuntime;
@@ -82,10 +83,8 @@ impl<S: StateMachine> Builder<S> {
         let metrics = Arc::new(Metrics::register(&settings.name, settings.observer));
         settings.observer = Arc::clone(&metrics) as _;
         let session = Session::new(settings.random()?, settings.reply_table_bytes);
-        let disk = settings.data_dir.disk_space(settings.disk_reserve);
         let runtime = NodeRuntime::new(&settings.environment)?;
-        let mut opened = start::open(settings, runtime).await?;
-        opened.limit_catch_up_log(disk.disk_space().ok().map(|space| space.total_bytes));
+        let opened = start::open(settings, runtime).await?;
 
         let (bootstrap, snapshot) = (opened.bootstrap(), opened.newest_snapshot());
         let data_dir = opened.settings.data_dir.clone();
@@ -106,7 +105,9 @@ impl<S: StateMachine> Builder<S> {
             ?report,
             "node opened"
         );
-        let running = started.listen(None).await?;
+        let shortages = Arc::new(Shortages::new(settings.environment.clone()));
+        let running = started.listen(Some(Arc::clone(&shortages) as _)).await?;
+        running.handle.runtime.spawn(announce_shortages(Arc::clone(&running.handle)));
         if let Err(error) = running.wait_until_recovered().await {
             // The threads have the files open until they end.
             running.stop_without_transfer().await;
@@ -116,7 +117,14 @@ impl<S: StateMachine> Builder<S> {
 
         running.handle.runtime.spawn(Arc::clone(&running.handle).publish_name(name));
         let writes = Writes::new(session);
-        Ok(ReplicatedNode(Arc::new(Inner { running, state, writes, metrics, max_command_bytes })))
+        Ok(ReplicatedNode(Arc::new(Inner {
+            running,
+            state,
+            writes,
+            shortages,
+            metrics,
+            max_command_bytes,
+        })))
     }
 }
 

@@ -38,6 +38,7 @@ use tokio::time::Instant;
 
 use super::ReplicatedNode;
 use crate::builder::Builder;
+use crate::space::DiskReserve;
 
 /// How long a call or a method of the cluster may take. It is only reached if a test fails.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -149,6 +150,8 @@ impl<S: StateMachine> TestCluster<S> {
             .request_timeout(TIMEOUT)
             .transport(self.network.transport(&url(number)));
         builder.settings.raft_limits.trailing_bytes = 0;
+        // A test needs no ballast.
+        builder.settings.disk_reserve = DiskReserve::Bytes(0);
         let started = (self.configure)(builder).start_with(move |path| open(path)).await;
         let node = started.unwrap_or_else(|error| panic!("node {number} cannot start: {error}"));
         self.nodes[number] = Some(node);

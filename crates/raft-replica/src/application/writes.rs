@@ -33,6 +33,15 @@ const GROUP_BYTES: usize = 64 * 1024;
 /// The longest time that a group waits for the previous one.
 const MAX_GROUP_DELAY: Duration = Duration::from_millis(5);
 
+/// When a write may be sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Admission {
+    /// Only while all members have enough disk space.
+    IfSpace,
+    /// Its commands free space.
+    Always,
+}
+
 /// The writes of a node that have not finished.
 pub struct Writes<R> {
     session: Session,
@@ -45,6 +54,8 @@ pub struct Writes<R> {
 struct Group<R> {
     /// The runtime of its task.
     runtime: Id,
+    /// That of all its commands, which are rejected together.
+    admission: Admission,
     commands: Commands,
     /// One for each command.
     callers: Vec<oneshot::Sender<Result<R, ReplicationError>>>,
@@ -66,11 +77,12 @@ impl<S: StateMachine> Inner<S> {
     pub async fn write_one(
         self: &Arc<Self>,
         command: Commands,
+        admission: Admission,
     ) -> Result<S::Reply, ReplicationError> {
-        let reply = match self.join_group(&command) {
+        let reply = match self.join_group(&command, admission) {
             Some(reply) => return reply.await.unwrap_or(Err(unknown(Unknown::Stopping))),
             // Boxed, so that the future of a grouped write stays small.
-            None => Box::pin(self.replicate(command, 1, None)).await?.pop(),
+            None => Box::pin(self.replicate(command, 1, None, admission)).await?.pop(),
         };
         Ok(reply.expect("there is a reply for each command"))
     }
@@ -81,10 +93,11 @@ impl<S: StateMachine> Inner<S> {
         commands: Commands,
         count: usize,
         key: Option<Vec<u8>>,
+        admission: Admission,
     ) -> Result<Vec<S::Reply>, ReplicationError> {
         let write = lock(&self.writes).session.begin(commands, key);
         let (mut write, began) = (Unfinished { writes: &self.writes, write }, Instant::now());
-        let result = self.send_until_known(&mut write.write, began).await;
+        let result = self.send_until_known(&mut write.write, admission, began).await;
         self.metrics.write_seconds.record(began.elapsed());
         self.metrics.commands.increment(count as u64);
         if result.is_err() {
@@ -96,12 +109,19 @@ impl<S: StateMachine> Inner<S> {
     async fn send_until_known(
         &self,
         write: &mut PendingWrite,
+        admission: Admission,
         began: Instant,
     ) -> Result<Vec<S::Reply>, ReplicationError> {
         let node = &self.running.handle;
         // A write may be lost without a leader change. The wait doubles, since it may also be slow.
         let (mut patience, mut left) = (node.election_timeout * 2, node.timeout);
         loop {
+            // Each attempt checks, since any number of writes may be waiting for their turn. A write
+            // that may have been applied must still find out.
+            if admission == Admission::IfSpace && !write.is_in_doubt() {
+                self.shortages.check(node)?;
+            }
+
             let payload = write.payload(*self.state.applied.borrow());
             let error = match node.workers.write(FORMAT, payload, patience.min(left)).await {
                 Ok((_, Outcome::Applied(replies))) => return Ok(replies),
@@ -148,6 +168,7 @@ impl<S: StateMachine> Inner<S> {
     fn join_group(
         self: &Arc<Self>,
         command: &Commands,
+        admission: Admission,
     ) -> Option<oneshot::Receiver<Result<S::Reply, ReplicationError>>> {
         if command.size_bytes() > GROUP_BYTES / 2 || Trace::current().is_some() {
             return None;
@@ -161,7 +182,9 @@ impl<S: StateMachine> Inner<S> {
         let (caller, reply) = oneshot::channel();
         let mut guard = lock(&self.writes);
         let writes = &mut *guard;
-        let turn = match writes.groups.iter_mut().rfind(|group| group.runtime == runtime) {
+        let is_alike =
+            |group: &&mut Group<_>| group.runtime == runtime && group.admission == admission;
+        let turn = match writes.groups.iter_mut().rfind(is_alike) {
             Some(group) if group.commands.size_bytes() + command.size_bytes() <= GROUP_BYTES => {
                 group.commands.append(command);
                 group.callers.push(caller);
@@ -174,6 +197,7 @@ impl<S: StateMachine> Inner<S> {
         };
         writes.groups.push_back(Group {
             runtime,
+            admission,
             commands: command.clone(),
             callers: vec![caller],
         });
@@ -211,7 +235,8 @@ impl<S: StateMachine> GroupTask<S> {
         yield_now().await;
         let node = self.0.take().expect("a task runs once");
         let group = lock(&node.writes).take_group(self.1);
-        let Group { commands, mut callers, .. } = group.expect("there is a group for each task");
+        let Group { admission, commands, mut callers, .. } =
+            group.expect("there is a group for each task");
         let count = callers.len();
         let all_are_gone = async {
             for caller in &mut callers {
@@ -220,7 +245,7 @@ impl<S: StateMachine> GroupTask<S> {
         };
         let result = tokio::select! {
             biased;
-            result = node.replicate(commands, count, None) => result,
+            result = node.replicate(commands, count, None, admission) => result,
             // The task must not keep a dropped node running.
             () = all_are_gone => return,
         };

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use super::Readiness;
 use crate::environment::{Executor, watch};
 use crate::membership::ChangePolicy;
+use crate::space::SpaceMonitor;
 use crate::workers::{CallError, Guard, Leadership, WorkerHandle};
 
 /// The maximum backoff before a retry while there is no leader.
@@ -50,6 +51,7 @@ pub struct ReplicaHandle<R> {
     pub(crate) records: Arc<dyn MemberRecords>,
     pub(crate) election_timeout: Duration,
     pub(crate) readiness: Readiness,
+    pub(crate) space: Arc<SpaceMonitor>,
 }
 
 /// Reads what a node's state records about the members of its cluster.

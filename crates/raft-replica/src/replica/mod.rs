@@ -19,7 +19,7 @@ use crate::workers::{Ending, WorkerSet};
 pub(crate) use changes::NodeMemberService;
 pub(crate) use handle::is_overload;
 pub use handle::{MemberRecords, RETRY_BACKOFF, ReplicaHandle, lacks_leader};
-pub use observer::{NodeObserver, SnapshotOffer};
+pub use observer::NodeObserver;
 pub use readiness::NotReady;
 pub(crate) use readiness::Readiness;
 

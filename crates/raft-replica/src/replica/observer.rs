@@ -14,6 +14,7 @@ use crate::environment::watch;
 use crate::identity::record_dismissal;
 use crate::membership::{InitialMember, peers};
 use crate::settings::{SettingNames, Settings};
+use crate::space::SpaceMonitor;
 use crate::workers::{Ending, Observer, Span, lock};
 
 /// Logs the replica's notices, updates the transport's peers, and forwards each notice to the
@@ -22,8 +23,7 @@ pub struct NodeObserver {
     link: Mutex<Link>,
     /// Member names, from the state at startup and from memberships.
     names: Mutex<BTreeMap<NodeId, String>>,
-    /// The last offer that [`NodeObserver::take_snapshot_offer`] has not returned yet.
-    offer: Mutex<Option<SnapshotOffer>>,
+    space: Arc<SpaceMonitor>,
     /// The user's observer.
     user_observer: Arc<dyn Observer>,
     setting_names: &'static SettingNames,
@@ -36,13 +36,6 @@ pub struct NodeObserver {
     pub(crate) later_epoch: watch::Sender<Epoch>,
 }
 
-/// A snapshot offer from the leader.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SnapshotOffer {
-    /// Whether the disk has space for it.
-    pub fits: bool,
-}
-
 /// The transport, once the node has connected it.
 enum Link {
     /// There is no transport yet. Holds the last membership that was reported.
@@ -52,22 +45,21 @@ enum Link {
 
 impl NodeObserver {
     /// An observer without a transport. `names` are the known names of members.
-    pub(crate) fn new(names: BTreeMap<NodeId, String>, settings: &Settings) -> NodeObserver {
+    pub(crate) fn new(
+        names: BTreeMap<NodeId, String>,
+        settings: &Settings,
+        space: Arc<SpaceMonitor>,
+    ) -> NodeObserver {
         NodeObserver {
             link: Mutex::new(Link::Awaited(None)),
             names: Mutex::new(names),
-            offer: Mutex::default(),
+            space,
             user_observer: Arc::clone(&settings.observer),
             setting_names: settings.names,
             relocated: settings.relocated.clone(),
             data_dir: settings.data_dir.clone(),
             later_epoch: watch::Sender::new(Epoch::FIRST),
         }
-    }
-
-    /// The last offer since the previous call.
-    pub fn take_snapshot_offer(&self) -> Option<SnapshotOffer> {
-        lock(&self.offer).take()
     }
 
     /// Sets the transport, and keeps its peers up to date from now on. The peers are initially
@@ -176,9 +168,7 @@ impl Observer for NodeObserver {
             Notice::SnapshotInstalled(meta) => {
                 tracing::info!(position = %meta.position, "snapshot installed");
             }
-            Notice::SnapshotOffered { fits } => {
-                *lock(&self.offer) = Some(SnapshotOffer { fits: *fits });
-            }
+            Notice::SnapshotOffered { fits } => self.space.on_snapshot_offer(*fits),
             Notice::NeedsAnotherSnapshot(member) => {
                 tracing::warn!(
                     member = self.label(*member),
@@ -208,6 +198,7 @@ impl Observer for NodeObserver {
         {
             tracing::error!(%error, "cannot record that this member must not start again");
         }
+        self.space.close();
         self.user_observer.ended(ending);
     }
 

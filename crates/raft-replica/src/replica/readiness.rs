@@ -100,6 +100,9 @@ impl<R: Send + 'static> Replica<R> {
                 () = self.handle.sleep(REPLAY_POLL_INTERVAL) => {}
             }
         }
+
+        // The state may have needed less space before the replay.
+        self.handle.check_space().await;
         Ok(())
     }
 

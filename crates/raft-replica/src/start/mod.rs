@@ -24,7 +24,7 @@ use raft_core::{Config, Incarnation, Index, NodeId, Position, SnapshotMeta};
 use raft_driver::recovery::{Stores, install_newest_snapshot};
 use raft_driver::{DriverConfig, Found};
 use raft_net::{ApplicationService, Identity, Lineage, Peer, PeerService, Welcome};
-use raft_storage::{LogStore, RawStateMachine, SnapshotStore, StorageError};
+use raft_storage::{LogStore, RawStateMachine, SnapshotStore, SpaceNeeds, StorageError};
 
 use crate::directory::Owner;
 use crate::environment::Executor;
@@ -36,15 +36,12 @@ use crate::replica::{
 };
 use crate::runtime::NodeRuntime;
 use crate::settings::{DEFAULT_PEER_URL, Settings, StartMode};
+use crate::space::{self, Disk, SpaceMonitor, StateMeter};
 use crate::workers::WorkerSet;
 use checks::{check_directory, check_not_dismissed, dismiss};
 use join::{Admission, Applicant};
 use port::PeerPort;
 use sole_voter::SoleVoterCheck;
-
-/// The log retained for members that are catching up is capped at the disk size divided by this
-/// number.
-const CATCH_UP_DIVISOR: u64 = 4;
 
 /// A node whose log and snapshots are open. Its state is not open yet.
 pub struct Opened {
@@ -64,6 +61,7 @@ pub struct Opened {
     applicant: Option<Applicant>,
     log: Box<dyn LogStore>,
     snapshots: Arc<dyn SnapshotStore>,
+    state_meter: StateMeter,
 }
 
 /// A node whose replica runs, and whose peer port is not open yet.
@@ -98,6 +96,7 @@ pub(crate) async fn open(
     mut settings: Settings,
     mut runtime: NodeRuntime,
 ) -> Result<Opened, StartError> {
+    space::free_space_for_start(&settings.data_dir, settings.disk_reserve);
     settings.data_dir.sync_notes()?;
     loop {
         (settings, runtime) = match Box::pin(try_open(settings, runtime)).await? {
@@ -224,6 +223,7 @@ async fn try_open(
         port,
         applicant,
         log,
+        state_meter: StateMeter::Snapshots { store: Arc::clone(&snapshots), measured: None },
         snapshots,
     }))
 }
@@ -257,13 +257,11 @@ impl Opened {
         bootstrap.unwrap_or_else(|| self.owner.bootstrap.clone())
     }
 
-    /// Caps the log retained for members that are catching up at a quarter of the disk, if its size
-    /// is known.
-    pub fn limit_catch_up_log(&mut self, disk_bytes: Option<u64>) {
-        if let Some(disk_bytes) = disk_bytes {
-            let catch_up_bytes = &mut self.settings.raft_limits.catch_up_bytes;
-            *catch_up_bytes = (*catch_up_bytes).min(disk_bytes / CATCH_UP_DIVISOR);
-        }
+    /// Sets the function that tells how much [disk space](crate::space) the state needs. It is
+    /// called for each check of the disk, and may block briefly. The default suits a state whose
+    /// snapshots are copies.
+    pub fn measure_state_with(&mut self, measure: impl Fn() -> SpaceNeeds + Send + 'static) {
+        self.state_meter = StateMeter::Application(Box::new(measure));
     }
 
     /// Starts the replica with its state machine, and dials the peers.
@@ -296,9 +294,13 @@ impl Opened {
 
         let mut config = driver_config(&settings, &identity);
         config.force_new_cluster = record.will_force(&settings);
+        space::fit_log_to_disk(&settings.data_dir, &mut config.raft.limits);
         let (applied, mut names) = (stores.machine.applied().position.index, member_names()?);
         names.insert(identity.node, settings.name.clone());
-        let observer = Arc::new(NodeObserver::new(names, &settings));
+        let disk = Disk::new(settings.data_dir.clone(), settings.disk_reserve, self.state_meter);
+        let space =
+            Arc::new(runtime.blocking::<_, StartError>(|| Ok(SpaceMonitor::open(disk))).await?);
+        let observer = Arc::new(NodeObserver::new(names, &settings, Arc::clone(&space)));
         let (threads, replica_observer) = (settings.threads.clone(), Arc::clone(&observer));
         let environment = settings.environment.clone();
         let start =
@@ -339,6 +341,7 @@ impl Opened {
             has_peer_port,
             records,
             readiness,
+            space,
             election_timeout: settings.election_timeout,
         });
         if has_peer_port {
@@ -352,6 +355,7 @@ impl Opened {
             record.outlived,
             settings.data_dir.clone(),
         ));
+        handle.runtime.spawn(Arc::clone(&handle).monitor_space());
         let node = Replica { workers: replica, handle, observer, runtime };
         node.track_readiness();
         Ok(Started { node, report, settings, port, own, owner, applicant: self.applicant, record })

@@ -311,6 +311,11 @@ impl<R: Send + 'static> WorkerHandle<R> {
         self.shared.status()
     }
 
+    /// The size of the log after the newest snapshot, in bytes.
+    pub(crate) fn log_bytes_after_snapshot(&self) -> u64 {
+        self.shared.log_bytes_after_snapshot()
+    }
+
     /// The number of calls in flight.
     pub fn pending_calls(&self) -> u64 {
         self.shared.pending_calls()

@@ -240,6 +240,11 @@ impl<R> Shared<R> {
         lock(&self.raft).worker.status()
     }
 
+    /// The size of the log after the newest snapshot, in bytes.
+    pub fn log_bytes_after_snapshot(&self) -> u64 {
+        lock(&self.raft).worker.log_bytes_after_snapshot()
+    }
+
     /// The number of requests in flight.
     pub fn pending_calls(&self) -> u64 {
         lock(&self.calls).as_ref().map_or(0, PendingCalls::count)

@@ -8,6 +8,7 @@ mod offline;
 mod raft_runs;
 mod readiness;
 mod replicated;
+mod space;
 mod stop;
 mod support;
 mod threads;

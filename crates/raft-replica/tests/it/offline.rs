@@ -5,8 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use raft_core::{Entry, EntryKind, Index, Membership, NodeId, Position, SnapshotMeta, Term};
-use raft_replica::directory::{DataDir, DiskReserve, Owner};
+use raft_replica::directory::{DataDir, Owner};
 use raft_replica::offline::{ReplayError, StoppedMember};
+use raft_replica::space::DiskReserve;
 use raft_storage::memory::{MemoryDisk, MemoryState};
 use raft_storage::{LogStore, LogWrite, RawStateMachine, StorageError};
 use testkit::journal::{Journal, SPACES, command};

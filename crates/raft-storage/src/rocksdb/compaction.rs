@@ -11,14 +11,11 @@
 //! The space check therefore assumes the largest possible compaction in each level.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io::ErrorKind;
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::PoisonError;
 
 use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile};
 
 use super::database::{Database, failed, invalid_input};
-use super::directory;
 use crate::error::StorageError;
 use crate::state_store::Keyspace;
 
@@ -49,9 +46,11 @@ pub(super) fn compact(
     for name in database.family_names() {
         let Some(family) = database.rocks().cf_handle(name) else { continue };
         for KeyRange { from, to } in key_ranges(&files_of(database, name)?) {
+            let base = database.property(name, "rocksdb.base-level")?;
+            let bound = database.setup.compaction_bytes();
+            let needed = step_bytes(&files_of(database, name)?, base, bound);
             // The compaction may also flush what has been committed since.
-            let needed = database.space_needed(name, &database.files()?)?;
-            if !has_room(needed.manual + database.memtable_bytes()?) {
+            if !has_room(needed + database.memtable_bytes()?) {
                 return Ok(false);
             }
             database.rocks().compact_range_cf_opt(family, from, Some(to), &options);
@@ -91,39 +90,44 @@ fn key_ranges(files: &[LiveFile]) -> Vec<KeyRange> {
     ranges.map(|(from, to)| KeyRange { from, to: to.to_vec() }).collect()
 }
 
-impl Database {
-    /// Enables automatic compactions only if `free_bytes` is enough for the files that they write
-    /// before the old ones are removed. Returns how many bytes compactions and flushes may still
-    /// write. That includes a step of a manual compaction, which is how a full disk is freed.
-    pub(super) fn keep_compactions_within(&self, free_bytes: u64) -> Result<u64, StorageError> {
-        if free_bytes >= self.setup.ample_bytes() {
-            return self.allow_compactions(true).map(|()| 0);
-        }
-        let files = self.files()?;
-        let (mut automatic, mut manual) = (0, 0);
-        for name in self.family_names() {
-            let needed = self.space_needed(name, &files)?;
-            (automatic, manual) = (automatic.max(needed.automatic), manual.max(needed.manual));
-        }
-        // What is written while one compaction runs.
-        let others =
-            automatic * (self.setup.max_parallel_compactions() - 1) + self.memtable_bytes()?;
-        // Running compactions have already written part of what they need.
-        let written = self.temporary_bytes()?;
-        // Hysteresis: each option change writes a file, so re-enabling needs some extra space.
-        let margin = if *self.compactions_allowed() { 0 } else { self.setup.memtable_size() };
-        self.allow_compactions(automatic + others + margin <= free_bytes.saturating_add(written))?;
-        Ok((manual + others).saturating_sub(written))
+/// An upper bound on what one step writes, in bytes. It compacts all level 0 files into the level
+/// `base` together, and then writes at most `bound` into each other level.
+fn step_bytes(files: &[LiveFile], base: u64, bound: u64) -> u64 {
+    let mut levels = BTreeMap::<u64, u64>::new();
+    for file in files {
+        *levels.entry(file.level as u64).or_default() += file.size as u64;
     }
 
-    fn space_needed(
-        &self,
-        keyspace: &str,
-        files: &[LiveFile],
-    ) -> Result<SpaceNeeded, StorageError> {
-        let files = files.iter().filter(|file| file.column_family_name == keyspace);
-        let base = self.property(keyspace, "rocksdb.base-level")?;
-        Ok(SpaceNeeded::of(files, base, self.setup.compaction_bytes()))
+    let newest = levels.remove(&0).unwrap_or(0);
+    let into_base = if newest > 0 { newest + levels.remove(&base).unwrap_or(0) } else { 0 };
+    into_base + levels.values().map(|bytes| bound.min(*bytes)).sum::<u64>()
+}
+
+impl Database {
+    /// The most that compactions write before they free anything, in bytes. A compaction writes no
+    /// more than it reads, so a small state needs less than the bound that the options give.
+    pub(super) fn compaction_headroom(&self) -> Result<u64, StorageError> {
+        let state_bytes = self.sum("rocksdb.live-sst-files-size")? + self.memtable_bytes()?;
+        Ok(state_bytes.min(self.setup.ample_bytes()))
+    }
+
+    /// Enables automatic compactions only if their whole headroom is free.
+    pub(super) fn keep_compactions_within(&self, free_bytes: u64) -> Result<(), StorageError> {
+        let mut allowed = self.compactions_allowed.lock().unwrap_or_else(PoisonError::into_inner);
+        // Hysteresis: each option change writes a file, so re-enabling needs some extra space.
+        let margin = if *allowed { 0 } else { self.setup.memtable_size() };
+        let fits = self.compaction_headroom()? + margin <= free_bytes;
+        if fits == *allowed {
+            return Ok(());
+        }
+
+        let value = if fits { "false" } else { "true" };
+        for family in self.families() {
+            let set = self.rocks().set_options_cf(family, &[("disable_auto_compactions", value)]);
+            set.map_err(|error| failed("configure compactions of", self.directory(), &error))?;
+        }
+        *allowed = fits;
+        Ok(())
     }
 
     /// The live SST files.
@@ -166,67 +170,6 @@ impl Database {
             in_use += rows.bytes_in_use(known.map_or(0, |(_, count)| *count));
         }
         Ok(in_use)
-    }
-
-    /// The size of the SST files in the directory that are not part of the state: those being
-    /// written, and obsolete ones awaiting removal.
-    fn temporary_bytes(&self) -> Result<u64, StorageError> {
-        let known = self.sum("rocksdb.total-sst-files-size")?;
-        let mut found = 0;
-        for name in directory::list(self.directory())?.iter().filter(|name| name.ends_with(".sst"))
-        {
-            let path = self.directory().join(name);
-            match fs::metadata(&path) {
-                Ok(file) => found += file.len(),
-                Err(error) if error.kind() == ErrorKind::NotFound => {}
-                Err(error) => return Err(directory::failed("stat", &path, error)),
-            }
-        }
-        Ok(found.saturating_sub(known))
-    }
-
-    fn compactions_allowed(&self) -> MutexGuard<'_, bool> {
-        self.compactions_allowed.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn allow_compactions(&self, are_allowed: bool) -> Result<(), StorageError> {
-        let mut allowed = self.compactions_allowed();
-        if *allowed == are_allowed {
-            return Ok(());
-        }
-        let value = if are_allowed { "false" } else { "true" };
-        for family in self.families() {
-            let set = self.rocks().set_options_cf(family, &[("disable_auto_compactions", value)]);
-            set.map_err(|error| failed("configure compactions of", self.directory(), &error))?;
-        }
-        *allowed = are_allowed;
-        Ok(())
-    }
-}
-
-/// Upper bounds on what the compactions of one keyspace write before they free anything, in bytes.
-struct SpaceNeeded {
-    /// One automatic compaction, which merges files into the next level.
-    automatic: u64,
-    /// One step of a manual compaction, which does that for each level in turn.
-    manual: u64,
-}
-
-impl SpaceNeeded {
-    /// All level 0 files are compacted into the level `base` together. Compactions between lower
-    /// levels are limited to `bound`.
-    fn of<'a>(files: impl Iterator<Item = &'a LiveFile>, base: u64, bound: u64) -> SpaceNeeded {
-        let mut levels = BTreeMap::<u64, u64>::new();
-        for file in files {
-            *levels.entry(file.level as u64).or_default() += file.size as u64;
-        }
-        let newest = levels.remove(&0).unwrap_or(0);
-        let older: u64 = levels.values().sum();
-        let into_base = if newest > 0 { newest + levels.remove(&base).unwrap_or(0) } else { 0 };
-        SpaceNeeded {
-            automatic: into_base.max(older.min(bound)),
-            manual: into_base + levels.values().map(|bytes| bound.min(*bytes)).sum::<u64>(),
-        }
     }
 }
 
@@ -315,19 +258,8 @@ mod tests {
     }
 
     #[test]
-    fn level_0_is_compacted_as_a_whole_and_lower_levels_within_a_bound() {
-        let largest = |files: &[LiveFile]| SpaceNeeded::of(files.iter(), 5, 50).automatic;
-        assert_eq!(largest(&[]), 0);
-        assert_eq!(largest(&[file(0, 10), file(0, 10)]), 20);
-        assert_eq!(largest(&[file(0, 10), file(0, 10), file(5, 40), file(6, 100)]), 60);
-        assert_eq!(largest(&[file(0, 10), file(5, 15), file(6, 100)]), 50);
-        assert_eq!(largest(&[file(6, 30)]), 30);
-        assert_eq!(largest(&[file(5, 40), file(6, 100)]), 50);
-    }
-
-    #[test]
     fn a_manual_step_needs_space_for_a_compaction_into_each_level() {
-        let step = |files: &[LiveFile]| SpaceNeeded::of(files.iter(), 4, 50).manual;
+        let step = |files: &[LiveFile]| step_bytes(files, 4, 50);
         assert_eq!(step(&[]), 0);
         assert_eq!(step(&[file(6, 100), file(6, 100)]), 50);
         assert_eq!(step(&[file(0, 60), file(4, 70), file(5, 30), file(6, 100)]), 210);

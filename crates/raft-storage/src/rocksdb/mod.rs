@@ -63,7 +63,7 @@ use crate::directory::{DirectoryId, lock};
 use crate::error::StorageError;
 use crate::files::{Files, Lock, OsFiles};
 use crate::snapshot_store::SnapshotSource;
-use crate::state_store::{Checkpoint, Keyspace, Mutation, StateStore, StateView};
+use crate::state_store::{Checkpoint, Keyspace, Mutation, SpaceNeeds, StateStore, StateView};
 
 pub(crate) use self::install::read_snapshot;
 pub use self::log::{RocksLog, RocksLogConfig, RocksLogFactory};
@@ -346,8 +346,15 @@ impl StateStore for RocksState {
         self.database().sum("rocksdb.live-sst-files-size").unwrap_or(0)
     }
 
-    fn buffered_bytes(&self) -> u64 {
-        self.database().memtable_bytes().unwrap_or(0)
+    fn space_needs(&self) -> SpaceNeeds {
+        let flush_bytes = self.database().memtable_bytes().unwrap_or(0);
+        let compaction_bytes = self.database().compaction_headroom().unwrap_or(0);
+        // A snapshot's files are hard links to the state's files.
+        SpaceNeeds { flush_bytes, headroom_bytes: flush_bytes + compaction_bytes }
+    }
+
+    fn keep_compactions_within(&self, free_bytes: u64) -> Result<(), StorageError> {
+        self.database().keep_compactions_within(free_bytes)
     }
 
     fn begin_flush(&self) -> Result<(), StorageError> {
@@ -360,20 +367,12 @@ impl StateStore for RocksState {
         self.database().flush(false).inspect_err(|_| writer.failed = true)
     }
 
-    fn snapshot_bytes(&self) -> u64 {
-        // A snapshot's files are hard links to the state's files.
-        self.buffered_bytes()
-    }
-
     fn bytes_in_use(&self, row_counts: &[(Keyspace, u64)]) -> Result<u64, StorageError> {
         // The estimate covers the memtables too, whose tombstones make rows in files obsolete.
         let in_use = u128::from(self.database().bytes_in_use(row_counts)?);
         let files = u128::from(self.size_bytes());
-        Ok((files * in_use / (files + u128::from(self.buffered_bytes())).max(1)) as u64)
-    }
-
-    fn keep_compactions_within(&self, free_bytes: u64) -> Result<u64, StorageError> {
-        self.database().keep_compactions_within(free_bytes)
+        let memtables = u128::from(self.database().memtable_bytes()?);
+        Ok((files * in_use / (files + memtables).max(1)) as u64)
     }
 }
 

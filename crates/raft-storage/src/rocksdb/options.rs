@@ -173,7 +173,7 @@ impl Setup {
     }
 
     /// The maximum number of concurrent compactions.
-    pub(super) fn max_parallel_compactions(&self) -> u64 {
+    fn max_parallel_compactions(&self) -> u64 {
         let jobs = u64::from(self.background_jobs());
         jobs - (jobs / 4).max(1)
     }

@@ -33,10 +33,14 @@ use crate::error::StorageError;
 use crate::files::{File, Files};
 use crate::snapshot_store::{Chunk, ChunkSink, SnapshotSink, SnapshotSource, SnapshotStore};
 
+/// A local snapshot checks the free space each time it has grown by this many bytes. A smaller one
+/// is always attempted, since it lets the node purge its log.
+const SPACE_CHECK_BYTES: u64 = 256 * 1024;
+
 /// A [`SnapshotStore`] in a directory; see the [module](self).
 pub struct FileSnapshots {
     registry: Arc<Registry>,
-    /// The disk space that must remain free after receiving a snapshot, in bytes.
+    /// The disk space that must remain free next to a new snapshot, in bytes.
     reserve: u64,
 }
 
@@ -69,7 +73,7 @@ impl FileSnapshots {
         Ok(Some(Box::new(FileSource::new(Arc::new(registry), newest)?)))
     }
 
-    /// Rejects incoming snapshots that would leave less than `reserve` bytes of disk space free.
+    /// Rejects new snapshots that would leave less than `reserve` bytes of disk space free.
     #[must_use]
     pub fn with_reserve(self, reserve: u64) -> FileSnapshots {
         FileSnapshots { reserve, ..self }
@@ -82,7 +86,7 @@ impl SnapshotStore for FileSnapshots {
     }
 
     fn create(&self) -> Result<Box<dyn SnapshotSink>, StorageError> {
-        Ok(Box::new(FileSink::new(self.registry.clone())?))
+        Ok(Box::new(FileSink::new(self.registry.clone(), self.reserve)?))
     }
 
     fn open_newest(&self) -> Result<Box<dyn SnapshotSource>, StorageError> {
@@ -141,12 +145,33 @@ impl SnapshotStore for FileSnapshots {
 struct FileSink {
     registry: Arc<Registry>,
     builder: SnapshotBuilder,
+    reserve: u64,
+    /// The bytes written since the last check of the free space.
+    unchecked: u64,
 }
 
 impl FileSink {
-    fn new(registry: Arc<Registry>) -> Result<FileSink, StorageError> {
+    fn new(registry: Arc<Registry>, reserve: u64) -> Result<FileSink, StorageError> {
         let builder = SnapshotBuilder::new(registry.clone())?;
-        Ok(FileSink { registry, builder })
+        Ok(FileSink { registry, builder, reserve, unchecked: 0 })
+    }
+
+    /// Fails before the snapshot fills the disk, where the next write of the log would end the node.
+    fn check_space(&mut self, bytes: u64) -> Result<(), StorageError> {
+        self.unchecked += bytes;
+        if self.unchecked < SPACE_CHECK_BYTES {
+            return Ok(());
+        }
+        self.unchecked = 0;
+
+        let files = &self.registry.files;
+        let failed = |error| StorageError::io("write a snapshot to", files.describe(""), error);
+        match files.disk_space("").map_err(failed)? {
+            Some(space) if space.free_bytes < bytes.saturating_add(self.reserve) => {
+                Err(failed(io::ErrorKind::StorageFull.into()))
+            }
+            _ => Ok(()),
+        }
     }
 }
 
@@ -156,6 +181,7 @@ impl SnapshotSink for FileSink {
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
+        self.check_space(bytes.len() as u64)?;
         self.builder.write(bytes)
     }
 

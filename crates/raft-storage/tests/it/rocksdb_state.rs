@@ -154,6 +154,27 @@ fn tombstones_of_unflushed_rows_leave_the_other_rows_in_use() {
 }
 
 #[test]
+fn compactions_need_the_size_of_a_small_state_and_a_fixed_headroom_for_a_large_one() {
+    let directory = temp_dir();
+    let mut config = small();
+    config.options.write_buffer_bytes = 64 * 1024;
+    let store = RocksState::open(&directory.path().join("state"), &KEYSPACES, config).unwrap();
+    let value = random_bytes(1024 * 1024);
+    let grow = |keys: std::ops::Range<u8>| {
+        let row = |key| Mutation::Put(Keyspace(1), Bytes::copy_from_slice(&[key]), value.clone());
+        store.commit(keys.map(row).collect()).unwrap();
+        store.flush().unwrap();
+        let needs = store.space_needs();
+        needs.headroom_bytes - needs.flush_bytes
+    };
+
+    assert_eq!(grow(0..2) >> 20, 2);
+    let headroom = grow(2..8);
+    assert!(headroom < store.size_bytes(), "{headroom} bytes are needed");
+    assert_eq!(grow(8..12), headroom);
+}
+
+#[test]
 fn files_are_compacted_only_if_there_is_space() {
     let directory = temp_dir();
     let store = open(directory.path());
@@ -167,10 +188,10 @@ fn files_are_compacted_only_if_there_is_space() {
         put(&store, 100 - round);
         put(&store, round);
         store.flush().unwrap();
-        assert!(store.keep_compactions_within(0).unwrap() > 0);
+        store.keep_compactions_within(store.size_bytes() - 1).unwrap();
     }
     assert_eq!(tables(), 40, "nothing was compacted");
-    assert_eq!(store.keep_compactions_within(u64::MAX).unwrap(), 0, "there is room for everything");
+    store.keep_compactions_within(u64::MAX).unwrap();
     until_blocking("a compaction", || tables() != 40);
     assert_eq!(read(&*store.view()), 20);
 }
@@ -359,9 +380,14 @@ fn an_installed_state_from_memory_is_compacted_though_other_compactions_wait() {
     config.options.compactions_wait_for_space = true;
     let on_disk = RocksState::open(&directory.path().join("state"), &KEYSPACES, config).unwrap();
     on_disk.install(&mut *snapshots.open_newest().unwrap()).unwrap();
-    let needed = on_disk.keep_compactions_within(0).unwrap();
+    let mut needed = 0;
+    let first_step = &mut |bytes| {
+        needed = needed.max(bytes);
+        needed < 1024 * 1024
+    };
+    on_disk.reclaim(first_step).unwrap();
     // Left in level 0, all 64 MiB would be compacted at once.
-    assert!(needed < 16 * 1024 * 1024, "a compaction needs {needed} bytes");
+    assert!((1..16).contains(&(needed >> 20)), "a compaction needs {needed} bytes");
 }
 
 #[test]

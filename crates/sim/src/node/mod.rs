@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use kv_statemachine::auth::{Access, Caller, Need, needs};
 use kv_statemachine::background::leases::{LeaseCall, LeaseKeeper, LeaseResponse, LeaseTiming};
-use kv_statemachine::background::{AutoCompaction, Compactor, SpaceAlarm, SpaceUsage};
+use kv_statemachine::background::{AutoCompaction, Compactor, SpaceAlarm};
 use kv_statemachine::watch::WatchConfig;
 use kv_statemachine::{KvReader, KvView, Lease, Operation, RangeRequest, ReadError, Reply, codec};
 use raft_core::{Ignored, NodeId, RoleName, SnapshotMeta, Status, StopReason, Term, Time};
@@ -263,10 +263,10 @@ impl Process {
         let is_leader = status.role == RoleName::Leader;
         let compactor = self.compactor.as_mut();
         let compaction = compactor.and_then(|job| job.run(now, &view, is_leader));
-        let space =
-            SpaceUsage { free: Some(free_bytes), reserve: RESERVE_BYTES, ..SpaceUsage::default() };
+        let reserves = if self.space_alarm.is_raised(view.alarms()) { 2 } else { 1 };
+        let is_low = free_bytes < reserves * RESERVE_BYTES;
         let is_offered = std::mem::take(&mut self.is_offered_snapshot);
-        let alarm = self.space_alarm.run(view.alarms(), &space, is_offered, status.last);
+        let alarm = self.space_alarm.run(view.alarms(), is_low, is_offered, status.last);
         let compaction = compaction.map(Operation::Compact);
         // After a disk error, the next run retries.
         let leases = self.leases.run(now, &view, self.leading_term()).unwrap_or_default();

@@ -96,7 +96,7 @@ impl Process {
             let reader = state.reader();
             let auth = AuthSettings { bcrypt_cost: 4, ..AuthSettings::default() };
             let settings = KvSettings { auth, ..KvSettings::default() };
-            let service = KvService::start(opened, state, store, None, settings).await?;
+            let service = KvService::start(opened, state, store, settings).await?;
             Ok::<_, StartError>((service, reader))
         };
         let (service, reader) =

@@ -1,0 +1,215 @@
+//! Decides which writes fit on the disk and into the quota.
+//!
+//! The [engine](raft_replica::space) watches the disk. While it reports a shortage, this node
+//! rejects puts before they reach the log, and [raises its alarm](crate::background::space), which
+//! makes all members reject them. Reads, deletes and compactions continue.
+//!
+//! A delete writes the deleted keys again, as history, which a history compaction removes later.
+//! The headroom includes that, or nobody could delete the data that fills the disk.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use kv_statemachine::auth::Caller;
+use kv_statemachine::limits::MAX_TOUCHED_BYTES;
+use kv_statemachine::{
+    Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, KvError, KvReader, Operation, codec,
+};
+use raft_replica::space::{SpaceLevel, SpaceReport};
+use raft_storage::{SpaceNeeds, StateStore};
+use tokio::sync::{Mutex, OwnedRwLockReadGuard, RwLock};
+
+use crate::client::Inner;
+use crate::error::Error;
+
+/// Deleted data is written again as history, and once more when the store compacts its files.
+const WRITES_PER_DELETED_BYTE: u64 = 2;
+
+/// The disk space that the store needs, including that for the largest possible delete.
+pub fn space_needs(store: &dyn StateStore, reader: &KvReader) -> SpaceNeeds {
+    let needs = store.space_needs();
+    let deletable = reader.view().deletable_bytes().min(MAX_TOUCHED_BYTES);
+    let headroom_bytes = needs.headroom_bytes + WRITES_PER_DELETED_BYTE * deletable;
+    SpaceNeeds { headroom_bytes, ..needs }
+}
+
+/// How much the clients of this node may still write.
+pub struct WriteLimits {
+    /// The maximum size of the state, in bytes.
+    pub quota: Option<u64>,
+    /// The bytes that certainly fit into the quota. Each put subtracts its uncompressed size.
+    puttable: AtomicU64,
+    /// The bytes that may be deleted until the next check of the disk; [`u64::MAX`] for any number.
+    deletable: AtomicU64,
+    /// With a quota, each put holds a read lock until it is applied.
+    puts_in_flight: Arc<RwLock<()>>,
+    /// Held by the put that measures the state, so that the others can use its result.
+    measuring: Mutex<()>,
+}
+
+/// Held from the admission of a put until it is applied.
+pub type QuotaGuard = OwnedRwLockReadGuard<()>;
+
+impl WriteLimits {
+    pub fn new(quota: Option<u64>) -> WriteLimits {
+        WriteLimits {
+            quota,
+            puttable: AtomicU64::new(0),
+            deletable: AtomicU64::new(u64::MAX),
+            puts_in_flight: Arc::default(),
+            measuring: Mutex::new(()),
+        }
+    }
+
+    /// Takes in a check of the disk, and what other members have written.
+    pub fn update(&self, report: &SpaceReport, state_bytes: u64, needs: SpaceNeeds) {
+        if let Some(quota) = self.quota {
+            let left = quota.saturating_sub(state_bytes + needs.flush_bytes);
+            self.puttable.fetch_min(left, Ordering::Relaxed);
+        }
+
+        // Deletes must leave room for the compaction that frees their data. It rewrites one
+        // keyspace at a time, so it does not need the store's whole headroom.
+        let deletable = report.spare_bytes.map(|spare_bytes| {
+            spare_bytes.saturating_sub(needs.headroom_bytes / 2) / WRITES_PER_DELETED_BYTE
+        });
+        let deletable = deletable.filter(|bytes| *bytes < MAX_TOUCHED_BYTES);
+        self.deletable.store(deletable.unwrap_or(u64::MAX), Ordering::Relaxed);
+    }
+
+    /// Admits a delete. `measure` returns its size, which is usually not needed.
+    ///
+    /// # Errors
+    ///
+    /// [`KvError::TooLarge`]; a smaller delete may be admitted.
+    pub fn admit_deletion(&self, measure: impl FnOnce() -> u64) -> Result<(), KvError> {
+        let is_unlimited = self.deletable.load(Ordering::Relaxed) == u64::MAX;
+        if is_unlimited || take(&self.deletable, measure()) {
+            Ok(())
+        } else {
+            Err(KvError::TooLarge)
+        }
+    }
+
+    /// Admits a put if it certainly fits into the quota.
+    async fn try_admit_put(&self, bytes: u64) -> Option<QuotaGuard> {
+        let guard = Arc::clone(&self.puts_in_flight).read_owned().await;
+        take(&self.puttable, bytes).then_some(guard)
+    }
+}
+
+impl Inner {
+    /// Checks that the disk has space for puts.
+    ///
+    /// # Errors
+    ///
+    /// [`KvError::NoSpace`].
+    pub fn check_disk(&self) -> Result<(), KvError> {
+        if self.replica.space().level == SpaceLevel::Short { Err(KvError::NoSpace) } else { Ok(()) }
+    }
+
+    /// Admits a put of this size into the quota.
+    ///
+    /// # Errors
+    ///
+    /// [`KvError::NoSpace`], once the alarm is raised. Otherwise the errors of a linearizable read.
+    pub async fn admit_put(&self, bytes: u64) -> Result<Option<QuotaGuard>, Error> {
+        let Some(quota) = self.space.quota else { return Ok(None) };
+        if let Some(guard) = self.space.try_admit_put(bytes).await {
+            return Ok(Some(guard));
+        }
+        Box::pin(self.measure_and_admit_put(bytes, quota)).await.map(Some)
+    }
+
+    /// Only the state's compressed files count toward the quota. So this waits until the earlier
+    /// puts are applied, and flushes them if they could make the difference.
+    async fn measure_and_admit_put(&self, bytes: u64, quota: u64) -> Result<QuotaGuard, Error> {
+        // Until the node is ready, its state may be much smaller than the cluster's.
+        if self.replica.check_ready().is_err() {
+            self.replica.read_index().await?;
+        }
+        let measuring = self.space.measuring.lock().await;
+        if self.reader.alarms().is_raised(AlarmKind::NO_SPACE) {
+            return Err(KvError::NoSpace.into());
+        }
+        if let Some(guard) = self.space.try_admit_put(bytes).await {
+            return Ok(guard);
+        }
+
+        let exclusive = Arc::clone(&self.space.puts_in_flight).write_owned().await;
+        // In this order, a flush in between counts twice instead of never.
+        let mut buffered = self.store.space_needs().flush_bytes;
+        let mut left = quota.saturating_sub(self.store.size_bytes() + bytes);
+        if (1..=buffered).contains(&left) {
+            self.check_disk()?;
+            let store = Arc::clone(&self.store);
+            let flushed = self.runtime.spawn_blocking(move || store.flush()).await;
+            flushed
+                .map_err(|_| Error::Stopped)?
+                .map_err(|error| Error::Storage(error.to_string()))?;
+            buffered = 0;
+            left = quota.saturating_sub(self.store.size_bytes() + bytes);
+        }
+
+        if left == 0 {
+            drop((exclusive, measuring));
+            self.change_own_alarm(AlarmAction::Raise).await;
+            return Err(KvError::NoSpace.into());
+        }
+        self.space.puttable.store(left - buffered, Ordering::Relaxed);
+        Ok(exclusive.downgrade())
+    }
+
+    /// Raises or clears this member's alarm `NOSPACE`, and logs the outcome.
+    pub async fn change_own_alarm(&self, action: AlarmAction) {
+        if action == AlarmAction::Raise && self.space.quota.is_some() && self.check_disk().is_ok() {
+            tracing::warn!(
+                state_bytes = self.store.size_bytes(),
+                quota_bytes = self.space.quota,
+                "the state has reached its quota: puts are rejected; delete keys and compact, or \
+                 start all members with a larger quota"
+            );
+        }
+
+        let alarm = Alarm { kind: AlarmKind::NO_SPACE, member: self.replica.member };
+        let request = AlarmRequest { action, alarm, source: AlarmSource::Member };
+        let command = codec::encode_as(&Caller::Node, &Operation::Alarm(request));
+        match self.replica.write(codec::FORMAT, command, None).await {
+            Ok(_) => tracing::info!(?action, alarm = %alarm.kind, "alarm changed"),
+            Err(error) => tracing::debug!(?action, %error, "alarm not changed yet"),
+        }
+    }
+}
+
+/// Subtracts the bytes if that many are left.
+fn take(left: &AtomicU64, bytes: u64) -> bool {
+    left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(bytes)).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn update(limits: &WriteLimits, spare_bytes: Option<u64>) {
+        let mut report = SpaceReport::default();
+        report.spare_bytes = spare_bytes;
+        limits.update(&report, 0, SpaceNeeds { flush_bytes: 0, headroom_bytes: 400 });
+    }
+
+    #[test]
+    fn deletes_share_the_space_that_a_compaction_leaves() {
+        let limits = WriteLimits::new(None);
+        update(&limits, Some(1000));
+        let admitted = [401, 300, 101, 100, 0].map(|bytes| limits.admit_deletion(|| bytes).is_ok());
+        assert_eq!(admitted, [false, true, false, true, true]);
+    }
+
+    #[test]
+    fn deletes_are_not_measured_while_any_would_fit() {
+        let limits = WriteLimits::new(None);
+        for spare_bytes in [None, Some(1 << 30)] {
+            update(&limits, spare_bytes);
+            assert_eq!(limits.admit_deletion(|| panic!("the delete is measured")), Ok(()));
+        }
+    }
+}

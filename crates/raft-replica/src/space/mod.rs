@@ -1,0 +1,221 @@
+//! Keeps a node's disk from filling up (docs/adr/0042-disk-space-in-the-engine.md).
+//!
+//! A node that cannot write its log fails, so writes must be rejected earlier. A node keeps two
+//! amounts free:
+//!
+//! - The [*reserve*](DiskReserve) is for its own log entries, and for writes that are under way.
+//! - The *headroom* is what the state writes before it frees anything: a snapshot next to the
+//!   previous one, or a compaction of its files. By default it is the size of the newest snapshot
+//!   and of the log after it; see [`Opened::measure_state_with`](crate::Opened::measure_state_with).
+//!
+//! ```text
+//!   free space
+//!   ─ headroom + 2½ reserves ─  the ballast, a file of half the reserve, is created
+//!   ─ headroom + 2 reserves ──  above this, the level becomes Enough
+//!   ─ headroom + 1 reserve ───  below this, the level is Short: writes are rejected
+//!   ─ ¼ reserve ──────────────  the ballast is deleted, so that the node can still run and restart
+//! ```
+//!
+//! The node measures its disk on a timer, and publishes a [`SpaceReport`]. The application reads it
+//! before a write, since only the application knows which commands free space.
+//! [`ReplicatedNode`](crate::ReplicatedNode) does that.
+//!
+//! The log takes a bounded share of the disk. When space runs low, the node also takes snapshots
+//! early: the log is purged only up to the newest snapshot, which may also pin files that the state
+//! has replaced.
+
+mod disk;
+mod snapshots;
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use raft_core::Position;
+use tokio::time::{Instant, sleep};
+
+use crate::environment::watch;
+use crate::replica::ReplicaHandle;
+use crate::workers::lock;
+
+pub(crate) use disk::{Disk, StateMeter, fit_log_to_disk, free_space_for_start};
+use snapshots::SnapshotSchedule;
+
+/// The range of the interval between checks.
+const MIN_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How much space a node keeps free on the file systems of its data directory, on top of what its
+/// state needs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum DiskReserve {
+    /// 5% of the file system, up to 256 MiB.
+    #[default]
+    Auto,
+    /// This many bytes. With 0 no write is rejected, and the node fails when the disk is full.
+    Bytes(u64),
+}
+
+impl DiskReserve {
+    const AUTO_DIVISOR: u64 = 20;
+    const AUTO_MAX_BYTES: u64 = 256 * 1024 * 1024;
+
+    /// The reserve for a file system of this size, in bytes.
+    pub fn bytes(self, total_bytes: u64) -> u64 {
+        match self {
+            DiskReserve::Auto => {
+                (total_bytes / DiskReserve::AUTO_DIVISOR).min(DiskReserve::AUTO_MAX_BYTES)
+            }
+            DiskReserve::Bytes(bytes) => bytes,
+        }
+    }
+}
+
+/// Where the free space is, relative to the two thresholds of the [module](self).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SpaceLevel {
+    /// Writes may be accepted. This is also the level if the free space is unknown.
+    #[default]
+    Enough,
+    /// Between the thresholds, after a shortage or a start. Writes that were rejected should stay
+    /// rejected, or the first few would cause the next shortage.
+    Recovering,
+    /// Writes must be rejected, unless they free space.
+    Short,
+}
+
+/// The result of a check of the disk. Sizes are in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SpaceReport {
+    /// The level of the file system that is worst off.
+    pub level: SpaceLevel,
+    /// The free space on the file system that is nearest to a shortage; `None` if unknown.
+    pub free_bytes: Option<u64>,
+    /// The reserve on that file system.
+    pub reserve_bytes: u64,
+    /// The headroom on that file system.
+    pub headroom_bytes: u64,
+    /// What the state may write without taking the space of the log; `None` if there is no limit.
+    pub spare_bytes: Option<u64>,
+    /// How many times a leader has offered this node a snapshot.
+    pub snapshot_offers: u64,
+    /// Whether this node needs a snapshot that does not fit on its disk. It gets no entries
+    /// meanwhile, so writes to other members do not fill its disk.
+    pub lacks_space_for_snapshot: bool,
+    /// What a flush of the state would write.
+    flush_bytes: u64,
+}
+
+impl SpaceReport {
+    /// Whether the node should free all the space that it can.
+    pub fn needs_space(&self) -> bool {
+        self.level != SpaceLevel::Enough || self.lacks_space_for_snapshot
+    }
+
+    /// Whether the state may write this much.
+    pub fn has_room_for(&self, bytes: u64) -> bool {
+        self.spare_bytes.is_none_or(|spare_bytes| bytes <= spare_bytes)
+    }
+
+    /// Whether the state may flush its write buffers. A flush that fails ends the node.
+    pub fn has_room_for_flush(&self) -> bool {
+        self.has_room_for(self.flush_bytes)
+    }
+
+    /// The time until the next check, in which a disk that takes 1 GB/s loses a quarter of its free
+    /// space.
+    fn interval(&self) -> Duration {
+        let nanoseconds = self.free_bytes.unwrap_or(u64::MAX) / 4;
+        Duration::from_nanos(nanoseconds).clamp(MIN_INTERVAL, MAX_INTERVAL)
+    }
+}
+
+/// A node's disk, and the last report about it.
+pub(crate) struct SpaceMonitor {
+    /// `None` once the node has ended. Locked during a check, so that reports stay in order.
+    disk: Mutex<Option<Disk>>,
+    report: watch::Sender<SpaceReport>,
+}
+
+impl SpaceMonitor {
+    /// Makes the first check. This blocks.
+    pub fn open(mut disk: Disk) -> SpaceMonitor {
+        let report = watch::Sender::new(disk.check(0));
+        SpaceMonitor { disk: Mutex::new(Some(disk)), report }
+    }
+
+    /// Records that a leader has offered a snapshot.
+    pub fn on_snapshot_offer(&self, fits: bool) {
+        self.report.send_modify(|report| {
+            report.snapshot_offers += 1;
+            report.lacks_space_for_snapshot = !fits;
+        });
+    }
+
+    /// Releases the stores, and leaves the data directory alone from now on.
+    pub fn close(&self) {
+        lock(&self.disk).take();
+    }
+
+    /// Measures the disk, and publishes the result. This blocks.
+    fn check(&self, log_bytes_after_snapshot: u64) {
+        let mut disk = lock(&self.disk);
+        let Some(disk) = disk.as_mut() else { return };
+
+        let measured = disk.check(log_bytes_after_snapshot);
+        self.report.send_modify(|report| {
+            let SpaceReport { snapshot_offers, lacks_space_for_snapshot, .. } = *report;
+            *report = SpaceReport { snapshot_offers, lacks_space_for_snapshot, ..measured };
+        });
+    }
+}
+
+/// Disk space.
+impl<R: Send + 'static> ReplicaHandle<R> {
+    /// The result of the last check of the disk. This is cheap enough for every write.
+    pub fn space(&self) -> SpaceReport {
+        *self.space.report.borrow()
+    }
+
+    /// A channel with the result of each check, at least four times a second while the node runs.
+    pub fn space_reports(&self) -> watch::Receiver<SpaceReport> {
+        self.space.report.subscribe()
+    }
+
+    /// Checks the disk now. Once the node has ended, this returns the last result.
+    pub async fn check_space(&self) -> SpaceReport {
+        let monitor = Arc::clone(&self.space);
+        let log_bytes = self.workers.log_bytes_after_snapshot();
+        // An error means that the node has ended.
+        let _ = self.runtime.spawn_blocking(move || monitor.check(log_bytes)).await;
+        self.space()
+    }
+
+    /// Checks the disk on a timer, and takes snapshots to free space, until the node has ended.
+    pub(crate) async fn monitor_space(self: Arc<Self>) {
+        let mut schedule = SnapshotSchedule::new();
+        let mut offers = 0;
+        let mut log_end = Position::default();
+        while !self.has_ended() {
+            let report = self.check_space().await;
+            let status = self.status();
+
+            // A node that gets entries again needs no snapshot: another leader had a longer log.
+            if report.snapshot_offers == offers && status.last != log_end {
+                let clear = |report: &mut SpaceReport| {
+                    report.snapshot_offers == offers
+                        && std::mem::take(&mut report.lacks_space_for_snapshot)
+                };
+                self.space.report.send_if_modified(clear);
+            }
+            offers = report.snapshot_offers;
+            log_end = status.last;
+
+            if !status.takes_snapshot && schedule.take_due(&report, status.applied, Instant::now())
+            {
+                self.reclaim_space(report.needs_space());
+            }
+            sleep(report.interval()).await;
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! Tests of a `ReplicatedNode` on a small disk, with the default limits.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use raft_replica::directory::DataDir;
+use raft_replica::space::DiskReserve;
+use raft_replica::{Replicated, ReplicatedNode, ReplicationError};
+use raft_storage::files::Files;
+use raft_storage::testing::{Outage, SimFiles};
+use serde::{Deserialize, Serialize};
+use testkit::election::LONG_TIMEOUT;
+use testkit::wait::{STEP_TIMEOUT, until, until_blocking};
+
+use crate::support::stable_cluster;
+
+const DISK_BYTES: u64 = 64 << 20;
+const TEXT_BYTES: usize = 256 << 10;
+
+const BALLAST: &str = "member/ballast";
+/// The file of another program.
+const FILLER: &str = "filler";
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Archive {
+    /// How many commands were applied.
+    commands: u64,
+    texts: Vec<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Command {
+    Skip(String),
+    Keep(String),
+    Clear,
+}
+
+impl Replicated for Archive {
+    type Command = Command;
+    type Reply = u64;
+
+    fn apply(&mut self, command: Command) -> u64 {
+        match command {
+            Command::Skip(_) => {}
+            Command::Keep(text) => self.texts.push(text),
+            Command::Clear => self.texts.clear(),
+        }
+        self.commands += 1;
+        self.commands
+    }
+
+    fn frees_space(command: &Command) -> bool {
+        matches!(command, Command::Clear)
+    }
+}
+
+type Node = ReplicatedNode<Archive>;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_small_state_takes_far_more_writes_than_the_disk_holds() {
+    let mut disk = small_disk();
+    let node = start(&disk).await;
+    let writes = 3 * DISK_BYTES / TEXT_BYTES as u64;
+    let mut most_used = 0;
+    for _ in 0..writes {
+        node.write(Command::Skip(text())).await.expect("write");
+        // The test must not depend on how fast snapshots are.
+        until("the snapshot", async || !node.replica().status().takes_snapshot).await;
+        most_used = most_used.max(disk.used_bytes());
+    }
+    assert!(most_used < DISK_BYTES / 4, "the node has used {most_used} bytes");
+
+    let node = restart(node, &mut disk).await;
+    assert_eq!(node.write(Command::Skip(text())).await, Ok(writes + 1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_state_that_fills_the_disk_restarts_and_can_be_cleared() {
+    let mut disk = small_disk();
+    let node = start(&disk).await;
+    // A rejection may end when the snapshot in progress has replaced the previous one.
+    let mut kept = 0;
+    until("the state to fill the disk", async || {
+        while is_accepted(&node, Command::Keep(text())).await {
+            kept += 1;
+        }
+        let status = node.replica().status();
+        !status.takes_snapshot && kept * TEXT_BYTES as u64 > DISK_BYTES / 4
+    })
+    .await;
+
+    let node = restart(node, &mut disk).await;
+    assert_eq!(node.read(|archive| archive.texts.len() as u64).await, Ok(kept));
+    node.write(Command::Clear).await.expect("clear on a full disk");
+    until("the space to be freed", async || {
+        node.take_snapshot().await.expect("take a snapshot");
+        disk.used_bytes() < DISK_BYTES / 4
+    })
+    .await;
+    until_accepted(&node).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_command_that_frees_space_ends_a_shortage() {
+    let disk = small_disk();
+    let node = start(&disk).await;
+    for _ in 0..32 {
+        node.write(Command::Keep(text())).await.expect("write");
+    }
+    node.take_snapshot().await.expect("take a snapshot");
+
+    // A second copy of the state's 8 MiB does not fit.
+    fill_leaving(&disk, 6 << 20);
+    until_rejected(&node).await;
+    let batch = node.write_batch([Command::Clear, Command::Keep(text())]).await;
+    assert_eq!(batch, Err(ReplicationError::DiskFull { member: node.id() }));
+    let error = node.take_snapshot().await.expect_err("the snapshot does not fit");
+    assert!(error.to_string().contains("no storage space"), "{error}");
+
+    node.write(Command::Clear).await.expect("clear on a full disk");
+    until_accepted(&node).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_outlasts_another_program_that_fills_its_disk() {
+    let disk = small_disk();
+    let node = start(&disk).await;
+    node.write(Command::Keep(text())).await.expect("write");
+    assert!(has_ballast(&disk));
+
+    fill_leaving(&disk, 0);
+    until("the deletion of the ballast", async || !has_ballast(&disk)).await;
+    until_rejected(&node).await;
+    let last = node.replica().status().last;
+    assert!(!is_accepted(&node, Command::Keep(text())).await);
+    assert_eq!(node.replica().status().last, last, "a rejected write is not in the log");
+    assert_eq!(node.read(|archive| archive.texts.len()).await, Ok(1));
+
+    remove_filler(&disk);
+    until_accepted(&node).await;
+    until("a new ballast", async || has_ballast(&disk)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_starts_on_a_disk_without_a_free_byte() {
+    let mut disk = small_disk();
+    let node = start(&disk).await;
+    node.write(Command::Keep(text())).await.expect("write");
+    node.stop().await;
+
+    fill_leaving(&disk, 0);
+    let node = restart(node, &mut disk).await;
+    assert!(!is_accepted(&node, Command::Keep(text())).await, "the start has checked the disk");
+    assert_eq!(node.read(|archive| archive.texts.len()).await, Ok(1));
+    node.write(Command::Clear).await.expect("clear on a full disk");
+    node.take_snapshot().await.expect("take a snapshot in the space of the ballast");
+
+    remove_filler(&disk);
+    until_accepted(&node).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_full_disk_of_a_follower_stops_all_writes_until_it_has_space_or_is_gone() {
+    let disk = small_disk();
+    let started = AtomicUsize::new(0);
+    let data_dir = DataDir::new(disk.clone());
+    let mut cluster = stable_cluster::<Archive>(move |builder| {
+        let is_last = started.fetch_add(1, Ordering::Relaxed) == 2;
+        if is_last {
+            builder.data_dir(data_dir.clone()).disk_reserve(DiskReserve::Auto)
+        } else {
+            builder
+        }
+    })
+    .await;
+    let leader = cluster.node(0).clone();
+    let member = cluster.node(2).id();
+    cluster.node(2).write(Command::Keep(text())).await.expect("write");
+
+    fill_leaving(&disk, 2 << 20);
+    for number in 0..3 {
+        until_rejected(cluster.node(number)).await;
+    }
+    let rejected = leader.write(Command::Keep(text())).await;
+    assert_eq!(rejected, Err(ReplicationError::DiskFull { member }));
+    leader.write(Command::Clear).await.expect("clear on a full disk");
+
+    remove_filler(&disk);
+    until_accepted(&leader).await;
+
+    fill_leaving(&disk, 2 << 20);
+    until_rejected(&leader).await;
+    cluster.crash(2).await;
+    until_accepted(&leader).await;
+}
+
+fn small_disk() -> SimFiles {
+    let disk = SimFiles::new(1);
+    disk.limit_space(Some(DISK_BYTES));
+    disk
+}
+
+async fn start(disk: &SimFiles) -> Node {
+    let builder = Node::builder().election_timeout(LONG_TIMEOUT).request_timeout(STEP_TIMEOUT);
+    builder.data_dir(DataDir::new(disk.clone())).start().await.expect("start the node")
+}
+
+/// Restarts a node, which must not have failed.
+async fn restart(node: Node, disk: &mut SimFiles) -> Node {
+    let ending = node.stop().await;
+    assert!(matches!(ending, raft_replica::Ending::Stopped), "{ending}");
+    *disk = disk.restart(Outage::Kill);
+    start(disk).await
+}
+
+fn text() -> String {
+    "x".repeat(TEXT_BYTES)
+}
+
+fn has_ballast(disk: &SimFiles) -> bool {
+    disk.exists(BALLAST).expect("list the directory")
+}
+
+fn fill_leaving(disk: &SimFiles, free_bytes: u64) {
+    let filler = disk.create(FILLER).expect("create the filler");
+    until_blocking("the disk to be filled", || {
+        let length = DISK_BYTES - disk.used_bytes() - free_bytes;
+        filler.preallocate(length).is_ok()
+    });
+}
+
+fn remove_filler(disk: &SimFiles) {
+    disk.remove(FILLER).and_then(|()| disk.sync_dir("")).expect("remove the filler");
+}
+
+/// Whether a write succeeds. It may fail only for lack of space.
+async fn is_accepted(node: &Node, command: Command) -> bool {
+    match node.write(command).await {
+        Ok(_) => true,
+        Err(ReplicationError::DiskFull { .. }) => false,
+        Err(error) => panic!("{error}"),
+    }
+}
+
+async fn until_rejected(node: &Node) {
+    let probe = async || !is_accepted(node, Command::Skip(String::new())).await;
+    until("writes to be rejected", probe).await;
+}
+
+async fn until_accepted(node: &Node) {
+    let probe = async || is_accepted(node, Command::Skip(String::new())).await;
+    until("writes to be accepted", probe).await;
+}
