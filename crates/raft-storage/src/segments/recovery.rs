@@ -3,7 +3,7 @@
 //! A frame is written only after the previous one was synced, so only the very last frame can be
 //! torn. It is truncated unless there is evidence that it was synced: a later frame or marker, a
 //! later segment (which is created only after that fsync), or a record in the
-//! [`progress`](super::progress) file. Any other corruption fails recovery, because the missing
+//! [`progress`](crate::progress) file. Any other corruption fails recovery, because the missing
 //! data may have been acknowledged.
 //!
 //! An idle marker is a frame without writes. It is written when the log is idle, and proves that
