@@ -64,7 +64,7 @@ impl Files for ReadOnlyFiles {
         if let Some(file) = &file {
             file.try_lock_shared()?;
         }
-        Ok(Box::new(SharedLock { _file: file }))
+        Ok(Box::new(SharedLock { file }))
     }
 
     /// Always `None`, since a caller could change or hard-link the files through their paths.
@@ -98,10 +98,19 @@ impl Files for ReadOnlyFiles {
 }
 
 struct SharedLock {
-    _file: Option<fs::File>,
+    file: Option<fs::File>,
 }
 
 impl Lock for SharedLock {}
+
+impl Drop for SharedLock {
+    fn drop(&mut self) {
+        // Closing is not enough while a child that another thread has forked shares the descriptor.
+        if let Some(file) = &self.file {
+            let _ = file.unlock();
+        }
+    }
+}
 
 fn read_only<T>() -> io::Result<T> {
     Err(ErrorKind::ReadOnlyFilesystem.into())
