@@ -2,9 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use proto::etcdserverpb::RangeRequest;
 use testkit::process::installations::PausedInstallation;
 use testkit::process::snapshots::INSTALLED;
-use testkit::process::{BEFORE_ELECTION_TIMEOUT, Load};
+use testkit::process::{BEFORE_ELECTION_TIMEOUT, Load, STEP_TIMEOUT};
 use tokio::time::timeout;
 
 use crate::clusters;
@@ -35,11 +36,21 @@ async fn kill_the_leader_during_an_installation(half: Duration) {
     cluster.process(installing).start().expect("start node");
     installation.wait_until_begun(&mut cluster).await;
 
-    let endpoints =
-        cluster.others(installing).into_iter().map(|node| cluster.endpoints()[node].clone());
-    let load = Load::start("installing", &endpoints.collect::<Vec<_>>(), 8).paced();
+    let others = cluster.others(installing);
+    let endpoints: Vec<_> = others.iter().map(|node| cluster.endpoints()[*node].clone()).collect();
+    let load = Load::start("before", &endpoints, 8).paced();
     write_for(&load, half).await;
+
+    // A write in flight could reach only the installing member. That one would then have to lead,
+    // which it does only after an election timeout. So let the other members get all writes.
+    let mut record = load.stop().await;
+    for node in others {
+        let read = RangeRequest { key: "any".into(), ..RangeRequest::default() };
+        cluster.connection(node).range(read, STEP_TIMEOUT).await.expect("read linearizably");
+    }
+
     cluster.kill_node(leader);
+    let load = Load::start("after", &endpoints, 8).paced();
     let failover = timeout(BEFORE_ELECTION_TIMEOUT, load.wait_for_more_writes(100)).await;
     failover.expect("writes resume without an election timeout");
     write_for(&load, half).await;
@@ -47,7 +58,7 @@ async fn kill_the_leader_during_an_installation(half: Duration) {
 
     installation.release();
     cluster.start_all().await;
-    let record = load.stop().await;
+    record.join(load.stop().await);
     cluster.verify(&record).await;
     assert_eq!(cluster.metric(installing, INSTALLED).await, 1.0);
 }
