@@ -122,7 +122,8 @@ impl NodeBuilder {
         revision_bump: u64,
     ) -> Result<Restored, RestoreError> {
         let settings = self.replica.settings();
-        let (data_dir, seed) = (&settings.data_dir, settings.random()?);
+        let data_dir = &settings.data_dir;
+        let seed = settings.random()?;
         let store = open_store(
             restore.temporary(),
             &owner,

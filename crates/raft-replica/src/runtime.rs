@@ -219,7 +219,8 @@ mod tests {
     #[cfg(target_os = "linux")]
     async fn only_bulk_threads_have_a_lower_priority() {
         let niceness = || rustix::process::getpriority_process(None).unwrap();
-        let (runtime, usual) = (NodeRuntime::new(&Environment::default()).unwrap(), niceness());
+        let runtime = NodeRuntime::new(&Environment::default()).unwrap();
+        let usual = niceness();
         let bulk = runtime.bulk_threads().spawn_blocking(niceness).await.unwrap();
         let read = runtime.read_threads().spawn_blocking(niceness).await.unwrap();
         assert_eq!((bulk, read, niceness()), ((usual + BULK_NICENESS).min(19), usual, usual));

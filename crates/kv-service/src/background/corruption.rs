@@ -86,7 +86,8 @@ async fn check_regularly(node: Arc<Inner>, interval: Duration, is_for_compaction
 
 /// Compares all members, and raises an alarm for each corrupt one.
 async fn compare(node: &Arc<Inner>) -> Result<(), Error> {
-    let (view, membership) = (node.reader.view(), node.replica.status().membership);
+    let view = node.reader.view();
+    let membership = node.replica.status().membership;
     let member = node.replica.member;
     let revision = view.revision();
     let others =

@@ -431,7 +431,8 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// If the snapshot cannot be written, or the node stops first.
     pub async fn take_snapshot(&self) -> Result<Index, ReplicationError> {
-        let (wanted, mut last) = (self.applied_index(), self.replica().workers.snapshots());
+        let wanted = self.applied_index();
+        let mut last = self.replica().workers.snapshots();
         self.replica().reclaim_space(true);
         loop {
             tokio::select! {
