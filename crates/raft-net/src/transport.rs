@@ -44,7 +44,7 @@ pub trait Transport: Send + Sync {
     /// there are none, the node has no peers.
     ///
     /// `own` has the node's peer URLs if it needs to be reachable, for a transport that was given
-    /// no addresses of its own.
+    /// no listen addresses.
     ///
     /// # Errors
     ///

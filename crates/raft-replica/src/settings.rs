@@ -47,7 +47,7 @@ pub struct Settings {
     pub(crate) initial_members: Vec<InitialMember>,
     pub(crate) stores_initial_member_names: bool,
     pub(crate) advertised: Vec<String>,
-    /// Where the node listens if its transport has no addresses of its own.
+    /// Where the node listens if its transport has no listen addresses.
     pub(crate) default_listen: Vec<PeerAddress>,
     /// Whether a node without peers listens at its own peer URLs too.
     pub(crate) listens_at_own_urls: bool,

@@ -239,7 +239,7 @@ async fn the_leadership_moves_to_the_highest_priority() {
         let status = cluster.status(2).await?;
         Ok(status.header.filter(|header| header.member_id == status.leader).map(drop))
     };
-    cluster.until("the preferred leader", STEP_TIMEOUT, is_leader).await.expect("it leads");
+    cluster.until("the preferred leader", STEP_TIMEOUT, is_leader).await.expect("transfer");
 }
 
 /// etcd's way to add a member: the others do not respond at first, and then cannot send it any data.

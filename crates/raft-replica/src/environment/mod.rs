@@ -13,7 +13,7 @@
 //!
 //! - Spawn through an [`Executor`], so that a crash ends the task.
 //! - Measure time with [`tokio::time`]. An instant that passes from a caller to the node's threads
-//!   comes from [`Environment::now`], since the caller's runtime may have a paused clock of its own.
+//!   comes from [`Environment::now`], since the caller's runtime may have its own paused clock.
 //! - Begin every `select!` with `biased;`, and use [`watch`] instead of tokio's channel of that name.
 //!   Otherwise tokio's random numbers decide what runs first.
 //! - Blocking work may wait for a disk, but not for another task.

@@ -14,7 +14,7 @@ use crate::directory::DataDir;
 const BALLAST: &str = "member/ballast";
 const MEMBER: &str = "member";
 const LOG: &str = "member/log";
-/// The directories that need the headroom. Like the log, each may be on a file system of its own.
+/// The directories that need the headroom. Like the log, each may be on a separate file system.
 const STATE_DIRECTORIES: [&str; 2] = ["member/state", "member/snapshots"];
 
 /// No limit of the log is scaled down further than this, in bytes.

@@ -329,7 +329,7 @@ fn listed(machines: u64) -> Vec<Settings> {
     Style::InitialMembers.settings(machines, machines, single().snapshot_entries)
 }
 
-/// The settings of a node that is told of no other.
+/// The settings of a node without peers.
 fn single() -> Settings {
     Settings { snapshot_entries: 50, ..Settings::default() }
 }
