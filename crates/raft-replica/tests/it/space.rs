@@ -101,15 +101,20 @@ async fn a_state_that_fills_the_disk_restarts_and_can_be_cleared() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_that_frees_space_ends_a_shortage() {
-    let disk = small_disk();
+    let mut disk = small_disk();
     let node = start(&disk).await;
     for _ in 0..32 {
         node.write(Command::Keep(text())).await.expect("write");
     }
     node.take_snapshot().await.expect("take a snapshot");
 
-    // A second copy of the state's 8 MiB does not fit.
-    fill_leaving(&disk, 6 << 20);
+    // Another snapshot may follow, and the log is purged in the background. Both would free space
+    // after the disk has been filled. A stop waits for the purge.
+    until("the last snapshot", async || !node.replica().status().takes_snapshot).await;
+    let node = restart(node, &mut disk).await;
+
+    // A second copy of the state's 8 MiB does not fit, even without the ballast.
+    fill_leaving(&disk, 5 << 20);
     until_rejected(&node).await;
     let batch = node.write_batch([Command::Clear, Command::Keep(text())]).await;
     assert_eq!(batch, Err(ReplicationError::DiskFull { member: node.id() }));
