@@ -14,8 +14,8 @@ where
 {
     let listener = TcpListener::bind(address).await?;
     loop {
-        let ((reader, mut writer), respond) =
-            (listener.accept().await?.0.into_split(), respond.clone());
+        let (reader, mut writer) = listener.accept().await?.0.into_split();
+        let respond = respond.clone();
         tokio::spawn(async move {
             let mut lines = BufReader::new(reader).lines();
             while let Some(line) = lines.next_line().await? {

@@ -20,7 +20,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
         nodes.push((name, start(name, address, &addresses, directory.path()).await?));
     }
 
-    let ((writer_name, writer), (reader_name, reader)) = (&nodes[0], &nodes[1]);
+    let (writer_name, writer) = &nodes[0];
+    let (reader_name, reader) = &nodes[1];
     writer.client().put("colour", "green").await?;
     let found = colour(&reader.client()).await?;
     println!("written on {writer_name}, read on {reader_name}: {found}");
@@ -31,7 +32,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let ending = node.stop().await;
     println!("{name} was the leader, and ended: {ending}");
 
-    let ((writer_name, writer), (reader_name, reader)) = (&nodes[0], &nodes[1]);
+    let (writer_name, writer) = &nodes[0];
+    let (reader_name, reader) = &nodes[1];
     writer.client().put("colour", "blue").await?;
     let found = colour(&reader.client()).await?;
     println!("written on {writer_name}, read on {reader_name}: {found}");

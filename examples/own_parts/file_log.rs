@@ -246,7 +246,8 @@ impl Log {
         }
         bytes.advance(MAGIC.len());
         let term = Term(bytes.try_get_u64_le()?);
-        let (has_voted, vote) = (bytes.try_get_u8()? == 1, NodeId(bytes.try_get_u64_le()?));
+        let has_voted = bytes.try_get_u8()? == 1;
+        let vote = NodeId(bytes.try_get_u64_le()?);
         let mut log = Log::new(take_meta(&mut bytes)?);
         log.hard_state = HardState { term, vote: has_voted.then_some(vote) };
         while bytes.has_remaining() {

@@ -181,7 +181,8 @@ pub fn put_meta(out: &mut Vec<u8>, meta: &SnapshotMeta) {
 
 /// Reads a position with its membership.
 pub fn take_meta(bytes: &mut Bytes) -> Result<SnapshotMeta, DecodeError> {
-    let (term, index) = (Term(bytes.try_get_u64_le()?), Index(bytes.try_get_u64_le()?));
+    let term = Term(bytes.try_get_u64_le()?);
+    let index = Index(bytes.try_get_u64_le()?);
     let format = bytes.try_get_u8()?;
     let membership = Membership::decode(format, &take_bytes(bytes)?)
         .map_err(|_| DecodeError::Invalid("its membership cannot be decoded"))?;

@@ -86,7 +86,8 @@ impl StateMachine for Database {
     }
 
     fn prepare_snapshot(&self) -> Result<SnapshotWriter, BoxError> {
-        let (reader, copy) = (self.begin_read()?, self.directory.join("outgoing.db"));
+        let reader = self.begin_read()?;
+        let copy = self.directory.join("outgoing.db");
         Ok(Box::new(move |out| {
             File::create(&copy)?;
             reader.backup(MAIN_DB, &copy, None::<fn(_)>)?;

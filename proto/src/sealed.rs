@@ -46,7 +46,8 @@ pub fn check_head(
     head: [u8; HEAD_BYTES],
     checksum: [u8; CHECKSUM_BYTES],
 ) -> Result<(), ChecksumError> {
-    let (expected, found) = (u32::from_le_bytes(checksum), head_checksum(head));
+    let expected = u32::from_le_bytes(checksum);
+    let found = head_checksum(head);
     if expected == found { Ok(()) } else { Err(ChecksumError::WrongChecksum { expected, found }) }
 }
 
@@ -96,7 +97,8 @@ impl StreamChecksum {
         let Some((checksum, message)) = sealed.split_first_chunk::<CHECKSUM_BYTES>() else {
             return Err(ChecksumError::TooShort { bytes: sealed.len() });
         };
-        let (expected, found) = (u32::from_le_bytes(*checksum), self.next(message));
+        let expected = u32::from_le_bytes(*checksum);
+        let found = self.next(message);
         if expected != found {
             return Err(ChecksumError::WrongChecksum { expected, found });
         }
@@ -131,7 +133,8 @@ mod tests {
 
     #[test]
     fn a_message_round_trips() {
-        let (mut sender, mut receiver) = (StreamChecksum::default(), StreamChecksum::default());
+        let mut sender = StreamChecksum::default();
+        let mut receiver = StreamChecksum::default();
         for message in [&b"one"[..], b"", b"three"] {
             let sealed = sealed(&mut sender, message);
             assert_eq!(receiver.open(&sealed), Ok(message));

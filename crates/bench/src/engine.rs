@@ -64,7 +64,8 @@ impl LogFactory for MemoryLogFactory {
 ///
 /// If a node or a write fails, or a replica has not applied exactly the acknowledged writes.
 pub async fn run(mode: Mode, clients: u32, duration: Duration) -> Result<f64, Box<dyn Error>> {
-    let (directory, network) = (tempfile::tempdir()?, LocalNetwork::default());
+    let directory = tempfile::tempdir()?;
+    let network = LocalNetwork::default();
     let members = ["a", "b", "c"].map(|name| (name, ports::address().to_string()));
     let mut nodes = Vec::new();
     for (name, address) in &members {
@@ -82,10 +83,12 @@ pub async fn run(mode: Mode, clients: u32, duration: Duration) -> Result<f64, Bo
     let is_leader = |node: &&ReplicatedNode<Count>| Some(node.id()) == nodes[0].leader();
     let leader = nodes.iter().find(is_leader).ok_or("the cluster has lost its leader")?;
 
-    let (is_over, began, mut tasks) =
-        (Arc::new(AtomicBool::new(false)), Instant::now(), JoinSet::new());
+    let is_over = Arc::new(AtomicBool::new(false));
+    let began = Instant::now();
+    let mut tasks = JoinSet::new();
     for _ in 0..clients {
-        let (leader, is_over) = (leader.clone(), Arc::clone(&is_over));
+        let leader = leader.clone();
+        let is_over = Arc::clone(&is_over);
         tasks.spawn(async move {
             let mut writes = 0_u64;
             while !is_over.load(Ordering::Relaxed) {

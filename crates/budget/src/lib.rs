@@ -30,7 +30,8 @@
 //! ```
 //! let limits = budget::Limits { common: 100, reserve: 0, share: 100, minimum: 0 };
 //! let pool = budget::Pool::new(limits);
-//! let (alice, bob) = (pool.account(), pool.account());
+//! let alice = pool.account();
+//! let bob = pool.account();
 //! let permit = alice.try_acquire(80).expect("the pool is empty");
 //! assert!(bob.try_acquire(30).is_none());
 //! drop(permit);

@@ -166,7 +166,8 @@ impl Failure {
     }
 
     fn with_code(status: &Status) -> Failure {
-        let (code, message) = (status.code(), status.message());
+        let code = status.code();
+        let message = status.message();
         Failure::new(Exit::Error, format!("rpc error: code = {code:?} desc = {message}"))
     }
 }

@@ -95,7 +95,8 @@ impl Checks {
         S: Service<Request<HttpBody>, Response = Response<tonic::body::Body>, Error = Infallible>,
         S::Future: Unpin + Send + 'static,
     {
-        let (call, uri) = (Arc::clone(Call::of(request.extensions())), request.uri().clone());
+        let call = Arc::clone(Call::of(request.extensions()));
+        let uri = request.uri().clone();
         match self.metrics.methods().is_short(uri.path()) {
             true => call.set_open_request(uri.clone()),
             false => call.set_long_lived()?,
@@ -119,7 +120,8 @@ impl Checks {
         let Ok(mut response) = offload::drive(&call, serving).await?;
         take_stream(&mut response);
         go_grpc::reword_status(response.headers_mut(), uri.path(), self.message_bytes);
-        let (unencoded_bytes, traffic) = (call.held(), Some(self.metrics.client_bytes()));
+        let unencoded_bytes = call.held();
+        let traffic = Some(self.metrics.client_bytes());
         Ok(response.map(|inner| ResponseBody {
             inner,
             unencoded_bytes,

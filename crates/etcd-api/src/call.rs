@@ -290,7 +290,8 @@ impl Call {
     /// the budget, since they exist already. Returns `None` if that happens to a short call while
     /// there is no room: any number of those could follow.
     pub fn chunk(self: &Arc<Call>, data: Bytes) -> Option<Chunk> {
-        let (bytes, mut state) = (data.len() as u64, self.state());
+        let bytes = data.len() as u64;
+        let mut state = self.state();
         state.summary.response_bytes += bytes;
         let mut permits = std::mem::take(&mut state.response);
         drop(state);
@@ -324,8 +325,8 @@ impl Drop for Call {
     fn drop(&mut self) {
         self.end_request();
         self.connection.open_calls.subtract(1);
-        let (ClientConnection { clients, thresholds, address, .. }, state) =
-            (&*self.connection, self.state());
+        let ClientConnection { clients, thresholds, address, .. } = &*self.connection;
+        let state = self.state();
         if let Some((method, took)) = &state.served {
             clients.slow_log.record(*thresholds, *address, method.path(), *took, &state.summary);
             if state.summary.applied_in > thresholds.apply {

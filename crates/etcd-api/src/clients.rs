@@ -111,7 +111,9 @@ pub struct ClientLoad {
 
 impl Default for Clients {
     fn default() -> Clients {
-        let (open, closed, sampled_at) = (BTreeMap::new(), BTreeMap::new(), [Instant::now(); 2]);
+        let open = BTreeMap::new();
+        let closed = BTreeMap::new();
+        let sampled_at = [Instant::now(); 2];
         let table = Mutex::new(Table { last_number: 0, sampled_at, open, closed });
         Clients {
             open_requests: Count::default(),
@@ -137,7 +139,9 @@ impl Clients {
     ) -> Arc<ClientConnection> {
         let mut table = lock(&self.table);
         table.last_number += 1;
-        let (number, clients, accounts) = (table.last_number, Arc::clone(self), Arc::new(accounts));
+        let number = table.last_number;
+        let clients = Arc::clone(self);
+        let accounts = Arc::new(accounts);
         let (user, requests, received, sent, watches) = Default::default();
         let connection = Arc::new(ClientConnection {
             address,
@@ -266,7 +270,8 @@ mod tests {
 
     #[test]
     fn the_busiest_clients_of_each_kind_are_listed_even_if_they_have_left() {
-        let (clients, pools) = (Arc::<Clients>::default(), Pools::new(MemoryLimit::of(0)));
+        let clients = Arc::<Clients>::default();
+        let pools = Pools::new(MemoryLimit::of(0));
         let open = |port| {
             let address = SocketAddr::from(([10, 0, 0, 1], port));
             clients.open(Some(address), pools.accounts(), Thresholds::default())

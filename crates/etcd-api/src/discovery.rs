@@ -137,7 +137,8 @@ impl DiscoveryService {
         let size_key = format!("{prefix}/_config/size");
         let size = parse_size(&session.range(&size_key, "").await?, size_key)?;
         // `0` is the character after `/`.
-        let (members, members_end) = (format!("{prefix}/members/"), format!("{prefix}/members0"));
+        let members = format!("{prefix}/members/");
+        let members_end = format!("{prefix}/members0");
         let own_key = format!("{members}{:x}", member_id(peer_urls, &self.token));
         let mut logged = None;
         loop {
@@ -214,13 +215,15 @@ impl Session {
     }
 
     async fn range(&self, key: &str, end: &str) -> Result<Vec<KeyValue>, Status> {
-        let (key, range_end) = (key.to_owned().into(), end.to_owned().into());
+        let key = key.to_owned().into();
+        let range_end = end.to_owned().into();
         let request = self.request(RangeRequest { key, range_end, ..RangeRequest::default() });
         Ok(self.call(KvClient::new(self.channel.clone()).range(request)).await?.kvs)
     }
 
     async fn put(&self, key: &str, value: String) -> Result<(), Status> {
-        let (key, value) = (key.to_owned().into(), value.into());
+        let key = key.to_owned().into();
+        let value = value.into();
         let request = self.request(PutRequest { key, value, ..PutRequest::default() });
         self.call(KvClient::new(self.channel.clone()).put(request)).await.map(drop)
     }

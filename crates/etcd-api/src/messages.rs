@@ -170,7 +170,8 @@ impl Requests {
             *left = left.checked_sub(length).ok_or_else(status::too_large_without_user)?;
         }
         // The message and one copy exist at a time: while it is decoded, and in the log entry.
-        let (call, bytes) = (Arc::clone(&self.incoming.call), 2 * length as u64);
+        let call = Arc::clone(&self.incoming.call);
+        let bytes = 2 * length as u64;
         if bytes > SMALL_BYTES {
             call.reserve_request(bytes).await?;
             self.incoming.restart();

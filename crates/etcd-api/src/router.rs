@@ -79,7 +79,8 @@ impl Routers {
         };
         let services = Services { router: Router::new(), checks: Arc::new(checks) };
         // Responses have no size limit except that of gRPC itself.
-        let (max_request_bytes, max_response_bytes) = (options.message_bytes(), i32::MAX as usize);
+        let max_request_bytes = options.message_bytes();
+        let max_response_bytes = i32::MAX as usize;
         let kv = KvServer::new(KvService::new(context.clone()))
             .max_decoding_message_size(max_request_bytes)
             .max_encoding_message_size(max_response_bytes);

@@ -130,7 +130,8 @@ mod tests {
 
     #[test]
     fn a_flood_from_one_client_does_not_hide_the_others() {
-        let (mut window, now) = (Window::default(), Instant::now());
+        let mut window = Window::default();
+        let now = Instant::now();
         let client = |port| Some(SocketAddr::from(([10, 0, 0, 1], port)));
         assert_eq!((0..100).filter_map(|_| window.admit(now, client(0))).count(), 1);
         assert_eq!(window.admit(now, client(1)), Some(99));

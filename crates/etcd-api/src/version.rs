@@ -9,7 +9,8 @@ pub const BALSA_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The body of `/version`: etcd's fields, and Balsa's own version.
 pub fn json() -> String {
-    let (api, own) = (API_VERSION, BALSA_VERSION);
+    let api = API_VERSION;
+    let own = BALSA_VERSION;
     format!(r#"{{"etcdserver":"{api}","etcdcluster":"{api}","storage":"{api}","balsa":"{own}"}}"#)
 }
 

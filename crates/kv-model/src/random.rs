@@ -46,7 +46,9 @@ fn name(rng: &mut Random) -> String {
 
 /// A random auth change. Grants outnumber revocations, so that many requests are permitted.
 pub fn auth_change(rng: &mut Random) -> AuthChange {
-    let (user, role, range) = (name(rng), name(rng), key_range(rng));
+    let user = name(rng);
+    let role = name(rng);
+    let range = key_range(rng);
     match rng.below(40) {
         0..4 => AuthChange::SetEnabled(!rng.one_in(8)),
         4..9 => AuthChange::AddUser { user, password_hash: rng.one_in(2).then(|| key(rng)) },

@@ -44,7 +44,8 @@ enum Step {
 impl PendingBump {
     /// Records a bump by `amount` if this start forces a new cluster, or finds an unfinished one.
     pub fn prepare(opened: &Opened, amount: u64) -> Result<Option<PendingBump>, StartError> {
-        let (settings, data_dir) = (&opened.settings, opened.settings.data_dir.clone());
+        let settings = &opened.settings;
+        let data_dir = opened.settings.data_dir.clone();
         let step = match read_step(&data_dir)? {
             None | Some(Step::By(_)) if amount > 0 && opened.will_force_new_cluster() => {
                 if settings.max_format_version < FORMAT_WITH_BUMP {

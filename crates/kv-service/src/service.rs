@@ -72,8 +72,8 @@ impl KvService {
         let environment = opened.settings.environment.clone();
         let start = environment.now();
         machine.set_clock(move || environment.now() - start);
-        let (name, election_timeout) =
-            (opened.settings.name.clone(), opened.settings.election_timeout);
+        let name = opened.settings.name.clone();
+        let election_timeout = opened.settings.election_timeout;
         let reader = machine.reader();
         opened.measure_state_with({
             let store = Arc::clone(&store);
@@ -84,7 +84,8 @@ impl KvService {
         reader.observe_compactions(|FinishedCompaction { revision, took }| {
             tracing::info!(?took, "compact-revision" = revision, "finished scheduled compaction");
         });
-        let (mut revision, mut keys) = (0, 0);
+        let mut revision = 0;
+        let mut keys = 0;
         let member_names = || {
             let view = reader.view();
             (revision, keys) = (view.revision(), view.key_count());
@@ -187,7 +188,8 @@ fn log_start(
     keys: u64,
     memory_limit: MemoryLimit,
 ) {
-    let (settings, node) = (started.settings(), &started.node.handle);
+    let settings = started.settings();
+    let node = &started.node.handle;
     let StartReport { peer_urls, listens_for_peers, applied, found } = &started.report;
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),

@@ -25,7 +25,8 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(20);
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut counts = std::env::args().skip(1).map(|count| count.parse::<usize>());
-    let (puts, gets) = (counts.next().ok_or("PUTS?")??, counts.next().ok_or("GETS?")??);
+    let puts = counts.next().ok_or("PUTS?")??;
+    let gets = counts.next().ok_or("GETS?")??;
     let directory = tempfile::tempdir()?;
     let node = Node::builder()
         .data_dir(directory.path())

@@ -317,8 +317,11 @@ impl NodeBuilder {
         let NodeBuilder { replica, kv, in_memory, store, .. } = self;
         let opened = replica.open().await?;
 
-        let (data_dir, owner) = (opened.settings.data_dir.clone(), opened.owner.clone());
-        let (seed, bootstrap, memory) = (opened.seed, opened.bootstrap(), kv.memory_limit);
+        let data_dir = opened.settings.data_dir.clone();
+        let owner = opened.owner.clone();
+        let seed = opened.seed;
+        let bootstrap = opened.bootstrap();
+        let memory = kv.memory_limit;
         let open = move || {
             etcd_files::create_guard(&data_dir)?;
             let store = match store {

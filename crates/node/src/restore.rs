@@ -222,7 +222,8 @@ fn check_hash(mut file: impl Read + Seek, names: &SettingNames) -> io::Result<()
             names.unchecked_file
         )));
     }
-    let (mut hash, mut buffer) = (digest::Context::new(&SHA256), vec![0; 32 * 1024]);
+    let mut hash = digest::Context::new(&SHA256);
+    let mut buffer = vec![0; 32 * 1024];
     let mut left = length - SHA256_OUTPUT_LEN as u64;
     while left > 0 {
         let bytes = left.min(buffer.len() as u64) as usize;

@@ -74,7 +74,8 @@
 //!         if self.raft.next_wakeup() <= now {
 //!             self.inbox.push_back(Event::Wakeup);
 //!         }
-//!         let (mut effects, mut outbox) = (Effects::new(), Vec::new());
+//!         let mut effects = Effects::new();
+//!         let mut outbox = Vec::new();
 //!         while let Some(event) = self.inbox.pop_front() {
 //!             self.raft.step(now, event, &mut effects);
 //!             for effect in effects.drain() {

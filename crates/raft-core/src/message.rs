@@ -243,7 +243,8 @@ mod tests {
     /// its leader.
     #[test]
     fn only_appends_and_their_responses_can_wait() {
-        let (matched, commit) = (Index(1), Index(1));
+        let matched = Index(1);
+        let commit = Index(1);
         let prev = Position::new(1, 1);
         let can_wait = [
             Body::Append { prev, entries: Vec::new(), commit },

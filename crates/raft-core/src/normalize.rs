@@ -98,7 +98,8 @@ mod tests {
     }
 
     fn message(term: u64, body: Body) -> Event {
-        let (from, to) = (NodeId(2), NodeId(1));
+        let from = NodeId(2);
+        let to = NodeId(1);
         let message = Message { from, to, term: Term(term), body };
         Event::Message { incarnation: Incarnation(1), message }
     }
@@ -120,7 +121,8 @@ mod tests {
 
     #[test]
     fn the_same_events_at_other_times_lead_to_equal_states() {
-        let (mut quick, mut slow) = (leader(0, 10), leader(70_000, 900));
+        let mut quick = leader(0, 10);
+        let mut slow = leader(70_000, 900);
         assert_ne!(quick, slow);
         quick.normalize();
         slow.normalize();
@@ -145,7 +147,8 @@ mod tests {
 
     #[test]
     fn the_times_of_a_follower_are_reset() {
-        let (mut quick, mut slow) = (follower(0, 10), follower(70_000, 900));
+        let mut quick = follower(0, 10);
+        let mut slow = follower(70_000, 900);
         assert_ne!(quick, slow);
         quick.normalize();
         slow.normalize();
@@ -176,7 +179,8 @@ mod tests {
         step(&mut raft, 0, Event::Persisted(WriteSeq(1)));
         let membership = raft.status().membership;
         let meta = SnapshotMeta { position: Position::new(1, 5), membership };
-        let (from, id) = (NodeId(2), TransferId::default());
+        let from = NodeId(2);
+        let id = TransferId::default();
         step(&mut raft, 0, Event::SnapshotReceived { from, term: Term(1), id, meta });
         raft.normalize();
         let effects = step(&mut raft, 0, Event::Persisted(WriteSeq(1)));

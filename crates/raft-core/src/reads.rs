@@ -174,7 +174,8 @@ impl Raft {
         if !knows_commit {
             return;
         }
-        let (own, now) = (self.config.id, self.now);
+        let own = self.config.id;
+        let now = self.now;
         let Role::Leader(leader) = &mut self.role else { return };
         let reads = &mut leader.reads;
         planted!(ReadJoinsRound, reads.join_round_in_flight());
@@ -323,7 +324,9 @@ impl Raft {
 
     /// Asks the leader for the index of the waiting reads, if no request is in flight.
     pub(crate) fn ask_read_index(&mut self, fx: &mut Effects) {
-        let (own, incarnation, now) = (self.config.id, self.config.incarnation, self.now);
+        let own = self.config.id;
+        let incarnation = self.config.incarnation;
+        let now = self.now;
         let counter = self.counter + 1;
         let Some(follower) = self.follower() else { return };
         let Some((leader, _)) = follower.leader else { return };
@@ -341,7 +344,8 @@ impl Raft {
     /// heartbeat interval. A response to either request is valid, since both were sent after the
     /// reads arrived.
     pub(crate) fn resend_read(&mut self, fx: &mut Effects) {
-        let (now, retry_interval) = (self.now, self.config.heartbeat_interval);
+        let now = self.now;
+        let retry_interval = self.config.heartbeat_interval;
         let Some(follower) = self.follower() else { return };
         let Some((leader, _)) = follower.leader else { return };
         let Some(batch) = &mut follower.reads.requested else { return };

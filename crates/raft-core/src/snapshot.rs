@@ -171,7 +171,8 @@ impl Raft {
     /// - More entries are kept for members that are catching up, within a limit, unless disk space
     ///   is short.
     fn purge(&mut self, fx: &mut Effects) {
-        let (limits, summary) = (&self.config.limits, self.log.summary());
+        let limits = &self.config.limits;
+        let summary = self.log.summary();
         let Snapshots { newest, for_space, .. } = self.snapshots;
         let trailing = summary.before_last_bytes(limits.trailing_bytes);
         let purgeable = newest.min(match for_space {
@@ -307,7 +308,8 @@ impl Raft {
     ) {
         let index = meta.position.index;
         let write = self.log.install(self.now, from, id, meta);
-        let (write_seq, is_passed) = (write.seq, false);
+        let write_seq = write.seq;
+        let is_passed = false;
         self.apply.begin_install(Installation { write: write_seq, index, from, id, is_passed });
         self.commit = index;
         fx.push(Effect::Persist(write));
@@ -341,7 +343,8 @@ mod tests {
         let mut raft = Raft::restore(config, saved, Time(0)).expect("restore core");
         let position = Position { term: Term::LAST, index: Index::LAST };
         let meta = SnapshotMeta { position, membership };
-        let (from, id) = (NodeId(2), TransferId::default());
+        let from = NodeId(2);
+        let id = TransferId::default();
         let mut effects = Effects::new();
         let received = Event::SnapshotReceived { from, term: Term::LAST, id, meta };
         raft.step(Time(0), received, &mut effects);

@@ -211,7 +211,8 @@ impl<S: RawStateMachine> ApplyWorker<S> {
         assert_eq!(first.index, self.applied.index.next(), "entries are applied in order");
         let last = last.position();
         self.replies.clear();
-        let (waiters, own) = (&self.waiters, self.own);
+        let waiters = &self.waiters;
+        let own = self.own;
         let is_awaited =
             |entry: &Entry| waiters.is_awaited(entry.position(), forwarded_ticket(entry, own));
         self.machine.apply(batch, &is_awaited, &mut self.replies)?;

@@ -37,7 +37,8 @@ impl DriverConfig {
     ///
     /// The first limit that is out of range.
     pub(crate) fn check_messages(&self) -> Result<(), InvalidLimit> {
-        let (raft, driver) = (&self.raft.limits, &self.limits);
+        let raft = &self.raft.limits;
+        let driver = &self.limits;
         let bounds = [
             ("message_entries", raft.message_entries, MAX_ENTRIES),
             ("message_bytes", raft.message_bytes, MAX_CONTENT_BYTES),

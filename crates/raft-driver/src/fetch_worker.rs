@@ -43,7 +43,8 @@ impl FetchWorker {
         snapshots: Arc<dyn SnapshotStore>,
         limits: DriverLimits,
     ) -> FetchWorker {
-        let (sending, failed_peers) = (BTreeMap::new(), BTreeMap::new());
+        let sending = BTreeMap::new();
+        let failed_peers = BTreeMap::new();
         let received = ReceivedSnapshots::default();
         FetchWorker { reader, snapshots, limits, sending, failed_peers, received, failed: false }
     }
@@ -194,7 +195,8 @@ impl FetchWorker {
     }
 
     fn send_chunks<R>(&mut self, now: Time, out: &mut Output<R>) {
-        let (window, bytes) = (self.limits.snapshot_window, self.limits.snapshot_chunk_bytes);
+        let window = self.limits.snapshot_window;
+        let bytes = self.limits.snapshot_chunk_bytes;
         let mut broken = Vec::new();
         for (to, sending) in self.sending.iter_mut().filter(|(_, it)| it.can_send(window)) {
             match sending.next_frame(bytes) {

@@ -273,7 +273,8 @@ impl Cluster<'_> {
         if catching_up.count() as u64 >= self.max_learners.max(1) {
             return Err(JoinStatus::OtherLearners);
         }
-        let (id, storage_id) = (request.member, request.storage_id);
+        let id = request.member;
+        let storage_id = request.storage_id;
         steps.extend([Step::AddLearner { id, context }, Step::SetStorage { id, storage_id }]);
         Ok(steps)
     }

@@ -43,7 +43,8 @@
 //! ) -> Result<S::Reply, Box<dyn Error>> {
 //!     let ids = [NodeId(1), NodeId(2), NodeId(3)];
 //!     let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters(ids));
-//!     let (mut drivers, mut now) = (Vec::new(), Time(0));
+//!     let mut drivers = Vec::new();
+//!     let mut now = Time(0);
 //!     for id in ids {
 //!         let stores = Stores {
 //!             log: Box::new(MemoryLog::open(&MemoryLogDisk::new(), bootstrap.clone())),

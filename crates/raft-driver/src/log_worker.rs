@@ -208,7 +208,8 @@ impl LogWorker {
     /// Asserts that the purged entries are durable in the state and covered by a complete snapshot.
     /// Otherwise the log could not bring the state up to date after a crash.
     fn assert_purgeable(&self, meta: &SnapshotMeta) {
-        let (index, bound) = (meta.position.index, self.purge_bound);
+        let index = meta.position.index;
+        let bound = self.purge_bound;
         assert!(
             index <= bound.index(),
             "a purge through {index} would lose entries: the state is durable up to {}, the newest \

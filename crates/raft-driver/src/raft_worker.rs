@@ -803,8 +803,9 @@ mod tests {
     #[test]
     fn requests_expire_in_deadline_order_unless_completed() {
         let mut requests = PendingRequests::default();
-        let (first, second, third) =
-            (requests.next_ticket(), requests.next_ticket(), requests.next_ticket());
+        let first = requests.next_ticket();
+        let second = requests.next_ticket();
+        let third = requests.next_ticket();
         requests.set_deadline(first, Time(30));
         requests.set_deadline(second, Time(10));
         requests.set_deadline(third, Time(20));
@@ -820,7 +821,8 @@ mod tests {
     #[test]
     fn a_forwarded_write_is_accepted_once_and_only_from_the_node_in_its_id() {
         let mut forwards = ReceivedForwards::default();
-        let (node, incarnation) = (NodeId(2), Incarnation(7));
+        let node = NodeId(2);
+        let incarnation = Incarnation(7);
         let id = |counter| RequestId { node, incarnation, counter };
         assert!(forwards.accept(node, incarnation, id(3)));
         assert!(!forwards.accept(node, incarnation, id(3)), "a repeat");

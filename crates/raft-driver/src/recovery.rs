@@ -63,7 +63,8 @@ pub fn recover<S: RawStateMachine>(stores: &mut Stores<S>) -> Result<Recovered, 
         log = reset_log(stores)?;
     }
     let applied = stores.machine.applied().position;
-    let (base, last) = (log.base().index, log.last().index);
+    let base = log.base().index;
+    let last = log.last().index;
     if applied.index > last {
         return Err(RestoreError::StateAheadOfLog { applied: applied.index, last }.into());
     }

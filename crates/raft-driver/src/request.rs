@@ -244,7 +244,8 @@ impl<C> PendingCalls<C> {
         body: &RequestBody,
         caller: C,
     ) -> Result<(), TooManyRequests> {
-        let (requests, bytes) = (self.count(), body.bytes());
+        let requests = self.count();
+        let bytes = body.bytes();
         let fits =
             requests < self.max_requests && self.bytes.saturating_add(bytes) <= self.max_bytes;
         if !fits && requests > 0 && !body.is_urgent() {

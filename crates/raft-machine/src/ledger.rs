@@ -205,7 +205,8 @@ impl Ledger {
     }
 
     fn record<R: Serialize>(&mut self, mut id: WriteId, replies: &[R]) {
-        let (mut finished, part) = (Vec::new(), part_of(&id));
+        let mut finished = Vec::new();
+        let part = part_of(&id);
         if let WriteId::Session { session, finished_below, .. } = &mut id
             && let Some(known) = self.sessions.get(session)
         {
@@ -213,7 +214,8 @@ impl Ledger {
             finished.extend(known.by_number.range(..*finished_below).map(|(_, index)| *index));
         }
         let row = postcard::to_stdvec(&(&id, replies)).or_else(|_| postcard::to_stdvec(&id));
-        let (index, row) = (self.applied.position.index.0, row.expect("an id is encodable"));
+        let index = self.applied.position.index.0;
+        let row = row.expect("an id is encodable");
         if let Some(changes) = &mut self.changes {
             changes.insert(index, Some(row.clone()));
         }

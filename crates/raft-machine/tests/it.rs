@@ -32,7 +32,8 @@ fn apply(
     format: u8,
     payload: &[u8],
 ) -> Result<Outcome<u8>, StorageError> {
-    let (index, payload) = (applier.applied_index().next(), Bytes::copy_from_slice(payload));
+    let index = applier.applied_index().next();
+    let payload = Bytes::copy_from_slice(payload);
     let entry =
         Entry { term: Term(1), index, kind: EntryKind::COMMAND, format, payload, request: None };
     let mut outcomes = Vec::new();
@@ -42,8 +43,8 @@ fn apply(
 
 #[test]
 fn golden_bytes() {
-    let (mut session, commands) =
-        (Session::new(9, 100), || Commands::encode([5_u8]).expect("encode"));
+    let mut session = Session::new(9, 100);
+    let commands = || Commands::encode([5_u8]).expect("encode");
     let plain = session.begin(commands(), None).payload(Index(7));
     assert_eq!(plain[..], [0, 9, 0, 0, 7, 100, 1, 0, 0, 0, 5]);
     let keyed = session.begin(commands(), Some(b"k".to_vec())).payload(Index(7));
@@ -77,7 +78,9 @@ fn the_snapshots_and_entries_of_version_0_1_are_read() {
 
 #[test]
 fn finished_writes_leave_the_table_and_a_late_copy_is_skipped() {
-    let (mut applier, mut session, mut payloads) = (open(), Session::new(1, u64::MAX), Vec::new());
+    let mut applier = open();
+    let mut session = Session::new(1, u64::MAX);
+    let mut payloads = Vec::new();
     for _ in 0..100 {
         let mut write = session.begin(Commands::encode([1_u8]).expect("encode"), None);
         payloads.push(write.payload(applier.applied_index()));
@@ -91,7 +94,8 @@ fn finished_writes_leave_the_table_and_a_late_copy_is_skipped() {
 
 #[test]
 fn writes_without_a_key_do_not_evict_keys() {
-    let (mut applier, mut session) = (open(), Session::new(1, 1000));
+    let mut applier = open();
+    let mut session = Session::new(1, 1000);
     let mut write = |key: Option<Vec<u8>>| {
         let mut write = session.begin(Commands::encode([1_u8]).expect("encode"), key);
         let payload = write.payload(applier.applied_index());

@@ -178,7 +178,8 @@ impl Identity {
 
     /// The response to a [`Hello`].
     pub fn welcome(&self) -> Welcome {
-        let (protocol_version, format_version) = (PROTOCOL_VERSION, FORMAT_VERSION);
+        let protocol_version = PROTOCOL_VERSION;
+        let format_version = FORMAT_VERSION;
         Welcome { protocol_version, format_version, leader_priority: 0, sender: *self }
     }
 
@@ -192,7 +193,8 @@ impl Identity {
         check_version(hello.protocol_version)?;
         self.lineage.check(&hello.sender.lineage)?;
         if hello.receiver != self.node {
-            let (expected, found) = (self.node.0, hello.receiver.0);
+            let expected = self.node.0;
+            let found = hello.receiver.0;
             return Err(HandshakeError::Receiver { expected, found });
         }
         check_storage_id(recorded, hello.sender.storage_id)
@@ -212,7 +214,8 @@ impl Identity {
         check_version(welcome.protocol_version)?;
         self.lineage.check(&welcome.sender.lineage)?;
         if welcome.sender.node != peer {
-            let (expected, found) = (peer.0, welcome.sender.node.0);
+            let expected = peer.0;
+            let found = welcome.sender.node.0;
             return Err(HandshakeError::Receiver { expected, found });
         }
         check_storage_id(recorded, welcome.sender.storage_id)
@@ -249,7 +252,8 @@ mod tests {
 
     #[test]
     fn expected_nodes_are_accepted() {
-        let (one, two) = (identity(1), identity(2));
+        let one = identity(1);
+        let two = identity(2);
         let hello = one.hello(NodeId(2), Lane::Bulk);
         assert_eq!(two.check_hello(&hello, None), Ok(()));
         assert_eq!(two.check_hello(&hello, Some(201)), Ok(()));
@@ -265,7 +269,8 @@ mod tests {
 
     #[test]
     fn other_nodes_are_rejected_with_the_reason() {
-        let (one, two) = (identity(1), identity(2));
+        let one = identity(1);
+        let two = identity(2);
         let hello = one.hello(NodeId(2), Lane::Bulk);
 
         let older = Hello { protocol_version: 1, ..hello };
@@ -293,7 +298,8 @@ mod tests {
 
     #[test]
     fn the_responding_node_is_checked_too() {
-        let (one, two) = (identity(1), identity(2));
+        let one = identity(1);
+        let two = identity(2);
         let older = Welcome { protocol_version: 1, ..two.welcome() };
         assert_eq!(
             one.check_welcome(&older, NodeId(2), None),

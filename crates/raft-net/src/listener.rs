@@ -172,7 +172,9 @@ impl Listener {
         let tls = self.tls.clone();
         let http1_until = self.prefers_http1_until.clone();
         let listener = self.open(runtime)?;
-        let (tracker, stop, limit) = (tasks.clone(), stop.clone(), Arc::clone(limit));
+        let tracker = tasks.clone();
+        let stop = stop.clone();
+        let limit = Arc::clone(limit);
         let accepting = async move {
             loop {
                 let next = async { (limit.acquire().await, accept(&listener).await) };
@@ -333,7 +335,8 @@ impl ConnectionLimit {
     /// `peer`.
     pub fn new(remote: &'static str, limit: usize) -> ConnectionLimit {
         let permits = Arc::new(Semaphore::new(limit.min(Semaphore::MAX_PERMITS)));
-        let (reached, failed) = (LogLimit::new(LOG_INTERVAL), LogLimit::new(LOG_INTERVAL));
+        let reached = LogLimit::new(LOG_INTERVAL);
+        let failed = LogLimit::new(LOG_INTERVAL);
         let rejected = LogLimit::new(REJECTION_LOG_INTERVAL);
         ConnectionLimit { remote, permits, reached, failed, rejected, handshakes: None }
     }
@@ -341,7 +344,8 @@ impl ConnectionLimit {
     /// Allows only `limit` unfinished TLS handshakes. This is for a port whose accepted connections
     /// have no limit.
     pub(crate) fn with_handshake_limit(self, limit: usize) -> ConnectionLimit {
-        let (permits, pending) = (Arc::new(Semaphore::new(limit)), Mutex::default());
+        let permits = Arc::new(Semaphore::new(limit));
+        let pending = Mutex::default();
         ConnectionLimit { handshakes: Some(HandshakeLimit { permits, pending }), ..self }
     }
 
@@ -361,7 +365,8 @@ impl ConnectionLimit {
     }
 
     fn log_rejection(&self, from: Option<SocketAddr>, error: &io::Error) {
-        let (port, remote_addr) = (self.remote, from.map(tracing::field::display));
+        let port = self.remote;
+        let remote_addr = from.map(tracing::field::display);
         let message = format_args!("rejected connection on {port} endpoint");
         match self.rejected.count(Instant::now()) {
             Some(times) => tracing::warn!(remote_addr, %error, times, "{message}"),
@@ -455,7 +460,8 @@ mod tests {
     async fn a_connection_beyond_the_limit_waits_until_another_ends() {
         let listener = net::TcpListener::bind("127.0.0.1:0").expect("a port is free");
         let address = listener.local_addr().expect("get the local address");
-        let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
+        let tasks = TaskTracker::new();
+        let stop = CancellationToken::new();
         let limit = Arc::new(ConnectionLimit::new("client", 1));
         let (begun, mut connections) = mpsc::unbounded_channel();
         // Each connection stays open until the test ends it.
@@ -488,7 +494,8 @@ mod tests {
 
     #[test]
     fn an_event_is_logged_at_once_and_then_once_a_minute() {
-        let (events, began) = (LogLimit::new(LOG_INTERVAL), Instant::now());
+        let events = LogLimit::new(LOG_INTERVAL);
+        let began = Instant::now();
         assert_eq!(events.count(began), Some(1));
         for second in 1..60 {
             assert_eq!(events.count(began + Duration::from_secs(second)), None);

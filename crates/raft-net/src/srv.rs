@@ -51,7 +51,9 @@ impl Domain {
         let [secure, plain] = self.record_names(service);
         let found =
             tokio::join!(look_up(&resolver, &secure, "https"), look_up(&resolver, &plain, "http"));
-        let (mut urls, mut reasons, mut has_failed) = (Vec::new(), Vec::new(), false);
+        let mut urls = Vec::new();
+        let mut reasons = Vec::new();
+        let mut has_failed = false;
         for (name, found) in [(secure, found.0), (plain, found.1)] {
             match found {
                 Ok(found) if found.is_empty() => reasons.push(format!("{name}: no SRV records")),

@@ -294,7 +294,8 @@ impl Settings {
     ///
     /// If the initial members are invalid, or this node is not among them.
     pub fn bootstrap_owner(&self) -> Result<Owner, StartError> {
-        let (own, bootstrap) = (self.own_initial_member()?, self.bootstrap());
+        let own = self.own_initial_member()?;
+        let bootstrap = self.bootstrap();
         let ids = bootstrap.membership.members.keys().copied();
         if ids.len() != self.all_initial_members().len() {
             let text = "two members of the initial cluster have the same peer URLs";

@@ -88,7 +88,8 @@ pub(crate) fn read_records(
     if !found.iter().eq(names.iter().map(String::as_bytes)) {
         return Err(invalid_snapshot("it has different keyspaces"));
     }
-    let (mut batch, mut bytes) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut bytes = 0;
     loop {
         let keyspace = stream.take(1)?[0];
         if keyspace == END {
@@ -102,7 +103,8 @@ pub(crate) fn read_records(
         let key_length = stream.number()? as usize;
         let value_length = stream.number()? as usize;
         bytes += key_length + value_length;
-        let (key, value) = (stream.take(key_length)?, stream.take(value_length)?);
+        let key = stream.take(key_length)?;
+        let value = stream.take(value_length)?;
         batch.push(Mutation::Put(Keyspace(keyspace), key, value));
         if bytes >= BATCH_BYTES {
             take(std::mem::take(&mut batch))?;

@@ -73,7 +73,8 @@ impl<'a> Reader<'a> {
     /// Reads a position. Rejects indexes above [`Index::LAST`], so that incrementing cannot
     /// overflow.
     pub(crate) fn position(&mut self) -> Result<Position, &'static str> {
-        let (term, index) = (self.term()?, Index(self.u64()?));
+        let term = self.term()?;
+        let index = Index(self.u64()?);
         if index > Index::LAST {
             return Err("it holds an index above the maximum");
         }
@@ -84,7 +85,8 @@ impl<'a> Reader<'a> {
         if self.u8()? == 0 {
             return Ok(None);
         }
-        let (node, incarnation) = (NodeId(self.u64()?), Incarnation(self.u64()?));
+        let node = NodeId(self.u64()?);
+        let incarnation = Incarnation(self.u64()?);
         Ok(Some(RequestId { node, incarnation, counter: self.u64()? }))
     }
 
@@ -109,7 +111,8 @@ mod tests {
             put_position(&mut bytes, &Position::new(term, index));
             Reader { rest: &bytes }.position()
         };
-        let (term, index) = (Term::LAST.0, Index::LAST.0);
+        let term = Term::LAST.0;
+        let index = Index::LAST.0;
         assert_eq!(read(term, index), Ok(Position::new(term, index)));
         assert!(read(term + 1, index).unwrap_err().contains("a term"));
         assert!(read(term, index + 1).unwrap_err().contains("an index"));

@@ -29,7 +29,9 @@
 //! let directory = tempfile::tempdir()?;
 //! let files = Arc::new(OsFiles::new(directory.path())?);
 //! // The directory records its node and cluster, and rejects any other. Use a random seed.
-//! let (node, cluster, seed) = (NodeId(1), 7, 42);
+//! let node = NodeId(1);
+//! let cluster = 7;
+//! let seed = 42;
 //! let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters([node]));
 //! let config = || SegmentsConfig::new(node, cluster, seed, bootstrap.clone());
 //!

@@ -184,7 +184,8 @@ pub struct SearchOptions {
 pub fn search_for_bugs(search_options: SearchOptions, out: &mut impl Write) -> io::Result<bool> {
     let SearchOptions { only, is_undirected, seeds, jobs, shrinking_effort } = search_options;
     writeln!(out, "{:>3}  {:<30} {:>7} {:>7}  found by", "row", "bug", "checked", "ignored")?;
-    let (mut results, mut fractions) = (Vec::new(), Vec::new());
+    let mut results = Vec::new();
+    let mut fractions = Vec::new();
     let is_wanted = |search: &BugSearch| only.is_none_or(|only| *only == *search.mutation);
     for search in BugSearch::all(seeds, jobs).into_iter().filter(is_wanted) {
         let scenario = search.scenario.filter(|_| !is_undirected);
@@ -213,7 +214,8 @@ fn shrunk_fraction(
 ) -> io::Result<Option<f64>> {
     let shrunk = result.seed().and_then(|seed| shrink(seed, &result.options(), effort));
     let Some(shrunk) = shrunk else { return Ok(None) };
-    let (before, after) = (shrunk.lines_before, shrunk.report.lines);
+    let before = shrunk.lines_before;
+    let after = shrunk.report.lines;
     writeln!(out, "     shrunk from {before} steps to {after}:{}", shrunk.options.flags())?;
     Ok(Some(after as f64 / before as f64))
 }

@@ -240,7 +240,8 @@ impl RunArgs {
     fn run(&self, out: &mut impl Write) -> io::Result<bool> {
         let options = self.shared.options();
         let seeds = Seeds { first: self.first_seed, number: self.seeds };
-        let (mut done, mut failed) = (0, 0);
+        let mut done = 0;
+        let mut failed = 0;
         let mut written = Ok(());
         let summary = runner::run(seeds, self.jobs.unwrap_or_else(cores), &options, |report| {
             done += 1;
@@ -313,7 +314,8 @@ struct ReplayArgs {
 
 impl ReplayArgs {
     fn write_page(&self, path: &Path, until: Time, out: &mut impl Write) -> io::Result<bool> {
-        let (options, recording) = (self.shared.options(), Rc::default());
+        let options = self.shared.options();
+        let recording = Rc::default();
         let report = world::run(self.seed, &options, Trace::record_to(&recording, until));
         let mut recording = recording.take();
         if let Some(failure) = report.failure.as_ref().filter(|_| report.ended <= until) {
@@ -333,9 +335,12 @@ impl ReplayArgs {
         if let Some(path) = &self.html {
             return self.write_page(path, until, out);
         }
-        let (node, json) = (self.node, self.json);
-        let (printed, write_error) = (Rc::new(Cell::new(0_u64)), Rc::new(RefCell::new(None)));
-        let (counter, first_error) = (Rc::clone(&printed), Rc::clone(&write_error));
+        let node = self.node;
+        let json = self.json;
+        let printed = Rc::new(Cell::new(0_u64));
+        let write_error = Rc::new(RefCell::new(None));
+        let counter = Rc::clone(&printed);
+        let first_error = Rc::clone(&write_error);
         let trace = Trace::to(move |line| {
             let is_wanted = line.at <= until && (node.is_none() || line.node == node);
             if !is_wanted || first_error.borrow().is_some() {

@@ -97,7 +97,8 @@ pub struct Counts {
 /// The property that was violated.
 pub fn run(seed: u64, counts: &mut Counts) -> Result<(), String> {
     let mut world = World::new(seed, counts)?;
-    let (calm, end) = (Time(0).after(CHAOS), Time(0).after(CHAOS + RECOVERY));
+    let calm = Time(0).after(CHAOS);
+    let end = Time(0).after(CHAOS + RECOVERY);
     while world.now < calm {
         world.inject_fault()?;
         world.tick(true)?;
@@ -275,8 +276,8 @@ impl World<'_> {
     }
 
     fn inject_fault(&mut self) -> Result<(), String> {
-        let (node, other) =
-            (self.rng.below(NODES as u64) as usize, self.rng.between(1, 2) as usize);
+        let node = self.rng.below(NODES as u64) as usize;
+        let other = self.rng.between(1, 2) as usize;
         let until = self.now.after(Duration::from_millis(self.rng.below(3000)));
         let link = self.links.entry((node, (node + other) % NODES)).or_default();
         match self.rng.below(400) {
@@ -328,7 +329,8 @@ impl World<'_> {
                 continue;
             }
             if has_load && self.nodes[number].calls.len() < CLIENTS && self.rng.one_in(8) {
-                let (command, has_key) = (self.next_id(), self.rng.one_in(3));
+                let command = self.next_id();
+                let has_key = self.rng.one_in(3);
                 let call = self.begin(number, command, has_key);
                 self.send(number, call);
             }
@@ -362,7 +364,8 @@ impl World<'_> {
 
     fn route(&mut self, number: usize) -> Result<(), String> {
         let node = &mut self.nodes[number];
-        let (outgoing, incarnation) = (node.driver.take_outgoing(), node.incarnation);
+        let outgoing = node.driver.take_outgoing();
+        let incarnation = node.incarnation;
         for (to, frame) in outgoing.frames {
             let link = self.links.entry((number, to.0 as usize - 1)).or_default();
             match link.drops_until > self.now {
@@ -425,7 +428,8 @@ impl World<'_> {
 
     fn check_replica(&mut self, number: usize) -> Result<(), String> {
         let node = &mut self.nodes[number];
-        let (index, tally) = (node.driver.machine().applied_index(), node.driver.machine().state());
+        let index = node.driver.machine().applied_index();
+        let tally = node.driver.machine().state();
         if let Some(command) = tally.applied_twice {
             return Err(format!("{APPLIED_TWICE}: command {command} on node {number}"));
         }

@@ -382,7 +382,9 @@ mod tests {
     /// of its reads.
     fn random(seed: u64, length: u64) -> (Vec<Op>, usize) {
         let mut rng = Random::new(seed);
-        let (mut history, mut free_at, mut read) = (Vec::new(), [0_u64; 10], 0);
+        let mut history = Vec::new();
+        let mut free_at = [0_u64; 10];
+        let mut read = 0;
         let mut effects: BTreeMap<u64, (usize, Action<u64>)> = BTreeMap::new();
         for value in 1..=length {
             let client = rng.below(free_at.len() as u64) as usize;

@@ -353,7 +353,8 @@ mod tests {
             Delivery::Lost { .. } => panic!("a calm network loses nothing"),
         };
         network.clog(A, B, Time(50_000));
-        let (one, other) = (arrival(&mut network, 0), arrival(&mut network, 49_000));
+        let one = arrival(&mut network, 0);
+        let other = arrival(&mut network, 49_000);
         assert!((50_000..=51_000).contains(&one.0) && (50_000..=51_000).contains(&other.0));
         network.slow_down(A, B, Time(200_000), 30_000);
         assert!(arrival(&mut network, 100_000) >= Time(130_000));

@@ -201,7 +201,8 @@ pub fn parse_numbers(text: &str) -> Result<Vec<u32>, String> {
         let number = |text: &str| {
             text.parse::<u32>().map_err(|error| format!("{text:?} is not a number: {error}"))
         };
-        let (first, last) = (number(first)?, number(last)?);
+        let first = number(first)?;
+        let last = number(last)?;
         if first > last || last - first > MAX_RANGE {
             return Err(format!("{word}: not a range of at most {MAX_RANGE} numbers"));
         }

@@ -84,7 +84,8 @@ pub struct NodeView {
 impl NodeView {
     /// The view of a running node. `entry` returns the term and the name of an entry in its log.
     pub fn of(status: &Status, entry: impl Fn(Index) -> (Term, String)) -> NodeView {
-        let (base, last) = (status.base.index.0, status.last.index.0);
+        let base = status.base.index.0;
+        let last = status.last.index.0;
         let first = base.max(last.saturating_sub(SHOWN_ENTRIES)) + 1;
         NodeView {
             role: status.role.to_string(),
@@ -108,7 +109,8 @@ impl Recording {
         if self.steps.len() == MAX_STEPS {
             self.omit_first_step();
         }
-        let (us, node) = (at.map(|at| at.0), node.map(|node| node.to_string()));
+        let us = at.map(|at| at.0);
+        let node = node.map(|node| node.to_string());
         self.steps.push_back(Step { us, node, what, text: text.to_owned(), ..Step::default() });
     }
 

@@ -103,7 +103,8 @@ pub fn for_each_seed<R: Send>(
         let (reports, arriving) = mpsc::channel();
         let jobs = u64::try_from(jobs.max(1)).unwrap_or(u64::MAX);
         for _ in 0..jobs.min(seeds.number) {
-            let (next, reports) = (&next, reports.clone());
+            let next = &next;
+            let reports = reports.clone();
             scope.spawn(move || {
                 loop {
                     let position = next.fetch_add(1, Ordering::Relaxed);
@@ -184,7 +185,8 @@ mod tests {
     fn report(seed: u64, counters: &[Counter], failure: Option<Failure>) -> Report {
         let mut counts = Counts::default();
         counters.iter().for_each(|counter| counts.add(*counter));
-        let (trace_hash, ended) = (TraceHash(seed), Time(LONG_CHAOS.as_micros() as u64));
+        let trace_hash = TraceHash(seed);
+        let ended = Time(LONG_CHAOS.as_micros() as u64);
         Report { seed, trace_hash, lines: 0, counts, ended, recovered: None, failure }
     }
 
@@ -196,7 +198,8 @@ mod tests {
             let seen = if seed < second { Counter::ALL } else { &Counter::ALL[1..] };
             tally.add(&report(seed, seen, None));
         }
-        let (last, counters) = (second + FULL_COVERAGE_SEEDS - 1, vec![Counter::ALL[0]]);
+        let last = second + FULL_COVERAGE_SEEDS - 1;
+        let counters = vec![Counter::ALL[0]];
         assert_eq!(tally.summary.coverage_gaps, [CoverageGap { first: second, last, counters }]);
         assert!(!tally.summary.passed());
     }

@@ -330,7 +330,8 @@ mod tests {
             trace.record(Time(1), None, "note", detail);
             trace.hash()
         };
-        let (long, number) = ("a line of more than eight bytes", 17);
+        let long = "a line of more than eight bytes";
+        let number = 17;
         assert_eq!(
             hash(&format_args!("{long}{number}")),
             hash(&"a line of more than eight bytes17".to_owned())

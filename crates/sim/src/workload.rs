@@ -47,7 +47,8 @@ impl fmt::Display for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Request::Write(operation @ Operation::Put(put)) => {
-                let (key, bytes) = (put.key.escape_ascii(), put.value.len());
+                let key = put.key.escape_ascii();
+                let bytes = put.value.len();
                 match tag_of(operation) {
                     Some(tag) => write!(f, "put {key} {} in {bytes} bytes", tag.0),
                     None => write!(f, "put {key} in {bytes} bytes"),
@@ -285,7 +286,8 @@ impl Generator {
     }
 
     fn txn(&mut self, revision: i64) -> TxnRequest {
-        let (key, other) = (self.key(), self.key());
+        let key = self.key();
+        let other = self.key();
         let length = self.length();
         let tag = self.tag();
         let operand = match self.rng.below(3) {

@@ -264,7 +264,8 @@ fn check_is_on_disk(directory: &Path) -> Result<(), CompareError> {
 fn machine() -> String {
     let cpus = std::thread::available_parallelism().map_or(0, usize::from);
     let system = rustix::system::uname();
-    let (name, release) = (system.sysname().to_string_lossy(), system.release().to_string_lossy());
+    let name = system.sysname().to_string_lossy();
+    let release = system.release().to_string_lossy();
     format!("{cpus} CPUs, {name} {release}, {}", std::env::consts::ARCH)
 }
 

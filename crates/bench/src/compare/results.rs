@@ -68,7 +68,8 @@ impl Results {
         for Row { load, samples } in &self.rows {
             for (metric, bound) in load.bounds() {
                 let [balsa, etcd] = self.medians(*load, *metric);
-                let (name, ratio) = (metric.name(), balsa / etcd);
+                let name = metric.name();
+                let ratio = balsa / etcd;
                 if !bound.allows(ratio) {
                     failures
                         .push(format!("{load}: {name} ratio is {ratio:.3}, but must be {bound}"));
@@ -212,7 +213,8 @@ mod tests {
 
     impl Sample {
         pub(in crate::compare) fn example(rate: f64, cpu_us: f64) -> Self {
-            let (watch_lag_p99_ms, peak_memory_mb) = (Some(2.0), Some(300.0));
+            let watch_lag_p99_ms = Some(2.0);
+            let peak_memory_mb = Some(300.0);
             Self { rate, cpu_us, p99_ms: 1.0, watch_lag_p99_ms, peak_memory_mb, problems: vec![] }
         }
     }

@@ -109,7 +109,8 @@ impl Plan {
             Limit::Calls(calls) => calls,
             Limit::Time(_) => 1,
         };
-        let (clients, shared) = (self.clients as u64, self.clients_per_connection as u64);
+        let clients = self.clients as u64;
+        let shared = self.clients_per_connection as u64;
         in_range("the number of clients", clients, 1, MAX_CLIENTS as u64)?;
         in_range("the number of clients on a connection", shared, 1, MAX_CLIENTS as u64)?;
         in_range("the number of calls", calls, 1, u64::MAX)?;

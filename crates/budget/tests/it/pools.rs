@@ -11,7 +11,8 @@ fn pool(common: u64, reserve: u64, share: u64) -> Pool {
 #[test]
 fn accounts_take_turns() {
     let pool = pool(1, 0, 1);
-    let (flooding, quiet) = (pool.account(), pool.account());
+    let flooding = pool.account();
+    let quiet = pool.account();
     let mut flood: Vec<_> = (0..100).map(|_| Request::new(&flooding, 1)).collect();
     let mut single = Request::new(&quiet, 1);
     assert!(!single.is_served() && flooding.blocks_a_request());
@@ -25,7 +26,8 @@ fn accounts_take_turns() {
 fn a_large_request_is_overtaken_only_while_it_waits_for_older_permits() {
     let pool = pool(100, 0, 100);
     let [first, second, third] = [(); 3].map(|()| pool.account());
-    let (held, brief) = (first.try_acquire(10), first.try_acquire(40));
+    let held = first.try_acquire(10);
+    let brief = first.try_acquire(40);
     let mut large = Request::new(&second, 1000);
     let mut small = Request::new(&third, 60);
     drop(brief);
@@ -49,7 +51,8 @@ fn every_account_gets_the_minimum_while_the_reserve_lasts() {
 #[test]
 fn an_account_with_its_share_delays_only_itself() {
     let pool = pool(100, 0, 10);
-    let (greedy, other) = (pool.account(), pool.account());
+    let greedy = pool.account();
+    let other = pool.account();
     let first = Request::new(&greedy, 60);
     let mut second = Request::new(&greedy, 1);
     let mut third = Request::new(&other, 40);
@@ -62,7 +65,8 @@ fn an_account_with_its_share_delays_only_itself() {
 #[test]
 fn the_reserve_has_a_quota_for_every_account() {
     let pool = pool(100, 160, 100);
-    let (greedy, quiet) = (pool.account(), pool.account());
+    let greedy = pool.account();
+    let quiet = pool.account();
     let _all: Vec<_> = [100, 10, 10].map(|amount| Request::new(&greedy, amount)).into();
     assert_eq!((greedy.held(), pool.usage().waiting), (110, 1));
     let first = quiet.try_acquire(10).expect("acquire 10 from the reserve");

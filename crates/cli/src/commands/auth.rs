@@ -82,8 +82,8 @@ pub async fn run_user(globals: &Globals, command: Option<UserCommand>) -> Result
                 Some((name, password)) => (name.to_owned(), password.to_owned()),
                 None => (word.clone(), new_password(&word, interactive)?),
             };
-            let (done, options) =
-                (format!("User {name} created"), Some(UserAddOptions { no_password }));
+            let done = format!("User {name} created");
+            let options = Some(UserAddOptions { no_password });
             let request =
                 wire::AuthUserAddRequest { name, password, options, ..Default::default() };
             change(globals, Api::user_add, request, done).await
@@ -174,7 +174,8 @@ pub async fn run_role(globals: &Globals, command: Option<RoleCommand>) -> Result
                 let what = "role name, permission type, and key [endkey]";
                 return Err(bad_arguments(&needs("grant", what)));
             };
-            let (name, kind) = (text(name), text(kind));
+            let name = text(name);
+            let kind = text(kind);
             let Some(kind) = permission::Type::from_str_name(&kind.to_uppercase()) else {
                 let failure = bad_arguments(&format!("invalid permission type: {kind}"));
                 return Err(failure.with_hint("it must be read, write or readwrite"));
@@ -193,7 +194,8 @@ pub async fn run_role(globals: &Globals, command: Option<RoleCommand>) -> Result
                 )));
             };
             let Permission { key, range_end, .. } = keys(first, rest, prefix, from_key)?;
-            let (role, shown) = (text(role), permitted_keys(&bytes(first), &range_end));
+            let role = text(role);
+            let shown = permitted_keys(&bytes(first), &range_end);
             let kind = if range_end.is_empty() { "key" } else { "range" };
             let done = format!("Permission of {kind} {shown} is revoked from role {role}");
             let request = wire::AuthRoleRevokePermissionRequest { role, key, range_end };

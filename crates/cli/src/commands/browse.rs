@@ -76,7 +76,8 @@ pub async fn run_find(globals: &Globals, args: &FindArgs) -> Result<(), Failure>
         serializable: pages.is_serializable,
         ..SearchRequest::default()
     };
-    let (mut progress, mut examined) = (Progress::new(), 0);
+    let mut progress = Progress::new();
+    let mut examined = 0;
     loop {
         request.limit = pages.size();
         let step = pages.fetch(async |server| server.monitor().search(request.clone()).await);
@@ -105,7 +106,8 @@ pub async fn run_find(globals: &Globals, args: &FindArgs) -> Result<(), Failure>
 /// Prints the versions of a key, newest first.
 pub async fn run_history(globals: &Globals, args: &HistoryArgs) -> Result<(), Failure> {
     let mut pages = Pages::new(globals, &args.read)?;
-    let (key, serializable) = (bytes(&args.key), pages.is_serializable);
+    let key = bytes(&args.key);
+    let serializable = pages.is_serializable;
     let mut request = HistoryRequest { key, limit: 0, revision: args.read.rev, serializable };
     loop {
         request.limit = pages.size();
@@ -122,7 +124,8 @@ pub async fn run_history(globals: &Globals, args: &HistoryArgs) -> Result<(), Fa
                 ),
             };
             if args.values && number > 0 {
-                let (key, revision) = (request.key.clone(), mod_revision.max(page.oldest_revision));
+                let key = request.key.clone();
+                let revision = mod_revision.max(page.oldest_revision);
                 let get = RangeRequest { key, revision, serializable, ..RangeRequest::default() };
                 let mut found =
                     pages.fetch(async |server| server.kv().range(get.clone()).await).await?;

@@ -117,7 +117,8 @@ async fn check_datascale(globals: &Globals, args: &CheckLoad, prefix: &str) -> R
     let before = resident_memory(&settings, "before").await?;
     // The keys and the values have 512 bytes each, as in etcdctl.
     let mut writers = Writers::connect(&settings, prefix, load.clients, 512, 512).await?;
-    let (keys, clients) = (load.keys, load.clients);
+    let keys = load.keys;
+    let clients = load.clients;
     terminal::print(format!("Start data scale check for work load [{keys} key-value pairs, 1024 bytes per key-value, {clients} concurrent clients].\n").as_bytes())?;
     let is_complete = tokio::select! {
         () = writers.write(keys) => true,

@@ -137,7 +137,8 @@ async fn query_all<T: 'static>(
     let tasks: Vec<_> = endpoints
         .into_iter()
         .map(|endpoint| {
-            let (settings, query) = (settings.clone(), query.clone());
+            let settings = settings.clone();
+            let query = query.clone();
             local.spawn_local(async move {
                 let response = query(&settings, std::slice::from_ref(&endpoint)).await;
                 (endpoint, response)

@@ -29,7 +29,8 @@ pub async fn run(globals: &Globals, args: &PutArgs) -> Result<(), Failure> {
     let response =
         run_request(&settings, &settings.endpoints, RequestKind::Write, async |connection| {
             // Only the key and the value can push the message over the limit.
-            let (key, value) = (request.key.clone(), request.value.clone());
+            let key = request.key.clone();
+            let value = request.value.clone();
             connection.check_size(&PutRequest { key, value, ..Default::default() })?;
             Ok(connection.kv().put(request.clone()).await?.into_inner())
         })

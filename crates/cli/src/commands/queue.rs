@@ -94,7 +94,8 @@ impl Contender {
 
     /// Creates the key. If the response is lost, the retry finds the existing key.
     async fn put(&mut self, value: &[u8]) -> Result<(), Failure> {
-        let (key, value) = (self.key.clone(), Bytes::copy_from_slice(value));
+        let key = self.key.clone();
+        let value = Bytes::copy_from_slice(value);
         let put = PutRequest { key: key.clone(), value, lease: self.lease, ..Default::default() };
         let txn = TxnRequest {
             compare: vec![compare(key, CompareResult::Equal, TargetUnion::CreateRevision(0))],

@@ -74,7 +74,9 @@ async fn save(settings: &Settings, path: &Path) -> Result<String, Failure> {
     let mut chunks = connection.maintenance().snapshot(SnapshotRequest {}).await?.into_inner();
 
     // The stream ends with its hash, so the trailing bytes are held back from hashing.
-    let (mut hash, mut end, mut version) = (Context::new(&SHA256), Vec::new(), String::new());
+    let mut hash = Context::new(&SHA256);
+    let mut end = Vec::new();
+    let mut version = String::new();
     while let Some(chunk) = chunks.message().await? {
         file.write_all(&chunk.blob).map_err(failed)?;
         end.extend_from_slice(&chunk.blob);

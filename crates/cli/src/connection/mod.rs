@@ -332,7 +332,8 @@ impl Servers {
         // The closure's type is erased, so that the retry loop is compiled once, not per request.
         let response = Cell::new(None);
         let attempt = |connection| -> BoxFuture<'_> {
-            let (response, sent) = (&response, send(connection));
+            let response = &response;
+            let sent = send(connection);
             Box::pin(async move { sent.await.map(|value| response.set(Some(value))) })
         };
         let retried: BoxFuture<'_> = Box::pin(self.retry(kind, &attempt));

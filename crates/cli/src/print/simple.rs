@@ -155,7 +155,9 @@ fn changes(text: &mut Vec<u8>, response: &WatchResponse, output: Output) {
 
 fn lease_time(text: &mut Vec<u8>, time: &LeaseTime) {
     let LeaseTime { response, with_keys } = time;
-    let (id, granted, remaining) = (response.id, response.granted_ttl, response.ttl);
+    let id = response.id;
+    let granted = response.granted_ttl;
+    let remaining = response.ttl;
     if granted == 0 && remaining == -1 {
         return line(text, format!("lease {id:016x} already expired").as_bytes());
     }
@@ -171,7 +173,8 @@ fn lease_time(text: &mut Vec<u8>, time: &LeaseTime) {
 
 /// Prints the change. For a new member, also prints the variables to start it with.
 fn change(text: &mut Vec<u8>, changed: &MemberChange) {
-    let (id, cluster) = (changed.id, changed.header.as_ref().map_or(0, |header| header.cluster_id));
+    let id = changed.id;
+    let cluster = changed.header.as_ref().map_or(0, |header| header.cluster_id);
     let done = match &changed.action {
         MemberAction::Added { .. }
             if changed.member.as_ref().is_some_and(|member| member.is_learner) =>

@@ -181,7 +181,8 @@ impl Authenticator {
         metrics: &Arc<Metrics>,
     ) -> std::io::Result<Authenticator> {
         let audit = audit_log.map(|path| AuditLog::open(path, metrics));
-        let (audit, metrics) = (audit.transpose()?.map(Arc::new), Arc::clone(metrics));
+        let audit = audit.transpose()?.map(Arc::new);
+        let metrics = Arc::clone(metrics);
         Ok(Authenticator { client, jwt, audit, metrics, anonymous: Arc::default() })
     }
 
@@ -222,7 +223,8 @@ impl Authenticator {
         if rule == Open {
             return Ok(false);
         }
-        let (remote, token) = (Remote::of(request.extensions()), token_in(request).cloned());
+        let remote = Remote::of(request.extensions());
+        let token = token_in(request).cloned();
         let call = Arc::clone(Call::of(request.extensions()));
         let (mut identity, error) = match self.identify(&call, token, &remote).await {
             Ok(identity) => (identity, None),
@@ -232,7 +234,8 @@ impl Authenticator {
         };
         let user = identity.caller.name().unwrap_or_default();
         call.set_user(user);
-        let (has_name, is_outdated) = (!user.is_empty(), identity.token_error.is_some());
+        let has_name = !user.is_empty();
+        let is_outdated = identity.token_error.is_some();
         let auditor = self.audit.as_ref().map(|log| log.begin(method, user, remote.address));
         identity.auditor.clone_from(&auditor);
         let client = self.client.with_identity(identity);

@@ -92,7 +92,8 @@ pub async fn serve(
     let pings = connection.ping_pong().expect("the pings of a new connection are not taken");
     let mut silent = pin!(until_silent(pings, &endpoint.connection, &handler.options));
     let mut stop = pin!(handler.stop.cancelled());
-    let (endpoint, mut is_stopping) = (Arc::new(endpoint.clone()), false);
+    let endpoint = Arc::new(endpoint.clone());
+    let mut is_stopping = false;
     poll_fn(|context| {
         if evicted.as_mut().poll(context).is_ready() {
             close_now(&mut connection, &credit, context);
@@ -167,7 +168,8 @@ fn take_turn(
 async fn until_silent(mut pings: PingPong, connection: &ClientConnection, options: &Options) {
     /// How often per interval the traffic is checked.
     const CHECKS: u32 = 4;
-    let (mut received, mut silent_checks) = (connection.received.get(), 0);
+    let mut received = connection.received.get();
+    let mut silent_checks = 0;
     while !options.keepalive_interval.is_zero() && !options.keepalive_timeout.is_zero() {
         sleep(options.keepalive_interval / CHECKS).await;
         let before = std::mem::replace(&mut received, connection.received.get());
@@ -266,7 +268,8 @@ async fn send_body(mut body: Body, stream: &mut SendStream<Chunk>, call: &Arc<Ca
 
 /// Waits until little of the response is unsent. Returns `None` if the client has stalled or left.
 async fn until_written(stream: &mut SendStream<Chunk>, call: &Call) -> Option<()> {
-    let (connection, mut stall) = (&call.connection, Stall::default());
+    let connection = &call.connection;
+    let mut stall = Stall::default();
     poll_fn(|context| {
         if call.unsent.get() > SMALL_BYTES {
             call.chunk_sent.register(context.waker());
@@ -359,7 +362,8 @@ impl Receiver {
                 let end = ready!(queue.end.clone().map_or(Poll::Pending, Poll::Ready));
                 return Poll::Ready(end.err().map(Err));
             }
-            let (data, _memory) = (take(&mut queue.data), take(&mut queue.memory));
+            let data = take(&mut queue.data);
+            let _memory = take(&mut queue.memory);
             Poll::Ready(Some(Ok(Bytes::from_owner(Taken {
                 data,
                 window: window.clone(),
@@ -370,7 +374,8 @@ impl Receiver {
     }
 
     fn poll(&mut self, call: &Call, context: &mut Context<'_>) {
-        let (mut queue, mut has_more) = (lock(&self.queue), false);
+        let mut queue = lock(&self.queue);
+        let mut has_more = false;
         while !self.has_ended
             && let Poll::Ready(frame) = self.frames.poll_data(context)
         {

@@ -200,8 +200,8 @@ impl ConnectionHandler {
     ) -> hyper::Result<()> {
         let has_served = AtomicBool::new(false);
         let service = service_fn(move |request: Request<Incoming>| {
-            let (endpoint, has_served) =
-                (endpoint.clone(), has_served.swap(true, Ordering::Relaxed));
+            let endpoint = endpoint.clone();
+            let has_served = has_served.swap(true, Ordering::Relaxed);
             async move {
                 if has_served {
                     // Otherwise hyper would serve many pipelined requests in one turn.

@@ -76,8 +76,8 @@ impl JsonMessages {
             }
         };
         let json = self.received.split_to(length);
-        let (bytes, extra) =
-            (COPIES * length as u64, std::mem::take(&mut self.end).fields * STEP_BYTES);
+        let bytes = COPIES * length as u64;
+        let extra = std::mem::take(&mut self.end).fields * STEP_BYTES;
         self.incoming.call.reserve_decoded(bytes, extra).await?;
         self.incoming.restart();
         self.incoming.take_turns(length + PARSER_COST_BYTES).await;
@@ -256,7 +256,8 @@ fn write_message(
 ) -> Result<(), DecodeError> {
     json.push('{');
     // The elements of a repeated field are consecutive fields with the same tag.
-    let (mut last_tag, mut end) = (0, "");
+    let mut last_tag = 0;
+    let mut end = "";
     while message.has_remaining() {
         let (tag, wire_type) = decode_key(message)?;
         let Some(field) = kind.get_field(tag) else {

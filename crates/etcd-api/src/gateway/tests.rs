@@ -93,9 +93,11 @@ fn serve() -> Served {
     let (sender, ended) = mpsc::unbounded_channel();
     let service = WatchServer::new(Echo { ended: sender });
     let services = Router::new().route_service("/etcdserverpb.Watch/{*method}", service);
-    let (options, metrics) = (Options::default(), Arc::new(Metrics::new(false)));
+    let options = Options::default();
+    let metrics = Arc::new(Metrics::new(false));
     let router = router(services, None, Arc::clone(&metrics), &options);
-    let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
+    let tasks = TaskTracker::new();
+    let stop = CancellationToken::new();
     let handler = ConnectionHandler {
         withholds_http2_for: None,
         router,

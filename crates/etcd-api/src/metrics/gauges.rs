@@ -202,7 +202,8 @@ pub fn set_memory(registry: &Registry, limit: MemoryLimit, pools: &Pools) {
     let help = "The memory that the process may use, in bytes.";
     registry.gauge("balsa_memory_limit_bytes", help, &[]).set(limit.bytes() as f64);
     for (name, pool) in pools.memory() {
-        let (usage, labels) = (pool.usage(), [("pool", name.to_owned())]);
+        let usage = pool.usage();
+        let labels = [("pool", name.to_owned())];
         let set = |name, help, value: u64| registry.gauge(name, help, &labels).set(value as f64);
         let help = "The most that each pool of the memory budget can hold, with loans, in bytes.";
         set("balsa_memory_capacity_bytes", help, usage.capacity);

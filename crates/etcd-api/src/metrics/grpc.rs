@@ -215,7 +215,8 @@ impl Methods {
         let files = FileDescriptorSet::decode(proto::FILE_DESCRIPTOR_SET)
             .expect("decode the built-in descriptors");
         let mut by_path = HashMap::new();
-        let (reads, writes) = (Arc::new(Durations::new()), Arc::new(Durations::new()));
+        let reads = Arc::new(Durations::new());
+        let writes = Arc::new(Durations::new());
         for file in files.file {
             if !PACKAGES.contains(&file.package()) {
                 continue;

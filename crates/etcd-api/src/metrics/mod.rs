@@ -268,7 +268,8 @@ impl Metrics {
             Err(error) => tracing::warn!(%error, "failed to read the format versions"),
         }
         gauges::set_activity(&self.registry, &client.maintenance().activity());
-        let (own, connections) = (client.header().member, client.peer_connections());
+        let own = client.header().member;
+        let connections = client.peer_connections();
         let mut known = self.known_peers.lock().unwrap_or_else(PoisonError::into_inner);
         gauges::set_peers(&self.registry, own, &mut known, &connections);
         gauges::set_memory(&self.registry, client.memory_limit(), client.pools());
@@ -349,7 +350,8 @@ impl Metrics {
 
     /// Counts one check of the probe `livez` or `readyz`.
     pub fn count_check(&self, probe: &str, check: &str, has_passed: bool) {
-        let (name, kind) = (("name", check.to_owned()), ("type", probe.to_owned()));
+        let name = ("name", check.to_owned());
+        let kind = ("type", probe.to_owned());
         let help = "1 if the check passed when it last ran.";
         let last =
             self.registry.gauge("etcd_server_healthcheck", help, &[name.clone(), kind.clone()]);
@@ -620,7 +622,8 @@ mod tests {
     #[test]
     fn only_a_different_leader_counts_as_a_change() {
         let metrics = Metrics::new(false);
-        let (one, two) = (Some(NodeId(1)), Some(NodeId(2)));
+        let one = Some(NodeId(1));
+        let two = Some(NodeId(2));
         for leader in [None, one, one, None, one, two] {
             metrics.notice(&role_changed(leader));
         }

@@ -76,7 +76,8 @@ impl Operations {
 
     /// Records the compactions of this client's node from now on.
     pub fn observe_compactions(&self, client: &Backend) {
-        let (durations, last) = (self.compactions.clone(), self.last_compaction.clone());
+        let durations = self.compactions.clone();
+        let last = self.last_compaction.clone();
         client.observe_compactions(move |compaction| {
             durations.record(compaction.took.as_secs_f64() * 1000.0);
             last.set(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() as f64);

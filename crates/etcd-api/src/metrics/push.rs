@@ -44,7 +44,8 @@ pub async fn push_metrics(
         timer.tick().await;
         let metrics = convert(&metrics.render(&client), start, nanos(SystemTime::now()));
         let metrics = ScopeMetrics { scope: Some(scope.clone()), metrics, ..Default::default() };
-        let (resource, scope_metrics) = (Some(resource.clone()), vec![metrics]);
+        let resource = Some(resource.clone());
+        let scope_metrics = vec![metrics];
         let resource_metrics =
             vec![ResourceMetrics { resource, scope_metrics, ..Default::default() }];
         let export = service.export(ExportMetricsServiceRequest { resource_metrics });
@@ -66,7 +67,8 @@ pub async fn push_metrics(
 /// both in nanoseconds since the Unix epoch.
 fn convert(text: &str, start: u64, now: u64) -> Vec<Metric> {
     let aggregation_temporality = AggregationTemporality::Cumulative.into();
-    let (mut metrics, mut helps) = (Vec::<Metric>::new(), BTreeMap::new());
+    let mut metrics = Vec::<Metric>::new();
+    let mut helps = BTreeMap::new();
     for line in text.lines() {
         if let Some((name, help)) = line.strip_prefix("# HELP ").and_then(|it| it.split_once(' ')) {
             helps.insert(name, help);
@@ -82,8 +84,8 @@ fn convert(text: &str, start: u64, now: u64) -> Vec<Metric> {
                 }
                 _ => Data::Gauge(Gauge::default()),
             };
-            let (name, description) =
-                (name.to_owned(), helps.remove(name).unwrap_or("").to_owned());
+            let description = helps.remove(name).unwrap_or("").to_owned();
+            let name = name.to_owned();
             metrics.push(Metric { name, description, data: Some(data), ..Metric::default() });
         } else if let Some(sample) = Sample::parse(line)
             && let Some(Metric { data: Some(data), .. }) = metrics.last_mut()
@@ -108,7 +110,8 @@ impl Sample<'_> {
     fn parse(line: &str) -> Option<Sample<'_>> {
         let (series, value) = line.rsplit_once(' ')?;
         let (name, labels) = series.split_once('{').unwrap_or((series, ""));
-        let (mut attributes, mut bound) = (Vec::new(), None);
+        let mut attributes = Vec::new();
+        let mut bound = None;
         // None of our label values contains a quote.
         for label in labels.trim_end_matches("\"}").split("\",") {
             match label.split_once("=\"") {

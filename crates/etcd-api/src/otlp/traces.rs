@@ -82,7 +82,8 @@ impl Traces {
             .with_resource(collector.resource())
             .build();
         tracing::info!(address = %collector.address.0, per_million, "distributed tracing enabled");
-        let (tracer, propagator) = (provider.tracer("balsa"), TraceContextPropagator::new());
+        let tracer = provider.tracer("balsa");
+        let propagator = TraceContextPropagator::new();
         Ok(Arc::new(Traces { provider, tracer, propagator, ended: AtomicU64::new(0), sent }))
     }
 
@@ -137,7 +138,8 @@ impl Traces {
     /// Queues a span for the collector.
     pub(crate) fn record(&self, span: &Span) {
         let TraceContext { trace_id, span_id } = span.parent;
-        let (flags, state) = (TraceFlags::SAMPLED, TraceState::NONE);
+        let flags = TraceFlags::SAMPLED;
+        let state = TraceState::NONE;
         let parent = SpanContext::new(trace_id.into(), span_id.into(), flags, false, state);
         let parent = Context::new().with_remote_span_context(parent);
         let mut builder = SpanBuilder::from_name(span.name).with_start_time(span.start);

@@ -145,8 +145,8 @@ impl Election for LockService {
                     status = &mut end => return Err(status),
                     elected = observer.next_with_revision() => elected.map_err(of_lock_error)?,
                 };
-                let (header, kv) =
-                    (Some(context.header(revision)), Some(convert::key_value(elected)));
+                let header = Some(context.header(revision));
+                let kv = Some(convert::key_value(elected));
                 Ok(Some((wire::LeaderResponse { header, kv }, (context, observer, end))))
             };
         Ok(stream_response(stream::try_unfold((context, observer, end), next)))

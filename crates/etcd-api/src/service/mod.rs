@@ -169,7 +169,8 @@ impl Context {
     /// for three election timeouts. The status is always an error: some clients do not reconnect
     /// after a clean end.
     pub fn end_of_stream(&self, metadata: &MetadataMap) -> StreamEnd {
-        let (stop, leadership) = (self.stop.clone(), self.leadership.clone());
+        let stop = self.stop.clone();
+        let leadership = self.leadership.clone();
         let timeout = requires_leader(metadata).then_some(3 * self.client.election_timeout());
         Box::pin(async move {
             tokio::select! {

@@ -135,7 +135,8 @@ impl MonitorService {
             space.counted.elapsed() < SPACE_AGE.max(space.took * SPACE_AGE_FACTOR)
         });
         if !is_recent && let Ok(counting) = Arc::clone(&self.counting).try_lock_owned() {
-            let (client, space) = (self.context.client.clone(), self.space.clone());
+            let client = self.context.client.clone();
+            let space = self.space.clone();
             tokio::spawn(async move {
                 match count_space(&client).await {
                     Ok(counted) => drop(space.send_replace(Some(Arc::new(counted)))),
@@ -156,7 +157,8 @@ impl MonitorService {
 /// holding a view.
 async fn count_space(client: &Backend) -> Result<Space, Error> {
     let began = Instant::now();
-    let (mut counter, mut next) = (PrefixCounter::default(), Some(Bytes::new()));
+    let mut counter = PrefixCounter::default();
+    let mut next = Some(Bytes::new());
     while let Some(start) = next {
         let batch_began = Instant::now();
         let read = move |view: &KvView| {

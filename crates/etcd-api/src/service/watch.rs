@@ -150,7 +150,8 @@ impl Stream for Responses {
 impl Responses {
     /// Takes the next response, and leaves its permits with the call.
     fn take_response(&mut self) -> Option<wire::WatchResponse> {
-        let (response, call) = (self.responses.pop_front()?, &self.context.call);
+        let response = self.responses.pop_front()?;
+        let call = &self.context.call;
         match self.memory.first_mut() {
             Some(all) if response.fragment => call.hold(all.split(response.encoded_len() as u64)),
             _ => self.memory.drain(..).for_each(|permit| call.hold(permit)),
@@ -191,7 +192,8 @@ impl Responses {
     }
 
     fn create(&mut self, request: wire::WatchCreateRequest) {
-        let (id, is_fragmented) = (request.watch_id, request.fragment);
+        let id = request.watch_id;
+        let is_fragmented = request.fragment;
         let starts_now = request.start_revision == 0;
         let latest = self.context.client.revision();
         let response = match self.watches.add(id, requests::watch(request)) {
@@ -269,7 +271,8 @@ fn fragments(mut response: wire::WatchResponse, max_bytes: usize) -> Vec<wire::W
     let events = std::mem::take(&mut response.events);
     response.fragment = true;
     let empty_bytes = response.encoded_len();
-    let (mut fragments, mut bytes) = (vec![response.clone()], empty_bytes);
+    let mut fragments = vec![response.clone()];
+    let mut bytes = empty_bytes;
     for event in events {
         let event_bytes = event.encoded_len();
         // Each event has a tag of one byte and its length.

@@ -104,7 +104,8 @@ async fn compare(node: &Arc<Inner>) -> Result<(), Error> {
             Client::of_node(Arc::clone(node)).maintenance().raise_alarm(alarm).await?;
         }
     }
-    let (members, compared) = (hashes.len(), hashes.values().flatten().count());
+    let members = hashes.len();
+    let compared = hashes.values().flatten().count();
     tracing::info!(revision, members, compared, "finished peer corruption check");
     Ok(())
 }
@@ -143,7 +144,8 @@ async fn compare_at_start(
     member: NodeId,
     view: KvView,
 ) -> Result<Option<Inconsistent>, StartError> {
-    let (membership, revision) = (view.membership()?, view.revision());
+    let membership = view.membership()?;
+    let revision = view.revision();
     // A new member has no data yet.
     if revision <= 1 || membership.members.len() < 2 {
         return Ok(None);
@@ -160,7 +162,8 @@ async fn compare_at_start(
     if corrupt.contains(&member) || corrupt.contains(&UNKNOWN) {
         return Ok(Some(Inconsistent { member, revision }));
     }
-    let (members, compared) = (hashes.len(), hashes.values().flatten().count());
+    let members = hashes.len();
+    let compared = hashes.values().flatten().count();
     if compared > 1 {
         tracing::info!(members, compared, "initial corruption checking passed; no corruption");
     } else {
@@ -264,7 +267,9 @@ mod tests {
 
     #[test]
     fn members_that_differ_from_the_majority_are_corrupt() {
-        let (a, b, c) = (Some(7), Some(8), Some(9));
+        let a = Some(7);
+        let b = Some(8);
+        let c = Some(9);
         for (hashes, expected) in [
             (&[a][..], &[][..]),
             (&[a, a, a], &[]),

@@ -60,7 +60,8 @@ impl NodeAuth {
             changed: Arc::default(),
             catching_up: Semaphore::new(MAX_CATCHING_UP),
         };
-        let (tokens, changed) = (Arc::clone(&auth.tokens), Arc::clone(&auth.changed));
+        let tokens = Arc::clone(&auth.tokens);
+        let changed = Arc::clone(&auth.changed);
         reader.observe_auth(move |event| match event {
             AuthEvent::Changed => changed.notify_waiters(),
             AuthEvent::Login { index, caller, token_hash } => tokens.add(index, caller, token_hash),

@@ -87,7 +87,8 @@ impl Backend {
         read: impl Fn(&KvView, &mut Meter) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<Served<Browsed<T>>, Error> {
         let read = move |view: &KvView, meter: &mut Meter| {
-            let (revision, oldest_revision) = (view.revision(), view.oldest_revision());
+            let revision = view.revision();
+            let oldest_revision = view.oldest_revision();
             Ok(Browsed { page: read(view, meter)?, revision, oldest_revision })
         };
         self.read_authorized(needs, read).await

@@ -169,7 +169,8 @@ impl Client {
 
     /// Lease statistics, for metrics.
     pub(crate) fn lease_counts(&self) -> LeaseCounts {
-        let (view, leases) = (self.inner.reader.view(), &self.inner.leases);
+        let view = self.inner.reader.view();
+        let leases = &self.inner.leases;
         LeaseCounts {
             existing: view.lease_count(),
             granted: view.leases_granted(),
@@ -265,7 +266,8 @@ impl Drop for HeldLease {
     /// Revokes the lease in the background. If that fails, the lease expires.
     fn drop(&mut self) {
         if let Some(client) = self.client.take() {
-            let (runtime, id) = (client.inner.runtime.clone(), self.id);
+            let runtime = client.inner.runtime.clone();
+            let id = self.id;
             runtime.spawn(async move {
                 if let Err(error) = client.revoke_lease(id).await {
                     tracing::debug!(%error, lease = format!("{id:x}"), "lease not revoked");

@@ -146,7 +146,8 @@ impl Client {
         value: impl Into<Bytes>,
         ttl: Duration,
     ) -> Result<HeldLock, Error> {
-        let (name, lease) = (name.into(), self.hold_lease(ttl).await?);
+        let name = name.into();
+        let lease = self.hold_lease(ttl).await?;
         let (lock_key, _) = tokio::select! {
             biased;
             () = lease.lost() => return Err(Error::LockLost),

@@ -300,13 +300,15 @@ impl Client {
 
     /// The client of the node itself, which may do everything.
     pub(crate) fn of_node(inner: Arc<Inner>) -> Client {
-        let (identity, accounts) = (Identity::of(Caller::Node), Arc::clone(&inner.own_accounts));
+        let identity = Identity::of(Caller::Node);
+        let accounts = Arc::clone(&inner.own_accounts);
         Client { inner, identity: Arc::new(identity), accounts, copies: 1 }
     }
 
     /// See [`Backend::with_accounts`].
     pub(crate) fn with_accounts(&self, accounts: Arc<Accounts>, copies: u64) -> Client {
-        let (inner, identity) = (Arc::clone(&self.inner), Arc::clone(&self.identity));
+        let inner = Arc::clone(&self.inner);
+        let identity = Arc::clone(&self.identity);
         Client { inner, identity, accounts, copies }
     }
 

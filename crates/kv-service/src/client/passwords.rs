@@ -120,7 +120,8 @@ impl Client {
             return Err(AuthError::PasswordTooLong.into());
         }
         let passwords = &self.inner.auth.passwords;
-        let (password, cost) = (password.to_owned(), passwords.cost);
+        let password = password.to_owned();
+        let cost = passwords.cost;
         let salt = self.inner.random_bytes()?;
         let hash =
             move || bcrypt::hash_with_salt(password, cost, salt).map(|hash| hash.to_string());

@@ -108,7 +108,8 @@ impl Client {
             let mut meter = self.meter(self.accounts.responses.empty_permit());
             let response = view.range_within(&request, &mut meter);
             if meter.is_covered() {
-                let (response, memory) = (response?, meter.finish());
+                let response = response?;
+                let memory = meter.finish();
                 return Ok(Served { response, memory, took: Duration::ZERO });
             }
         }
@@ -140,7 +141,8 @@ impl Client {
 
     /// Waits for the read index, and counts the wait if it fails or is slow.
     async fn read_index(&self) -> Result<(), Error> {
-        let (began, counters) = (Instant::now(), &self.inner.read_indexes);
+        let began = Instant::now();
+        let counters = &self.inner.read_indexes;
         let result = self.inner.replica.read_index().await;
         if began.elapsed() > SLOW_READ_INDEX {
             counters.slow.fetch_add(1, Ordering::Relaxed);
@@ -157,7 +159,8 @@ impl Client {
         needs: Vec<Need>,
         read: impl Fn(&KvView, &mut Meter) -> Result<T, Error> + Send + 'static,
     ) -> Result<Served<T>, Error> {
-        let (client, checked) = (self.clone(), needs.clone());
+        let client = self.clone();
+        let checked = needs.clone();
         let read = move |view: &KvView, meter: &mut Meter| {
             client.check_on(view, &checked).and_then(|()| read(view, meter))
         };
@@ -197,7 +200,8 @@ impl Client {
             let view = view.cloned().unwrap_or_else(|| self.inner.reader.view());
             let (view, _caller) = while_caller_waits(view);
             let attempt = move || {
-                let (_thread, began) = (thread, Instant::now());
+                let _thread = thread;
+                let began = Instant::now();
                 let result = match is_quick {
                     true => view.if_small(QUICK_READ_BYTES, |view| read(view, &mut meter)),
                     false => Some(read(&view, &mut meter)),

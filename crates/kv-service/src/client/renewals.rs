@@ -155,7 +155,8 @@ impl Renewals {
     /// [`Error::TimedOut`] if a renewal has been pending for the timeout of a request, or
     /// [`Error::Stopped`].
     pub async fn send(&mut self) -> Result<Vec<(i64, Option<LeaseTime>)>, Error> {
-        let (inner, sent) = (&self.client.inner, Instant::now());
+        let inner = &self.client.inner;
+        let sent = Instant::now();
         if self.pending.first().is_some_and(|(_, arrived)| sent - *arrived >= inner.limits.timeout)
         {
             return Err(Error::TimedOut);
@@ -252,7 +253,9 @@ impl Inner {
         // The view is taken before the time is read. In the other order, a lease could be granted
         // in between, and its TTL would begin before the grant.
         let view = self.reader.view();
-        let (now, leading_term, mut long) = (self.leases.now(), self.leading_term(), Vec::new());
+        let now = self.leases.now();
+        let leading_term = self.leading_term();
+        let mut long = Vec::new();
         let serve = |request: &LeaseRequest| {
             let outcome = match request.renews {
                 true => keeper.renew(now, &view, leading_term, call, request.lease),
@@ -303,7 +306,8 @@ pub fn run(client: &Client, queue: LeaseQueue) {
 
 /// Sends the requests of all callers to the leader, in batches.
 async fn send_to_leader(inner: Arc<Inner>, mut queue: LeaseQueue) {
-    let (mut in_flight, mut next) = (JoinSet::new(), None);
+    let mut in_flight = JoinSet::new();
+    let mut next = None;
     loop {
         while in_flight.len() >= MAX_BATCHES_IN_FLIGHT {
             in_flight.join_next().await;
@@ -311,7 +315,8 @@ async fn send_to_leader(inner: Arc<Inner>, mut queue: LeaseQueue) {
         if next.is_none() {
             next = queue.recv().await;
         }
-        let (mut requests, mut callers) = (Vec::new(), Vec::new());
+        let mut requests = Vec::new();
+        let mut callers = Vec::new();
         let fits = |requests: &Vec<_>, (more, _): &Waiting| {
             requests.is_empty() || requests.len() + more.len() <= MAX_LEASE_REQUESTS
         };
@@ -388,7 +393,8 @@ async fn run_keeper(inner: &Arc<Inner>) -> Result<Vec<Operation>, Error> {
     // A new leader's first run reads all leases, so it needs a blocking thread. It does not use the
     // threads for reads, since leases must expire even when those are busy. The lock is acquired on
     // the thread, so that it is not held while waiting for one.
-    let (runtime, inner) = (&inner.runtime, Arc::clone(inner));
+    let runtime = &inner.runtime;
+    let inner = Arc::clone(inner);
     let run = move || {
         // No task holds the lock while it waits, so on the one thread of a simulation it is free.
         let keeper = &inner.leases.keeper;

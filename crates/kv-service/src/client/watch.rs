@@ -76,7 +76,8 @@ impl Client {
 
     /// See [`Backend::watch_stream`](super::Backend::watch_stream).
     pub(crate) fn watch_stream(&self) -> NodeWatchStream {
-        let (watchers, events) = (self.accounts.calls.clone(), self.accounts.events.clone());
+        let watchers = self.accounts.calls.clone();
+        let events = self.accounts.events.clone();
         let memory = WatchMemory { watchers, events, copies: self.copies };
         NodeWatchStream {
             watchers: WatchStream::new(self.inner.reader.clone(), memory),

@@ -235,7 +235,8 @@ impl LeaseKeeper {
                 leading.extend(*deadline, now.after(extension));
             }
         }
-        let (term, known) = (leading.term, leading.unapplied.through);
+        let term = leading.term;
+        let known = leading.unapplied.through;
         Some(LeaseCall { term, known, arrived: now, read_index: Index::LAST })
     }
 
@@ -344,7 +345,8 @@ impl LeaseKeeper {
     /// dropped.
     fn lead(&mut self, leads: Option<Term>) -> Option<&mut Leading> {
         self.leading.take_if(|leading| Some(leading.term) != leads);
-        let (term, timing) = (leads?, self.timing);
+        let term = leads?;
+        let timing = self.timing;
         Some(self.leading.get_or_insert_with(|| Leading {
             timing,
             term,
@@ -404,7 +406,8 @@ impl Leading {
 
     /// Returns a lease's deadline, which becomes `initial` if the lease's last entry is new.
     fn deadline_of(&mut self, lease: &Lease, initial: Time) -> Deadline {
-        let (lease, at) = (*lease, initial);
+        let lease = *lease;
+        let at = initial;
         let new = Deadline { at, lease, proposed_at: None, logged_at: None, is_expiring: false };
         let deadline = match self.deadlines.get(&lease.id) {
             Some(known) if known.lease.renewed_at == lease.renewed_at => return *known,

@@ -204,7 +204,8 @@ mod tests {
         fails: impl Fn(u32) -> bool,
     ) -> Vec<(u32, i64)> {
         let mut compactor = Compactor::new(setting);
-        let (mut compacted, mut made) = (-1, Vec::new());
+        let mut compacted = -1;
+        let mut made = Vec::new();
         let mut now = Time(0);
         while now <= minutes(end_minute) {
             let minute = (now.since(Time(0)).as_secs() / 60) as u32;
@@ -282,7 +283,8 @@ mod tests {
 
     #[test]
     fn a_member_raises_its_alarm_and_clears_only_that() {
-        let (none, own) = (Alarms::default(), raised_by(AlarmSource::Member));
+        let none = Alarms::default();
+        let own = raised_by(AlarmSource::Member);
         let operators = raised_by(AlarmSource::Operator);
         for (alarms, is_low, expected) in [
             (&none, false, None),

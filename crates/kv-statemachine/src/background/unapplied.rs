@@ -94,8 +94,9 @@ impl Unapplied {
                     if !succeeds {
                         return Ok(Lookup::Unsure);
                     }
-                    let (ttl_seconds, granted_at, renewed_at) =
-                        (request.ttl_seconds.max(1), index, index);
+                    let ttl_seconds = request.ttl_seconds.max(1);
+                    let granted_at = index;
+                    let renewed_at = index;
                     found =
                         Some(Lease { id, ttl_seconds, granted_at, renewed_at, tick: 0, bytes: 0 });
                 }

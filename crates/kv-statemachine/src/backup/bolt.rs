@@ -121,7 +121,8 @@ impl<R: Read + Seek> Reader<R> {
         if length < meta.bytes() {
             return Err(invalid(format!("truncated to {length} of {} bytes", meta.bytes())));
         }
-        let (mut reader, mut buckets) = (Reader { file, meta, buckets: Vec::new() }, Vec::new());
+        let mut reader = Reader { file, meta, buckets: Vec::new() };
+        let mut buckets = Vec::new();
         reader.walk(meta.root, Bytes::new(), &mut |name, value| {
             buckets.push((name, value));
             Ok(())
@@ -180,7 +181,8 @@ impl<R: Read + Seek> Reader<R> {
         depth: usize,
     ) -> Result<(), BackupError> {
         let mut header = part(node, 8, HEADER_BYTES).ok_or_else(|| corrupt_page(id))?;
-        let (kind, count) = (header.get_u16_le(), usize::from(header.get_u16_le()));
+        let kind = header.get_u16_le();
+        let count = usize::from(header.get_u16_le());
         if !matches!(kind, BRANCH | LEAF) || depth > MAX_DEPTH {
             return Err(corrupt_page(id));
         }
@@ -333,7 +335,8 @@ impl<'a> Writer<'a> {
 
     /// Writes a node, and returns its page.
     fn write_node(&mut self, elements: &[Element]) -> io::Result<u64> {
-        let (id, pages) = (self.next_page, node_bytes(elements).div_ceil(PAGE_BYTES));
+        let id = self.next_page;
+        let pages = node_bytes(elements).div_ceil(PAGE_BYTES);
         self.next_page += pages as u64;
         let Some(out) = &mut self.out else { return Ok(id) };
         let is_branch = matches!(elements, [Element(_, Content::Child(_)), ..]);
@@ -341,7 +344,8 @@ impl<'a> Writer<'a> {
         node.resize((1 + elements.len()) * HEADER_BYTES, 0);
         for (number, Element(key, content)) in elements.iter().enumerate() {
             let start = (1 + number) * HEADER_BYTES;
-            let (offset, key_bytes) = ((node.len() - start) as u32, key.len() as u32);
+            let offset = (node.len() - start) as u32;
+            let key_bytes = key.len() as u32;
             node.put_slice(key);
             let fields = match content {
                 Content::Child(page) => [offset, key_bytes, *page as u32, (page >> 32) as u32],
@@ -398,7 +402,8 @@ mod tests {
     }
 
     fn database(rows: &[(Bytes, Bytes)]) -> Vec<u8> {
-        let (mut file, mut pages) = (Vec::new(), Vec::new());
+        let mut file = Vec::new();
+        let mut pages = Vec::new();
         let mut writer = Writer::new(Some(&mut pages));
         writer.bucket("b", rows.iter().cloned().map(Ok)).unwrap();
         writer.finish().unwrap().write(&mut file).unwrap();
@@ -436,7 +441,8 @@ mod tests {
                 let mut rest = &file[..];
                 while !rest.is_empty() {
                     let mut header = &rest[8..];
-                    let (kind, children) = (header.get_u16_le(), header.get_u16_le());
+                    let kind = header.get_u16_le();
+                    let children = header.get_u16_le();
                     assert!(kind != BRANCH || children >= 2, "{count} keys of {key_bytes} bytes");
                     rest = &rest[(1 + header.get_u32_le() as usize) * PAGE_BYTES..];
                 }

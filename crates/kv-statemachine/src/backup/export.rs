@@ -95,7 +95,8 @@ fn write_buckets(
     encode: Encode,
     out: Option<&mut dyn Write>,
 ) -> Result<Meta, BackupError> {
-    let (auth, status) = (view.auth(), view.auth().status());
+    let auth = view.auth();
+    let status = view.auth().status();
     let named = |name: &str, value: &[u8]| -> Row {
         Ok((Bytes::copy_from_slice(name.as_bytes()), Bytes::copy_from_slice(value)))
     };
@@ -138,7 +139,8 @@ fn key_row(
     change: Result<ChangeRow, StorageError>,
 ) -> Result<Option<(Bytes, Bytes)>, BackupError> {
     let ChangeRow { at, kind, key, .. } = change?;
-    let (rows, compacted) = (view.view.as_ref(), view.compact_revision());
+    let rows = view.view.as_ref();
+    let compacted = view.compact_revision();
     if kind.is_deletion() {
         return Ok((at.main >= compacted).then(|| (codec::change(at, true), codec::deletion(&key))));
     }

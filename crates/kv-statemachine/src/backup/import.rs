@@ -180,7 +180,8 @@ impl Import<'_> {
     /// exist. Returns the number of keys whose lease is missing.
     fn attach_keys_to_leases(&mut self) -> Result<u64, StorageError> {
         self.writer.commit(|_| {})?;
-        let (view, mut missing) = (self.store.view(), 0);
+        let view = self.store.view();
+        let mut missing = 0;
         for row in view.scan(LATEST, &[], None, Order::Ascending) {
             let (key, version) = read_latest(row)?;
             if version.lease == 0 {
@@ -199,10 +200,12 @@ impl Import<'_> {
     }
 
     fn users(&mut self, file: &mut Reader<impl Read + Seek>) -> Result<(), BackupError> {
-        let (enabled, revision) = (file.get(AUTH, AUTH_ENABLED)?, file.get(AUTH, AUTH_REVISION)?);
+        let enabled = file.get(AUTH, AUTH_ENABLED)?;
+        let revision = file.get(AUTH, AUTH_REVISION)?;
         let status = codec::read_auth_status(enabled, revision);
         let status = status.ok_or_else(|| bad_row(AUTH, AUTH_REVISION.as_bytes()))?;
-        let (overlay, mut auth) = (&mut self.writer.overlay, AuthState::default());
+        let overlay = &mut self.writer.overlay;
+        let mut auth = AuthState::default();
         file.for_each(ROLES, &mut |name, row| {
             let (name, permissions) =
                 codec::read_role(&row).ok_or_else(|| bad_row(ROLES, &name))?;

@@ -32,7 +32,9 @@ impl BackupStatus {
     pub fn read(database: impl Read + Seek) -> Result<BackupStatus, BackupError> {
         let mut file = Reader::open(database)?;
         check_layout(&mut file)?;
-        let (mut hash, mut revision, mut keys) = (0, 0, BTreeSet::new());
+        let mut hash = 0;
+        let mut revision = 0;
+        let mut keys = BTreeSet::new();
         for bucket in file.bucket_names() {
             hash = crc32c::crc32c_append(hash, bucket.as_bytes());
             file.for_each(&bucket, &mut |row_key, row| {

@@ -27,7 +27,8 @@ pub fn change(at: Change, is_deletion: bool) -> Bytes {
 
 /// Decodes a change, and whether it is a deletion.
 pub fn read_change(mut key: &[u8]) -> Option<(Change, bool)> {
-    let (main, separator) = (key.try_get_i64().ok()?, key.try_get_u8().ok()?);
+    let main = key.try_get_i64().ok()?;
+    let separator = key.try_get_u8().ok()?;
     let sub = u32::try_from(key.try_get_u64().ok()?).ok().filter(|sub| *sub < u32::MAX)?;
     let is_valid = main >= 0 && separator == b'_' && matches!(key, b"" | b"t");
     is_valid.then_some((Change { main, sub }, key == b"t"))

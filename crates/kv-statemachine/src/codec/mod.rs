@@ -57,7 +57,8 @@ pub fn encode(operation: &Operation) -> Bytes {
 
 /// Encodes a caller's command as an entry payload.
 pub fn encode_as(caller: &Caller, operation: &Operation) -> Bytes {
-    let (operation, caller) = (Some(operation_message(operation)), auth::caller_message(caller));
+    let operation = Some(operation_message(operation));
+    let caller = auth::caller_message(caller);
     wire::Command { operation, caller }.encode_to_vec().into()
 }
 

@@ -71,7 +71,8 @@ pub fn delete_range(request: wire::DeleteRangeRequest) -> DeleteRangeRequest {
 /// filters are ignored.
 pub fn watch(request: wire::WatchCreateRequest) -> WatchRequest {
     let is_filtered = |filter: FilterType| request.filters.contains(&(filter as i32));
-    let (no_put, no_delete) = (is_filtered(FilterType::Noput), is_filtered(FilterType::Nodelete));
+    let no_put = is_filtered(FilterType::Noput);
+    let no_delete = is_filtered(FilterType::Nodelete);
     let key = if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key };
     WatchRequest {
         range: KeyRange { key, range_end: request.range_end },

@@ -106,7 +106,8 @@ fn next_changes(
     next: Change,
     max_examined: usize,
 ) -> Result<(Vec<ChangeRow>, bool), StorageError> {
-    let (mut rows, mut key_bytes) = (Vec::new(), 0);
+    let mut rows = Vec::new();
+    let mut key_bytes = 0;
     for row in changes(&writer.overlay, next, writer.compact_revision) {
         if rows.len() == max_examined || key_bytes >= MAX_REMOVED_BYTES {
             return Ok((rows, false));

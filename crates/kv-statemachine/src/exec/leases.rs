@@ -26,7 +26,8 @@ pub(crate) fn grant(
     if find(&writer.overlay, request.lease)?.is_some() {
         return Err(KvError::LeaseExists.into());
     }
-    let (id, ttl_seconds) = (request.lease, request.ttl_seconds.max(1));
+    let id = request.lease;
+    let ttl_seconds = request.ttl_seconds.max(1);
     let lease = Lease { id, ttl_seconds, granted_at: at, renewed_at: at, tick: 0, bytes: 0 };
     start(writer, lease, at);
     writer.leases.count += 1;

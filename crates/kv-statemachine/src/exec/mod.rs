@@ -124,7 +124,8 @@ impl Executor<'_> {
             }
             Operation::Login { token_hash } => {
                 reject_if(!writer.auth.status().is_enabled, AuthError::NotEnabled)?;
-                let (index, token_hash) = (at.index, &token_hash[..]);
+                let index = at.index;
+                let token_hash = &token_hash[..];
                 (self.report)(AuthEvent::Login { index, caller, token_hash });
                 Ok(Response::Login(index))
             }

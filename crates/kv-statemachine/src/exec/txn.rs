@@ -409,7 +409,8 @@ fn do_put(
     let needs_previous = prev_kv || request.ignore_value || request.ignore_lease;
     let previous =
         if needs_previous { snapshot.get(&request.key, snapshot.revision)? } else { None };
-    let (mut value, mut lease) = (request.value.clone(), request.lease);
+    let mut value = request.value.clone();
+    let mut lease = request.lease;
     if let Some(previous) = &previous {
         if request.ignore_value {
             value = previous.value(snapshot.view)?;

@@ -90,7 +90,8 @@ impl KvStateMachine {
         let (applied, current) = load(store.as_ref())?;
         let reader = KvReader::new(current.clone());
         let removal_pace = REMOVAL_PACE as usize;
-        let (recent, clock) = (RowCache::default(), Box::new(Duration::default));
+        let recent = RowCache::default();
+        let clock = Box::new(Duration::default);
         let compactions = VecDeque::new();
         Ok(KvStateMachine {
             store,

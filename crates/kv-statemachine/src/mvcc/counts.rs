@@ -40,7 +40,8 @@ impl Counts {
     /// Builds the index by reading all keys once.
     pub fn build(view: &dyn StateView) -> Result<Counts, StorageError> {
         let mut buckets = Vec::new();
-        let (mut keys_in_last, mut separate_values) = (BUCKET_MAX, 0);
+        let mut keys_in_last = BUCKET_MAX;
+        let mut separate_values = 0;
         for row in view.scan(LATEST, &[], None, Order::Ascending) {
             let (key, row) = row?;
             separate_values +=

@@ -29,7 +29,8 @@ pub(crate) fn range(
     let sorts_by_value = request.sort_target == SortTarget::Value;
     let limit =
         usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-    let (mut kept, mut more) = (Vec::new(), false);
+    let mut kept = Vec::new();
+    let mut more = false;
     let mut keep_first = |kept: &mut Vec<(Bytes, Version)>, memory: &mut Meter| {
         if request.sort_order != SortOrder::None || request.sort_target != SortTarget::Key {
             sort(kept, request);

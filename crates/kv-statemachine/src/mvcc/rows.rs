@@ -239,8 +239,9 @@ impl ChangeRow {
                 DELETED => ChangeKind::Deleted { previous: previous()? },
                 _ => return None,
             };
-            let (at, is_marked, ends_value) =
-                (Change::decode(key)?, tag & MARKED != 0, tag & ENDS_VALUE != 0);
+            let at = Change::decode(key)?;
+            let is_marked = tag & MARKED != 0;
+            let ends_value = tag & ENDS_VALUE != 0;
             Some(ChangeRow { at, kind, is_marked, ends_value, key: row.slice_ref(rest) })
         };
         read(&mut row.as_ref()).ok_or_else(|| corrupt("changes", key))
@@ -470,7 +471,8 @@ mod tests {
         assert_eq!(Version::decode("latest", &version.encode()).unwrap(), version);
         let separate = Version { value: Value::Separate { bytes: 300 }, ..version.clone() };
         assert_eq!(Version::decode("latest", &separate.encode()).unwrap(), separate);
-        let (at, previous) = (Change { main: 301, sub: 0 }, version.written);
+        let at = Change { main: 301, sub: 0 };
+        let previous = version.written;
         for (kind, is_marked) in [
             (ChangeKind::Created, false),
             (ChangeKind::Updated { previous }, false),

@@ -389,7 +389,8 @@ pub(crate) fn read_within<T>(
     let view = BudgetedView::new(snapshot.view, *budget, row_bytes);
     let result = read(Snapshot { view: &view, ..snapshot });
     let is_exceeded = view.is_exceeded();
-    let (bytes, scans) = (view.bytes.into_inner(), view.scans.into_inner());
+    let bytes = view.bytes.into_inner();
+    let scans = view.scans.into_inner();
     let rest = |left: i64| u64::try_from(left).unwrap_or(0);
     *budget = ReadBudget { bytes: rest(bytes), scans: rest(scans) };
     match result {

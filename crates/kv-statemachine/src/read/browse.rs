@@ -244,7 +244,8 @@ impl KvView {
         memory: &mut Meter,
     ) -> Result<History, ReadError> {
         let snapshot = self.snapshot();
-        let (mut history, mut revision) = (History::default(), snapshot.resolve(revision)?);
+        let mut history = History::default();
+        let mut revision = snapshot.resolve(revision)?;
         while revision >= self.oldest_revision() {
             let info = match snapshot.get(key, revision)? {
                 Some(version) => VersionInfo::of(&version),

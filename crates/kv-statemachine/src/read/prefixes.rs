@@ -139,7 +139,8 @@ impl PrefixSummary {
     /// total is split into its children, and the deepest such prefix is split `depth` levels down.
     /// Each key counts once, toward its longest prefix in the list.
     pub fn list(&self, depth: usize) -> Vec<PrefixUsage> {
-        let (mut list, mut start) = (Vec::new(), 0);
+        let mut list = Vec::new();
+        let mut start = 0;
         while let Some(largest) = self.largest_child(start) {
             if self.prefixes[largest].amount * 2 <= self.total().amount {
                 break;
@@ -240,7 +241,8 @@ impl KvView {
     pub fn recent_writes(&self) -> Result<RecentWrites, StorageError> {
         let last_revision = self.revision();
         let first = Change::first_of(self.first_complete_revision()).encode();
-        let (mut first_revision, mut bytes) = (last_revision, 0);
+        let mut first_revision = last_revision;
+        let mut bytes = 0;
         let mut changes = BTreeMap::<Bytes, u64>::new();
         for row in self.view.scan(CHANGES, &first, None, Order::Descending).take(MAX_CHANGES) {
             let (at, row) = row?;

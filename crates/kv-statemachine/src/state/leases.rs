@@ -201,7 +201,8 @@ pub(crate) fn move_key(
     after: Option<&Version>,
 ) -> Result<(), StorageError> {
     let lease = |version: Option<&Version>| version.map_or(0, |version| version.lease);
-    let (from, to) = (lease(before), lease(after));
+    let from = lease(before);
+    let to = lease(after);
     for (id, sign) in [(from, -1), (to, 1)].into_iter().filter(|(id, _)| *id != 0 && from != to) {
         let row = row_key(KEY, id.cast_unsigned(), key);
         if sign < 0 {

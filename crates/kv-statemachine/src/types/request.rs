@@ -181,7 +181,8 @@ impl KeyRange {
 /// `key` or `[key, range_end)`. Bytes that are not printable ASCII are escaped.
 impl fmt::Display for KeyRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (key, end) = (self.key.escape_ascii(), self.range_end.escape_ascii());
+        let key = self.key.escape_ascii();
+        let end = self.range_end.escape_ascii();
         if self.is_single() { write!(f, "{key}") } else { write!(f, "[{key}, {end})") }
     }
 }

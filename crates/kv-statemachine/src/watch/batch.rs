@@ -150,7 +150,8 @@ impl EventBatch {
     ) -> Result<EventBatch, StorageError> {
         let mut batch =
             EventBatch { through: plan.last, skipped: Vec::new(), streams: BTreeMap::new() };
-        let (mut bytes, mut revision) = (0, plan.first);
+        let mut bytes = 0;
+        let mut revision = plan.first;
         for (examined, change) in
             changes(plan.view, Change::first_of(plan.first), plan.last).enumerate()
         {
@@ -199,7 +200,8 @@ impl EventBatch {
 
 impl StreamEvents {
     fn new(queue: &Arc<Queue>, permit: Permit) -> StreamEvents {
-        let (meter, queued) = (Meter::new(permit, queue.memory.copies), queue.lock().bytes);
+        let meter = Meter::new(permit, queue.memory.copies);
+        let queued = queue.lock().bytes;
         StreamEvents {
             queue: Arc::clone(queue),
             meter,
@@ -223,7 +225,8 @@ impl StreamEvents {
         events.push(event);
         *own_bytes += bytes;
         self.bytes += bytes;
-        let (own_bytes, is_alone) = (*own_bytes, self.watchers.len() == 1);
+        let own_bytes = *own_bytes;
+        let is_alone = self.watchers.len() == 1;
         let has_memory = self.meter.add(bytes as u64);
         let has_room = match self.queued {
             0 => is_alone || self.bytes <= EMPTY_QUEUE_FACTOR * limit,

@@ -83,7 +83,8 @@ impl HistoryReader {
             let update = WatchUpdate::Compacted { watcher: watcher.id, compact_revision };
             (watcher.next() < view.first_complete_revision()).then_some(update)
         });
-        let (config, latest) = (self.hub.config(), view.revision());
+        let config = self.hub.config();
+        let latest = view.revision();
         let first = self.backlog.watchers.iter().map(|watcher| watcher.next()).min();
         let batch = first.filter(|first| *first <= latest).map(|first| {
             let plan = Plan {

@@ -55,7 +55,8 @@ impl<V> IntervalTree<V> {
             Some(_) => End::Before(range.range_end.clone()),
             None => End::Unbounded,
         };
-        let (place, max_end) = ((range.key.clone(), number), end.clone());
+        let place = (range.key.clone(), number);
+        let max_end = end.clone();
         let node = Node { place, end, value, max_end, height: 1, children: [None, None] };
         insert(&mut self.0, Box::new(node));
     }
@@ -72,7 +73,8 @@ impl<V> IntervalTree<V> {
 
     /// Removes all values and returns them.
     pub fn take(&mut self) -> Vec<V> {
-        let (mut values, mut nodes) = (Vec::new(), Vec::from_iter(self.0.take()));
+        let mut values = Vec::new();
+        let mut nodes = Vec::from_iter(self.0.take());
         while let Some(node) = nodes.pop() {
             values.push(node.value);
             nodes.extend(node.children.into_iter().flatten());
@@ -186,7 +188,8 @@ mod tests {
     fn it_finds_what_a_linear_search_finds() {
         for seed in 0..50 {
             let mut rng = Random::new(seed);
-            let (mut tree, mut all) = (IntervalTree::default(), BTreeMap::new());
+            let mut tree = IntervalTree::default();
+            let mut all = BTreeMap::new();
             for number in 0..300 {
                 // In a unit test, the model's types come from another build of this crate.
                 let range = random::key_range(&mut rng);
@@ -196,7 +199,8 @@ mod tests {
                 if let Some((number, range)) = all.remove_entry(&rng.below(number + 1)) {
                     tree.remove(&range, number);
                 }
-                let (key, mut found) = (random::key(&mut rng), Vec::new());
+                let key = random::key(&mut rng);
+                let mut found = Vec::new();
                 tree.containing(&key, &mut |number| found.push(*number));
                 found.sort_unstable();
                 let expected = all.iter().filter(|(_, range)| match range.is_single() {

@@ -113,7 +113,8 @@ struct QueuedUpdate {
 impl Queue {
     pub fn new(counts: Arc<Counts>, memory: WatchMemory) -> Queue {
         counts.streams.fetch_add(1, Ordering::Relaxed);
-        let (number, is_closed) = (counts.next_number(), AtomicBool::new(false));
+        let number = counts.next_number();
+        let is_closed = AtomicBool::new(false);
         Queue { number, memory, counts, is_closed, queued: Mutex::default() }
     }
 
@@ -155,7 +156,8 @@ impl Queue {
             return;
         }
         let update = WatchUpdate::Events { watcher: watcher.id, revision, events };
-        let (memory, watcher) = (vec![memory], Some(Arc::clone(watcher)));
+        let memory = vec![memory];
+        let watcher = Some(Arc::clone(watcher));
         queued.updates.push_back(QueuedUpdate { update, bytes, memory, watcher });
     }
 
@@ -163,7 +165,8 @@ impl Queue {
     pub fn push(&self, queued: &mut Queued, watcher: Option<&Arc<Watcher>>, update: WatchUpdate) {
         if !watcher.is_some_and(|watcher| watcher.has_ended()) {
             queued.common_progress += usize::from(watcher.is_none());
-            let (memory, watcher) = (Vec::new(), watcher.cloned());
+            let memory = Vec::new();
+            let watcher = watcher.cloned();
             queued.updates.push_back(QueuedUpdate { update, bytes: 0, memory, watcher });
         }
     }

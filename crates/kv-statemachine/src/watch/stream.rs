@@ -186,7 +186,8 @@ impl WatchStream {
     /// wakes the task after its next batch, or once the last watcher has started.
     fn push_common_progress(&mut self) -> bool {
         let mut inbox = self.hub.inbox();
-        let (revision, mut queued) = (inbox.through, self.queue.lock());
+        let revision = inbox.through;
+        let mut queued = self.queue.lock();
         let are_behind = queued.behind > 0;
         planted!(ProgressBeforeEvents, let are_behind = false);
         let reached = queued.newest;
@@ -237,7 +238,8 @@ impl WatchStream {
             queued.is_empty() && !(backlog.watchers.is_empty() && queued.unread.is_empty())
         };
         let backlog = lock(&self.backlog).take_if(is_due)?;
-        let (hub, queue) = (Arc::clone(&self.hub), Arc::clone(&self.queue));
+        let hub = Arc::clone(&self.hub);
+        let queue = Arc::clone(&self.queue);
         Some(HistoryReader { hub, queue, backlog, home: Arc::clone(&self.backlog) })
     }
 }

@@ -177,7 +177,9 @@ fn authorization_matches_the_model_long() {
 
 fn compare_authorization(seeds: u64) {
     for seed in 0..seeds {
-        let (mut rng, mut node, mut model) = (Random::new(seed), Node::new(), Model::default());
+        let mut rng = Random::new(seed);
+        let mut node = Node::new();
+        let mut model = Model::default();
         let mut first = [
             AuthChange::AddUser { user: ROOT.into(), password_hash: None },
             AuthChange::GrantRole { user: ROOT.into(), role: ROOT.into() },
@@ -208,7 +210,8 @@ fn compare_authorization(seeds: u64) {
                 node.send_snapshot(&mut other).expect("send snapshot");
                 node = other;
             }
-            let (view, range) = (node.view(), random::key_range(&mut rng));
+            let view = node.view();
+            let range = random::key_range(&mut rng);
             assert_eq!(view.auth().status().revision, model.users().revision(), "{at}");
             let expected = model.users().check_read(&user, &range).map_err(KvError::from);
             let found = view.authorize(&user, &[Need::Keys(Access::Read, range.clone())]);
@@ -306,7 +309,8 @@ fn written(steps: &[RequestOp]) -> Result<(BTreeSet<Bytes>, Vec<KeyRange>), KvEr
     }
     for step in steps {
         let RequestOp::Txn(txn) = step else { continue };
-        let (success, failure) = (written(&txn.success)?, written(&txn.failure)?);
+        let success = written(&txn.success)?;
+        let failure = written(&txn.failure)?;
         let both: BTreeSet<Bytes> = success.0.union(&failure.0).cloned().collect();
         if both.iter().any(|key| puts.contains(key) || is_deleted(&deletes, key)) {
             return Err(KvError::DuplicateKey);
@@ -340,7 +344,8 @@ fn hash_kv(model: &Model, revision: i64) -> Result<HashKv, KvError> {
         change.written.is_some() && model.get(&change.key, revision) == change.written.as_ref()
     };
     let mut bytes = b"key".to_vec();
-    let (mut last, mut sub) = (0, 0_u64);
+    let mut last = 0;
+    let mut sub = 0_u64;
     for change in model.changes().iter().take_while(|change| change.revision <= last_revision) {
         sub = if change.revision == last { sub + 1 } else { 0 };
         last = change.revision;

@@ -9,7 +9,8 @@ use raft_core::Random;
 use crate::support::{Node, membership, random};
 
 fn export(view: &KvView) -> Vec<u8> {
-    let (export, mut file) = (Export::measure(view.clone(), &|| false).unwrap(), Vec::new());
+    let export = Export::measure(view.clone(), &|| false).unwrap();
+    let mut file = Vec::new();
     export.write(&mut file).unwrap();
     assert_eq!(file.len() as u64, export.size_bytes());
     file
@@ -46,7 +47,8 @@ fn a_restored_store_behaves_like_the_original_long() {
 
 fn compare_with_restored_stores(seeds: u64) {
     for seed in 0..seeds {
-        let (mut rng, mut original) = (Random::new(seed), Node::new());
+        let mut rng = Random::new(seed);
+        let mut original = Node::new();
         // This often leaves the removal of compacted history unfinished.
         original.machine.set_removal_pace(1);
         let mut copy = restored(&export(&original.view()), 0);
@@ -79,9 +81,11 @@ fn compare_with_restored_stores(seeds: u64) {
 
 #[test]
 fn a_bumped_store_has_only_the_latest_versions() {
-    let (mut rng, mut original) = (Random::new(1), Node::new());
+    let mut rng = Random::new(1);
+    let mut original = Node::new();
     original.run_all((0..200).map(|_| Operation::Put(random::put(&mut rng))));
-    let (before, copy) = (original.view(), restored(&export(&original.view()), 1000));
+    let before = original.view();
+    let copy = restored(&export(&original.view()), 1000);
     let bumped = before.revision() + 1000;
     assert_eq!((copy.view().revision(), copy.view().compact_revision()), (bumped, bumped));
     assert_eq!(copy.view().key_count(), before.key_count());
@@ -91,7 +95,8 @@ fn a_bumped_store_has_only_the_latest_versions() {
 
 #[test]
 fn measuring_can_be_cancelled() {
-    let (mut node, mut rng) = (Node::new(), Random::new(1));
+    let mut node = Node::new();
+    let mut rng = Random::new(1);
     node.run_all((0..10).map(|_| Operation::Put(random::put(&mut rng))));
     assert!(Export::measure(node.view(), &|| true).is_err());
 }

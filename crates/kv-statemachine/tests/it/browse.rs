@@ -34,7 +34,8 @@ fn user() -> Caller {
 
 /// A store with a random history, in which `ann` may read random ranges.
 fn random_store(rng: &mut Random) -> (KvView, Model) {
-    let (mut node, mut model) = (Node::new(), Model::default());
+    let mut node = Node::new();
+    let mut model = Model::default();
     let mut changes = vec![AuthChange::AddRole { role: "ann".into() }];
     for name in [ROOT, "ann"] {
         changes.push(AuthChange::AddUser { user: name.into(), password_hash: None });
@@ -122,7 +123,8 @@ fn check_levels(seeds: u64) {
             let keys = keys.iter().filter(|kv| kv.key.starts_with(&name)).count() as u64;
             expected.insert(name, Child::Directory { keys });
         }
-        let (scope, mut found) = (view.scope(caller, prefix), Vec::new());
+        let scope = view.scope(caller, prefix);
+        let mut found = Vec::new();
         loop {
             let level = view.list(&scope, &cursor, &mut Meter::unlimited()).expect(at);
             assert!(level.children.len() <= cursor.limit, "{at}");
@@ -159,7 +161,9 @@ fn check_searches(seeds: u64) {
         };
         let expected = keys.iter().map(|kv| (kv.key.clone(), query.in_values && has(&kv.value)));
         let expected: Vec<_> = expected.filter(|(key, in_value)| has(key) || *in_value).collect();
-        let (scope, mut found, mut examined) = (view.scope(caller, prefix), Vec::new(), 0);
+        let scope = view.scope(caller, prefix);
+        let mut found = Vec::new();
+        let mut examined = 0;
         loop {
             let step = view.search(&scope, &query, &cursor, &mut Meter::unlimited()).expect(at);
             found.extend(step.matches.into_iter().map(|it| (it.key, has(&it.excerpt))));
@@ -190,7 +194,8 @@ fn check_histories(seeds: u64) {
         let rng = &mut Random::new(seed);
         let (view, model) = random_store(rng);
         for _ in 0..30 {
-            let (key, oldest) = (word(rng), view.oldest_revision());
+            let key = word(rng);
+            let oldest = view.oldest_revision();
             let range = KeyRange::single(key.clone());
             let changes = model.changes_of(&range, oldest + 1..=model.revision()).map(|change| {
                 let deletion = VersionInfo { mod_revision: change.revision, ..Default::default() };
@@ -198,7 +203,8 @@ fn check_histories(seeds: u64) {
             });
             let expected: Vec<_> =
                 model.get(&key, oldest).map(info).into_iter().chain(changes).collect();
-            let (mut found, mut next) = (Vec::new(), Some(0));
+            let mut found = Vec::new();
+            let mut next = Some(0);
             while let Some(revision) = next {
                 let page =
                     view.history(&key, revision, 3, &mut Meter::unlimited()).expect("history");
@@ -216,15 +222,17 @@ fn the_cost_of_a_page_or_a_step_does_not_grow_with_the_keys() {
     let mut node = Node::new();
     let keys = (0..45_000).map(|number| format!("app/{}/{number:06}", number % 4));
     node.run_all(keys.map(|key| Operation::Put(PutRequest::of(key, "v"))));
-    let (view, cursor) = (node.view(), Cursor { limit: 100, ..Cursor::default() });
+    let view = node.view();
+    let cursor = Cursor { limit: 100, ..Cursor::default() };
     for (prefix, children) in [("", 1), ("app/", 4), ("app/2/", 100)] {
-        let (scope, before) = (view.scope(&Caller::Node, prefix.into()), node.store.reads());
+        let scope = view.scope(&Caller::Node, prefix.into());
+        let before = node.store.reads();
         let level = view.list(&scope, &cursor, &mut Meter::unlimited()).expect("list");
         let rows = node.store.reads() - before;
         assert!(level.children.len() == children && rows < 3000, "{prefix}: {rows} rows");
     }
-    let (scope, query) =
-        (view.scope(&Caller::Node, Bytes::new()), Query { text: "x".into(), ..Query::default() });
+    let scope = view.scope(&Caller::Node, Bytes::new());
+    let query = Query { text: "x".into(), ..Query::default() };
     let step = view.search(&scope, &query, &cursor, &mut Meter::unlimited()).expect("search");
     assert!(step.next.is_some() && step.examined < 40_000, "{step:?}");
 }
@@ -238,7 +246,8 @@ fn a_level_at_a_past_revision_does_not_read_older_deletions_for_each_directory()
     node.run(Operation::DeleteRange(DeleteRangeRequest { range, prev_kv: false }));
     let cursor = Cursor { limit: 100, revision: node.view().revision(), ..Cursor::default() };
     node.run(Operation::Put(PutRequest::of("later", "v")));
-    let (view, before) = (node.view(), node.store.reads());
+    let view = node.view();
+    let before = node.store.reads();
     let scope = view.scope(&Caller::Node, Bytes::new());
     let level = view.list(&scope, &cursor, &mut Meter::unlimited()).expect("list");
     let rows = node.store.reads() - before;

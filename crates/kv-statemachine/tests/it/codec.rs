@@ -16,7 +16,9 @@ use raft_core::{Entry, EntryKind, Index, NodeId, Random, Term};
 use crate::support::random;
 
 fn entry(format: u8, payload: Bytes) -> Entry {
-    let (term, index, kind) = (Term(3), Index(7), EntryKind::COMMAND);
+    let term = Term(3);
+    let index = Index(7);
+    let kind = EntryKind::COMMAND;
     Entry { term, index, kind, format, payload, request: None }
 }
 

@@ -74,7 +74,8 @@ fn compare_replicas(seeds: u64) {
         assert_eq!(batched.machine.applied(), single.machine.applied(), "seed {seed}");
         batched.finish_compaction();
         assert_eq!(batched.rows(), single.rows(), "seed {seed}: removals end differently");
-        let (batched, single) = (batched.view(), single.view());
+        let batched = batched.view();
+        let single = single.view();
         let hash = |view: &KvView| view.hash_kv(0).unwrap();
         assert_eq!(hash(&batched), hash(&single), "seed {seed}");
         assert_eq!(batched.key_count(), single.key_count(), "seed {seed}");
@@ -151,7 +152,8 @@ fn crash_after_each_commit(seeds: u64) {
 fn the_state_does_not_depend_on_waiting_clients() {
     for seed in 0..50 {
         let log = random_log(&mut Random::new(seed), 120);
-        let (mut awaited, mut unawaited) = (Node::new(), Node::new());
+        let mut awaited = Node::new();
+        let mut unawaited = Node::new();
         awaited.apply(&log).unwrap();
         unawaited.apply_for(&log, &|_| false).unwrap();
         assert_eq!(awaited.rows(), unawaited.rows(), "seed {seed}");

@@ -177,7 +177,8 @@ fn a_renewal_takes_the_unapplied_entries_into_account() {
         index = index.next();
         Entry { index, ..leader.node.entry(operation) }
     });
-    let (call, view) = (leader.call(at(0), None, &unapplied), leader.node.view());
+    let call = leader.call(at(0), None, &unapplied);
+    let view = leader.node.view();
     let renew = |lease| match leader.keeper.renew(at(0), &view, Some(Term(1)), call, lease) {
         Ok(LeaseResponse::Remaining { remaining, .. }) => format!("{remaining:?}"),
         other => format!("{other:?}"),
@@ -277,7 +278,8 @@ fn leader_changes_do_not_keep_a_long_lease_alive() {
                 leader.elect(at(now));
             }
         }
-        let (lived, ttl) = ((now - granted) / 1000, ttl_seconds.unsigned_abs());
+        let lived = (now - granted) / 1000;
+        let ttl = ttl_seconds.unsigned_abs();
         assert!(lived >= ttl, "{lived} s of {ttl} s");
         // Each leader counts at least two thirds of its time.
         assert!(lived <= ttl * 3 / 2 + 30, "{lived} s of {ttl} s");

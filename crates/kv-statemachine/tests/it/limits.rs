@@ -275,7 +275,8 @@ fn ranges_are_read_only_where_a_client_waits() {
             ResponseOp::Range(range) => range.kvs.len(),
             _ => 0,
         });
-        let (found, expected) = (found.sum::<usize>(), if is_awaited { 20_000 } else { 0 });
+        let found = found.sum::<usize>();
+        let expected = if is_awaited { 20_000 } else { 0 };
         assert_eq!(found, expected);
         // Apply gives up on a large response after its first range.
         let wasted = if is_awaited { 1000 } else { 0 };
@@ -466,7 +467,8 @@ fn only_potentially_expensive_writes_are_measured() {
     let mut node = Node::new();
     // These are 60,000 keys, which count as more than 16 MiB.
     node.run_all((0..60_000).map(|n| Operation::Put(PutRequest::of(format!("k{n:05}"), ""))));
-    let (all, few) = (KeyRange::prefix("k"), KeyRange::prefix("k000"));
+    let all = KeyRange::prefix("k");
+    let few = KeyRange::prefix("k000");
     let key = || KeyRange::single("k");
     let step = |range, prev_kv| vec![RequestOp::DeleteRange(deletion(range, prev_kv))];
     let keep = PutRequest { ignore_value: true, ..PutRequest::of("k", "") };

@@ -46,7 +46,9 @@ fn space_is_counted_in_chunks() {
         put(&mut node, &format!("b/{number:02}"), "v");
     }
     put(&mut node, "a/00", value.clone());
-    let (mut counter, mut next, mut chunks) = (PrefixCounter::default(), Some(Bytes::new()), 0);
+    let mut counter = PrefixCounter::default();
+    let mut next = Some(Bytes::new());
+    let mut chunks = 0;
     while let Some(start) = next {
         next = node.view().count_space(&start, &mut counter).unwrap();
         chunks += 1;

@@ -167,7 +167,8 @@ impl Session {
     ) -> Result<Operation, Box<dyn Error>> {
         let [word, options @ ..] = words else { return Err("a number is missing".into()) };
         let lease_or_tick = number(word)?;
-        let (mut term, mut index) = (Term(1), None);
+        let mut term = Term(1);
+        let mut index = None;
         for option in options {
             match option.split_once('=') {
                 Some(("term", value)) => term = Term(value.parse()?),

@@ -83,7 +83,9 @@ fn stream(node: &Node) -> WatchStream {
 #[test]
 fn a_watch_returns_the_changes_of_its_keys() {
     let mut node = Node::new();
-    let (mut new, mut old, mut filtered) = (stream(&node), stream(&node), stream(&node));
+    let mut new = stream(&node);
+    let mut old = stream(&node);
+    let mut filtered = stream(&node);
     node.run_all([put("a", "1"), put("b", "2")]);
     new.add(0, KeyRange::single("a").into()).unwrap();
     let all = WatchRequest::of(KeyRange::prefix(""));
@@ -375,7 +377,8 @@ fn many_watchers_catch_up_while_others_write() {
 #[test]
 fn a_slow_watcher_falls_behind_and_catches_up() {
     let mut node = Node::new();
-    let (mut slow, mut quick) = (stream(&node), stream(&node));
+    let mut slow = stream(&node);
+    let mut quick = stream(&node);
     slow.add(0, KeyRange::single("a").into()).unwrap();
     quick.add(0, KeyRange::single("a").into()).unwrap();
     let value = Bytes::from(vec![7; 100_000]);
@@ -484,7 +487,8 @@ fn run_seeds(seeds: u64) {
 fn run_random(seed: u64) {
     let mut rng = Random::new(seed);
     // The reference applies entries one at a time, so that every revision can be read.
-    let (mut node, mut reference) = (Node::new(), Node::new());
+    let mut node = Node::new();
+    let mut reference = Node::new();
     let mut history = History(vec![Keys::new(); 2]);
     let mut streams: Vec<(WatchStream, BTreeMap<i64, Returned>)> = Vec::new();
     let large = Bytes::from(vec![1; 1 << 20]);

@@ -64,8 +64,10 @@ async fn a_checkpoint_at_most_doubles_the_p99_of_writes() {
     let is_around = |call: &Call| call.began + call.took + AROUND >= taken;
     let (around, before): (Vec<Call>, Vec<Call>) = calls.into_iter().partition(is_around);
     let bytes = cluster.status(leader).await.expect("get leader status").db_size;
-    let (count_before, count_around) = (before.len(), around.len());
-    let (p99_before, p99_around) = (p99(before), p99(around));
+    let count_before = before.len();
+    let count_around = around.len();
+    let p99_before = p99(before);
+    let p99_around = p99(around);
     println!(
         "a store of {} MB: p99 of {count_before} writes before the checkpoint {p99_before:?}, of \
          {count_around} writes around it {p99_around:?}",
@@ -80,8 +82,8 @@ async fn a_checkpoint_at_most_doubles_the_p99_of_writes() {
 /// checkpoint.
 async fn next_checkpoint(cluster: &Cluster, leader: usize) -> (Instant, Instant) {
     let began = Instant::now();
-    let (mut count, mut quiet_since) =
-        (cluster.metric(leader, SNAPSHOTS_TAKEN).await, began + AROUND);
+    let mut count = cluster.metric(leader, SNAPSHOTS_TAKEN).await;
+    let mut quiet_since = began + AROUND;
     loop {
         assert!(began.elapsed() < STEP_TIMEOUT, "no snapshot was taken in {STEP_TIMEOUT:?}");
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -130,7 +132,8 @@ async fn fill_store(cluster: &Cluster, leader: usize) {
     let next = Arc::new(AtomicU64::new(0));
     let mut writers = JoinSet::new();
     for _ in 0..CLIENTS {
-        let (mut connection, next) = (cluster.connection(leader), next.clone());
+        let mut connection = cluster.connection(leader);
+        let next = next.clone();
         writers.spawn(async move {
             loop {
                 let number = next.fetch_add(1, Ordering::Relaxed);

@@ -78,7 +78,9 @@ async fn replace_leaders(plan: &Plan) {
     let began = Instant::now();
     let mut clients = LeaseClients::start(&cluster.endpoints(), plan.kept, plan.ttl).await;
     println!("{} leases granted in {:?}", plan.kept, began.elapsed());
-    let (began, mut losses, mut expired) = (Instant::now(), plan.losses.iter(), Vec::new());
+    let began = Instant::now();
+    let mut losses = plan.losses.iter();
+    let mut expired = Vec::new();
     while began.elapsed() < plan.time || losses.len() > 0 {
         let id = plan.kept + 1 + expired.len() as i64;
         expire(&mut cluster, plan, id, losses.next().copied()).await;
@@ -100,7 +102,8 @@ async fn expire(cluster: &mut Cluster, plan: &Plan, id: i64, loss: Option<Loss>)
     grant(&connect(&endpoint).await, id, plan.ttl).await;
     let keys = (0..KEYS).map(|key| (format!("{}{key}", prefix(id)), id)).collect();
     attach(&endpoint, keys).await;
-    let (mut latest, mut renewal) = (Instant::now() + plan.ttl, None);
+    let mut latest = Instant::now() + plan.ttl;
+    let mut renewal = None;
     if let Some(loss) = loss {
         let process = cluster.process(leader);
         match loss {
@@ -126,7 +129,8 @@ async fn expire(cluster: &mut Cluster, plan: &Plan, id: i64, loss: Option<Loss>)
         assert!(Instant::now() < latest + plan.delay, "lease {id} should have expired: {loss:?}");
         sleep(POLL_INTERVAL).await;
     }
-    let (lasted, now) = (granted.elapsed(), Instant::now());
+    let lasted = granted.elapsed();
+    let now = Instant::now();
     let late = now.saturating_duration_since(latest);
     println!("{loss:?}: a lease of {:?} lasted {lasted:?}, {late:?} too long", plan.ttl);
     assert!(lasted >= plan.ttl, "lease {id} has expired early: {loss:?}");
@@ -162,7 +166,8 @@ async fn check_deletions(endpoint: &str, expired: &[i64]) {
     let deleted = events.into_iter().map(|event| event.kv.expect("event has a key"));
     let deleted: Vec<KeyValue> = deleted.collect();
     for (id, keys) in expired.iter().zip(deleted.chunks(KEYS)) {
-        let (prefix, revision) = (prefix(*id), keys[0].mod_revision);
+        let prefix = prefix(*id);
+        let revision = keys[0].mod_revision;
         let is_of_lease = |kv: &KeyValue| kv.key.starts_with(prefix.as_bytes());
         let are_together = keys.iter().all(|kv| is_of_lease(kv) && kv.mod_revision == revision);
         assert!(are_together, "lease {id} was not deleted in one revision: {keys:?}");

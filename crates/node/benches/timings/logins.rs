@@ -18,7 +18,8 @@ async fn a_hundred_logins_at_once_hardly_delay_reads_and_writes() {
             ann.run("Put {key: app/k}\nRange {key: app/k}").await;
             began.elapsed()
         };
-        let (mut alone, mut beside) = (Vec::new(), Vec::new());
+        let mut alone = Vec::new();
+        let mut beside = Vec::new();
         for _ in 0..3 {
             for _ in 0..2000 {
                 alone.push(measure().await);

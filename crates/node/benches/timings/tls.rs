@@ -56,7 +56,8 @@ async fn measure(program: &Path, has_tls: bool) -> [Duration; 3] {
     };
     let [put, get] = ["put --val-size=256 --key-space-size=10000", "range a"].map(|load| {
         let args = format!("{flags} --conns=20 --clients=200 {load} --total={REQUESTS}");
-        let (mut benchmark, before) = (Command::new(etcd_tools().join("benchmark")), cpu());
+        let mut benchmark = Command::new(etcd_tools().join("benchmark"));
+        let before = cpu();
         let output = benchmark.current_dir(cluster.directory()).args(args.split(' ')).output();
         let output = output.expect("`make test-long` has built etcd's benchmark");
         let report = String::from_utf8_lossy(&output.stdout);

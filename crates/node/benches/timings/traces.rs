@@ -48,7 +48,9 @@ struct Coverage {
 
 impl std::fmt::Display for Coverage {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (latency, client, call) = (self.latency, 100.0 * self.of_client, 100.0 * self.of_call);
+        let latency = self.latency;
+        let client = 100.0 * self.of_client;
+        let call = 100.0 * self.of_call;
         write!(f, "{client:.1} % of the client's {latency:.2?}, {call:.1} % of the call's span")
     }
 }
@@ -78,7 +80,8 @@ async fn median_coverage(
         let call = spans.iter().position(|span| span.name == PUT).expect("the call has a span");
         let call = spans.remove(call);
         spans.sort_by_key(|span| span.start);
-        let (mut covered, mut reached) = (0, start);
+        let mut covered = 0;
+        let mut reached = start;
         for span in spans {
             covered += span.end.min(end).saturating_sub(span.start.max(reached));
             reached = reached.max(span.end);

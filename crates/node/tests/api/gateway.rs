@@ -148,7 +148,8 @@ async fn the_call_of_a_client_that_disconnects_is_canceled() {
              grpc_method=\"Put\"{code}}} 1"
         )
     };
-    let (started, canceled) = (line("started", ""), line("handled", ",grpc_code=\"Canceled\""));
+    let started = line("started", "");
+    let canceled = line("handled", ",grpc_code=\"Canceled\"");
     until("the call to begin", async || served.metrics_text().await.contains(&started)).await;
     drop(stream);
     until("the call to be canceled", async || served.metrics_text().await.contains(&canceled))

@@ -389,7 +389,8 @@ async fn calls_with_an_invalid_authority_are_served() {
             socket.write_all(&request).await?;
             loop {
                 let [_, high, low, kind] = socket.read_u32().await?.to_be_bytes();
-                let (_flags, stream) = (socket.read_u8().await?, socket.read_u32().await?);
+                let _flags = socket.read_u8().await?;
+                let stream = socket.read_u32().await?;
                 if stream == 1 {
                     return Ok::<_, std::io::Error>(kind);
                 }

@@ -328,7 +328,8 @@ async fn a_client_that_only_sends_pings_is_disconnected() {
     let ping = [0, 0, 8, 6, 0, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8];
     stream.write_all(&[&preface[..], &settings].concat()).await.expect("write to socket");
     // After acknowledging the settings, the node sends only ping acknowledgements.
-    let (mut received, acknowledged) = (Vec::new(), [0, 0, 0, 4, 1, 0, 0, 0, 0]);
+    let mut received = Vec::new();
+    let acknowledged = [0, 0, 0, 4, 1, 0, 0, 0, 0];
     while !received.windows(9).any(|found| found == acknowledged) {
         let read = stream.read_buf(&mut received).await.expect("read from socket");
         assert!(read > 0, "connection closed too early");

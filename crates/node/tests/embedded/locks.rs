@@ -24,7 +24,9 @@ async fn a_repeated_call_that_is_cancelled_keeps_the_lock_and_the_place_in_the_q
     let client = cluster.nodes["n1"].client();
     let grant =
         async || client.grant_lease(Duration::from_secs(600)).await.expect("grant lease").lease;
-    let (holder, waiter, impatient) = (grant().await, grant().await, grant().await);
+    let holder = grant().await;
+    let waiter = grant().await;
+    let impatient = grant().await;
     let key = lock(client.clone(), holder).await.expect("lock");
     let waiting = tokio::spawn(lock(client.clone(), waiter));
     until("the second client to wait", async || claims(&client).await == 2).await;

@@ -256,8 +256,8 @@ async fn a_backup_is_restored_with_the_state_in_memory() {
     let node = builder("old").start().await.expect("start node");
     node.client().put("colour", "green").await.expect("put");
     let expected = node.client().get("colour").await;
-    let (mut backup, mut bytes) =
-        (node.client().maintenance().backup().await.expect("start backup"), Vec::new());
+    let mut backup = node.client().maintenance().backup().await.expect("start backup");
+    let mut bytes = Vec::new();
     while let Some(chunk) = backup.next().await.expect("read backup chunk") {
         bytes.extend(chunk);
     }

@@ -171,7 +171,8 @@ async fn puts_are_rejected_while_the_disk_is_nearly_full() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_disk_is_checked_while_the_alarm_cannot_be_applied() {
     let directory = TempDir::new().unwrap();
-    let (disk, store) = (SimulatedDisk::new(ENOUGH), Arc::new(StallingStore::new()));
+    let disk = SimulatedDisk::new(ENOUGH);
+    let store = Arc::new(StallingStore::new());
     let node = builder(&directory, &disk).state_store(store.clone()).start().await.unwrap();
     let client = node.client();
     client.put("a", "1").await.expect("put with enough space");

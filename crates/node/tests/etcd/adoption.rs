@@ -11,7 +11,8 @@ use crate::programs::{QUICK, RARE_ELECTIONS, etcd, stop, succeed, use_dirs};
 async fn a_single_member_is_adopted_once_and_its_files_are_kept() {
     let flags = [QUICK[0], QUICK[1], "--backend-batch-interval=1h"];
     let mut cluster = Cluster::start_on(&etcd(), 1, &flags).await;
-    let (directory, id) = (cluster.directory().to_owned(), cluster.id(0).await);
+    let directory = cluster.directory().to_owned();
+    let id = cluster.id(0).await;
     let second = "timeout 60 balsa --data-dir n1 2>&1 || true";
     assert!(succeed(&directory, second).contains("stop etcd first"));
     client(&cluster, 0, "put a only-in-the-wal");
@@ -230,8 +231,9 @@ fn assert_exits(cluster: &mut Cluster, node: usize, program: PathBuf, why: &str)
 /// Replaces a member's directory, as etcd's disaster recovery does.
 fn restore(cluster: &Cluster, node: usize, file: &str) {
     let members = [0, 1, 2].map(|node| format!("n{}={}", node + 1, cluster.peer_url(node)));
-    let (name, url, members) =
-        (format!("n{}", node + 1), cluster.peer_url(node), members.join(","));
+    let name = format!("n{}", node + 1);
+    let url = cluster.peer_url(node);
+    let members = members.join(",");
     let script = format!(
         "rm -r {name}; etcdutl snapshot restore {file} --name {name} --data-dir {name} \
          --initial-advertise-peer-urls {url} --initial-cluster {members} \

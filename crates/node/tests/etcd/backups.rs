@@ -97,7 +97,8 @@ async fn migrate(size: Size) {
         "data differs after moving back to etcd"
     );
     // bbolt can also modify the trees, and even empty them.
-    let (key, range_end) = ("\0".into(), "\0".into());
+    let key = "\0".into();
+    let range_end = "\0".into();
     let deletion = wire::DeleteRangeRequest { key, range_end, prev_kv: false };
     cluster.connection(0).delete_range(deletion, STEP_TIMEOUT).await.expect("delete range");
     let endpoint = &cluster.endpoints()[0];
@@ -109,7 +110,8 @@ async fn migrate(size: Size) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_under_load_is_valid_and_bootstraps_a_cluster_that_grows() {
     let mut cluster = Cluster::start_stable(3, &[]).await;
-    let (directory, endpoints) = (cluster.directory().to_owned(), cluster.endpoints());
+    let directory = cluster.directory().to_owned();
+    let endpoints = cluster.endpoints();
     let before = Load::start("before", &endpoints, 8);
     let during = Load::start_with_timeout("during", &endpoints, 4, STEP_TIMEOUT);
     before.wait_for_writes(500).await;
@@ -154,7 +156,8 @@ async fn a_backup_under_load_is_valid_and_bootstraps_a_cluster_that_grows() {
     cluster.ready(STEP_TIMEOUT).await.expect("other nodes become ready");
 
     // Replace it with an empty member.
-    let (mut connection, url) = (cluster.connection(0), cluster.peer_url(2));
+    let mut connection = cluster.connection(0);
+    let url = cluster.peer_url(2);
     let members = connection.members(STEP_TIMEOUT).await.expect("list members");
     let third = members.iter().find(|member| member.name == "n3").expect("n3 is a member").id;
     let endpoint = &endpoints[0];
@@ -181,8 +184,8 @@ async fn a_member_without_a_majority_sends_two_backups_at_a_time_and_stops_meanw
     let begin = async || {
         MaintenanceClient::new(connect(&endpoint).await).snapshot(wire::SnapshotRequest {}).await
     };
-    let (first, second) =
-        (begin().await.expect("start backup"), begin().await.expect("start backup"));
+    let first = begin().await.expect("start backup");
+    let second = begin().await.expect("start backup");
     assert_eq!(
         begin().await.expect_err("third concurrent backup").message(),
         "etcdserver: too many requests"
@@ -204,8 +207,8 @@ async fn a_member_without_a_majority_sends_two_backups_at_a_time_and_stops_meanw
 #[tokio::test(flavor = "multi_thread")]
 async fn incomplete_sources_and_used_directories_are_rejected() {
     let mut cluster = Cluster::start_on(&etcd(), 1, &["--backend-batch-interval=1h"]).await;
-    let (directory, endpoint) =
-        (cluster.directory().to_owned(), cluster.endpoints().swap_remove(0));
+    let directory = cluster.directory().to_owned();
+    let endpoint = cluster.endpoints().swap_remove(0);
     let reject = |command: &str, why: &str| {
         let error = run(&directory, command).expect_err(command);
         assert!(error.contains(why), "{command}: {error}");
@@ -330,7 +333,8 @@ async fn write(cluster: &Cluster, requests: impl IntoIterator<Item = Request>) -
 }
 
 fn put(number: u64, value: Vec<u8>, lease: i64) -> Request {
-    let (key, value) = (key(number), value.into());
+    let key = key(number);
+    let value = value.into();
     Request::RequestPut(wire::PutRequest { key, value, lease, ..Default::default() })
 }
 
@@ -353,13 +357,15 @@ async fn write_history(cluster: &Cluster, size: Size, seed: u64) -> i64 {
             .expect("grant lease");
     }
     let delete = |first, count| {
-        let (key, range_end) = (key(first), key(first + count));
+        let range_end = key(first + count);
+        let key = key(first);
         Request::RequestDeleteRange(wire::DeleteRangeRequest { key, range_end, prev_kv: false })
     };
     let mut compacted = 0;
     let midway = size.changes / 2;
     for step in 0..size.changes {
-        let (hot, cold) = (rng.below(HOT_KEYS), HOT_KEYS + rng.below(size.keys));
+        let hot = rng.below(HOT_KEYS);
+        let cold = HOT_KEYS + rng.below(size.keys);
         let value = vec![step as u8; [0, 10, 3000, 20_000][rng.below(4) as usize]];
         let change = match rng.below(20) {
             0 => delete(hot, 2),
@@ -420,7 +426,8 @@ async fn contents(cluster: &Cluster, node: usize, compacted: i64) -> Contents {
         events.extend(watch.next().await.expect("watch stays open").events);
     }
 
-    let (mut client, mut leases) = (LeaseClient::new(channel), Vec::new());
+    let mut client = LeaseClient::new(channel);
+    let mut leases = Vec::new();
     let listed = client.lease_leases(wire::LeaseLeasesRequest {}).await.expect("list leases");
     for wire::LeaseStatus { id } in listed.into_inner().leases {
         let found =

@@ -41,8 +41,10 @@ async fn a_file_from_an_installation_guide_is_accepted_and_protects_both_ports()
     for (program, peer_options) in servers().into_iter().zip(["", "--http1.1"]) {
         let mut cluster = Cluster::unstarted_on(&program, 1, &[], &[]);
         let ca = cluster.use_mutual_tls();
-        let (plain, clients) = (&cluster.endpoints()[0], cluster.tls_endpoint(0));
-        let (directory, peers) = (cluster.directory().display(), cluster.tls_peer_url(0));
+        let plain = &cluster.endpoints()[0];
+        let clients = cluster.tls_endpoint(0);
+        let directory = cluster.directory().display();
+        let peers = cluster.tls_peer_url(0);
         let file = format!(
             "\u{feff}Name: n1
 data-dir: {directory}/n1

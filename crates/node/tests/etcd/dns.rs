@@ -145,7 +145,8 @@ async fn a_wildcard_certificate_of_a_peer_may_match_any_reverse_name() {
         return;
     }
     let mut cluster = Cluster::unstarted(1, &[], &[]);
-    let (dns, ca) = (NameServer::start(&cluster).await, cluster.use_mutual_tls());
+    let dns = NameServer::start(&cluster).await;
+    let ca = cluster.use_mutual_tls();
     namespaces::add_address(POD);
     let [a, b, c, d] = POD.octets();
     let reverse = format!("{d}.{c}.{b}.{a}.in-addr.arpa");
@@ -162,7 +163,8 @@ async fn a_wildcard_certificate_of_a_peer_may_match_any_reverse_name() {
         ("*.forged.test", false),
     ] {
         ca.issue("pod", &[wildcard]);
-        let (url, source) = (cluster.tls_peer_url(0), format!("--interface {POD}"));
+        let url = cluster.tls_peer_url(0);
+        let source = format!("--interface {POD}");
         let found = crate::tls::gets_response(&cluster, &url, "pod", &source);
         assert_eq!(found, is_accepted, "{wildcard}");
     }
@@ -227,13 +229,15 @@ impl NameServer {
 /// Builds the response to a query with one question (RFC 1035, section 4.1).
 fn response(query: &[u8], ip: Ipv4Addr, records: &[Record]) -> Vec<u8> {
     const HEADER_BYTES: usize = 12;
-    let (mut at, mut labels) = (HEADER_BYTES, Vec::new());
+    let mut at = HEADER_BYTES;
+    let mut labels = Vec::new();
     while query[at] != 0 {
         let end = at + 1 + usize::from(query[at]);
         labels.push(String::from_utf8_lossy(&query[at + 1..end]).to_lowercase());
         at = end;
     }
-    let (name, kind) = (labels.join("."), u16::from_be_bytes([query[at + 1], query[at + 2]]));
+    let name = labels.join(".");
+    let kind = u16::from_be_bytes([query[at + 1], query[at + 2]]);
     let record_data = |(_, host, port): &Record| {
         let mut data = match kind {
             // The priority and the weight are 0.

@@ -45,7 +45,8 @@ const ON_FIRST_MEMBER: [(&str, f64); 5] = [
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_metric_of_etcd_exists_or_is_documented_as_missing() {
-    let (etcd, balsa) = (exercise(&etcd()).await, exercise(&balsa()).await);
+    let etcd = exercise(&etcd()).await;
+    let balsa = exercise(&balsa()).await;
     let rows = DOCUMENT.lines().skip_while(|line| !line.starts_with("| Missing metric"));
     let cells =
         rows.take_while(|line| line.starts_with('|')).filter_map(|row| row.split('|').nth(1));

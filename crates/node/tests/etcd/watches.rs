@@ -67,12 +67,16 @@ impl RandomRequests {
     async fn run(program: &Path, seed: u64) -> Vec<String> {
         let node = default_member(program).await;
         let channel = connect(&node.endpoints()[0]).await;
-        let (kv, leases) = (KvClient::new(channel.clone()), LeaseClient::new(channel.clone()));
+        let kv = KvClient::new(channel.clone());
+        let leases = LeaseClient::new(channel.clone());
         // Without any watch there would be no notification to wait for.
         let first = WatchCreateRequest { key: "first".into(), ..Default::default() };
         let watches = Watches::open(channel.clone(), first).await.expect("open stream");
-        let (random, ids, record) = (Random::new(seed), Vec::new(), Vec::new());
-        let (revision, is_awaited) = (1, true);
+        let random = Random::new(seed);
+        let ids = Vec::new();
+        let record = Vec::new();
+        let revision = 1;
+        let is_awaited = true;
         let mut requests =
             RandomRequests { random, kv, leases, watches, revision, ids, is_awaited, record };
         for _ in 0..400 {
@@ -97,7 +101,8 @@ impl RandomRequests {
     }
 
     fn put(&mut self) -> PutRequest {
-        let (key, value) = (self.key().into(), self.random.below(100).to_string().into());
+        let key = self.key().into();
+        let value = self.random.below(100).to_string().into();
         let lease = if self.random.one_in(3) { self.lease() } else { 0 };
         PutRequest { key, value, lease, ..Default::default() }
     }
@@ -129,7 +134,8 @@ impl RandomRequests {
             }
             6..8 => {
                 let (key, range_end) = self.range();
-                let (key, range_end) = (key.into(), range_end.into());
+                let key = key.into();
+                let range_end = range_end.into();
                 let request = DeleteRangeRequest { key, range_end, prev_kv: false };
                 let response = self.kv.delete_range(request).await.map(tonic::Response::into_inner);
                 self.record("delete", response.map(|response| (response.header, response.deleted)));

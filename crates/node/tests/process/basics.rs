@@ -16,7 +16,8 @@ async fn every_node_accepts_writes_and_serves_reads() {
         let status = cluster.status(writer).await.expect("get status");
         assert_eq!((status.leader, status.raft_term), leadership, "node {writer}");
 
-        let (key, value) = (format!("key {writer}"), format!("written on {writer}"));
+        let key = format!("key {writer}");
+        let value = format!("written on {writer}");
         let put = PutRequest {
             key: key.clone().into(),
             value: value.clone().into(),

@@ -36,7 +36,8 @@ fn put(key: String, bytes: usize) -> PutRequest {
 }
 
 fn list(prefix: &str) -> RangeRequest {
-    let (key, range_end) = (format!("{prefix}/").into(), format!("{prefix}0").into());
+    let key = format!("{prefix}/").into();
+    let range_end = format!("{prefix}0").into();
     RangeRequest { key, range_end, ..RangeRequest::default() }
 }
 
@@ -300,7 +301,8 @@ async fn unread_pages_do_not_exceed_the_memory_limit() {
 async fn small_unread_responses_hold_neither_a_pool_nor_their_requests() {
     let (cluster, mut connection) = with_large_values(0, &[MEMORY_LIMIT]).await;
     connection.put(put("a".to_owned(), 3000), STEP_TIMEOUT).await.expect("put");
-    let (client, mut unread) = (RawClient::with_window(&cluster, 0).await, Vec::new());
+    let client = RawClient::with_window(&cluster, 0).await;
+    let mut unread = Vec::new();
     let request = RangeRequest {
         key: "a".into(),
         range_end: vec![b'b'; 400_000].into(),
@@ -324,7 +326,8 @@ async fn small_unread_responses_hold_neither_a_pool_nor_their_requests() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unfinished_requests_do_not_block_other_clients() {
     let (cluster, mut connection) = with_large_values(0, &[MEMORY_LIMIT]).await;
-    let (client, mut unfinished) = (RawClient::connect(&cluster).await, Vec::new());
+    let client = RawClient::connect(&cluster).await;
+    let mut unfinished = Vec::new();
     let message = Bytes::from(framed(0, &put("a".to_owned(), 1_500_000).encode_to_vec()));
     for _ in 0..8 {
         let (response, mut body, _) = client.begin("Put {}").await;
@@ -350,7 +353,8 @@ async fn a_burst_of_renewals_on_one_stream_is_confirmed() {
     for number in 1..=RENEWALS {
         body.send_data(renewal.clone(), number == RENEWALS).expect("send renewal");
     }
-    let (mut body, mut responses) = (response.await.expect("open stream").into_body(), Vec::new());
+    let mut body = response.await.expect("open stream").into_body();
+    let mut responses = Vec::new();
     while let Some(data) = body.data().await {
         let data = data.expect("the stream stays open");
         body.flow_control().release_capacity(data.len()).expect("release window");
@@ -390,8 +394,8 @@ async fn any_member_lists_the_busiest_clients_of_all() {
     let mut watches =
         Watches::open(connect(&cluster.endpoints()[1]).await, watch).await.expect("watch");
     watches.next().await.expect("watch is created");
-    let (mut monitor, mut writer) =
-        (MonitorClient::new(connect(&cluster.endpoints()[0]).await), cluster.connection(2));
+    let mut monitor = MonitorClient::new(connect(&cluster.endpoints()[0]).await);
+    let mut writer = cluster.connection(2);
     cluster
         .until("the watcher and the writer are listed", STEP_TIMEOUT, async |_| {
             writer.put(put("b".to_owned(), 100_000), STEP_TIMEOUT).await?;

@@ -250,7 +250,9 @@ async fn an_added_member_waits_for_slow_peers_and_never_serves_its_empty_store()
     load.wait_for_writes(10).await;
     let record = load.stop().await;
     // Nothing listens at the URL that the cluster has for the new member.
-    let (node, url, elsewhere) = (cluster.join(&[0]), cluster.peer_url(1), cluster.peer_url(2));
+    let node = cluster.join(&[0]);
+    let url = cluster.peer_url(1);
+    let elsewhere = cluster.peer_url(2);
     cluster.connection(0).add_member(&url, true, STEP_TIMEOUT).await.expect("add a learner");
     set(&mut cluster, node, "--listen-peer-urls", &elsewhere);
 
@@ -273,7 +275,8 @@ async fn an_added_member_waits_for_slow_peers_and_never_serves_its_empty_store()
     cluster.process(node).resume().expect("resume the node");
     cluster.wait_for_log(node, &["node opened"]).await;
 
-    let (key, range_end) = ("\0".into(), "\0".into());
+    let key = "\0".into();
+    let range_end = "\0".into();
     let all = RangeRequest { key, range_end, serializable: true, ..RangeRequest::default() };
     let mut connection = cluster.connection(node);
     cluster.assert_withheld(node, connection.range(all.clone(), STEP_TIMEOUT)).await;

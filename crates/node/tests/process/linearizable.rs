@@ -92,7 +92,8 @@ async fn check_history(faults: usize, calls_per_step: u64) {
 
     shared.must_stop.store(true, Ordering::Relaxed);
     let (calls, unanswered): (Vec<_>, Vec<_>) = clients.join_all().await.into_iter().unzip();
-    let (calls, unanswered) = (calls.concat(), unanswered.concat());
+    let calls = calls.concat();
+    let unanswered = unanswered.concat();
     let puts = calls.iter().filter(|call| matches!(call.done, Done::Put { .. })).count();
     println!("{} calls completed, {puts} of them puts, during {faults} faults", calls.len());
     assert!(puts.min(calls.len() - puts) as u64 > calls_per_step, "too few calls to check");
@@ -134,7 +135,8 @@ async fn use_keys(
     start: Instant,
     shared: Arc<Shared>,
 ) -> (Vec<Call>, Vec<Operation<u64, u64>>) {
-    let (mut calls, mut unanswered) = (Vec::new(), Vec::new());
+    let mut calls = Vec::new();
+    let mut unanswered = Vec::new();
     let mut node = client as usize;
     for number in client.. {
         if shared.must_stop.load(Ordering::Relaxed) {
@@ -175,7 +177,8 @@ impl Call {
             Done::Put { value } => Action::Write(Some(value)),
             Done::Got(found) => Action::Read(found.map(|(value, _)| value)),
         };
-        let (began, ended) = (micros(self.began), Some(micros(self.ended)));
+        let began = micros(self.began);
+        let ended = Some(micros(self.ended));
         Operation { key: self.key, began, ended, action }
     }
 }
@@ -246,7 +249,8 @@ fn check_clocks(calls: &[Call]) -> Result<(), String> {
     ends.sort_by_key(|call| call.ended);
     let mut begins = ends.clone();
     begins.sort_by_key(|call| call.began);
-    let (mut ended, mut newest) = (ends.into_iter().peekable(), None::<&Call>);
+    let mut ended = ends.into_iter().peekable();
+    let mut newest = None::<&Call>;
     for call in begins {
         while let Some(before) = ended.next_if(|before| before.ended < call.began) {
             if newest.is_none_or(|newest| newest.revision < before.revision) {

@@ -56,7 +56,8 @@ async fn a_removed_member_stops_now_and_after_each_start() {
     let [running, stopped] = cluster.others(leader)[..] else {
         panic!("three members have two others")
     };
-    let (id, stopped_id) = (cluster.id(running).await, cluster.id(stopped).await);
+    let id = cluster.id(running).await;
+    let stopped_id = cluster.id(stopped).await;
     cluster.kill_node(stopped);
     remove(&cluster, running, stopped_id).await;
     remove(&cluster, leader, id).await;

@@ -75,7 +75,8 @@ async fn any_member_describes_all_also_while_one_is_down() {
     }
 
     let down = cluster.others(leader)[0];
-    let (down_id, other) = (cluster.id(down).await, cluster.others(leader)[1]);
+    let down_id = cluster.id(down).await;
+    let other = cluster.others(leader)[1];
     cluster.kill_node(down);
     for node in [leader, other] {
         let response = until("both running members to respond", async || {

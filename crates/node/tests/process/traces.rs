@@ -120,8 +120,8 @@ async fn an_export_whose_response_never_ends_times_out() {
     let endless = async || Body::from_stream(stream::pending::<std::io::Result<Vec<u8>>>());
     let server = Server::builder().add_routes(Router::new().fallback(endless).into());
     let _server = AbortOnDropHandle::new(tokio::spawn(server.serve(address)));
-    let (flags, push) =
-        (Collector::flags_for(address), format!("--otlp-metrics-address={address}"));
+    let flags = Collector::flags_for(address);
+    let push = format!("--otlp-metrics-address={address}");
     let mut cluster = Cluster::start(1, &[&flags[0], &flags[1], &push]).await;
     let mut client = KvClient::new(connect(&cluster.endpoints()[0]).await);
     client.put(traced(put(), 1, true)).await.expect("put");

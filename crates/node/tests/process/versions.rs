@@ -33,7 +33,8 @@ async fn another_protocol_version_is_rejected_by_both_sides() {
     let load = Load::start("versions", &endpoints, 2).paced();
     load.wait_for_writes(10).await;
     let term = cluster.term().await;
-    let (upgraded_id, leader_id) = (cluster.id(upgraded).await, cluster.id(leader).await);
+    let upgraded_id = cluster.id(upgraded).await;
+    let leader_id = cluster.id(leader).await;
     cluster.kill_node(upgraded);
 
     let address = cluster.peer_url(upgraded);

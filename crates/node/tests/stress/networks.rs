@@ -36,7 +36,8 @@ async fn a_follower_with_slow_links_causes_no_election_and_no_failed_write() {
     for peer in [leader, other] {
         network.set_both(slow, peer, slow_link);
     }
-    let (began, before) = (Instant::now(), load.acknowledged());
+    let began = Instant::now();
+    let before = load.acknowledged();
     while began.elapsed() < FAULT_LASTS {
         load.wait_for_more_writes(500).await;
         assert_eq!(cluster.term().await, term, "there was an election after {:?}", began.elapsed());
@@ -89,7 +90,8 @@ async fn a_flapping_link_causes_no_election_and_no_failed_write() {
     let load = Load::start("flapping", &endpoints, 8);
     load.wait_for_writes(1_000).await;
     let term = cluster.term().await;
-    let (began, mut flaps) = (Instant::now(), 0);
+    let began = Instant::now();
+    let mut flaps = 0;
     while began.elapsed() < FAULT_LASTS {
         network.set_both(leader, flapping, Link { is_cut: true, ..Link::default() });
         sleep_randomly(&mut random).await;

@@ -43,7 +43,9 @@ impl Saved {
 
     /// Checks that the parts are consistent.
     pub(crate) fn check(&self) -> Result<(), RestoreError> {
-        let (base, last, applied) = (self.log.base().index, self.log.last(), self.applied);
+        let base = self.log.base().index;
+        let last = self.log.last();
+        let applied = self.applied;
         if applied > last.index {
             return Err(RestoreError::StateAheadOfLog { applied, last: last.index });
         }

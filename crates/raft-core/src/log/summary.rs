@@ -499,7 +499,8 @@ mod tests {
 
     #[test]
     fn entries_written_one_by_one_take_more_space() {
-        let (mut one_by_one, mut at_once) = (LogSizes::default(), filled(8));
+        let mut one_by_one = LogSizes::default();
+        let mut at_once = filled(8);
         for index in 1..=8 {
             one_by_one.push(Index(index), 100);
             one_by_one.add_write_overhead();

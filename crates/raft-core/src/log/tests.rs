@@ -156,7 +156,8 @@ impl Model {
         };
         let entries = (0..u64::from(count)).map(entry).collect();
         self.created += u64::from(count);
-        let (last, epoch) = (self.memory.last(), self.log.epoch());
+        let last = self.memory.last();
+        let epoch = self.log.epoch();
         let write = self.log.append(Time(0), entries).expect("append entry");
         self.restored = self.restored.min(first - 1);
         let raised = u64::from(first <= last);
@@ -255,7 +256,8 @@ impl Model {
     }
 
     fn compare(&self) -> Result<(), TestCaseError> {
-        let (log, memory) = (&self.log, &self.memory);
+        let log = &self.log;
+        let memory = &self.memory;
         prop_assert_eq!(log.summary().base().index.0, memory.base);
         prop_assert_eq!(log.last_index().0, memory.last());
         let first = log.cache().first();

@@ -444,7 +444,8 @@ impl Raft {
 
     /// Sends a heartbeat of the newest round to all peers.
     pub(crate) fn broadcast_heartbeat(&mut self, fx: &mut Effects) {
-        let (commit, keep_log_from) = (self.commit, self.keep_log_from());
+        let commit = self.commit;
+        let keep_log_from = self.keep_log_from();
         self.snapshots.keep_log_from = keep_log_from;
         let Role::Leader(leader) = &mut self.role else { return };
         for peer in leader.peers.values_mut() {
@@ -468,7 +469,8 @@ impl Raft {
         let Some(peer) = leader.peers.get(&id) else { return };
         // Cap the commit index at the match index. The follower's log may have a longer tail from
         // an earlier term (docs/rules.md, rule 1).
-        let (round, commit) = (leader.reads.round(), self.commit.min(peer.matched));
+        let round = leader.reads.round();
+        let commit = self.commit.min(peer.matched);
         self.send(id, Body::Heartbeat { round, commit, keep_log_from }, fx);
     }
 
@@ -576,7 +578,8 @@ impl Raft {
 
     /// Checks whether a peer has caught up, given its applied index.
     pub(crate) fn note_caught_up(&mut self, from: NodeId, applied: Index) {
-        let (summary, tail) = (self.log.summary(), self.config.limits.trailing_bytes);
+        let summary = self.log.summary();
+        let tail = self.config.limits.trailing_bytes;
         if let Role::Leader(leader) = &mut self.role
             && let Some(peer) = leader.peers.get_mut(&from)
             && peer.is_catching_up
@@ -778,7 +781,9 @@ mod tests {
     use crate::types::{HardState, Incarnation, Term};
 
     fn entry((index, term): (u64, u64)) -> Entry {
-        let (term, index, kind) = (Term(term), Index(index), EntryKind::COMMAND);
+        let term = Term(term);
+        let index = Index(index);
+        let kind = EntryKind::COMMAND;
         Entry { term, index, kind, format: 0, payload: Bytes::new(), request: None }
     }
 
@@ -791,7 +796,9 @@ mod tests {
             log.append(&entry).expect("append entry");
         }
         let hard_state = HardState { term: Term(3), vote: None };
-        let (applied, committed, snapshot) = (Index(2), Index(2), Index(2));
+        let applied = Index(2);
+        let committed = Index(2);
+        let snapshot = Index(2);
         let saved = Saved { hard_state, log, applied, committed, snapshot };
         Raft::restore(Config::new(NodeId(1), Incarnation(1)), saved, Time(0)).expect("restore core")
     }

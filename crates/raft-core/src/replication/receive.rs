@@ -75,7 +75,8 @@ impl Raft {
         }
         self.snapshots.keep_log_from = keep_log_from;
         self.follow_commit(commit, verified);
-        let (health, applied) = (self.health(), self.apply.applied());
+        let health = self.health();
+        let applied = self.apply.applied();
         self.send(from, Body::HeartbeatAck { round, verified, health, applied }, fx);
         self.resend_read(fx);
         self.purge_kept_entries(fx);

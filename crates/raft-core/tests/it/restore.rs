@@ -8,7 +8,9 @@ use raft_core::{
 };
 
 fn entry(index: u64) -> Entry {
-    let (term, index, kind) = (Term(2), Index(index), EntryKind::COMMAND);
+    let term = Term(2);
+    let index = Index(index);
+    let kind = EntryKind::COMMAND;
     Entry { term, index, kind, format: 0, payload: Bytes::new(), request: None }
 }
 
@@ -19,7 +21,9 @@ fn saved() -> Saved {
     let mut log = LogSummary::new(SnapshotMeta { position: Position::new(1, 2), membership });
     [3, 4].map(entry).iter().for_each(|entry| log.append(entry).expect("append entry"));
     let hard_state = HardState { term: Term(2), vote: None };
-    let (applied, committed, snapshot) = (Index(3), Index(2), Index(2));
+    let applied = Index(3);
+    let committed = Index(2);
+    let snapshot = Index(2);
     Saved { hard_state, log, applied, committed, snapshot }
 }
 
@@ -70,7 +74,8 @@ fn known_commits_are_applied_at_once() {
 
 #[test]
 fn a_state_ahead_of_the_log_is_rejected() {
-    let (applied, last) = (Index(5), Index(4));
+    let applied = Index(5);
+    let last = Index(4);
     rejects(RestoreError::StateAheadOfLog { applied, last }, |saved| {
         saved.applied = applied;
     });
@@ -78,7 +83,8 @@ fn a_state_ahead_of_the_log_is_rejected() {
 
 #[test]
 fn a_gap_between_state_and_log_is_rejected() {
-    let (applied, first) = (Index(1), Index(3));
+    let applied = Index(1);
+    let first = Index(3);
     rejects(RestoreError::LogBeginsTooLate { applied, first }, |saved| saved.applied = applied);
 }
 
@@ -89,7 +95,8 @@ fn a_hard_state_with_a_lower_term_than_the_log_is_rejected() {
 
 #[test]
 fn a_gap_between_the_newest_snapshot_and_the_log_is_rejected() {
-    let (snapshot, base) = (Index(1), Index(2));
+    let snapshot = Index(1);
+    let base = Index(2);
     rejects(RestoreError::NoSnapshotForLog { snapshot, base }, |saved| saved.snapshot = snapshot);
 }
 

@@ -165,7 +165,8 @@ fn a_rejected_forwarded_write_is_not_done() {
 #[test]
 fn reads_wait_until_their_index_is_applied() {
     let mut fixture = Fixture::new();
-    let (late, early) = (await_read(1, 2), await_read(2, 0));
+    let late = await_read(1, 2);
+    let early = await_read(2, 0);
     assert_eq!(fixture.run(vec![late, early]), [(2, Ok(Done::Readable(Index(0))))]);
     let entries = ApplyItem::Entries(vec![entry(1, 1, "a"), entry(1, 2, "b")]);
     assert_eq!(fixture.run(vec![entries]), [(1, Ok(Done::Readable(Index(2))))]);

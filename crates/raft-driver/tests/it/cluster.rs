@@ -175,7 +175,8 @@ fn a_forwarded_write_that_is_lost_with_its_leader_is_reported_as_not_done() {
 fn without_a_leader_reads_and_writes_are_not_done() {
     let mut cluster = Cluster::new(3, 7, Limits::default());
     let no_leader = Err(RequestError::NotDone(NotDone::NoLeader));
-    let (write, read) = (cluster.write(NodeId(1), "x"), cluster.ask(NodeId(1), RequestBody::Read));
+    let write = cluster.write(NodeId(1), "x");
+    let read = cluster.ask(NodeId(1), RequestBody::Read);
     assert_eq!(cluster.response(NodeId(1), write), no_leader);
     assert_eq!(cluster.response(NodeId(1), read), no_leader);
 }

@@ -228,7 +228,8 @@ fn crash_after_each_run(seed: u64, loses_state: bool) -> u64 {
         while runs < crash_after && workers.run_worker(&mut random).expect("run worker") {
             runs += 1;
         }
-        let (acknowledged, over) = (workers.acknowledged(), workers.is_over());
+        let acknowledged = workers.acknowledged();
+        let over = workers.is_over();
         drop(workers);
         disks.restart();
         if loses_state {

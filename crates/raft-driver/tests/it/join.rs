@@ -219,7 +219,8 @@ fn a_new_node_replaces_its_namesake_or_else_the_member_at_its_address() {
 
 #[test]
 fn a_new_node_becomes_a_learner_and_then_a_voter() {
-    let (mut status, mut new) = (leader(&[0, 0]), request(9, "n9", "u9"));
+    let mut status = leader(&[0, 0]);
+    let mut new = request(9, "n9", "u9");
     assert_eq!(decided(&status, &new).unwrap(), "add-learner n9, set-storage n9 32");
     status.membership.voters.remove(&NodeId(3));
     assert_eq!(decided(&status, &request(3, "n3", "u3")), Err(JoinStatus::Learner));
@@ -266,7 +267,8 @@ fn a_member_moves_only_if_its_old_address_is_silent() {
 
 #[test]
 fn only_an_unnamed_member_gets_the_name_that_it_asks_for() {
-    let (mut status, own) = (leader(&[0, 0]), request(3, "other", "u3"));
+    let mut status = leader(&[0, 0]);
+    let own = request(3, "other", "u3");
     assert_eq!(decided(&status, &own), Err(JoinStatus::Voter));
     status.membership.members.get_mut(&NodeId(3)).unwrap().context = "unnamed".into();
     assert_eq!(decided(&status, &own).unwrap(), "set-context n3");

@@ -28,7 +28,8 @@ fn meta(term: u64, index: u64) -> SnapshotMeta {
 }
 
 fn worker(disks: &Disks) -> LogWorker {
-    let (log, snapshots) = (disks.open_log(), disks.open_snapshots());
+    let log = disks.open_log();
+    let snapshots = disks.open_snapshots();
     LogWorker::new(log, snapshots, PurgeBound::default(), MAX_UNFLUSHED_BYTES)
 }
 

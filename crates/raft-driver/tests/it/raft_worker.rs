@@ -92,7 +92,8 @@ fn message(from: NodeId, body: Body) -> TransportEvent {
 }
 
 fn heartbeat_ack(round: Round) -> Body {
-    let (verified, applied) = (Index(1), Index(1));
+    let verified = Index(1);
+    let applied = Index(1);
     Body::HeartbeatAck { round, verified, health: Health::Healthy, applied }
 }
 
@@ -167,7 +168,8 @@ fn rejections_for_forwarded_writes_of_an_earlier_incarnation_are_ignored() {
             ForwardOutcome::Rejected { reason: ForwardRejection::Overloaded, leader: None };
         receive(&mut worker(), frame(FrameBody::ForwardReply { request, outcome }))
     };
-    let (ticket, reason) = (Ticket(4), Rejection::Overloaded);
+    let ticket = Ticket(4);
+    let reason = Rejection::Overloaded;
     let out = rejected(INCARNATION);
     assert_eq!(out.apply, [ApplyItem::ForwardRejected { ticket, reason }]);
     let out = rejected(Incarnation(6));

@@ -32,7 +32,8 @@ fn frame(body: FrameBody) -> TransportEvent {
 }
 
 fn message(term: u64, body: Body) -> TransportEvent {
-    let (from, to) = (NodeId(2), NodeId(1));
+    let from = NodeId(2);
+    let to = NodeId(1);
     frame(FrameBody::Raft(Message { from, to, term: Term(term), body }))
 }
 
@@ -145,7 +146,8 @@ fn the_status_shows_an_installation_until_it_is_complete() {
     let Stores { mut machine, snapshots, .. } = sender.open();
     machine.apply(&[entry(1, 1, "a")], &|_| true, &mut Vec::new()).expect("apply entries");
     let meta = take_snapshot(&mut machine, snapshots.as_ref());
-    let (id, term) = (TransferId::default(), Term(1));
+    let id = TransferId::default();
+    let term = Term(1);
     driver.deliver(frame(FrameBody::SnapshotHeader(SnapshotHeader { id, term, meta, bytes: 0 })));
     let mut source = snapshots.open_newest().expect("open newest snapshot");
     for number in 0.. {

@@ -130,7 +130,8 @@ pub(crate) fn rejection_from_wire(
     rejection: &wire::Rejection,
 ) -> Result<HandshakeError, DecodeError> {
     use wire::rejection::Reason;
-    let (expected, found) = (rejection.expected, rejection.found);
+    let expected = rejection.expected;
+    let found = rejection.found;
     let version = |value: u64| {
         u32::try_from(value)
             .map_err(|_| DecodeError::OutOfRange { what: "a protocol version", value })

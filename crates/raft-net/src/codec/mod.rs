@@ -368,7 +368,8 @@ pub(crate) fn frame_from_wire(frame: wire::Frame) -> Result<Frame, DecodeError> 
 
 fn traces_from_wire(bytes: &[u8]) -> Result<Vec<TracedWrite>, DecodeError> {
     if !bytes.len().is_multiple_of(TRACE_BYTES) || bytes.len() > MAX_ENTRIES * TRACE_BYTES {
-        let (what, value) = ("the length of a frame's traces", bytes.len() as u64);
+        let what = "the length of a frame's traces";
+        let value = bytes.len() as u64;
         return Err(DecodeError::OutOfRange { what, value });
     }
     let trace = |mut bytes: &[u8]| TracedWrite {
@@ -450,7 +451,9 @@ fn entries_from_wire(
             return Err(DecodeError::NotConsecutive { expected, found: entry.index });
         }
         if entry.term < before.term || entry.term > sender_term {
-            let (entry, low, high) = (entry.position(), before.term, sender_term);
+            let entry = entry.position();
+            let low = before.term;
+            let high = sender_term;
             return Err(DecodeError::WrongTerm { entry, low, high });
         }
         before = entry.position();
@@ -502,7 +505,9 @@ fn snapshot_header_from_wire(header: wire::SnapshotHeader) -> Result<SnapshotHea
     let membership = membership(position, format, &header.membership)?;
     let term = term(header.term)?;
     if position.term > term {
-        let (entry, low, high) = (position, Term::ZERO, term);
+        let entry = position;
+        let low = Term::ZERO;
+        let high = term;
         return Err(DecodeError::WrongTerm { entry, low, high });
     }
     let meta = SnapshotMeta { position, membership };

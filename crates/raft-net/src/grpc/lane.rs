@@ -149,7 +149,8 @@ impl LaneTask {
             Ok(session) => {
                 self.counters.lanes_opened.increment();
                 let incarnation = session.welcome.sender.incarnation;
-                let (peer, format_version) = (&self.label, session.welcome.format_version);
+                let peer = &self.label;
+                let format_version = session.welcome.format_version;
                 tracing::info!(peer, lane = %self.lane, %incarnation, format_version, "lane opened");
                 self.shared
                     .report_gone(self.peer, processes.reached(self.peer, incarnation, start));
@@ -530,7 +531,8 @@ mod tests {
     #[test]
     fn jitter_differs_between_seeds() {
         let waits = |seed| {
-            let (min, max) = (Duration::from_millis(20), Duration::from_secs(1));
+            let min = Duration::from_millis(20);
+            let max = Duration::from_secs(1);
             let mut backoff = RedialBackoff::new(min, max, seed);
             (0..8).map(|_| backoff.next()).collect::<Vec<_>>()
         };

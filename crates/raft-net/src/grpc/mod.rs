@@ -414,7 +414,8 @@ impl Links {
     }
 
     fn remove_when_idle(&self, link: &Arc<Link>, peer: NodeId) {
-        let (shared, link) = (Arc::clone(&self.shared), Arc::clone(link));
+        let shared = Arc::clone(&self.shared);
+        let link = Arc::clone(link);
         let stop = self.stop.clone();
         self.tasks.spawn_on(
             async move {

@@ -193,7 +193,8 @@ impl Inbound {
     /// Checks that the message is from this peer to this node.
     fn check_sender(&self, frame: &Frame) -> Result<(), Status> {
         let FrameBody::Raft(message) = &frame.body else { return Ok(()) };
-        let (peer, own) = (self.peer.node, self.shared.identity.node);
+        let peer = self.peer.node;
+        let own = self.shared.identity.node;
         if message.from != peer || message.to != own {
             return Err(Status::invalid_argument(format!(
                 "a message from {:x} to {:x} on the lane from {peer:x} to {own:x}",

@@ -82,7 +82,8 @@ impl Shared {
 
     /// Prepares a connection to a peer.
     pub fn call(&self, peer: NodeId) -> Call<'_> {
-        let (identity, options) = (&self.identity, &self.options);
+        let identity = &self.identity;
+        let options = &self.options;
         let addresses = self.reported_addresses.own();
         Call {
             identity,
@@ -256,7 +257,8 @@ mod tests {
     #[test]
     fn known_addresses_come_before_the_last_reported_ones() {
         let reported = ReportedAddresses::default();
-        let (node, known) = (NodeId(2), [address("a:1")]);
+        let node = NodeId(2);
+        let known = [address("a:1")];
         assert_eq!(reported.with_reported(node, &known), known);
         reported.record(node, &["http://b:1".to_owned(), "nonsense".to_owned()]);
         reported.record(node, &["http://c:1".to_owned(), "http://a:1".to_owned()]);

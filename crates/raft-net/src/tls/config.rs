@@ -249,7 +249,8 @@ impl TlsConfig {
         in_use: &FileContents,
     ) -> Result<(), TlsError> {
         for files in self.own_certs() {
-            let (path, dates) = (&files.cert_file, files.dates(contents)?);
+            let path = &files.cert_file;
+            let dates = files.dates(contents)?;
             if !dates.is_valid() && contents.get(path) != in_use.get(path) {
                 let Validity { not_before, not_after } = dates;
                 let why = format!("the certificate is only valid from {not_before} to {not_after}");
@@ -284,7 +285,8 @@ fn has_name(suite: &SupportedCipherSuite, name: &str) -> bool {
 impl fmt::Display for TlsConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let show = |path: Option<&PathBuf>| path.cloned().unwrap_or_default().display().to_string();
-        let (own, client) = (self.cert.as_ref(), self.client_cert.as_ref());
+        let own = self.cert.as_ref();
+        let client = self.client_cert.as_ref();
         write!(
             f,
             "cert = {}, key = {}, client-cert={}, client-key={}, trusted-ca = {}, \

@@ -96,7 +96,8 @@ impl Tls {
         let (reloads, loaded) = watch::channel(Arc::new(first));
         let (errors, reload_error) = watch::channel(None);
         runtime.spawn(follow_files(config.clone(), contents, reloads, errors));
-        let (rejected, runtime) = (AtomicU64::new(0), Some(runtime));
+        let rejected = AtomicU64::new(0);
+        let runtime = Some(runtime);
         Ok(Tls(Arc::new(Shared { config, loaded, reload_error, rejected, runtime })))
     }
 
@@ -265,7 +266,8 @@ async fn wait_until_rejected(
         if !current.trusts_the_same(&verifier)
             && let Err(error) = current.check_client(cert, intermediates, accepted_at)
         {
-            let (subject, error) = (verify::subject(cert), verify::reason(&error));
+            let subject = verify::subject(cert);
+            let error = verify::reason(&error);
             tracing::warn!(subject, error, "connection closed: the client is no longer accepted");
             return;
         }

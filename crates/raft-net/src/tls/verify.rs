@@ -65,7 +65,8 @@ struct TrustedCert {
 
 impl Verifier {
     pub fn new(config: &TlsConfig, revoked: Revoked, provider: &Arc<CryptoProvider>) -> Verifier {
-        let (config, provider) = (config.clone(), Arc::clone(provider));
+        let config = config.clone();
+        let provider = Arc::clone(provider);
         Verifier { config, trusted: Vec::new(), subjects: Vec::new(), revoked, provider }
     }
 
@@ -159,7 +160,8 @@ impl Verifier {
             return Err(CertificateError::Revoked.into());
         }
         let common_name = common_name(&parsed);
-        let (names, hosts) = (&self.config.allowed_common_names, &self.config.allowed_hostnames);
+        let names = &self.config.allowed_common_names;
+        let hosts = &self.config.allowed_hostnames;
         let has_name = names.is_empty() || names.iter().any(|name| common_name == Some(name));
         let has_host = hosts.is_empty() || hosts.iter().any(|host| is_valid_for(cert, host));
         if has_name && has_host {
@@ -264,7 +266,8 @@ pub(super) async fn check_address(cert: &CertificateDer<'static>, ip: IpAddr) ->
         return Ok(());
     }
     // Look all names up concurrently, since an unknown name can take seconds.
-    let (mut lookups, mut domains) = (JoinSet::new(), Vec::new());
+    let mut lookups = JoinSet::new();
+    let mut domains = Vec::new();
     for name in names {
         let GeneralName::DNSName(name) = name else { continue };
         match name.strip_prefix('*') {

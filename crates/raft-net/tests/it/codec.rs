@@ -81,7 +81,9 @@ fn append(term: u64, prev: Position, entries: Vec<Entry>) -> Frame {
 }
 
 fn entry(term: u64, index: u64) -> Entry {
-    let (term, index, kind) = (Term(term), Index(index), EntryKind::COMMAND);
+    let term = Term(term);
+    let index = Index(index);
+    let kind = EntryKind::COMMAND;
     let payload = Bytes::from_static(b"set a 1");
     Entry { term, index, kind, format: 1, payload, request: None }
 }
@@ -161,10 +163,13 @@ fn appends_and_frames_above_the_limits_are_rejected() {
 /// A frame has room for the commands, whatever else it contains.
 #[test]
 fn the_largest_append_fits_into_a_frame() {
-    let (node, incarnation) = (NodeId(u64::MAX), Incarnation(u64::MAX));
+    let node = NodeId(u64::MAX);
+    let incarnation = Incarnation(u64::MAX);
     let request = Some(RequestId { node, incarnation, counter: codec::MAX_NUMBER });
-    let (term, last) = (codec::MAX_NUMBER, codec::MAX_NUMBER);
-    let (kind, format) = (EntryKind(u8::MAX), u8::MAX);
+    let term = codec::MAX_NUMBER;
+    let last = codec::MAX_NUMBER;
+    let kind = EntryKind(u8::MAX);
+    let format = u8::MAX;
     let entry = Entry { kind, format, request, ..entry(term, last) };
     let bytes_around_command =
         codec::encoded_len(&append(term, Position::new(term, last - 1), vec![entry]));

@@ -172,7 +172,9 @@ fn append() -> impl Strategy<Value = Message> {
             let mut entries = Vec::new();
             for (rise, (kind, format, payload), request) in contents {
                 last = Position::new(last.term.0 + rise, last.index.0 + 1);
-                let (term, index, kind) = (last.term, last.index, EntryKind(kind));
+                let term = last.term;
+                let index = last.index;
+                let kind = EntryKind(kind);
                 entries.push(Entry { term, index, kind, format, payload, request });
             }
             let term = Term(last.term.0 + ahead);

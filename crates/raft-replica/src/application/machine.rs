@@ -61,7 +61,8 @@ impl<S: StateMachine> Machine<S> {
         if changes_membership {
             *lock(&self.shared.membership) = applier.applied().membership;
         }
-        let (index, table_bytes) = (applier.applied_index(), applier.table_bytes());
+        let index = applier.applied_index();
+        let table_bytes = applier.table_bytes();
         drop(guard);
         self.metrics.applied(index, table_bytes);
         self.applied.send_if_modified(|last| std::mem::replace(last, index) != index);
@@ -90,8 +91,10 @@ impl<S: StateMachine> RawStateMachine for Machine<S> {
         is_awaited: &dyn Fn(&Entry) -> bool,
         outcomes: &mut Vec<Option<Self::Reply>>,
     ) -> Result<(), StorageError> {
-        let (first, last) = (entries.first(), entries.last());
-        let (first, last) = (first.map(|it| it.index.0), last.map(|it| it.index.0));
+        let first = entries.first();
+        let last = entries.last();
+        let first = first.map(|it| it.index.0);
+        let last = last.map(|it| it.index.0);
         let _span = tracing::debug_span!("apply", first, last).entered();
         let changes_membership = entries.iter().any(|entry| entry.kind == EntryKind::MEMBERSHIP);
         self.change(changes_membership, |applier| applier.apply(entries, is_awaited, outcomes))
@@ -151,7 +154,8 @@ impl<S: StateMachine> MemberRecords for SharedState<S> {
                 true => format!("{id:x}"),
                 false => member.name,
             };
-            let (peer_urls, is_learner) = (member.peer_urls, membership.is_learner(id));
+            let peer_urls = member.peer_urls;
+            let is_learner = membership.is_learner(id);
             MemberStatus { id, name, peer_urls, client_urls: Vec::new(), is_learner }
         };
         Ok(membership::members(membership).into_iter().map(status).collect())

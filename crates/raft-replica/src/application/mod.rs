@@ -297,7 +297,8 @@ impl<S: StateMachine> ReplicatedNode<S> {
         &self,
         mut task: impl FnMut(Term) -> F,
     ) -> Result<F::Output, ReplicationError> {
-        let (node, mut leadership) = (&self.0.running.handle, self.replica().leadership());
+        let node = &self.0.running.handle;
+        let mut leadership = self.replica().leadership();
         let leads = |now: &Leadership| now.role == RoleName::Leader;
         let lead = async {
             loop {
@@ -370,7 +371,8 @@ impl<S: StateMachine> ReplicatedNode<S> {
     /// If the node stops first.
     pub async fn wait_until_voter(&self) -> Result<(), ReplicationError> {
         loop {
-            let (seen, status) = (self.applied_index(), self.replica().status());
+            let seen = self.applied_index();
+            let status = self.replica().status();
             if status.membership.voters.contains(&self.id()) && seen >= status.membership_index {
                 return Ok(());
             }

@@ -76,7 +76,8 @@ impl<S: StateMachine> Builder<S> {
     ) -> Result<ReplicatedNode<S>, StartError> {
         let mut settings = self.settings;
         if settings.initial_members.is_empty() && !settings.advertised.is_empty() {
-            let (name, peer_urls) = (settings.name.clone(), settings.advertised.clone());
+            let name = settings.name.clone();
+            let peer_urls = settings.advertised.clone();
             settings.initial_members.push(InitialMember { name, peer_urls });
         }
         settings.listens_at_own_urls = true;
@@ -86,7 +87,8 @@ impl<S: StateMachine> Builder<S> {
         let runtime = NodeRuntime::new(&settings.environment)?;
         let opened = start::open(settings, runtime).await?;
 
-        let (bootstrap, snapshot) = (opened.bootstrap(), opened.newest_snapshot());
+        let bootstrap = opened.bootstrap();
+        let snapshot = opened.newest_snapshot();
         let data_dir = opened.settings.data_dir.clone();
         let open = move || {
             let state = open(&state_dir::<S>(&data_dir)?).map_err(StartError::StateMachine)?;
@@ -95,8 +97,11 @@ impl<S: StateMachine> Builder<S> {
         let applier = opened.runtime.blocking(open).await?;
         let (machine, state) = Machine::new(applier, Arc::clone(&metrics));
         let started = opened.run(machine, Arc::clone(&state) as _, || Ok(BTreeMap::new())).await?;
-        let (settings, node, report) = (started.settings(), &started.node.handle, &started.report);
-        let (name, max_command_bytes) = (settings.name.clone(), settings.max_command_bytes);
+        let settings = started.settings();
+        let node = &started.node.handle;
+        let report = &started.report;
+        let name = settings.name.clone();
+        let max_command_bytes = settings.max_command_bytes;
         tracing::info!(
             name,
             member = format!("{:x}", node.member),

@@ -115,7 +115,8 @@ impl<S: StateMachine> TestCluster<S> {
         let began = Instant::now();
         loop {
             for (number, node) in self.running() {
-                let (handle, leads) = (&node.0.running.handle, || node.leader() == Some(node.id()));
+                let handle = &node.0.running.handle;
+                let leads = || node.leader() == Some(node.id());
                 if leads()
                     && handle.workers.read_index(handle.election_timeout).await.is_ok()
                     && leads()

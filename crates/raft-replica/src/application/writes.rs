@@ -96,7 +96,8 @@ impl<S: StateMachine> Inner<S> {
         admission: Admission,
     ) -> Result<Vec<S::Reply>, ReplicationError> {
         let write = lock(&self.writes).session.begin(commands, key);
-        let (mut write, began) = (Unfinished { writes: &self.writes, write }, Instant::now());
+        let mut write = Unfinished { writes: &self.writes, write };
+        let began = Instant::now();
         let result = self.send_until_known(&mut write.write, admission, began).await;
         self.metrics.write_seconds.record(began.elapsed());
         self.metrics.commands.increment(count as u64);
@@ -114,7 +115,8 @@ impl<S: StateMachine> Inner<S> {
     ) -> Result<Vec<S::Reply>, ReplicationError> {
         let node = &self.running.handle;
         // A write may be lost without a leader change. The wait doubles, since it may also be slow.
-        let (mut patience, mut left) = (node.election_timeout * 2, node.timeout);
+        let mut patience = node.election_timeout * 2;
+        let mut left = node.timeout;
         loop {
             // Each attempt checks, since any number of writes may be waiting for their turn. A write
             // that may have been applied must still find out.

@@ -154,7 +154,8 @@ mod tests {
 
     #[test]
     fn the_order_of_urls_and_members_does_not_matter() {
-        let (one, two) = (urls(&["http://a:1", "http://b:1"]), urls(&["http://b:1", "http://a:1"]));
+        let one = urls(&["http://a:1", "http://b:1"]);
+        let two = urls(&["http://b:1", "http://a:1"]);
         assert_eq!(member_id(&one, "t"), member_id(&two, "t"));
         assert_ne!(member_id(&one, "t"), member_id(&one, "u"));
         assert_eq!(cluster_id([NodeId(1), NodeId(2)]), cluster_id([NodeId(2), NodeId(1)]));

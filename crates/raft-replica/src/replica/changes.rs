@@ -165,7 +165,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
                     Step::SetContext { id, .. } => ("set name and address", id),
                     _ => continue,
                 };
-                let (member, urls) = (format!("{member:x}"), own.peer_urls.join(","));
+                let member = format!("{member:x}");
+                let urls = own.peer_urls.join(",");
                 tracing::info!(
                     member,
                     change,

@@ -411,7 +411,8 @@ pub async fn check_unknown_to_peers(
         query_peers(runtime, settings, identity, others).await
     {
         if is_removed {
-            let (member, responder) = (identity.node.0, responder.0);
+            let member = identity.node.0;
+            let responder = responder.0;
             return Err(StartError::Removed {
                 member,
                 responder,
@@ -562,14 +563,15 @@ mod tests {
 
     #[test]
     fn an_initial_member_detects_a_running_cluster() {
-        let (own, names) = (initial_member("a", "http://a:1"), &SettingNames::BUILDER_METHODS);
+        let own = initial_member("a", "http://a:1");
+        let names = &SettingNames::BUILDER_METHODS;
         let owner = |node, cluster| Owner {
             node: NodeId(node),
             cluster,
             bootstrap: SnapshotMeta::default(),
         };
-        let (with_own, without_own) =
-            (reported(&["http://b:1", "http://a:1"]), reported(&["http://b:1"]));
+        let with_own = reported(&["http://b:1", "http://a:1"]);
+        let without_own = reported(&["http://b:1"]);
         for (reported, expected, steps) in [
             (&with_own, owner(2, 77), None),
             // This node was added at the address of an initial member that was removed.

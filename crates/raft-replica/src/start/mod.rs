@@ -208,7 +208,8 @@ async fn try_open(
     let snapshots = match settings.snapshot_store.take() {
         Some(snapshots) => snapshots,
         None => {
-            let (data_dir, reserve) = (settings.data_dir.clone(), settings.disk_reserve);
+            let data_dir = settings.data_dir.clone();
+            let reserve = settings.disk_reserve;
             runtime.blocking(move || data_dir.open_snapshots(reserve)).await?
         }
     };
@@ -295,13 +296,15 @@ impl Opened {
         let mut config = driver_config(&settings, &identity);
         config.force_new_cluster = record.will_force(&settings);
         space::fit_log_to_disk(&settings.data_dir, &mut config.raft.limits);
-        let (applied, mut names) = (stores.machine.applied().position.index, member_names()?);
+        let applied = stores.machine.applied().position.index;
+        let mut names = member_names()?;
         names.insert(identity.node, settings.name.clone());
         let disk = Disk::new(settings.data_dir.clone(), settings.disk_reserve, self.state_meter);
         let space =
             Arc::new(runtime.blocking::<_, StartError>(|| Ok(SpaceMonitor::open(disk))).await?);
         let observer = Arc::new(NodeObserver::new(names, &settings, Arc::clone(&space)));
-        let (threads, replica_observer) = (settings.threads.clone(), Arc::clone(&observer));
+        let threads = settings.threads.clone();
+        let replica_observer = Arc::clone(&observer);
         let environment = settings.environment.clone();
         let start =
             move || WorkerSet::start(&config, stores, &threads, &environment, replica_observer);

@@ -450,7 +450,8 @@ impl<R> Shared<R> {
     }
 
     fn send(&self, outgoing: &mut Outgoing<R>) {
-        let (frames, probes) = (outgoing.frames.drain(..), outgoing.probes.drain(..));
+        let frames = outgoing.frames.drain(..);
+        let probes = outgoing.probes.drain(..);
         if let Some(transport) = self.transport.get() {
             frames.for_each(|(to, frame)| transport.send(to, frame));
             probes.for_each(|peer| transport.probe(peer));
@@ -601,7 +602,8 @@ impl<R> WorkerThread<R> {
                 }
             }
 
-            let (mut tasks, mut has_responded) = (0, false);
+            let mut tasks = 0;
+            let mut has_responded = false;
             if self.shared.run(*name, &mut self.buffers, |now, inboxes, output| {
                 tasks = inboxes.apply.items.len();
                 let result = worker.run_if_ready(now, inboxes, output);
@@ -654,7 +656,8 @@ impl<R> WorkerThread<R> {
     pub fn end_workers(self, has_failed: bool) -> Result<(), Fatal> {
         let WorkerThread { shared, runs_raft, workers, mut buffers, .. } = self;
         let inboxes = &mut buffers.inboxes;
-        let (mut result, mut output) = (Ok(()), Output::new());
+        let mut result = Ok(());
+        let mut output = Output::new();
         for (name, mut worker) in workers {
             if result.is_ok() && !has_failed {
                 result = worker.close(inboxes);
@@ -699,7 +702,8 @@ mod tests {
 
     #[test]
     fn only_frequent_entries_without_callers_are_batched() {
-        let (mut schedule, mut now) = (ApplySchedule::default(), Instant::now());
+        let mut schedule = ApplySchedule::default();
+        let mut now = Instant::now();
         let mut is_scheduled_after = |micros, tasks, has_responded| {
             now += Duration::from_micros(micros);
             schedule.ran(now, tasks, has_responded);

@@ -167,9 +167,11 @@ async fn a_write_that_is_not_polled_or_is_dropped_holds_up_no_other() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_task_moves_with_the_leadership_and_waiting_ends_with_the_node() {
     let mut cluster = TestCluster::<Total>::start(3).await;
-    let ((started, mut starts), mut tasks) = (mpsc::unbounded_channel(), JoinSet::new());
+    let (started, mut starts) = mpsc::unbounded_channel();
+    let mut tasks = JoinSet::new();
     for number in 0..3 {
-        let (node, started) = (cluster.node(number).clone(), started.clone());
+        let node = cluster.node(number).clone();
+        let started = started.clone();
         tasks.spawn(async move {
             let task = |term| {
                 let (is_running, receiver) = mpsc::channel::<()>(1);

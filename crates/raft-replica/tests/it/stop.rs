@@ -31,7 +31,8 @@ async fn all_responses_are_correct_when_a_replica_stops_under_load() {
             let count = Arc::new(AtomicUsize::new(0));
             let clients: Vec<_> = (0..CLIENTS)
                 .map(|client| {
-                    let (handle, count) = (handle.clone(), count.clone());
+                    let handle = handle.clone();
+                    let count = count.clone();
                     let name = format!("{start}-{client}");
                     tokio::spawn(async move { write_until_error(&name, &handle, &count).await })
                 })

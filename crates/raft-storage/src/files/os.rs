@@ -102,7 +102,8 @@ impl Files for OsFiles {
     }
 
     fn is_same_file(&self, one: &str, other: &str) -> io::Result<bool> {
-        let (one, other) = (fs::metadata(self.path(one))?, fs::metadata(self.path(other))?);
+        let one = fs::metadata(self.path(one))?;
+        let other = fs::metadata(self.path(other))?;
         Ok((one.dev(), one.ino()) == (other.dev(), other.ino()))
     }
 

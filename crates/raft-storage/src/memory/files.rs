@@ -79,7 +79,8 @@ impl Files for MemoryFiles {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let ((parent, from), (target_parent, to)) = (self.split(from)?, self.split(to)?);
+        let (parent, from) = self.split(from)?;
+        let (target_parent, to) = self.split(to)?;
         if !Arc::ptr_eq(&parent, &target_parent) {
             return Err(io::Error::other("cannot rename across directories"));
         }

@@ -329,7 +329,8 @@ impl Keyspaces {
             match mutation {
                 Mutation::Put(keyspace, key, value) => {
                     // Copy the bytes, which may be a small slice of a large buffer.
-                    let (key, value) = (owned(&key), owned(&value));
+                    let key = owned(&key);
+                    let value = owned(&value);
                     let map = &mut maps[usize::from(keyspace.0)];
                     if let Some(old) = map.get(&key) {
                         self.bytes -= size(&key, old);

@@ -82,7 +82,8 @@ impl Database {
         names: &Arc<Vec<String>>,
         setup: &Setup,
     ) -> Result<Database, StorageError> {
-        let (options, descriptors) = (setup.read_only()?, descriptors(names, setup));
+        let options = setup.read_only()?;
+        let descriptors = descriptors(names, setup);
         let rocks =
             Rocks::open_cf_descriptors_read_only(&options, directory.path(), descriptors, false)
                 .map_err(|error| failed_to_open(directory.path(), &error))?;

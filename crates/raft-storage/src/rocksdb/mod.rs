@@ -288,7 +288,8 @@ impl StateStore for RocksState {
         }
         writer.pin = Arc::downgrade(&pin);
         writer.bytes_since_pin = 0;
-        let (names, setup) = (self.names.clone(), self.setup.clone());
+        let names = self.names.clone();
+        let setup = self.setup.clone();
         Ok(Box::new(RocksCheckpoint { pin, names, setup }))
     }
 

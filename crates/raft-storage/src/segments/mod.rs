@@ -293,7 +293,8 @@ impl SegmentLog {
 
     /// Records which frames are synced and which entries are committed.
     fn note_progress(&mut self) -> Result<(), StorageError> {
-        let (synced, committed) = (self.chain.next_seq - 1, self.log.last().index);
+        let synced = self.chain.next_seq - 1;
+        let committed = self.log.last().index;
         let committed = committed.min(self.committed);
         self.progress.raise(&*self.directory.files, Progress { synced, committed })
     }
@@ -356,7 +357,8 @@ impl SegmentLog {
 
     /// Makes a durable frame visible to the readers.
     fn publish(&self, parts: &[WritePart<'_>]) {
-        let (segment, offset) = (self.active().name.first_seq, self.end);
+        let segment = self.active().name.first_seq;
+        let offset = self.end;
         let mut index = self.index.lock();
         for (write_index, part) in parts.iter().enumerate() {
             match part {

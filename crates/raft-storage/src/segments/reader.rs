@@ -94,7 +94,8 @@ fn read_span(located: &LocatedSpan, collector: &mut Collector) -> Result<bool, S
     let mut file = BufferedFile::with_buffer(segment.file.clone(), BUFFER_BYTES).map_err(failed)?;
     let mut location = located.span.location;
     loop {
-        let (offset, index) = (location.offset, Some(collector.next));
+        let offset = location.offset;
+        let index = Some(collector.next);
         let corrupt = |what: &str| segment.corrupt(offset, index, what.to_owned());
         let frame = match frame::read(&mut file, offset, segment.name.id).map_err(failed)? {
             Slot::Frame(frame) => frame,

@@ -75,7 +75,9 @@ fn damage_everywhere(
     step: u64,
     damaged: impl Fn(&[u8]) -> Vec<u8>,
 ) -> (u64, u64, u64) {
-    let (mut whole, mut shorter, mut rejected) = (0, 0, 0);
+    let mut whole = 0;
+    let mut shorter = 0;
+    let mut rejected = 0;
     for name in files.list("").unwrap() {
         let contents = files.contents(&name).unwrap();
         for (at, old) in (0..).step_by(step as usize).zip(contents.chunks(step as usize)) {

@@ -482,7 +482,8 @@ impl SimDisk {
         if !std::mem::take(&mut self.may_have_unreachable) {
             return;
         }
-        let (mut found, mut directories) = (vec![ROOT], vec![ROOT]);
+        let mut found = vec![ROOT];
+        let mut directories = vec![ROOT];
         let mut next = 0;
         while let Some(at) = directories.get(next) {
             if let Some(Inode::Directory(directory)) = self.inodes.get(at) {

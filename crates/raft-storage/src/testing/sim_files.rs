@@ -257,7 +257,9 @@ mod tests {
 
     #[test]
     fn synced_data_survives_and_the_rest_may_not() {
-        let (mut lost, mut kept, mut torn) = (0, 0, 0);
+        let mut lost = 0;
+        let mut kept = 0;
+        let mut torn = 0;
         for seed in 0..200 {
             let files = SimFiles::new(seed);
             let file = files.create("file").unwrap();
@@ -282,7 +284,8 @@ mod tests {
 
     #[test]
     fn unsynced_names_may_be_lost_and_a_kill_loses_nothing() {
-        let (mut lost, mut kept) = (0, 0);
+        let mut lost = 0;
+        let mut kept = 0;
         for seed in 0..100 {
             let files = SimFiles::new(seed);
             files.create("one").unwrap();

@@ -260,6 +260,8 @@ fn open_log(directory: &Path) -> Result<RocksLog, StorageError> {
 
 fn entry(term: u64, index: u64) -> Entry {
     let payload = Bytes::from(vec![index as u8; 90]);
-    let (term, index, kind) = (Term(term), Index(index), EntryKind::COMMAND);
+    let term = Term(term);
+    let index = Index(index);
+    let kind = EntryKind::COMMAND;
     Entry { term, index, kind, format: 1, payload, request: None }
 }

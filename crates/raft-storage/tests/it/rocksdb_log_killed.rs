@@ -43,7 +43,8 @@ fn kill_repeatedly(times: u64) {
         let context = format!("kill {kill}: {group} found, {acknowledged} acknowledged");
         assert!(group == acknowledged || group == acknowledged + 1, "{context}");
         assert_eq!(found.log.last().index, Index(2 * group), "{context}");
-        let (mut next, reader) = (found.log.first_index(), log.reader());
+        let mut next = found.log.first_index();
+        let reader = log.reader();
         while next.0 <= 2 * group {
             let read = reader.read(next, Index(2 * group), u64::MAX).expect("read entries");
             for read in read {
@@ -123,6 +124,8 @@ fn open(directory: &Path) -> RocksLog {
 
 fn entry(index: u64) -> Entry {
     let payload = Bytes::from(vec![index as u8; (index * 31 % 900) as usize]);
-    let (term, index, kind) = (Term(index.div_ceil(2)), Index(index), EntryKind::COMMAND);
+    let term = Term(index.div_ceil(2));
+    let index = Index(index);
+    let kind = EntryKind::COMMAND;
     Entry { term, index, kind, format: 1, payload, request: None }
 }

@@ -281,7 +281,8 @@ fn after_a_crash_during_an_install_the_state_is_the_old_or_the_new_one() {
     put(&store, 2);
     store.flush().unwrap();
     let old_database = root.join("db-0000000000000001");
-    let (saved_database, saved_pointer) = (temp_dir(), temp_dir());
+    let saved_database = temp_dir();
+    let saved_pointer = temp_dir();
     copy(&old_database, saved_database.path());
     fs::copy(root.join("current"), saved_pointer.path().join("current")).unwrap();
     store.install(&mut *snapshots.open_newest().unwrap()).unwrap();

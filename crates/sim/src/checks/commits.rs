@@ -159,7 +159,8 @@ fn check_copy_of_peer(
     status: &Status,
     peer: &PeerStatus,
 ) -> Result<(), String> {
-    let (term, matched) = (status.hard_state.term, peer.matched);
+    let term = status.hard_state.term;
+    let matched = peer.matched;
     let (Some(theirs), Some(own)) = (known.disks.get(&peer.id), known.disks.get(&status.id)) else {
         return Ok(());
     };
@@ -370,16 +371,21 @@ mod tests {
 
     #[test]
     fn a_commit_that_a_majority_lacks_is_rejected() {
-        let (old, new) = (entry(1, 1, "a"), entry(3, 2, "b"));
-        let (short, long) = (&[old.clone()][..], &[old, new][..]);
+        let old = entry(1, 1, "a");
+        let new = entry(3, 2, "b");
+        let short = &[old.clone()][..];
+        let long = &[old, new][..];
         holding([long, long, short]).accepts(&Fact::Status { status: &committing(2) });
         holding([long, short, short]).rejects(&Fact::Status { status: &committing(2) });
     }
 
     #[test]
     fn a_commit_of_an_older_term_is_rejected_if_a_later_term_can_replace_it() {
-        let (first, older, later) = (entry(1, 1, "a"), entry(1, 2, "b"), entry(2, 2, "c"));
-        let (counted, rival) = (&[first.clone(), older][..], &[first, later][..]);
+        let first = entry(1, 1, "a");
+        let older = entry(1, 2, "b");
+        let later = entry(2, 2, "c");
+        let counted = &[first.clone(), older][..];
+        let rival = &[first, later][..];
         let mut history = holding([counted, counted, rival]);
         // The leader of term 3 counts an entry of term 1.
         history.rejects(&Fact::Status { status: &committing(2) });
@@ -387,8 +393,10 @@ mod tests {
 
     #[test]
     fn a_majority_that_loses_a_committed_entry_is_rejected() {
-        let (old, new) = (entry(1, 1, "a"), entry(3, 2, "b"));
-        let (short, long) = (&[old.clone()][..], &[old.clone(), new][..]);
+        let old = entry(1, 1, "a");
+        let new = entry(3, 2, "b");
+        let short = &[old.clone()][..];
+        let long = &[old.clone(), new][..];
         let mut history = holding([long, long, short]);
         history.accepts(&Fact::Status { status: &committing(2) });
         history.synced(2, &[LogWrite::Append(vec![old])]);

@@ -60,7 +60,8 @@ pub struct ElectionQuorum {
 impl Invariant for ElectionQuorum {
     fn check(&mut self, known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
         let Fact::Status { status } = fact else { return Ok(()) };
-        let (leader, term) = (status.id, status.hard_state.term);
+        let leader = status.id;
+        let term = status.hard_state.term;
         if status.role != RoleName::Leader || !self.counted.insert((term, leader)) {
             return Ok(());
         }

@@ -94,7 +94,8 @@ mod tests {
 
     /// The lease that the previous entry granted has expired.
     fn expired(index: u64, at: u64) -> Fact<'static> {
-        let (renewed_at, index) = (Index(index - 1), Index(index));
+        let renewed_at = Index(index - 1);
+        let index = Index(index);
         Fact::LeaseExpired { lease: 1, renewed_at, index, at: Time(at) }
     }
 

@@ -131,7 +131,8 @@ pub struct LeaderCompleteness {
 impl Invariant for LeaderCompleteness {
     fn check(&mut self, known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
         let Fact::Status { status } = fact else { return Ok(()) };
-        let (leader, term) = (status.id, status.hard_state.term);
+        let leader = status.id;
+        let term = status.hard_state.term;
         if status.role != RoleName::Leader || !self.seen.insert((term, leader)) {
             return Ok(());
         }

@@ -35,7 +35,8 @@ fn is_all_written(status: &Status, disk: &Disk) -> bool {
 pub fn membership_steps(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     check_each_change(known, fact, |node, log, entry| {
         let Some(before) = log.meta_at(entry.index.prev()) else { return Ok(()) };
-        let (at, before) = (entry.position(), before.membership);
+        let at = entry.position();
+        let before = before.membership;
         let next = Membership::decode(entry.format, &entry.payload)
             .map_err(|error| format!("{node}: entry {at}: {error}"))?;
         check_step(&before, &next)
@@ -71,7 +72,8 @@ fn check_step(before: &Membership, next: &Membership) -> Result<(), &'static str
 /// ("bug in single-server membership changes").
 pub fn changes_after_commit(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     check_each_change(known, fact, |node, log, entry| {
-        let (at, term) = (entry.position(), entry.term);
+        let at = entry.position();
+        let term = entry.term;
         let end = known.commit.min(entry.index.prev());
         // If the log was purged past this index, the term is unknown.
         if log.last_at_most(end, term).is_none_or(|last| last.term == term) {

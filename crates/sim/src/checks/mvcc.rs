@@ -66,7 +66,8 @@ impl Mvcc {
         if is_out_of_order {
             return Err(format!("a read at {read_revision} found keys out of order, or one twice"));
         }
-        let (number, limit) = (found.kvs.len() as i64, range.limit);
+        let number = found.kvs.len() as i64;
+        let limit = range.limit;
         if number > found.count || (limit > 0 && number > limit) {
             return Err(format!(
                 "a read at {read_revision} found {number} keys with limit {limit} and count {}",

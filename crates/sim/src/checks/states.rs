@@ -74,7 +74,8 @@ pub fn applied_is_durable(known: &KnownState, fact: &Fact<'_>) -> Result<(), Str
     if last.index <= disk.log.base().index || disk.log.holds(last.position()) {
         return Ok(());
     }
-    let (applied, end) = (last.position(), disk.log.last());
+    let applied = last.position();
+    let end = disk.log.last();
     Err(format!("{node} applies {applied}, but the log on its disk ends at {end}"))
 }
 

@@ -69,7 +69,8 @@ pub fn entry(term: u64, index: u64, payload: &'static str) -> Entry {
 
 /// An entry that changes the membership.
 pub fn change(term: u64, index: u64, membership: &Membership) -> Entry {
-    let (kind, format) = (EntryKind::MEMBERSHIP, Membership::FORMAT);
+    let kind = EntryKind::MEMBERSHIP;
+    let format = Membership::FORMAT;
     Entry { kind, format, payload: membership.encode(), ..entry(term, index, "") }
 }
 

@@ -74,7 +74,8 @@ fn is_event_of(known: &KnownState, request: &WatchRequest, change: &Change, even
     let (kind, kv) = match &change.written {
         Some(written) => (EventKind::Put, written.clone()),
         None => {
-            let (key, mod_revision) = (change.key.clone(), change.revision);
+            let key = change.key.clone();
+            let mod_revision = change.revision;
             (EventKind::Delete, KeyValue { key, mod_revision, ..KeyValue::default() })
         }
     };

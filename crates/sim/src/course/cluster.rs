@@ -183,7 +183,9 @@ impl Cluster {
         while !is_reached(self) && self.recording.violation().is_none() {
             self.lose_undeliverable();
             let Some(packet) = self.packets.pop_front() else { break };
-            let (from, to, text) = (packet.from(), packet.to(), packet.to_string());
+            let from = packet.from();
+            let to = packet.to();
+            let text = packet.to_string();
             self.step(Some(to), "receive", &format!("from {from}: {text}"));
             self.recording.end(from, to, &text);
             self.react(to, &NodeEvent::Arrived(self.silence, packet));
@@ -323,7 +325,8 @@ impl Cluster {
             }
         }
         for entry in &reaction.applied {
-            let (index, name) = (entry.index, entry_name(entry));
+            let index = entry.index;
+            let name = entry_name(entry);
             let (other, first) = self.applied.entry(index).or_insert((at, entry.clone()));
             if first != entry {
                 let kind = if self.acknowledged.contains_key(&index) {

@@ -57,7 +57,8 @@ impl Explore {
         let is_chosen =
             |scenario: &Scenario| self.scenario.as_ref().is_none_or(|name| name == scenario.name);
         let mut passed = true;
-        let (mut states, mut steps) = (0, 0);
+        let mut states = 0;
+        let mut steps = 0;
         for scenario in scenarios::all().into_iter().filter(is_chosen) {
             let without_bugs = |scenario: &Scenario| search::explore(scenario, self.max_states);
             let outcome = self.explore(scenario, without_bugs, out)?;

@@ -364,7 +364,8 @@ impl Model {
             Step::Resign(id) => (position_of(id), NodeEvent::CoreEvent(SILENCE, Event::Wakeup)),
             Step::Propose(id) => {
                 let number = u64::from(left.commands);
-                let (ticket, payload) = (Ticket(number), Bytes::from(number.to_string()));
+                let ticket = Ticket(number);
+                let payload = Bytes::from(number.to_string());
                 let proposal = Proposal { ticket, format: 0, payload, request: None };
                 core_event(id, Event::Propose(vec![proposal]))
             }

@@ -406,7 +406,8 @@ impl EventHandler<'_> {
         let node = &mut self.node;
         node.outgoing_snapshots.retain(|(receiver, _)| *receiver != to);
         node.outgoing_snapshots.push((to, id));
-        let (from, snapshot) = (self.setup.config.id, node.disk.snapshot.clone());
+        let from = self.setup.config.id;
+        let snapshot = node.disk.snapshot.clone();
         self.packets.push(Packet::Snapshot(SentSnapshot { from, to, term, id, snapshot }));
     }
 

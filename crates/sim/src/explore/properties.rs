@@ -155,9 +155,11 @@ impl History {
     ///
     /// If a property does not hold.
     pub fn check(&self, nodes: &[Rc<Node>], position: usize) -> Result<(), Violation> {
-        let (node, id) = (&nodes[position], id_of(position));
+        let node = &nodes[position];
+        let id = id_of(position);
         for index in (1..=node.commit.0).map(Index) {
-            let (first, own) = (self.committed.at(index), entry_at(&node.log, index));
+            let first = self.committed.at(index);
+            let own = entry_at(&node.log, index);
             if first != own {
                 let show = |entry: Option<&Entry>| entry.map_or("nothing".into(), Entry::to_string);
                 let what = format!(

@@ -153,7 +153,8 @@ impl Search {
         }
         let mut state = first.clone();
         let mut steps = Vec::new();
-        let (mut path, mut recording) = (Vec::new(), Recording::default());
+        let mut path = Vec::new();
+        let mut recording = Recording::default();
         recording.step(None, None, "step", "The scenario's opening has led to this state.");
         for (position, node) in self.model.nodes(first).iter().enumerate() {
             recording.set_node(id_of(position), node.view());

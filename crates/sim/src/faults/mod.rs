@@ -138,7 +138,8 @@ impl fmt::Display for Fault {
             }
             Fault::Clog(from, to, us) => write!(f, "clog {from}→{to} for {} ms", us / 1000),
             Fault::SlowLink(one, other, us, slower_us) => {
-                let (ms, slower_ms) = (us / 1000, slower_us / 1000);
+                let ms = us / 1000;
+                let slower_ms = slower_us / 1000;
                 write!(f, "slow {one}↔{other} down by {slower_ms} ms for {ms} ms")
             }
             Fault::FalsePeerGone(to, peer) => write!(f, "wrong report to {to} that {peer} is gone"),
@@ -279,14 +280,16 @@ impl TriggeredFault {
     /// Draws a fault that corrupts a snapshot just before it is sent. At other times the corrupt
     /// data is rarely read.
     pub(super) fn on_snapshot(rng: &mut Random) -> TriggeredFault {
-        let (trigger, effect) = (Trigger::SendingSnapshot, FaultEffect::CorruptSnapshot);
+        let trigger = Trigger::SendingSnapshot;
+        let effect = FaultEffect::CorruptSnapshot;
         TriggeredFault { trigger, effect, delay_us: rng.below(300), ..TriggeredFault::draw(rng) }
     }
 }
 
 impl fmt::Display for TriggeredFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (expires_ms, delay_us) = (self.expires_us / 1000, self.delay_us);
+        let expires_ms = self.expires_us / 1000;
+        let delay_us = self.delay_us;
         write!(
             f,
             "within {expires_ms} ms, {delay_us} us after {:?}: {:?}, {} ms",

@@ -46,7 +46,8 @@ impl Plan {
     pub fn draw(mut rng: Random, length_us: u64) -> Plan {
         let rng = &mut rng;
         let mut faults = Vec::new();
-        let (mut at, mut number) = (0, 0);
+        let mut at = 0;
+        let mut number = 0;
         let mut rates = FaultRates::storm(rng);
         let mut period_ends_at = rng.between(PERIOD_US.0, PERIOD_US.1);
         loop {
@@ -119,7 +120,8 @@ impl Plan {
     pub fn with_max_gap(mut self, gap: Duration) -> Plan {
         let max_gap = u64::try_from(gap.as_micros()).unwrap_or(u64::MAX);
         // `shift` is how much earlier the faults happen than planned.
-        let (mut before, mut shift) = (0, 0);
+        let mut before = 0;
+        let mut shift = 0;
         for planned in &mut self.faults {
             let passed = planned.at.0 - before;
             before = planned.at.0;
@@ -171,8 +173,8 @@ impl PlannedFault {
                 Fault::Clog(node, other, rng.between(50_000, 3_000_000))
             }
             FaultKind::SlowLink if node != other => {
-                let (us, slower_us) =
-                    (rng.between(500_000, 10_000_000), rng.between(5_000, 300_000));
+                let us = rng.between(500_000, 10_000_000);
+                let slower_us = rng.between(5_000, 300_000);
                 Fault::SlowLink(node, other, us, slower_us)
             }
             FaultKind::FalsePeerGone if node != other => Fault::FalsePeerGone(node, other),

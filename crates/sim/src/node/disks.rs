@@ -136,7 +136,8 @@ impl Disks {
     /// Arms a failure that happens after `operations` more file operations, or reads.
     pub fn fail_after(&mut self, disk_failure: DiskFailure, operations: u64) {
         let counters = self.files.counters();
-        let (at, read) = (counters.operations + operations, counters.reads + operations);
+        let at = counters.operations + operations;
+        let read = counters.reads + operations;
         match disk_failure {
             DiskFailure::PowerLoss => self.files.crash_at(Some(at)),
             DiskFailure::DiskError => self.files.fail_at(at, Failure::Device),

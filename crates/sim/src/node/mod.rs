@@ -188,7 +188,8 @@ impl Process {
                 };
                 #[cfg(feature = "planted-bugs")]
                 if raft_core::is_planted(kv_statemachine::Bug::RenewsUnconfirmed.name()) {
-                    let (known, mut call) = (call.known, call);
+                    let known = call.known;
+                    let mut call = call;
                     self.leases.read_log(&self.view(), &mut call, known, &[]);
                     let outcome = self.renew(now, op, *lease, call);
                     self.immediate_outcomes.extend(outcome.map(|outcome| (op, outcome)));
@@ -235,12 +236,14 @@ impl Process {
     /// Renews a lease after the log was read. Returns `None` if the renewal must go through the
     /// log.
     fn renew(&mut self, now: Time, op: OpId, lease: i64, call: LeaseCall) -> Option<Outcome> {
-        let (view, term) = (self.view(), self.leading_term());
+        let view = self.view();
+        let term = self.leading_term();
         Some(Outcome::Lease(match self.leases.renew(now, &view, term, call, lease) {
             Ok(LeaseResponse::Remaining { lease, .. }) => renewed(&lease),
             Ok(LeaseResponse::NotFound) => LeaseOutcome::NotFound,
             Ok(LeaseResponse::Propose(lease)) => {
-                let (id, granted_at) = (lease.id, lease.granted_at);
+                let id = lease.id;
+                let granted_at = lease.granted_at;
                 let payload = codec::encode_as(
                     &self.caller,
                     &Operation::RenewLease { lease: id, granted_at },
@@ -259,7 +262,8 @@ impl Process {
     /// Runs the background jobs (compaction, leases and the space alarm). Returns the operations
     /// that they propose.
     pub fn run_background(&mut self, now: Time, free_bytes: u64) -> Vec<Operation> {
-        let (view, status) = (self.view(), self.status());
+        let view = self.view();
+        let status = self.status();
         let is_leader = status.role == RoleName::Leader;
         let compactor = self.compactor.as_mut();
         let compaction = compactor.and_then(|job| job.run(now, &view, is_leader));
@@ -445,8 +449,8 @@ fn open(
     driver_config.storage_id = Some(storage_id);
     let stores = Stores { log: Box::new(log), machine, snapshots };
     let (driver, _) = Driver::open(&driver_config, stores, now)?;
-    let (leases, limits) =
-        (LeaseKeeper::new(config.lease_timing), config.watch_limits.unwrap_or_default());
+    let leases = LeaseKeeper::new(config.lease_timing);
+    let limits = config.watch_limits.unwrap_or_default();
     reader.watch_hub().configure(limits);
     Ok(Process {
         driver,

@@ -242,7 +242,8 @@ impl RawStateMachine for ObservedMachine {
 
     fn prepare_snapshot(&mut self) -> Result<Box<dyn SnapshotJob>, StorageError> {
         let inner = self.inner.prepare_snapshot()?;
-        let (observations, durable) = (self.observations.clone(), self.durable.clone());
+        let observations = self.observations.clone();
+        let durable = self.durable.clone();
         Ok(Box::new(ObservedJob { inner, observations, durable }))
     }
 

@@ -115,7 +115,8 @@ impl World {
         self.observe(&Fact::Invoked { op, tag })?;
         self.counts.add(Counter::Operation);
         self.trace_request(node, "request", &TracedRequest { op, client, what: &request });
-        let (now, timeout_us) = (self.now, self.setup.request_timeout_us);
+        let now = self.now;
+        let timeout_us = self.setup.request_timeout_us;
         if let Some(target) = self.nodes.get_mut(&node)
             && let Some(process) = &mut target.process
         {
@@ -322,7 +323,8 @@ impl World {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.is_up_unwiped()) else {
             return Ok(());
         };
-        let (now, free_bytes) = (node.clock.local_time(self.now), node.disks.free_bytes());
+        let now = node.clock.local_time(self.now);
+        let free_bytes = node.disks.free_bytes();
         let Some(process) = &mut node.process else { return Ok(()) };
         for operation in process.run_background(now, free_bytes) {
             if matches!(operation, Operation::LeaseTime(_)) {
@@ -353,7 +355,8 @@ impl World {
         for (alarm, source) in alarms {
             let clears_itself = source == AlarmSource::Member && reachable.contains(&alarm.member);
             if !clears_itself && !self.is_left_full(alarm.member) {
-                let (action, source) = (AlarmAction::Clear, AlarmSource::Operator);
+                let action = AlarmAction::Clear;
+                let source = AlarmSource::Operator;
                 let request = AlarmRequest { action, alarm, source };
                 let write = Request::Write(Operation::Alarm(request));
                 self.send_request(OPERATOR_CLIENT, leader, write)?;

@@ -87,7 +87,8 @@ impl World {
         request: Request,
     ) -> Result<(), Failure> {
         let Some(target) = self.nodes.get(&node) else { return Ok(()) };
-        let (process_run, until) = (target.process_run, target.paused_until);
+        let process_run = target.process_run;
+        let until = target.paused_until;
         let at = Time(until.0.saturating_sub(1));
         if at <= self.now {
             return self.send_request(client, node, request);
@@ -253,7 +254,8 @@ mod tests {
             let granted = world.now;
             world.run_until(Time(granted.0 + MINUTE_US / 60));
             assert_eq!(world.leases_at(leader), 1, "seed {seed}: the lease was not granted");
-            let (mut minutes, mut changes) = (0, 0);
+            let mut minutes = 0;
+            let mut changes = 0;
             while world.leases_at(leader) > 0 {
                 minutes += 1;
                 assert!(minutes <= 65, "seed {seed}: the lease exists after 65 minutes");

@@ -134,7 +134,8 @@ impl World {
         let Some(leader) = self.healed_leader() else {
             return vec!["there is no leader".to_owned()];
         };
-        let (membership, last) = (&leader.membership, leader.last.index);
+        let membership = &leader.membership;
+        let last = leader.last.index;
         let mut missing = Vec::new();
         if self.nodes.get(&leader.id).is_some_and(|node| node.apply_stalled_until > self.now) {
             missing.push(format!("{} is still the leader, though its apply is stalled", leader.id));
@@ -525,7 +526,8 @@ impl World {
         let length = |status: &Status| status.last.index.0 - status.base.index.0;
         let long = statuses.filter(|status| length(status) > bound);
         let describe = |status: &Status| {
-            let (id, length) = (status.id, length(status));
+            let id = status.id;
+            let length = length(status);
             format!("the log of {id} has {length} entries, more than the limit of {bound}")
         };
         long.map(describe).collect()

@@ -85,7 +85,9 @@ pub fn run_up_to(lines: u64, seed: u64, options: &Options, trace: Trace) -> Repo
         Ok(Err(failure)) => Some(failure),
         Err(message) => Some(Failure::Panicked(message)),
     };
-    let (trace_hash, lines, ended) = (world.trace.hash(), world.trace.lines(), world.now);
+    let trace_hash = world.trace.hash();
+    let lines = world.trace.lines();
+    let ended = world.now;
     let recovered = world.recovered;
     Report { seed, trace_hash, lines, counts: world.counts, ended, recovered, failure }
 }

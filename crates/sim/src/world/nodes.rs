@@ -211,7 +211,8 @@ impl World {
         if let Some(found) = recovered_log.as_ref().filter(|_| !self.is_wiped(id)) {
             self.observe(&Fact::Booted { node: id, found })?;
             self.counts.add_many(Counter::CutOffGroup, u64::from(found.cut_off_bytes > 0));
-            let (hard_state, last) = (found.hard_state, found.log.last());
+            let hard_state = found.hard_state;
+            let last = found.log.last();
             self.trace_node(
                 id,
                 "boot",

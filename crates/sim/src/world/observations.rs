@@ -47,7 +47,8 @@ impl World {
             Observation::Applying(entries) => {
                 entries.iter().for_each(|entry| self.count_committed(entry));
                 if let (Some(first), Some(last)) = (entries.first(), entries.last()) {
-                    let (first, last) = (first.position(), last.position());
+                    let first = first.position();
+                    let last = last.position();
                     let text = || format!("{first} to {last}");
                     self.trace.record_value(self.now, id, "apply", &(first, last), text);
                 }
@@ -84,7 +85,8 @@ impl World {
     /// Counts the entries that a group of writes overwrote, on disk or within the group.
     fn count_group(&mut self, id: NodeId, group: &[LogWrite]) {
         let Some(disk) = self.checks.known().disks.get(&id) else { return };
-        let (mut last, mut counts) = (disk.log.last().index, Vec::new());
+        let mut last = disk.log.last().index;
+        let mut counts = Vec::new();
         let mut last_in_group = Index::ZERO;
         for write in group {
             let LogWrite::Append(entries) = write else { continue };

@@ -111,10 +111,12 @@ impl World {
         match (&mut self.slow_apply, outcome) {
             _ if client != CLIENT => {}
             (SlowApply::Granting { ttl, rng }, Outcome::Written(_, Ok(_))) => {
-                let (ttl, stalls_all) = (*ttl, rng.one_in(2));
+                let ttl = *ttl;
+                let stalls_all = rng.one_in(2);
                 let resumes = self.now.after(ttl * rng.between(2, 3) as u32);
                 self.stall_apply(stalls_all, resumes);
-                let (until, process_runs) = (resumes.after(ttl), self.process_runs());
+                let until = resumes.after(ttl);
+                let process_runs = self.process_runs();
                 self.slow_apply = SlowApply::Renewing(Renewing {
                     ttl,
                     confirmed_at: self.now,

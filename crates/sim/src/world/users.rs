@@ -24,7 +24,8 @@ impl World {
         if self.phase != Phase::Chaos {
             return Ok(());
         }
-        let (rng, users) = (&mut self.users, self.checks.known().model.users());
+        let rng = &mut self.users;
+        let users = self.checks.known().model.users();
         self.queue.push(Time(self.now.0 + rng.between(1, THINK_US)), WorldEvent::UserRequests);
         let changes = if users.is_enabled() { changes(rng) } else { first_changes() };
         let mut requests: Vec<Request> =
@@ -59,7 +60,8 @@ fn new_user(name: &str) -> [AuthChange; 2] {
 }
 
 fn changes(rng: &mut Random) -> Vec<AuthChange> {
-    let (user, role) = ("ann".to_owned(), "ann".to_owned());
+    let user = "ann".to_owned();
+    let role = "ann".to_owned();
     vec![match rng.below(30) {
         0 => AuthChange::SetEnabled(false),
         1 => AuthChange::DeleteRole { role },

@@ -227,7 +227,8 @@ impl World {
         let seen = self.checks.known().seen_revision;
         let keys = self.setup.mix.keys;
         self.watches.opened += 1;
-        let (watch, client) = (self.watches.opened, &mut self.watches.clients[number]);
+        let watch = self.watches.opened;
+        let client = &mut self.watches.clients[number];
         let request = draw_request(&mut client.rng, keys, seen);
         let next = request.start_revision;
         client.watches.insert(watch, Watch { request, next, requested: next });
@@ -255,7 +256,8 @@ impl World {
             *next = revision + 1;
             request.start_revision = *next;
         }
-        let (node, from) = (connection.node, *next);
+        let node = connection.node;
+        let from = *next;
         let text = || format!("watch {watch} of client {number} starts at revision {from}");
         self.trace.record_value(self.now, node, "watch", &(watch, from), text);
         self.schedule_updates(number, 0);
@@ -404,7 +406,8 @@ impl World {
         for watch in watches {
             let client = &mut self.watches.clients[number];
             let known = client.watches.get_mut(&watch).expect("the client has the watch");
-            let (request, next) = (&known.request, known.next);
+            let request = &known.request;
+            let next = known.next;
             let (fact, counter, times) = match update {
                 WatchUpdate::Events { revision, events, .. } => {
                     known.next = revision + 1;
@@ -437,11 +440,14 @@ impl World {
     /// Starts a history read for an idle connection if any of its watchers are behind.
     fn read_history_for(&mut self, number: usize) {
         let Some(connection) = &mut self.watches.clients[number].connection else { return };
-        let (client, node, process_run) = (number, connection.node, connection.process_run);
+        let client = number;
+        let node = connection.node;
+        let process_run = connection.process_run;
         if let Some(reader) = connection.stream.history() {
             let step = ReadStep::Waiting(reader);
             self.watches.reads.insert(connection.number, Read { client, node, process_run, step });
-            let (connection, delay_us) = (connection.number, self.watches.thread_delay_us());
+            let connection = connection.number;
+            let delay_us = self.watches.thread_delay_us();
             let at = Time(self.now.0 + delay_us);
             self.queue.push(at, WorldEvent::ReadHistory { connection });
             self.counts.add(Counter::WatchHistory);

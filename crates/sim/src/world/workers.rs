@@ -252,7 +252,8 @@ impl World {
                 let leader = status
                     .leader
                     .map_or("no leader".to_owned(), |leader| format!("leader {leader}"));
-                let (role, hard_state) = (status.role, status.hard_state);
+                let role = status.role;
+                let hard_state = status.hard_state;
                 self.trace_node(id, "role", &format_args!("{role}, {hard_state}, {leader}"));
                 self.count_role(id, leadership.map(|(role, ..)| role), role);
             }
@@ -300,7 +301,8 @@ impl World {
     pub(super) fn schedule_raft(&mut self, id: NodeId) {
         let now = self.now;
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.is_up()) else { return };
-        let (worker, process_run) = (Worker::Raft, node.process_run);
+        let worker = Worker::Raft;
+        let process_run = node.process_run;
         if !std::mem::replace(&mut node.scheduled[worker as usize], true) {
             let at = Time(now.0 + node.timing.delay_us(worker, node.slow_until > now));
             self.queue.push(at, WorldEvent::RunWorker { node: id, process_run, worker });
@@ -324,7 +326,8 @@ impl World {
             ..
         } = node;
         let Some(process) = process else { return };
-        let (process_run, clock_time) = (*process_run, clock.local_time(now));
+        let process_run = *process_run;
+        let clock_time = clock.local_time(now);
         for worker in Worker::ALL {
             let is_scheduled = &mut scheduled[worker as usize];
             if !*is_scheduled && process.driver.has_work(worker, clock_time) {

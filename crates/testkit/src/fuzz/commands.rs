@@ -72,7 +72,8 @@ fn payload(input: &mut Input<'_>) -> Bytes {
             Operation::Txn(TxnRequest { success, ..TxnRequest::default() })
         }
         3 => {
-            let (lease, ttl_seconds) = (number(), number());
+            let lease = number();
+            let ttl_seconds = number();
             Operation::GrantLease(GrantLeaseRequest { lease, ttl_seconds })
         }
         4 => Operation::RevokeLease { lease: number() },
@@ -136,7 +137,8 @@ pub fn backups(bytes: &[u8]) {
         let store = Arc::new(store.expect("open state store"));
         backup::import(Cursor::new(file), store, bootstrap().membership, 0)
     };
-    let (mut input, mut file) = (Input::new(bytes), export(&replica()));
+    let mut input = Input::new(bytes);
+    let mut file = export(&replica());
     for _ in 0..=input.below(6) {
         // The rest of each page is empty.
         let from = input.below(file.len() / 4096) * 4096 + input.below(200);
@@ -218,8 +220,10 @@ fn bootstrap() -> SnapshotMeta {
 }
 
 fn next_entry(machine: &KvStateMachine, payload: Bytes) -> Entry {
-    let (term, index) = (Term(1), machine.applied().position.index.next());
-    let (kind, format) = (EntryKind::COMMAND, codec::FORMAT);
+    let term = Term(1);
+    let index = machine.applied().position.index.next();
+    let kind = EntryKind::COMMAND;
+    let format = codec::FORMAT;
     Entry { term, index, kind, format, payload, request: None }
 }
 

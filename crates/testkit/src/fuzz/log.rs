@@ -124,7 +124,8 @@ fn append(input: &mut Input<'_>, out: &mut Vec<u8>) {
     let claimed = if input.below(16) == 15 { input.number() as u32 } else { count as u32 };
     out.put_u8(2);
     out.put_u32_le(claimed);
-    let (term, first) = (input.number(), input.number());
+    let term = input.number();
+    let first = input.number();
     for nth in 0..count as u64 {
         out.put_u64_le(term);
         out.put_u64_le(first.wrapping_add(nth));
@@ -194,7 +195,9 @@ fn damaged(input: &mut Input<'_>) {
 /// Writes groups. After each one, appends the log's contents to `groups`, purged entries included.
 fn write(files: &SimFiles, input: &mut Input<'_>, groups: &mut Vec<(HardState, Vec<Entry>)>) {
     let mut store = open(files).expect("open empty directory");
-    let (mut hard_state, mut log, mut base) = (HardState::default(), Vec::<Entry>::new(), 0);
+    let mut hard_state = HardState::default();
+    let mut log = Vec::<Entry>::new();
+    let mut base = 0;
     for _ in 0..1 + input.below(24) {
         let mut writes = Vec::new();
         if input.below(4) == 0 {
@@ -225,7 +228,8 @@ fn write(files: &SimFiles, input: &mut Input<'_>, groups: &mut Vec<(HardState, V
 
 fn entry(term: Term, index: u64, length: usize) -> Entry {
     let payload = Bytes::from(vec![index as u8; length]);
-    let (index, kind) = (Index(index), EntryKind::COMMAND);
+    let index = Index(index);
+    let kind = EntryKind::COMMAND;
     Entry { term, index, kind, format: 1, payload, request: None }
 }
 
@@ -284,7 +288,8 @@ fn start(files: &SimFiles) -> Result<(HardState, Vec<Entry>), StorageError> {
 /// Reads all entries and checks their indexes and terms against the log's summary.
 fn read(store: &SegmentLog) -> Vec<Entry> {
     let log = &store.recovered().log;
-    let (reader, last) = (store.reader(), log.last().index);
+    let reader = store.reader();
+    let last = log.last().index;
     let mut entries: Vec<Entry> = Vec::new();
     let mut next = log.first_index();
     while next <= last {

@@ -13,7 +13,8 @@ const CONSTANT_BYTES: usize = 256 * 1024;
 pub fn bounded<T>(input_bytes: usize, memory_per_byte: usize, run: impl FnOnce() -> T) -> T {
     let mut result = None;
     let memory = allocation_counter::measure(|| result = Some(run()));
-    let (held, most) = (memory.bytes_max, (CONSTANT_BYTES + input_bytes * memory_per_byte) as u64);
+    let held = memory.bytes_max;
+    let most = (CONSTANT_BYTES + input_bytes * memory_per_byte) as u64;
     assert!(held <= most, "an input of {input_bytes} bytes needs {held} bytes of memory");
     result.expect("closure ran")
 }

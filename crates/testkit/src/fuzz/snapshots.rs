@@ -69,7 +69,8 @@ fn receive(store: &FileSnapshots, input: &mut Input<'_>) -> Result<Contents, Sto
         let length = sent.get(&name).map_or(0, Vec::len) as u64;
         let offset = if input.below(16) == 15 { input.number() } else { length };
         let bytes = Bytes::copy_from_slice(input.short_bytes());
-        let (ends_file, ends_snapshot) = (input.flag(), input.below(4) == 3);
+        let ends_file = input.flag();
+        let ends_snapshot = input.below(4) == 3;
         let mut chunk = Chunk::new(&name, offset, bytes, ends_file, ends_snapshot);
         if input.below(16) == 15 {
             chunk.checksum = input.number() as u32;

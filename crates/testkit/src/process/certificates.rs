@@ -42,8 +42,8 @@ impl Ca {
 
     /// An intermediate CA signed by this one.
     pub fn intermediate(&self, name: &str) -> Ca {
-        let (mut params, key) =
-            (params(name, &[]), KeyPair::generate().expect("generate key pair"));
+        let mut params = params(name, &[]);
+        let key = KeyPair::generate().expect("generate key pair");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let issuer =
             CertifiedIssuer::signed_by(params, key, &self.issuer).expect("sign certificate");
@@ -62,8 +62,8 @@ impl Ca {
 
     /// Like [`Ca::issue`], with custom parameters.
     pub fn issue_with(&self, name: &str, hosts: &[&str], change: fn(&mut CertificateParams)) {
-        let (mut params, key) =
-            (params(name, hosts), KeyPair::generate().expect("generate key pair"));
+        let mut params = params(name, hosts);
+        let key = KeyPair::generate().expect("generate key pair");
         change(&mut params);
         let cert = params.signed_by(&key, &self.issuer).expect("sign certificate");
         self.write(&format!("{name}.pem"), cert.pem());
@@ -156,7 +156,8 @@ impl Cluster {
         let member = |node| format!("n{}={}", node + 1, self.tls_peer_url(node));
         let members = (0..self.size()).map(member).collect::<Vec<_>>().join(",");
         for (node, plain) in self.endpoints().iter().enumerate() {
-            let (peer, tls) = (self.tls_peer_url(node), self.tls_endpoint(node));
+            let peer = self.tls_peer_url(node);
+            let tls = self.tls_endpoint(node);
             let flags = format!(
                 "--listen-peer-urls={peer} --initial-advertise-peer-urls={peer} \
                  --initial-cluster={members} --listen-client-urls=http://{plain},https://{tls}"

@@ -35,7 +35,8 @@ impl LeaseClients {
     /// Grants leases with ids from 1, across all members. Their keep-alives start immediately.
     pub async fn start(endpoints: &[String], count: i64, ttl: Duration) -> LeaseClients {
         let channels: Vec<Channel> = endpoints.iter().map(|endpoint| lazy(endpoint)).collect();
-        let (mut clients, renewals) = (JoinSet::new(), Arc::default());
+        let mut clients = JoinSet::new();
+        let renewals = Arc::default();
         for (client, first) in (1..=count).step_by(LEASES_OF_CLIENT as usize).enumerate() {
             let leases = first..(first + LEASES_OF_CLIENT).min(count + 1);
             let member = client % endpoints.len();
@@ -92,7 +93,8 @@ async fn keep(
 pub async fn renew(channel: Channel, leases: Range<i64>) -> Result<Vec<i64>, Status> {
     let requests = tokio_stream::iter(leases.clone().map(|id| LeaseKeepAliveRequest { id }));
     let responses = LeaseClient::new(channel).lease_keep_alive(requests).await?;
-    let (mut responses, mut ttls) = (responses.into_inner(), Vec::new());
+    let mut responses = responses.into_inner();
+    let mut ttls = Vec::new();
     for id in leases {
         let response =
             responses.message().await?.ok_or_else(|| Status::aborted("the stream ended"))?;

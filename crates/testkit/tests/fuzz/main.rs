@@ -62,7 +62,8 @@ fn a_frame_full_of_empty_entries_uses_no_more_memory_than_its_length() {
         field.extend_from_slice(content);
         field
     };
-    let (prev, entries) = (vec![0x0a, 0], [0x12, 0].repeat(MAX_FRAME_BYTES / 2 - 16));
+    let prev = vec![0x0a, 0];
+    let entries = [0x12, 0].repeat(MAX_FRAME_BYTES / 2 - 16);
     let frame = field(0x12, &field(0x22, &[prev, entries].concat()));
     let sealed = [&StreamChecksum::default().next(&frame).to_le_bytes()[..], &frame].concat();
     let decoded = memory::bounded(sealed.len(), 1, || codec::decode(&sealed));

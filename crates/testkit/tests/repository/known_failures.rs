@@ -172,7 +172,8 @@ fn parse(document: &str) -> (Vec<Row>, Vec<String>) {
         } else if cells.iter().any(|cell| cell.is_empty()) {
             wrong.push(format!("{id}: a cell is empty"));
         } else {
-            let (tests, planted) = (cells[4].to_owned(), cells[5].to_owned());
+            let tests = cells[4].to_owned();
+            let planted = cells[5].to_owned();
             rows.push(Row { id: id.to_owned(), tests, planted });
         }
     }

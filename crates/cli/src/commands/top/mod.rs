@@ -96,7 +96,8 @@ async fn print_once(settings: &Settings, interval: Duration, depth: u32) -> Resu
     }
     let width = crossterm::terminal::size().ok().filter(|_| io::stdout().is_terminal());
     let width = width.map_or(TEXT_WIDTH, |(width, _)| width);
-    let (cluster, prefixes) = (Some(cluster), Some(sample.prefixes));
+    let cluster = Some(cluster);
+    let prefixes = Some(sample.prefixes);
     let view = View { cluster, prefixes, depth, ..View::default() };
     terminal::print(view.to_text(width).as_bytes())
 }
@@ -167,7 +168,8 @@ impl Screen {
         let mut events = terminal_events()?;
         let mut rates = Rates::default();
         let mut view = View { is_live: true, ..View::default() };
-        let (mut sampled_at, mut last_failure) = (Instant::now(), None::<Failure>);
+        let mut sampled_at = Instant::now();
+        let mut last_failure = None::<Failure>;
         loop {
             view.depth = *depth.borrow();
             let age = sampled_at.elapsed();

@@ -132,7 +132,8 @@ fn new_durations(earlier: Option<&Durations>, now: Option<&Durations>) -> BTreeM
         let buckets = durations.map(|durations| durations.buckets.as_slice()).unwrap_or_default();
         buckets.iter().map(|bucket| (bucket.up_to_us, bucket.count)).collect()
     };
-    let (earlier, mut now) = (buckets(earlier), buckets(now));
+    let earlier = buckets(earlier);
+    let mut now = buckets(now);
     for (up_to_us, count) in &mut now {
         *count = count.saturating_sub(earlier.get(up_to_us).copied().unwrap_or(0));
     }

@@ -174,7 +174,8 @@ impl View {
         let mut buffer = Buffer::empty(area);
         self.render(area, &mut buffer);
         let line = |y: u16| {
-            let (mut line, mut x) = (String::new(), 0);
+            let mut line = String::new();
+            let mut x = 0;
             while let Some(cell) = buffer.cell((x, y)) {
                 line += cell.symbol();
                 // A wide character covers the next cell.
@@ -189,13 +190,15 @@ impl View {
         let mut spans = vec!["kvctl top  ".bold()];
         match &self.cluster {
             Some(cluster) => {
-                let (all, responding) = (cluster.members.len(), cluster.responding().count());
+                let all = cluster.members.len();
+                let responding = cluster.responding().count();
                 spans.push(format!("cluster {:x}  ", cluster.id).into());
                 let text = format!("{responding} of {all} members up  ");
                 spans.push(if responding < all { text.red() } else { text.into() });
                 match cluster.leader() {
                     Some((leader, status)) => {
-                        let (name, revision) = (name(leader), status.revision);
+                        let name = name(leader);
+                        let revision = status.revision;
                         spans.push(format!("leader {name}  revision {revision}  ").into());
                     }
                     None => spans.push("no leader  ".red()),

@@ -89,10 +89,8 @@ impl Abuse {
         let mut bytes = match target.protocol {
             Protocol::Grpc => framed(0, message).repeat(count),
             Protocol::Http => {
-                let (verb, length) = (
-                    if target.ordinary.is_empty() { "GET" } else { "POST" },
-                    message.len() * count,
-                );
+                let verb = if target.ordinary.is_empty() { "GET" } else { "POST" };
+                let length = message.len() * count;
                 let head = format!(
                     "{verb} {} HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n",
                     target.path

@@ -64,9 +64,11 @@ async fn a_quiet_client_is_not_delayed_by_searches_of_two_million_keys() {
     println!("filling: {}", test.quiet.end_period());
     let mut monitor = MonitorClient::new(connect(&test.endpoint).await);
     for _ in 0..5 {
-        let (prefix, text) = ("many/".into(), "absent".into());
+        let prefix = "many/".into();
+        let text = "absent".into();
         let mut request = SearchRequest { prefix, text, in_values: true, ..Default::default() };
-        let (mut examined, began) = (0, Instant::now());
+        let mut examined = 0;
+        let began = Instant::now();
         while examined == 0 || !request.start.is_empty() {
             let step = monitor.search(request.clone()).await.expect("search").into_inner();
             (examined, request.start) = (examined + step.examined, step.next);
@@ -131,7 +133,8 @@ impl Test {
     /// Deletes many keys, while 200 streams watch them without reading.
     async fn delete_many_keys(&mut self) {
         fill(&self.endpoint, "doomed/", DELETED_KEYS, 100).await;
-        let (key, range_end) = (bytes::Bytes::from("doomed/"), bytes::Bytes::from("doomed0"));
+        let key = bytes::Bytes::from("doomed/");
+        let range_end = bytes::Bytes::from("doomed0");
         let watch = WatchCreateRequest {
             key: key.clone(),
             range_end: range_end.clone(),
@@ -179,7 +182,8 @@ impl Test {
 async fn fill(endpoint: &str, prefix: &str, keys: usize, value_bytes: usize) {
     let mut connection = Connection::new(endpoint);
     let put = |number| {
-        let (key, value) = (format!("{prefix}{number:07}").into(), vec![7; value_bytes].into());
+        let key = format!("{prefix}{number:07}").into();
+        let value = vec![7; value_bytes].into();
         RequestOp {
             request: Some(Request::RequestPut(PutRequest { key, value, ..Default::default() })),
         }
@@ -194,7 +198,8 @@ async fn fill(endpoint: &str, prefix: &str, keys: usize, value_bytes: usize) {
 /// Returns a token of `root`.
 async fn enable_auth(endpoint: &str) -> String {
     let mut auth = AuthClient::new(connect(endpoint).await);
-    let (name, password) = ("root".to_owned(), "pw".to_owned());
+    let name = "root".to_owned();
+    let password = "pw".to_owned();
     let user =
         AuthUserAddRequest { name: name.clone(), password: password.clone(), ..Default::default() };
     auth.user_add(user).await.expect("add user");

@@ -52,8 +52,11 @@ pub struct QuietClient {
 impl QuietClient {
     /// Returns once the client has its lock and its watch.
     pub async fn start(endpoint: &str, token: Option<String>, pids: Vec<u32>) -> QuietClient {
-        let (current, stop) = (Arc::<Mutex<Period>>::default(), CancellationToken::new());
-        let (endpoint, period, stopped) = (endpoint.to_owned(), Arc::clone(&current), stop.clone());
+        let current = Arc::<Mutex<Period>>::default();
+        let stop = CancellationToken::new();
+        let endpoint = endpoint.to_owned();
+        let period = Arc::clone(&current);
+        let stopped = stop.clone();
         let (ready, is_ready) = oneshot::channel();
         let run = async move {
             tokio::select! {
@@ -142,7 +145,8 @@ async fn use_store(
         }
     };
     let send = async {
-        let (mut kv, mut turns) = (KvClient::new(channel), interval(REQUEST_INTERVAL));
+        let mut kv = KvClient::new(channel);
+        let mut turns = interval(REQUEST_INTERVAL);
         turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
         for number in 0_u64.. {
             turns.tick().await;
@@ -204,7 +208,8 @@ impl fmt::Display for Period {
         let last = sorted.len().saturating_sub(1);
         let [p50, p99, max] =
             [50, 99, 100].map(|part| sorted.get(last * part / 100).map_or(0, Duration::as_millis));
-        let (livez, memory) = (self.livez.as_millis(), self.memory >> 20);
+        let livez = self.livez.as_millis();
+        let memory = self.memory >> 20;
         write!(f, "p50 {p50} ms, p99 {p99} ms, max {max} ms; /livez {livez} ms; {memory} MiB")
     }
 }

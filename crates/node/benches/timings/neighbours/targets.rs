@@ -81,8 +81,10 @@ pub fn all(endpoint: &str, metrics_endpoint: &str) -> Vec<Target> {
 fn of_method(endpoint: &str, method: &MethodDescriptor, request: &DynamicMessage) -> Vec<Target> {
     let mut largest = request.clone();
     let is_enlarged = enlarge(&mut largest);
-    let (path, mut encoded) = (path_of(method), largest.encode_to_vec());
-    let (ordinary_json, mut largest_json) = (json(request), json(&largest));
+    let path = path_of(method);
+    let mut encoded = largest.encode_to_vec();
+    let ordinary_json = json(request);
+    let mut largest_json = json(&largest);
     if !is_enlarged {
         // An unknown field, and white space.
         prost::encoding::bytes::encode(1000, &vec![0; LARGEST_BYTES], &mut encoded);
@@ -100,8 +102,9 @@ fn of_method(endpoint: &str, method: &MethodDescriptor, request: &DynamicMessage
     else {
         return vec![grpc];
     };
-    let (path, ordinary, largest) =
-        ((*route).to_owned(), ordinary_json.into(), largest_json.into());
+    let path = (*route).to_owned();
+    let ordinary = ordinary_json.into();
+    let largest = largest_json.into();
     let http = Target { protocol: Protocol::Http, path, ordinary, largest, ..grpc.clone() };
     let websocket = Target { protocol: Protocol::WebSocket, ..http.clone() };
     [grpc, http].into_iter().chain(method.is_server_streaming().then_some(websocket)).collect()

@@ -62,7 +62,8 @@ impl Picture<'_> {
 
 fn bar(begin: u64, end: u64, whole: u64) -> String {
     let column = |moment: u64| moment * COLUMNS / whole.max(1);
-    let (first, last) = (column(begin).min(COLUMNS - 1), column(end).min(COLUMNS - 1));
+    let first = column(begin).min(COLUMNS - 1);
+    let last = column(end).min(COLUMNS - 1);
     let sign = |at| if (first..=last).contains(&at) { '█' } else { '·' };
     (0..COLUMNS).map(sign).collect()
 }

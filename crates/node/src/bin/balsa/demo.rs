@@ -27,7 +27,8 @@ pub async fn start(members: &[SocketAddr]) -> io::Result<()> {
         // Authentication stays off. These fail if they exist from an interrupted start.
         for (user, role, prefix) in [("deployer", "config", "/config"), ("worker", "jobs", "/jobs")]
         {
-            let (key, range_end) = (base64(format!("{prefix}/")), base64(format!("{prefix}0")));
+            let key = base64(format!("{prefix}/"));
+            let range_end = base64(format!("{prefix}0"));
             let perm = json!({ "permType": "READWRITE", "key": key, "range_end": range_end });
             for (path, request) in [
                 ("auth/role/add", json!({ "name": role })),
@@ -141,7 +142,8 @@ fn pod(name: &str, service: &str, node: u32) -> Vec<u8> {
 /// A length-delimited protobuf field with a number below 16.
 fn field(number: u8, parts: &[Vec<u8>]) -> Vec<u8> {
     let content = parts.concat();
-    let (mut bytes, mut length) = (vec![number << 3 | 2], content.len());
+    let mut bytes = vec![number << 3 | 2];
+    let mut length = content.len();
     while length >= 0x80 {
         bytes.push(length as u8 | 0x80);
         length >>= 7;

@@ -150,7 +150,8 @@ impl Cluster {
             }
             let Some(node) = self.0.iter().find(|node| !node.serves()) else { return Ok(()) };
             if began.elapsed() > START_TIMEOUT {
-                let (name, log) = (node.name.clone(), node.log.display().to_string());
+                let name = node.name.clone();
+                let log = node.log.display().to_string();
                 return Err(DevError::TooSlow { name, log, last: node.last_lines() });
             }
             sleep(POLL).await;

@@ -109,7 +109,8 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
     }
     let [client_tls, peer_tls] = [&settings.client_tls, &settings.peer_tls]
         .map(|port| port.as_ref().map(|port| port.load(&settings.data_dir)).transpose());
-    let (client_tls, peer_tls) = (client_tls?, peer_tls?);
+    let client_tls = client_tls?;
+    let peer_tls = peer_tls?;
     let clients = bind("clients", &settings.listen_client, client_tls.as_ref())?;
     let http = bind("clients", &settings.listen_http, client_tls.as_ref())?;
     let bind_metrics = || bind("metrics", &settings.listen_metrics, client_tls.as_ref());

@@ -50,7 +50,8 @@ async fn with_jwts_all_callers_get_the_answers_of_etcd() {
 async fn compare(flags: &str) {
     let etcd = responses(&etcd(), flags).await;
     let balsa = responses(&balsa(), flags).await;
-    let (mut wrong, mut known) = (Vec::new(), 0);
+    let mut wrong = Vec::new();
+    let mut known = 0;
     for ((caller, line, etcd), (.., balsa)) in etcd.iter().zip(&balsa).filter(|(a, b)| a != b) {
         match balsa {
             Err(error) if is_known_difference(caller, line, error) => known += 1,
@@ -137,7 +138,8 @@ async fn users_move_from_etcd_to_balsa_and_back() {
     let mut cluster = unstarted(&etcd(), "");
     let mut root = start_with_users(&mut cluster).await.login("root").await;
     root.run("UserAdd {name: certified, options: {no_password: true}}").await;
-    let (endpoint, url) = (cluster.endpoints().swap_remove(0), cluster.peer_url(0));
+    let endpoint = cluster.endpoints().swap_remove(0);
+    let url = cluster.peer_url(0);
     let questions = "
         AuthStatus {}
         UserList {}

@@ -107,7 +107,8 @@ async fn exchange(
     poll_fn(|context| channel.poll_ready(context)).await.map_err(|error| describe(&error))?;
     let response = channel.call(request).await.map_err(|error| describe(&error))?;
     let (head, mut body) = response.into_parts();
-    let (mut trailers, mut bytes) = (head.headers.clone(), Vec::new());
+    let mut trailers = head.headers.clone();
+    let mut bytes = Vec::new();
     while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
         match frame.map_err(|status| describe(&status))?.into_data() {
             Ok(data) => bytes.extend_from_slice(&data),

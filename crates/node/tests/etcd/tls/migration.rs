@@ -19,7 +19,8 @@ async fn a_cluster_moves_to_tls_and_to_a_new_ca_while_no_write_fails() {
 
     for (node, client) in cluster.endpoints().iter().enumerate() {
         cluster.add_certificates(&old, node);
-        let (plain, tls) = (cluster.peer_url(node), cluster.tls_peer_url(node));
+        let plain = cluster.peer_url(node);
+        let tls = cluster.tls_peer_url(node);
         let flags = format!(
             "--listen-peer-urls={plain},{tls} --listen-client-urls=http://{client},https://{client}"
         );
@@ -27,7 +28,8 @@ async fn a_cluster_moves_to_tls_and_to_a_new_ca_while_no_write_fails() {
     }
     let url = format!("https://{}", cluster.endpoints()[0]);
     for node in 0..3 {
-        let (id, tls) = (cluster.id(node).await, cluster.tls_peer_url(node));
+        let id = cluster.id(node).await;
+        let tls = cluster.tls_peer_url(node);
         let update = format!(
             "etcdctl --endpoints={url} --cacert=ca.pem --cert=old-client.pem --key=old-client.key \
              member update {id:x} --peer-urls={tls}"
@@ -42,7 +44,8 @@ async fn a_cluster_moves_to_tls_and_to_a_new_ca_while_no_write_fails() {
     }
     assert_eq!(load.failures(), [""; 0], "writes failed while enabling TLS");
 
-    let (new, term) = (Ca::new(cluster.directory(), "new-ca"), cluster.term().await);
+    let new = Ca::new(cluster.directory(), "new-ca");
+    let term = cluster.term().await;
     new.issue("new-client", &[]);
     new.write("ca.pem", old.pem() + &new.pem());
     wait_for_reloads(&mut cluster, &load, 1).await;

@@ -91,7 +91,8 @@ async fn the_same_certificates_are_accepted_as_by_etcd() {
         Ca::new(cluster.directory(), "other-ca").issue("foreign", &[]);
         cluster.add_flags(0, "--client-crl-file=@/crl.der --peer-crl-file=@/crl.der");
         cluster.start_all().await;
-        let (clients, peers) = (client_url(&cluster), cluster.tls_peer_url(0));
+        let clients = client_url(&cluster);
+        let peers = cluster.tls_peer_url(0);
         for (cert, as_client, as_peer) in [
             ("client", true, true),
             ("node0", true, true),
@@ -362,7 +363,8 @@ async fn a_flood_of_the_peer_port_takes_few_descriptors_and_keeps_no_member_out(
     cluster.use_mutual_tls();
     cluster.start_all().await;
     let before = cluster.metric(0, "process_open_fds").await;
-    let (address, mut sockets) = (cluster.peer_url(0).replace("http://", ""), Vec::new());
+    let address = cluster.peer_url(0).replace("http://", "");
+    let mut sockets = Vec::new();
     for _ in 0..4 {
         for _ in 0..100 {
             sockets.push(TcpStream::connect(&address).await.expect("connect to node"));

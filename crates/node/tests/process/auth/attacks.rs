@@ -28,7 +28,8 @@ fn shell(directory: &Path, command: &str) -> String {
 async fn no_request_reaches_beyond_the_granted_keys() {
     let mut cluster = unstarted(&balsa(), 1, "");
     let anonymous = start_with_users(&mut cluster).await;
-    let (root, ann) = (anonymous.login("root").await, anonymous.login("ann").await);
+    let root = anonymous.login("root").await;
+    let ann = anonymous.login("ann").await;
     root.run("LeaseGrant {ID: 1, TTL: 900}\nPut {key: secret, value: v, lease: 1}").await;
     // The member's own entries must not be counted below.
     cluster.wait_for_log(0, &["membership changed"]).await;
@@ -60,7 +61,8 @@ async fn no_request_reaches_beyond_the_granted_keys() {
 async fn the_checks_of_the_leases_in_a_transaction_are_limited() {
     let mut cluster = unstarted(&balsa(), 1, "");
     let anonymous = start_with_users(&mut cluster).await;
-    let (root, ann) = (anonymous.login("root").await, anonymous.login("ann").await);
+    let root = anonymous.login("root").await;
+    let ann = anonymous.login("ann").await;
     for id in 1..=110 {
         root.run(&format!("LeaseGrant {{ID: {id}, TTL: 900}}")).await;
         let permission = format!("{{permType: WRITE, key: p{id}}}");
@@ -93,8 +95,10 @@ async fn a_watch_does_not_outlive_its_permission() {
     anonymous.run(USERS).await;
     assert_eq!(next(&mut early).await.unwrap_err(), "Unavailable: etcdserver: user name is empty");
 
-    let (root, ann) = (anonymous.login("root").await, anonymous.login("ann").await);
-    let (mut lost, mut kept) = (watch(&ann, "r").await, watch(&ann, "app/k").await);
+    let root = anonymous.login("root").await;
+    let ann = anonymous.login("ann").await;
+    let mut lost = watch(&ann, "r").await;
+    let mut kept = watch(&ann, "app/k").await;
     root.run("Put {key: r/1}").await;
     let mut observed = ann.open("Observe {name: r}").await.expect("open stream");
     next(&mut observed).await.expect("next response");
@@ -278,7 +282,8 @@ async fn anonymous_calls_cannot_use_up_the_limits_of_users() {
     let long = "x".repeat(500_000);
     anonymous.is_rejected(&format!("Watch {{create_request: {{key: {long}}}}}"), "too large").await;
 
-    let (mut sockets, mut watches) = (Vec::new(), Vec::new());
+    let mut sockets = Vec::new();
+    let mut watches = Vec::new();
     for path in ["kv/put", "auth/authenticate"].repeat(80) {
         let mut socket =
             TcpStream::connect(&cluster.endpoints()[0]).await.expect("connect to node");

@@ -94,7 +94,8 @@ fn read(
             u64::from_ne_bytes(bytes)
         };
         let id = (number(1), number(2));
-        let (offset, length) = (number(3), number(4));
+        let offset = number(3);
+        let length = number(4);
         let history: &mut History = histories.entry(id).or_default();
         match number(0) {
             WRITE => history.unsynced.push(offset..offset + length),
@@ -164,7 +165,8 @@ mod tests {
     }
 
     fn history(records: &[Vec<u8>]) -> History {
-        let (mut histories, mut syncs) = (BTreeMap::new(), BTreeMap::new());
+        let mut histories = BTreeMap::new();
+        let mut syncs = BTreeMap::new();
         read(&records.concat(), &mut histories, &mut syncs);
         histories.remove(&(7, 8)).expect("history of the file")
     }

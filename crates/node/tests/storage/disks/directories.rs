@@ -129,7 +129,8 @@ async fn directories_of_other_nodes_clusters_and_versions_are_rejected() {
     cluster.start_all().await;
     cluster.kill().expect("kill all nodes");
     let state = |node: usize| cluster.directory().join(format!("n{node}/member/state"));
-    let (own, other) = (state(1), state(2));
+    let own = state(1);
+    let other = state(2);
     let own_name = own.display().to_string();
     let moved = cluster.directory().join("aside");
 

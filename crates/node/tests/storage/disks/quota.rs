@@ -77,7 +77,8 @@ async fn only_the_files_count_toward_the_quota() {
     cluster.wait_leader().await;
     let mut connection = cluster.connection(0);
     for number in 0..4 * SMALL_QUOTA / VALUE_BYTES {
-        let (key, value) = (format!("zeros/{number}").into(), vec![0; VALUE_BYTES].into());
+        let key = format!("zeros/{number}").into();
+        let value = vec![0; VALUE_BYTES].into();
         let put = connection.put(PutRequest { key, value, ..PutRequest::default() }, STEP_TIMEOUT);
         put.await.unwrap_or_else(|status| panic!("put {number}: {status}"));
     }
@@ -97,7 +98,8 @@ async fn concurrent_puts_do_not_overshoot_the_quota() {
     cluster.connection(0).defragment(STEP_TIMEOUT).await.expect("defragment");
     let mut puts = tokio::task::JoinSet::new();
     for number in 0..64 {
-        let (mut connection, mut random) = (cluster.connection(0), Random::new(SEED + number));
+        let mut connection = cluster.connection(0);
+        let mut random = Random::new(SEED + number);
         let key = format!("fill/{number}");
         puts.spawn(async move { put_value(&mut connection, key, VALUE_BYTES, &mut random).await });
     }
@@ -249,7 +251,8 @@ async fn put_value(
 }
 
 async fn delete_and_compact(connection: &mut Connection) {
-    let (key, range_end) = ("fill/".into(), "fill0".into());
+    let key = "fill/".into();
+    let range_end = "fill0".into();
     let delete = DeleteRangeRequest { key, range_end, ..DeleteRangeRequest::default() };
     connection.delete_range(delete, STEP_TIMEOUT).await.expect("delete on a full disk");
     let read = RangeRequest { key: "fill/".into(), ..RangeRequest::default() };

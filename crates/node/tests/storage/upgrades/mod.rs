@@ -112,7 +112,8 @@ async fn upgrade_and_take_back(old: Release) {
     replace(&mut cluster, &load, second, &new, &old).await;
     replace(&mut cluster, &load, first, &new, &old).await;
 
-    let (writes, failures) = (load.acknowledged(), load.failures());
+    let writes = load.acknowledged();
+    let failures = load.failures();
     println!("{writes} writes, 6 restarts, {} failed: {failures:?}", failures.len());
     // The leader has changed three times, and each client has one write in flight.
     assert!(failures.len() <= 3 * CLIENTS, "{failures:?}");
@@ -162,7 +163,8 @@ fn link_member_dirs(cluster: &Cluster) {
 }
 
 async fn hand_over_to(cluster: &mut Cluster, node: usize) {
-    let (leader, id) = (cluster.wait_leader().await, cluster.id(node).await);
+    let leader = cluster.wait_leader().await;
+    let id = cluster.id(node).await;
     cluster.connection(leader).move_leader(id, STEP_TIMEOUT).await.expect("transfer leadership");
 }
 

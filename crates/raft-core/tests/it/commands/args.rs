@@ -54,7 +54,8 @@ impl Args<'_> {
         let [node, incarnation, counter] = numbers[..] else {
             return Err(format!("{text} is not a request node/incarnation/counter"));
         };
-        let (node, incarnation) = (NodeId(node), Incarnation(incarnation));
+        let node = NodeId(node);
+        let incarnation = Incarnation(incarnation);
         Ok(Some(RequestId { node, incarnation, counter }))
     }
 

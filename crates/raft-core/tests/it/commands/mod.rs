@@ -238,7 +238,8 @@ impl Runner {
                 return Ok(());
             }
             "cut" => {
-                let (one, other) = (args.node()?, args.node()?);
+                let one = args.node()?;
+                let other = args.node()?;
                 cuts.push((one, other));
                 if !args.optional("oneway")?.unwrap_or(false) {
                     cuts.push((other, one));
@@ -307,7 +308,8 @@ impl Runner {
                 let request = args.request()?;
                 let mut proposals = Vec::new();
                 while let Some(text) = args.0.next_pos() {
-                    let (ticket, payload) = (self.cluster.ticket(), Bytes::from(text.to_owned()));
+                    let ticket = self.cluster.ticket();
+                    let payload = Bytes::from(text.to_owned());
                     proposals.push(Proposal { ticket, format: 0, payload, request });
                 }
                 Event::Propose(proposals)
@@ -413,7 +415,8 @@ fn change(args: &mut Args) -> Parsed<Change> {
         };
         if what == "set-storage" {
             let (id, directory) = value.split_once('/').ok_or("set-storage=NODE/DIRECTORY")?;
-            let (id, storage_id) = (NodeId(number(id)?), number(directory)?);
+            let id = NodeId(number(id)?);
+            let storage_id = number(directory)?;
             steps.push(Step::SetStorage { id, storage_id });
             continue;
         }

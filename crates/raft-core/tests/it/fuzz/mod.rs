@@ -94,7 +94,8 @@ impl FuzzRun {
             let auto = Auto { disk: false, apply: false, fetch: false, snapshot: false };
             cluster.add(config, base, auto);
         }
-        let (requests, last) = (Vec::new(), VecDeque::new());
+        let requests = Vec::new();
+        let last = VecDeque::new();
         FuzzRun {
             seed,
             rng,

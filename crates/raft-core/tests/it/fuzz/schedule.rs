@@ -190,7 +190,8 @@ impl FuzzRun {
     fn repeat_report(&mut self, id: NodeId) -> Outcome {
         let node = &self.cluster.nodes[&id];
         let Some(status) = node.status() else { return Ok(()) };
-        let (performed, snapshot) = (node.performed.0, node.snapshot.0.clone());
+        let performed = node.performed.0;
+        let snapshot = node.snapshot.0.clone();
         let event = match self.rng.below(3) {
             0 => Event::Persisted(WriteSeq(self.rng.below(performed + 1))),
             1 => Event::Applied(Index(self.rng.below(status.applied.0 + 1))),

@@ -32,7 +32,8 @@ impl FuzzRun {
                 continue;
             };
             if leader.membership.is_joint() && leader.membership.leave == Leave::Explicit {
-                let (id, ticket) = (leader.id, self.ticket(leader.id));
+                let id = leader.id;
+                let ticket = self.ticket(leader.id);
                 let change = Change::LeaveJoint;
                 self.cluster.step(id, Event::ChangeMembership { ticket, change })?;
                 missing = format!("{id} leads in a joint phase");

@@ -355,7 +355,8 @@ impl NodeHarness {
 
 /// Every other write was forwarded.
 fn request(number: u64) -> Option<RequestId> {
-    let (node, incarnation) = (NodeId(2), Incarnation(7));
+    let node = NodeId(2);
+    let incarnation = Incarnation(7);
     (number % 2 == 1).then_some(RequestId { node, incarnation, counter: number })
 }
 
@@ -381,7 +382,9 @@ fn entries(prev: Position, count: u64, dice: u64, kind_dice: u64) -> Vec<Entry> 
             4 => (EntryKind::MEMBERSHIP, Membership::FORMAT, Membership::default().encode()),
             _ => (EntryKind::COMMAND, 0, Bytes::from_static(b"command")),
         };
-        let (term, index, request) = (Term(term), Index(index), request(i));
+        let term = Term(term);
+        let index = Index(index);
+        let request = request(i);
         entries.push(Entry { term, index, kind, format, payload, request });
     }
     entries

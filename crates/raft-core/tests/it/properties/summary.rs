@@ -74,7 +74,9 @@ impl Model {
             }
             None => (EntryKind::COMMAND, Bytes::from_static(b"x")),
         };
-        let (term, index, format) = (Term(self.term), Index(index), Membership::FORMAT);
+        let term = Term(self.term);
+        let index = Index(index);
+        let format = Membership::FORMAT;
         Entry { term, index, kind, format, payload, request: None }
     }
 
@@ -144,7 +146,8 @@ fn compare(model: &Model, summary: &LogSummary) -> Result<(), TestCaseError> {
     prop_assert_eq!(summary.base(), model.base.position);
     prop_assert_eq!(summary.last(), model.last());
     let positions = model.positions();
-    let (base, last) = (model.base.position.index.0, model.last().index.0);
+    let base = model.base.position.index.0;
+    let last = model.last().index.0;
     for index in base.saturating_sub(2)..=last + 2 {
         let at = positions.iter().find(|at| at.index.0 == index);
         prop_assert_eq!(summary.term_at(Index(index)), at.map(|at| at.term), "at {}", index);

@@ -153,7 +153,8 @@ fn old_entries_are_read_and_missing_ones_reported() {
 #[test]
 fn a_snapshot_arrives_complete_although_frames_are_lost() {
     for (seed, loss) in [(1, 0), (2, 20), (3, 10), (4, 5)] {
-        let (mut sender, mut receiver) = (Fixture::new(1), Fixture::new(2));
+        let mut sender = Fixture::new(1);
+        let mut receiver = Fixture::new(2);
         sender.take_snapshot(20);
         let send = FetchItem::SendSnapshot { to: RECEIVER, term: Term(3), id: id(1) };
         sender.run_with(Time(0), send);
@@ -195,7 +196,8 @@ fn a_missing_file_is_noticed_by_the_numbers_of_the_chunks() {
 
 #[test]
 fn at_most_one_window_of_chunks_is_in_flight() {
-    let (mut sender, mut receiver) = (Fixture::new(1), Fixture::new(2));
+    let mut sender = Fixture::new(1);
+    let mut receiver = Fixture::new(2);
     sender.take_snapshot(20);
     sender.run_with(Time(0), FetchItem::SendSnapshot { to: RECEIVER, term: Term(3), id: id(1) });
     let header = sender.frames(SENDER).remove(0);
@@ -299,7 +301,8 @@ fn a_chunk_that_arrives_twice_is_written_once() {
 #[test]
 fn a_damaged_snapshot_is_reported_as_unreadable() {
     let disks = Disks::new(1, bootstrap());
-    let (mut sender, mut receiver) = (Fixture::on(&disks), Fixture::new(2));
+    let mut sender = Fixture::on(&disks);
+    let mut receiver = Fixture::new(2);
     sender.take_snapshot(20);
     disks.damage_snapshots();
     sender.run_with(Time(0), FetchItem::SendSnapshot { to: RECEIVER, term: Term(3), id: id(1) });
@@ -325,11 +328,13 @@ fn a_peer_that_rejects_snapshots_is_offered_them_less_and_less_often() {
             .run_with(now, FetchItem::SendSnapshot { to: RECEIVER, term: Term(3), id: id(number) });
         let is_offered = !sender.frames(SENDER).is_empty();
         if is_offered {
-            let (id, progress) = (id(number), Progress::Failed);
+            let id = id(number);
+            let progress = Progress::Failed;
             let rejection = SnapshotProgress { id, chunks: 0, progress };
             sender.run_with(now, FetchItem::Progress(RECEIVER, rejection));
         }
-        let (id, delivery) = (id(number), Delivery::Failed);
+        let id = id(number);
+        let delivery = Delivery::Failed;
         let failed = Event::SnapshotSent { to: RECEIVER, id, delivery };
         assert_eq!(sender.completion(), Some(failed));
         is_offered
@@ -362,7 +367,8 @@ fn a_snapshot_of_a_later_term_is_not_sent_in_an_earlier_term() {
 
 #[test]
 fn a_received_snapshot_is_kept_until_it_is_discarded() {
-    let (mut sender, mut receiver) = (Fixture::new(1), Fixture::new(2));
+    let mut sender = Fixture::new(1);
+    let mut receiver = Fixture::new(2);
     sender.take_snapshot(20);
     sender.run_with(Time(0), FetchItem::SendSnapshot { to: RECEIVER, term: Term(3), id: id(1) });
     assert!(transfer(&mut sender, &mut receiver, 1, 0).is_some());

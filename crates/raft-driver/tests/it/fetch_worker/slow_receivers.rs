@@ -50,7 +50,8 @@ fn continue_transfer(
 
 #[test]
 fn the_transfer_to_a_receiver_that_takes_one_chunk_at_a_time_continues() {
-    let (mut sender, mut receiver) = (Fixture::new(1), Fixture::new(2));
+    let mut sender = Fixture::new(1);
+    let mut receiver = Fixture::new(2);
     sender.take_snapshot(100);
     sender.run_with(Time(0), FetchItem::SendSnapshot { to: RECEIVER, term: Term(3), id: id(1) });
     let limits = DriverLimits::default();
@@ -75,7 +76,8 @@ fn the_transfer_to_a_receiver_that_takes_one_chunk_at_a_time_continues() {
 
 #[test]
 fn a_transfer_fails_if_the_receiver_responds_but_makes_no_progress() {
-    let (mut sender, mut receiver) = (Fixture::new(1), Fixture::new(2));
+    let mut sender = Fixture::new(1);
+    let mut receiver = Fixture::new(2);
     sender.take_snapshot(20);
     sender.run_with(Time(0), FetchItem::SendSnapshot { to: RECEIVER, term: Term(3), id: id(1) });
     let mut now = Time(0);
@@ -93,7 +95,8 @@ fn a_transfer_fails_if_the_receiver_responds_but_makes_no_progress() {
 /// chunks in flight, they would delay all later frames, and the transfer would fail.
 #[test]
 fn chunks_in_flight_on_a_slow_connection_are_not_repeated() {
-    let (mut sender, mut receiver) = (Fixture::new(1), Fixture::new(2));
+    let mut sender = Fixture::new(1);
+    let mut receiver = Fixture::new(2);
     sender.take_snapshot(100);
     sender.run_with(Time(0), FetchItem::SendSnapshot { to: RECEIVER, term: Term(3), id: id(1) });
     receiver.inbox.items.extend(sender.frames(SENDER));
@@ -129,7 +132,8 @@ fn chunks_in_flight_on_a_slow_connection_are_not_repeated() {
 /// lacks.
 #[test]
 fn an_interrupted_transfer_continues_after_the_received_chunks() {
-    let (mut sender, mut receiver) = (Fixture::new(1), Fixture::new(2));
+    let mut sender = Fixture::new(1);
+    let mut receiver = Fixture::new(2);
     sender.take_snapshot(20);
     sender.run_with(Time(0), FetchItem::SendSnapshot { to: RECEIVER, term: Term(3), id: id(1) });
     let mut now = Time(0);

@@ -9,7 +9,9 @@ use testkit::journal::{self, Journal};
 
 /// An entry with a command.
 pub fn entry(term: u64, index: u64, text: &str) -> Entry {
-    let (term, index, kind) = (Term(term), Index(index), EntryKind::COMMAND);
+    let term = Term(term);
+    let index = Index(index);
+    let kind = EntryKind::COMMAND;
     Entry { term, index, kind, format: 1, payload: journal::command(text), request: None }
 }
 

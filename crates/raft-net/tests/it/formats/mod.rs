@@ -32,7 +32,8 @@ fn frames_of_the_previous_version_are_read_and_written_the_same() {
 
 /// Enough frames to have each kind several times.
 fn random_frames() -> String {
-    let (mut runner, mut lines) = (TestRunner::deterministic(), String::new());
+    let mut runner = TestRunner::deterministic();
+    let mut lines = String::new();
     for _ in 0..120 {
         let frame = frames::any_frame().new_tree(&mut runner).expect("generate a frame").current();
         let hex: String = codec::encode(&frame).iter().map(|byte| format!("{byte:02x}")).collect();

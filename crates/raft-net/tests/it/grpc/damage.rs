@@ -85,7 +85,8 @@ fn a_flipped_bit_is_always_detected() {
     };
     let one = TestNode::start(listen(), identity(1, 101), quick.clone());
     let two = TestNode::start(listen(), identity(2, 102), quick);
-    let (proxy, bit_to_flip) = (listen(), BitToFlip::default());
+    let proxy = listen();
+    let bit_to_flip = BitToFlip::default();
     let address = proxy.local_addr().expect("get the local address").into();
     start_corrupting_proxy(proxy, two.address, Arc::clone(&bit_to_flip));
     one.set_peers(vec![Peer { addresses: vec![address], ..two.as_peer() }]);
@@ -95,7 +96,8 @@ fn a_flipped_bit_is_always_detected() {
     for bit in (0..MESSAGE_BITS).step_by(5) {
         *bit_to_flip.lock().expect("lock is not poisoned") = Some(bit);
         let damaged = index;
-        let (began, broken_before) = (Instant::now(), one.counts_of(&two).lanes_broken);
+        let began = Instant::now();
+        let broken_before = one.counts_of(&two).lanes_broken;
         // Sends appends until one arrives after the damaged one, on this lane or the next.
         loop {
             one.send(&two, append(index, PAYLOAD_BYTES));
@@ -115,7 +117,8 @@ fn a_flipped_bit_is_always_detected() {
             );
         }
     }
-    let (sent, counts) = (one.counts_of(&two), two.counts_of(&one));
+    let sent = one.counts_of(&two);
+    let counts = two.counts_of(&one);
     println!("{} lanes broken, {counts:?}", sent.lanes_broken);
     // Every fifth bit was flipped. A checksum must have detected a quarter of them at least. Others
     // may have damaged HTTP/2 itself.

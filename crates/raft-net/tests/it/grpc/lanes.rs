@@ -71,7 +71,8 @@ fn a_shutdown_sends_all_queued_frames_before_it_disconnects() {
     for index in 1..=2000 {
         one.send(&two, append(index, 1000));
     }
-    let (peer, incarnation) = (one.id(), one.identity.incarnation);
+    let peer = one.id();
+    let incarnation = one.identity.incarnation;
     one.shut_down();
     for index in 1..=2000 {
         assert_eq!(appended(&two.wait_for_message()), index);

@@ -108,7 +108,9 @@ fn an_application_is_called_on_a_new_connection() {
 
 #[test]
 fn an_application_is_called_on_the_connection_of_a_lane() {
-    let (one, two, three) = (start_application(), start(2), start(3));
+    let one = start_application();
+    let two = start(2);
+    let three = start(3);
     let runtime = Runtime::new().expect("build a runtime");
     let client = PeerClient::new(three.transport.clone());
     let echo = |node| runtime.block_on(client.call(NodeId(node), call_to("Echo")));
@@ -196,7 +198,8 @@ fn early_connections_wait_until_the_members_are_known() {
 /// knows old addresses. Both must respond to the nodes that connect to them.
 #[test]
 fn responses_go_to_the_address_that_the_connecting_node_reports() {
-    let (one, two) = (start(1), start(2));
+    let one = start(1);
+    let two = start(2);
     one.set_peers(vec![one.as_peer(), two.as_peer()]);
     one.send(&two, heartbeat(1));
     two.wait_for_message();
@@ -205,7 +208,8 @@ fn responses_go_to_the_address_that_the_connecting_node_reports() {
     two.shut_down();
     one.shut_down();
 
-    let (one, two) = (start(1), start(2));
+    let one = start(1);
+    let two = start(2);
     let elsewhere = ports::address().into();
     two.set_peers(vec![raft_net::Peer { addresses: vec![elsewhere], ..one.as_peer() }]);
     one.set_peers(vec![one.as_peer(), two.as_peer()]);

@@ -23,7 +23,8 @@ fn the_end_of_a_killed_process_is_reported_after_its_last_message() {
         two.send(&one, append(index, 1000));
     }
     until_blocking("the frames to leave", || two.counts_of(&one).frames_sent == 500);
-    let (peer, incarnation) = (two.id(), two.identity.incarnation);
+    let peer = two.id();
+    let incarnation = two.identity.incarnation;
     two.kill();
 
     assert_eq!(one.wait_until_gone(peer), incarnation);
@@ -224,7 +225,8 @@ fn all_other_nodes_report_the_end_of_a_process() {
         all.iter().all(|one| all.iter().all(|two| one.id() == two.id() || connected(one, two)))
     });
     let last = nodes.pop().expect("the cluster has four nodes");
-    let (peer, incarnation) = (last.id(), last.identity.incarnation);
+    let peer = last.id();
+    let incarnation = last.identity.incarnation;
     last.kill();
     for node in &nodes {
         assert_eq!(node.wait_until_gone(peer), incarnation);

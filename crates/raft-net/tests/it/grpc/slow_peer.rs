@@ -41,7 +41,8 @@ impl SlowPeer {
             .add_service(PeerServer::new(service))
             .serve_with_incoming(TcpIncoming::from(listener));
         runtime.spawn(server);
-        let (id, name) = (identity.node, String::new());
+        let id = identity.node;
+        let name = String::new();
         let peer = Peer { id, name, addresses: vec![address.into()], storage_id: None };
         drop(entered);
         SlowPeer { peer, reads_bulk, frames, _runtime: runtime }

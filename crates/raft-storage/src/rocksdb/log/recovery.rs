@@ -139,7 +139,8 @@ fn check_entries(
             return Err(corrupt(directory, &what));
         }
         if row.group < group || row.group > head.group.number {
-            let (found, last) = (row.group, head.group.number);
+            let found = row.group;
+            let last = head.group.number;
             let what = format!("entry {index} is in group {found}, expected {group} to {last}");
             return Err(corrupt(directory, &what));
         }

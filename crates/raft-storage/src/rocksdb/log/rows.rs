@@ -99,7 +99,8 @@ impl Head {
     /// Decodes a head. The previous group's checksum is not stored in it, and is set to 0.
     pub(super) fn decode(row: &[u8]) -> Result<Head, &'static str> {
         let mut reader = Reader { rest: check(HEAD, row)?.0 };
-        let (number, checksum) = (reader.u64()?, reader.u32()?);
+        let number = reader.u64()?;
+        let checksum = reader.u32()?;
         let term = Term(reader.u64()?);
         let voted = reader.u8()? != 0;
         let vote = Some(NodeId(reader.u64()?)).filter(|_| voted);

@@ -166,7 +166,8 @@ fn reads_work_during_writes(groups: u64, fixture: &mut dyn LogFixture) {
     let done = Arc::new(AtomicBool::new(false));
     let threads: Vec<_> = (0..2)
         .map(|seed| {
-            let (reader, done) = (store.reader(), done.clone());
+            let reader = store.reader();
+            let done = done.clone();
             std::thread::spawn(move || read_until(seed, &*reader, &done))
         })
         .collect();
@@ -428,7 +429,8 @@ impl Model {
 
     /// Generates a random valid write.
     fn draw(&self, random: &mut Random) -> LogWrite {
-        let (first, last) = (self.first(), self.last());
+        let first = self.first();
+        let last = self.last();
         match random.below(20) {
             0..3 => LogWrite::HardState(HardState {
                 term: Term(self.hard_state.term.0.max(last.term.0) + random.below(2)),
@@ -490,7 +492,8 @@ impl Model {
             return Some(format!("a log size outside {bytes} to {max_bytes} bytes"));
         }
         for index in self.base.position.index.0..=self.last().index.0 {
-            let (found, wanted) = (log.meta_at(Index(index)), self.meta_at(index));
+            let found = log.meta_at(Index(index));
+            let wanted = self.meta_at(index);
             if found.as_ref() != Some(&wanted) {
                 return Some(format!("{found:?} at {index}, not {wanted:?}"));
             }
@@ -541,11 +544,13 @@ fn random_entry(position: Position, random: &mut Random) -> Entry {
     let Position { term, index } = position;
     if random.one_in(15) {
         let membership = random_membership(random);
-        let (kind, format) = (EntryKind::MEMBERSHIP, Membership::FORMAT);
+        let kind = EntryKind::MEMBERSHIP;
+        let format = Membership::FORMAT;
         return Entry { term, index, kind, format, payload: membership.encode(), request: None };
     }
     if random.one_in(15) {
-        let (kind, payload) = (EntryKind::NOOP, Bytes::new());
+        let kind = EntryKind::NOOP;
+        let payload = Bytes::new();
         return Entry { term, index, kind, format: 0, payload, request: None };
     }
     let length = match random.below(20) {
@@ -554,7 +559,8 @@ fn random_entry(position: Position, random: &mut Random) -> Entry {
         _ => random.below(40),
     };
     let payload: Bytes = (0..length).map(|_| random.below(256) as u8).collect();
-    let (kind, format) = (EntryKind::COMMAND, random.below(3) as u8);
+    let kind = EntryKind::COMMAND;
+    let format = random.below(3) as u8;
     let request = random.one_in(3).then(|| RequestId {
         node: NodeId(1 + random.below(4)),
         incarnation: Incarnation(random.bits()),

@@ -63,7 +63,8 @@ pub fn state_machine_with_seeds<F: MachineFixture>(seeds: u64, make: &mut dyn Fn
     for seed in 1..=seeds {
         the_state_does_not_depend_on_the_batches(seed, &mut make(seed), &log, &digests);
         a_crash_leaves_an_earlier_state(seed, &mut make(seed), &log, &digests);
-        let (mut here, mut there) = (make(seed), make(seed + 1_000));
+        let mut here = make(seed);
+        let mut there = make(seed + 1_000);
         another_node_can_install_a_snapshot(seed, &mut here, &mut there, &log, &digests);
     }
 }
@@ -218,7 +219,8 @@ fn entries<F: MachineFixture>(fixture: &F) -> Vec<Entry> {
             }
             _ => (EntryKind::COMMAND, fixture.command(index)),
         };
-        let (term, index) = (Term(1 + index / 40), Index(index));
+        let term = Term(1 + index / 40);
+        let index = Index(index);
         Entry { term, index, kind, format, payload, request: None }
     };
     (1..=ENTRIES).map(entry).collect()

@@ -230,7 +230,8 @@ fn check(view: &dyn StateView, state: &Maps, random: &mut Random, context: &str)
             owned(&all),
             "{context}: all"
         );
-        let (start, end) = (random_key(random), random_key(random));
+        let start = random_key(random);
+        let end = random_key(random);
         let mut part: Vec<_> =
             all.into_iter().filter(|(key, _)| **key >= start && **key < end).collect();
         let found = scan(view, keyspace, &start, Some(&end), Order::Ascending);

@@ -191,7 +191,8 @@ impl Yaml {
             Yaml::Keys(keys) => keys,
             _ => return Err(format!("{name} must be a mapping")),
         };
-        let (mut entries, mut seen) = (BTreeMap::new(), BTreeSet::new());
+        let mut entries = BTreeMap::new();
+        let mut seen = BTreeSet::new();
         for (key, value) in keys {
             let key = key.to_ascii_lowercase();
             if key == "<<" {

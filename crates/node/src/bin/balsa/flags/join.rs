@@ -113,7 +113,8 @@ mod tests {
 
     #[test]
     fn a_joining_node_finds_its_own_address() {
-        let (advertise, listen) = ("initial-advertise-peer-urls", "listen-peer-urls");
+        let advertise = "initial-advertise-peer-urls";
+        let listen = "listen-peer-urls";
         let join = ("join", "https://127.0.0.1:7");
         let own = "https://127.0.0.1:2380";
         for (flags, expected) in [

@@ -501,7 +501,8 @@ fn quota(values: &Values) -> Result<Option<u64>, FlagError> {
 
 /// A number of bytes, with a unit as Kubernetes writes it (`512Mi`) or with a `B` after that.
 fn memory_limit(values: &Values) -> Result<MemoryLimit, FlagError> {
-    let (name, text) = ("memory-limit", values.text("memory-limit"));
+    let name = "memory-limit";
+    let text = values.text("memory-limit");
     if text == "auto" {
         return Ok(MemoryLimit::default());
     }
@@ -622,7 +623,10 @@ fn jwt(values: &Values, warnings: &mut Vec<String>) -> Result<Option<Jwt>, FlagE
         Some("jwt") => {}
         _ => return Err(invalid("it must begin with simple or jwt".to_owned())),
     }
-    let (mut method, mut private, mut public, mut ttl) = (None, None, None, None);
+    let mut method = None;
+    let mut private = None;
+    let mut public = None;
+    let mut ttl = None;
     for part in parts {
         let (option, value) = match part.split_once('=') {
             Some(("sign-method", value)) => (&mut method, value),
@@ -644,7 +648,8 @@ fn jwt(values: &Values, warnings: &mut Vec<String>) -> Result<Option<Jwt>, FlagE
         }
     }
     let read = |file| std::fs::read(file).map_err(|error| invalid(format!("{file}: {error}")));
-    let (private, public) = (private.map(read).transpose()?, public.map(read).transpose()?);
+    let private = private.map(read).transpose()?;
+    let public = public.map(read).transpose()?;
     let ttl = parse_time(ttl.unwrap_or("5m")).filter(|ttl| ttl.as_secs() > 0);
     let ttl = ttl.ok_or_else(|| invalid("ttl must be 1s or more, such as 10m".to_owned()))?;
     let jwt = Jwt::new(method.unwrap_or_default(), private.as_deref(), public.as_deref(), ttl);
@@ -827,7 +832,8 @@ mod tests {
             settings(given).expect("the flags are valid").corruption_checks
         };
         assert_eq!(found(&[]), CorruptionChecks::default());
-        let (second, minute) = (Duration::from_secs(1), Duration::from_secs(60));
+        let second = Duration::from_secs(1);
+        let minute = Duration::from_secs(60);
         let all = CorruptionChecks {
             at_start: true,
             interval: Some(second),

@@ -140,7 +140,8 @@ impl PortFlags {
         } else if !has_tls || (is_self_signed && self.port == PEER.port) {
             return needs(self.trusted_ca, a_cert);
         }
-        let (mut all_urls, mut plain_urls) = (values.urls(self.advertise_urls)?, Vec::new());
+        let mut all_urls = values.urls(self.advertise_urls)?;
+        let mut plain_urls = Vec::new();
         for &name in self.listen_urls {
             let urls = values.urls(name)?;
             if !has_tls && urls.iter().any(|url| url.is_tls) {
@@ -188,7 +189,8 @@ impl PortTls {
 
     /// Loads the certificates, or generates them in the data directory.
     pub fn load(&self, data_dir: &Path) -> Result<Tls, TlsError> {
-        let (port, mut config) = (self.port, self.config.clone());
+        let port = self.port;
+        let mut config = self.config.clone();
         if let Some(self_signed) = &self.self_signed {
             config.cert = Some(self_signed.find_or_create(&data_dir.join("fixtures").join(port))?);
         }
@@ -254,7 +256,8 @@ impl SelfSigned {
 fn versions(values: &Values) -> Result<(Option<TlsVersion>, Option<TlsVersion>), FlagError> {
     let known = [("TLS1.2", TlsVersion::V1_2), ("TLS1.3", TlsVersion::V1_3)];
     let read = |name| (!values.text(name).is_empty()).then(|| values.choose(name, &known));
-    let (min, max) = (read("tls-min-version").transpose()?, read("tls-max-version").transpose()?);
+    let min = read("tls-min-version").transpose()?;
+    let max = read("tls-max-version").transpose()?;
     let why = if max.is_some() && min > max {
         "min version (TLS1.3) is greater than max version (TLS1.2)"
     } else if min == Some(TlsVersion::V1_3) && !values.text("cipher-suites").is_empty() {

@@ -199,7 +199,8 @@ impl Values {
     }
 
     fn is_default(&self, flag: &Flag) -> bool {
-        let (value, default) = (self.text(flag.name), flag.default);
+        let value = self.text(flag.name);
+        let default = flag.default;
         match flag.kind {
             Kind::Text => value == default,
             Kind::Bool => parse_switch(value) == parse_switch(default),

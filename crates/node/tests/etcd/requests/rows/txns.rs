@@ -36,7 +36,8 @@ fn get(key: &'static str) -> RangeRequest {
 }
 
 fn delete(key: &'static str, end: &'static str) -> RequestOp {
-    let (key, range_end) = (key.into(), end.into());
+    let key = key.into();
+    let range_end = end.into();
     op(Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false }))
 }
 

@@ -101,7 +101,8 @@ impl Checker {
 
     /// The term on a disk never decreases, and a core's term is never below it.
     fn terms_grow(&mut self, view: &View) -> Outcome {
-        let (id, term) = (view.id, view.disk.hard_state.term);
+        let id = view.id;
+        let term = view.disk.hard_state.term;
         let before = self.terms.insert(id, term).unwrap_or_default();
         if term < before {
             return Err(format!("terms grow: {id} goes from {before} back to {term}"));
@@ -119,7 +120,8 @@ impl Checker {
     fn configuration_rules(&self, view: &View) -> Outcome {
         let memberships = view.memory.memberships();
         for pair in memberships.windows(2) {
-            let (old, new) = (&pair[0].1, &pair[1].1);
+            let old = &pair[0].1;
+            let new = &pair[1].1;
             // A node that joins may start with an empty membership.
             if !old.members.is_empty() && !always_meet(old, new) {
                 return Err(format!("configuration: {old} and {new} have disjoint majorities"));
@@ -146,7 +148,8 @@ impl Checker {
     /// leader never replaces or loses an entry of its log.
     fn leads(&mut self, view: &View, core: &CoreStatus) -> Outcome {
         self.leaders.report(core.term, view.id)?;
-        let (id, own) = (view.id, HardState { term: core.term, vote: Some(view.id) });
+        let id = view.id;
+        let own = HardState { term: core.term, vote: Some(view.id) };
         if view.disk.hard_state != own {
             let found = view.disk.hard_state;
             return Err(format!("leader's hard state: {id} leads by {own}, its disk says {found}"));
@@ -161,7 +164,8 @@ impl Checker {
     /// A node's commit index never decreases while it runs. A newly committed entry is on the disks
     /// of a majority of each voter set.
     fn commits(&mut self, view: &View, core: &CoreStatus, views: &[View]) -> Outcome {
-        let (id, commit) = (view.id, core.commit);
+        let id = view.id;
+        let commit = core.commit;
         let before = self.commits.insert((id, view.boots), commit).unwrap_or_default();
         if commit < before {
             return Err(format!("commit monotonic: {id} goes from {before} back to {commit}"));
@@ -192,7 +196,8 @@ impl Checker {
                 return Err(format!("state machine safety: {} applied [{entry}]", view.id));
             }
         }
-        let (applied, last) = (view.state.index(), view.disk.last().index);
+        let applied = view.state.index();
+        let last = view.disk.last().index;
         if applied > last {
             return Err(format!(
                 "state ahead of log: {} applied {applied}, but the log on its disk ends at {last}",
@@ -239,7 +244,8 @@ impl Checker {
 
     /// Checks a message when it is sent: its claims about the sender's log and disk must be true.
     pub fn sends(&mut self, sender: &View, message: &Message) -> Outcome {
-        let (id, found) = (sender.id, sender.disk.hard_state);
+        let id = sender.id;
+        let found = sender.disk.hard_state;
         if let Some(hard_state) = hard_state_in(message) {
             self.votes.report(id, hard_state)?;
             if found != hard_state {
@@ -267,7 +273,8 @@ impl Checker {
     /// An acknowledgement covers only entries that are durable and verified in this term, and the
     /// disk has the term.
     fn acknowledges(&self, sender: &View, term: Term, matched: Index) -> Outcome {
-        let (id, disk) = (sender.id, sender.disk);
+        let id = sender.id;
+        let disk = sender.disk;
         if disk.hard_state.term < term || disk.last().index < matched {
             return Err(format!(
                 "acknowledgement: {id} says {matched} in term {term}, its disk has {} in term {}",

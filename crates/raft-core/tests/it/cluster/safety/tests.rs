@@ -29,13 +29,16 @@ fn membership() -> Membership {
 }
 
 fn entry(term: u64, index: u64, text: &'static str) -> Entry {
-    let (term, index, kind) = (Term(term), Index(index), EntryKind::COMMAND);
+    let term = Term(term);
+    let index = Index(index);
+    let kind = EntryKind::COMMAND;
     let payload = Bytes::from_static(text.as_bytes());
     Entry { term, index, kind, format: 0, payload, request: None }
 }
 
 fn membership_entry(index: u64, membership: &Membership) -> Entry {
-    let (kind, format) = (EntryKind::MEMBERSHIP, Membership::FORMAT);
+    let kind = EntryKind::MEMBERSHIP;
+    let format = Membership::FORMAT;
     Entry { kind, format, payload: membership.encode(), ..entry(1, index, "") }
 }
 
@@ -48,7 +51,8 @@ fn node(id: u64, term: u64, entries: &[Entry]) -> TestNode {
     let core =
         CoreStatus { role: RoleName::Follower, term: Term(term), commit: Index(0), membership };
     let snapshot = SnapshotMeta::bootstrap(self::membership());
-    let (memory, disk) = (log.clone(), log);
+    let memory = log.clone();
+    let disk = log;
     TestNode { id, boots: 1, core: Some(core), memory, disk, snapshot, state: State::default() }
 }
 
@@ -268,8 +272,8 @@ fn two_open_changes_of_one_leader() {
 fn a_new_leader_that_does_not_know_what_is_committed() {
     let four = Membership::of_voters([1, 2, 3, 4].map(NodeId));
     let five = Membership::of_voters([1, 2, 3, 4, 5].map(NodeId));
-    let (one, both) =
-        ([membership_entry(1, &four)], [membership_entry(1, &four), membership_entry(2, &five)]);
+    let one = [membership_entry(1, &four)];
+    let both = [membership_entry(1, &four), membership_entry(2, &five)];
     let mut checker = Checker::default();
     let old = [node(1, 1, &one).leads().commits(1), node(2, 1, &one), node(3, 1, &one)];
     observe(&mut checker, &old).expect("the first change is committed");
