@@ -97,14 +97,16 @@ impl Checks {
     {
         let call = Arc::clone(Call::of(request.extensions()));
         let uri = request.uri().clone();
-        match self.metrics.methods().is_short(uri.path()) {
-            true => call.set_open_request(uri.clone()),
-            false => call.set_long_lived()?,
+        if self.metrics.methods().is_short(uri.path()) {
+            call.set_open_request(uri.clone())
+        } else {
+            call.set_long_lived()?
         }
         self.gate.admit(uri.path()).await?;
-        let anonymous = match self.authenticator.ignores(&request) {
-            true => None,
-            false => Box::pin(self.authenticator.admit(&mut request)).await?,
+        let anonymous = if self.authenticator.ignores(&request) {
+            None
+        } else {
+            Box::pin(self.authenticator.admit(&mut request)).await?
         };
         let is_gzip = go_grpc::take_gzip_encoding(request.headers_mut());
         let requests = |body| Requests {

@@ -426,9 +426,10 @@ impl Check {
         match self {
             Check::DataCorruption => {
                 let alarms = pages.alarms().await;
-                match alarms.iter().any(|alarm| alarm.kind == AlarmKind::CORRUPT) {
-                    true => Err("alarm activated: CORRUPT".to_owned()),
-                    false => Ok(()),
+                if alarms.iter().any(|alarm| alarm.kind == AlarmKind::CORRUPT) {
+                    Err("alarm activated: CORRUPT".to_owned())
+                } else {
+                    Ok(())
                 }
             }
             Check::SerializableRead => {

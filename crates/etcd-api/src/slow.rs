@@ -48,9 +48,10 @@ impl Summary {
     pub fn set_keys(&mut self, keys: &KeyRange) {
         let copy =
             |key: &Bytes| Bytes::copy_from_slice(&key[..key.len().min(MAX_QUOTED_BYTES + 1)]);
-        self.keys = Some(match self.request_bytes <= SMALL_BYTES {
-            true => keys.clone(),
-            false => KeyRange { key: copy(&keys.key), range_end: copy(&keys.range_end) },
+        self.keys = Some(if self.request_bytes <= SMALL_BYTES {
+            keys.clone()
+        } else {
+            KeyRange { key: copy(&keys.key), range_end: copy(&keys.range_end) }
         });
     }
 }

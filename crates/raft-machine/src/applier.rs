@@ -80,9 +80,10 @@ impl<S: StateMachine> Applier<S> {
         let mut stored = self.state.rows().map_err(failed("read"))?;
         stored.sort_unstable();
         let stored = stored.into_iter().map(|(key, row)| (key, Bytes::from(row)));
-        match stored.eq(self.ledger.rows()) {
-            true => Ok(()),
-            false => Err(invalid_rows("they differ from what was just stored".into())),
+        if stored.eq(self.ledger.rows()) {
+            Ok(())
+        } else {
+            Err(invalid_rows("they differ from what was just stored".into()))
         }
     }
 }
@@ -140,9 +141,10 @@ impl<S: StateMachine> RawStateMachine for Applier<S> {
         let mut restore = || {
             self.state.restore_snapshot(&mut stream)?;
             io::copy(&mut stream, &mut io::sink())?;
-            match stream.rows.is_empty() {
-                true => Ok(Ledger::new(applied.clone())),
-                false => Ledger::from_rows(decode::<Vec<Row>>(&stream.rows)?),
+            if stream.rows.is_empty() {
+                Ok(Ledger::new(applied.clone()))
+            } else {
+                Ledger::from_rows(decode::<Vec<Row>>(&stream.rows)?)
             }
         };
         self.ledger = restore().map_err(failed("restore a snapshot into"))?;

@@ -100,9 +100,10 @@ impl SearchResult {
 
     /// The seed that caught the bug.
     pub fn seed(&self) -> Option<u64> {
-        let finding = match self.search.is_about_liveness() {
-            true => &self.with_assertions,
-            false => &self.without_assertions,
+        let finding = if self.search.is_about_liveness() {
+            &self.with_assertions
+        } else {
+            &self.without_assertions
         };
         finding.as_ref().map(|finding| finding.seed)
     }

@@ -375,10 +375,7 @@ impl ReplayArgs {
 }
 
 fn print(line: &Line<'_>, json: bool) -> io::Result<()> {
-    match json {
-        true => writeln!(io::stdout(), "{}", line.json()),
-        false => writeln!(io::stdout(), "{line}"),
-    }
+    if json { writeln!(io::stdout(), "{}", line.json()) } else { writeln!(io::stdout(), "{line}") }
 }
 
 /// Parses a node name as printed in a trace. The digits are hexadecimal.

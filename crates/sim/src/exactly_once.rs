@@ -368,13 +368,14 @@ impl World<'_> {
         let incarnation = node.incarnation;
         for (to, frame) in outgoing.frames {
             let link = self.links.entry((number, to.0 as usize - 1)).or_default();
-            match link.drops_until > self.now {
-                true => node.driver.deliver(TransportEvent::PeerUnreachable(to)),
-                false => link.frames.push_back(TransportEvent::Frame {
+            if link.drops_until > self.now {
+                node.driver.deliver(TransportEvent::PeerUnreachable(to))
+            } else {
+                link.frames.push_back(TransportEvent::Frame {
                     from: id(number),
                     incarnation,
                     frame,
-                }),
+                })
             }
         }
         let is_install = |notice: &&Notice| matches!(notice, Notice::SnapshotInstalled(_));
@@ -419,9 +420,10 @@ impl World<'_> {
             }
             Ok(other) => return Err(format!("unexpected response {other:?}")),
         };
-        match is_finished {
-            true => self.nodes[number].session.finish(&call.write),
-            false => self.send(number, call),
+        if is_finished {
+            self.nodes[number].session.finish(&call.write)
+        } else {
+            self.send(number, call)
         }
         Ok(())
     }

@@ -126,9 +126,10 @@ pub async fn run_user(globals: &Globals, command: Option<UserCommand>) -> Result
 }
 
 fn new_password(name: &str, is_interactive: bool) -> Result<String, Failure> {
-    let password = match is_interactive {
-        true => terminal::ask_password(&format!("Password of {name}: "))?,
-        false => terminal::read_password_line()?.split_whitespace().take(1).collect(),
+    let password = if is_interactive {
+        terminal::ask_password(&format!("Password of {name}: "))?
+    } else {
+        terminal::read_password_line()?.split_whitespace().take(1).collect()
     };
     if password.is_empty() {
         return Err(bad_arguments("empty password"));

@@ -147,11 +147,9 @@ fn print(
 
 /// Fails if the server canceled the watch for any reason other than compaction.
 fn check(response: &WatchResponse) -> Result<(), Failure> {
-    match response.canceled && response.compact_revision == 0 {
-        true => {
-            Err(Failure::new(Exit::Error, "elect: observer lost")
-                .with_hint(&response.cancel_reason))
-        }
-        false => Ok(()),
+    if response.canceled && response.compact_revision == 0 {
+        Err(Failure::new(Exit::Error, "elect: observer lost").with_hint(&response.cancel_reason))
+    } else {
+        Ok(())
     }
 }

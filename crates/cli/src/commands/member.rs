@@ -141,9 +141,10 @@ fn only_id(words: &[OsString]) -> Result<u64, Failure> {
 }
 
 fn require_urls(peer_urls: String) -> Result<String, Failure> {
-    match peer_urls.is_empty() {
-        true => Err(bad_arguments("member peer urls not provided")),
-        false => Ok(peer_urls),
+    if peer_urls.is_empty() {
+        Err(bad_arguments("member peer urls not provided"))
+    } else {
+        Ok(peer_urls)
     }
 }
 

@@ -97,9 +97,10 @@ const API_VERSION: &str = "3.7";
 fn run_version() -> Result<(), Failure> {
     // Scripts that run this program under etcdctl's name compare its version with etcd's.
     let program = std::env::args_os().next().unwrap_or_default();
-    let (name, version) = match std::path::Path::new(&program).ends_with("etcdctl") {
-        true => ("etcdctl", format!("{API_VERSION}.0")),
-        false => ("kvctl", env!("CARGO_PKG_VERSION").to_owned()),
+    let (name, version) = if std::path::Path::new(&program).ends_with("etcdctl") {
+        ("etcdctl", format!("{API_VERSION}.0"))
+    } else {
+        ("kvctl", env!("CARGO_PKG_VERSION").to_owned())
     };
     terminal::print(format!("{name} version: {version}\nAPI version: {API_VERSION}\n").as_bytes())
 }

@@ -138,10 +138,7 @@ impl Contender {
             }
         }
         let own = self.get(self.get_own_key()).await?;
-        match own.kvs.is_empty() {
-            true => Err(lost()),
-            false => Ok(own),
-        }
+        if own.kvs.is_empty() { Err(lost()) } else { Ok(own) }
     }
 
     fn get_own_key(&self) -> RangeRequest {

@@ -489,9 +489,10 @@ impl Servers {
         });
         let errors: Vec<String> = errors.collect();
         let errors = errors.join(", ");
-        let hint = match errors.contains("TLS") {
-            true => "see --cacert, --cert and --key (--dest-… for a mirror's destination)",
-            false => "check that a server is running, or set --endpoints",
+        let hint = if errors.contains("TLS") {
+            "see --cacert, --cert and --key (--dest-… for a mirror's destination)"
+        } else {
+            "check that a server is running, or set --endpoints"
         };
         Failure::deadline().with_hint(format_args!("no connection to {errors}; {hint}"))
     }

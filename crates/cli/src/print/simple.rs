@@ -108,9 +108,10 @@ fn auth(content: &AuthContent) -> Vec<String> {
 
 fn permission(Permission { key, range_end, .. }: &Permission) -> String {
     let keys = permitted_keys(key, range_end);
-    match !key.is_empty() && prefix_end(key) == *range_end {
-        true => format!("\t{keys} (prefix {})", String::from_utf8_lossy(key)),
-        false => format!("\t{keys}"),
+    if !key.is_empty() && prefix_end(key) == *range_end {
+        format!("\t{keys} (prefix {})", String::from_utf8_lossy(key))
+    } else {
+        format!("\t{keys}")
     }
 }
 

@@ -155,9 +155,10 @@ impl Drop for Call {
     /// Each call gets at least one line.
     fn drop(&mut self) {
         if lock(&self.last).is_empty() {
-            let fields = match self.is_allowed.get_mut() {
-                true => r#""allowed":true"#,
-                false => r#""allowed":false,"error":"the call ended before it was checked""#,
+            let fields = if self.is_allowed.get_mut() {
+                r#""allowed":true"#
+            } else {
+                r#""allowed":false,"error":"the call ended before it was checked""#
             };
             self.write(fields.to_owned());
         }

@@ -250,9 +250,10 @@ impl Endpoint {
 /// The response to a request for whose call there is no memory.
 fn rejection<B>(request: &Request<B>) -> Response<Body> {
     let status = status::too_many_requests();
-    match go_grpc::is_call(request) {
-        true => status.into_http(),
-        false => pages::failure(StatusCode::TOO_MANY_REQUESTS, status.message()),
+    if go_grpc::is_call(request) {
+        status.into_http()
+    } else {
+        pages::failure(StatusCode::TOO_MANY_REQUESTS, status.message())
     }
 }
 

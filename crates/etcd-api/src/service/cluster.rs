@@ -33,9 +33,10 @@ impl Cluster for ClusterService {
     ) -> Result<Response<wire::MemberListResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         context.client.authorize(&[], "").await.map_err(status::of_error)?;
-        let consistency = match request.get_ref().linearizable {
-            true => Consistency::Linearizable,
-            false => Consistency::Serializable,
+        let consistency = if request.get_ref().linearizable {
+            Consistency::Linearizable
+        } else {
+            Consistency::Serializable
         };
         let (header, members) =
             self.header_and_members(context.client.cluster().members(consistency).await)?;

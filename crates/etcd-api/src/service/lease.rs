@@ -157,9 +157,10 @@ impl KeepAlive {
         };
         let renew = async {
             while outcome.is_none() && !renewals.is_full() && has_room(renewals.len()) {
-                let request = match renewals.is_empty() {
-                    true => Some(requests.message().await),
-                    false => requests.message().now_or_never(),
+                let request = if renewals.is_empty() {
+                    Some(requests.message().await)
+                } else {
+                    requests.message().now_or_never()
                 };
                 *outcome = match request {
                     Some(Ok(Some(request))) => {

@@ -231,9 +231,10 @@ impl Responses {
             WatchUpdate::Events { watcher, revision, events } => {
                 let events = events.into_iter().map(convert::event).collect();
                 let response = wire::WatchResponse { events, ..self.at(watcher, revision) };
-                match self.fragmented.contains(&watcher) {
-                    true => self.responses.extend(fragments(response, self.context.message_bytes)),
-                    false => self.responses.push_back(response),
+                if self.fragmented.contains(&watcher) {
+                    self.responses.extend(fragments(response, self.context.message_bytes))
+                } else {
+                    self.responses.push_back(response)
                 }
             }
             WatchUpdate::Progress { watcher, revision } => {

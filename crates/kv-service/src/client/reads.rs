@@ -192,9 +192,10 @@ impl Client {
         loop {
             let accounts = &self.accounts;
             let mut meter = self.meter(accounts.responses.acquire(bytes).await);
-            let (threads, pool) = match is_quick {
-                true => (&accounts.quick_reads, &self.inner.read_threads),
-                false => (&accounts.long_reads, &self.inner.bulk_threads),
+            let (threads, pool) = if is_quick {
+                (&accounts.quick_reads, &self.inner.read_threads)
+            } else {
+                (&accounts.long_reads, &self.inner.bulk_threads)
             };
             let thread = threads.acquire(1).await;
             let view = view.cloned().unwrap_or_else(|| self.inner.reader.view());
@@ -202,9 +203,10 @@ impl Client {
             let attempt = move || {
                 let _thread = thread;
                 let began = Instant::now();
-                let result = match is_quick {
-                    true => view.if_small(QUICK_READ_BYTES, |view| read(view, &mut meter)),
-                    false => Some(read(&view, &mut meter)),
+                let result = if is_quick {
+                    view.if_small(QUICK_READ_BYTES, |view| read(view, &mut meter))
+                } else {
+                    Some(read(&view, &mut meter))
                 };
                 (read, result, meter, began.elapsed())
             };

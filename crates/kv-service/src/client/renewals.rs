@@ -257,9 +257,10 @@ impl Inner {
         let leading_term = self.leading_term();
         let mut long = Vec::new();
         let serve = |request: &LeaseRequest| {
-            let outcome = match request.renews {
-                true => keeper.renew(now, &view, leading_term, call, request.lease),
-                false => keeper.time_to_live(now, &view, leading_term, call, request.lease),
+            let outcome = if request.renews {
+                keeper.renew(now, &view, leading_term, call, request.lease)
+            } else {
+                keeper.time_to_live(now, &view, leading_term, call, request.lease)
             };
             match outcome {
                 Ok(LeaseResponse::Remaining { lease, remaining }) => {

@@ -86,9 +86,10 @@ impl LeaseTiming {
     /// How long a lease lasts after the entry that granted or renewed it. A long lease gets an
     /// extra election timeout, because the response may reach its client that much later.
     fn lifetime(&self, lease: &Lease) -> Duration {
-        match self.is_long(lease) {
-            true => lease.ttl().saturating_add(self.election_timeout),
-            false => lease.ttl(),
+        if self.is_long(lease) {
+            lease.ttl().saturating_add(self.election_timeout)
+        } else {
+            lease.ttl()
         }
     }
 }

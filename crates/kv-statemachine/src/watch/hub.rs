@@ -284,9 +284,10 @@ impl WatchHub {
 
     /// The revision up to which no up-to-date watcher still needs history.
     pub(crate) fn read_through(&self) -> i64 {
-        match self.has_ended.load(Ordering::SeqCst) {
-            true => NO_WATCHERS,
-            false => self.read_through.load(Ordering::SeqCst),
+        if self.has_ended.load(Ordering::SeqCst) {
+            NO_WATCHERS
+        } else {
+            self.read_through.load(Ordering::SeqCst)
         }
     }
 

@@ -203,9 +203,8 @@ mod tests {
                 let mut found = Vec::new();
                 tree.containing(&key, &mut |number| found.push(*number));
                 found.sort_unstable();
-                let expected = all.iter().filter(|(_, range)| match range.is_single() {
-                    true => range.key == key,
-                    false => range.contains(&key),
+                let expected = all.iter().filter(|(_, range)| {
+                    if range.is_single() { range.key == key } else { range.contains(&key) }
                 });
                 assert!(expected.map(|(number, _)| number).eq(&found), "seed {seed}");
             }

@@ -65,9 +65,10 @@ impl Watcher {
         if is_behind != was_behind && !self.queue.is_closed() {
             let all = &self.queue.counts.behind;
             queued.behind = queued.behind + u64::from(is_behind) - u64::from(was_behind);
-            match is_behind {
-                true => all.fetch_add(1, Ordering::Relaxed),
-                false => all.fetch_sub(1, Ordering::Relaxed),
+            if is_behind {
+                all.fetch_add(1, Ordering::Relaxed)
+            } else {
+                all.fetch_sub(1, Ordering::Relaxed)
             };
         }
     }

@@ -150,10 +150,8 @@ impl<S: StateMachine> MemberRecords for SharedState<S> {
             // An empty name means that a member has never started. One that has started shows its id
             // until it has published its name.
             let has_started = membership.members[&id].storage_id.is_some();
-            let name = match member.name.is_empty() && has_started {
-                true => format!("{id:x}"),
-                false => member.name,
-            };
+            let name =
+                if member.name.is_empty() && has_started { format!("{id:x}") } else { member.name };
             let peer_urls = member.peer_urls;
             let is_learner = membership.is_learner(id);
             MemberStatus { id, name, peer_urls, client_urls: Vec::new(), is_learner }

@@ -88,9 +88,10 @@ pub fn check(
                 return Err(ChangeRejection::TooManyLearners);
             }
             let context = membership::encode(&InitialMember { name: String::new(), peer_urls });
-            let step = match is_learner {
-                true => Step::AddLearner { id, context },
-                false => Step::AddVoter { id, context },
+            let step = if is_learner {
+                Step::AddLearner { id, context }
+            } else {
+                Step::AddVoter { id, context }
             };
             Ok((id, step))
         }
@@ -113,9 +114,10 @@ pub fn check(
             if policy.is_strict {
                 cluster.may_promote()?;
             }
-            match cluster.membership.is_learner(*id) {
-                true => Ok((*id, Step::Promote(*id))),
-                false => Err(ChangeRejection::NotLearner),
+            if cluster.membership.is_learner(*id) {
+                Ok((*id, Step::Promote(*id)))
+            } else {
+                Err(ChangeRejection::NotLearner)
             }
         }
         MemberChange::Update { id, peer_urls } => {
@@ -154,9 +156,10 @@ pub fn checked_urls(urls: &[String]) -> Result<Vec<String>, ChangeRejection> {
 
 impl Cluster<'_> {
     fn check_present(&self, id: NodeId) -> Result<(), ChangeRejection> {
-        match self.membership.members.contains_key(&id) {
-            true => Ok(()),
-            false => Err(ChangeRejection::MemberNotFound),
+        if self.membership.members.contains_key(&id) {
+            Ok(())
+        } else {
+            Err(ChangeRejection::MemberNotFound)
         }
     }
 
@@ -164,9 +167,10 @@ impl Cluster<'_> {
     fn check_free(&self, urls: &[String], except: Option<NodeId>) -> Result<(), ChangeRejection> {
         let others = self.members.iter().filter(|member| Some(member.id) != except);
         let mut taken = others.flat_map(|member| &member.peer_urls);
-        match taken.any(|url| urls.contains(url)) {
-            true => Err(ChangeRejection::PeerUrlExists),
-            false => Ok(()),
+        if taken.any(|url| urls.contains(url)) {
+            Err(ChangeRejection::PeerUrlExists)
+        } else {
+            Ok(())
         }
     }
 
@@ -221,17 +225,19 @@ impl Cluster<'_> {
     fn may_promote(&self) -> Result<(), ChangeRejection> {
         // The learner counts as a voter that has started.
         let voters = self.voters().count() as u64 + 1;
-        match self.started(None) + 1 < majority(voters) {
-            true => Err(ChangeRejection::NotEnoughStarted),
-            false => Ok(()),
+        if self.started(None) + 1 < majority(voters) {
+            Err(ChangeRejection::NotEnoughStarted)
+        } else {
+            Ok(())
         }
     }
 
     /// Whether the member has at least 90% of the leader's log, as etcd requires.
     fn has_caught_up(&self, id: NodeId) -> bool {
-        let matched = match id == self.own {
-            true => self.last,
-            false => self.matched.get(&id).copied().unwrap_or_default(),
+        let matched = if id == self.own {
+            self.last
+        } else {
+            self.matched.get(&id).copied().unwrap_or_default()
         };
         matched.0.saturating_mul(10) >= self.last.0.saturating_mul(9)
     }

@@ -106,13 +106,14 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             matches!(step, Step::AddVoter { .. }) && status.membership.voters.len() == 1;
         let steps = Change::Steps { steps: vec![step], leave: Leave::Auto };
         let proposing = self.workers.change_membership(steps, left);
-        let proposed = match adds_second_voter {
-            true => tokio::select! {
+        let proposed = if adds_second_voter {
+            tokio::select! {
                 biased;
                 proposed = proposing => proposed.map(drop),
                 () = self.wait_until_durable(member) => Ok(()),
-            },
-            false => proposing.await.map(drop),
+            }
+        } else {
+            proposing.await.map(drop)
         };
         if let Err(error) = proposed {
             convert_change_error(error)?;

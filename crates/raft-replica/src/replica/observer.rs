@@ -71,9 +71,10 @@ impl NodeObserver {
         *link = Link::Connected(transport);
         let names = lock(&self.names);
         for InitialMember { name, peer_urls } in &self.relocated {
-            match names.values().any(|known| known == name) {
-                true => tracing::info!(name, ?peer_urls, "using the new address of a member"),
-                false => tracing::warn!(name, "{} names no member", self.setting_names.relocate),
+            if names.values().any(|known| known == name) {
+                tracing::info!(name, ?peer_urls, "using the new address of a member")
+            } else {
+                tracing::warn!(name, "{} names no member", self.setting_names.relocate)
             }
         }
     }

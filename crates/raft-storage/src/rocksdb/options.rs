@@ -67,9 +67,10 @@ pub fn lower_compaction_priority() -> std::io::Result<()> {
         Env::new().map_err(std::io::Error::other)?.set_low_priority_background_threads(1);
         Ok(())
     };
-    match cfg!(target_os = "linux") {
-        true => std::thread::Builder::new().spawn(start_pool)?.join().expect("it does not panic"),
-        false => Ok(()),
+    if cfg!(target_os = "linux") {
+        std::thread::Builder::new().spawn(start_pool)?.join().expect("it does not panic")
+    } else {
+        Ok(())
     }
 }
 

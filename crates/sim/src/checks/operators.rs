@@ -57,9 +57,10 @@ fn check_has_led(known: &KnownState, node: NodeId, response: &AdminResponse) -> 
     let first = Term(response.request_term.0 + 1);
     let now = known.terms.get(&node).copied().unwrap_or_default();
     let mut since = known.leaders.range((first, NodeId(0))..=(now, NodeId(u64::MAX)));
-    match since.any(|(_, leader)| *leader == successor) {
-        true => Ok(()),
-        false => Err(format!("the node did not lead in any term from {first} to {now}")),
+    if since.any(|(_, leader)| *leader == successor) {
+        Ok(())
+    } else {
+        Err(format!("the node did not lead in any term from {first} to {now}"))
     }
 }
 

@@ -223,9 +223,10 @@ impl World {
             (AdminRequest::Change(_), false) => Counter::ChangeFailed,
         });
         self.record_maintenance_response(response);
-        match self.is_wiped(id) {
-            true => Ok(()),
-            false => self.observe(&Fact::AdminResponded { node: id, response }),
+        if self.is_wiped(id) {
+            Ok(())
+        } else {
+            self.observe(&Fact::AdminResponded { node: id, response })
         }
     }
 

@@ -64,9 +64,10 @@ impl World {
             return;
         }
         applicant.attempts += 1;
-        let goes_on = match applicant.has_directory {
-            false => self.discover(&mut applicant),
-            true => self.ask_to_join(&mut applicant),
+        let goes_on = if applicant.has_directory {
+            self.ask_to_join(&mut applicant)
+        } else {
+            self.discover(&mut applicant)
         };
         if goes_on && applicant.attempts < MAX_ATTEMPTS {
             self.schedule_join_step(applicant);

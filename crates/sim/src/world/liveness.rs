@@ -108,9 +108,10 @@ impl World {
             && self.missing_events().is_empty()
         {
             self.recovered.get_or_insert(self.now.since(since));
-            self.phase = match self.begin_slow_apply()? {
-                true => Phase::Recovering { since, until: Time(self.now.0 + RECOVERY_US) },
-                false => Phase::Done,
+            self.phase = if self.begin_slow_apply()? {
+                Phase::Recovering { since, until: Time(self.now.0 + RECOVERY_US) }
+            } else {
+                Phase::Done
             };
         } else if self.now > until {
             let missing = if missing.is_empty() { self.missing_at_end() } else { missing };
@@ -196,9 +197,10 @@ impl World {
         let tag = Tag(FINAL_CLIENT + self.recovery.final_writes * 1_000);
         let key = Bytes::from_static(b"last");
         // When a disk is full, the cluster rejects puts but still accepts deletes.
-        let write = match self.has_no_space(leader) {
-            true => Operation::DeleteRange(tag.delete(&key)),
-            false => Operation::Put(tag.put(key, 0)),
+        let write = if self.has_no_space(leader) {
+            Operation::DeleteRange(tag.delete(&key))
+        } else {
+            Operation::Put(tag.put(key, 0))
         };
         self.send_request(FINAL_CLIENT, id, Request::Write(write))
     }

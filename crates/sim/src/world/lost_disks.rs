@@ -162,9 +162,10 @@ impl World {
         if let Some(node) = self.nodes.get_mut(&id) {
             node.replacement = Some(new);
         }
-        let add = match membership.is_learner(id) {
-            true => Step::AddLearner { id: new, context: Bytes::new() },
-            false => Step::AddVoter { id: new, context: Bytes::new() },
+        let add = if membership.is_learner(id) {
+            Step::AddLearner { id: new, context: Bytes::new() }
+        } else {
+            Step::AddVoter { id: new, context: Bytes::new() }
         };
         let change = Change::Steps { steps: vec![add, Step::Remove(id)], leave: Leave::Auto };
         self.change(leader, change, &to_start);

@@ -76,9 +76,12 @@ pub fn run_up_to(lines: u64, seed: u64, options: &Options, trace: Trace) -> Repo
     world.max_lines = lines;
     let mut run = || catch_panic(|| world.run());
     #[cfg(feature = "planted-bugs")]
-    let mut run = || match options.counts_broken_invariants {
-        true => raft_core::count_broken_invariants(&mut run).0,
-        false => run(),
+    let mut run = || {
+        if options.counts_broken_invariants {
+            raft_core::count_broken_invariants(&mut run).0
+        } else {
+            run()
+        }
     };
     let failure = match run() {
         Ok(Ok(())) => None,

@@ -85,9 +85,10 @@ fn changes(rng: &mut Random) -> Vec<AuthChange> {
 /// A request from a user who logged in at this auth revision or just before it.
 fn request(rng: &mut Random, auth_revision: u64) -> Request {
     let auth_revision = (!rng.one_in(4)).then(|| auth_revision - rng.below(2));
-    let caller = match rng.one_in(20) {
-        true => Caller::Anonymous,
-        false => Caller::User { name: "ann".to_owned(), auth_revision },
+    let caller = if rng.one_in(20) {
+        Caller::Anonymous
+    } else {
+        Caller::User { name: "ann".to_owned(), auth_revision }
     };
     let lease = 1 + rng.below(LEASES) as i64;
     let put = PutRequest { prev_kv: rng.one_in(4), ..PutRequest::of(range(rng).key, "") };

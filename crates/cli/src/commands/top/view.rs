@@ -144,9 +144,10 @@ impl Widget for &View {
         lines(foot, foot_area, buffer);
         if let Some(response) = &self.prefixes {
             let parts = [Constraint::Fill(1), Constraint::Fill(1)];
-            let [left, right] = match area.width >= WIDE {
-                true => Layout::horizontal(parts).spacing(3).areas(prefixes),
-                false => Layout::vertical(parts).areas(prefixes),
+            let [left, right] = if area.width >= WIDE {
+                Layout::horizontal(parts).spacing(3).areas(prefixes)
+            } else {
+                Layout::vertical(parts).areas(prefixes)
             };
             space_table(response).render(left, buffer);
             writes_table(response, cluster.revisions()).render(right, buffer);

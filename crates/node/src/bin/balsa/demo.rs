@@ -185,9 +185,10 @@ impl Gateway {
             Some(_) => drop(self.0.read_exact(&mut body).await?),
             None => drop(self.read_through("\r\n0\r\n\r\n").await?),
         }
-        match head.starts_with("http/1.1 200") {
-            true => Ok(serde_json::from_slice(&body).unwrap_or_default()),
-            false => Err(io::Error::other(String::from_utf8_lossy(&body))),
+        if head.starts_with("http/1.1 200") {
+            Ok(serde_json::from_slice(&body).unwrap_or_default())
+        } else {
+            Err(io::Error::other(String::from_utf8_lossy(&body)))
         }
     }
 

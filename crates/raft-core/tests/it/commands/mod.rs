@@ -207,9 +207,10 @@ impl Runner {
         let to = args.optional_node()?.or(args.optional("to")?.map(NodeId));
         let count = args.optional("count")?.unwrap_or(usize::MAX);
         if name == "deliver" {
-            return match self.cluster.deliver_some(from, to, count)? {
-                true => Ok(()),
-                false => Err("there is nothing to deliver".to_owned()),
+            return if self.cluster.deliver_some(from, to, count)? {
+                Ok(())
+            } else {
+                Err("there is nothing to deliver".to_owned())
             };
         }
         let packets = self.cluster.network.take(from, to, count);

@@ -178,10 +178,8 @@ impl FuzzRun {
         });
         let steps = steps.collect();
         let leave = if self.rng.percent(30) { Leave::Explicit } else { Leave::Auto };
-        let change = match self.rng.percent(20) {
-            true => Change::LeaveJoint,
-            false => Change::Steps { steps, leave },
-        };
+        let change =
+            if self.rng.percent(20) { Change::LeaveJoint } else { Change::Steps { steps, leave } };
         let ticket = self.ticket(id);
         self.cluster.step(id, Event::ChangeMembership { ticket, change })
     }

@@ -711,9 +711,10 @@ pub fn initial_members(
         return single_member(values, name, advertised);
     }
     let members = parse_members(values, "initial-cluster")?;
-    match members.iter().any(|member| member.name == name) {
-        true => Ok(members),
-        false => fault(format!("it does not have the member {name:?} given by --name")),
+    if members.iter().any(|member| member.name == name) {
+        Ok(members)
+    } else {
+        fault(format!("it does not have the member {name:?} given by --name"))
     }
 }
 
