@@ -84,7 +84,7 @@ pub async fn run(mode: Mode, clients: u32, duration: Duration) -> Result<f64, Bo
     let leader = nodes.iter().find(is_leader).ok_or("the cluster has lost its leader")?;
 
     let is_over = Arc::new(AtomicBool::new(false));
-    let began = Instant::now();
+    let start = Instant::now();
     let mut tasks = JoinSet::new();
     for _ in 0..clients {
         let leader = leader.clone();
@@ -101,7 +101,7 @@ pub async fn run(mode: Mode, clients: u32, duration: Duration) -> Result<f64, Bo
     tokio::time::sleep(duration).await;
     is_over.store(true, Ordering::Relaxed);
     let writes = tasks.join_all().await.into_iter().sum::<Result<u64, _>>()?;
-    let rate = writes as f64 / began.elapsed().as_secs_f64();
+    let rate = writes as f64 / start.elapsed().as_secs_f64();
 
     for node in &nodes {
         let applied = node.read(|count| count.0).await?;

@@ -495,13 +495,13 @@ mod tests {
     #[test]
     fn an_event_is_logged_at_once_and_then_once_a_minute() {
         let events = LogLimit::new(LOG_INTERVAL);
-        let began = Instant::now();
-        assert_eq!(events.count(began), Some(1));
+        let start = Instant::now();
+        assert_eq!(events.count(start), Some(1));
         for second in 1..60 {
-            assert_eq!(events.count(began + Duration::from_secs(second)), None);
+            assert_eq!(events.count(start + Duration::from_secs(second)), None);
         }
-        assert_eq!(events.count(began + LOG_INTERVAL), Some(60));
-        assert_eq!(events.count(began + LOG_INTERVAL), None);
+        assert_eq!(events.count(start + LOG_INTERVAL), Some(60));
+        assert_eq!(events.count(start + LOG_INTERVAL), None);
     }
 
     #[tokio::test]

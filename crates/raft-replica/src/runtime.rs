@@ -37,9 +37,9 @@ impl OwnedRuntime {
         let (sender, ended) = oneshot::channel::<()>();
         let wait = move || {
             if let Some(runtime) = self.0.take() {
-                let began = Instant::now();
+                let start = Instant::now();
                 runtime.shutdown_timeout(END_TIMEOUT);
-                if began.elapsed() >= END_TIMEOUT {
+                if start.elapsed() >= END_TIMEOUT {
                     tracing::warn!(
                         "abandoning a thread that is still blocked after {END_TIMEOUT:?}"
                     );

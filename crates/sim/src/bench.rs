@@ -48,7 +48,7 @@ impl Speed {
 /// If a seed fails, which would invalidate the measurement.
 pub fn measure(seeds: u64, options: &Options) -> io::Result<Speed> {
     let mut speed = Speed::default();
-    let began = thread_time();
+    let start = thread_time();
     for seed in 1..=seeds {
         let report = world::run(seed, options, Trace::silent());
         if let Some(failure) = report.failure {
@@ -58,7 +58,7 @@ pub fn measure(seeds: u64, options: &Options) -> io::Result<Speed> {
         speed.operations += report.counts.get(Counter::Operation);
         speed.acknowledged += report.counts.acknowledged();
     }
-    speed.cpu = thread_time().saturating_sub(began);
+    speed.cpu = thread_time().saturating_sub(start);
     Ok(speed)
 }
 

@@ -307,17 +307,17 @@ mod tests {
         Operation { key, began, ended: (ended > 0).then_some(ended), action }
     }
 
-    fn put(began: u64, ended: u64, value: u64) -> Op {
-        op(1, began, ended, Action::Write(Some(value)))
+    fn put(start: u64, ended: u64, value: u64) -> Op {
+        op(1, start, ended, Action::Write(Some(value)))
     }
 
-    fn delete(began: u64, ended: u64) -> Op {
-        op(1, began, ended, Action::Write(None))
+    fn delete(start: u64, ended: u64) -> Op {
+        op(1, start, ended, Action::Write(None))
     }
 
     /// A read that returned this value, or found no key if `value` is 0.
-    fn get(began: u64, ended: u64, value: u64) -> Op {
-        op(1, began, ended, Action::Read((value > 0).then_some(value)))
+    fn get(start: u64, ended: u64, value: u64) -> Op {
+        op(1, start, ended, Action::Read((value > 0).then_some(value)))
     }
 
     fn is_linearizable(history: &[Op]) -> bool {
@@ -388,9 +388,9 @@ mod tests {
         let mut effects: BTreeMap<u64, (usize, Action<u64>)> = BTreeMap::new();
         for value in 1..=length {
             let client = rng.below(free_at.len() as u64) as usize;
-            let began = free_at[client] + rng.between(1, 50);
+            let start = free_at[client] + rng.between(1, 50);
             // The time of the effect, and the unique value, so that no two effects are equal.
-            let effect = (began + rng.between(0, 99)) * 100_000 + value;
+            let effect = (start + rng.between(0, 99)) * 100_000 + value;
             let ended = effect / 100_000 + rng.between(0, 99);
             free_at[client] = ended;
             let action = match rng.below(10) {
@@ -400,7 +400,7 @@ mod tests {
             };
             let is_indeterminate = action != Action::Read(None) && rng.one_in(20);
             effects.insert(effect, (history.len(), action));
-            history.push(op(1, began, if is_indeterminate { 0 } else { ended }, action));
+            history.push(op(1, start, if is_indeterminate { 0 } else { ended }, action));
         }
         let mut value = None;
         for (number, action) in effects.into_values() {
@@ -448,12 +448,12 @@ mod tests {
             let mut rng = Random::new(seed);
             let history: Vec<Op> = (1..=6)
                 .map(|value| {
-                    let began = rng.between(1, 12);
-                    let ended = began + rng.between(0, 6);
+                    let start = rng.between(1, 12);
+                    let ended = start + rng.between(0, 6);
                     match rng.below(6) {
-                        0 => delete(began, ended),
-                        1 | 2 => put(began, if rng.one_in(4) { 0 } else { ended }, value),
-                        _ => get(began, ended, rng.below(6)),
+                        0 => delete(start, ended),
+                        1 | 2 => put(start, if rng.one_in(4) { 0 } else { ended }, value),
+                        _ => get(start, ended, rng.below(6)),
                     }
                 })
                 .collect();

@@ -74,14 +74,14 @@ pub(crate) async fn try_until<O: Outcome>(
     timeout: Duration,
     mut check: impl AsyncFnMut() -> O,
 ) -> Result<O::Value, String> {
-    let began = Instant::now();
+    let start = Instant::now();
     loop {
         match check().await.into_result() {
-            Err(_) if began.elapsed() < timeout => {}
+            Err(_) if start.elapsed() < timeout => {}
             result => return result,
         }
         // A check may make several calls, so a long wait backs off.
-        tokio::time::sleep((began.elapsed() / 10).clamp(POLL_INTERVAL, 10 * POLL_INTERVAL)).await;
+        tokio::time::sleep((start.elapsed() / 10).clamp(POLL_INTERVAL, 10 * POLL_INTERVAL)).await;
     }
 }
 

@@ -334,13 +334,13 @@ impl Writers {
             PutRequest { key: self.key().into(), value: self.value.clone(), ..Default::default() };
         self.sent += 1;
         self.busy.spawn_local(async move {
-            let began = Instant::now();
+            let start = Instant::now();
             let put = client.request(RequestKind::Write, async |connection| {
                 connection.kv().put(request.clone()).await?;
                 Ok(())
             });
             let outcome = put.await;
-            Written { client, took: began.elapsed(), outcome }
+            Written { client, took: start.elapsed(), outcome }
         });
     }
 

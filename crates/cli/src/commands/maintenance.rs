@@ -99,13 +99,13 @@ pub async fn run_defrag(globals: &Globals, args: &DefragArgs) -> Result<(), Fail
     let settings = Settings::resolve_with_cluster(globals, args.cluster)?;
     let mut failed = false;
     for endpoint in endpoint::endpoints(&settings).await? {
-        let began = Instant::now();
+        let start = Instant::now();
         let target = std::slice::from_ref(&endpoint);
         let done = run_request(&settings, target, RequestKind::Maintenance, async |connection| {
             Ok(connection.maintenance().defragment(DefragmentRequest {}).await?)
         })
         .await;
-        let took = format_duration(began.elapsed());
+        let took = format_duration(start.elapsed());
         match done {
             Ok(_) => {
                 let line = format!("Finished defragmenting etcd member[{endpoint}]. took {took}\n");

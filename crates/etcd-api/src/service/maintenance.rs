@@ -99,14 +99,14 @@ impl Maintenance for MaintenanceService {
         request: Request<wire::HashKvRequest>,
     ) -> Result<Response<wire::HashKvResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
-        let began = Instant::now();
+        let start = Instant::now();
         let hash = context
             .client
             .maintenance()
             .hash_kv(request.get_ref().revision)
             .await
             .map_err(status::of_error)?;
-        context.metrics.operations().history_hashes.record(began.elapsed());
+        context.metrics.operations().history_hashes.record(start.elapsed());
         Ok(Response::new(wire::HashKvResponse {
             header: Some(context.header(hash.revision)),
             hash: hash.hash,
@@ -120,10 +120,10 @@ impl Maintenance for MaintenanceService {
         request: Request<wire::HashRequest>,
     ) -> Result<Response<wire::HashResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
-        let began = Instant::now();
+        let start = Instant::now();
         let (revision, hash) =
             context.client.maintenance().hash().await.map_err(status::of_error)?;
-        context.metrics.operations().hashes.record(began.elapsed());
+        context.metrics.operations().hashes.record(start.elapsed());
         Ok(Response::new(wire::HashResponse { header: Some(context.header(revision)), hash }))
     }
 
@@ -132,9 +132,9 @@ impl Maintenance for MaintenanceService {
         request: Request<wire::DefragmentRequest>,
     ) -> Result<Response<wire::DefragmentResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
-        let began = Instant::now();
+        let start = Instant::now();
         context.client.maintenance().defragment().await.map_err(status::of_error)?;
-        context.metrics.operations().defragmentations.record(began.elapsed());
+        context.metrics.operations().defragmentations.record(start.elapsed());
         // As in etcd, there is no header.
         Ok(Response::new(wire::DefragmentResponse { header: None }))
     }
@@ -154,8 +154,8 @@ impl Maintenance for MaintenanceService {
         let timer = (Instant::now(), self.context.metrics.operations().backups.clone());
         let chunks = stream::try_unfold((backup, timer), async |(mut backup, timer)| {
             let Some(blob) = backup.next().await.map_err(status::of_error)? else {
-                let (began, durations) = timer;
-                durations.record(began.elapsed());
+                let (start, durations) = timer;
+                durations.record(start.elapsed());
                 return Ok(None);
             };
             // As in etcd, there is no header, and the SHA-256 at the end does not count.

@@ -156,7 +156,7 @@ impl MonitorService {
 /// Scans all keys in batches. After each batch it sleeps for as long as the batch took, without
 /// holding a view.
 async fn count_space(client: &Backend) -> Result<Space, Error> {
-    let began = Instant::now();
+    let start_time = Instant::now();
     let mut counter = PrefixCounter::default();
     let mut next = Some(Bytes::new());
     while let Some(start) = next {
@@ -170,7 +170,7 @@ async fn count_space(client: &Backend) -> Result<Space, Error> {
             sleep(batch_began.elapsed()).await;
         }
     }
-    Ok(Space { summary: counter.finish(), counted: Instant::now(), took: began.elapsed() })
+    Ok(Space { summary: counter.finish(), counted: Instant::now(), took: start_time.elapsed() })
 }
 
 #[tonic::async_trait]

@@ -178,13 +178,13 @@ async fn compare_at_start(
 ///
 /// If this member is far behind the other one, or has compacted the revision.
 pub async fn hash(node: &Inner, request: HashRequest) -> Result<DataHash, Error> {
-    let began = Instant::now();
+    let start = Instant::now();
     let view = loop {
         let view = node.reader.view();
         if view.applied().index >= request.applied {
             break view;
         }
-        if began.elapsed() > APPLY_TIMEOUT {
+        if start.elapsed() > APPLY_TIMEOUT {
             return Err(Error::TimedOut);
         }
         tokio::time::sleep(RETRY_BACKOFF).await;

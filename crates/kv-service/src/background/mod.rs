@@ -38,10 +38,10 @@ pub async fn publish(client: Client, attributes: MemberAttributes) {
 /// Runs the [`Compactor`] on a timer until the node has ended. Only the leader compacts.
 pub async fn compact_automatically(client: Client, reader: KvReader, setting: AutoCompaction) {
     let replica = client.cluster().replica();
-    let began = Instant::now();
+    let start = Instant::now();
     let mut compactor = Compactor::new(setting);
     while !replica.has_ended() {
-        let now = Time(0).after(began.elapsed());
+        let now = Time(0).after(start.elapsed());
         let is_leader = replica.leadership().borrow().role == RoleName::Leader;
         let request = compactor.run(now, &reader.view(), is_leader);
         if let Some(CompactRequest { revision }) = request {

@@ -90,7 +90,7 @@ impl Client {
     /// the state no longer uses.
     async fn renew_snapshot(&self) {
         let replica = &self.inner.replica;
-        let began = Instant::now();
+        let start = Instant::now();
         if !self.inner.replica.space().has_room_for_flush() {
             return;
         }
@@ -98,7 +98,7 @@ impl Client {
         replica.reclaim_space(true);
         while replica.status().takes_snapshot
             && !replica.has_ended()
-            && began.elapsed() < SNAPSHOT_TIMEOUT
+            && start.elapsed() < SNAPSHOT_TIMEOUT
         {
             self.inner.runtime.sleep(SNAPSHOT_POLL_INTERVAL).await;
         }

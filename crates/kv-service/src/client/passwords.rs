@@ -415,7 +415,7 @@ mod tests {
         let passwords = &client.inner.auth.passwords;
         let all_threads = passwords.threads.available_permits();
         let has_thread = || passwords.threads.available_permits() < all_threads;
-        let began = async {
+        let start = async {
             while !has_thread() {
                 tokio::task::yield_now().await;
             }
@@ -423,7 +423,7 @@ mod tests {
         tokio::select! {
             biased;
             _ = client.check_password("root", "guess", None) => {}
-            () = began => {}
+            () = start => {}
         }
         let has_turn = passwords.address_queue(None).unwrap().try_lock().is_err();
         assert!(has_turn || !has_thread());

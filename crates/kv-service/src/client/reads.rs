@@ -141,10 +141,10 @@ impl Client {
 
     /// Waits for the read index, and counts the wait if it fails or is slow.
     async fn read_index(&self) -> Result<(), Error> {
-        let began = Instant::now();
+        let start = Instant::now();
         let counters = &self.inner.read_indexes;
         let result = self.inner.replica.read_index().await;
-        if began.elapsed() > SLOW_READ_INDEX {
+        if start.elapsed() > SLOW_READ_INDEX {
             counters.slow.fetch_add(1, Ordering::Relaxed);
         }
         if result.is_err() {
@@ -202,13 +202,13 @@ impl Client {
             let (view, _caller) = while_caller_waits(view);
             let attempt = move || {
                 let _thread = thread;
-                let began = Instant::now();
+                let start = Instant::now();
                 let result = if is_quick {
                     view.if_small(QUICK_READ_BYTES, |view| read(view, &mut meter))
                 } else {
                     Some(read(&view, &mut meter))
                 };
-                (read, result, meter, began.elapsed())
+                (read, result, meter, start.elapsed())
             };
             let (returned, result, meter, took) = run_on(pool, attempt).await?;
             read = returned;

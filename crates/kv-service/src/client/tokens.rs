@@ -134,9 +134,9 @@ impl Backend {
 
 impl Client {
     async fn catch_up_tokens(&self) -> Result<(), Error> {
-        let began = self.inner.environment().now();
+        let start = self.inner.environment().now();
         self.ready().await?;
-        self.inner.auth.tokens.caught_up(began);
+        self.inner.auth.tokens.caught_up(start);
         Ok(())
     }
 }
@@ -189,9 +189,9 @@ mod tests {
         tokens.add(Index(1), &Caller::Anonymous, &hash("old"));
         tokens.caught_up(Instant::now());
         tokens.add(Index(2), &Caller::Anonymous, &hash("new"));
-        let began = Instant::now();
+        let start = Instant::now();
         let is_valid = |index, secret, seconds| {
-            tokens.find(Index(index), secret, began + Duration::from_secs(seconds)).is_some()
+            tokens.find(Index(index), secret, start + Duration::from_secs(seconds)).is_some()
         };
         assert!(!is_valid(1, "old", 0), "its entry was applied again at a start");
         assert!(is_valid(2, "new", 200) && is_valid(2, "new", 400));

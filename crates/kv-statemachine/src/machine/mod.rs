@@ -152,7 +152,7 @@ impl KvStateMachine {
         &mut self,
         writer: Writer,
         replies: &mut [Option<Reply>],
-        began: Duration,
+        start: Duration,
     ) -> Result<Duration, StorageError> {
         // A deferred response may be read at a revision that a later entry of this batch compacts.
         // The view after this commit must still have that history.
@@ -166,7 +166,7 @@ impl KvStateMachine {
 
         let now = (self.clock)();
         if let Some(slowest) = replies.iter_mut().flatten().max_by_key(|reply| reply.took) {
-            slowest.took += now - began;
+            slowest.took += now - start;
         }
         Ok(now)
     }
@@ -187,11 +187,11 @@ impl KvStateMachine {
         let pages = Arc::clone(&self.current.pages);
         self.current = KvView { view, counts, applied, alarms, leases, auth, pages };
         self.reader.publish(self.current.clone());
-        while let Some(&(revision, began)) = self.compactions.front()
+        while let Some(&(revision, start)) = self.compactions.front()
             && !applied.progress.is_pending(revision)
         {
             self.compactions.pop_front();
-            let took = (self.clock)() - began;
+            let took = (self.clock)() - start;
             self.reader.report_compaction(FinishedCompaction { revision, took });
         }
         Ok(())
@@ -234,10 +234,10 @@ impl RawStateMachine for KvStateMachine {
         }
         let mut writer = self.writer();
         let mut uncommitted = replies.len();
-        let mut began = (self.clock)();
+        let mut start = (self.clock)();
         for entry in entries {
             if writer.is_full() {
-                began = self.commit_entries(writer, &mut replies[uncommitted..], began)?;
+                start = self.commit_entries(writer, &mut replies[uncommitted..], start)?;
                 writer = self.writer();
                 uncommitted = replies.len();
             }
@@ -269,14 +269,14 @@ impl RawStateMachine for KvStateMachine {
             };
             writer.position = self.applied.position;
             if writer.compact_revision != compact_revision {
-                self.compactions.push_back((writer.compact_revision, began));
+                self.compactions.push_back((writer.compact_revision, start));
             }
             // A single entry is timed together with its commit.
-            let now = if entries.len() > 1 { (self.clock)() } else { began };
-            replies.push(outcome.map(|outcome| Reply { took: now - began, ..Reply::new(outcome) }));
-            began = now;
+            let now = if entries.len() > 1 { (self.clock)() } else { start };
+            replies.push(outcome.map(|outcome| Reply { took: now - start, ..Reply::new(outcome) }));
+            start = now;
         }
-        self.commit_entries(writer, &mut replies[uncommitted..], began).map(drop)
+        self.commit_entries(writer, &mut replies[uncommitted..], start).map(drop)
     }
 
     fn flush(&mut self) -> Result<(), StorageError> {

@@ -342,9 +342,9 @@ fn the_cost_of_a_change_does_not_grow_with_the_watchers_of_other_ranges() {
             stream.add(id, range.into()).unwrap();
         }
         fill_and_delete(&mut node, 9000);
-        let began = std::time::Instant::now();
+        let start = std::time::Instant::now();
         assert_eq!(updates(&node, &mut stream), []);
-        began.elapsed()
+        start.elapsed()
     };
     // Other processes only ever add time.
     assert!((0..3).any(|_| time_with(20_000) < 30 * time_with(1)));

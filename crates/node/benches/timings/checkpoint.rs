@@ -81,11 +81,11 @@ async fn a_checkpoint_at_most_doubles_the_p99_of_writes() {
 /// because the log grows large. Returns the start of the quiet period and the end of the
 /// checkpoint.
 async fn next_checkpoint(cluster: &Cluster, leader: usize) -> (Instant, Instant) {
-    let began = Instant::now();
+    let start = Instant::now();
     let mut count = cluster.metric(leader, SNAPSHOTS_TAKEN).await;
-    let mut quiet_since = began + AROUND;
+    let mut quiet_since = start + AROUND;
     loop {
-        assert!(began.elapsed() < STEP_TIMEOUT, "no snapshot was taken in {STEP_TIMEOUT:?}");
+        assert!(start.elapsed() < STEP_TIMEOUT, "no snapshot was taken in {STEP_TIMEOUT:?}");
         tokio::time::sleep(POLL_INTERVAL).await;
         let taken = cluster.metric(leader, SNAPSHOTS_TAKEN).await;
         if taken == count {

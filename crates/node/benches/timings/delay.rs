@@ -31,11 +31,11 @@ async fn many_writes_at_once_take_few_round_trips() {
     let leader = cluster.wait_leader().await;
 
     let mut connection = cluster.connection(leader);
-    let began = Instant::now();
+    let start = Instant::now();
     connection.put(put(0), CALL_TIMEOUT).await.expect("write to the leader");
-    let single = began.elapsed();
+    let single = start.elapsed();
 
-    let began = Instant::now();
+    let start = Instant::now();
     let mut proposals = JoinSet::new();
     for number in 0..PROPOSALS {
         let mut connection = connection.clone();
@@ -44,7 +44,7 @@ async fn many_writes_at_once_take_few_round_trips() {
     for proposal in proposals.join_all().await {
         proposal.expect("write to the leader");
     }
-    let all = began.elapsed();
+    let all = start.elapsed();
     println!(
         "{ONE_WAY_DELAY:?} from one node to another: one put takes {single:?}, {PROPOSALS} puts at \
          once take {all:?}, which is {:.1} round trips",

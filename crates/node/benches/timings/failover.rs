@@ -55,13 +55,13 @@ async fn kill_leaders(nodes: usize) {
     let mut gaps = Vec::new();
     for kill in 0..KILLS {
         let leader = cluster.wait_leader().await;
-        let began = Instant::now();
+        let start = Instant::now();
         cluster.kill_node(leader);
         if kill % 2 == 0 {
             cluster.process(leader).start().expect("start node");
         }
         load.wait_for_more_writes(300).await;
-        gaps.push(load.longest_gap(began));
+        gaps.push(load.longest_gap(start));
         cluster.start_all().await;
         load.wait_for_more_writes(100).await;
     }
@@ -80,12 +80,12 @@ async fn writes_hardly_pause_when_the_leader_stops() {
     let mut gaps = Vec::new();
     for _ in 0..STOPS {
         let leader = cluster.wait_leader().await;
-        let began = Instant::now();
+        let start = Instant::now();
         let status = cluster.process(leader).stop(STEP_TIMEOUT).expect("stop node");
         assert!(status.success(), "{status}");
-        assert!(began.elapsed() < MAX_STOP, "the leader took {:?} to stop", began.elapsed());
+        assert!(start.elapsed() < MAX_STOP, "the leader took {:?} to stop", start.elapsed());
         load.wait_for_more_writes(300).await;
-        gaps.push(load.longest_gap(began));
+        gaps.push(load.longest_gap(start));
         cluster.start_all().await;
         load.wait_for_more_writes(100).await;
     }
@@ -104,18 +104,18 @@ async fn a_leader_that_is_paused_or_cut_off_is_replaced() {
     let mut gaps = Vec::new();
     for _ in 0..PAUSES_AND_CUTS {
         let leader = cluster.wait_leader().await;
-        let began = Instant::now();
+        let start = Instant::now();
         cluster.process(leader).pause().expect("pause node");
         load.wait_for_more_writes(300).await;
-        gaps.push(load.longest_gap(began));
+        gaps.push(load.longest_gap(start));
         cluster.process(leader).resume().expect("resume node");
         cluster.start_all().await;
 
         let leader = cluster.wait_leader().await;
-        let began = Instant::now();
+        let start = Instant::now();
         network.partition(&[leader]);
         load.wait_for_more_writes(300).await;
-        gaps.push(load.longest_gap(began));
+        gaps.push(load.longest_gap(start));
         network.heal();
         cluster.start_all().await;
     }
@@ -140,11 +140,11 @@ async fn a_follower_that_cannot_connect_for_a_minute_causes_no_election() {
     load.wait_for_writes(1_000).await;
     let term = cluster.status(leader).await.expect("get leader status").raft_term;
     network.reject(follower, leader);
-    let began = Instant::now();
-    while began.elapsed() < REJECTED_FOR {
+    let start = Instant::now();
+    while start.elapsed() < REJECTED_FOR {
         load.wait_for_more_writes(500).await;
         let status = cluster.status(leader).await.expect("get leader status");
-        assert_eq!(status.raft_term, term, "there was an election after {:?}", began.elapsed());
+        assert_eq!(status.raft_term, term, "there was an election after {:?}", start.elapsed());
     }
     assert_eq!(load.failed(), 0, "writes failed");
     network.accept(leader).await;
@@ -162,14 +162,14 @@ async fn a_leader_with_a_hanging_disk_is_replaced_soon() {
     load.wait_for_writes(1_000).await;
     let leader = cluster.wait_leader().await;
     let pid = cluster.process(leader).pid().expect("node is running").to_string();
-    let began = Instant::now();
+    let start = Instant::now();
     std::fs::write(hanging.path().join(&pid), "").expect("create file");
     cluster.wait_other_leader(leader).await;
     load.wait_for_more_writes(500).await;
-    let gap = load.longest_gap(began);
+    let gap = load.longest_gap(start);
     println!(
         "the leader's disk hangs; without a write for {gap:?}, all else took {:?}",
-        began.elapsed()
+        start.elapsed()
     );
     std::fs::remove_file(hanging.path().join(&pid)).expect("remove hang marker");
     load.wait_for_more_writes(500).await;
@@ -200,7 +200,7 @@ async fn a_minority_catches_up_soon_after_a_partition() {
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_hardly_pause_while_members_are_replaced() {
     let (mut cluster, load) = start_with_load(3).await;
-    let began = Instant::now();
+    let start = Instant::now();
     for old in 0..3 {
         let new = cluster.join(&cluster.running());
         let url = cluster.peer_url(new);
@@ -216,7 +216,7 @@ async fn writes_hardly_pause_while_members_are_replaced() {
         load.wait_for_more_writes(500).await;
     }
 
-    let gap = load.longest_gap(began);
+    let gap = load.longest_gap(start);
     println!("three members replaced; longest write gap {gap:?}");
     assert!(gap < MAX_WHILE_MEMBERS_CHANGE, "no write succeeded for {gap:?}");
 }

@@ -75,13 +75,13 @@ async fn a_hundred_thousand_leases_survive_five_leaders() {
 async fn replace_leaders(plan: &Plan) {
     let mut cluster = Cluster::start(3, &[]).await;
     cluster.wait_leader().await;
-    let began = Instant::now();
+    let start = Instant::now();
     let mut clients = LeaseClients::start(&cluster.endpoints(), plan.kept, plan.ttl).await;
-    println!("{} leases granted in {:?}", plan.kept, began.elapsed());
-    let began = Instant::now();
+    println!("{} leases granted in {:?}", plan.kept, start.elapsed());
+    let start = Instant::now();
     let mut losses = plan.losses.iter();
     let mut expired = Vec::new();
-    while began.elapsed() < plan.time || losses.len() > 0 {
+    while start.elapsed() < plan.time || losses.len() > 0 {
         let id = plan.kept + 1 + expired.len() as i64;
         expire(&mut cluster, plan, id, losses.next().copied()).await;
         expired.push(id);
@@ -89,7 +89,7 @@ async fn replace_leaders(plan: &Plan) {
     }
     let endpoint = &cluster.endpoints()[0];
     assert_eq!(count_keys(endpoint, "kept/").await, plan.kept, "keys of leases that were renewed");
-    println!("{} renewals in {:?}", clients.renewals(), began.elapsed());
+    println!("{} renewals in {:?}", clients.renewals(), start.elapsed());
     check_deletions(endpoint, &expired).await;
 }
 

@@ -14,9 +14,9 @@ async fn a_hundred_logins_at_once_hardly_delay_reads_and_writes() {
         let anonymous = start_with_users(&mut cluster).await;
         let ann = Caller::at(&cluster, 0).await.login("ann").await;
         let measure = async || {
-            let began = Instant::now();
+            let start = Instant::now();
             ann.run("Put {key: app/k}\nRange {key: app/k}").await;
-            began.elapsed()
+            start.elapsed()
         };
         let mut alone = Vec::new();
         let mut beside = Vec::new();

@@ -116,11 +116,11 @@ async fn a_member_with_ten_thousand_watches_stops_within_a_second() {
         let watches = Watches::open_many(&cluster.endpoints()[leader], WATCHES, streams).await;
         let clients: JoinSet<_> = watches.into_iter().map(read_until_error).collect();
 
-        let began = Instant::now();
+        let start = Instant::now();
         let status = cluster.process(leader).stop(STEP_TIMEOUT).expect("stop node");
-        let took = began.elapsed();
+        let took = start.elapsed();
         let ends = clients.join_all().await;
-        let last = ends.iter().map(|(_, at)| *at - began).max().expect("at least one measurement");
+        let last = ends.iter().map(|(_, at)| *at - start).max().expect("at least one measurement");
         println!("{streams} streams: stopped after {took:?}, the last watch after {last:?}");
         assert!(status.success(), "{status}");
         let other = ends.iter().find(|(error, _)| error.code() != Code::Unavailable);

@@ -88,12 +88,12 @@ async fn stall(stalled: Stalled, duration: Duration, writes: usize) {
     .await;
 
     let renew_for = async |duration| {
-        let began = Instant::now();
+        let start = Instant::now();
         loop {
             for (lease, ttl) in &leases {
                 assert_eq!(client.renew_lease(*lease).await, Ok(Some(*ttl)), "{stalled:?}");
             }
-            if began.elapsed() >= duration {
+            if start.elapsed() >= duration {
                 break;
             }
             sleep(TTL / 6).await;

@@ -75,12 +75,12 @@ async fn check_history(faults: usize, calls_per_step: u64) {
     let mut cluster = Cluster::unstarted(3, &[FAST_ELECTIONS], &[]);
     let network = Network::between(&mut cluster).await;
     let shared = Arc::new(Shared::default());
-    let began = Instant::now();
+    let start = Instant::now();
     let mut clients = JoinSet::new();
     for client in 0..CLIENTS {
         let connections: Vec<_> =
             (0..cluster.size()).map(|node| cluster.connection(node)).collect();
-        clients.spawn(use_keys(client, connections, began, shared.clone()));
+        clients.spawn(use_keys(client, connections, start, shared.clone()));
     }
 
     for number in 0..faults {
@@ -275,12 +275,12 @@ mod tests {
         Call { key: 1, began, ended, revision, done }
     }
 
-    fn put(began: u64, ended: u64, revision: i64) -> Call {
-        call(began, ended, revision, Done::Put { value: revision as u64 })
+    fn put(start: u64, ended: u64, revision: i64) -> Call {
+        call(start, ended, revision, Done::Put { value: revision as u64 })
     }
 
-    fn got(began: u64, ended: u64, revision: i64, written: i64) -> Call {
-        call(began, ended, revision, Done::Got(Some((written as u64, written))))
+    fn got(start: u64, ended: u64, revision: i64, written: i64) -> Call {
+        call(start, ended, revision, Done::Got(Some((written as u64, written))))
     }
 
     #[test]

@@ -156,7 +156,7 @@ async fn check_alerts(writes: usize, tolerated: &[&str]) {
 
 /// Reads the metrics of each node before and after some writes and a read.
 async fn measure(cluster: &Cluster, load: &Load, writes: usize) -> Vec<Window> {
-    let began = Instant::now();
+    let start = Instant::now();
     let mut windows = Vec::new();
     for node in 0..3 {
         let before = until("a measured round trip", async || {
@@ -172,7 +172,7 @@ async fn measure(cluster: &Cluster, load: &Load, writes: usize) -> Vec<Window> {
         let read = RangeRequest { key: "watched".into(), ..RangeRequest::default() };
         cluster.connection(node).range(read, STEP_TIMEOUT).await.expect("read");
         window.after = scrape(cluster, node).await;
-        window.seconds = began.elapsed().as_secs_f64();
+        window.seconds = start.elapsed().as_secs_f64();
     }
     windows
 }

@@ -46,9 +46,9 @@ async fn a_state_moves_between_memory_and_disk() {
 async fn a_node_that_is_stopped_at_any_moment_is_not_aborted() {
     const MOMENTS: u32 = 40;
     let mut cluster = clusters::unstarted(1, &[NO_ELECTIONS]);
-    let began = Instant::now();
+    let start = Instant::now();
     cluster.start_all().await;
-    let startup = began.elapsed();
+    let startup = start.elapsed();
     cluster.kill_node(0);
 
     let node = cluster.process(0);

@@ -65,9 +65,9 @@ async fn kill_the_leader_during_an_installation(half: Duration) {
 
 /// Waits for at least `time`, and for some writes.
 async fn write_for(load: &Load, time: Duration) {
-    let began = Instant::now();
+    let start = Instant::now();
     load.wait_for_more_writes(100).await;
-    while began.elapsed() < time {
+    while start.elapsed() < time {
         load.wait_for_more_writes(50).await;
     }
 }

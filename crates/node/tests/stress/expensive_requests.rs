@@ -62,9 +62,9 @@ async fn expensive_small_requests_use_limited_memory() {
         let read = RangeRequest { key: key(0), ..RangeRequest::default() };
         connection.range(read, STEP_TIMEOUT).await.expect("linearizable read");
         for (name, txn, expected) in transactions() {
-            let began = Instant::now();
+            let start = Instant::now();
             let response = connection.txn(txn, STEP_TIMEOUT).await;
-            println!("{name}: {:?}, {:?}", began.elapsed(), peaks(&cluster));
+            println!("{name}: {:?}, {:?}", start.elapsed(), peaks(&cluster));
             assert_eq!(response.err().map(|status| status.code()), expected, "{name}");
         }
     }
@@ -81,10 +81,10 @@ async fn expensive_small_requests_use_limited_memory() {
     ];
     let mut revision = 0;
     for (from, to, count) in deletions {
-        let began = Instant::now();
+        let start = Instant::now();
         let range = DeleteRangeRequest { key: from, range_end: to, prev_kv: false };
         let response = connection.delete_range(range, STEP_TIMEOUT).await;
-        println!("{count:?} deleted: {:?}, {:?}", began.elapsed(), peaks(&cluster));
+        println!("{count:?} deleted: {:?}, {:?}", start.elapsed(), peaks(&cluster));
         match response {
             Ok(done) => {
                 assert_eq!(Some(done.deleted as usize), count);

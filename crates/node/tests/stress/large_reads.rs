@@ -31,13 +31,13 @@ async fn large_reads_cause_no_election_and_no_failed_write() {
     write_keys(&cluster, leader).await;
     let term = cluster.status(leader).await.expect("get leader status").raft_term;
 
-    let began = Instant::now();
+    let start = Instant::now();
     let mut readers = JoinSet::new();
     for _ in 0..2 {
         let mut connection = cluster.connection(leader);
         readers.spawn(async move {
             let mut reads = 0;
-            while began.elapsed() < READING_LASTS {
+            while start.elapsed() < READING_LASTS {
                 let response = connection
                     .range(all_keys(), STEP_TIMEOUT)
                     .await

@@ -36,13 +36,13 @@ async fn a_follower_with_slow_links_causes_no_election_and_no_failed_write() {
     for peer in [leader, other] {
         network.set_both(slow, peer, slow_link);
     }
-    let began = Instant::now();
+    let start = Instant::now();
     let before = load.acknowledged();
-    while began.elapsed() < FAULT_LASTS {
+    while start.elapsed() < FAULT_LASTS {
         load.wait_for_more_writes(500).await;
-        assert_eq!(cluster.term().await, term, "there was an election after {:?}", began.elapsed());
+        assert_eq!(cluster.term().await, term, "there was an election after {:?}", start.elapsed());
     }
-    println!("{} writes in {:?}", load.acknowledged() - before, began.elapsed());
+    println!("{} writes in {:?}", load.acknowledged() - before, start.elapsed());
     network.heal();
     assert_eq!(load.failed(), 0, "writes failed");
     let record = load.stop().await;
@@ -61,10 +61,10 @@ async fn a_leader_with_slow_links_stays_the_leader() {
     for other in cluster.others(leader) {
         network.set_both(leader, other, Link { delay: DELAY, ..Link::default() });
     }
-    let began = Instant::now();
-    while began.elapsed() < FAULT_LASTS {
+    let start = Instant::now();
+    while start.elapsed() < FAULT_LASTS {
         load.wait_for_more_writes(20).await;
-        assert_eq!(cluster.term().await, term, "there was an election after {:?}", began.elapsed());
+        assert_eq!(cluster.term().await, term, "there was an election after {:?}", start.elapsed());
     }
     network.heal();
     load.wait_for_more_writes(1_000).await;
@@ -90,9 +90,9 @@ async fn a_flapping_link_causes_no_election_and_no_failed_write() {
     let load = Load::start("flapping", &endpoints, 8);
     load.wait_for_writes(1_000).await;
     let term = cluster.term().await;
-    let began = Instant::now();
+    let start = Instant::now();
     let mut flaps = 0;
-    while began.elapsed() < FAULT_LASTS {
+    while start.elapsed() < FAULT_LASTS {
         network.set_both(leader, flapping, Link { is_cut: true, ..Link::default() });
         sleep_randomly(&mut random).await;
         if random.one_in(2) {

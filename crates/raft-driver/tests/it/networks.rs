@@ -104,7 +104,7 @@ fn a_flapping_link_starts_no_new_term() {
 fn assert_leader_is_replaced(worker: Worker, max_duration: Duration, seeds: Range<u64>) {
     for seed in seeds {
         let (mut cluster, leader, others) = cluster_with_leader(seed);
-        let began = cluster.now;
+        let start = cluster.now;
         cluster.hanging_workers.insert((leader, worker));
         let hanging = cluster.write(leader, "hanging");
         cluster.run_until(|cluster| {
@@ -114,9 +114,9 @@ fn assert_leader_is_replaced(worker: Worker, max_duration: Duration, seeds: Rang
             })
         });
         assert!(
-            cluster.now.since(began) < max_duration,
+            cluster.now.since(start) < max_duration,
             "seed {seed}: {:?}",
-            cluster.now.since(began)
+            cluster.now.since(start)
         );
         let next = others.into_iter().find(|id| cluster.driver(*id).status().leader == Some(*id));
         write(&mut cluster, next.expect("one of them leads"), "meanwhile");

@@ -240,12 +240,12 @@ impl LaneTask {
     /// Measures the round-trip time periodically.
     async fn measure(&self, client: &mut PeerClient<Channel>) -> Infallible {
         loop {
-            let began = Instant::now();
+            let start = Instant::now();
             let call = self.shared.call(self.peer);
             match call.inquire_on(client, self.shared.identity.node).await {
                 // Without a response, report the timeout as the round-trip time.
                 Ok(_) | Err(PeerError::TimedOut(_)) => {
-                    let took = began.elapsed();
+                    let took = start.elapsed();
                     self.shared.emit(TransportEvent::RoundTrip { peer: self.peer, took });
                 }
                 Err(_) => {}
@@ -492,9 +492,9 @@ mod tests {
     #[test]
     fn an_outage_is_logged_after_a_while_and_then_periodically() {
         let mut outage = Outage::default();
-        let began = Instant::now();
+        let start = Instant::now();
         let error = PeerError::ConnectionRefused;
-        let mut logs = |seconds| outage.should_log(&error, began + Duration::from_secs(seconds));
+        let mut logs = |seconds| outage.should_log(&error, start + Duration::from_secs(seconds));
         assert!(!logs(0) && !logs(1));
         assert!(logs(2));
         assert!(!logs(3) && !logs(61));
@@ -505,10 +505,10 @@ mod tests {
     #[test]
     fn another_member_at_the_address_is_logged_later() {
         let mut outage = Outage::default();
-        let began = Instant::now();
+        let start = Instant::now();
         let error = HandshakeError::Receiver { expected: 2, found: 3 };
         let other = PeerError::Rejected { by_peer: true, error };
-        let mut logs = |seconds| outage.should_log(&other, began + Duration::from_secs(seconds));
+        let mut logs = |seconds| outage.should_log(&other, start + Duration::from_secs(seconds));
         assert!(!logs(0) && !logs(29));
         assert!(logs(30));
     }

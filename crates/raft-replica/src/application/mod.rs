@@ -224,9 +224,9 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// [`ReplicationError::NotDone`] if there is no quorum, or the node has stopped.
     pub async fn read<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, ReplicationError> {
-        let began = Instant::now();
+        let start = Instant::now();
         self.0.running.handle.read_index().instrument(debug_span!("read")).await?;
-        self.0.metrics.read_seconds.record(began.elapsed());
+        self.0.metrics.read_seconds.record(start.elapsed());
         self.read_local(read)
     }
 

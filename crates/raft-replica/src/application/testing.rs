@@ -112,7 +112,7 @@ impl<S: StateMachine> TestCluster<S> {
 
     /// Waits until a node leads with the support of a majority, and returns its number.
     pub async fn leader(&self) -> usize {
-        let began = Instant::now();
+        let start = Instant::now();
         loop {
             for (number, node) in self.running() {
                 let handle = &node.0.running.handle;
@@ -125,7 +125,7 @@ impl<S: StateMachine> TestCluster<S> {
                 }
                 handle.wait_for_leader_change().await;
             }
-            assert!(began.elapsed() < TIMEOUT, "no leader was elected within {TIMEOUT:?}");
+            assert!(start.elapsed() < TIMEOUT, "no leader was elected within {TIMEOUT:?}");
         }
     }
 
@@ -202,7 +202,7 @@ impl<S: StateMachine> TestCluster<S> {
         &self,
         value: impl Fn(&S) -> T,
     ) -> Result<T, Divergence> {
-        let began = Instant::now();
+        let start = Instant::now();
         loop {
             let mut replicas = Vec::new();
             for (number, node) in self.running() {
@@ -218,7 +218,7 @@ impl<S: StateMachine> TestCluster<S> {
                 let values = [found, &expected].map(|value| format!("{value:?}"));
                 return Err(Divergence { index, nodes: [*other, last], values });
             }
-            assert!(began.elapsed() < TIMEOUT, "writes were still in flight after {TIMEOUT:?}");
+            assert!(start.elapsed() < TIMEOUT, "writes were still in flight after {TIMEOUT:?}");
         }
     }
 

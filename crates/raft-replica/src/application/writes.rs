@@ -97,9 +97,9 @@ impl<S: StateMachine> Inner<S> {
     ) -> Result<Vec<S::Reply>, ReplicationError> {
         let write = lock(&self.writes).session.begin(commands, key);
         let mut write = Unfinished { writes: &self.writes, write };
-        let began = Instant::now();
-        let result = self.send_until_known(&mut write.write, admission, began).await;
-        self.metrics.write_seconds.record(began.elapsed());
+        let start = Instant::now();
+        let result = self.send_until_known(&mut write.write, admission, start).await;
+        self.metrics.write_seconds.record(start.elapsed());
         self.metrics.commands.increment(count as u64);
         if result.is_err() {
             self.metrics.failed_commands.increment(count as u64);
@@ -111,7 +111,7 @@ impl<S: StateMachine> Inner<S> {
         &self,
         write: &mut PendingWrite,
         admission: Admission,
-        began: Instant,
+        start: Instant,
     ) -> Result<Vec<S::Reply>, ReplicationError> {
         let node = &self.running.handle;
         // A write may be lost without a leader change. The wait doubles, since it may also be slow.
@@ -152,7 +152,7 @@ impl<S: StateMachine> Inner<S> {
                 }
                 _ => false,
             };
-            left = node.timeout.saturating_sub(began.elapsed());
+            left = node.timeout.saturating_sub(start.elapsed());
             if !may_succeed || left < RETRY_BACKOFF {
                 return Err(match write.is_in_doubt() {
                     true if may_succeed => unknown(Unknown::TimedOut),

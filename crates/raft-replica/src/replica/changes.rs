@@ -42,13 +42,13 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     ///
     /// See [`ChangeFailure`].
     pub async fn change(&self, change: MemberChange) -> ChangeOutcome {
-        let began = Instant::now();
+        let start = Instant::now();
         loop {
-            let left = self.timeout.saturating_sub(began.elapsed());
+            let left = self.timeout.saturating_sub(start.elapsed());
             match self.send_to_leader(&change, left).await {
                 Err(ChangeFailure::NotMade)
                     if !self.workers.has_ended()
-                        && began.elapsed() + RETRY_BACKOFF < self.timeout =>
+                        && start.elapsed() + RETRY_BACKOFF < self.timeout =>
                 {
                     self.wait_for_leader_change().await;
                 }
@@ -76,7 +76,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
 
     /// Makes a change, if this node is the leader.
     async fn change_as_leader(&self, change: &MemberChange, timeout: Duration) -> ChangeOutcome {
-        let began = Instant::now();
+        let start = Instant::now();
         // If another change is in progress, the caller retries.
         let Ok(_lock) = self.change_lock.try_lock() else { return Err(ChangeFailure::NotMade) };
         // Wait until all committed entries are applied here. They record which members have started
@@ -87,7 +87,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             return Err(ChangeFailure::NotMade);
         }
         let (member, step) = self.check(change, &status)?;
-        let left = timeout.saturating_sub(began.elapsed());
+        let left = timeout.saturating_sub(start.elapsed());
         if *change == MemberChange::Remove(self.member) && status.membership.voters.len() > 1 {
             match self.workers.transfer_leadership(None, left).await {
                 Ok(next) => {

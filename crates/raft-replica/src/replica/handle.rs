@@ -112,13 +112,13 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     where
         F: Future<Output = Result<T, CallError>>,
     {
-        let began = Instant::now();
+        let start = Instant::now();
         let mut left = self.timeout;
         loop {
             match attempt(left).await {
                 Err(error) if lacks_leader(error) || is_overload(error) => {
                     self.wait_for_leader_change().await;
-                    left = self.timeout.saturating_sub(began.elapsed());
+                    left = self.timeout.saturating_sub(start.elapsed());
                     if left < RETRY_BACKOFF {
                         return Err(error);
                     }

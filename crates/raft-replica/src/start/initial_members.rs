@@ -42,11 +42,11 @@ pub async fn wait_for_own_id(
     settings: &Settings,
     own: &InitialMember,
 ) -> Result<(Owner, ClusterView), StartError> {
-    let began = Instant::now();
+    let start = Instant::now();
     let (owner, reported) = loop {
         let mut may_be_slow = false;
         match find_own_id(runtime, settings, own, &mut may_be_slow).await {
-            Err(error) if may_be_slow && began.elapsed() < SLOW_CLUSTER_TIMEOUT => {
+            Err(error) if may_be_slow && start.elapsed() < SLOW_CLUSTER_TIMEOUT => {
                 tracing::warn!(%error, "cannot join yet; retrying");
                 settings.wait(runtime, settings.election_timeout).await?;
             }
@@ -485,7 +485,7 @@ impl ResolvedUrls {
 }
 
 async fn look_up(peers: PeerClient, urls: Vec<String>) -> ResolvedUrls {
-    let began = Instant::now();
+    let start = Instant::now();
     let mut resolved = ResolvedUrls::default();
     for url in urls {
         let Ok(address) = url.parse() else { continue };
@@ -495,7 +495,7 @@ async fn look_up(peers: PeerClient, urls: Vec<String>) -> ResolvedUrls {
                 Err(error) => error,
             };
             tracing::warn!(url, %error, "cannot resolve the host of a peer URL");
-            if began.elapsed() >= LOOKUP_TIMEOUT {
+            if start.elapsed() >= LOOKUP_TIMEOUT {
                 break BTreeSet::new();
             }
             tokio::time::sleep(LOOKUP_BACKOFF).await;

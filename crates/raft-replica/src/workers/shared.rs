@@ -323,12 +323,12 @@ impl<R> Shared<R> {
     ) -> Result<bool, Fatal> {
         let Buffers { inboxes, output } = buffers;
         self.take_input(worker, inboxes);
-        let began = self.environment.now();
-        let result = run(self.clock.at(began), inboxes, output);
+        let start = self.environment.now();
+        let result = run(self.clock.at(start), inboxes, output);
         if matches!(result, Ok(false)) {
             return result;
         }
-        let took = self.environment.now() - began;
+        let took = self.environment.now() - start;
         self.observer.worker_ran(worker, took);
         observer::trace_run(worker, took, output);
         match &self.tracer {

@@ -179,7 +179,12 @@ impl Tracer {
 
     /// Reads the output of a run that took from `began` until `now`, and adds traces to its frames.
     /// Returns the spans that have ended.
-    pub fn ran<R>(&mut self, began: SystemTime, now: SystemTime, out: &mut Output<R>) -> Vec<Span> {
+    pub fn ran<R>(
+        &mut self,
+        start_time: SystemTime,
+        now: SystemTime,
+        out: &mut Output<R>,
+    ) -> Vec<Span> {
         let mut spans = Vec::new();
         let forwarding = self.proposed(now, &out.apply, &mut spans);
         self.appended(now, out, &mut spans);
@@ -187,7 +192,7 @@ impl Tracer {
             self.add_traces(frame, &forwarding);
         }
         self.committed(now, &out.apply, &mut spans);
-        self.completed(began, now, &out.completions, &mut spans);
+        self.completed(start_time, now, &out.completions, &mut spans);
         for response in &out.outgoing.responses {
             let Some((trace, start)) = self.calls.remove(&response.call) else { continue };
             lock(&trace.times).1 = Some(now);
@@ -284,7 +289,7 @@ impl Tracer {
     /// Ends the spans `sync` and `apply` of what the run has completed.
     fn completed(
         &mut self,
-        began: SystemTime,
+        start: SystemTime,
         now: SystemTime,
         events: &[Event],
         spans: &mut Vec<Span>,
@@ -294,7 +299,7 @@ impl Tracer {
                 Event::Persisted(last) => {
                     let count = self.unsynced.partition_point(|(write, _)| write <= last);
                     let synced = self.unsynced.drain(..count);
-                    spans.extend(synced.map(|(_, span)| span.next("sync", began).end(now)));
+                    spans.extend(synced.map(|(_, span)| span.next("sync", start).end(now)));
                 }
                 Event::Applied(last) => {
                     let count = self.unapplied.partition_point(|(index, _)| index <= last);

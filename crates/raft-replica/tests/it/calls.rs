@@ -60,9 +60,9 @@ async fn a_call_ends_at_its_deadline_while_the_disk_hangs() {
     let (replica, handle) = node.start_as_leader().await;
     node.log_faults.writes.block();
     let timeout = Duration::from_millis(150);
-    let began = Instant::now();
+    let start = Instant::now();
     let late = in_time("the write", handle.write(FORMAT, command("late"), timeout)).await;
-    let took = began.elapsed();
+    let took = start.elapsed();
     let unknown = CallError::Request(RequestError::Unknown(Unknown::TimedOut));
     assert_eq!(late, Err(unknown), "the write may still be done");
     assert!(took >= timeout, "it ended before its deadline, after {took:?}");

@@ -68,13 +68,13 @@ async fn a_quiet_client_is_not_delayed_by_searches_of_two_million_keys() {
         let text = "absent".into();
         let mut request = SearchRequest { prefix, text, in_values: true, ..Default::default() };
         let mut examined = 0;
-        let began = Instant::now();
+        let start = Instant::now();
         while examined == 0 || !request.start.is_empty() {
             let step = monitor.search(request.clone()).await.expect("search").into_inner();
             (examined, request.start) = (examined + step.examined, step.next);
         }
         assert_eq!(examined, KEYS as u64);
-        test.end_period(format!("a search of {:?}", began.elapsed()));
+        test.end_period(format!("a search of {:?}", start.elapsed()));
     }
     test.finish().await;
 }
@@ -149,11 +149,11 @@ impl Test {
             streams.push(stream);
         }
         self.end_period("filling".to_owned());
-        let began = Instant::now();
+        let start = Instant::now();
         let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
         let deleted = Connection::new(&self.endpoint).delete_range(delete, STEP_TIMEOUT).await;
         assert_eq!(deleted.expect("delete").deleted, DELETED_KEYS as i64);
-        println!("deleted in {:?}", began.elapsed());
+        println!("deleted in {:?}", start.elapsed());
         println!("while the delete was applied: {}", self.quiet.end_period_after_requests().await);
         // Measure for longer than the 3 s after which stalled streams are reset.
         tokio::time::sleep(Duration::from_secs(4)).await;

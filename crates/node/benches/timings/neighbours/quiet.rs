@@ -150,7 +150,7 @@ async fn use_store(
         turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
         for number in 0_u64.. {
             turns.tick().await;
-            let began = Instant::now();
+            let start = Instant::now();
             let request = async {
                 if number % 2 == 0 {
                     let read =
@@ -171,7 +171,7 @@ async fn use_store(
                 assert_eq!(values, [value]);
             };
             timeout(CALL_TIMEOUT, request).await.expect("request is served in time");
-            period.lock().expect("lock period").latencies.push(began.elapsed());
+            period.lock().expect("lock period").latencies.push(start.elapsed());
         }
     };
     tokio::join!(renew, send);
@@ -180,11 +180,11 @@ async fn use_store(
 /// Requests `/livez` as a kubelet does: on a new connection each time.
 async fn probe(endpoint: &str, period: &Mutex<Period>) {
     loop {
-        let began = Instant::now();
+        let start = Instant::now();
         assert_eq!(http_get(endpoint, "/livez", CALL_TIMEOUT).await.expect("get /livez"), "ok\n");
         {
             let mut period = period.lock().expect("lock period");
-            period.livez = period.livez.max(began.elapsed());
+            period.livez = period.livez.max(start.elapsed());
         }
         sleep(4 * REQUEST_INTERVAL).await;
     }

@@ -116,7 +116,7 @@ async fn run_cluster(settings: &DevSettings) -> Result<(), DevError> {
 /// this waits for their ports. If no cluster has run in this directory yet, another program must be
 /// using the ports, and this fails immediately.
 async fn wait_for_ports(settings: &DevSettings, directory: &Directory) -> Result<(), DevError> {
-    let began = Instant::now();
+    let start = Instant::now();
     let ports =
         (0..settings.nodes).flat_map(|node| [settings.client_port(node), settings.peer_port(node)]);
     for port in ports {
@@ -124,7 +124,7 @@ async fn wait_for_ports(settings: &DevSettings, directory: &Directory) -> Result
         let mut is_reported = false;
         while let Err(error) = TcpListener::bind(address) {
             let may_end = error.kind() == ErrorKind::AddrInUse && directory.is_used;
-            if !may_end || began.elapsed() > PORTS_TIMEOUT {
+            if !may_end || start.elapsed() > PORTS_TIMEOUT {
                 return Err(DevError::Taken { address, error });
             }
             if !is_reported {
@@ -141,7 +141,7 @@ struct Cluster(Vec<Node>);
 
 impl Cluster {
     async fn wait_until_it_serves(&mut self) -> Result<(), DevError> {
-        let began = Instant::now();
+        let start = Instant::now();
         loop {
             for node in &mut self.0 {
                 if let Some(status) = node.ended()? {
@@ -149,7 +149,7 @@ impl Cluster {
                 }
             }
             let Some(node) = self.0.iter().find(|node| !node.serves()) else { return Ok(()) };
-            if began.elapsed() > START_TIMEOUT {
+            if start.elapsed() > START_TIMEOUT {
                 let name = node.name.clone();
                 let log = node.log.display().to_string();
                 return Err(DevError::TooSlow { name, log, last: node.last_lines() });
@@ -203,10 +203,10 @@ impl Cluster {
     async fn stop(&mut self) {
         // They stop when the pipe closes.
         self.0.iter_mut().for_each(|node| drop(node.child.stdin.take()));
-        let began = Instant::now();
+        let start = Instant::now();
         for node in &mut self.0 {
             while matches!(node.ended(), Ok(None)) {
-                if began.elapsed() > STOP_TIMEOUT {
+                if start.elapsed() > STOP_TIMEOUT {
                     eprintln!("balsa dev: {} did not stop in time; killing it", node.name);
                     // This fails only if the child is gone.
                     let _ = node.child.kill();

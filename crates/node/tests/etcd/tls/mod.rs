@@ -334,7 +334,7 @@ async fn abandoned_and_oversized_handshakes_are_closed() {
     // Nothing; half a record; a record that is too long; a message of 16 MB.
     let beginnings: [&[u8]; 4] =
         [&[], &[22, 3, 1, 1, 0, 1], &[22, 3, 1, 255, 255], &[22, 3, 1, 0, 4, 1, 255, 255, 255]];
-    let began = Instant::now();
+    let start = Instant::now();
     let mut sockets = Vec::new();
     for address in [cluster.tls_endpoint(0), cluster.peer_url(0).replace("http://", "")] {
         for bytes in beginnings.repeat(25) {
@@ -352,7 +352,7 @@ async fn abandoned_and_oversized_handshakes_are_closed() {
 
     // Each port logs one rejection per second.
     let lines = cluster.log(0).matches("rejected connection").count() as u64;
-    assert!(lines <= 2 * (began.elapsed().as_secs() + 1), "the log was flooded");
+    assert!(lines <= 2 * (start.elapsed().as_secs() + 1), "the log was flooded");
 }
 
 // The metric comes from `/proc`.

@@ -34,12 +34,12 @@ async fn retries_of_one_wrong_password_do_not_block_the_right_one() {
 async fn wrong_passwords_are_slowed_down_counted_and_logged() {
     let mut cluster = unstarted(&balsa(), 1, "");
     let anonymous = start_with_users(&mut cluster).await;
-    let began = Instant::now();
+    let start = Instant::now();
     let mut guesses = flood(&anonymous, |number| format!("guess{number}"));
     for _ in 0..7 {
         guesses.join_next().await.expect("a guess is pending").expect("task panicked");
     }
-    assert!(began.elapsed() >= Duration::from_millis(100 + 200));
+    assert!(start.elapsed() >= Duration::from_millis(100 + 200));
     // The remaining guesses would take minutes. Another user must not queue behind them.
     anonymous.login("ann").await;
     // The first five are always checked. Later ones are rejected unchecked if they wait too long.

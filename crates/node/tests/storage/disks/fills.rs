@@ -54,7 +54,7 @@ async fn fill_and_delete(Size { fills, disk_bytes, value_bytes }: Size) {
         (0..3).map(|node| SmallDisk::with_size(&mut cluster, node, disk_bytes)).collect();
     cluster.start_all_stable().await;
     for fill in 0..fills {
-        let began = Instant::now();
+        let start = Instant::now();
         let mut operators = JoinSet::new();
         if fill % 2 == 1 {
             for node in 0..3 {
@@ -63,7 +63,7 @@ async fn fill_and_delete(Size { fills, disk_bytes, value_bytes }: Size) {
         }
         let (written, min_free) = fill_up(&cluster, &disks, value_bytes, SEED + fill).await;
         operators.shutdown().await;
-        println!("fill {fill}: {written} writes in {:?}, {min_free} bytes free", began.elapsed());
+        println!("fill {fill}: {written} writes in {:?}, {min_free} bytes free", start.elapsed());
         for node in 0..3 {
             cluster.process(node).check().expect("member is still running");
         }
@@ -73,7 +73,7 @@ async fn fill_and_delete(Size { fills, disk_bytes, value_bytes }: Size) {
             until_put_error_is(&cluster, node, None).await;
             cluster.process(node).check().expect("member is still running");
         }
-        println!("fill {fill}: over after {:?}", began.elapsed());
+        println!("fill {fill}: over after {:?}", start.elapsed());
     }
 }
 
@@ -93,12 +93,12 @@ async fn fill_up(
         let random = Random::new(seed * CLIENTS + client);
         clients.spawn(write(connection, random, value_bytes, is_full.clone()));
     }
-    let began = Instant::now();
+    let start = Instant::now();
     let mut min_free = u64::MAX;
     let mut rejected_since = None;
     let mut probe = cluster.connection(0);
     while rejected_since.is_none_or(|since: Instant| since.elapsed() < REJECTED_FOR) {
-        assert!(began.elapsed() < FILL_TIMEOUT, "the disks did not fill up");
+        assert!(start.elapsed() < FILL_TIMEOUT, "the disks did not fill up");
         min_free =
             disks.iter().map(SmallDisk::free).min().expect("at least one disk").min(min_free);
         let put = PutRequest { key: "probe".into(), ..PutRequest::default() };

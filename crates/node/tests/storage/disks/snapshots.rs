@@ -39,7 +39,7 @@ async fn a_member_without_space_for_a_snapshot_does_not_disturb_the_others() {
     purge_logs(&cluster).await;
     disk.fill_leaving(FREE_BYTES);
 
-    let began = Instant::now();
+    let start = Instant::now();
     cluster.process(2).start().expect("start process");
     cluster.wait_for_log(2, &[REJECTED]).await;
     until_put_error_is(&cluster, 0, None).await;
@@ -49,7 +49,7 @@ async fn a_member_without_space_for_a_snapshot_does_not_disturb_the_others() {
         cluster.log(2).matches(REJECTED).count() >= TRIES
     })
     .await;
-    assert!(began.elapsed() >= BACKOFFS, "the leader did not back off");
+    assert!(start.elapsed() >= BACKOFFS, "the leader did not back off");
 
     disk.remove_filler();
     until_caught_up(&mut cluster).await;

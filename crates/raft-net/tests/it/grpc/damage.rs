@@ -96,7 +96,7 @@ fn a_flipped_bit_is_always_detected() {
     for bit in (0..MESSAGE_BITS).step_by(5) {
         *bit_to_flip.lock().expect("lock is not poisoned") = Some(bit);
         let damaged = index;
-        let began = Instant::now();
+        let start = Instant::now();
         let broken_before = one.counts_of(&two).lanes_broken;
         // Sends appends until one arrives after the damaged one, on this lane or the next.
         loop {
@@ -112,7 +112,7 @@ fn a_flipped_bit_is_always_detected() {
             }
             let broken = one.counts_of(&two).lanes_broken - broken_before;
             assert!(
-                began.elapsed() < STEP_TIMEOUT,
+                start.elapsed() < STEP_TIMEOUT,
                 "nothing comes after bit {bit}; {broken} broken"
             );
         }
