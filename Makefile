@@ -214,7 +214,7 @@ fmt: ## Format the source
 
 doc: ## Build the libraries' documentation
 	cargo doc --locked --no-deps
-	@echo "Open $(TARGET_DIR)/doc/raft_core/index.html"
+	@echo "Open $(TARGET_DIR)/doc/balsa_raft_core/index.html"
 
 docs: simulator ## Build the documentation site and check its links; needs mdBook, Python and Node.js
 	@scripts/console --required

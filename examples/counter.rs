@@ -2,7 +2,7 @@
 //!
 //! `cargo run -p balsa-examples --bin counter`
 
-use raft_replica::{Replicated, ReplicatedNode};
+use balsa_raft_replica::{Replicated, ReplicatedNode};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Default, Serialize, Deserialize)]

@@ -2,8 +2,8 @@
 //!
 //! `cargo run -p balsa-examples --bin embed`
 
-use balsa::kv::{KeyRange, RangeRequest};
-use balsa::{Consistency, Node};
+use balsa_node::kv::{KeyRange, RangeRequest};
+use balsa_node::{Consistency, Node};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -7,7 +7,7 @@ use std::error::Error;
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 
-use balsa::{Client, Node};
+use balsa_node::{Client, Node};
 
 const NAMES: [&str; 3] = ["n1", "n2", "n3"];
 

@@ -17,8 +17,8 @@ mod replication;
 
 use std::time::Duration;
 
+use balsa_raft_replica::{BoxError, ReplicatedNode};
 use queue::{Command, Queue};
-use raft_replica::{BoxError, ReplicatedNode};
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {

@@ -1,6 +1,6 @@
 //! All the code that replicates the queue: its state machine, and the start of a node.
 
-use raft_replica::{Replicated, ReplicatedNode, StartError};
+use balsa_raft_replica::{Replicated, ReplicatedNode, StartError};
 
 use crate::queue::{Command, Job, Queue};
 

@@ -16,14 +16,14 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta};
-use raft_replica::raft_net::MemberStatus;
-use raft_replica::{MemberRecords, membership};
-use raft_storage::files::Files;
-use raft_storage::{
+use balsa_raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta};
+use balsa_raft_replica::raft_net::MemberStatus;
+use balsa_raft_replica::{MemberRecords, membership};
+use balsa_raft_storage::files::Files;
+use balsa_raft_storage::{
     RawStateMachine, SnapshotJob, SnapshotSink, SnapshotSource, StorageError, advance,
 };
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::replaced_file::{DecodeError, ReplacedFile, put_bytes, put_meta, take_bytes, take_meta};
 
@@ -72,7 +72,7 @@ impl Counters {
 
 impl CountersReader {
     /// The value of a counter. For a linearizable read, call
-    /// [`read_index`](raft_replica::ReplicaHandle::read_index) first.
+    /// [`read_index`](balsa_raft_replica::ReplicaHandle::read_index) first.
     pub fn get(&self, name: &str) -> u64 {
         let state = self.0.read().unwrap_or_else(PoisonError::into_inner);
         state.counters.get(name).copied().unwrap_or(0)

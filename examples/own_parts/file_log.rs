@@ -11,21 +11,21 @@
 //! ```
 //! use std::sync::Arc;
 //!
-//! let builder = balsa::Node::builder().log_store(Arc::new(own_parts::FileLogFactory));
+//! let builder = balsa_node::Node::builder().log_store(Arc::new(own_parts::FileLogFactory));
 //! ```
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use bytes::{Buf, BufMut, Bytes, TryGetError};
-use raft_core::{
+use balsa_raft_core::{
     BrokenLog, Entry, EntryKind, HardState, Incarnation, Index, LogSummary, NodeId, Position,
     RequestId, SnapshotMeta, Term,
 };
-use raft_storage::{
+use balsa_raft_storage::{
     LogDirectory, LogFactory, LogReader, LogStore, LogWrite, ReadOnlyLog, RecoveredLog,
     StorageError,
 };
+use bytes::{Buf, BufMut, Bytes, TryGetError};
 
 use crate::replaced_file::{DecodeError, ReplacedFile, put_bytes, put_meta, take_bytes, take_meta};
 

@@ -8,9 +8,9 @@ use std::error::Error;
 use std::path::Path;
 use std::sync::Arc;
 
+use balsa_raft_replica::{Builder, Replica};
 use own_parts::counters::{FORMAT, Reply, add};
 use own_parts::{Counters, CountersReader, FileLogFactory};
-use raft_replica::{Builder, Replica};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {

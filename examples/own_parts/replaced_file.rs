@@ -11,10 +11,10 @@
 use std::io::ErrorKind;
 use std::sync::Arc;
 
+use balsa_raft_core::{BrokenLog, Index, Membership, Position, SnapshotMeta, Term};
+use balsa_raft_storage::StorageError;
+use balsa_raft_storage::files::Files;
 use bytes::{Buf, BufMut, Bytes, TryGetError};
-use raft_core::{BrokenLog, Index, Membership, Position, SnapshotMeta, Term};
-use raft_storage::StorageError;
-use raft_storage::files::Files;
 
 /// A named file in a directory. The bytes that [`ReplacedFile::read`] returns are durable.
 pub struct ReplacedFile {

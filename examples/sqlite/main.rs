@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
-use raft_replica::{Batch, BoxError, ReplicatedNode, Row, SnapshotWriter, StateMachine};
+use balsa_raft_replica::{Batch, BoxError, ReplicatedNode, Row, SnapshotWriter, StateMachine};
 use rusqlite::ErrorCode::{ConstraintViolation, TooBig, TypeMismatch, Unknown};
 use rusqlite::{Connection, MAIN_DB, OpenFlags};
 

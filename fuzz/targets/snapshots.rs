@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| testkit::fuzz::snapshots::snapshots(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| balsa_testkit::fuzz::snapshots::snapshots(bytes));

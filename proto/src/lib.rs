@@ -9,14 +9,14 @@
 //! [`sealed`], and a message with a limit on its entries, [`append`].
 //!
 //! ```
-//! use proto::etcdserverpb::PutRequest;
-//! use proto::prost::Message;
+//! use balsa_proto::etcdserverpb::PutRequest;
+//! use balsa_proto::prost::Message;
 //!
 //! let put = PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() };
 //! let bytes = put.encode_to_vec();
 //! assert_eq!(bytes, b"\x0a\x01k\x12\x01v");
 //! assert_eq!(PutRequest::decode(&bytes[..])?, put);
-//! # Ok::<(), proto::prost::DecodeError>(())
+//! # Ok::<(), balsa_proto::prost::DecodeError>(())
 //! ```
 
 pub mod append;

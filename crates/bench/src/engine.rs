@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use raft_net::local::LocalNetwork;
-use raft_replica::raft_core::SnapshotMeta;
-use raft_replica::raft_storage::memory::{MemoryLog, MemoryLogDisk};
-use raft_replica::raft_storage::{LogDirectory, LogFactory, LogStore, StorageError};
-use raft_replica::{Replicated, ReplicatedNode};
+use balsa_raft_net::local::LocalNetwork;
+use balsa_raft_replica::raft_core::SnapshotMeta;
+use balsa_raft_replica::raft_storage::memory::{MemoryLog, MemoryLogDisk};
+use balsa_raft_replica::raft_storage::{LogDirectory, LogFactory, LogStore, StorageError};
+use balsa_raft_replica::{Replicated, ReplicatedNode};
+use balsa_testkit::ports;
 use serde::{Deserialize, Serialize};
-use testkit::ports;
 use tokio::task::JoinSet;
 
 /// How the nodes store and exchange their entries.
@@ -95,7 +95,7 @@ pub async fn run(mode: Mode, clients: u32, duration: Duration) -> Result<f64, Bo
                 leader.write([7; 16]).await?;
                 writes += 1;
             }
-            Ok::<_, raft_replica::ReplicationError>(writes)
+            Ok::<_, balsa_raft_replica::ReplicationError>(writes)
         });
     }
     tokio::time::sleep(duration).await;

@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use bench::compare::{self, Comparison, Results, Selection, Server};
-use bench::engine::{self, Mode};
-use bench::load::{self, Limit, LoadError, Measurement, Operation, Order, Plan};
+use balsa_bench::compare::{self, Comparison, Results, Selection, Server};
+use balsa_bench::engine::{self, Mode};
+use balsa_bench::load::{self, Limit, LoadError, Measurement, Operation, Order, Plan};
 use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum};
 use tokio::runtime::{Builder, Runtime};
 

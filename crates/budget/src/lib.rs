@@ -28,8 +28,8 @@
 //! simulator.
 //!
 //! ```
-//! let limits = budget::Limits { common: 100, reserve: 0, share: 100, minimum: 0 };
-//! let pool = budget::Pool::new(limits);
+//! let limits = balsa_budget::Limits { common: 100, reserve: 0, share: 100, minimum: 0 };
+//! let pool = balsa_budget::Pool::new(limits);
 //! let alice = pool.account();
 //! let bob = pool.account();
 //! let permit = alice.try_acquire(80).expect("the pool is empty");

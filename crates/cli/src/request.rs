@@ -1,8 +1,8 @@
 //! Key ranges, comparisons and operations, from which requests are built.
 
+use balsa_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use balsa_proto::etcdserverpb::{Compare, RangeRequest, RequestOp, request_op};
 use bytes::Bytes;
-use proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use proto::etcdserverpb::{Compare, RangeRequest, RequestOp, request_op};
 
 /// As a key, the smallest valid one. As a range end, it means that the range is unbounded.
 pub const UNBOUNDED: Bytes = Bytes::from_static(b"\0");

@@ -18,8 +18,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use raft_net::srv::{self, Domain};
-use raft_net::tls::{CertFiles, Tls, TlsConfig};
+use balsa_raft_net::srv::{self, Domain};
+use balsa_raft_net::tls::{CertFiles, Tls, TlsConfig};
 use serde_yaml_ng::{Mapping, Value};
 
 use crate::args::Globals;

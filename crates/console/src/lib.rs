@@ -5,10 +5,10 @@
 //! under `/console/`. Without a bundle, that page says how to build it.
 //!
 //! ```
-//! use console::Mode;
+//! use balsa_console::Mode;
 //!
 //! let request = http::Request::get("/console").body(()).unwrap();
-//! let response = console::respond(request.method(), request.uri().path(), Mode::ReadOnly);
+//! let response = balsa_console::respond(request.method(), request.uri().path(), Mode::ReadOnly);
 //! assert_eq!(response.headers()["location"], "console/");
 //! ```
 

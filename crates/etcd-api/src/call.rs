@@ -20,11 +20,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Context;
 use std::time::{Duration, Instant};
 
-use budget::Permit;
+use balsa_budget::Permit;
+use balsa_kv_service::server::{Backend, SMALL_BYTES};
 use bytes::{Buf, Bytes};
 use futures_util::task::AtomicWaker;
 use http::{Extensions, HeaderMap, Uri};
-use kv_service::server::{Backend, SMALL_BYTES};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::{Sleep, sleep};
 use tonic::Status;

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Instant;
 
-use kv_service::server::Accounts;
+use balsa_kv_service::server::Accounts;
 use tokio_util::sync::CancellationToken;
 
 use crate::slow::{SlowLog, Thresholds};
@@ -263,8 +263,8 @@ pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
-    use kv_service::MemoryLimit;
-    use kv_service::server::Pools;
+    use balsa_kv_service::MemoryLimit;
+    use balsa_kv_service::server::Pools;
 
     use super::*;
 

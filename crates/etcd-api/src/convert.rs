@@ -1,13 +1,13 @@
-//! Converts the store's responses to etcd's messages. [`kv_statemachine::codec::requests`] converts
+//! Converts the store's responses to etcd's messages. [`balsa_kv_statemachine::codec::requests`] converts
 //! the requests.
 
-use kv_service::Header;
-use kv_statemachine::watch::{Event, EventKind};
-use kv_statemachine::{
+use balsa_kv_service::Header;
+use balsa_kv_statemachine::watch::{Event, EventKind};
+use balsa_kv_statemachine::{
     Alarm, DeleteRangeResponse, KeyValue, PutResponse, RangeResponse, ResponseOp, TxnResponse,
 };
-use proto::{etcdserverpb as wire, mvccpb};
-use raft_net::MemberStatus;
+use balsa_proto::{etcdserverpb as wire, mvccpb};
+use balsa_raft_net::MemberStatus;
 use wire::response_op::Response;
 
 pub fn header(header: Header, revision: i64) -> wire::ResponseHeader {
@@ -117,7 +117,7 @@ pub fn key_value(kv: KeyValue) -> mvccpb::KeyValue {
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{NodeId, Term};
+    use balsa_raft_core::{NodeId, Term};
 
     use super::*;
 

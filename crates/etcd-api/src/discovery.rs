@@ -11,14 +11,14 @@
 
 use std::time::Duration;
 
-use proto::etcdserverpb::auth_client::AuthClient;
-use proto::etcdserverpb::kv_client::KvClient;
-use proto::etcdserverpb::{AuthenticateRequest, PutRequest, RangeRequest};
-use proto::mvccpb::KeyValue;
-use raft_net::grpc::{Options, connect_as_client};
-use raft_net::tls::Tls;
-use raft_net::{Backoff, PeerAddress};
-use raft_replica::membership::member_id;
+use balsa_proto::etcdserverpb::auth_client::AuthClient;
+use balsa_proto::etcdserverpb::kv_client::KvClient;
+use balsa_proto::etcdserverpb::{AuthenticateRequest, PutRequest, RangeRequest};
+use balsa_proto::mvccpb::KeyValue;
+use balsa_raft_net::grpc::{Options, connect_as_client};
+use balsa_raft_net::tls::Tls;
+use balsa_raft_net::{Backoff, PeerAddress};
+use balsa_raft_replica::membership::member_id;
 use tokio::time::{sleep, timeout};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;

@@ -9,17 +9,17 @@
 //! a running `node` from the crate `balsa-node`, and a gRPC client writes a key:
 //!
 //! ```
-//! use etcd_api::Server;
-//! use proto::etcdserverpb::PutRequest;
-//! use proto::etcdserverpb::kv_client::KvClient;
-//! # use kv_service::kv_statemachine::KvStateMachine;
-//! # use kv_service::raft_storage::memory::{MemoryDisk, MemoryState};
-//! # use kv_service::{KvService, KvSettings};
+//! use balsa_etcd_api::Server;
+//! use balsa_proto::etcdserverpb::PutRequest;
+//! use balsa_proto::etcdserverpb::kv_client::KvClient;
+//! # use balsa_kv_service::kv_statemachine::KvStateMachine;
+//! # use balsa_kv_service::raft_storage::memory::{MemoryDisk, MemoryState};
+//! # use balsa_kv_service::{KvService, KvSettings};
 //!
 //! # #[tokio::main]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let directory = tempfile::tempdir()?;
-//! # let opened = raft_replica::Builder::new().data_dir(directory.path()).open().await?;
+//! # let opened = balsa_raft_replica::Builder::new().data_dir(directory.path()).open().await?;
 //! # let store = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES)?;
 //! # let store = std::sync::Arc::new(store);
 //! # let machine = KvStateMachine::open(store.clone(), opened.bootstrap())?;
@@ -105,11 +105,11 @@ use std::net::{TcpListener, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
 
-use budget::{Limits, Pool};
-use kv_service::server::{Backend, Pools};
-use kv_service::{Client, ClientLimits};
-use raft_net::socket::ListenAddress;
-use raft_replica::OwnedRuntime;
+use balsa_budget::{Limits, Pool};
+use balsa_kv_service::server::{Backend, Pools};
+use balsa_kv_service::{Client, ClientLimits};
+use balsa_raft_net::socket::ListenAddress;
+use balsa_raft_replica::OwnedRuntime;
 use tokio::runtime::{Builder, Handle};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -122,19 +122,19 @@ use connection::{ConnectionHandler, ConnectionTable};
 use router::Routers;
 
 pub use auth::{Jwt, JwtError};
-pub use console::{Mode as ConsoleMode, is_built as has_console};
+pub use balsa_console::{Mode as ConsoleMode, is_built as has_console};
+pub use balsa_proto::gateway::GATEWAY_ROUTES;
+pub use balsa_raft_net::listener::Listener;
 pub use discovery::{DiscoveryError, DiscoveryService};
 pub use metrics::Metrics;
 pub use options::{Listeners, Options};
 pub use otlp::{Collector, CollectorAddress, Traces};
-pub use proto::gateway::GATEWAY_ROUTES;
-pub use raft_net::listener::Listener;
 pub use slow::Thresholds;
 pub use startup_probes::StartupProbes;
 pub use version::{API_VERSION, BALSA_VERSION};
 
 // The crates whose types appear in this crate's signatures.
-pub use {kv_service, raft_net};
+pub use {balsa_kv_service as kv_service, balsa_raft_net as raft_net};
 
 /// How often to call [`Metrics::upkeep`].
 const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);

@@ -13,13 +13,13 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::body::{Body, BodyDataStream};
+use balsa_kv_service::server::SMALL_BYTES;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use flate2::bufread::MultiGzDecoder;
 use futures_util::stream::Fuse;
 use futures_util::{Stream, StreamExt as _, stream};
 use http::HeaderMap;
 use http_body::Frame;
-use kv_service::server::SMALL_BYTES;
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use tokio::time::{Sleep, sleep};
@@ -471,13 +471,13 @@ fn encode(message: impl Message, out: &mut BytesMut) -> Result<(), Status> {
 
 #[cfg(test)]
 mod tests {
+    use balsa_kv_service::MemoryLimit;
+    use balsa_kv_service::server::Pools;
+    use balsa_proto::etcdserverpb::request_op::Request;
+    use balsa_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
     use flate2::Compression;
     use flate2::bufread::GzEncoder;
     use futures_util::FutureExt as _;
-    use kv_service::MemoryLimit;
-    use kv_service::server::Pools;
-    use proto::etcdserverpb::request_op::Request;
-    use proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
 
     use super::*;
     use crate::metrics::Metrics;

@@ -14,7 +14,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
-use raft_replica::Trace;
+use balsa_raft_replica::Trace;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 use tokio_util::task::AbortOnDropHandle;
@@ -113,10 +113,10 @@ impl Wake for Wakeup {
 mod tests {
     use std::thread;
 
+    use balsa_kv_service::MemoryLimit;
+    use balsa_kv_service::server::Pools;
     use futures_util::FutureExt as _;
     use http::HeaderMap;
-    use kv_service::MemoryLimit;
-    use kv_service::server::Pools;
     use tokio::sync::oneshot;
 
     use super::*;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use raft_net::listener::Listener;
+use balsa_raft_net::listener::Listener;
 
 use crate::auth::Jwt;
 use crate::otlp::Collector;
@@ -67,7 +67,7 @@ pub struct Options {
     /// Whether the gRPC services are also served as JSON over HTTP.
     pub has_gateway: bool,
     /// How the web console is served at `/console`; `None` turns it off. It needs the gateway.
-    pub console: Option<console::Mode>,
+    pub console: Option<balsa_console::Mode>,
     /// The allowed host names of HTTP requests, without ports. Empty allows all.
     pub allowed_hosts: Vec<String>,
     /// The allowed CORS origins, such as `http://example.com:8080`. Empty allows all.
@@ -130,7 +130,7 @@ impl Default for Options {
             extensive_metrics: false,
             pushed_metrics: None,
             has_gateway: true,
-            console: Some(console::Mode::ReadWrite),
+            console: Some(balsa_console::Mode::ReadWrite),
             allowed_hosts: vec![],
             allowed_origins: vec![],
             jwt: None,

@@ -10,14 +10,14 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::{Extension, Path, Query, State};
 use axum::routing::any;
+use balsa_kv_service::server::Backend;
+use balsa_kv_service::{Consistency, Error};
+use balsa_kv_statemachine::{Alarm, AlarmKind, KeyRange, RangeRequest};
+use balsa_raft_core::RoleName;
+use balsa_raft_net::MemberStatus;
+use balsa_raft_net::Page;
 use bytes::Bytes;
 use http::{HeaderValue, Method, Response, StatusCode, Uri, header};
-use kv_service::server::Backend;
-use kv_service::{Consistency, Error};
-use kv_statemachine::{Alarm, AlarmKind, KeyRange, RangeRequest};
-use raft_core::RoleName;
-use raft_net::MemberStatus;
-use raft_net::Page;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::Mutex;
@@ -109,7 +109,7 @@ pub fn metrics_router(pages: Pages) -> Router {
 }
 
 /// The files of the web console.
-pub fn console_router(mode: console::Mode, has_gateway: bool) -> Router {
+pub fn console_router(mode: balsa_console::Mode, has_gateway: bool) -> Router {
     let serve =
         any(async move |Extension(call): Extension<Arc<Call>>, method: Method, uri: Uri| {
             if !has_gateway {
@@ -117,13 +117,13 @@ pub fn console_router(mode: console::Mode, has_gateway: bool) -> Router {
                     "the console needs the gRPC gateway enabled; `kvctl console` works without it";
                 return failure(StatusCode::NOT_FOUND, text);
             }
-            let response = console::respond(&method, uri.path(), mode);
+            let response = balsa_console::respond(&method, uri.path(), mode);
             call.hold(
                 call.connection.accounts.responses.acquire(response.body().len() as u64).await,
             );
             response.map(Body::from)
         });
-    let paths = ["", "/", "/{*file}"].map(|rest| format!("{}{rest}", console::PATH));
+    let paths = ["", "/", "/{*file}"].map(|rest| format!("{}{rest}", balsa_console::PATH));
     paths.iter().fold(Router::new(), |router, path| router.route(path, serve.clone()))
 }
 

@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use kv_service::server::Backend;
+use balsa_kv_service::server::Backend;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;

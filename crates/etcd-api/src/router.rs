@@ -8,17 +8,17 @@ use std::task::{self, Poll};
 use axum::Router;
 use axum::body::Body;
 use axum::middleware::from_fn_with_state;
+use balsa_kv_service::server::Backend;
+use balsa_proto::balsa::monitor::v1::monitor_server::MonitorServer;
+use balsa_proto::etcdserverpb::auth_server::AuthServer;
+use balsa_proto::etcdserverpb::cluster_server::ClusterServer;
+use balsa_proto::etcdserverpb::kv_server::KvServer;
+use balsa_proto::etcdserverpb::lease_server::LeaseServer;
+use balsa_proto::etcdserverpb::maintenance_server::MaintenanceServer;
+use balsa_proto::etcdserverpb::watch_server::WatchServer;
+use balsa_proto::v3electionpb::election_server::ElectionServer;
+use balsa_proto::v3lockpb::lock_server::LockServer;
 use http::{Request, Response, header};
-use kv_service::server::Backend;
-use proto::balsa::monitor::v1::monitor_server::MonitorServer;
-use proto::etcdserverpb::auth_server::AuthServer;
-use proto::etcdserverpb::cluster_server::ClusterServer;
-use proto::etcdserverpb::kv_server::KvServer;
-use proto::etcdserverpb::lease_server::LeaseServer;
-use proto::etcdserverpb::maintenance_server::MaintenanceServer;
-use proto::etcdserverpb::watch_server::WatchServer;
-use proto::v3electionpb::election_server::ElectionServer;
-use proto::v3lockpb::lock_server::LockServer;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::server::NamedService;
@@ -188,7 +188,7 @@ impl<S> GrpcService for S where
 fn with_reflection(services: Services, max_request_bytes: usize) -> Services {
     let builder = || {
         tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(proto::FILE_DESCRIPTOR_SET)
+            .register_encoded_file_descriptor_set(balsa_proto::FILE_DESCRIPTOR_SET)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
             .with_service_name("etcdserverpb.KV")
             .with_service_name("etcdserverpb.Lease")

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use balsa_kv_service::server::SMALL_BYTES;
+use balsa_kv_statemachine::KeyRange;
 use bytes::Bytes;
-use kv_service::server::SMALL_BYTES;
-use kv_statemachine::KeyRange;
 
 use crate::clients::lock;
 use crate::quote::{MAX_QUOTED_BYTES, escaped};

@@ -4,11 +4,11 @@
 // The error enums are non-exhaustive. The lint reports a variant that has no code here.
 #![warn(clippy::wildcard_enum_match_arm)]
 
-use kv_service::Error;
-use kv_statemachine::KvError;
-use kv_statemachine::auth::AuthError;
-use raft_net::ChangeRejection;
-use raft_replica::NotReady;
+use balsa_kv_service::Error;
+use balsa_kv_statemachine::KvError;
+use balsa_kv_statemachine::auth::AuthError;
+use balsa_raft_net::ChangeRejection;
+use balsa_raft_replica::NotReady;
 use tonic::{Code, Status};
 
 /// The status for a store error.

@@ -2,7 +2,7 @@
 //!
 //! The model keeps a list of all changes, from which it can read the state at any revision. Tests
 //! apply [`random`] commands to both the model and
-//! [`KvStateMachine`](kv_statemachine::KvStateMachine). The simulator checks client responses
+//! [`KvStateMachine`](balsa_kv_statemachine::KvStateMachine). The simulator checks client responses
 //! against it. As a separate crate, it can use none of the store's internals.
 
 pub mod random;
@@ -11,9 +11,8 @@ mod users;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use bytes::Bytes;
-use kv_statemachine::auth::{AuthError, Caller};
-use kv_statemachine::{
+use balsa_kv_statemachine::auth::{AuthError, Caller};
+use balsa_kv_statemachine::{
     Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, CompactResponse, Compare,
     CompareOperand, CompareResult, DeleteRangeRequest, DeleteRangeResponse, GrantLeaseRequest,
     GrantLeaseResponse, KeyRange, KeyValue, KvError, LeaseTimeEvent, LeaseTimeRequest, Operation,
@@ -21,7 +20,8 @@ use kv_statemachine::{
     SortOrder, SortTarget, TxnRequest, TxnResponse, check_delete_range, check_grant, check_put,
     check_txn,
 };
-use raft_core::{Index, Membership, NodeId, Position};
+use balsa_raft_core::{Index, Membership, NodeId, Position};
+use bytes::Bytes;
 
 pub use users::Users;
 
@@ -257,7 +257,7 @@ impl Model {
                 self.compact_revision = request.revision;
                 Response::Compact(CompactResponse { revision: self.revision })
             }
-            Operation::BumpRevision { to } if *to > kv_statemachine::limits::MAX_REVISION => {
+            Operation::BumpRevision { to } if *to > balsa_kv_statemachine::limits::MAX_REVISION => {
                 return Err(KvError::FutureRevision);
             }
             Operation::BumpRevision { to } => {

@@ -1,15 +1,15 @@
 //! Random requests over a small set of keys, so that they interact.
 
-use bytes::Bytes;
-use kv_statemachine::auth::{Access, AuthChange, Caller, Permission, ROOT};
-use kv_statemachine::limits::MAX_INLINE_BYTES;
-use kv_statemachine::{
+use balsa_kv_statemachine::auth::{Access, AuthChange, Caller, Permission, ROOT};
+use balsa_kv_statemachine::limits::MAX_INLINE_BYTES;
+use balsa_kv_statemachine::{
     Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, CompactRequest, Compare,
     CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest, KeyRange, LeaseTimeEvent,
     LeaseTimeRequest, Operation, PutRequest, RangeRequest, RequestOp, SortOrder, SortTarget,
     TxnRequest,
 };
-use raft_core::{Index, NodeId, Random, Term};
+use balsa_raft_core::{Index, NodeId, Random, Term};
+use bytes::Bytes;
 
 /// A random write. `revision` is roughly the latest revision.
 pub fn operation(rng: &mut Random, revision: i64) -> Operation {

@@ -1,10 +1,10 @@
-//! The model's users and roles. They share no logic with [`kv_statemachine::auth`].
+//! The model's users and roles. They share no logic with [`balsa_kv_statemachine::auth`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use balsa_kv_statemachine::auth::{Access, AuthChange, AuthError, Caller, Permission, ROOT};
+use balsa_kv_statemachine::{KeyRange, Operation, RequestOp, TxnRequest};
 use bytes::Bytes;
-use kv_statemachine::auth::{Access, AuthChange, AuthError, Caller, Permission, ROOT};
-use kv_statemachine::{KeyRange, Operation, RequestOp, TxnRequest};
 
 use super::{Model, is_inside};
 

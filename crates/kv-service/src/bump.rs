@@ -18,11 +18,11 @@
 //! After a crash, the next start continues from what the file says, with or without the settings.
 //! If the other members are still there, step 2 has not happened, and the file is deleted.
 
-use kv_statemachine::auth::Caller;
-use kv_statemachine::limits::MAX_REVISION;
-use kv_statemachine::{FORMAT_WITH_BUMP, KvReader, Operation, Reply, codec};
-use raft_replica::directory::DataDir;
-use raft_replica::{Opened, ReplicaHandle, StartError};
+use balsa_kv_statemachine::auth::Caller;
+use balsa_kv_statemachine::limits::MAX_REVISION;
+use balsa_kv_statemachine::{FORMAT_WITH_BUMP, KvReader, Operation, Reply, codec};
+use balsa_raft_replica::directory::DataDir;
+use balsa_raft_replica::{Opened, ReplicaHandle, StartError};
 
 use crate::error::Error;
 

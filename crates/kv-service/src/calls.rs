@@ -12,11 +12,11 @@
 
 use std::time::Duration;
 
+use balsa_proto::balsa::kv::v1 as wire;
+use balsa_raft_core::{Index, NodeId};
+use balsa_raft_net::{ApplicationCall, HandshakeError, Lineage, Peer, PeerClient, PeerError};
 use bytes::Bytes;
 use prost::Message;
-use proto::balsa::kv::v1 as wire;
-use raft_core::{Index, NodeId};
-use raft_net::{ApplicationCall, HandshakeError, Lineage, Peer, PeerClient, PeerError};
 
 const LEASES: &str = "Leases";
 const HASH: &str = "Hash";

@@ -1,11 +1,11 @@
 //! The errors of a [`Client`](crate::Client).
 
-use kv_statemachine::auth::AuthError;
-use kv_statemachine::{KvError, ReadError};
-use raft_driver::request::{NotDone, RequestError, Unknown};
-use raft_net::ChangeRejection;
-use raft_replica::{CallError, lacks_leader};
-use raft_storage::StorageError;
+use balsa_kv_statemachine::auth::AuthError;
+use balsa_kv_statemachine::{KvError, ReadError};
+use balsa_raft_driver::request::{NotDone, RequestError, Unknown};
+use balsa_raft_net::ChangeRejection;
+use balsa_raft_replica::{CallError, lacks_leader};
+use balsa_raft_storage::StorageError;
 
 /// Why a request failed. Where etcd has a message for the error, this is that message without the
 /// prefix `etcdserver: `. The gRPC API adds the prefix, and its clients match on the result.

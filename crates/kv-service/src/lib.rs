@@ -1,4 +1,4 @@
-//! The key-value store as a running service: [`kv_statemachine`] on a [`raft_replica`] node.
+//! The key-value store as a running service: [`balsa_kv_statemachine`] on a [`balsa_raft_replica`] node.
 //!
 //! A [`Client`] reads, writes and watches keys, and manages leases and locks, within the process.
 //! Its [`Auth`], [`Cluster`] and [`Maintenance`] are for administration, and the gRPC API is built
@@ -13,10 +13,10 @@
 //! use std::sync::Arc;
 //! use std::time::Duration;
 //!
-//! use kv_service::kv_statemachine::{KvStateMachine, PutRequest};
-//! use kv_service::raft_replica::Builder;
-//! use kv_service::raft_storage::memory::{MemoryDisk, MemoryState};
-//! use kv_service::{KvService, KvSettings};
+//! use balsa_kv_service::kv_statemachine::{KvStateMachine, PutRequest};
+//! use balsa_kv_service::raft_replica::Builder;
+//! use balsa_kv_service::raft_storage::memory::{MemoryDisk, MemoryState};
+//! use balsa_kv_service::{KvService, KvSettings};
 //!
 //! # #[tokio::main]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -49,7 +49,7 @@
 //! | `space` | which puts and deletes fit on the disk and into the quota |
 //! | `calls`, `peer_service` | calls between members: lease renewals, hashes, status, leader transfers |
 //!
-//! What must be the same on all replicas is in [`kv_statemachine`]. This crate adds what is local
+//! What must be the same on all replicas is in [`balsa_kv_statemachine`]. This crate adds what is local
 //! to a member: clocks, threads, retries and limits.
 
 mod background;
@@ -77,7 +77,11 @@ pub use planted::Bug;
 pub use service::{KvService, KvSettings};
 
 // The crates whose types appear in this crate's signatures.
-pub use {budget, bytes, kv_statemachine, raft_core, raft_net, raft_replica, raft_storage};
+pub use {
+    balsa_budget as budget, balsa_kv_statemachine as kv_statemachine, balsa_raft_core as raft_core,
+    balsa_raft_net as raft_net, balsa_raft_replica as raft_replica,
+    balsa_raft_storage as raft_storage, bytes,
+};
 
 /// What a server needs beyond the ordinary calls of a [`Client`]: acting for a remote caller,
 /// accounting for its memory, and many watchers or leases on one stream.

@@ -18,9 +18,9 @@
 use std::fs;
 use std::path::Path;
 
-use budget::{Account, Borrower, Limits, Pool};
-use raft_driver::DriverLimits;
-use raft_replica::environment::Environment;
+use balsa_budget::{Account, Borrower, Limits, Pool};
+use balsa_raft_driver::DriverLimits;
+use balsa_raft_replica::environment::Environment;
 
 /// Requests and responses of up to this many bytes need no permit of their own. The permit of their
 /// call covers them.

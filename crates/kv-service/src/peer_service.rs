@@ -2,9 +2,9 @@
 
 use std::sync::{Arc, Weak};
 
+use balsa_raft_net::async_trait::async_trait;
+use balsa_raft_net::{ApplicationService, Page, PeerError};
 use bytes::Bytes;
-use raft_net::async_trait::async_trait;
-use raft_net::{ApplicationService, Page, PeerError};
 
 use crate::background::corruption;
 use crate::calls::{Request, Response};

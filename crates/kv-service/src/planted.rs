@@ -1,5 +1,5 @@
 //! The bugs that can be planted in the service. Compiled only with the feature `planted-bugs`; see
-//! [`raft_core::plant`].
+//! [`balsa_raft_core::plant`].
 
 /// A bug that only the simulation of whole nodes can find; see `docs/known-failures.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

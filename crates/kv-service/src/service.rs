@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use kv_statemachine::background::AutoCompaction;
-use kv_statemachine::{FinishedCompaction, KvStateMachine, MemberAttributes, Reply};
-use raft_replica::{Ending, Opened, Replica, StartError, StartReport, Started};
-use raft_storage::StateStore;
+use balsa_kv_statemachine::background::AutoCompaction;
+use balsa_kv_statemachine::{FinishedCompaction, KvStateMachine, MemberAttributes, Reply};
+use balsa_raft_replica::{Ending, Opened, Replica, StartError, StartReport, Started};
+use balsa_raft_storage::StateStore;
 
 use crate::background::corruption::CorruptionChecks;
 use crate::background::space::{defragment_when_short, keep_alarm};
@@ -193,7 +193,7 @@ fn log_start(
     let StartReport { peer_urls, listens_for_peers, applied, found } = &started.report;
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
-        format_version = raft_net::FORMAT_VERSION,
+        format_version = balsa_raft_net::FORMAT_VERSION,
         max_format_version = settings.max_format_version,
         memory_limit_bytes = memory_limit.bytes(),
         name = settings.name,
@@ -219,7 +219,7 @@ fn log_start(
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use raft_storage::memory::{MemoryDisk, MemoryState};
+    use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
     use tempfile::TempDir;
 
     use super::*;
@@ -229,7 +229,7 @@ pub(crate) mod tests {
         let directory = tempfile::tempdir().expect("create a temp dir");
         // A busy machine must neither make the leader step down nor make a request time out.
         let timeout = std::time::Duration::from_secs(50);
-        let builder = raft_replica::Builder::new()
+        let builder = balsa_raft_replica::Builder::new()
             .data_dir(directory.path())
             .election_timeout(timeout)
             .request_timeout(timeout);

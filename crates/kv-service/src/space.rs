@@ -1,6 +1,6 @@
 //! Decides which writes fit on the disk and into the quota.
 //!
-//! The [engine](raft_replica::space) watches the disk. While it reports a shortage, this node
+//! The [engine](balsa_raft_replica::space) watches the disk. While it reports a shortage, this node
 //! rejects puts before they reach the log, and [raises its alarm](crate::background::space), which
 //! makes all members reject them. Reads, deletes and compactions continue.
 //!
@@ -10,13 +10,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use kv_statemachine::auth::Caller;
-use kv_statemachine::limits::MAX_TOUCHED_BYTES;
-use kv_statemachine::{
+use balsa_kv_statemachine::auth::Caller;
+use balsa_kv_statemachine::limits::MAX_TOUCHED_BYTES;
+use balsa_kv_statemachine::{
     Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, KvError, KvReader, Operation, codec,
 };
-use raft_replica::space::{SpaceLevel, SpaceReport};
-use raft_storage::{SpaceNeeds, StateStore};
+use balsa_raft_replica::space::{SpaceLevel, SpaceReport};
+use balsa_raft_storage::{SpaceNeeds, StateStore};
 use tokio::sync::{Mutex, OwnedRwLockReadGuard, RwLock};
 
 use crate::client::Inner;

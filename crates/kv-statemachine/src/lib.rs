@@ -41,10 +41,10 @@
 //! ```
 //! use std::sync::Arc;
 //!
-//! use kv_statemachine::raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta, Term};
-//! use kv_statemachine::raft_storage::RawStateMachine;
-//! use kv_statemachine::raft_storage::memory::{MemoryDisk, MemoryState};
-//! use kv_statemachine::{KeyRange, KvStateMachine, Operation, PutRequest, RangeRequest, codec};
+//! use balsa_kv_statemachine::raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta, Term};
+//! use balsa_kv_statemachine::raft_storage::RawStateMachine;
+//! use balsa_kv_statemachine::raft_storage::memory::{MemoryDisk, MemoryState};
+//! use balsa_kv_statemachine::{KeyRange, KvStateMachine, Operation, PutRequest, RangeRequest, codec};
 //!
 //! let store = Arc::new(MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES)?);
 //! let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters([NodeId(1)]));
@@ -128,7 +128,9 @@ pub use types::response::{
 };
 
 // The crates whose types appear in this crate's signatures.
-pub use {budget, bytes, raft_core, raft_storage};
+pub use {
+    balsa_budget as budget, balsa_raft_core as raft_core, balsa_raft_storage as raft_storage, bytes,
+};
 
 pub mod auth {
     //! Users, roles and permissions, as in etcd.

@@ -1,7 +1,7 @@
 //! The bugs that can be planted in this crate. Compiled only with the feature `planted-bugs`; see
-//! [`raft_core::plant`].
+//! [`balsa_raft_core::plant`].
 
-use raft_core::Entry;
+use balsa_raft_core::Entry;
 
 use crate::exec::writer::Writer;
 use crate::state::leases;

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use balsa::Node;
+use balsa_node::Node;
 use mimalloc::MiMalloc;
 
 /// The same allocator as the `balsa` binary.

@@ -26,11 +26,11 @@
 use std::fs;
 use std::path::Path;
 
-use kv_statemachine::backup::EtcdMember;
-use raft_core::NodeId;
-use raft_net::PeerAddress;
-use raft_replica::directory::{DataDir, Owner, Restore};
-use raft_replica::membership::{InitialMember, bootstrap_with_ids};
+use balsa_kv_statemachine::backup::EtcdMember;
+use balsa_raft_core::NodeId;
+use balsa_raft_net::PeerAddress;
+use balsa_raft_replica::directory::{DataDir, Owner, Restore};
+use balsa_raft_replica::membership::{InitialMember, bootstrap_with_ids};
 use serde_json::Value;
 
 use crate::builder::NodeBuilder;

@@ -6,25 +6,25 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_service::{
+use balsa_kv_service::{
     AuthSettings, ClientLimits, CorruptionChecks, Inconsistent, KvService, KvSettings, MemoryLimit,
     find_inconsistency,
 };
-use kv_statemachine::KvStateMachine;
-use kv_statemachine::background::AutoCompaction;
-use raft_core::{Limits, SnapshotMeta};
-use raft_driver::DriverLimits;
-use raft_net::Transport;
-use raft_net::listener::Encryption;
-use raft_net::socket::ListenAddress;
-use raft_net::tls::Tls;
-use raft_replica::directory::{DataDir, Owner};
-use raft_replica::environment::Environment;
-use raft_replica::membership::ChangePolicy;
-use raft_replica::space::DiskReserve;
-use raft_replica::{Builder, Observer, StartMode, Threads};
-use raft_storage::memory::{MemoryDisk, MemoryState};
-use raft_storage::{LogFactory, RawStateMachine, SnapshotStore, StateStore, StorageError};
+use balsa_kv_statemachine::KvStateMachine;
+use balsa_kv_statemachine::background::AutoCompaction;
+use balsa_raft_core::{Limits, SnapshotMeta};
+use balsa_raft_driver::DriverLimits;
+use balsa_raft_net::Transport;
+use balsa_raft_net::listener::Encryption;
+use balsa_raft_net::socket::ListenAddress;
+use balsa_raft_net::tls::Tls;
+use balsa_raft_replica::directory::{DataDir, Owner};
+use balsa_raft_replica::environment::Environment;
+use balsa_raft_replica::membership::ChangePolicy;
+use balsa_raft_replica::space::DiskReserve;
+use balsa_raft_replica::{Builder, Observer, StartMode, Threads};
+use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
+use balsa_raft_storage::{LogFactory, RawStateMachine, SnapshotStore, StateStore, StorageError};
 use tokio_util::sync::CancellationToken;
 
 use crate::etcd_files;
@@ -53,7 +53,7 @@ pub struct NodeBuilder {
 pub enum StartError {
     /// A setting, the data directory, the peer port or the cluster prevents startup.
     #[error(transparent)]
-    Replica(#[from] raft_replica::StartError),
+    Replica(#[from] balsa_raft_replica::StartError),
     /// The directory holds etcd's data, which a new, empty store would replace.
     #[error(
         "{directory} holds the data of etcd, and the node would begin with an empty store. To keep \
@@ -84,7 +84,7 @@ impl From<StorageError> for StartError {
 #[derive(Debug)]
 pub struct SettingNames {
     /// The settings that do not depend on the state machine.
-    pub replica: raft_replica::SettingNames,
+    pub replica: balsa_raft_replica::SettingNames,
     /// Stands for [`NodeBuilder::data_dir`].
     pub data_dir: &'static str,
     /// Stands for [`RestoreSource::UncheckedFile`](crate::backup::RestoreSource::UncheckedFile).
@@ -100,7 +100,7 @@ pub struct SettingNames {
 impl SettingNames {
     /// The default: the methods and types of this library.
     pub const LIBRARY: SettingNames = SettingNames {
-        replica: raft_replica::SettingNames {
+        replica: balsa_raft_replica::SettingNames {
             add_member: |member| {
                 format!("`Cluster::member_add` with {}", member.peer_urls.join(","))
             },
@@ -262,7 +262,7 @@ impl NodeBuilder {
     }
 
     /// Uses a custom state store. It must be open with the keyspaces
-    /// [`KvStateMachine::KEYSPACES`](kv_statemachine::KvStateMachine::KEYSPACES).
+    /// [`KvStateMachine::KEYSPACES`](balsa_kv_statemachine::KvStateMachine::KEYSPACES).
     pub fn state_store(mut self, store: Arc<dyn StateStore>) -> NodeBuilder {
         self.store = Some(store);
         self
@@ -399,9 +399,9 @@ fn open_rocksdb(
     memory: MemoryLimit,
     used_by: StoreUse,
 ) -> Result<Arc<dyn StateStore>, StorageError> {
-    use raft_replica::directory::state_dir;
-    use raft_storage::files::scaled;
-    use raft_storage::rocksdb::{RocksConfig, RocksState};
+    use balsa_raft_replica::directory::state_dir;
+    use balsa_raft_storage::files::scaled;
+    use balsa_raft_storage::rocksdb::{RocksConfig, RocksState};
 
     /// A write buffer is limited to the file system's size divided by this number. SST files are as
     /// large as a buffer, and a compaction writes several before it deletes any.

@@ -18,9 +18,9 @@
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use raft_replica::directory::DataDir;
-use raft_storage::StorageError;
-use raft_storage::files::{Files, OsFiles};
+use balsa_raft_replica::directory::DataDir;
+use balsa_raft_storage::StorageError;
+use balsa_raft_storage::files::{Files, OsFiles};
 
 /// The database and the WAL in etcd's data directory.
 pub(crate) const ETCD_DATABASE: &str = "member/snap/db";

@@ -1,6 +1,6 @@
 //! Writes a backup from the data directory of a stopped member.
 //!
-//! The state is [rebuilt](raft_replica::offline) in a temporary store, which is then exported as a
+//! The state is [rebuilt](balsa_raft_replica::offline) in a temporary store, which is then exported as a
 //! running member's would be. Both the store and the unfinished backup are in the directory
 //! `FILE.part`, since the system's directory for temporary files is often in memory.
 
@@ -10,14 +10,14 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{self, Path, PathBuf};
 
 use aws_lc_rs::digest::{self, SHA256};
-use kv_service::MemoryLimit;
-use kv_statemachine::backup::{BackupError, Export};
-use kv_statemachine::{KvStateMachine, KvView};
-use raft_core::Index;
-use raft_net::Application;
-use raft_replica::directory::{DataDir, Owner, member_dir};
-use raft_replica::offline::{ReplayError, StoppedMember};
-use raft_storage::StorageError;
+use balsa_kv_service::MemoryLimit;
+use balsa_kv_statemachine::backup::{BackupError, Export};
+use balsa_kv_statemachine::{KvStateMachine, KvView};
+use balsa_raft_core::Index;
+use balsa_raft_net::Application;
+use balsa_raft_replica::directory::{DataDir, Owner, member_dir};
+use balsa_raft_replica::offline::{ReplayError, StoppedMember};
+use balsa_raft_storage::StorageError;
 
 use crate::builder::{APPLICATION, StoreUse, open_store};
 

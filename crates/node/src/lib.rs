@@ -11,8 +11,8 @@
 //! [`NodeBuilder::join`] make it a member of a larger one.
 //!
 //! ```
-//! use balsa::kv::{KeyRange, RangeRequest};
-//! use balsa::{Consistency, Node};
+//! use balsa_node::kv::{KeyRange, RangeRequest};
+//! use balsa_node::{Consistency, Node};
 //!
 //! # #[tokio::main]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -38,12 +38,12 @@
 //! Other processes reach the store through etcd's API, which `Node::serve` provides. In Rust, they
 //! use the crate [`etcd-client`](https://docs.rs/etcd-client).
 //!
-//! To replicate your own state instead, use the crate [`balsa-raft-replica`](raft_replica), which
+//! To replicate your own state instead, use the crate [`balsa-raft-replica`](balsa_raft_replica), which
 //! is re-exported as [`replica`].
 //!
 //! | Feature | Adds |
 //! |---|---|
-//! | `server` (default) | etcd's gRPC and HTTP API as `Node::serve` and `balsa::api`, and the `balsa` binary |
+//! | `server` (default) | etcd's gRPC and HTTP API as `Node::serve` and `balsa_node::api`, and the `balsa` binary |
 //! | `rocksdb` | the state on disk, so that it can be larger than memory; needs a C++ compiler and libclang |
 //!
 //! Without `rocksdb` the state is in memory. The log and the snapshots are always on disk, so no
@@ -57,27 +57,27 @@ mod export;
 mod node;
 mod restore;
 
+pub use balsa_kv_service::{Client, Consistency, Error};
 pub use builder::{NodeBuilder, StartError};
 pub use bytes::Bytes;
-pub use kv_service::{Client, Consistency, Error};
 pub use node::Node;
 
 #[cfg(feature = "server")]
-pub use etcd_api as api;
-pub use kv_service as service;
-pub use raft_replica as replica;
+pub use balsa_etcd_api as api;
+pub use balsa_kv_service as service;
+pub use balsa_raft_replica as replica;
 
 /// Users, roles and permissions. [`Client::auth`] manages them.
 pub mod auth {
-    pub use kv_service::Auth;
-    pub use kv_statemachine::auth::{Access, AuthChange, AuthError, AuthStatus, Permission};
+    pub use balsa_kv_service::Auth;
+    pub use balsa_kv_statemachine::auth::{Access, AuthChange, AuthError, AuthStatus, Permission};
 }
 
 /// Taking a backup with [`Maintenance::backup`](cluster::Maintenance::backup) or, from a stopped
 /// member, with [`backup::export`], and restoring one with [`NodeBuilder::restore`].
 pub mod backup {
-    pub use kv_service::Backup;
-    pub use raft_replica::offline::StoppedMember;
+    pub use balsa_kv_service::Backup;
+    pub use balsa_raft_replica::offline::StoppedMember;
 
     pub use crate::export::{ExportError, Exported, export};
     pub use crate::restore::{RestoreError, RestoreSource, Restored};
@@ -85,39 +85,41 @@ pub mod backup {
 
 /// Members, their status and their alarms: [`Client::cluster`] and [`Client::maintenance`].
 pub mod cluster {
-    pub use kv_service::{
+    pub use balsa_kv_service::{
         Cluster, FormatVersions, Header, Inconsistent, LeaseCounts, Maintenance, NodeActivity,
         NodeStatus,
     };
-    pub use kv_statemachine::watch::WatchCounts;
-    pub use kv_statemachine::{Activity, Alarm, AlarmKind, FinishedCompaction, HashKv, StateHash};
-    pub use raft_core::{Index, NodeId, RoleName, Term};
-    pub use raft_net::PeerCounts;
-    pub use raft_net::{ChangeRejection, FORMAT_VERSION, MemberChange, MemberStatus};
-    pub use raft_replica::membership::{InitialMember, cluster_id, member_id};
-    pub use raft_replica::{Ending, NotReady};
+    pub use balsa_kv_statemachine::watch::WatchCounts;
+    pub use balsa_kv_statemachine::{
+        Activity, Alarm, AlarmKind, FinishedCompaction, HashKv, StateHash,
+    };
+    pub use balsa_raft_core::{Index, NodeId, RoleName, Term};
+    pub use balsa_raft_net::PeerCounts;
+    pub use balsa_raft_net::{ChangeRejection, FORMAT_VERSION, MemberChange, MemberStatus};
+    pub use balsa_raft_replica::membership::{InitialMember, cluster_id, member_id};
+    pub use balsa_raft_replica::{Ending, NotReady};
 }
 
 /// The arguments of [`NodeBuilder`]'s methods.
 pub mod config {
-    pub use kv_service::{AuthSettings, ClientLimits, CorruptionChecks, MemoryLimit};
-    pub use kv_statemachine::background::AutoCompaction;
-    pub use raft_core::Limits;
-    pub use raft_driver::DriverLimits;
-    pub use raft_net::Transport;
-    pub use raft_net::listener::Encryption;
-    pub use raft_net::local::LocalNetwork;
-    pub use raft_net::socket::ListenAddress;
-    pub use raft_net::tls::{CertFiles, Tls, TlsConfig, TlsError, TlsStatus, TlsVersion};
-    pub use raft_replica::directory::DataDir;
-    pub use raft_replica::environment::{Environment, SimulatedProcess};
-    pub use raft_replica::membership::ChangePolicy;
-    pub use raft_replica::space::DiskReserve;
-    pub use raft_replica::{Observer, StartMode, Threads};
+    pub use balsa_kv_service::{AuthSettings, ClientLimits, CorruptionChecks, MemoryLimit};
+    pub use balsa_kv_statemachine::background::AutoCompaction;
+    pub use balsa_raft_core::Limits;
+    pub use balsa_raft_driver::DriverLimits;
+    pub use balsa_raft_net::Transport;
+    pub use balsa_raft_net::listener::Encryption;
+    pub use balsa_raft_net::local::LocalNetwork;
+    pub use balsa_raft_net::socket::ListenAddress;
+    pub use balsa_raft_net::tls::{CertFiles, Tls, TlsConfig, TlsError, TlsStatus, TlsVersion};
+    pub use balsa_raft_replica::directory::DataDir;
+    pub use balsa_raft_replica::environment::{Environment, SimulatedProcess};
+    pub use balsa_raft_replica::membership::ChangePolicy;
+    pub use balsa_raft_replica::space::DiskReserve;
+    pub use balsa_raft_replica::{Observer, StartMode, Threads};
     #[cfg(feature = "rocksdb")]
-    pub use raft_storage::rocksdb::RocksLogFactory;
-    pub use raft_storage::segments::SegmentLogFactory;
-    pub use raft_storage::{LogFactory, built_in_log_store};
+    pub use balsa_raft_storage::rocksdb::RocksLogFactory;
+    pub use balsa_raft_storage::segments::SegmentLogFactory;
+    pub use balsa_raft_storage::{LogFactory, built_in_log_store};
     pub use tokio_util::sync::CancellationToken;
 
     pub use crate::builder::SettingNames;
@@ -125,9 +127,9 @@ pub mod config {
 
 /// Reading, writing and watching keys: the requests and their responses.
 pub mod kv {
-    pub use kv_service::Watch;
-    pub use kv_statemachine::watch::{Event, EventKind, WatchRequest};
-    pub use kv_statemachine::{
+    pub use balsa_kv_service::Watch;
+    pub use balsa_kv_statemachine::watch::{Event, EventKind, WatchRequest};
+    pub use balsa_kv_statemachine::{
         CompactResponse, Compare, CompareOperand, CompareResult, DeleteRangeRequest,
         DeleteRangeResponse, KeyRange, KeyValue, KvError, PutRequest, PutResponse, RangeRequest,
         RangeResponse, RequestOp, ResponseOp, SortOrder, SortTarget, TxnRequest, TxnResponse,
@@ -136,7 +138,7 @@ pub mod kv {
 
 /// Leases, and the locks and elections that are built on them.
 pub mod lease {
-    pub use kv_service::server::LockKey;
-    pub use kv_service::{ElectionObserver, HeldLease, HeldLock, LeaseTime};
-    pub use kv_statemachine::{GrantLeaseRequest, GrantLeaseResponse};
+    pub use balsa_kv_service::server::LockKey;
+    pub use balsa_kv_service::{ElectionObserver, HeldLease, HeldLock, LeaseTime};
+    pub use balsa_kv_statemachine::{GrantLeaseRequest, GrantLeaseResponse};
 }

@@ -1,14 +1,14 @@
 //! A running node of the key-value store.
 
-use kv_service::{Client, KvService};
-use raft_net::PeerCounts;
-use raft_replica::Ending;
+use balsa_kv_service::{Client, KvService};
+use balsa_raft_net::PeerCounts;
+use balsa_raft_replica::Ending;
 
 /// A running node.
 ///
 /// ```no_run
 /// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
-/// let node = balsa::Node::builder().data_dir("./data").start().await?;
+/// let node = balsa_node::Node::builder().data_dir("./data").start().await?;
 /// let client = node.client();
 /// client.put("colour", "green").await?;
 /// assert!(client.get("colour").await?.is_some());
@@ -35,7 +35,7 @@ impl Node {
     ///
     /// Clients that discover endpoints from the member list also need
     /// [`NodeBuilder::client_urls`](crate::NodeBuilder::client_urls). For TLS, other options or
-    /// Raft's metrics at `/metrics`, use [`Server::start`](etcd_api::Server::start).
+    /// Raft's metrics at `/metrics`, use [`Server::start`](balsa_etcd_api::Server::start).
     ///
     /// # Errors
     ///
@@ -44,12 +44,12 @@ impl Node {
     pub fn serve(
         &self,
         address: impl std::net::ToSocketAddrs,
-    ) -> Result<etcd_api::Server, etcd_api::ServeError> {
-        etcd_api::Server::bind(address, self.client())
+    ) -> Result<balsa_etcd_api::Server, balsa_etcd_api::ServeError> {
+        balsa_etcd_api::Server::bind(address, self.client())
     }
 
     /// The traffic with each peer; empty without gRPC.
-    pub fn peer_counts(&self) -> Vec<(raft_core::NodeId, PeerCounts)> {
+    pub fn peer_counts(&self) -> Vec<(balsa_raft_core::NodeId, PeerCounts)> {
         self.client().cluster().peer_counts().into_iter().collect()
     }
 

@@ -8,14 +8,14 @@ use std::io::{self, BufReader, Cursor, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::digest::{self, SHA256, SHA256_OUTPUT_LEN};
+use balsa_kv_statemachine::backup::{BackupError, EtcdMember, Imported, import};
+use balsa_raft_core::{HardState, NodeId};
+use balsa_raft_replica::StartError;
+use balsa_raft_replica::directory::{self, Owner};
+use balsa_raft_replica::identity::ClusterRecord;
+use balsa_raft_replica::membership::restored_cluster_id;
+use balsa_raft_storage::{LogWrite, RawStateMachine, StorageError};
 use bytes::Bytes;
-use kv_statemachine::backup::{BackupError, EtcdMember, Imported, import};
-use raft_core::{HardState, NodeId};
-use raft_replica::StartError;
-use raft_replica::directory::{self, Owner};
-use raft_replica::identity::ClusterRecord;
-use raft_replica::membership::restored_cluster_id;
-use raft_storage::{LogWrite, RawStateMachine, StorageError};
 
 use crate::builder::{NodeBuilder, SettingNames, StoreUse, open_store};
 use crate::etcd_files::{ETCD_DATABASE, ETCD_WAL, create_guard, wal_files};

@@ -35,8 +35,8 @@
 //! ```
 //! use std::collections::{BTreeMap, VecDeque};
 //!
-//! use raft_core::bytes::Bytes;
-//! use raft_core::{
+//! use balsa_raft_core::bytes::Bytes;
+//! use balsa_raft_core::{
 //!     Config, Effect, Effects, Entry, EntryKind, Event, HardState, Incarnation, Membership,
 //!     Message, NodeId, Proposal, Raft, Reply, RoleName, Saved, SnapshotMeta, Ticket, Time, WriteOp,
 //! };

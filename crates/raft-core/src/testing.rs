@@ -10,7 +10,7 @@
 //! | Log Matching (figure 3) | [`Entries`] |
 //! | State Machine Safety, Leader Completeness (figure 3) | [`Committed`] |
 //!
-//! The golden scripts (`tests/scripts`), the simulator and its model checker (`sim::explore`) use
+//! The golden scripts (`tests/scripts`), the simulator and its model checker (`balsa_sim::explore`) use
 //! these types. Each also checks properties of disks, memberships and reads that are not in the
 //! paper.
 

@@ -7,8 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use raft_core::{Entry, Event, Incarnation, Index, NodeId, Position, SnapshotMeta, Term, Ticket};
-use raft_storage::{RawStateMachine, SnapshotStore, StorageError};
+use balsa_raft_core::{
+    Entry, Event, Incarnation, Index, NodeId, Position, SnapshotMeta, Term, Ticket,
+};
+use balsa_raft_storage::{RawStateMachine, SnapshotStore, StorageError};
 
 use crate::error::Fatal;
 use crate::queues::{ApplyInbox, ApplyItem, Notice, Output, PreparedSnapshot, PurgeBound};

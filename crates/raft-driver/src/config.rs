@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use raft_core::Config;
-use raft_net::codec::{MAX_CHUNK_BYTES, MAX_CONTENT_BYTES, MAX_ENTRIES};
+use balsa_raft_core::Config;
+use balsa_raft_net::codec::{MAX_CHUNK_BYTES, MAX_CONTENT_BYTES, MAX_ENTRIES};
 
 /// The driver's configuration, which is fixed while it runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,7 +64,7 @@ pub struct InvalidLimit {
     pub most: u64,
 }
 
-/// The driver's limits. The workers' inboxes need none, since these and [`raft_core::Limits`] bound
+/// The driver's limits. The workers' inboxes need none, since these and [`balsa_raft_core::Limits`] bound
 /// their contents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DriverLimits {

@@ -1,8 +1,8 @@
 //! A single-threaded driver that owns all workers and their inboxes.
 
-use raft_core::{Index, Status, Term, Time, WriteOp};
-use raft_net::TransportEvent;
-use raft_storage::RawStateMachine;
+use balsa_raft_core::{Index, Status, Term, Time, WriteOp};
+use balsa_raft_net::TransportEvent;
+use balsa_raft_storage::RawStateMachine;
 
 use crate::config::DriverConfig;
 use crate::error::{Fatal, OpenError};
@@ -187,7 +187,7 @@ impl<S: RawStateMachine> Driver<S> {
         self.workers.raft.status()
     }
 
-    /// See [`raft_core::Raft::term_at`].
+    /// See [`balsa_raft_core::Raft::term_at`].
     pub fn term_at(&self, index: Index) -> Option<Term> {
         self.workers.raft.term_at(index)
     }

@@ -1,7 +1,7 @@
 //! Errors that stop a driver or keep it from starting.
 
-use raft_core::{NodeId, Position, RestoreError};
-use raft_storage::StorageError;
+use balsa_raft_core::{NodeId, Position, RestoreError};
+use balsa_raft_storage::StorageError;
 
 use crate::config::InvalidLimit;
 

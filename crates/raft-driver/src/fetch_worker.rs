@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_core::{Delivery, Event, NodeId, SnapshotMeta, Term, Time, TransferId};
-use raft_net::{
+use balsa_raft_core::{Delivery, Event, NodeId, SnapshotMeta, Term, Time, TransferId};
+use balsa_raft_net::{
     Backoff, Frame, FrameBody, Progress, SnapshotChunk, SnapshotHeader, SnapshotProgress,
 };
-use raft_storage::{ChunkSink, LogReader, SnapshotSource, SnapshotStore, StorageError};
+use balsa_raft_storage::{ChunkSink, LogReader, SnapshotSource, SnapshotStore, StorageError};
 
 use crate::config::DriverLimits;
 use crate::error::Fatal;
@@ -399,7 +399,7 @@ impl Sending {
     }
 }
 
-/// The snapshot being received, and those that the core ([`raft_core::Raft`]) has not yet decided
+/// The snapshot being received, and those that the core ([`balsa_raft_core::Raft`]) has not yet decided
 /// to install or discard.
 #[derive(Default)]
 struct ReceivedSnapshots {

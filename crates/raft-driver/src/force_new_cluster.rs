@@ -13,13 +13,13 @@
 //! - **Entries 6 and 7 are kept.** The lost majority may have acknowledged them. If it did
 //!   not, their clients got the error that the outcome is unknown.
 //! - **The cluster id and the member's id are kept.** The caller must have made a new
-//!   [`Epoch`](raft_net::Epoch) durable, which keeps out all nodes of the old history, including
+//!   [`Epoch`](balsa_raft_net::Epoch) durable, which keeps out all nodes of the old history, including
 //!   those that this member has never heard of.
 //! - **The change is atomic.** After a crash the log either has the entry or not. Without it, the
 //!   start can be repeated.
 
-use raft_core::{Entry, EntryKind, HardState, Membership, NodeId, Saved};
-use raft_storage::{LogStore, LogWrite};
+use balsa_raft_core::{Entry, EntryKind, HardState, Membership, NodeId, Saved};
+use balsa_raft_storage::{LogStore, LogWrite};
 
 use crate::error::OpenError;
 

@@ -20,12 +20,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bytes::Bytes;
-use raft_core::{Index, NodeId, PeerState, RoleName, Status, Step, Time, planted};
-use raft_net::{
+use balsa_raft_core::{Index, NodeId, PeerState, RoleName, Status, Step, Time, planted};
+use balsa_raft_net::{
     Application, ClusterView, HandshakeError, JoinRequest, JoinStatus, MemberStatus, Newcomer,
     NodeReport,
 };
+use bytes::Bytes;
 
 /// A member counts as gone after this many election timeouts without a response to the leader.
 pub const GONE_TIMEOUTS: u32 = 5;

@@ -7,7 +7,7 @@
 
 use std::cmp::Reverse;
 
-use raft_core::{Index, NodeId, PeerState, RoleName, Status};
+use balsa_raft_core::{Index, NodeId, PeerState, RoleName, Status};
 
 /// For how many checks in a row a member must be fit before the first handover.
 const FIT_CHECKS: u32 = 5;

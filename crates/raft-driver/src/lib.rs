@@ -1,5 +1,5 @@
 //! Performs the effects of the Raft protocol: disk writes, messages to peers and responses to
-//! clients. The protocol itself is in `raft_core` ("the core"), which takes events and returns
+//! clients. The protocol itself is in `balsa_raft_core` ("the core"), which takes events and returns
 //! effects.
 //!
 //! The work is split among five workers. Each is a struct whose `run` method processes its inbox
@@ -28,14 +28,14 @@
 //! use std::sync::Arc;
 //! use std::time::Duration;
 //!
-//! use raft_driver::raft_core::{Config, Incarnation, Membership, NodeId, SnapshotMeta, Time};
-//! use raft_driver::raft_net::TransportEvent;
-//! use raft_driver::raft_storage::RawStateMachine;
-//! use raft_driver::raft_storage::memory::{MemoryFiles, MemoryLog, MemoryLogDisk};
-//! use raft_driver::raft_storage::snapshots::FileSnapshots;
-//! use raft_driver::recovery::Stores;
-//! use raft_driver::request::{CallId, Done, RequestBody};
-//! use raft_driver::{Driver, DriverConfig, Worker};
+//! use balsa_raft_driver::raft_core::{Config, Incarnation, Membership, NodeId, SnapshotMeta, Time};
+//! use balsa_raft_driver::raft_net::TransportEvent;
+//! use balsa_raft_driver::raft_storage::RawStateMachine;
+//! use balsa_raft_driver::raft_storage::memory::{MemoryFiles, MemoryLog, MemoryLogDisk};
+//! use balsa_raft_driver::raft_storage::snapshots::FileSnapshots;
+//! use balsa_raft_driver::recovery::Stores;
+//! use balsa_raft_driver::request::{CallId, Done, RequestBody};
+//! use balsa_raft_driver::{Driver, DriverConfig, Worker};
 //!
 //! fn replicate<S: RawStateMachine>(
 //!     new_machine: impl Fn(SnapshotMeta) -> S,
@@ -85,8 +85,8 @@
 //!         }
 //!     }
 //! }
-//! # use raft_driver::raft_storage::memory::{MemoryDisk, MemoryState};
-//! # use testkit::journal::{Journal, SPACES};
+//! # use balsa_raft_driver::raft_storage::memory::{MemoryDisk, MemoryState};
+//! # use balsa_testkit::journal::{Journal, SPACES};
 //! # let store = || Arc::new(MemoryState::open(&MemoryDisk::new(), &SPACES).expect("open store"));
 //! # let reply = replicate(|bootstrap| Journal::open(store(), bootstrap), "x = 1")?;
 //! # assert_eq!(reply.text, "x = 1");
@@ -134,4 +134,7 @@ pub use queues::Worker;
 pub use workers::{AnyWorker, Found, Workers};
 
 // The crates whose types appear in this crate's signatures.
-pub use {bytes, raft_core, raft_net, raft_storage};
+pub use {
+    balsa_raft_core as raft_core, balsa_raft_net as raft_net, balsa_raft_storage as raft_storage,
+    bytes,
+};

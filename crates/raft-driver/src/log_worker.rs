@@ -12,10 +12,10 @@
 
 use std::sync::Arc;
 
-use raft_core::{
+use balsa_raft_core::{
     Entry, Event, Index, NodeId, SnapshotMeta, TransferId, Write, WriteOp, WriteSeq, planted,
 };
-use raft_storage::{LogStore, LogWrite, SnapshotStore, StorageError};
+use balsa_raft_storage::{LogStore, LogWrite, SnapshotStore, StorageError};
 
 use crate::error::Fatal;
 use crate::queues::{ApplyItem, FetchItem, LogInbox, Output, PurgeBound};

@@ -1,9 +1,9 @@
 //! The bugs that can be planted in the driver, and their code. Compiled only with the feature
-//! `planted-bugs`; see [`raft_core::plant`].
+//! `planted-bugs`; see [`balsa_raft_core::plant`].
 
-use raft_core::{HardState, NodeId, SnapshotMeta, TransferId};
-use raft_net::ClusterView;
-use raft_storage::LogWrite;
+use balsa_raft_core::{HardState, NodeId, SnapshotMeta, TransferId};
+use balsa_raft_net::ClusterView;
+use balsa_raft_storage::LogWrite;
 
 use crate::error::Fatal;
 use crate::log_worker::LogWorker;

@@ -15,14 +15,14 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::time::Duration;
 
-use raft_core::{
+use balsa_raft_core::{
     Entry, Event, Ignored, Index, Membership, NodeId, Position, Rejection, RoleName, Round,
     SnapshotMeta, StepDownReason, StopReason, Term, Ticket, TransferId, Write,
 };
-use raft_net::{
+use balsa_raft_net::{
     Frame, HandshakeError, SnapshotChunk, SnapshotHeader, SnapshotProgress, TransportEvent,
 };
-use raft_storage::{SnapshotJob, StorageError};
+use balsa_raft_storage::{SnapshotJob, StorageError};
 
 use crate::request::{Request, Response, Waiter};
 
@@ -168,7 +168,7 @@ pub struct FetchInbox {
 
 /// A task of the fetch worker.
 pub enum FetchItem {
-    /// Read entries; see [`raft_core::Effect::Fetch`].
+    /// Read entries; see [`balsa_raft_core::Effect::Fetch`].
     Read {
         /// The id of this read, echoed in the result.
         id: u64,
@@ -420,7 +420,7 @@ impl<R> Default for Outgoing<R> {
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Notice {
-    /// See [`raft_core::Effect::RoleChanged`].
+    /// See [`balsa_raft_core::Effect::RoleChanged`].
     RoleChanged {
         /// The role now.
         role: RoleName,
@@ -429,21 +429,21 @@ pub enum Notice {
         /// The leader of this term, if known.
         leader: Option<NodeId>,
     },
-    /// See [`raft_core::Effect::SteppedDown`].
+    /// See [`balsa_raft_core::Effect::SteppedDown`].
     SteppedDown {
         /// Why.
         reason: StepDownReason,
         /// The node to which leadership was transferred, or which has a higher term.
         other: Option<NodeId>,
     },
-    /// See [`raft_core::Effect::MembershipChanged`].
+    /// See [`balsa_raft_core::Effect::MembershipChanged`].
     MembershipChanged {
         /// The index of the entry that holds it.
         index: Index,
         /// The current membership.
         membership: Membership,
     },
-    /// See [`raft_core::Effect::Ignored`].
+    /// See [`balsa_raft_core::Effect::Ignored`].
     Ignored {
         /// The sender, if a peer sent it.
         from: Option<NodeId>,
@@ -479,7 +479,7 @@ pub enum Notice {
         /// again later.
         fits: bool,
     },
-    /// See [`raft_core::Effect::NeedsAnotherSnapshot`].
+    /// See [`balsa_raft_core::Effect::NeedsAnotherSnapshot`].
     NeedsAnotherSnapshot(NodeId),
     /// Taking a snapshot failed. The core tries again later.
     SnapshotFailed(StorageError),

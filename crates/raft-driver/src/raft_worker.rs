@@ -1,6 +1,6 @@
 //! The Raft worker: runs the protocol.
 //!
-//! The protocol is [`raft_core::Raft`], "the core". Each step passes the core an event, and this
+//! The protocol is [`balsa_raft_core::Raft`], "the core". Each step passes the core an event, and this
 //! worker routes the resulting effects to other workers, peers and clients. Each request has a
 //! [`Ticket`], which the core returns with the response.
 //!
@@ -29,15 +29,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use bytes::Bytes;
-use raft_core::{
+use balsa_raft_core::{
     Body, Change, Effect, Effects, Event, Ignored, Incarnation, Index, Leave, Membership, Message,
     NodeId, Position, Proposal, Raft, Rejection, Reply, RequestId, RoleName, Round, Status, Step,
     StopReason, Term, Ticket, Time, planted,
 };
-use raft_net::{
+use balsa_raft_net::{
     ForwardOutcome, ForwardRejection, Frame, FrameBody, HandshakeError, TransportEvent,
 };
+use bytes::Bytes;
 
 use crate::queues::{ApplyItem, FetchItem, Notice, Output, RaftInbox};
 use crate::request::{
@@ -79,7 +79,7 @@ impl RaftWorker {
     /// it has one. `command_formats` are those that its state machine can apply.
     pub fn new(
         raft: Raft,
-        config: &raft_core::Config,
+        config: &balsa_raft_core::Config,
         storage_id: Option<u64>,
         command_formats: RangeInclusive<u8>,
     ) -> RaftWorker {

@@ -16,8 +16,8 @@
 
 use std::sync::Arc;
 
-use raft_core::{Index, LogSummary, Position, RestoreError, Saved, SnapshotMeta};
-use raft_storage::{
+use balsa_raft_core::{Index, LogSummary, Position, RestoreError, Saved, SnapshotMeta};
+use balsa_raft_storage::{
     LogStore, LogWrite, RawStateMachine, RecoveredLog, SnapshotStore, StorageError,
 };
 
@@ -37,7 +37,7 @@ pub struct Stores<S> {
 /// The result of [`recover`].
 #[derive(Debug)]
 pub struct Recovered {
-    /// For [`raft_core::Raft::restore`].
+    /// For [`balsa_raft_core::Raft::restore`].
     pub saved: Saved,
     /// How far the log may be purged now.
     pub purge_bound: PurgeBound,

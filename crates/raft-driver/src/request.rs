@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use balsa_raft_core::{Change, Entry, Index, NodeId, Position, Rejection, Ticket, Time};
 use bytes::Bytes;
-use raft_core::{Change, Entry, Index, NodeId, Position, Rejection, Ticket, Time};
 
 use crate::config::DriverLimits;
 
@@ -138,7 +138,7 @@ pub enum RequestError {
 
 /// The maximum size of a command, in bytes. A larger one would not fit into a message between
 /// nodes, so its entry could not be replicated and no later entry could be committed.
-pub const MAX_COMMAND_BYTES: usize = raft_net::codec::MAX_CONTENT_BYTES;
+pub const MAX_COMMAND_BYTES: usize = balsa_raft_net::codec::MAX_CONTENT_BYTES;
 
 /// Why a request was definitely not performed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

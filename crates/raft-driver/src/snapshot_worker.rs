@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use raft_core::{Event, SnapshotMeta};
-use raft_storage::{SnapshotJob, SnapshotStore, StorageError};
+use balsa_raft_core::{Event, SnapshotMeta};
+use balsa_raft_storage::{SnapshotJob, SnapshotStore, StorageError};
 
 use crate::queues::{ApplyItem, Notice, Output, PreparedSnapshot, SnapshotInbox};
 

@@ -1,7 +1,7 @@
 //! Opens the five workers of a node, and gives them a common interface.
 
-use raft_core::{Position, Raft, Status, Term, Time};
-use raft_storage::RawStateMachine;
+use balsa_raft_core::{Position, Raft, Status, Term, Time};
+use balsa_raft_storage::RawStateMachine;
 
 use crate::apply_worker::ApplyWorker;
 use crate::config::DriverConfig;

@@ -5,9 +5,11 @@
 use std::io::{self, BufWriter, Read, Write};
 use std::ops::RangeInclusive;
 
+use balsa_raft_core::{Entry, EntryKind, Index, Position, SnapshotMeta, planted};
+use balsa_raft_storage::{
+    RawStateMachine, SnapshotJob, SnapshotSink, SnapshotSource, StorageError,
+};
 use bytes::{Buf, Bytes};
-use raft_core::{Entry, EntryKind, Index, Position, SnapshotMeta, planted};
-use raft_storage::{RawStateMachine, SnapshotJob, SnapshotSink, SnapshotSource, StorageError};
 
 use crate::decode;
 use crate::ledger::{Ledger, Outcome};

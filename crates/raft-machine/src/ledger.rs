@@ -16,8 +16,8 @@
 
 use std::collections::BTreeMap;
 
+use balsa_raft_core::{Membership, Position, SnapshotMeta, planted};
 use bytes::Bytes;
-use raft_core::{Membership, Position, SnapshotMeta, planted};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

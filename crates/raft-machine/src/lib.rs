@@ -12,9 +12,9 @@
 //! applying it (Raft thesis, section 6.3):
 //!
 //! ```
-//! use raft_core::{Entry, EntryKind, Index, SnapshotMeta, Term};
-//! use raft_machine::{Applier, Commands, FORMAT, Outcome, Replicated, Session};
-//! use raft_storage::RawStateMachine;
+//! use balsa_raft_core::{Entry, EntryKind, Index, SnapshotMeta, Term};
+//! use balsa_raft_machine::{Applier, Commands, FORMAT, Outcome, Replicated, Session};
+//! use balsa_raft_storage::RawStateMachine;
 //!
 //! #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 //! struct Counter(u64);
@@ -45,7 +45,7 @@
 //! applier.apply(&[entry(1), entry(2)], &|_| true, &mut outcomes)?;
 //! assert_eq!(outcomes, [Some(Outcome::Applied(vec![5])), Some(Outcome::Duplicate(vec![5]))]);
 //! assert_eq!(applier.state().0, 5);
-//! # Ok::<(), raft_machine::BoxError>(())
+//! # Ok::<(), balsa_raft_machine::BoxError>(())
 //! ```
 
 mod applier;

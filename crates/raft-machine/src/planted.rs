@@ -1,5 +1,5 @@
 //! The bugs that can be planted in exactly-once writes. Compiled only with the feature
-//! `planted-bugs`; see [`raft_core::plant`].
+//! `planted-bugs`; see [`balsa_raft_core::plant`].
 
 /// A bug that applies a write twice; see `docs/known-failures.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

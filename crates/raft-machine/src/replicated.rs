@@ -10,7 +10,7 @@ use crate::state_machine::{Batch, BoxError, Row, SnapshotWriter, StateMachine};
 /// A replicated state that fits in memory. Every type that implements this is a [`StateMachine`].
 ///
 /// ```
-/// # use raft_machine as raft_replica;
+/// # use balsa_raft_machine as balsa_raft_replica;
 /// use serde::{Deserialize, Serialize};
 ///
 /// #[derive(Clone, Default, Serialize, Deserialize)]
@@ -21,7 +21,7 @@ use crate::state_machine::{Batch, BoxError, Row, SnapshotWriter, StateMachine};
 /// #[derive(Serialize, Deserialize)]
 /// struct Add(u32);
 ///
-/// impl raft_replica::Replicated for Counter {
+/// impl balsa_raft_replica::Replicated for Counter {
 ///     type Command = Add;
 ///     type Reply = u64;
 ///

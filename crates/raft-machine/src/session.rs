@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use balsa_raft_core::{Index, planted};
 use bytes::Bytes;
-use raft_core::{Index, planted};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

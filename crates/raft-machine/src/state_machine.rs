@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 
-use raft_core::{Entry, Index};
+use balsa_raft_core::{Entry, Index};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -34,8 +34,8 @@ pub type SnapshotWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), BoxError>
 /// ```
 /// use std::collections::BTreeMap;
 /// use std::io::Read;
-/// # use raft_machine as raft_replica;
-/// use raft_replica::{Batch, BoxError, Row, SnapshotWriter, StateMachine};
+/// # use balsa_raft_machine as balsa_raft_replica;
+/// use balsa_raft_replica::{Batch, BoxError, Row, SnapshotWriter, StateMachine};
 ///
 /// struct Accounts {
 ///     balances: BTreeMap<String, i64>,
@@ -193,7 +193,7 @@ impl<S: StateMachine> Batch<'_, S> {
         mut apply: impl FnMut(S::Command) -> Result<S::Reply, BoxError>,
     ) -> Result<RowChanges, BoxError> {
         for (entry, proposal) in self.entries.iter().zip(self.proposals) {
-            raft_storage::advance(&mut self.ledger.applied, entry);
+            balsa_raft_storage::advance(&mut self.ledger.applied, entry);
             let outcome = proposal.map(|proposal| self.ledger.apply(proposal, &mut apply));
             self.outcomes.push(outcome.transpose()?);
         }

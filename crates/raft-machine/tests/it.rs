@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use balsa_raft_core::{Entry, EntryKind, Index, Position, SnapshotMeta, Term};
+use balsa_raft_machine::{Applier, Commands, FORMAT, Outcome, Replicated, Session};
+use balsa_raft_storage::memory::MemoryFiles;
+use balsa_raft_storage::snapshots::FileSnapshots;
+use balsa_raft_storage::{RawStateMachine, SnapshotStore, StorageError};
 use bytes::Bytes;
-use raft_core::{Entry, EntryKind, Index, Position, SnapshotMeta, Term};
-use raft_machine::{Applier, Commands, FORMAT, Outcome, Replicated, Session};
-use raft_storage::memory::MemoryFiles;
-use raft_storage::snapshots::FileSnapshots;
-use raft_storage::{RawStateMachine, SnapshotStore, StorageError};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Serialize, Deserialize)]

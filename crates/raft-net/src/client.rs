@@ -4,10 +4,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use balsa_proto::balsa::raft::v1 as wire;
+use balsa_raft_core::NodeId;
 use bytes::Bytes;
 use prost::Message;
-use proto::balsa::raft::v1 as wire;
-use raft_core::NodeId;
 
 use crate::address::PeerAddress;
 use crate::codec::{DecodeError, calls};

@@ -11,11 +11,11 @@
 
 use std::fmt;
 
-use bytes::Bytes;
-use raft_core::{
+use balsa_raft_core::{
     Index, Message, NodeId, Position, Rejection, RequestId, SnapshotMeta, Term, TransferId,
 };
-use raft_storage::Chunk;
+use balsa_raft_storage::Chunk;
+use bytes::Bytes;
 
 /// One message between two nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]

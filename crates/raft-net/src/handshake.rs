@@ -5,7 +5,7 @@
 //! both sides first identify themselves, and close the connection if the other side is not the
 //! expected one.
 
-use raft_core::{Incarnation, NodeId};
+use balsa_raft_core::{Incarnation, NodeId};
 
 use crate::frame::Lane;
 use crate::lineage::{Application, Epoch, Lineage};

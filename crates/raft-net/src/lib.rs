@@ -22,8 +22,8 @@
 //! A transport encodes a frame, and its peer decodes it:
 //!
 //! ```
-//! use raft_net::raft_core::{Body, Message, NodeId, Term};
-//! use raft_net::{Frame, FrameBody, codec};
+//! use balsa_raft_net::raft_core::{Body, Message, NodeId, Term};
+//! use balsa_raft_net::{Frame, FrameBody, codec};
 //!
 //! let body = Body::VoteReply { granted: true };
 //! let message = Message { from: NodeId(1), to: NodeId(2), term: Term(1), body };
@@ -89,6 +89,8 @@ pub use transport::{
 };
 
 // The crates whose types appear in this crate's signatures.
-pub use {async_trait, bytes, http, raft_core, raft_storage};
+pub use {
+    async_trait, balsa_raft_core as raft_core, balsa_raft_storage as raft_storage, bytes, http,
+};
 #[cfg(feature = "grpc")]
 pub use {tokio_util, tonic};

@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use raft_core::{Incarnation, Index, Membership, NodeId};
+use balsa_raft_core::{Incarnation, Index, Membership, NodeId};
 
 use crate::lineage::{Application, Lineage};
 
@@ -189,7 +189,7 @@ pub enum ChangeFailure {
 /// The outcome of a change.
 pub type ChangeOutcome = Result<Changed, ChangeFailure>;
 
-/// A node's request to be a member at its current address. `raft_driver::join` describes how the
+/// A node's request to be a member at its current address. `balsa_raft_driver::join` describes how the
 /// leader decides.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinRequest {

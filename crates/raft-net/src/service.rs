@@ -18,10 +18,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use balsa_proto::balsa::raft::v1 as wire;
+use balsa_raft_core::NodeId;
 use bytes::Bytes;
 use prost::Message;
-use proto::balsa::raft::v1 as wire;
-use raft_core::NodeId;
 
 use crate::codec::calls;
 use crate::handshake::{HandshakeError, Hello, Welcome, check_version};

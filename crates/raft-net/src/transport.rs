@@ -18,8 +18,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use balsa_raft_core::{Incarnation, NodeId};
 use bytes::Bytes;
-use raft_core::{Incarnation, NodeId};
 
 use crate::address::PeerAddress;
 use crate::codec::DecodeError;

@@ -6,13 +6,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_core::{Limits, SnapshotMeta};
-use raft_driver::DriverLimits;
-use raft_net::listener::Encryption;
-use raft_net::socket::ListenAddress;
-use raft_net::tls::Tls;
-use raft_net::{Application, Transport};
-use raft_storage::{LogFactory, SnapshotStore};
+use balsa_raft_core::{Limits, SnapshotMeta};
+use balsa_raft_driver::DriverLimits;
+use balsa_raft_net::listener::Encryption;
+use balsa_raft_net::socket::ListenAddress;
+use balsa_raft_net::tls::Tls;
+use balsa_raft_net::{Application, Transport};
+use balsa_raft_storage::{LogFactory, SnapshotStore};
 use tokio_util::sync::CancellationToken;
 
 use crate::directory::DataDir;
@@ -31,7 +31,7 @@ use crate::workers::{Observer, Threads};
 ///
 /// For a [`StateMachine`](crate::StateMachine) `S`, begin with
 /// [`ReplicatedNode::builder`](crate::ReplicatedNode::builder). For a
-/// [`RawStateMachine`](raft_storage::RawStateMachine), begin with [`Builder::new`] and continue with
+/// [`RawStateMachine`](balsa_raft_storage::RawStateMachine), begin with [`Builder::new`] and continue with
 /// [`Builder::open`].
 ///
 /// Most programs need only [`name`](Builder::name), [`data_dir`](Builder::data_dir),
@@ -257,9 +257,9 @@ impl<S> Builder<S> {
     ///
     /// ```no_run
     /// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
-    /// use raft_net::tls::{Tls, TlsConfig};
+    /// use balsa_raft_net::tls::{Tls, TlsConfig};
     ///
-    /// let opened = raft_replica::Builder::new()
+    /// let opened = balsa_raft_replica::Builder::new()
     ///     .name("a")
     ///     .initial_members([("a", "https://10.0.0.1:2380"), ("b", "https://10.0.0.2:2380")])
     ///     .listen_peer("10.0.0.1:2380".parse::<std::net::SocketAddr>()?)
@@ -283,10 +283,10 @@ impl<S> Builder<S> {
     }
 
     /// Caps the format version that the cluster uses, so that its members can be downgraded. The
-    /// default and the maximum is [`FORMAT_VERSION`](raft_net::FORMAT_VERSION). This has no effect
+    /// default and the maximum is [`FORMAT_VERSION`](balsa_raft_net::FORMAT_VERSION). This has no effect
     /// on a version that is already in use.
     pub fn max_format_version(mut self, version: u32) -> Self {
-        self.settings.max_format_version = version.clamp(1, raft_net::FORMAT_VERSION);
+        self.settings.max_format_version = version.clamp(1, balsa_raft_net::FORMAT_VERSION);
         self
     }
 
@@ -328,7 +328,7 @@ impl<S> Builder<S> {
     /// current values.
     ///
     /// ```
-    /// let builder = raft_replica::Builder::new().raft_limits(|limits| limits.message_entries = 64);
+    /// let builder = balsa_raft_replica::Builder::new().raft_limits(|limits| limits.message_entries = 64);
     /// ```
     pub fn raft_limits(mut self, change: impl FnOnce(&mut Limits)) -> Self {
         change(&mut self.settings.raft_limits);
@@ -373,8 +373,8 @@ impl<S> Builder<S> {
         self
     }
 
-    /// Chooses the store of the log: [segments](raft_storage::segments::SegmentLogFactory),
-    /// `raft_storage::rocksdb::RocksLogFactory` or your own. The members of a cluster may differ.
+    /// Chooses the store of the log: [segments](balsa_raft_storage::segments::SegmentLogFactory),
+    /// `balsa_raft_storage::rocksdb::RocksLogFactory` or your own. The members of a cluster may differ.
     ///
     /// The data directory records the store, and a start with another one fails. Without this
     /// setting, an existing directory keeps its built-in store, and a new one gets segments.
@@ -390,7 +390,7 @@ impl<S> Builder<S> {
     }
 
     /// Uses a custom transport instead of gRPC, such as one of a
-    /// [`LocalNetwork`](raft_net::local::LocalNetwork). All features work on any transport. The
+    /// [`LocalNetwork`](balsa_raft_net::local::LocalNetwork). All features work on any transport. The
     /// listen addresses, the source address and the certificates for peers apply only to gRPC.
     pub fn transport(mut self, transport: Arc<dyn Transport>) -> Self {
         self.settings.transport.custom = Some(transport);

@@ -26,12 +26,12 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use raft_core::{NodeId, SnapshotMeta};
-use raft_storage::files::{Files, Lock, OsFiles, ReadOnlyFiles, read_file, replace_file};
-use raft_storage::memory::MemoryFiles;
-use raft_storage::segments::SegmentLogFactory;
-use raft_storage::snapshots::FileSnapshots;
-use raft_storage::{
+use balsa_raft_core::{NodeId, SnapshotMeta};
+use balsa_raft_storage::files::{Files, Lock, OsFiles, ReadOnlyFiles, read_file, replace_file};
+use balsa_raft_storage::memory::MemoryFiles;
+use balsa_raft_storage::segments::SegmentLogFactory;
+use balsa_raft_storage::snapshots::FileSnapshots;
+use balsa_raft_storage::{
     DirectoryId, LogDirectory, LogFactory, LogStore, SnapshotStore, StorageError,
     built_in_log_store,
 };
@@ -494,7 +494,7 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::symlink;
 
-    use raft_storage::testing::{Outage, SimFiles};
+    use balsa_raft_storage::testing::{Outage, SimFiles};
 
     use super::*;
 

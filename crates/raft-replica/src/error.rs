@@ -3,10 +3,10 @@
 use std::io;
 use std::path::PathBuf;
 
-use raft_core::{NodeId, StopReason};
-use raft_driver::OpenError;
-use raft_net::{InvalidAddress, ListenError};
-use raft_storage::StorageError;
+use balsa_raft_core::{NodeId, StopReason};
+use balsa_raft_driver::OpenError;
+use balsa_raft_net::{InvalidAddress, ListenError};
+use balsa_raft_storage::StorageError;
 
 use crate::workers::Ending;
 
@@ -25,7 +25,7 @@ pub enum StartError {
     Storage(#[from] StorageError),
     /// The function that opens the state machine has failed.
     #[error("cannot open the state machine: {0}")]
-    StateMachine(raft_machine::BoxError),
+    StateMachine(balsa_raft_machine::BoxError),
     /// The replica cannot start from the data on the disk.
     #[error(transparent)]
     Open(#[from] OpenError),

@@ -9,9 +9,9 @@
 
 use std::path::PathBuf;
 
-use raft_core::{NodeId, StopReason};
-use raft_net::{Application, ClusterView, Epoch, Lineage};
-use raft_storage::StorageError;
+use balsa_raft_core::{NodeId, StopReason};
+use balsa_raft_net::{Application, ClusterView, Epoch, Lineage};
+use balsa_raft_storage::StorageError;
 
 use crate::directory::DataDir;
 use crate::error::StartError;

@@ -3,7 +3,7 @@
 //! acknowledged only after a majority has synced it to disk, and is applied exactly once.
 //!
 //! ```
-//! use raft_replica::{Replicated, ReplicatedNode};
+//! use balsa_raft_replica::{Replicated, ReplicatedNode};
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Clone, Default, Serialize, Deserialize)]
@@ -51,7 +51,7 @@
 //! The first node bootstraps the cluster. Every other node needs the address of one member:
 //!
 //! ```no_run
-//! # use raft_replica::{BoxError, ReplicatedNode, StateMachine};
+//! # use balsa_raft_replica::{BoxError, ReplicatedNode, StateMachine};
 //! # async fn run<Counter: StateMachine + Default>() -> Result<(), BoxError> {
 //! let node = |name| ReplicatedNode::<Counter>::builder().name(name).data_dir("./data");
 //! // On the first machine:
@@ -89,7 +89,7 @@
 //!
 //! # Lower levels
 //!
-//! [`Builder::open`] runs a [`RawStateMachine`](raft_storage::RawStateMachine), which sees raw log
+//! [`Builder::open`] runs a [`RawStateMachine`](balsa_raft_storage::RawStateMachine), which sees raw log
 //! entries and has no exactly-once writes. It ends in a [`Replica`], which owns the threads, and
 //! its [`ReplicaHandle`], through which all requests pass. A [`ReplicatedNode`] wraps these two.
 
@@ -113,14 +113,14 @@ mod workers;
 #[cfg(feature = "testing")]
 pub use application::testing;
 pub use application::{ReplicatedNode, ReplicationError};
+pub use balsa_raft_machine::{
+    Batch, BoxError, Outcome, Replicated, Row, RowChanges, SnapshotWriter, StateMachine,
+};
 pub use builder::Builder;
 pub use directory::DataDir;
 pub use error::StartError;
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
-pub use raft_machine::{
-    Batch, BoxError, Outcome, Replicated, Row, RowChanges, SnapshotWriter, StateMachine,
-};
 pub use replica::{
     MemberRecords, NodeObserver, NotReady, RETRY_BACKOFF, Replica, ReplicaHandle, lacks_leader,
 };
@@ -139,4 +139,7 @@ pub mod internals {
 }
 
 // The crates whose types appear in this crate's signatures.
-pub use {bytes, raft_core, raft_driver, raft_net, raft_storage, tokio_util};
+pub use {
+    balsa_raft_core as raft_core, balsa_raft_driver as raft_driver, balsa_raft_net as raft_net,
+    balsa_raft_storage as raft_storage, bytes, tokio_util,
+};

@@ -14,11 +14,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::slice;
 use std::sync::Arc;
 
-use raft_core::{Entry, Index, LogSummary, Membership, Position, SnapshotMeta, StopReason, Term};
-use raft_driver::recovery::must_be_reset;
-use raft_storage::files::ReadOnlyFiles;
-use raft_storage::snapshots::FileSnapshots;
-use raft_storage::{
+use balsa_raft_core::{
+    Entry, Index, LogSummary, Membership, Position, SnapshotMeta, StopReason, Term,
+};
+use balsa_raft_driver::recovery::must_be_reset;
+use balsa_raft_storage::files::ReadOnlyFiles;
+use balsa_raft_storage::snapshots::FileSnapshots;
+use balsa_raft_storage::{
     DirectoryId, LogDirectory, LogFactory, RawStateMachine, ReadOnlyLog, SnapshotSource,
     StorageError,
 };

@@ -1,8 +1,8 @@
 //! The bugs that can be planted in the start of a node. Compiled only with the feature
-//! `planted-bugs`; see [`raft_core::plant`].
+//! `planted-bugs`; see [`balsa_raft_core::plant`].
 
-use raft_core::NodeId;
-use raft_net::Newcomer;
+use balsa_raft_core::NodeId;
+use balsa_raft_net::Newcomer;
 
 /// A bug that only the simulation of whole nodes can find; see `docs/known-failures.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,11 +3,11 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use raft_core::{Config, Limits, NodeId, SnapshotMeta};
-use raft_driver::DriverLimits;
-use raft_net::grpc::{GrpcTransport, Options};
-use raft_net::{Application, FORMAT_VERSION, PeerAddress, PeerClient, Transport};
-use raft_storage::{LogFactory, SnapshotStore};
+use balsa_raft_core::{Config, Limits, NodeId, SnapshotMeta};
+use balsa_raft_driver::DriverLimits;
+use balsa_raft_net::grpc::{GrpcTransport, Options};
+use balsa_raft_net::{Application, FORMAT_VERSION, PeerAddress, PeerClient, Transport};
+use balsa_raft_storage::{LogFactory, SnapshotStore};
 use tokio_util::sync::CancellationToken;
 
 use crate::directory::{DataDir, Owner};
@@ -150,7 +150,7 @@ impl SettingNames {
 
 impl Default for Settings {
     fn default() -> Settings {
-        let config = Config::new(NodeId(1), raft_core::Incarnation(0));
+        let config = Config::new(NodeId(1), balsa_raft_core::Incarnation(0));
         Settings {
             name: "default".to_owned(),
             data_dir: DataDir::from("default.balsa"),

@@ -17,8 +17,8 @@
 
 use std::io::ErrorKind;
 
+use balsa_raft_core::NodeId;
 use bytes::{Buf, BufMut};
-use raft_core::NodeId;
 
 use crate::error::StorageError;
 use crate::files::{Files, Lock};

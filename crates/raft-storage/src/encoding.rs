@@ -6,10 +6,10 @@
 //!   request   u8: 0 none, 1 followed by node u64, incarnation u64, counter u64
 //! ```
 
-use bytes::{Buf, BufMut};
-use raft_core::{
+use balsa_raft_core::{
     HardState, Incarnation, Index, Membership, NodeId, Position, RequestId, SnapshotMeta, Term,
 };
+use bytes::{Buf, BufMut};
 
 pub(crate) fn put_position(out: &mut Vec<u8>, position: &Position) {
     out.put_u64_le(position.term.0);

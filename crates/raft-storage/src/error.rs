@@ -2,7 +2,7 @@
 
 use std::io;
 
-use raft_core::{BrokenLog, Index};
+use balsa_raft_core::{BrokenLog, Index};
 
 /// An error returned by a store.
 ///

@@ -19,12 +19,12 @@
 //! ```
 //! use std::sync::Arc;
 //!
-//! use raft_storage::files::OsFiles;
-//! use raft_storage::raft_core::{
+//! use balsa_raft_storage::files::OsFiles;
+//! use balsa_raft_storage::raft_core::{
 //!     Entry, EntryKind, HardState, Index, Membership, NodeId, SnapshotMeta, Term,
 //! };
-//! use raft_storage::segments::{SegmentLog, SegmentsConfig};
-//! use raft_storage::{LogStore, LogWrite};
+//! use balsa_raft_storage::segments::{SegmentLog, SegmentsConfig};
+//! use balsa_raft_storage::{LogStore, LogWrite};
 //!
 //! let directory = tempfile::tempdir()?;
 //! let files = Arc::new(OsFiles::new(directory.path())?);
@@ -97,4 +97,4 @@ pub use state_store::{
 };
 
 // The crates whose types appear in this crate's signatures.
-pub use {bytes, raft_core};
+pub use {balsa_raft_core as raft_core, bytes};

@@ -18,7 +18,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use raft_core::{NodeId, Random, SnapshotMeta};
+use balsa_raft_core::{NodeId, Random, SnapshotMeta};
 
 use crate::directory::{self, DirectoryId};
 use crate::error::StorageError;

@@ -1,5 +1,5 @@
 //! The bugs that can be planted in this crate. Compiled only with the feature `planted-bugs`; see
-//! [`raft_core::plant`].
+//! [`balsa_raft_core::plant`].
 
 use std::sync::Arc;
 

@@ -15,7 +15,7 @@
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
-use raft_core::Index;
+use balsa_raft_core::Index;
 
 use crate::error::StorageError;
 use crate::files::{File, Files};

@@ -6,8 +6,8 @@
 
 use std::path::PathBuf;
 
+use balsa_raft_core::{NodeId, SnapshotMeta, TransferId};
 use bytes::Bytes;
-use raft_core::{NodeId, SnapshotMeta, TransferId};
 
 use crate::error::StorageError;
 

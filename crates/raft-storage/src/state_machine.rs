@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use raft_core::{Entry, EntryKind, Index, Membership, SnapshotMeta};
+use balsa_raft_core::{Entry, EntryKind, Index, Membership, SnapshotMeta};
 
 use crate::error::StorageError;
 use crate::snapshot_store::{SnapshotSink, SnapshotSource};

@@ -3,9 +3,9 @@
 
 use std::fmt;
 
-use kv_statemachine::Reply;
-use raft_core::{Change, NodeId, Term};
-use raft_driver::request::{Done, RequestError};
+use balsa_kv_statemachine::Reply;
+use balsa_raft_core::{Change, NodeId, Term};
+use balsa_raft_driver::request::{Done, RequestError};
 
 /// A membership change or a leader transfer.
 #[derive(Clone, Debug, PartialEq, Eq)]

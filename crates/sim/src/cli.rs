@@ -8,8 +8,8 @@ use std::process::ExitCode;
 use std::rc::Rc;
 use std::time::Duration;
 
+use balsa_raft_core::{NodeId, Time};
 use clap::{Args, Parser, Subcommand};
-use raft_core::{NodeId, Time};
 
 use crate::bench::BenchArgs;
 #[cfg(feature = "planted-bugs")]

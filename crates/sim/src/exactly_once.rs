@@ -17,20 +17,20 @@ use std::io::{self, Read, Write};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use raft_core::{Config, Incarnation, Index, Membership, NodeId, Random, SnapshotMeta, Time};
-use raft_driver::queues::Notice;
-use raft_driver::recovery::Stores;
-use raft_driver::request::{CallId, Done, RequestBody, RequestError, Response};
-use raft_driver::{Driver, DriverConfig, Worker};
-use raft_machine::{
+use balsa_raft_core::{Config, Incarnation, Index, Membership, NodeId, Random, SnapshotMeta, Time};
+use balsa_raft_driver::queues::Notice;
+use balsa_raft_driver::recovery::Stores;
+use balsa_raft_driver::request::{CallId, Done, RequestBody, RequestError, Response};
+use balsa_raft_driver::{Driver, DriverConfig, Worker};
+use balsa_raft_machine::{
     Applier, Batch, BoxError, Commands, FORMAT, Outcome, PendingWrite, Row, Session,
     SnapshotWriter, StateMachine,
 };
-use raft_net::TransportEvent;
-use raft_storage::SnapshotStore;
-use raft_storage::memory::{MemoryLog, MemoryLogDisk};
-use raft_storage::snapshots::FileSnapshots;
-use raft_storage::testing::{Outage, SimFiles};
+use balsa_raft_net::TransportEvent;
+use balsa_raft_storage::SnapshotStore;
+use balsa_raft_storage::memory::{MemoryLog, MemoryLogDisk};
+use balsa_raft_storage::snapshots::FileSnapshots;
+use balsa_raft_storage::testing::{Outage, SimFiles};
 
 use crate::report::catch_panic;
 

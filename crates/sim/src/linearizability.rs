@@ -296,7 +296,7 @@ impl<K, V: Copy + Ord> Key<'_, K, V> {
 
 #[cfg(test)]
 mod tests {
-    use raft_core::Random;
+    use balsa_raft_core::Random;
 
     use super::*;
 

@@ -3,9 +3,9 @@
 use std::io::{self, ErrorKind};
 use std::process::ExitCode;
 
+use balsa_sim::cli::Cli;
 use clap::Parser;
 use mimalloc::MiMalloc;
-use sim::cli::Cli;
 
 /// Events and frames cause many small allocations, which took a sixth of the run time with the
 /// system allocator.

@@ -11,10 +11,10 @@
 
 use std::fmt;
 
-use kv_statemachine::Bug as Store;
-use raft_core::Bug as Core;
-use raft_driver::Bug as Driver;
-use raft_storage::Bug as Storage;
+use balsa_kv_statemachine::Bug as Store;
+use balsa_raft_core::Bug as Core;
+use balsa_raft_driver::Bug as Driver;
+use balsa_raft_storage::Bug as Storage;
 
 use crate::checks::{Checks, property};
 use crate::report::{LEASES_HOLD, LIVENESS, STARTS_AGAIN};
@@ -43,13 +43,13 @@ pub struct Mutation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Bug {
     /// In the Raft core.
-    Core(raft_core::Bug),
+    Core(balsa_raft_core::Bug),
     /// In the driver.
-    Driver(raft_driver::Bug),
+    Driver(balsa_raft_driver::Bug),
     /// In the storage.
-    Storage(raft_storage::Bug),
+    Storage(balsa_raft_storage::Bug),
     /// In the key-value store.
-    Store(kv_statemachine::Bug),
+    Store(balsa_kv_statemachine::Bug),
     /// In the simulated transport or server.
     Node(NodeBug),
 }

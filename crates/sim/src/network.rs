@@ -26,7 +26,7 @@
 
 use std::collections::BTreeMap;
 
-use raft_core::{NodeId, Random, Time};
+use balsa_raft_core::{NodeId, Random, Time};
 
 /// The part of a link that carries one kind of frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

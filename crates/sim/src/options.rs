@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use raft_core::Limits;
-use raft_driver::DriverLimits;
+use balsa_raft_core::Limits;
+use balsa_raft_driver::DriverLimits;
 
 use crate::world::scenarios::Scenario;
 
@@ -218,7 +218,7 @@ const MAX_RANGE: u32 = 1_000_000;
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{Config, Incarnation, NodeId};
+    use balsa_raft_core::{Config, Incarnation, NodeId};
 
     use super::*;
 

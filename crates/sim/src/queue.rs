@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use raft_core::Time;
+use balsa_raft_core::Time;
 
 /// A priority queue of events, ordered by time. Ties are broken by insertion order, which keeps
 /// runs deterministic.

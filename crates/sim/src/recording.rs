@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::path::Path;
 
-use raft_core::{Index, NodeId, Status, Term, Time};
+use balsa_raft_core::{Index, NodeId, Status, Term, Time};
 use serde::Serialize;
 
 use crate::trace::Line;

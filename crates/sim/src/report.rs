@@ -6,7 +6,7 @@ use std::panic::{self, AssertUnwindSafe};
 use std::sync::Once;
 use std::time::Duration;
 
-use raft_core::Time;
+use balsa_raft_core::Time;
 
 use crate::checks::Violation;
 use crate::counts::Counts;

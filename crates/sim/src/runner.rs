@@ -177,7 +177,7 @@ impl Tally {
 
 #[cfg(test)]
 mod tests {
-    use raft_core::Time;
+    use balsa_raft_core::Time;
 
     use super::*;
     use crate::report::Failure;

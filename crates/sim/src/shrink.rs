@@ -15,7 +15,7 @@
 
 use std::time::Duration;
 
-use raft_core::Random;
+use balsa_raft_core::Random;
 
 use crate::options::Options;
 use crate::report::{Failure, Report};

@@ -8,7 +8,7 @@ use std::fmt::{self, Display, Write};
 use std::hash::{Hash, Hasher};
 use std::rc::Rc;
 
-use raft_core::{NodeId, Time};
+use balsa_raft_core::{NodeId, Time};
 
 use crate::recording::Recording;
 

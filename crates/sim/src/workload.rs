@@ -5,15 +5,15 @@
 
 use std::fmt;
 
-use bytes::Bytes;
-use kv_statemachine::auth::Caller;
-use kv_statemachine::{
+use balsa_kv_statemachine::auth::Caller;
+use balsa_kv_statemachine::{
     Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, CompactRequest, Compare,
     CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest, KeyRange, KvError,
     LeaseTimeEvent, LeaseTimeRequest, Operation, PutRequest, RangeRequest, RangeResponse,
     RequestOp, Response, SortOrder, SortTarget, TxnRequest,
 };
-use raft_core::{Index, NodeId, Position, Random};
+use balsa_raft_core::{Index, NodeId, Position, Random};
+use bytes::Bytes;
 
 /// A client request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -471,7 +471,7 @@ pub fn tag_of_value(bytes: &[u8]) -> Option<Tag> {
 mod tests {
     use std::collections::BTreeSet;
 
-    use kv_statemachine::{CompactRequest, TxnRequest};
+    use balsa_kv_statemachine::{CompactRequest, TxnRequest};
 
     use super::*;
 

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use sim::mutation::IN_WHOLE_NODES;
-use sim::nodes::cli::replay_command;
-use sim::nodes::{Options, property, run};
-use sim::trace::Trace;
+use balsa_sim::mutation::IN_WHOLE_NODES;
+use balsa_sim::nodes::cli::replay_command;
+use balsa_sim::nodes::{Options, property, run};
+use balsa_sim::trace::Trace;
 
 /// A search gives up after this many seeds. That is over ten times what any of the bugs needs on
 /// average.

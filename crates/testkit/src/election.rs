@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use raft_core::{Body, Incarnation, Index, Message, Round, Status, Term};
-use raft_net::{Frame, FrameBody, TransportEvent};
+use balsa_raft_core::{Body, Incarnation, Index, Message, Round, Status, Term};
+use balsa_raft_net::{Frame, FrameBody, TransportEvent};
 
 /// An election timeout that outlasts a test.
 pub const LONG_TIMEOUT: Duration = Duration::from_secs(30);

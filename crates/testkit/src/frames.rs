@@ -1,8 +1,8 @@
 //! Invariants of decoded peer frames, shared by the codec's tests and its fuzz target.
 
-use raft_core::Body;
-use raft_net::codec::{MAX_ENTRIES, MAX_FILE_NAME_BYTES};
-use raft_net::{Frame, FrameBody, SnapshotChunk};
+use balsa_raft_core::Body;
+use balsa_raft_net::codec::{MAX_ENTRIES, MAX_FILE_NAME_BYTES};
+use balsa_raft_net::{Frame, FrameBody, SnapshotChunk};
 
 /// Checks what a node relies on in a decoded frame.
 pub fn assert_sound(frame: &Frame) {

@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use raft_core::{Entry, EntryKind, Index, Membership, Position, SnapshotMeta};
-use raft_storage::{
+use balsa_raft_core::{Entry, EntryKind, Index, Membership, Position, SnapshotMeta};
+use balsa_raft_storage::{
     Checkpoint, Keyspace, Mutation, Order, RawStateMachine, SnapshotJob, SnapshotSink,
     SnapshotSource, StateStore, StateView, StorageError, advance,
 };
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 const META: Keyspace = Keyspace(0);
 const ENTRIES: Keyspace = Keyspace(1);
 const APPLIED: &[u8] = b"applied";
-/// The keyspace names, for [`raft_storage::memory::MemoryState::open`].
+/// The keyspace names, for [`balsa_raft_storage::memory::MemoryState::open`].
 pub const SPACES: [&str; 2] = ["meta", "entries"];
 
 /// The command that stores a text.

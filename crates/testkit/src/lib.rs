@@ -41,4 +41,4 @@ pub mod process;
 pub mod repository;
 pub mod wait;
 
-pub use raft_core::testing::Random;
+pub use balsa_raft_core::testing::Random;

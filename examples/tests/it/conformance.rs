@@ -5,16 +5,18 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use own_parts::{Counters, FileLogFactory, counters};
-use raft_core::{NodeId, SnapshotMeta};
-use raft_storage::files::{File, Files, Lock};
-use raft_storage::snapshots::FileSnapshots;
-use raft_storage::testing::conformance::{LogFixture, MachineFixture, log_store, state_machine};
-use raft_storage::testing::{Failure, Outage, SimFiles};
-use raft_storage::{
+use balsa_raft_core::{NodeId, SnapshotMeta};
+use balsa_raft_storage::files::{File, Files, Lock};
+use balsa_raft_storage::snapshots::FileSnapshots;
+use balsa_raft_storage::testing::conformance::{
+    LogFixture, MachineFixture, log_store, state_machine,
+};
+use balsa_raft_storage::testing::{Failure, Outage, SimFiles};
+use balsa_raft_storage::{
     LogDirectory, LogFactory, LogStore, RawStateMachine, SnapshotStore, StorageError,
 };
+use bytes::Bytes;
+use own_parts::{Counters, FileLogFactory, counters};
 
 /// A simulated disk.
 struct Disk {
@@ -199,7 +201,7 @@ fn each_flipped_byte_of_a_file_is_found() {
     let bootstrap = SnapshotMeta::default();
     let files = SimFiles::new(1);
     let mut log = open_log(Arc::new(files.clone()), &bootstrap).expect("open store");
-    log.write(&[raft_storage::LogWrite::HardState(raft_core::HardState::default())])
+    log.write(&[balsa_raft_storage::LogWrite::HardState(balsa_raft_core::HardState::default())])
         .expect("write to log");
     let mut counters =
         Counters::open(Arc::new(files.clone()), bootstrap.clone()).expect("open store");

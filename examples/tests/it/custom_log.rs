@@ -3,12 +3,12 @@
 use std::fs;
 use std::sync::Arc;
 
-use balsa::Node;
-use balsa::backup::{self, RestoreSource, StoppedMember};
-use balsa::config::ClientLimits;
+use balsa_node::Node;
+use balsa_node::backup::{self, RestoreSource, StoppedMember};
+use balsa_node::config::ClientLimits;
+use balsa_testkit::election::LONG_TIMEOUT;
+use balsa_testkit::wait::STEP_TIMEOUT;
 use own_parts::FileLogFactory;
-use testkit::election::LONG_TIMEOUT;
-use testkit::wait::STEP_TIMEOUT;
 
 #[tokio::test]
 async fn a_custom_log_is_recorded_exported_and_restored() {

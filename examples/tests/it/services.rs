@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use balsa_testkit::ports;
+use balsa_testkit::process::{Process, Spec};
+use balsa_testkit::wait::{STEP_TIMEOUT, until_blocking};
 use tempfile::TempDir;
-use testkit::ports;
-use testkit::process::{Process, Spec};
-use testkit::wait::{STEP_TIMEOUT, until_blocking};
 
 #[test]
 fn the_job_queue_keeps_each_job_once_while_its_members_change() {

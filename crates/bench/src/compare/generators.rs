@@ -5,8 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use balsa_testkit::process::{Process, Spec};
 use serde_json::Value;
-use testkit::process::{Process, Spec};
 
 use super::loads::{CLIENTS, KEY_BYTES, KEYS, TYPICAL_POD_KB, VALUE_BYTES};
 use super::results::Sample;

@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use testkit::process::{Cluster, Options, ProcessError};
+use balsa_testkit::process::{Cluster, Options, ProcessError};
 use thiserror::Error;
 
 use crate::load::{self, Limit, LoadError, Operation, Order, Plan};

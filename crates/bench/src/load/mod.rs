@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use proto::etcdserverpb::{PutRequest, RangeRequest};
-use testkit::client::Connection;
-use testkit::process::{ProcessError, cpu_time};
+use balsa_proto::etcdserverpb::{PutRequest, RangeRequest};
+use balsa_testkit::client::Connection;
+use balsa_testkit::process::{ProcessError, cpu_time};
 use thiserror::Error;
 use tokio::task::JoinSet;
 use tonic::Status;
@@ -163,7 +163,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_unreachable_node_is_named_in_the_error() {
-        let endpoint = testkit::ports::address().to_string();
+        let endpoint = balsa_testkit::ports::address().to_string();
         let plan = Plan {
             operation: Operation::Get { serializable: true },
             endpoints: vec![endpoint.clone()],

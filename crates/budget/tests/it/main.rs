@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
-use budget::{Account, Acquire, Permit};
+use balsa_budget::{Account, Acquire, Permit};
 
 #[derive(Default)]
 struct Woken(AtomicBool);

@@ -5,8 +5,8 @@
 
 use std::sync::atomic::Ordering;
 
-use budget::{Account, Borrower, Limits, Meter, Permit, Pool};
-use testkit::Random;
+use balsa_budget::{Account, Borrower, Limits, Meter, Permit, Pool};
+use balsa_testkit::Random;
 
 use crate::Request;
 

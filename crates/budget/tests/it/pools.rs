@@ -1,6 +1,6 @@
 //! The rules of fairness and borrowing, one example each.
 
-use budget::{Borrower, Limits, Meter, Pool};
+use balsa_budget::{Borrower, Limits, Meter, Pool};
 
 use crate::Request;
 

@@ -2,10 +2,10 @@
 
 use std::ffi::OsString;
 
+use balsa_proto::authpb::{Permission, UserAddOptions, permission};
+use balsa_proto::etcdserverpb::{self as wire, auth_client::AuthClient};
 use bytes::Bytes;
 use prost::Message;
-use proto::authpb::{Permission, UserAddOptions, permission};
-use proto::etcdserverpb::{self as wire, auth_client::AuthClient};
 use tonic::Status;
 
 use super::{bad_arguments, bytes, print_help, print_response};

@@ -5,11 +5,11 @@
 
 use std::ffi::OsString;
 
+use balsa_proto::balsa::monitor::v1::{HistoryRequest, ListRequest, SearchRequest, Version};
+use balsa_proto::etcdserverpb::RangeRequest;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use proto::balsa::monitor::v1::{HistoryRequest, ListRequest, SearchRequest, Version};
-use proto::etcdserverpb::RangeRequest;
 use serde_json::{Value, json};
 use tonic::{Response, Status};
 

@@ -23,6 +23,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
+use balsa_proto::balsa::monitor::v1::MembersRequest;
+use balsa_proto::gateway::{GATEWAY_ROUTES, http_status};
 use bytes::Bytes;
 use console::Mode;
 use http_body_util::combinators::UnsyncBoxBody;
@@ -36,8 +38,6 @@ use prost::Message as _;
 use prost_reflect::{
     DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions,
 };
-use proto::balsa::monitor::v1::MembersRequest;
-use proto::gateway::{GATEWAY_ROUTES, http_status};
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Mutex;
@@ -142,7 +142,7 @@ impl Proxy {
             settings,
             mode: if is_read_only { Mode::ReadOnly } else { Mode::ReadWrite },
             key: format!("{:032x}", u128::from_be_bytes(key)),
-            descriptors: DescriptorPool::decode(proto::FILE_DESCRIPTOR_SET)
+            descriptors: DescriptorPool::decode(balsa_proto::FILE_DESCRIPTOR_SET)
                 .expect("decode the built-in descriptors"),
         })
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use proto::etcdserverpb::DeleteRangeRequest;
+use balsa_proto::etcdserverpb::DeleteRangeRequest;
 
 use super::{bad_arguments, parse_range, print_response};
 use crate::args::{DelArgs, Globals};

@@ -1,12 +1,12 @@
 //! `elect`: campaigns in an election, or observes its leaders.
 
-use bytes::Bytes;
-use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use proto::etcdserverpb::{
+use balsa_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use balsa_proto::etcdserverpb::{
     RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest, WatchResponse,
 };
-use proto::mvccpb::KeyValue;
-use proto::mvccpb::event::EventType;
+use balsa_proto::mvccpb::KeyValue;
+use balsa_proto::mvccpb::event::EventType;
+use bytes::Bytes;
 
 use super::process::ShutdownSignals;
 use super::queue::{Contender, interrupted, lost};

@@ -1,7 +1,7 @@
 //! `endpoint health|status|hashkv`: queries each endpoint separately.
 
-use proto::etcdserverpb::alarm_request::AlarmAction;
-use proto::etcdserverpb::{
+use balsa_proto::etcdserverpb::alarm_request::AlarmAction;
+use balsa_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, HashKvRequest, RangeRequest, StatusRequest,
 };
 use tokio::task::LocalSet;

@@ -1,7 +1,7 @@
 //! `get`: reads a key or a range of keys.
 
-use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use proto::etcdserverpb::{RangeRequest, RangeResponse};
+use balsa_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use balsa_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
 use super::{bad_arguments, is_serializable, parse_range, print_response};
 use crate::args::{GetArgs, Globals};

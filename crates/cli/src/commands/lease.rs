@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use proto::etcdserverpb::{
+use balsa_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
 };
 

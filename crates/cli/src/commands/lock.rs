@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use proto::etcdserverpb::RangeResponse;
+use balsa_proto::etcdserverpb::RangeResponse;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Child;
 use tokio::signal::unix::SignalKind;

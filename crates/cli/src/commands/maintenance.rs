@@ -2,12 +2,12 @@
 
 use std::ffi::OsString;
 
-use prost::Message;
-use proto::etcdserverpb::alarm_request::AlarmAction;
-use proto::etcdserverpb::{
+use balsa_proto::etcdserverpb::alarm_request::AlarmAction;
+use balsa_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, CompactionRequest, DefragmentRequest,
     MoveLeaderRequest, StatusRequest,
 };
+use prost::Message;
 use tokio::time::Instant;
 
 use super::{bad_arguments, endpoint, member_id, print_help, print_response};

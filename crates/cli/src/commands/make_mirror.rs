@@ -12,15 +12,15 @@ use std::cell::Cell;
 use std::collections::HashSet;
 use std::time::Duration;
 
-use bytes::Bytes;
-use proto::etcdserverpb::compare::{CompareResult, TargetUnion};
-use proto::etcdserverpb::request_op::Request;
-use proto::etcdserverpb::{
+use balsa_proto::etcdserverpb::compare::{CompareResult, TargetUnion};
+use balsa_proto::etcdserverpb::request_op::Request;
+use balsa_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
     WatchCreateRequest, WatchResponse,
 };
-use proto::mvccpb::KeyValue;
-use proto::mvccpb::event::EventType;
+use balsa_proto::mvccpb::KeyValue;
+use balsa_proto::mvccpb::event::EventType;
+use bytes::Bytes;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::{bad_arguments, bytes};

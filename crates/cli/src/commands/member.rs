@@ -2,13 +2,13 @@
 
 use std::ffi::{OsStr, OsString};
 
-use prost::Message;
-use proto::etcdserverpb::cluster_client::ClusterClient;
-use proto::etcdserverpb::{
+use balsa_proto::etcdserverpb::cluster_client::ClusterClient;
+use balsa_proto::etcdserverpb::{
     MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
     MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
     MemberUpdateRequest, MemberUpdateResponse,
 };
+use prost::Message;
 use tonic::{Code, Status};
 
 use super::{bad_arguments, is_serializable, member_id, print_help, print_response};

@@ -2,8 +2,8 @@
 
 use std::io::Read;
 
+use balsa_proto::etcdserverpb::PutRequest;
 use bytes::Bytes;
-use proto::etcdserverpb::PutRequest;
 
 use super::{bad_arguments, bytes, print_response};
 use crate::args::{Globals, PutArgs};

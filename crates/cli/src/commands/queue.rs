@@ -12,15 +12,15 @@
 //!   backup/694d…c0a   created at 18   watches the key of 15
 //! ```
 
-use bytes::Bytes;
-use proto::etcdserverpb::compare::{CompareResult, TargetUnion};
-use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use proto::etcdserverpb::request_op::Request;
-use proto::etcdserverpb::{
+use balsa_proto::etcdserverpb::compare::{CompareResult, TargetUnion};
+use balsa_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use balsa_proto::etcdserverpb::request_op::Request;
+use balsa_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RangeResponse, TxnRequest,
     WatchCreateRequest, response_op,
 };
-use proto::mvccpb::event::EventType;
+use balsa_proto::mvccpb::event::EventType;
+use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::connection::lease::KeepAlive;

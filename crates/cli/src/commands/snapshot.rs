@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
-use proto::etcdserverpb::SnapshotRequest;
+use balsa_proto::etcdserverpb::SnapshotRequest;
 use tempfile::NamedTempFile;
 use tokio::time::{Instant, timeout};
 

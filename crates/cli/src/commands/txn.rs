@@ -22,10 +22,10 @@ use std::ffi::OsString;
 use std::io::{BufRead, Read};
 use std::os::unix::ffi::OsStringExt;
 
+use balsa_proto::etcdserverpb::compare::{CompareResult, TargetUnion};
+use balsa_proto::etcdserverpb::request_op::Request;
+use balsa_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
 use clap::Parser;
-use proto::etcdserverpb::compare::{CompareResult, TargetUnion};
-use proto::etcdserverpb::request_op::Request;
-use proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
 
 use super::{bad_arguments, del, get, print_response, put};
 use crate::args::{DelArgs, GetArgs, Globals, PutArgs, TxnArgs};

@@ -7,10 +7,10 @@ use std::ffi::{OsStr, OsString};
 use std::io::BufRead;
 use std::thread;
 
+use balsa_proto::etcdserverpb::WatchCreateRequest;
+use balsa_proto::mvccpb::Event;
 use bytes::Bytes;
 use clap::Parser;
-use proto::etcdserverpb::WatchCreateRequest;
-use proto::mvccpb::Event;
 use tokio::sync::mpsc;
 use tokio::task::{JoinSet, LocalSet};
 

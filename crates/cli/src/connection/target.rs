@@ -6,9 +6,9 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use balsa_raft_net::socket::{Socket, host_of_unix_socket};
+use balsa_raft_net::tls::{Tls, explain};
 use hyper_util::rt::TokioIo;
-use raft_net::socket::{Socket, host_of_unix_socket};
-use raft_net::tls::{Tls, explain};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::oneshot;

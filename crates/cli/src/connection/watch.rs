@@ -9,9 +9,11 @@
 //!   server 2                             from 11:  11 12 …
 //! ```
 
-use proto::etcdserverpb::watch_client::WatchClient;
-use proto::etcdserverpb::watch_request::RequestUnion;
-use proto::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse};
+use balsa_proto::etcdserverpb::watch_client::WatchClient;
+use balsa_proto::etcdserverpb::watch_request::RequestUnion;
+use balsa_proto::etcdserverpb::{
+    WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use tonic::Streaming;
@@ -142,8 +144,8 @@ pub const COMPACTED: &str = "etcdserver: mvcc: required revision has been compac
 
 #[cfg(test)]
 mod tests {
-    use proto::etcdserverpb::ResponseHeader;
-    use proto::mvccpb::{Event, KeyValue};
+    use balsa_proto::etcdserverpb::ResponseHeader;
+    use balsa_proto::mvccpb::{Event, KeyValue};
 
     use super::*;
     use crate::args::Globals;

@@ -2,12 +2,12 @@
 
 use std::fmt::Display;
 
-use proto::etcdserverpb::{
+use balsa_proto::etcdserverpb::{
     AlarmResponse, DeleteRangeResponse, HashKvResponse, LeaseTimeToLiveResponse,
     MemberListResponse, PutResponse, RangeResponse, ResponseHeader, StatusResponse, TxnResponse,
     WatchResponse, response_op,
 };
-use proto::mvccpb::KeyValue;
+use balsa_proto::mvccpb::KeyValue;
 
 use super::{AuthContent, AuthResponse, Health, Response, alarm_name, event_type};
 use crate::go::{format_duration, quote};

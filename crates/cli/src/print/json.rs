@@ -2,13 +2,13 @@
 //!
 //! As in the Go client's encoding, zero-valued fields are omitted, and bytes are base64.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use proto::etcdserverpb::{
+use balsa_proto::etcdserverpb::{
     DeleteRangeResponse, HashKvResponse, LeaseTimeToLiveResponse, Member, PutResponse,
     RangeResponse, ResponseHeader, StatusResponse, TxnResponse, WatchResponse, response_op,
 };
-use proto::mvccpb::{Event, KeyValue};
+use balsa_proto::mvccpb::{Event, KeyValue};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 
 use super::{AuthContent, AuthResponse, Health, Response};
 use crate::go::format_duration;

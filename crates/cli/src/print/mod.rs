@@ -9,16 +9,16 @@ pub use simple::{permitted_keys, unhealthy};
 
 use std::time::Duration;
 
-use prost::Message;
-use proto::authpb::Permission;
-use proto::etcdserverpb::{
+use balsa_proto::authpb::Permission;
+use balsa_proto::etcdserverpb::{
     AlarmResponse, AlarmType, DeleteRangeResponse, HashKvResponse, LeaseGrantResponse,
     LeaseKeepAliveResponse, LeaseLeasesResponse, LeaseRevokeResponse, LeaseTimeToLiveResponse,
     Member, MemberListResponse, PutResponse, RangeResponse, ResponseHeader, StatusResponse,
     TxnResponse, WatchResponse,
 };
-use proto::mvccpb::Event;
-use proto::mvccpb::event::EventType;
+use balsa_proto::mvccpb::Event;
+use balsa_proto::mvccpb::event::EventType;
+use prost::Message;
 
 use crate::failure::{Exit, Failure};
 

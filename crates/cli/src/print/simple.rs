@@ -1,11 +1,11 @@
 //! The `simple` format: short, human-readable text.
 
-use proto::authpb::{Permission, permission};
-use proto::etcdserverpb::{
+use balsa_proto::authpb::{Permission, permission};
+use balsa_proto::etcdserverpb::{
     AlarmMember, DeleteRangeResponse, PutResponse, RangeResponse, TxnResponse, WatchResponse,
     response_op,
 };
-use proto::mvccpb::KeyValue;
+use balsa_proto::mvccpb::KeyValue;
 
 use super::{
     AuthContent, Health, LeaderTransfer, LeaseTime, MemberAction, MemberChange, Output, Response,

@@ -2,7 +2,7 @@
 //!
 //! Headings are centred and cells are right-aligned. The `simple` format uses the same rows.
 
-use proto::etcdserverpb::{HashKvResponse, Member, MemberListResponse, StatusResponse};
+use balsa_proto::etcdserverpb::{HashKvResponse, Member, MemberListResponse, StatusResponse};
 
 use super::{Health, Response};
 use crate::go::{format_duration, format_size};

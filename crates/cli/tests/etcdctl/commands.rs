@@ -15,10 +15,10 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::thread;
 
-use testkit::etcd::SHARED_SCRIPT;
-use testkit::etcd::script::{self, Invocation};
-use testkit::ports;
-use testkit::wait::STEP_TIMEOUT;
+use balsa_testkit::etcd::SHARED_SCRIPT;
+use balsa_testkit::etcd::script::{self, Invocation};
+use balsa_testkit::ports;
+use balsa_testkit::wait::STEP_TIMEOUT;
 
 use crate::differences::{self, Outcome};
 use crate::{clients, start_etcd};

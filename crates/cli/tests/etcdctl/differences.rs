@@ -3,7 +3,7 @@
 
 use std::process::Output;
 
-use testkit::etcd::script::Invocation;
+use balsa_testkit::etcd::script::Invocation;
 
 /// The output and the exit code of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -262,7 +262,7 @@ mod tests {
     use super::*;
 
     fn invocation(text: &str) -> Invocation {
-        testkit::etcd::script::read(text).remove(0)
+        balsa_testkit::etcd::script::read(text).remove(0)
     }
 
     fn outcome(stdout: &str, stderr: &str, code: i32) -> Outcome {
@@ -273,7 +273,7 @@ mod tests {
     fn each_allowed_difference_has_a_reason() {
         let names = KNOWN_DIFFERENCES.iter().map(|difference| difference.name.to_owned());
         let names: std::collections::BTreeSet<String> = names.collect();
-        assert_eq!(names, testkit::etcd::listed_differences("kvctl"));
+        assert_eq!(names, balsa_testkit::etcd::listed_differences("kvctl"));
         assert!(VARYING_VALUES.iter().all(|(.., why)| !why.is_empty()));
         assert!(VARYING_CELLS.iter().all(|(.., why)| !why.is_empty()));
         assert!(NO_COUNTERPART.iter().all(|(_, why)| !why.is_empty()));

@@ -10,8 +10,8 @@ mod top;
 
 use std::path::PathBuf;
 
-use testkit::process::Cluster;
-use testkit::{binaries, etcd};
+use balsa_testkit::process::Cluster;
+use balsa_testkit::{binaries, etcd};
 
 /// The clients that are compared: `etcdctl`, then `kvctl`.
 fn clients() -> [PathBuf; 2] {

@@ -1,10 +1,10 @@
 //! Runs the long-running commands of both clients side by side: watches, locks, elections and
 //! leases.
 
+use balsa_testkit::process::Cluster;
+use balsa_testkit::process::cli::{Running, run};
+use balsa_testkit::wait::until_blocking;
 use rustix::process::Signal;
-use testkit::process::Cluster;
-use testkit::process::cli::{Running, run};
-use testkit::wait::until_blocking;
 
 use crate::{clients, start_etcd};
 

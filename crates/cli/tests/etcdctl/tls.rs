@@ -4,8 +4,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use testkit::process::cli::with_sufficient_timeout;
-use testkit::wait::STEP_TIMEOUT;
+use balsa_testkit::process::cli::with_sufficient_timeout;
+use balsa_testkit::wait::STEP_TIMEOUT;
 
 use crate::{clients, unstarted_etcd};
 

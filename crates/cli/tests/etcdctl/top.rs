@@ -4,9 +4,9 @@ use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
 
-use testkit::binaries::kvctl;
-use testkit::ports;
-use testkit::process::cli::Running;
+use balsa_testkit::binaries::kvctl;
+use balsa_testkit::ports;
+use balsa_testkit::process::cli::Running;
 
 use crate::start_etcd;
 

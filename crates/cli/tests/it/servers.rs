@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
-use testkit::binaries::kvctl;
-use testkit::ports;
-use testkit::process::Cluster;
-use testkit::process::cli::{Running, run, with_sufficient_timeout};
-use testkit::wait::until_blocking;
+use balsa_testkit::binaries::kvctl;
+use balsa_testkit::ports;
+use balsa_testkit::process::Cluster;
+use balsa_testkit::process::cli::{Running, run, with_sufficient_timeout};
+use balsa_testkit::wait::until_blocking;
 
 const TIMED_OUT: &str = "Error: context deadline exceeded\n";
 

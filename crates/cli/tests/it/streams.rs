@@ -5,12 +5,12 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
+use balsa_testkit::binaries::kvctl;
+use balsa_testkit::ports;
+use balsa_testkit::process::Cluster;
+use balsa_testkit::process::cli::{Running, run, with_sufficient_timeout};
+use balsa_testkit::wait::{POLL_INTERVAL, until_blocking};
 use rustix::process::Signal;
-use testkit::binaries::kvctl;
-use testkit::ports;
-use testkit::process::Cluster;
-use testkit::process::cli::{Running, run, with_sufficient_timeout};
-use testkit::wait::{POLL_INTERVAL, until_blocking};
 
 /// Forwards connections to a node, and can cut them.
 struct Relay {

@@ -15,9 +15,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, SystemTime};
 
-use kv_service::Error;
-use kv_service::server::Auditor;
-use kv_statemachine::auth::Need;
+use balsa_kv_service::Error;
+use balsa_kv_service::server::Auditor;
+use balsa_kv_statemachine::auth::Need;
 use serde_json::{Value, json};
 
 use crate::metrics::Metrics;

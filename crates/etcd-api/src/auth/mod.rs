@@ -21,10 +21,10 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use balsa_kv_service::Error;
+use balsa_kv_service::server::{Backend, Identity, network};
+use balsa_kv_statemachine::auth::{AuthError, Caller, Need};
 use http::{Extensions, HeaderValue, Request, header};
-use kv_service::Error;
-use kv_service::server::{Backend, Identity, network};
-use kv_statemachine::auth::{AuthError, Caller, Need};
 use tonic::Status;
 
 use crate::call::Call;
@@ -375,7 +375,7 @@ mod tests {
     fn each_method_has_exactly_one_row() {
         let mut methods = BTreeSet::new();
         for files in [
-            proto::FILE_DESCRIPTOR_SET,
+            balsa_proto::FILE_DESCRIPTOR_SET,
             tonic_health::pb::FILE_DESCRIPTOR_SET,
             tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
             tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,

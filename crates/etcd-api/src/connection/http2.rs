@@ -19,14 +19,14 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::SystemTime;
 
 use axum::body::Body;
-use budget::Permit;
+use balsa_budget::Permit;
+use balsa_kv_service::server::SMALL_BYTES;
 use bytes::Bytes;
 use futures_util::stream;
 use h2::server::{Builder, Connection, SendResponse};
 use h2::{FlowControl, Ping, PingPong, Reason, RecvStream, SendStream};
 use http::{HeaderValue, Request, Response, header};
 use http_body::Body as _;
-use kv_service::server::SMALL_BYTES;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{sleep, timeout};
 use tonic::Status;

@@ -23,6 +23,8 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::{BoxError, Router};
+use balsa_kv_service::server::{Backend, Pools};
+use balsa_raft_net::listener::{Connection, ConnectionLimit, Listener, has_data, socket_of};
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
 use http_body::{Frame, SizeHint};
@@ -30,8 +32,6 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use kv_service::server::{Backend, Pools};
-use raft_net::listener::{Connection, ConnectionLimit, Listener, has_data, socket_of};
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;

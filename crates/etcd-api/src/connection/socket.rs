@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker, ready};
 
-use budget::Permit;
+use balsa_budget::Permit;
 use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 
@@ -340,9 +340,9 @@ impl FrameScanner {
 
 #[cfg(test)]
 mod tests {
+    use balsa_kv_service::MemoryLimit;
+    use balsa_kv_service::server::Pools;
     use futures_util::FutureExt as _;
-    use kv_service::MemoryLimit;
-    use kv_service::server::Pools;
     use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
 
     use super::*;

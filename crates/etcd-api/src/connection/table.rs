@@ -19,8 +19,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use budget::Permit;
-use raft_net::listener::LogLimit;
+use balsa_budget::Permit;
+use balsa_raft_net::listener::LogLimit;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -250,11 +250,11 @@ impl Drop for Slot {
 
 #[cfg(test)]
 mod tests {
-    use budget::{Limits, Pool};
+    use balsa_budget::{Limits, Pool};
+    use balsa_kv_service::MemoryLimit;
+    use balsa_kv_service::server::Pools;
     use futures_util::FutureExt as _;
     use http::HeaderMap;
-    use kv_service::MemoryLimit;
-    use kv_service::server::Pools;
 
     use super::*;
     use crate::call::Call;

@@ -3,10 +3,10 @@
 
 use std::fmt::{self, Write as _};
 
+use balsa_kv_service::server::SMALL_BYTES;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::{Buf as _, Bytes, BytesMut};
-use kv_service::server::SMALL_BYTES;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use prost::{DecodeError, Message as _};
 use prost_reflect::{DeserializeOptions, DynamicMessage, Kind, MessageDescriptor};
@@ -331,14 +331,14 @@ fn push(json: &mut String, text: std::fmt::Arguments<'_>) {
 
 #[cfg(test)]
 mod tests {
+    use balsa_proto::{etcdserverpb as wire, mvccpb};
     use prost::Message;
     use prost_reflect::{DescriptorPool, SerializeOptions};
-    use proto::{etcdserverpb as wire, mvccpb};
 
     use super::*;
 
     fn pool() -> DescriptorPool {
-        DescriptorPool::decode(proto::FILE_DESCRIPTOR_SET).expect("the descriptors are valid")
+        DescriptorPool::decode(balsa_proto::FILE_DESCRIPTOR_SET).expect("the descriptors are valid")
     }
 
     fn kind(name: &str) -> MessageDescriptor {

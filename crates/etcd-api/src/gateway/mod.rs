@@ -32,6 +32,7 @@ use axum::extract::ws::WebSocketUpgrade;
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
 use axum::middleware::Next;
 use axum::routing::any;
+use balsa_proto::gateway::{GATEWAY_ROUTES, http_status};
 use bytes::{Buf as _, Bytes};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http::{
@@ -39,7 +40,6 @@ use http::{
 };
 use http_body::Body as _;
 use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
-use proto::gateway::{GATEWAY_ROUTES, http_status};
 use tonic::codegen::BoxStream;
 use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::{Code, Extensions, Status};
@@ -104,7 +104,7 @@ struct Gateway {
 
 impl Gateway {
     fn new(services: Router, metrics: Arc<Metrics>, options: &Options) -> Gateway {
-        let pool = DescriptorPool::decode(proto::FILE_DESCRIPTOR_SET)
+        let pool = DescriptorPool::decode(balsa_proto::FILE_DESCRIPTOR_SET)
             .expect("decode the built-in descriptors");
         let methods = GATEWAY_ROUTES.iter().map(|&(path, name)| {
             let (service, name) =

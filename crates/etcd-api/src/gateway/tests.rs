@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 use std::pin::pin;
 
+use balsa_proto::etcdserverpb as wire;
+use balsa_proto::etcdserverpb::watch_server::{Watch, WatchServer};
+use balsa_raft_net::listener::Listener;
 use futures_util::SinkExt as _;
-use proto::etcdserverpb as wire;
-use proto::etcdserverpb::watch_server::{Watch, WatchServer};
-use raft_net::listener::Listener;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
@@ -102,8 +102,8 @@ fn serve() -> Served {
         withholds_http2_for: None,
         router,
         options: Arc::new(options),
-        pools: Arc::new(kv_service::server::Pools::new(kv_service::MemoryLimit::of(0))),
-        table: ConnectionTable::new(9, budget::Permit::default(), || false),
+        pools: Arc::new(balsa_kv_service::server::Pools::new(balsa_kv_service::MemoryLimit::of(0))),
+        table: ConnectionTable::new(9, balsa_budget::Permit::default(), || false),
         metrics,
         stop: stop.clone(),
     };
@@ -311,7 +311,7 @@ async fn a_websocket_is_not_read_while_its_pongs_are_unread() {
 /// `etcd` has a path for each method, except for one that is new in 3.7.
 #[test]
 fn each_method_has_a_path() {
-    let pool = DescriptorPool::decode(proto::FILE_DESCRIPTOR_SET).expect("parse valid input");
+    let pool = DescriptorPool::decode(balsa_proto::FILE_DESCRIPTOR_SET).expect("parse valid input");
     let is_for_clients = |name: &str| !name.starts_with("balsa.raft.");
     let services = pool.services().filter(|service| is_for_clients(service.full_name()));
     let methods = services.flat_map(|service| {

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::time::Duration;
 
-use kv_service::server::Pools;
-use kv_service::{FormatVersions, LeaseCounts, MemoryLimit, NodeActivity, NodeStatus};
-use kv_statemachine::Alarm;
-use kv_statemachine::watch::WatchCounts;
-use raft_core::{NodeId, RoleName};
-use raft_net::PeerCounts;
-use raft_net::tls::TlsStatus;
+use balsa_kv_service::server::Pools;
+use balsa_kv_service::{FormatVersions, LeaseCounts, MemoryLimit, NodeActivity, NodeStatus};
+use balsa_kv_statemachine::Alarm;
+use balsa_kv_statemachine::watch::WatchCounts;
+use balsa_raft_core::{NodeId, RoleName};
+use balsa_raft_net::PeerCounts;
+use balsa_raft_net::tls::TlsStatus;
 use rustix::process::{Resource, getrlimit};
 
 use super::{ClientBytes, Registry};

@@ -212,7 +212,7 @@ pub struct Method {
 impl Methods {
     /// Creates the counters for all methods. `extensive` adds a latency histogram per method.
     pub fn new(registry: &Registry, extensive: bool) -> Methods {
-        let files = FileDescriptorSet::decode(proto::FILE_DESCRIPTOR_SET)
+        let files = FileDescriptorSet::decode(balsa_proto::FILE_DESCRIPTOR_SET)
             .expect("decode the built-in descriptors");
         let mut by_path = HashMap::new();
         let reads = Arc::new(Durations::new());

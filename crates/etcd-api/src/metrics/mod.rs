@@ -13,17 +13,17 @@ use std::time::{Duration, Instant};
 
 use ::histogram::AtomicHistogram;
 use ::metrics::{Counter, Gauge, Histogram, Key, Label, Level, Metadata, Recorder};
-use kv_service::NodeStatus;
-use kv_service::server::Backend;
-use kv_statemachine::Alarm;
+use balsa_kv_service::NodeStatus;
+use balsa_kv_service::server::Backend;
+use balsa_kv_statemachine::Alarm;
+use balsa_raft_core::{Membership, NodeId, RoleName, StepDownReason};
+use balsa_raft_driver::Worker;
+use balsa_raft_driver::queues::Notice;
+use balsa_raft_net::tls::Tls;
+use balsa_raft_replica::{Observer, Span};
 use metrics_exporter_prometheus::{
     Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder,
 };
-use raft_core::{Membership, NodeId, RoleName, StepDownReason};
-use raft_driver::Worker;
-use raft_driver::queues::Notice;
-use raft_net::tls::Tls;
-use raft_replica::{Observer, Span};
 
 use crate::clients::Clients;
 use crate::otlp::Traces;
@@ -73,7 +73,7 @@ impl Durations {
     }
 }
 
-/// The metrics of one node. Pass them to [`Builder::observer`](raft_replica::Builder::observer) and
+/// The metrics of one node. Pass them to [`Builder::observer`](balsa_raft_replica::Builder::observer) and
 /// to the [`Server`](crate::Server).
 pub struct Metrics {
     registry: Registry,
@@ -540,10 +540,10 @@ fn key(name: &'static str, labels: &[(&'static str, String)]) -> Key {
 
 #[cfg(test)]
 mod tests {
-    use kv_service::{Header, LeaseCounts};
-    use kv_statemachine::AlarmKind;
-    use kv_statemachine::watch::WatchCounts;
-    use raft_core::{Index, Round, Term};
+    use balsa_kv_service::{Header, LeaseCounts};
+    use balsa_kv_statemachine::AlarmKind;
+    use balsa_kv_statemachine::watch::WatchCounts;
+    use balsa_raft_core::{Index, Round, Term};
 
     use super::*;
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use ::metrics::{Gauge, Histogram};
-use kv_service::server::Backend;
+use balsa_kv_service::server::Backend;
 
 use super::Registry;
 

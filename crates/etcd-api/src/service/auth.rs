@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use balsa_kv_service::Error;
+use balsa_kv_statemachine::KeyRange;
+use balsa_kv_statemachine::auth::{AuthChange, AuthError, AuthStatus};
+use balsa_kv_statemachine::codec::auth::{permission_message, read_permission};
+use balsa_proto::etcdserverpb::{self as wire, auth_server::Auth};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
-use kv_service::Error;
-use kv_statemachine::KeyRange;
-use kv_statemachine::auth::{AuthChange, AuthError, AuthStatus};
-use kv_statemachine::codec::auth::{permission_message, read_permission};
-use proto::etcdserverpb::{self as wire, auth_server::Auth};
 use tonic::{Request, Response, Status};
 
 use super::{Context, OnLearner};

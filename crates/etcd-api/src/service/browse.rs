@@ -1,9 +1,9 @@
 //! The methods of `Monitor` that browse the keys: `List`, `Search` and `History`.
 
-use kv_service::server::Browsed;
-use kv_statemachine::KeyRange;
-use kv_statemachine::browse::{Child, Cursor, Match, Query, VersionInfo};
-use proto::balsa::monitor::v1 as wire;
+use balsa_kv_service::server::Browsed;
+use balsa_kv_statemachine::KeyRange;
+use balsa_kv_statemachine::browse::{Child, Cursor, Match, Query, VersionInfo};
+use balsa_proto::balsa::monitor::v1 as wire;
 use tonic::Status;
 
 use super::{CallContext, consistency};

@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
-use kv_service::{Consistency, Error};
-use proto::etcdserverpb::{self as wire, cluster_server::Cluster};
-use raft_core::NodeId;
-use raft_net::MemberStatus;
+use balsa_kv_service::{Consistency, Error};
+use balsa_proto::etcdserverpb::{self as wire, cluster_server::Cluster};
+use balsa_raft_core::NodeId;
+use balsa_raft_net::MemberStatus;
 use tonic::{Request, Response, Status};
 
 use super::{Context, OnLearner};

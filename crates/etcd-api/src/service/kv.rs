@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use kv_statemachine::codec::requests;
-use kv_statemachine::{KeyRange, RequestOp, TxnRequest};
-use proto::etcdserverpb::{self as wire, kv_server::Kv};
+use balsa_kv_statemachine::codec::requests;
+use balsa_kv_statemachine::{KeyRange, RequestOp, TxnRequest};
+use balsa_proto::etcdserverpb::{self as wire, kv_server::Kv};
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use budget::Permit;
+use balsa_budget::Permit;
+use balsa_kv_service::server::Renewals;
+use balsa_kv_statemachine::codec::requests;
+use balsa_proto::etcdserverpb::{self as wire, lease_server::Lease};
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
-use kv_service::server::Renewals;
-use kv_statemachine::codec::requests;
-use proto::etcdserverpb::{self as wire, lease_server::Lease};
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 

@@ -9,13 +9,13 @@
 //!
 //! The connection asks for a part only when it has written the previous one.
 
+use balsa_kv_service::Consistency;
+use balsa_kv_service::server::ListRest;
+use balsa_kv_statemachine::RangeRequest;
+use balsa_proto::etcdserverpb::RangeResponse;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures_util::{StreamExt as _, stream};
-use kv_service::Consistency;
-use kv_service::server::ListRest;
-use kv_statemachine::RangeRequest;
 use prost::Message as _;
-use proto::etcdserverpb::RangeResponse;
 use tonic::{Response, Status};
 
 use super::CallContext;

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use futures_util::stream;
-use kv_service::ElectionObserver;
-use kv_service::server::{Backend, LockKey, keys_below};
-use kv_statemachine::{DeleteRangeRequest, GrantLeaseRequest, KeyRange};
-use proto::v3electionpb::{self as wire, election_server::Election};
-use proto::v3lockpb::{
+use balsa_kv_service::ElectionObserver;
+use balsa_kv_service::server::{Backend, LockKey, keys_below};
+use balsa_kv_statemachine::{DeleteRangeRequest, GrantLeaseRequest, KeyRange};
+use balsa_proto::v3electionpb::{self as wire, election_server::Election};
+use balsa_proto::v3lockpb::{
     LockRequest, LockResponse, UnlockRequest, UnlockResponse, lock_server::Lock,
 };
+use bytes::Bytes;
+use futures_util::stream;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 

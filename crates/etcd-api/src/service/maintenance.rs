@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use balsa_kv_service::server::Backend;
+use balsa_kv_service::{Consistency, Error, NodeStatus};
+use balsa_kv_statemachine::Alarm;
+use balsa_kv_statemachine::auth::Need;
+use balsa_kv_statemachine::backup::STORAGE_VERSION;
+use balsa_kv_statemachine::codec::requests;
+use balsa_proto::etcdserverpb::{self as wire, maintenance_server::Maintenance};
+use balsa_raft_core::NodeId;
 use futures_util::stream;
-use kv_service::server::Backend;
-use kv_service::{Consistency, Error, NodeStatus};
-use kv_statemachine::Alarm;
-use kv_statemachine::auth::Need;
-use kv_statemachine::backup::STORAGE_VERSION;
-use kv_statemachine::codec::requests;
-use proto::etcdserverpb::{self as wire, maintenance_server::Maintenance};
-use raft_core::NodeId;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 use wire::alarm_request::AlarmAction;
@@ -222,9 +222,9 @@ fn status_response(status: &NodeStatus, header: wire::ResponseHeader) -> wire::S
 
 #[cfg(test)]
 mod tests {
-    use kv_service::{Header, LeaseCounts};
-    use kv_statemachine::AlarmKind;
-    use raft_core::{Index, RoleName, Term};
+    use balsa_kv_service::{Header, LeaseCounts};
+    use balsa_kv_statemachine::AlarmKind;
+    use balsa_raft_core::{Index, RoleName, Term};
 
     use super::*;
 
@@ -248,7 +248,7 @@ mod tests {
             alarms: vec![Alarm { kind: AlarmKind::NO_SPACE, member: NodeId(2) }],
             waiting: 8,
             leases: LeaseCounts::default(),
-            watches: kv_statemachine::watch::WatchCounts::default(),
+            watches: balsa_kv_statemachine::watch::WatchCounts::default(),
         };
         let response = status_response(&status, Default::default());
         assert_eq!(response.errors, ["etcdserver: no leader", "memberID:2 alarm:NOSPACE "]);

@@ -11,16 +11,16 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use balsa_kv_service::server::Backend;
+use balsa_kv_service::{Consistency, Error, NodeStatus};
+use balsa_kv_statemachine::auth::Need;
+use balsa_kv_statemachine::{Alarm, KvView, PrefixCounter, PrefixSummary, RecentWrites};
+use balsa_proto::balsa::monitor::v1::{self as wire, member_status::Role, monitor_server::Monitor};
+use balsa_raft_core::{NodeId, RoleName};
+use balsa_raft_net::MemberStatus;
 use bytes::Bytes;
 use futures_util::future::join_all;
-use kv_service::server::Backend;
-use kv_service::{Consistency, Error, NodeStatus};
-use kv_statemachine::auth::Need;
-use kv_statemachine::{Alarm, KvView, PrefixCounter, PrefixSummary, RecentWrites};
 use prost::Message;
-use proto::balsa::monitor::v1::{self as wire, member_status::Role, monitor_server::Monitor};
-use raft_core::{NodeId, RoleName};
-use raft_net::MemberStatus;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};

@@ -9,11 +9,11 @@
 //! sent in one chunk, because the first is only known after reading all of them. (etcd sorts each
 //! chunk separately, and so omits keys.)
 
+use balsa_kv_service::{Consistency, Error};
+use balsa_kv_statemachine::codec::requests;
+use balsa_kv_statemachine::{RangeRequest, RangeResponse, SortOrder, SortTarget, check_range};
+use balsa_proto::etcdserverpb as wire;
 use futures_util::{Stream, stream};
-use kv_service::{Consistency, Error};
-use kv_statemachine::codec::requests;
-use kv_statemachine::{RangeRequest, RangeResponse, SortOrder, SortTarget, check_range};
-use proto::etcdserverpb as wire;
 use tonic::Status;
 
 use super::{CallContext, consistency};

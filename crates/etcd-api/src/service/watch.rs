@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::task::{self, Poll};
 use std::time::Duration;
 
-use budget::Permit;
-use kv_service::Error;
-use kv_service::server::{NodeWatchStream, StreamItem};
-use kv_statemachine::auth::AuthError;
-use kv_statemachine::codec::requests;
-use kv_statemachine::watch::WatchUpdate;
+use balsa_budget::Permit;
+use balsa_kv_service::Error;
+use balsa_kv_service::server::{NodeWatchStream, StreamItem};
+use balsa_kv_statemachine::auth::AuthError;
+use balsa_kv_statemachine::codec::requests;
+use balsa_kv_statemachine::watch::WatchUpdate;
+use balsa_proto::etcdserverpb::{self as wire, watch_server::Watch};
 use prost::Message;
-use proto::etcdserverpb::{self as wire, watch_server::Watch};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 use tonic::codegen::BoxStream;
 use tonic::codegen::tokio_stream::Stream;
@@ -291,7 +291,7 @@ fn fragments(mut response: wire::WatchResponse, max_bytes: usize) -> Vec<wire::W
 
 #[cfg(test)]
 mod tests {
-    use proto::mvccpb;
+    use balsa_proto::mvccpb;
 
     use super::*;
 

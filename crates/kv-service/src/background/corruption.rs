@@ -22,12 +22,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_statemachine::{Alarm, AlarmKind, HashKv, KvView, ReadError};
-use raft_core::{Membership, NodeId};
-use raft_net::PeerError;
-use raft_replica::environment::Executor;
-use raft_replica::membership::peers;
-use raft_replica::{NodeRuntime, Opened, RETRY_BACKOFF, StartError};
+use balsa_kv_statemachine::{Alarm, AlarmKind, HashKv, KvView, ReadError};
+use balsa_raft_core::{Membership, NodeId};
+use balsa_raft_net::PeerError;
+use balsa_raft_replica::environment::Executor;
+use balsa_raft_replica::membership::peers;
+use balsa_raft_replica::{NodeRuntime, Opened, RETRY_BACKOFF, StartError};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 

@@ -6,9 +6,9 @@ pub mod space;
 
 use std::time::Duration;
 
-use kv_statemachine::background::{AutoCompaction, Compactor};
-use kv_statemachine::{CompactRequest, KvError, KvReader, MemberAttributes, Operation};
-use raft_core::{RoleName, Time};
+use balsa_kv_statemachine::background::{AutoCompaction, Compactor};
+use balsa_kv_statemachine::{CompactRequest, KvError, KvReader, MemberAttributes, Operation};
+use balsa_raft_core::{RoleName, Time};
 use tokio::time::Instant;
 
 use crate::client::Client;

@@ -1,15 +1,15 @@
 //! Raises and clears this member's alarm `NOSPACE`, and defragments the state while space is short.
 //!
-//! The alarm is raised when the [engine](raft_replica::space) reports a shortage or the state has
+//! The alarm is raised when the [engine](balsa_raft_replica::space) reports a shortage or the state has
 //! reached its quota. It is cleared when the engine reports enough space, and the state is down to
 //! 90% of the quota. It is a command in the log, so it survives restarts.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_statemachine::AlarmKind;
-use kv_statemachine::background::SpaceAlarm;
-use raft_replica::space::SpaceLevel;
+use balsa_kv_statemachine::AlarmKind;
+use balsa_kv_statemachine::background::SpaceAlarm;
+use balsa_raft_replica::space::SpaceLevel;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 

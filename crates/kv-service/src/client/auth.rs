@@ -6,16 +6,16 @@
 //!   read  ─▶ a view ─▶ authorize_on that view ─▶ read from that view
 //! ```
 //!
-//! The rules are those of [`kv_statemachine::auth`].
+//! The rules are those of [`balsa_kv_statemachine::auth`].
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_statemachine::auth::{
+use balsa_kv_statemachine::auth::{
     Access, AuthChange, AuthError, AuthEvent, AuthStatus, Caller, Need, Permission, ROOT,
 };
-use kv_statemachine::{KeyRange, KvReader, KvView, Operation};
-use raft_replica::environment::Environment;
+use balsa_kv_statemachine::{KeyRange, KvReader, KvView, Operation};
+use balsa_raft_replica::environment::Environment;
 use tokio::sync::{Notify, Semaphore};
 
 use super::passwords::Passwords;
@@ -103,9 +103,9 @@ pub trait Auditor: Send + Sync {
 /// those from [`Auth::login`] and [`Auth::as_user`].
 ///
 /// ```no_run
-/// # async fn run(client: kv_service::Client) -> Result<(), kv_service::Error> {
-/// use kv_statemachine::KeyRange;
-/// use kv_statemachine::auth::Access;
+/// # async fn run(client: balsa_kv_service::Client) -> Result<(), balsa_kv_service::Error> {
+/// use balsa_kv_statemachine::KeyRange;
+/// use balsa_kv_statemachine::auth::Access;
 ///
 /// client.auth().add_user("root", Some("a long secret")).await?;
 /// client.auth().grant_role("root", "root").await?;
@@ -267,7 +267,7 @@ impl Client {
         if !self.is_restricted() && self.identity.auditor.is_none() {
             return Ok(());
         }
-        let needs = kv_statemachine::auth::needs(operation);
+        let needs = balsa_kv_statemachine::auth::needs(operation);
         // Without the box, the future of every write would have to hold this large one.
         Box::pin(self.authorize(&needs, &detail(operation))).await
     }
@@ -278,7 +278,7 @@ impl Client {
         if let Some(auditor) = &self.identity.auditor
             && let Some(EmptyUser | OldRevision | PermissionDenied) = error.auth()
         {
-            let needs = kv_statemachine::auth::needs(operation);
+            let needs = balsa_kv_statemachine::auth::needs(operation);
             auditor.record(&needs, &detail(operation), Some(error));
         }
     }

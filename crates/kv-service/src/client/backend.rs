@@ -8,14 +8,14 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use kv_statemachine::auth::{Caller, Need};
-use kv_statemachine::{
+use balsa_kv_statemachine::auth::{Caller, Need};
+use balsa_kv_statemachine::{
     DeleteRangeRequest, DeleteRangeResponse, FinishedCompaction, KeyRange, KeyValue, KvView,
     PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
 };
-use raft_core::NodeId;
-use raft_net::{Page, PeerError};
+use balsa_raft_core::NodeId;
+use balsa_raft_net::{Page, PeerError};
+use bytes::Bytes;
 
 use super::{
     Client, ClientLimits, Consistency, Identity, LockKey, NodeWatchStream, Renewals, Served,
@@ -65,7 +65,7 @@ impl Backend {
         self.inner.replica.wait_until_ended().await;
     }
 
-    /// See [`KvReader::observe_compactions`](kv_statemachine::KvReader::observe_compactions).
+    /// See [`KvReader::observe_compactions`](balsa_kv_statemachine::KvReader::observe_compactions).
     pub fn observe_compactions(&self, observer: impl Fn(FinishedCompaction) + Send + 'static) {
         self.inner.reader.observe_compactions(observer);
     }

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aws_lc_rs::digest::{self, SHA256, SHA256_OUTPUT_LEN};
+use balsa_kv_statemachine::KvView;
+use balsa_kv_statemachine::auth::Need;
+use balsa_kv_statemachine::backup::{BackupError, Export};
 use bytes::Bytes;
-use kv_statemachine::KvView;
-use kv_statemachine::auth::Need;
-use kv_statemachine::backup::{BackupError, Export};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::timeout;

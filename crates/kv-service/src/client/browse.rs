@@ -1,10 +1,10 @@
 //! Browsing the keys that a client may read: the key tree, search, and the history of a key.
 
-use budget::Meter;
+use balsa_budget::Meter;
+use balsa_kv_statemachine::auth::{Access, Need};
+use balsa_kv_statemachine::browse::{Cursor, History, Level, Query, Scope, SearchStep};
+use balsa_kv_statemachine::{KeyRange, KvError, KvView, ReadError};
 use bytes::Bytes;
-use kv_statemachine::auth::{Access, Need};
-use kv_statemachine::browse::{Cursor, History, Level, Query, Scope, SearchStep};
-use kv_statemachine::{KeyRange, KvError, KvView, ReadError};
 
 use super::{Backend, Consistency, Served};
 use crate::error::Error;
@@ -20,7 +20,7 @@ pub struct Browsed<T> {
     pub oldest_revision: i64,
 }
 
-/// Browsing; see [`kv_statemachine::browse`].
+/// Browsing; see [`balsa_kv_statemachine::browse`].
 ///
 /// # Errors
 ///

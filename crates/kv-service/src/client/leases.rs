@@ -5,15 +5,15 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use budget::Meter;
-use bytes::Bytes;
-use kv_statemachine::auth::{Access, Need};
-use kv_statemachine::limits::READ_ROW_OVERHEAD;
-use kv_statemachine::{
+use balsa_budget::Meter;
+use balsa_kv_statemachine::auth::{Access, Need};
+use balsa_kv_statemachine::limits::READ_ROW_OVERHEAD;
+use balsa_kv_statemachine::{
     GrantLeaseRequest, GrantLeaseResponse, KvError, KvView, Operation, Response, check_grant,
 };
-use raft_replica::RETRY_BACKOFF;
-use raft_replica::environment::watch;
+use balsa_raft_replica::RETRY_BACKOFF;
+use balsa_raft_replica::environment::watch;
+use bytes::Bytes;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -46,7 +46,7 @@ pub struct LeaseTime {
 /// Leases.
 impl Client {
     /// Grants a lease with a new id. Keys are attached with
-    /// [`PutRequest::lease`](kv_statemachine::PutRequest::lease), and deleted when the lease ends.
+    /// [`PutRequest::lease`](balsa_kv_statemachine::PutRequest::lease), and deleted when the lease ends.
     /// The TTL is raised to a minimum of 1.5 election timeouts.
     ///
     /// To renew the lease automatically, use [`Client::hold_lease`].
@@ -188,10 +188,10 @@ fn counted<T>(item: T, bytes: u64, meter: &mut Meter) -> Result<T, Error> {
 /// A guard that keeps a lease alive. Dropping it revokes the lease.
 ///
 /// ```no_run
-/// # async fn run(client: kv_service::Client) -> Result<(), kv_service::Error> {
+/// # async fn run(client: balsa_kv_service::Client) -> Result<(), balsa_kv_service::Error> {
 /// let lease = client.hold_lease(std::time::Duration::from_secs(10)).await?;
-/// let request = kv_statemachine::PutRequest::of("workers/7", "busy");
-/// client.put_with(kv_statemachine::PutRequest { lease: lease.id(), ..request }).await?;
+/// let request = balsa_kv_statemachine::PutRequest::of("workers/7", "busy");
+/// client.put_with(balsa_kv_statemachine::PutRequest { lease: lease.id(), ..request }).await?;
 /// tokio::select! {
 ///     () = lease.lost() => { /* The key may be deleted: stop the work. */ }
 ///     () = async { /* The work. */ } => {}
@@ -232,7 +232,7 @@ impl Client {
 }
 
 impl HeldLease {
-    /// The id, for [`PutRequest::lease`](kv_statemachine::PutRequest::lease).
+    /// The id, for [`PutRequest::lease`](balsa_kv_statemachine::PutRequest::lease).
     pub fn id(&self) -> i64 {
         self.id
     }

@@ -6,10 +6,12 @@
 
 use std::time::Duration;
 
-use budget::Meter;
-use kv_statemachine::auth::{Access, Need};
-use kv_statemachine::{KeyValue, KvView, ListCursor, RangeRequest, RangeResponse, check_range};
-use raft_replica::environment::Executor;
+use balsa_budget::Meter;
+use balsa_kv_statemachine::auth::{Access, Need};
+use balsa_kv_statemachine::{
+    KeyValue, KvView, ListCursor, RangeRequest, RangeResponse, check_range,
+};
+use balsa_raft_replica::environment::Executor;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -81,7 +83,7 @@ impl ListRest {
     ///
     /// # Errors
     ///
-    /// [`KvError::Compacted`](kv_statemachine::KvError::Compacted) if the previous part was read
+    /// [`KvError::Compacted`](balsa_kv_statemachine::KvError::Compacted) if the previous part was read
     /// over a minute ago and the list's revision is compacted. Also [`Error::Storage`] and
     /// [`Error::Stopped`].
     pub async fn read_part(self) -> Result<(Served<Vec<KeyValue>>, Option<ListRest>), Error> {

@@ -20,14 +20,14 @@
 use std::future::pending;
 use std::time::Duration;
 
-use bytes::Bytes;
-use kv_statemachine::watch::{EventKind, WatchRequest};
-use kv_statemachine::{
+use balsa_kv_statemachine::watch::{EventKind, WatchRequest};
+use balsa_kv_statemachine::{
     Compare, CompareOperand, CompareResult, DeleteRangeRequest, KeyRange, KeyValue, KvError,
     Operation, PutRequest, RangeRequest, RequestOp, Response, ResponseOp, SortOrder, SortTarget,
     TxnRequest, TxnResponse, check_txn,
 };
-use raft_replica::Trace;
+use balsa_raft_replica::Trace;
+use bytes::Bytes;
 
 use super::{Backend, Client, Consistency, HeldLease, Served, Watch};
 use crate::error::Error;
@@ -104,7 +104,7 @@ impl Drop for DeleteOnDrop {
             // If this fails, the key is deleted when its lease expires.
             let is_unchanged = CompareOperand::ModRevision(lock_key.create_revision);
             let request = only_if(equals(&lock_key.key, is_unchanged), delete(&lock_key.key));
-            raft_core::planted!(FailedLockCallUnlocks, let request = TxnRequest { compare: vec![], ..request });
+            balsa_raft_core::planted!(FailedLockCallUnlocks, let request = TxnRequest { compare: vec![], ..request });
             if let Err(error) = client.txn(request, Consistency::Linearizable).await {
                 tracing::debug!(%error, "a key that waited for a lock is not deleted");
             }
@@ -117,7 +117,7 @@ impl Client {
     /// Acquires a lock. If the node fails, others can acquire it after `ttl`.
     ///
     /// ```no_run
-    /// # async fn run(client: kv_service::Client) -> Result<(), kv_service::Error> {
+    /// # async fn run(client: balsa_kv_service::Client) -> Result<(), balsa_kv_service::Error> {
     /// let lock = client.lock("jobs/7", std::time::Duration::from_secs(10)).await?;
     /// tokio::select! {
     ///     () = lock.lost() => { /* Somebody else may have the lock: stop the work. */ }
@@ -229,7 +229,7 @@ impl Client {
             let existing = found(response).map(|kv| kv.create_revision);
             let lock_key = LockKey { key, create_revision: existing.unwrap_or(revision), revision };
             let created = existing.is_none().then(|| lock_key.clone());
-            raft_core::planted!(FailedLockCallUnlocks, let created = Some(lock_key.clone()));
+            balsa_raft_core::planted!(FailedLockCallUnlocks, let created = Some(lock_key.clone()));
             Ok((lock_key, DeleteOnDrop { client, lock_key: created }))
         }));
         enqueued.await.unwrap_or(Err(Error::Stopped))

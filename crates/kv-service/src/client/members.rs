@@ -1,18 +1,20 @@
 //! The members of the cluster: listing and changing them, and moving the leader.
 //!
-//! [`ReplicaHandle::change`](raft_replica::ReplicaHandle::change) does the work. This module adds
+//! [`ReplicaHandle::change`](balsa_raft_replica::ReplicaHandle::change) does the work. This module adds
 //! authorization, etcd's errors, and the names and client URLs that members publish in the store.
 
 use std::collections::BTreeMap;
 
-use kv_statemachine::auth::{Caller, Need};
-use kv_statemachine::{KvReader, KvView, Reply};
-use raft_core::{Membership, NodeId, Rejection, RoleName};
-use raft_driver::request::{NotDone, RequestError, Unknown};
-use raft_net::{ChangeFailure, ChangeRejection, Changed, MemberChange, MemberStatus, PeerCounts};
-use raft_replica::membership::{self, InitialMember};
-use raft_replica::{CallError, MemberRecords, ReplicaHandle};
-use raft_storage::StorageError;
+use balsa_kv_statemachine::auth::{Caller, Need};
+use balsa_kv_statemachine::{KvReader, KvView, Reply};
+use balsa_raft_core::{Membership, NodeId, Rejection, RoleName};
+use balsa_raft_driver::request::{NotDone, RequestError, Unknown};
+use balsa_raft_net::{
+    ChangeFailure, ChangeRejection, Changed, MemberChange, MemberStatus, PeerCounts,
+};
+use balsa_raft_replica::membership::{self, InitialMember};
+use balsa_raft_replica::{CallError, MemberRecords, ReplicaHandle};
+use balsa_raft_storage::StorageError;
 
 use super::{Cluster, Consistency};
 use crate::error::Error;

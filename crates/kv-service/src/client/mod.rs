@@ -36,22 +36,22 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use budget::{Meter, Permit};
-use bytes::Bytes;
-use kv_statemachine::auth::{Caller, needs_of_txn};
-use kv_statemachine::limits::{CHANGED_ROW_OVERHEAD, MAX_ALARMS};
-use kv_statemachine::watch::WatchCounts;
-use kv_statemachine::{
+use balsa_budget::{Meter, Permit};
+use balsa_kv_statemachine::auth::{Caller, needs_of_txn};
+use balsa_kv_statemachine::limits::{CHANGED_ROW_OVERHEAD, MAX_ALARMS};
+use balsa_kv_statemachine::watch::WatchCounts;
+use balsa_kv_statemachine::{
     Activity, Alarm, AlarmAction, AlarmRequest, AlarmSource, CompactRequest, CompactResponse,
     DeleteRangeRequest, DeleteRangeResponse, KeyRange, KvError, KvReader, KvView, Operation,
     PutRequest, PutResponse, Reply, Response, TxnRequest, TxnResponse, check_delete_range,
     check_put, check_txn, codec, cost_bytes,
 };
-use raft_core::{Index, NodeId, RoleName, Term};
-use raft_net::Page;
-use raft_replica::environment::{Environment, Executor};
-use raft_replica::{NotReady, Replica, ReplicaHandle};
-use raft_storage::StateStore;
+use balsa_raft_core::{Index, NodeId, RoleName, Term};
+use balsa_raft_net::Page;
+use balsa_raft_replica::environment::{Environment, Executor};
+use balsa_raft_replica::{NotReady, Replica, ReplicaHandle};
+use balsa_raft_storage::StateStore;
+use bytes::Bytes;
 use tokio::sync::{Mutex, Semaphore};
 use tokio_util::sync::CancellationToken;
 

@@ -29,9 +29,9 @@ use std::sync::{Arc, PoisonError, Weak};
 use std::time::Duration;
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
+use balsa_kv_statemachine::auth::{AuthError, Caller};
 use bcrypt::HashParts;
 use bytes::Bytes;
-use kv_statemachine::auth::{AuthError, Caller};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
@@ -326,7 +326,7 @@ impl<K: Ord, V> Queues<K, V> {
 
 #[cfg(test)]
 mod tests {
-    use kv_statemachine::auth::AuthChange;
+    use balsa_kv_statemachine::auth::AuthChange;
 
     use super::*;
 

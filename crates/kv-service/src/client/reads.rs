@@ -18,14 +18,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use budget::{Meter, Permit};
-use bytes::Bytes;
-use kv_statemachine::auth::{Access, Need};
-use kv_statemachine::{
+use balsa_budget::{Meter, Permit};
+use balsa_kv_statemachine::auth::{Access, Need};
+use balsa_kv_statemachine::{
     HashKv, KeyRange, KeyValue, KvView, RangeRequest, RangeResponse, StateHash, check_range,
 };
-use raft_core::Index;
-use raft_replica::environment::Executor;
+use balsa_raft_core::Index;
+use balsa_raft_replica::environment::Executor;
+use bytes::Bytes;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 

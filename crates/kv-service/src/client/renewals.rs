@@ -15,12 +15,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use kv_statemachine::auth::{Access, Caller, Need};
-use kv_statemachine::background::leases::{LeaseCall, LeaseKeeper, LeaseResponse, LeaseTiming};
-use kv_statemachine::{Lease, LeaseTimeEvent, LeaseTimeRequest, Operation, codec};
-use raft_core::{Position, RoleName, Term, Time};
-use raft_replica::RETRY_BACKOFF;
-use raft_replica::environment::Environment;
+use balsa_kv_statemachine::auth::{Access, Caller, Need};
+use balsa_kv_statemachine::background::leases::{
+    LeaseCall, LeaseKeeper, LeaseResponse, LeaseTiming,
+};
+use balsa_kv_statemachine::{Lease, LeaseTimeEvent, LeaseTimeRequest, Operation, codec};
+use balsa_raft_core::{Position, RoleName, Term, Time};
+use balsa_raft_replica::RETRY_BACKOFF;
+use balsa_raft_replica::environment::Environment;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};

@@ -14,9 +14,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
-use kv_statemachine::auth::{AuthError, Caller};
-use kv_statemachine::{Operation, Response};
-use raft_core::Index;
+use balsa_kv_statemachine::auth::{AuthError, Caller};
+use balsa_kv_statemachine::{Operation, Response};
+use balsa_raft_core::Index;
 use tokio::time::Instant;
 
 use super::{Backend, Client, Identity};

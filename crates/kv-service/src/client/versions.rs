@@ -9,8 +9,8 @@
 //! An upgrade writes nothing. The data's version rises only when a newer command is first used, so
 //! until then each member can be downgraded (docs/upgrades.md, ADR 22).
 
-use kv_statemachine::{FIRST_FORMAT, Operation};
-use raft_net::{FORMAT_VERSION, PROTOCOL_VERSION};
+use balsa_kv_statemachine::{FIRST_FORMAT, Operation};
+use balsa_raft_net::{FORMAT_VERSION, PROTOCOL_VERSION};
 
 use super::{Client, Cluster};
 use crate::error::Error;

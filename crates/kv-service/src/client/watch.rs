@@ -1,7 +1,7 @@
 //! Watches on a node.
 //!
 //! One thread fans new changes out to all watchers. Watch streams read older changes themselves, on
-//! the threads for long reads. See [`kv_statemachine::watch`].
+//! the threads for long reads. See [`balsa_kv_statemachine::watch`].
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -10,14 +10,14 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use std::vec;
 
-use budget::Permit;
-use futures_core::Stream;
-use kv_statemachine::auth::{Access, AuthError, AuthStatus, Need};
-use kv_statemachine::watch::{
+use balsa_budget::Permit;
+use balsa_kv_statemachine::auth::{Access, AuthError, AuthStatus, Need};
+use balsa_kv_statemachine::watch::{
     Event, HistoryReader, WatchMemory, WatchRequest, WatchStream, WatchUpdate,
 };
-use kv_statemachine::{KvError, KvReader};
-use raft_replica::environment::{Executor, Parker};
+use balsa_kv_statemachine::{KvError, KvReader};
+use balsa_raft_replica::environment::{Executor, Parker};
+use futures_core::Stream;
 use tokio::sync::futures::OwnedNotified;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tokio_util::task::AbortOnDropHandle;
@@ -55,8 +55,8 @@ impl Client {
     /// restart. Call [`Client::ready`] first to skip all earlier writes.
     ///
     /// ```no_run
-    /// # async fn run(client: kv_service::Client) -> Result<(), kv_service::Error> {
-    /// let mut watch = client.watch(kv_statemachine::KeyRange::prefix("jobs/"))?;
+    /// # async fn run(client: balsa_kv_service::Client) -> Result<(), balsa_kv_service::Error> {
+    /// let mut watch = client.watch(balsa_kv_statemachine::KeyRange::prefix("jobs/"))?;
     /// while let Some(event) = watch.next().await {
     ///     println!("{:?}", event?.kv);
     /// }

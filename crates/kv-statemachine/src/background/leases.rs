@@ -35,8 +35,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raft_core::{Entry, Index, Term, Time, planted};
-use raft_storage::StorageError;
+use balsa_raft_core::{Entry, Index, Term, Time, planted};
+use balsa_raft_storage::StorageError;
 
 use super::unapplied::{Lookup, Unapplied};
 use crate::read::view::KvView;

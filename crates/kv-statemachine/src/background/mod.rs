@@ -26,7 +26,7 @@ mod unapplied;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use raft_core::{NodeId, Position, Time};
+use balsa_raft_core::{NodeId, Position, Time};
 
 use crate::read::view::KvView;
 use crate::state::alarms::Alarms;
@@ -186,7 +186,7 @@ impl SpaceAlarm {
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{Index, Term};
+    use balsa_raft_core::{Index, Term};
 
     use super::*;
 

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use raft_core::{Entry, EntryKind, Index};
-use raft_storage::StorageError;
+use balsa_raft_core::{Entry, EntryKind, Index};
+use balsa_raft_storage::StorageError;
 
 use crate::codec;
 use crate::read::view::KvView;

@@ -2,8 +2,8 @@
 
 use std::io::{self, Write};
 
+use balsa_raft_storage::{Order, StorageError};
 use bytes::Bytes;
-use raft_storage::{Order, StorageError};
 
 use super::bolt::{Meta, Writer};
 use super::{

@@ -3,9 +3,9 @@
 use std::io::{Read, Seek};
 use std::sync::Arc;
 
+use balsa_raft_core::{Index, Membership, Position, SnapshotMeta};
+use balsa_raft_storage::{Order, RawStateMachine, StateStore, StorageError};
 use bytes::Bytes;
-use raft_core::{Index, Membership, Position, SnapshotMeta};
-use raft_storage::{Order, RawStateMachine, StateStore, StorageError};
 
 use super::bolt::Reader;
 use super::{

@@ -33,7 +33,7 @@ mod wal;
 
 use std::io;
 
-use raft_storage::StorageError;
+use balsa_raft_storage::StorageError;
 
 pub use export::Export;
 pub use import::{Imported, import};

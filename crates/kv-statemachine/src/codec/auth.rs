@@ -3,11 +3,11 @@
 //! Decoded bytes are copied because they are long-lived, and a slice would pin its whole message in
 //! memory.
 
+use balsa_proto::balsa::kv::v1::auth_change::{Change, Password};
+use balsa_proto::balsa::kv::v1::{self as wire, command};
+use balsa_proto::{authpb, etcdserverpb as etcd};
 use bytes::Bytes;
 use prost::Message;
-use proto::balsa::kv::v1::auth_change::{Change, Password};
-use proto::balsa::kv::v1::{self as wire, command};
-use proto::{authpb, etcdserverpb as etcd};
 
 use crate::types::auth::{AuthChange, AuthError, AuthStatus, Caller, User};
 use crate::types::error::KvError;

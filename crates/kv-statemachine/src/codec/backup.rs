@@ -1,9 +1,9 @@
 //! The rows of etcd's database; see [`backup`](crate::backup) for the layout. The `read_*`
 //! functions return `None` for an invalid row.
 
+use balsa_proto::{authpb, mvccpb};
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
-use proto::{authpb, mvccpb};
 
 use super::auth::{permission_message, read_permission};
 use crate::mvcc::rows::{Change, Value, Version};

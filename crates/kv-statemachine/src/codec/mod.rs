@@ -11,12 +11,12 @@ pub mod auth;
 pub(crate) mod backup;
 pub mod requests;
 
+use balsa_proto::balsa::kv::v1 as wire;
+use balsa_proto::etcdserverpb as etcd;
+use balsa_raft_core::{Entry, Index, NodeId, Term};
+use balsa_raft_storage::StorageError;
 use bytes::Bytes;
 use prost::Message;
-use proto::balsa::kv::v1 as wire;
-use proto::etcdserverpb as etcd;
-use raft_core::{Entry, Index, NodeId, Term};
-use raft_storage::StorageError;
 
 use crate::mvcc::rows::Version;
 use crate::types::alarm::{Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource};
@@ -35,7 +35,7 @@ pub(crate) fn listed_bytes(key: &Bytes, version: &Version) -> u64 {
     // The numbers of all fields involved take one byte.
     let field_bytes = |length: usize| 1 + prost::length_delimiter_len(length) + length;
 
-    let without_value = proto::mvccpb::KeyValue {
+    let without_value = balsa_proto::mvccpb::KeyValue {
         key: key.clone(),
         create_revision: version.create,
         mod_revision: version.written.main,

@@ -8,9 +8,9 @@
 //! same errors as from etcd. Unknown enum values in a comparison behave as in etcd. In the log, any
 //! unknown value is an error. Everything else is validated when the command is applied.
 
+use balsa_proto::etcdserverpb as wire;
+use balsa_raft_core::NodeId;
 use bytes::Bytes;
-use proto::etcdserverpb as wire;
-use raft_core::NodeId;
 use wire::compare::{CompareTarget, TargetUnion};
 use wire::request_op::Request;
 use wire::watch_create_request::FilterType;

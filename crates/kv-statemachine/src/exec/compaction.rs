@@ -1,7 +1,7 @@
 //! Executes compactions, and removes the compacted rows incrementally.
 
+use balsa_raft_storage::StorageError;
 use bytes::Bytes;
-use raft_storage::StorageError;
 
 use crate::exec::writer::Writer;
 use crate::mvcc::rows::{CHANGES, Change, ChangeRow, ENDED, MARKS, VALUES, changes, mark_key};

@@ -1,8 +1,8 @@
 //! Executes lease commands: grant, renewal, revocation, expiry and clock ticks.
 
+use balsa_raft_core::{Index, Term};
+use balsa_raft_storage::StorageError;
 use bytes::Bytes;
-use raft_core::{Index, Term};
-use raft_storage::StorageError;
 
 use crate::exec::writer::Writer;
 use crate::mvcc::rows::{LEASES, corrupt, latest};

@@ -15,8 +15,8 @@ pub(crate) mod response;
 pub(crate) mod txn;
 pub(crate) mod writer;
 
-use raft_core::{NodeId, SnapshotMeta};
-use raft_storage::StorageError;
+use balsa_raft_core::{NodeId, SnapshotMeta};
+use balsa_raft_storage::StorageError;
 
 use crate::exec::compaction::{bump_revision, compact};
 use crate::exec::response::ResponseReads;

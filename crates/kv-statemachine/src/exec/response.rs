@@ -13,9 +13,9 @@
 //!                             these changes ended    up to 8.2
 //! ```
 
-use budget::Meter;
+use balsa_budget::Meter;
+use balsa_raft_storage::{StateView, StorageError};
 use bytes::Bytes;
-use raft_storage::{StateView, StorageError};
 
 use crate::mvcc::range::range;
 use crate::mvcc::rows::{Change, ENDED, Version, changes, corrupt};

@@ -12,9 +12,9 @@
 
 use std::cmp::Ordering;
 
-use budget::Meter;
+use balsa_budget::Meter;
+use balsa_raft_storage::StorageError;
 use bytes::Bytes;
-use raft_storage::StorageError;
 
 use crate::exec::response::ResponseReads;
 use crate::exec::writer::{Portion, Writer};

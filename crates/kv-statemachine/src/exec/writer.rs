@@ -19,9 +19,9 @@
 
 use std::sync::Arc;
 
+use balsa_raft_core::Position;
+use balsa_raft_storage::{Mutation, Order, StateStore, StorageError};
 use bytes::Bytes;
-use raft_core::Position;
-use raft_storage::{Mutation, Order, StateStore, StorageError};
 
 use crate::machine::activity::Activity;
 use crate::mvcc::counts::Counts;

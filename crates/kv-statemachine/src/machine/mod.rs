@@ -10,8 +10,8 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_core::{Entry, EntryKind, Index, SnapshotMeta, planted};
-use raft_storage::{
+use balsa_raft_core::{Entry, EntryKind, Index, SnapshotMeta, planted};
+use balsa_raft_storage::{
     Checkpoint, RawStateMachine, SnapshotJob, SnapshotSink, SnapshotSource, StateStore,
     StorageError, advance,
 };

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
-use budget::Meter;
-use raft_core::Entry;
+use balsa_budget::Meter;
+use balsa_raft_core::Entry;
 
 use crate::codec;
 use crate::read::view::KvView;

@@ -23,8 +23,8 @@
 
 use std::sync::Arc;
 
+use balsa_raft_storage::{Order, StateView, StorageError};
 use bytes::Bytes;
-use raft_storage::{Order, StateView, StorageError};
 
 use crate::mvcc::rows::{LATEST, Version};
 
@@ -362,9 +362,9 @@ impl Node {
 mod tests {
     use std::collections::BTreeSet;
 
-    use raft_core::Random;
-    use raft_storage::StateStore;
-    use raft_storage::memory::{MemoryDisk, MemoryState};
+    use balsa_raft_core::Random;
+    use balsa_raft_storage::StateStore;
+    use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
 
     use super::*;
     use crate::mvcc::overlay::{Overlay, RowCache};

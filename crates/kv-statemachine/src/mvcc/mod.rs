@@ -20,7 +20,7 @@
 //!
 //! # Layout
 //!
-//! The store uses seven keyspaces of a [`StateStore`](raft_storage::StateStore):
+//! The store uses seven keyspaces of a [`StateStore`](balsa_raft_storage::StateStore):
 //!
 //! | keyspace | key | value |
 //! |---|---|---|

@@ -6,8 +6,8 @@ use std::iter::Peekable;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use balsa_raft_storage::{Keyspace, Mutation, Order, Scan, StateStore, StateView, StorageError};
 use bytes::Bytes;
-use raft_storage::{Keyspace, Mutation, Order, Scan, StateStore, StateView, StorageError};
 use twox_hash::XxHash3_128;
 
 use super::rows::{KEYSPACE_COUNT, LATEST};
@@ -222,7 +222,7 @@ fn size(key: &[u8], row: &Bytes) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use raft_storage::memory::{MemoryDisk, MemoryState};
+    use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
 
     use super::*;
     use crate::mvcc::rows::{CHANGES, KEYSPACE_NAMES};

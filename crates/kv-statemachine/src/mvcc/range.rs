@@ -1,6 +1,6 @@
 //! Executes range requests: sorting, limits, filters and counts.
 
-use budget::Meter;
+use balsa_budget::Meter;
 use bytes::Bytes;
 
 use super::rows::{Value, Version};

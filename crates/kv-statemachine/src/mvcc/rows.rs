@@ -1,7 +1,7 @@
 //! The store's rows and their encoding. See [`mvcc`](super) for the layout of the keyspaces.
 
+use balsa_raft_storage::{Keyspace, Order, StateView, StorageError};
 use bytes::Bytes;
-use raft_storage::{Keyspace, Order, StateView, StorageError};
 
 use crate::types::limits::{MAX_INLINE_BYTES, READ_ROW_OVERHEAD};
 use crate::types::response::KeyValue;

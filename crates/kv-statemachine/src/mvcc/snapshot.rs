@@ -5,8 +5,8 @@ use std::iter::Peekable;
 use std::ops::Deref;
 use std::sync::atomic::{self, AtomicI64};
 
+use balsa_raft_storage::{Keyspace, Order, Scan, StateView, StorageError};
 use bytes::Bytes;
-use raft_storage::{Keyspace, Order, Scan, StateView, StorageError};
 
 use super::rows::{
     CHANGES, Change, LATEST, MARKS, VALUES, Version, changes, decode_mark_key, ended_version,

@@ -17,10 +17,10 @@
 //! Levels and searches cover only the keys in a [`Scope`], so that users see the part of the tree
 //! that they may read, and no trace of the rest.
 
-use budget::Meter;
+use balsa_budget::Meter;
+use balsa_raft_storage::StorageError;
 use bytes::Bytes;
 use memchr::memmem::Finder;
-use raft_storage::StorageError;
 
 use crate::mvcc::rows::{Version, last_mark};
 use crate::mvcc::snapshot::{BudgetedView, ExaminedKeys, Snapshot};

@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
+use balsa_raft_storage::{Keyspace, Order, Scan, StateView, StorageError};
 use bytes::Bytes;
-use raft_storage::{Keyspace, Order, Scan, StateView, StorageError};
 
 use crate::read::view::KvView;
 

@@ -1,7 +1,7 @@
 //! Hashes of the state, for checking that replicas are identical.
 
+use balsa_raft_storage::{Order, StateView, StorageError};
 use bytes::Bytes;
-use raft_storage::{Order, StateView, StorageError};
 use twox_hash::XxHash3_128;
 
 use crate::codec::backup as codec;

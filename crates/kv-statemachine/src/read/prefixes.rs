@@ -18,8 +18,8 @@
 
 use std::collections::BTreeMap;
 
+use balsa_raft_storage::{Order, StorageError};
 use bytes::Bytes;
-use raft_storage::{Order, StorageError};
 
 use crate::mvcc::rows::{CHANGES, Change, ChangeRow, LATEST, read_latest};
 use crate::read::view::KvView;

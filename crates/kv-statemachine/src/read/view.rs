@@ -2,10 +2,10 @@
 
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
-use budget::Meter;
+use balsa_budget::Meter;
+use balsa_raft_core::{Membership, NodeId, Position};
+use balsa_raft_storage::{Keyspace, StateStore, StateView, StorageError};
 use bytes::Bytes;
-use raft_core::{Membership, NodeId, Position};
-use raft_storage::{Keyspace, StateStore, StateView, StorageError};
 
 use crate::exec::measure::measure;
 use crate::exec::response::read_deferred;

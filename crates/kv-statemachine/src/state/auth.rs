@@ -14,8 +14,8 @@
 
 use std::collections::BTreeSet;
 
+use balsa_raft_storage::{Order, Scan, StateView, StorageError};
 use bytes::Bytes;
-use raft_storage::{Order, Scan, StateView, StorageError};
 use rpds::RedBlackTreeMapSync;
 
 use crate::codec::auth as codec;

@@ -30,9 +30,9 @@
 
 use std::collections::BTreeMap;
 
+use balsa_raft_core::Index;
+use balsa_raft_storage::{Order, StateView, StorageError};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use raft_core::Index;
-use raft_storage::{Order, StateView, StorageError};
 
 use crate::mvcc::overlay::Overlay;
 use crate::mvcc::rows::{LEASES, Version, corrupt};

@@ -14,9 +14,9 @@
 //! is -1 before the first compaction. `applied` is part of every batch, so that position and data
 //! change together. Only the changes of an [unfinished command](crate::exec::writer) can be ahead.
 
+use balsa_raft_core::{Index, Membership, NodeId, Position, SnapshotMeta, Term};
+use balsa_raft_storage::{Order, Scan, StateStore, StateView, StorageError};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use raft_core::{Index, Membership, NodeId, Position, SnapshotMeta, Term};
-use raft_storage::{Order, Scan, StateStore, StateView, StorageError};
 
 use crate::mvcc::overlay::Overlay;
 use crate::mvcc::rows::{Change, META, corrupt};

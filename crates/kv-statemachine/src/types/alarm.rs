@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use raft_core::NodeId;
+use balsa_raft_core::NodeId;
 
 /// The type of an alarm, numbered as in etcd. Unknown numbers are stored but have no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

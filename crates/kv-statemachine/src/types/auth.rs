@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use balsa_raft_core::Index;
 use bytes::Bytes;
-use raft_core::Index;
 
 use crate::types::permissions::Permission;
 use crate::types::request::KeyRange;

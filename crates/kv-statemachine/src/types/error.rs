@@ -1,6 +1,6 @@
 //! Request and read errors.
 
-use raft_storage::StorageError;
+use balsa_raft_storage::StorageError;
 
 use crate::types::auth::AuthError;
 

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
+use balsa_raft_core::{Index, NodeId, Term};
 use bytes::Bytes;
-use raft_core::{Index, NodeId, Term};
 
 use crate::types::alarm::AlarmRequest;
 use crate::types::auth::AuthChange;

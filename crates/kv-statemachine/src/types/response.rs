@@ -3,8 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use balsa_raft_core::Index;
 use bytes::Bytes;
-use raft_core::Index;
 
 use crate::types::alarm::Alarm;
 use crate::types::limits::READ_ROW_OVERHEAD;

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use budget::{Meter, Permit};
-use raft_storage::{StateView, StorageError};
+use balsa_budget::{Meter, Permit};
+use balsa_raft_storage::{StateView, StorageError};
 
 use super::index::IntervalTree;
 use super::queue::{Queue, Watcher, wake};

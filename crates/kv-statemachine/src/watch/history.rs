@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
-use budget::Permit;
-use raft_storage::StorageError;
+use balsa_budget::Permit;
+use balsa_raft_storage::StorageError;
 
 use super::WatchUpdate;
 use super::batch::{EventBatch, Plan, WatcherIndex};

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
+use balsa_raft_core::planted;
+use balsa_raft_storage::{Mutation, StateView, StorageError};
 use bytes::Bytes;
-use raft_core::planted;
-use raft_storage::{Mutation, StateView, StorageError};
 
 use super::WatchConfig;
 use super::batch::{EventBatch, Plan, WatcherIndex};

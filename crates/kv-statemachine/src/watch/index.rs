@@ -179,8 +179,8 @@ fn rotate<V>(root: &mut Box<Node<V>>, side: usize) {
 mod tests {
     use std::collections::BTreeMap;
 
-    use kv_model::random;
-    use raft_core::Random;
+    use balsa_kv_model::random;
+    use balsa_raft_core::Random;
 
     use super::*;
 

@@ -40,7 +40,7 @@ mod index;
 mod queue;
 mod stream;
 
-use budget::{Account, Pool};
+use balsa_budget::{Account, Pool};
 
 use crate::types::limits::MAX_WATCH_QUEUE_BYTES;
 

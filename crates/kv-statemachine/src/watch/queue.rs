@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 
-use budget::Permit;
+use balsa_budget::Permit;
 
 use super::{Event, WatchMemory, WatchRequest, WatchUpdate};
 

@@ -6,9 +6,9 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
-use budget::Permit;
+use balsa_budget::Permit;
+use balsa_raft_core::planted;
 use bytes::Bytes;
-use raft_core::planted;
 
 use super::history::{Backlog, HistoryReader};
 use super::hub::WatchHub;

@@ -2,18 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use budget::Meter;
-use bytes::Bytes;
-use kv_model::{Change, Model};
-use kv_statemachine::auth::{Access, AuthChange, Caller, Need, ROOT};
-use kv_statemachine::limits::{APPLY_READ_BYTES, COMMIT_BYTES};
-use kv_statemachine::{
+use balsa_budget::Meter;
+use balsa_kv_model::{Change, Model};
+use balsa_kv_statemachine::auth::{Access, AuthChange, Caller, Need, ROOT};
+use balsa_kv_statemachine::limits::{APPLY_READ_BYTES, COMMIT_BYTES};
+use balsa_kv_statemachine::{
     DeleteRangeRequest, HashKv, KeyRange, KeyValue, KvError, KvView, Operation, PutRequest,
     RangeRequest, RangeResponse, ReadError, Reply, RequestOp, Response, TxnRequest, check_txn,
     codec,
 };
-use raft_core::{EntryKind, NodeId, Position, Random, Term};
-use raft_storage::RawStateMachine;
+use balsa_raft_core::{EntryKind, NodeId, Position, Random, Term};
+use balsa_raft_storage::RawStateMachine;
+use bytes::Bytes;
 
 use crate::support::{Node, correct_lease_index, random};
 

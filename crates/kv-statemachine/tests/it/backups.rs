@@ -2,9 +2,9 @@
 
 use std::io::Cursor;
 
-use kv_statemachine::backup::{Export, import};
-use kv_statemachine::{KvView, Operation};
-use raft_core::Random;
+use balsa_kv_statemachine::backup::{Export, import};
+use balsa_kv_statemachine::{KvView, Operation};
+use balsa_raft_core::Random;
 
 use crate::support::{Node, membership, random};
 

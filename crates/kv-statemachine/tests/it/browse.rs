@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use budget::Meter;
-use bytes::Bytes;
-use kv_model::Model;
-use kv_statemachine::auth::{Access, AuthChange, Caller, Permission, ROOT};
-use kv_statemachine::browse::{Child, Cursor, Query, VersionInfo};
-use kv_statemachine::{
+use balsa_budget::Meter;
+use balsa_kv_model::Model;
+use balsa_kv_statemachine::auth::{Access, AuthChange, Caller, Permission, ROOT};
+use balsa_kv_statemachine::browse::{Child, Cursor, Query, VersionInfo};
+use balsa_kv_statemachine::{
     CompactRequest, DeleteRangeRequest, KeyRange, KeyValue, KvView, Operation, PutRequest,
     RangeRequest,
 };
-use raft_core::{Position, Random, Term};
+use balsa_raft_core::{Position, Random, Term};
+use bytes::Bytes;
 
 use crate::support::Node;
 

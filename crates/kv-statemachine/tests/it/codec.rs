@@ -1,17 +1,17 @@
 //! The encoding of commands in the log.
 
-use bytes::Bytes;
-use kv_statemachine::auth::{AuthChange, Caller};
-use kv_statemachine::codec::{FORMAT, decode, encode, encode_as, requests};
-use kv_statemachine::{
+use balsa_kv_statemachine::auth::{AuthChange, Caller};
+use balsa_kv_statemachine::codec::{FORMAT, decode, encode, encode_as, requests};
+use balsa_kv_statemachine::{
     CompactRequest, Compare, CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest,
     KeyRange, KvError, LeaseTimeEvent, LeaseTimeRequest, MemberAttributes, Operation, PutRequest,
     RangeRequest, RequestOp, TxnRequest,
 };
+use balsa_proto::balsa::kv::v1 as wire;
+use balsa_proto::etcdserverpb as etcd;
+use balsa_raft_core::{Entry, EntryKind, Index, NodeId, Random, Term};
+use bytes::Bytes;
 use prost::Message as _;
-use proto::balsa::kv::v1 as wire;
-use proto::etcdserverpb as etcd;
-use raft_core::{Entry, EntryKind, Index, NodeId, Random, Term};
 
 use crate::support::random;
 

@@ -1,10 +1,10 @@
 //! The cost of reads, in rows.
 
-use bytes::Bytes;
-use kv_statemachine::{
+use balsa_kv_statemachine::{
     CompactRequest, DeleteRangeRequest, KeyRange, KvView, Operation, PutRequest, RangeRequest,
     RangeResponse, RequestOp, SortOrder, SortTarget, TxnRequest,
 };
+use bytes::Bytes;
 
 use crate::support::Node;
 
@@ -28,7 +28,7 @@ fn node_with_history() -> Node {
     node
 }
 
-fn cost_of(node: &Node, request: &RangeRequest) -> (kv_statemachine::RangeResponse, u64) {
+fn cost_of(node: &Node, request: &RangeRequest) -> (balsa_kv_statemachine::RangeResponse, u64) {
     let before = node.store.reads();
     let response = node.view().range(request).unwrap();
     (response, node.store.reads() - before)

@@ -1,9 +1,9 @@
 //! Replicas that apply the same log are identical.
 
+use balsa_kv_statemachine::KvView;
+use balsa_raft_core::{Entry, EntryKind, Random};
+use balsa_raft_storage::{RawStateMachine, StateStore};
 use bytes::Bytes;
-use kv_statemachine::KvView;
-use raft_core::{Entry, EntryKind, Random};
-use raft_storage::{RawStateMachine, StateStore};
 
 use crate::support::{Node, correct_lease_index, membership, random};
 
@@ -165,7 +165,7 @@ fn the_state_does_not_depend_on_waiting_clients() {
 /// Each of these states must have a different hash.
 #[test]
 fn every_part_of_the_state_changes_the_hash() {
-    use kv_statemachine::{
+    use balsa_kv_statemachine::{
         Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, DeleteRangeRequest,
         GrantLeaseRequest, KeyRange, LeaseTimeEvent, LeaseTimeRequest, MemberAttributes, Operation,
         PutRequest,
@@ -174,19 +174,19 @@ fn every_part_of_the_state_changes_the_hash() {
     let delete = |key: &'static str| {
         Operation::DeleteRange(DeleteRangeRequest { range: KeyRange::single(key), prev_kv: false })
     };
-    let compact = |revision| Operation::Compact(kv_statemachine::CompactRequest { revision });
+    let compact = |revision| Operation::Compact(balsa_kv_statemachine::CompactRequest { revision });
     let name = |name: &str| Operation::SetMemberAttributes {
-        member: raft_core::NodeId(1),
+        member: balsa_raft_core::NodeId(1),
         attributes: MemberAttributes { name: name.to_owned(), client_urls: Vec::new() },
     };
     let alarm = |member, source| {
-        let alarm = Alarm { kind: AlarmKind::NO_SPACE, member: raft_core::NodeId(member) };
+        let alarm = Alarm { kind: AlarmKind::NO_SPACE, member: balsa_raft_core::NodeId(member) };
         Operation::Alarm(AlarmRequest { action: AlarmAction::Raise, alarm, source })
     };
     let grant =
         |lease, ttl_seconds| Operation::GrantLease(GrantLeaseRequest { lease, ttl_seconds });
     let event = LeaseTimeEvent::Ticked { ticks: 1 };
-    let tick = Operation::LeaseTime(LeaseTimeRequest { term: raft_core::Term(1), event });
+    let tick = Operation::LeaseTime(LeaseTimeRequest { term: balsa_raft_core::Term(1), event });
     let logs = [
         vec![],
         vec![put("a", "1")],
@@ -268,13 +268,13 @@ fn random_log(rng: &mut Random, length: u64) -> Vec<Entry> {
             0 => replica.entry_of(EntryKind::NOOP, 0, Bytes::new()),
             1 => {
                 let mut membership = membership();
-                membership.members.entry(raft_core::NodeId(9)).or_default();
-                let format = raft_core::Membership::FORMAT;
+                membership.members.entry(balsa_raft_core::NodeId(9)).or_default();
+                let format = balsa_raft_core::Membership::FORMAT;
                 replica.entry_of(EntryKind::MEMBERSHIP, format, membership.encode())
             }
             2 => replica.entry_of(
                 EntryKind::COMMAND,
-                kv_statemachine::codec::FORMAT,
+                balsa_kv_statemachine::codec::FORMAT,
                 Bytes::from_static(b"\xff"),
             ),
             // About as many revisions as entries.

@@ -1,15 +1,15 @@
 //! Each error, with etcd's message.
 
 use allocation_counter::measure;
-use bytes::Bytes;
-use kv_statemachine::auth::needs_of_txn;
-use kv_statemachine::{
+use balsa_kv_statemachine::auth::needs_of_txn;
+use balsa_kv_statemachine::{
     CompactRequest, Compare, CompareOperand, CompareResult, DeleteRangeRequest, KeyRange, KvError,
     MAX_TXN_DEPTH, MemberAttributes, Operation, PutRequest, RangeRequest, ReadError, RequestOp,
     SortOrder, SortTarget, TxnRequest, check_delete_range, check_put, check_range, check_txn,
 };
-use raft_core::{EntryKind, Membership, NodeId};
-use raft_storage::{Keyspace, Mutation, StateStore};
+use balsa_raft_core::{EntryKind, Membership, NodeId};
+use balsa_raft_storage::{Keyspace, Mutation, StateStore};
+use bytes::Bytes;
 
 use crate::support::{Node, membership};
 

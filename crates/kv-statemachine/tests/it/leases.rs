@@ -3,14 +3,16 @@
 
 use std::time::Duration;
 
-use kv_statemachine::background::leases::{LeaseCall, LeaseKeeper, LeaseResponse, LeaseTiming};
-use kv_statemachine::limits::MAX_TOUCHED_BYTES;
-use kv_statemachine::{
+use balsa_kv_statemachine::background::leases::{
+    LeaseCall, LeaseKeeper, LeaseResponse, LeaseTiming,
+};
+use balsa_kv_statemachine::limits::MAX_TOUCHED_BYTES;
+use balsa_kv_statemachine::{
     Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, GrantLeaseRequest, KvError,
     LeaseTimeEvent, LeaseTimeRequest, Operation, PutRequest, RequestOp, TxnRequest,
 };
-use raft_core::{Entry, EntryKind, NodeId, Term, Time};
-use raft_storage::{Keyspace, Mutation, StateStore};
+use balsa_raft_core::{Entry, EntryKind, NodeId, Term, Time};
+use balsa_raft_storage::{Keyspace, Mutation, StateStore};
 
 use crate::support::Node;
 

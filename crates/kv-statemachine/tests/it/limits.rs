@@ -2,18 +2,18 @@
 //! Allowed commands need little memory.
 
 use allocation_counter::measure;
-use bytes::Bytes;
-use kv_statemachine::budget::{Limits, Meter, Pool};
-use kv_statemachine::limits::{
+use balsa_kv_statemachine::budget::{Limits, Meter, Pool};
+use balsa_kv_statemachine::limits::{
     CHANGED_ROW_OVERHEAD, COMMIT_BYTES, MAX_RESPONSE_BYTES, MAX_TOUCHED_BYTES,
 };
-use kv_statemachine::{
+use balsa_kv_statemachine::{
     CompactRequest, Compare, CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest,
     KeyRange, KvError, LeaseTimeEvent, LeaseTimeRequest, Operation, PutRequest, RangeRequest,
     Reply, RequestOp, Response, ResponseOp, SortOrder, SortTarget, TxnRequest, check_txn,
 };
-use raft_core::{Entry, Index, Term};
-use raft_storage::{Keyspace, Mutation, RawStateMachine, StateStore};
+use balsa_raft_core::{Entry, Index, Term};
+use balsa_raft_storage::{Keyspace, Mutation, RawStateMachine, StateStore};
+use bytes::Bytes;
 
 use crate::support::Node;
 

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use kv_statemachine::{PrefixCounter, PrefixSummary, PrefixUsage};
+use balsa_kv_statemachine::{PrefixCounter, PrefixSummary, PrefixUsage};
 use proptest::collection::btree_map;
 use proptest::prelude::*;
 

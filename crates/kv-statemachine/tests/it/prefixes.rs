@@ -1,9 +1,9 @@
 //! Space and writes by prefix, read from the store.
 
-use bytes::Bytes;
-use kv_statemachine::{
+use balsa_kv_statemachine::{
     CompactRequest, DeleteRangeRequest, KeyRange, Operation, PrefixCounter, PrefixUsage, PutRequest,
 };
+use bytes::Bytes;
 
 use crate::support::Node;
 

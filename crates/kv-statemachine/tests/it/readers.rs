@@ -2,8 +2,8 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use balsa_kv_statemachine::{KeyRange, Operation, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use bytes::Bytes;
-use kv_statemachine::{KeyRange, Operation, PutRequest, RangeRequest, RequestOp, TxnRequest};
 
 use crate::support::Node;
 
@@ -55,7 +55,7 @@ fn a_view_does_not_change() {
     let hash = view.state_hash().unwrap();
     node.run(Operation::Put(PutRequest::of("a", "2")));
     node.run(Operation::Put(PutRequest::of("b", "2")));
-    node.run(Operation::Compact(kv_statemachine::CompactRequest { revision: 4 }));
+    node.run(Operation::Compact(balsa_kv_statemachine::CompactRequest { revision: 4 }));
     node.finish_compaction();
     assert_eq!((view.revision(), view.compact_revision(), view.key_count()), (2, -1, 1));
     let response = view.range(&RangeRequest::of(KeyRange::prefix(""))).unwrap();

@@ -33,15 +33,15 @@ use std::error::Error;
 use std::fmt::Write as _;
 use std::path::Path;
 
-use bytes::Bytes;
-use kv_statemachine::{
+use balsa_kv_statemachine::{
     Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, CompactRequest, Compare,
     CompareOperand, CompareResult, DeleteRangeRequest, DeleteRangeResponse, GrantLeaseRequest,
     GrantLeaseResponse, KeyRange, KeyValue, Lease, LeaseTimeEvent, LeaseTimeRequest, Operation,
     PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, Response, ResponseOp,
     SortOrder, SortTarget, TxnRequest, TxnResponse,
 };
-use raft_core::{Index, NodeId, Term};
+use balsa_raft_core::{Index, NodeId, Term};
+use bytes::Bytes;
 use test_each_file::test_each_path;
 
 use crate::support::Node;
@@ -88,7 +88,7 @@ impl goldenscript::Runner for Session {
                 if txn.is_read_only() {
                     show_txn(&mut out, &self.node.view().txn(&txn)?, "");
                 } else {
-                    kv_statemachine::check_txn(&txn, MAX_TXN_OPS)?;
+                    balsa_kv_statemachine::check_txn(&txn, MAX_TXN_OPS)?;
                     self.write(&mut out, Operation::Txn(txn))?;
                 }
             }

@@ -3,20 +3,20 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use bytes::Bytes;
-use kv_statemachine::{
+use balsa_kv_statemachine::{
     KvStateMachine, KvView, LeaseTimeEvent, LeaseTimeRequest, Operation, Reply, codec,
 };
-use raft_core::{Entry, EntryKind, Index, Membership, NodeId, Random, SnapshotMeta, Term};
-use raft_storage::memory::{MemoryDisk, MemoryState};
-use raft_storage::snapshots::FileSnapshots;
-use raft_storage::testing::SimFiles;
-use raft_storage::{
+use balsa_raft_core::{Entry, EntryKind, Index, Membership, NodeId, Random, SnapshotMeta, Term};
+use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
+use balsa_raft_storage::snapshots::FileSnapshots;
+use balsa_raft_storage::testing::SimFiles;
+use balsa_raft_storage::{
     Checkpoint, Keyspace, Mutation, Order, RawStateMachine, Scan, SnapshotSource, SnapshotStore,
     StateStore, StateView, StorageError,
 };
+use bytes::Bytes;
 
-pub use kv_model::random;
+pub use balsa_kv_model::random;
 
 /// The membership that every replica starts with.
 pub fn membership() -> Membership {

@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
-use budget::Permit;
-use bytes::Bytes;
-use kv_statemachine::watch::{
+use balsa_budget::Permit;
+use balsa_kv_statemachine::watch::{
     Event, EventKind, WatchMemory, WatchRequest, WatchStream, WatchUpdate,
 };
-use kv_statemachine::{
+use balsa_kv_statemachine::{
     CompactRequest, DeleteRangeRequest, KeyRange, KeyValue, KvError, Operation, PutRequest,
     RangeRequest,
 };
-use raft_core::{Entry, Index, Random};
+use balsa_raft_core::{Entry, Index, Random};
+use bytes::Bytes;
 
 use crate::support::Node;
 use crate::support::random;

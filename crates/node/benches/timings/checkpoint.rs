@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use balsa_proto::etcdserverpb::request_op::Request;
+use balsa_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
+use balsa_testkit::Random;
+use balsa_testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT};
 use bytes::Bytes;
-use proto::etcdserverpb::request_op::Request;
-use proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
-use testkit::Random;
-use testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT};
 use tokio::task::JoinSet;
 
 /// The number of transactions that fill the store, with [`KEYS_AT_ONCE`] keys each.
@@ -106,7 +106,7 @@ struct Call {
 }
 
 async fn write(
-    mut connection: testkit::client::Connection,
+    mut connection: balsa_testkit::client::Connection,
     client: u64,
     must_stop: Arc<AtomicBool>,
 ) -> Vec<Call> {

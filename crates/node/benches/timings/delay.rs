@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use proto::etcdserverpb::PutRequest;
-use testkit::process::{CALL_TIMEOUT, Cluster, Link, Network};
+use balsa_proto::etcdserverpb::PutRequest;
+use balsa_testkit::process::{CALL_TIMEOUT, Cluster, Link, Network};
 use tokio::task::JoinSet;
 
 /// The delay from one node to another.

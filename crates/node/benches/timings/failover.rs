@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use balsa_testkit::process::syncs::preload_sync_hooks;
+use balsa_testkit::process::{Cluster, Load, Network, STEP_TIMEOUT};
+use balsa_testkit::wait::until;
 use tempfile::TempDir;
-use testkit::process::syncs::preload_sync_hooks;
-use testkit::process::{Cluster, Load, Network, STEP_TIMEOUT};
-use testkit::wait::until;
 
 /// How many leaders are killed in one test, and how many are stopped in another.
 const KILLS: usize = 50;

@@ -1,6 +1,6 @@
 //! Measures how many concurrent writes share a sync on a real disk.
 
-use testkit::process::{Cluster, Load};
+use balsa_testkit::process::{Cluster, Load};
 
 /// Writes that arrive during a sync must share the next one.
 #[tokio::test(flavor = "multi_thread")]

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use testkit::process::installations::PausedInstallation;
-use testkit::process::{Cluster, Load};
+use balsa_testkit::process::installations::PausedInstallation;
+use balsa_testkit::process::{Cluster, Load};
 
 /// The longest allowed write gap.
 const LONGEST_GAP: Duration = Duration::from_secs(1);

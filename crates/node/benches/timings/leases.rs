@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use proto::etcdserverpb::WatchCreateRequest;
-use proto::etcdserverpb::watch_create_request::FilterType;
-use proto::mvccpb::KeyValue;
-use testkit::process::leases::{LeaseClients, attach, count_keys, grant, lazy, renew};
-use testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT, Watches, connect};
+use balsa_proto::etcdserverpb::WatchCreateRequest;
+use balsa_proto::etcdserverpb::watch_create_request::FilterType;
+use balsa_proto::mvccpb::KeyValue;
+use balsa_testkit::process::leases::{LeaseClients, attach, count_keys, grant, lazy, renew};
+use balsa_testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT, Watches, connect};
 use tokio::time::sleep;
 
 /// The election timeout. A new leader adds it to the TTL of each lease.

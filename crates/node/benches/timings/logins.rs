@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use balsa_testkit::binaries::balsa;
+use balsa_testkit::etcd::tools as etcd_tools;
+use balsa_testkit::process::auth::{Caller, start_with_users, unstarted};
 use futures_util::future::join_all;
-use testkit::binaries::balsa;
-use testkit::etcd::tools as etcd_tools;
-use testkit::process::auth::{Caller, start_with_users, unstarted};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hundred_logins_at_once_hardly_delay_reads_and_writes() {

@@ -3,12 +3,12 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use proto::etcdserverpb::PutRequest;
-use testkit::Random;
-use testkit::binaries::balsa;
-use testkit::client::Connection;
-use testkit::etcd::tools as etcd_tools;
-use testkit::process::{
+use balsa_proto::etcdserverpb::PutRequest;
+use balsa_testkit::Random;
+use balsa_testkit::binaries::balsa;
+use balsa_testkit::client::Connection;
+use balsa_testkit::etcd::tools as etcd_tools;
+use balsa_testkit::process::{
     CALL_TIMEOUT, Cluster, STEP_TIMEOUT, Watches, WatchingClient, cpu_time, memory,
 };
 use tokio::task::JoinSet;

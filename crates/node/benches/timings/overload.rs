@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use balsa_proto::etcdserverpb::PutRequest;
+use balsa_testkit::client::Connection;
+use balsa_testkit::process::{CALL_TIMEOUT, Cluster, Link, Network, lower_priority, peak_memory};
 use bytes::Bytes;
-use proto::etcdserverpb::PutRequest;
-use testkit::client::Connection;
-use testkit::process::{CALL_TIMEOUT, Cluster, Link, Network, lower_priority, peak_memory};
 use tokio::task::JoinSet;
 
 /// The client counts for peak throughput and for overload. Each client has its own connection.

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use balsa::config::{Tls, TlsConfig};
-use raft_net::socket::Socket;
-use testkit::binaries::balsa;
-use testkit::etcd::tools as etcd_tools;
-use testkit::process::{Cluster, cpu_time};
+use balsa_node::config::{Tls, TlsConfig};
+use balsa_raft_net::socket::Socket;
+use balsa_testkit::binaries::balsa;
+use balsa_testkit::etcd::tools as etcd_tools;
+use balsa_testkit::process::{Cluster, cpu_time};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use proto::etcdserverpb::PutRequest;
-use proto::etcdserverpb::kv_client::KvClient;
-use testkit::ports;
-use testkit::process::traces::{Collector, Received, Span, traced};
-use testkit::process::{Cluster, Link, Network, connect};
+use balsa_proto::etcdserverpb::PutRequest;
+use balsa_proto::etcdserverpb::kv_client::KvClient;
+use balsa_testkit::ports;
+use balsa_testkit::process::traces::{Collector, Received, Span, traced};
+use balsa_testkit::process::{Cluster, Link, Network, connect};
 
 const PUT: &str = "etcdserverpb.KV/Put";
 

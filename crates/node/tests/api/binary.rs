@@ -3,10 +3,10 @@
 use std::net::TcpListener;
 use std::os::unix::net::UnixDatagram;
 
+use balsa_testkit::ports;
+use balsa_testkit::process::FAST_ELECTIONS;
+use balsa_testkit::wait::{STEP_TIMEOUT, until, until_blocking};
 use rustix::process::Signal;
-use testkit::ports;
-use testkit::process::FAST_ELECTIONS;
-use testkit::wait::{STEP_TIMEOUT, until, until_blocking};
 
 use super::command::{Balsa, READY, run};
 use super::support::{get, put};

@@ -5,11 +5,11 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
 use std::process::{Command, Output};
 
-use proto::etcdserverpb::kv_client::KvClient;
+use balsa_proto::etcdserverpb::kv_client::KvClient;
+use balsa_testkit::ports;
+use balsa_testkit::process::{NO_ELECTIONS, Process, Spec};
+use balsa_testkit::wait::{STEP_TIMEOUT, until_blocking};
 use tempfile::TempDir;
-use testkit::ports;
-use testkit::process::{NO_ELECTIONS, Process, Spec};
-use testkit::wait::{STEP_TIMEOUT, until_blocking};
 use tonic::transport::Channel;
 
 use super::support::send_http;

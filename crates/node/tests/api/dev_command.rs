@@ -3,10 +3,10 @@
 use std::fs;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 
-use proto::etcdserverpb::kv_client::KvClient;
+use balsa_proto::etcdserverpb::kv_client::KvClient;
+use balsa_testkit::ports;
+use balsa_testkit::wait::{until, until_blocking};
 use rustix::process::{Pid, Signal, kill_process};
-use testkit::ports;
-use testkit::wait::{until, until_blocking};
 
 use super::command::{Balsa, READY, run};
 use super::support::{get, put};

@@ -1,7 +1,7 @@
 //! Tests of the `Election` service.
 
-use proto::v3electionpb as wire;
-use proto::v3electionpb::election_client::ElectionClient;
+use balsa_proto::v3electionpb as wire;
+use balsa_proto::v3electionpb::election_client::ElectionClient;
 use tonic::transport::Channel;
 
 use super::support::TestServer;

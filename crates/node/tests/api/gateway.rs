@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use balsa::api::Options;
+use balsa_node::api::Options;
+use balsa_testkit::wait::{STEP_TIMEOUT, until};
 use serde_json::{Value, json};
-use testkit::wait::{STEP_TIMEOUT, until};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 

@@ -1,10 +1,10 @@
 //! Tests of the gRPC services: their responses and response headers.
 
-use balsa::api::Options;
-use proto::etcdserverpb as wire;
-use proto::etcdserverpb::cluster_client::ClusterClient;
-use proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use testkit::wait::STEP_TIMEOUT;
+use balsa_node::api::Options;
+use balsa_proto::etcdserverpb as wire;
+use balsa_proto::etcdserverpb::cluster_client::ClusterClient;
+use balsa_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use balsa_testkit::wait::STEP_TIMEOUT;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tonic::{Code, Request, Status};
 use tonic_health::pb::health_check_response::ServingStatus;

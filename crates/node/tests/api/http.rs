@@ -1,6 +1,6 @@
 //! Tests of a node's plain HTTP endpoints: health, version and metrics.
 
-use balsa::api::Options;
+use balsa_node::api::Options;
 
 use super::support::{SHORT_TIMEOUT, TestServer, assert_line, get, put, send_http};
 

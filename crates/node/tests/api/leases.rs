@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use balsa::api::Options;
-use proto::etcdserverpb as wire;
-use proto::etcdserverpb::lease_client::LeaseClient;
-use testkit::wait::{STEP_TIMEOUT, until};
+use balsa_node::api::Options;
+use balsa_proto::etcdserverpb as wire;
+use balsa_proto::etcdserverpb::lease_client::LeaseClient;
+use balsa_testkit::wait::{STEP_TIMEOUT, until};
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use balsa::api::{Jwt, Options};
-use balsa::config::ClientLimits;
-use balsa::service::server::Backend;
+use balsa_node::api::{Jwt, Options};
+use balsa_node::config::ClientLimits;
+use balsa_node::service::server::Backend;
+use balsa_proto::etcdserverpb as wire;
+use balsa_proto::etcdserverpb::kv_client::KvClient;
+use balsa_testkit::process::Watches;
+use balsa_testkit::process::auth::{Caller, USERS, next};
+use balsa_testkit::wait::{STEP_TIMEOUT, until};
 use futures_util::future::join_all;
-use proto::etcdserverpb as wire;
-use proto::etcdserverpb::kv_client::KvClient;
-use testkit::process::Watches;
-use testkit::process::auth::{Caller, USERS, next};
-use testkit::wait::{STEP_TIMEOUT, until};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -362,7 +362,7 @@ async fn an_embedded_node_serves_the_api_with_its_own_limits() {
     let url = format!("http://{}", server.addresses()[0]);
     let mut kv = KvClient::connect(url).await.expect("connect to node");
     let value = bytes::Bytes::from(vec![7; 3 << 20]);
-    let request = proto::etcdserverpb::PutRequest {
+    let request = balsa_proto::etcdserverpb::PutRequest {
         key: "k".into(),
         value: value.clone(),
         ..Default::default()

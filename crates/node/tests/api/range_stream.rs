@@ -1,8 +1,8 @@
 //! Tests of `RangeStream`, which returns a range in chunks, one per message.
 
-use balsa::api::Options;
+use balsa_node::api::Options;
+use balsa_proto::etcdserverpb as wire;
 use futures_util::future::try_join_all;
-use proto::etcdserverpb as wire;
 use tonic::{Code, Status};
 
 use super::support::{TestServer, get};

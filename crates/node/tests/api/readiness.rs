@@ -4,12 +4,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use balsa::Error;
-use balsa::config::Observer;
-use balsa::kv::KvError;
-use raft_driver::Worker;
-use testkit::ports;
-use testkit::wait::{STEP_TIMEOUT, until};
+use balsa_node::Error;
+use balsa_node::config::Observer;
+use balsa_node::kv::KvError;
+use balsa_raft_driver::Worker;
+use balsa_testkit::ports;
+use balsa_testkit::wait::{STEP_TIMEOUT, until};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;

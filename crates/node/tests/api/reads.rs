@@ -1,10 +1,10 @@
 //! Tests of large reads, and of writes with large responses.
 
-use balsa::api::Options;
-use balsa::config::MemoryLimit;
-use kv_statemachine::{Alarm, AlarmKind};
-use proto::etcdserverpb as wire;
-use testkit::wait::until;
+use balsa_kv_statemachine::{Alarm, AlarmKind};
+use balsa_node::api::Options;
+use balsa_node::config::MemoryLimit;
+use balsa_proto::etcdserverpb as wire;
+use balsa_testkit::wait::until;
 use tonic::{Code, Status};
 use wire::request_op::Request as Op;
 

@@ -1,7 +1,7 @@
 //! Tests of what a node logs when it starts with existing data.
 
+use balsa_testkit::ports;
 use serde_json::Value;
-use testkit::ports;
 
 use super::command::Balsa;
 use super::support::put;

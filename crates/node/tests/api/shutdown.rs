@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use balsa::api::Options;
-use testkit::wait::{STEP_TIMEOUT, until};
+use balsa_node::api::Options;
+use balsa_testkit::wait::{STEP_TIMEOUT, until};
 use tokio::net::TcpStream;
 
 use super::support::{SHORT_TIMEOUT, TestServer, get, put};
@@ -41,7 +41,7 @@ async fn a_request_that_never_ends_is_aborted() {
         let key = format!("k{number}");
         served.client.put(key, vec![7; 100_000]).await.expect("put");
     }
-    let all = proto::etcdserverpb::RangeRequest { range_end: "l".into(), ..get("k") };
+    let all = balsa_proto::etcdserverpb::RangeRequest { range_end: "l".into(), ..get("k") };
     let mut stream = kv.clone().range_stream(all).await.expect("open range stream").into_inner();
     stream.message().await.expect("receive message").expect("stream has a chunk");
     let shutdown = tokio::time::timeout(STEP_TIMEOUT, served.server.shutdown()).await;

@@ -1,8 +1,8 @@
 //! Tests of listen addresses: ephemeral ports, Unix sockets and host names.
 
-use proto::etcdserverpb::kv_client::KvClient;
-use testkit::process::FAST_ELECTIONS;
-use testkit::wait::until_blocking;
+use balsa_proto::etcdserverpb::kv_client::KvClient;
+use balsa_testkit::process::FAST_ELECTIONS;
+use balsa_testkit::wait::until_blocking;
 use tonic::transport::{Channel, Endpoint};
 
 use super::command::Balsa;

@@ -1,7 +1,7 @@
 //! Tests that a server that stops does not wait for the clients of its watches.
 
-use balsa::api::Options;
-use testkit::process::{STEP_TIMEOUT, Watches};
+use balsa_node::api::Options;
+use balsa_testkit::process::{STEP_TIMEOUT, Watches};
 use tonic::Code;
 
 use super::support::TestServer;

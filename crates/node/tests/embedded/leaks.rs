@@ -6,17 +6,17 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
-use balsa::replica::Ending;
-use balsa::{Bytes, NodeBuilder};
-use raft_core::NodeId;
-use raft_net::async_trait::async_trait;
-use raft_net::{
+use balsa_node::replica::Ending;
+use balsa_node::{Bytes, NodeBuilder};
+use balsa_raft_core::NodeId;
+use balsa_raft_net::async_trait::async_trait;
+use balsa_raft_net::{
     EventSink, Frame, Identity, ListenError, Peer, PeerAddress, PeerError, PeerService, Target,
     Transport, Welcome,
 };
+use balsa_testkit::ports;
+use balsa_testkit::wait::until;
 use tempfile::TempDir;
-use testkit::ports;
-use testkit::wait::until;
 
 use super::support::{node_in, url};
 

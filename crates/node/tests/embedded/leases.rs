@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use balsa::kv::{KvError, PutRequest};
-use balsa::{Client, Error, Node};
+use balsa_node::kv::{KvError, PutRequest};
+use balsa_node::{Client, Error, Node};
+use balsa_testkit::wait::until;
 use tempfile::TempDir;
-use testkit::wait::until;
 
 use super::support::{Cluster, node_in};
 
@@ -79,8 +79,8 @@ async fn a_long_lease_is_renewed_too() {
 async fn a_member_that_is_behind_shows_all_keys_of_a_lease() {
     use std::sync::Arc;
 
-    use proto::etcdserverpb::LeaseTimeToLiveRequest;
-    use proto::etcdserverpb::lease_client::LeaseClient;
+    use balsa_proto::etcdserverpb::LeaseTimeToLiveRequest;
+    use balsa_proto::etcdserverpb::lease_client::LeaseClient;
 
     let store = Arc::new(super::stalls::StallingStore::new());
     let cluster = Cluster::start_with(|name, builder| match name {
@@ -88,7 +88,7 @@ async fn a_member_that_is_behind_shows_all_keys_of_a_lease() {
         _ => builder,
     })
     .await;
-    let address = testkit::ports::address();
+    let address = balsa_testkit::ports::address();
     let _server = cluster.nodes["n2"].serve(address).expect("start server");
     let mut behind = LeaseClient::connect(format!("http://{address}")).await.expect("connect");
 

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use balsa::kv::{KeyRange, RangeRequest};
-use balsa::{Bytes, Client, Consistency, Error};
-use testkit::wait::until;
+use balsa_node::kv::{KeyRange, RangeRequest};
+use balsa_node::{Bytes, Client, Consistency, Error};
+use balsa_testkit::wait::until;
 use tokio::time::timeout;
 
 use super::support::Cluster;

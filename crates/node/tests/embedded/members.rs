@@ -3,15 +3,15 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use balsa::cluster::ChangeRejection;
-use balsa::replica::Ending;
-use balsa::{Consistency, Error, Node, NodeBuilder, StartError};
-use raft_core::{NodeId, RoleName, SnapshotMeta, StopReason};
-use raft_storage::files::OsFiles;
-use raft_storage::segments::{SegmentLog, SegmentsConfig};
+use balsa_node::cluster::ChangeRejection;
+use balsa_node::replica::Ending;
+use balsa_node::{Consistency, Error, Node, NodeBuilder, StartError};
+use balsa_raft_core::{NodeId, RoleName, SnapshotMeta, StopReason};
+use balsa_raft_storage::files::OsFiles;
+use balsa_raft_storage::segments::{SegmentLog, SegmentsConfig};
+use balsa_testkit::ports;
+use balsa_testkit::wait::until;
 use tempfile::TempDir;
-use testkit::ports;
-use testkit::wait::until;
 
 use super::support::{member, until_equal, url};
 
@@ -110,7 +110,10 @@ async fn a_new_member_gets_a_snapshot_and_replaces_the_first_one() {
         || builder(&directory, "n2", second).initial_member("n1", [url(first)]).join_existing();
 
     let early = new_member().start().await.err().expect("join fails before the member is added");
-    assert!(matches!(early, StartError::Replica(balsa::replica::StartError::Join(_))), "{early}");
+    assert!(
+        matches!(early, StartError::Replica(balsa_node::replica::StartError::Join(_))),
+        "{early}"
+    );
     assert!(early.to_string().contains("member count is unequal"), "{early}");
 
     let (added, members) =

@@ -8,17 +8,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use balsa::cluster::{AlarmKind, NodeId};
+use balsa_kv_statemachine::KvStateMachine;
+use balsa_node::cluster::{AlarmKind, NodeId};
 #[cfg(feature = "rocksdb")]
-use balsa::config::RocksLogFactory;
-use balsa::config::{CorruptionChecks, LocalNetwork, SegmentLogFactory};
-use balsa::{Client, Consistency, Node};
-use kv_statemachine::KvStateMachine;
-use raft_storage::memory::{MemoryDisk, MemoryState};
-use raft_storage::{Keyspace, LogFactory, Mutation, Order, StateStore};
+use balsa_node::config::RocksLogFactory;
+use balsa_node::config::{CorruptionChecks, LocalNetwork, SegmentLogFactory};
+use balsa_node::{Client, Consistency, Node};
+use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
+use balsa_raft_storage::{Keyspace, LogFactory, Mutation, Order, StateStore};
+use balsa_testkit::ports;
+use balsa_testkit::wait::until;
 use tempfile::TempDir;
-use testkit::ports;
-use testkit::wait::until;
 use tokio::time::timeout;
 
 use super::support::{until_equal, url};
@@ -118,7 +118,7 @@ async fn change_members_through(client: &Client) {
     let peer_urls = [url(ports::address())];
     let find = async || {
         let members = client.cluster().members(Consistency::Linearizable).await?;
-        Ok::<_, balsa::Error>(members.into_iter().find(|member| member.peer_urls == peer_urls))
+        Ok::<_, balsa_node::Error>(members.into_iter().find(|member| member.peer_urls == peer_urls))
     };
 
     // The member list shows the outcome, which the call itself may not know.

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use balsa::backup::{RestoreSource, StoppedMember};
-use balsa::config::{DataDir, SegmentLogFactory};
-use balsa::{Bytes, Node, NodeBuilder};
-use raft_storage::testing::{Outage, SimFiles};
+use balsa_node::backup::{RestoreSource, StoppedMember};
+use balsa_node::config::{DataDir, SegmentLogFactory};
+use balsa_node::{Bytes, Node, NodeBuilder};
+use balsa_raft_storage::testing::{Outage, SimFiles};
 
 use crate::support::node_in;
 

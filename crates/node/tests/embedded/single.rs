@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use balsa::replica::Ending;
-use testkit::wait::until;
+use balsa_node::replica::Ending;
+use balsa_testkit::wait::until;
 // All types that a user needs must be exported by `balsa`.
-use balsa::auth::{Access, AuthError};
-use balsa::config::{AuthSettings, AutoCompaction, MemoryLimit};
-use balsa::kv::{
+use balsa_node::auth::{Access, AuthError};
+use balsa_node::config::{AuthSettings, AutoCompaction, MemoryLimit};
+use balsa_node::kv::{
     Compare, CompareOperand, CompareResult, KeyRange, KvError, PutRequest, RangeRequest, RequestOp,
     ResponseOp, TxnRequest,
 };
-use balsa::service::server::Backend;
-use balsa::{Client, Consistency, Error, Node};
+use balsa_node::service::server::Backend;
+use balsa_node::{Client, Consistency, Error, Node};
 use futures_util::future::join_all;
 use tempfile::TempDir;
 
@@ -265,7 +265,7 @@ async fn a_backup_is_restored_with_the_state_in_memory() {
     let file = directory.path().join("backup.db");
     std::fs::write(&file, bytes).expect("write file");
 
-    let restored = builder("new").restore(&balsa::backup::RestoreSource::File(file), 0);
+    let restored = builder("new").restore(&balsa_node::backup::RestoreSource::File(file), 0);
     assert_eq!(restored.expect("restore backup").keys, 1);
     // Only the first start finds the restore marker.
     for _ in 0..2 {
@@ -286,7 +286,7 @@ async fn errors_name_the_library_and_not_the_flags_of_the_binary() {
     assert!(error.contains("`NodeBuilder::restore`"), "{error}");
     assert!(error.ends_with("with `Builder::data_dir`"), "{error}");
 
-    let source = balsa::backup::RestoreSource::File(directory.path().to_owned());
+    let source = balsa_node::backup::RestoreSource::File(directory.path().to_owned());
     let error = builder().restore(&source, 0).expect_err("a directory is not a backup").to_string();
     assert!(error.ends_with("use `RestoreSource::EtcdDataDir`"), "{error}");
 }

@@ -5,14 +5,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use balsa::cluster::{Alarm, AlarmKind};
-use balsa::config::{DataDir, DiskReserve};
-use balsa::{Client, Consistency, Error, Node, NodeBuilder};
-use kv_statemachine::{KvError, PutRequest, RequestOp, TxnRequest};
-use raft_core::NodeId;
-use raft_storage::files::{DiskSpace, File, Files, Lock, OsFiles};
+use balsa_kv_statemachine::{KvError, PutRequest, RequestOp, TxnRequest};
+use balsa_node::cluster::{Alarm, AlarmKind};
+use balsa_node::config::{DataDir, DiskReserve};
+use balsa_node::{Client, Consistency, Error, Node, NodeBuilder};
+use balsa_raft_core::NodeId;
+use balsa_raft_storage::files::{DiskSpace, File, Files, Lock, OsFiles};
+use balsa_testkit::wait::until;
 use tempfile::TempDir;
-use testkit::wait::until;
 
 use super::stalls::StallingStore;
 use super::support::{Cluster, node_in};

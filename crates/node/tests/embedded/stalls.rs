@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use balsa::Bytes;
-use kv_statemachine::KvStateMachine;
-use raft_storage::memory::{MemoryDisk, MemoryState};
-use raft_storage::{
+use balsa_kv_statemachine::KvStateMachine;
+use balsa_node::Bytes;
+use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
+use balsa_raft_storage::{
     Checkpoint, Keyspace, Mutation, SnapshotSource, StateStore, StateView, StorageError,
 };
-use testkit::wait::until;
+use balsa_testkit::wait::until;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 

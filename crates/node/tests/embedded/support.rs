@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use balsa::config::{ClientLimits, DataDir};
-use balsa::{Node, NodeBuilder};
+use balsa_node::config::{ClientLimits, DataDir};
+use balsa_node::{Node, NodeBuilder};
+use balsa_testkit::election::{LONG_TIMEOUT, campaign};
+use balsa_testkit::ports;
+use balsa_testkit::wait::{STEP_TIMEOUT, until};
 use tempfile::TempDir;
-use testkit::election::{LONG_TIMEOUT, campaign};
-use testkit::ports;
-use testkit::wait::{STEP_TIMEOUT, until};
 
 /// Two connected nodes have an urgent and a bulk lane in each direction.
 const STREAMS: u64 = 4;

@@ -3,9 +3,9 @@
 
 use std::net::Ipv4Addr;
 
-use testkit::client::Connection;
-use testkit::process::certificates::Ca;
-use testkit::process::{Cluster, STEP_TIMEOUT, namespaces};
+use balsa_testkit::client::Connection;
+use balsa_testkit::process::certificates::Ca;
+use balsa_testkit::process::{Cluster, STEP_TIMEOUT, namespaces};
 
 use crate::configurations::put;
 use crate::programs::{QUICK, servers};

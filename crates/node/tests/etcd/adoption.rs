@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use testkit::binaries::balsa;
-use testkit::process::{Cluster, STEP_TIMEOUT};
+use balsa_testkit::binaries::balsa;
+use balsa_testkit::process::{Cluster, STEP_TIMEOUT};
 
 use crate::programs::{QUICK, RARE_ELECTIONS, etcd, stop, succeed, use_dirs};
 

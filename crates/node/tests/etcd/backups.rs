@@ -3,15 +3,15 @@
 use std::fs;
 use std::path::PathBuf;
 
+use balsa_proto::etcdserverpb::lease_client::LeaseClient;
+use balsa_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use balsa_proto::etcdserverpb::request_op::Request;
+use balsa_proto::etcdserverpb::{self as wire, RangeRequest};
+use balsa_proto::mvccpb::{Event, KeyValue};
+use balsa_testkit::Random;
+use balsa_testkit::binaries::balsa;
+use balsa_testkit::process::{Cluster, Load, STEP_TIMEOUT, Watches, connect};
 use bytes::Bytes;
-use proto::etcdserverpb::lease_client::LeaseClient;
-use proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use proto::etcdserverpb::request_op::Request;
-use proto::etcdserverpb::{self as wire, RangeRequest};
-use proto::mvccpb::{Event, KeyValue};
-use testkit::Random;
-use testkit::binaries::balsa;
-use testkit::process::{Cluster, Load, STEP_TIMEOUT, Watches, connect};
 
 use crate::programs::{RARE_ELECTIONS, etcd, run, shell, stop, succeed, use_dirs};
 

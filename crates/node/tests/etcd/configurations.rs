@@ -3,11 +3,11 @@
 
 use std::ffi::OsString;
 
-use proto::etcdserverpb::PutRequest;
-use testkit::binaries::balsa;
-use testkit::client::Connection;
-use testkit::ports;
-use testkit::process::{Cluster, Process, STEP_TIMEOUT, Spec};
+use balsa_proto::etcdserverpb::PutRequest;
+use balsa_testkit::binaries::balsa;
+use balsa_testkit::client::Connection;
+use balsa_testkit::ports;
+use balsa_testkit::process::{Cluster, Process, STEP_TIMEOUT, Spec};
 
 use crate::programs::{QUICK, etcd, servers, succeed};
 use crate::tls::gets_response;

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use testkit::process::Cluster;
-use testkit::process::discovery::{expect_rejection, put_size};
+use balsa_testkit::process::Cluster;
+use balsa_testkit::process::discovery::{expect_rejection, put_size};
 
 use crate::programs::{etcd, succeed};
 

@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 
-use testkit::process::certificates::SOURCE;
-use testkit::process::discovery::{expect_one_cluster, expect_rejection, expect_stop_at};
-use testkit::process::{Cluster, STEP_TIMEOUT, namespaces};
+use balsa_testkit::process::certificates::SOURCE;
+use balsa_testkit::process::discovery::{expect_one_cluster, expect_rejection, expect_stop_at};
+use balsa_testkit::process::{Cluster, STEP_TIMEOUT, namespaces};
 use tokio::net::UdpSocket;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -90,7 +90,7 @@ async fn kvctl_finds_its_endpoints_by_srv_records() {
     }
     let cluster = Cluster::start(1, &[]).await;
     let dns = NameServer::start(&cluster).await;
-    let kvctl = testkit::binaries::kvctl();
+    let kvctl = balsa_testkit::binaries::kvctl();
     let expect = |flags: &str, code: i32, text: &str| {
         let mut command = Command::new("unshare");
         command.envs(LONG_TIMEOUTS);

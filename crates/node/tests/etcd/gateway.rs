@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
+use balsa_testkit::binaries::balsa;
+use balsa_testkit::process::STEP_TIMEOUT;
 use serde_json::Value;
-use testkit::binaries::balsa;
-use testkit::process::STEP_TIMEOUT;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -167,7 +167,7 @@ fn requests() -> Vec<String> {
 
 /// The paths in the gateway's routing table.
 fn paths() -> Vec<&'static str> {
-    let paths = proto::gateway::GATEWAY_ROUTES.iter().map(|(path, _)| *path);
+    let paths = balsa_proto::gateway::GATEWAY_ROUTES.iter().map(|(path, _)| *path);
     let paths: Vec<&str> = paths.filter(|path| path.starts_with("/v3/")).collect();
     assert_eq!(paths.len(), 51, "the number of paths differs from etcd's");
     paths

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use testkit::binaries::balsa;
-use testkit::client::http_get;
-use testkit::process::{Cluster, STEP_TIMEOUT};
+use balsa_testkit::binaries::balsa;
+use balsa_testkit::client::http_get;
+use balsa_testkit::process::{Cluster, STEP_TIMEOUT};
 
 use crate::programs::{RARE_ELECTIONS, etcd, succeed};
 

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use balsa_testkit::binaries::balsa;
+use balsa_testkit::process::{Cluster, FAST_ELECTIONS, STEP_TIMEOUT};
 use futures_util::future::join_all;
-use testkit::binaries::balsa;
-use testkit::process::{Cluster, FAST_ELECTIONS, STEP_TIMEOUT};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;

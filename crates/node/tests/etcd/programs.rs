@@ -5,9 +5,9 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use testkit::binaries::{balsa, kvctl};
-use testkit::etcd::tools as etcd_tools;
-use testkit::process::{Cluster, STEP_TIMEOUT};
+use balsa_testkit::binaries::{balsa, kvctl};
+use balsa_testkit::etcd::tools as etcd_tools;
+use balsa_testkit::process::{Cluster, STEP_TIMEOUT};
 
 /// For a single member, which cannot lose its leadership. etcd waits for an election at each start.
 pub const QUICK: [&str; 2] = ["--heartbeat-interval=10", "--election-timeout=100"];

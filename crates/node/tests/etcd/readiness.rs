@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use testkit::process::Cluster;
+use balsa_testkit::process::Cluster;
 
 use crate::programs::succeed;
 

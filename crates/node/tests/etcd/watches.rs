@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use proto::etcdserverpb::lease_client::LeaseClient;
-use proto::etcdserverpb::{
+use balsa_proto::etcdserverpb::lease_client::LeaseClient;
+use balsa_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
     LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RequestOp,
     ResponseHeader, TxnRequest, WatchCancelRequest, WatchCreateRequest, WatchProgressRequest,
     kv_client::KvClient, request_op::Request as Step, watch_request::RequestUnion,
 };
-use testkit::Random;
-use testkit::process::{Watches, connect};
-use testkit::wait::until;
+use balsa_testkit::Random;
+use balsa_testkit::process::{Watches, connect};
+use balsa_testkit::wait::until;
+use futures_util::future::join_all;
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::codegen::tokio_stream::once;

@@ -1,10 +1,10 @@
 //! Tests that a node releases everything that it holds for calls that their clients abandon.
 
+use balsa_proto::etcdserverpb::{PutRequest, RangeRequest};
+use balsa_testkit::process::methods::{METHODS, framed, path_of};
+use balsa_testkit::process::{Cluster, NO_ELECTIONS, STEP_TIMEOUT};
+use balsa_testkit::wait::until;
 use bytes::Bytes;
-use proto::etcdserverpb::{PutRequest, RangeRequest};
-use testkit::process::methods::{METHODS, framed, path_of};
-use testkit::process::{Cluster, NO_ELECTIONS, STEP_TIMEOUT};
-use testkit::wait::until;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 

@@ -1,11 +1,11 @@
 //! Tests the limit on alarms. Any client may raise them, and every member keeps them in memory.
 
+use balsa_kv_statemachine::limits::MAX_ALARMS;
+use balsa_proto::etcdserverpb::AlarmRequest;
+use balsa_proto::etcdserverpb::alarm_request::AlarmAction;
+use balsa_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use balsa_testkit::process::{Cluster, NO_ELECTIONS, connect};
 use futures_util::{StreamExt as _, stream};
-use kv_statemachine::limits::MAX_ALARMS;
-use proto::etcdserverpb::AlarmRequest;
-use proto::etcdserverpb::alarm_request::AlarmAction;
-use proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use testkit::process::{Cluster, NO_ELECTIONS, connect};
 
 /// An alarm type without any effect.
 const UNKNOWN_TYPE: i32 = 7;

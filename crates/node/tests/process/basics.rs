@@ -1,7 +1,7 @@
 //! Tests of a cluster without faults: writes, reads and restarts.
 
-use proto::etcdserverpb::{PutRequest, RangeRequest};
-use testkit::process::{Cluster, FAST_ELECTIONS, Load, STEP_TIMEOUT};
+use balsa_proto::etcdserverpb::{PutRequest, RangeRequest};
+use balsa_testkit::process::{Cluster, FAST_ELECTIONS, Load, STEP_TIMEOUT};
 
 /// All nodes must agree on the leader, and accept writes.
 ///

@@ -1,7 +1,7 @@
 //! Test of automatic compaction.
 
-use proto::etcdserverpb::{PutRequest, RangeRequest};
-use testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT};
+use balsa_proto::etcdserverpb::{PutRequest, RangeRequest};
+use balsa_testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT};
 use tonic::Code;
 
 /// Only the leader compacts. After its crash, the next leader does.

@@ -1,6 +1,6 @@
 //! Tests that kill nodes with SIGKILL or pause them. No acknowledged write may be lost.
 
-use testkit::process::{Cluster, FAST_ELECTIONS, Load};
+use balsa_testkit::process::{Cluster, FAST_ELECTIONS, Load};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_write_is_lost_when_leaders_are_killed() {

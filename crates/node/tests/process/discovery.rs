@@ -2,12 +2,12 @@
 
 use std::fs;
 
-use proto::etcdserverpb::RangeRequest;
-use testkit::client::Connection;
-use testkit::process::discovery::{
+use balsa_proto::etcdserverpb::RangeRequest;
+use balsa_testkit::client::Connection;
+use balsa_testkit::process::discovery::{
     REGISTRY, expect_one_cluster, expect_rejection, expect_stop_at, put_size,
 };
-use testkit::process::{Cluster, FAST_ELECTIONS, STEP_TIMEOUT};
+use balsa_testkit::process::{Cluster, FAST_ELECTIONS, STEP_TIMEOUT};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_bootstrap_through_a_service_and_restart_without_it() {

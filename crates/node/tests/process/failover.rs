@@ -1,7 +1,7 @@
 //! Tests that a leader whose process ends is replaced without an election timeout, and that a
 //! running one is not. The clusters are stable. `benches/timings` measures the pauses.
 
-use testkit::process::{BEFORE_ELECTION_TIMEOUT, Cluster, Load, Network, STEP_TIMEOUT};
+use balsa_testkit::process::{BEFORE_ELECTION_TIMEOUT, Cluster, Load, Network, STEP_TIMEOUT};
 use tokio::time::timeout;
 
 /// Its peers find the port of the first leader closed. The second restarts immediately, so they may

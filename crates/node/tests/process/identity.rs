@@ -7,11 +7,11 @@
 use std::fs;
 use std::process::Command;
 
-use balsa::replica::{Replicated, ReplicatedNode};
-use proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use proto::etcdserverpb::{PutRequest, RangeRequest, SnapshotRequest};
-use testkit::binaries::balsa;
-use testkit::process::{CALL_TIMEOUT, Cluster, FAST_ELECTIONS, STEP_TIMEOUT, connect};
+use balsa_node::replica::{Replicated, ReplicatedNode};
+use balsa_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use balsa_proto::etcdserverpb::{PutRequest, RangeRequest, SnapshotRequest};
+use balsa_testkit::binaries::balsa;
+use balsa_testkit::process::{CALL_TIMEOUT, Cluster, FAST_ELECTIONS, STEP_TIMEOUT, connect};
 
 use super::joining::{
     NEEDS_OPERATOR, assert_exits, copy_directory, joining_nodes, set, start, three_voters, unset,

@@ -2,13 +2,13 @@
 
 use std::fs;
 
-use futures_util::{StreamExt as _, stream};
-use proto::etcdserverpb::{PutRequest, WatchCreateRequest};
-use testkit::client::Connection;
-use testkit::process::{
+use balsa_proto::etcdserverpb::{PutRequest, WatchCreateRequest};
+use balsa_testkit::client::Connection;
+use balsa_testkit::process::{
     Cluster, Load, NO_ELECTIONS, STEP_TIMEOUT, Watches, anonymous_memory, connect,
 };
-use testkit::wait::until;
+use balsa_testkit::wait::until;
+use futures_util::{StreamExt as _, stream};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;

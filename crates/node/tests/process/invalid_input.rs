@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use proto::balsa::raft::v1 as wire;
-use proto::balsa::raft::v1::peer_client::PeerClient;
-use proto::etcdserverpb::PutRequest;
-use testkit::Random;
-use testkit::client::Connection;
-use testkit::process::{Cluster, Load, NO_ELECTIONS, STEP_TIMEOUT};
-use testkit::wait::until;
+use balsa_proto::balsa::raft::v1 as wire;
+use balsa_proto::balsa::raft::v1::peer_client::PeerClient;
+use balsa_proto::etcdserverpb::PutRequest;
+use balsa_testkit::Random;
+use balsa_testkit::client::Connection;
+use balsa_testkit::process::{Cluster, Load, NO_ELECTIONS, STEP_TIMEOUT};
+use balsa_testkit::wait::until;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -130,7 +130,7 @@ async fn record_client_request() -> Vec<u8> {
 async fn record_peer_request() -> Vec<u8> {
     record_request(|address| async move {
         let hello = wire::Hello {
-            protocol_version: raft_net::PROTOCOL_VERSION,
+            protocol_version: balsa_raft_net::PROTOCOL_VERSION,
             lineage: Some(wire::Lineage {
                 application: "balsa-kv".to_owned(),
                 cluster: 1,
@@ -164,7 +164,8 @@ async fn record_request<S>(send: impl FnOnce(SocketAddr) -> S) -> Vec<u8>
 where
     S: Future<Output = ()> + Send + 'static,
 {
-    let listener = TcpListener::bind(testkit::ports::address()).await.expect("bind a free port");
+    let listener =
+        TcpListener::bind(balsa_testkit::ports::address()).await.expect("bind a free port");
     let address = listener.local_addr().expect("get local address");
     let sender = tokio::spawn(send(address));
     let (mut stream, _) = listener.accept().await.expect("accept connection");

@@ -3,25 +3,25 @@
 
 use std::time::Duration;
 
+use balsa_proto::balsa::monitor::v1::MembersRequest;
+use balsa_proto::balsa::monitor::v1::monitor_client::MonitorClient;
+use balsa_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use balsa_proto::etcdserverpb::request_op::Request;
+use balsa_proto::etcdserverpb::response_op::Response;
+use balsa_proto::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
+};
+use balsa_testkit::client::Connection;
+#[cfg(target_os = "linux")]
+use balsa_testkit::process::anonymous_memory;
+use balsa_testkit::process::methods::{framed, parse_request, path_of};
+use balsa_testkit::process::{Cluster, FAST_ELECTIONS, STEP_TIMEOUT, Watches, connect};
+use balsa_testkit::wait::until;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use h2::SendStream;
 use h2::client::{ResponseFuture, SendRequest};
 use prost::Message as _;
-use proto::balsa::monitor::v1::MembersRequest;
-use proto::balsa::monitor::v1::monitor_client::MonitorClient;
-use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use proto::etcdserverpb::request_op::Request;
-use proto::etcdserverpb::response_op::Response;
-use proto::etcdserverpb::{
-    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
-};
-use testkit::client::Connection;
-#[cfg(target_os = "linux")]
-use testkit::process::anonymous_memory;
-use testkit::process::methods::{framed, parse_request, path_of};
-use testkit::process::{Cluster, FAST_ELECTIONS, STEP_TIMEOUT, Watches, connect};
-use testkit::wait::until;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tonic::{Code, Status};

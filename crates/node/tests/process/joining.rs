@@ -4,9 +4,9 @@
 use std::fs;
 use std::process::Command;
 
-use proto::etcdserverpb::{Member, RangeRequest};
-use testkit::client::http_get;
-use testkit::process::{CALL_TIMEOUT, Cluster, FAST_ELECTIONS, Load, STEP_TIMEOUT};
+use balsa_proto::etcdserverpb::{Member, RangeRequest};
+use balsa_testkit::client::http_get;
+use balsa_testkit::process::{CALL_TIMEOUT, Cluster, FAST_ELECTIONS, Load, STEP_TIMEOUT};
 use tokio::net::TcpListener;
 
 /// Sets up nodes with empty directories. The first `seeds` of them are given to `--join`, and the

@@ -5,12 +5,12 @@
 
 use std::time::{Duration, Instant};
 
-use proto::etcdserverpb::lease_client::LeaseClient;
-use proto::etcdserverpb::watch_create_request::FilterType;
-use proto::etcdserverpb::{LeaseGrantRequest, PutRequest, WatchCreateRequest};
-use testkit::process::leases::{lazy, renew};
-use testkit::process::{Cluster, FAST_ELECTIONS, STEP_TIMEOUT, Watches, connect};
-use testkit::wait::until;
+use balsa_proto::etcdserverpb::lease_client::LeaseClient;
+use balsa_proto::etcdserverpb::watch_create_request::FilterType;
+use balsa_proto::etcdserverpb::{LeaseGrantRequest, PutRequest, WatchCreateRequest};
+use balsa_testkit::process::leases::{lazy, renew};
+use balsa_testkit::process::{Cluster, FAST_ELECTIONS, STEP_TIMEOUT, Watches, connect};
+use balsa_testkit::wait::until;
 use tonic::Status;
 
 /// The shortest TTL that the election timeout allows.

@@ -11,12 +11,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use balsa_proto::etcdserverpb::{PutRequest, RangeRequest};
+use balsa_sim::linearizability::{self, Action, Operation};
+use balsa_testkit::client::Connection;
+use balsa_testkit::process::{Cluster, FAST_ELECTIONS, Network};
+use balsa_testkit::wait::until;
 use bytes::Bytes;
-use proto::etcdserverpb::{PutRequest, RangeRequest};
-use sim::linearizability::{self, Action, Operation};
-use testkit::client::Connection;
-use testkit::process::{Cluster, FAST_ELECTIONS, Network};
-use testkit::wait::until;
 use tokio::task::JoinSet;
 
 const CLIENTS: u64 = 8;

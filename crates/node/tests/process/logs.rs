@@ -6,9 +6,9 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::mpsc;
 
-use testkit::process::auth::Caller;
-use testkit::process::{Cluster, FAST_ELECTIONS, STEP_TIMEOUT};
-use testkit::wait::until;
+use balsa_testkit::process::auth::Caller;
+use balsa_testkit::process::{Cluster, FAST_ELECTIONS, STEP_TIMEOUT};
+use balsa_testkit::wait::until;
 
 const STEP_DOWNS: &str = "balsa_leader_step_downs_total";
 const LOST_LINES: &str = "balsa_log_lines_lost_total";

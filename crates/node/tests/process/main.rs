@@ -1,5 +1,5 @@
 //! Tests of clusters of real processes, with killed nodes, partitions and operators' mistakes. They
-//! use [`testkit::process`], and need only a C compiler and 127.0.0.1.
+//! use [`balsa_testkit::process`], and need only a C compiler and 127.0.0.1.
 //!
 //! The tests run side by side, on a machine that may stall any process for seconds:
 //!

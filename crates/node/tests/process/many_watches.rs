@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use balsa_proto::etcdserverpb::watch_request::RequestUnion;
+use balsa_proto::etcdserverpb::{PutRequest, WatchProgressRequest};
+use balsa_testkit::client::Connection;
+use balsa_testkit::process::{Cluster, NO_ELECTIONS, STEP_TIMEOUT, Watches};
 use futures_util::{StreamExt as _, stream};
-use proto::etcdserverpb::watch_request::RequestUnion;
-use proto::etcdserverpb::{PutRequest, WatchProgressRequest};
-use testkit::client::Connection;
-use testkit::process::{Cluster, NO_ELECTIONS, STEP_TIMEOUT, Watches};
 use tokio::task::JoinSet;
 
 /// How many consecutive writes share a prefix, and how many run concurrently.

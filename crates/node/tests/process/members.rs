@@ -3,12 +3,12 @@
 use std::fs;
 use std::sync::Arc;
 
-use proto::etcdserverpb::RangeRequest;
-use raft_core::NodeId;
-use raft_net::grpc::{GrpcTransport, Options};
-use raft_net::{Peer, PeerClient};
-use testkit::process::{CALL_TIMEOUT, Cluster, FAST_ELECTIONS, Load, STEP_TIMEOUT};
-use testkit::wait::until;
+use balsa_proto::etcdserverpb::RangeRequest;
+use balsa_raft_core::NodeId;
+use balsa_raft_net::grpc::{GrpcTransport, Options};
+use balsa_raft_net::{Peer, PeerClient};
+use balsa_testkit::process::{CALL_TIMEOUT, Cluster, FAST_ELECTIONS, Load, STEP_TIMEOUT};
+use balsa_testkit::wait::until;
 use tonic::Status;
 
 use super::joining::wait_for_voters;

@@ -1,14 +1,14 @@
 //! Tests that any member reports the status of all members, even while one is down.
 
-use proto::balsa::monitor::v1::member_status::Role;
-use proto::balsa::monitor::v1::monitor_client::MonitorClient;
-use proto::balsa::monitor::v1::{
+use balsa_proto::balsa::monitor::v1::member_status::Role;
+use balsa_proto::balsa::monitor::v1::monitor_client::MonitorClient;
+use balsa_proto::balsa::monitor::v1::{
     MembersRequest, MembersResponse, PrefixesRequest, PrefixesResponse,
 };
-use proto::etcdserverpb::PutRequest;
-use testkit::client::Connection;
-use testkit::process::{Cluster, STEP_TIMEOUT};
-use testkit::wait::until;
+use balsa_proto::etcdserverpb::PutRequest;
+use balsa_testkit::client::Connection;
+use balsa_testkit::process::{Cluster, STEP_TIMEOUT};
+use balsa_testkit::wait::until;
 
 async fn members(endpoint: &str) -> MembersResponse {
     let client = MonitorClient::connect(format!("http://{endpoint}")).await;
@@ -46,14 +46,14 @@ async fn any_member_describes_all_also_while_one_is_down() {
         })
         .await;
         let leads = |status: Option<Role>| status == Some(Role::Leader);
-        let role = |member: &proto::balsa::monitor::v1::Member| {
+        let role = |member: &balsa_proto::balsa::monitor::v1::Member| {
             member.status.as_ref().map(|status| status.role())
         };
         let leaders: Vec<_> = response.members.iter().filter(|it| leads(role(it))).collect();
         let [found] = leaders[..] else { panic!("expected one leader: {response:?}") };
         assert_eq!(found.id, cluster.id(leader).await);
         let status = found.status.as_ref().expect("member has a status");
-        let count = |durations: &Option<proto::balsa::monitor::v1::Durations>| -> u64 {
+        let count = |durations: &Option<balsa_proto::balsa::monitor::v1::Durations>| -> u64 {
             let durations = durations.as_ref().expect("field is always set");
             durations.buckets.iter().map(|bucket| bucket.count).sum()
         };
@@ -62,8 +62,9 @@ async fn any_member_describes_all_also_while_one_is_down() {
 
         let scanned = async || Some(prefixes(endpoint).await).filter(|it| it.space.is_some());
         let response = until("the scan of the keys", scanned).await;
-        let list = |prefixes: Vec<proto::balsa::monitor::v1::Prefix>| -> Vec<_> {
-            let usage = |it: proto::balsa::monitor::v1::Prefix| (it.prefix, it.keys, it.amount);
+        let list = |prefixes: Vec<balsa_proto::balsa::monitor::v1::Prefix>| -> Vec<_> {
+            let usage =
+                |it: balsa_proto::balsa::monitor::v1::Prefix| (it.prefix, it.keys, it.amount);
             prefixes.into_iter().map(usage).collect()
         };
         let writes = response.writes.expect("field is always set");

@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use proto::etcdserverpb::RangeRequest;
-use testkit::client::http_get;
-use testkit::process::{Cluster, Load, STEP_TIMEOUT};
-use testkit::wait::until;
+use balsa_proto::etcdserverpb::RangeRequest;
+use balsa_testkit::client::http_get;
+use balsa_testkit::process::{Cluster, Load, STEP_TIMEOUT};
+use balsa_testkit::wait::until;
 
 /// Metrics that the dashboard needs and no alert uses.
 const DASHBOARD: &[&str] = &[

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use testkit::process::{Cluster, FAST_ELECTIONS, Link, Load, Network, STEP_TIMEOUT};
-use testkit::wait::until;
+use balsa_testkit::process::{Cluster, FAST_ELECTIONS, Link, Load, Network, STEP_TIMEOUT};
+use balsa_testkit::wait::until;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_with_a_slow_or_flapping_link_fails_no_write_and_catches_up() {

@@ -5,14 +5,14 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::process::Command;
 
-use proto::etcdserverpb::PutRequest;
-use raft_core::{Entry, EntryKind, HardState, Index, SnapshotMeta, Term};
-use raft_replica::directory::{DataDir, Owner};
-use raft_replica::offline::StoppedMember;
-use raft_storage::LogWrite;
+use balsa_proto::etcdserverpb::PutRequest;
+use balsa_raft_core::{Entry, EntryKind, HardState, Index, SnapshotMeta, Term};
+use balsa_raft_replica::directory::{DataDir, Owner};
+use balsa_raft_replica::offline::StoppedMember;
+use balsa_raft_storage::LogWrite;
+use balsa_testkit::binaries::balsa;
+use balsa_testkit::process::{Cluster, FAST_ELECTIONS, Load, STEP_TIMEOUT};
 use serde_json::{Value, json};
-use testkit::binaries::balsa;
-use testkit::process::{Cluster, FAST_ELECTIONS, Load, STEP_TIMEOUT};
 
 use super::identity::download_backup;
 
@@ -87,7 +87,7 @@ async fn a_killed_member_is_read_without_a_change() {
 #[tokio::test(flavor = "multi_thread")]
 async fn another_application_is_not_exported_as_an_empty_store() {
     let home = tempfile::tempdir().expect("create a directory");
-    let builder = balsa::replica::Builder::new().application("counter");
+    let builder = balsa_node::replica::Builder::new().application("counter");
     drop(builder.data_dir(home.path().join("n1")).open().await.expect("create the log"));
     assert_fails(home.path(), "balsa export db --data-dir n1", "the application \"counter\"");
 }

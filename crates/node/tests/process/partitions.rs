@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use balsa_proto::etcdserverpb::{PutRequest, RangeRequest};
+use balsa_testkit::process::{Cluster, FAST_ELECTIONS, Load, Network, STEP_TIMEOUT};
 use futures_util::future::join_all;
-use proto::etcdserverpb::{PutRequest, RangeRequest};
-use testkit::process::{Cluster, FAST_ELECTIONS, Load, Network, STEP_TIMEOUT};
 use tonic::Code;
 
 /// After this time, a client gives up on a write and tries another node.

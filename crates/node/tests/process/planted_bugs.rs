@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use testkit::{binaries, repository};
+use balsa_testkit::{binaries, repository};
 
 /// A string that the search must find.
 const KNOWN: &str = "initial-cluster-token";

@@ -3,11 +3,13 @@
 
 use std::pin::pin;
 
-use proto::etcdserverpb::watch_client::WatchClient;
-use proto::etcdserverpb::watch_request::RequestUnion;
-use proto::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
-use testkit::client::{Connection, http_get};
-use testkit::process::{Cluster, Crash, FAST_ELECTIONS, Load, Network, STEP_TIMEOUT, connect};
+use balsa_proto::etcdserverpb::watch_client::WatchClient;
+use balsa_proto::etcdserverpb::watch_request::RequestUnion;
+use balsa_proto::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
+use balsa_testkit::client::{Connection, http_get};
+use balsa_testkit::process::{
+    Cluster, Crash, FAST_ELECTIONS, Load, Network, STEP_TIMEOUT, connect,
+};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;

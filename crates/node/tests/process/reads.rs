@@ -1,8 +1,8 @@
 //! Tests that linearizable reads share heartbeat rounds, and that a follower reads its own store.
 
-use proto::etcdserverpb::RangeRequest;
-use testkit::client::Connection;
-use testkit::process::{Cluster, STEP_TIMEOUT};
+use balsa_proto::etcdserverpb::RangeRequest;
+use balsa_testkit::client::Connection;
+use balsa_testkit::process::{Cluster, STEP_TIMEOUT};
 use tokio::task::JoinSet;
 
 /// The number of reads in each step.

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use proto::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest};
-use testkit::process::{Cluster, STEP_TIMEOUT, Watches, connect};
+use balsa_proto::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest};
+use balsa_testkit::process::{Cluster, STEP_TIMEOUT, Watches, connect};
 
 const FORCE: [(&str, &str); 3] = [
     ("ETCD_FORCE_NEW_CLUSTER", "true"),

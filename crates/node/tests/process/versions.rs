@@ -2,13 +2,13 @@
 
 use std::net::SocketAddr;
 
-use proto::balsa::raft::v1 as wire;
-use proto::balsa::raft::v1::lane_reply::Message as Reply;
-use proto::balsa::raft::v1::lane_request::Message as Question;
-use proto::balsa::raft::v1::peer_client::PeerClient;
-use proto::balsa::raft::v1::peer_server::{Peer, PeerServer};
-use raft_net::PROTOCOL_VERSION;
-use testkit::process::{Cluster, Load, STEP_TIMEOUT};
+use balsa_proto::balsa::raft::v1 as wire;
+use balsa_proto::balsa::raft::v1::lane_reply::Message as Reply;
+use balsa_proto::balsa::raft::v1::lane_request::Message as Question;
+use balsa_proto::balsa::raft::v1::peer_client::PeerClient;
+use balsa_proto::balsa::raft::v1::peer_server::{Peer, PeerServer};
+use balsa_raft_net::PROTOCOL_VERSION;
+use balsa_testkit::process::{Cluster, Load, STEP_TIMEOUT};
 use tokio::sync::watch;
 use tonic::codegen::tokio_stream::{Iter, iter};
 use tonic::transport::Server;

@@ -1,7 +1,7 @@
 //! Tests that watches have no gaps when members are killed.
 
-use proto::etcdserverpb::RangeRequest;
-use testkit::process::{Cluster, FIRST_REVISION, Load, STEP_TIMEOUT, WatchingClient};
+use balsa_proto::etcdserverpb::RangeRequest;
+use balsa_testkit::process::{Cluster, FIRST_REVISION, Load, STEP_TIMEOUT, WatchingClient};
 
 /// Members are killed while one client watches all keys and another pages through them. Both fail
 /// over to another member.

@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::Path;
 
-use testkit::process::snapshots::INSTALLED;
-use testkit::process::{Link, Load, Network, STEP_TIMEOUT};
-use testkit::wait::until;
+use balsa_testkit::process::snapshots::INSTALLED;
+use balsa_testkit::process::{Link, Load, Network, STEP_TIMEOUT};
+use balsa_testkit::wait::until;
 
 use crate::clusters;
 

@@ -4,9 +4,9 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::path::PathBuf;
 use std::time::Instant;
 
+use balsa_testkit::binaries::balsa;
+use balsa_testkit::process::{NO_ELECTIONS, STEP_TIMEOUT};
 use rustix::process::Signal;
-use testkit::binaries::balsa;
-use testkit::process::{NO_ELECTIONS, STEP_TIMEOUT};
 
 use super::clusters;
 

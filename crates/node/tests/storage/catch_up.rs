@@ -1,10 +1,10 @@
 //! Tests of a member that was stopped until the others had purged their logs, and catches up
 //! while clients write.
 
-use testkit::process::installations::PausedInstallation;
-use testkit::process::snapshots::INSTALLED;
-use testkit::process::{Link, Load, Network, STEP_TIMEOUT};
-use testkit::wait::until;
+use balsa_testkit::process::installations::PausedInstallation;
+use balsa_testkit::process::snapshots::INSTALLED;
+use balsa_testkit::process::{Link, Load, Network, STEP_TIMEOUT};
+use balsa_testkit::wait::until;
 
 use crate::clusters;
 

@@ -3,8 +3,8 @@
 
 use std::process::Command;
 
-use testkit::binaries::balsa;
-use testkit::process::{Cluster, NO_ELECTIONS};
+use balsa_testkit::binaries::balsa;
+use balsa_testkit::process::{Cluster, NO_ELECTIONS};
 
 /// Creates a cluster without starting its nodes.
 pub fn unstarted(nodes: usize, args: &[&str]) -> Cluster {

@@ -4,15 +4,15 @@
 use std::fs;
 use std::path::Path;
 
+use balsa_proto::etcdserverpb::{AlarmType, PutRequest};
+use balsa_raft_core::{Index, SnapshotMeta};
+use balsa_raft_replica::directory::{self, DataDir, Owner};
+use balsa_raft_replica::offline::StoppedMember;
+use balsa_raft_storage::LogWrite;
+use balsa_testkit::process::snapshots::INSTALLED;
+use balsa_testkit::process::{Cluster, Load, STEP_TIMEOUT};
+use balsa_testkit::wait::until;
 use bytes::Bytes;
-use proto::etcdserverpb::{AlarmType, PutRequest};
-use raft_core::{Index, SnapshotMeta};
-use raft_replica::directory::{self, DataDir, Owner};
-use raft_replica::offline::StoppedMember;
-use raft_storage::LogWrite;
-use testkit::process::snapshots::INSTALLED;
-use testkit::process::{Cluster, Load, STEP_TIMEOUT};
-use testkit::wait::until;
 use tonic::Code;
 
 use crate::clusters;

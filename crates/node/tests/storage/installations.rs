@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use proto::etcdserverpb::RangeRequest;
-use testkit::process::installations::PausedInstallation;
-use testkit::process::snapshots::INSTALLED;
-use testkit::process::{BEFORE_ELECTION_TIMEOUT, Load, STEP_TIMEOUT};
+use balsa_proto::etcdserverpb::RangeRequest;
+use balsa_testkit::process::installations::PausedInstallation;
+use balsa_testkit::process::snapshots::INSTALLED;
+use balsa_testkit::process::{BEFORE_ELECTION_TIMEOUT, Load, STEP_TIMEOUT};
 use tokio::time::timeout;
 
 use crate::clusters;

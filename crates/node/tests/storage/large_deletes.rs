@@ -1,15 +1,15 @@
 //! Tests that deletes and revocations stay within the memory limit, even after a crash.
 
-use proto::etcdserverpb::kv_client::KvClient;
-use proto::etcdserverpb::lease_client::LeaseClient;
-use proto::etcdserverpb::{
+use balsa_proto::etcdserverpb::kv_client::KvClient;
+use balsa_proto::etcdserverpb::lease_client::LeaseClient;
+use balsa_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
     RangeRequest, WatchCreateRequest,
 };
-use testkit::process::{
+use balsa_testkit::process::{
     Cluster, STEP_TIMEOUT, Watches, anonymous_memory, connect, memory, peak_memory,
 };
-use testkit::wait::until;
+use balsa_testkit::wait::until;
 
 use crate::clusters;
 

@@ -6,11 +6,11 @@ use std::path::Path;
 use std::process::Command;
 use std::time::SystemTime;
 
-use raft_replica::offline::StoppedMember;
-use testkit::binaries::balsa;
-use testkit::process::discovery::expect_rejection;
-use testkit::process::{FAST_ELECTIONS, Load, NO_ELECTIONS, STEP_TIMEOUT};
-use testkit::wait::until;
+use balsa_raft_replica::offline::StoppedMember;
+use balsa_testkit::binaries::balsa;
+use balsa_testkit::process::discovery::expect_rejection;
+use balsa_testkit::process::{FAST_ELECTIONS, Load, NO_ELECTIONS, STEP_TIMEOUT};
+use balsa_testkit::wait::until;
 
 use super::clusters;
 

@@ -1,9 +1,9 @@
 //! Tests that the events for a slow client wait on disk.
 
+use balsa_proto::etcdserverpb::kv_client::KvClient;
+use balsa_proto::etcdserverpb::{PutRequest, WatchCreateRequest};
+use balsa_testkit::process::{Watches, connect, memory};
 use bytes::Bytes;
-use proto::etcdserverpb::kv_client::KvClient;
-use proto::etcdserverpb::{PutRequest, WatchCreateRequest};
-use testkit::process::{Watches, connect, memory};
 
 use crate::clusters;
 

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use proto::etcdserverpb::{PutRequest, RangeRequest};
-use testkit::Random;
-use testkit::client::Connection;
-use testkit::process::{CALL_TIMEOUT, Cluster, memory};
+use balsa_proto::etcdserverpb::{PutRequest, RangeRequest};
+use balsa_testkit::Random;
+use balsa_testkit::client::Connection;
+use balsa_testkit::process::{CALL_TIMEOUT, Cluster, memory};
 use tokio::task::JoinSet;
 
 /// How many calls run concurrently.

@@ -1,21 +1,21 @@
 //! Tests that small but expensive requests are rejected or use limited memory, for example a
-//! transaction that reads all keys many times. See [`kv_statemachine::limits`].
+//! transaction that reads all keys many times. See [`balsa_kv_statemachine::limits`].
 
 use std::ops::Range;
 use std::time::Instant;
 
-use bytes::Bytes;
-use kv_statemachine::limits::{
+use balsa_kv_statemachine::limits::{
     CHANGED_ROW_OVERHEAD, MAX_ALARMS, MAX_REWRITTEN_BYTES, MAX_TOUCHED_BYTES,
 };
-use proto::etcdserverpb::alarm_request::AlarmAction;
-use proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use proto::etcdserverpb::request_op::Request;
-use proto::etcdserverpb::{
+use balsa_proto::etcdserverpb::alarm_request::AlarmAction;
+use balsa_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use balsa_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use balsa_proto::etcdserverpb::request_op::Request;
+use balsa_proto::etcdserverpb::{
     AlarmRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
-use testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT, peak_memory};
+use balsa_testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT, peak_memory};
+use bytes::Bytes;
 use tonic::Code;
 
 /// The size of one value in bytes.

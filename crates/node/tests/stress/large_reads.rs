@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use balsa_proto::etcdserverpb::kv_client::KvClient;
+use balsa_proto::etcdserverpb::request_op::Request;
+use balsa_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
+use balsa_testkit::Random;
+use balsa_testkit::process::snapshots::random_value;
+use balsa_testkit::process::{CALL_TIMEOUT, Cluster, Load, STEP_TIMEOUT, connect, peak_memory};
 use bytes::Bytes;
-use proto::etcdserverpb::kv_client::KvClient;
-use proto::etcdserverpb::request_op::Request;
-use proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
-use testkit::Random;
-use testkit::process::snapshots::random_value;
-use testkit::process::{CALL_TIMEOUT, Cluster, Load, STEP_TIMEOUT, connect, peak_memory};
 use tokio::task::JoinSet;
 
 /// The number of keys in each large read.

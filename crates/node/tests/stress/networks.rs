@@ -4,8 +4,8 @@
 
 use std::time::{Duration, Instant};
 
-use testkit::Random;
-use testkit::process::{Cluster, Link, Load, Network};
+use balsa_testkit::Random;
+use balsa_testkit::process::{Cluster, Link, Load, Network};
 
 /// The delay and the bandwidth of a slow link in each direction.
 const DELAY: Duration = Duration::from_millis(150);

@@ -1,11 +1,11 @@
 //! Tests restoring a core from its saved state. If the state is inconsistent, synced data was lost,
 //! and the node refuses to start.
 
-use bytes::Bytes;
-use raft_core::{
+use balsa_raft_core::{
     Config, Effect, Effects, Entry, EntryKind, Event, HardState, Incarnation, Index, LogSummary,
     Membership, NodeId, Position, Raft, RestoreError, Saved, SnapshotMeta, Term, Time, WriteOp,
 };
+use bytes::Bytes;
 
 fn entry(index: u64) -> Entry {
     let term = Term(2);

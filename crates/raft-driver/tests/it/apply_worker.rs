@@ -1,14 +1,14 @@
 //! Tests of the apply worker: which response each client gets.
 
-use raft_core::{
+use balsa_raft_core::{
     Entry, Event, Incarnation, Index, Membership, NodeId, Position, Rejection, RequestId,
     SnapshotMeta, Term, Ticket,
 };
-use raft_driver::apply_worker::ApplyWorker;
-use raft_driver::queues::{ApplyInbox, ApplyItem, Output, PurgeBound};
-use raft_driver::request::{CallId, Done, NotDone, RequestError, Unknown, Waiter};
-use raft_storage::RawStateMachine;
-use testkit::journal::{Journal, Reply};
+use balsa_raft_driver::apply_worker::ApplyWorker;
+use balsa_raft_driver::queues::{ApplyInbox, ApplyItem, Output, PurgeBound};
+use balsa_raft_driver::request::{CallId, Done, NotDone, RequestError, Unknown, Waiter};
+use balsa_raft_storage::RawStateMachine;
+use balsa_testkit::journal::{Journal, Reply};
 
 use crate::support::disks::Disks;
 use crate::support::entry;

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use raft_core::{Change, Leave, Limits, NodeId, RoleName, Step};
-use raft_driver::request::{CallId, Done, NotDone, RequestBody, RequestError, Unknown};
-use raft_driver::{Driver, Fatal, Worker};
-use raft_storage::RawStateMachine;
-use testkit::journal;
+use balsa_raft_core::{Change, Leave, Limits, NodeId, RoleName, Step};
+use balsa_raft_driver::request::{CallId, Done, NotDone, RequestBody, RequestError, Unknown};
+use balsa_raft_driver::{Driver, Fatal, Worker};
+use balsa_raft_storage::RawStateMachine;
+use balsa_testkit::journal;
 
 use crate::support::cluster::{ADMITTED_REQUESTS, Cluster};
 

@@ -8,8 +8,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raft_core::{Limits, NodeId};
-use raft_driver::request::{CallId, RequestError};
+use balsa_raft_core::{Limits, NodeId};
+use balsa_raft_driver::request::{CallId, RequestError};
 
 use crate::support::cluster::Cluster;
 

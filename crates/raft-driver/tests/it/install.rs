@@ -1,20 +1,20 @@
 //! Tests of installing a received snapshot, with a power loss between any two worker runs.
 
-use raft_core::{
+use balsa_raft_core::{
     Event, HardState, Incarnation, Index, Membership, NodeId, Position, SnapshotMeta, Term, Ticket,
     Time, TransferId, Write, WriteOp, WriteSeq,
 };
-use raft_driver::apply_worker::ApplyWorker;
-use raft_driver::fetch_worker::FetchWorker;
-use raft_driver::log_worker::LogWorker;
-use raft_driver::queues::{ApplyItem, Inboxes, Output, PurgeBound};
-use raft_driver::recovery::{Recovered, Stores, recover};
-use raft_driver::request::{CallId, NotDone, RequestError, Waiter};
-use raft_driver::{DriverLimits, Fatal, Worker};
-use raft_storage::memory::MemoryDisk;
-use raft_storage::{LogWrite, RawStateMachine, SnapshotStore};
-use testkit::Random;
-use testkit::journal::{Journal, Reply};
+use balsa_raft_driver::apply_worker::ApplyWorker;
+use balsa_raft_driver::fetch_worker::FetchWorker;
+use balsa_raft_driver::log_worker::LogWorker;
+use balsa_raft_driver::queues::{ApplyItem, Inboxes, Output, PurgeBound};
+use balsa_raft_driver::recovery::{Recovered, Stores, recover};
+use balsa_raft_driver::request::{CallId, NotDone, RequestError, Waiter};
+use balsa_raft_driver::{DriverLimits, Fatal, Worker};
+use balsa_raft_storage::memory::MemoryDisk;
+use balsa_raft_storage::{LogWrite, RawStateMachine, SnapshotStore};
+use balsa_testkit::Random;
+use balsa_testkit::journal::{Journal, Reply};
 
 use crate::support::disks::{Disks, take_snapshot};
 use crate::support::entry;

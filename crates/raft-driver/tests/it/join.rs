@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use raft_core::{
+use balsa_raft_core::{
     HardState, Incarnation, Index, Membership, NodeId, PeerState, PeerStatus, Position, RoleName,
     Status, Step, Time,
 };
-use raft_driver::join::{
+use balsa_raft_driver::join::{
     Cluster, Conflict, Decision, Discovery, GONE_TIMEOUTS, Joiner, Mistake, Next, Probe, decide,
     find_cluster, find_conflict,
 };
-use raft_driver::leader_priority::LeaderPriority;
-use raft_net::{
+use balsa_raft_driver::leader_priority::LeaderPriority;
+use balsa_raft_net::{
     ClusterView, Epoch, JoinRequest, JoinStatus, Lineage, MemberStatus, Newcomer, NodeReport,
 };
 

@@ -1,15 +1,15 @@
 //! Tests of the log worker: group commit, snapshot installation, purges and errors. The writes in a
 //! group share one fsync.
 
-use bytes::Bytes;
-use raft_core::{
+use balsa_raft_core::{
     Event, HardState, Incarnation, Index, Membership, NodeId, Position, SnapshotMeta, Term,
     TransferId, Write, WriteOp, WriteSeq,
 };
-use raft_driver::Fatal;
-use raft_driver::log_worker::LogWorker;
-use raft_driver::queues::{ApplyItem, FetchItem, LogInbox, Output, PurgeBound};
-use raft_storage::Chunk;
+use balsa_raft_driver::Fatal;
+use balsa_raft_driver::log_worker::LogWorker;
+use balsa_raft_driver::queues::{ApplyItem, FetchItem, LogInbox, Output, PurgeBound};
+use balsa_raft_storage::Chunk;
+use bytes::Bytes;
 
 use crate::support::disks::Disks;
 use crate::support::entry;

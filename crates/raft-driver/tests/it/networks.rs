@@ -4,9 +4,9 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use raft_core::{Limits, NodeId, Term};
-use raft_driver::Worker;
-use testkit::Random;
+use balsa_raft_core::{Limits, NodeId, Term};
+use balsa_raft_driver::Worker;
+use balsa_testkit::Random;
 
 use crate::support::cluster::Cluster;
 

@@ -1,13 +1,13 @@
 //! Tests of `force_new_cluster`: after quorum is lost, one member becomes a single-node cluster.
 
-use raft_core::{
+use balsa_raft_core::{
     Config, Entry, HardState, Incarnation, Membership, NodeId, Position, RoleName, SnapshotMeta,
     Term, Time,
 };
-use raft_driver::request::{CallId, Done, RequestBody, Response};
-use raft_driver::{Driver, DriverConfig, OpenError};
-use raft_storage::{LogWrite, RawStateMachine};
-use testkit::journal::{Journal, command};
+use balsa_raft_driver::request::{CallId, Done, RequestBody, Response};
+use balsa_raft_driver::{Driver, DriverConfig, OpenError};
+use balsa_raft_storage::{LogWrite, RawStateMachine};
+use balsa_testkit::journal::{Journal, command};
 
 use crate::support::disks::Disks;
 use crate::support::{entry, run_until_idle};

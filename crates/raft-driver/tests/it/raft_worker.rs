@@ -2,20 +2,20 @@
 
 use std::time::Duration;
 
-use raft_core::{
+use balsa_raft_core::{
     Body, Config, Event, Health, Ignored, Incarnation, Index, Membership, Message, NodeId, Raft,
     Rejection, RequestId, Round, Saved, SnapshotMeta, StopReason, Term, Ticket, Time, WriteOp,
     WriteSeq,
 };
-use raft_driver::queues::{ApplyItem, Notice, Output, RaftInbox};
-use raft_driver::raft_worker::RaftWorker;
-use raft_driver::request::{
+use balsa_raft_driver::queues::{ApplyItem, Notice, Output, RaftInbox};
+use balsa_raft_driver::raft_worker::RaftWorker;
+use balsa_raft_driver::request::{
     CallId, Done, MAX_COMMAND_BYTES, NotDone, Request, RequestBody, RequestError, Unknown,
 };
-use raft_net::{
+use balsa_raft_net::{
     ForwardOutcome, ForwardRejection, Frame, FrameBody, HandshakeError, TransportEvent,
 };
-use testkit::journal::{Reply, command};
+use balsa_testkit::journal::{Reply, command};
 
 const NODE: NodeId = NodeId(1);
 const PEER: NodeId = NodeId(2);

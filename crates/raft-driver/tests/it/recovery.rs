@@ -1,13 +1,13 @@
 //! Tests recovery from consistent and inconsistent logs, states and snapshots.
 
-use raft_core::{
+use balsa_raft_core::{
     Config, Entry, HardState, Incarnation, Index, Membership, NodeId, Position, RestoreError,
     SnapshotMeta, Term, Time,
 };
-use raft_driver::recovery::{Stores, recover};
-use raft_driver::{Driver, DriverConfig, OpenError, Worker, Workers};
-use raft_storage::memory::MemoryDisk;
-use raft_storage::{LogWrite, RawStateMachine};
+use balsa_raft_driver::recovery::{Stores, recover};
+use balsa_raft_driver::{Driver, DriverConfig, OpenError, Worker, Workers};
+use balsa_raft_storage::memory::MemoryDisk;
+use balsa_raft_storage::{LogWrite, RawStateMachine};
 
 use crate::support::disks::Disks;
 use crate::support::entry;

@@ -1,15 +1,15 @@
 //! Tests of a single driver: overlapping worker runs, idle time and status.
 
-use raft_core::{
+use balsa_raft_core::{
     Body, Config, Entry, Incarnation, Index, Membership, Message, NodeId, Position, SnapshotMeta,
     Status, Term, Time, TransferId,
 };
-use raft_driver::recovery::Stores;
-use raft_driver::request::{CallId, RequestBody};
-use raft_driver::{Driver, DriverConfig, Worker};
-use raft_net::{Frame, FrameBody, SnapshotChunk, SnapshotHeader, TransportEvent};
-use raft_storage::RawStateMachine;
-use testkit::journal::{Journal, command};
+use balsa_raft_driver::recovery::Stores;
+use balsa_raft_driver::request::{CallId, RequestBody};
+use balsa_raft_driver::{Driver, DriverConfig, Worker};
+use balsa_raft_net::{Frame, FrameBody, SnapshotChunk, SnapshotHeader, TransportEvent};
+use balsa_raft_storage::RawStateMachine;
+use balsa_testkit::journal::{Journal, command};
 
 use crate::support::disks::{Disks, take_snapshot};
 use crate::support::{entry, run_until_idle, run_worker};

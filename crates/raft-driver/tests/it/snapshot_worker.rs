@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use raft_core::{Event, Membership, NodeId, SnapshotMeta};
-use raft_driver::queues::{ApplyItem, Output, PreparedSnapshot, SnapshotInbox};
-use raft_driver::snapshot_worker::SnapshotWorker;
-use raft_storage::{RawStateMachine, SnapshotStore};
-use testkit::journal::Journal;
+use balsa_raft_core::{Event, Membership, NodeId, SnapshotMeta};
+use balsa_raft_driver::queues::{ApplyItem, Output, PreparedSnapshot, SnapshotInbox};
+use balsa_raft_driver::snapshot_worker::SnapshotWorker;
+use balsa_raft_storage::{RawStateMachine, SnapshotStore};
+use balsa_testkit::journal::Journal;
 
 use crate::support::disks::{Disks, take_snapshot};
 use crate::support::entry;

@@ -1,7 +1,7 @@
 //! Converts handshake messages and membership requests to and from the generated types.
 
-use proto::balsa::raft::v1 as wire;
-use raft_core::{Incarnation, Index, Membership, NodeId, Position};
+use balsa_proto::balsa::raft::v1 as wire;
+use balsa_raft_core::{Incarnation, Index, Membership, NodeId, Position};
 use wire::change_members_reply::{Done, Outcome, Rejection};
 use wire::change_members_request::{Add, Change, Update};
 use wire::members_reply::Report;

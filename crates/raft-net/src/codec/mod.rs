@@ -8,22 +8,22 @@
 #[cfg_attr(not(feature = "grpc"), expect(dead_code, reason = "a service alone only responds"))]
 pub(crate) mod calls;
 
-use bytes::{Buf, BufMut, Bytes};
-use prost::Message as _;
-use proto::balsa::raft::v1 as wire;
-use proto::sealed::{CHECKSUM_BYTES, ChecksumError, StreamChecksum};
-use raft_core::{
+use balsa_proto::balsa::raft::v1 as wire;
+use balsa_proto::sealed::{CHECKSUM_BYTES, ChecksumError, StreamChecksum};
+use balsa_raft_core::{
     Body, Entry, EntryKind, Health, Incarnation, Index, Membership, MembershipDecodeError, Message,
     NodeId, Position, RequestId, Round, SnapshotMeta, Term, TransferId,
 };
-use raft_storage::Chunk;
+use balsa_raft_storage::Chunk;
+use bytes::{Buf, BufMut, Bytes};
+use prost::Message as _;
 
 use crate::frame::{
     ForwardOutcome, ForwardRejection, Frame, FrameBody, Progress, SnapshotChunk, SnapshotHeader,
     SnapshotProgress, TraceContext, TracedWrite,
 };
 
-pub use proto::append::MAX_ENTRIES;
+pub use balsa_proto::append::MAX_ENTRIES;
 
 /// The largest frame that is decoded, in bytes.
 pub const MAX_FRAME_BYTES: usize = 64 << 20;

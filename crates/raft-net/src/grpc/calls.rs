@@ -6,11 +6,11 @@
 
 use std::sync::Arc;
 
+use balsa_proto::ChecksumCodec;
+use balsa_proto::balsa::raft::v1::peer_server::SERVICE_NAME;
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, skip_field};
-use proto::ChecksumCodec;
-use proto::balsa::raft::v1::peer_server::SERVICE_NAME;
 use tonic::codegen::BoxFuture;
 use tonic::server::UnaryService;
 use tonic::transport::Channel;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use raft_core::NodeId;
+use balsa_raft_core::NodeId;
 
 use crate::transport::PeerCounts;
 

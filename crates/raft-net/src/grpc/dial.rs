@@ -7,12 +7,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use balsa_proto::balsa::raft::v1 as wire;
+use balsa_proto::balsa::raft::v1::peer_client::PeerClient;
+use balsa_raft_core::{Incarnation, NodeId};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use prost::Message as _;
-use proto::balsa::raft::v1 as wire;
-use proto::balsa::raft::v1::peer_client::PeerClient;
-use raft_core::{Incarnation, NodeId};
 use tokio::net::UnixStream;
 use tokio::sync::oneshot;
 use tokio::time::timeout;

@@ -7,9 +7,9 @@
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use balsa_proto::sealed::{self, CHECKSUM_BYTES, ChecksumError, HEAD_BYTES};
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
-use proto::sealed::{self, CHECKSUM_BYTES, ChecksumError, HEAD_BYTES};
 
 /// The size of a header and its checksum.
 const HEADER_BYTES: usize = HEAD_BYTES + CHECKSUM_BYTES;
@@ -52,7 +52,7 @@ where
         };
         let frame = frame.map_err(Into::into)?;
         if let Some(bytes) = frame.data_ref() {
-            self.headers.check(bytes).map_err(proto::broken)?;
+            self.headers.check(bytes).map_err(balsa_proto::broken)?;
         }
         Poll::Ready(Some(Ok(frame)))
     }
@@ -108,7 +108,7 @@ mod tests {
         let mut body = tonic::body::Body::new(CheckedHeaders::new(Whole(Some(damaged.into()))));
         let ended = std::future::poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await;
         let status = ended.expect("the body yields a frame").expect_err("the frame is an error");
-        assert!(proto::checksum_error(&status).is_some(), "{status:?}");
+        assert!(balsa_proto::checksum_error(&status).is_some(), "{status:?}");
     }
 
     /// A body that arrives as one chunk.

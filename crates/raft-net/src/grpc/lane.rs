@@ -8,9 +8,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use proto::balsa::raft::v1 as wire;
-use proto::balsa::raft::v1::peer_client::PeerClient;
-use raft_core::NodeId;
+use balsa_proto::balsa::raft::v1 as wire;
+use balsa_proto::balsa::raft::v1::peer_client::PeerClient;
+use balsa_raft_core::NodeId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -197,7 +197,7 @@ impl LaneTask {
             reply = session.replies.message() => match reply {
                 Ok(_) => "closed by the peer".to_owned(),
                 Err(status) => {
-                    if proto::checksum_error(&status).is_some() {
+                    if balsa_proto::checksum_error(&status).is_some() {
                         self.counters.messages_damaged.increment();
                     }
                     status.message().to_owned()

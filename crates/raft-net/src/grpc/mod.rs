@@ -44,8 +44,8 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use async_trait::async_trait;
+use balsa_raft_core::NodeId;
 use bytes::Bytes;
-use raft_core::NodeId;
 use tokio::net::lookup_host;
 use tokio::runtime::Handle;
 use tokio::time::timeout;

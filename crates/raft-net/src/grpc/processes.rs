@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 
-use raft_core::{Incarnation, NodeId};
+use balsa_raft_core::{Incarnation, NodeId};
 use tokio_util::sync::CancellationToken;
 
 /// The maximum number of processes of one peer. With more, the oldest one without a stream is

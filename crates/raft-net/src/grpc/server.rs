@@ -10,16 +10,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use balsa_proto::ChecksumCodec;
+use balsa_proto::balsa::raft::v1 as wire;
+use balsa_proto::balsa::raft::v1::peer_server::SERVICE_NAME;
+use balsa_raft_core::NodeId;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper::{StatusCode, Version, header};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use prost::Message as _;
-use proto::ChecksumCodec;
-use proto::balsa::raft::v1 as wire;
-use proto::balsa::raft::v1::peer_server::SERVICE_NAME;
-use raft_core::NodeId;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -118,7 +118,7 @@ impl LaneAcceptor {
 
     /// Counts a corrupt handshake for node 0, since the sender is unknown.
     fn count_damage(&self, status: &Status) {
-        if proto::checksum_error(status).is_some() {
+        if balsa_proto::checksum_error(status).is_some() {
             self.shared.counters.of(NodeId(0)).messages_damaged.increment();
             tracing::warn!(why = status.message(), "handshake damaged, connection refused");
         }
@@ -152,7 +152,7 @@ impl Inbound {
             let received = match request {
                 Ok(Some(request)) => self.receive(request),
                 Ok(None) => return,
-                Err(status) if proto::checksum_error(&status).is_some() => {
+                Err(status) if balsa_proto::checksum_error(&status).is_some() => {
                     self.counters.messages_damaged.increment();
                     Err(status)
                 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use raft_core::{Incarnation, NodeId};
+use balsa_raft_core::{Incarnation, NodeId};
 use tokio_util::sync::CancellationToken;
 
 use super::Options;

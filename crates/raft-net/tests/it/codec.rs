@@ -1,16 +1,16 @@
 //! Tests of the codec: any frame is the same after encoding and decoding, and no input causes a
 //! panic.
 
-use bytes::Bytes;
-use proptest::prelude::*;
-use proto::sealed::{CHECKSUM_BYTES, StreamChecksum};
-use raft_core::{
+use balsa_proto::sealed::{CHECKSUM_BYTES, StreamChecksum};
+use balsa_raft_core::{
     Body, Entry, EntryKind, Incarnation, Index, Membership, Message, NodeId, Position, RequestId,
     Term,
 };
-use raft_net::codec::{self, DecodeError};
-use raft_net::{Frame, FrameBody};
-use testkit::frames::assert_sound;
+use balsa_raft_net::codec::{self, DecodeError};
+use balsa_raft_net::{Frame, FrameBody};
+use balsa_testkit::frames::assert_sound;
+use bytes::Bytes;
+use proptest::prelude::*;
 
 use crate::frames;
 

@@ -1,17 +1,17 @@
 //! Random valid frames of every kind.
 
-use bytes::Bytes;
-use proptest::prelude::*;
-use raft_core::{
+use balsa_raft_core::{
     Body, Entry, EntryKind, Health, Incarnation, Index, Leave, Member, Membership, Message, NodeId,
     Position, RequestId, Round, SnapshotMeta, Term, TransferId,
 };
-use raft_net::codec::MAX_NUMBER;
-use raft_net::{
+use balsa_raft_net::codec::MAX_NUMBER;
+use balsa_raft_net::{
     ForwardOutcome, ForwardRejection, Frame, FrameBody, Progress, SnapshotChunk, SnapshotHeader,
     SnapshotProgress,
 };
-use raft_storage::Chunk;
+use balsa_raft_storage::Chunk;
+use bytes::Bytes;
+use proptest::prelude::*;
 
 /// Any valid frame.
 pub fn any_frame() -> impl Strategy<Value = Frame> {
@@ -32,8 +32,8 @@ pub fn any_frame() -> impl Strategy<Value = Frame> {
         }),
     ];
     let trace = any::<(u64, u128, u64)>().prop_map(|(index, trace_id, span_id)| {
-        let context = raft_net::TraceContext { trace_id, span_id };
-        raft_net::TracedWrite { index: Index(index), context }
+        let context = balsa_raft_net::TraceContext { trace_id, span_id };
+        balsa_raft_net::TracedWrite { index: Index(index), context }
     });
     let traces = proptest::collection::vec(trace, 0..3);
     (any::<u64>(), body, traces).prop_map(|(group, body, traces)| Frame { group, body, traces })

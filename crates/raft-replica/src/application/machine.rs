@@ -3,10 +3,10 @@
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
-use raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta};
-use raft_machine::{Applier, Outcome, StateMachine};
-use raft_net::MemberStatus;
-use raft_storage::{RawStateMachine, SnapshotJob, SnapshotSource, StorageError};
+use balsa_raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta};
+use balsa_raft_machine::{Applier, Outcome, StateMachine};
+use balsa_raft_net::MemberStatus;
+use balsa_raft_storage::{RawStateMachine, SnapshotJob, SnapshotSource, StorageError};
 
 use super::telemetry::Metrics;
 use crate::environment::watch;

@@ -18,10 +18,10 @@ mod writes;
 use std::fmt::Display;
 use std::sync::{Arc, Mutex};
 
-use raft_core::{Index, NodeId, RoleName, Term};
-use raft_driver::request::{NotDone, RequestError, Unknown};
-use raft_machine::{Commands, Outcome, StateMachine};
-use raft_net::{ChangeFailure, MemberChange, MemberStatus};
+use balsa_raft_core::{Index, NodeId, RoleName, Term};
+use balsa_raft_driver::request::{NotDone, RequestError, Unknown};
+use balsa_raft_machine::{Commands, Outcome, StateMachine};
+use balsa_raft_net::{ChangeFailure, MemberChange, MemberStatus};
 use tokio::time::Instant;
 use tracing::{Instrument, debug_span};
 

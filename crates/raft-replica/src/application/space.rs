@@ -7,10 +7,10 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use balsa_raft_core::NodeId;
+use balsa_raft_net::async_trait::async_trait;
+use balsa_raft_net::{ApplicationCall, ApplicationService, PeerError};
 use bytes::Bytes;
-use raft_core::NodeId;
-use raft_net::async_trait::async_trait;
-use raft_net::{ApplicationCall, ApplicationService, PeerError};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use raft_machine::{Applier, BoxError, Session, StateMachine};
+use balsa_raft_machine::{Applier, BoxError, Session, StateMachine};
 
 use super::machine::Machine;
 use super::space::{Shortages, announce_shortages};

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use balsa_raft_core::{Index, RoleName};
+use balsa_raft_driver::Worker;
+use balsa_raft_driver::queues::Notice;
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
-use raft_core::{Index, RoleName};
-use raft_driver::Worker;
-use raft_driver::queues::Notice;
 
 use crate::workers::{Ending, Observer, Span};
 

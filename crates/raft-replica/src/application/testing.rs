@@ -1,10 +1,10 @@
 //! A cluster in one process, for testing your own state machine. Needs the feature `testing`.
 //!
 //! ```
-//! use raft_replica::testing::TestCluster;
+//! use balsa_raft_replica::testing::TestCluster;
 //! # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 //! # struct Counter(u64);
-//! # impl raft_replica::Replicated for Counter {
+//! # impl balsa_raft_replica::Replicated for Counter {
 //! #     type Command = u64;
 //! #     type Reply = ();
 //! #     fn apply(&mut self, amount: u64) { self.0 += amount }
@@ -30,9 +30,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_core::Index;
-use raft_machine::{BoxError, StateMachine};
-use raft_net::local::LocalNetwork;
+use balsa_raft_core::Index;
+use balsa_raft_machine::{BoxError, StateMachine};
+use balsa_raft_net::local::LocalNetwork;
 use tempfile::TempDir;
 use tokio::time::Instant;
 

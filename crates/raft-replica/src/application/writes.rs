@@ -17,8 +17,8 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use raft_driver::request::{NotDone, RequestError, Unknown};
-use raft_machine::{Commands, FORMAT, Outcome, PendingWrite, Session, StateMachine};
+use balsa_raft_driver::request::{NotDone, RequestError, Unknown};
+use balsa_raft_machine::{Commands, FORMAT, Outcome, PendingWrite, Session, StateMachine};
 use tokio::runtime::{Handle, Id, RuntimeFlavor};
 use tokio::sync::oneshot;
 use tokio::time::Instant;

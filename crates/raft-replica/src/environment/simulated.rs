@@ -4,8 +4,8 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-use raft_core::Random;
-use raft_driver::Worker;
+use balsa_raft_core::Random;
+use balsa_raft_driver::Worker;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
@@ -24,8 +24,8 @@ use crate::workers::{lock, yield_now};
 /// ```
 /// use std::time::UNIX_EPOCH;
 ///
-/// use raft_replica::environment::SimulatedProcess;
-/// use raft_replica::{Replicated, ReplicatedNode};
+/// use balsa_raft_replica::environment::SimulatedProcess;
+/// use balsa_raft_replica::{Replicated, ReplicatedNode};
 ///
 /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 /// # struct Counter(u64);
@@ -97,7 +97,7 @@ impl SimulatedProcess {
 
     /// Ends the process at once, as `SIGKILL` does. None of its tasks or workers runs again, and
     /// nothing is flushed. The transport and the files are not part of it: also call
-    /// [`LocalNetwork::kill`](raft_net::local::LocalNetwork::kill), and crash the disk.
+    /// [`LocalNetwork::kill`](balsa_raft_net::local::LocalNetwork::kill), and crash the disk.
     ///
     /// The runtime drops the tasks before any time passes. That releases what they hold, fails all
     /// pending calls, and ends the node with [`Ending::Crashed`](crate::Ending::Crashed).

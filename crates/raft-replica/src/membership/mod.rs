@@ -7,9 +7,9 @@ pub(crate) mod rules;
 
 use std::collections::BTreeMap;
 
+use balsa_raft_core::{Member, Membership, NodeId, SnapshotMeta};
+use balsa_raft_net::{MemberStatus, Peer, PeerAddress};
 use bytes::Bytes;
-use raft_core::{Member, Membership, NodeId, SnapshotMeta};
-use raft_net::{MemberStatus, Peer, PeerAddress};
 use sha1::{Digest, Sha1};
 
 pub use rules::ChangePolicy;

@@ -17,9 +17,9 @@
 
 use std::collections::BTreeMap;
 
-use raft_core::quorum::majority;
-use raft_core::{Index, Membership, NodeId, Step};
-use raft_net::{ChangeRejection, MemberChange, MemberStatus, PeerAddress};
+use balsa_raft_core::quorum::majority;
+use balsa_raft_core::{Index, Membership, NodeId, Step};
+use balsa_raft_net::{ChangeRejection, MemberChange, MemberStatus, PeerAddress};
 
 use crate::membership::{self, InitialMember};
 
@@ -245,7 +245,7 @@ impl Cluster<'_> {
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{Change, Leave};
+    use balsa_raft_core::{Change, Leave};
 
     use super::*;
 
@@ -266,7 +266,7 @@ mod tests {
             };
             let initial_members = (1..=voters).map(member).map(|(id, initial_member)| {
                 let context = membership::encode(&initial_member);
-                (id, raft_core::Member { storage_id: None, context })
+                (id, balsa_raft_core::Member { storage_id: None, context })
             });
             let mut cluster = TestCluster {
                 membership: Membership::new(initial_members),

@@ -16,12 +16,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, UNIX_EPOCH};
 
-use raft_core::{Change, InvalidChange, Leave, NodeId, Rejection, RoleName, Status, Step};
-use raft_driver::join::{self, Decision};
-use raft_driver::leader_priority::LeaderPriority;
-use raft_driver::request::{NotDone, RequestError};
-use raft_net::async_trait::async_trait;
-use raft_net::{
+use balsa_raft_core::{Change, InvalidChange, Leave, NodeId, Rejection, RoleName, Status, Step};
+use balsa_raft_driver::join::{self, Decision};
+use balsa_raft_driver::leader_priority::LeaderPriority;
+use balsa_raft_driver::request::{NotDone, RequestError};
+use balsa_raft_net::async_trait::async_trait;
+use balsa_raft_net::{
     ChangeFailure, ChangeOutcome, ChangeRejection, Changed, ClusterView, JoinRequest, JoinStatus,
     MemberChange, MemberRecord, MemberService,
 };

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use balsa_raft_core::{Index, Membership, NodeId, Position, Rejection, Status};
+use balsa_raft_driver::request::{LogTail, NotDone, RequestError};
+use balsa_raft_net::{Lineage, MemberStatus, PeerClient, TransportEvent, Welcome};
+use balsa_raft_storage::StorageError;
 use bytes::Bytes;
-use raft_core::{Index, Membership, NodeId, Position, Rejection, Status};
-use raft_driver::request::{LogTail, NotDone, RequestError};
-use raft_net::{Lineage, MemberStatus, PeerClient, TransportEvent, Welcome};
-use raft_storage::StorageError;
 use tokio::time::Instant;
 
 use super::Readiness;

@@ -11,7 +11,7 @@ mod readiness;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_core::RoleName;
+use balsa_raft_core::RoleName;
 
 use crate::runtime::NodeRuntime;
 use crate::workers::{Ending, WorkerSet};

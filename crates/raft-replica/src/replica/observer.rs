@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use raft_core::{Membership, NodeId};
-use raft_driver::Worker;
-use raft_driver::queues::Notice;
-use raft_net::{Epoch, HandshakeError, Peer, PeerAddress, Transport, member_label};
+use balsa_raft_core::{Membership, NodeId};
+use balsa_raft_driver::Worker;
+use balsa_raft_driver::queues::Notice;
+use balsa_raft_net::{Epoch, HandshakeError, Peer, PeerAddress, Transport, member_label};
 
 use crate::directory::DataDir;
 use crate::environment::watch;

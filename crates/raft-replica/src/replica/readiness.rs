@@ -17,7 +17,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_core::Index;
+use balsa_raft_core::Index;
 use tokio::sync::SetOnce;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -166,7 +166,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     }
 
     async fn become_ready(self: Arc<Self>) {
-        raft_core::planted!(ServesBeforeReady, self.readiness.set_ready());
+        balsa_raft_core::planted!(ServesBeforeReady, self.readiness.set_ready());
         // Each attempt asks for a new index. A node that took minutes to reach the first one would
         // be minutes behind again, and would attract clients whose calls then time out.
         let read = async {

@@ -3,9 +3,9 @@
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
-use raft_core::{Limits, Position};
-use raft_storage::files::{DiskSpace, Files};
-use raft_storage::{SnapshotStore, SpaceNeeds};
+use balsa_raft_core::{Limits, Position};
+use balsa_raft_storage::files::{DiskSpace, Files};
+use balsa_raft_storage::{SnapshotStore, SpaceNeeds};
 
 use super::{DiskReserve, SpaceLevel, SpaceReport};
 use crate::directory::DataDir;
@@ -217,7 +217,7 @@ fn log_change(before: SpaceLevel, report: &SpaceReport) {
 
 #[cfg(test)]
 mod tests {
-    use raft_storage::testing::SimFiles;
+    use balsa_raft_storage::testing::SimFiles;
 
     use super::SpaceLevel::{Enough, Recovering, Short};
     use super::*;

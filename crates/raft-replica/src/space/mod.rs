@@ -30,7 +30,7 @@ mod snapshots;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use raft_core::Position;
+use balsa_raft_core::Position;
 use tokio::time::{Instant, sleep};
 
 use crate::environment::watch;

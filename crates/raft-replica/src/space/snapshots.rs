@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use raft_core::Index;
-use raft_net::Backoff;
+use balsa_raft_core::Index;
+use balsa_raft_net::Backoff;
 use tokio::time::Instant;
 
 use super::SpaceReport;

@@ -1,9 +1,9 @@
 //! The checks of an existing data directory, before its node asks a leader for anything. They catch
 //! a member that was dismissed, a restore with the wrong members, and a copy of a running member.
 
-use raft_core::{Index, Membership, NodeId, StopReason};
-use raft_net::{ClusterView, Identity, Peer};
-use raft_storage::RecoveredLog;
+use balsa_raft_core::{Index, Membership, NodeId, StopReason};
+use balsa_raft_net::{ClusterView, Identity, Peer};
+use balsa_raft_storage::RecoveredLog;
 
 use super::sole_voter::SoleVoterCheck;
 use crate::environment::Executor;

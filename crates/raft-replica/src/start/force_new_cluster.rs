@@ -15,11 +15,11 @@
 
 use std::sync::Arc;
 
-use raft_core::{Membership, NodeId, SnapshotMeta, StopReason};
-use raft_driver::OpenError;
-use raft_driver::join::GONE_TIMEOUTS;
-use raft_net::{Epoch, HandshakeError, Identity, NodeReport, member_label};
-use raft_storage::StorageError;
+use balsa_raft_core::{Membership, NodeId, SnapshotMeta, StopReason};
+use balsa_raft_driver::OpenError;
+use balsa_raft_driver::join::GONE_TIMEOUTS;
+use balsa_raft_net::{Epoch, HandshakeError, Identity, NodeReport, member_label};
+use balsa_raft_storage::StorageError;
 
 use super::checks::dismiss;
 use super::survey::Survey;
@@ -64,7 +64,7 @@ pub async fn begin(
                  log is kept, acknowledged or not"
             );
             let epoch = record.epoch.next(settings.random()?);
-            raft_core::planted!(ForceKeepsEpoch, let epoch = record.epoch);
+            balsa_raft_core::planted!(ForceKeepsEpoch, let epoch = record.epoch);
             record.epoch = epoch;
             record.force = Force::Begun;
             record.token = record.presented_token(settings);

@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use raft_core::{Index, NodeId, SnapshotMeta};
-use raft_net::{
+use balsa_raft_core::{Index, NodeId, SnapshotMeta};
+use balsa_raft_net::{
     Application, ClusterView, HandshakeError, Identity, MemberRecord, NodeReport, Peer,
     PeerAddress, PeerClient, PeerError,
 };
@@ -507,8 +507,8 @@ async fn look_up(peers: PeerClient, urls: Vec<String>) -> ResolvedUrls {
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{Incarnation, Membership};
-    use raft_net::{Lineage, MemberStatus};
+    use balsa_raft_core::{Incarnation, Membership};
+    use balsa_raft_net::{Lineage, MemberStatus};
 
     use super::*;
 

@@ -1,5 +1,5 @@
 //! The I/O for [`Builder::join`](crate::Builder::join) and
-//! [`Builder::relocate`](crate::Builder::relocate). The decisions are in [`raft_driver::join`].
+//! [`Builder::relocate`](crate::Builder::relocate). The decisions are in [`balsa_raft_driver::join`].
 //!
 //! ```text
 //!   find_owner          empty directory: probe the given addresses until there is a cluster
@@ -11,9 +11,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_core::{Index, LogSummary, NodeId, RoleName, SnapshotMeta, StopReason, Time};
-use raft_driver::join::{Discovery, Joiner, Mistake, Next, find_cluster};
-use raft_net::{
+use balsa_raft_core::{Index, LogSummary, NodeId, RoleName, SnapshotMeta, StopReason, Time};
+use balsa_raft_driver::join::{Discovery, Joiner, Mistake, Next, find_cluster};
+use balsa_raft_net::{
     ClusterView, Epoch, HandshakeError, Identity, JoinRequest, JoinStatus, MemberStatus, Newcomer,
     NodeReport, PeerAddress, PeerClient, PeerError, member_label,
 };
@@ -91,7 +91,7 @@ fn join(cluster: &ClusterView, node: NodeId) -> (Owner, ClusterRecord) {
 /// The member ids are random, so an earlier cluster at the same addresses had another cluster id.
 fn bootstrap(node: NodeId, voters: &[&Newcomer]) -> Owner {
     tracing::warn!(voters = voters.len(), "no node has any data: bootstrapping a new cluster");
-    raft_core::planted!(BootstrapsAsOnlyVoter, let voters = planted::only(node, voters));
+    balsa_raft_core::planted!(BootstrapsAsOnlyVoter, let voters = planted::only(node, voters));
     let ids = voters.iter().map(|voter| voter.id);
     let members: Vec<InitialMember> = voters
         .iter()

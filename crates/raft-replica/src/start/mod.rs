@@ -20,11 +20,11 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use raft_core::{Config, Incarnation, Index, NodeId, Position, SnapshotMeta};
-use raft_driver::recovery::{Stores, install_newest_snapshot};
-use raft_driver::{DriverConfig, Found};
-use raft_net::{ApplicationService, Identity, Lineage, Peer, PeerService, Welcome};
-use raft_storage::{LogStore, RawStateMachine, SnapshotStore, SpaceNeeds, StorageError};
+use balsa_raft_core::{Config, Incarnation, Index, NodeId, Position, SnapshotMeta};
+use balsa_raft_driver::recovery::{Stores, install_newest_snapshot};
+use balsa_raft_driver::{DriverConfig, Found};
+use balsa_raft_net::{ApplicationService, Identity, Lineage, Peer, PeerService, Welcome};
+use balsa_raft_storage::{LogStore, RawStateMachine, SnapshotStore, SpaceNeeds, StorageError};
 
 use crate::directory::Owner;
 use crate::environment::Executor;

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use raft_net::{EventSink, Identity, NodeReport, PeerService, Transport};
+use balsa_raft_net::{EventSink, Identity, NodeReport, PeerService, Transport};
 
 use crate::environment::Executor;
 use crate::error::StartError;

@@ -8,9 +8,9 @@
 
 use std::sync::Arc;
 
-use raft_core::{Index, Membership, NodeId, StopReason};
-use raft_driver::join::{Conflict, find_conflict};
-use raft_net::{ClusterView, NodeReport, PeerClient};
+use balsa_raft_core::{Index, Membership, NodeId, StopReason};
+use balsa_raft_driver::join::{Conflict, find_conflict};
+use balsa_raft_net::{ClusterView, NodeReport, PeerClient};
 
 use super::checks::dismiss;
 use super::port::PeerPort;

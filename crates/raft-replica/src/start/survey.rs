@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::fmt::{self, Display};
 use std::time::Duration;
 
-use raft_driver::join::Probe;
-use raft_net::{NodeReport, PeerAddress, PeerClient, PeerError};
+use balsa_raft_driver::join::Probe;
+use balsa_raft_net::{NodeReport, PeerAddress, PeerClient, PeerError};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 

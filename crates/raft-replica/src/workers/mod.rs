@@ -1,6 +1,6 @@
 //! The driver's workers on threads, with a transport and a clock.
 //!
-//! A replica runs the [driver](raft_driver) for any [`RawStateMachine`]. Each worker has a dedicated
+//! A replica runs the [driver](balsa_raft_driver) for any [`RawStateMachine`]. Each worker has a dedicated
 //! or a shared thread ([`Threads`]), which sleeps while the worker's inbox is empty and drains the
 //! inbox when it wakes. The Raft worker never blocks on a disk, so other threads run it too; see
 //! `shared.rs`.
@@ -24,13 +24,15 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use balsa_raft_core::{Change, Index, NodeId, Position, Status, StopReason};
+use balsa_raft_driver::recovery::Stores;
+use balsa_raft_driver::request::{
+    Done, LogTail, RequestBody, RequestError, TooManyRequests, Unknown,
+};
+use balsa_raft_driver::{AnyWorker, DriverConfig, Fatal, Found, OpenError, Worker, Workers};
+use balsa_raft_net::{EventSink, Transport, TransportEvent};
+use balsa_raft_storage::RawStateMachine;
 use bytes::Bytes;
-use raft_core::{Change, Index, NodeId, Position, Status, StopReason};
-use raft_driver::recovery::Stores;
-use raft_driver::request::{Done, LogTail, RequestBody, RequestError, TooManyRequests, Unknown};
-use raft_driver::{AnyWorker, DriverConfig, Fatal, Found, OpenError, Worker, Workers};
-use raft_net::{EventSink, Transport, TransportEvent};
-use raft_storage::RawStateMachine;
 use tokio::sync::oneshot;
 
 pub use observer::{Observer, TRACE_TARGET, Unobserved};
@@ -338,7 +340,7 @@ impl<R: Send + 'static> WorkerHandle<R> {
         self.shared.reclaim_space(is_space_short);
     }
 
-    /// Handles an event of the transport; see [`raft_net::Transport`].
+    /// Handles an event of the transport; see [`balsa_raft_net::Transport`].
     pub fn deliver(&self, event: TransportEvent) {
         self.shared.deliver(event);
     }

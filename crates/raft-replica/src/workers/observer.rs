@@ -9,8 +9,8 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use raft_driver::Worker;
-use raft_driver::queues::{Notice, Output};
+use balsa_raft_driver::Worker;
+use balsa_raft_driver::queues::{Notice, Output};
 use tracing::{Level, enabled, trace};
 
 use super::{Ending, Span};

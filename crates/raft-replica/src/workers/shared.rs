@@ -25,14 +25,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, TryLockError};
 use std::time::Duration;
 
-use raft_core::{Event, Index, NodeId, RoleName, Status, Term, Time};
-use raft_driver::queues::{Inboxes, Notice, Outgoing, Output, RaftInbox};
-use raft_driver::raft_worker::RaftWorker;
-use raft_driver::request::{
+use balsa_raft_core::{Event, Index, NodeId, RoleName, Status, Term, Time};
+use balsa_raft_driver::queues::{Inboxes, Notice, Outgoing, Output, RaftInbox};
+use balsa_raft_driver::raft_worker::RaftWorker;
+use balsa_raft_driver::request::{
     CallId, Done, NotDone, PendingCalls, Request, RequestBody, RequestError, Response,
 };
-use raft_driver::{AnyWorker, DriverLimits, Fatal, Worker};
-use raft_net::{Transport, TransportEvent};
+use balsa_raft_driver::{AnyWorker, DriverLimits, Fatal, Worker};
+use balsa_raft_net::{Transport, TransportEvent};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 

@@ -26,10 +26,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
-use raft_core::{Body, Event, Index, Position, RequestId, Ticket, WriteOp, WriteSeq};
-use raft_driver::queues::{ApplyItem, Output};
-use raft_driver::request::{CallId, Done, RequestError};
-use raft_net::{Frame, FrameBody, TraceContext, TracedWrite};
+use balsa_raft_core::{Body, Event, Index, Position, RequestId, Ticket, WriteOp, WriteSeq};
+use balsa_raft_driver::queues::{ApplyItem, Output};
+use balsa_raft_driver::request::{CallId, Done, RequestError};
+use balsa_raft_net::{Frame, FrameBody, TraceContext, TracedWrite};
 
 use super::lock;
 use crate::environment::Environment;

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use raft_driver::request::{NotDone, RequestError, Unknown};
-use raft_replica::{CallError, Ending};
-use testkit::journal::command;
-use testkit::wait::{STEP_TIMEOUT, until};
+use balsa_raft_driver::request::{NotDone, RequestError, Unknown};
+use balsa_raft_replica::{CallError, Ending};
+use balsa_testkit::journal::command;
+use balsa_testkit::wait::{STEP_TIMEOUT, until};
 
 use crate::support::{FORMAT, TestNode, in_time, write, write_while_log_hangs};
 

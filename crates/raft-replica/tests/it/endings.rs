@@ -1,13 +1,13 @@
 //! Tests of a worker that fails or panics. The replica must end with the reason, and respond to all
 //! clients.
 
-use raft_core::Change;
-use raft_driver::Fatal;
-use raft_driver::request::{NotDone, RequestError};
-use raft_replica::internals::{WorkerHandle, WorkerSet};
-use raft_replica::{CallError, Ending};
-use testkit::journal::Reply;
-use testkit::wait::{STEP_TIMEOUT, until};
+use balsa_raft_core::Change;
+use balsa_raft_driver::Fatal;
+use balsa_raft_driver::request::{NotDone, RequestError};
+use balsa_raft_replica::internals::{WorkerHandle, WorkerSet};
+use balsa_raft_replica::{CallError, Ending};
+use balsa_testkit::journal::Reply;
+use balsa_testkit::wait::{STEP_TIMEOUT, until};
 
 use crate::support::faulty_log::WriteOutcome;
 use crate::support::faulty_machine::{FAIL, PANIC};

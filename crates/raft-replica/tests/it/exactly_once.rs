@@ -8,15 +8,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
-use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
-use raft_replica::testing::TestCluster;
-use raft_replica::{
+use balsa_raft_replica::testing::TestCluster;
+use balsa_raft_replica::{
     Batch, BoxError, Replicated, ReplicatedNode, ReplicationError, Row, SnapshotWriter,
     StateMachine,
 };
+use balsa_testkit::election::LONG_TIMEOUT;
+use balsa_testkit::wait::{STEP_TIMEOUT, until};
+use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use serde::{Deserialize, Serialize};
-use testkit::election::LONG_TIMEOUT;
-use testkit::wait::{STEP_TIMEOUT, until};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;

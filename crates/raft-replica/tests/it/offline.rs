@@ -4,13 +4,13 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use raft_core::{Entry, EntryKind, Index, Membership, NodeId, Position, SnapshotMeta, Term};
-use raft_replica::directory::{DataDir, Owner};
-use raft_replica::offline::{ReplayError, StoppedMember};
-use raft_replica::space::DiskReserve;
-use raft_storage::memory::{MemoryDisk, MemoryState};
-use raft_storage::{LogStore, LogWrite, RawStateMachine, StorageError};
-use testkit::journal::{Journal, SPACES, command};
+use balsa_raft_core::{Entry, EntryKind, Index, Membership, NodeId, Position, SnapshotMeta, Term};
+use balsa_raft_replica::directory::{DataDir, Owner};
+use balsa_raft_replica::offline::{ReplayError, StoppedMember};
+use balsa_raft_replica::space::DiskReserve;
+use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
+use balsa_raft_storage::{LogStore, LogWrite, RawStateMachine, StorageError};
+use balsa_testkit::journal::{Journal, SPACES, command};
 
 use crate::support::FORMAT;
 use crate::support::faulty_machine::{FAIL, FaultyMachine, PANIC};

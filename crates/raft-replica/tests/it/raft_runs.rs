@@ -5,13 +5,13 @@ use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::Duration;
 
-use raft_core::{Incarnation, NodeId};
-use raft_driver::queues::Notice;
-use raft_net::{HandshakeError, TransportEvent};
-use raft_replica::internals::WorkerHandle;
-use raft_replica::{Ending, Observer};
-use testkit::journal::{Reply, command};
-use testkit::wait::until;
+use balsa_raft_core::{Incarnation, NodeId};
+use balsa_raft_driver::queues::Notice;
+use balsa_raft_net::{HandshakeError, TransportEvent};
+use balsa_raft_replica::internals::WorkerHandle;
+use balsa_raft_replica::{Ending, Observer};
+use balsa_testkit::journal::{Reply, command};
+use balsa_testkit::wait::until;
 
 use crate::support::{FORMAT, TestNode, in_time, thread_layouts, write};
 

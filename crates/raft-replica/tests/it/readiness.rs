@@ -3,10 +3,10 @@
 use std::pin::pin;
 use std::task::{Context, Waker};
 
-use raft_replica::testing::TestCluster;
-use raft_replica::{Ending, NotReady, Replicated, ReplicatedNode, StartError};
+use balsa_raft_replica::testing::TestCluster;
+use balsa_raft_replica::{Ending, NotReady, Replicated, ReplicatedNode, StartError};
+use balsa_testkit::wait::STEP_TIMEOUT;
 use serde::{Deserialize, Serialize};
-use testkit::wait::STEP_TIMEOUT;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Counter(u64);

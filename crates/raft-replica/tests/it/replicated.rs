@@ -3,14 +3,14 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use raft_core::StopReason;
-use raft_replica::testing::TestCluster;
-use raft_replica::{Builder, Ending, Replicated, ReplicatedNode, ReplicationError};
+use balsa_raft_core::StopReason;
+use balsa_raft_replica::testing::TestCluster;
+use balsa_raft_replica::{Builder, Ending, Replicated, ReplicatedNode, ReplicationError};
+use balsa_testkit::election::LONG_TIMEOUT;
+use balsa_testkit::ports;
+use balsa_testkit::wait::{STEP_TIMEOUT, until};
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
-use testkit::election::LONG_TIMEOUT;
-use testkit::ports;
-use testkit::wait::{STEP_TIMEOUT, until};
 
 use crate::support::stable_cluster;
 

@@ -2,14 +2,14 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use raft_replica::directory::DataDir;
-use raft_replica::space::DiskReserve;
-use raft_replica::{Replicated, ReplicatedNode, ReplicationError};
-use raft_storage::files::Files;
-use raft_storage::testing::{Outage, SimFiles};
+use balsa_raft_replica::directory::DataDir;
+use balsa_raft_replica::space::DiskReserve;
+use balsa_raft_replica::{Replicated, ReplicatedNode, ReplicationError};
+use balsa_raft_storage::files::Files;
+use balsa_raft_storage::testing::{Outage, SimFiles};
+use balsa_testkit::election::LONG_TIMEOUT;
+use balsa_testkit::wait::{STEP_TIMEOUT, until, until_blocking};
 use serde::{Deserialize, Serialize};
-use testkit::election::LONG_TIMEOUT;
-use testkit::wait::{STEP_TIMEOUT, until, until_blocking};
 
 use crate::support::stable_cluster;
 
@@ -212,7 +212,7 @@ async fn start(disk: &SimFiles) -> Node {
 /// Restarts a node, which must not have failed.
 async fn restart(node: Node, disk: &mut SimFiles) -> Node {
     let ending = node.stop().await;
-    assert!(matches!(ending, raft_replica::Ending::Stopped), "{ending}");
+    assert!(matches!(ending, balsa_raft_replica::Ending::Stopped), "{ending}");
     *disk = disk.restart(Outage::Kill);
     start(disk).await
 }

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use raft_driver::request::RequestError;
-use raft_replica::internals::WorkerHandle;
-use raft_replica::{CallError, Ending};
-use testkit::journal::Reply;
-use testkit::wait::{STEP_TIMEOUT, until};
+use balsa_raft_driver::request::RequestError;
+use balsa_raft_replica::internals::WorkerHandle;
+use balsa_raft_replica::{CallError, Ending};
+use balsa_testkit::journal::Reply;
+use balsa_testkit::wait::{STEP_TIMEOUT, until};
 
 use crate::support::{TestNode, UNKNOWN, in_time, thread_layouts, write, write_while_log_hangs};
 

@@ -1,8 +1,8 @@
 //! Tests that the workers can be distributed over threads in any way.
 
-use raft_driver::Worker;
-use raft_replica::{Ending, Threads};
-use testkit::wait::{STEP_TIMEOUT, until};
+use balsa_raft_driver::Worker;
+use balsa_raft_replica::{Ending, Threads};
+use balsa_testkit::wait::{STEP_TIMEOUT, until};
 
 use crate::support::{TestNode, in_time, thread_layouts, write, write_while_log_hangs};
 

@@ -386,7 +386,7 @@ fn removed_files() -> MutexGuard<'static, RemovedFiles> {
 
 #[cfg(test)]
 mod tests {
-    use testkit::wait::until_blocking;
+    use balsa_testkit::wait::until_blocking;
 
     use super::*;
 

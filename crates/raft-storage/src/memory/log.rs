@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use raft_core::{Entry, HardState, Index, LogSummary, SnapshotMeta};
+use balsa_raft_core::{Entry, HardState, Index, LogSummary, SnapshotMeta};
 
 use crate::error::StorageError;
 use crate::log_store::{LogReader, LogStore, LogWrite, RecoveredLog};

@@ -4,9 +4,9 @@ use std::io;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use balsa_raft_core::Random;
+use balsa_raft_core::planted;
 use bytes::Bytes;
-use raft_core::Random;
-use raft_core::planted;
 use rpds::RedBlackTreeMapSync;
 
 use crate::dump::{self, CHUNK_BYTES, invalid_snapshot};

@@ -50,8 +50,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
+use balsa_raft_core::{NodeId, Random};
 use bytes::Bytes;
-use raft_core::{NodeId, Random};
 
 use self::checkpoint::{PinnedState, RocksCheckpoint};
 use self::compaction::compact;

@@ -40,10 +40,10 @@
 
 use std::io;
 
-use bytes::{Buf, BufMut, Bytes};
-use raft_core::{
+use balsa_raft_core::{
     Entry, EntryKind, HardState, Index, NodeId, Position, RequestId, SnapshotMeta, Term,
 };
+use bytes::{Buf, BufMut, Bytes};
 
 use super::buffered::BufferedFile;
 use crate::encoding::{Reader, put_hard_state, put_meta, put_request};
@@ -376,7 +376,7 @@ fn read_entry<'a>(reader: &mut Reader<'a>) -> Result<RawEntry<'a>, &'static str>
 
 #[cfg(test)]
 mod tests {
-    use raft_core::Incarnation;
+    use balsa_raft_core::Incarnation;
 
     use super::*;
 

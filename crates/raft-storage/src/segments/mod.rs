@@ -49,7 +49,7 @@ mod tests;
 use std::io;
 use std::sync::Arc;
 
-use raft_core::{HardState, Index, LogSummary, NodeId, SnapshotMeta, planted};
+use balsa_raft_core::{HardState, Index, LogSummary, NodeId, SnapshotMeta, planted};
 
 use self::frame::{FrameHeader, MAX_ENTRY_BYTES, MAX_PAYLOAD_BYTES, WritePart, split_into_frames};
 use self::reader::{Location, SharedIndex};

@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use raft_core::{Entry, Index};
+use balsa_raft_core::{Entry, Index};
 
 use super::buffered::BufferedFile;
 use super::frame::{self, DecodedWrite, RawEntry, Slot};

@@ -20,11 +20,11 @@
 //! been killed between the write and the fsync. Or its fsync may have failed, in which case the
 //! page cache can hold data that is not on disk and that another fsync alone would not write.
 
-use bytes::Bytes;
-use raft_core::{
+use balsa_raft_core::{
     BrokenLog, Entry, EntryKind, HardState, Index, LogSizes, LogSummary, Position, SnapshotMeta,
     Term,
 };
+use bytes::Bytes;
 
 use super::frame::{DecodedWrite, RawEntry, SECTOR, decode_payload};
 use super::reader::{Location, LogIndex};

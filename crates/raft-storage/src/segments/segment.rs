@@ -31,8 +31,8 @@
 use std::io;
 use std::sync::Arc;
 
+use balsa_raft_core::{HardState, Index, Position, SnapshotMeta};
 use bytes::BufMut;
-use raft_core::{HardState, Index, Position, SnapshotMeta};
 
 use super::buffered::BufferedFile;
 use super::frame::{self, Frame, SECTOR, Slot, read_hard_state};

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use raft_core::{
+use balsa_raft_core::{
     Entry, EntryKind, HardState, Incarnation, Index, Membership, NodeId, Position, RequestId,
     SnapshotMeta, Term,
 };
+use bytes::Bytes;
 
 use super::frame::SECTOR;
 use super::{SegmentLog, SegmentsConfig};

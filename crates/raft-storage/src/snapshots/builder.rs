@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use raft_core::SnapshotMeta;
+use balsa_raft_core::SnapshotMeta;
 
 use super::manifest::{FileRecord, MANIFEST, Manifest};
 use super::registry::{Registry, StoredSnapshot};

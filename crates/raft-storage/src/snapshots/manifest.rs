@@ -11,8 +11,8 @@
 //!   checksum  u32      CRC-32C of everything before
 //! ```
 
+use balsa_raft_core::SnapshotMeta;
 use bytes::BufMut;
-use raft_core::SnapshotMeta;
 
 use crate::encoding::{Reader, put_meta};
 use crate::error::StorageError;
@@ -134,7 +134,7 @@ fn decode(bytes: &[u8]) -> Result<Manifest, ManifestError> {
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{Membership, NodeId, Position};
+    use balsa_raft_core::{Membership, NodeId, Position};
 
     use super::*;
 

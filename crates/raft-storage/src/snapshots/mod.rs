@@ -23,8 +23,8 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use balsa_raft_core::{NodeId, SnapshotMeta, TransferId};
 use bytes::Bytes;
-use raft_core::{NodeId, SnapshotMeta, TransferId};
 
 use self::builder::SnapshotBuilder;
 use self::registry::{Registry, StoredSnapshot, missing};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use raft_core::{NodeId, TransferId};
+use balsa_raft_core::{NodeId, TransferId};
 
 use super::manifest::Manifest;
 use crate::error::StorageError;

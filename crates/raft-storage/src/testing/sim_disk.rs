@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 
-use raft_core::Random;
+use balsa_raft_core::Random;
 
 use crate::files::DiskSpace;
 use crate::segments::SECTOR;

@@ -3,17 +3,17 @@
 
 use std::sync::Arc;
 
-use raft_core::{NodeId, SnapshotMeta};
-use raft_storage::files::{Files, OsFiles};
-use raft_storage::memory::{MemoryDisk, MemoryFiles, MemoryLog, MemoryLogDisk, MemoryState};
-use raft_storage::segments::{SegmentLog, SegmentsConfig};
-use raft_storage::snapshots::FileSnapshots;
-use raft_storage::testing::conformance::{
+use balsa_raft_core::{NodeId, SnapshotMeta};
+use balsa_raft_storage::files::{Files, OsFiles};
+use balsa_raft_storage::memory::{MemoryDisk, MemoryFiles, MemoryLog, MemoryLogDisk, MemoryState};
+use balsa_raft_storage::segments::{SegmentLog, SegmentsConfig};
+use balsa_raft_storage::snapshots::FileSnapshots;
+use balsa_raft_storage::testing::conformance::{
     LogFixture, SnapshotFixture, StateFixture, log_store, log_store_with_seeds, snapshot_store,
     snapshot_store_with_seeds, state_store_with_seeds,
 };
-use raft_storage::testing::{Failure, Outage, SimFiles};
-use raft_storage::{LogStore, SnapshotStore, StateStore, StorageError};
+use balsa_raft_storage::testing::{Failure, Outage, SimFiles};
+use balsa_raft_storage::{LogStore, SnapshotStore, StateStore, StorageError};
 
 use crate::support::{TempDir, temp_dir};
 
@@ -262,10 +262,10 @@ fn the_snapshot_store_passes_all_checks_on_in_memory_files() {
 
 #[cfg(feature = "rocksdb")]
 mod on_rocksdb {
-    use raft_core::{Entry, EntryKind, Index, Position, Term};
-    use raft_storage::LogWrite;
-    use raft_storage::rocksdb::{RocksLog, RocksLogConfig};
-    use testkit::wait::until_blocking;
+    use balsa_raft_core::{Entry, EntryKind, Index, Position, Term};
+    use balsa_raft_storage::LogWrite;
+    use balsa_raft_storage::rocksdb::{RocksLog, RocksLogConfig};
+    use balsa_testkit::wait::until_blocking;
 
     use super::*;
 

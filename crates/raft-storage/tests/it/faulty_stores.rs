@@ -4,16 +4,18 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use raft_core::{HardState, NodeId, SnapshotMeta, Term};
-use raft_storage::files::{File, Files, Lock};
-use raft_storage::memory::{MemoryLog, MemoryLogDisk};
-use raft_storage::segments::{SegmentLog, SegmentsConfig};
-use raft_storage::snapshots::FileSnapshots;
-use raft_storage::testing::conformance::{
+use balsa_raft_core::{HardState, NodeId, SnapshotMeta, Term};
+use balsa_raft_storage::files::{File, Files, Lock};
+use balsa_raft_storage::memory::{MemoryLog, MemoryLogDisk};
+use balsa_raft_storage::segments::{SegmentLog, SegmentsConfig};
+use balsa_raft_storage::snapshots::FileSnapshots;
+use balsa_raft_storage::testing::conformance::{
     LogFixture, SnapshotFixture, log_store_with_seeds, snapshot_store_with_seeds,
 };
-use raft_storage::testing::{Outage, SimFiles};
-use raft_storage::{LogReader, LogStore, LogWrite, RecoveredLog, SnapshotStore, StorageError};
+use balsa_raft_storage::testing::{Outage, SimFiles};
+use balsa_raft_storage::{
+    LogReader, LogStore, LogWrite, RecoveredLog, SnapshotStore, StorageError,
+};
 
 /// Files on which the syncs of files, or of directories, can be turned into no-ops.
 #[derive(Clone)]

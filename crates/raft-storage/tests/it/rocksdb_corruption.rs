@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
+use balsa_raft_core::{Entry, EntryKind, HardState, Index, Membership, NodeId, SnapshotMeta, Term};
+use balsa_raft_storage::rocksdb::{RocksConfig, RocksLog, RocksLogConfig, RocksState};
+use balsa_raft_storage::{Keyspace, LogStore, LogWrite, Mutation, Order, StateStore, StorageError};
 use bytes::Bytes;
-use raft_core::{Entry, EntryKind, HardState, Index, Membership, NodeId, SnapshotMeta, Term};
-use raft_storage::rocksdb::{RocksConfig, RocksLog, RocksLogConfig, RocksState};
-use raft_storage::{Keyspace, LogStore, LogWrite, Mutation, Order, StateStore, StorageError};
 
 use crate::support::temp_dir;
 

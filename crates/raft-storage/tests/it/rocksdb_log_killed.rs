@@ -6,10 +6,10 @@ use std::path::Path;
 use std::process::Child;
 use std::time::Duration;
 
+use balsa_raft_core::{Entry, EntryKind, HardState, Index, Membership, NodeId, SnapshotMeta, Term};
+use balsa_raft_storage::rocksdb::{RocksLog, RocksLogConfig};
+use balsa_raft_storage::{LogStore, LogWrite};
 use bytes::Bytes;
-use raft_core::{Entry, EntryKind, HardState, Index, Membership, NodeId, SnapshotMeta, Term};
-use raft_storage::rocksdb::{RocksLog, RocksLogConfig};
-use raft_storage::{LogStore, LogWrite};
 
 use crate::support::Spawner;
 

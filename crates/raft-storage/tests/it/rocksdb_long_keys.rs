@@ -2,11 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
+use balsa_raft_core::{NodeId, Random};
+use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
+use balsa_raft_storage::rocksdb::{RocksConfig, RocksState};
+use balsa_raft_storage::{Keyspace, Mutation, Order, StateStore, StateView};
 use bytes::Bytes;
-use raft_core::{NodeId, Random};
-use raft_storage::memory::{MemoryDisk, MemoryState};
-use raft_storage::rocksdb::{RocksConfig, RocksState};
-use raft_storage::{Keyspace, Mutation, Order, StateStore, StateView};
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 
 use crate::support::temp_dir;

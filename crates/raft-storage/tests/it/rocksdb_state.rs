@@ -6,16 +6,18 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
+use balsa_raft_core::{Membership, NodeId, Random, SnapshotMeta};
+use balsa_raft_storage::files::OsFiles;
+use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
+use balsa_raft_storage::rocksdb::{RocksConfig, RocksState};
+use balsa_raft_storage::snapshots::FileSnapshots;
+use balsa_raft_storage::testing::SimFiles;
+use balsa_raft_storage::testing::conformance::{StateFixture, state_store, state_store_with_seeds};
+use balsa_raft_storage::{
+    Keyspace, Mutation, Order, SnapshotStore, StateStore, StateView, StorageError,
+};
+use balsa_testkit::wait::until_blocking;
 use bytes::Bytes;
-use raft_core::{Membership, NodeId, Random, SnapshotMeta};
-use raft_storage::files::OsFiles;
-use raft_storage::memory::{MemoryDisk, MemoryState};
-use raft_storage::rocksdb::{RocksConfig, RocksState};
-use raft_storage::snapshots::FileSnapshots;
-use raft_storage::testing::SimFiles;
-use raft_storage::testing::conformance::{StateFixture, state_store, state_store_with_seeds};
-use raft_storage::{Keyspace, Mutation, Order, SnapshotStore, StateStore, StateView, StorageError};
-use testkit::wait::until_blocking;
 
 use crate::support::{TempDir, temp_dir};
 

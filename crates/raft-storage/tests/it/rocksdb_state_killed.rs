@@ -9,12 +9,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout};
 use std::time::Duration;
 
+use balsa_raft_core::{Membership, NodeId, Position, Random, SnapshotMeta};
+use balsa_raft_storage::files::OsFiles;
+use balsa_raft_storage::rocksdb::{RocksConfig, RocksState};
+use balsa_raft_storage::snapshots::FileSnapshots;
+use balsa_raft_storage::{
+    Keyspace, Mutation, Order, SnapshotStore, StateStore, StateView, StorageError,
+};
 use bytes::Bytes;
-use raft_core::{Membership, NodeId, Position, Random, SnapshotMeta};
-use raft_storage::files::OsFiles;
-use raft_storage::rocksdb::{RocksConfig, RocksState};
-use raft_storage::snapshots::FileSnapshots;
-use raft_storage::{Keyspace, Mutation, Order, SnapshotStore, StateStore, StateView, StorageError};
 
 use crate::support::Spawner;
 

@@ -5,12 +5,12 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
+use balsa_raft_core::{Incarnation, NodeId, Position, SnapshotMeta, TransferId};
+use balsa_raft_storage::files::{Files, OsFiles};
+use balsa_raft_storage::snapshots::FileSnapshots;
+use balsa_raft_storage::testing::{Outage, SimFiles};
+use balsa_raft_storage::{Chunk, SnapshotStore, StorageError};
 use bytes::Bytes;
-use raft_core::{Incarnation, NodeId, Position, SnapshotMeta, TransferId};
-use raft_storage::files::{Files, OsFiles};
-use raft_storage::snapshots::FileSnapshots;
-use raft_storage::testing::{Outage, SimFiles};
-use raft_storage::{Chunk, SnapshotStore, StorageError};
 
 use crate::support::temp_dir;
 

@@ -3,16 +3,16 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use raft_core::{Entry, EntryKind, Index, Membership, Position, SnapshotMeta};
-use raft_storage::memory::{MemoryDisk, MemoryState};
-use raft_storage::snapshots::FileSnapshots;
-use raft_storage::testing::SimFiles;
-use raft_storage::testing::conformance::{MachineFixture, state_machine};
-use raft_storage::{
+use balsa_raft_core::{Entry, EntryKind, Index, Membership, Position, SnapshotMeta};
+use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
+use balsa_raft_storage::snapshots::FileSnapshots;
+use balsa_raft_storage::testing::SimFiles;
+use balsa_raft_storage::testing::conformance::{MachineFixture, state_machine};
+use balsa_raft_storage::{
     Checkpoint, Keyspace, Mutation, RawStateMachine, SnapshotJob, SnapshotSink, SnapshotSource,
     SnapshotStore, StateStore, StateView, StorageError, advance,
 };
+use bytes::Bytes;
 
 const KEYSPACE: Keyspace = Keyspace(0);
 const APPLIED: &[u8] = b"applied";
@@ -196,10 +196,10 @@ fn a_correct_machine_passes() {
 
 #[cfg(feature = "rocksdb")]
 mod on_rocksdb {
-    use raft_core::NodeId;
-    use raft_storage::files::OsFiles;
-    use raft_storage::rocksdb::{RocksConfig, RocksState};
-    use raft_storage::testing::conformance::state_machine_with_seeds;
+    use balsa_raft_core::NodeId;
+    use balsa_raft_storage::files::OsFiles;
+    use balsa_raft_storage::rocksdb::{RocksConfig, RocksState};
+    use balsa_raft_storage::testing::conformance::state_machine_with_seeds;
 
     use super::*;
     use crate::support::{TempDir, temp_dir};

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use kv_statemachine::{KvError, Operation, Response};
-use raft_core::Position;
+use balsa_kv_statemachine::{KvError, Operation, Response};
+use balsa_raft_core::Position;
 
 use super::{Fact, Invariant, KnownState};
 use crate::workload::{Outcome, Request, Tag, tag_of};
@@ -85,12 +85,12 @@ fn check_acknowledged(
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-    use kv_statemachine::{
+    use balsa_kv_statemachine::{
         CompactRequest, CompactResponse, KeyRange, KeyValue, PutRequest, PutResponse, RangeRequest,
         RangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse, codec,
     };
-    use raft_core::{Entry, NodeId};
+    use balsa_raft_core::{Entry, NodeId};
+    use bytes::Bytes;
 
     use super::*;
     use crate::checks::testing::{History, entry};

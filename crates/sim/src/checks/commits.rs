@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use raft_core::{
+use balsa_raft_core::{
     Index, LogSummary, Membership, NodeId, PeerStatus, Position, RoleName, Status, Term,
 };
-use raft_storage::LogWrite;
+use balsa_raft_storage::LogWrite;
 
 use super::{Disk, Fact, Invariant, KnownState};
 
@@ -271,7 +271,7 @@ fn can_be_elected(node: NodeId, log: &LogSummary, disks: &BTreeMap<NodeId, Disk>
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{Entry, PeerState};
+    use balsa_raft_core::{Entry, PeerState};
 
     use super::*;
     use crate::checks::testing::{History, change, entry, fresh, status, vote};

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use raft_core::testing::hard_state_in;
-use raft_core::{Body, Index, NodeId, Term};
-use raft_storage::{LogWrite, RecoveredLog};
+use balsa_raft_core::testing::hard_state_in;
+use balsa_raft_core::{Body, Index, NodeId, Term};
+use balsa_raft_storage::{LogWrite, RecoveredLog};
 
 use super::{Disk, Fact, Invariant, KnownState};
 
 /// After a crash, a log store holds everything that was synced, plus a possibly empty prefix of the
-/// group in flight. This is the contract of [`LogStore::write`](raft_storage::LogStore::write).
+/// group in flight. This is the contract of [`LogStore::write`](balsa_raft_storage::LogStore::write).
 pub fn synced_writes_survive(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Booted { node, found } = fact else { return Ok(()) };
     let Some(disk) = known.disks.get(node) else { return Ok(()) };
@@ -163,7 +163,7 @@ impl KeptPromises {
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{Position, SnapshotMeta};
+    use balsa_raft_core::{Position, SnapshotMeta};
 
     use super::*;
     use crate::checks::testing::{History, entry, fresh, membership, message, vote};

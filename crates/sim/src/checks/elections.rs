@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use raft_core::testing::{Leaders, Votes, hard_state_in};
-use raft_core::{NodeId, RoleName, Term};
-use raft_storage::LogWrite;
+use balsa_raft_core::testing::{Leaders, Votes, hard_state_in};
+use balsa_raft_core::{NodeId, RoleName, Term};
+use balsa_raft_storage::LogWrite;
 
 use super::{Fact, Invariant, KnownState, leader_in};
 
@@ -101,7 +101,7 @@ pub fn non_voter_steps_down(_: &KnownState, fact: &Fact<'_>) -> Result<(), Strin
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{Body, HardState, Index, Position, Round, Status};
+    use balsa_raft_core::{Body, HardState, Index, Position, Round, Status};
 
     use super::*;
     use crate::checks::testing::{History, fresh, message, status, vote};

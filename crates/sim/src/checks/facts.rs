@@ -3,15 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kv_model::{Model, Users};
-use kv_statemachine::watch::{Event, WatchRequest};
-use kv_statemachine::{KvError, Response, StateHash, codec};
-use raft_core::testing::Committed;
-use raft_core::{
+use balsa_kv_model::{Model, Users};
+use balsa_kv_statemachine::watch::{Event, WatchRequest};
+use balsa_kv_statemachine::{KvError, Response, StateHash, codec};
+use balsa_raft_core::testing::Committed;
+use balsa_raft_core::{
     Entry, EntryKind, HardState, Index, LogSummary, Membership, Message, NodeId, SnapshotMeta,
     Status, Term, Time,
 };
-use raft_storage::{LogWrite, RecoveredLog};
+use balsa_raft_storage::{LogWrite, RecoveredLog};
 
 use super::{leader_in, revision_of};
 use crate::admin::AdminResponse;

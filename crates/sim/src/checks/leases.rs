@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use raft_core::{Index, Time};
+use balsa_raft_core::{Index, Time};
 
 use super::{Fact, Invariant, KnownState};
 

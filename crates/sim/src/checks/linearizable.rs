@@ -7,11 +7,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
-use kv_statemachine::{
+use balsa_kv_statemachine::{
     DeleteRangeRequest, KeyValue, KvError, Operation as Write, RangeRequest, RangeResponse,
     RequestOp, Response, ResponseOp, TxnRequest, TxnResponse,
 };
+use bytes::Bytes;
 
 use super::{Fact, Invariant, KnownState, revision_of};
 use crate::linearizability::{Action, Operation, check};
@@ -245,11 +245,11 @@ fn number(value: &Bytes) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-    use kv_statemachine::{
+    use balsa_kv_statemachine::{
         KeyRange, KeyValue, Operation, PutRequest, PutResponse, RangeRequest, RangeResponse, codec,
     };
-    use raft_core::{Entry, NodeId, Position};
+    use balsa_raft_core::{Entry, NodeId, Position};
+    use bytes::Bytes;
 
     use super::*;
     use crate::checks::testing::{History, entry};

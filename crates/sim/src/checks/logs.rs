@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raft_core::testing::Entries;
-use raft_core::{Body, Entry, NodeId, Position, RoleName, Status, Term};
-use raft_storage::LogWrite;
+use balsa_raft_core::testing::Entries;
+use balsa_raft_core::{Body, Entry, NodeId, Position, RoleName, Status, Term};
+use balsa_raft_storage::LogWrite;
 
 use super::{Disk, Fact, Invariant, KnownState};
 
@@ -163,7 +163,7 @@ pub fn own_entries(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{Index, SnapshotMeta};
+    use balsa_raft_core::{Index, SnapshotMeta};
 
     use super::*;
     use crate::checks::testing::{History, entry, fresh, membership, message, status, vote};

@@ -1,7 +1,7 @@
 //! Invariants of membership changes.
 
-use raft_core::{Entry, EntryKind, LogSummary, Membership, NodeId, Status};
-use raft_storage::LogWrite;
+use balsa_raft_core::{Entry, EntryKind, LogSummary, Membership, NodeId, Status};
+use balsa_raft_storage::LogWrite;
 
 use super::{Disk, Fact, KnownState};
 
@@ -120,7 +120,7 @@ fn check_each_change(
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{Index, Position, RoleName};
+    use balsa_raft_core::{Index, Position, RoleName};
 
     use super::*;
     use crate::checks::testing::{History, change, entry, status, vote};

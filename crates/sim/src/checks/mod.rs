@@ -10,7 +10,7 @@
 //! was applied, and which response a client got. Only the core's status (term, role, commit index
 //! and so on) is self-reported. Most invariants cite their source in their name.
 //!
-//! Checks shared with the golden scripts and the model checker are in [`raft_core::testing`].
+//! Checks shared with the golden scripts and the model checker are in [`balsa_raft_core::testing`].
 
 mod acknowledged_writes;
 mod commits;
@@ -31,7 +31,7 @@ pub(crate) mod watches;
 
 use std::fmt;
 
-use raft_core::{Body, NodeId, RoleName, Term};
+use balsa_raft_core::{Body, NodeId, RoleName, Term};
 
 use crate::workload::Outcome;
 

@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
-use kv_statemachine::{
+use balsa_kv_statemachine::{
     KeyValue, Operation, RangeRequest, RangeResponse, RequestOp, Response, ResponseOp, SortOrder,
     SortTarget, TxnRequest, TxnResponse,
 };
+use bytes::Bytes;
 
 use super::{Fact, Invariant, KnownState};
 use crate::workload::{Outcome, Request, Tag, tag_of};
@@ -211,8 +211,8 @@ fn is_possible(kv: &KeyValue, revision: i64) -> Result<(), &'static str> {
 
 #[cfg(test)]
 mod tests {
-    use kv_statemachine::{KeyRange, PutRequest, PutResponse};
-    use raft_core::Position;
+    use balsa_kv_statemachine::{KeyRange, PutRequest, PutResponse};
+    use balsa_raft_core::Position;
 
     use super::*;
     use crate::checks::testing::History;

@@ -1,7 +1,7 @@
 //! Invariants of the responses to operator requests.
 
-use raft_core::{Change, NodeId, Position, Term};
-use raft_driver::request::Done;
+use balsa_raft_core::{Change, NodeId, Position, Term};
+use balsa_raft_driver::request::Done;
 
 use super::{Fact, KnownState};
 use crate::admin::{AdminRequest, AdminResponse};
@@ -66,8 +66,8 @@ fn check_has_led(known: &KnownState, node: NodeId, response: &AdminResponse) -> 
 
 #[cfg(test)]
 mod tests {
+    use balsa_raft_core::{Body, Entry, Index, Leave, RoleName, Round, Step};
     use bytes::Bytes;
-    use raft_core::{Body, Entry, Index, Leave, RoleName, Round, Step};
 
     use super::*;
     use crate::checks::Invariant;

@@ -2,7 +2,7 @@
 //! log. For a read, that is the applied index of the state it reads. The model decides what is
 //! authorized.
 
-use kv_statemachine::KvError;
+use balsa_kv_statemachine::KvError;
 
 use super::{Fact, KnownState};
 use crate::workload::{Outcome, Request};

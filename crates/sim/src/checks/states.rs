@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use kv_statemachine::StateHash;
-use raft_core::testing::Committed;
-use raft_core::{Entry, Index, NodeId, SnapshotMeta};
+use balsa_kv_statemachine::StateHash;
+use balsa_raft_core::testing::Committed;
+use balsa_raft_core::{Entry, Index, NodeId, SnapshotMeta};
 
 use super::{Fact, Invariant, KnownState};
 
@@ -138,8 +138,8 @@ impl Invariant for EqualHashes {
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{Membership, Position};
-    use raft_storage::LogWrite;
+    use balsa_raft_core::{Membership, Position};
+    use balsa_raft_storage::LogWrite;
 
     use super::*;
     use crate::checks::testing::{History, entry, membership};

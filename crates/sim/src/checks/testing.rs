@@ -1,11 +1,11 @@
 //! Helpers for testing the invariants.
 
-use bytes::Bytes;
-use raft_core::{
+use balsa_raft_core::{
     Body, Entry, EntryKind, HardState, Index, LogSummary, Membership, Message, NodeId, Position,
     RoleName, SnapshotMeta, Status, Term,
 };
-use raft_storage::{LogWrite, RecoveredLog};
+use balsa_raft_storage::{LogWrite, RecoveredLog};
+use bytes::Bytes;
 
 use super::{Fact, Invariant, KnownState};
 

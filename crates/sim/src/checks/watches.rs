@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use kv_model::{Change, Model};
-use kv_statemachine::KeyValue;
-use kv_statemachine::watch::{Event, EventKind, WatchRequest};
+use balsa_kv_model::{Change, Model};
+use balsa_kv_statemachine::KeyValue;
+use balsa_kv_statemachine::watch::{Event, EventKind, WatchRequest};
 
 use super::{Fact, Invariant, KnownState};
 
@@ -128,9 +128,11 @@ pub fn ended_by_compaction(known: &KnownState, fact: &Fact<'_>) -> Result<(), St
 
 #[cfg(test)]
 mod tests {
+    use balsa_kv_statemachine::{
+        CompactRequest, DeleteRangeRequest, KeyRange, Operation, PutRequest,
+    };
+    use balsa_raft_core::Position;
     use bytes::Bytes;
-    use kv_statemachine::{CompactRequest, DeleteRangeRequest, KeyRange, Operation, PutRequest};
-    use raft_core::Position;
 
     use super::*;
     use crate::checks::testing::History;

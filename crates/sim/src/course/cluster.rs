@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
-use raft_core::{
+use balsa_raft_core::{
     Change, Config, Entry, Event, Incarnation, Index, Leave, Membership, NodeId, Position,
     Proposal, Reply, RoleName, Status, Step, Term, Ticket, Time,
 };

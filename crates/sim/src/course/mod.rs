@@ -9,7 +9,7 @@ mod cluster;
 use std::io;
 use std::path::Path;
 
-use raft_core::{Bug, Step, Time, count_broken_invariants};
+use balsa_raft_core::{Bug, Step, Time, count_broken_invariants};
 
 use crate::recording::{Recording, write_page};
 use cluster::{Cluster, id};
@@ -72,7 +72,7 @@ impl Lesson {
         let mut runs = vec![play("With the rule", self.rule == Some(Rule::PreVote))];
         if let Some(rule) = self.rule {
             let _planted = match rule {
-                Rule::Planted(bug) => Some(raft_core::plant(bug.name())),
+                Rule::Planted(bug) => Some(balsa_raft_core::plant(bug.name())),
                 Rule::PreVote => None,
             };
             // The core's own assertions would stop the run before the damage is visible.

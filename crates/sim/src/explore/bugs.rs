@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 
-use raft_core::{Bug, count_broken_invariants};
+use balsa_raft_core::{Bug, count_broken_invariants};
 
 use super::properties::Property;
 use super::scenario::Scenario;
@@ -80,7 +80,7 @@ impl BugCase {
 
 /// Explores a scenario with a bug, while the assertions of the core are ignored.
 pub fn explore_with(bug: Bug, scenario: Scenario, max_states: u64) -> Outcome {
-    let _planted = raft_core::plant(bug.name());
+    let _planted = balsa_raft_core::plant(bug.name());
     let (outcome, _) = count_broken_invariants(|| search::explore(&scenario, max_states));
     outcome
 }

@@ -35,7 +35,7 @@ pub struct Explore {
     /// Plant one bug and print the shortest counterexample.
     #[cfg(feature = "planted-bugs")]
     #[arg(long, value_parser = parse_bug, conflicts_with = "bugs")]
-    bug: Option<raft_core::Bug>,
+    bug: Option<balsa_raft_core::Bug>,
 }
 
 impl Explore {
@@ -102,7 +102,7 @@ impl Explore {
     /// Explores with a planted bug: in the chosen scenario, else in the one expected to catch it,
     /// else in all until one does. Returns whether the bug was caught.
     #[cfg(feature = "planted-bugs")]
-    fn find(&self, bug: raft_core::Bug, out: &mut impl Write) -> io::Result<bool> {
+    fn find(&self, bug: balsa_raft_core::Bug, out: &mut impl Write) -> io::Result<bool> {
         let known = bugs::ALL.iter().find(|case| case.bug == bug);
         let chosen = self.scenario.as_deref().or(known.map(|case| case.scenario));
         let is_chosen = |scenario: &Scenario| chosen.is_none_or(|name| name == scenario.name);
@@ -126,8 +126,8 @@ fn parse_scenario(name: &str) -> Result<String, String> {
 }
 
 #[cfg(feature = "planted-bugs")]
-fn parse_bug(name: &str) -> Result<raft_core::Bug, String> {
-    let all = raft_core::Bug::ALL;
+fn parse_bug(name: &str) -> Result<balsa_raft_core::Bug, String> {
+    let all = balsa_raft_core::Bug::ALL;
     let names = || all.iter().map(|bug| bug.name()).collect::<Vec<_>>().join(", ");
     all.iter()
         .copied()

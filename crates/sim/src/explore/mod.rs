@@ -2,7 +2,7 @@
 //!
 //! The simulator generates one long random history per seed. The model checker visits *every* short
 //! history of a small cluster: all interleavings of messages, writes, applied batches, timeouts and
-//! crashes, within bounds. It checks the production core ([`raft_core::Raft`]) rather than a
+//! crashes, within bounds. It checks the production core ([`balsa_raft_core::Raft`]) rather than a
 //! specification. The core is a plain value, so the search can clone each cluster state,
 //! deduplicate it, and try every enabled step.
 //!
@@ -14,7 +14,7 @@
 //! ```
 //!
 //! Raft's safety does not depend on time (there are no leader leases), so the model has no clock.
-//! [`raft_core::Raft::normalize`] resets the core's timers after each step, and any timeout may
+//! [`balsa_raft_core::Raft::normalize`] resets the core's timers after each step, and any timeout may
 //! fire at any time. When a vote request arrives, the receiver has been without a leader for long
 //! enough to vote. Message loss and delay need no separate steps: a message may stay in flight
 //! forever, or be overtaken by later ones. Identical messages in flight count as one.

@@ -3,11 +3,11 @@
 use std::fmt;
 use std::rc::Rc;
 
-use bytes::Bytes;
-use raft_core::{
+use balsa_raft_core::{
     Body, Delivery, Entry, Event, Incarnation, Message, NodeId, Proposal, RoleName, SnapshotMeta,
     Term, Ticket, Time, TransferId,
 };
+use bytes::Bytes;
 
 use super::fingerprint::{self, Fingerprint, Interned};
 use super::node::{Node, NodeEvent, NodeSetup, Reaction};

@@ -16,7 +16,7 @@ use std::fmt;
 use std::hash::Hash;
 use std::rc::Rc;
 
-use raft_core::{
+use balsa_raft_core::{
     Config, Delivery, Effect, Effects, Entry, EntryKind, Event, HardState, Incarnation, Index,
     LogSummary, Membership, NodeId, Position, Raft, Reply, RoleName, Saved, SnapshotMeta, Status,
     Term, Ticket, Time, TransferId, WriteOp, WriteSeq,

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
 
-use raft_core::testing::{Committed, Leaders, Votes, hard_state_in};
-use raft_core::{Entry, HardState, Index, NodeId, Position, Reply, RoleName, Ticket};
+use balsa_raft_core::testing::{Committed, Leaders, Votes, hard_state_in};
+use balsa_raft_core::{Entry, HardState, Index, NodeId, Position, Reply, RoleName, Ticket};
 
 use super::model::Packet;
 use super::node::{Node, Reaction, entry_at};
@@ -261,7 +261,7 @@ fn check_matching_logs(nodes: &[Rc<Node>], position: usize) -> Result<(), Violat
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{Body, Message, Term};
+    use balsa_raft_core::{Body, Message, Term};
 
     use super::*;
     use crate::checks::testing::entry;
@@ -349,7 +349,7 @@ mod tests {
     fn two_votes_in_a_term_are_rejected() {
         let voter = knows(0, &[]);
         let reply = |to| Packet::Message {
-            incarnation: raft_core::Incarnation(1),
+            incarnation: balsa_raft_core::Incarnation(1),
             message: Message {
                 from: NodeId(1),
                 to: NodeId(to),

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use raft_core::{Change, Config, Incarnation, Leave, Limits, Membership, NodeId, Term, Time};
+use balsa_raft_core::{Change, Config, Incarnation, Leave, Limits, Membership, NodeId, Term, Time};
 
 use super::model::{Model, Packet, State, Step};
 use super::node::NodeSetup;
@@ -153,7 +153,10 @@ impl Scenario {
     /// joint consensus.
     pub fn change(&self) -> Change {
         let others = (1..self.nodes).map(|position| id_of(position as usize));
-        Change::Steps { steps: others.map(raft_core::Step::Remove).collect(), leave: Leave::Auto }
+        Change::Steps {
+            steps: others.map(balsa_raft_core::Step::Remove).collect(),
+            leave: Leave::Auto,
+        }
     }
 
     /// The settings of the nodes.

@@ -3,7 +3,7 @@
 //! Most bugs need only a few events, such as two elections, one crash and one slow disk, so each
 //! scenario covers one such combination.
 
-use raft_core::Term;
+use balsa_raft_core::Term;
 
 use super::scenario::OpeningStep::{
     self, Break, Campaign, Cut, Deliver, DeliverAll, DropAll, Heartbeat, Propose, Write,

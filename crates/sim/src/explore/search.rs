@@ -57,7 +57,7 @@ struct Origin {
 pub fn explore(scenario: &Scenario, max_states: u64) -> Outcome {
     #[cfg(feature = "planted-bugs")]
     if scenario.fetches_durable {
-        return raft_core::with_durable_fetches(|| search_all(scenario, max_states));
+        return balsa_raft_core::with_durable_fetches(|| search_all(scenario, max_states));
     }
     search_all(scenario, max_states)
 }

@@ -17,7 +17,7 @@ mod script;
 
 use std::fmt;
 
-use raft_core::{NodeId, Random};
+use balsa_raft_core::{NodeId, Random};
 
 pub use plan::{FaultKind, FaultRates, Plan, PlannedFault};
 pub use script::Script;

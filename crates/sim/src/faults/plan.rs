@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raft_core::{NodeId, Random, Time};
+use balsa_raft_core::{NodeId, Random, Time};
 
 use super::{Fault, Script, TriggeredFault};
 

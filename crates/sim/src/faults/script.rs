@@ -1,6 +1,6 @@
 //! Fault plans that are written by hand, for the [scenarios](crate::world::scenarios).
 
-use raft_core::{NodeId, Random, Time};
+use balsa_raft_core::{NodeId, Random, Time};
 
 use super::{Fault, FaultEffect, Trigger, TriggeredFault};
 

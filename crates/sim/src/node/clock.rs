@@ -1,6 +1,6 @@
 //! A machine's local clock.
 
-use raft_core::Time;
+use balsa_raft_core::Time;
 
 /// Parts per million.
 const MILLION: u64 = 1_000_000;

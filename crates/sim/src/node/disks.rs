@@ -3,15 +3,15 @@
 use std::io::ErrorKind;
 use std::sync::Arc;
 
-use kv_statemachine::KvStateMachine;
-use raft_core::{NodeId, Random, SnapshotMeta};
-use raft_net::Lineage;
-use raft_storage::StorageError;
-use raft_storage::files::Files;
-use raft_storage::memory::{MemoryDisk, MemoryState};
-use raft_storage::segments::{SECTOR, SegmentLog, SegmentsConfig};
-use raft_storage::snapshots::FileSnapshots;
-use raft_storage::testing::{Failure, Outage, SimFiles};
+use balsa_kv_statemachine::KvStateMachine;
+use balsa_raft_core::{NodeId, Random, SnapshotMeta};
+use balsa_raft_net::Lineage;
+use balsa_raft_storage::StorageError;
+use balsa_raft_storage::files::Files;
+use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
+use balsa_raft_storage::segments::{SECTOR, SegmentLog, SegmentsConfig};
+use balsa_raft_storage::snapshots::FileSnapshots;
+use balsa_raft_storage::testing::{Failure, Outage, SimFiles};
 
 /// The log's segment size in bytes. It is small, so that a run fills many segments.
 const SEGMENT_BYTES: u64 = 8 * 1024;

@@ -19,27 +19,31 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_statemachine::auth::{Access, Caller, Need, needs};
-use kv_statemachine::background::leases::{LeaseCall, LeaseKeeper, LeaseResponse, LeaseTiming};
-use kv_statemachine::background::{AutoCompaction, Compactor, SpaceAlarm};
-use kv_statemachine::watch::WatchConfig;
-use kv_statemachine::{KvReader, KvView, Lease, Operation, RangeRequest, ReadError, Reply, codec};
-use raft_core::{Ignored, NodeId, RoleName, SnapshotMeta, Status, StopReason, Term, Time};
-use raft_driver::queues::Notice;
-use raft_driver::recovery::Stores;
-use raft_driver::request::{CallId, Done, RequestBody, RequestError, Response};
-use raft_driver::{Driver, DriverConfig, OpenError};
-use raft_net::Frame;
-use raft_storage::{LogStore, RecoveredLog, SnapshotStore};
+use balsa_kv_statemachine::auth::{Access, Caller, Need, needs};
+use balsa_kv_statemachine::background::leases::{
+    LeaseCall, LeaseKeeper, LeaseResponse, LeaseTiming,
+};
+use balsa_kv_statemachine::background::{AutoCompaction, Compactor, SpaceAlarm};
+use balsa_kv_statemachine::watch::WatchConfig;
+use balsa_kv_statemachine::{
+    KvReader, KvView, Lease, Operation, RangeRequest, ReadError, Reply, codec,
+};
+use balsa_raft_core::{Ignored, NodeId, RoleName, SnapshotMeta, Status, StopReason, Term, Time};
+use balsa_raft_driver::queues::Notice;
+use balsa_raft_driver::recovery::Stores;
+use balsa_raft_driver::request::{CallId, Done, RequestBody, RequestError, Response};
+use balsa_raft_driver::{Driver, DriverConfig, OpenError};
+use balsa_raft_net::Frame;
+use balsa_raft_storage::{LogStore, RecoveredLog, SnapshotStore};
 
 use crate::admin::{AdminRequest, AdminResponse};
 use crate::workload::{LeaseOutcome, OpId, Outcome, Request};
 use observed::{DurableIndex, ObservedLog, ObservedMachine};
 
+pub use balsa_raft_driver::Worker;
 pub use clock::Clock;
 pub use disks::{DiskFailure, Disks, lineage};
 pub use observed::{Observation, Observations};
-pub use raft_driver::Worker;
 pub use watches::{WatchThread, Woken};
 
 /// A node raises its space alarm when fewer bytes than this are free. The disk-full fault always
@@ -187,7 +191,8 @@ impl Process {
                     return;
                 };
                 #[cfg(feature = "planted-bugs")]
-                if raft_core::is_planted(kv_statemachine::Bug::RenewsUnconfirmed.name()) {
+                if balsa_raft_core::is_planted(balsa_kv_statemachine::Bug::RenewsUnconfirmed.name())
+                {
                     let known = call.known;
                     let mut call = call;
                     self.leases.read_log(&self.view(), &mut call, known, &[]);
@@ -328,7 +333,7 @@ impl Process {
             ..Output::default()
         };
         #[cfg(feature = "planted-bugs")]
-        if raft_core::is_planted(crate::mutation::NodeBug::ReadyAfterReplay.name())
+        if balsa_raft_core::is_planted(crate::mutation::NodeBug::ReadyAfterReplay.name())
             && self.status().applied >= self.status().commit
         {
             self.set_ready();

@@ -3,9 +3,9 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use kv_statemachine::{KvReader, KvStateMachine, Reply, StateHash};
-use raft_core::{Entry, Index, NodeId, SnapshotMeta};
-use raft_storage::{
+use balsa_kv_statemachine::{KvReader, KvStateMachine, Reply, StateHash};
+use balsa_raft_core::{Entry, Index, NodeId, SnapshotMeta};
+use balsa_raft_storage::{
     LogReader, LogStore, LogWrite, RawStateMachine, RecoveredLog, SnapshotJob, SnapshotSink,
     SnapshotSource, SnapshotStore, StorageError,
 };

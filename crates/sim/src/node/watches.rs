@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Wake;
 
-use kv_statemachine::watch::{WatchCounts, WatchMemory, WatchStream};
-use kv_statemachine::{KvReader, KvView};
-use raft_storage::StorageError;
+use balsa_kv_statemachine::watch::{WatchCounts, WatchMemory, WatchStream};
+use balsa_kv_statemachine::{KvReader, KvView};
+use balsa_raft_storage::StorageError;
 
 /// Whether a thread or a task was woken since it last ran.
 #[derive(Debug, Default)]

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
+use balsa_raft_core::Time;
 use clap::{Args, Subcommand};
-use raft_core::Time;
 
 use super::{Counts, Options, Report, run};
 use crate::recording::{self, Recording};

@@ -5,11 +5,11 @@
 
 use std::rc::Rc;
 
+use balsa_kv_service::{Consistency, Error};
+use balsa_kv_statemachine::auth::{Access, AuthChange};
+use balsa_kv_statemachine::watch::{EventKind, WatchRequest};
+use balsa_kv_statemachine::{DeleteRangeRequest, KeyRange, KvError, RangeRequest};
 use bytes::Bytes;
-use kv_service::{Consistency, Error};
-use kv_statemachine::auth::{Access, AuthChange};
-use kv_statemachine::watch::{EventKind, WatchRequest};
-use kv_statemachine::{DeleteRangeRequest, KeyRange, KvError, RangeRequest};
 
 use super::history::Change;
 use super::leases::lease_of_key;

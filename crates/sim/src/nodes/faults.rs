@@ -4,7 +4,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raft_storage::testing::Outage;
+use balsa_raft_storage::testing::Outage;
 
 use super::machine::{ComplaintKind, Machine, State};
 use super::world::World;

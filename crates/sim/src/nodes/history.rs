@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use balsa_raft_core::{Index, NodeId, Position, Term};
 use bytes::Bytes;
-use raft_core::{Index, NodeId, Position, Term};
 
 use super::property;
 use crate::checks::Violation;

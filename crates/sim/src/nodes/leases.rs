@@ -6,9 +6,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use balsa_kv_service::Error;
+use balsa_kv_statemachine::PutRequest;
 use bytes::Bytes;
-use kv_service::Error;
-use kv_statemachine::PutRequest;
 use tokio::time::timeout;
 
 use super::history::HistoryId;

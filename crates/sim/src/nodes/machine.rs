@@ -13,9 +13,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use raft_core::NodeId;
-use raft_replica::{Ending, StartError};
-use raft_storage::testing::{Outage, SimFiles};
+use balsa_raft_core::NodeId;
+use balsa_raft_replica::{Ending, StartError};
+use balsa_raft_storage::testing::{Outage, SimFiles};
 use tokio::time::sleep;
 
 use super::clients::watch_node;

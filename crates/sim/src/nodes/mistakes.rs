@@ -8,8 +8,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_core::{Index, NodeId};
-use raft_storage::testing::{Outage, SimFiles};
+use balsa_raft_core::{Index, NodeId};
+use balsa_raft_storage::testing::{Outage, SimFiles};
 use tokio::time::timeout;
 
 use super::history::{HistoryId, Origin};

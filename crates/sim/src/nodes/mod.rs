@@ -1,4 +1,4 @@
-//! A simulation of whole nodes: the real start, replica, store and [`Client`](kv_service::Client),
+//! A simulation of whole nodes: the real start, replica, store and [`Client`](balsa_kv_service::Client),
 //! on one thread with tokio's paused clock (docs/adr/0041-whole-nodes.md).
 //!
 //! ```text
@@ -36,8 +36,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use raft_core::{Random, Time};
-use raft_storage::testing::Outage;
+use balsa_raft_core::{Random, Time};
+use balsa_raft_storage::testing::Outage;
 use tokio::task::{LocalSet, spawn_local};
 
 use crate::report::{Failure, catch_panic, take_caught_panic};
@@ -134,7 +134,7 @@ fn simulate(
     script: impl AsyncFnOnce(&Rc<World>),
 ) -> Report {
     #[cfg(feature = "planted-bugs")]
-    let _planted = options.bug.map(raft_core::plant);
+    let _planted = options.bug.map(balsa_raft_core::plant);
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_time().start_paused(true).build().expect("build a runtime");
     let _entered = runtime.enter();

@@ -8,12 +8,12 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use kv_service::{Consistency, Error};
-use raft_core::NodeId;
-use raft_driver::queues::Notice;
-use raft_net::{HandshakeError, MemberStatus};
-use raft_replica::Observer;
-use raft_storage::testing::Outage;
+use balsa_kv_service::{Consistency, Error};
+use balsa_raft_core::NodeId;
+use balsa_raft_driver::queues::Notice;
+use balsa_raft_net::{HandshakeError, MemberStatus};
+use balsa_raft_replica::Observer;
+use balsa_raft_storage::testing::Outage;
 use tokio::time::{sleep, timeout};
 
 use super::machine::{ComplaintKind, Machine, Settings, Standing};

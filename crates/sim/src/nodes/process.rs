@@ -8,19 +8,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, UNIX_EPOCH};
 
+use balsa_kv_service::{AuthSettings, Client, Error, KvService, KvSettings};
+use balsa_kv_statemachine::backup::import;
+use balsa_kv_statemachine::{KvReader, KvStateMachine};
+use balsa_raft_core::{HardState, NodeId, Random, Status};
+use balsa_raft_net::MemberStatus;
+use balsa_raft_replica::directory::{DataDir, Owner, Restore};
+use balsa_raft_replica::environment::SimulatedProcess;
+use balsa_raft_replica::identity::ClusterRecord;
+use balsa_raft_replica::membership::restored_cluster_id;
+use balsa_raft_replica::{BoxError, Builder, Observer, StartError};
+use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
+use balsa_raft_storage::{LogWrite, RawStateMachine, StateStore, StorageError};
 use bytes::Bytes;
-use kv_service::{AuthSettings, Client, Error, KvService, KvSettings};
-use kv_statemachine::backup::import;
-use kv_statemachine::{KvReader, KvStateMachine};
-use raft_core::{HardState, NodeId, Random, Status};
-use raft_net::MemberStatus;
-use raft_replica::directory::{DataDir, Owner, Restore};
-use raft_replica::environment::SimulatedProcess;
-use raft_replica::identity::ClusterRecord;
-use raft_replica::membership::restored_cluster_id;
-use raft_replica::{BoxError, Builder, Observer, StartError};
-use raft_storage::memory::{MemoryDisk, MemoryState};
-use raft_storage::{LogWrite, RawStateMachine, StateStore, StorageError};
 use tokio_util::sync::CancellationToken;
 
 use super::history::{HistoryId, Origin};
@@ -194,7 +194,7 @@ pub(super) fn restore(
 }
 
 fn write_restored(
-    settings: &raft_replica::Settings,
+    settings: &balsa_raft_replica::Settings,
     backup: &Backup,
     seed: u64,
 ) -> Result<(), BoxError> {

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt::{self, Write};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use raft_core::{Index, NodeId, Position, RoleName, Status, Term, Time};
-use raft_net::local::LocalNetwork;
-use raft_net::{Frame, codec};
+use balsa_raft_core::{Index, NodeId, Position, RoleName, Status, Term, Time};
+use balsa_raft_net::local::LocalNetwork;
+use balsa_raft_net::{Frame, codec};
 use tokio::sync::Notify;
 use tracing::field::Field;
 use tracing::{Level, Metadata, span};

@@ -3,10 +3,10 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use kv_service::{Consistency, Error};
-use kv_statemachine::PutRequest;
-use raft_core::Random;
-use raft_storage::testing::Outage;
+use balsa_kv_service::{Consistency, Error};
+use balsa_kv_statemachine::PutRequest;
+use balsa_raft_core::Random;
+use balsa_raft_storage::testing::Outage;
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 
@@ -195,7 +195,7 @@ pub(super) async fn check_recovery(operator: &Operator<'_>) {
 
 /// Reads all keys, writes one, and returns a lease that the node keeps alive. A leader transfer can
 /// still fail a request, so this retries.
-async fn use_node(world: &World, node: &Node) -> kv_service::HeldLease {
+async fn use_node(world: &World, node: &Node) -> balsa_kv_service::HeldLease {
     let attempt = async || {
         for number in 0..clients::KEYS {
             clients::get(world, node, clients::key(number), Consistency::Linearizable).await?;

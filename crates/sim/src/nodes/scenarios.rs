@@ -4,9 +4,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use kv_service::Consistency;
-use kv_statemachine::PutRequest;
-use raft_storage::testing::Outage;
+use balsa_kv_service::Consistency;
+use balsa_kv_statemachine::PutRequest;
+use balsa_raft_storage::testing::Outage;
 use tokio::time::sleep;
 
 use super::history::Origin;

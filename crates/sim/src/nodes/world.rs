@@ -7,8 +7,8 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use raft_core::{NodeId, Random};
-use raft_net::local::LocalNetwork;
+use balsa_raft_core::{NodeId, Random};
+use balsa_raft_net::local::LocalNetwork;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;

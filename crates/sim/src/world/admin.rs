@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use balsa_raft_core::{
+    Change, Leave, Membership, NodeId, Random, RoleName, SnapshotMeta, Step, Time,
+};
 use bytes::Bytes;
-use raft_core::{Change, Leave, Membership, NodeId, Random, RoleName, SnapshotMeta, Step, Time};
 
 use super::World;
 use crate::admin::{AdminRequest, AdminResponse};

@@ -8,8 +8,8 @@ use std::fmt;
 use std::hash::Hash;
 use std::time::Duration;
 
-use kv_statemachine::{Alarm, AlarmAction, AlarmRequest, AlarmSource, KvError, Operation};
-use raft_core::{Membership, NodeId, Random, RoleName, Time};
+use balsa_kv_statemachine::{Alarm, AlarmAction, AlarmRequest, AlarmSource, KvError, Operation};
+use balsa_raft_core::{Membership, NodeId, Random, RoleName, Time};
 
 use super::{Phase, World, WorldEvent};
 use crate::checks::Fact;

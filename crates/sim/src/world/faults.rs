@@ -1,7 +1,7 @@
 //! The nemesis, which injects the faults of the plan.
 
-use kv_statemachine::{KeyRange, RangeRequest};
-use raft_core::{NodeId, Random, Status, Time};
+use balsa_kv_statemachine::{KeyRange, RangeRequest};
+use balsa_raft_core::{NodeId, Random, Status, Time};
 
 use super::nodes::{CrashKind, Node};
 use super::{Phase, World, WorldEvent};
@@ -430,12 +430,12 @@ impl World {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TriggerStatus {
     leads: bool,
-    membership_index: raft_core::Index,
+    membership_index: balsa_raft_core::Index,
 }
 
 impl TriggerStatus {
     pub(super) fn of(status: &Status) -> TriggerStatus {
-        let leads = status.role == raft_core::RoleName::Leader;
+        let leads = status.role == balsa_raft_core::RoleName::Leader;
         TriggerStatus { leads, membership_index: status.membership_index }
     }
 }

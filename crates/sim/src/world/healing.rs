@@ -19,7 +19,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use raft_core::{Membership, NodeId, Random, Time};
+use balsa_raft_core::{Membership, NodeId, Random, Time};
 
 use super::World;
 use super::nodes::{CrashKind, DiskState};

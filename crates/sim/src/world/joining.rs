@@ -1,15 +1,17 @@
-//! Nodes that join by themselves, with the decisions of [`raft_driver::join`]: new machines,
+//! Nodes that join by themselves, with the decisions of [`balsa_raft_driver::join`]: new machines,
 //! machines that lost their disk, and second processes with a member's name.
 //!
 //! Requests and responses are function calls here, and are lost at random. The changes that they
 //! cause go through the leader's log like any others.
 
-use raft_core::{
+use balsa_raft_core::{
     Change, Incarnation, Index, Leave, Membership, NodeId, Random, RoleName, SnapshotMeta, Status,
     Time,
 };
-use raft_driver::join::{Cluster, Decision, Discovery, Joiner, Next, Probe, decide, find_cluster};
-use raft_net::{ClusterView, JoinRequest, JoinStatus, MemberStatus, Newcomer, NodeReport};
+use balsa_raft_driver::join::{
+    Cluster, Decision, Discovery, Joiner, Next, Probe, decide, find_cluster,
+};
+use balsa_raft_net::{ClusterView, JoinRequest, JoinStatus, MemberStatus, Newcomer, NodeReport};
 
 use super::nodes::DiskState;
 use super::{Phase, World, WorldEvent};

@@ -4,11 +4,11 @@
 //! When a leader finds that a lease has expired, it proposes the expiry after a delay, as a busy
 //! node would. By then the leader may have been deposed, and the lease revoked and granted again.
 
-use kv_statemachine::background::leases::LeaseTiming;
-use kv_statemachine::{
+use balsa_kv_statemachine::background::leases::LeaseTiming;
+use balsa_kv_statemachine::{
     GrantLeaseResponse, LeaseTimeEvent, LeaseTimeRequest, Operation, Response, codec,
 };
-use raft_core::{Entry, Index, NodeId, Random, RoleName, Time};
+use balsa_raft_core::{Entry, Index, NodeId, Random, RoleName, Time};
 
 use super::{Phase, World, WorldEvent};
 use crate::checks::Fact;
@@ -193,7 +193,7 @@ impl World {
 mod tests {
     use std::time::Duration;
 
-    use kv_statemachine::GrantLeaseRequest;
+    use balsa_kv_statemachine::GrantLeaseRequest;
 
     use super::*;
     use crate::network::Profile;

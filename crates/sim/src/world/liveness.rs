@@ -14,10 +14,10 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use balsa_kv_statemachine::{KeyRange, Operation, RangeRequest};
+use balsa_raft_core::{Change, Index, Leave, NodeId, RoleName, Status, Step, Term, Time};
+use balsa_raft_driver::request::{Done, RequestError, Unknown};
 use bytes::Bytes;
-use kv_statemachine::{KeyRange, Operation, RangeRequest};
-use raft_core::{Change, Index, Leave, NodeId, RoleName, Status, Step, Term, Time};
-use raft_driver::request::{Done, RequestError, Unknown};
 
 use super::{Phase, World, WorldEvent};
 use crate::admin::{AdminRequest, AdminResponse};

@@ -12,8 +12,8 @@
 //! The number of lost nodes is limited: every possibly active membership must have a quorum without
 //! them.
 
+use balsa_raft_core::{Change, Leave, Membership, NodeId, Step, Time};
 use bytes::Bytes;
-use raft_core::{Change, Leave, Membership, NodeId, Step, Time};
 
 use super::nodes::{CrashKind, DiskState};
 use super::{Phase, World, WorldEvent};

@@ -35,8 +35,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::time::Duration;
 
+use balsa_raft_core::{Incarnation, Index, Membership, NodeId, Random, SnapshotMeta, Time};
 use bytes::Bytes;
-use raft_core::{Incarnation, Index, Membership, NodeId, Random, SnapshotMeta, Time};
 
 use crate::checks::{Checks, Fact};
 use crate::counts::Counts;
@@ -71,14 +71,14 @@ pub fn run(seed: u64, options: &Options, trace: Trace) -> Report {
 /// completed. A run that is cut short this way has not failed.
 pub fn run_up_to(lines: u64, seed: u64, options: &Options, trace: Trace) -> Report {
     #[cfg(feature = "planted-bugs")]
-    let _planted = options.mutation.map(|mutation| raft_core::plant(mutation.name()));
+    let _planted = options.mutation.map(|mutation| balsa_raft_core::plant(mutation.name()));
     let mut world = World::new(seed, options, trace);
     world.max_lines = lines;
     let mut run = || catch_panic(|| world.run());
     #[cfg(feature = "planted-bugs")]
     let mut run = || {
         if options.counts_broken_invariants {
-            raft_core::count_broken_invariants(&mut run).0
+            balsa_raft_core::count_broken_invariants(&mut run).0
         } else {
             run()
         }

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use kv_statemachine::auth::Caller;
-use raft_core::{Incarnation, NodeId, SnapshotMeta, Status, Time};
-use raft_net::TransportEvent;
+use balsa_kv_statemachine::auth::Caller;
+use balsa_raft_core::{Incarnation, NodeId, SnapshotMeta, Status, Time};
+use balsa_raft_net::TransportEvent;
 
 use super::workers::WorkerTiming;
 use super::{World, WorldEvent};

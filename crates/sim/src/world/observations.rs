@@ -4,10 +4,10 @@ use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::mem::discriminant;
 
-use kv_statemachine::{Operation, codec};
-use raft_core::{Body, Entry, EntryKind, Index, Membership, NodeId, Status};
-use raft_net::{Frame, FrameBody};
-use raft_storage::LogWrite;
+use balsa_kv_statemachine::{Operation, codec};
+use balsa_raft_core::{Body, Entry, EntryKind, Index, Membership, NodeId, Status};
+use balsa_raft_net::{Frame, FrameBody};
+use balsa_raft_storage::LogWrite;
 
 use super::World;
 use crate::counts::Counter;

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use raft_core::{NodeId, Time};
+use balsa_raft_core::{NodeId, Time};
 
 use super::World;
 use crate::recording::NodeView;

@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
-use kv_statemachine::background::AutoCompaction;
-use kv_statemachine::watch::WatchConfig;
-use raft_core::{Limits, NodeId};
+use balsa_kv_statemachine::background::AutoCompaction;
+use balsa_kv_statemachine::watch::WatchConfig;
+use balsa_raft_core::{Limits, NodeId};
 
 use super::setup::{Ending, Setup};
 use crate::faults::{Fault, FaultEffect, Script, Trigger};

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
-use kv_statemachine::background::AutoCompaction;
-use kv_statemachine::background::leases::LeaseTiming;
-use kv_statemachine::limits::COMMIT_BYTES;
-use kv_statemachine::watch::WatchConfig;
-use raft_core::{Config, Entry, Incarnation, Limits, Member, Membership, NodeId, Random, Time};
-use raft_driver::{DriverConfig, DriverLimits};
+use balsa_kv_statemachine::background::AutoCompaction;
+use balsa_kv_statemachine::background::leases::LeaseTiming;
+use balsa_kv_statemachine::limits::COMMIT_BYTES;
+use balsa_kv_statemachine::watch::WatchConfig;
+use balsa_raft_core::{
+    Config, Entry, Incarnation, Limits, Member, Membership, NodeId, Random, Time,
+};
+use balsa_raft_driver::{DriverConfig, DriverLimits};
 
 use super::scenarios::Scenario;
 use crate::network::Profile;

@@ -10,8 +10,8 @@
 
 use std::time::Duration;
 
-use kv_statemachine::{GrantLeaseRequest, Operation};
-use raft_core::{Random, Time};
+use balsa_kv_statemachine::{GrantLeaseRequest, Operation};
+use balsa_raft_core::{Random, Time};
 
 use super::World;
 use super::setup::Ending;

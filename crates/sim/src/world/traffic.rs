@@ -1,8 +1,8 @@
 //! The simulated transport: frames, connection events and handshakes.
 
+use balsa_raft_core::{Body, Incarnation, Membership, Message, NodeId, Time};
+use balsa_raft_net::{Frame, FrameBody, HandshakeError, Identity, TransportEvent, codec};
 use bytes::Bytes;
-use raft_core::{Body, Incarnation, Membership, Message, NodeId, Time};
-use raft_net::{Frame, FrameBody, HandshakeError, Identity, TransportEvent, codec};
 
 use super::nodes::Node;
 use super::{World, WorldEvent};
@@ -243,7 +243,7 @@ fn lane_of(body: &FrameBody) -> Lane {
     }
 }
 
-// Handshakes, using the production checks of [`raft_net::Identity`] and the storage ids in each
+// Handshakes, using the production checks of [`balsa_raft_net::Identity`] and the storage ids in each
 // node's own membership.
 //
 // A process on a wiped disk has a member's id but has forgotten its votes and entries. The run
@@ -303,7 +303,7 @@ impl World {
             return false;
         };
         // The checks do not depend on the transport's lane.
-        let lane = raft_net::Lane::Bulk;
+        let lane = balsa_raft_net::Lane::Bulk;
         let hello = client_identity.hello(to, lane);
         let accepted = server_identity
             .check_hello(&hello, self.recorded_storage_id(server, from))
@@ -356,7 +356,7 @@ impl World {
     /// Whether [`NodeBug::KeepsNoRecords`] is planted.
     #[cfg(feature = "planted-bugs")]
     pub(super) fn has_bug_keeps_no_records(&self) -> bool {
-        raft_core::is_planted(NodeBug::KeepsNoRecords.name())
+        balsa_raft_core::is_planted(NodeBug::KeepsNoRecords.name())
     }
 
     /// Always `false`.

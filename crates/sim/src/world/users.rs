@@ -4,10 +4,12 @@
 //! it is proposed but no longer when it is applied. The keys are disjoint from those of other
 //! clients.
 
+use balsa_kv_statemachine::auth::{Access, AuthChange, Caller, Permission, ROOT};
+use balsa_kv_statemachine::{
+    DeleteRangeRequest, KeyRange, Operation, PutRequest, RequestOp, TxnRequest,
+};
+use balsa_raft_core::{Random, Time};
 use bytes::Bytes;
-use kv_statemachine::auth::{Access, AuthChange, Caller, Permission, ROOT};
-use kv_statemachine::{DeleteRangeRequest, KeyRange, Operation, PutRequest, RequestOp, TxnRequest};
-use raft_core::{Random, Time};
 
 use super::{Phase, World, WorldEvent};
 use crate::report::Failure;

@@ -14,10 +14,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use balsa_kv_statemachine::KeyRange;
+use balsa_kv_statemachine::watch::{
+    HistoryBatch, HistoryReader, WatchRequest, WatchStream, WatchUpdate,
+};
+use balsa_raft_core::{NodeId, Random, Time};
 use bytes::Bytes;
-use kv_statemachine::KeyRange;
-use kv_statemachine::watch::{HistoryBatch, HistoryReader, WatchRequest, WatchStream, WatchUpdate};
-use raft_core::{NodeId, Random, Time};
 
 use super::{Phase, World, WorldEvent};
 use crate::checks::Fact;

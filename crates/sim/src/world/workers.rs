@@ -3,7 +3,7 @@
 //! `process_run` identifies the process for which an event was scheduled. If that process has since
 //! exited, the event is ignored.
 
-use raft_core::{NodeId, Random, RoleName, Status, StopReason, Time};
+use balsa_raft_core::{NodeId, Random, RoleName, Status, StopReason, Time};
 
 use super::faults::TriggerStatus;
 use super::nodes::{CrashKind, Node};

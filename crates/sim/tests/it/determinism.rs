@@ -5,9 +5,9 @@ use std::process::{Command, Output};
 use std::rc::Rc;
 use std::time::Duration;
 
-use raft_core::Time;
-use sim::options::Options;
-use sim::trace::Trace;
+use balsa_raft_core::Time;
+use balsa_sim::options::Options;
+use balsa_sim::trace::Trace;
 
 /// A chaos phase of three seconds.
 const BRIEF: &str = "--minutes=0.05";
@@ -52,7 +52,7 @@ fn a_replay_in_another_environment_prints_the_same_history() {
 #[test]
 fn recording_a_run_for_the_viewer_does_not_change_it() {
     let options = Options::default().with_chaos(Duration::from_secs(3));
-    let hash = |trace| sim::world::run(7, &options, trace).trace_hash;
+    let hash = |trace| balsa_sim::world::run(7, &options, trace).trace_hash;
     assert_eq!(hash(Trace::record_to(&Rc::default(), Time::NEVER)), hash(Trace::silent()));
 }
 
@@ -69,8 +69,8 @@ fn a_run_and_a_replay_have_the_same_trace() {
     let replay = text(&sim(&["replay", BRIEF, "5"]));
     let of_replay = replay.lines().last().and_then(|line| line.strip_prefix("trace "));
     let hash = of_replay.and_then(|hash| u64::from_str_radix(hash, 16).ok());
-    let hash = sim::trace::TraceHash(hash.expect("a replay ends with its trace"));
-    let expected = format!("trace {}", sim::trace::TraceHash::default().then(hash));
+    let hash = balsa_sim::trace::TraceHash(hash.expect("a replay ends with its trace"));
+    let expected = format!("trace {}", balsa_sim::trace::TraceHash::default().then(hash));
     assert!(run.trim_end().ends_with(&expected), "{run} does not end with {expected}");
 }
 

@@ -1,6 +1,6 @@
 //! Exactly-once writes hold in the simulator. `make sim` runs more seeds.
 
-use sim::exactly_once::{Counts, run};
+use balsa_sim::exactly_once::{Counts, run};
 
 const SEEDS: u64 = 4;
 

@@ -1,8 +1,8 @@
 //! A quick subset of the model checker's work: the core passes the smallest scenarios. `make sim`
 //! explores all of them.
 
-use sim::explore::scenarios;
-use sim::explore::search::{End, Outcome, explore};
+use balsa_sim::explore::scenarios;
+use balsa_sim::explore::search::{End, Outcome, explore};
 
 /// The state limit for these scenarios.
 const MAX_STATES: u64 = 600_000;

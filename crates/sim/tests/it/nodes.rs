@@ -4,10 +4,10 @@ use std::process::Command;
 use std::rc::Rc;
 use std::time::Duration;
 
-use raft_core::Time;
-use sim::nodes::cli::replay_command;
-use sim::nodes::{Options, run};
-use sim::trace::Trace;
+use balsa_raft_core::Time;
+use balsa_sim::nodes::cli::replay_command;
+use balsa_sim::nodes::{Options, run};
+use balsa_sim::trace::Trace;
 
 #[test]
 fn a_seed_prints_the_same_trace_in_two_processes() {

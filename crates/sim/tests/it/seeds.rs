@@ -1,7 +1,7 @@
 //! A few seeds as a quick check. `sim run` runs many.
 
-use sim::options::Options;
-use sim::runner::{Seeds, run};
+use balsa_sim::options::Options;
+use balsa_sim::runner::{Seeds, run};
 
 /// The number of threads that run the seeds.
 const JOBS: usize = 2;

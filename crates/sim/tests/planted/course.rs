@@ -1,6 +1,6 @@
 //! Each lesson of the course shows what its text says.
 
-use sim::course::LESSONS;
+use balsa_sim::course::LESSONS;
 
 #[test]
 fn only_the_runs_without_a_rule_have_a_violation() {

@@ -1,9 +1,9 @@
 //! The model checker catches planted bugs. `make sim` shows that the correct core passes the same
 //! scenarios.
 
-use raft_core::Bug;
-use sim::explore::search::End;
-use sim::explore::{bugs, scenarios};
+use balsa_raft_core::Bug;
+use balsa_sim::explore::search::End;
+use balsa_sim::explore::{bugs, scenarios};
 
 /// Each bug must be caught within this many states.
 pub const MAX_STATES: u64 = 600_000;

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use kv_statemachine::Bug as Store;
-use raft_core::Bug as Core;
-use raft_driver::Bug as Driver;
-use raft_storage::Bug as Storage;
-use sim::checks::Checks;
-use sim::explore;
-use sim::mutation::{ALL, Bug, IN_WHOLE_NODES, Mutation, NodeBug, OTHER_PROPERTIES, by_name};
-use sim::report::{LEASES_HOLD, LIVENESS, STARTS_AGAIN};
-use sim::world::scenarios;
+use balsa_kv_statemachine::Bug as Store;
+use balsa_raft_core::Bug as Core;
+use balsa_raft_driver::Bug as Driver;
+use balsa_raft_storage::Bug as Storage;
+use balsa_sim::checks::Checks;
+use balsa_sim::explore;
+use balsa_sim::mutation::{ALL, Bug, IN_WHOLE_NODES, Mutation, NodeBug, OTHER_PROPERTIES, by_name};
+use balsa_sim::report::{LEASES_HOLD, LIVENESS, STARTS_AGAIN};
+use balsa_sim::world::scenarios;
 
 /// The repository's tests check this table against the source of each crate, so it also has the
 /// bugs that are missing from a `Bug::ALL`.
@@ -27,7 +27,7 @@ fn every_planted_bug_has_a_test_that_catches_it() {
 
     let simulated = ALL.iter().filter(|mutation| mutation.scenario.is_some()).map(Mutation::name);
     let explored = explore::bugs::ALL.iter().map(|case| case.bug.name());
-    let exactly_once = raft_machine::Bug::ALL.iter().map(|bug| bug.name());
+    let exactly_once = balsa_raft_machine::Bug::ALL.iter().map(|bug| bug.name());
     let caught: BTreeSet<&str> =
         simulated.chain(explored).chain(exactly_once).chain(IN_WHOLE_NODES).collect();
 

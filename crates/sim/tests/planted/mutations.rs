@@ -1,12 +1,12 @@
 //! Each directed scenario catches its planted bugs, and the correct code passes it.
 
-use sim::bug_search::{BugSearch, find_bug};
-use sim::mutation::by_name;
-use sim::options::Options;
-use sim::report::Failure;
-use sim::shrink::shrink;
-use sim::trace::Trace;
-use sim::world::{self, scenarios};
+use balsa_sim::bug_search::{BugSearch, find_bug};
+use balsa_sim::mutation::by_name;
+use balsa_sim::options::Options;
+use balsa_sim::report::Failure;
+use balsa_sim::shrink::shrink;
+use balsa_sim::trace::Trace;
+use balsa_sim::world::{self, scenarios};
 
 /// Each bug must be caught within this many seeds. A scenario should catch it on at least every
 /// fifth seed, so that a change to the simulator, which reshuffles the seeds, does not lose it.

@@ -1,9 +1,9 @@
 //! The switches that plant a bug and that disable the core's assertions.
 
-use raft_core::{count_broken_invariants, is_planted, plant};
-use sim::explore::bugs;
-use sim::explore::properties::Property;
-use sim::explore::search::{End, explore};
+use balsa_raft_core::{count_broken_invariants, is_planted, plant};
+use balsa_sim::explore::bugs;
+use balsa_sim::explore::properties::Property;
+use balsa_sim::explore::search::{End, explore};
 
 use crate::explore::MAX_STATES;
 
@@ -39,7 +39,7 @@ fn broken_invariants_are_counted_only_on_request() {
 fn a_binary_built_with_planted_bugs_contains_their_names() {
     let binary = std::fs::read(env!("CARGO_BIN_EXE_sim")).expect("read the sim binary");
     let text = String::from_utf8_lossy(&binary);
-    for mutation in sim::mutation::ALL {
+    for mutation in balsa_sim::mutation::ALL {
         assert!(text.contains(mutation.name()), "{mutation} is missing");
     }
 }

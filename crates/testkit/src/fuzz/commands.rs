@@ -3,18 +3,18 @@
 use std::io::Cursor;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use kv_statemachine::auth::{Access, AuthChange, Caller, Permission, ROOT};
-use kv_statemachine::backup::{self, Export, Imported};
-use kv_statemachine::{
+use balsa_kv_statemachine::auth::{Access, AuthChange, Caller, Permission, ROOT};
+use balsa_kv_statemachine::backup::{self, Export, Imported};
+use balsa_kv_statemachine::{
     CompactRequest, GrantLeaseRequest, KeyRange, KvStateMachine, LeaseTimeEvent, LeaseTimeRequest,
     Operation, PutRequest, RangeRequest, Reply, RequestOp, TxnRequest, codec,
 };
-use raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta, Term};
-use raft_storage::memory::{MemoryDisk, MemoryState};
-use raft_storage::snapshots::FileSnapshots;
-use raft_storage::testing::SimFiles;
-use raft_storage::{RawStateMachine, SnapshotStore, StorageError};
+use balsa_raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta, Term};
+use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
+use balsa_raft_storage::snapshots::FileSnapshots;
+use balsa_raft_storage::testing::SimFiles;
+use balsa_raft_storage::{RawStateMachine, SnapshotStore, StorageError};
+use bytes::Bytes;
 
 use super::input::Input;
 use super::memory;

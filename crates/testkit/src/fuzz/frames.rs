@@ -1,8 +1,8 @@
 //! Fuzz targets for decoding peer frames and memberships.
 
-use proto::sealed::StreamChecksum;
-use raft_core::Membership;
-use raft_net::codec;
+use balsa_proto::sealed::StreamChecksum;
+use balsa_raft_core::Membership;
+use balsa_raft_net::codec;
 
 use super::memory;
 use crate::frames::assert_sound;

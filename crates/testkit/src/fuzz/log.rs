@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes};
-use raft_core::{
+use balsa_raft_core::{
     Entry, EntryKind, HardState, Index, Membership, NodeId, Position, SnapshotMeta, Term,
 };
-use raft_storage::files::Files;
-use raft_storage::segments::{SECTOR, SegmentLog, SegmentsConfig};
-use raft_storage::testing::{Outage, SimFiles};
-use raft_storage::{LogStore, LogWrite, StorageError};
+use balsa_raft_storage::files::Files;
+use balsa_raft_storage::segments::{SECTOR, SegmentLog, SegmentsConfig};
+use balsa_raft_storage::testing::{Outage, SimFiles};
+use balsa_raft_storage::{LogStore, LogWrite, StorageError};
+use bytes::{BufMut, Bytes};
 
 use super::input::Input;
 use super::memory;

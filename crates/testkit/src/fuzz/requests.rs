@@ -1,13 +1,13 @@
 //! Fuzz target for client requests.
 
-use kv_statemachine::auth::Caller;
-use kv_statemachine::{
+use balsa_kv_statemachine::auth::Caller;
+use balsa_kv_statemachine::{
     KvError, Operation, TxnRequest, check_delete_range, check_put, check_txn,
     codec::{self, requests},
 };
+use balsa_proto::etcdserverpb as wire;
+use balsa_raft_core::{Entry, EntryKind, Index, Term};
 use prost::Message;
-use proto::etcdserverpb as wire;
-use raft_core::{Entry, EntryKind, Index, Term};
 
 use super::memory;
 

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use balsa_raft_core::{Incarnation, Membership, NodeId, Position, SnapshotMeta, TransferId};
+use balsa_raft_storage::files::Files;
+use balsa_raft_storage::snapshots::FileSnapshots;
+use balsa_raft_storage::testing::{Outage, SimFiles};
+use balsa_raft_storage::{Chunk, SnapshotSource, SnapshotStore, StorageError};
 use bytes::Bytes;
-use raft_core::{Incarnation, Membership, NodeId, Position, SnapshotMeta, TransferId};
-use raft_storage::files::Files;
-use raft_storage::snapshots::FileSnapshots;
-use raft_storage::testing::{Outage, SimFiles};
-use raft_storage::{Chunk, SnapshotSource, SnapshotStore, StorageError};
 
 use super::input::Input;
 use super::memory;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use proto::etcdserverpb::{RangeRequest, StatusResponse};
+use balsa_proto::etcdserverpb::{RangeRequest, StatusResponse};
 use tempfile::TempDir;
 use tonic::Status;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use proto::etcdserverpb::PutRequest;
+use balsa_proto::etcdserverpb::PutRequest;
 
 use super::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT};
 use crate::client::Connection;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use proto::etcdserverpb::lease_client::LeaseClient;
-use proto::etcdserverpb::request_op::Request;
-use proto::etcdserverpb::{
+use balsa_proto::etcdserverpb::lease_client::LeaseClient;
+use balsa_proto::etcdserverpb::request_op::Request;
+use balsa_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 use tokio::task::JoinSet;

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use crate::client::Connection;
+use balsa_proto::etcdserverpb::PutRequest;
 use bytes::Bytes;
-use proto::etcdserverpb::PutRequest;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::Status;

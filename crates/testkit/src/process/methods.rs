@@ -8,7 +8,7 @@ use serde_json::Value;
 
 /// All methods of the client API, except those of gRPC's standard services.
 pub static METHODS: LazyLock<Vec<MethodDescriptor>> =
-    LazyLock::new(|| methods_in(proto::FILE_DESCRIPTOR_SET));
+    LazyLock::new(|| methods_in(balsa_proto::FILE_DESCRIPTOR_SET));
 
 /// The methods for clients in an encoded `FileDescriptorSet`.
 pub fn methods_in(descriptors: &[u8]) -> Vec<MethodDescriptor> {

@@ -18,9 +18,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use balsa_proto::balsa::raft::v1::{Hello, LaneRequest, lane_request};
+use balsa_proto::sealed::{CHECKSUM_BYTES, HEAD_BYTES};
 use prost::Message as _;
-use proto::balsa::raft::v1::{Hello, LaneRequest, lane_request};
-use proto::sealed::{CHECKSUM_BYTES, HEAD_BYTES};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;

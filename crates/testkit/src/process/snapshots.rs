@@ -2,8 +2,8 @@
 
 use std::sync::LazyLock;
 
+use balsa_proto::etcdserverpb::PutRequest;
 use bytes::Bytes;
-use proto::etcdserverpb::PutRequest;
 
 use super::{Cluster, STEP_TIMEOUT};
 use crate::Random;

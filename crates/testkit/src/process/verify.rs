@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use balsa_proto::etcdserverpb::{HashKvResponse, RangeRequest};
 use bytes::Bytes;
-use proto::etcdserverpb::{HashKvResponse, RangeRequest};
 use tonic::Status;
 
 use super::load::PREFIX;

@@ -1,10 +1,10 @@
 //! Clients that watch keys.
 
-use proto::etcdserverpb::watch_client::WatchClient;
-use proto::etcdserverpb::{
+use balsa_proto::etcdserverpb::watch_client::WatchClient;
+use balsa_proto::etcdserverpb::{
     WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
 };
-use proto::mvccpb::Event;
+use balsa_proto::mvccpb::Event;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;

@@ -2,9 +2,9 @@
 
 mod replay;
 
-use proto::sealed::StreamChecksum;
-use raft_net::codec::{self, DecodeError, MAX_FRAME_BYTES};
-use testkit::fuzz::{commands, frames, log, memory, requests, snapshots, tokens};
+use balsa_proto::sealed::StreamChecksum;
+use balsa_raft_net::codec::{self, DecodeError, MAX_FRAME_BYTES};
+use balsa_testkit::fuzz::{commands, frames, log, memory, requests, snapshots, tokens};
 
 #[test]
 fn any_bytes_are_a_valid_frame_or_rejected() {

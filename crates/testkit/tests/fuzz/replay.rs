@@ -34,7 +34,7 @@ pub fn run(target: &str, run: impl Fn(&[u8])) {
 
 /// A target's corpus.
 fn corpus(target: &str) -> Vec<Vec<u8>> {
-    let directory = testkit::repository::root().join("fuzz/corpus").join(target);
+    let directory = balsa_testkit::repository::root().join("fuzz/corpus").join(target);
     let listed = std::fs::read_dir(&directory);
     let listed = listed.unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
     let mut paths: Vec<_> =

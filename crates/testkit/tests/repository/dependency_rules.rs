@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 
-use testkit::repository;
+use balsa_testkit::repository;
 
 /// The direct dependencies of each package, by name.
 type Graph = BTreeMap<String, BTreeSet<String>>;

@@ -3,7 +3,7 @@
 //!
 //! crates/raft-replica/src/environment/mod.rs explains the rules. Unit tests are exempt.
 
-use testkit::repository::{self, Source};
+use balsa_testkit::repository::{self, Source};
 
 use crate::style::{has_word, without_comment};
 

@@ -1,6 +1,6 @@
 //! Tests that files named in the documents exist.
 
-use testkit::repository::{self, Source};
+use balsa_testkit::repository::{self, Source};
 
 /// Prefixes that identify a path in this repository.
 const DIRECTORIES: &[&str] = &["crates/", "docs/", "proto/", "scripts/", ".ci/"];

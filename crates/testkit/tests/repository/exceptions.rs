@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use testkit::repository::{self, Source};
+use balsa_testkit::repository::{self, Source};
 
 /// The attributes that make an exception.
 const KINDS: &[&str] = &["allow(", "expect(", "ignore"];

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use testkit::repository;
+use balsa_testkit::repository;
 
 const DOCUMENT: &str = "docs/known-failures.md";
 

@@ -3,7 +3,7 @@
 //! `cargo test` accepts a filter that matches nothing, so a renamed module would silently stop
 //! running on RocksDB.
 
-use testkit::repository::{self, Source};
+use balsa_testkit::repository::{self, Source};
 
 const PROCESS_TESTS: &str = "crates/node/tests/process";
 

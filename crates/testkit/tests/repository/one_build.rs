@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::process::Command;
 
-use testkit::repository;
+use balsa_testkit::repository;
 
 #[test]
 fn tests_change_no_features() {

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use testkit::repository;
+use balsa_testkit::repository;
 
 const LICENCES: [&str; 2] = ["LICENSE-APACHE", "LICENSE-MIT"];
 

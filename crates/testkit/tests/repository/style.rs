@@ -1,6 +1,6 @@
 //! Tests that the source has no forbidden words.
 
-use testkit::repository::{self, Source};
+use balsa_testkit::repository::{self, Source};
 
 /// Words that are forbidden in the code of some directories. Comments may use them.
 struct Ban {
@@ -52,7 +52,7 @@ const BANS: &[Ban] = &[
             "crates/kv-statemachine/tests/it/codec.rs",
             "crates/kv-service/src/calls.rs",
         ],
-        words: &["prost::", "proto::"],
+        words: &["prost::", "balsa_proto::"],
         why: "generated types stop at the codecs",
     },
     Ban {

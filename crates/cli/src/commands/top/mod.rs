@@ -11,7 +11,7 @@ mod view;
 use std::io::{self, IsTerminal};
 use std::time::Duration;
 
-use proto::balsa::monitor::v1::{
+use balsa_proto::balsa::monitor::v1::{
     ClientLoad, MembersRequest, MembersResponse, PrefixesRequest, PrefixesResponse,
 };
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};

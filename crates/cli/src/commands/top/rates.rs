@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use proto::balsa::monitor::v1::member_status::Role;
-use proto::balsa::monitor::v1::{
+use balsa_proto::balsa::monitor::v1::member_status::Role;
+use balsa_proto::balsa::monitor::v1::{
     ClientLoad, Durations, Member, MemberStatus, MembersResponse, Prefix, PrefixesResponse,
 };
 
@@ -230,7 +230,7 @@ fn printable(key: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use proto::balsa::monitor::v1::durations::Bucket;
+    use balsa_proto::balsa::monitor::v1::durations::Bucket;
 
     use super::*;
 

@@ -12,8 +12,8 @@
 use std::cmp::{Ordering, Reverse};
 use std::time::Duration;
 
-use proto::balsa::monitor::v1::member_status::Role;
-use proto::balsa::monitor::v1::{ClientLoad, PrefixesResponse};
+use balsa_proto::balsa::monitor::v1::member_status::Role;
+use balsa_proto::balsa::monitor::v1::{ClientLoad, PrefixesResponse};
 use ratatui::buffer::Buffer;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Style, Stylize};
@@ -438,7 +438,7 @@ pub fn seconds(duration: Duration) -> String {
 mod tests {
     use std::path::PathBuf;
 
-    use proto::balsa::monitor::v1::{Prefix, Space, Writes};
+    use balsa_proto::balsa::monitor::v1::{Prefix, Space, Writes};
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
 

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use balsa_testkit::process::lower_priority;
+use balsa_testkit::process::methods::framed;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use h2::client::SendRequest;
-use testkit::process::lower_priority;
-use testkit::process::methods::framed;
 use tokio::io::{AsyncWriteExt as _, copy, sink};
 use tokio::net::TcpStream;
 use tokio::time::sleep;

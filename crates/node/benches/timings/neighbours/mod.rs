@@ -10,17 +10,17 @@ mod targets;
 
 use std::time::{Duration, Instant};
 
-use proto::balsa::monitor::v1::SearchRequest;
-use proto::balsa::monitor::v1::monitor_client::MonitorClient;
-use proto::etcdserverpb::auth_client::AuthClient;
-use proto::etcdserverpb::request_op::Request;
-use proto::etcdserverpb::{
+use balsa_proto::balsa::monitor::v1::SearchRequest;
+use balsa_proto::balsa::monitor::v1::monitor_client::MonitorClient;
+use balsa_proto::etcdserverpb::auth_client::AuthClient;
+use balsa_proto::etcdserverpb::request_op::Request;
+use balsa_proto::etcdserverpb::{
     AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest,
     DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, WatchCreateRequest,
 };
-use testkit::client::Connection;
-use testkit::ports;
-use testkit::process::{Cluster, STEP_TIMEOUT, Watches, connect};
+use balsa_testkit::client::Connection;
+use balsa_testkit::ports;
+use balsa_testkit::process::{Cluster, STEP_TIMEOUT, Watches, connect};
 
 use abuse::Abuse;
 use quiet::{Period, QuietClient};

@@ -5,20 +5,20 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use futures_util::stream;
-use proto::etcdserverpb::kv_client::KvClient;
-use proto::etcdserverpb::lease_client::LeaseClient;
-use proto::etcdserverpb::watch_client::WatchClient;
-use proto::etcdserverpb::watch_request::RequestUnion;
-use proto::etcdserverpb::{
+use balsa_proto::etcdserverpb::kv_client::KvClient;
+use balsa_proto::etcdserverpb::lease_client::LeaseClient;
+use balsa_proto::etcdserverpb::watch_client::WatchClient;
+use balsa_proto::etcdserverpb::watch_request::RequestUnion;
+use balsa_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, WatchCreateRequest,
     WatchRequest,
 };
-use proto::v3lockpb::LockRequest;
-use proto::v3lockpb::lock_client::LockClient;
-use testkit::client::http_get;
-use testkit::process::{CALL_TIMEOUT, anonymous_memory, connect};
+use balsa_proto::v3lockpb::LockRequest;
+use balsa_proto::v3lockpb::lock_client::LockClient;
+use balsa_testkit::client::http_get;
+use balsa_testkit::process::{CALL_TIMEOUT, anonymous_memory, connect};
+use bytes::Bytes;
+use futures_util::stream;
 use tokio::sync::oneshot;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;

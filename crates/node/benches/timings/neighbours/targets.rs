@@ -1,9 +1,9 @@
 //! Every way into a member, with a request for each.
 
+use balsa_testkit::process::methods::{METHODS, methods_in, parse_request, path_of};
 use bytes::Bytes;
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, Kind, MethodDescriptor, Value};
-use testkit::process::methods::{METHODS, methods_in, parse_request, path_of};
 
 /// The requests that are expensive to serve. All other methods get an empty one.
 const REQUESTS: &str = "
@@ -98,7 +98,8 @@ fn of_method(endpoint: &str, method: &MethodDescriptor, request: &DynamicMessage
         ordinary: request.encode_to_vec().into(),
         largest: encoded.into(),
     };
-    let Some((route, _)) = balsa::api::GATEWAY_ROUTES.iter().find(|(_, name)| *name == &path[1..])
+    let Some((route, _)) =
+        balsa_node::api::GATEWAY_ROUTES.iter().find(|(_, name)| *name == &path[1..])
     else {
         return vec![grpc];
     };

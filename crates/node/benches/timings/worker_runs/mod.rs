@@ -9,9 +9,9 @@ mod trace;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use proto::etcdserverpb::PutRequest;
-use testkit::process::{CALL_TIMEOUT, Cluster};
-use testkit::wait::until;
+use balsa_proto::etcdserverpb::PutRequest;
+use balsa_testkit::process::{CALL_TIMEOUT, Cluster};
+use balsa_testkit::wait::until;
 
 use self::picture::Picture;
 use self::trace::{Run, Trace};

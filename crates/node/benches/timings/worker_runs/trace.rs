@@ -3,8 +3,8 @@
 use std::fs::File;
 use std::io::Read as _;
 
+use balsa_testkit::process::Cluster;
 use serde_json::Value;
-use testkit::process::Cluster;
 
 /// A run of a worker. Times are in Unix microseconds.
 #[derive(Clone, Debug)]

@@ -7,11 +7,11 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use balsa::StartError;
-use balsa::api::DiscoveryError;
-use balsa::config::{Tls, TlsError};
-use raft_net::PeerAddress;
-use raft_net::srv::{self, LookupError};
+use balsa_node::StartError;
+use balsa_node::api::DiscoveryError;
+use balsa_node::config::{Tls, TlsError};
+use balsa_raft_net::PeerAddress;
+use balsa_raft_net::srv::{self, LookupError};
 use tokio::net::lookup_host;
 
 use crate::flags::{ClusterState, Discovery, InitialMember, Settings, node_builder};

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::sync::LazyLock;
 
-use balsa::api::API_VERSION;
-use kv_statemachine::backup::BackupStatus;
+use balsa_kv_statemachine::backup::BackupStatus;
+use balsa_node::api::API_VERSION;
 
 use crate::flags::table::{Flag, Kind, Role, flag};
 use crate::flags::{FlagError, Values, parse_args};

@@ -3,8 +3,8 @@
 use std::env::consts::{ARCH, OS};
 use std::fmt::Write as _;
 
-use balsa::api::{API_VERSION, BALSA_VERSION};
-use balsa::cluster::FORMAT_VERSION;
+use balsa_node::api::{API_VERSION, BALSA_VERSION};
+use balsa_node::cluster::FORMAT_VERSION;
 
 use crate::flags::DevSettings;
 use crate::flags::table::{describe, describe_all};

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use balsa::cluster::{MemberStatus, cluster_id, member_id};
-use balsa::{Client, Consistency};
+use balsa_node::cluster::{MemberStatus, cluster_id, member_id};
+use balsa_node::{Client, Consistency};
 
 use crate::flags::Settings;
 

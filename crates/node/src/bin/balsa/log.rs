@@ -6,7 +6,7 @@
 //! ```
 //!
 //! With `BALSA_TRACE=turns`, every worker run is logged too, at any log level (see
-//! [`balsa::replica::TRACE_TARGET`]). That is thousands of lines per second on a busy node, and
+//! [`balsa_node::replica::TRACE_TARGET`]). That is thousands of lines per second on a busy node, and
 //! shows where a request spends its time.
 //!
 //! The thread that logs writes to regular files itself, so that even a killed process leaves a
@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use balsa::replica::TRACE_TARGET;
+use balsa_node::replica::TRACE_TARGET;
 use serde_json::Value;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
@@ -47,17 +47,9 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The queues of the global subscriber.
 static QUEUES: OnceLock<Vec<Arc<LineQueue>>> = OnceLock::new();
 
-/// Balsa's crates, which log at the configured level. Other crates log only warnings and errors.
-const OWN_CRATES: &[&str] = &[
-    "balsa",
-    "etcd_api",
-    "kv_service",
-    "kv_statemachine",
-    "raft_core",
-    "raft_net",
-    "raft_replica",
-    "raft_storage",
-];
+/// The prefix of Balsa's crates, which log at the configured level. Other crates log only warnings
+/// and errors.
+const OWN_CRATES: &str = "balsa";
 
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
@@ -128,8 +120,7 @@ impl Log {
         if self.logs_runs && target == TRACE_TARGET {
             return LevelFilter::TRACE;
         }
-        let root = target.split("::").next().unwrap_or(target);
-        if OWN_CRATES.contains(&root) {
+        if target.starts_with(OWN_CRATES) {
             self.level
         } else {
             // `min` picks the stricter filter.
@@ -446,7 +437,7 @@ mod tests {
         };
         assert_eq!(log(false).level_of(TRACE_TARGET), LevelFilter::INFO);
         assert_eq!(log(true).level_of(TRACE_TARGET), LevelFilter::TRACE);
-        assert_eq!(log(true).level_of("balsa::replica"), LevelFilter::INFO);
+        assert_eq!(log(true).level_of("balsa_raft_replica"), LevelFilter::INFO);
         assert!(!logs_runs(None).expect("nothing is asked for"));
         assert!(logs_runs(Some("turns".into())).expect("look up a known name"));
         let error = logs_runs(Some("spans".into())).expect_err("it is not known");
@@ -461,7 +452,7 @@ mod tests {
         let outputs = Outputs(Vec::new());
         let log =
             Log { level: LevelFilter::DEBUG, logs_runs: false, format: LogFormat::Json, outputs };
-        assert_eq!(log.level_of("balsa::node::start"), LevelFilter::DEBUG);
+        assert_eq!(log.level_of("balsa_node::builder"), LevelFilter::DEBUG);
         assert_eq!(log.level_of("h2::proto"), LevelFilter::WARN);
         assert_eq!(log.level_of("balsamic"), LevelFilter::WARN);
         let log = Log { level: LevelFilter::ERROR, ..log };

@@ -3,11 +3,11 @@
 
 use std::path::Path;
 
-use balsa::backup::{self, ExportError, Exported};
-use balsa::replica::membership::members;
-use balsa::replica::offline::{ReplayError, StoppedMember};
-use raft_core::Index;
-use raft_storage::StorageError;
+use balsa_node::backup::{self, ExportError, Exported};
+use balsa_node::replica::membership::members;
+use balsa_node::replica::offline::{ReplayError, StoppedMember};
+use balsa_raft_core::Index;
+use balsa_raft_storage::StorageError;
 use serde_json::{Map, Value, json};
 
 use crate::flags::table::{Flag, Kind, implemented};

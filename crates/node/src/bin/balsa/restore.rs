@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use balsa::backup::{RestoreSource, Restored};
+use balsa_node::backup::{RestoreSource, Restored};
 
 use crate::flags::table::{Flag, Kind, Role, flag, implemented};
 use crate::flags::{
@@ -116,7 +116,7 @@ impl RestoreSettings {
     }
 
     /// Restores, and prints the result.
-    pub fn run(self) -> Result<(), balsa::backup::RestoreError> {
+    pub fn run(self) -> Result<(), balsa_node::backup::RestoreError> {
         let members = self.initial_members.len();
         let mut node = with_log_store(node_builder(), self.log_store)
             .name(&self.name)

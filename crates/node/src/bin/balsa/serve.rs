@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{env, io};
 
-use balsa::api::{
+use balsa_node::api::{
     Listener, Listeners, Metrics, Options, ServeError, Server, StartupProbes, Traces,
 };
-use balsa::config::{ClientLimits, Encryption, ListenAddress, Tls, TlsError};
-use balsa::replica::{self, DataDir, Ending};
-use balsa::{Client, Node, StartError};
-use raft_core::StopReason;
-use raft_driver::Fatal;
+use balsa_node::config::{ClientLimits, Encryption, ListenAddress, Tls, TlsError};
+use balsa_node::replica::{self, DataDir, Ending};
+use balsa_node::{Client, Node, StartError};
+use balsa_raft_core::StopReason;
+use balsa_raft_driver::Fatal;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -56,7 +56,7 @@ enum RunError {
     #[error("both {0} and {1} hold this member's data: choose one with --data-dir")]
     TwoDataDirs(String, String),
     #[error(transparent)]
-    Adoption(#[from] balsa::backup::RestoreError),
+    Adoption(#[from] balsa_node::backup::RestoreError),
     #[error(transparent)]
     Discovery(#[from] discovery::Error),
     #[error(transparent)]
@@ -93,7 +93,7 @@ pub fn run(settings: Settings) -> ExitCode {
 async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
     raise_file_limit();
     #[cfg(feature = "rocksdb")]
-    if let Err(error) = raft_storage::rocksdb::lower_compaction_priority() {
+    if let Err(error) = balsa_raft_storage::rocksdb::lower_compaction_priority() {
         tracing::warn!(%error, "failed to lower the priority of RocksDB's compactions");
     }
     choose_data_dir(&mut settings)?;
@@ -198,7 +198,7 @@ fn choose_data_dir(settings: &mut Settings) -> Result<(), RunError> {
 }
 
 /// Converts the data that etcd has left for this member, if there is any.
-fn adopt_etcd_data(settings: &Settings) -> Result<(), balsa::backup::RestoreError> {
+fn adopt_etcd_data(settings: &Settings) -> Result<(), balsa_node::backup::RestoreError> {
     let mut builder = with_log_store(node_builder(), settings.log_store)
         .data_dir(&settings.data_dir)
         .cluster_token(&settings.token)

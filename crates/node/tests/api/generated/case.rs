@@ -3,11 +3,11 @@
 use std::fmt;
 use std::io::Read as _;
 
+use balsa_testkit::Random;
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::bufread::GzEncoder;
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
-use testkit::Random;
 
 use super::messages::{Format, Generator, Shape, choose, corrupt, filler, up_to_power};
 use super::schema::{Method, Schema};

@@ -3,10 +3,10 @@
 //! Uniformly random messages would nearly all be small, and fail the first validation. So each case
 //! draws a [`Shape`] first, which pushes one dimension far and often leaves the rest well-formed.
 
+use balsa_testkit::Random;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use prost::encoding::{WireType, encode_key, encode_varint};
-use testkit::Random;
 
 use super::schema::{Field, Kind, Schema};
 use super::{PERMITTED_PREFIX, USER};

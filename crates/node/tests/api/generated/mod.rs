@@ -22,8 +22,8 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
+use balsa_testkit::wait::STEP_TIMEOUT;
 use futures_util::FutureExt as _;
-use testkit::wait::STEP_TIMEOUT;
 use tokio::runtime::{Builder, Runtime};
 
 use case::{Case, FIRST_LARGE_SEED, Transport};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use balsa::api::GATEWAY_ROUTES;
+use balsa_node::api::GATEWAY_ROUTES;
 use prost_reflect::{DescriptorPool, FieldDescriptor, MessageDescriptor, MethodDescriptor};
 
 /// What the generator needs of the descriptors, in a form that is quick to walk.
@@ -52,7 +52,7 @@ impl Schema {
     pub fn load() -> Schema {
         let mut pool = DescriptorPool::new();
         for files in [
-            proto::FILE_DESCRIPTOR_SET,
+            balsa_proto::FILE_DESCRIPTOR_SET,
             tonic_health::pb::FILE_DESCRIPTOR_SET,
             tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
             tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,

@@ -8,14 +8,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
-use balsa::api::{Listeners, Metrics, Options, Server, Thresholds};
-use balsa::auth::Access;
-use balsa::config::AuthSettings;
-use balsa::kv::{DeleteRangeRequest, KeyRange};
-use balsa::service::server::Backend;
-use balsa::{Client, Error, Node};
+use balsa_node::api::{Listeners, Metrics, Options, Server, Thresholds};
+use balsa_node::auth::Access;
+use balsa_node::config::AuthSettings;
+use balsa_node::kv::{DeleteRangeRequest, KeyRange};
+use balsa_node::service::server::Backend;
+use balsa_node::{Client, Error, Node};
+use balsa_testkit::ports;
 use tempfile::TempDir;
-use testkit::ports;
 use tokio::runtime::{Builder, Runtime};
 use tracing::field::Field;
 use tracing::subscriber::DefaultGuard;
@@ -51,7 +51,7 @@ impl MeasuredServer {
 
         let longest_logged_bytes = Arc::default();
         let log = LongestField(Arc::clone(&longest_logged_bytes));
-        let targets = Targets::new().with_target("etcd_api", Level::DEBUG);
+        let targets = Targets::new().with_target("balsa_etcd_api", Level::DEBUG);
         let log = tracing::subscriber::set_default(
             tracing_subscriber::registry().with(log).with(targets),
         );

@@ -1,9 +1,9 @@
 //! Those attacks of `docs/security.md` that need etcd, curl or openssl.
 
+use balsa_testkit::binaries::balsa;
+use balsa_testkit::process::auth::start_with_users;
+use balsa_testkit::process::methods::METHODS;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
-use testkit::binaries::balsa;
-use testkit::process::auth::start_with_users;
-use testkit::process::methods::METHODS;
 
 use super::unstarted;
 use crate::programs::{etcd, succeed};

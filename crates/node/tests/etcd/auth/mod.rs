@@ -5,11 +5,11 @@ mod attacks;
 
 use std::path::Path;
 
+use balsa_testkit::binaries::balsa;
+use balsa_testkit::process::Cluster;
+use balsa_testkit::process::auth::{self, Caller, HS256, USERS, lines, start_with_users};
+use balsa_testkit::process::methods::METHODS;
 use serde_json::Value;
-use testkit::binaries::balsa;
-use testkit::process::Cluster;
-use testkit::process::auth::{self, Caller, HS256, USERS, lines, start_with_users};
-use testkit::process::methods::METHODS;
 
 use crate::programs::{QUICK, etcd, stop, succeed, use_dirs};
 

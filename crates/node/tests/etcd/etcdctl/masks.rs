@@ -174,7 +174,7 @@ mod tests {
     fn every_mask_has_a_reason() {
         let names = MASKS.iter().filter(|mask| mask.why != EACH_RUN);
         let names: std::collections::BTreeSet<_> = names.map(|mask| mask.why.to_owned()).collect();
-        assert_eq!(names, testkit::etcd::listed_differences("etcdctl"));
+        assert_eq!(names, balsa_testkit::etcd::listed_differences("etcdctl"));
     }
 
     #[test]

@@ -11,11 +11,11 @@ use std::io::Write;
 use std::process::{Child, Command, Output, Stdio};
 use std::thread;
 
-use testkit::binaries::balsa;
-use testkit::etcd::script::{self, Invocation};
-use testkit::etcd::{SHARED_SCRIPT, tools as etcd_tools};
-use testkit::ports;
-use testkit::process::Cluster;
+use balsa_testkit::binaries::balsa;
+use balsa_testkit::etcd::script::{self, Invocation};
+use balsa_testkit::etcd::{SHARED_SCRIPT, tools as etcd_tools};
+use balsa_testkit::ports;
+use balsa_testkit::process::Cluster;
 
 use crate::programs::{LONG_TIMEOUTS, default_member, etcd};
 

@@ -6,12 +6,12 @@ use std::io::Read as _;
 use std::pin::Pin;
 use std::time::Duration;
 
+use balsa_testkit::process::methods::framed;
 use bytes::Bytes;
 use flate2::bufread::GzDecoder;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request};
 use http_body::Body as _;
 use prost::Message;
-use testkit::process::methods::framed;
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::body::Body;

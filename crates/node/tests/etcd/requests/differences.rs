@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
-use testkit::etcd::listed_differences;
+use balsa_testkit::etcd::listed_differences;
 
 use super::call::Outcome;
 

@@ -11,8 +11,8 @@ mod rows;
 use std::path::Path;
 use std::time::Duration;
 
-use testkit::binaries::balsa;
-use testkit::process::STEP_TIMEOUT;
+use balsa_testkit::binaries::balsa;
+use balsa_testkit::process::STEP_TIMEOUT;
 use tonic::transport::Endpoint;
 
 use crate::programs::{default_member, etcd};

@@ -1,8 +1,8 @@
 //! Follows docs/operations/tls.md under load: from plain connections to TLS, then to a new
 //! CA. No write may fail.
 
-use testkit::process::certificates::Ca;
-use testkit::process::{Cluster, Load, STEP_TIMEOUT};
+use balsa_testkit::process::certificates::Ca;
+use balsa_testkit::process::{Cluster, Load, STEP_TIMEOUT};
 
 use super::gets_response;
 use crate::programs::succeed;

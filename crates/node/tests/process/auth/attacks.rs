@@ -3,12 +3,14 @@
 use std::path::Path;
 use std::process::Command;
 
+use balsa_testkit::binaries::balsa;
+use balsa_testkit::process::auth::{
+    Caller, HS256, SECRET, USERS, next, start_with_users, unstarted,
+};
+use balsa_testkit::process::{Network, STEP_TIMEOUT};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use jsonwebtoken::{Algorithm, EncodingKey, Header, get_current_timestamp};
 use serde_json::{Value, json};
-use testkit::binaries::balsa;
-use testkit::process::auth::{Caller, HS256, SECRET, USERS, next, start_with_users, unstarted};
-use testkit::process::{Network, STEP_TIMEOUT};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;

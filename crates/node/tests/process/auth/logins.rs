@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use testkit::binaries::balsa;
-use testkit::process::auth::{Caller, start_with_users, unstarted};
+use balsa_testkit::binaries::balsa;
+use balsa_testkit::process::auth::{Caller, start_with_users, unstarted};
 use tokio::task::JoinSet;
 
 /// Attempts 100 concurrent logins as `root`, which must fail. Yields their errors.

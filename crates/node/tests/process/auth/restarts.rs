@@ -2,12 +2,12 @@
 
 use std::pin::pin;
 
-use balsa::config::{Tls, TlsConfig};
+use balsa_node::config::{Tls, TlsConfig};
+use balsa_raft_net::socket::Socket;
+use balsa_testkit::binaries::balsa;
+use balsa_testkit::process::auth::{Caller, HS256, USERS, start_with_users, unstarted};
+use balsa_testkit::process::{Cluster, Crash, FAST_ELECTIONS, connect};
 use futures_util::future::join_all;
-use raft_net::socket::Socket;
-use testkit::binaries::balsa;
-use testkit::process::auth::{Caller, HS256, USERS, start_with_users, unstarted};
-use testkit::process::{Cluster, Crash, FAST_ELECTIONS, connect};
 use tokio::net::{TcpListener, TcpStream};
 
 const READ: &str = "Range {key: app/k, serializable: true}";

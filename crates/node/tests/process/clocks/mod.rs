@@ -8,12 +8,12 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-use proto::etcdserverpb::lease_client::LeaseClient;
-use proto::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest};
-use testkit::binaries::library;
-use testkit::process::leases::{attach, count_keys, grant, lazy, renew};
-use testkit::process::{Cluster, FAST_ELECTIONS, Load, STEP_TIMEOUT, WatchingClient};
-use testkit::wait::until;
+use balsa_proto::etcdserverpb::lease_client::LeaseClient;
+use balsa_proto::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest};
+use balsa_testkit::binaries::library;
+use balsa_testkit::process::leases::{attach, count_keys, grant, lazy, renew};
+use balsa_testkit::process::{Cluster, FAST_ELECTIONS, Load, STEP_TIMEOUT, WatchingClient};
+use balsa_testkit::wait::until;
 use tonic::Status;
 
 const HOUR: i64 = 3600;

@@ -7,7 +7,7 @@
 //!
 //! That covers RocksDB too, which appends with `write` and syncs with `fdatasync` or `fsync`.
 //! `sync_file_range` promises nothing, and does not count as a sync. Directory entries are never
-//! lost here; the simulated disk of `raft_storage` does that for the segments.
+//! lost here; the simulated disk of `balsa_raft_storage` does that for the segments.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};

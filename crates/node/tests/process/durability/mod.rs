@@ -1,17 +1,17 @@
 //! Tests that an acknowledged write has been synced to disk on a quorum.
 //!
-//! The nodes preload hooks that block or record their syncs ([`testkit::process::syncs`]).
+//! The nodes preload hooks that block or record their syncs ([`balsa_testkit::process::syncs`]).
 
 mod journal;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use proto::etcdserverpb::{PutRequest, RangeRequest};
+use balsa_proto::etcdserverpb::{PutRequest, RangeRequest};
+use balsa_testkit::process::syncs::preload_sync_hooks;
+use balsa_testkit::process::{Cluster, FAST_ELECTIONS, Load, Record, STEP_TIMEOUT};
+use balsa_testkit::wait::until;
 use tempfile::TempDir;
-use testkit::process::syncs::preload_sync_hooks;
-use testkit::process::{Cluster, FAST_ELECTIONS, Load, Record, STEP_TIMEOUT};
-use testkit::wait::until;
 
 use journal::{Loss, lose_power};
 

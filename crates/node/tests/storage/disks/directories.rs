@@ -5,10 +5,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use raft_storage::segments::SECTOR;
-use testkit::binaries::balsa;
-use testkit::ports;
-use testkit::process::{Cluster, Load, Process, Record, STEP_TIMEOUT, Spec, namespaces};
+use balsa_raft_storage::segments::SECTOR;
+use balsa_testkit::binaries::balsa;
+use balsa_testkit::ports;
+use balsa_testkit::process::{Cluster, Load, Process, Record, STEP_TIMEOUT, Spec, namespaces};
 
 use crate::clusters;
 

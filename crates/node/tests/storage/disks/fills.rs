@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
-use testkit::Random;
-use testkit::client::Connection;
-use testkit::process::snapshots::random_value;
-use testkit::process::{Cluster, STEP_TIMEOUT};
+use balsa_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
+use balsa_testkit::Random;
+use balsa_testkit::client::Connection;
+use balsa_testkit::process::snapshots::random_value;
+use balsa_testkit::process::{Cluster, STEP_TIMEOUT};
 use tokio::task::JoinSet;
 
 use super::small::SmallDisk;

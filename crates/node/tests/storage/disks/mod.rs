@@ -8,12 +8,12 @@ mod quota;
 mod small;
 mod snapshots;
 
-use proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
+use balsa_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
+use balsa_testkit::client::http_get;
+use balsa_testkit::process::syncs::preload_sync_hooks;
+use balsa_testkit::process::{Cluster, Load, STEP_TIMEOUT};
+use balsa_testkit::wait::until;
 use tempfile::TempDir;
-use testkit::client::http_get;
-use testkit::process::syncs::preload_sync_hooks;
-use testkit::process::{Cluster, Load, STEP_TIMEOUT};
-use testkit::wait::until;
 use tonic::Code;
 
 use crate::clusters;

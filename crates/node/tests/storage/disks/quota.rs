@@ -1,11 +1,11 @@
 //! Tests of the storage quota and of reclaiming space.
 
-use proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
-use testkit::Random;
-use testkit::client::Connection;
-use testkit::process::snapshots::random_value;
-use testkit::process::{Cluster, Load, STEP_TIMEOUT};
-use testkit::wait::until;
+use balsa_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
+use balsa_testkit::Random;
+use balsa_testkit::client::Connection;
+use balsa_testkit::process::snapshots::random_value;
+use balsa_testkit::process::{Cluster, Load, STEP_TIMEOUT};
+use balsa_testkit::wait::until;
 use tonic::Status;
 
 use super::small::SmallDisk;

@@ -9,9 +9,9 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
-use raft_storage::files::DiskSpace;
-use testkit::process::{Cluster, Process, Spec, namespaces};
-use testkit::wait::until_blocking;
+use balsa_raft_storage::files::DiskSpace;
+use balsa_testkit::process::{Cluster, Process, Spec, namespaces};
+use balsa_testkit::wait::until_blocking;
 
 /// The size of the disk in bytes.
 const DISK_BYTES: u64 = 128 << 20;

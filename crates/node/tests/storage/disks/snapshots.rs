@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
-use testkit::Random;
-use testkit::process::snapshots::random_value;
-use testkit::process::{Cluster, STEP_TIMEOUT};
-use testkit::wait::until;
+use balsa_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
+use balsa_testkit::Random;
+use balsa_testkit::process::snapshots::random_value;
+use balsa_testkit::process::{Cluster, STEP_TIMEOUT};
+use balsa_testkit::wait::until;
 
 use super::small::SmallDisk;
 use super::until_put_error_is;

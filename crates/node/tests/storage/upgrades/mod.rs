@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
-use raft_net::FORMAT_VERSION;
-use testkit::binaries::{balsa, previous_balsa};
-use testkit::etcd::tools as etcd_tools;
-use testkit::process::snapshots::INSTALLED;
-use testkit::process::{Cluster, Load, STEP_TIMEOUT};
+use balsa_raft_net::FORMAT_VERSION;
+use balsa_testkit::binaries::{balsa, previous_balsa};
+use balsa_testkit::etcd::tools as etcd_tools;
+use balsa_testkit::process::snapshots::INSTALLED;
+use balsa_testkit::process::{Cluster, Load, STEP_TIMEOUT};
 
 use crate::clusters;
 

@@ -11,8 +11,8 @@ mod safety;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use raft_core::{Config, Delivery, Effect, Event, Message, NodeId};
-use raft_core::{SnapshotMeta, Ticket, Time, Write, WriteSeq};
+use balsa_raft_core::{Config, Delivery, Effect, Event, Message, NodeId};
+use balsa_raft_core::{SnapshotMeta, Ticket, Time, Write, WriteSeq};
 
 pub use network::{Link, Network, Packet};
 pub use node::{Auto, Batch, Fetch, LogView, Node, State};

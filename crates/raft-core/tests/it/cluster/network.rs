@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 
-use raft_core::{Incarnation, Message, NodeId, SnapshotMeta, Term, TransferId};
+use balsa_raft_core::{Incarnation, Message, NodeId, SnapshotMeta, Term, TransferId};
 
 use super::node::State;
 

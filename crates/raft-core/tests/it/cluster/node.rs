@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use raft_core::{
+use balsa_raft_core::{
     Config, Effect, Effects, Entry, EntryKind, Event, HardState, Incarnation, Index, LogSummary,
     Membership, NodeId, Position, Raft, RoleName, Saved, SnapshotMeta, Status, StopReason, Term,
     Time, TransferId, Write, WriteOp, WriteSeq,

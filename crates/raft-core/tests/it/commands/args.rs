@@ -2,9 +2,11 @@
 
 use std::str::FromStr;
 
+use balsa_raft_core::{
+    Entry, EntryKind, HardState, Incarnation, NodeId, Position, RequestId, Term,
+};
 use bytes::Bytes;
 use goldenscript::{Argument, ArgumentConsumer};
-use raft_core::{Entry, EntryKind, HardState, Incarnation, NodeId, Position, RequestId, Term};
 
 /// A parsed value, or why the command is invalid.
 pub type Parsed<T> = Result<T, String>;

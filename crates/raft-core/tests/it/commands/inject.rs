@@ -1,7 +1,7 @@
 //! The command `inject`: delivers messages and snapshots that no node sent.
 
-use raft_core::{Body, Event, Health, Incarnation, Index, Message, RequestId, Round};
-use raft_core::{SnapshotMeta, Term, TransferId};
+use balsa_raft_core::{Body, Event, Health, Incarnation, Index, Message, RequestId, Round};
+use balsa_raft_core::{SnapshotMeta, Term, TransferId};
 
 use super::args::{Args, Parsed};
 use crate::cluster::{Cluster, Outcome, State};
@@ -67,7 +67,7 @@ fn body(kind: &str, args: &mut Args, incarnation: Incarnation) -> Parsed<Body> {
         "timeout-now" => Body::TimeoutNow,
         "read-index" => Body::ReadIndex {
             id: RequestId {
-                node: raft_core::NodeId(args.required("node")?),
+                node: balsa_raft_core::NodeId(args.required("node")?),
                 incarnation,
                 counter: args.required("counter")?,
             },

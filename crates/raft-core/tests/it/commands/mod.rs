@@ -55,12 +55,12 @@ mod show;
 use std::error::Error;
 use std::time::Duration;
 
-use bytes::Bytes;
-use goldenscript::{Argument, Command, Context};
-use raft_core::{
+use balsa_raft_core::{
     Change, Config, Event, Incarnation, Leave, Limits, Membership, NodeId, Proposal, RoleName,
     SnapshotMeta, Step, Time, WriteSeq,
 };
+use bytes::Bytes;
+use goldenscript::{Argument, Command, Context};
 
 use args::{Args, Parsed, hard_state, number};
 

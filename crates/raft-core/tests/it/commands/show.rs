@@ -1,6 +1,6 @@
 //! Prints the state of a cluster.
 
-use raft_core::{Entry, NodeId, PeerState, Status, Time};
+use balsa_raft_core::{Entry, NodeId, PeerState, Status, Time};
 
 use crate::cluster::{Cluster, LogView, Node, Outcome};
 

@@ -17,7 +17,9 @@ mod stability;
 
 use std::collections::VecDeque;
 
-use raft_core::{Config, Incarnation, Limits, Membership, NodeId, Random, SnapshotMeta, Ticket};
+use balsa_raft_core::{
+    Config, Incarnation, Limits, Membership, NodeId, Random, SnapshotMeta, Ticket,
+};
 
 use crate::cluster::{Auto, Cluster, Outcome};
 

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use raft_core::{
+use balsa_raft_core::{
     Change, Event, Incarnation, Index, Leave, NodeId, Proposal, RequestId, RoleName, Step, Ticket,
     Time, WriteSeq,
 };
+use bytes::Bytes;
 
 use super::FuzzRun;
 use crate::cluster::Outcome;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raft_core::{Change, Event, Leave, Membership, NodeId, PeerState, RoleName, Status};
+use balsa_raft_core::{Change, Event, Leave, Membership, NodeId, PeerState, RoleName, Status};
 
 use super::FuzzRun;
 use crate::cluster::Outcome;

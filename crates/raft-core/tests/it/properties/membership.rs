@@ -1,9 +1,9 @@
 //! Tests membership changes and the encoding of memberships.
 
+use balsa_raft_core::{Change, Leave, Membership, NodeId, Step};
 use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use raft_core::{Change, Leave, Membership, NodeId, Step};
 
 fn id() -> impl Strategy<Value = NodeId> {
     (0_u64..=6).prop_map(NodeId)

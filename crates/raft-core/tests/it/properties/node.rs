@@ -5,17 +5,17 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use bytes::Bytes;
-use proptest::collection::vec;
-use proptest::prelude::*;
-use proptest::strategy::ValueTree;
-use proptest::test_runner::TestRunner;
-use raft_core::{
+use balsa_raft_core::{
     Body, Change, Config, Delivery, Effect, Effects, Entry, EntryKind, Event, Health, Ignored,
     Incarnation, Index, Leave, LogSummary, Membership, Message, NodeId, Position, Proposal, Raft,
     RequestId, Round, Saved, SnapshotMeta, Step, Term, Ticket, Time, TransferId, Write, WriteOp,
     WriteSeq,
 };
+use bytes::Bytes;
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::strategy::ValueTree;
+use proptest::test_runner::TestRunner;
 
 /// Random numbers for one event. Their meaning depends on the node's state, so that events are
 /// often realistic.

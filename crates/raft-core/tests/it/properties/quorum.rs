@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use balsa_raft_core::{Membership, NodeId, quorum};
 use proptest::collection::btree_map;
 use proptest::prelude::*;
 use proptest::sample::subsequence;
-use raft_core::{Membership, NodeId, quorum};
 
 /// The highest value that a majority has reached, found by trying each one.
 fn naive_reached(voters: &BTreeSet<NodeId>, values: &BTreeMap<NodeId, u64>) -> u64 {

@@ -1,11 +1,11 @@
 //! Compares the summary of a log with a model that keeps the log as a list.
 
+use balsa_raft_core::{
+    Entry, EntryKind, Index, LogSummary, Membership, NodeId, Position, SnapshotMeta, Term,
+};
 use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use raft_core::{
-    Entry, EntryKind, Index, LogSummary, Membership, NodeId, Position, SnapshotMeta, Term,
-};
 
 /// A change to a log. Numbers are reduced to the valid range.
 #[derive(Clone, Debug)]

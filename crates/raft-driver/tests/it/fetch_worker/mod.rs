@@ -4,18 +4,18 @@ mod slow_receivers;
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use raft_core::{
+use balsa_raft_core::{
     Delivery, Event, Incarnation, Index, Membership, NodeId, Position, SnapshotMeta, Term, Time,
     TransferId,
 };
-use raft_driver::DriverLimits;
-use raft_driver::fetch_worker::FetchWorker;
-use raft_driver::queues::{FetchInbox, FetchItem, Output};
-use raft_net::{Frame, FrameBody, Progress, SnapshotChunk, SnapshotHeader, SnapshotProgress};
-use raft_storage::{Chunk, LogWrite, RawStateMachine, SnapshotStore};
-use testkit::Random;
-use testkit::journal::Journal;
+use balsa_raft_driver::DriverLimits;
+use balsa_raft_driver::fetch_worker::FetchWorker;
+use balsa_raft_driver::queues::{FetchInbox, FetchItem, Output};
+use balsa_raft_net::{Frame, FrameBody, Progress, SnapshotChunk, SnapshotHeader, SnapshotProgress};
+use balsa_raft_storage::{Chunk, LogWrite, RawStateMachine, SnapshotStore};
+use balsa_testkit::Random;
+use balsa_testkit::journal::Journal;
+use bytes::Bytes;
 
 use crate::support::disks::{self, Disks};
 use crate::support::entry;

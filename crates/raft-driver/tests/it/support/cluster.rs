@@ -3,13 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use raft_core::{Config, Incarnation, Limits, Membership, NodeId, RoleName, SnapshotMeta, Time};
-use raft_driver::queues::Notice;
-use raft_driver::request::{CallId, Done, RequestBody, RequestError, Response};
-use raft_driver::{Driver, DriverConfig, Fatal, Worker};
-use raft_net::{Frame, TransportEvent};
-use testkit::Random;
-use testkit::journal::{self, Journal, Reply};
+use balsa_raft_core::{
+    Config, Incarnation, Limits, Membership, NodeId, RoleName, SnapshotMeta, Time,
+};
+use balsa_raft_driver::queues::Notice;
+use balsa_raft_driver::request::{CallId, Done, RequestBody, RequestError, Response};
+use balsa_raft_driver::{Driver, DriverConfig, Fatal, Worker};
+use balsa_raft_net::{Frame, TransportEvent};
+use balsa_testkit::Random;
+use balsa_testkit::journal::{self, Journal, Reply};
 
 use super::disks::Disks;
 

@@ -2,16 +2,16 @@
 
 use std::sync::{Arc, Mutex};
 
-use raft_core::{Entry, Index, SnapshotMeta};
-use raft_driver::recovery::Stores;
-use raft_storage::files::Files;
-use raft_storage::memory::{MemoryDisk, MemoryLog, MemoryLogDisk, MemoryState};
-use raft_storage::snapshots::FileSnapshots;
-use raft_storage::testing::{Outage, SimFiles};
-use raft_storage::{
+use balsa_raft_core::{Entry, Index, SnapshotMeta};
+use balsa_raft_driver::recovery::Stores;
+use balsa_raft_storage::files::Files;
+use balsa_raft_storage::memory::{MemoryDisk, MemoryLog, MemoryLogDisk, MemoryState};
+use balsa_raft_storage::snapshots::FileSnapshots;
+use balsa_raft_storage::testing::{Outage, SimFiles};
+use balsa_raft_storage::{
     LogReader, LogStore, LogWrite, RawStateMachine, RecoveredLog, SnapshotStore, StorageError,
 };
-use testkit::journal::{Journal, SPACES};
+use balsa_testkit::journal::{Journal, SPACES};
 
 /// The disks of one node.
 pub struct Disks {

@@ -3,9 +3,9 @@
 pub mod cluster;
 pub mod disks;
 
-use raft_core::{Entry, EntryKind, Index, Term, Time};
-use raft_driver::{Driver, Worker};
-use testkit::journal::{self, Journal};
+use balsa_raft_core::{Entry, EntryKind, Index, Term, Time};
+use balsa_raft_driver::{Driver, Worker};
+use balsa_testkit::journal::{self, Journal};
 
 /// An entry with a command.
 pub fn entry(term: u64, index: u64, text: &str) -> Entry {

@@ -5,9 +5,9 @@
 
 use std::fmt::Write as _;
 
+use balsa_raft_net::codec;
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::TestRunner;
-use raft_net::codec;
 
 use crate::frames;
 

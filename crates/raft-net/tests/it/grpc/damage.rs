@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use raft_core::Body;
-use raft_net::grpc::Options;
-use raft_net::{Frame, FrameBody, Peer, TransportEvent};
-use testkit::wait::{STEP_TIMEOUT, until_blocking};
+use balsa_raft_core::Body;
+use balsa_raft_net::grpc::Options;
+use balsa_raft_net::{Frame, FrameBody, Peer, TransportEvent};
+use balsa_testkit::wait::{STEP_TIMEOUT, until_blocking};
 
 use super::support::{STREAMS_ONE_WAY, TestNode, append, appended, identity, listen};
 

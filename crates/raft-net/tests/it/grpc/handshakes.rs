@@ -1,11 +1,13 @@
 //! Rejected handshakes, and what both sides report.
 
 use super::support::outsider;
-use proto::balsa::raft::v1 as wire;
-use raft_core::NodeId;
-use raft_net::{Epoch, HandshakeError, Identity, Lineage, PROTOCOL_VERSION, Peer, TransportEvent};
-use raft_net::{MemberRecord, PeerError};
-use testkit::wait::until_blocking;
+use balsa_proto::balsa::raft::v1 as wire;
+use balsa_raft_core::NodeId;
+use balsa_raft_net::{
+    Epoch, HandshakeError, Identity, Lineage, PROTOCOL_VERSION, Peer, TransportEvent,
+};
+use balsa_raft_net::{MemberRecord, PeerError};
+use balsa_testkit::wait::until_blocking;
 use tokio::runtime::Runtime;
 
 use super::limits::{RawPeer, hello};

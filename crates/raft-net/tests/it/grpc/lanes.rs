@@ -1,10 +1,10 @@
 //! Order and pipelining of frames, and the independence of the lanes, the connections between two
 //! nodes.
 
-use raft_core::NodeId;
-use raft_net::grpc::Options;
-use raft_net::{Frame, FrameBody, Lane, Transport, TransportEvent};
-use testkit::wait::{STEP_TIMEOUT, until_blocking};
+use balsa_raft_core::NodeId;
+use balsa_raft_net::grpc::Options;
+use balsa_raft_net::{Frame, FrameBody, Lane, Transport, TransportEvent};
+use balsa_testkit::wait::{STEP_TIMEOUT, until_blocking};
 
 use super::slow_peer::SlowPeer;
 use super::support::{TestNode, append, appended, heartbeat, identity, listen, pair, test_options};
@@ -107,8 +107,8 @@ fn a_removed_member_is_disconnected_after_some_time_without_frames() {
 
 #[test]
 fn forwarded_writes_and_their_responses_arrive() {
-    use raft_core::{Incarnation, Position, RequestId, Term};
-    use raft_net::ForwardOutcome;
+    use balsa_raft_core::{Incarnation, Position, RequestId, Term};
+    use balsa_raft_net::ForwardOutcome;
     let (one, two) = pair(&test_options());
     let request = RequestId { node: NodeId(1), incarnation: Incarnation(101), counter: 5 };
     let bodies = [

@@ -3,14 +3,14 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use proto::balsa::raft::v1 as wire;
-use proto::balsa::raft::v1::lane_request::Message;
-use proto::balsa::raft::v1::peer_client::PeerClient;
-use raft_core::NodeId;
-use raft_net::grpc::Options;
-use raft_net::{PROTOCOL_VERSION, Peer, Transport, TransportEvent};
-use testkit::Random;
-use testkit::wait::{STEP_TIMEOUT, until_blocking};
+use balsa_proto::balsa::raft::v1 as wire;
+use balsa_proto::balsa::raft::v1::lane_request::Message;
+use balsa_proto::balsa::raft::v1::peer_client::PeerClient;
+use balsa_raft_core::NodeId;
+use balsa_raft_net::grpc::Options;
+use balsa_raft_net::{PROTOCOL_VERSION, Peer, Transport, TransportEvent};
+use balsa_testkit::Random;
+use balsa_testkit::wait::{STEP_TIMEOUT, until_blocking};
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -146,7 +146,7 @@ fn nothing_is_sent_to_an_unknown_peer() {
     let two = TestNode::start(listen(), identity(2, 102), test_options());
     one.send(&two, heartbeat(1));
     one.transport.probe(two.id());
-    assert_eq!(one.counts_of(&two), raft_net::PeerCounts::default());
+    assert_eq!(one.counts_of(&two), balsa_raft_net::PeerCounts::default());
 }
 
 #[test]

@@ -3,17 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use prost::Message as _;
-use raft_core::{Incarnation, Index, Membership, NodeId};
-use raft_net::async_trait::async_trait;
-use raft_net::{
+use balsa_raft_core::{Incarnation, Index, Membership, NodeId};
+use balsa_raft_net::async_trait::async_trait;
+use balsa_raft_net::{
     ApplicationCall, ApplicationService, ChangeFailure, ChangeRejection, Changed, ClusterView,
     HandshakeError, MemberChange, MemberRecord, MemberStatus, NodeReport, PeerAddress, PeerClient,
     PeerError, TransportEvent,
 };
-use testkit::ports;
-use testkit::wait::{STEP_TIMEOUT, until_blocking};
+use balsa_testkit::ports;
+use balsa_testkit::wait::{STEP_TIMEOUT, until_blocking};
+use bytes::Bytes;
+use prost::Message as _;
 use tokio::runtime::Runtime;
 
 use super::support::{
@@ -211,7 +211,7 @@ fn responses_go_to_the_address_that_the_connecting_node_reports() {
     let one = start(1);
     let two = start(2);
     let elsewhere = ports::address().into();
-    two.set_peers(vec![raft_net::Peer { addresses: vec![elsewhere], ..one.as_peer() }]);
+    two.set_peers(vec![balsa_raft_net::Peer { addresses: vec![elsewhere], ..one.as_peer() }]);
     one.set_peers(vec![one.as_peer(), two.as_peer()]);
     // Frames that are sent before the connection is open are lost.
     until_blocking("a response", || {

@@ -4,9 +4,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
-use raft_core::Incarnation;
-use raft_net::{Peer, Transport, TransportEvent};
-use testkit::wait::until_blocking;
+use balsa_raft_core::Incarnation;
+use balsa_raft_net::{Peer, Transport, TransportEvent};
+use balsa_testkit::wait::until_blocking;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 

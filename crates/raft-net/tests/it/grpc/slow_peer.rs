@@ -5,10 +5,10 @@ use std::net::TcpListener;
 use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, Sender, channel};
 
-use proto::balsa::raft::v1 as wire;
-use proto::balsa::raft::v1::peer_server::{self, PeerServer};
-use raft_net::{Identity, Lane, PROTOCOL_VERSION, Peer};
-use testkit::wait::STEP_TIMEOUT;
+use balsa_proto::balsa::raft::v1 as wire;
+use balsa_proto::balsa::raft::v1::peer_server::{self, PeerServer};
+use balsa_raft_net::{Identity, Lane, PROTOCOL_VERSION, Peer};
+use balsa_testkit::wait::STEP_TIMEOUT;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio_stream::wrappers::ReceiverStream;

@@ -1,15 +1,15 @@
 //! Snapshots, which have their own connection between two nodes, the snapshot lane.
 
-use bytes::Bytes;
-use proto::balsa::raft::v1 as wire;
-use proto::balsa::raft::v1::lane_request::Message;
-use raft_core::{Incarnation, Membership, NodeId, Position, SnapshotMeta, Term, TransferId};
-use raft_net::{
+use balsa_proto::balsa::raft::v1 as wire;
+use balsa_proto::balsa::raft::v1::lane_request::Message;
+use balsa_raft_core::{Incarnation, Membership, NodeId, Position, SnapshotMeta, Term, TransferId};
+use balsa_raft_net::{
     Frame, FrameBody, Progress, SnapshotChunk, SnapshotHeader, SnapshotProgress, Transport,
     TransportEvent,
 };
-use raft_storage::Chunk;
-use testkit::wait::until_blocking;
+use balsa_raft_storage::Chunk;
+use balsa_testkit::wait::until_blocking;
+use bytes::Bytes;
 
 use super::limits::RawPeer;
 use super::support::{STREAMS_BOTH_WAYS, TestNode, identity, listen, pair, test_options};

@@ -5,20 +5,20 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use proto::balsa::raft::v1 as wire;
-use raft_core::{
+use balsa_proto::balsa::raft::v1 as wire;
+use balsa_raft_core::{
     Body, Entry, EntryKind, Incarnation, Index, Message, NodeId, Position, Round, Term,
 };
-use raft_net::async_trait::async_trait;
-use raft_net::grpc::{GrpcTransport, Options};
-use raft_net::{
+use balsa_raft_net::async_trait::async_trait;
+use balsa_raft_net::grpc::{GrpcTransport, Options};
+use balsa_raft_net::{
     ApplicationService, ChangeOutcome, ChangeRejection, Changed, ClusterView, Frame, FrameBody,
     Identity, JoinRequest, JoinStatus, Lineage, MemberChange, MemberRecord, MemberService, Peer,
     PeerClient, PeerCounts, PeerService, Transport, TransportEvent,
 };
-use testkit::ports;
-use testkit::wait::{STEP_TIMEOUT, until_blocking};
+use balsa_testkit::ports;
+use balsa_testkit::wait::{STEP_TIMEOUT, until_blocking};
+use bytes::Bytes;
 use tokio::runtime::{Builder, Runtime};
 
 /// The streams that a node opens to a peer immediately: those of the urgent and the bulk lane. The

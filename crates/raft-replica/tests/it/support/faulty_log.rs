@@ -3,10 +3,10 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
-use raft_core::Index;
-use raft_storage::segments::SegmentLog;
-use raft_storage::{LogReader, LogStore, LogWrite, RecoveredLog, StorageError};
-use testkit::wait::STEP_TIMEOUT;
+use balsa_raft_core::Index;
+use balsa_raft_storage::segments::SegmentLog;
+use balsa_raft_storage::{LogReader, LogStore, LogWrite, RecoveredLog, StorageError};
+use balsa_testkit::wait::STEP_TIMEOUT;
 
 /// The faults of a log, which a test can change while the log runs.
 #[derive(Default)]

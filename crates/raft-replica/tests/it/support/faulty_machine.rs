@@ -1,8 +1,8 @@
 //! A state machine that fails at one text and panics at another.
 
-use raft_core::{Entry, EntryKind, Index, SnapshotMeta};
-use raft_storage::{RawStateMachine, SnapshotJob, SnapshotSource, StorageError};
-use testkit::journal::{Journal, Reply, command};
+use balsa_raft_core::{Entry, EntryKind, Index, SnapshotMeta};
+use balsa_raft_storage::{RawStateMachine, SnapshotJob, SnapshotSource, StorageError};
+use balsa_testkit::journal::{Journal, Reply, command};
 
 /// The text at which it fails.
 pub const FAIL: &str = "fail";

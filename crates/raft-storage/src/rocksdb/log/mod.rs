@@ -45,7 +45,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use raft_core::{Entry, HardState, Index, LogSummary, NodeId, Position, SnapshotMeta};
+use balsa_raft_core::{Entry, HardState, Index, LogSummary, NodeId, Position, SnapshotMeta};
 use rocksdb::{WriteBatch, WriteOptions};
 
 use self::compactor::Compactor;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use raft_core::{Entry, Index};
+use balsa_raft_core::{Entry, Index};
 use rocksdb::{IteratorMode, ReadOptions};
 
 use super::rows;

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use raft_core::{Index, LogSummary};
+use balsa_raft_core::{Index, LogSummary};
 use rocksdb::{DBCompressionType, DBRecoveryMode, IteratorMode, Options};
 
 use super::reader::scan;

@@ -14,8 +14,8 @@
 //! The trailing `checksum` of each row is the CRC-32C of the key and the rest of the value. See the
 //! `encoding` module for `request` and `meta`.
 
+use balsa_raft_core::{Entry, EntryKind, HardState, Index, NodeId, Position, SnapshotMeta, Term};
 use bytes::{BufMut, Bytes};
-use raft_core::{Entry, EntryKind, HardState, Index, NodeId, Position, SnapshotMeta, Term};
 
 use crate::encoding::{Reader, put_hard_state, put_meta, put_position, put_request};
 
@@ -198,7 +198,7 @@ fn at_end(reader: &Reader<'_>) -> Result<(), &'static str> {
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{Incarnation, Membership, RequestId};
+    use balsa_raft_core::{Incarnation, Membership, RequestId};
 
     use super::*;
 

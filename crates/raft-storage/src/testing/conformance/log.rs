@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use bytes::Bytes;
-use raft_core::{
+use balsa_raft_core::{
     Entry, EntryKind, HardState, Incarnation, Index, LogSizes, Membership, NodeId, Position,
     Random, RequestId, SnapshotMeta, Term,
 };
+use bytes::Bytes;
 
 use super::bootstrap;
 use crate::error::StorageError;

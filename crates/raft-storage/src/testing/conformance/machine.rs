@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use balsa_raft_core::{Entry, EntryKind, Index, Membership, NodeId, Random, SnapshotMeta, Term};
 use bytes::Bytes;
-use raft_core::{Entry, EntryKind, Index, Membership, NodeId, Random, SnapshotMeta, Term};
 
 use super::bootstrap;
 use crate::error::StorageError;

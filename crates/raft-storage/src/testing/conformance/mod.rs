@@ -20,7 +20,7 @@ mod machine;
 mod snapshots;
 mod state;
 
-use raft_core::{Membership, NodeId, SnapshotMeta};
+use balsa_raft_core::{Membership, NodeId, SnapshotMeta};
 
 pub use log::{LogFixture, log_store, log_store_with_seeds};
 pub use machine::{MachineFixture, state_machine, state_machine_with_seeds};

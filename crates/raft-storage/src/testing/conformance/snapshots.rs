@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use balsa_raft_core::{Incarnation, NodeId, Position, Random, SnapshotMeta, TransferId};
 use bytes::Bytes;
-use raft_core::{Incarnation, NodeId, Position, Random, SnapshotMeta, TransferId};
 
 use super::bootstrap;
 use crate::error::StorageError;

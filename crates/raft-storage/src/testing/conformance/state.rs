@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use balsa_raft_core::{Random, SnapshotMeta};
 use bytes::Bytes;
-use raft_core::{Random, SnapshotMeta};
 
 use super::bootstrap;
 use crate::error::StorageError;

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use balsa::api::DiscoveryService;
-use balsa::config::TlsConfig;
-use raft_net::PeerAddress;
-use raft_net::srv::Domain;
+use balsa_node::api::DiscoveryService;
+use balsa_node::config::TlsConfig;
+use balsa_raft_net::PeerAddress;
+use balsa_raft_net::srv::Domain;
 
 use super::args::FlagError;
 use super::tls::{cert_files, path};

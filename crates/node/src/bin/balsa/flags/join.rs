@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 
-use balsa::config::ListenAddress;
+use balsa_node::config::ListenAddress;
 
 use super::args::FlagError;
 use super::settings::{InitialMember, parse_members};

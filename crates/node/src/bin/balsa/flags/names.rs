@@ -1,7 +1,7 @@
 //! Makes the library's errors and log messages name this binary's flags.
 
-use balsa::config::SettingNames;
-use balsa::{Node, NodeBuilder, replica};
+use balsa_node::config::SettingNames;
+use balsa_node::{Node, NodeBuilder, replica};
 
 /// The builder from which every command of the binary starts.
 pub fn node_builder() -> NodeBuilder {

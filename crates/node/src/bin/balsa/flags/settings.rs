@@ -5,15 +5,15 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use balsa::NodeBuilder;
-use balsa::api::{Collector, ConsoleMode, Jwt, Thresholds};
-use balsa::cluster::FORMAT_VERSION;
-use balsa::config::{
+use balsa_node::NodeBuilder;
+use balsa_node::api::{Collector, ConsoleMode, Jwt, Thresholds};
+use balsa_node::cluster::FORMAT_VERSION;
+use balsa_node::config::{
     AuthSettings, AutoCompaction, ChangePolicy, CorruptionChecks, DiskReserve, Encryption,
     ListenAddress, MemoryLimit, built_in_log_store,
 };
-use balsa::replica::DataDir;
-use raft_driver::request::MAX_COMMAND_BYTES;
+use balsa_node::replica::DataDir;
+use balsa_raft_driver::request::MAX_COMMAND_BYTES;
 
 use super::args::FlagError;
 use super::default_route;

@@ -8,8 +8,8 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use balsa::config::{CertFiles, Tls, TlsConfig, TlsError, TlsVersion};
-use raft_storage::files::OsFiles;
+use balsa_node::config::{CertFiles, Tls, TlsConfig, TlsError, TlsVersion};
+use balsa_raft_storage::files::OsFiles;
 use rcgen::{CertificateParams, DnType, KeyPair};
 
 use super::args::FlagError;

@@ -6,8 +6,8 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use balsa::config::ListenAddress;
-use raft_net::socket::host_of_unix_socket;
+use balsa_node::config::ListenAddress;
+use balsa_raft_net::socket::host_of_unix_socket;
 
 use super::args::FlagError;
 use super::table::{FEATURES, FLAGS, Flag, Kind, Role, find};

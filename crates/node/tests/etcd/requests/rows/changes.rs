@@ -1,6 +1,6 @@
 //! Test cases with puts, deletions and compactions.
 
-use proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
+use balsa_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
 
 use super::Row;
 

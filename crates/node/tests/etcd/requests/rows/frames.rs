@@ -2,14 +2,14 @@
 
 use std::io::Read as _;
 
+use balsa_proto::etcdserverpb::{AuthenticateRequest, PutRequest, RangeRequest};
 use flate2::Compression;
 use flate2::bufread::GzEncoder;
 use http::Method;
 use prost::Message;
-use proto::etcdserverpb::{AuthenticateRequest, PutRequest, RangeRequest};
 
 use super::Row;
-use testkit::process::methods::framed;
+use balsa_testkit::process::methods::framed;
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";

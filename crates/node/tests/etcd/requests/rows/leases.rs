@@ -1,13 +1,13 @@
 //! Test cases with leases.
 
-use prost::Message;
-use proto::etcdserverpb::{
+use balsa_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest,
     LeaseTimeToLiveRequest, PutRequest, RangeRequest,
 };
+use prost::Message;
 
 use super::Row;
-use testkit::process::methods::framed;
+use balsa_testkit::process::methods::framed;
 
 /// All test cases of this file.
 pub fn rows() -> Vec<Row> {

@@ -14,7 +14,7 @@ mod leases;
 mod ranges;
 mod txns;
 
-use proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
+use balsa_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
 
 use super::call::Row;
 

@@ -1,6 +1,6 @@
 //! Test cases with ranges.
 
-use proto::etcdserverpb::RangeRequest;
+use balsa_proto::etcdserverpb::RangeRequest;
 
 use super::Row;
 

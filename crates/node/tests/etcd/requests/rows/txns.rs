@@ -1,8 +1,8 @@
 //! Test cases with transactions.
 
-use proto::etcdserverpb::compare::TargetUnion;
-use proto::etcdserverpb::request_op::Request;
-use proto::etcdserverpb::{
+use balsa_proto::etcdserverpb::compare::TargetUnion;
+use balsa_proto::etcdserverpb::request_op::Request;
+use balsa_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 

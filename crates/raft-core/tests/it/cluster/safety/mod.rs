@@ -1,4 +1,4 @@
-//! The properties checked after every event: those of [`raft_core::testing`], plus further ones
+//! The properties checked after every event: those of [`balsa_raft_core::testing`], plus further ones
 //! about logs, disks and memberships.
 //!
 //! A [`Checker`] looks at all nodes, including the disks of crashed ones, and at every message and
@@ -9,8 +9,8 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raft_core::testing::{Committed, Entries, Leaders, Votes, hard_state_in};
-use raft_core::{
+use balsa_raft_core::testing::{Committed, Entries, Leaders, Votes, hard_state_in};
+use balsa_raft_core::{
     Body, Entry, EntryKind, HardState, Index, Membership, Message, NodeId, Position, Reply,
     RoleName, SnapshotMeta, Term, Ticket,
 };

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
-use raft_core::{
+use balsa_raft_core::{
     Body, Entry, EntryKind, HardState, Incarnation, Index, Membership, Message, NodeId, Position,
     Reply, RequestId, RoleName, SnapshotMeta, Term, Ticket,
 };
+use bytes::Bytes;
 
 use super::{Checker, CoreStatus, Outcome, View, always_meet};
 use crate::cluster::{LogView, State};
