@@ -18,7 +18,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let event = changes.next().await.ok_or("the watch has ended")??;
     println!("revision {} changed {}", event.kv.mod_revision, event.kv.key.escape_ascii());
 
-    let colours = RangeRequest::of(KeyRange::prefix("colour/"));
+    let colours = RangeRequest::new(KeyRange::prefix("colour/"));
     for found in client.range(colours, Consistency::Linearizable).await?.kvs {
         println!("{} = {}", found.key.escape_ascii(), found.value.escape_ascii());
     }

@@ -6,7 +6,7 @@
 //! [`bytes::Bytes`].
 //!
 //! Two parts are written by hand, for the services between nodes: the checksum of each message,
-//! [`sealed`], and a message with a limit on its entries, [`append`].
+//! [`checksummed`], and a message with a limit on its entries, [`append`].
 //!
 //! ```
 //! use balsa_proto::etcdserverpb::PutRequest;
@@ -21,13 +21,13 @@
 
 pub mod append;
 #[cfg(feature = "grpc")]
-pub mod gateway;
-pub mod sealed;
+mod checksum_codec;
+pub mod checksummed;
 #[cfg(feature = "grpc")]
-mod sealed_codec;
+pub mod gateway;
 
 #[cfg(feature = "grpc")]
-pub use sealed_codec::{ChecksumCodec, ChecksumDecoder, ChecksumEncoder, broken, checksum_error};
+pub use checksum_codec::{ChecksumCodec, ChecksumDecoder, ChecksumEncoder, broken, checksum_error};
 
 // The crates whose types appear in this crate's signatures.
 #[cfg(feature = "grpc")]

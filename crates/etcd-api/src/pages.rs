@@ -276,7 +276,7 @@ async fn check_health(
 pub async fn read_one_key(pages: &Pages, is_serializable: bool) -> Result<(), Error> {
     let consistency =
         if is_serializable { Consistency::Serializable } else { Consistency::Linearizable };
-    let request = RangeRequest { keys_only: true, ..RangeRequest::of(KeyRange::single("health")) };
+    let request = RangeRequest { keys_only: true, ..RangeRequest::new(KeyRange::single("health")) };
     pages.client.range(request, consistency).await.map(|_| ())
 }
 

@@ -17,7 +17,7 @@ pub fn of_error(error: Error) -> Status {
 }
 
 /// The status for an error in the `Lock` and `Election` services. The code is nearly always
-/// `Unknown`, as in etcd, whose server runs these requests through an internal client that loses
+/// `IndeterminateReason`, as in etcd, whose server runs these requests through an internal client that loses
 /// the codes.
 pub fn of_lock_error(error: Error) -> Status {
     if error == Error::Stopped { of_error(error) } else { Status::unknown(message(&error)) }

@@ -2,7 +2,7 @@
 
 use balsa_kv_statemachine::auth::AuthError;
 use balsa_kv_statemachine::{KvError, ReadError};
-use balsa_raft_driver::request::{NotDone, RequestError, Unknown};
+use balsa_raft_driver::request::{IndeterminateReason, RejectReason, RequestError};
 use balsa_raft_net::ChangeRejection;
 use balsa_raft_replica::{CallError, lacks_leader};
 use balsa_raft_storage::StorageError;
@@ -138,15 +138,16 @@ impl From<CallError> for Error {
             CallError::Request(error) => error,
         };
         match error {
-            RequestError::NotDone(NotDone::Rejected(_)) => Error::TooManyRequests,
-            RequestError::NotDone(NotDone::TooLarge) => Error::TooLarge,
-            RequestError::NotDone(NotDone::NoLeader | NotDone::Replaced | NotDone::TimedOut)
-            | RequestError::Unknown(Unknown::TimedOut | Unknown::SnapshotInstalled) => {
-                Error::TimedOut
-            }
-            RequestError::NotDone(NotDone::Stopping) | RequestError::Unknown(Unknown::Stopping) => {
-                Error::Stopped
-            }
+            RequestError::NotDone(RejectReason::Rejected(_)) => Error::TooManyRequests,
+            RequestError::NotDone(RejectReason::TooLarge) => Error::TooLarge,
+            RequestError::NotDone(
+                RejectReason::NoLeader | RejectReason::Replaced | RejectReason::TimedOut,
+            )
+            | RequestError::Unknown(
+                IndeterminateReason::TimedOut | IndeterminateReason::SnapshotInstalled,
+            ) => Error::TimedOut,
+            RequestError::NotDone(RejectReason::Stopping)
+            | RequestError::Unknown(IndeterminateReason::Stopping) => Error::Stopped,
         }
     }
 }

@@ -29,7 +29,7 @@
 //! // A key with a lease is deleted when the lease ends.
 //! let client = service.client();
 //! let lease = client.grant_lease(Duration::from_secs(60)).await?.lease;
-//! client.put_with(PutRequest { lease, ..PutRequest::of("workers/a", "idle") }).await?;
+//! client.put_with(PutRequest { lease, ..PutRequest::new("workers/a", "idle") }).await?;
 //! assert!(client.get("workers/a").await?.is_some());
 //! client.revoke_lease(lease).await?;
 //! assert!(client.get("workers/a").await?.is_none());
@@ -67,8 +67,8 @@ mod space;
 pub use background::corruption::{CorruptionChecks, Inconsistent, find_inconsistency};
 pub use client::{
     Auth, AuthSettings, Backup, Client, ClientLimits, Cluster, Consistency, ElectionObserver,
-    FormatVersions, Header, HeldLease, HeldLock, LeaseCounts, LeaseTime, Maintenance, NodeActivity,
-    NodeStatus, Watch,
+    FormatVersions, Header, LeaseCounts, LeaseGuard, LeaseTime, LockGuard, Maintenance,
+    NodeActivity, NodeStatus, Watch,
 };
 pub use error::Error;
 pub use memory::MemoryLimit;
@@ -87,8 +87,8 @@ pub use {
 /// accounting for its memory, and many watchers or leases on one stream.
 pub mod server {
     pub use crate::client::{
-        Auditor, Backend, Browsed, Identity, ListRest, LockKey, NodeWatchStream, Renewals, Served,
-        StreamItem, keys_below, network,
+        Auditor, Backend, BrowsePage, Identity, ListRest, LockKey, MeteredResponse,
+        NodeWatchStream, Renewals, StreamItem, keys_below, network,
     };
     pub use crate::memory::{Accounts, Pools, Resources, SMALL_BYTES};
 }

@@ -55,7 +55,7 @@
 //!     index: Index(index),
 //!     kind: EntryKind::COMMAND,
 //!     format: codec::FORMAT,
-//!     payload: codec::encode(&Operation::Put(PutRequest::of("colour", value))),
+//!     payload: codec::encode(&Operation::Put(PutRequest::new("colour", value))),
 //!     request: None,
 //! };
 //! let mut replies = Vec::new();
@@ -63,7 +63,7 @@
 //!
 //! let view = machine.reader().view();
 //! assert_eq!(view.revision(), 3);
-//! let latest = RangeRequest::of(KeyRange::single("colour"));
+//! let latest = RangeRequest::new(KeyRange::single("colour"));
 //! assert_eq!(view.range(&latest)?.kvs[0].value, "blue");
 //! assert_eq!(view.range(&RangeRequest { revision: 2, ..latest })?.kvs[0].value, "green");
 //! # Ok::<(), Box<dyn std::error::Error>>(())
@@ -155,5 +155,7 @@ pub mod auth {
     pub use crate::types::auth::{
         AuthChange, AuthError, AuthEvent, AuthStatus, Caller, ROOT, User,
     };
-    pub use crate::types::permissions::{Access, Need, Permission, Role, needs, needs_of_txn};
+    pub use crate::types::permissions::{
+        Access, Permission, RequiredPermission, Role, needs, needs_of_txn,
+    };
 }

@@ -104,7 +104,7 @@ impl SettingNames {
             add_member: |member| {
                 format!("`Cluster::member_add` with {}", member.peer_urls.join(","))
             },
-            ..raft_replica::SettingNames::BUILDER_METHODS
+            ..balsa_raft_replica::SettingNames::BUILDER_METHODS
         },
         data_dir: "`Builder::data_dir`",
         unchecked_file: "`RestoreSource::UncheckedFile`",

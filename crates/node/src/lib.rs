@@ -28,7 +28,7 @@
 //! let event = changes.next().await.expect("a watch only ends after an error")?;
 //! assert_eq!(event.kv.key, "colour/leaf");
 //!
-//! let colours = RangeRequest::of(KeyRange::prefix("colour/"));
+//! let colours = RangeRequest::new(KeyRange::prefix("colour/"));
 //! assert_eq!(client.range(colours, Consistency::Linearizable).await?.count, 2);
 //! node.stop().await;
 //! # Ok(())
@@ -139,6 +139,6 @@ pub mod kv {
 /// Leases, and the locks and elections that are built on them.
 pub mod lease {
     pub use balsa_kv_service::server::LockKey;
-    pub use balsa_kv_service::{ElectionObserver, HeldLease, HeldLock, LeaseTime};
+    pub use balsa_kv_service::{ElectionObserver, LeaseGuard, LeaseTime, LockGuard};
     pub use balsa_kv_statemachine::{GrantLeaseRequest, GrantLeaseResponse};
 }

@@ -26,7 +26,7 @@
 //! command through its successor. Vectors stand in for the disks, queues for the network, and a
 //! counter for the clock. Any event loop around the core has the same four parts:
 //!
-//! 1. [`Raft::restore`] starts a node from what it has [`Saved`].
+//! 1. [`Raft::restore`] starts a node from what it has [`PersistentState`].
 //! 2. [`Raft::step`] takes one event and returns effects.
 //! 3. The caller performs each effect. Work on the disk or the state machine ends with an event
 //!    that reports its completion; [`Event`] states the contract.
@@ -38,7 +38,7 @@
 //! use balsa_raft_core::bytes::Bytes;
 //! use balsa_raft_core::{
 //!     Config, Effect, Effects, Entry, EntryKind, Event, HardState, Incarnation, Membership,
-//!     Message, NodeId, Proposal, Raft, Reply, RoleName, Saved, SnapshotMeta, Ticket, Time, WriteOp,
+//!     Message, NodeId, Proposal, Raft, Reply, RoleName, PersistentState, SnapshotMeta, Ticket, Time, WriteOp,
 //! };
 //!
 //! struct Node {
@@ -57,7 +57,7 @@
 //!     fn start(id: NodeId, membership: Membership) -> Node {
 //!         // A real node draws a random incarnation at each start.
 //!         let incarnation = Incarnation(id.0);
-//!         let saved = Saved::bootstrap(SnapshotMeta::bootstrap(membership));
+//!         let saved = PersistentState::bootstrap(SnapshotMeta::bootstrap(membership));
 //!         let raft = Raft::restore(Config::new(id, incarnation), saved, Time(0));
 //!         Node {
 //!             raft: raft.expect("the default configuration is valid"),
@@ -254,7 +254,9 @@ pub use entry::{Entry, EntryKind};
 pub use event::{Delivery, Event, Proposal};
 #[cfg(feature = "planted-bugs")]
 pub use invariant::count_broken_invariants;
-pub use log::{BrokenLog, LogSizes, LogSummary, RestoreError, Saved, SnapshotMeta, Write, WriteOp};
+pub use log::{
+    BrokenLog, LogSizes, LogSummary, PersistentState, RestoreError, SnapshotMeta, Write, WriteOp,
+};
 pub use membership::{
     Change, InvalidChange, Leave, Member, Membership, MembershipDecodeError, Step, quorum,
 };

@@ -79,7 +79,7 @@ mod tests {
     use crate::config::Config;
     use crate::effect::{Effect, Effects};
     use crate::event::{Event, Proposal};
-    use crate::log::{Saved, SnapshotMeta};
+    use crate::log::{PersistentState, SnapshotMeta};
     use crate::membership::Membership;
     use crate::message::{Body, Message, Round};
     use crate::types::{Incarnation, Index, NodeId, Position, Term, Ticket, TransferId};
@@ -87,7 +87,7 @@ mod tests {
     fn fresh() -> Raft {
         let config = Config { pre_vote: false, ..Config::new(NodeId(1), Incarnation(1)) };
         let voters = Membership::of_voters([1, 2, 3].map(NodeId));
-        let saved = Saved::bootstrap(SnapshotMeta::bootstrap(voters));
+        let saved = PersistentState::bootstrap(SnapshotMeta::bootstrap(voters));
         Raft::restore(config, saved, Time(0)).expect("restore core")
     }
 

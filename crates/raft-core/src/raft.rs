@@ -11,7 +11,7 @@ use crate::effect::{Effect, Effects, Ignored, Rejection, Reply, RoleName};
 use crate::election::Transfer;
 use crate::event::Event;
 use crate::invariant::invariant;
-use crate::log::{Log, RestoreError, Saved};
+use crate::log::{Log, PersistentState, RestoreError};
 use crate::message::{Body, Message};
 use crate::role::{Follower, Role};
 use crate::snapshot::Snapshots;
@@ -47,7 +47,11 @@ impl Raft {
     ///
     /// If a setting is invalid, or the saved state is inconsistent. The latter means that synced
     /// data was lost, and the node must not rejoin the cluster.
-    pub fn restore(config: Config, saved: Saved, now: Time) -> Result<Raft, RestoreError> {
+    pub fn restore(
+        config: Config,
+        saved: PersistentState,
+        now: Time,
+    ) -> Result<Raft, RestoreError> {
         config.validate().map_err(RestoreError::Config)?;
         saved.check()?;
         let membership = saved.log.membership();

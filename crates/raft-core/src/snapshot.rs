@@ -330,7 +330,7 @@ mod tests {
     use super::*;
     use crate::config::Config;
     use crate::event::Event;
-    use crate::log::Saved;
+    use crate::log::PersistentState;
     use crate::log::WriteOp;
     use crate::membership::Membership;
     use crate::types::{Position, Time};
@@ -338,7 +338,7 @@ mod tests {
     #[test]
     fn the_last_term_and_index_are_valid() {
         let membership = Membership::of_voters([1, 2, 3].map(NodeId));
-        let saved = Saved::bootstrap(SnapshotMeta::bootstrap(membership.clone()));
+        let saved = PersistentState::bootstrap(SnapshotMeta::bootstrap(membership.clone()));
         let config = Config::new(NodeId(1), Incarnation(1));
         let mut raft = Raft::restore(config, saved, Time(0)).expect("restore core");
         let position = Position { term: Term::LAST, index: Index::LAST };

@@ -14,7 +14,7 @@ use balsa_raft_storage::{RawStateMachine, SnapshotStore, StorageError};
 
 use crate::error::Fatal;
 use crate::queues::{ApplyInbox, ApplyItem, Notice, Output, PreparedSnapshot, PurgeBound};
-use crate::request::{Done, NotDone, RequestError, Unknown, Waiter};
+use crate::request::{Completion, IndeterminateReason, RejectReason, RequestError, Waiter};
 
 /// Owns the state machine and the clients that wait for it.
 pub struct ApplyWorker<S: RawStateMachine> {
@@ -143,9 +143,9 @@ impl<S: RawStateMachine> ApplyWorker<S> {
         }
         for (waiter, awaited) in self.waiters.take_all() {
             let error = match awaited {
-                Awaited::Read(_) => RequestError::NotDone(NotDone::Stopping),
+                Awaited::Read(_) => RequestError::NotDone(RejectReason::Stopping),
                 Awaited::Position(_) | Awaited::Forwarded(_) => {
-                    RequestError::Unknown(Unknown::Stopping)
+                    RequestError::Unknown(IndeterminateReason::Stopping)
                 }
             };
             respond(waiter, Err(error), out);
@@ -177,7 +177,7 @@ impl<S: RawStateMachine> ApplyWorker<S> {
                 ApplyItem::ForwardRejected { ticket, reason } => {
                     self.apply(&mut batch, out)?;
                     if let Some(waiter) = self.waiters.take_forwarded(ticket) {
-                        respond(waiter, not_done(NotDone::Rejected(reason)), out);
+                        respond(waiter, not_done(RejectReason::Rejected(reason)), out);
                     }
                 }
                 ApplyItem::Expired(ticket) => {
@@ -251,8 +251,8 @@ impl<S: RawStateMachine> ApplyWorker<S> {
         };
         if let Some(waiter) = waiter {
             let done = match reply {
-                Some(reply) => Done::Written { position: at, reply },
-                None => Done::Changed(at),
+                Some(reply) => Completion::Written { position: at, reply },
+                None => Completion::Changed(at),
             };
             respond(waiter, Ok(done), out);
         }
@@ -267,15 +267,17 @@ impl<S: RawStateMachine> ApplyWorker<S> {
             replaced.extend(self.waiters.take_forwarded_before(at.term));
         }
         for waiter in replaced {
-            respond(waiter, not_done(NotDone::Replaced), out);
+            respond(waiter, not_done(RejectReason::Replaced), out);
         }
     }
 
     fn expire(&mut self, ticket: Ticket, out: &mut Output<S::Reply>) {
         if let Some((waiter, awaited)) = self.waiters.take(ticket) {
             let result = match awaited {
-                Awaited::Read(_) => not_done(NotDone::TimedOut),
-                Awaited::Position(_) | Awaited::Forwarded(_) => unknown(Unknown::TimedOut),
+                Awaited::Read(_) => not_done(RejectReason::TimedOut),
+                Awaited::Position(_) | Awaited::Forwarded(_) => {
+                    unknown(IndeterminateReason::TimedOut)
+                }
             };
             respond(waiter, result, out);
         }
@@ -284,7 +286,7 @@ impl<S: RawStateMachine> ApplyWorker<S> {
     fn serve_reads(&mut self, out: &mut Output<S::Reply>) {
         let index = self.applied.index;
         for waiter in self.waiters.take_readable(index) {
-            respond(waiter, Ok(Done::Readable(index)), out);
+            respond(waiter, Ok(Completion::Readable(index)), out);
         }
     }
 
@@ -357,7 +359,7 @@ impl<S: RawStateMachine> ApplyWorker<S> {
         // The snapshot may include any forwarded write.
         let forwarded = self.waiters.take_all_forwarded();
         for waiter in self.waiters.take_covered(covered).into_iter().chain(forwarded) {
-            respond(waiter, unknown(Unknown::SnapshotInstalled), out);
+            respond(waiter, unknown(IndeterminateReason::SnapshotInstalled), out);
         }
         self.fail_replaced(covered, is_new_term, out);
         self.applied = covered;
@@ -371,16 +373,16 @@ fn forwarded_ticket(entry: &Entry, own: (NodeId, Incarnation)) -> Option<Ticket>
     Some(Ticket(request.counter))
 }
 
-fn respond<R>(waiter: Waiter, result: Result<Done<R>, RequestError>, out: &mut Output<R>) {
+fn respond<R>(waiter: Waiter, result: Result<Completion<R>, RequestError>, out: &mut Output<R>) {
     out.responded.push(waiter.ticket);
     out.outgoing.responses.push(waiter.respond(result));
 }
 
-fn not_done<R>(why: NotDone) -> Result<Done<R>, RequestError> {
+fn not_done<R>(why: RejectReason) -> Result<Completion<R>, RequestError> {
     Err(RequestError::NotDone(why))
 }
 
-fn unknown<R>(why: Unknown) -> Result<Done<R>, RequestError> {
+fn unknown<R>(why: IndeterminateReason) -> Result<Completion<R>, RequestError> {
     Err(RequestError::Unknown(why))
 }
 

@@ -9,7 +9,7 @@ use crate::error::{Fatal, OpenError};
 use crate::queues::{Inboxes, Outgoing, Output, RaftInbox, Worker};
 use crate::recovery::Stores;
 use crate::request::{CallId, PendingCalls, Request, RequestBody, TooManyRequests};
-use crate::workers::{Found, Workers};
+use crate::workers::{RecoveryReport, Workers};
 
 /// All of a node's workers and their inboxes, for the simulator, tests and single-threaded nodes.
 /// The owner runs the workers in any order.
@@ -34,7 +34,7 @@ impl<S: RawStateMachine> Driver<S> {
         config: &DriverConfig,
         stores: Stores<S>,
         now: Time,
-    ) -> Result<(Driver<S>, Found), OpenError> {
+    ) -> Result<(Driver<S>, RecoveryReport), OpenError> {
         let (workers, found) = Workers::open(config, stores, now)?;
         let driver = Driver {
             workers,

@@ -18,7 +18,7 @@
 //! - **The change is atomic.** After a crash the log either has the entry or not. Without it, the
 //!   start can be repeated.
 
-use balsa_raft_core::{Entry, EntryKind, HardState, Membership, NodeId, Saved};
+use balsa_raft_core::{Entry, EntryKind, HardState, Membership, NodeId, PersistentState};
 use balsa_raft_storage::{LogStore, LogWrite};
 
 use crate::error::OpenError;
@@ -27,7 +27,7 @@ use crate::error::OpenError;
 /// match.
 pub(crate) fn force_new_cluster(
     log: &mut dyn LogStore,
-    saved: &mut Saved,
+    saved: &mut PersistentState,
     own: NodeId,
 ) -> Result<(), OpenError> {
     let next = sole_member(saved.log.membership(), own).ok_or(OpenError::NotAMember(own))?;

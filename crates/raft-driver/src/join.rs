@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use balsa_raft_core::{Index, NodeId, PeerState, RoleName, Status, Step, Time, planted};
 use balsa_raft_net::{
-    Application, ClusterView, HandshakeError, JoinRequest, JoinStatus, MemberStatus, Newcomer,
+    Application, ClusterView, EmptyNode, HandshakeError, JoinRequest, JoinStatus, MemberStatus,
     NodeReport,
 };
 use bytes::Bytes;
@@ -46,7 +46,7 @@ pub enum Discovery<'a> {
         member: NodeId,
     },
     /// Bootstrap a cluster with these voters.
-    Bootstrap(Vec<&'a Newcomer>),
+    Bootstrap(Vec<&'a EmptyNode>),
     /// No cluster is running: probe again.
     NotFound,
     /// The addresses lead to more than one cluster: probe again.
@@ -73,7 +73,7 @@ pub enum Mistake<'a> {
 /// A node bootstraps only if every address has reported that it has no data. Silence proves
 /// nothing: the cluster may be down or cut off, and there would be two once it returns.
 pub fn find_cluster<'a>(
-    node: &Newcomer,
+    node: &EmptyNode,
     may_bootstrap: bool,
     probes: &'a [Probe],
 ) -> Discovery<'a> {
@@ -113,7 +113,7 @@ pub fn find_cluster<'a>(
 
 /// All nodes vote from the start. If the first one began alone, it would acknowledge writes that are
 /// on a single disk, and after losing that disk it would find only empty nodes again.
-fn bootstrap<'a>(node: &Newcomer, voters: Vec<&'a Newcomer>) -> Discovery<'a> {
+fn bootstrap<'a>(node: &EmptyNode, voters: Vec<&'a EmptyNode>) -> Discovery<'a> {
     let mut ids = BTreeSet::new();
     let mut names = BTreeSet::new();
     let mut urls = BTreeSet::new();
@@ -131,7 +131,7 @@ fn bootstrap<'a>(node: &Newcomer, voters: Vec<&'a Newcomer>) -> Discovery<'a> {
     Discovery::Bootstrap(voters)
 }
 
-fn compare<'a>(node: &Newcomer, application: Application, token: &'a str) -> Option<Mistake<'a>> {
+fn compare<'a>(node: &EmptyNode, application: Application, token: &'a str) -> Option<Mistake<'a>> {
     if application != node.application {
         return Some(Mistake::OtherApplication(application));
     }

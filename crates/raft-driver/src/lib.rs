@@ -78,7 +78,7 @@
 //!                 drivers[to.0 as usize - 1].deliver(event);
 //!             }
 //!             for response in outgoing.responses {
-//!                 if let Done::Written { reply, .. } = response.result? {
+//!                 if let Completion::Written { reply, .. } = response.result? {
 //!                     return Ok(reply);
 //!                 }
 //!             }
@@ -131,7 +131,7 @@ pub use error::{Fatal, OpenError};
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
 pub use queues::Worker;
-pub use workers::{AnyWorker, Found, Workers};
+pub use workers::{AnyWorker, RecoveryReport, Workers};
 
 // The crates whose types appear in this crate's signatures.
 pub use {

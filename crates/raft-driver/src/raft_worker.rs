@@ -41,8 +41,8 @@ use bytes::Bytes;
 
 use crate::queues::{ApplyItem, FetchItem, Notice, Output, RaftInbox};
 use crate::request::{
-    Done, LogTail, MAX_COMMAND_BYTES, NotDone, Request, RequestBody, RequestError, Response,
-    Unknown, Waiter,
+    Completion, IndeterminateReason, LogTail, MAX_COMMAND_BYTES, RejectReason, Request,
+    RequestBody, RequestError, Response, Waiter,
 };
 
 /// Owns the core, and the requests that wait for it.
@@ -172,7 +172,7 @@ impl RaftWorker {
     /// Fails all clients waiting here, because the node is stopping. The apply worker fails its
     /// own.
     pub fn abandon<R>(&mut self, inbox: &mut RaftInbox, out: &mut Output<R>) {
-        let stopping = RequestError::NotDone(NotDone::Stopping);
+        let stopping = RequestError::NotDone(RejectReason::Stopping);
         for Request { call, .. } in inbox.requests.drain(..) {
             out.outgoing.responses.push(Response { call, result: Err(stopping) });
         }
@@ -184,7 +184,7 @@ impl RaftWorker {
                 PendingRequest::Entry(waiter)
                 | PendingRequest::Commit(waiter)
                 | PendingRequest::Transfer(waiter) => {
-                    (waiter, RequestError::Unknown(Unknown::Stopping))
+                    (waiter, RequestError::Unknown(IndeterminateReason::Stopping))
                 }
                 PendingRequest::Forwarded(..) | PendingRequest::StorageIds => continue,
             };
@@ -309,20 +309,20 @@ impl RaftWorker {
             let ticket = self.requests.next_ticket();
             let client = Waiter { ticket, call };
             let rejection = match &body {
-                _ if self.is_stopping => Some(NotDone::Stopping),
-                _ if deadline <= now => Some(NotDone::TimedOut),
+                _ if self.is_stopping => Some(RejectReason::Stopping),
+                _ if deadline <= now => Some(RejectReason::TimedOut),
                 RequestBody::Write { format, .. } | RequestBody::Commit { format, .. }
                     if !self.command_formats.contains(format) =>
                 {
-                    Some(NotDone::Rejected(Rejection::UnknownFormat))
+                    Some(RejectReason::Rejected(Rejection::UnknownFormat))
                 }
                 RequestBody::Write { payload, .. } if payload.len() > MAX_COMMAND_BYTES => {
-                    Some(NotDone::TooLarge)
+                    Some(RejectReason::TooLarge)
                 }
                 RequestBody::Commit { payloads, .. }
                     if payloads.iter().any(|payload| payload.len() > MAX_COMMAND_BYTES) =>
                 {
-                    Some(NotDone::TooLarge)
+                    Some(RejectReason::TooLarge)
                 }
                 _ => None,
             };
@@ -386,7 +386,7 @@ impl RaftWorker {
     /// before the frame is sent, and thus before the entry is applied.
     fn forward<R>(&mut self, client: Waiter, format: u8, payload: Bytes, out: &mut Output<R>) {
         let Some(leader) = self.leader else {
-            let error = RequestError::NotDone(NotDone::NoLeader);
+            let error = RequestError::NotDone(RejectReason::NoLeader);
             self.requests.remove_deadline(client.ticket);
             out.outgoing.responses.push(client.respond(Err(error)));
             return;
@@ -410,7 +410,7 @@ impl RaftWorker {
             if is_same_term && let Some(PendingRequest::Commit(client)) = self.requests.take(ticket)
             {
                 self.requests.remove_deadline(ticket);
-                out.outgoing.responses.push(client.respond(Ok(Done::Committed(position))));
+                out.outgoing.responses.push(client.respond(Ok(Completion::Committed(position))));
             }
         }
     }
@@ -424,13 +424,13 @@ impl RaftWorker {
                     continue;
                 }
                 Some(PendingRequest::Read(client) | PendingRequest::ReadLog(client, _)) => {
-                    (client, RequestError::NotDone(NotDone::TimedOut))
+                    (client, RequestError::NotDone(RejectReason::TimedOut))
                 }
                 Some(
                     PendingRequest::Entry(client)
                     | PendingRequest::Commit(client)
                     | PendingRequest::Transfer(client),
-                ) => (client, RequestError::Unknown(Unknown::TimedOut)),
+                ) => (client, RequestError::Unknown(IndeterminateReason::TimedOut)),
                 Some(PendingRequest::Forwarded(..) | PendingRequest::StorageIds) => {
                     panic!("only requests of this node's clients have deadlines");
                 }
@@ -542,7 +542,7 @@ impl RaftWorker {
                 let entries = self.raft.committed_after(after.max(self.applied)).cloned().collect();
                 let tail = LogTail { read_index, entries };
                 self.requests.remove_deadline(ticket);
-                out.outgoing.responses.push(client.respond(Ok(Done::Log(tail))));
+                out.outgoing.responses.push(client.respond(Ok(Completion::Log(tail))));
             }
             Some(PendingRequest::Commit(client)) => {
                 let Reply::Accepted(position) = reply else {
@@ -575,15 +575,15 @@ impl RaftWorker {
                 out.apply.push(ApplyItem::AwaitRead { index, waiter: client });
                 return;
             }
-            Reply::ReadAt(_) => Ok(Done::Readable(self.applied)),
-            Reply::Transferred(to) => Ok(Done::Transferred(to)),
+            Reply::ReadAt(_) => Ok(Completion::Readable(self.applied)),
+            Reply::Transferred(to) => Ok(Completion::Transferred(to)),
             Reply::Rejected { reason, leader } => Err(match reason {
                 // The other node may still win the election that the transfer started.
-                Rejection::TransferTimedOut => RequestError::Unknown(Unknown::TimedOut),
+                Rejection::TransferTimedOut => RequestError::Unknown(IndeterminateReason::TimedOut),
                 Rejection::NotLeader if leader.is_none() => {
-                    RequestError::NotDone(NotDone::NoLeader)
+                    RequestError::NotDone(RejectReason::NoLeader)
                 }
-                reason => RequestError::NotDone(NotDone::Rejected(reason)),
+                reason => RequestError::NotDone(RejectReason::Rejected(reason)),
             }),
         };
         self.requests.remove_deadline(client.ticket);

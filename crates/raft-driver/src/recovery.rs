@@ -16,7 +16,7 @@
 
 use std::sync::Arc;
 
-use balsa_raft_core::{Index, LogSummary, Position, RestoreError, Saved, SnapshotMeta};
+use balsa_raft_core::{Index, LogSummary, PersistentState, Position, RestoreError, SnapshotMeta};
 use balsa_raft_storage::{
     LogStore, LogWrite, RawStateMachine, RecoveredLog, SnapshotStore, StorageError,
 };
@@ -38,7 +38,7 @@ pub struct Stores<S> {
 #[derive(Debug)]
 pub struct Recovered {
     /// For [`balsa_raft_core::Raft::restore`].
-    pub saved: Saved,
+    pub saved: PersistentState,
     /// How far the log may be purged now.
     pub purge_bound: PurgeBound,
     /// Whether the log was reset, since a crash had interrupted the installation of a snapshot.
@@ -80,7 +80,7 @@ pub fn recover<S: RawStateMachine>(stores: &mut Stores<S>) -> Result<Recovered, 
     let purge_bound = PurgeBound { durable: stores.machine.durable()?, snapshot: newest };
     let applied = applied.index;
     let snapshot = newest.min(applied);
-    let saved = Saved { hard_state, log, applied, committed, snapshot };
+    let saved = PersistentState { hard_state, log, applied, committed, snapshot };
     Ok(Recovered { saved, purge_bound, finished_install, cut_off_bytes })
 }
 

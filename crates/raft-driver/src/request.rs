@@ -89,12 +89,12 @@ pub struct Response<R> {
     /// The request's id.
     pub call: CallId,
     /// The outcome.
-    pub result: Result<Done<R>, RequestError>,
+    pub result: Result<Completion<R>, RequestError>,
 }
 
 /// The result of a successful request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Done<R> {
+pub enum Completion<R> {
     /// The command is durable on a majority and applied here.
     Written {
         /// Its entry.
@@ -129,11 +129,11 @@ pub struct LogTail {
 pub enum RequestError {
     /// The request was not performed and never will be. The client may safely retry.
     #[error("not done: {0}")]
-    NotDone(NotDone),
+    NotDone(RejectReason),
     /// The request may have been performed, or may still be. The client should read the state to
     /// find out before retrying.
     #[error("the outcome is unknown: {0}")]
-    Unknown(Unknown),
+    Unknown(IndeterminateReason),
 }
 
 /// The maximum size of a command, in bytes. A larger one would not fit into a message between
@@ -142,7 +142,7 @@ pub const MAX_COMMAND_BYTES: usize = balsa_raft_net::codec::MAX_CONTENT_BYTES;
 
 /// Why a request was definitely not performed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NotDone {
+pub enum RejectReason {
     /// No leader is known.
     #[error("there is no leader; try again later")]
     NoLeader,
@@ -165,7 +165,7 @@ pub enum NotDone {
 
 /// Why the outcome of a request is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unknown {
+pub enum IndeterminateReason {
     /// The deadline has passed.
     #[error("request timed out")]
     TimedOut,
@@ -188,7 +188,7 @@ pub struct Waiter {
 
 impl Waiter {
     /// Builds this client's response.
-    pub fn respond<R>(self, result: Result<Done<R>, RequestError>) -> Response<R> {
+    pub fn respond<R>(self, result: Result<Completion<R>, RequestError>) -> Response<R> {
         Response { call: self.call, result }
     }
 }

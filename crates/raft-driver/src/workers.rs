@@ -30,7 +30,7 @@ pub struct Workers<S: RawStateMachine> {
 
 /// What recovery found and repaired at startup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct RecoveryReport {
     /// Whether a crash had interrupted the installation of a snapshot. It is complete now.
     pub finished_install: bool,
     /// The size of an incomplete last write group that the log store truncated. Such a group was
@@ -55,7 +55,7 @@ impl<S: RawStateMachine> Workers<S> {
         config: &DriverConfig,
         mut stores: Stores<S>,
         now: Time,
-    ) -> Result<(Workers<S>, Found), OpenError> {
+    ) -> Result<(Workers<S>, RecoveryReport), OpenError> {
         config.check_messages()?;
         let own = (config.raft.id, config.raft.incarnation);
         let recovered = recover(&mut stores)?;
@@ -65,7 +65,8 @@ impl<S: RawStateMachine> Workers<S> {
         }
         let raft = Raft::restore(config.raft.clone(), saved, now)?;
         let Status { base, last, hard_state, .. } = raft.status();
-        let found = Found { finished_install, cut_off_bytes, base, last, term: hard_state.term };
+        let found =
+            RecoveryReport { finished_install, cut_off_bytes, base, last, term: hard_state.term };
         let Stores { log, machine, snapshots } = stores;
         let reader = log.reader();
         let unflushed = config.limits.unflushed_bytes;

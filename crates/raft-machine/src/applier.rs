@@ -1,6 +1,6 @@
 //! Runs a [`StateMachine`] on raw log entries.
 //!
-//! A snapshot has two files: the machine's own stream, and the rows of the [`Ledger`].
+//! A snapshot has two files: the machine's own stream, and the rows of the [`ReplyTable`].
 
 use std::io::{self, BufWriter, Read, Write};
 use std::ops::RangeInclusive;
@@ -12,20 +12,20 @@ use balsa_raft_storage::{
 use bytes::{Buf, Bytes};
 
 use crate::decode;
-use crate::ledger::{Ledger, Outcome};
+use crate::reply_table::{Outcome, ReplyTable};
 use crate::session::{BARE_FORMAT, FORMAT, Proposal};
 use crate::state_machine::{Batch, BoxError, Row, SnapshotWriter, StateMachine};
 
 const STATE_FILE: &str = "replicated-state";
 /// Snapshots of version 0.1 lack this file.
-const LEDGER_FILE: &str = "replicated-rows";
+const TABLE_FILE: &str = "replicated-rows";
 /// How many bytes of a snapshot are read or written at a time.
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// A [`StateMachine`] with its reply table, as the [`RawStateMachine`] that a driver runs.
 pub struct Applier<S> {
     state: S,
-    ledger: Ledger,
+    table: ReplyTable,
     /// The applied index at the last flush.
     flushed: Index,
     install_unfinished: bool,
@@ -44,14 +44,14 @@ impl<S: StateMachine> Applier<S> {
         newest_snapshot: Option<Position>,
     ) -> Result<Applier<S>, StorageError> {
         let rows = if S::IN_MEMORY { Vec::new() } else { state.rows().map_err(failed("read"))? };
-        let stored = (!rows.is_empty()).then(|| Ledger::from_rows(rows).map_err(invalid_rows));
+        let stored = (!rows.is_empty()).then(|| ReplyTable::from_rows(rows).map_err(invalid_rows));
         let stored = stored.transpose()?.filter(|it| it.applied.position.index > Index::ZERO);
-        let ledger = stored.unwrap_or_else(|| Ledger::new(bootstrap));
+        let table = stored.unwrap_or_else(|| ReplyTable::new(bootstrap));
         // No mark is stored. A state that is exactly the newest snapshot counts as just installed,
         // and recovery then checks whether the log still has to be reset.
-        let install_unfinished = newest_snapshot == Some(ledger.applied.position);
+        let install_unfinished = newest_snapshot == Some(table.applied.position);
         let mut applier =
-            Applier { state, flushed: ledger.applied.position.index, ledger, install_unfinished };
+            Applier { state, flushed: table.applied.position.index, table, install_unfinished };
         applier.store_all_rows()?;
         Ok(applier)
     }
@@ -63,26 +63,26 @@ impl<S: StateMachine> Applier<S> {
 
     /// The index of the last applied entry.
     pub fn applied_index(&self) -> Index {
-        self.ledger.applied.position.index
+        self.table.applied.position.index
     }
 
     /// The size of the reply table, as it counts toward its limit.
     pub fn table_bytes(&self) -> u64 {
-        self.ledger.bytes()
+        self.table.bytes()
     }
 
-    /// Makes the machine's rows equal to the ledger, and verifies them. A machine that kept its data
+    /// Makes the machine's rows equal to the reply table, and verifies them. A machine that kept its data
     /// but not the rows would apply the log twice after a restart.
     fn store_all_rows(&mut self) -> Result<(), StorageError> {
         if S::IN_MEMORY {
             return Ok(());
         }
-        self.ledger.track_changes(self.state.rows().map_err(failed("read"))?);
+        self.table.track_changes(self.state.rows().map_err(failed("read"))?);
         self.apply(&[], &|_| false, &mut Vec::new())?;
         let mut stored = self.state.rows().map_err(failed("read"))?;
         stored.sort_unstable();
         let stored = stored.into_iter().map(|(key, row)| (key, Bytes::from(row)));
-        if stored.eq(self.ledger.rows()) {
+        if stored.eq(self.table.rows()) {
             Ok(())
         } else {
             Err(invalid_rows("they differ from what was just stored".into()))
@@ -98,7 +98,7 @@ impl<S: StateMachine> RawStateMachine for Applier<S> {
     }
 
     fn applied(&self) -> SnapshotMeta {
-        self.ledger.applied.clone()
+        self.table.applied.clone()
     }
 
     fn durable(&self) -> Result<Index, StorageError> {
@@ -115,7 +115,7 @@ impl<S: StateMachine> RawStateMachine for Applier<S> {
         // All commands are decoded first, so that a batch with an unknown command changes nothing.
         let proposals = entries.iter().map(proposal_in::<S>).collect::<Result<_, _>>()?;
         let expected = outcomes.len() + entries.len();
-        let batch = Batch { ledger: &mut self.ledger, entries, proposals, outcomes };
+        let batch = Batch { table: &mut self.table, entries, proposals, outcomes };
         self.state.apply_batch(batch).map_err(failed("apply a batch to"))?;
         if outcomes.len() < expected {
             let why = "`apply_batch` must call `Batch::apply`, and return its error";
@@ -132,8 +132,8 @@ impl<S: StateMachine> RawStateMachine for Applier<S> {
 
     fn prepare_snapshot(&mut self) -> Result<Box<dyn SnapshotJob>, StorageError> {
         let write_state = self.state.prepare_snapshot().map_err(failed("take a snapshot of"))?;
-        let rows = self.ledger.rows();
-        planted!(SnapshotOmitsReplies, let rows = Ledger::new(self.applied()).rows());
+        let rows = self.table.rows();
+        planted!(SnapshotOmitsReplies, let rows = ReplyTable::new(self.applied()).rows());
         Ok(Box::new(Snapshot { write_state, rows, applied: self.applied() }))
     }
 
@@ -144,12 +144,12 @@ impl<S: StateMachine> RawStateMachine for Applier<S> {
             self.state.restore_snapshot(&mut stream)?;
             io::copy(&mut stream, &mut io::sink())?;
             if stream.rows.is_empty() {
-                Ok(Ledger::new(applied.clone()))
+                Ok(ReplyTable::new(applied.clone()))
             } else {
-                Ledger::from_rows(decode::<Vec<Row>>(&stream.rows)?)
+                ReplyTable::from_rows(decode::<Vec<Row>>(&stream.rows)?)
             }
         };
-        self.ledger = restore().map_err(failed("restore a snapshot into"))?;
+        self.table = restore().map_err(failed("restore a snapshot into"))?;
         self.install_unfinished = true;
         // After a crash before this, the machine has the snapshot's rows, or older ones or none. In
         // the last two cases the next start restores the snapshot again.
@@ -209,7 +209,7 @@ struct Snapshot {
 impl SnapshotJob for Snapshot {
     fn run(self: Box<Self>, sink: &mut dyn SnapshotSink) -> Result<SnapshotMeta, StorageError> {
         let rows: Vec<_> = self.rows.iter().map(|(key, row)| (key, &row[..])).collect();
-        sink.begin_file(LEDGER_FILE)?;
+        sink.begin_file(TABLE_FILE)?;
         sink.write(&postcard::to_stdvec(&rows).expect("rows are encodable"))?;
         sink.begin_file(STATE_FILE)?;
         let mut out = BufWriter::with_capacity(CHUNK_BYTES, SinkStream(sink));
@@ -231,7 +231,7 @@ impl Write for SinkStream<'_> {
     }
 }
 
-/// Reads the machine's file of a snapshot, and collects the ledger's file on the way.
+/// Reads the machine's file of a snapshot, and collects the reply table's file on the way.
 struct StateStream<'a> {
     source: &'a mut dyn SnapshotSource,
     chunk: Bytes,
@@ -246,7 +246,7 @@ impl Read for StateStream<'_> {
             };
             match chunk.file.as_str() {
                 STATE_FILE => self.chunk = chunk.bytes,
-                LEDGER_FILE => self.rows.extend_from_slice(&chunk.bytes),
+                TABLE_FILE => self.rows.extend_from_slice(&chunk.bytes),
                 file => {
                     let why = format!("it has an unknown file {file:?}: upgrade this node");
                     return Err(io::Error::other(why));

@@ -49,18 +49,18 @@
 //! ```
 
 mod applier;
-mod ledger;
 #[cfg(feature = "planted-bugs")]
 mod planted;
 mod replicated;
+mod reply_table;
 mod session;
 mod state_machine;
 
 pub use applier::Applier;
-pub use ledger::Outcome;
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
 pub use replicated::Replicated;
+pub use reply_table::Outcome;
 pub use session::{Commands, FORMAT, PendingWrite, Session};
 pub use state_machine::{Batch, BoxError, Row, RowChanges, SnapshotWriter, StateMachine};
 

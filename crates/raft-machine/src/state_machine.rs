@@ -7,7 +7,7 @@ use balsa_raft_core::{Entry, Index};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::ledger::{Ledger, Outcome};
+use crate::reply_table::{Outcome, ReplyTable};
 use crate::session::Proposal;
 
 /// Any error of a state machine.
@@ -168,7 +168,7 @@ pub trait StateMachine: Send + Sync + Sized + 'static {
 
 /// Committed commands that a [`StateMachine`] applies in one transaction.
 pub struct Batch<'a, S: StateMachine> {
-    pub(crate) ledger: &'a mut Ledger,
+    pub(crate) table: &'a mut ReplyTable,
     pub(crate) entries: &'a [Entry],
     /// One item for each entry.
     pub(crate) proposals: Vec<Option<Proposal<S::Command>>>,
@@ -179,7 +179,7 @@ impl<S: StateMachine> Batch<'_, S> {
     /// The log index that the state has reached after this batch. Nodes split the log into
     /// different batches, so it must not influence a command.
     pub fn last_index(&self) -> Index {
-        self.entries.last().map_or(self.ledger.applied.position.index, |entry| entry.index)
+        self.entries.last().map_or(self.table.applied.position.index, |entry| entry.index)
     }
 
     /// Calls `apply` for each command, in order, and skips retries of commands that were already
@@ -193,11 +193,11 @@ impl<S: StateMachine> Batch<'_, S> {
         mut apply: impl FnMut(S::Command) -> Result<S::Reply, BoxError>,
     ) -> Result<RowChanges, BoxError> {
         for (entry, proposal) in self.entries.iter().zip(self.proposals) {
-            balsa_raft_storage::advance(&mut self.ledger.applied, entry);
-            let outcome = proposal.map(|proposal| self.ledger.apply(proposal, &mut apply));
+            balsa_raft_storage::advance(&mut self.table.applied, entry);
+            let outcome = proposal.map(|proposal| self.table.apply(proposal, &mut apply));
             self.outcomes.push(outcome.transpose()?);
         }
-        Ok(RowChanges(self.ledger.take_changes().into_iter()))
+        Ok(RowChanges(self.table.take_changes().into_iter()))
     }
 }
 

@@ -29,7 +29,7 @@ pub struct MemberStatus {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeReport {
     /// It has no data, and is looking for its cluster.
-    Empty(Newcomer),
+    Empty(EmptyNode),
     /// It has data, and is checking whether it may start.
     Waiting(ClusterView),
     /// Its replica is running.
@@ -38,7 +38,7 @@ pub enum NodeReport {
 
 /// A node with an empty data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Newcomer {
+pub struct EmptyNode {
     /// What it replicates.
     pub application: Application,
     /// Its cluster token.

@@ -128,7 +128,8 @@ pub use runtime::{NodeRuntime, OwnedRuntime};
 pub use settings::{SettingNames, Settings, StartMode};
 pub use start::{Opened, StartReport, Started};
 pub use workers::{
-    CallError, Ending, Guard, Leadership, Observer, Span, TRACE_TARGET, Threads, Trace, Unobserved,
+    CallError, Ending, Guard, Leadership, NoopObserver, Observer, Span, TRACE_TARGET, Threads,
+    Trace,
 };
 
 /// For the tests of this crate, which run the workers on failing stores.

@@ -2,7 +2,7 @@
 //! `planted-bugs`; see [`balsa_raft_core::plant`].
 
 use balsa_raft_core::NodeId;
-use balsa_raft_net::Newcomer;
+use balsa_raft_net::EmptyNode;
 
 /// A bug that only the simulation of whole nodes can find; see `docs/known-failures.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +36,6 @@ impl Bug {
 }
 
 /// [`Bug::BootstrapsAsOnlyVoter`].
-pub(crate) fn only<'a>(node: NodeId, voters: &'a [&'a Newcomer]) -> &'a [&'a Newcomer] {
+pub(crate) fn only<'a>(node: NodeId, voters: &'a [&'a EmptyNode]) -> &'a [&'a EmptyNode] {
     voters.iter().find(|voter| voter.id == node).map_or(voters, std::slice::from_ref)
 }

@@ -15,7 +15,7 @@ use crate::environment::{Environment, Executor};
 use crate::error::StartError;
 use crate::membership::{self, ChangePolicy, InitialMember};
 use crate::space::DiskReserve;
-use crate::workers::{Observer, Threads, Unobserved};
+use crate::workers::{NoopObserver, Observer, Threads};
 
 /// The token of a cluster that was given none, as in etcd.
 pub(crate) const DEFAULT_TOKEN: &str = "etcd-cluster";
@@ -183,7 +183,7 @@ impl Default for Settings {
             log_store: None,
             snapshot_store: None,
             transport: TransportSettings::default(),
-            observer: Arc::new(Unobserved),
+            observer: Arc::new(NoopObserver),
         }
     }
 }

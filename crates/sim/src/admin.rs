@@ -5,7 +5,7 @@ use std::fmt;
 
 use balsa_kv_statemachine::Reply;
 use balsa_raft_core::{Change, NodeId, Term};
-use balsa_raft_driver::request::{Done, RequestError};
+use balsa_raft_driver::request::{Completion, RequestError};
 
 /// A membership change or a leader transfer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,19 +34,23 @@ pub struct AdminResponse {
     /// The node's term when the request was submitted.
     pub request_term: Term,
     /// The result.
-    pub result: Result<Done<Reply>, RequestError>,
+    pub result: Result<Completion<Reply>, RequestError>,
 }
 
 impl fmt::Display for AdminResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let AdminResponse { request, result, .. } = self;
         match result {
-            Ok(Done::Written { position, .. }) => write!(f, "{request}: written at {position}"),
-            Ok(Done::Readable(index)) => write!(f, "{request}: readable at {index}"),
-            Ok(Done::Log(tail)) => write!(f, "{request}: committed up to {}", tail.read_index),
-            Ok(Done::Committed(position)) => write!(f, "{request}: committed at {position}"),
-            Ok(Done::Changed(position)) => write!(f, "{request}: done by {position}"),
-            Ok(Done::Transferred(to)) => write!(f, "{request}: {to} leads"),
+            Ok(Completion::Written { position, .. }) => {
+                write!(f, "{request}: written at {position}")
+            }
+            Ok(Completion::Readable(index)) => write!(f, "{request}: readable at {index}"),
+            Ok(Completion::Log(tail)) => {
+                write!(f, "{request}: committed up to {}", tail.read_index)
+            }
+            Ok(Completion::Committed(position)) => write!(f, "{request}: committed at {position}"),
+            Ok(Completion::Changed(position)) => write!(f, "{request}: done by {position}"),
+            Ok(Completion::Transferred(to)) => write!(f, "{request}: {to} leads"),
             Err(error) => write!(f, "{request}: {error}"),
         }
     }

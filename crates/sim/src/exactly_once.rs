@@ -20,7 +20,7 @@ use std::time::Duration;
 use balsa_raft_core::{Config, Incarnation, Index, Membership, NodeId, Random, SnapshotMeta, Time};
 use balsa_raft_driver::queues::Notice;
 use balsa_raft_driver::recovery::Stores;
-use balsa_raft_driver::request::{CallId, Done, RequestBody, RequestError, Response};
+use balsa_raft_driver::request::{CallId, Completion, RequestBody, RequestError, Response};
 use balsa_raft_driver::{Driver, DriverConfig, Worker};
 use balsa_raft_machine::{
     Applier, Batch, BoxError, Commands, FORMAT, Outcome, PendingWrite, Row, Session,
@@ -393,17 +393,17 @@ impl World<'_> {
         // Once the faults have ended, every write must get its outcome.
         let may_give_up = self.now < Time(0).after(CHAOS);
         let is_finished = match response.result {
-            Ok(Done::Written { reply: Outcome::Applied(replies), .. }) => {
+            Ok(Completion::Written { reply: Outcome::Applied(replies), .. }) => {
                 self.counts.applied += 1;
                 self.replies.insert(call.command, replies[0]);
                 true
             }
-            Ok(Done::Written { reply: Outcome::Duplicate(replies), .. }) => {
+            Ok(Completion::Written { reply: Outcome::Duplicate(replies), .. }) => {
                 self.counts.duplicates += 1;
                 self.replies.insert(call.command, replies[0]);
                 true
             }
-            Ok(Done::Written { reply: Outcome::Expired, .. }) if call.write.is_in_doubt() => {
+            Ok(Completion::Written { reply: Outcome::Expired, .. }) if call.write.is_in_doubt() => {
                 self.counts.expired += 1;
                 true
             }
@@ -411,7 +411,8 @@ impl World<'_> {
                 call.write.set_in_doubt();
                 may_give_up && self.rng.one_in(20)
             }
-            Ok(Done::Written { reply: Outcome::Expired, .. }) | Err(RequestError::NotDone(_)) => {
+            Ok(Completion::Written { reply: Outcome::Expired, .. })
+            | Err(RequestError::NotDone(_)) => {
                 let gives_up = may_give_up && self.rng.one_in(50);
                 if gives_up && !call.write.is_in_doubt() {
                     self.not_done.insert(call.command);

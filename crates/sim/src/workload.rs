@@ -311,7 +311,7 @@ impl Generator {
             let last = match self.rng.below(4) {
                 // If the key does not exist, the whole transaction fails.
                 0 => {
-                    let kept = PutRequest::of(other.clone(), "");
+                    let kept = PutRequest::new(other.clone(), "");
                     RequestOp::Put(PutRequest { ignore_value: true, prev_kv: true, ..kept })
                 }
                 1 => RequestOp::Txn(TxnRequest {
@@ -324,7 +324,7 @@ impl Generator {
             success.push(last);
         }
         let failure = vec![
-            RequestOp::Range(RangeRequest::of(KeyRange::single(key))),
+            RequestOp::Range(RangeRequest::new(KeyRange::single(key))),
             RequestOp::DeleteRange(tag.delete(&other)),
         ];
         TxnRequest { compare: vec![compare], success, failure }
@@ -338,7 +338,7 @@ impl Generator {
         };
         let older = self.rng.one_in(5);
         let read_revision = if older { (revision - self.rng.below(15) as i64).max(1) } else { 0 };
-        let request = RangeRequest { revision: read_revision, ..RangeRequest::of(range) };
+        let request = RangeRequest { revision: read_revision, ..RangeRequest::new(range) };
         if request.range.is_single() || self.rng.one_in(2) {
             return request;
         }
@@ -413,7 +413,7 @@ impl Tag {
     pub(crate) fn put(self, key: Bytes, length: usize) -> PutRequest {
         let mut value = self.0.to_string().into_bytes();
         value.resize(length.max(value.len()), b'.');
-        PutRequest::of(key, value)
+        PutRequest::new(key, value)
     }
 
     /// Deletes one key. The request uses the range from `key` to `key + "\0" + tag`, which carries

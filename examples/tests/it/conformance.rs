@@ -16,7 +16,7 @@ use balsa_raft_storage::{
     LogDirectory, LogFactory, LogStore, RawStateMachine, SnapshotStore, StorageError,
 };
 use bytes::Bytes;
-use own_parts::{Counters, FileLogFactory, counters};
+use custom_storage::{Counters, FileLogFactory, counters};
 
 /// A simulated disk.
 struct Disk {

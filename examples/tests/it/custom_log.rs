@@ -8,7 +8,7 @@ use balsa_node::backup::{self, RestoreSource, StoppedMember};
 use balsa_node::config::ClientLimits;
 use balsa_testkit::election::LONG_TIMEOUT;
 use balsa_testkit::wait::STEP_TIMEOUT;
-use own_parts::FileLogFactory;
+use custom_storage::FileLogFactory;
 
 #[tokio::test]
 async fn a_custom_log_is_recorded_exported_and_restored() {

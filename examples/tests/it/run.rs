@@ -28,7 +28,7 @@ fn three_nodes_run_in_one_process() {
 
 #[test]
 fn the_custom_parts_keep_their_data_over_a_restart() {
-    let lines = run(env!("CARGO_BIN_EXE_own_parts"));
+    let lines = run(env!("CARGO_BIN_EXE_custom_storage"));
     assert!(lines.contains(&"run 1 begins with 0 visits".to_owned()), "{lines:?}");
     assert!(lines.contains(&"run 2 begins with 3 visits".to_owned()), "{lines:?}");
     assert_eq!(lines.last().map(String::as_str), Some("run 2 ended: stopped"));

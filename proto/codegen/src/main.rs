@@ -11,7 +11,7 @@ use prost::Message;
 use prost_types::FileDescriptorSet;
 
 /// The package of the services between nodes. Their messages have checksums.
-const SEALED: &str = "balsa.raft.v1";
+const CHECKSUMMED: &str = "balsa.raft.v1";
 
 const ONLY_WITH_GRPC: &str = r#"#[cfg(feature = "grpc")]"#;
 
@@ -38,11 +38,12 @@ fn main() -> Result<(), Box<dyn Error>> {
         .out_dir(output)
         .client_mod_attribute(".", ONLY_WITH_GRPC)
         .server_mod_attribute(".", ONLY_WITH_GRPC);
-    let (sealed, plain) = descriptors.file.into_iter().partition(|file| file.package() == SEALED);
+    let (checksummed, plain) =
+        descriptors.file.into_iter().partition(|file| file.package() == CHECKSUMMED);
     services.clone().compile_fds_with_config(FileDescriptorSet { file: plain }, messages())?;
     services
         .codec_path("crate::ChecksumCodec")
-        .compile_fds_with_config(FileDescriptorSet { file: sealed }, messages())?;
+        .compile_fds_with_config(FileDescriptorSet { file: checksummed }, messages())?;
     Ok(())
 }
 

@@ -23,10 +23,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
+use balsa_console::Mode;
 use balsa_proto::balsa::monitor::v1::MembersRequest;
 use balsa_proto::gateway::{GATEWAY_ROUTES, http_status};
 use bytes::Bytes;
-use console::Mode;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full, Limited, StreamBody};
 use hyper::body::{Frame, Incoming};
@@ -89,7 +89,7 @@ type Body = UnsyncBoxBody<Bytes, Infallible>;
 /// This build has no console, no member responds, or the port is in use.
 pub async fn run(globals: &Globals, args: &ConsoleArgs) -> Result<(), Failure> {
     let settings = Settings::resolve(globals)?;
-    if !console::is_built() {
+    if !balsa_console::is_built() {
         return Err(Failure::new(Exit::Error, "this kvctl was built without the web console")
             .with_hint("install Node.js 20 or later with npm, and run `make build` again"));
     }
@@ -170,8 +170,8 @@ impl Proxy {
     /// The console's files. They are no secret, so they need no key.
     fn page(&self, request: &Request<Incoming>) -> Option<Response<Bytes>> {
         let path = request.uri().path();
-        (path == "/" || path.starts_with(console::PATH))
-            .then(|| console::respond(request.method(), path, self.mode))
+        (path == "/" || path.starts_with(balsa_console::PATH))
+            .then(|| balsa_console::respond(request.method(), path, self.mode))
     }
 
     /// Forwards a call, and returns the response that a member's gateway would send.

@@ -17,7 +17,7 @@ use std::time::{Duration, SystemTime};
 
 use balsa_kv_service::Error;
 use balsa_kv_service::server::Auditor;
-use balsa_kv_statemachine::auth::Need;
+use balsa_kv_statemachine::auth::RequiredPermission;
 use serde_json::{Value, json};
 
 use crate::metrics::Metrics;
@@ -112,7 +112,7 @@ struct Call {
 }
 
 impl Auditor for Call {
-    fn record(&self, needs: &[Need], detail: &str, rejection: Option<&Error>) {
+    fn record(&self, needs: &[RequiredPermission], detail: &str, rejection: Option<&Error>) {
         let mut fields = format!(r#""allowed":{}"#, rejection.is_none());
         let shown = if rejection.is_some() { MAX_REJECTED_KEYS } else { usize::MAX };
         let keys = needs.iter().filter_map(describe).take(shown);
@@ -155,7 +155,7 @@ impl Drop for Call {
     /// Each call gets at least one line.
     fn drop(&mut self) {
         if lock(&self.last).is_empty() {
-            let fields = if self.is_allowed.get_mut() {
+            let fields = if *self.is_allowed.get_mut() {
                 r#""allowed":true"#
             } else {
                 r#""allowed":false,"error":"the call ended before it was checked""#
@@ -212,20 +212,20 @@ fn append(path: &Path, text: &str) -> io::Result<()> {
     written.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
 }
 
-fn describe(need: &Need) -> Option<Value> {
+fn describe(need: &RequiredPermission) -> Option<Value> {
     Some(match need {
-        Need::Root => return None,
-        Need::Keys(access, range) => {
+        RequiredPermission::Root => return None,
+        RequiredPermission::Keys(access, range) => {
             let mut keys = json!({ "access": access.name(), "key": shorten(&range.key) });
             if !range.is_single() {
                 keys["range_end"] = shorten(&range.range_end).into();
             }
             keys
         }
-        Need::LeaseKeys(access, id) => {
+        RequiredPermission::LeaseKeys(access, id) => {
             json!({ "access": access.name(), "lease": format!("{id:x}") })
         }
-        Need::AllLeaseKeys => json!({ "access": "read", "lease": "all" }),
+        RequiredPermission::AllLeaseKeys => json!({ "access": "read", "lease": "all" }),
     })
 }
 

@@ -23,7 +23,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use balsa_kv_service::Error;
 use balsa_kv_service::server::{Backend, Identity, network};
-use balsa_kv_statemachine::auth::{AuthError, Caller, Need};
+use balsa_kv_statemachine::auth::{AuthError, Caller, RequiredPermission};
 use http::{Extensions, HeaderValue, Request, header};
 use tonic::Status;
 
@@ -244,7 +244,7 @@ impl Authenticator {
             (_, Some(error)) => Err(error),
             (Open | Anybody | EachMessage(_), None) => Ok(()),
             (User | UserWith(_), None) => client.check(&[]).await,
-            (Root, None) => client.check(&[Need::Root]).await,
+            (Root, None) => client.check(&[RequiredPermission::Root]).await,
         };
         let is_lock = method.starts_with("v3lockpb.") || method.starts_with("v3electionpb.");
         let status = if is_lock { status::of_lock_error } else { status::of_error };

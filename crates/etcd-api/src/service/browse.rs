@@ -1,6 +1,6 @@
 //! The methods of `Monitor` that browse the keys: `List`, `Search` and `History`.
 
-use balsa_kv_service::server::Browsed;
+use balsa_kv_service::server::BrowsePage;
 use balsa_kv_statemachine::KeyRange;
 use balsa_kv_statemachine::browse::{Child, Cursor, Match, Query, VersionInfo};
 use balsa_proto::balsa::monitor::v1 as wire;
@@ -23,7 +23,7 @@ pub async fn list(
     context.describe(&KeyRange::prefix(prefix.clone()));
     let cursor = Cursor { start, limit: page_size(limit), revision };
     let served = context.client.serve_level(prefix, cursor, consistency(serializable)).await;
-    let Browsed { page, revision, oldest_revision } =
+    let BrowsePage { page, revision, oldest_revision } =
         context.hold(served.map_err(status::of_error)?);
     let children = page.children.into_iter().map(|(key, child)| match child {
         Child::Key(info) => wire::Child { key, keys: 0, version: Some(version(info)) },
@@ -52,7 +52,7 @@ pub async fn search(
     let cursor = Cursor { start, limit: page_size(request.limit), revision };
     let served =
         context.client.serve_search(prefix, query, cursor, consistency(request.serializable));
-    let Browsed { page, revision, .. } = context.hold(served.await.map_err(status::of_error)?);
+    let BrowsePage { page, revision, .. } = context.hold(served.await.map_err(status::of_error)?);
     let matches = page.matches.into_iter().map(|Match { key, version: info, excerpt }| {
         wire::Match { key, version: Some(version(info)), excerpt }
     });
@@ -73,7 +73,7 @@ pub async fn history(
     context.describe(&KeyRange::single(key.clone()));
     let served =
         context.client.serve_history(key, revision, page_size(limit), consistency(serializable));
-    let Browsed { page, revision, oldest_revision } =
+    let BrowsePage { page, revision, oldest_revision } =
         context.hold(served.await.map_err(status::of_error)?);
     Ok(wire::HistoryResponse {
         revision,

@@ -6,7 +6,7 @@ use std::time::Instant;
 use balsa_kv_service::server::Backend;
 use balsa_kv_service::{Consistency, Error, NodeStatus};
 use balsa_kv_statemachine::Alarm;
-use balsa_kv_statemachine::auth::Need;
+use balsa_kv_statemachine::auth::RequiredPermission;
 use balsa_kv_statemachine::backup::STORAGE_VERSION;
 use balsa_kv_statemachine::codec::requests;
 use balsa_proto::etcdserverpb::{self as wire, maintenance_server::Maintenance};
@@ -54,7 +54,7 @@ impl MaintenanceService {
         // As in etcd, a request without an alarm does nothing.
         let Some(alarm) = alarm else {
             return client
-                .authorize(&[Need::Root], "")
+                .authorize(&[RequiredPermission::Root], "")
                 .await
                 .map(|()| Vec::new())
                 .map_err(status::of_error);

@@ -17,7 +17,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use balsa_kv_service::server::{Backend, Identity, Served};
+use balsa_kv_service::server::{Backend, Identity, MeteredResponse};
 use balsa_kv_service::{Consistency, Error, Header};
 use balsa_kv_statemachine::KeyRange;
 use balsa_proto::etcdserverpb::ResponseHeader;
@@ -88,14 +88,14 @@ impl CallContext {
     }
 
     /// Returns a response, whose permit is kept until the response is sent.
-    pub fn hold<T>(&self, served: Served<T>) -> T {
+    pub fn hold<T>(&self, served: MeteredResponse<T>) -> T {
         self.call.hold(served.memory);
         self.call.describe(|summary| summary.applied_in = served.took);
         served.response
     }
 
     /// Like [`CallContext::hold`], and records how long the request took in the state machine.
-    pub fn executed<T>(&self, execution: Execution, served: Served<T>) -> T {
+    pub fn executed<T>(&self, execution: Execution, served: MeteredResponse<T>) -> T {
         self.metrics.operations().record(execution, served.took);
         self.hold(served)
     }

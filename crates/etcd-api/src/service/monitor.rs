@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use balsa_kv_service::server::Backend;
 use balsa_kv_service::{Consistency, Error, NodeStatus};
-use balsa_kv_statemachine::auth::Need;
+use balsa_kv_statemachine::auth::RequiredPermission;
 use balsa_kv_statemachine::{Alarm, KvView, PrefixCounter, PrefixSummary, RecentWrites};
 use balsa_proto::balsa::monitor::v1::{self as wire, member_status::Role, monitor_server::Monitor};
 use balsa_raft_core::{NodeId, RoleName};
@@ -212,7 +212,11 @@ impl Monitor for MonitorService {
         request: Request<wire::PrefixesRequest>,
     ) -> Result<Response<wire::PrefixesResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Serve)?;
-        context.client.authorize(&[Need::Root], "").await.map_err(status::of_error)?;
+        context
+            .client
+            .authorize(&[RequiredPermission::Root], "")
+            .await
+            .map_err(status::of_error)?;
         let depth = request.get_ref().depth.max(1) as usize;
         let (space, writes) = tokio::join!(self.space(), self.recent_writes());
         let writes = writes.map_err(status::of_error)?;

@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use balsa_kv_statemachine::auth::{
-    Access, AuthChange, AuthError, AuthEvent, AuthStatus, Caller, Need, Permission, ROOT,
+    Access, AuthChange, AuthError, AuthEvent, AuthStatus, Caller, Permission, ROOT,
+    RequiredPermission,
 };
 use balsa_kv_statemachine::{KeyRange, KvReader, KvView, Operation};
 use balsa_raft_replica::environment::Environment;
@@ -91,7 +92,7 @@ impl Identity {
 /// Records which of a client's requests were allowed and which were denied.
 pub trait Auditor: Send + Sync {
     /// Records one check. `detail` describes a request that is not about keys, or is empty.
-    fn record(&self, needs: &[Need], detail: &str, rejection: Option<&Error>);
+    fn record(&self, needs: &[RequiredPermission], detail: &str, rejection: Option<&Error>);
 
     /// Records that the call is allowed, unless a check follows.
     fn allow(&self);
@@ -135,7 +136,7 @@ impl Auth<'_> {
 
     /// A client with a user's permissions, without a password check. Requires the role `root`.
     pub async fn as_user(self, user: &str) -> Result<Client, Error> {
-        self.client.check(&[Need::Root]).await?;
+        self.client.check(&[RequiredPermission::Root]).await?;
         let caller = Caller::User { name: user.to_owned(), auth_revision: None };
         Ok(self.client.with_identity(Identity::of(caller)))
     }
@@ -194,14 +195,14 @@ impl Auth<'_> {
     /// The names of all users, in order.
     pub async fn users(self) -> Result<Vec<String>, Error> {
         let view = self.client.view(Consistency::Linearizable).await?;
-        self.client.authorize_on(&view, &[Need::Root])?;
+        self.client.authorize_on(&view, &[RequiredPermission::Root])?;
         Ok(view.auth().users().map(|(name, _)| name.clone()).collect())
     }
 
     /// The names of all roles, in order.
     pub async fn roles(self) -> Result<Vec<String>, Error> {
         let view = self.client.view(Consistency::Linearizable).await?;
-        self.client.authorize_on(&view, &[Need::Root])?;
+        self.client.authorize_on(&view, &[RequiredPermission::Root])?;
         Ok(view.auth().roles().map(|(name, _)| name.clone()).collect())
     }
 
@@ -209,7 +210,8 @@ impl Auth<'_> {
     pub async fn roles_of(self, user: &str) -> Result<Vec<String>, Error> {
         let view = self.client.view(Consistency::Linearizable).await?;
         let is_own = self.client.identity.caller.name() == Some(user);
-        self.client.authorize_on(&view, (!is_own).then_some(Need::Root).as_slice())?;
+        self.client
+            .authorize_on(&view, (!is_own).then_some(RequiredPermission::Root).as_slice())?;
         Ok(view.auth().user(user)?.roles.iter().cloned().collect())
     }
 
@@ -218,7 +220,8 @@ impl Auth<'_> {
         let view = self.client.view(Consistency::Linearizable).await?;
         let user = view.auth().user_of(&self.client.identity.caller).ok().flatten();
         let is_own = user.is_some_and(|user| user.roles.contains(role));
-        self.client.authorize_on(&view, (!is_own).then_some(Need::Root).as_slice())?;
+        self.client
+            .authorize_on(&view, (!is_own).then_some(RequiredPermission::Root).as_slice())?;
         let granted = view.auth().role(role)?.permissions();
         let all = Permission { access: Access::ReadWrite, range: KeyRange::from_key("") };
         Ok(if role == ROOT { vec![all] } else { granted.to_vec() })
@@ -233,7 +236,7 @@ impl Backend {
 
     /// Whether this client has the role `root`, or needs none, as far as this node knows.
     pub fn is_root(&self) -> bool {
-        self.check_on(&self.inner.reader.view(), &[Need::Root]).is_ok()
+        self.check_on(&self.inner.reader.view(), &[RequiredPermission::Root]).is_ok()
     }
 }
 
@@ -245,12 +248,20 @@ impl Client {
     }
 
     /// Authorizes a read against the view that serves it.
-    pub(crate) fn authorize_on(&self, view: &KvView, needs: &[Need]) -> Result<(), Error> {
+    pub(crate) fn authorize_on(
+        &self,
+        view: &KvView,
+        needs: &[RequiredPermission],
+    ) -> Result<(), Error> {
         self.recorded(needs, "", self.check_on(view, needs))
     }
 
     /// See [`Backend::authorize`].
-    pub(crate) async fn authorize(&self, needs: &[Need], detail: &str) -> Result<(), Error> {
+    pub(crate) async fn authorize(
+        &self,
+        needs: &[RequiredPermission],
+        detail: &str,
+    ) -> Result<(), Error> {
         self.recorded(needs, detail, self.check(needs).await)
     }
 
@@ -259,7 +270,7 @@ impl Client {
         if self.is_restricted() && self.has_leader() {
             self.ready().await?;
         }
-        self.authorize(&[Need::Root], detail).await
+        self.authorize(&[RequiredPermission::Root], detail).await
     }
 
     /// Authorizes a write, so that an unauthorized one does not reach the log.
@@ -286,7 +297,7 @@ impl Client {
     /// Records the outcome of a check, and returns it.
     pub(crate) fn recorded<T>(
         &self,
-        needs: &[Need],
+        needs: &[RequiredPermission],
         detail: &str,
         outcome: Result<T, Error>,
     ) -> Result<T, Error> {
@@ -297,7 +308,7 @@ impl Client {
     }
 
     /// See [`Backend::check`].
-    pub(crate) async fn check(&self, needs: &[Need]) -> Result<(), Error> {
+    pub(crate) async fn check(&self, needs: &[RequiredPermission]) -> Result<(), Error> {
         if !self.is_restricted() || self.check_on(&self.inner.reader.view(), needs).is_ok() {
             return Ok(());
         }
@@ -305,7 +316,11 @@ impl Client {
         self.check_on(&self.inner.reader.view(), needs)
     }
 
-    pub(super) fn check_on(&self, view: &KvView, needs: &[Need]) -> Result<(), Error> {
+    pub(super) fn check_on(
+        &self,
+        view: &KvView,
+        needs: &[RequiredPermission],
+    ) -> Result<(), Error> {
         if let Some(error) = self.identity.token_error
             && view.auth().status().is_enabled
             && needs.iter().any(|need| self.is_about_keys(view, need))
@@ -316,13 +331,13 @@ impl Client {
     }
 
     /// As in etcd, a lease counts only if it has keys, and not for the role `root`.
-    fn is_about_keys(&self, view: &KvView, need: &Need) -> bool {
+    fn is_about_keys(&self, view: &KvView, need: &RequiredPermission) -> bool {
         match need {
-            Need::Root => false,
-            Need::Keys(..) => true,
-            Need::LeaseKeys(..) | Need::AllLeaseKeys => {
+            RequiredPermission::Root => false,
+            RequiredPermission::Keys(..) => true,
+            RequiredPermission::LeaseKeys(..) | RequiredPermission::AllLeaseKeys => {
                 let without_roles = Caller::User { name: String::new(), auth_revision: None };
-                view.authorize(&self.identity.caller, &[Need::Root]).is_err()
+                view.authorize(&self.identity.caller, &[RequiredPermission::Root]).is_err()
                     && view.authorize(&without_roles, std::slice::from_ref(need)).is_err()
             }
         }

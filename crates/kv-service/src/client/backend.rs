@@ -8,7 +8,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use balsa_kv_statemachine::auth::{Caller, Need};
+use balsa_kv_statemachine::auth::{Caller, RequiredPermission};
 use balsa_kv_statemachine::{
     DeleteRangeRequest, DeleteRangeResponse, FinishedCompaction, KeyRange, KeyValue, KvView,
     PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
@@ -18,7 +18,8 @@ use balsa_raft_net::{Page, PeerError};
 use bytes::Bytes;
 
 use super::{
-    Client, ClientLimits, Consistency, Identity, LockKey, NodeWatchStream, Renewals, Served,
+    Client, ClientLimits, Consistency, Identity, LockKey, MeteredResponse, NodeWatchStream,
+    Renewals,
 };
 use crate::error::Error;
 use crate::memory::{Accounts, MemoryLimit, Pools};
@@ -121,7 +122,7 @@ impl Backend {
     /// # Errors
     ///
     /// Those of [`Backend::check`].
-    pub async fn authorize(&self, needs: &[Need], detail: &str) -> Result<(), Error> {
+    pub async fn authorize(&self, needs: &[RequiredPermission], detail: &str) -> Result<(), Error> {
         self.client.authorize(needs, detail).await
     }
 
@@ -131,7 +132,7 @@ impl Backend {
     /// # Errors
     ///
     /// An `AuthError` if the request is denied, or the errors of [`Backend::catch_up`].
-    pub async fn check(&self, needs: &[Need]) -> Result<(), Error> {
+    pub async fn check(&self, needs: &[RequiredPermission]) -> Result<(), Error> {
         self.client.check(needs).await
     }
 
@@ -151,7 +152,7 @@ impl Backend {
     /// # Errors
     ///
     /// See [`Error`].
-    pub async fn serve_leases(&self) -> Result<Served<Vec<i64>>, Error> {
+    pub async fn serve_leases(&self) -> Result<MeteredResponse<Vec<i64>>, Error> {
         self.client.serve_leases().await
     }
 
@@ -160,7 +161,10 @@ impl Backend {
     /// # Errors
     ///
     /// See [`Error`].
-    pub async fn serve_lease_keys(&self, lease: i64) -> Result<Served<Option<Vec<Bytes>>>, Error> {
+    pub async fn serve_lease_keys(
+        &self,
+        lease: i64,
+    ) -> Result<MeteredResponse<Option<Vec<Bytes>>>, Error> {
         self.client.serve_lease_keys(lease).await
     }
 
@@ -188,7 +192,10 @@ impl Backend {
     /// # Errors
     ///
     /// See [`Error`].
-    pub async fn elected(&self, keys: &KeyRange) -> Result<Served<(i64, Option<KeyValue>)>, Error> {
+    pub async fn elected(
+        &self,
+        keys: &KeyRange,
+    ) -> Result<MeteredResponse<(i64, Option<KeyValue>)>, Error> {
         self.client.elected(keys).await
     }
 
@@ -211,7 +218,7 @@ impl Backend {
     pub fn serve_put(
         &self,
         request: PutRequest,
-    ) -> impl Future<Output = Result<Served<PutResponse>, Error>> {
+    ) -> impl Future<Output = Result<MeteredResponse<PutResponse>, Error>> {
         self.client.serve_put(request)
     }
 
@@ -223,7 +230,7 @@ impl Backend {
     pub fn serve_delete_range(
         &self,
         request: DeleteRangeRequest,
-    ) -> impl Future<Output = Result<Served<DeleteRangeResponse>, Error>> {
+    ) -> impl Future<Output = Result<MeteredResponse<DeleteRangeResponse>, Error>> {
         self.client.serve_delete_range(request)
     }
 
@@ -236,7 +243,7 @@ impl Backend {
         &self,
         request: TxnRequest,
         consistency: Consistency,
-    ) -> impl Future<Output = Result<Served<TxnResponse>, Error>> {
+    ) -> impl Future<Output = Result<MeteredResponse<TxnResponse>, Error>> {
         self.client.serve_txn(request, consistency)
     }
 
@@ -274,7 +281,7 @@ impl Backend {
         &self,
         request: RangeRequest,
         consistency: Consistency,
-    ) -> impl Future<Output = Result<Served<RangeResponse>, Error>> {
+    ) -> impl Future<Output = Result<MeteredResponse<RangeResponse>, Error>> {
         self.client.serve_range(request, consistency)
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use aws_lc_rs::digest::{self, SHA256, SHA256_OUTPUT_LEN};
 use balsa_kv_statemachine::KvView;
-use balsa_kv_statemachine::auth::Need;
+use balsa_kv_statemachine::auth::RequiredPermission;
 use balsa_kv_statemachine::backup::{BackupError, Export};
 use bytes::Bytes;
 use tokio::sync::mpsc::error::TrySendError;
@@ -83,7 +83,7 @@ impl Maintenance<'_> {
             tracing::warn!(%error, "the backup may lack the latest writes");
         }
         let view = self.client.inner.reader.view();
-        self.client.authorize_on(&view, &[Need::Root])?;
+        self.client.authorize_on(&view, &[RequiredPermission::Root])?;
         let permit = Arc::clone(&self.client.inner.backups).try_acquire_owned();
         let permit = permit.map_err(|_| Error::TooManyRequests)?;
 

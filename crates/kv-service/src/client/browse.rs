@@ -1,17 +1,17 @@
 //! Browsing the keys that a client may read: the key tree, search, and the history of a key.
 
 use balsa_budget::Meter;
-use balsa_kv_statemachine::auth::{Access, Need};
+use balsa_kv_statemachine::auth::{Access, RequiredPermission};
 use balsa_kv_statemachine::browse::{Cursor, History, Level, Query, Scope, SearchStep};
 use balsa_kv_statemachine::{KeyRange, KvError, KvView, ReadError};
 use bytes::Bytes;
 
-use super::{Backend, Consistency, Served};
+use super::{Backend, Consistency, MeteredResponse};
 use crate::error::Error;
 
 /// A page of results, with the revisions that could be read when it was served.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Browsed<T> {
+pub struct BrowsePage<T> {
     /// The results.
     pub page: T,
     /// The latest revision.
@@ -33,7 +33,7 @@ impl Backend {
         prefix: Bytes,
         cursor: Cursor,
         consistency: Consistency,
-    ) -> Result<Served<Browsed<Level>>, Error> {
+    ) -> Result<MeteredResponse<BrowsePage<Level>>, Error> {
         let (scope, needs) = self.scope(prefix, consistency).await?;
         self.browse(needs, move |view, meter| view.list(&scope, &cursor, meter)).await
     }
@@ -45,7 +45,7 @@ impl Backend {
         query: Query,
         cursor: Cursor,
         consistency: Consistency,
-    ) -> Result<Served<Browsed<SearchStep>>, Error> {
+    ) -> Result<MeteredResponse<BrowsePage<SearchStep>>, Error> {
         let (scope, needs) = self.scope(prefix, consistency).await?;
         self.browse(needs, move |view, meter| view.search(&scope, &query, &cursor, meter)).await
     }
@@ -57,12 +57,12 @@ impl Backend {
         revision: i64,
         limit: usize,
         consistency: Consistency,
-    ) -> Result<Served<Browsed<History>>, Error> {
+    ) -> Result<MeteredResponse<BrowsePage<History>>, Error> {
         if key.is_empty() {
             return Err(KvError::EmptyKey.into());
         }
         self.view(consistency).await?;
-        let needs = vec![Need::Keys(Access::Read, KeyRange::single(key.clone()))];
+        let needs = vec![RequiredPermission::Keys(Access::Read, KeyRange::single(key.clone()))];
         self.browse(needs, move |view, meter| view.history(&key, revision, limit, meter)).await
     }
 
@@ -72,24 +72,27 @@ impl Backend {
         &self,
         prefix: Bytes,
         consistency: Consistency,
-    ) -> Result<(Scope, Vec<Need>), Error> {
+    ) -> Result<(Scope, Vec<RequiredPermission>), Error> {
         let scope = self.view(consistency).await?.scope(&self.identity.caller, prefix.clone());
         let ranges = match scope.ranges() {
             [] => vec![KeyRange::prefix(prefix)],
             ranges => ranges.to_vec(),
         };
-        Ok((scope, ranges.into_iter().map(|range| Need::Keys(Access::Read, range)).collect()))
+        Ok((
+            scope,
+            ranges.into_iter().map(|range| RequiredPermission::Keys(Access::Read, range)).collect(),
+        ))
     }
 
     async fn browse<T: Send + 'static>(
         &self,
-        needs: Vec<Need>,
+        needs: Vec<RequiredPermission>,
         read: impl Fn(&KvView, &mut Meter) -> Result<T, ReadError> + Send + 'static,
-    ) -> Result<Served<Browsed<T>>, Error> {
+    ) -> Result<MeteredResponse<BrowsePage<T>>, Error> {
         let read = move |view: &KvView, meter: &mut Meter| {
             let revision = view.revision();
             let oldest_revision = view.oldest_revision();
-            Ok(Browsed { page: read(view, meter)?, revision, oldest_revision })
+            Ok(BrowsePage { page: read(view, meter)?, revision, oldest_revision })
         };
         self.read_authorized(needs, read).await
     }

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use balsa_budget::Meter;
-use balsa_kv_statemachine::auth::{Access, Need};
+use balsa_kv_statemachine::auth::{Access, RequiredPermission};
 use balsa_kv_statemachine::limits::READ_ROW_OVERHEAD;
 use balsa_kv_statemachine::{
     GrantLeaseRequest, GrantLeaseResponse, KvError, KvView, Operation, Response, check_grant,
@@ -17,7 +17,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Client, Served};
+use super::{Client, MeteredResponse};
 use crate::calls::LeaseRequest;
 use crate::error::Error;
 
@@ -103,7 +103,7 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn renew_lease(&self, lease: i64) -> Result<Option<Duration>, Error> {
-        self.authorize(&[Need::LeaseKeys(Access::Write, lease)], "").await?;
+        self.authorize(&[RequiredPermission::LeaseKeys(Access::Write, lease)], "").await?;
         Ok(self.lease_request(LeaseRequest { lease, renews: true }).await?.map(|time| time.ttl))
     }
 
@@ -137,20 +137,20 @@ impl Client {
     }
 
     /// See [`Backend::serve_leases`](super::Backend::serve_leases).
-    pub(crate) async fn serve_leases(&self) -> Result<Served<Vec<i64>>, Error> {
+    pub(crate) async fn serve_leases(&self) -> Result<MeteredResponse<Vec<i64>>, Error> {
         let read = |view: &KvView, meter: &mut Meter| {
             view.leases()
                 .map(|lease| counted(lease?.id, 2 * size_of::<i64>() as u64, meter))
                 .collect()
         };
-        self.read_authorized(vec![Need::AllLeaseKeys], read).await
+        self.read_authorized(vec![RequiredPermission::AllLeaseKeys], read).await
     }
 
     /// See [`Backend::serve_lease_keys`](super::Backend::serve_lease_keys).
     pub(crate) async fn serve_lease_keys(
         &self,
         lease: i64,
-    ) -> Result<Served<Option<Vec<Bytes>>>, Error> {
+    ) -> Result<MeteredResponse<Option<Vec<Bytes>>>, Error> {
         let read = move |view: &KvView, meter: &mut Meter| {
             let keys = view.lease_keys(lease).map(|key| {
                 let key = key?;
@@ -159,7 +159,7 @@ impl Client {
             });
             view.lease(lease)?.map(|_| keys.collect()).transpose()
         };
-        self.read_authorized(vec![Need::LeaseKeys(Access::Read, lease)], read).await
+        self.read_authorized(vec![RequiredPermission::LeaseKeys(Access::Read, lease)], read).await
     }
 
     /// See [`Backend::election_timeout`](super::Backend::election_timeout).
@@ -190,7 +190,7 @@ fn counted<T>(item: T, bytes: u64, meter: &mut Meter) -> Result<T, Error> {
 /// ```no_run
 /// # async fn run(client: balsa_kv_service::Client) -> Result<(), balsa_kv_service::Error> {
 /// let lease = client.hold_lease(std::time::Duration::from_secs(10)).await?;
-/// let request = balsa_kv_statemachine::PutRequest::of("workers/7", "busy");
+/// let request = balsa_kv_statemachine::PutRequest::new("workers/7", "busy");
 /// client.put_with(balsa_kv_statemachine::PutRequest { lease: lease.id(), ..request }).await?;
 /// tokio::select! {
 ///     () = lease.lost() => { /* The key may be deleted: stop the work. */ }
@@ -199,7 +199,7 @@ fn counted<T>(item: T, bytes: u64, meter: &mut Meter) -> Result<T, Error> {
 /// # Ok(())
 /// # }
 /// ```
-pub struct HeldLease {
+pub struct LeaseGuard {
     id: i64,
     client: Option<Client>,
     lost: watch::Receiver<bool>,
@@ -207,12 +207,12 @@ pub struct HeldLease {
 }
 
 impl Client {
-    /// Grants a lease and keeps it alive until the returned [`HeldLease`] is dropped.
+    /// Grants a lease and keeps it alive until the returned [`LeaseGuard`] is dropped.
     ///
     /// # Errors
     ///
     /// See [`Error`].
-    pub async fn hold_lease(&self, ttl: Duration) -> Result<HeldLease, Error> {
+    pub async fn hold_lease(&self, ttl: Duration) -> Result<LeaseGuard, Error> {
         let granted = self.inner.environment().now();
         let GrantLeaseResponse { lease, ttl_seconds, .. } = self.grant_lease(ttl).await?;
         let ttl = Duration::from_secs(ttl_seconds.unsigned_abs());
@@ -222,7 +222,7 @@ impl Client {
             renew_until_lost(&client, lease, ttl, granted).await;
             is_lost.send_replace(true);
         });
-        Ok(HeldLease {
+        Ok(LeaseGuard {
             id: lease,
             client: Some(self.clone()),
             lost,
@@ -231,13 +231,13 @@ impl Client {
     }
 }
 
-impl HeldLease {
+impl LeaseGuard {
     /// The id, for [`PutRequest::lease`](balsa_kv_statemachine::PutRequest::lease).
     pub fn id(&self) -> i64 {
         self.id
     }
 
-    /// Whether the lease may have ended; see [`HeldLease::lost`].
+    /// Whether the lease may have ended; see [`LeaseGuard::lost`].
     pub fn is_lost(&self) -> bool {
         *self.lost.borrow()
     }
@@ -262,7 +262,7 @@ impl HeldLease {
     }
 }
 
-impl Drop for HeldLease {
+impl Drop for LeaseGuard {
     /// Revokes the lease in the background. If that fails, the lease expires.
     fn drop(&mut self) {
         if let Some(client) = self.client.take() {

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use balsa_budget::Meter;
-use balsa_kv_statemachine::auth::{Access, Need};
+use balsa_kv_statemachine::auth::{Access, RequiredPermission};
 use balsa_kv_statemachine::{
     KeyValue, KvView, ListCursor, RangeRequest, RangeResponse, check_range,
 };
@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::{Backend, Client, Consistency, Served};
+use super::{Backend, Client, Consistency, MeteredResponse};
 use crate::error::Error;
 
 /// The size of a part, in bytes. Each part costs a seek and two thread switches.
@@ -36,10 +36,10 @@ impl Backend {
         &self,
         request: RangeRequest,
         consistency: Consistency,
-    ) -> Result<(Served<RangeResponse>, Option<ListRest>), Error> {
+    ) -> Result<(MeteredResponse<RangeResponse>, Option<ListRest>), Error> {
         check_range(&request)?;
         let view = self.view(consistency).await?;
-        self.authorize_on(&view, &[Need::Keys(Access::Read, request.range.clone())])?;
+        self.authorize_on(&view, &[RequiredPermission::Keys(Access::Read, request.range.clone())])?;
 
         let read = move |view: &KvView, meter: &mut Meter| {
             Ok(view.begin_list(&request, PART_BYTES, meter)?)
@@ -52,16 +52,16 @@ impl Backend {
 impl Client {
     fn with_rest<T>(
         &self,
-        served: Served<(T, Option<ListCursor>)>,
+        served: MeteredResponse<(T, Option<ListCursor>)>,
         view: KvView,
-    ) -> (Served<T>, Option<ListRest>) {
-        let Served { response: (response, cursor), memory, took } = served;
+    ) -> (MeteredResponse<T>, Option<ListRest>) {
+        let MeteredResponse { response: (response, cursor), memory, took } = served;
         let rest = cursor.map(|cursor| ListRest {
             client: self.clone(),
             cursor,
             view: Expiring::new(view, VIEW_TIMEOUT, &self.inner.runtime),
         });
-        (Served { response, memory, took }, rest)
+        (MeteredResponse { response, memory, took }, rest)
     }
 }
 
@@ -86,7 +86,9 @@ impl ListRest {
     /// [`KvError::Compacted`](balsa_kv_statemachine::KvError::Compacted) if the previous part was read
     /// over a minute ago and the list's revision is compacted. Also [`Error::Storage`] and
     /// [`Error::Stopped`].
-    pub async fn read_part(self) -> Result<(Served<Vec<KeyValue>>, Option<ListRest>), Error> {
+    pub async fn read_part(
+        self,
+    ) -> Result<(MeteredResponse<Vec<KeyValue>>, Option<ListRest>), Error> {
         let ListRest { client, cursor, view } = self;
         let view = view.take().await.unwrap_or_else(|| client.inner.reader.view());
 

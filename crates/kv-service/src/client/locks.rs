@@ -29,22 +29,22 @@ use balsa_kv_statemachine::{
 use balsa_raft_replica::Trace;
 use bytes::Bytes;
 
-use super::{Backend, Client, Consistency, HeldLease, Served, Watch};
+use super::{Backend, Client, Consistency, LeaseGuard, MeteredResponse, Watch};
 use crate::error::Error;
 
 /// A guard for a lock, or for the leadership won in an election.
 ///
 /// The guard keeps its lease alive. Dropping it revokes the lease, and the longest waiting client
 /// acquires the lock.
-pub struct HeldLock {
+pub struct LockGuard {
     client: Client,
     lock_key: LockKey,
-    lease: HeldLease,
+    lease: LeaseGuard,
 }
 
-impl HeldLock {
+impl LockGuard {
     /// The key that holds the lock. A transaction can compare its create revision with
-    /// [`HeldLock::create_revision`] to write only while the lock is held (fencing).
+    /// [`LockGuard::create_revision`] to write only while the lock is held (fencing).
     pub fn key(&self) -> &Bytes {
         &self.lock_key.key
     }
@@ -130,7 +130,7 @@ impl Client {
     /// # Errors
     ///
     /// [`Error::LockLost`] if the lease ended while this waited; see [`Error`].
-    pub async fn lock(&self, name: impl Into<Bytes>, ttl: Duration) -> Result<HeldLock, Error> {
+    pub async fn lock(&self, name: impl Into<Bytes>, ttl: Duration) -> Result<LockGuard, Error> {
         self.campaign(name, Bytes::new(), ttl).await
     }
 
@@ -145,7 +145,7 @@ impl Client {
         name: impl Into<Bytes>,
         value: impl Into<Bytes>,
         ttl: Duration,
-    ) -> Result<HeldLock, Error> {
+    ) -> Result<LockGuard, Error> {
         let name = name.into();
         let lease = self.hold_lease(ttl).await?;
         let (lock_key, _) = tokio::select! {
@@ -153,7 +153,7 @@ impl Client {
             () = lease.lost() => return Err(Error::LockLost),
             acquired = self.acquire_lock(&name, lease.id(), value.into()) => acquired?,
         };
-        Ok(HeldLock { client: self.clone(), lock_key, lease })
+        Ok(LockGuard { client: self.clone(), lock_key, lease })
     }
 
     /// Observes an election: yields the current leader's key, then each change of the leader or of
@@ -175,7 +175,7 @@ impl Client {
         lease: i64,
         value: Bytes,
     ) -> Result<(LockKey, i64), Error> {
-        let put = PutRequest { lease, ..PutRequest::of(key_of(name, lease), value) };
+        let put = PutRequest { lease, ..PutRequest::new(key_of(name, lease), value) };
         let mut is_retry = false;
         loop {
             let (lock_key, mut created) = match self.enqueue(put.clone()).await {
@@ -184,7 +184,7 @@ impl Client {
             };
             self.wait_for_older(name, lock_key.create_revision).await?;
             // The lease may have ended in the meantime.
-            let request = RangeRequest::of(KeyRange::single(lock_key.key.clone()));
+            let request = RangeRequest::new(KeyRange::single(lock_key.key.clone()));
             let mut response = self.range(request, Consistency::Linearizable).await?;
             let found =
                 response.kvs.pop().filter(|kv| kv.create_revision == lock_key.create_revision);
@@ -212,7 +212,7 @@ impl Client {
     async fn enqueue(&self, put: PutRequest) -> Result<(LockKey, DeleteOnDrop), Error> {
         let key = put.key.clone();
         let read =
-            RangeRequest { keys_only: true, ..RangeRequest::of(KeyRange::single(key.clone())) };
+            RangeRequest { keys_only: true, ..RangeRequest::new(KeyRange::single(key.clone())) };
         let create = only_if(created_in(&key, 0), RequestOp::Put(put));
         let request = TxnRequest { failure: vec![RequestOp::Range(read)], ..create };
         check_txn(&request, u64::MAX)?;
@@ -245,7 +245,7 @@ impl Client {
                 sort_order: SortOrder::Descend,
                 sort_target: SortTarget::Create,
                 max_create_revision: create_revision - 1,
-                ..RangeRequest::of(keys_below(name))
+                ..RangeRequest::new(keys_below(name))
             };
             let response = self.range(request, Consistency::Linearizable).await?;
             let Some(older) = response.kvs.into_iter().next() else { return Ok(()) };
@@ -270,7 +270,7 @@ impl Client {
         lease: i64,
         value: Bytes,
     ) -> Result<i64, Error> {
-        let put = PutRequest { lease, ..PutRequest::of(lock_key.key.clone(), value) };
+        let put = PutRequest { lease, ..PutRequest::new(lock_key.key.clone(), value) };
         let response = self.if_not_deleted(lock_key, RequestOp::Put(put)).await?;
         if response.succeeded { Ok(response.revision) } else { Err(Error::NotElected) }
     }
@@ -289,12 +289,12 @@ impl Client {
     pub(crate) async fn elected(
         &self,
         keys: &KeyRange,
-    ) -> Result<Served<(i64, Option<KeyValue>)>, Error> {
+    ) -> Result<MeteredResponse<(i64, Option<KeyValue>)>, Error> {
         let request = RangeRequest {
             limit: 1,
             sort_order: SortOrder::Ascend,
             sort_target: SortTarget::Create,
-            ..RangeRequest::of(keys.clone())
+            ..RangeRequest::new(keys.clone())
         };
         let served = self.serve_range(request, Consistency::Linearizable).await?;
         Ok(served.map(|response| (response.revision, response.kvs.into_iter().next())))

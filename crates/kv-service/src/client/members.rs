@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use balsa_kv_statemachine::auth::{Caller, Need};
+use balsa_kv_statemachine::auth::{Caller, RequiredPermission};
 use balsa_kv_statemachine::{KvReader, KvView, Reply};
 use balsa_raft_core::{Membership, NodeId, Rejection, RoleName};
-use balsa_raft_driver::request::{NotDone, RequestError, Unknown};
+use balsa_raft_driver::request::{IndeterminateReason, RejectReason, RequestError};
 use balsa_raft_net::{
     ChangeFailure, ChangeRejection, Changed, MemberChange, MemberStatus, PeerCounts,
 };
@@ -114,17 +114,17 @@ impl<'a> Cluster<'a> {
             Ok(_) => Ok(()),
             Err(CallError::TooMany(_)) => Err(Error::TooManyRequests),
             Err(CallError::Request(error)) => Err(match error {
-                RequestError::NotDone(NotDone::Rejected(Rejection::BadTransferTarget)) => {
+                RequestError::NotDone(RejectReason::Rejected(Rejection::BadTransferTarget)) => {
                     Error::BadTransferee
                 }
                 RequestError::NotDone(
-                    NotDone::Rejected(Rejection::NotLeader) | NotDone::NoLeader,
+                    RejectReason::Rejected(Rejection::NotLeader) | RejectReason::NoLeader,
                 ) => Error::NotLeader,
-                RequestError::NotDone(NotDone::Rejected(Rejection::LeadershipLost)) => {
+                RequestError::NotDone(RejectReason::Rejected(Rejection::LeadershipLost)) => {
                     Error::LeaderChanged
                 }
-                RequestError::NotDone(NotDone::Stopping)
-                | RequestError::Unknown(Unknown::Stopping) => Error::Stopped,
+                RequestError::NotDone(RejectReason::Stopping)
+                | RequestError::Unknown(IndeterminateReason::Stopping) => Error::Stopped,
                 RequestError::NotDone(_) | RequestError::Unknown(_) => Error::TransferTimedOut,
             }),
         }
@@ -143,7 +143,9 @@ impl<'a> Cluster<'a> {
         let Some(leader) = leader else {
             return self.move_leader(to).await;
         };
-        self.client.authorize(&[Need::Root], &format!("make {to:x} the leader")).await?;
+        self.client
+            .authorize(&[RequiredPermission::Root], &format!("make {to:x} the leader"))
+            .await?;
         if !status.membership.voters.contains(&to) {
             return Err(Error::BadTransferee);
         }
@@ -178,7 +180,7 @@ impl<'a> Cluster<'a> {
         if self.client.identity.caller != Caller::Node {
             self.client.ready().await?;
         }
-        self.client.authorize(&[Need::Root], &detail).await?;
+        self.client.authorize(&[RequiredPermission::Root], &detail).await?;
         let changed = self.client.inner.replica.change(change).await;
         changed.map_err(|failure| match failure {
             ChangeFailure::Rejected(rejection) => Error::Members(rejection),

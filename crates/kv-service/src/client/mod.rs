@@ -63,13 +63,13 @@ use crate::space::{QuotaGuard, WriteLimits};
 pub use auth::{Auditor, AuthSettings, Identity};
 pub use backend::Backend;
 pub use backup::Backup;
-pub use browse::Browsed;
-pub use leases::{HeldLease, LeaseCounts, LeaseTime};
+pub use browse::BrowsePage;
+pub use leases::{LeaseCounts, LeaseGuard, LeaseTime};
 pub use lists::ListRest;
-pub use locks::{ElectionObserver, HeldLock, LockKey, keys_below};
+pub use locks::{ElectionObserver, LockGuard, LockKey, keys_below};
 pub(crate) use members::PublishedMembers;
 pub use passwords::network;
-pub use reads::Served;
+pub use reads::MeteredResponse;
 pub use renewals::Renewals;
 pub use versions::FormatVersions;
 pub use watch::{NodeWatchStream, StreamItem, Watch};
@@ -395,7 +395,7 @@ impl Client {
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
     ) -> Result<PutResponse, Error> {
-        self.put_with(PutRequest::of(key, value)).await
+        self.put_with(PutRequest::new(key, value)).await
     }
 
     /// Writes a key, with all options.
@@ -467,7 +467,7 @@ impl Client {
     pub(crate) async fn serve_put(
         &self,
         request: PutRequest,
-    ) -> Result<Served<PutResponse>, Error> {
+    ) -> Result<MeteredResponse<PutResponse>, Error> {
         check_put(&request)?;
         Ok(self.serve_write(Operation::Put(request)).await?.map(|response| match response {
             Response::Put(response) => response,
@@ -479,7 +479,7 @@ impl Client {
     pub(crate) async fn serve_delete_range(
         &self,
         request: DeleteRangeRequest,
-    ) -> Result<Served<DeleteRangeResponse>, Error> {
+    ) -> Result<MeteredResponse<DeleteRangeResponse>, Error> {
         check_delete_range(&request)?;
         Ok(self.serve_write(Operation::DeleteRange(request)).await?.map(
             |response| match response {
@@ -494,7 +494,7 @@ impl Client {
         &self,
         request: TxnRequest,
         consistency: Consistency,
-    ) -> Result<Served<TxnResponse>, Error> {
+    ) -> Result<MeteredResponse<TxnResponse>, Error> {
         check_txn(&request, self.inner.limits.txn_ops)?;
         if request.is_read_only() {
             return Box::pin(self.serve_read_only_txn(request, consistency)).await;
@@ -509,7 +509,7 @@ impl Client {
         &self,
         request: TxnRequest,
         consistency: Consistency,
-    ) -> Result<Served<TxnResponse>, Error> {
+    ) -> Result<MeteredResponse<TxnResponse>, Error> {
         self.view(consistency).await?;
 
         let needs = needs_of_txn(&request);
@@ -534,7 +534,7 @@ impl Client {
     }
 
     /// Replicates a write, once there is memory for it.
-    async fn serve_write(&self, operation: Operation) -> Result<Served<Response>, Error> {
+    async fn serve_write(&self, operation: Operation) -> Result<MeteredResponse<Response>, Error> {
         let admitted = self.admit_write(&operation).await?;
         self.replicate(&operation, admitted).await
     }
@@ -568,7 +568,7 @@ impl Client {
         &self,
         operation: &Operation,
         admitted: AdmittedWrite,
-    ) -> Result<Served<Response>, Error> {
+    ) -> Result<MeteredResponse<Response>, Error> {
         let AdmittedWrite { payload, in_flight, quota } = admitted;
         let written = self.inner.replica.write(codec::FORMAT, payload, Some(Arc::new(in_flight)));
         let Reply { outcome, took, view } = written.await?;
@@ -579,7 +579,7 @@ impl Client {
             Response::Deferred(outline) => {
                 let view = view.expect("a deferred response comes with a view");
                 let served = Box::pin(self.read_deferred(&view, operation, *outline)).await?;
-                Ok(Served { took: took + served.took, ..served })
+                Ok(MeteredResponse { took: took + served.took, ..served })
             }
             response => {
                 // Apply has read little for it, but each step of a transaction adds some.
@@ -589,7 +589,7 @@ impl Client {
                     memory = self.accounts.responses.empty_permit();
                     memory.force_resize(bytes);
                 }
-                Ok(Served { response, memory, took })
+                Ok(MeteredResponse { response, memory, took })
             }
         }
     }
@@ -600,7 +600,7 @@ impl Client {
         view: &KvView,
         operation: &Operation,
         outline: Response,
-    ) -> Result<Served<Response>, Error> {
+    ) -> Result<MeteredResponse<Response>, Error> {
         let revision = outline.revision().expect("the response to a write has a revision");
         let operation = operation.clone();
         let read = move |view: &KvView, meter: &mut Meter| {

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use balsa_budget::{Meter, Permit};
-use balsa_kv_statemachine::auth::{Access, Need};
+use balsa_kv_statemachine::auth::{Access, RequiredPermission};
 use balsa_kv_statemachine::{
     HashKv, KeyRange, KeyValue, KvView, RangeRequest, RangeResponse, StateHash, check_range,
 };
@@ -38,7 +38,7 @@ const QUICK_READ_BYTES: u64 = 512 << 10;
 
 /// A response, with what a server needs to know about it.
 #[derive(Debug)]
-pub struct Served<T> {
+pub struct MeteredResponse<T> {
     /// The response.
     pub response: T,
     /// Covers the response and its copies. Keep it until the response is sent.
@@ -47,10 +47,10 @@ pub struct Served<T> {
     pub took: Duration,
 }
 
-impl<T> Served<T> {
+impl<T> MeteredResponse<T> {
     /// Converts the response.
-    pub fn map<U>(self, convert: impl FnOnce(T) -> U) -> Served<U> {
-        Served { response: convert(self.response), memory: self.memory, took: self.took }
+    pub fn map<U>(self, convert: impl FnOnce(T) -> U) -> MeteredResponse<U> {
+        MeteredResponse { response: convert(self.response), memory: self.memory, took: self.took }
     }
 }
 
@@ -72,7 +72,7 @@ impl Client {
     ///
     /// See [`Error`].
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<KeyValue>, Error> {
-        let request = RangeRequest::of(KeyRange::single(key));
+        let request = RangeRequest::new(KeyRange::single(key));
         Ok(self.serve_range(request, Consistency::Linearizable).await?.response.kvs.pop())
     }
 
@@ -94,12 +94,12 @@ impl Client {
         &self,
         request: RangeRequest,
         consistency: Consistency,
-    ) -> Result<Served<RangeResponse>, Error> {
+    ) -> Result<MeteredResponse<RangeResponse>, Error> {
         check_range(&request)?;
         if consistency == Consistency::Linearizable {
             self.read_index().await?;
         }
-        let needs = [Need::Keys(Access::Read, request.range.clone())];
+        let needs = [RequiredPermission::Keys(Access::Read, request.range.clone())];
         // Even a scan that finds few keys may skip many tombstones, so it must not run on a thread
         // that serves connections.
         if request.range.is_single() && request.revision <= 0 {
@@ -110,7 +110,7 @@ impl Client {
             if meter.is_covered() {
                 let response = response?;
                 let memory = meter.finish();
-                return Ok(Served { response, memory, took: Duration::ZERO });
+                return Ok(MeteredResponse { response, memory, took: Duration::ZERO });
             }
         }
         let read = move |view: &KvView, meter: &mut Meter| Ok(view.range_within(&request, meter)?);
@@ -156,9 +156,9 @@ impl Client {
     /// Like [`Client::scan`], but authorizes the read against the state that it reads.
     pub(super) async fn read_authorized<T: Send + 'static>(
         &self,
-        needs: Vec<Need>,
+        needs: Vec<RequiredPermission>,
         read: impl Fn(&KvView, &mut Meter) -> Result<T, Error> + Send + 'static,
-    ) -> Result<Served<T>, Error> {
+    ) -> Result<MeteredResponse<T>, Error> {
         let client = self.clone();
         let checked = needs.clone();
         let read = move |view: &KvView, meter: &mut Meter| {
@@ -175,7 +175,7 @@ impl Client {
     pub(super) async fn scan<T: Send + 'static>(
         &self,
         read: impl Fn(&KvView, &mut Meter) -> Result<T, Error> + Send + 'static,
-    ) -> Result<Served<T>, Error> {
+    ) -> Result<MeteredResponse<T>, Error> {
         self.scan_view(None, 0, read).await
     }
 
@@ -186,7 +186,7 @@ impl Client {
         view: Option<&KvView>,
         expected_bytes: u64,
         mut read: impl Fn(&KvView, &mut Meter) -> Result<T, Error> + Send + 'static,
-    ) -> Result<Served<T>, Error> {
+    ) -> Result<MeteredResponse<T>, Error> {
         let mut is_quick = expected_bytes < QUICK_READ_BYTES;
         let mut bytes = expected_bytes * self.copies;
         loop {
@@ -216,7 +216,7 @@ impl Client {
             match result {
                 None => is_quick = false,
                 Some(result) if meter.is_covered() => {
-                    return Ok(Served { response: result?, memory: meter.finish(), took });
+                    return Ok(MeteredResponse { response: result?, memory: meter.finish(), took });
                 }
                 Some(_) if meter.needed() > largest() => {
                     return Err(Error::ReadTooLarge { limit: largest() / self.copies });
@@ -317,7 +317,7 @@ mod tests {
     /// Reads until that fails, and reports its start and how it ended. The deadline only keeps a
     /// failing test from hanging.
     fn read_forever(view: &KvView, reports: &UnboundedSender<&'static str>) -> Result<(), Error> {
-        let request = RangeRequest::of(KeyRange::prefix("k"));
+        let request = RangeRequest::new(KeyRange::prefix("k"));
         let deadline = Instant::now() + Duration::from_secs(120);
         reports.send("started").expect("the test is running");
         while view.range(&request).is_ok() && Instant::now() < deadline {}

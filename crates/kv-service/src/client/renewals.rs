@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use balsa_kv_statemachine::auth::{Access, Caller, Need};
+use balsa_kv_statemachine::auth::{Access, Caller, RequiredPermission};
 use balsa_kv_statemachine::background::leases::{
     LeaseCall, LeaseKeeper, LeaseResponse, LeaseTiming,
 };
@@ -143,7 +143,7 @@ impl Renewals {
     ///
     /// If the client may not renew this lease.
     pub async fn add(&mut self, lease: i64) -> Result<(), Error> {
-        self.client.authorize(&[Need::LeaseKeys(Access::Write, lease)], "").await?;
+        self.client.authorize(&[RequiredPermission::LeaseKeys(Access::Write, lease)], "").await?;
         self.pending.push((LeaseRequest { lease, renews: true }, Instant::now()));
         Ok(())
     }

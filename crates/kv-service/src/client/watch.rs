@@ -11,7 +11,7 @@ use std::time::Duration;
 use std::vec;
 
 use balsa_budget::Permit;
-use balsa_kv_statemachine::auth::{Access, AuthError, AuthStatus, Need};
+use balsa_kv_statemachine::auth::{Access, AuthError, AuthStatus, RequiredPermission};
 use balsa_kv_statemachine::watch::{
     Event, HistoryReader, WatchMemory, WatchRequest, WatchStream, WatchUpdate,
 };
@@ -172,7 +172,7 @@ impl NodeWatchStream {
     ///
     /// Those of [`Client::watch`].
     pub fn add(&mut self, id: i64, request: WatchRequest) -> Result<i64, Error> {
-        let need = Need::Keys(Access::Read, request.range.clone());
+        let need = RequiredPermission::Keys(Access::Read, request.range.clone());
         self.client.authorize_on(&self.client.inner.reader.view(), &[need])?;
         Ok(self.watchers.add(id, request)?)
     }
@@ -215,7 +215,7 @@ impl NodeWatchStream {
         }
         let view = self.client.inner.reader.view();
         for (watcher, range) in self.watchers.ranges() {
-            let needs = [Need::Keys(Access::Read, range.clone())];
+            let needs = [RequiredPermission::Keys(Access::Read, range.clone())];
             let Err(error) = view.authorize(&self.client.identity.caller, &needs) else { continue };
             match self.client.recorded(&needs, "", Err(error.into())) {
                 Err(error) if error.auth() == Some(AuthError::PermissionDenied) => {

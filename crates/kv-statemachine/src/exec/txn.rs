@@ -139,10 +139,10 @@ pub(crate) fn check_cost(
             let read = match step {
                 RequestOp::Range(read) => read.clone(),
                 RequestOp::Put(put) if put.prev_kv => {
-                    RangeRequest::of(KeyRange::single(put.key.clone()))
+                    RangeRequest::new(KeyRange::single(put.key.clone()))
                 }
                 RequestOp::DeleteRange(delete) if delete.prev_kv => {
-                    RangeRequest::of(delete.range.clone())
+                    RangeRequest::new(delete.range.clone())
                 }
                 _ => return Ok(()),
             };

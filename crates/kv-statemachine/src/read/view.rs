@@ -25,7 +25,7 @@ use crate::state::meta::{self, Applied};
 use crate::types::auth::Caller;
 use crate::types::error::ReadError;
 use crate::types::limits::{CHANGED_ROW_OVERHEAD, READ_ROW_OVERHEAD, UNMEASURED_BYTES};
-use crate::types::permissions::Need;
+use crate::types::permissions::RequiredPermission;
 use crate::types::request::{
     KeyRange, LeaseTimeEvent, LeaseTimeRequest, MemberAttributes, Operation, RangeRequest,
     RequestOp, TxnRequest,
@@ -91,7 +91,11 @@ impl KvView {
     /// # Errors
     ///
     /// [`KvError::Auth`](crate::KvError::Auth), or if the disk fails.
-    pub fn authorize(&self, caller: &Caller, needs: &[Need]) -> Result<(), ReadError> {
+    pub fn authorize(
+        &self,
+        caller: &Caller,
+        needs: &[RequiredPermission],
+    ) -> Result<(), ReadError> {
         Ok(self.auth.authorize(self.view.as_ref(), caller, needs)?)
     }
 

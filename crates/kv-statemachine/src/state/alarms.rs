@@ -173,7 +173,7 @@ mod tests {
 
     #[test]
     fn a_transaction_costs_its_more_expensive_branch() {
-        let put = |value| RequestOp::Put(PutRequest::of("key", value));
+        let put = |value| RequestOp::Put(PutRequest::new("key", value));
         let inner = TxnRequest { success: vec![put("1")], ..TxnRequest::default() };
         let steps = vec![put("four"), RequestOp::Txn(inner)];
         let txn = TxnRequest { success: vec![put("")], failure: steps, ..TxnRequest::default() };

@@ -25,7 +25,7 @@ use crate::state::leases;
 use crate::types::auth::{AuthChange, AuthError, AuthStatus, Caller, ROOT, User, reject_if};
 use crate::types::error::{Failed, KvError};
 use crate::types::limits::MAX_LEASE_LOOKUPS;
-use crate::types::permissions::{Access, Interval, KeySet, Need, Permission, Role};
+use crate::types::permissions::{Access, Interval, KeySet, Permission, RequiredPermission, Role};
 use crate::types::request::KeyRange;
 
 const STATUS_KEY: &str = "auth/status";
@@ -244,7 +244,7 @@ impl AuthState {
         &self,
         view: &dyn StateView,
         caller: &Caller,
-        needs: &[Need],
+        needs: &[RequiredPermission],
     ) -> Result<(), Failed> {
         if !self.restricts(caller) {
             return Ok(());
@@ -257,14 +257,18 @@ impl AuthState {
         let mut checked_leases = BTreeSet::new();
         for need in needs {
             let is_met = match need {
-                Need::Root if user.is_none() => return Err(AuthError::UserNotFound.into()),
-                Need::Root => false,
-                Need::Keys(access, range) => keys.include(*access, &Interval::of(range)),
-                Need::LeaseKeys(access, id) => {
+                RequiredPermission::Root if user.is_none() => {
+                    return Err(AuthError::UserNotFound.into());
+                }
+                RequiredPermission::Root => false,
+                RequiredPermission::Keys(access, range) => {
+                    keys.include(*access, &Interval::of(range))
+                }
+                RequiredPermission::LeaseKeys(access, id) => {
                     !checked_leases.insert((access, id))
                         || keys.include_lease(view, *access, *id)?
                 }
-                Need::AllLeaseKeys => keys.include_all_leases(view)?,
+                RequiredPermission::AllLeaseKeys => keys.include_all_leases(view)?,
             };
             reject_if(!is_met, AuthError::PermissionDenied)?;
         }

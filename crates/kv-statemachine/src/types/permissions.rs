@@ -74,7 +74,7 @@ impl Role {
 
 /// A permission that a request requires, in addition to an authenticated caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Need {
+pub enum RequiredPermission {
     /// The `root` role.
     Root,
     /// Access to the whole range, whether or not its keys exist.
@@ -86,13 +86,13 @@ pub enum Need {
 }
 
 /// Returns the permissions that an operation requires.
-pub fn needs(operation: &Operation) -> Vec<Need> {
+pub fn needs(operation: &Operation) -> Vec<RequiredPermission> {
     match operation {
         Operation::Put(put) => needs_of_put(put).collect(),
         Operation::DeleteRange(deletion) => vec![need_of_deletion(deletion)],
         Operation::Txn(txn) => needs_of_txn(txn),
         Operation::RevokeLease { lease } | Operation::RenewLease { lease, .. } => {
-            vec![Need::LeaseKeys(Access::Write, *lease)]
+            vec![RequiredPermission::LeaseKeys(Access::Write, *lease)]
         }
         Operation::GrantLease(_) | Operation::Login { .. } => Vec::new(),
         Operation::Compact(_)
@@ -100,20 +100,20 @@ pub fn needs(operation: &Operation) -> Vec<Need> {
         | Operation::SetMemberAttributes { .. }
         | Operation::Alarm(_)
         | Operation::LeaseTime(_)
-        | Operation::Auth(_) => vec![Need::Root],
+        | Operation::Auth(_) => vec![RequiredPermission::Root],
     }
 }
 
 /// Returns the permissions that a transaction requires. Comparisons count as reads because their
 /// results reveal values. Both branches count, regardless of which one runs.
-pub fn needs_of_txn(txn: &TxnRequest) -> Vec<Need> {
+pub fn needs_of_txn(txn: &TxnRequest) -> Vec<RequiredPermission> {
     let mut needs = Vec::new();
     add_needs_of_txn(txn, &mut needs);
     needs
 }
 
-fn add_needs_of_txn(txn: &TxnRequest, needs: &mut Vec<Need>) {
-    let read = |range: &KeyRange| Need::Keys(Access::Read, range.clone());
+fn add_needs_of_txn(txn: &TxnRequest, needs: &mut Vec<RequiredPermission>) {
+    let read = |range: &KeyRange| RequiredPermission::Keys(Access::Read, range.clone());
     needs.extend(txn.compare.iter().map(|compare| read(&compare.range)));
     for step in txn.success.iter().chain(&txn.failure) {
         match step {
@@ -127,14 +127,15 @@ fn add_needs_of_txn(txn: &TxnRequest, needs: &mut Vec<Need>) {
 
 /// A put also requires access to the other keys of its lease. Otherwise anyone could attach a key
 /// to another user's lease, and that user could no longer renew or revoke it.
-fn needs_of_put(put: &PutRequest) -> impl Iterator<Item = Need> {
-    let key = Need::Keys(write_access(put.prev_kv), KeyRange::single(put.key.clone()));
-    let lease = (put.lease != 0).then_some(Need::LeaseKeys(Access::Write, put.lease));
+fn needs_of_put(put: &PutRequest) -> impl Iterator<Item = RequiredPermission> {
+    let key =
+        RequiredPermission::Keys(write_access(put.prev_kv), KeyRange::single(put.key.clone()));
+    let lease = (put.lease != 0).then_some(RequiredPermission::LeaseKeys(Access::Write, put.lease));
     [key].into_iter().chain(lease)
 }
 
-fn need_of_deletion(deletion: &DeleteRangeRequest) -> Need {
-    Need::Keys(write_access(deletion.prev_kv), deletion.range.clone())
+fn need_of_deletion(deletion: &DeleteRangeRequest) -> RequiredPermission {
+    RequiredPermission::Keys(write_access(deletion.prev_kv), deletion.range.clone())
 }
 
 fn write_access(returns_previous: bool) -> Access {

@@ -216,7 +216,7 @@ pub struct RangeRequest {
 
 impl RangeRequest {
     /// Reads a range at the latest revision, with default options.
-    pub fn of(range: KeyRange) -> RangeRequest {
+    pub fn new(range: KeyRange) -> RangeRequest {
         RangeRequest { range, ..RangeRequest::default() }
     }
 }
@@ -295,7 +295,7 @@ pub struct PutRequest {
 
 impl PutRequest {
     /// Writes a key, with default options.
-    pub fn of(key: impl Into<Bytes>, value: impl Into<Bytes>) -> PutRequest {
+    pub fn new(key: impl Into<Bytes>, value: impl Into<Bytes>) -> PutRequest {
         PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() }
     }
 }

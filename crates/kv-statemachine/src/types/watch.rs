@@ -22,14 +22,14 @@ pub struct WatchRequest {
 
 impl WatchRequest {
     /// Watches these keys from now on.
-    pub fn of(range: KeyRange) -> WatchRequest {
+    pub fn new(range: KeyRange) -> WatchRequest {
         WatchRequest { range, ..WatchRequest::default() }
     }
 }
 
 impl From<KeyRange> for WatchRequest {
     fn from(range: KeyRange) -> WatchRequest {
-        WatchRequest::of(range)
+        WatchRequest::new(range)
     }
 }
 

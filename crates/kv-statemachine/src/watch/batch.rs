@@ -302,7 +302,7 @@ mod tests {
 
     #[test]
     fn a_watcher_that_gets_no_event_is_visited_at_most_once() {
-        let request = WatchRequest::of(KeyRange::prefix("k"));
+        let request = WatchRequest::new(KeyRange::prefix("k"));
         let active = watcher(0, 1, request.clone());
         let future = watcher(1, 10, request.clone());
         let far_future = watcher(2, i64::MAX, request.clone());

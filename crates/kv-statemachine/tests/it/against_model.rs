@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use balsa_budget::Meter;
 use balsa_kv_model::{Change, Model};
-use balsa_kv_statemachine::auth::{Access, AuthChange, Caller, Need, ROOT};
+use balsa_kv_statemachine::auth::{Access, AuthChange, Caller, ROOT, RequiredPermission};
 use balsa_kv_statemachine::limits::{APPLY_READ_BYTES, COMMIT_BYTES};
 use balsa_kv_statemachine::{
     DeleteRangeRequest, HashKv, KeyRange, KeyValue, KvError, KvView, Operation, PutRequest,
@@ -214,7 +214,8 @@ fn compare_authorization(seeds: u64) {
             let range = random::key_range(&mut rng);
             assert_eq!(view.auth().status().revision, model.users().revision(), "{at}");
             let expected = model.users().check_read(&user, &range).map_err(KvError::from);
-            let found = view.authorize(&user, &[Need::Keys(Access::Read, range.clone())]);
+            let found =
+                view.authorize(&user, &[RequiredPermission::Keys(Access::Read, range.clone())]);
             assert_eq!(found.map_err(rejected), expected, "{at}: {range}");
         }
     }
@@ -260,7 +261,7 @@ fn branching_txn(rng: &mut Random, depth: u32) -> TxnRequest {
         if depth > 0 && rng.percent(70) {
             RequestOp::Txn(branching_txn(rng, depth - 1))
         } else if rng.percent(70) {
-            RequestOp::Put(PutRequest::of(key(rng), ""))
+            RequestOp::Put(PutRequest::new(key(rng), ""))
         } else {
             let range_end = if rng.one_in(2) { key(rng) } else { Bytes::new() };
             let range = KeyRange { key: key(rng), range_end };

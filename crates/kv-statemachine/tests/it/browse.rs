@@ -60,7 +60,10 @@ fn random_store(rng: &mut Random) -> (KvView, Model) {
             }),
             _ => {
                 let padding = ".".repeat(300 * rng.below(2) as usize);
-                Operation::Put(PutRequest::of(word(rng), [padding.as_bytes(), &word(rng)].concat()))
+                Operation::Put(PutRequest::new(
+                    word(rng),
+                    [padding.as_bytes(), &word(rng)].concat(),
+                ))
             }
         });
         let expected =
@@ -221,7 +224,7 @@ fn check_histories(seeds: u64) {
 fn the_cost_of_a_page_or_a_step_does_not_grow_with_the_keys() {
     let mut node = Node::new();
     let keys = (0..45_000).map(|number| format!("app/{}/{number:06}", number % 4));
-    node.run_all(keys.map(|key| Operation::Put(PutRequest::of(key, "v"))));
+    node.run_all(keys.map(|key| Operation::Put(PutRequest::new(key, "v"))));
     let view = node.view();
     let cursor = Cursor { limit: 100, ..Cursor::default() };
     for (prefix, children) in [("", 1), ("app/", 4), ("app/2/", 100)] {
@@ -241,11 +244,11 @@ fn the_cost_of_a_page_or_a_step_does_not_grow_with_the_keys() {
 fn a_level_at_a_past_revision_does_not_read_older_deletions_for_each_directory() {
     let mut node = Node::new();
     let keys = (0..200).map(|n| format!("a{n}/k")).chain((0..5000).map(|n| format!("z/{n}")));
-    node.run_all(keys.map(|key| Operation::Put(PutRequest::of(key, "v"))));
+    node.run_all(keys.map(|key| Operation::Put(PutRequest::new(key, "v"))));
     let range = KeyRange::prefix("z/");
     node.run(Operation::DeleteRange(DeleteRangeRequest { range, prev_kv: false }));
     let cursor = Cursor { limit: 100, revision: node.view().revision(), ..Cursor::default() };
-    node.run(Operation::Put(PutRequest::of("later", "v")));
+    node.run(Operation::Put(PutRequest::new("later", "v")));
     let view = node.view();
     let before = node.store.reads();
     let scope = view.scope(&Caller::Node, Bytes::new());
@@ -257,10 +260,10 @@ fn a_level_at_a_past_revision_does_not_read_older_deletions_for_each_directory()
 #[test]
 fn a_level_at_a_past_revision_counts_the_later_changes_that_it_reads() {
     let mut node = Node::new();
-    node.run_all((0..100).map(|n| Operation::Put(PutRequest::of(format!("a/{n}/k"), "v"))));
+    node.run_all((0..100).map(|n| Operation::Put(PutRequest::new(format!("a/{n}/k"), "v"))));
     let cursor = Cursor { limit: 1000, revision: node.view().revision(), ..Cursor::default() };
     let long_key = Bytes::from(vec![b'z'; 1 << 20]);
-    node.run_all((0..8).map(|_| Operation::Put(PutRequest::of(long_key.clone(), "v"))));
+    node.run_all((0..8).map(|_| Operation::Put(PutRequest::new(long_key.clone(), "v"))));
 
     let scope = node.view().scope(&Caller::Node, "a/".into());
     let level = node.view().list(&scope, &cursor, &mut Meter::unlimited()).expect("list");
@@ -268,7 +271,7 @@ fn a_level_at_a_past_revision_counts_the_later_changes_that_it_reads() {
 
     let range = KeyRange::prefix("a/0/");
     let count =
-        RangeRequest { count_only: true, revision: cursor.revision, ..RangeRequest::of(range) };
+        RangeRequest { count_only: true, revision: cursor.revision, ..RangeRequest::new(range) };
     let before = node.store.reads();
     node.view().range(&count).expect("count");
     let rows = node.store.reads() - before;
@@ -280,7 +283,7 @@ fn a_level_at_a_past_revision_counts_the_later_changes_that_it_reads() {
 fn pages_end_among_the_keys_that_they_skip() {
     const LATER_KEYS: u64 = 200;
     let mut node = Node::new();
-    let put = |key: String| Operation::Put(PutRequest::of(key, "v"));
+    let put = |key: String| Operation::Put(PutRequest::new(key, "v"));
     node.run_all(["a", "d/z", "z"].map(|key| put(key.to_owned())));
     let first = Cursor { limit: 100, revision: node.view().revision(), ..Cursor::default() };
     let padding = "k".repeat(64 << 10);

@@ -50,7 +50,7 @@ fn commands_round_trip() {
 
 #[test]
 fn unknown_formats_and_operations_stop_the_node() {
-    let put = encode(&Operation::Put(PutRequest::of("a", "b")));
+    let put = encode(&Operation::Put(PutRequest::new("a", "b")));
     let error = decode(&entry(3, put)).unwrap_err().to_string();
     assert!(error.contains("7@3") && error.contains("format 3"), "{error}");
     assert!(error.contains("upgrade this node"), "{error}");
@@ -74,7 +74,7 @@ const NEWER_PUT: &[u8] = b"\x0a\x01k\xc0\x3e\x07";
 fn a_field_that_is_unknown_here_never_enters_the_log() {
     let put = etcd::PutRequest::decode(NEWER_PUT).expect("unknown fields are skipped");
     let operation = Operation::Put(requests::put(put));
-    assert_eq!(operation, Operation::Put(PutRequest::of("k", "")));
+    assert_eq!(operation, Operation::Put(PutRequest::new("k", "")));
     let payload = encode(&operation);
     assert_eq!(payload, &b"\x12\x03\x0a\x01k"[..]);
 
@@ -128,7 +128,7 @@ fn a_malformed_payload_is_an_error_reply() {
 /// Existing logs contain these bytes, so they must never change.
 #[test]
 fn golden_bytes() {
-    let put = Operation::Put(PutRequest { prev_kv: true, ..PutRequest::of("k", "v") });
+    let put = Operation::Put(PutRequest { prev_kv: true, ..PutRequest::new("k", "v") });
     let hex: String = encode(&put).iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(hex, "12080a016b1201762001");
     assert_eq!(encode(&Operation::BumpRevision { to: 7 }), &b"\x80\x01\x07"[..]);
@@ -172,7 +172,7 @@ fn golden_bytes_of_a_transaction() {
         result: CompareResult::NotEqual,
         operand: CompareOperand::Version(0),
     };
-    let range = RangeRequest { keys_only: true, ..RangeRequest::of(KeyRange::single("k")) };
+    let range = RangeRequest { keys_only: true, ..RangeRequest::new(KeyRange::single("k")) };
     let delete = DeleteRangeRequest { range: KeyRange::single("k"), prev_kv: true };
     let txn = TxnRequest {
         compare: vec![compare],

@@ -12,15 +12,16 @@ use crate::support::Node;
 /// written fifty times, and 500 more that were deleted.
 fn node_with_history() -> Node {
     let mut node = Node::new();
-    let put =
-        |n: u64, value: u64| Operation::Put(PutRequest::of(format!("k{n:05}"), format!("{value}")));
+    let put = |n: u64, value: u64| {
+        Operation::Put(PutRequest::new(format!("k{n:05}"), format!("{value}")))
+    };
     let mut operations: Vec<Operation> = (0..20_000).map(|n| put(n, 0)).collect();
     for value in 1..50 {
         operations.extend((0..200).map(|n| put(n, value)));
     }
     for n in 0..500 {
         let key = format!("k00999-{n}");
-        operations.push(Operation::Put(PutRequest::of(key.clone(), "v")));
+        operations.push(Operation::Put(PutRequest::new(key.clone(), "v")));
         let range = KeyRange::single(key);
         operations.push(Operation::DeleteRange(DeleteRangeRequest { range, prev_kv: false }));
     }
@@ -41,20 +42,20 @@ fn reads_cost_about_as_many_rows_as_they_return() {
     assert!(history > 30_000, "the history is long enough: {history}");
     let part = KeyRange::between("k00100", "k00200");
 
-    let (response, cost) = cost_of(&node, &RangeRequest::of(part.clone()));
+    let (response, cost) = cost_of(&node, &RangeRequest::new(part.clone()));
     assert_eq!((response.kvs.len(), response.count), (100, 100));
     assert!(cost <= 110, "100 keys with long histories took {cost} rows");
 
-    let (response, cost) = cost_of(&node, &RangeRequest::of(KeyRange::single("k00007")));
+    let (response, cost) = cost_of(&node, &RangeRequest::new(KeyRange::single("k00007")));
     assert_eq!(response.kvs[0].version, 50);
     assert_eq!(cost, 1, "one key is one lookup");
-    let (response, cost) = cost_of(&node, &RangeRequest::of(KeyRange::single("k00999-7")));
+    let (response, cost) = cost_of(&node, &RangeRequest::new(KeyRange::single("k00999-7")));
     assert_eq!(response.count, 0);
     assert!(cost <= 1, "a key that was deleted took {cost} rows");
 
     // A limit bounds the cost. The count comes from an index, and reads at most two buckets of 256
     // keys.
-    let limited = RangeRequest { limit: 10, ..RangeRequest::of(KeyRange::prefix("k")) };
+    let limited = RangeRequest { limit: 10, ..RangeRequest::new(KeyRange::prefix("k")) };
     let (response, cost) = cost_of(&node, &limited);
     assert_eq!((response.kvs.len(), response.count, response.more), (10, 20_000, true));
     assert!(cost <= 11 + 2 * 256, "10 of 20,000 keys took {cost} rows");
@@ -73,7 +74,7 @@ fn reads_cost_about_as_many_rows_as_they_return() {
 #[test]
 fn counts_do_not_read_all_keys_or_the_history() {
     let mut node = node_with_history();
-    let count = |range| RangeRequest { count_only: true, ..RangeRequest::of(range) };
+    let count = |range| RangeRequest { count_only: true, ..RangeRequest::new(range) };
     for (range, expected) in [
         (KeyRange::prefix("k"), 20_000),
         (KeyRange::prefix("k1"), 10_000),
@@ -109,10 +110,10 @@ fn reads_at_old_revisions_do_not_read_whole_histories() {
     let versions = 2000;
     node.run_all(
         (1..=20 * versions)
-            .map(|n| Operation::Put(PutRequest::of(format!("{:02}", n % 20), format!("{n}")))),
+            .map(|n| Operation::Put(PutRequest::new(format!("{:02}", n % 20), format!("{n}")))),
     );
     let request =
-        RangeRequest { revision: 20_000, ..RangeRequest::of(KeyRange::between("00", "20")) };
+        RangeRequest { revision: 20_000, ..RangeRequest::new(KeyRange::between("00", "20")) };
     let (response, cost) = cost_of(&node, &request);
     assert_eq!(response.kvs.len(), 20);
     assert!(response.kvs.iter().all(|kv| kv.mod_revision > 19_980));
@@ -155,7 +156,7 @@ fn small_reads_read_little() {
                         sort_target,
                         min_mod_revision,
                         count_only,
-                        ..RangeRequest::of(range.clone())
+                        ..RangeRequest::new(range.clone())
                     };
                     let before = node.store.reads();
                     let response = range_if_small(&view, &request);
@@ -173,9 +174,9 @@ fn small_reads_read_little() {
 
     let mut node = Node::new();
     node.run_all(
-        (0..64).map(|n| Operation::Put(PutRequest::of(format!("k{n}"), vec![7; 1 << 19]))),
+        (0..64).map(|n| Operation::Put(PutRequest::new(format!("k{n}"), vec![7; 1 << 19]))),
     );
-    let few = RangeRequest { limit: 64, ..RangeRequest::of(KeyRange::prefix("k")) };
+    let few = RangeRequest { limit: 64, ..RangeRequest::new(KeyRange::prefix("k")) };
     assert_eq!(range_if_small(&node.view(), &few), None, "large values");
 }
 
@@ -183,15 +184,15 @@ fn small_reads_read_little() {
 #[test]
 fn counting_at_an_old_revision_reads_no_values() {
     let mut node = Node::new();
-    node.run(Operation::Put(PutRequest::of("a", "1")));
+    node.run(Operation::Put(PutRequest::new("a", "1")));
     let revision = node.view().revision();
     for _ in 0..30 {
-        node.run(Operation::Put(PutRequest::of("big", vec![0; 1 << 20])));
+        node.run(Operation::Put(PutRequest::new("big", vec![0; 1 << 20])));
     }
     let count =
-        RangeRequest { revision, count_only: true, ..RangeRequest::of(KeyRange::prefix("a")) };
+        RangeRequest { revision, count_only: true, ..RangeRequest::new(KeyRange::prefix("a")) };
     let txn = TxnRequest {
-        success: vec![RequestOp::Range(count), RequestOp::Put(PutRequest::of("x", "1"))],
+        success: vec![RequestOp::Range(count), RequestOp::Put(PutRequest::new("x", "1"))],
         ..TxnRequest::default()
     };
     node.view().measure(&Operation::Txn(txn), 1000).expect("the response is small");
@@ -201,7 +202,7 @@ fn counting_at_an_old_revision_reads_no_values() {
 #[test]
 fn constant_compactions_do_not_stop_the_removal() {
     let mut node = Node::new();
-    let put = |n: u32| RequestOp::Put(PutRequest::of(format!("k{n}"), "v"));
+    let put = |n: u32| RequestOp::Put(PutRequest::new(format!("k{n}"), "v"));
     let part = |first: u32| {
         let success = (first..first + 100).map(put).collect();
         RequestOp::Txn(TxnRequest { success, ..TxnRequest::default() })
@@ -210,7 +211,7 @@ fn constant_compactions_do_not_stop_the_removal() {
     node.run(Operation::Txn(TxnRequest { success, ..TxnRequest::default() }));
     let mut rows = Vec::new();
     for n in 0..800 {
-        node.run(Operation::Put(PutRequest::of("x", format!("{n}"))));
+        node.run(Operation::Put(PutRequest::new("x", format!("{n}"))));
         let revision = node.view().revision();
         node.run(Operation::Compact(CompactRequest { revision }));
         rows.push(node.rows().len());
@@ -228,10 +229,10 @@ fn range_if_small(view: &KvView, request: &RangeRequest) -> Option<RangeResponse
 fn the_pages_of_a_list_do_not_get_slower_with_the_changes_since() {
     let mut node = Node::new();
     let put = |prefix: &'static str| {
-        move |n| Operation::Put(PutRequest::of(format!("{prefix}{n:05}"), "v"))
+        move |n| Operation::Put(PutRequest::new(format!("{prefix}{n:05}"), "v"))
     };
     node.run_all((0..5000).map(put("k")));
-    let mut request = RangeRequest { limit: 100, ..RangeRequest::of(KeyRange::prefix("k")) };
+    let mut request = RangeRequest { limit: 100, ..RangeRequest::new(KeyRange::prefix("k")) };
     let (mut page, _) = cost_of(&node, &request);
     request.revision = page.revision;
     node.run_all((0..20_000).map(put("other")));
@@ -248,8 +249,8 @@ fn the_pages_of_a_list_do_not_get_slower_with_the_changes_since() {
 #[test]
 fn a_cancelled_read_ends_at_the_next_row_even_if_it_skips_all_rows() {
     let mut node = Node::new();
-    node.run_all((0..500).map(|n| Operation::Put(PutRequest::of(format!("k{n}"), "v"))));
-    let all = RangeRequest::of(KeyRange::prefix("k"));
+    node.run_all((0..500).map(|n| Operation::Put(PutRequest::new(format!("k{n}"), "v"))));
+    let all = RangeRequest::new(KeyRange::prefix("k"));
     let reads: [&dyn Fn(&KvView) -> bool; 5] = [
         &|view| view.range(&RangeRequest { min_mod_revision: 1000, ..all.clone() }).is_ok(),
         &|view| view.range(&RangeRequest { revision: 1, ..all.clone() }).is_ok(),
@@ -275,10 +276,10 @@ fn a_count_reads_no_keys_outside_its_range() {
         .flat_map(|(prefix, count)| (0..count).map(move |n| (prefix, n)));
     node.run_all(keys.map(|(prefix, n)| {
         let padding = if prefix == "b" { 0 } else { 100_000 };
-        Operation::Put(PutRequest::of(format!("{prefix}{n:03}{}", "k".repeat(padding)), ""))
+        Operation::Put(PutRequest::new(format!("{prefix}{n:03}{}", "k".repeat(padding)), ""))
     }));
 
-    let request = RangeRequest { count_only: true, ..RangeRequest::of(KeyRange::prefix("b")) };
+    let request = RangeRequest { count_only: true, ..RangeRequest::new(KeyRange::prefix("b")) };
     let count = node.view().if_small(100_000, |view| view.range(&request).ok());
     assert_eq!(count.flatten().map(|response| response.count), Some(300));
 }

@@ -170,7 +170,7 @@ fn every_part_of_the_state_changes_the_hash() {
         GrantLeaseRequest, KeyRange, LeaseTimeEvent, LeaseTimeRequest, MemberAttributes, Operation,
         PutRequest,
     };
-    let put = |key: &'static str, value: &'static str| Operation::Put(PutRequest::of(key, value));
+    let put = |key: &'static str, value: &'static str| Operation::Put(PutRequest::new(key, value));
     let delete = |key: &'static str| {
         Operation::DeleteRange(DeleteRangeRequest { range: KeyRange::single(key), prev_kv: false })
     };
@@ -209,7 +209,7 @@ fn every_part_of_the_state_changes_the_hash() {
         vec![put("a", "1"), grant(2, 5)],
         vec![put("a", "1"), grant(1, 6)],
         vec![grant(1, 5), put("a", "1")],
-        vec![grant(1, 5), Operation::Put(PutRequest { lease: 1, ..PutRequest::of("a", "1") })],
+        vec![grant(1, 5), Operation::Put(PutRequest { lease: 1, ..PutRequest::new("a", "1") })],
         vec![put("a", "1"), tick],
     ];
     let mut hashes: Vec<_> = logs

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use crate::support::{Node, membership};
 
 fn put(key: &'static str) -> RequestOp {
-    RequestOp::Put(PutRequest::of(key, "v"))
+    RequestOp::Put(PutRequest::new(key, "v"))
 }
 
 fn delete(range: KeyRange) -> RequestOp {
@@ -32,9 +32,9 @@ fn nested(success: Vec<RequestOp>, failure: Vec<RequestOp>) -> RequestOp {
 #[test]
 fn empty_keys_are_rejected() {
     let empty = KeyRange::from_key("");
-    let range = RangeRequest::of(empty.clone());
+    let range = RangeRequest::new(empty.clone());
     assert_eq!(check_range(&range), Err(KvError::EmptyKey));
-    assert_eq!(check_put(&PutRequest::of("", "v")), Err(KvError::EmptyKey));
+    assert_eq!(check_put(&PutRequest::new("", "v")), Err(KvError::EmptyKey));
     let request = DeleteRangeRequest { range: empty.clone(), prev_kv: false };
     assert_eq!(check_delete_range(&request), Err(KvError::EmptyKey));
     for op in [RequestOp::Range(range), put(""), delete(empty.clone())] {
@@ -51,9 +51,9 @@ fn empty_keys_are_rejected() {
 
 #[test]
 fn an_ignored_value_or_lease_must_not_be_given() {
-    let request = PutRequest { ignore_value: true, ..PutRequest::of("k", "v") };
+    let request = PutRequest { ignore_value: true, ..PutRequest::new("k", "v") };
     assert_eq!(check_put(&request), Err(KvError::ValueProvided));
-    let request = PutRequest { ignore_lease: true, lease: 1, ..PutRequest::of("k", "v") };
+    let request = PutRequest { ignore_lease: true, lease: 1, ..PutRequest::new("k", "v") };
     assert_eq!(check_put(&request), Err(KvError::LeaseProvided));
 }
 
@@ -61,8 +61,8 @@ fn an_ignored_value_or_lease_must_not_be_given() {
 fn an_ignored_value_or_lease_must_exist() {
     let mut node = Node::new();
     for request in [
-        PutRequest { ignore_value: true, ..PutRequest::of("k", "") },
-        PutRequest { ignore_lease: true, ..PutRequest::of("k", "v") },
+        PutRequest { ignore_value: true, ..PutRequest::new("k", "") },
+        PutRequest { ignore_lease: true, ..PutRequest::new("k", "v") },
     ] {
         let outcome = node.run(Operation::Put(request.clone())).outcome;
         assert_eq!(outcome, Err(KvError::KeyNotFound));
@@ -76,7 +76,7 @@ fn an_ignored_value_or_lease_must_exist() {
 #[test]
 fn unknown_leases_are_rejected() {
     let mut node = Node::new();
-    let request = PutRequest { lease: 5, ..PutRequest::of("k", "v") };
+    let request = PutRequest { lease: 5, ..PutRequest::new("k", "v") };
     let outcome = node.run(Operation::Put(request.clone())).outcome;
     assert_eq!(outcome, Err(KvError::LeaseNotFound));
     let outcome = node.run(Operation::Txn(then(vec![put("a"), RequestOp::Put(request)]))).outcome;
@@ -89,7 +89,7 @@ fn unknown_leases_are_rejected() {
 #[test]
 fn operations_are_counted_as_etcd_counts_them() {
     let puts = |count: usize| -> Vec<RequestOp> {
-        (0..count).map(|n| RequestOp::Put(PutRequest::of(format!("{n}"), "v"))).collect()
+        (0..count).map(|n| RequestOp::Put(PutRequest::new(format!("{n}"), "v"))).collect()
     };
     assert_eq!(check_txn(&then(puts(128)), 128), Ok(()));
     assert_eq!(check_txn(&then(puts(129)), 128), Err(KvError::TooManyOps));
@@ -117,7 +117,7 @@ fn nesting_does_not_multiply_the_cost_of_checking_a_transaction() {
     let step = |number: u32| {
         let key = number.to_string();
         if number.is_multiple_of(2) {
-            RequestOp::Put(PutRequest::of(key, ""))
+            RequestOp::Put(PutRequest::new(key, ""))
         } else {
             delete(KeyRange::single(key))
         }
@@ -249,11 +249,11 @@ fn a_state_with_the_old_layout_is_rejected() {
 #[test]
 fn the_error_for_a_corrupt_row_names_its_keyspace() {
     let mut node = Node::new();
-    node.run(Operation::Put(PutRequest::of("k", "v")));
+    node.run(Operation::Put(PutRequest::new("k", "v")));
     let row = Mutation::Put(Keyspace(1), Bytes::from_static(b"k"), Bytes::from_static(b"\x80"));
     node.store.commit(vec![row]).unwrap();
     let node = node.restart().unwrap();
-    let error = node.view().range(&RangeRequest::of(KeyRange::single("k"))).unwrap_err();
+    let error = node.view().range(&RangeRequest::new(KeyRange::single("k"))).unwrap_err();
     let error = error.to_string();
     assert!(error.contains("latest") && error.contains("corrupt"), "{error}");
 }
@@ -271,7 +271,7 @@ fn a_transaction_that_writes_is_not_read_only() {
 #[test]
 fn a_lost_version_changes_the_hash() {
     let mut node = Node::new();
-    node.run_all(["a", "b"].map(|key| Operation::Put(PutRequest::of(key, "v"))));
+    node.run_all(["a", "b"].map(|key| Operation::Put(PutRequest::new(key, "v"))));
     let hash = |node: &Node| node.view().hash_kv(0).expect("compute hash").hash;
     let whole = hash(&node);
     node.store.commit(vec![Mutation::Delete(Keyspace(1), Bytes::from_static(b"b"))]).unwrap();
@@ -282,10 +282,10 @@ fn a_lost_version_changes_the_hash() {
 #[test]
 fn a_hash_at_a_negative_revision_reads_no_history() {
     let mut node = Node::new();
-    node.run_all((0..2).map(|_| Operation::Put(PutRequest::of("a", "1"))));
+    node.run_all((0..2).map(|_| Operation::Put(PutRequest::new("a", "1"))));
     node.run(Operation::Compact(CompactRequest { revision: 3 }));
     node.finish_compaction();
-    node.run_all((0..70).map(|_| Operation::Put(PutRequest::of("a", "1"))));
+    node.run_all((0..70).map(|_| Operation::Put(PutRequest::new("a", "1"))));
     let hash = node.view().hash_kv(-1).expect("compute hash");
     assert_eq!((hash.hash, hash.hash_revision), (crc32c::crc32c(b"key"), -1));
 }

@@ -172,7 +172,7 @@ fn a_renewal_takes_the_unapplied_entries_into_account() {
     let mut leader = Leader::new();
     leader.write(grant(1, 5));
     leader.write(grant(2, 5));
-    let put = Operation::Put(PutRequest::of("a", "1"));
+    let put = Operation::Put(PutRequest::new("a", "1"));
     let operations = [put, Operation::RevokeLease { lease: 2 }, grant(3, 7)];
     let mut index = leader.node.view().applied().index;
     let unapplied = operations.map(|operation| {
@@ -368,7 +368,7 @@ fn fill_a_lease(room: u64) {
 
     let put = |n: usize, bytes: usize| PutRequest {
         lease: 1,
-        ..PutRequest::of([format!("k{n:03}").into_bytes(), vec![7; bytes]].concat(), "")
+        ..PutRequest::new([format!("k{n:03}").into_bytes(), vec![7; bytes]].concat(), "")
     };
     let max_keys = room as usize / (MIB + 1000);
     node.run_all((0..max_keys).map(|n| Operation::Put(put(n, MIB))));

@@ -60,7 +60,7 @@ fn delete_part(from: usize, to: usize) -> RequestOp {
 fn commands_that_touch_too_much_are_rejected() {
     const LATEST: Keyspace = Keyspace(1);
     let mut node = Node::new();
-    node.run(Operation::Put(PutRequest::of("a", "")));
+    node.run(Operation::Put(PutRequest::new("a", "")));
     let version = node.store.view().get(LATEST, b"a").unwrap().expect("the key has a row");
 
     let buffer = Bytes::from((0..TOO_MANY).map(key).collect::<String>() + &"k".repeat(MIB));
@@ -78,7 +78,7 @@ fn commands_that_touch_too_much_are_rejected() {
 fn keys_that_are_too_large_for_one_command_can_be_deleted_in_parts() {
     let mut node = Node::new();
     node.run_all(
-        (0..TOO_MANY).map(|n| Operation::Put(PutRequest::of(key(n) + &"k".repeat(MIB), ""))),
+        (0..TOO_MANY).map(|n| Operation::Put(PutRequest::new(key(n) + &"k".repeat(MIB), ""))),
     );
 
     check_rejections(&mut node);
@@ -91,7 +91,7 @@ fn keys_that_are_too_large_for_one_command_can_be_deleted_in_parts() {
 
 /// `node` has [`TOO_MANY`] keys of 1 MiB.
 fn check_rejections(node: &mut Node) {
-    node.run(Operation::Put(PutRequest::of("a", vec![7; MIB])));
+    node.run(Operation::Put(PutRequest::new("a", vec![7; MIB])));
     let all = || KeyRange::prefix("k");
     let compared_in_two_places = TxnRequest {
         compare: vec![exists(KeyRange::between(key(0), key(TOO_MANY / 2)))],
@@ -155,8 +155,8 @@ fn a_million_keys_of_100_bytes_are_one_deletion() {
 #[test]
 fn only_requests_that_need_large_values_read_them() {
     let mut node = Node::new();
-    node.run_all((0..100).map(|n| Operation::Put(PutRequest::of(key(n), vec![7; MIB]))));
-    let all = || RangeRequest::of(KeyRange::prefix("k"));
+    node.run_all((0..100).map(|n| Operation::Put(PutRequest::new(key(n), vec![7; MIB]))));
+    let all = || RangeRequest::new(KeyRange::prefix("k"));
     for request in [
         RangeRequest { keys_only: true, ..all() },
         RangeRequest { count_only: true, ..all() },
@@ -168,7 +168,7 @@ fn only_requests_that_need_large_values_read_them() {
             "{request:?}"
         );
     }
-    let replace = nested((0..50).map(|n| RequestOp::Put(PutRequest::of(key(n), ""))));
+    let replace = nested((0..50).map(|n| RequestOp::Put(PutRequest::new(key(n), ""))));
     for operation in
         [Operation::Txn(replace), Operation::DeleteRange(delete(KeyRange::prefix("k")))]
     {
@@ -203,7 +203,7 @@ fn large_commands_and_their_rollback_are_committed_in_parts() {
     for lease in 1..=4 {
         node.run(Operation::GrantLease(GrantLeaseRequest { lease, ttl_seconds: 10 }));
         let long = |n| [format!("{lease}{}", key(n)).into_bytes(), vec![b'k'; KEY_BYTES]].concat();
-        let put = |n| Operation::Put(PutRequest { lease, ..PutRequest::of(long(n), "") });
+        let put = |n| Operation::Put(PutRequest { lease, ..PutRequest::new(long(n), "") });
         node.run_all((0..KEYS).map(put));
     }
 
@@ -238,7 +238,7 @@ fn deleting_more_keys_takes_no_more_memory() {
     const KEYS: usize = 10_000;
     const PART_BYTES: usize = 64 << 10;
     let mut node = Node::new();
-    node.run_all((0..KEYS).map(|n| Operation::Put(PutRequest::of(format!("k{n:05}"), ""))));
+    node.run_all((0..KEYS).map(|n| Operation::Put(PutRequest::new(format!("k{n:05}"), ""))));
     // The store is in memory too. Its flushed state keeps the old rows, so it only grows.
     node.restart_in_place().expect("open store");
     node.machine.set_commit_bytes(PART_BYTES);
@@ -253,8 +253,8 @@ fn deleting_more_keys_takes_no_more_memory() {
 
 /// Reads all keys several times, and writes one key.
 fn read_and_write(times: usize) -> Operation {
-    let read = RequestOp::Range(RangeRequest::of(KeyRange::prefix("k")));
-    let mut success = vec![RequestOp::Put(PutRequest::of("written", "v"))];
+    let read = RequestOp::Range(RangeRequest::new(KeyRange::prefix("k")));
+    let mut success = vec![RequestOp::Put(PutRequest::new("written", "v"))];
     success.extend(vec![read; times]);
     Operation::Txn(TxnRequest { success, ..TxnRequest::default() })
 }
@@ -262,7 +262,7 @@ fn read_and_write(times: usize) -> Operation {
 #[test]
 fn ranges_are_read_only_where_a_client_waits() {
     let mut node = Node::new();
-    node.run_all((0..1000).map(|n| Operation::Put(PutRequest::of(format!("k{n}"), "v"))));
+    node.run_all((0..1000).map(|n| Operation::Put(PutRequest::new(format!("k{n}"), "v"))));
     for is_awaited in [false, true] {
         let before = node.store.reads();
         let entry = node.entry(read_and_write(20));
@@ -289,7 +289,7 @@ fn ranges_are_read_only_where_a_client_waits() {
 fn responses_are_measured_before_the_proposal() {
     const LIMIT: u64 = 10_000;
     let mut node = Node::new();
-    let put = |n: usize| PutRequest { prev_kv: true, ..PutRequest::of(key(n), vec![7; 1000]) };
+    let put = |n: usize| PutRequest { prev_kv: true, ..PutRequest::new(key(n), vec![7; 1000]) };
     node.run_all((0..10).map(|n| Operation::Put(put(n))));
 
     let all = deletion(KeyRange::prefix("k"), true);
@@ -313,8 +313,8 @@ fn filtered_ranges_count_all_keys_that_they_read() {
     const RANGES: usize = 100;
     let mut node = Node::new();
     let keys = MAX_RESPONSE_BYTES as usize / MIB / RANGES + 1;
-    node.run_all((0..keys).map(|n| Operation::Put(PutRequest::of(key(n) + &"k".repeat(MIB), ""))));
-    let all = || RangeRequest::of(KeyRange::prefix("k"));
+    node.run_all((0..keys).map(|n| Operation::Put(PutRequest::new(key(n) + &"k".repeat(MIB), ""))));
+    let all = || RangeRequest::new(KeyRange::prefix("k"));
     let latest = node.view().revision();
     for (form, range) in [
         ("filtered", RangeRequest { min_mod_revision: latest, ..all() }),
@@ -322,7 +322,7 @@ fn filtered_ranges_count_all_keys_that_they_read() {
         ("keys only", RangeRequest { keys_only: true, ..all() }),
     ] {
         let mut success = vec![RequestOp::Range(range); RANGES];
-        success.push(RequestOp::Put(PutRequest::of("a", "b")));
+        success.push(RequestOp::Put(PutRequest::new("a", "b")));
         let txn = TxnRequest { success, ..TxnRequest::default() };
         let rejected = node.view().measure(&Operation::Txn(txn), u64::MAX).expect_err(form);
         assert_eq!(rejected.to_string(), KvError::TooLarge.to_string(), "{form}");
@@ -336,13 +336,13 @@ fn large_responses_are_left_to_the_client() {
     const KEYS: usize = 20;
     const VALUE_BYTES: usize = 100 << 10;
     let mut node = Node::new();
-    let put = |n| PutRequest { prev_kv: true, ..PutRequest::of(key(n), vec![7; VALUE_BYTES]) };
+    let put = |n| PutRequest { prev_kv: true, ..PutRequest::new(key(n), vec![7; VALUE_BYTES]) };
     node.run_all((0..KEYS).map(|n| Operation::Put(put(n))));
 
     let create_or_list = Operation::Txn(TxnRequest {
         compare: vec![exists(KeyRange::single("flag"))],
         success: vec![get(KeyRange::prefix("k"))],
-        failure: vec![RequestOp::Put(PutRequest::of("flag", ""))],
+        failure: vec![RequestOp::Put(PutRequest::new("flag", ""))],
     });
     node.view().measure(&create_or_list, 0).expect("the branch that creates returns nothing");
     let mut operations = vec![create_or_list; 10];
@@ -379,11 +379,11 @@ fn large_responses_are_left_to_the_client() {
 #[test]
 fn small_results_of_large_ranges_are_read_before_the_write() {
     let mut node = Node::new();
-    node.run_all((0..2000).map(|n| Operation::Put(PutRequest::of(key(n), "v"))));
-    let all = RangeRequest::of(KeyRange::prefix("k"));
+    node.run_all((0..2000).map(|n| Operation::Put(PutRequest::new(key(n), "v"))));
+    let all = RangeRequest::new(KeyRange::prefix("k"));
     let count = RangeRequest { count_only: true, ..all.clone() };
     let last = RangeRequest { sort_order: SortOrder::Descend, limit: 1, ..all };
-    let put = RequestOp::Put(PutRequest::of("a", ""));
+    let put = RequestOp::Put(PutRequest::new("a", ""));
     let success = vec![RequestOp::Range(count), RequestOp::Range(last), put];
 
     let entry = node.entry(Operation::Txn(TxnRequest { success, ..TxnRequest::default() }));
@@ -397,9 +397,9 @@ fn small_results_of_large_ranges_are_read_before_the_write() {
 fn a_deferred_response_survives_a_compaction_in_its_batch() {
     let mut node = Node::new();
     node.machine.set_read_bytes(0);
-    node.run_all(["old", "new"].map(|value| Operation::Put(PutRequest::of("k", value))));
+    node.run_all(["old", "new"].map(|value| Operation::Put(PutRequest::new("k", value))));
 
-    let read_old = RangeRequest { revision: 2, ..RangeRequest::of(KeyRange::single("k")) };
+    let read_old = RangeRequest { revision: 2, ..RangeRequest::new(KeyRange::single("k")) };
     let first = node.entry(Operation::Txn(nested([RequestOp::Range(read_old)])));
     let compact = node.entry(Operation::Compact(CompactRequest { revision: 3 }));
     let second = Entry { index: first.index.next(), ..compact };
@@ -433,10 +433,10 @@ fn scans_that_find_nothing_are_counted() {
     let most = Operation::Txn(compare(MAX_OPS as usize));
     assert!(node.run(most).outcome.is_ok(), "one list is never too long");
 
-    node.run_all((0..1000).map(|n| Operation::Put(PutRequest::of(format!("k{n}"), "v"))));
-    let first = RangeRequest { limit: 1, ..RangeRequest::of(KeyRange::prefix("k")) };
+    node.run_all((0..1000).map(|n| Operation::Put(PutRequest::new(format!("k{n}"), "v"))));
+    let first = RangeRequest { limit: 1, ..RangeRequest::new(KeyRange::prefix("k")) };
     let mut success = vec![RequestOp::Range(first); MAX_OPS as usize - 1];
-    success.push(RequestOp::Put(PutRequest::of("a", "b")));
+    success.push(RequestOp::Put(PutRequest::new("a", "b")));
     let ranges = Operation::Txn(TxnRequest { success, ..TxnRequest::default() });
     assert!(matches!(node.run(ranges).outcome, Ok(Response::Txn(_))), "nor one with ranges");
 }
@@ -451,11 +451,11 @@ fn txn(success: Vec<RequestOp>, failure: Vec<RequestOp>) -> Operation {
 }
 
 fn put() -> PutRequest {
-    PutRequest::of("k", "v")
+    PutRequest::new("k", "v")
 }
 
 fn get(range: KeyRange) -> RequestOp {
-    RequestOp::Range(RangeRequest::of(range))
+    RequestOp::Range(RangeRequest::new(range))
 }
 
 fn deletion(range: KeyRange, prev_kv: bool) -> DeleteRangeRequest {
@@ -466,12 +466,12 @@ fn deletion(range: KeyRange, prev_kv: bool) -> DeleteRangeRequest {
 fn only_potentially_expensive_writes_are_measured() {
     let mut node = Node::new();
     // These are 60,000 keys, which count as more than 16 MiB.
-    node.run_all((0..60_000).map(|n| Operation::Put(PutRequest::of(format!("k{n:05}"), ""))));
+    node.run_all((0..60_000).map(|n| Operation::Put(PutRequest::new(format!("k{n:05}"), ""))));
     let all = KeyRange::prefix("k");
     let few = KeyRange::prefix("k000");
     let key = || KeyRange::single("k");
     let step = |range, prev_kv| vec![RequestOp::DeleteRange(deletion(range, prev_kv))];
-    let keep = PutRequest { ignore_value: true, ..PutRequest::of("k", "") };
+    let keep = PutRequest { ignore_value: true, ..PutRequest::new("k", "") };
     let previous = RequestOp::Put(PutRequest { prev_kv: true, ..put() });
     for (form, operation, expected) in [
         ("a put", Operation::Put(put()), false),
@@ -496,9 +496,9 @@ fn only_potentially_expensive_writes_are_measured() {
 fn rewritten_values_are_measured() {
     let mut node = Node::new();
     node.run_all(
-        (0..100).map(|n| Operation::Put(PutRequest::of(format!("k{n}"), vec![7; 1 << 20]))),
+        (0..100).map(|n| Operation::Put(PutRequest::new(format!("k{n}"), vec![7; 1 << 20]))),
     );
-    let keep = |n: u64| PutRequest { ignore_value: true, ..PutRequest::of(format!("k{n}"), "") };
+    let keep = |n: u64| PutRequest { ignore_value: true, ..PutRequest::new(format!("k{n}"), "") };
     let steps = |count| (0..count).map(|n| RequestOp::Put(keep(n))).collect();
     let rewritten = |operation| node.view().measure(&operation, 0).expect("measure write");
     let of = |mib: u64| mib << 20;
@@ -525,8 +525,8 @@ fn large() -> Vec<u8> {
 #[test]
 fn a_batch_that_writes_much_more_than_its_size_is_committed_in_parts() {
     let mut node = Node::new();
-    node.run(Operation::Put(PutRequest::of("k", large())));
-    let touch = PutRequest { ignore_value: true, ..PutRequest::of("k", "") };
+    node.run(Operation::Put(PutRequest::new("k", large())));
+    let touch = PutRequest { ignore_value: true, ..PutRequest::new("k", "") };
     let first = node.index().next().0;
     let entries: Vec<Entry> = (first..first + 300)
         .map(|index| {
@@ -548,7 +548,7 @@ fn applied_commands_do_not_stay_in_memory() {
     let mut node = Node::new();
     let mut commands = Vec::new();
     for n in 0..2000 {
-        let entry = node.entry(Operation::Put(PutRequest::of(format!("k{n:04}"), vec![7; 250])));
+        let entry = node.entry(Operation::Put(PutRequest::new(format!("k{n:04}"), vec![7; 250])));
         commands.push(entry.payload.clone());
         node.apply(&[entry]).expect("access in-memory store");
     }
@@ -562,7 +562,7 @@ fn long_keys_are_removed_in_bounded_steps() {
     let mut node = Node::new();
     let long = |n: u32| [n.to_string().as_bytes(), &vec![b'k'; MIB]].concat();
     for _ in 0..2 {
-        node.run_all((0..100).map(|n| Operation::Put(PutRequest::of(long(n), "v"))));
+        node.run_all((0..100).map(|n| Operation::Put(PutRequest::new(long(n), "v"))));
     }
     let revision = node.view().revision();
     let compact = Operation::Compact(CompactRequest { revision });

@@ -12,7 +12,7 @@ fn usage(prefix: &'static str, keys: u64, amount: u64) -> PrefixUsage {
 }
 
 fn put(node: &mut Node, key: &str, value: impl Into<Bytes>) {
-    let put = PutRequest::of(key.to_owned(), value);
+    let put = PutRequest::new(key.to_owned(), value);
     node.run(Operation::Put(put)).outcome.expect("apply command");
 }
 

@@ -20,7 +20,7 @@ fn revision_data_and_counts_are_consistent() {
             while !done.load(Ordering::Relaxed) {
                 let view = reader.view();
                 let transactions = view.revision() - 1;
-                let both = view.range(&RangeRequest::of(KeyRange::between("a", "c"))).unwrap();
+                let both = view.range(&RangeRequest::new(KeyRange::between("a", "c"))).unwrap();
                 let values: Vec<&Bytes> = both.kvs.iter().map(|kv| &kv.value).collect();
                 assert_eq!(both.revision, view.revision());
                 let expected = Bytes::from(format!("{transactions}"));
@@ -29,7 +29,7 @@ fn revision_data_and_counts_are_consistent() {
                     "{values:?} {transactions}"
                 );
                 let count =
-                    RangeRequest { count_only: true, ..RangeRequest::of(KeyRange::prefix("n")) };
+                    RangeRequest { count_only: true, ..RangeRequest::new(KeyRange::prefix("n")) };
                 assert_eq!(view.range(&count).unwrap().count, transactions);
                 assert_eq!(view.applied().index.0, transactions as u64);
                 views += 1;
@@ -37,7 +37,7 @@ fn revision_data_and_counts_are_consistent() {
             views
         });
         for n in 1..=1500 {
-            let put = |key: String| RequestOp::Put(PutRequest::of(key, format!("{n}")));
+            let put = |key: String| RequestOp::Put(PutRequest::new(key, format!("{n}")));
             let success = vec![put("a".into()), put("b".into()), put(format!("n{n:05}"))];
             let txn = TxnRequest { success, ..TxnRequest::default() };
             node.run(Operation::Txn(txn)).outcome.expect("apply command");
@@ -50,15 +50,15 @@ fn revision_data_and_counts_are_consistent() {
 #[test]
 fn a_view_does_not_change() {
     let mut node = Node::new();
-    node.run(Operation::Put(PutRequest::of("a", "1")));
+    node.run(Operation::Put(PutRequest::new("a", "1")));
     let view = node.view();
     let hash = view.state_hash().unwrap();
-    node.run(Operation::Put(PutRequest::of("a", "2")));
-    node.run(Operation::Put(PutRequest::of("b", "2")));
+    node.run(Operation::Put(PutRequest::new("a", "2")));
+    node.run(Operation::Put(PutRequest::new("b", "2")));
     node.run(Operation::Compact(balsa_kv_statemachine::CompactRequest { revision: 4 }));
     node.finish_compaction();
     assert_eq!((view.revision(), view.compact_revision(), view.key_count()), (2, -1, 1));
-    let response = view.range(&RangeRequest::of(KeyRange::prefix(""))).unwrap();
+    let response = view.range(&RangeRequest::new(KeyRange::prefix(""))).unwrap();
     assert_eq!(response.kvs[0].value, Bytes::from_static(b"1"));
     assert_eq!(view.state_hash().unwrap(), hash);
 }

@@ -264,7 +264,7 @@ type Parsed<T> = Result<T, String>;
 
 fn parse_put(words: &[&str]) -> Parsed<PutRequest> {
     let [key, value, options @ ..] = words else { return Err("put KEY VALUE".to_owned()) };
-    let mut request = PutRequest::of(text(key), text(value));
+    let mut request = PutRequest::new(text(key), text(value));
     for option in options {
         match option.split_once('=') {
             None if *option == "prev" => request.prev_kv = true,
@@ -303,7 +303,7 @@ fn parse_alarm(clear: bool, words: &[&str]) -> Parsed<AlarmRequest> {
 
 fn parse_range(words: &[&str]) -> Parsed<RangeRequest> {
     let [range, options @ ..] = words else { return Err("get RANGE".to_owned()) };
-    let mut request = RangeRequest::of(key_range(range));
+    let mut request = RangeRequest::new(key_range(range));
     for option in options {
         match option.split_once('=') {
             None if *option == "keys" => request.keys_only = true,

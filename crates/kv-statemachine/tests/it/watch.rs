@@ -64,7 +64,7 @@ fn events(node: &Node, stream: &mut WatchStream) -> Vec<String> {
 }
 
 fn put(key: &'static str, value: impl Into<Bytes>) -> Operation {
-    Operation::Put(PutRequest::of(key, value))
+    Operation::Put(PutRequest::new(key, value))
 }
 
 fn delete(key: &'static str) -> Operation {
@@ -88,7 +88,7 @@ fn a_watch_returns_the_changes_of_its_keys() {
     let mut filtered = stream(&node);
     node.run_all([put("a", "1"), put("b", "2")]);
     new.add(0, KeyRange::single("a").into()).unwrap();
-    let all = WatchRequest::of(KeyRange::prefix(""));
+    let all = WatchRequest::new(KeyRange::prefix(""));
     old.add(0, WatchRequest { start_revision: 2, prev_kv: true, ..all.clone() }).unwrap();
     filtered.add(0, WatchRequest { start_revision: 1, no_put: true, ..all }).unwrap();
     node.run_all([put("a", "3"), put("aa", "4"), delete("a")]);
@@ -265,7 +265,7 @@ fn the_events_of_a_large_deletion_are_read_for_some_watchers_at_a_time() {
     const WATCHERS: i64 = 400;
     let mut node = Node::new();
     for key in 0..KEYS {
-        node.run(Operation::Put(PutRequest::of(format!("k/{key}"), "v")));
+        node.run(Operation::Put(PutRequest::new(format!("k/{key}"), "v")));
     }
     let mut stream = stream(&node);
     for id in 1..=WATCHERS {
@@ -290,7 +290,7 @@ fn the_events_of_a_large_deletion_are_read_for_some_watchers_at_a_time() {
 
 /// Puts keys under `big/`, and deletes them in one revision.
 fn fill_and_delete(node: &mut Node, keys: usize) {
-    node.run_all((0..keys).map(|key| Operation::Put(PutRequest::of(format!("big/{key}"), "v"))));
+    node.run_all((0..keys).map(|key| Operation::Put(PutRequest::new(format!("big/{key}"), "v"))));
     distribute(node);
     node.run(Operation::DeleteRange(DeleteRangeRequest {
         range: KeyRange::prefix("big/"),
@@ -319,7 +319,7 @@ fn a_large_revision_is_read_once_for_all_streams_that_it_does_not_concern() {
 fn the_hub_does_not_read_many_long_keys_for_a_joining_watcher() {
     let mut node = Node::new();
     let key = Bytes::from(vec![b'k'; 1 << 20]);
-    node.run_all((0..40).map(|_| Operation::Put(PutRequest::of(key.clone(), "v"))));
+    node.run_all((0..40).map(|_| Operation::Put(PutRequest::new(key.clone(), "v"))));
     let mut stream = stream(&node);
     stream.add(0, WatchRequest { start_revision: 2, ..KeyRange::single("a").into() }).unwrap();
 
@@ -498,7 +498,7 @@ fn run_random(seed: u64) {
                 let mut batch = Vec::new();
                 for index in (node.index().0 + 1..).take(1 + rng.below(6) as usize) {
                     let operation = match rng.below(10) {
-                        0 => Operation::Put(PutRequest::of(random::key(&mut rng), large.clone())),
+                        0 => Operation::Put(PutRequest::new(random::key(&mut rng), large.clone())),
                         _ => random::operation(&mut rng, reference.view().revision()),
                     };
                     let entry = Entry { index: Index(index), ..node.entry(operation) };
@@ -506,7 +506,7 @@ fn run_random(seed: u64) {
                     batch.push(entry);
                     let view = reference.view();
                     if view.revision() == history.0.len() as i64 {
-                        let all = RangeRequest::of(KeyRange::from_key("\0"));
+                        let all = RangeRequest::new(KeyRange::from_key("\0"));
                         let kvs = view.range(&all).expect("read all keys").kvs;
                         history.0.push(kvs.into_iter().map(short).collect());
                     }

@@ -22,7 +22,7 @@ async fn every_node_accepts_writes_and_serves_reads() {
             assert!(found.is_some(), "a linearizable read sees acknowledged writes");
         }
         // A serializable read on the same node also returns the write.
-        let request = RangeRequest::of(KeyRange::single(key));
+        let request = RangeRequest::new(KeyRange::single(key));
         let own = client.range(request, Consistency::Serializable).await.unwrap();
         assert_eq!(own.kvs.len(), 1);
     }
@@ -88,7 +88,7 @@ async fn without_a_majority_only_serializable_reads_work() {
     assert_eq!(error.to_string(), "request timed out");
     let error = client.get("a").await.unwrap_err();
     assert_eq!(error.to_string(), "request timed out");
-    let request = RangeRequest::of(KeyRange::single("a"));
+    let request = RangeRequest::new(KeyRange::single("a"));
     let read = client.range(request, Consistency::Serializable).await;
     assert!(read.expect("serializable read without a leader").revision <= 2);
 }

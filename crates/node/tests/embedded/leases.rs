@@ -22,7 +22,7 @@ async fn node_with_short_leases(directory: &TempDir) -> Node {
 }
 
 async fn attach(client: &Client, key: &'static str, lease: i64) {
-    let put = PutRequest { lease, ..PutRequest::of(key, "v") };
+    let put = PutRequest { lease, ..PutRequest::new(key, "v") };
     client.put_with(put).await.expect("put with lease");
 }
 

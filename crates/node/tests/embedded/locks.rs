@@ -14,7 +14,7 @@ async fn lock(client: Client, lease: i64) -> Result<Bytes, Error> {
 }
 
 async fn claims(client: &Client) -> i64 {
-    let request = RangeRequest::of(KeyRange::prefix("job/"));
+    let request = RangeRequest::new(KeyRange::prefix("job/"));
     client.range(request, Consistency::Linearizable).await.expect("list claims").count
 }
 

@@ -157,7 +157,7 @@ async fn use_every_feature(history: &Arc<History>, clients: &[Client]) {
     let held = last.hold_lease(TTL).await.unwrap();
     let abandoned = first.grant_lease(TTL).await.unwrap().lease;
     for (key, lease) in [("held", held.id()), ("abandoned", abandoned)] {
-        first.put_with(PutRequest { lease, ..PutRequest::of(key, "") }).await.unwrap();
+        first.put_with(PutRequest { lease, ..PutRequest::new(key, "") }).await.unwrap();
     }
 
     let mut holders = JoinSet::new();

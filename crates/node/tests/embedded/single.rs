@@ -24,7 +24,7 @@ async fn start(directory: &TempDir) -> Node {
 }
 
 fn keys(range: KeyRange) -> RangeRequest {
-    RangeRequest::of(range)
+    RangeRequest::new(range)
 }
 
 async fn value(client: &Client, key: &'static str) -> Option<String> {
@@ -98,7 +98,7 @@ async fn invalid_requests_get_the_errors_of_etcd() {
     let rejected = client.range(future, Consistency::Serializable).await;
     assert_eq!(rejected, Err(Error::Request(KvError::FutureRevision)));
     let many = TxnRequest {
-        success: vec![RequestOp::Put(PutRequest::of("k", "v")); 129],
+        success: vec![RequestOp::Put(PutRequest::new("k", "v")); 129],
         ..TxnRequest::default()
     };
     let rejected = client.txn(many, Consistency::Linearizable).await;
@@ -128,7 +128,7 @@ async fn transactions_compactions_and_hashes_work() {
         result: CompareResult::Equal,
         operand: CompareOperand::Version(1),
     };
-    let put = RequestOp::Put(PutRequest::of("k000", "w"));
+    let put = RequestOp::Put(PutRequest::new("k000", "w"));
     let txn = TxnRequest { compare: vec![compare], success: vec![put], failure: Vec::new() };
     assert!(client.txn(txn.clone(), Consistency::Linearizable).await.unwrap().succeeded);
     assert!(!client.txn(txn, Consistency::Linearizable).await.unwrap().succeeded);
@@ -324,7 +324,7 @@ async fn the_response_to_a_write_waits_for_memory_whichever_branch_runs() {
     let backend = Backend::from(client.clone());
     let pool = &backend.pools().responses;
     let all_memory = pool.account().acquire(u64::MAX).await;
-    let put = |key: &'static str| RequestOp::Put(PutRequest::of(key, ""));
+    let put = |key: &'static str| RequestOp::Put(PutRequest::new(key, ""));
     let exists = Compare {
         range: KeyRange::single("flag"),
         result: CompareResult::Greater,

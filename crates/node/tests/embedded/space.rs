@@ -133,7 +133,7 @@ async fn puts_are_rejected_while_the_disk_is_nearly_full() {
     disk.set(SHORT);
     until_rejected(&client).await;
     until("the alarm to be active", async || alarms(&client).await == [own_alarm(&client)]).await;
-    let put = RequestOp::Put(PutRequest::of("b", "2"));
+    let put = RequestOp::Put(PutRequest::new("b", "2"));
     let txn = TxnRequest { failure: vec![put], ..TxnRequest::default() };
     let rejected = client.txn(txn, Consistency::Linearizable).await;
     assert_eq!(rejected, Err(Error::Request(KvError::NoSpace)));
@@ -300,7 +300,7 @@ async fn values_that_are_written_again_count_against_the_quota() {
     let client = node.client();
     client.put("k", vec![7; 600 << 10]).await.expect("first put fits the quota");
     let revision = client.revision();
-    let rewrite = PutRequest { ignore_value: true, ..PutRequest::of("k", "") };
+    let rewrite = PutRequest { ignore_value: true, ..PutRequest::new("k", "") };
     let step = vec![RequestOp::Put(rewrite.clone())];
     let txn = TxnRequest { failure: step, ..TxnRequest::default() };
     let rejected = client.txn(txn, Consistency::Linearizable).await;

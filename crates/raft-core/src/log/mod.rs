@@ -15,7 +15,7 @@ use crate::config::Limits;
 use crate::entry::Entry;
 use crate::types::{HardState, Index, NodeId, Time, TransferId, WriteSeq};
 
-pub use saved::{RestoreError, Saved};
+pub use saved::{PersistentState, RestoreError};
 pub use summary::{BrokenLog, LogSizes, LogSummary, SnapshotMeta};
 pub use write::{Write, WriteOp};
 

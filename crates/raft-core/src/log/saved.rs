@@ -8,7 +8,7 @@ use crate::types::{HardState, Index};
 /// A node's persistent state, without the log entries. Entries are read on demand, so a long log
 /// needs no extra memory at startup.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Saved {
+pub struct PersistentState {
     /// The last hard state that was written; the default one on a new node.
     pub hard_state: HardState,
     /// The summary of the log. In a new cluster the log is empty.
@@ -23,16 +23,16 @@ pub struct Saved {
     pub snapshot: Index,
 }
 
-impl Saved {
+impl PersistentState {
     /// The state of a new node. Its log begins after `meta`.
     ///
     /// All initial members of a cluster use the same [`SnapshotMeta::bootstrap`]. A node that joins
     /// later uses that one too if it is known, and otherwise the default, which has no members.
     /// Such a node neither campaigns nor takes snapshots until the leader has sent it the
     /// membership.
-    pub fn bootstrap(meta: SnapshotMeta) -> Saved {
+    pub fn bootstrap(meta: SnapshotMeta) -> PersistentState {
         let index = meta.position.index;
-        Saved {
+        PersistentState {
             hard_state: HardState::default(),
             log: LogSummary::new(meta),
             applied: index,

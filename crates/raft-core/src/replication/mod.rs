@@ -776,7 +776,7 @@ mod tests {
     use super::*;
     use crate::config::Config;
     use crate::entry::EntryKind;
-    use crate::log::{LogSummary, Saved, SnapshotMeta};
+    use crate::log::{LogSummary, PersistentState, SnapshotMeta};
     use crate::membership::Membership;
     use crate::types::{HardState, Incarnation, Term};
 
@@ -799,7 +799,7 @@ mod tests {
         let applied = Index(2);
         let committed = Index(2);
         let snapshot = Index(2);
-        let saved = Saved { hard_state, log, applied, committed, snapshot };
+        let saved = PersistentState { hard_state, log, applied, committed, snapshot };
         Raft::restore(Config::new(NodeId(1), Incarnation(1)), saved, Time(0)).expect("restore core")
     }
 

@@ -3,7 +3,8 @@
 
 use balsa_raft_core::{
     Config, Effect, Effects, Entry, EntryKind, Event, HardState, Incarnation, Index, LogSummary,
-    Membership, NodeId, Position, Raft, RestoreError, Saved, SnapshotMeta, Term, Time, WriteOp,
+    Membership, NodeId, PersistentState, Position, Raft, RestoreError, SnapshotMeta, Term, Time,
+    WriteOp,
 };
 use bytes::Bytes;
 
@@ -16,7 +17,7 @@ fn entry(index: u64) -> Entry {
 
 /// A log that begins after entry 2 of term 1, and holds the entries 3 and 4 of term 2. The state
 /// has applied entry 3.
-fn saved() -> Saved {
+fn saved() -> PersistentState {
     let membership = Membership::of_voters([1, 2, 3].map(NodeId));
     let mut log = LogSummary::new(SnapshotMeta { position: Position::new(1, 2), membership });
     [3, 4].map(entry).iter().for_each(|entry| log.append(entry).expect("append entry"));
@@ -24,10 +25,10 @@ fn saved() -> Saved {
     let applied = Index(3);
     let committed = Index(2);
     let snapshot = Index(2);
-    Saved { hard_state, log, applied, committed, snapshot }
+    PersistentState { hard_state, log, applied, committed, snapshot }
 }
 
-fn restore(change: impl Fn(&mut Saved)) -> Result<Raft, RestoreError> {
+fn restore(change: impl Fn(&mut PersistentState)) -> Result<Raft, RestoreError> {
     let mut saved = saved();
     change(&mut saved);
     let mut config = Config::new(NodeId(1), Incarnation(1));
@@ -36,7 +37,7 @@ fn restore(change: impl Fn(&mut Saved)) -> Result<Raft, RestoreError> {
 }
 
 #[track_caller]
-fn rejects(error: RestoreError, change: impl Fn(&mut Saved)) {
+fn rejects(error: RestoreError, change: impl Fn(&mut PersistentState)) {
     assert_eq!(restore(change).map(|raft| raft.status()), Err(error));
 }
 
@@ -130,8 +131,9 @@ fn a_start_waits_for_a_leader_for_one_to_one_and_a_half_election_timeouts() {
 
 #[test]
 fn errors_name_the_loss_and_the_remedy() {
-    let message =
-        |change: fn(&mut Saved)| restore(change).expect_err("restore with lost data").to_string();
+    let message = |change: fn(&mut PersistentState)| {
+        restore(change).expect_err("restore with lost data").to_string()
+    };
     let ahead = message(|saved| saved.applied = Index(5));
     assert_eq!(
         ahead,

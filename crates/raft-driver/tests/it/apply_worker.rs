@@ -6,7 +6,9 @@ use balsa_raft_core::{
 };
 use balsa_raft_driver::apply_worker::ApplyWorker;
 use balsa_raft_driver::queues::{ApplyInbox, ApplyItem, Output, PurgeBound};
-use balsa_raft_driver::request::{CallId, Done, NotDone, RequestError, Unknown, Waiter};
+use balsa_raft_driver::request::{
+    CallId, Completion, IndeterminateReason, RejectReason, RequestError, Waiter,
+};
 use balsa_raft_storage::RawStateMachine;
 use balsa_testkit::journal::{Journal, Reply};
 
@@ -36,7 +38,10 @@ impl Fixture {
     }
 
     /// Runs the worker with these items. Returns the responses with their tickets.
-    fn run(&mut self, items: Vec<ApplyItem>) -> Vec<(u64, Result<Done<Reply>, RequestError>)> {
+    fn run(
+        &mut self,
+        items: Vec<ApplyItem>,
+    ) -> Vec<(u64, Result<Completion<Reply>, RequestError>)> {
         let mut out = Output::new();
         let mut inbox = ApplyInbox { items: items.into() };
         self.worker.run(&mut inbox, &mut out).expect("run worker");
@@ -67,13 +72,14 @@ fn await_read(ticket: u64, index: u64) -> ApplyItem {
     ApplyItem::AwaitRead { index: Index(index), waiter: waiter(ticket) }
 }
 
-fn written(term: u64, index: u64, text: &str) -> Result<Done<Reply>, RequestError> {
+fn written(term: u64, index: u64, text: &str) -> Result<Completion<Reply>, RequestError> {
     let reply = Reply { text: text.to_owned() };
-    Ok(Done::Written { position: Position::new(term, index), reply })
+    Ok(Completion::Written { position: Position::new(term, index), reply })
 }
 
 /// The response when another entry has replaced the write's entry.
-const REPLACED: Result<Done<Reply>, RequestError> = Err(RequestError::NotDone(NotDone::Replaced));
+const REPLACED: Result<Completion<Reply>, RequestError> =
+    Err(RequestError::NotDone(RejectReason::Replaced));
 
 #[test]
 fn a_write_completes_when_its_entry_is_applied() {
@@ -159,7 +165,7 @@ fn a_rejected_forwarded_write_is_not_done() {
     let reason = Rejection::NotLeader;
     let responses =
         fixture.run(vec![forwarded, ApplyItem::ForwardRejected { ticket: Ticket(1), reason }]);
-    assert_eq!(responses, [(1, Err(RequestError::NotDone(NotDone::Rejected(reason))))]);
+    assert_eq!(responses, [(1, Err(RequestError::NotDone(RejectReason::Rejected(reason))))]);
 }
 
 #[test]
@@ -167,9 +173,9 @@ fn reads_wait_until_their_index_is_applied() {
     let mut fixture = Fixture::new();
     let late = await_read(1, 2);
     let early = await_read(2, 0);
-    assert_eq!(fixture.run(vec![late, early]), [(2, Ok(Done::Readable(Index(0))))]);
+    assert_eq!(fixture.run(vec![late, early]), [(2, Ok(Completion::Readable(Index(0))))]);
     let entries = ApplyItem::Entries(vec![entry(1, 1, "a"), entry(1, 2, "b")]);
-    assert_eq!(fixture.run(vec![entries]), [(1, Ok(Done::Readable(Index(2))))]);
+    assert_eq!(fixture.run(vec![entries]), [(1, Ok(Completion::Readable(Index(2))))]);
 }
 
 #[test]
@@ -185,8 +191,8 @@ fn after_a_timeout_a_write_is_unknown_and_a_read_is_not_done() {
         // No request waits with ticket 4.
         ApplyItem::Expired(Ticket(4)),
     ];
-    let unknown = Err(RequestError::Unknown(Unknown::TimedOut));
-    let not_done = Err(RequestError::NotDone(NotDone::TimedOut));
+    let unknown = Err(RequestError::Unknown(IndeterminateReason::TimedOut));
+    let not_done = Err(RequestError::NotDone(RejectReason::TimedOut));
     assert_eq!(fixture.run(items), [(1, unknown.clone()), (2, not_done), (3, unknown)]);
 }
 
@@ -201,8 +207,8 @@ fn a_stop_fails_all_waiting_clients() {
     fixture.worker.abandon(&mut inbox, &mut out);
     let results: Vec<_> =
         out.outgoing.responses.into_iter().map(|response| response.result).collect();
-    let unknown = Err(RequestError::Unknown(Unknown::Stopping));
-    assert_eq!(results, [unknown, Err(RequestError::NotDone(NotDone::Stopping))]);
+    let unknown = Err(RequestError::Unknown(IndeterminateReason::Stopping));
+    assert_eq!(results, [unknown, Err(RequestError::NotDone(RejectReason::Stopping))]);
 }
 
 /// A flush makes the applied state durable. Here the flush request arrives before two entries. The

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use balsa_raft_core::{Change, Leave, Limits, NodeId, RoleName, Step};
-use balsa_raft_driver::request::{CallId, Done, NotDone, RequestBody, RequestError, Unknown};
+use balsa_raft_driver::request::{
+    CallId, Completion, IndeterminateReason, RejectReason, RequestBody, RequestError,
+};
 use balsa_raft_driver::{Driver, Fatal, Worker};
 use balsa_raft_storage::RawStateMachine;
 use balsa_testkit::journal;
@@ -40,7 +42,7 @@ fn every_node_accepts_writes_and_reads() {
     for (number, id) in [(1, NodeId(1)), (2, NodeId(2)), (3, NodeId(3))] {
         let text = format!("write {number}");
         let call = cluster.write(id, &text);
-        let Ok(Done::Written { position, reply }) = cluster.response(id, call) else {
+        let Ok(Completion::Written { position, reply }) = cluster.response(id, call) else {
             panic!("expected the reply to the write");
         };
         assert_eq!(reply.text, text);
@@ -49,7 +51,7 @@ fn every_node_accepts_writes_and_reads() {
             "applied on the node that received the request"
         );
         let read = cluster.ask(id, RequestBody::Read);
-        let Ok(Done::Readable(index)) = cluster.response(id, read) else {
+        let Ok(Completion::Readable(index)) = cluster.response(id, read) else {
             panic!("expected a read index");
         };
         assert!(index >= position.index);
@@ -151,7 +153,7 @@ fn an_isolated_leader_responds_to_a_write_only_when_its_outcome_is_known() {
     assert!(!cluster.responses.contains_key(&(old, lost)), "the write has no outcome yet");
     cluster.cut_links.clear();
     let rejected = cluster.response(old, lost);
-    assert_eq!(rejected, Err(RequestError::NotDone(NotDone::Replaced)));
+    assert_eq!(rejected, Err(RequestError::NotDone(RejectReason::Replaced)));
     converge(&mut cluster);
     assert!(cluster.texts(old).iter().all(|(_, text)| text != "lost"));
 }
@@ -167,14 +169,14 @@ fn a_forwarded_write_that_is_lost_with_its_leader_is_reported_as_not_done() {
     let sent_at = cluster.now;
     cluster.crash(leader);
     let result = cluster.response(follower, call);
-    assert_eq!(result, Err(RequestError::NotDone(NotDone::Replaced)));
+    assert_eq!(result, Err(RequestError::NotDone(RejectReason::Replaced)));
     assert!(cluster.now.since(sent_at) < Duration::from_secs(1), "not after the deadline");
 }
 
 #[test]
 fn without_a_leader_reads_and_writes_are_not_done() {
     let mut cluster = Cluster::new(3, 7, Limits::default());
-    let no_leader = Err(RequestError::NotDone(NotDone::NoLeader));
+    let no_leader = Err(RequestError::NotDone(RejectReason::NoLeader));
     let write = cluster.write(NodeId(1), "x");
     let read = cluster.ask(NodeId(1), RequestBody::Read);
     assert_eq!(cluster.response(NodeId(1), write), no_leader);
@@ -197,8 +199,8 @@ fn at_its_deadline_a_write_is_unknown_and_a_read_is_not_done() {
     driver.submit(CallId(902), soon, RequestBody::Read).expect("submit request");
     let write = cluster.response(leader, CallId(901));
     let read = cluster.response(leader, CallId(902));
-    assert_eq!(write, Err(RequestError::Unknown(Unknown::TimedOut)));
-    assert_eq!(read, Err(RequestError::NotDone(NotDone::TimedOut)));
+    assert_eq!(write, Err(RequestError::Unknown(IndeterminateReason::TimedOut)));
+    assert_eq!(read, Err(RequestError::NotDone(RejectReason::TimedOut)));
     assert_eq!(cluster.now, soon);
 }
 
@@ -208,7 +210,7 @@ fn leadership_is_transferred_on_request() {
     let leader = cluster.leader();
     cluster.run_for(Duration::from_secs(3));
     let call = cluster.ask(leader, RequestBody::TransferLeadership(None));
-    let Ok(Done::Transferred(next)) = cluster.response(leader, call) else {
+    let Ok(Completion::Transferred(next)) = cluster.response(leader, call) else {
         panic!("expected a successful transfer");
     };
     assert_eq!(cluster.leader(), next);
@@ -223,7 +225,7 @@ fn a_membership_change_completes_when_it_is_committed() {
     let demoted = others(&cluster, leader)[0];
     let change = Change::Steps { steps: vec![Step::Demote(demoted)], leave: Leave::Auto };
     let call = cluster.ask(leader, RequestBody::ChangeMembership(change.clone()));
-    let Ok(Done::Changed(position)) = cluster.response(leader, call) else {
+    let Ok(Completion::Changed(position)) = cluster.response(leader, call) else {
         panic!("expected a successful change");
     };
     let applied = cluster.driver(leader).machine().applied();
@@ -231,7 +233,7 @@ fn a_membership_change_completes_when_it_is_committed() {
     let again = cluster.ask(leader, RequestBody::ChangeMembership(change));
     assert!(matches!(
         cluster.response(leader, again),
-        Err(RequestError::NotDone(NotDone::Rejected(_)))
+        Err(RequestError::NotDone(RejectReason::Rejected(_)))
     ));
 }
 
@@ -246,7 +248,7 @@ fn a_failed_disk_ends_the_node_and_waiting_writes_are_unknown() {
     cluster.run_worker(leader, Worker::Raft).expect("the Raft worker needs no disk");
     let error = cluster.run_worker(leader, Worker::Log).expect_err("the disk fails");
     assert!(matches!(error, Fatal::Log(_)), "{error}");
-    let unknown = Err(RequestError::Unknown(Unknown::Stopping));
+    let unknown = Err(RequestError::Unknown(IndeterminateReason::Stopping));
     assert_eq!(cluster.responses[&(leader, call)], unknown);
     let now = cluster.now;
     let driver = cluster.driver(leader);

@@ -9,7 +9,7 @@ use balsa_raft_driver::fetch_worker::FetchWorker;
 use balsa_raft_driver::log_worker::LogWorker;
 use balsa_raft_driver::queues::{ApplyItem, Inboxes, Output, PurgeBound};
 use balsa_raft_driver::recovery::{Recovered, Stores, recover};
-use balsa_raft_driver::request::{CallId, NotDone, RequestError, Waiter};
+use balsa_raft_driver::request::{CallId, RejectReason, RequestError, Waiter};
 use balsa_raft_driver::{DriverLimits, Fatal, Worker};
 use balsa_raft_storage::memory::MemoryDisk;
 use balsa_raft_storage::{LogWrite, RawStateMachine, SnapshotStore};
@@ -202,7 +202,7 @@ fn a_write_of_an_older_term_after_the_snapshot_fails_as_not_done() {
     while workers.run_worker(&mut random).expect("run worker") {}
     let results: Vec<_> =
         workers.out.outgoing.responses.into_iter().map(|response| response.result).collect();
-    assert_eq!(results, [Err(RequestError::NotDone(NotDone::Replaced))]);
+    assert_eq!(results, [Err(RequestError::NotDone(RejectReason::Replaced))]);
 }
 
 #[test]

@@ -12,7 +12,7 @@ use balsa_raft_driver::join::{
 };
 use balsa_raft_driver::leader_priority::LeaderPriority;
 use balsa_raft_net::{
-    ClusterView, Epoch, JoinRequest, JoinStatus, Lineage, MemberStatus, Newcomer, NodeReport,
+    ClusterView, EmptyNode, Epoch, JoinRequest, JoinStatus, Lineage, MemberStatus, NodeReport,
 };
 
 const TOKEN: &str = "prod";
@@ -87,8 +87,8 @@ fn decided(status: &Status, request: &JoinRequest) -> Result<String, JoinStatus>
     }
 }
 
-fn newcomer(id: u64) -> Newcomer {
-    Newcomer {
+fn newcomer(id: u64) -> EmptyNode {
+    EmptyNode {
         application: lineage(7).application,
         token: TOKEN.to_owned(),
         id: NodeId(id),
@@ -142,8 +142,8 @@ fn a_node_bootstraps_only_if_chosen_and_all_are_empty() {
 #[test]
 fn wrong_addresses_are_recognized() {
     let foreign = Lineage::new("counter", 7);
-    let namesake = Newcomer { name: "n9".to_owned(), ..newcomer(8) };
-    let staging = Newcomer { token: "staging".to_owned(), ..newcomer(8) };
+    let namesake = EmptyNode { name: "n9".to_owned(), ..newcomer(8) };
+    let staging = EmptyNode { token: "staging".to_owned(), ..newcomer(8) };
     for (probes, mistake) in [
         ([empty(9), empty(9)], Mistake::NotOneUrlEach),
         ([empty(7), empty(8)], Mistake::NotOneUrlEach),

@@ -4,7 +4,7 @@ use balsa_raft_core::{
     Config, Entry, HardState, Incarnation, Membership, NodeId, Position, RoleName, SnapshotMeta,
     Term, Time,
 };
-use balsa_raft_driver::request::{CallId, Done, RequestBody, Response};
+use balsa_raft_driver::request::{CallId, Completion, RequestBody, Response};
 use balsa_raft_driver::{Driver, DriverConfig, OpenError};
 use balsa_raft_storage::{LogWrite, RawStateMachine};
 use balsa_testkit::journal::{Journal, command};
@@ -57,7 +57,7 @@ fn the_member_leads_and_keeps_all_entries_of_its_log() {
         driver.submit(CallId(1), Time::NEVER, write).expect("submit request");
         run_until_idle(&mut driver);
         let responses = driver.take_outgoing().responses;
-        let [Response { call: CallId(1), result: Ok(Done::Written { .. }) }] = &responses[..]
+        let [Response { call: CallId(1), result: Ok(Completion::Written { .. }) }] = &responses[..]
         else {
             panic!("the write failed: {responses:?}");
         };

@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use balsa_raft_core::{
-    Body, Config, Event, Health, Ignored, Incarnation, Index, Membership, Message, NodeId, Raft,
-    Rejection, RequestId, Round, Saved, SnapshotMeta, StopReason, Term, Ticket, Time, WriteOp,
-    WriteSeq,
+    Body, Config, Event, Health, Ignored, Incarnation, Index, Membership, Message, NodeId,
+    PersistentState, Raft, Rejection, RequestId, Round, SnapshotMeta, StopReason, Term, Ticket,
+    Time, WriteOp, WriteSeq,
 };
 use balsa_raft_driver::queues::{ApplyItem, Notice, Output, RaftInbox};
 use balsa_raft_driver::raft_worker::RaftWorker;
 use balsa_raft_driver::request::{
-    CallId, Done, MAX_COMMAND_BYTES, NotDone, Request, RequestBody, RequestError, Unknown,
+    CallId, Completion, IndeterminateReason, MAX_COMMAND_BYTES, RejectReason, Request, RequestBody,
+    RequestError,
 };
 use balsa_raft_net::{
     ForwardOutcome, ForwardRejection, Frame, FrameBody, HandshakeError, TransportEvent,
@@ -27,7 +28,7 @@ const UNKNOWN_FORMAT: u8 = 200;
 /// The Raft worker of node 1 of three. It has received no messages yet.
 fn worker() -> RaftWorker {
     let voters = Membership::of_voters([1, 2, 3].map(NodeId));
-    let saved = Saved::bootstrap(SnapshotMeta::bootstrap(voters));
+    let saved = PersistentState::bootstrap(SnapshotMeta::bootstrap(voters));
     let config = Config { pre_vote: false, ..Config::new(NODE, INCARNATION) };
     let raft = Raft::restore(config.clone(), saved, Time(0)).expect("restore core");
     RaftWorker::new(raft, &config, None, 0..=UNKNOWN_FORMAT - 1)
@@ -57,7 +58,7 @@ fn submit(worker: &mut RaftWorker, now: Time, deadline: Time, body: RequestBody)
     run(worker, now, RaftInbox { requests: [request].into(), ..RaftInbox::default() })
 }
 
-fn results(out: Output<Reply>) -> Vec<Result<Done<Reply>, RequestError>> {
+fn results(out: Output<Reply>) -> Vec<Result<Completion<Reply>, RequestError>> {
     out.outgoing.responses.into_iter().map(|response| response.result).collect()
 }
 
@@ -121,7 +122,7 @@ fn a_leader_appends_no_command_that_it_cannot_apply() {
         submit(&mut worker, now, Time::NEVER, RequestBody::Write { format, payload: "x".into() });
     assert_eq!(
         results(out),
-        [Err(RequestError::NotDone(NotDone::Rejected(Rejection::UnknownFormat)))]
+        [Err(RequestError::NotDone(RejectReason::Rejected(Rejection::UnknownFormat)))]
     );
 
     let request = RequestId { node: PEER, incarnation: Incarnation(1), counter: 1 };
@@ -194,7 +195,7 @@ fn a_stop_fails_all_waiting_and_new_requests() {
     assert!(out.outgoing.responses.is_empty());
     inbox.requests.push_back(read(2));
     worker.abandon(&mut inbox, &mut out);
-    let stopping = Err(RequestError::NotDone(NotDone::Stopping));
+    let stopping = Err(RequestError::NotDone(RejectReason::Stopping));
     let responses: Vec<_> = out
         .outgoing
         .responses
@@ -209,7 +210,7 @@ fn a_command_larger_than_a_frame_is_rejected() {
     let (mut worker, now) = leader();
     let write = |bytes| RequestBody::Write { format: 1, payload: vec![0; bytes].into() };
     let responses = results(submit(&mut worker, now, Time::NEVER, write(MAX_COMMAND_BYTES + 1)));
-    assert_eq!(responses, [Err(RequestError::NotDone(NotDone::TooLarge))]);
+    assert_eq!(responses, [Err(RequestError::NotDone(RejectReason::TooLarge))]);
     assert!(results(submit(&mut worker, now, Time::NEVER, write(MAX_COMMAND_BYTES))).is_empty());
 }
 
@@ -223,7 +224,7 @@ fn a_read_waits_until_its_index_is_applied() {
     let out = read(&mut worker, 1);
     assert!(matches!(out.apply[..], [ApplyItem::AwaitRead { index: Index(1), .. }]));
     complete(&mut worker, now, Event::Applied(Index(1)));
-    assert_eq!(results(read(&mut worker, 2)), [Ok(Done::Readable(Index(1)))]);
+    assert_eq!(results(read(&mut worker, 2)), [Ok(Completion::Readable(Index(1)))]);
 }
 
 /// A read starts a heartbeat round, which confirms leadership. Periodic heartbeats do not start a
@@ -250,13 +251,13 @@ fn the_error_of_a_follower_says_whether_there_is_a_leader() {
     let mut worker = worker();
     let transfer = RequestBody::TransferLeadership(None);
     let responses = results(submit(&mut worker, Time(0), Time::NEVER, transfer.clone()));
-    assert_eq!(responses, [Err(RequestError::NotDone(NotDone::NoLeader))]);
+    assert_eq!(responses, [Err(RequestError::NotDone(RejectReason::NoLeader))]);
     receive(
         &mut worker,
         message(PEER, Body::Heartbeat { round: Round(0), commit: Index(0), keep_log_from: None }),
     );
     let responses = results(submit(&mut worker, Time(0), Time::NEVER, transfer));
-    let rejected = NotDone::Rejected(Rejection::NotLeader);
+    let rejected = RejectReason::Rejected(Rejection::NotLeader);
     assert_eq!(responses, [Err(RequestError::NotDone(rejected))]);
 }
 
@@ -308,11 +309,11 @@ fn a_request_after_its_deadline_or_the_stop_is_not_done() {
     let write = RequestBody::Write { format: 1, payload: command("a") };
     let (mut worker, now) = leader();
     let responses = results(submit(&mut worker, now, now, write.clone()));
-    assert_eq!(responses, [Err(RequestError::NotDone(NotDone::TimedOut))]);
+    assert_eq!(responses, [Err(RequestError::NotDone(RejectReason::TimedOut))]);
     let error = HandshakeError::Removed { member: NODE.0 };
     receive_at(&mut worker, now, TransportEvent::Rejected { peer: PEER, by_peer: true, error });
     let responses = results(submit(&mut worker, now, Time::NEVER, write));
-    assert_eq!(responses, [Err(RequestError::NotDone(NotDone::Stopping))]);
+    assert_eq!(responses, [Err(RequestError::NotDone(RejectReason::Stopping))]);
 }
 
 /// The `TimeoutNow` message may still reach the target.
@@ -325,7 +326,7 @@ fn a_leadership_transfer_that_times_out_is_unknown() {
     assert_eq!(out.outgoing.frames, [(PEER, Frame::new(FrameBody::Raft(timeout_now)))]);
     let timed_out = now.after(Config::new(NODE, INCARNATION).election_timeout);
     let responses = results(run(&mut worker, timed_out, RaftInbox::default()));
-    assert_eq!(responses, [Err(RequestError::Unknown(Unknown::TimedOut))]);
+    assert_eq!(responses, [Err(RequestError::Unknown(IndeterminateReason::TimedOut))]);
 }
 
 /// A leader records the id of each member's data directory in the membership. It must not change

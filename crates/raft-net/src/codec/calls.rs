@@ -11,8 +11,8 @@ use crate::frame::Lane;
 use crate::handshake::{HandshakeError, Hello, Identity, PROTOCOL_VERSION, Welcome, check_version};
 use crate::lineage::{Application, Epoch, Lineage};
 use crate::members::{
-    ChangeFailure, ChangeOutcome, ChangeRejection, Changed, ClusterView, JoinRequest, JoinStatus,
-    MemberChange, MemberStatus, Newcomer, NodeReport,
+    ChangeFailure, ChangeOutcome, ChangeRejection, Changed, ClusterView, EmptyNode, JoinRequest,
+    JoinStatus, MemberChange, MemberStatus, NodeReport,
 };
 
 pub(crate) fn lineage_to_wire(lineage: &Lineage) -> wire::Lineage {
@@ -171,7 +171,7 @@ pub(crate) fn report_to_wire(report: NodeReport) -> wire::MembersReply {
 
 pub(crate) fn report_from_wire(reply: wire::MembersReply) -> Result<NodeReport, DecodeError> {
     Ok(match required(reply.report, "the node's report")? {
-        Report::Empty(newcomer) => NodeReport::Empty(Newcomer {
+        Report::Empty(newcomer) => NodeReport::Empty(EmptyNode {
             application: Application::new(&newcomer.application),
             token: newcomer.token,
             id: node(newcomer.id)?,

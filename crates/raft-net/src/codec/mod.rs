@@ -9,7 +9,7 @@
 pub(crate) mod calls;
 
 use balsa_proto::balsa::raft::v1 as wire;
-use balsa_proto::sealed::{CHECKSUM_BYTES, ChecksumError, StreamChecksum};
+use balsa_proto::checksummed::{CHECKSUM_BYTES, ChecksumError, StreamChecksum};
 use balsa_raft_core::{
     Body, Entry, EntryKind, Health, Incarnation, Index, Membership, MembershipDecodeError, Message,
     NodeId, Position, RequestId, Round, SnapshotMeta, Term, TransferId,

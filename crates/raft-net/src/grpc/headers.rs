@@ -7,7 +7,7 @@
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use balsa_proto::sealed::{self, CHECKSUM_BYTES, ChecksumError, HEAD_BYTES};
+use balsa_proto::checksummed::{self, CHECKSUM_BYTES, ChecksumError, HEAD_BYTES};
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 
@@ -91,7 +91,7 @@ impl HeaderCheck {
     /// Checks the complete header. Returns the length of its message.
     fn length(&self) -> Result<usize, ChecksumError> {
         let [a, b, c, d, e, checksum @ ..] = self.head;
-        sealed::check_head([a, b, c, d, e], checksum)?;
+        checksummed::check_head([a, b, c, d, e], checksum)?;
         let bytes = u32::from_be_bytes([b, c, d, e]) as usize;
         bytes.checked_sub(CHECKSUM_BYTES).ok_or(ChecksumError::TooShort { bytes })
     }
@@ -130,9 +130,9 @@ mod tests {
     fn stream(lengths: &[usize]) -> Vec<u8> {
         let mut stream = Vec::new();
         for length in lengths {
-            let head = sealed::head((CHECKSUM_BYTES + length) as u32);
+            let head = checksummed::head((CHECKSUM_BYTES + length) as u32);
             stream.extend(head);
-            stream.extend(sealed::head_checksum(head).to_le_bytes());
+            stream.extend(checksummed::head_checksum(head).to_le_bytes());
             stream.extend(std::iter::repeat_n(0xa5, *length));
         }
         stream
@@ -166,8 +166,8 @@ mod tests {
 
     #[test]
     fn a_message_without_room_for_its_checksum_is_rejected() {
-        let head = sealed::head(3);
-        let bytes = [&head[..], &sealed::head_checksum(head).to_le_bytes()].concat();
+        let head = checksummed::head(3);
+        let bytes = [&head[..], &checksummed::head_checksum(head).to_le_bytes()].concat();
         assert_eq!(HeaderCheck::default().check(&bytes), Err(ChecksumError::TooShort { bytes: 3 }));
     }
 }

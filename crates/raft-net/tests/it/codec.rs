@@ -1,7 +1,7 @@
 //! Tests of the codec: any frame is the same after encoding and decoding, and no input causes a
 //! panic.
 
-use balsa_proto::sealed::{CHECKSUM_BYTES, StreamChecksum};
+use balsa_proto::checksummed::{CHECKSUM_BYTES, StreamChecksum};
 use balsa_raft_core::{
     Body, Entry, EntryKind, Incarnation, Index, Membership, Message, NodeId, Position, RequestId,
     Term,
@@ -62,7 +62,7 @@ proptest! {
 /// Decodes the bytes with a correct checksum. If they are accepted, the frame must be valid, and
 /// the same after encoding and decoding.
 fn check_decoding(bytes: &[u8]) -> Result<(), TestCaseError> {
-    if let Ok(frame) = codec::decode(&sealed(bytes)) {
+    if let Ok(frame) = codec::decode(&checksummed(bytes)) {
         assert_sound(&frame);
         let again = codec::encode(&frame);
         prop_assert_eq!(codec::decode(&again), Ok(frame));
@@ -71,7 +71,7 @@ fn check_decoding(bytes: &[u8]) -> Result<(), TestCaseError> {
 }
 
 /// Adds the checksum before the bytes.
-fn sealed(bytes: &[u8]) -> Vec<u8> {
+fn checksummed(bytes: &[u8]) -> Vec<u8> {
     [&StreamChecksum::default().next(bytes).to_le_bytes(), bytes].concat()
 }
 
@@ -181,10 +181,10 @@ fn the_largest_append_fits_into_a_frame() {
 
 #[test]
 fn a_frame_with_an_unknown_body_is_rejected() {
-    assert_eq!(codec::decode(&sealed(&[])), Err(DecodeError::Missing("the frame's body")));
+    assert_eq!(codec::decode(&checksummed(&[])), Err(DecodeError::Missing("the frame's body")));
     // Field 100, empty: a later version might send this.
     assert_eq!(
-        codec::decode(&sealed(&[0xa2, 0x06, 0])),
+        codec::decode(&checksummed(&[0xa2, 0x06, 0])),
         Err(DecodeError::Missing("the frame's body"))
     );
 }

@@ -19,7 +19,7 @@ use std::fmt::Display;
 use std::sync::{Arc, Mutex};
 
 use balsa_raft_core::{Index, NodeId, RoleName, Term};
-use balsa_raft_driver::request::{NotDone, RequestError, Unknown};
+use balsa_raft_driver::request::{IndeterminateReason, RejectReason, RequestError};
 use balsa_raft_machine::{Commands, Outcome, StateMachine};
 use balsa_raft_net::{ChangeFailure, MemberChange, MemberStatus};
 use tokio::time::Instant;
@@ -103,8 +103,8 @@ impl From<CallError> for ReplicationError {
     fn from(error: CallError) -> ReplicationError {
         match error {
             CallError::Request(RequestError::Unknown(_)) => ReplicationError::Unknown(error),
-            CallError::Request(RequestError::NotDone(NotDone::TooLarge)) => {
-                ReplicationError::Rejected(NotDone::TooLarge.to_string())
+            CallError::Request(RequestError::NotDone(RejectReason::TooLarge)) => {
+                ReplicationError::Rejected(RejectReason::TooLarge.to_string())
             }
             CallError::TooMany(_) | CallError::Request(RequestError::NotDone(_)) => {
                 ReplicationError::NotDone(error)
@@ -114,7 +114,7 @@ impl From<CallError> for ReplicationError {
 }
 
 const STOPPED: ReplicationError =
-    ReplicationError::NotDone(CallError::Request(RequestError::NotDone(NotDone::Stopping)));
+    ReplicationError::NotDone(CallError::Request(RequestError::NotDone(RejectReason::Stopping)));
 
 /// Writes.
 impl<S: StateMachine> ReplicatedNode<S> {
@@ -418,8 +418,8 @@ impl<S: StateMachine> ReplicatedNode<S> {
             Err(ChangeFailure::Rejected(rejection)) => {
                 return Err(ReplicationError::Rejected(rejection.to_string()));
             }
-            Err(ChangeFailure::Unknown) => RequestError::Unknown(Unknown::TimedOut),
-            Err(ChangeFailure::NotMade) => RequestError::NotDone(NotDone::TimedOut),
+            Err(ChangeFailure::Unknown) => RequestError::Unknown(IndeterminateReason::TimedOut),
+            Err(ChangeFailure::NotMade) => RequestError::NotDone(RejectReason::TimedOut),
         };
         Err(CallError::Request(error).into())
     }

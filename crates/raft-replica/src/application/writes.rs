@@ -17,7 +17,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use balsa_raft_driver::request::{NotDone, RequestError, Unknown};
+use balsa_raft_driver::request::{IndeterminateReason, RejectReason, RequestError};
 use balsa_raft_machine::{Commands, FORMAT, Outcome, PendingWrite, Session, StateMachine};
 use tokio::runtime::{Handle, Id, RuntimeFlavor};
 use tokio::sync::oneshot;
@@ -80,7 +80,9 @@ impl<S: StateMachine> Inner<S> {
         admission: Admission,
     ) -> Result<S::Reply, ReplicationError> {
         let reply = match self.join_group(&command, admission) {
-            Some(reply) => return reply.await.unwrap_or(Err(unknown(Unknown::Stopping))),
+            Some(reply) => {
+                return reply.await.unwrap_or(Err(unknown(IndeterminateReason::Stopping)));
+            }
             // Boxed, so that the future of a grouped write stays small.
             None => Box::pin(self.replicate(command, 1, None, admission)).await?.pop(),
         };
@@ -136,16 +138,16 @@ impl<S: StateMachine> Inner<S> {
                     return Err(ReplicationError::Expired);
                 }
                 // This node was far behind when it sent the write. Now it has caught up.
-                Ok((_, Outcome::Expired)) => RequestError::NotDone(NotDone::TimedOut).into(),
+                Ok((_, Outcome::Expired)) => RequestError::NotDone(RejectReason::TimedOut).into(),
                 Err(error) => error,
             };
             let may_succeed = match error {
                 CallError::Request(RequestError::Unknown(why)) => {
                     write.set_in_doubt();
                     patience = patience.saturating_mul(2);
-                    why != Unknown::Stopping
+                    why != IndeterminateReason::Stopping
                 }
-                CallError::Request(RequestError::NotDone(NotDone::TimedOut)) => true,
+                CallError::Request(RequestError::NotDone(RejectReason::TimedOut)) => true,
                 _ if lacks_leader(error) || is_overload(error) => {
                     node.wait_for_leader_change().await;
                     true
@@ -155,8 +157,8 @@ impl<S: StateMachine> Inner<S> {
             left = node.timeout.saturating_sub(start.elapsed());
             if !may_succeed || left < RETRY_BACKOFF {
                 return Err(match write.is_in_doubt() {
-                    true if may_succeed => unknown(Unknown::TimedOut),
-                    true => unknown(Unknown::Stopping),
+                    true if may_succeed => unknown(IndeterminateReason::TimedOut),
+                    true => unknown(IndeterminateReason::Stopping),
                     false => error.into(),
                 });
             }
@@ -269,6 +271,6 @@ impl<S: StateMachine> Drop for GroupTask<S> {
     }
 }
 
-fn unknown(why: Unknown) -> ReplicationError {
+fn unknown(why: IndeterminateReason) -> ReplicationError {
     ReplicationError::Unknown(RequestError::Unknown(why).into())
 }

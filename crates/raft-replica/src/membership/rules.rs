@@ -88,7 +88,7 @@ pub fn check(
                 return Err(ChangeRejection::TooManyLearners);
             }
             let context = membership::encode(&InitialMember { name: String::new(), peer_urls });
-            let step = if is_learner {
+            let step = if *is_learner {
                 Step::AddLearner { id, context }
             } else {
                 Step::AddVoter { id, context }

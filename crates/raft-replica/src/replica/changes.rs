@@ -19,7 +19,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use balsa_raft_core::{Change, InvalidChange, Leave, NodeId, Rejection, RoleName, Status, Step};
 use balsa_raft_driver::join::{self, Decision};
 use balsa_raft_driver::leader_priority::LeaderPriority;
-use balsa_raft_driver::request::{NotDone, RequestError};
+use balsa_raft_driver::request::{RejectReason, RequestError};
 use balsa_raft_net::async_trait::async_trait;
 use balsa_raft_net::{
     ChangeFailure, ChangeOutcome, ChangeRejection, Changed, ClusterView, JoinRequest, JoinStatus,
@@ -294,7 +294,7 @@ fn convert_change_error(error: CallError) -> Result<(), ChangeFailure> {
     let CallError::Request(error) = error else { return Err(ChangeFailure::NotMade) };
     let rejection = match error {
         RequestError::Unknown(_) => return Err(ChangeFailure::Unknown),
-        RequestError::NotDone(NotDone::Rejected(Rejection::InvalidChange(why))) => why,
+        RequestError::NotDone(RejectReason::Rejected(Rejection::InvalidChange(why))) => why,
         RequestError::NotDone(_) => return Err(ChangeFailure::NotMade),
     };
     Err(match rejection {

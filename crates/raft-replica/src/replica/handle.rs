@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use balsa_raft_core::{Index, Membership, NodeId, Position, Rejection, Status};
-use balsa_raft_driver::request::{LogTail, NotDone, RequestError};
+use balsa_raft_driver::request::{LogTail, RejectReason, RequestError};
 use balsa_raft_net::{Lineage, MemberStatus, PeerClient, TransportEvent, Welcome};
 use balsa_raft_storage::StorageError;
 use bytes::Bytes;
@@ -226,9 +226,9 @@ pub fn lacks_leader(error: CallError) -> bool {
     let CallError::Request(RequestError::NotDone(why)) = error else { return false };
     matches!(
         why,
-        NotDone::NoLeader
-            | NotDone::Replaced
-            | NotDone::Rejected(
+        RejectReason::NoLeader
+            | RejectReason::Replaced
+            | RejectReason::Rejected(
                 Rejection::NotLeader | Rejection::LeadershipLost | Rejection::Transferring
             )
     )
@@ -236,6 +236,6 @@ pub fn lacks_leader(error: CallError) -> bool {
 
 /// Whether a request was certainly not executed because a queue was full, here or on the leader.
 pub(crate) fn is_overload(error: CallError) -> bool {
-    let overloaded = RequestError::NotDone(NotDone::Rejected(Rejection::Overloaded));
+    let overloaded = RequestError::NotDone(RejectReason::Rejected(Rejection::Overloaded));
     matches!(error, CallError::TooMany(_)) || error == CallError::Request(overloaded)
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use balsa_raft_core::{Index, LogSummary, NodeId, RoleName, SnapshotMeta, StopReason, Time};
 use balsa_raft_driver::join::{Discovery, Joiner, Mistake, Next, find_cluster};
 use balsa_raft_net::{
-    ClusterView, Epoch, HandshakeError, Identity, JoinRequest, JoinStatus, MemberStatus, Newcomer,
+    ClusterView, EmptyNode, Epoch, HandshakeError, Identity, JoinRequest, JoinStatus, MemberStatus,
     NodeReport, PeerAddress, PeerClient, PeerError, member_label,
 };
 use tokio::task::JoinSet;
@@ -38,7 +38,7 @@ pub async fn find_owner(
     runtime: &Executor,
     settings: &Settings,
 ) -> Result<(Owner, ClusterRecord), StartError> {
-    let node = Newcomer {
+    let node = EmptyNode {
         application: settings.application,
         token: settings.token.clone(),
         id: newcomer_id(settings)?,
@@ -89,7 +89,7 @@ fn join(cluster: &ClusterView, node: NodeId) -> (Owner, ClusterRecord) {
 }
 
 /// The member ids are random, so an earlier cluster at the same addresses had another cluster id.
-fn bootstrap(node: NodeId, voters: &[&Newcomer]) -> Owner {
+fn bootstrap(node: NodeId, voters: &[&EmptyNode]) -> Owner {
     tracing::warn!(voters = voters.len(), "no node has any data: bootstrapping a new cluster");
     balsa_raft_core::planted!(BootstrapsAsOnlyVoter, let voters = planted::only(node, voters));
     let ids = voters.iter().map(|voter| voter.id);
@@ -122,7 +122,7 @@ fn explain(settings: &Settings, mistake: Mistake<'_>, survey: &Survey) -> StartE
 }
 
 /// A node that asks the leader to be a voter at its current address.
-pub struct Applicant {
+pub struct JoinTask {
     request: JoinRequest,
     joiner: Joiner,
     /// Whether the node wants to be promoted. Otherwise it only changes its address.
@@ -145,7 +145,7 @@ pub struct Applicant {
     log: WaitLog,
 }
 
-/// The outcome of [`Applicant::admit`].
+/// The outcome of [`JoinTask::admit`].
 pub enum Admission {
     /// The replica may start.
     Granted,
@@ -155,13 +155,13 @@ pub enum Admission {
     Dismissed(StopReason),
 }
 
-impl Applicant {
+impl JoinTask {
     pub fn new(
         settings: &Settings,
         identity: &Identity,
         record: &ClusterRecord,
         log: &LogSummary,
-    ) -> Applicant {
+    ) -> JoinTask {
         let sorted = |urls: &[String]| Vec::from_iter(BTreeSet::from_iter(urls.iter().cloned()));
         let peer_urls = sorted(&settings.advertised);
         let members = membership::members(log.membership());
@@ -184,7 +184,7 @@ impl Applicant {
         }
 
         let log_end = log.last().index;
-        Applicant {
+        JoinTask {
             request: JoinRequest {
                 lineage: identity.lineage,
                 token: record.presented_token(settings),

@@ -22,7 +22,7 @@ use std::sync::Arc;
 
 use balsa_raft_core::{Config, Incarnation, Index, NodeId, Position, SnapshotMeta};
 use balsa_raft_driver::recovery::{Stores, install_newest_snapshot};
-use balsa_raft_driver::{DriverConfig, Found};
+use balsa_raft_driver::{DriverConfig, RecoveryReport};
 use balsa_raft_net::{ApplicationService, Identity, Lineage, Peer, PeerService, Welcome};
 use balsa_raft_storage::{LogStore, RawStateMachine, SnapshotStore, SpaceNeeds, StorageError};
 
@@ -39,7 +39,7 @@ use crate::settings::{DEFAULT_PEER_URL, Settings, StartMode};
 use crate::space::{self, Disk, SpaceMonitor, StateMeter};
 use crate::workers::WorkerSet;
 use checks::{check_directory, check_not_dismissed, dismiss};
-use join::{Admission, Applicant};
+use join::{Admission, JoinTask};
 use port::PeerPort;
 use sole_voter::SoleVoterCheck;
 
@@ -58,7 +58,7 @@ pub struct Opened {
     identity: Identity,
     record: ClusterRecord,
     port: PeerPort,
-    applicant: Option<Applicant>,
+    applicant: Option<JoinTask>,
     log: Box<dyn LogStore>,
     snapshots: Arc<dyn SnapshotStore>,
     state_meter: StateMeter,
@@ -74,7 +74,7 @@ pub struct Started<R> {
     port: PeerPort,
     own: InitialMember,
     owner: Owner,
-    applicant: Option<Applicant>,
+    applicant: Option<JoinTask>,
     record: ClusterRecord,
 }
 
@@ -88,7 +88,7 @@ pub struct StartReport {
     /// The last entry that the state machine had applied.
     pub applied: Index,
     /// The extent of the log, and what recovery did.
-    pub found: Found,
+    pub found: RecoveryReport,
 }
 
 /// Identifies the data directory, checks this node with its peers, and opens the log and snapshots.
@@ -181,7 +181,7 @@ async fn try_open(
     let port = PeerPort::bind(&runtime.handle(), &settings).await?;
     let applies = !settings.join_urls().is_empty() || !settings.relocated.is_empty();
     let mut applicant =
-        applies.then(|| Applicant::new(&settings, &identity, &record, &recovered.log));
+        applies.then(|| JoinTask::new(&settings, &identity, &record, &recovered.log));
     let starts_over = match &mut applicant {
         // There is nobody to ask. The node changes its address once it leads.
         Some(_) if will_force => false,

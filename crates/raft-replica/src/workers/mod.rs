@@ -27,15 +27,17 @@ use std::time::Duration;
 use balsa_raft_core::{Change, Index, NodeId, Position, Status, StopReason};
 use balsa_raft_driver::recovery::Stores;
 use balsa_raft_driver::request::{
-    Done, LogTail, RequestBody, RequestError, TooManyRequests, Unknown,
+    Completion, IndeterminateReason, LogTail, RequestBody, RequestError, TooManyRequests,
 };
-use balsa_raft_driver::{AnyWorker, DriverConfig, Fatal, Found, OpenError, Worker, Workers};
+use balsa_raft_driver::{
+    AnyWorker, DriverConfig, Fatal, OpenError, RecoveryReport, Worker, Workers,
+};
 use balsa_raft_net::{EventSink, Transport, TransportEvent};
 use balsa_raft_storage::RawStateMachine;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-pub use observer::{Observer, TRACE_TARGET, Unobserved};
+pub use observer::{NoopObserver, Observer, TRACE_TARGET};
 pub(crate) use shared::lock;
 pub use shared::{Leadership, Threads};
 pub use traces::{Span, Trace};
@@ -101,7 +103,7 @@ impl<R: Send + 'static> WorkerSet<R> {
         threads: &Threads,
         environment: &Environment,
         observer: Arc<dyn Observer>,
-    ) -> Result<(WorkerSet<R>, Found), OpenError> {
+    ) -> Result<(WorkerSet<R>, RecoveryReport), OpenError> {
         assert!(threads.is_complete(), "each worker is served by exactly one thread");
         let clock = Clock::start(environment);
         let (workers, found) = Workers::open(config, stores, clock.now())?;
@@ -230,7 +232,7 @@ impl<R: Send + 'static> WorkerHandle<R> {
         guard: Option<Guard>,
     ) -> Result<(Position, R), CallError> {
         match self.call_with_guard(RequestBody::Write { format, payload }, timeout, guard).await? {
-            Done::Written { position, reply } => Ok((position, reply)),
+            Completion::Written { position, reply } => Ok((position, reply)),
             _ => unreachable!("the response to a write is `Written`"),
         }
     }
@@ -243,7 +245,7 @@ impl<R: Send + 'static> WorkerHandle<R> {
     /// See [`CallError`].
     pub async fn read_index(&self, timeout: Duration) -> Result<Index, CallError> {
         match self.call(RequestBody::Read, timeout).await? {
-            Done::Readable(index) => Ok(index),
+            Completion::Readable(index) => Ok(index),
             _ => unreachable!("the response to a read is `Readable`"),
         }
     }
@@ -251,7 +253,7 @@ impl<R: Send + 'static> WorkerHandle<R> {
     /// See [`ReplicaHandle::read_log`](crate::ReplicaHandle::read_log).
     pub async fn read_log(&self, after: Index, timeout: Duration) -> Result<LogTail, CallError> {
         match self.call(RequestBody::ReadLog { after }, timeout).await? {
-            Done::Log(tail) => Ok(tail),
+            Completion::Log(tail) => Ok(tail),
             _ => unreachable!("the response to a read of the log is `Log`"),
         }
     }
@@ -264,7 +266,7 @@ impl<R: Send + 'static> WorkerHandle<R> {
         timeout: Duration,
     ) -> Result<Position, CallError> {
         match self.call(RequestBody::Commit { format, payloads }, timeout).await? {
-            Done::Committed(position) => Ok(position),
+            Completion::Committed(position) => Ok(position),
             _ => unreachable!("the response to a commit is `Committed`"),
         }
     }
@@ -280,7 +282,7 @@ impl<R: Send + 'static> WorkerHandle<R> {
         timeout: Duration,
     ) -> Result<Position, CallError> {
         match self.call(RequestBody::ChangeMembership(change), timeout).await? {
-            Done::Changed(position) => Ok(position),
+            Completion::Changed(position) => Ok(position),
             _ => unreachable!("the response to a change is `Changed`"),
         }
     }
@@ -292,7 +294,7 @@ impl<R: Send + 'static> WorkerHandle<R> {
         timeout: Duration,
     ) -> Result<NodeId, CallError> {
         match self.call(RequestBody::TransferLeadership(to), timeout).await? {
-            Done::Transferred(leader) => Ok(leader),
+            Completion::Transferred(leader) => Ok(leader),
             _ => unreachable!("the response to a transfer is `Transferred`"),
         }
     }
@@ -349,7 +351,7 @@ impl<R: Send + 'static> WorkerHandle<R> {
         &self,
         body: RequestBody,
         timeout: Duration,
-    ) -> impl Future<Output = Result<Done<R>, CallError>> {
+    ) -> impl Future<Output = Result<Completion<R>, CallError>> {
         self.call_with_guard(body, timeout, None)
     }
 
@@ -358,7 +360,7 @@ impl<R: Send + 'static> WorkerHandle<R> {
         body: RequestBody,
         timeout: Duration,
         guard: Option<Guard>,
-    ) -> Result<Done<R>, CallError> {
+    ) -> Result<Completion<R>, CallError> {
         let (caller, response) = oneshot::channel();
         let is_alone = self.shared.submit(body, timeout, (caller, guard))?;
         if !is_alone {
@@ -370,7 +372,8 @@ impl<R: Send + 'static> WorkerHandle<R> {
         }
         self.shared.run_raft();
         // The sender is dropped without a response when the replica ends.
-        let result = response.await.unwrap_or(Err(RequestError::Unknown(Unknown::Stopping)));
+        let result =
+            response.await.unwrap_or(Err(RequestError::Unknown(IndeterminateReason::Stopping)));
         Ok(result?)
     }
 }

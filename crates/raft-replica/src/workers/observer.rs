@@ -51,9 +51,9 @@ pub trait Observer: Send + Sync {
 
 /// An observer that does nothing.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Unobserved;
+pub struct NoopObserver;
 
-impl Observer for Unobserved {}
+impl Observer for NoopObserver {}
 
 /// Traces a run of a worker. Its output is not routed yet.
 pub(super) fn trace_run<R>(worker: Worker, took: Duration, out: &Output<R>) {

@@ -29,7 +29,7 @@ use balsa_raft_core::{Event, Index, NodeId, RoleName, Status, Term, Time};
 use balsa_raft_driver::queues::{Inboxes, Notice, Outgoing, Output, RaftInbox};
 use balsa_raft_driver::raft_worker::RaftWorker;
 use balsa_raft_driver::request::{
-    CallId, Done, NotDone, PendingCalls, Request, RequestBody, RequestError, Response,
+    CallId, Completion, PendingCalls, RejectReason, Request, RequestBody, RequestError, Response,
 };
 use balsa_raft_driver::{AnyWorker, DriverLimits, Fatal, Worker};
 use balsa_raft_net::{Transport, TransportEvent};
@@ -56,7 +56,7 @@ const IDLE_AFTER: Duration = Duration::from_millis(50);
 const APPLY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Sends the response to the caller of a request.
-type Caller<R> = (oneshot::Sender<Result<Done<R>, RequestError>>, Option<Guard>);
+type Caller<R> = (oneshot::Sender<Result<Completion<R>, RequestError>>, Option<Guard>);
 
 /// Which workers share a thread.
 ///
@@ -273,7 +273,7 @@ impl<R> Shared<R> {
                 calls.admit(call, &body, caller)?;
                 calls.count() == 1
             }
-            None => return Err(CallError::Request(RequestError::NotDone(NotDone::Stopping))),
+            None => return Err(CallError::Request(RequestError::NotDone(RejectReason::Stopping))),
         };
         let deadline = self.clock.now().after(timeout.min(MAX_TIMEOUT));
         observer::trace_request();

@@ -28,7 +28,7 @@ use std::time::SystemTime;
 
 use balsa_raft_core::{Body, Event, Index, Position, RequestId, Ticket, WriteOp, WriteSeq};
 use balsa_raft_driver::queues::{ApplyItem, Output};
-use balsa_raft_driver::request::{CallId, Done, RequestError};
+use balsa_raft_driver::request::{CallId, Completion, RequestError};
 use balsa_raft_net::{Frame, FrameBody, TraceContext, TracedWrite};
 
 use super::lock;
@@ -197,9 +197,9 @@ impl Tracer {
             let Some((trace, start)) = self.calls.remove(&response.call) else { continue };
             lock(&trace.times).1 = Some(now);
             let name = match response.result {
-                Ok(Done::Written { .. } | Done::Committed(_)) => continue,
-                Ok(Done::Readable(_) | Done::Log(_)) => "read index",
-                Ok(Done::Changed(_) | Done::Transferred(_)) => "change",
+                Ok(Completion::Written { .. } | Completion::Committed(_)) => continue,
+                Ok(Completion::Readable(_) | Completion::Log(_)) => "read index",
+                Ok(Completion::Changed(_) | Completion::Transferred(_)) => "change",
                 Err(_) => "failed",
             };
             let error = response.result.as_ref().err().copied();

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use balsa_raft_driver::request::{NotDone, RequestError, Unknown};
+use balsa_raft_driver::request::{IndeterminateReason, RejectReason, RequestError};
 use balsa_raft_replica::{CallError, Ending};
 use balsa_testkit::journal::command;
 use balsa_testkit::wait::{STEP_TIMEOUT, until};
@@ -63,7 +63,7 @@ async fn a_call_ends_at_its_deadline_while_the_disk_hangs() {
     let start = Instant::now();
     let late = in_time("the write", handle.write(FORMAT, command("late"), timeout)).await;
     let took = start.elapsed();
-    let unknown = CallError::Request(RequestError::Unknown(Unknown::TimedOut));
+    let unknown = CallError::Request(RequestError::Unknown(IndeterminateReason::TimedOut));
     assert_eq!(late, Err(unknown), "the write may still be done");
     assert!(took >= timeout, "it ended before its deadline, after {took:?}");
     assert_eq!(handle.pending_calls(), 0, "the call has completed");
@@ -85,7 +85,9 @@ async fn without_a_leader_every_call_completes_by_its_deadline() {
     for error in [write.map(drop).unwrap_err(), read.map(drop).unwrap_err()] {
         let expected = matches!(
             error,
-            CallError::Request(RequestError::NotDone(NotDone::NoLeader | NotDone::TimedOut))
+            CallError::Request(RequestError::NotDone(
+                RejectReason::NoLeader | RejectReason::TimedOut
+            ))
         );
         assert!(expected, "without a leader nothing is done: {error}");
     }

@@ -3,7 +3,7 @@
 
 use balsa_raft_core::Change;
 use balsa_raft_driver::Fatal;
-use balsa_raft_driver::request::{NotDone, RequestError};
+use balsa_raft_driver::request::{RejectReason, RequestError};
 use balsa_raft_replica::internals::{WorkerHandle, WorkerSet};
 use balsa_raft_replica::{CallError, Ending};
 use balsa_testkit::journal::Reply;
@@ -112,7 +112,7 @@ async fn the_write_of_a_client_that_stops_waiting_is_done() {
 /// Waits until the replica has ended, and checks that it rejects all later calls.
 async fn ended(replica: &WorkerSet<Reply>, handle: &WorkerHandle<Reply>) -> Ending {
     let ending = in_time("it ends", replica.wait()).await;
-    let late = CallError::Request(RequestError::NotDone(NotDone::Stopping));
+    let late = CallError::Request(RequestError::NotDone(RejectReason::Stopping));
     assert_eq!(write(handle, "late").await, Err(late));
     assert_eq!(in_time("a late read", handle.read_index(STEP_TIMEOUT)).await, Err(late));
     let change = Change::LeaveJoint;
@@ -127,5 +127,5 @@ async fn ended(replica: &WorkerSet<Reply>, handle: &WorkerHandle<Reply>) -> Endi
 
 /// Whether this is one of the errors of a replica that has ended.
 fn says_that_it_ended(error: CallError) -> bool {
-    error == UNKNOWN || error == CallError::Request(RequestError::NotDone(NotDone::Stopping))
+    error == UNKNOWN || error == CallError::Request(RequestError::NotDone(RejectReason::Stopping))
 }

@@ -97,7 +97,7 @@ mod tests {
     use crate::workload::OpId;
 
     fn write(number: u64) -> Operation {
-        Operation::Put(PutRequest::of("k", number.to_string()))
+        Operation::Put(PutRequest::new("k", number.to_string()))
     }
 
     fn entry_of(index: u64, operation: Operation) -> Entry {
@@ -144,8 +144,8 @@ mod tests {
     #[test]
     fn responses_within_a_transaction_must_match_the_model() {
         let mut history = History::of(AcknowledgedWrites::default());
-        let step = RequestOp::Range(RangeRequest::of(KeyRange::single("k")));
-        let success = vec![RequestOp::Put(PutRequest::of("k", "7")), step];
+        let step = RequestOp::Range(RangeRequest::new(KeyRange::single("k")));
+        let success = vec![RequestOp::Put(PutRequest::new("k", "7")), step];
         let txn = Operation::Txn(TxnRequest { success, ..TxnRequest::default() });
         let entries = [entry_of(1, txn.clone())];
         history.accepts(&Fact::Applying { node: NodeId(1), entries: &entries });

@@ -258,7 +258,7 @@ mod tests {
     fn history() -> History<impl Invariant> {
         let mut history = History::of(linearizable);
         for (index, value) in [(1, "1"), (2, "2")] {
-            let put = Operation::Put(PutRequest::of("k", value));
+            let put = Operation::Put(PutRequest::new("k", value));
             let payload: Bytes = codec::encode(&put);
             let entry = Entry { format: codec::FORMAT, payload, ..entry(1, index, "") };
             history.accepts(&Fact::Applying { node: NodeId(1), entries: &[entry] });
@@ -289,7 +289,7 @@ mod tests {
     #[test]
     fn a_read_is_rejected_if_a_client_had_already_seen_a_later_revision() {
         let mut history = history();
-        let read = Request::Read(RangeRequest::of(KeyRange::single("k")));
+        let read = Request::Read(RangeRequest::new(KeyRange::single("k")));
         for op in 1..=3 {
             history.accepts(&Fact::Invoked { op: OpId(op), tag: None });
         }
@@ -303,10 +303,10 @@ mod tests {
     #[test]
     fn a_serializable_read_may_return_any_earlier_state_but_no_other() {
         let mut history = history();
-        let read = Request::Read(RangeRequest::of(KeyRange::single("k")));
+        let read = Request::Read(RangeRequest::new(KeyRange::single("k")));
         history.accepts(&Fact::Invoked { op: OpId(1), tag: None });
         history.accepts(&completed(1, &read, &found(3, 2)));
-        let local = Request::LocalRead(RangeRequest::of(KeyRange::single("k")));
+        let local = Request::LocalRead(RangeRequest::new(KeyRange::single("k")));
         history.accepts(&Fact::Invoked { op: OpId(2), tag: None });
         history.accepts(&completed(2, &local, &found(2, 1)));
         history.rejects(&completed(2, &local, &found(2, 2)));
@@ -316,7 +316,7 @@ mod tests {
     #[test]
     fn a_read_that_disagrees_with_the_model_is_rejected() {
         let mut history = history();
-        let read = Request::Read(RangeRequest::of(KeyRange::single("k")));
+        let read = Request::Read(RangeRequest::new(KeyRange::single("k")));
         history.rejects(&completed(1, &read, &found(3, 1)));
         history.rejects(&completed(1, &read, &found(4, 2)));
         history.rejects(&completed(1, &read, &response(3, 2, false, 2)));
@@ -338,7 +338,7 @@ mod tests {
 
     /// Writes a value: the tag of the write, which may be padded with dots.
     fn put(history: &mut History<LinearizableKeys>, op: u64, value: &'static str) {
-        let request = Request::Write(Write::Put(PutRequest::of("k", value)));
+        let request = Request::Write(Write::Put(PutRequest::new("k", value)));
         let response = Response::Put(PutResponse { revision: 2, prev_kv: None });
         complete(history, op, &request, &Outcome::Written(Position::new(1, 1), Ok(response)));
     }
@@ -352,7 +352,7 @@ mod tests {
             value: value.into(),
             lease: 0,
         };
-        let request = Request::Read(RangeRequest::of(KeyRange::single("k")));
+        let request = Request::Read(RangeRequest::new(KeyRange::single("k")));
         let found = RangeResponse { revision: 2, kvs: vec![kv], more: false, count: 1 };
         complete(history, op, &request, &Outcome::Read(Ok(found)));
     }

@@ -231,7 +231,7 @@ mod tests {
 
     fn read(read_revision: i64, revision: i64, kvs: Vec<KeyValue>) -> (Request, Outcome) {
         let range =
-            RangeRequest { revision: read_revision, ..RangeRequest::of(KeyRange::from_key("\0")) };
+            RangeRequest { revision: read_revision, ..RangeRequest::new(KeyRange::from_key("\0")) };
         let count = kvs.len() as i64;
         let found = RangeResponse { revision, kvs, more: false, count };
         (Request::Read(range), Outcome::Read(Ok(found)))
@@ -286,7 +286,7 @@ mod tests {
     #[test]
     fn previous_versions_and_reads_without_values_are_checked_too() {
         let mut history = History::of(Mvcc::default());
-        let put = PutRequest { prev_kv: true, ..PutRequest::of("a", "8") };
+        let put = PutRequest { prev_kv: true, ..PutRequest::new("a", "8") };
         let wrote = |prev_kv: KeyValue| {
             let response = Response::Put(PutResponse { revision: 6, prev_kv: Some(prev_kv) });
             (
@@ -310,7 +310,7 @@ mod tests {
     #[test]
     fn each_transaction_op_needs_a_response_of_its_kind() {
         let mut history = History::of(Mvcc::default());
-        let step = RequestOp::Range(RangeRequest::of(KeyRange::single("a")));
+        let step = RequestOp::Range(RangeRequest::new(KeyRange::single("a")));
         let inner = TxnRequest { success: vec![step], ..TxnRequest::default() };
         let txn = TxnRequest { success: vec![RequestOp::Txn(inner)], ..TxnRequest::default() };
         let with_responses = |responses: Vec<ResponseOp>| {
@@ -348,7 +348,7 @@ mod tests {
     fn two_writes_with_the_same_new_revision_are_rejected() {
         let mut history = History::of(Mvcc::default());
         let put = |tag: u64, revision| {
-            let operation = Operation::Put(PutRequest::of("k", tag.to_string()));
+            let operation = Operation::Put(PutRequest::new("k", tag.to_string()));
             let response = Response::Put(PutResponse { revision, prev_kv: None });
             (Request::Write(operation), Outcome::Written(Position::new(1, 1), Ok(response)))
         };

@@ -1,7 +1,7 @@
 //! Invariants of the responses to operator requests.
 
 use balsa_raft_core::{Change, NodeId, Position, Term};
-use balsa_raft_driver::request::Done;
+use balsa_raft_driver::request::Completion;
 
 use super::{Fact, KnownState};
 use crate::admin::{AdminRequest, AdminResponse};
@@ -12,7 +12,7 @@ pub fn reported_changes(known: &KnownState, fact: &Fact<'_>) -> Result<(), Strin
     let Fact::AdminResponded { node, response } = fact else { return Ok(()) };
     let AdminRequest::Change(change) = &response.request else { return Ok(()) };
     let checked = match &response.result {
-        Ok(Done::Changed(at)) => check_is_committed(known, change, *at),
+        Ok(Completion::Changed(at)) => check_is_committed(known, change, *at),
         Ok(_) => Err("not a response to a membership change".to_owned()),
         Err(_) => Ok(()),
     };
@@ -45,7 +45,7 @@ pub fn reported_transfers(known: &KnownState, fact: &Fact<'_>) -> Result<(), Str
 fn check_has_led(known: &KnownState, node: NodeId, response: &AdminResponse) -> Result<(), String> {
     let AdminRequest::Transfer(wanted) = response.request else { return Ok(()) };
     let successor = match response.result {
-        Ok(Done::Transferred(successor)) => successor,
+        Ok(Completion::Transferred(successor)) => successor,
         Ok(_) => return Err("not a response to a leader transfer".to_owned()),
         Err(_) => return Ok(()),
     };
@@ -82,7 +82,7 @@ mod tests {
 
     fn changed(change: Change, at: Position) -> AdminResponse {
         let request = AdminRequest::Change(change);
-        AdminResponse { request, request_term: Term(1), result: Ok(Done::Changed(at)) }
+        AdminResponse { request, request_term: Term(1), result: Ok(Completion::Changed(at)) }
     }
 
     /// A command, followed by the addition of node 4.
@@ -111,7 +111,7 @@ mod tests {
             changed(adding(4), Position::new(2, 2)),
             changed(adding(4), Position::new(1, 1)),
             AdminResponse {
-                result: Ok(Done::Transferred(NodeId(2))),
+                result: Ok(Completion::Transferred(NodeId(2))),
                 ..changed(adding(4), Position::new(1, 2))
             },
         ];
@@ -122,7 +122,7 @@ mod tests {
 
     fn transferred(wanted: Option<u64>, successor: u64) -> AdminResponse {
         let request = AdminRequest::Transfer(wanted.map(NodeId));
-        let result = Ok(Done::Transferred(NodeId(successor)));
+        let result = Ok(Completion::Transferred(NodeId(successor)));
         AdminResponse { request, request_term: Term(2), result }
     }
 

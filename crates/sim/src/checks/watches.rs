@@ -142,9 +142,9 @@ mod tests {
         let mut history = History::of(invariant);
         let delete = DeleteRangeRequest { range: KeyRange::single("a"), prev_kv: false };
         let writes = [
-            Operation::Put(PutRequest::of("a", "1")),
-            Operation::Put(PutRequest::of("b", "2")),
-            Operation::Put(PutRequest::of("a", "3")),
+            Operation::Put(PutRequest::new("a", "1")),
+            Operation::Put(PutRequest::new("b", "2")),
+            Operation::Put(PutRequest::new("a", "3")),
             Operation::DeleteRange(delete),
         ];
         for (index, write) in writes.iter().enumerate() {

@@ -18,8 +18,8 @@ use std::rc::Rc;
 
 use balsa_raft_core::{
     Config, Delivery, Effect, Effects, Entry, EntryKind, Event, HardState, Incarnation, Index,
-    LogSummary, Membership, NodeId, Position, Raft, Reply, RoleName, Saved, SnapshotMeta, Status,
-    Term, Ticket, Time, TransferId, WriteOp, WriteSeq,
+    LogSummary, Membership, NodeId, PersistentState, Position, Raft, Reply, RoleName, SnapshotMeta,
+    Status, Term, Ticket, Time, TransferId, WriteOp, WriteSeq,
 };
 
 use super::fingerprint::{self, Fingerprint};
@@ -555,7 +555,7 @@ impl Disk {
             self.applied = self.snapshot.meta.position.index;
         }
         let config = Config { incarnation, ..setup.config.clone() };
-        let saved = Saved {
+        let saved = PersistentState {
             hard_state: self.hard_state,
             log: self.summary()?,
             applied: self.applied,

@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use balsa_kv_statemachine::auth::{Access, Caller, Need, needs};
+use balsa_kv_statemachine::auth::{Access, Caller, RequiredPermission, needs};
 use balsa_kv_statemachine::background::leases::{
     LeaseCall, LeaseKeeper, LeaseResponse, LeaseTiming,
 };
@@ -31,7 +31,7 @@ use balsa_kv_statemachine::{
 use balsa_raft_core::{Ignored, NodeId, RoleName, SnapshotMeta, Status, StopReason, Term, Time};
 use balsa_raft_driver::queues::Notice;
 use balsa_raft_driver::recovery::Stores;
-use balsa_raft_driver::request::{CallId, Done, RequestBody, RequestError, Response};
+use balsa_raft_driver::request::{CallId, Completion, RequestBody, RequestError, Response};
 use balsa_raft_driver::{Driver, DriverConfig, OpenError};
 use balsa_raft_net::Frame;
 use balsa_raft_storage::{LogStore, RecoveredLog, SnapshotStore};
@@ -173,7 +173,8 @@ impl Process {
                 (Call::Write(op), body, Outcome::NotWritten)
             }
             Request::ReadAs(caller, range) => {
-                let outcome = self.check(caller, &[Need::Keys(Access::Read, range.clone())]);
+                let outcome =
+                    self.check(caller, &[RequiredPermission::Keys(Access::Read, range.clone())]);
                 self.immediate_outcomes.push((op, outcome));
                 return;
             }
@@ -340,7 +341,7 @@ impl Process {
         }
 
         for Response { call, result } in outgoing.responses {
-            if matches!(result, Ok(Done::Readable(_))) {
+            if matches!(result, Ok(Completion::Readable(_))) {
                 self.set_ready();
             }
             match self.calls.remove(&call) {
@@ -350,7 +351,7 @@ impl Process {
                     output.outcomes.push((op, outcome));
                 }
                 Some(Call::Renew(op, lease, mut call)) => {
-                    if let Ok(Done::Log(tail)) = result {
+                    if let Ok(Completion::Log(tail)) = result {
                         self.leases.read_log(
                             &self.view(),
                             &mut call,
@@ -361,7 +362,7 @@ impl Process {
                     output.outcomes.extend(self.renew(now, op, lease, call).map(|it| (op, it)));
                 }
                 Some(Call::RenewByLog(op, lease, call, proposed_at)) => {
-                    if matches!(result, Ok(Done::Committed(at)) if at.term == call.term) {
+                    if matches!(result, Ok(Completion::Committed(at)) if at.term == call.term) {
                         self.leases.logged(call.term, &lease, proposed_at);
                     }
                     output.outcomes.extend(self.renew(now, op, lease.id, call).map(|it| (op, it)));
@@ -396,7 +397,7 @@ impl Process {
         }
     }
 
-    fn check(&self, caller: &Caller, needs: &[Need]) -> Outcome {
+    fn check(&self, caller: &Caller, needs: &[RequiredPermission]) -> Outcome {
         let view = self.view();
         match view.authorize(caller, needs) {
             Ok(()) => Outcome::Checked(view.applied().index, Ok(())),
@@ -482,9 +483,9 @@ fn renewed(lease: &Lease) -> LeaseOutcome {
 }
 
 /// Converts the result of a write to the outcome for its client.
-fn write_outcome(result: Result<Done<Reply>, RequestError>) -> Outcome {
+fn write_outcome(result: Result<Completion<Reply>, RequestError>) -> Outcome {
     match result {
-        Ok(Done::Written { position, reply }) => Outcome::Written(position, reply.outcome),
+        Ok(Completion::Written { position, reply }) => Outcome::Written(position, reply.outcome),
         Ok(_) => Outcome::Unknown,
         Err(RequestError::NotDone(_)) => Outcome::NotWritten,
         Err(RequestError::Unknown(_)) => Outcome::Unknown,

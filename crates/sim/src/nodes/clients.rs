@@ -88,7 +88,7 @@ pub(super) async fn get(
     let call = Call::begin(world, node, &key, None);
     world.trace(node.machine, "request", format!("get {key:?}, {consistency:?}"));
 
-    let request = RangeRequest::of(KeyRange::single(key.clone()));
+    let request = RangeRequest::new(KeyRange::single(key.clone()));
     let mut response = node.call(node.client.range(request, consistency)).await?;
     let value = response.kvs.pop().map(|kv| kv.value);
     if consistency == Consistency::Linearizable {
@@ -292,7 +292,7 @@ async fn enable_auth(node: &Node) -> Result<(), Error> {
 
 /// Whether a user may read the private key.
 async fn may_read(node: &Node, user: &str, consistency: Consistency) -> Result<bool, Error> {
-    let request = RangeRequest::of(KeyRange::single(PRIVATE_KEY));
+    let request = RangeRequest::new(KeyRange::single(PRIVATE_KEY));
     let read = async { node.client.auth().as_user(user).await?.range(request, consistency).await };
     match node.call(read).await {
         Ok(_) => Ok(true),

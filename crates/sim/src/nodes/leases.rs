@@ -65,7 +65,7 @@ async fn lock_remotely(world: &World, node: &Node, ttl: Duration) -> Result<(), 
     world.history(node.history).extend_lease(lease, sent + ttl);
 
     let work = async {
-        let put = PutRequest { lease, ..PutRequest::of(format!("{LEASE_KEYS}{lease:x}"), "") };
+        let put = PutRequest { lease, ..PutRequest::new(format!("{LEASE_KEYS}{lease:x}"), "") };
         node.call(node.client.put_with(put)).await?;
         session.hold_lock().await
     };

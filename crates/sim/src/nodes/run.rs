@@ -195,7 +195,7 @@ pub(super) async fn check_recovery(operator: &Operator<'_>) {
 
 /// Reads all keys, writes one, and returns a lease that the node keeps alive. A leader transfer can
 /// still fail a request, so this retries.
-async fn use_node(world: &World, node: &Node) -> balsa_kv_service::HeldLease {
+async fn use_node(world: &World, node: &Node) -> balsa_kv_service::LeaseGuard {
     let attempt = async || {
         for number in 0..clients::KEYS {
             clients::get(world, node, clients::key(number), Consistency::Linearizable).await?;
@@ -203,7 +203,7 @@ async fn use_node(world: &World, node: &Node) -> balsa_kv_service::HeldLease {
         clients::put(world, node, clients::key(0)).await?;
 
         let lease = node.client.hold_lease(TTL).await?;
-        let put = PutRequest { lease: lease.id(), ..PutRequest::of("held", "") };
+        let put = PutRequest { lease: lease.id(), ..PutRequest::new("held", "") };
         node.client.put_with(put).await?;
         Ok::<_, Error>(lease)
     };

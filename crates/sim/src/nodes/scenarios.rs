@@ -301,7 +301,7 @@ fn a_lease_that_a_follower_renews_survives_a_killed_leader_and_then_expires() {
         let client = &follower.client;
         let ttl = Duration::from_secs(5);
         let lease = client.grant_lease(ttl).await.unwrap().lease;
-        client.put_with(PutRequest { lease, ..PutRequest::of("leased", "") }).await.unwrap();
+        client.put_with(PutRequest { lease, ..PutRequest::new("leased", "") }).await.unwrap();
 
         let mut renewed = it.world.now();
         for round in 0..15 {

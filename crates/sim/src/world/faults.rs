@@ -607,7 +607,7 @@ impl World {
         if self.phase != Phase::Chaos || !self.running().contains(&node) {
             return Ok(());
         }
-        let read = RangeRequest::of(KeyRange::from_key("\0"));
+        let read = RangeRequest::new(KeyRange::from_key("\0"));
         self.send_request(DEPOSE_CLIENT, node, Request::Read(read))
     }
 

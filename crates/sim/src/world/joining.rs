@@ -11,7 +11,7 @@ use balsa_raft_core::{
 use balsa_raft_driver::join::{
     Cluster, Decision, Discovery, Joiner, Next, Probe, decide, find_cluster,
 };
-use balsa_raft_net::{ClusterView, JoinRequest, JoinStatus, MemberStatus, Newcomer, NodeReport};
+use balsa_raft_net::{ClusterView, EmptyNode, JoinRequest, JoinStatus, MemberStatus, NodeReport};
 
 use super::nodes::DiskState;
 use super::{Phase, World, WorldEvent};
@@ -25,7 +25,7 @@ const TOKEN: &str = "sim";
 
 /// A machine that starts with an empty directory.
 #[derive(Debug)]
-pub(super) struct Applicant {
+pub(super) struct JoinTask {
     name: String,
     /// The member that ran on this machine before its disk was wiped.
     former: Option<NodeId>,
@@ -42,7 +42,7 @@ impl World {
     /// Starts a machine with a new name, or with that of `namesake`, which may be wiped.
     pub(super) fn begin_joining(&mut self, namesake: Option<NodeId>, rng: Random) {
         let id = self.next_id();
-        let applicant = Applicant {
+        let applicant = JoinTask {
             name: name_of(&self.committed_membership.1, namesake.unwrap_or(id)),
             former: namesake.filter(|id| self.is_wiped(*id)),
             id,
@@ -55,13 +55,13 @@ impl World {
         self.schedule_join_step(applicant);
     }
 
-    fn schedule_join_step(&mut self, mut applicant: Applicant) {
+    fn schedule_join_step(&mut self, mut applicant: JoinTask) {
         let timeout_us = self.setup.election_timeout.as_micros() as u64;
         let at = Time(self.now.0 + applicant.rng.between(1, timeout_us));
         self.queue.push(at, WorldEvent::JoinStep { applicant: Box::new(applicant) });
     }
 
-    pub(super) fn step_joining(&mut self, mut applicant: Applicant) {
+    pub(super) fn step_joining(&mut self, mut applicant: JoinTask) {
         if self.phase != Phase::Chaos {
             return;
         }
@@ -79,7 +79,7 @@ impl World {
     }
 
     /// Returns whether the applicant goes on.
-    fn discover(&mut self, applicant: &mut Applicant) -> bool {
+    fn discover(&mut self, applicant: &mut JoinTask) -> bool {
         let machine = applicant.former.unwrap_or(applicant.id);
         let probe = |id: &NodeId| {
             let status = self.reachable_status(machine, *id, &mut applicant.rng)?;
@@ -87,7 +87,7 @@ impl World {
         };
         let mut probes: Vec<Probe> =
             self.committed_membership.1.members.keys().map(probe).collect();
-        let node = Newcomer {
+        let node = EmptyNode {
             application: lineage().application,
             token: TOKEN.to_owned(),
             id: applicant.id,
@@ -123,7 +123,7 @@ impl World {
     }
 
     /// Returns whether the applicant goes on.
-    fn ask_to_join(&mut self, applicant: &mut Applicant) -> bool {
+    fn ask_to_join(&mut self, applicant: &mut JoinTask) -> bool {
         let id = applicant.id;
         let Some(node) = self.nodes.get(&id).filter(|node| !node.is_wiped) else { return false };
         let (Some(process), Some(own)) = (&node.process, &node.last_status) else { return true };

@@ -16,7 +16,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use balsa_kv_statemachine::{KeyRange, Operation, RangeRequest};
 use balsa_raft_core::{Change, Index, Leave, NodeId, RoleName, Status, Step, Term, Time};
-use balsa_raft_driver::request::{Done, RequestError, Unknown};
+use balsa_raft_driver::request::{Completion, IndeterminateReason, RequestError};
 use bytes::Bytes;
 
 use super::{Phase, World, WorldEvent};
@@ -184,7 +184,7 @@ impl World {
         }
         let to_read: Vec<NodeId> = members.difference(&self.recovery.read).copied().collect();
         for &id in &to_read {
-            let read = RangeRequest::of(KeyRange::from_key("\0"));
+            let read = RangeRequest::new(KeyRange::from_key("\0"));
             self.send_request(FINAL_CLIENT, id, Request::Read(read))?;
         }
         Ok(to_read.is_empty())
@@ -277,7 +277,7 @@ impl World {
         let oldest = model.compact_revision().max(1);
         let mut reads = Vec::new();
         for revision in oldest..=model.revision() {
-            let read = RangeRequest { revision, ..RangeRequest::of(KeyRange::from_key("\0")) };
+            let read = RangeRequest { revision, ..RangeRequest::new(KeyRange::from_key("\0")) };
             let found = view.range(&read).map_err(|error| {
                 Failure::Stopped(format!("{id} cannot read its store: {error}"))
             })?;
@@ -475,13 +475,14 @@ impl World {
                 }
                 self.counts.add(Counter::LastChange);
             }
-            (AdminRequest::Transfer(_), Ok(Done::Transferred(_))) => {
+            (AdminRequest::Transfer(_), Ok(Completion::Transferred(_))) => {
                 maintenance.transferred = true;
                 self.counts.add(Counter::LastTransfer);
             }
-            (AdminRequest::Transfer(_), Err(RequestError::Unknown(Unknown::TimedOut)))
-                if !maintenance.transfer_timed_out =>
-            {
+            (
+                AdminRequest::Transfer(_),
+                Err(RequestError::Unknown(IndeterminateReason::TimedOut)),
+            ) if !maintenance.transfer_timed_out => {
                 maintenance.transfer_timed_out = true;
                 self.counts.add(Counter::LastTransferTimedOut);
             }

@@ -51,7 +51,7 @@ use crate::workload::Request;
 use admin::Admin;
 use clients::Clients;
 use faults::ArmedFaults;
-use joining::Applicant;
+use joining::JoinTask;
 use leases::LeaseHolder;
 use liveness::RecoveryProgress;
 use nodes::Node;
@@ -225,7 +225,7 @@ enum WorldEvent {
     /// The operator replaces a lost node.
     ReplaceLost { node: NodeId },
     /// A node that joins by itself takes its next step.
-    JoinStep { applicant: Box<Applicant> },
+    JoinStep { applicant: Box<JoinTask> },
     /// A node runs its background jobs.
     Background { node: NodeId, process_run: u64 },
     /// Checks whether the cluster has recovered.

@@ -93,7 +93,7 @@ fn request(rng: &mut Random, auth_revision: u64) -> Request {
         Caller::User { name: "ann".to_owned(), auth_revision }
     };
     let lease = 1 + rng.below(LEASES) as i64;
-    let put = PutRequest { prev_kv: rng.one_in(4), ..PutRequest::of(range(rng).key, "") };
+    let put = PutRequest { prev_kv: rng.one_in(4), ..PutRequest::new(range(rng).key, "") };
     let txn = |step| TxnRequest { success: vec![step], ..TxnRequest::default() };
     let operation = match rng.below(20) {
         0..4 => return Request::ReadAs(caller, range(rng)),

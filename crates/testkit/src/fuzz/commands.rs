@@ -65,9 +65,9 @@ fn payload(input: &mut Input<'_>) -> Bytes {
                 max_mod_revision: number(),
                 min_create_revision: number(),
                 max_create_revision: number(),
-                ..RangeRequest::of(KeyRange::from_key(&b"\0"[..]))
+                ..RangeRequest::new(KeyRange::from_key(&b"\0"[..]))
             };
-            let put = PutRequest { lease: number(), ..PutRequest::of("c", "4") };
+            let put = PutRequest { lease: number(), ..PutRequest::new("c", "4") };
             let success = vec![RequestOp::Range(range), RequestOp::Put(put)];
             Operation::Txn(TxnRequest { success, ..TxnRequest::default() })
         }
@@ -109,11 +109,11 @@ pub fn snapshot_installations(bytes: &[u8]) {
     }
     // Each of these calls may return an error, because the state may be inconsistent.
     let view = replica.reader().view();
-    let _ = view.range(&RangeRequest::of(KeyRange::from_key(&b"\0"[..])));
-    let _ = view.range(&RangeRequest { revision: 2, ..RangeRequest::of(KeyRange::single("a")) });
+    let _ = view.range(&RangeRequest::new(KeyRange::from_key(&b"\0"[..])));
+    let _ = view.range(&RangeRequest { revision: 2, ..RangeRequest::new(KeyRange::single("a")) });
     let _ = (view.hash_kv(0), view.state_hash(), view.member_attributes(), view.membership());
     let _ = (view.leases().count(), view.lease_keys(1).count());
-    let put = Operation::Put(PutRequest::of("a", "again"));
+    let put = Operation::Put(PutRequest::new("a", "again"));
     for operation in [put, Operation::RevokeLease { lease: 1 }] {
         if replica.applied().position.index < Index::LAST {
             let entry = next_entry(&replica, codec::encode(&operation));
@@ -150,13 +150,13 @@ pub fn backups(bytes: &[u8]) {
     let Ok(Imported { mut machine, .. }) = imported else { return };
     let revision = machine.reader().view().revision();
     for operation in [
-        Operation::Put(PutRequest::of("a", "again")),
+        Operation::Put(PutRequest::new("a", "again")),
         Operation::RevokeLease { lease: 1 },
         Operation::Compact(CompactRequest { revision }),
     ] {
         let view = machine.reader().view();
         let revision = view.compact_revision().max(2).min(view.revision());
-        let all = RangeRequest { revision, limit: 1, ..RangeRequest::of(KeyRange::prefix("")) };
+        let all = RangeRequest { revision, limit: 1, ..RangeRequest::new(KeyRange::prefix("")) };
         view.range(&all).expect("the state is consistent");
         let entry = next_entry(&machine, codec::encode_as(&Caller::Node, &operation));
         apply(&mut machine, &entry).expect("the state is consistent");
@@ -195,7 +195,7 @@ fn replica() -> KvStateMachine {
     let entry = next_entry(&machine, codec::encode(&Operation::GrantLease(lease)));
     apply(&mut machine, &entry).expect("the command is valid");
     for (key, value, lease) in [("a", "1", 0), ("b", "2", 1), ("a", "3", 1)] {
-        let put = PutRequest { lease, ..PutRequest::of(key, value) };
+        let put = PutRequest { lease, ..PutRequest::new(key, value) };
         let entry = next_entry(&machine, codec::encode(&Operation::Put(put)));
         apply(&mut machine, &entry).expect("the command is valid");
     }

@@ -1,6 +1,6 @@
 //! Fuzz targets for decoding peer frames and memberships.
 
-use balsa_proto::sealed::StreamChecksum;
+use balsa_proto::checksummed::StreamChecksum;
 use balsa_raft_core::Membership;
 use balsa_raft_net::codec;
 
@@ -17,8 +17,9 @@ pub fn frames(bytes: &[u8]) {
     if let Ok(frame) = codec::decode(bytes) {
         assert_sound(&frame);
     }
-    let sealed = [&StreamChecksum::default().next(bytes).to_le_bytes(), bytes].concat();
-    let decoded = memory::bounded(sealed.len(), MEMORY_PER_BYTE, || codec::decode(&sealed));
+    let checksummed = [&StreamChecksum::default().next(bytes).to_le_bytes(), bytes].concat();
+    let decoded =
+        memory::bounded(checksummed.len(), MEMORY_PER_BYTE, || codec::decode(&checksummed));
     let Ok(frame) = decoded else { return };
     assert_sound(&frame);
     let again = codec::encode(&frame);

@@ -19,7 +19,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use balsa_proto::balsa::raft::v1::{Hello, LaneRequest, lane_request};
-use balsa_proto::sealed::{CHECKSUM_BYTES, HEAD_BYTES};
+use balsa_proto::checksummed::{CHECKSUM_BYTES, HEAD_BYTES};
 use prost::Message as _;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, TcpStream};

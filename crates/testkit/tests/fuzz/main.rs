@@ -2,7 +2,7 @@
 
 mod replay;
 
-use balsa_proto::sealed::StreamChecksum;
+use balsa_proto::checksummed::StreamChecksum;
 use balsa_raft_net::codec::{self, DecodeError, MAX_FRAME_BYTES};
 use balsa_testkit::fuzz::{commands, frames, log, memory, requests, snapshots, tokens};
 
@@ -65,8 +65,8 @@ fn a_frame_full_of_empty_entries_uses_no_more_memory_than_its_length() {
     let prev = vec![0x0a, 0];
     let entries = [0x12, 0].repeat(MAX_FRAME_BYTES / 2 - 16);
     let frame = field(0x12, &field(0x22, &[prev, entries].concat()));
-    let sealed = [&StreamChecksum::default().next(&frame).to_le_bytes()[..], &frame].concat();
-    let decoded = memory::bounded(sealed.len(), 1, || codec::decode(&sealed));
+    let checksummed = [&StreamChecksum::default().next(&frame).to_le_bytes()[..], &frame].concat();
+    let decoded = memory::bounded(checksummed.len(), 1, || codec::decode(&checksummed));
     let what = "an append's entries";
     assert!(matches!(decoded, Err(DecodeError::TooLarge { what: found, .. }) if found == what));
 }

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use balsa_raft_core::{
     Config, Effect, Effects, Entry, EntryKind, Event, HardState, Incarnation, Index, LogSummary,
-    Membership, NodeId, Position, Raft, RoleName, Saved, SnapshotMeta, Status, StopReason, Term,
-    Time, TransferId, Write, WriteOp, WriteSeq,
+    Membership, NodeId, PersistentState, Position, Raft, RoleName, SnapshotMeta, Status,
+    StopReason, Term, Time, TransferId, Write, WriteOp, WriteSeq,
 };
 
 /// The state machine: a list of all applied entries, from index 1 on.
@@ -120,7 +120,7 @@ impl Node {
             self.state = self.snapshot.1.clone();
         }
         let applied = self.state.index();
-        let saved = Saved {
+        let saved = PersistentState {
             hard_state: self.disk.hard_state,
             log: self.disk.summary(),
             applied,

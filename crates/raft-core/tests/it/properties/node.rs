@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use balsa_raft_core::{
     Body, Change, Config, Delivery, Effect, Effects, Entry, EntryKind, Event, Health, Ignored,
-    Incarnation, Index, Leave, LogSummary, Membership, Message, NodeId, Position, Proposal, Raft,
-    RequestId, Round, Saved, SnapshotMeta, Step, Term, Ticket, Time, TransferId, Write, WriteOp,
-    WriteSeq,
+    Incarnation, Index, Leave, LogSummary, Membership, Message, NodeId, PersistentState, Position,
+    Proposal, Raft, RequestId, Round, SnapshotMeta, Step, Term, Ticket, Time, TransferId, Write,
+    WriteOp, WriteSeq,
 };
 use bytes::Bytes;
 use proptest::collection::vec;
@@ -36,7 +36,7 @@ struct NodeHarness {
     now: Time,
     effects: Effects,
     /// The state on disk.
-    saved: Saved,
+    saved: PersistentState,
     entries: Vec<Entry>,
     /// The last applied position, and the membership there.
     applied_meta: SnapshotMeta,
@@ -68,7 +68,7 @@ impl NodeHarness {
         limits.trailing_bytes = u64::from(keeps_log) * 2_000;
         limits.catch_up_bytes = 2_500;
         let meta = SnapshotMeta::bootstrap(Membership::of_voters((1..=voters).map(NodeId)));
-        let saved = Saved::bootstrap(meta.clone());
+        let saved = PersistentState::bootstrap(meta.clone());
         let raft = Raft::restore(config.clone(), saved.clone(), Time(0)).expect("restore new core");
         NodeHarness {
             raft,

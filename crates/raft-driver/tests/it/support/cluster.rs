@@ -7,7 +7,7 @@ use balsa_raft_core::{
     Config, Incarnation, Limits, Membership, NodeId, RoleName, SnapshotMeta, Time,
 };
 use balsa_raft_driver::queues::Notice;
-use balsa_raft_driver::request::{CallId, Done, RequestBody, RequestError, Response};
+use balsa_raft_driver::request::{CallId, Completion, RequestBody, RequestError, Response};
 use balsa_raft_driver::{Driver, DriverConfig, Fatal, Worker};
 use balsa_raft_net::{Frame, TransportEvent};
 use balsa_testkit::Random;
@@ -31,7 +31,7 @@ pub struct Cluster {
     /// Nodes whose errors do not fail the test.
     pub may_fail: BTreeSet<NodeId>,
     /// The responses, keyed by the node that received the request and the call id.
-    pub responses: BTreeMap<(NodeId, CallId), Result<Done<Reply>, RequestError>>,
+    pub responses: BTreeMap<(NodeId, CallId), Result<Completion<Reply>, RequestError>>,
     frames: VecDeque<InFlight>,
     random: Random,
     bootstrap: SnapshotMeta,
@@ -144,7 +144,11 @@ impl Cluster {
     }
 
     /// Runs until a call completes, and returns its response.
-    pub fn response(&mut self, id: NodeId, call: CallId) -> Result<Done<Reply>, RequestError> {
+    pub fn response(
+        &mut self,
+        id: NodeId,
+        call: CallId,
+    ) -> Result<Completion<Reply>, RequestError> {
         self.run_until(|cluster| cluster.responses.contains_key(&(id, call)));
         self.responses[&(id, call)].clone()
     }

@@ -11,11 +11,11 @@ use balsa_raft_core::{Config, Incarnation, Membership, NodeId, Position, RoleNam
 use balsa_raft_driver::DriverConfig;
 use balsa_raft_driver::Worker::{self, Apply, Fetch, Log, Raft, Snapshot};
 use balsa_raft_driver::recovery::Stores;
-use balsa_raft_driver::request::{RequestError, Unknown};
+use balsa_raft_driver::request::{IndeterminateReason, RequestError};
 use balsa_raft_replica::environment::Environment;
 use balsa_raft_replica::internals::{WorkerHandle, WorkerSet};
 use balsa_raft_replica::testing::TestCluster;
-use balsa_raft_replica::{Builder, CallError, Observer, StateMachine, Threads, Unobserved};
+use balsa_raft_replica::{Builder, CallError, NoopObserver, Observer, StateMachine, Threads};
 use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
 use balsa_raft_storage::segments::{SegmentLog, SegmentsConfig};
 use balsa_raft_storage::snapshots::FileSnapshots;
@@ -35,7 +35,8 @@ pub const FORMAT: u8 = 1;
 pub type Written = Result<(Position, Reply), CallError>;
 
 /// The result of a write whose outcome is unknown because the node is stopping.
-pub const UNKNOWN: CallError = CallError::Request(RequestError::Unknown(Unknown::Stopping));
+pub const UNKNOWN: CallError =
+    CallError::Request(RequestError::Unknown(IndeterminateReason::Stopping));
 
 /// Node 1: its settings, and its disks, which survive restarts.
 pub struct TestNode {
@@ -69,7 +70,7 @@ impl TestNode {
         TestNode {
             config: DriverConfig::new(raft),
             threads: Threads::default(),
-            observer: Arc::new(Unobserved),
+            observer: Arc::new(NoopObserver),
             log_faults: Arc::default(),
             bootstrap: SnapshotMeta::bootstrap(Membership::of_voters((1..=voters).map(NodeId))),
             log: SimFiles::new(1),

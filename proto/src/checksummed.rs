@@ -93,9 +93,9 @@ impl StreamChecksum {
     /// # Errors
     ///
     /// If the checksum is wrong. The rest of the stream cannot be used then.
-    pub fn open<'a>(&mut self, sealed: &'a [u8]) -> Result<&'a [u8], ChecksumError> {
-        let Some((checksum, message)) = sealed.split_first_chunk::<CHECKSUM_BYTES>() else {
-            return Err(ChecksumError::TooShort { bytes: sealed.len() });
+    pub fn open<'a>(&mut self, checksummed: &'a [u8]) -> Result<&'a [u8], ChecksumError> {
+        let Some((checksum, message)) = checksummed.split_first_chunk::<CHECKSUM_BYTES>() else {
+            return Err(ChecksumError::TooShort { bytes: checksummed.len() });
         };
         let expected = u32::from_le_bytes(*checksum);
         let found = self.next(message);
@@ -127,8 +127,8 @@ impl Error for ChecksumError {}
 mod tests {
     use super::*;
 
-    fn sealed(seal: &mut StreamChecksum, message: &[u8]) -> Vec<u8> {
-        [&seal.next(message).to_le_bytes(), message].concat()
+    fn checksummed(checksum: &mut StreamChecksum, message: &[u8]) -> Vec<u8> {
+        [&checksum.next(message).to_le_bytes(), message].concat()
     }
 
     #[test]
@@ -136,14 +136,14 @@ mod tests {
         let mut sender = StreamChecksum::default();
         let mut receiver = StreamChecksum::default();
         for message in [&b"one"[..], b"", b"three"] {
-            let sealed = sealed(&mut sender, message);
-            assert_eq!(receiver.open(&sealed), Ok(message));
+            let checksummed = checksummed(&mut sender, message);
+            assert_eq!(receiver.open(&checksummed), Ok(message));
         }
     }
 
     #[test]
     fn every_flipped_bit_is_noticed() {
-        let whole = sealed(&mut StreamChecksum::default(), b"to be replicated");
+        let whole = checksummed(&mut StreamChecksum::default(), b"to be replicated");
         for bit in 0..8 * whole.len() {
             let mut damaged = whole.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
@@ -155,7 +155,7 @@ mod tests {
     #[test]
     fn a_missing_or_repeated_message_is_noticed() {
         let mut sender = StreamChecksum::default();
-        let messages = [&b"one"[..], b"two", b"three"].map(|each| sealed(&mut sender, each));
+        let messages = [&b"one"[..], b"two", b"three"].map(|each| checksummed(&mut sender, each));
         for wrong in [[0, 2], [0, 0]] {
             let mut receiver = StreamChecksum::default();
             assert!(receiver.open(&messages[wrong[0]]).is_ok());

@@ -1,4 +1,4 @@
-//! The gRPC codec that adds and checks the checksums of [`sealed`].
+//! The gRPC codec that adds and checks the checksums of [`checksummed`].
 
 use std::error::Error as _;
 use std::marker::PhantomData;
@@ -9,7 +9,7 @@ use prost::Message;
 use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-use super::sealed::{self, CHECKSUM_BYTES, ChecksumError, StreamChecksum};
+use super::checksummed::{self, CHECKSUM_BYTES, ChecksumError, StreamChecksum};
 
 /// A buffer that is larger than this, in bytes, is not reused.
 const KEPT_BYTES: usize = 1 << 20;
@@ -36,14 +36,14 @@ where
 
     fn encoder(&mut self) -> ChecksumEncoder<T> {
         ChecksumEncoder {
-            seal: StreamChecksum::default(),
+            checksum: StreamChecksum::default(),
             buffer: Vec::new(),
             messages: PhantomData,
         }
     }
 
     fn decoder(&mut self) -> ChecksumDecoder<U> {
-        ChecksumDecoder { seal: StreamChecksum::default(), messages: PhantomData }
+        ChecksumDecoder { checksum: StreamChecksum::default(), messages: PhantomData }
     }
 }
 
@@ -56,7 +56,7 @@ pub fn checksum_error(status: &Status) -> Option<ChecksumError> {
 /// Encodes the messages of a stream with their checksums.
 #[derive(Debug)]
 pub struct ChecksumEncoder<T> {
-    seal: StreamChecksum,
+    checksum: StreamChecksum,
     /// The encoded message. Its checksum must be written before it.
     buffer: Vec<u8>,
     messages: PhantomData<T>,
@@ -74,8 +74,8 @@ impl<T: Message> Encoder for ChecksumEncoder<T> {
             return Err(Status::resource_exhausted("a message above 4 GB cannot be sent"));
         };
         out.reserve(bytes);
-        out.put_u32_le(sealed::head_checksum(sealed::head(length)));
-        out.put_u32_le(self.seal.next(&self.buffer));
+        out.put_u32_le(checksummed::head_checksum(checksummed::head(length)));
+        out.put_u32_le(self.checksum.next(&self.buffer));
         out.put_slice(&self.buffer);
         if self.buffer.capacity() > KEPT_BYTES {
             self.buffer = Vec::new();
@@ -87,7 +87,7 @@ impl<T: Message> Encoder for ChecksumEncoder<T> {
 /// Checks and decodes the messages of a stream.
 #[derive(Debug)]
 pub struct ChecksumDecoder<U> {
-    seal: StreamChecksum,
+    checksum: StreamChecksum,
     messages: PhantomData<U>,
 }
 
@@ -95,25 +95,25 @@ impl<U: Message + Default> Decoder for ChecksumDecoder<U> {
     type Item = U;
     type Error = Status;
 
-    fn decode(&mut self, sealed: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
+    fn decode(&mut self, checksummed: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
         // The checksum of the header was compared earlier, if at all. Now the length is certainly
         // right.
-        if sealed.remaining() < CHECKSUM_BYTES {
-            return Err(broken(ChecksumError::TooShort { bytes: sealed.remaining() }));
+        if checksummed.remaining() < CHECKSUM_BYTES {
+            return Err(broken(ChecksumError::TooShort { bytes: checksummed.remaining() }));
         }
-        sealed.advance(CHECKSUM_BYTES);
+        checksummed.advance(CHECKSUM_BYTES);
         // The message is contiguous, so the chunk is the whole message.
-        self.seal.open(sealed.chunk()).map_err(broken)?;
-        sealed.advance(CHECKSUM_BYTES);
-        let message = U::decode(sealed)
+        self.checksum.open(checksummed.chunk()).map_err(broken)?;
+        checksummed.advance(CHECKSUM_BYTES);
+        let message = U::decode(checksummed)
             .map_err(|error| Status::invalid_argument(format!("not a peer's message: {error}")))?;
         Ok(Some(message))
     }
 }
 
 /// The status of a call or stream that ended with a checksum error.
-pub fn broken(seal: ChecksumError) -> Status {
-    let mut status = Status::data_loss(seal.to_string());
-    status.set_source(Arc::new(seal));
+pub fn broken(checksum: ChecksumError) -> Status {
+    let mut status = Status::data_loss(checksum.to_string());
+    status.set_source(Arc::new(checksum));
     status
 }

@@ -44,7 +44,7 @@ pub enum Outcome<R> {
     Expired,
 }
 
-pub(crate) struct Ledger {
+pub(crate) struct ReplyTable {
     pub applied: SnapshotMeta,
     /// Indexed by [`part_of`].
     parts: [Part; 2],
@@ -93,9 +93,9 @@ struct Summary {
     records: usize,
 }
 
-impl Ledger {
-    pub fn new(applied: SnapshotMeta) -> Ledger {
-        Ledger {
+impl ReplyTable {
+    pub fn new(applied: SnapshotMeta) -> ReplyTable {
+        ReplyTable {
             applied,
             parts: Default::default(),
             by_key: BTreeMap::new(),
@@ -104,7 +104,7 @@ impl Ledger {
         }
     }
 
-    pub fn from_rows(mut rows: Vec<Row>) -> Result<Ledger, BoxError> {
+    pub fn from_rows(mut rows: Vec<Row>) -> Result<ReplyTable, BoxError> {
         rows.sort_unstable_by_key(|(key, _)| *key);
         let mut rows = rows.into_iter();
         let Some((SUMMARY_KEY, first)) = rows.next() else { return Err("row 0 is missing".into()) };
@@ -115,18 +115,18 @@ impl Ledger {
         if rows.len() != summary.records {
             return Err(format!("there are {}, not {}", rows.len() + 1, summary.records + 1).into());
         }
-        let mut ledger = Ledger::new(SnapshotMeta {
+        let mut table = ReplyTable::new(SnapshotMeta {
             position: Position::new(summary.term, summary.index),
             membership: Membership::decode(summary.membership_format, &summary.membership)?,
         });
-        ledger.parts = summary
+        table.parts = summary
             .evicted_through
             .map(|evicted_through| Part { evicted_through, ..Part::default() });
         for (index, row) in rows {
             let (id, _replies) = postcard::take_from_bytes(&row)?;
-            ledger.insert(index, Record { id, row: row.into() });
+            table.insert(index, Record { id, row: row.into() });
         }
-        Ok(ledger)
+        Ok(table)
     }
 
     /// All rows, in the order of their keys.

@@ -1,7 +1,7 @@
 //! A service with a custom state machine and a custom log store. It counts, restarts, and carries
 //! on counting.
 //!
-//! `cargo run -p balsa-examples --bin own_parts`
+//! `cargo run -p balsa-examples --bin custom_storage`
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -9,8 +9,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use balsa_raft_replica::{Builder, Replica};
-use own_parts::counters::{FORMAT, Reply, add};
-use own_parts::{Counters, CountersReader, FileLogFactory};
+use custom_storage::counters::{FORMAT, Reply, add};
+use custom_storage::{Counters, CountersReader, FileLogFactory};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
