@@ -32,6 +32,7 @@ impl Group {
     ) -> (T, Vec<Waker>) {
         let borrowed = self.ledgers[pool].borrowed();
         let result = change(&mut self.ledgers[pool]);
+
         if self.ledgers[pool].borrowed() != borrowed {
             self.update_credits();
         }

@@ -162,6 +162,7 @@ impl Ledger {
         }
 
         let ticket = (*ticket)?;
+
         if let Some((_, known)) = self.accounts[id].queue.get_mut(&ticket) {
             known.clone_from(waker);
         }
@@ -181,6 +182,7 @@ impl Ledger {
     pub fn try_resize(&mut self, id: usize, holding: &mut Holding, amount: u64) -> bool {
         let old = *holding;
         self.subtract(id, old);
+
         let is_from_reserve = match amount {
             _ if amount <= old.amount => Some(old.is_from_reserve),
             _ if self.fits_without_waiting(id, amount) => Some(false),
@@ -190,10 +192,12 @@ impl Ledger {
             let overtook = if amount <= old.amount { old.overtook } else { self.first_id() };
             *holding = Holding { amount, is_from_reserve, overtook };
         }
+
         self.add(id, *holding);
         if self.waiting > 0 {
             self.serve(id);
         }
+
         is_from_reserve.is_some()
     }
 

@@ -75,6 +75,7 @@ fn respond_from(bundle: Bundle, method: &Method, path: &str, mode: Mode) -> Resp
         let head = Response::builder().status(status);
         head.header(header::CONTENT_TYPE, "text/plain; charset=utf-8").body(text.into())
     };
+
     let response = match path.strip_prefix("/console/") {
         _ if method != Method::GET && method != Method::HEAD => {
             text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n")
@@ -100,6 +101,7 @@ fn respond_from(bundle: Bundle, method: &Method, path: &str, mode: Mode) -> Resp
                 .body(content.into()),
         },
     };
+
     response.expect("the headers are constants")
 }
 

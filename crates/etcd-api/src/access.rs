@@ -52,6 +52,7 @@ pub async fn check(
     if go_grpc::is_call(&request) {
         return next.run(request).await;
     }
+
     let host = host(&request);
     let checks_host = !access.hosts.is_empty() && request.extensions().get::<OverTls>().is_none();
     if checks_host && !access.hosts.iter().any(|allowed| allowed == host) {
@@ -62,6 +63,7 @@ pub async fn check(
         );
         return pages::failure(StatusCode::MISDIRECTED_REQUEST, &text);
     }
+
     let origin = access.allowed_origin(request.headers());
     let is_preflight = request.method() == Method::OPTIONS;
     if origin.is_none() && !is_preflight && is_cross_origin(&request) {
@@ -70,6 +72,7 @@ pub async fn check(
 
     let mut response =
         if is_preflight { Response::new(Body::empty()) } else { next.run(request).await };
+
     if let Some(origin) = origin {
         let headers = response.headers_mut();
         headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, METHODS);

@@ -72,11 +72,13 @@ where
                 Ok(timeout) => timeout.map(|timeout| Box::pin(tokio::time::sleep(timeout))),
                 Err(rejection) => return Ok(reject(rejection.status, rejection.http)),
             };
+
             let served = tokio::select! {
                 biased;
                 served = checks.serve(inner, request) => served,
                 Some(()) = OptionFuture::from(deadline.as_mut()) => Err(status::deadline_exceeded()),
             };
+
             Ok(match served {
                 Ok(response) => response.map(|body| ResponseBody { deadline, ..body }),
                 Err(status) => reject(status, StatusCode::OK),
@@ -97,17 +99,20 @@ impl Checks {
     {
         let call = Arc::clone(Call::of(request.extensions()));
         let uri = request.uri().clone();
+
         if self.metrics.methods().is_short(uri.path()) {
             call.set_open_request(uri.clone())
         } else {
             call.set_long_lived()?
         }
+
         self.gate.admit(uri.path()).await?;
         let anonymous = if self.authenticator.ignores(&request) {
             None
         } else {
             Box::pin(self.authenticator.admit(&mut request)).await?
         };
+
         let is_gzip = go_grpc::take_gzip_encoding(request.headers_mut());
         let requests = |body| Requests {
             incoming: Incoming::new(body, Arc::clone(&call), self.sending_timeout),
@@ -118,10 +123,12 @@ impl Checks {
             is_txn: uri.path() == "/etcdserverpb.KV/Txn",
             traffic: self.metrics.client_bytes(),
         };
+
         let serving = service.call(request.map(|body| requests(body).into_body()));
         let Ok(mut response) = offload::drive(&call, serving).await?;
         take_stream(&mut response);
         go_grpc::reword_status(response.headers_mut(), uri.path(), self.message_bytes);
+
         let unencoded_bytes = call.held();
         let traffic = Some(self.metrics.client_bytes());
         Ok(response.map(|inner| ResponseBody {
@@ -161,6 +168,7 @@ impl Body for ResponseBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let bytes = std::mem::take(&mut self.unencoded_bytes);
         let polled = convert(bytes, || Pin::new(&mut self.inner).poll_frame(context));
+
         if let Poll::Ready(mut frame) = polled {
             if let Some(Ok(frame)) = &mut frame
                 && let Some(trailers) = frame.trailers_mut()
@@ -173,6 +181,7 @@ impl Body for ResponseBody {
             }
             return Poll::Ready(frame);
         }
+
         let Some(deadline) = &mut self.deadline else { return Poll::Pending };
         ready!(deadline.as_mut().poll(context));
         Poll::Ready(Some(Err(status::deadline_exceeded())))

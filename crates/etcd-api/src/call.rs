@@ -93,6 +93,7 @@ impl Call {
     /// Admits a call whose head has arrived. Returns `None` if there is no memory for it.
     pub fn begin(connection: &Arc<ClientConnection>, headers: &HeaderMap) -> Option<Arc<Call>> {
         connection.requests.add(1);
+
         let header_bytes =
             headers.iter().map(|(name, value)| 128 + name.as_str().len() + value.len());
         let bytes = CALL_BYTES + header_bytes.sum::<usize>() as u64;
@@ -100,6 +101,7 @@ impl Call {
             connection.clients.rejected.add(1);
             return None;
         };
+
         connection.open_calls.add(1);
         *lock(&connection.last_used) = tokio::time::Instant::now();
 
@@ -220,24 +222,29 @@ impl Call {
     /// If the pool for calls has no room.
     pub async fn reserve_request(&self, bytes: u64) -> Result<(), Status> {
         let accounts = &self.connection.accounts;
+
         let _parked = {
             let request = &mut self.state().request;
             let held = request.amount();
+
             if bytes <= held.max(SMALL_BYTES) {
                 return Ok(());
             }
             if self.is_long_lived() {
                 return if request.try_resize(bytes) { Ok(()) } else { Err(self.reject()) };
             }
+
             if held > 0 && (held >= accounts.requests.largest() || request.try_resize(bytes)) {
                 return Ok(());
             }
+
             // Two requests that wait while holding a permit could wait for each other. So what has
             // been received counts as queued in the meantime.
             let parked = accounts.calls.try_acquire(held / 2).ok_or_else(|| self.reject())?;
             *request = Permit::default();
             parked
         };
+
         let permit = accounts.requests.acquire(bytes).await;
         self.state().request = permit;
         Ok(())
@@ -295,6 +302,7 @@ impl Call {
         state.summary.response_bytes += bytes;
         let mut permits = std::mem::take(&mut state.response);
         drop(state);
+
         let covered: u64 = permits.iter().map(Permit::amount).sum();
         match &mut permits[..] {
             // Small chunks may stay unsent for any time, so they must not hold up a pool.
@@ -311,6 +319,7 @@ impl Call {
                 permits.push(rest);
             }
         }
+
         self.unsent.add(bytes);
         self.connection.clients.unsent_bytes.add(bytes);
         Some(Chunk { data, bytes, call: Arc::clone(self), _permits: permits })
@@ -406,6 +415,7 @@ impl Stall {
     ) -> bool {
         let new = || Period { timer: Box::pin(sleep(STALL_PERIOD)), moved, stalled: 0 };
         let period = self.0.get_or_insert_with(new);
+
         while period.timer.as_mut().poll(context).is_ready() {
             let [moves, connection_moves] =
                 [0, 1].map(|of| moved[of] - period.moved[of] >= MIN_PROGRESS_BYTES);

@@ -115,6 +115,7 @@ impl Default for Clients {
         let closed = BTreeMap::new();
         let sampled_at = [Instant::now(); 2];
         let table = Mutex::new(Table { last_number: 0, sampled_at, open, closed });
+
         Clients {
             open_requests: Count::default(),
             rejected: Count::default(),
@@ -140,6 +141,7 @@ impl Clients {
         let mut table = lock(&self.table);
         table.last_number += 1;
         let number = table.last_number;
+
         let clients = Arc::clone(self);
         let accounts = Arc::new(accounts);
         let (user, requests, received, sent, watches) = Default::default();
@@ -160,6 +162,7 @@ impl Clients {
             watches,
             number,
         });
+
         table.open.insert(number, (Arc::downgrade(&connection), Default::default()));
         connection
     }
@@ -169,11 +172,13 @@ impl Clients {
         let connections = self.connections();
         let mut table = lock(&self.table);
         table.sampled_at = [table.sampled_at[1], Instant::now()];
+
         for (connection, _) in &connections {
             if let Some((_, samples)) = table.open.get_mut(&connection.number) {
                 *samples = [samples[1], connection.totals()];
             }
         }
+
         table.closed.retain(|_, (_, since)| {
             *since = [since[1], Totals::default()];
             since[0] != Totals::default()
@@ -183,9 +188,11 @@ impl Clients {
     /// The clients with the most requests, traffic, watches or memory, by their rate of requests.
     pub fn busiest(&self) -> Vec<ClientLoad> {
         let connections = self.connections();
+
         let table = lock(&self.table);
         let seconds = table.sampled_at[0].elapsed().as_secs_f64();
         let rates = |totals: Totals| totals.map(|total| (total as f64 / seconds).ceil() as u64);
+
         let closed = table.closed.iter().map(|(host, (user, [since, _]))| ClientLoad {
             address: describe(*host),
             user: user.clone(),
@@ -194,6 +201,7 @@ impl Clients {
         });
         let mut all: Vec<ClientLoad> = closed.collect();
         drop(table);
+
         all.extend(connections.iter().map(|(connection, earlier)| ClientLoad {
             address: describe(connection.address),
             user: lock(&connection.user).clone(),
@@ -201,12 +209,14 @@ impl Clients {
             watches: connection.watches.get(),
             memory_bytes: connection.accounts.memory().iter().map(|(_, it)| it.held()).sum(),
         }));
+
         let measures: [fn(&ClientLoad) -> u64; 4] = [
             |load| load.rates[0],
             |load| load.rates[1] + load.rates[2],
             |load| load.watches,
             |load| load.memory_bytes,
         ];
+
         let mut busiest = Vec::new();
         for measure in measures {
             all.sort_by_key(|load| Reverse(measure(load)));

@@ -77,6 +77,7 @@ pub fn member(member: MemberStatus) -> wire::Member {
 /// The response to one operation of a transaction. Its header has only a revision.
 fn response_op(response: ResponseOp) -> wire::ResponseOp {
     let at = |revision| wire::ResponseHeader { revision, ..Default::default() };
+
     let response = match response {
         ResponseOp::Range(response) => {
             let header = at(response.revision);

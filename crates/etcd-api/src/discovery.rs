@@ -105,6 +105,7 @@ impl DiscoveryService {
             Options { tls, connect_timeout: limit, handshake_timeout: limit, ..Options::default() };
         let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         let mut has_sent_own = false;
+
         loop {
             for endpoint in &self.endpoints {
                 match self.join_at(endpoint, &options, name, peer_urls, &mut has_sent_own).await {
@@ -130,21 +131,27 @@ impl DiscoveryService {
     ) -> Result<Vec<Vec<String>>, Failure> {
         let channel = connect_as_client(endpoint, options).await.map_err(transient)?;
         let mut session = Session { channel, token: None, limit: self.request_timeout };
+
         if let Some((user, password)) = &self.user {
             session.log_in(user, password).await?;
         }
+
         let prefix = format!("/_etcd/registry/{}", self.token.trim_matches('/'));
         let size_key = format!("{prefix}/_config/size");
         let size = parse_size(&session.range(&size_key, "").await?, size_key)?;
+
         // `0` is the character after `/`.
         let members = format!("{prefix}/members/");
         let members_end = format!("{prefix}/members0");
         let own_key = format!("{members}{:x}", member_id(peer_urls, &self.token));
         let mut logged = None;
+
         loop {
             let registered = session.range(&members, &members_end).await?;
+
             check_name(&registered, name, &own_key)?;
             let (has_own, others) = initial_members(registered, size, &own_key)?;
+
             // In a larger cluster, the other members reject one that has lost its data directory.
             if has_own && size == 1 && !*has_sent_own {
                 return Err(DiscoveryError::BootstrappedBefore.into());
@@ -154,10 +161,12 @@ impl DiscoveryService {
                 let urls: Vec<_> = peer_urls.iter().map(|url| format!("{name}={url}")).collect();
                 session.put(&own_key, urls.join(",")).await?;
             }
+
             let found = others.len() + 1;
             if has_own && found == size {
                 return Ok(others);
             }
+
             if logged.replace(found) != Some(found) {
                 tracing::info!(size, found, "waiting for peers from discovery service");
             }
@@ -276,12 +285,14 @@ fn initial_members(
     registered.retain(|member| member.value.contains(&b'='));
     registered.sort_by_key(|member| member.create_revision);
     registered.truncate(size);
+
     let others = registered.iter().filter(|member| member.key != own_key.as_bytes());
     let urls = |member: &KeyValue| -> Vec<String> {
         let url = |part: &str| part.split_once('=').map_or(part, |(_, url)| url).trim().to_owned();
         String::from_utf8_lossy(&member.value).split(',').map(url).collect()
     };
     let others: Vec<_> = others.map(urls).collect();
+
     if others.len() == size {
         return Err(DiscoveryError::Full(size));
     }

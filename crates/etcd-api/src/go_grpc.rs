@@ -36,26 +36,31 @@ pub fn check_head<B>(request: &Request<B>) -> Result<Option<Duration>, HeadRejec
     let headers = request.headers();
     let reject =
         |http, code, text: String| Err(HeadRejection { status: Status::new(code, text), http });
+
     let kind = headers.get(header::CONTENT_TYPE).map_or("", |kind| kind.to_str().unwrap_or(""));
     if !is_grpc(kind) {
         let text = format!("invalid gRPC request content-type {:?}", excerpt(kind));
         return reject(StatusCode::UNSUPPORTED_MEDIA_TYPE, Code::InvalidArgument, text);
     }
+
     if request.version() != Version::HTTP_2 && headers.contains_key(header::ORIGIN) {
         // Only browsers send `Origin`. Any web page could call the services this way, because
         // `access` does not check hosts and origins on gRPC paths.
         let text = "gRPC requires HTTP/2".to_owned();
         return reject(StatusCode::HTTP_VERSION_NOT_SUPPORTED, Code::Internal, text);
     }
+
     let limit = match timeout(headers).and_then(|limit| check_metadata(headers).map(|()| limit)) {
         Ok(limit) => limit,
         Err(text) => return reject(StatusCode::BAD_REQUEST, Code::Internal, text),
     };
+
     if request.method() != Method::POST {
         let method = excerpt(request.method().as_str());
         let text = format!("Received a HEADERS frame with :method {method:?} which should be POST");
         return reject(StatusCode::METHOD_NOT_ALLOWED, Code::Internal, text);
     }
+
     if let Some(encoding) = headers.get(&GRPC_ENCODING)
         && encoding != "identity"
         && encoding != "gzip"
@@ -64,10 +69,12 @@ pub fn check_head<B>(request: &Request<B>) -> Result<Option<Duration>, HeadRejec
         let text = format!("grpc: Decompressor is not installed for grpc-encoding {encoding:?}");
         return reject(StatusCode::OK, Code::Unimplemented, text);
     }
+
     // The query counts as part of the method's name, and no method has one.
     if let Some(path) = request.uri().path_and_query().filter(|path| path.query().is_some()) {
         return Err(HeadRejection { status: unknown_method(path.as_str()), http: StatusCode::OK });
     }
+
     Ok(limit)
 }
 
@@ -132,6 +139,7 @@ pub fn parse_timeout(text: &str) -> Result<Duration, String> {
     if text.len() > MAX_TIMEOUT_LENGTH {
         return Err(format!("transport: timeout string is too long: {:?}", excerpt(text)));
     }
+
     let unit: fn(u64) -> Duration = match text.as_bytes()[text.len() - 1] {
         b'H' => |n| Duration::from_secs(n * 3600),
         b'M' => |n| Duration::from_secs(n * 60),
@@ -141,6 +149,7 @@ pub fn parse_timeout(text: &str) -> Result<Duration, String> {
         b'n' => Duration::from_nanos,
         _ => return Err(format!("transport: timeout unit is not recognized: {text:?}")),
     };
+
     let digits = &text[..text.len() - 1];
     // `parse` would accept a sign.
     let number = digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse());
@@ -223,6 +232,7 @@ fn reworded(status: &Status, path: &str, message_bytes: usize) -> Option<Status>
 
 fn broken_message(message: &str) -> Option<Status> {
     let flag = "protocol error: received message with invalid compression flag: ";
+
     if message.starts_with("failed to decode Protobuf message: ") {
         let text =
             "grpc: error unmarshalling request: proto: cannot parse invalid wire-format data";

@@ -233,12 +233,16 @@ impl Server {
         let client = Backend::from(client);
         let jwt = options.jwt.clone();
         let audit_log = options.audit_log.as_deref();
+
         let authenticator = Authenticator::new(client.clone(), jwt, audit_log, &metrics);
         let authenticator = Arc::new(authenticator.map_err(ServeError::AuditLog)?);
+
         client.serve_peer_pages(pages::peer_page);
         metrics.operations().observe_compactions(&client);
+
         let stop = CancellationToken::new();
         let routers = Routers::new(&client, authenticator, &metrics, options, &stop);
+
         let mut server = Server {
             runtime: runtime.clone(),
             own_runtime: None,
@@ -248,11 +252,13 @@ impl Server {
             addresses: Vec::new(),
             drain_timeout: options.drain_timeout,
         };
+
         let for_clients =
             server.add_table(options.max_connections(), client.pools().clone(), &client);
         // Separate limits, so that probes and scrapes succeed whatever clients hold.
         let metrics_pools = Pools { calls: Pool::new(METRICS_CALLS), ..client.pools().clone() };
         let for_metrics = server.add_table(METRICS_CONNECTIONS, metrics_pools, &client);
+
         let router = if listeners.http.is_empty() { routers.all } else { routers.grpc };
 
         // While HTTP/2 is withheld, probes and browsers must not choose it.
@@ -275,13 +281,16 @@ impl Server {
                 withholds_http2_for,
                 stop: server.stop.clone(),
             };
+
             for listener in listeners {
                 server.listen(listener, handler.clone()).map_err(ServeError::Socket)?;
             }
         }
+
         if let Some((collector, interval)) = options.pushed_metrics.clone() {
             server.spawn(metrics::push_metrics(collector, interval, Arc::clone(&metrics), client));
         }
+
         server.spawn(run_metrics_upkeep(metrics));
         Ok(server)
     }
@@ -297,12 +306,14 @@ impl Server {
         self.health.set_service_status("", ServingStatus::NotServing).await;
         self.stop.cancel();
         self.tasks.close();
+
         if timeout(self.drain_timeout, self.tasks.wait()).await.is_err() {
             tracing::warn!(
                 open = self.tasks.len(),
                 "closing connections that did not drain in time"
             );
         }
+
         if let Some(runtime) = self.own_runtime {
             runtime.end().await;
         }

@@ -118,6 +118,7 @@ impl Incoming {
                 *received += data.as_ref().map_or(0, Bytes::len) as u64;
                 return Poll::Ready(Ok(data));
             }
+
             if has_begun || !call.is_long_lived() {
                 let new = || (Box::pin(sleep(*timeout)), Stall::default());
                 let (deadline, stall) = limits.get_or_insert_with(new);
@@ -161,14 +162,17 @@ impl Requests {
     /// The next message with its prefix, or what is left at the end of the body.
     async fn next(&mut self) -> Result<Bytes, Status> {
         self.fill(PREFIX_BYTES).await?;
+
         let length = self.buffer.get(1..PREFIX_BYTES).and_then(|length| length.try_into().ok());
         let length = length.map(|length| u32::from_be_bytes(length) as usize);
         let length =
             PREFIX_BYTES + length.filter(|length| *length <= self.message_bytes).unwrap_or(0);
+
         if let Some(left) = &mut self.anonymous_bytes {
             let length = if self.buffer.is_empty() { 0 } else { length };
             *left = left.checked_sub(length).ok_or_else(status::too_large_without_user)?;
         }
+
         // The message and one copy exist at a time: while it is decoded, and in the log entry.
         let call = Arc::clone(&self.incoming.call);
         let bytes = 2 * length as u64;
@@ -176,22 +180,26 @@ impl Requests {
             call.reserve_request(bytes).await?;
             self.incoming.restart();
         }
+
         self.fill(length).await?;
         let mut message = self.buffer.split_to(length.min(self.buffer.len()));
         let received = message.len();
         if received == 0 {
             return Ok(message);
         }
+
         self.incoming.take_turns(received).await;
 
         if self.is_gzip && message.first() == Some(&COMPRESSED) {
             // Boxed, so that other calls do not pay for the size of this future.
             message = Box::pin(self.decompress(message)).await?;
         }
+
         let encoded = message.get(PREFIX_BYTES..).unwrap_or_default();
         if message.len() > MAX_CHEAP_EXPANSION * received || has_many_fields(encoded, self.is_txn) {
             offload::leave_connection_thread(&call).await;
         }
+
         if self.is_txn {
             let decoded_bytes = txn_items(encoded, 0) * STEP_BYTES;
             call.reserve_decoded(2 * message.len() as u64, decoded_bytes).await?;
@@ -200,6 +208,7 @@ impl Requests {
         if call.is_long_lived() {
             self.incoming.restart();
         }
+
         call.describe(|summary| summary.request_bytes += message.len() as u64);
         self.traffic.received.fetch_add(message.len() as u64, Ordering::Relaxed);
         Ok(message)
@@ -212,6 +221,7 @@ impl Requests {
             // It is too long or cut off, which the service reports.
             return Ok([&[0], &message[1..]].concat().into());
         }
+
         let allowance = self.anonymous_bytes.map(|left| left + compressed.len());
         let limit = self.message_bytes.min(allowance.unwrap_or(usize::MAX));
 
@@ -224,6 +234,7 @@ impl Requests {
 
             let is_cheap = GZIP_COST * bytes <= BLOCKING_BYTES
                 && capacity <= MAX_CHEAP_EXPANSION * compressed.len();
+
             let decompressed = if is_cheap {
                 // Even for a tiny message, setting up the decoder is a turn's work.
                 let_others_run().await;
@@ -243,6 +254,7 @@ impl Requests {
         if limit < self.message_bytes {
             return Err(status::too_large_without_user());
         }
+
         let text = format!("grpc: received message after decompression larger than max {limit}");
         Err(Status::resource_exhausted(text))
     }
@@ -257,6 +269,7 @@ impl Requests {
         if self.buffer.is_empty() || self.buffer.len() >= length {
             return Ok(());
         }
+
         let mut joined = BytesMut::with_capacity(length);
         joined.put(std::mem::take(&mut self.buffer));
         while joined.len() < length
@@ -289,6 +302,7 @@ fn gunzip(compressed: &[u8], capacity: usize) -> Result<Option<Bytes>, Status> {
 
     let mut message = Vec::with_capacity(PREFIX_BYTES + capacity + 1);
     message.resize(PREFIX_BYTES, 0);
+
     let read = decoder.by_ref().take(capacity as u64 + 1).read_to_end(&mut message);
     let length = read.map_err(|error| {
         Status::internal(match error.kind() {
@@ -311,6 +325,7 @@ fn has_many_fields(message: &[u8], is_txn: bool) -> bool {
     let mut count = 0;
     let mut pending = Vec::new();
     let mut next = Some(message);
+
     while let Some(txn) = next {
         for (field, item) in fields(txn) {
             count += 1;
@@ -419,12 +434,14 @@ impl<M: Message> http_body::Body for Responses<M> {
                 (self.messages, self.status) = (None, status);
             }
         }
+
         if !batch.is_empty() {
             return Poll::Ready(Some(Ok(Frame::data(batch.freeze()))));
         }
         if self.messages.is_some() {
             return Poll::Pending;
         }
+
         Poll::Ready(self.status.take().map(trailers))
     }
 }

@@ -84,12 +84,14 @@ where
 {
     let mut future = Box::pin(future);
     let wakeup = Arc::new(Wakeup::default());
+
     loop {
         let waker = Waker::from(Arc::clone(&wakeup));
         let poll = move || match future.as_mut().poll(&mut Context::from_waker(&waker)) {
             Poll::Ready(output) => ControlFlow::Break(output),
             Poll::Pending => ControlFlow::Continue(future),
         };
+
         future = match run(call, poll).await? {
             ControlFlow::Break(output) => return Ok(output),
             ControlFlow::Continue(future) => future,

@@ -112,6 +112,7 @@ pub(super) fn max_duplicated_sockets() -> usize {
 impl Default for Options {
     fn default() -> Options {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
+
         Options {
             request_bytes: 1536 * 1024,
             txn_ops: 128,

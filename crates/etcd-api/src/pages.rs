@@ -56,6 +56,7 @@ impl Pages {
         if rendered.0 > arrived {
             return rendered.1.clone();
         }
+
         let pages = self.clone();
         let render = move || {
             *rendered = (Instant::now(), pages.metrics.render(&pages.client).into());
@@ -123,6 +124,7 @@ pub fn console_router(mode: balsa_console::Mode, has_gateway: bool) -> Router {
             );
             response.map(Body::from)
         });
+
     let paths = ["", "/", "/{*file}"].map(|rest| format!("{}{rest}", balsa_console::PATH));
     paths.iter().fold(Router::new(), |router, path| router.route(path, serve.clone()))
 }
@@ -130,6 +132,7 @@ pub fn console_router(mode: balsa_console::Mode, has_gateway: bool) -> Router {
 /// The pages of the peer port. Clients such as Patroni read them to find the client URLs.
 pub fn peer_page(client: &Backend, path: &str) -> Option<Page> {
     let json = Response::builder().header(header::CONTENT_TYPE, JSON);
+
     let page = match path {
         "/version" => json.body(version::json()),
         "/members" => match client.cluster().known_members() {
@@ -157,6 +160,7 @@ fn member_json(member: MemberStatus) -> String {
         ("name", !name.is_empty(), name.into()),
         ("clientURLs", !client_urls.is_empty(), client_urls.into()),
     ];
+
     let fields = fields.iter().filter(|(_, is_present, _)| *is_present);
     let fields: Vec<String> = fields.map(|(name, _, value)| format!("{name:?}:{value}")).collect();
     format!("{{{}}}", fields.join(","))
@@ -229,17 +233,21 @@ pub async fn health(
     if method != Method::GET {
         return not_allowed();
     }
+
     let serializable = parameters.iter().find(|(key, _)| *key == Parameter::Serializable);
     let is_serializable = serializable.is_some_and(|(_, value)| value == "true");
     let excluded = values(&parameters, Parameter::Exclude);
+
     let problem = check_health(&pages, is_serializable, &excluded).await.err();
     pages.metrics.count_health(problem.is_none());
+
     let (health, reason) = match &problem {
         None => ("true", ""),
         Some(reason) => ("false", reason.as_str()),
     };
     let reason = Value::from(reason);
     let body = format!(r#"{{"health":"{health}","reason":{reason}}}"#);
+
     match problem {
         None => page(StatusCode::OK, PLAIN, body),
         Some(reason) => {
@@ -262,12 +270,14 @@ async fn check_health(
             _ => "ALARM UNKNOWN".to_owned(),
         });
     }
+
     if !is_serializable {
         if !pages.client.has_leader() {
             return Err("RAFT NO LEADER".to_owned());
         }
         pages.check_ready()?;
     }
+
     let read = read_one_key(pages, is_serializable).await;
     read.map_err(|error| format!("RANGE ERROR:{}", status::message(&error)))
 }
@@ -382,8 +392,10 @@ async fn run_checks(
     if method != Method::GET {
         return not_allowed();
     }
+
     let mut lines = String::new();
     let mut is_healthy = true;
+
     for check in checks.iter().filter(|check| !excluded.contains(check.name())) {
         let name = check.name();
         let result = match pages.check_ready() {
@@ -391,6 +403,7 @@ async fn run_checks(
             Err(reason) if probe == READY.0 && *check != Check::DataCorruption => Err(reason),
             _ => check.run(pages).await,
         };
+
         pages.metrics.count_check(probe, name, result.is_ok());
         match result {
             Ok(()) => lines.push_str(&format!("[+]{name} ok\n")),
@@ -400,10 +413,12 @@ async fn run_checks(
             }
         }
     }
+
     if !is_healthy {
         tracing::warn!(checks = lines, "health check failed");
         return failure(StatusCode::SERVICE_UNAVAILABLE, &lines);
     }
+
     let is_verbose = parameters.iter().any(|(key, _)| *key == Parameter::Verbose);
     let body = if is_verbose { lines + "ok\n" } else { "ok\n".to_owned() };
     let mut response = page(StatusCode::OK, PLAIN, body);

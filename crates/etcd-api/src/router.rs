@@ -65,11 +65,13 @@ impl Routers {
         let (health, health_service) = health_reporter();
         let context = Context::new(client.clone(), options, Arc::clone(metrics), stop.clone());
         let context = Arc::new(context);
+
         let gate = ReadinessGate {
             client: client.clone(),
             timeout: options.head_timeout,
             stop: stop.clone(),
         };
+
         let checks = Checks {
             gate: gate.clone(),
             authenticator: Arc::clone(&authenticator),
@@ -78,9 +80,11 @@ impl Routers {
             sending_timeout: options.sending_timeout,
         };
         let services = Services { router: Router::new(), checks: Arc::new(checks) };
+
         // Responses have no size limit except that of gRPC itself.
         let max_request_bytes = options.message_bytes();
         let max_response_bytes = i32::MAX as usize;
+
         let kv = KvServer::new(KvService::new(context.clone()))
             .max_decoding_message_size(max_request_bytes)
             .max_encoding_message_size(max_response_bytes);
@@ -92,11 +96,13 @@ impl Routers {
         let watch = WatchServer::new(WatchService::new(context.clone()))
             .max_decoding_message_size(max_request_bytes)
             .max_encoding_message_size(max_response_bytes);
+
         let locks = LockService::new(context.clone());
         let lock = LockServer::new(locks.clone()).max_decoding_message_size(max_request_bytes);
         let election = ElectionServer::new(locks)
             .max_decoding_message_size(max_request_bytes)
             .max_encoding_message_size(max_response_bytes);
+
         let maintenance = MaintenanceServer::new(MaintenanceService::new(context.clone()))
             .max_decoding_message_size(max_request_bytes);
         let auth = AuthServer::new(AuthService::new(context.clone(), Arc::clone(&authenticator)))
@@ -104,22 +110,28 @@ impl Routers {
         let monitor = MonitorServer::new(MonitorService::new(context))
             .max_decoding_message_size(max_request_bytes);
         let health_service = health_service.max_decoding_message_size(max_request_bytes);
+
         let services =
             services.add(kv).add(lease).add(auth).add(cluster).add(maintenance).add(monitor);
         let services = services.add(watch).add(lock).add(election).add(health_service);
         let grpc = with_reflection(services, max_request_bytes).router;
+
         let fallback = Counted::new(Fallback::new(Arc::clone(metrics)), Arc::clone(metrics));
         let grpc = grpc.fallback_service(fallback.clone());
+
         let pages = Pages::new(client.clone(), Arc::clone(metrics));
         let mut http = pages::router(pages.clone());
+
         if options.has_gateway {
             let calls =
                 gateway::router(grpc.clone(), Some(authenticator), Arc::clone(metrics), options);
             http = http.merge(calls.route_layer(from_fn_with_state(gate, gateway::when_ready)));
         }
+
         if let Some(mode) = options.console {
             http = http.merge(pages::console_router(mode, options.has_gateway));
         }
+
         let access = Access {
             hosts: options.allowed_hosts.clone(),
             origins: options.allowed_origins.clone(),
@@ -127,6 +139,7 @@ impl Routers {
         let http = http
             .fallback_service(fallback.clone())
             .layer(from_fn_with_state(Arc::new(access), access::check));
+
         let monitoring = pages::metrics_router(pages);
         Routers {
             all: grpc.clone().fallback_service(http.clone()),
@@ -201,6 +214,7 @@ fn with_reflection(services: Services, max_request_bytes: usize) -> Services {
             .with_service_name("balsa.monitor.v1.Monitor")
             .with_service_name("grpc.health.v1.Health")
     };
+
     let valid = "decode the built-in descriptors";
     let v1 = builder().build_v1().expect(valid);
     let v1alpha = builder().build_v1alpha().expect(valid);

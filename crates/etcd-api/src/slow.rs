@@ -82,6 +82,7 @@ impl SlowLog {
             ("apply request took too long", summary.applied_in, thresholds.apply),
             ("request stats", total, thresholds.unary),
         ];
+
         for ((message, took, expected), window) in checks.into_iter().zip(&self.0) {
             let window = || lock(window);
             if took > expected
@@ -92,6 +93,7 @@ impl SlowLog {
                     .as_ref()
                     .map(|keys| (escaped(&keys.key), escaped(&keys.range_end)))
                     .unzip();
+
                 tracing::warn!(
                     ?took,
                     "expected-duration" = ?expected,

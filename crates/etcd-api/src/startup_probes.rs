@@ -45,8 +45,10 @@ impl StartupProbes {
         let stop = CancellationToken::new();
         let probes = StartupProbes { tasks: TaskTracker::new(), stop: stop.clone().drop_guard() };
         let limit = Arc::new(ConnectionLimit::new("client", METRICS_CONNECTIONS));
+
         for listener in listeners {
             let closed = stop.clone();
+
             let serve = move |stream| async move {
                 let service = service_fn(|request: Request<Incoming>| {
                     ready(Ok::<_, Infallible>(respond(request.uri())))
@@ -57,6 +59,7 @@ impl StartupProbes {
                 // The client reports errors.
                 drop(closed.run_until_cancelled(timeout(CONNECTION_LIFETIME, connection)).await);
             };
+
             listener.serve(runtime, &probes.tasks, &stop, &limit, serve)?;
         }
         Ok(probes)

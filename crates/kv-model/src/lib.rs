@@ -143,11 +143,14 @@ impl Model {
     /// The response to a read executed when `latest` was the latest revision.
     pub fn read_at(&self, request: &RangeRequest, latest: i64) -> RangeResponse {
         let revision = if request.revision > 0 { request.revision } else { latest };
+
         let mut kvs = self.keys(&request.range, revision);
         let count = kvs.len() as i64;
+
         if request.count_only {
             return RangeResponse { revision: latest, kvs: Vec::new(), more: false, count };
         }
+
         let limit = if request.limit > 0 { request.limit as usize } else { usize::MAX };
         let modified = (request.min_mod_revision, request.max_mod_revision);
         let created = (request.min_create_revision, request.max_create_revision);
@@ -155,10 +158,12 @@ impl Model {
         if request.sort_order == SortOrder::None && [modified, created] == [(0, 0); 2] {
             kvs.truncate(limit.saturating_add(1));
         }
+
         let is_within =
             |revision, (min, max)| (min == 0 || min <= revision) && (max == 0 || revision <= max);
         kvs.retain(|kv| is_within(kv.mod_revision, modified));
         kvs.retain(|kv| is_within(kv.create_revision, created));
+
         let compare = |a: &KeyValue, b: &KeyValue| match request.sort_target {
             SortTarget::Key => a.key.cmp(&b.key),
             SortTarget::Version => a.version.cmp(&b.version),
@@ -171,8 +176,10 @@ impl Model {
             SortOrder::None | SortOrder::Ascend => kvs.sort_by(compare),
             SortOrder::Descend => kvs.sort_by(|a, b| compare(b, a)),
         }
+
         let more = kvs.len() > limit;
         kvs.truncate(limit);
+
         if request.keys_only {
             // As in etcd, the lease is omitted too, unless the values were needed for sorting.
             let has_lease = request.sort_target == SortTarget::Value;
@@ -181,6 +188,7 @@ impl Model {
                 *kv = KeyValue { value: Bytes::new(), lease, ..std::mem::take(kv) };
             });
         }
+
         RangeResponse { revision: latest, kvs, more, count }
     }
 
@@ -231,6 +239,7 @@ impl Model {
     /// If the command is rejected, in which case nothing has changed.
     pub fn apply(&mut self, operation: &Operation, at: Position) -> Result<Response, KvError> {
         self.check_alarms(operation)?;
+
         let response = match operation {
             Operation::Put(put) => {
                 check_put(put)?;
@@ -288,12 +297,14 @@ impl Model {
             Operation::Login { .. } if self.users.is_enabled() => Response::Login(at.index),
             Operation::Login { .. } => return Err(AuthError::NotEnabled.into()),
         };
+
         self.revision = self.revision_so_far();
         Ok(response)
     }
 
     fn check_alarms(&self, operation: &Operation) -> Result<(), KvError> {
         let is_raised = |kind| self.alarms.keys().any(|alarm| alarm.kind == kind);
+
         match operation {
             Operation::SetMemberAttributes { .. }
             | Operation::Alarm(_)
@@ -314,6 +325,7 @@ impl Model {
         let AlarmRequest { action, alarm, source } = request;
         let before = self.alarms.get(&alarm).copied();
         let by_operator = source == AlarmSource::Operator;
+
         match action {
             AlarmAction::Raise if !by_operator && self.removed.contains(&alarm.member) => {
                 Err(KvError::MemberNotFound)
@@ -395,6 +407,7 @@ impl Model {
     fn put(&mut self, put: &PutRequest) -> PutResponse {
         let revision = self.revision + 1;
         let before = self.get(&put.key, revision).cloned();
+
         let written = KeyValue {
             key: put.key.clone(),
             create_revision: before.as_ref().map_or(revision, |before| before.create_revision),
@@ -409,6 +422,7 @@ impl Model {
                 _ => put.lease,
             },
         };
+
         self.change(put.key.clone(), Some(written));
         PutResponse { revision, prev_kv: before.filter(|_| put.prev_kv) }
     }
@@ -461,6 +475,7 @@ impl Model {
     /// Runs the steps in order. Only the outermost transaction returns its revision.
     fn do_steps(&mut self, txn: &TxnRequest) -> TxnResponse {
         let (succeeded, steps) = self.branch(txn);
+
         let do_step = |step: &RequestOp| match step {
             RequestOp::Range(range) => {
                 ResponseOp::Range(self.read_at(range, self.revision_so_far()))
@@ -469,6 +484,7 @@ impl Model {
             RequestOp::DeleteRange(delete) => ResponseOp::DeleteRange(self.delete(delete)),
             RequestOp::Txn(txn) => ResponseOp::Txn(self.do_steps(txn)),
         };
+
         let responses = steps.iter().map(do_step).collect();
         TxnResponse { revision: 0, succeeded, responses }
     }
@@ -491,6 +507,7 @@ fn may_put(operation: &Operation) -> bool {
             RequestOp::Range(_) | RequestOp::DeleteRange(_) => false,
         })
     }
+
     match operation {
         Operation::Put(_) | Operation::GrantLease(_) => true,
         Operation::Txn(txn) => is_in(txn),
@@ -515,6 +532,7 @@ fn holds_for(compare: &Compare, kv: &KeyValue) -> bool {
         CompareOperand::Value(operand) => kv.value.cmp(operand),
         CompareOperand::Lease(operand) => kv.lease.cmp(operand),
     };
+
     match compare.result {
         CompareResult::Equal => order.is_eq(),
         CompareResult::Greater => order.is_gt(),

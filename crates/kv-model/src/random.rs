@@ -49,6 +49,7 @@ pub fn auth_change(rng: &mut Random) -> AuthChange {
     let user = name(rng);
     let role = name(rng);
     let range = key_range(rng);
+
     match rng.below(40) {
         0..4 => AuthChange::SetEnabled(!rng.one_in(8)),
         4..9 => AuthChange::AddUser { user, password_hash: rng.one_in(2).then(|| key(rng)) },
@@ -80,6 +81,7 @@ fn alarm(rng: &mut Random) -> AlarmRequest {
 /// random and therefore usually wrong; a caller that knows the leases can fix it up.
 fn lease_operation(rng: &mut Random) -> Operation {
     let lease = lease(rng);
+
     match rng.below(8) {
         0..4 => {
             let ttl_seconds = rng.below(100) as i64 - 1;
@@ -163,6 +165,7 @@ pub fn range(rng: &mut Random, revision: i64) -> RangeRequest {
     let mut filter =
         |latest: i64| if rng.one_in(6) { rng.below(latest as u64 + 2) as i64 } else { 0 };
     let filters = [filter(revision), filter(revision), filter(revision), filter(revision)];
+
     RangeRequest {
         range: key_range(rng),
         limit: rng.below(6) as i64 - 1,

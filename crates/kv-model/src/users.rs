@@ -82,6 +82,7 @@ impl Users {
         use AuthChange as C;
         let is_user = |name: &str| self.users.contains_key(name);
         let is_needed = |name: &str| self.is_enabled && name == ROOT;
+
         Some(match change {
             C::SetEnabled(true) if !is_user(ROOT) => AuthError::NoRootUser,
             C::SetEnabled(true) if !self.has_role(ROOT, ROOT) => AuthError::NoRootRole,
@@ -129,6 +130,7 @@ impl Users {
 
     pub(super) fn change(&mut self, change: &AuthChange) -> Result<(), AuthError> {
         self.rejection(change).map_or(Ok(()), Err)?;
+
         let next = self.revision() + 1;
         match change.clone() {
             AuthChange::SetEnabled(false) if self.is_enabled => {
@@ -163,6 +165,7 @@ impl Users {
                 self.permissions.retain(|(of, it)| *of != role || it.range != range);
             }
         }
+
         self.changes += 1;
         Ok(())
     }
@@ -175,6 +178,7 @@ impl Model {
         operation: &Operation,
     ) -> Result<(), AuthError> {
         let Some(user) = self.users.restricted(caller)? else { return Ok(()) };
+
         let is_permitted = match operation.clone() {
             Operation::Put(put) => self.may_do(user, &RequestOp::Put(put)),
             Operation::DeleteRange(delete) => self.may_do(user, &RequestOp::DeleteRange(delete)),
@@ -194,6 +198,7 @@ impl Model {
         let may_write = |range: &KeyRange, prev_kv: bool| {
             self.users.may(user, Access::Write, range) && (!prev_kv || may_read(range))
         };
+
         match step {
             RequestOp::Range(read) => may_read(&read.range),
             RequestOp::Put(put) => {

@@ -57,6 +57,7 @@ impl PendingBump {
             }
             found => found,
         };
+
         Ok(step.map(|step| PendingBump { data_dir, step }))
     }
 
@@ -70,16 +71,19 @@ impl PendingBump {
             return Ok(());
         }
         node.wait_until_ready().await.map_err(|_| failed(Error::Stopped))?;
+
         let from = state.view().revision();
         let to = match self.step {
             Step::By(amount) => from.saturating_add_unsigned(amount).min(MAX_REVISION),
             Step::To(revision) => revision,
         };
         self.data_dir.write_note(FILE, &format!("to {to}\n"))?;
+
         let command = codec::encode_as(&Caller::Node, &Operation::BumpRevision { to });
         let reply = node.write(codec::FORMAT, command, None).await;
         let outcome = reply.map_err(|error| failed(error.into()))?.outcome;
         outcome.map_err(|error| failed(error.into()))?;
+
         if from < to {
             tracing::warn!(from, to, "the revision was bumped, and all history is compacted");
         }

@@ -175,6 +175,7 @@ impl Request {
     /// Decodes a request to one of the methods.
     pub fn decode(method: &str, request: Bytes) -> Result<Request, PeerError> {
         let invalid = |error: prost::DecodeError| PeerError::InvalidRequest(error.to_string());
+
         match method {
             LEASES => {
                 let wire::LeasesRequest { leases } = Message::decode(request).map_err(invalid)?;

@@ -137,6 +137,7 @@ impl From<CallError> for Error {
             CallError::TooMany(_) => return Error::TooManyRequests,
             CallError::Request(error) => error,
         };
+
         match error {
             RequestError::NotDone(RejectReason::Rejected(_)) => Error::TooManyRequests,
             RequestError::NotDone(RejectReason::TooLarge) => Error::TooLarge,

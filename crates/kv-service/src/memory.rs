@@ -76,6 +76,7 @@ fn system_limit(read: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
     let machine = read("/proc/meminfo".as_ref())?;
     let kib = machine.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     let mut limit = kib.trim_end_matches("kB").trim().parse::<u64>().ok()? * 1024;
+
     for line in read("/proc/self/cgroup".as_ref()).unwrap_or_default().lines() {
         let (root, file, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
             [_, "", group] => ("/sys/fs/cgroup", "memory.max", group),
@@ -88,6 +89,7 @@ fn system_limit(read: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
             limit = limit.min(text.and_then(|text| text.trim().parse().ok()).unwrap_or(limit));
         }
     }
+
     Some(limit)
 }
 
@@ -139,9 +141,11 @@ impl Pools {
         let long_reads = cores.clamp(2, 12);
 
         let shared = limit.0 / 3;
+
         let calls = Limits { minimum: MIN_CALL_BYTES, ..bytes(limit.0 / 8, u64::MAX) };
         let requests = bytes(limit.0 / 32, limit.0 / 16);
         let responses = bytes(limit.0 / 16, (limit.0 / 24).min(RESPONSE_SHARE));
+
         // Requests and responses can wait, so they leave room for new connections and calls.
         // Requests borrow little: a flood of them fills whatever it gets, and the allocator keeps
         // their freed buffers for some seconds.
@@ -158,6 +162,7 @@ impl Pools {
         let proposals = (limit.0 / 64).min(DriverLimits::default().admitted_bytes);
         // A watch whose events do not fit reads them from the history later.
         let events = limit.0 / 32;
+
         Pools {
             calls,
             requests,

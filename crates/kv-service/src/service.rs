@@ -69,21 +69,26 @@ impl KvService {
             revision_bump,
         } = settings;
         let bump = PendingBump::prepare(&opened, revision_bump)?;
+
         let environment = opened.settings.environment.clone();
         let start = environment.now();
         machine.set_clock(move || environment.now() - start);
+
         let name = opened.settings.name.clone();
         let election_timeout = opened.settings.election_timeout;
         let reader = machine.reader();
+
         opened.measure_state_with({
             let store = Arc::clone(&store);
             let reader = reader.clone();
             move || space_needs(&*store, &reader)
         });
+
         // Tools search logs for etcd's message.
         reader.observe_compactions(|FinishedCompaction { revision, took }| {
             tracing::info!(?took, "compact-revision" = revision, "finished scheduled compaction");
         });
+
         let mut revision = 0;
         let mut keys = 0;
         let member_names = || {
@@ -97,7 +102,9 @@ impl KvService {
         };
         let records = Arc::new(PublishedMembers(reader.clone()));
         let started = opened.run(machine, records, member_names).await?;
+
         log_start(&started, &client_urls, revision, keys, memory_limit);
+
         if let Some(bump) = &bump
             && let Err(error) = bump.apply(&started.node.handle, &reader).await
         {
@@ -107,6 +114,7 @@ impl KvService {
         let settings = ClientSettings { limits, quota, auth, election_timeout, memory_limit };
         let (client, lease_queue) = Client::new(&started.node, reader.clone(), store, settings);
         let node = started.listen(Some(Arc::new(PeerService::new(&client)))).await?;
+
         if let Some(Err(error)) = bump.map(PendingBump::finish) {
             drop(client);
             return Err(abandon(node, error).await);
@@ -114,6 +122,7 @@ impl KvService {
 
         client.start_tasks(&node, lease_queue);
         corruption_checks.run(&client.inner);
+
         let runtime = node.runtime.handle();
         runtime.spawn(publish(client.clone(), MemberAttributes { name, client_urls }));
         if let Some(setting) = auto_compaction {
@@ -191,6 +200,7 @@ fn log_start(
     let settings = started.settings();
     let node = &started.node.handle;
     let StartReport { peer_urls, listens_for_peers, applied, found } = &started.report;
+
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         format_version = balsa_raft_net::FORMAT_VERSION,
@@ -234,10 +244,12 @@ pub(crate) mod tests {
             .election_timeout(timeout)
             .request_timeout(timeout);
         let opened = builder.open().await.expect("open the log");
+
         let store = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES);
         let store: Arc<dyn StateStore> = Arc::new(store.expect("open the store"));
         let machine = KvStateMachine::open(Arc::clone(&store), opened.bootstrap());
         let machine = machine.expect("open the state machine");
+
         let limits = ClientLimits { timeout, ..ClientLimits::default() };
         let settings = KvSettings { limits, ..KvSettings::default() };
         let service = KvService::start(opened, machine, store, settings).await;

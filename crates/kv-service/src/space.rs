@@ -128,6 +128,7 @@ impl Inner {
         if self.replica.check_ready().is_err() {
             self.replica.read_index().await?;
         }
+
         let measuring = self.space.measuring.lock().await;
         if self.reader.alarms().is_raised(AlarmKind::NO_SPACE) {
             return Err(KvError::NoSpace.into());
@@ -137,9 +138,11 @@ impl Inner {
         }
 
         let exclusive = Arc::clone(&self.space.puts_in_flight).write_owned().await;
+
         // In this order, a flush in between counts twice instead of never.
         let mut buffered = self.store.space_needs().flush_bytes;
         let mut left = quota.saturating_sub(self.store.size_bytes() + bytes);
+
         if (1..=buffered).contains(&left) {
             self.check_disk()?;
             let store = Arc::clone(&self.store);
@@ -156,6 +159,7 @@ impl Inner {
             self.change_own_alarm(AlarmAction::Raise).await;
             return Err(KvError::NoSpace.into());
         }
+
         self.space.puttable.store(left - buffered, Ordering::Relaxed);
         Ok(exclusive.downgrade())
     }
@@ -174,6 +178,7 @@ impl Inner {
         let alarm = Alarm { kind: AlarmKind::NO_SPACE, member: self.replica.member };
         let request = AlarmRequest { action, alarm, source: AlarmSource::Member };
         let command = codec::encode_as(&Caller::Node, &Operation::Alarm(request));
+
         match self.replica.write(codec::FORMAT, command, None).await {
             Ok(_) => tracing::info!(?action, alarm = %alarm.kind, "alarm changed"),
             Err(error) => tracing::debug!(?action, %error, "alarm not changed yet"),

@@ -172,6 +172,7 @@ impl Writer {
         else {
             return operation;
         };
+
         let found = leases::find(&self.overlay, lease).ok().flatten();
         let renewed_at = found.map_or(renewed_at, |lease| lease.renewed_at);
         let event = LeaseTimeEvent::Expired { lease, renewed_at };

@@ -54,6 +54,7 @@ impl NodeBuilder {
         let data_dir = &self.replica.settings().data_dir;
         let Some(root) = data_dir.path() else { return Ok(None) };
         let Some(name) = database_to_adopt(data_dir)? else { return Ok(None) };
+
         let path = root.join(name);
         let rejected = |why| RestoreError::Source { path: path.clone(), why };
         let database = open_unused(&path).map_err(rejected)?;
@@ -61,6 +62,7 @@ impl NodeBuilder {
         let convert = (self.names.convert_etcd_data)(&data_dir.display().to_string());
         let wal_dir = wal_dir.map_or_else(|| root.join(ETCD_WAL), Path::to_owned);
         let member = read_complete_member(&database, &wal_dir, self.names).map_err(rejected)?;
+
         let owner = owner(&member).map_err(|why| {
             rejected(format!(
                 "it cannot be adopted, because {why}. Balsa and etcd cannot be members of one \
@@ -74,6 +76,7 @@ impl NodeBuilder {
         let restored = self.import(&restore, owner, &path, &database, 0)?;
 
         let adopted = root.join(ADOPTED_DATABASE);
+
         let [from, to] =
             [&path, &adopted].map(|file| file.parent().expect("the path has a parent"));
         if from != to {
@@ -86,6 +89,7 @@ impl NodeBuilder {
         }
         // This also syncs the rename.
         create_guard(data_dir)?;
+
         restore.finish()?;
 
         tracing::warn!(
@@ -129,6 +133,7 @@ fn owner(member: &EtcdMember) -> Result<Owner, String> {
     let members: Option<Vec<_>> = member.members.iter().map(|json| parse_member(json)).collect();
     let members = members.ok_or("its list of members is invalid")?;
     let count = members.len() as u64;
+
     if !members.iter().any(|(id, _)| id.0 == member.id) {
         return Err(format!("member {:x} is not among the members that it lists", member.id));
     }
@@ -139,6 +144,7 @@ fn owner(member: &EtcdMember) -> Result<Owner, String> {
         _ if count == 1 => {}
         _ => return Err(format!("it is one of {count} members, and others may have later writes")),
     }
+
     let bootstrap = bootstrap_with_ids(members.iter().map(|(id, member)| (*id, member)));
     Ok(Owner { node: NodeId(member.id), cluster: member.cluster, bootstrap })
 }

@@ -314,6 +314,7 @@ impl NodeBuilder {
     /// See [`StartError`]. [`Node::wait`] reports a failure of the replay.
     pub async fn launch(self) -> Result<Node, StartError> {
         self.check_no_etcd_data()?;
+
         let NodeBuilder { replica, kv, in_memory, store, .. } = self;
         let opened = replica.open().await?;
 
@@ -322,6 +323,7 @@ impl NodeBuilder {
         let seed = opened.seed;
         let bootstrap = opened.bootstrap();
         let memory = kv.memory_limit;
+
         let open = move || {
             etcd_files::create_guard(&data_dir)?;
             let store = match store {
@@ -340,6 +342,7 @@ impl NodeBuilder {
         {
             return Err(inconsistent.into());
         }
+
         Ok(Node(KvService::start(opened, machine, store, kv).await?))
     }
 
@@ -349,6 +352,7 @@ impl NodeBuilder {
         let settings = self.replica.settings();
         let has_own_data = settings.data_dir.identify()?.is_some();
         etcd_files::check_one_history(&settings.data_dir, has_own_data)?;
+
         if has_own_data {
             return Ok(());
         }
@@ -408,16 +412,19 @@ fn open_rocksdb(
     const STATE_BUFFER_DIVISOR: u64 = 256;
 
     let mut config = RocksConfig::new(owner.node, owner.cluster, seed);
+
     let files = DataDir::from(data_dir).state_files()?;
     let cache = memory.cache_bytes().min(config.options.block_cache_bytes as u64);
     config.options.block_cache_bytes = cache as usize;
     let buffer = memory.write_buffer_bytes().min(config.options.write_buffer_bytes as u64);
     config.options.write_buffer_bytes = scaled(&*files, buffer, STATE_BUFFER_DIVISOR) as usize;
+
     // `latest` holds the current version of each key: every write and every read looks there. Each
     // large value is looked up in `values`.
     config.options.bloom_filter_keyspaces = vec!["latest".to_owned(), "values".to_owned()];
     config.options.scanned_keyspaces = vec!["latest".to_owned()];
     config.options.appended_keyspaces = vec!["values".to_owned()];
     config.options.compactions_wait_for_space = used_by == StoreUse::Node;
+
     Ok(Arc::new(RocksState::open(&state_dir(data_dir), &KvStateMachine::KEYSPACES, config)?))
 }

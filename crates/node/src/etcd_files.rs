@@ -67,6 +67,7 @@ pub(crate) fn check_one_history(
     } else {
         return Ok(());
     };
+
     let directory = data_dir.files().describe("member");
     Err(StorageError::Rejected { directory, why: why.to_owned() })
 }

@@ -81,6 +81,7 @@ pub fn export(
     last: Option<Index>,
 ) -> Result<Exported, ExportError> {
     check_application(&member)?;
+
     let index = last.unwrap_or(member.last().index);
     let unconfirmed_entries = index.0.saturating_sub(member.committed().0);
     let omitted_entries = member.last().index.0.saturating_sub(index.0);
@@ -91,6 +92,7 @@ pub fn export(
 
     let node = member.id().node;
     let cluster = member.id().cluster;
+
     let memory = MemoryLimit::of(MemoryLimit::default().bytes().min(MEMORY_BYTES));
     let machine = member.replay(index, |bootstrap| {
         let owner = Owner { node, cluster, bootstrap };
@@ -105,6 +107,7 @@ pub fn export(
         BackupError::Storage(error) => error.into(),
         error => unwritable(io::Error::other(error)),
     })?;
+
     fs::rename(unfinished, file).map_err(unwritable)?;
     File::open(parent).and_then(|parent| parent.sync_all()).map_err(unwritable)?;
 
@@ -134,6 +137,7 @@ fn output_dir(data_dir: &DataDir, file: &Path) -> io::Result<PathBuf> {
     if file.symlink_metadata().is_ok_and(|metadata| !metadata.is_file()) {
         return Err(io::Error::other("it is not a regular file; choose another name"));
     }
+
     let mut parent = path::absolute(file)?;
     parent.pop();
     if let Some(data_dir) = data_dir.path()
@@ -181,6 +185,7 @@ impl TemporaryDir {
     fn next_to(file: &Path) -> io::Result<TemporaryDir> {
         let mut path = file.to_owned();
         path.as_mut_os_string().push(".part");
+
         match DirBuilder::new().mode(0o700).create(&path) {
             Ok(()) => Ok(TemporaryDir(path)),
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {

@@ -124,6 +124,7 @@ impl NodeBuilder {
         let settings = self.replica.settings();
         let data_dir = &settings.data_dir;
         let seed = settings.random()?;
+
         let store = open_store(
             restore.temporary(),
             &owner,
@@ -132,23 +133,28 @@ impl NodeBuilder {
             self.in_memory,
             StoreUse::Temporary,
         )?;
+
         let membership = owner.bootstrap.membership.clone();
         let Imported { mut machine, keys_of_missing_leases } =
             import(file, store, membership, revision_bump).map_err(|error| match error {
                 BackupError::Storage(error) => error.into(),
                 error => unusable(path, error),
             })?;
+
         let mut sink = data_dir.open_snapshots(settings.disk_reserve)?.create()?;
         let covered = machine.prepare_snapshot()?.run(sink.as_mut())?;
         sink.finish(covered.clone())?;
 
         let view = machine.reader().view();
         let cluster = restored_cluster_id(owner.cluster, view.state_hash()?.0);
+
         ClusterRecord::new(settings).save(data_dir)?;
         let log_store = settings.log_store.clone();
         let (mut log, _) = data_dir.open_log(log_store, &Owner { cluster, ..owner }, seed)?;
+
         let hard_state = HardState { term: covered.position.term, vote: None };
         log.write(&[LogWrite::HardState(hard_state), LogWrite::Reset(covered)])?;
+
         Ok(Restored {
             cluster,
             member: owner.node,
@@ -181,6 +187,7 @@ impl RestoreSource {
             RestoreSource::File(path) | RestoreSource::UncheckedFile(path) => path.clone(),
             RestoreSource::EtcdDataDir { data_dir, .. } => data_dir.join(ETCD_DATABASE),
         };
+
         if path.is_dir() {
             let setting = names.from_etcd_data_dir;
             let why = format!("it is a directory; for etcd's data directory, use {setting}");
@@ -189,6 +196,7 @@ impl RestoreSource {
         if matches!(self, RestoreSource::EtcdDataDir { .. }) && !path.exists() {
             return Err(unusable(&path, "it is missing, so this is not an etcd data directory"));
         }
+
         let file = open_unused(&path).map_err(|why| unusable(&path, why))?;
         let problem = match self {
             RestoreSource::File(_) | RestoreSource::Bytes(_) => {
@@ -203,6 +211,7 @@ impl RestoreSource {
                 })
             }
         };
+
         match problem {
             Some(problem) => Err(unusable(&path, problem)),
             None => Ok((path, Box::new(file))),
@@ -214,6 +223,7 @@ impl RestoreSource {
 fn check_hash(mut file: impl Read + Seek, names: &SettingNames) -> io::Result<()> {
     let length = file.seek(SeekFrom::End(0))?;
     file.rewind()?;
+
     // A database consists of whole pages.
     if length % 512 != SHA256_OUTPUT_LEN as u64 {
         return Err(io::Error::other(format!(
@@ -222,6 +232,7 @@ fn check_hash(mut file: impl Read + Seek, names: &SettingNames) -> io::Result<()
             names.unchecked_file
         )));
     }
+
     let mut hash = digest::Context::new(&SHA256);
     let mut buffer = vec![0; 32 * 1024];
     let mut left = length - SHA256_OUTPUT_LEN as u64;
@@ -232,6 +243,7 @@ fn check_hash(mut file: impl Read + Seek, names: &SettingNames) -> io::Result<()
         hash.update(chunk);
         left -= chunk.len() as u64;
     }
+
     let mut expected = [0; SHA256_OUTPUT_LEN];
     file.read_exact(&mut expected)?;
     if hash.finish().as_ref() != expected {
@@ -258,6 +270,7 @@ pub(crate) fn read_complete_member(
     names: &SettingNames,
 ) -> Result<EtcdMember, String> {
     let files = wal_files(wal_dir).map_err(|error| format!("{}: {error}", wal_dir.display()))?;
+
     if files.is_empty() {
         return Err(format!(
             "it may lack writes, and {} has no log to compare it with. If etcd had a separate \
@@ -266,6 +279,7 @@ pub(crate) fn read_complete_member(
             names.etcd_wal_dir
         ));
     }
+
     let files = files.iter().map(|path| File::open(path).map(BufReader::new));
     let member = EtcdMember::read(database, files).map_err(|error| error.to_string())?;
     match member.unapplied_entries() {

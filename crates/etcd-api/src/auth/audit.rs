@@ -61,6 +61,7 @@ impl AuditLog {
             metrics: Arc::clone(metrics),
             unnoted: 0,
         };
+
         let (stop, stopped) = mpsc::channel();
         thread::Builder::new()
             .name("balsa-audit".to_owned())
@@ -114,9 +115,11 @@ struct Call {
 impl Auditor for Call {
     fn record(&self, needs: &[RequiredPermission], detail: &str, rejection: Option<&Error>) {
         let mut fields = format!(r#""allowed":{}"#, rejection.is_none());
+
         let shown = if rejection.is_some() { MAX_REJECTED_KEYS } else { usize::MAX };
         let keys = needs.iter().filter_map(describe).take(shown);
         let keys = keys.map(|keys| keys.to_string()).reduce(|all, next| all + "," + &next);
+
         for (name, json) in [
             ("keys", keys.map(|keys| format!("[{keys}]"))),
             ("detail", (!detail.is_empty()).then(|| json!(detail).to_string())),
@@ -138,8 +141,10 @@ impl Call {
         if *last == fields {
             return;
         }
+
         let line = format!("{{\"ts\":\"{}\",{},{fields}}}\n", now(), self.head);
         *last = fields;
+
         let mut waiting = lock(&self.log.waiting);
         if waiting.lines.len() < MAX_WAITING_BYTES {
             waiting.lines.push_str(&line);
@@ -186,11 +191,13 @@ impl Writer {
 
     fn write(&mut self) {
         let Waiting { lines, mut lost } = std::mem::take(&mut *lock(&self.waiting));
+
         // Start with a newline: the failed write may have stopped mid-line.
         let note = || format!("\n{{\"ts\":\"{}\",\"lost\":{}}}\n", now(), self.unnoted);
         if self.unnoted > 0 && append(&self.path, &note()).is_ok() {
             self.unnoted = 0;
         }
+
         if !lines.is_empty()
             && let Err(error) = append(&self.path, &lines)
         {

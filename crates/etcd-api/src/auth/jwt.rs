@@ -89,6 +89,7 @@ impl Jwt {
         };
 
         let jwt = Jwt(Arc::new(Shared { keys, ttl, verified: Mutex::default() }));
+
         if jwt.can_sign() {
             jwt.decode(&jwt.sign("test", 1)?).ok_or(JwtError::Mismatch)?;
         }
@@ -118,6 +119,7 @@ impl Jwt {
     pub fn verify(&self, token: &str) -> Option<(String, u64)> {
         let lock = || self.0.verified.lock().unwrap_or_else(PoisonError::into_inner);
         let known = lock().get(token).cloned();
+
         let claims = known.or_else(|| {
             let claims = self.decode(token)?;
             let mut verified = lock();
@@ -127,6 +129,7 @@ impl Jwt {
             verified.insert(token.to_owned(), claims.clone());
             Some(claims)
         })?;
+
         claims.valid.contains(&get_current_timestamp()).then_some((claims.user, claims.revision))
     }
 
@@ -168,6 +171,7 @@ impl Keys {
         public: Option<&[u8]>,
     ) -> Result<Keys, JwtError> {
         let private = private.map(|key| private_key(algorithm, key)).transpose()?;
+
         let public = match (algorithm.family(), public, &private) {
             (AlgorithmFamily::Rsa, Some(key), _) => DecodingKey::from_rsa_pem(key),
             (AlgorithmFamily::Ec, Some(key), _) => DecodingKey::from_ec_pem(key),
@@ -241,6 +245,7 @@ fn private_key(algorithm: Algorithm, key: &[u8]) -> Result<EncodingKey, JwtError
         _ if algorithm == Algorithm::ES384 => &ECDSA_P384_SHA384_FIXED_SIGNING,
         _ => return Err(JwtError::Method),
     };
+
     // `jsonwebtoken` reads only PKCS #8, but `openssl ecparam` and cfssl write SEC 1.
     let pair = ecdsa_key_pair(curve, key)?;
     Ok(EncodingKey::from_ec_der(pair.to_pkcs8v1().map_err(key_error)?.as_ref()))

@@ -203,6 +203,7 @@ impl Authenticator {
         if let Some(Admitted(anonymous)) = request.extensions().get() {
             return Ok(anonymous.clone());
         }
+
         let mut anonymous = None;
         if !self.check(request).await? && self.client.auth().status().is_enabled {
             let remote = Remote::of(request.extensions());
@@ -211,6 +212,7 @@ impl Authenticator {
                 .max_buffered
                 .store(MAX_ANONYMOUS_BYTES, Ordering::Relaxed);
         }
+
         request.extensions_mut().insert(Admitted(anonymous.clone()));
         Ok(anonymous)
     }
@@ -223,22 +225,27 @@ impl Authenticator {
         if rule == Open {
             return Ok(false);
         }
+
         let remote = Remote::of(request.extensions());
         let token = token_in(request).cloned();
         let call = Arc::clone(Call::of(request.extensions()));
+
         let (mut identity, error) = match self.identify(&call, token, &remote).await {
             Ok(identity) => (identity, None),
             Err(error) => {
                 (Identity { token_error: error.auth(), ..Identity::default() }, Some(error))
             }
         };
+
         let user = identity.caller.name().unwrap_or_default();
         call.set_user(user);
         let has_name = !user.is_empty();
         let is_outdated = identity.token_error.is_some();
+
         let auditor = self.audit.as_ref().map(|log| log.begin(method, user, remote.address));
         identity.auditor.clone_from(&auditor);
         let client = self.client.with_identity(identity);
+
         let checked = match (rule, error) {
             (EachMessage(_), Some(error)) if error.auth().is_some() => Ok(()),
             (_, Some(error)) => Err(error),
@@ -248,12 +255,15 @@ impl Authenticator {
         };
         let is_lock = method.starts_with("v3lockpb.") || method.starts_with("v3electionpb.");
         let status = if is_lock { status::of_lock_error } else { status::of_error };
+
         match (auditor, &checked) {
             (Some(auditor), Err(error)) => auditor.record(&[], "", Some(error)),
             (Some(auditor), Ok(())) if matches!(rule, Anybody | User | Root) => auditor.allow(),
             _ => {}
         }
+
         checked.map_err(status)?;
+
         // Some rules admit a JWT whose login has ended. It must not get a user's limits.
         let has_user = has_name && (!is_outdated || client.check(&[]).await.is_ok());
         request.extensions_mut().insert(client);
@@ -293,14 +303,17 @@ impl Authenticator {
         };
 
         let (name, revision) = claims.ok_or(AuthError::InvalidToken)?;
+
         if revision > self.client.auth().status().revision {
             self.client.catch_up().await?;
         }
+
         let current = self.client.auth().status().revision;
         // A token with a future revision would survive password changes.
         if revision > current {
             return Err(AuthError::InvalidToken.into());
         }
+
         // As in etcd, any change to users or roles makes a JWT stale, but only for key access.
         let token_error = (revision < current).then_some(AuthError::OldRevision);
         let caller = Caller::User { name, auth_revision: Some(revision) };
@@ -319,8 +332,10 @@ impl Authenticator {
         {
             return Err(Status::unknown("auth: token signing attempted with verify-only key"));
         }
+
         let method = "etcdserverpb.Auth/Authenticate";
         let auditor = self.audit.as_ref().map(|log| log.begin(method, user, remote.address));
+
         let token = loop {
             match self.issue_token(user, password, remote).await {
                 // The password was changed while it was being checked.
@@ -328,6 +343,7 @@ impl Authenticator {
                 token => break token,
             }
         };
+
         let error = token.as_ref().err();
         if let Some(AuthError::LoginFailed | AuthError::NoPassword) = error.and_then(Error::auth) {
             self.metrics.count_failed_login();

@@ -92,6 +92,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for AuthorityFilter<S> {
         buffer.put_slice(&self.pending[..length]);
         self.pending.advance(length);
         self.next_frame = self.next_frame.map(|start| start - length);
+
         if self.pending.is_empty() {
             // Free the memory, so that idle connections hold none.
             self.pending = BytesMut::new();
@@ -137,15 +138,18 @@ fn replace_authority(mut payload: &mut [u8], flags: u8) -> Option<()> {
         let padding = usize::from(*payload.split_off_first_mut()?);
         payload.split_off_mut(payload.len().checked_sub(padding)?..)?;
     }
+
     if flags & PRIORITY != 0 {
         payload.split_off_mut(..5)?;
     }
 
     let value = find_authority(payload)?;
     let text = value.decode()?;
+
     if Authority::try_from(&*text).is_ok() || text.len() < value.bytes.len() {
         return None;
     }
+
     *value.first_byte &= !HUFFMAN;
     value.bytes.fill(b'-');
     Some(())
@@ -161,6 +165,7 @@ fn find_authority(mut block: &mut [u8]) -> Option<StringLiteral<'_>> {
             0x20.. => (0x1f, false), // a new size of the table
             _ => (0x0f, true),       // a header that is not added
         };
+
         let index = read_integer(first_byte, prefix_mask, &mut block)?;
         if !has_value {
             continue;
@@ -171,6 +176,7 @@ fn find_authority(mut block: &mut [u8]) -> Option<StringLiteral<'_>> {
         } else {
             index == AUTHORITY_INDEX
         };
+
         let value = StringLiteral::read(&mut block)?;
         if is_authority {
             return Some(value);
@@ -184,6 +190,7 @@ fn read_integer(first_byte: u8, prefix_mask: u8, rest: &mut &mut [u8]) -> Option
     if integer < usize::from(prefix_mask) {
         return Some(integer);
     }
+
     for shift in [0, 7, 14, 21] {
         let byte = *rest.split_off_first_mut()?;
         integer += usize::from(byte & 0x7f) << shift;

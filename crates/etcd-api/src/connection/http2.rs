@@ -70,6 +70,7 @@ pub async fn serve(
         0 => streams,
         limit => streams.min(limit),
     };
+
     let mut evicted = pin!(endpoint.connection.evicted.cancelled());
     let handshake = Box::pin(
         Builder::new()
@@ -81,6 +82,7 @@ pub async fn serve(
             .max_header_list_size(HEADER_BYTES)
             .handshake(AuthorityFilter::new(stream)),
     );
+
     let mut connection = tokio::select! {
         connection = handshake => connection?,
         () = &mut evicted => return Ok(()),
@@ -91,9 +93,11 @@ pub async fn serve(
     let mut slots = endpoint.connection.accounts.calls.empty_permit();
     let pings = connection.ping_pong().expect("the pings of a new connection are not taken");
     let mut silent = pin!(until_silent(pings, &endpoint.connection, &handler.options));
+
     let mut stop = pin!(handler.stop.cancelled());
     let endpoint = Arc::new(endpoint.clone());
     let mut is_stopping = false;
+
     poll_fn(|context| {
         if evicted.as_mut().poll(context).is_ready() {
             close_now(&mut connection, &credit, context);
@@ -103,6 +107,7 @@ pub async fn serve(
             is_stopping = true;
             connection.graceful_shutdown();
         }
+
         if silent.as_mut().poll(context).is_ready() {
             return Poll::Ready(Ok(()));
         }
@@ -141,11 +146,13 @@ fn take_turn(
 ) -> Poll<Result<(), h2::Error>> {
     credit.store(TURN_BYTES, Ordering::Relaxed);
     let mut streams = endpoint.connection.open_calls.get();
+
     while let Poll::Ready(accepted) = connection.poll_accept(context) {
         let Some((request, mut respond)) = accepted.transpose()? else {
             return Poll::Ready(Ok(()));
         };
         streams += 1;
+
         match Call::begin(&endpoint.connection, request.headers()) {
             Some(call) => {
                 let receiving = Arc::clone(receiving);
@@ -158,6 +165,7 @@ fn take_turn(
 
     // This overdraws the pool by one turn at most, since calls are rejected from then on.
     slots.force_resize(slots.amount().max(streams * STREAM_SLOT_BYTES));
+
     if credit.load(Ordering::Relaxed) == 0 {
         context.waker().wake_by_ref();
     }
@@ -168,12 +176,15 @@ fn take_turn(
 async fn until_silent(mut pings: PingPong, connection: &ClientConnection, options: &Options) {
     /// How often per interval the traffic is checked.
     const CHECKS: u32 = 4;
+
     let mut received = connection.received.get();
     let mut silent_checks = 0;
+
     while !options.keepalive_interval.is_zero() && !options.keepalive_timeout.is_zero() {
         sleep(options.keepalive_interval / CHECKS).await;
         let before = std::mem::replace(&mut received, connection.received.get());
         silent_checks = if received == before { silent_checks + 1 } else { 0 };
+
         if silent_checks >= CHECKS {
             match timeout(options.keepalive_timeout, pings.ping(Ping::opaque())).await {
                 Ok(Ok(_)) => (received, silent_checks) = (connection.received.get(), 0),
@@ -197,6 +208,7 @@ async fn serve_stream(
     let (head, frames) = request.into_parts();
     let (body, mut receiver) =
         poll_once(|context| Receiver::start(frames, &receiving, &call, context)).await;
+
     let mut serving = pin!(async {
         let mut response = pin!(endpoint.respond(Request::from_parts(head, body), &call));
         let response = poll_fn(|context| match response.as_mut().poll(context) {
@@ -216,6 +228,7 @@ async fn serve_stream(
         }
         Some(())
     });
+
     poll_fn(|context| {
         if let Some(receiver) = &mut receiver {
             receiver.poll(&call, context);
@@ -253,10 +266,12 @@ async fn send_body(mut body: Body, stream: &mut SendStream<Chunk>, call: &Arc<Ca
             }
             None => (Bytes::new(), true),
         };
+
         stream.send_data(call.chunk(data)?, is_last).ok()?;
         if is_last {
             break;
         }
+
         // Other calls have one chunk, and their trailers share its write.
         if call.is_streaming() {
             until_written(stream, call).await?;
@@ -270,6 +285,7 @@ async fn send_body(mut body: Body, stream: &mut SendStream<Chunk>, call: &Arc<Ca
 async fn until_written(stream: &mut SendStream<Chunk>, call: &Call) -> Option<()> {
     let connection = &call.connection;
     let mut stall = Stall::default();
+
     poll_fn(|context| {
         if call.unsent.get() > SMALL_BYTES {
             call.chunk_sent.register(context.waker());
@@ -277,6 +293,7 @@ async fn until_written(stream: &mut SendStream<Chunk>, call: &Call) -> Option<()
         if call.unsent.get() <= SMALL_BYTES {
             return Poll::Ready(Some(()));
         }
+
         let others_wait = || connection.accounts.responses.blocks_a_request();
         if stall.poll(context, [call.sent.get(), connection.sent.get()], others_wait) {
             connection.clients.stalled.add(1);
@@ -347,6 +364,7 @@ impl Receiver {
             }
             first => first,
         };
+
         let queue = Arc::<Mutex<Queue>>::default();
         if let Poll::Ready(first) = first {
             lock(&queue).push(first, call);
@@ -355,6 +373,7 @@ impl Receiver {
         let registration = receiving.register(window.clone());
         let receiver =
             Receiver { frames, queue: Arc::clone(&queue), has_ended: false, registration };
+
         let body = stream::poll_fn(move |context| {
             let mut queue = lock(&queue);
             if queue.data.is_empty() {
@@ -362,6 +381,7 @@ impl Receiver {
                 let end = ready!(queue.end.clone().map_or(Poll::Pending, Poll::Ready));
                 return Poll::Ready(end.err().map(Err));
             }
+
             let data = take(&mut queue.data);
             let _memory = take(&mut queue.memory);
             Poll::Ready(Some(Ok(Bytes::from_owner(Taken {
@@ -370,12 +390,14 @@ impl Receiver {
                 _memory,
             }))))
         });
+
         (Body::from_stream(body), Some(receiver))
     }
 
     fn poll(&mut self, call: &Call, context: &mut Context<'_>) {
         let mut queue = lock(&self.queue);
         let mut has_more = false;
+
         while !self.has_ended
             && let Poll::Ready(frame) = self.frames.poll_data(context)
         {
@@ -383,6 +405,7 @@ impl Receiver {
             queue.push(frame, call);
             has_more = true;
         }
+
         if self.has_ended && has_more {
             // Nobody reads trailers, and `h2` would keep them until the stream ends.
             let _ = self.frames.poll_trailers(context);
@@ -404,15 +427,18 @@ impl Queue {
             Some(Err(_)) => Err(Status::cancelled("the client has reset the stream")),
             Some(Ok(data)) => {
                 self.received += data.len() as u64;
+
                 // Grow by a quarter, since the capacity is charged.
                 if data.len() > self.data.capacity() - self.data.len() {
                     self.data.reserve_exact(data.len().max(self.data.len() / 4));
                 }
                 self.data.extend_from_slice(&data);
                 let bytes = self.data.capacity() as u64;
+
                 if bytes > SMALL_BYTES && self.memory.amount() == 0 {
                     self.memory = call.connection.accounts.calls.empty_permit();
                 }
+
                 if self.data.len() > call.max_buffered.load(Ordering::Relaxed) {
                     Err(status::too_large_without_user())
                 } else if bytes > SMALL_BYTES && !self.memory.try_resize(bytes) {
@@ -422,6 +448,7 @@ impl Queue {
                 }
             }
         };
+
         if end.is_err() {
             (self.data, self.memory) = Default::default();
         }

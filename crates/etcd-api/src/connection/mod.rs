@@ -100,6 +100,7 @@ impl ConnectionHandler {
         tasks: &TaskTracker,
     ) -> io::Result<()> {
         let stop = self.stop.clone();
+
         let admit = move |address| {
             let handler = self.clone();
             let accounts = self.pools.accounts();
@@ -120,6 +121,7 @@ impl ConnectionHandler {
     /// Serves a connection until it ends.
     async fn serve(self, stream: Connection, slot: Slot) {
         let connection = &slot.connection;
+
         // Each phase is boxed, so that a connection does not pay for the futures of the others.
         let start = Box::pin(timeout(self.options.head_timeout, self.start(stream, connection)));
         let started = tokio::select! {
@@ -129,12 +131,14 @@ impl ConnectionHandler {
         };
         // The client disconnected, or the connection could not be started in time.
         let Ok(Some((socket, endpoint, is_http2))) = started else { return };
+
         connection.is_http1.store(!is_http2, Ordering::Relaxed);
         let credit = socket.credit();
         let (alive, closed) = oneshot::channel();
         let duplicate = if is_http2 { None } else { duplicate(socket.get_ref()) };
         let stream = ClientStream::new(socket, self.options.keepalive_min_time).signal_end(alive);
         let stream = Box::new(stream);
+
         let ended = if is_http2 {
             http2::serve(&self, stream, credit, endpoint).await.map_err(BoxError::from)
         } else {
@@ -146,11 +150,13 @@ impl ConnectionHandler {
                 () = until_hung_up(duplicate) => Ok(()),
             }
         };
+
         if let Err(error) = ended {
             self.metrics.count_broken_connection();
             // The error may have the text of the client's GOAWAY frame.
             tracing::debug!(error = quote::escaped(error.to_string()), "connection broken");
         }
+
         // A WebSocket outlives its HTTP request, and counts as a connection until it ends.
         let _ = closed.await;
     }
@@ -164,6 +170,7 @@ impl ConnectionHandler {
         if !has_data(&mut stream).await || enable_keepalive(&stream).is_err() {
             return None;
         }
+
         let is_tls = matches!(stream, Either::Right(_));
         let user = match &stream {
             Either::Right(stream) if self.options.has_cert_users => {
@@ -172,10 +179,12 @@ impl ConnectionHandler {
             _ => None,
         };
         let remote = Remote { address: connection.address, user };
+
         let mut socket = Socket::new(stream, Arc::clone(connection));
         if is_tls {
             socket.charge_tls().ok()?;
         }
+
         let is_http2 = socket.read_preface().await.ok()?;
 
         // A gRPC balancer sends calls to every server that has completed the handshake. Closing the
@@ -199,6 +208,7 @@ impl ConnectionHandler {
         endpoint: Endpoint,
     ) -> hyper::Result<()> {
         let has_served = AtomicBool::new(false);
+
         let service = service_fn(move |request: Request<Incoming>| {
             let endpoint = endpoint.clone();
             let has_served = has_served.swap(true, Ordering::Relaxed);
@@ -214,6 +224,7 @@ impl ConnectionHandler {
                 Ok(response.map(|inner| Body::new(Http1Body { inner, call })))
             }
         });
+
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(self.options.head_timeout)
@@ -222,6 +233,7 @@ impl ConnectionHandler {
             .title_case_headers(true)
             .serve_connection(TokioIo::new(stream), service)
             .with_upgrades();
+
         let mut connection = pin!(connection);
         tokio::select! {
             ended = connection.as_mut() => ended,

@@ -115,6 +115,7 @@ impl<S: AsyncRead + Unpin> Socket<S> {
     /// Waits until the client has sent HTTP/2's whole preface, or something else. Returns which.
     pub async fn read_preface(&mut self) -> io::Result<bool> {
         let mut start = BytesMut::with_capacity(256);
+
         let is_http2 = loop {
             if !start.iter().zip(PREFACE).all(|(found, expected)| found == expected) {
                 break false;
@@ -127,10 +128,12 @@ impl<S: AsyncRead + Unpin> Socket<S> {
                     break true;
                 }
             }
+
             if self.inner.read_buf(&mut start).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         };
+
         self.connection.received.add(start.len() as u64);
         self.unread = start;
         self.frames = is_http2.then_some(FrameScanner { skip: PREFACE.len(), head: 0, length: 0 });
@@ -171,6 +174,7 @@ impl<S> Socket<S> {
 
     fn charge(&mut self) -> io::Result<()> {
         let mut bytes = self.read_buffer_growth;
+
         if self.is_tls {
             bytes += TLS_SESSION_BYTES;
         }
@@ -193,10 +197,12 @@ impl<S> Socket<S> {
     ) -> Poll<io::Result<usize>> {
         self.is_blocked = written.is_pending();
         self.charge()?;
+
         if let Poll::Ready(Ok(bytes)) = written {
             self.connection.sent.add(bytes as u64);
             self.write_debt = self.write_debt.saturating_sub(bytes);
         }
+
         if self.may_read()
             && let Some(reader) = self.reader.take()
         {
@@ -223,6 +229,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
             self.reader = Some(context.waker().clone());
             return Poll::Pending;
         }
+
         let mut credit = self.credit.load(Ordering::Relaxed);
         if credit == 0 {
             return Poll::Pending;
@@ -244,6 +251,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
         let read = &buffer.filled()[start..];
         let bytes =
             self.frames.as_mut().map_or(read.len(), |frames| frames.scan(read, &mut credit));
+
         if !has_unread {
             self.unread.extend_from_slice(&read[bytes..]);
         } else if bytes < self.unread.len() {
@@ -255,6 +263,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
         buffer.set_filled(start + bytes);
 
         self.credit.store(credit.saturating_sub(bytes), Ordering::Relaxed);
+
         if self.is_blocked {
             self.write_debt = bytes * WRITTEN_PER_READ_BYTE;
         }
@@ -315,6 +324,7 @@ impl FrameScanner {
         const LENGTH_BYTES: usize = 3;
 
         let mut position = 0;
+
         while let Some(&byte) = bytes.get(position) {
             if self.skip > 0 {
                 let skipped = self.skip.min(bytes.len() - position);

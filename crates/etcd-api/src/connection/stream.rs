@@ -76,11 +76,14 @@ impl<S: AsyncWrite + Unpin> ClientStream<S> {
                 written => self.buffer.advance(written),
             }
         }
+
         // Free the memory, so that idle connections hold none.
         self.buffer = BytesMut::new();
         // TLS buffers whatever the socket did not accept until it is flushed.
         ready!(Pin::new(&mut self.inner).poll_flush(context))?;
+
         self.is_due = false;
+
         if self.pings.is_exceeded() {
             // Only complete frames have been written so far. If the GOAWAY cannot be written
             // immediately, the client does not learn the reason.
@@ -132,9 +135,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
         if let [bytes] = slices {
             return self.poll_write(context, bytes);
         }
+
         // Ping acks are always written as one slice.
         self.pings.reset();
         self.is_http1 |= slices.first().is_some_and(|slice| slice.starts_with(b"HTTP/1."));
+
         let length = slices.iter().map(|slice| slice.len()).sum();
         if let Some(buffer) = ready!(self.poll_reserve(context, length))? {
             slices.iter().for_each(|slice| buffer.extend_from_slice(slice));

@@ -124,6 +124,7 @@ impl ConnectionTable {
     fn try_insert(&self, connection: &Arc<ClientConnection>) -> bool {
         let mut state = lock(&self.state);
         let open = state.open.len();
+
         if open < self.max_connections
             && state.reserve(CONNECTION_BYTES, ADMISSION_HEADROOM_DIVISOR)
         {
@@ -182,6 +183,7 @@ impl State {
     fn eviction_order(&self, is_auth_enabled: bool) -> Vec<(u64, Group)> {
         let now = Instant::now();
         let mut by_address = BTreeMap::<_, Vec<_>>::new();
+
         for (number, (connection, admitted_at)) in &self.open {
             if let Some(group) = Group::of(connection, is_auth_enabled) {
                 let address = connection.address.map(|address| address.ip());
@@ -199,6 +201,7 @@ impl State {
                 order.push((group, Reverse(left_at_address), is_new, last_used, number));
             }
         }
+
         order.sort_unstable();
 
         // A flood replaces what it loses, so the end of this order would soon be wrong. And skipping

@@ -103,10 +103,12 @@ impl Window {
         context: &mut Context<'_>,
     ) {
         self.update_share(context);
+
         let size = self.next_size();
         if size == self.size && !self.has_shrunk {
             return;
         }
+
         // This fails until the client has acknowledged the previous size.
         if connection.set_initial_window_size(size as u32).is_err() {
             return;
@@ -122,12 +124,14 @@ impl Window {
                 let _ = window.release_capacity(0);
             }
         }
+
         self.has_shrunk = size < self.size;
         self.size = size;
     }
 
     fn update_share(&mut self, context: &mut Context<'_>) {
         self.streams.connection_task.register(context.waker());
+
         if self.share.is_none() && self.streams.has_large.load(Ordering::Relaxed) {
             self.share = Some(Share::new(&self.clients));
         }
@@ -152,12 +156,14 @@ impl Window {
         if self.share.is_none() && uploads == 0 {
             return DEFAULT_WINDOW;
         }
+
         let limit = if self.share.is_some() { self.largest } else { DEFAULT_WINDOW };
         let fair = (self.share_bytes() / uploads.max(1)).max(MIN_WINDOW);
 
         // Each change takes time for every stream, on both sides. So sizes are powers of two, and a
         // load that hovers around one of them changes nothing.
         let size = limit.min(1 << fair.ilog2());
+
         let is_worth_growing = fair >= 3 * self.size;
         if size < self.size || is_worth_growing || uploads <= 1 { size } else { self.size }
     }

@@ -66,6 +66,7 @@ impl JsonMessages {
                 // Only whitespace has arrived, so a stream may stay idle.
                 (self.received, self.end) = Default::default();
             }
+
             if self.received.len() > self.message_bytes {
                 return Err(self.reject_large().await);
             }
@@ -75,9 +76,11 @@ impl JsonMessages {
                 None => return Err(incomplete()),
             }
         };
+
         let json = self.received.split_to(length);
         let bytes = COPIES * length as u64;
         let extra = std::mem::take(&mut self.end).fields * STEP_BYTES;
+
         self.incoming.call.reserve_decoded(bytes, extra).await?;
         self.incoming.restart();
         self.incoming.take_turns(length + PARSER_COST_BYTES).await;
@@ -93,6 +96,7 @@ impl JsonMessages {
     /// declared its length.
     async fn add(&mut self, data: Bytes) -> Result<(), Status> {
         let length = (self.received.len() + data.len()) as u64;
+
         if self.incoming.call.is_long_lived() {
             self.incoming.call.reserve_request(COPIES * length).await?;
         } else if length > SMALL_BYTES {
@@ -103,6 +107,7 @@ impl JsonMessages {
                 .await?;
             self.incoming.restart();
         }
+
         self.received.extend_from_slice(&data);
         Ok(())
     }
@@ -218,12 +223,14 @@ impl<'de> Visitor<'de> for NoDuplicates {
             // A field has two names, such as `range_end` and `rangeEnd`.
             let field = self.0.get_field_by_json_name(&name);
             let field = field.or_else(|| self.0.get_field_by_name(&name));
+
             if let Some(field) = &field {
                 if found.contains(&field.number()) {
                     return Err(A::Error::custom(format_args!("duplicate field {name:?}")));
                 }
                 found.push(field.number());
             }
+
             match field.map(|field| field.kind()) {
                 Some(Kind::Message(kind)) => fields.next_value_seed(NoDuplicates(kind))?,
                 _ => _ = fields.next_value::<IgnoredAny>()?,
@@ -255,15 +262,18 @@ fn write_message(
     json: &mut String,
 ) -> Result<(), DecodeError> {
     json.push('{');
+
     // The elements of a repeated field are consecutive fields with the same tag.
     let mut last_tag = 0;
     let mut end = "";
+
     while message.has_remaining() {
         let (tag, wire_type) = decode_key(message)?;
         let Some(field) = kind.get_field(tag) else {
             skip_field(wire_type, tag, message, DecodeContext::default())?;
             continue;
         };
+
         if tag == last_tag {
             json.push(',');
         } else {
@@ -272,6 +282,7 @@ fn write_message(
             push(json, format_args!("{end}{comma}\"{}\":{start}", field.name()));
             (last_tag, end) = (tag, if field.is_list() { "]" } else { "" });
         }
+
         if field.is_packed() && wire_type == WireType::LengthDelimited {
             let mut numbers = content(message)?;
             while numbers.has_remaining() {
@@ -282,6 +293,7 @@ fn write_message(
             write_value(&field.kind(), message, json)?;
         }
     }
+
     json.push_str(end);
     json.push('}');
     Ok(())

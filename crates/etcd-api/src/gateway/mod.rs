@@ -114,6 +114,7 @@ impl Gateway {
             let method = service.methods().find(|method| method.name() == name);
             (path, method.expect("GATEWAY_ROUTES names a known method"))
         });
+
         Gateway {
             services,
             authenticator: None,
@@ -126,21 +127,25 @@ impl Gateway {
 
     async fn handle(&self, request: Request<Body>) -> Response<Body> {
         let (head, body) = request.into_parts();
+
         let found = self.method(&head.method, head.uri.path());
         let found = found.and_then(|method| Ok((method, metadata(&head.headers)?)));
         let (method, metadata) = match found {
             Ok(found) => found,
             Err(status) => return rejection(&status),
         };
+
         let call = Call::of(&head.extensions);
         call.set_json();
         let mut extensions = Extensions::new();
         extensions.insert(Arc::clone(call));
         // Ignore the certificate's user: a browser would present it on behalf of any web page.
         extensions.insert(Remote { user: None, ..Remote::of(&head.extensions) });
+
         let length = head.headers.get(header::CONTENT_LENGTH);
         let length = length.and_then(|length| length.to_str().ok()?.parse().ok());
         let reply = self.call(method, metadata, extensions, body, length).await;
+
         if method.is_server_streaming() {
             return stream_response(reply, method.output());
         }
@@ -168,10 +173,12 @@ impl Gateway {
         declared: Option<u64>,
     ) -> Result<Reply, Status> {
         let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
+
         let head = Request::post(path).version(Version::HTTP_2).body(());
         let mut head = head.expect("method names are valid in a path");
         (*head.headers_mut(), *head.extensions_mut()) = (metadata, extensions);
         head.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+
         let message_bytes = match self.admit(&mut head).await {
             Ok(message_bytes) => message_bytes,
             Err(rejection) => {
@@ -179,15 +186,18 @@ impl Gateway {
                 return Err(rejection);
             }
         };
+
         let is_stream = method.is_client_streaming();
         let call = Arc::clone(Call::of(head.extensions()));
         let incoming = Incoming::new(body, call, self.sending_timeout);
         let mut messages = JsonMessages::new(incoming, method.input(), message_bytes, declared);
+
         let mut first = messages.next().await?;
         if !is_stream {
             // An empty body is a message without fields.
             first.get_or_insert_default();
         }
+
         let rest = is_stream.then_some(messages);
         let messages = stream::unfold((first, rest), |(mut next, mut rest)| async move {
             if next.is_none()
@@ -198,6 +208,7 @@ impl Gateway {
             }
             next.map(|message| (Ok::<_, Infallible>(with_prefix(&message)), (None, rest)))
         });
+
         let Ok(response) =
             self.services.clone().call(head.map(|()| Body::from_stream(messages))).await;
         let mut rest = messages_of(response);
@@ -270,10 +281,12 @@ fn messages_of(response: Response<Body>) -> BoxStream<Bytes> {
             .filter(|status| status.code() != Code::Ok)
             .map_or(Ok(()), Err)
     };
+
     let (head, body) = response.into_parts();
     if let Err(status) = check(&head.headers) {
         return stream::iter([Err(status)]).boxed();
     }
+
     let next = move |(mut body, mut data): (Body, Bytes)| async move {
         while data.is_empty() {
             data = Bytes::new();
@@ -286,6 +299,7 @@ fn messages_of(response: Response<Body>) -> BoxStream<Bytes> {
                 Err(frame) => frame.trailers_ref().map_or(Ok(()), check)?,
             }
         }
+
         let length = data.split_to(PREFIX_BYTES).slice(1..).get_u32();
         Ok(Some((data.split_to(length as usize), (body, data))))
     };
@@ -300,6 +314,7 @@ fn stream_response(reply: Result<Reply, Status>, kind: MessageDescriptor) -> Res
             return response(http_status(status.code()), Body::from(error_line(&status)));
         }
     };
+
     let messages = stream::iter(first.map(Ok)).chain(rest);
     let lines = messages.map(move |message| {
         let json = message.and_then(|message| json::from_message(&kind, message));
@@ -351,6 +366,7 @@ fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
             metadata.append(name, value.clone());
         }
     }
+
     if let Some(timeout) = headers.get("grpc-timeout") {
         let text = timeout.to_str().unwrap_or_default();
         let parsed = parse_timeout(text);

@@ -46,6 +46,7 @@ pub fn handle(
     let messages = stream::unfold(receiver, |mut receiver| async move {
         receiver.recv().await.map(|message| (Ok::<Bytes, Infallible>(message), receiver))
     });
+
     let mut call = Request::new(Body::from_stream(messages));
     *call.method_mut() = Method::POST;
     *call.uri_mut() = request.uri().clone();
@@ -53,6 +54,7 @@ pub fn handle(
     if let Some(token) = token(request.headers()) {
         call.headers_mut().insert(header::AUTHORIZATION, token);
     }
+
     upgrade
         .protocols(["Bearer"])
         .max_message_size(MESSAGE_BYTES)
@@ -80,6 +82,7 @@ async fn run(
     socket: WebSocket,
 ) {
     let (mut sink, mut messages) = socket.split();
+
     let receive = async {
         while let Some(Ok(message)) = messages.next().await {
             if let Message::Text(_) | Message::Binary(_) = message {
@@ -89,12 +92,14 @@ async fn run(
         }
     };
     let mut receive = pin!(receive);
+
     let call = Arc::clone(Call::of(request.extensions()));
     let respond = async {
         let response = gateway.handle(request).await;
         call.end_request();
         send_lines(response, &call, &mut sink).await.is_ok()
     };
+
     let is_complete = tokio::select! {
         () = receive.as_mut() => return,
         is_complete = respond => is_complete,
@@ -117,6 +122,7 @@ async fn send_lines(
     let mut chunks = response.into_body().into_data_stream();
     // The socket's write buffer grows to the size of the largest message, and never shrinks.
     let mut buffer = call.connection.accounts.calls.empty_permit();
+
     // Each chunk of the gateway is one line.
     while let Some(mut line) = chunks.next().await.transpose()? {
         line.truncate(line.len() - usize::from(line.ends_with(b"\n")));

@@ -43,13 +43,16 @@ pub fn set_format_versions(registry: &Registry, versions: FormatVersions) {
 pub fn set_status(registry: &Registry, status: &NodeStatus) {
     let member = ("server_id", format!("{:x}", status.header.member));
     registry.gauge("etcd_server_id", "The id of this member.", &[member]).set(1);
+
     let set = |name, help, value: f64| registry.gauge(name, help, &[]).set(value);
     let flag = |name, help, value: bool| set(name, help, f64::from(value));
     let number = |name, help, value: u64| set(name, help, value as f64);
+
     let leads = status.role == RoleName::Leader;
     flag("etcd_server_has_leader", "1 if the leader is known.", status.leader.is_some());
     flag("etcd_server_is_leader", "1 if this member is the leader.", leads);
     flag("etcd_server_is_learner", "1 if this member is a learner.", status.is_learner());
+
     let help = "The commit index.";
     number("etcd_server_proposals_committed_total", help, status.commit.0);
     let help = "The applied index of this member.";
@@ -57,15 +60,18 @@ pub fn set_status(registry: &Registry, status: &NodeStatus) {
     let help = "Requests waiting for a response.";
     number("etcd_server_proposals_pending", help, status.waiting);
     number("balsa_raft_term", "The current term.", status.header.term.0);
+
     let help = "1 once this member has caught up after its start, and serves clients.";
     flag("balsa_ready", help, status.is_ready);
     if status.is_ready {
         let help = "The latest revision applied on this member. Absent until it is ready.";
         set("etcd_debugging_mvcc_current_revision", help, status.revision as f64);
     }
+
     number("etcd_debugging_mvcc_keys_total", "The number of keys.", status.keys);
     set_leases(registry, &status.leases);
     set_watches(registry, &status.watches);
+
     let help = "The size of the state on disk, in bytes.";
     number("etcd_mvcc_db_total_size_in_bytes", help, status.db_bytes);
     let help = "The part of the state that is in use, in bytes.";
@@ -80,18 +86,22 @@ pub fn set_status(registry: &Registry, status: &NodeStatus) {
 /// Sets the counters of what the node has done since it started.
 pub fn set_activity(registry: &Registry, activity: &NodeActivity) {
     let count = |name, help, value| registry.counter(name, help, &[]).absolute(value);
+
     let set = |name, help, value: f64| registry.gauge(name, help, &[]).set(value);
     let applied = activity.applied;
+
     count("etcd_mvcc_put_total", "Puts applied on this member.", applied.puts);
     count("etcd_mvcc_delete_total", "Deletions applied on this member.", applied.deletes);
     let help = "Transactions with more than one step applied on this member.";
     count("etcd_mvcc_txn_total", help, applied.txns);
     let help = "The size of the keys and values put on this member, in bytes.";
     set("etcd_debugging_mvcc_total_put_size_in_bytes", help, applied.put_bytes as f64);
+
     let help = "Old versions removed by compactions.";
     count("etcd_debugging_mvcc_db_compaction_keys_total", help, applied.removed_versions);
     let help = "The revision of the last compaction; -1 if there was none.";
     set("etcd_debugging_mvcc_compact_revision", help, activity.compact_revision as f64);
+
     let help = "Linearizable reads that got no read index.";
     count("etcd_server_read_indexes_failed_total", help, activity.failed_read_indexes);
     let help = "Linearizable reads that waited more than 500 ms for a read index.";
@@ -112,10 +122,12 @@ pub fn set_peers(
         let labels = [("Local", format!("{own:x}")), ("Remote", format!("{peer:x}"))];
         registry.gauge(name, help, &labels).set(u8::from(value));
     };
+
     let set_known =
         |peer, value| set("etcd_network_known_peers", "1 for each member.", peer, value);
     set_known(own, true);
     known.extend(connections.keys());
+
     for peer in known.iter() {
         set_known(*peer, connections.contains_key(peer));
         let help = "1 for each member to which this member is connected.";
@@ -171,6 +183,7 @@ pub fn set_tls(registry: &Registry, port: &str, status: TlsStatus) {
         let help = "When this member's certificate expires, as a Unix timestamp.";
         registry.gauge("balsa_tls_certificate_expiry_seconds", help, &labels).set(seconds as f64);
     }
+
     let help = "1 if the TLS files are invalid, so that their previous contents are in use.";
     registry
         .gauge("balsa_tls_files_invalid", help, &labels)
@@ -182,10 +195,12 @@ pub fn set_tls(registry: &Registry, port: &str, status: TlsStatus) {
 /// Sets the metrics of open requests.
 pub fn set_clients(registry: &Registry, clients: &Clients) {
     let set = |name, help, value: u64| registry.gauge(name, help, &[]).set(value as f64);
+
     let help = "Unary requests in flight, except those that wait for a lock.";
     set("balsa_open_requests", help, clients.open_requests.get());
     let help = "Responses that clients have not read yet, in bytes.";
     set("balsa_unread_answer_bytes", help, clients.unsent_bytes.get());
+
     let count = |name, help, value| registry.counter(name, help, &[]).absolute(value);
     let help = "Requests rejected because there was no memory to queue them.";
     count("balsa_requests_refused_total", help, clients.rejected.get());
@@ -201,6 +216,7 @@ pub fn set_clients(registry: &Registry, clients: &Clients) {
 pub fn set_memory(registry: &Registry, limit: MemoryLimit, pools: &Pools) {
     let help = "The memory that the process may use, in bytes.";
     registry.gauge("balsa_memory_limit_bytes", help, &[]).set(limit.bytes() as f64);
+
     for (name, pool) in pools.memory() {
         let usage = pool.usage();
         let labels = [("pool", name.to_owned())];
@@ -238,6 +254,7 @@ pub fn set_peer_counters(
 ) {
     let help = "Connections to the peer port that broke or carried no valid call.";
     registry.counter("balsa_peer_connections_broken_total", help, &[]).absolute(connections_broken);
+
     for (peer, counts) in counts {
         let peer = format!("{peer:x}");
         let to = |name, help, value| {
@@ -246,6 +263,7 @@ pub fn set_peer_counters(
         let from = |name, help, value| {
             registry.counter(name, help, &[("From", peer.clone())]).absolute(value);
         };
+
         to("etcd_network_peer_sent_bytes_total", "Bytes sent to a member.", counts.bytes_sent);
         to("balsa_peer_sent_frames_total", "Frames sent to a member.", counts.frames_sent);
         to(
@@ -259,6 +277,7 @@ pub fn set_peer_counters(
             counts.lanes_broken,
         );
         to("balsa_peer_dials_failed_total", "Failed connection attempts.", counts.dials_failed);
+
         from(
             "etcd_network_peer_received_bytes_total",
             "Bytes received from a member.",
@@ -298,27 +317,33 @@ pub fn set_process(registry: &Registry) {
             gauge.set(value);
         }
     };
+
     let text = fs::read_to_string("/proc/self/stat").ok();
     let stat = text.as_deref().and_then(parse_stat);
     let of_stat = |value: fn(&Stat) -> u64| stat.as_ref().map(|stat| value(stat) as f64);
+
     let ticks = rustix::param::clock_ticks_per_second() as f64;
     let cpu = of_stat(|stat| stat.cpu_ticks).map(|cpu| cpu / ticks);
     set("process_cpu_seconds_total", "CPU time spent, user and system.", cpu);
+
     let page_bytes = rustix::param::page_size() as f64;
     let resident = of_stat(|stat| stat.resident_pages).map(|pages| pages * page_bytes);
     set("process_resident_memory_bytes", "Resident memory, in bytes.", resident);
     let mapped = of_stat(|stat| stat.virtual_bytes);
     set("process_virtual_memory_bytes", "Virtual memory, in bytes.", mapped);
     set("process_threads", "Threads of the process.", of_stat(|stat| stat.threads));
+
     let started = of_stat(|stat| stat.start_ticks).zip(boot_time());
     let started = started.map(|(start, boot)| boot + start / ticks);
     set("process_start_time_seconds", "The start time, as a Unix timestamp.", started);
+
     // Do not count the descriptor used for the listing.
     let open = fs::read_dir("/proc/self/fd").ok();
     let open = open.map(|open| open.count().saturating_sub(1) as f64);
     for name in ["process_open_fds", "os_fd_used"] {
         set(name, "Open file descriptors.", open);
     }
+
     let limit = |resource| Some(getrlimit(resource).current.unwrap_or(u64::MAX) as f64);
     for name in ["process_max_fds", "os_fd_limit"] {
         set(name, "The limit on open file descriptors.", limit(Resource::Nofile));

@@ -77,6 +77,7 @@ where
             None => Pin::new(inner).poll(context),
             Some(span) => span.trace.enter(|| Pin::new(inner).poll(context)),
         });
+
         let mut call = call.take();
         if let Some(code) = code_in(response.headers()) {
             // The response has no body.
@@ -214,9 +215,11 @@ impl Methods {
     pub fn new(registry: &Registry, extensive: bool) -> Methods {
         let files = FileDescriptorSet::decode(balsa_proto::FILE_DESCRIPTOR_SET)
             .expect("decode the built-in descriptors");
+
         let mut by_path = HashMap::new();
         let reads = Arc::new(Durations::new());
         let writes = Arc::new(Durations::new());
+
         for file in files.file {
             if !PACKAGES.contains(&file.package()) {
                 continue;
@@ -272,21 +275,26 @@ impl Method {
             (false, true) => "server_stream",
             (true, true) => "bidi_stream",
         };
+
         let labels = [
             ("grpc_type", kind.to_owned()),
             ("grpc_service", service.to_owned()),
             ("grpc_method", method.name().to_owned()),
         ];
+
         let handled = CODES.map(|code| {
             let [kind, service, method] = labels.clone();
             let labels = [kind, service, method, ("grpc_code", code.to_owned())];
             let help = "RPCs completed, successfully or not.";
             registry.counter("grpc_server_handled_total", help, &labels)
         });
+
         let help = "RPCs started.";
         let started = registry.counter("grpc_server_started_total", help, &labels);
+
         let help = "The latency of RPCs.";
         let took = || registry.seconds("grpc_server_handling_seconds", help, &labels);
+
         let is_short = kind == "unary" && !WAITING.contains(&method.name());
         let request_type = if method.name() == "Compact" { "Compaction" } else { method.name() };
         let by_success = |success: bool| {
@@ -297,6 +305,7 @@ impl Method {
         let is_request = is_short && matches!(service, "etcdserverpb.KV" | "etcdserverpb.Lease");
         let took_by_success = (extensive && is_request).then(|| [false, true].map(by_success));
         let took = extensive.then(took);
+
         Method { is_short, started, handled, took, took_by_success, durations: None }
     }
 
@@ -309,6 +318,7 @@ impl Method {
     pub fn count_handled(&self, code: Code, took: Duration) {
         let counter = self.handled.get(code as usize);
         counter.expect("each code has a counter").increment(1);
+
         if let Some(histogram) = &self.took {
             histogram.record(took);
         }

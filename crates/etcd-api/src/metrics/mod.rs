@@ -124,6 +124,7 @@ impl Metrics {
     /// Creates the metrics. `extensive` adds latency histograms per gRPC method.
     pub fn new(extensive: bool) -> Metrics {
         let registry = Registry::new();
+
         gauges::set_versions(&registry);
         let counter = |name, help| registry.counter(name, help, &[]);
         let runs = Worker::ALL.map(|worker| {
@@ -131,6 +132,7 @@ impl Metrics {
             let help = "The duration of one run of each worker.";
             registry.seconds("balsa_worker_turn_duration_seconds", help, &[("worker", worker)])
         });
+
         Metrics {
             methods: Methods::new(&registry, extensive),
             operations: Operations::new(&registry, extensive),
@@ -247,31 +249,38 @@ impl Metrics {
     pub fn render(&self, client: &Backend) -> String {
         let broken = client.peer_connections_broken();
         gauges::set_peer_counters(&self.registry, &client.cluster().peer_counts(), broken);
+
         for (port, tls) in &self.tls {
             gauges::set_tls(&self.registry, port, tls.status());
         }
+
         if let Some((ended, sent)) = self.traces.as_deref().map(Traces::counts) {
             let help = "Trace spans that have ended on this member.";
             self.registry.counter("balsa_spans_total", help, &[]).absolute(ended);
             let help = "Spans accepted by the collector. The rest are queued or lost.";
             self.registry.counter("balsa_spans_sent_total", help, &[]).absolute(sent);
         }
+
         if let Some(count) = self.lost_log_lines {
             let help = "Log lines that were dropped because their output did not accept them.";
             self.registry.counter("balsa_log_lines_lost_total", help, &[]).absolute(count());
         }
+
         let help = "The auth revision, which increases with every change to users or roles.";
         let revision = self.registry.gauge("etcd_debugging_auth_revision", help, &[]);
         revision.set(client.auth().status().revision as f64);
+
         match client.cluster().format_versions() {
             Ok(versions) => gauges::set_format_versions(&self.registry, versions),
             Err(error) => tracing::warn!(%error, "failed to read the format versions"),
         }
         gauges::set_activity(&self.registry, &client.maintenance().activity());
+
         let own = client.header().member;
         let connections = client.peer_connections();
         let mut known = self.known_peers.lock().unwrap_or_else(PoisonError::into_inner);
         gauges::set_peers(&self.registry, own, &mut known, &connections);
+
         gauges::set_memory(&self.registry, client.memory_limit(), client.pools());
         self.render_status(&client.maintenance().status())
     }
@@ -461,15 +470,18 @@ impl Registry {
         let builder = PrometheusBuilder::new();
         let seconds = Matcher::Suffix("_seconds".to_owned());
         let lease_ttls = Matcher::Full(LEASE_TTLS.to_owned());
+
         let powers: Vec<f64> = (0..LEASE_TTL_BUCKETS).map(|power| 2_f64.powi(power)).collect();
         let compactions = Matcher::Full(operations::COMPACTION_MILLISECONDS.to_owned());
         // As in etcd, these double from 100 ms to 14 minutes.
         let milliseconds: Vec<f64> = powers[..14].iter().map(|power| 100.0 * power).collect();
+
         let builder = builder
             .set_buckets_for_metric(seconds, &SECONDS)
             .and_then(|builder| builder.set_buckets_for_metric(compactions, &milliseconds))
             .and_then(|builder| builder.set_buckets_for_metric(lease_ttls, &powers))
             .expect("the bucket lists are not empty");
+
         let recorder = builder.build_recorder();
         let handle = recorder.handle();
         Registry { recorder, handle }

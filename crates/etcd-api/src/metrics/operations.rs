@@ -36,6 +36,7 @@ impl Operations {
     pub fn new(registry: &Registry, extensive: bool) -> Operations {
         let seconds = |name, help| registry.seconds(name, help, &[]);
         let success = || ("success", "true".to_owned());
+
         let range = || {
             let help = "The time to read a range, without the time in queues.";
             registry.seconds("etcd_server_range_duration_seconds", help, &[success()])
@@ -45,6 +46,7 @@ impl Operations {
             let labels = [("op", operation.to_owned()), success(), ("version", "v3".to_owned())];
             registry.seconds("etcd_server_apply_duration_seconds", help, &labels)
         };
+
         Operations {
             hashes: seconds("etcd_mvcc_hash_duration_seconds", "The time to hash the state."),
             history_hashes: seconds(

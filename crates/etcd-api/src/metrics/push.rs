@@ -33,21 +33,26 @@ pub async fn push_metrics(
 ) {
     let mut service = MetricsServiceClient::new(collector.connect());
     let failures = FailureLog::new("metrics", &collector);
+
     let resource = collector.resource();
     let attributes = resource.iter().map(|(key, value)| attribute(key.as_str(), &value.as_str()));
     let resource = Resource { attributes: attributes.collect(), ..Default::default() };
     let scope = InstrumentationScope { name: "balsa".to_owned(), ..Default::default() };
+
     let start = nanos(SystemTime::now() - metrics.age());
     let mut timer = tokio::time::interval(interval.max(Duration::from_millis(1)));
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     loop {
         timer.tick().await;
         let metrics = convert(&metrics.render(&client), start, nanos(SystemTime::now()));
+
         let metrics = ScopeMetrics { scope: Some(scope.clone()), metrics, ..Default::default() };
         let resource = Some(resource.clone());
         let scope_metrics = vec![metrics];
         let resource_metrics =
             vec![ResourceMetrics { resource, scope_metrics, ..Default::default() }];
+
         let export = service.export(ExportMetricsServiceRequest { resource_metrics });
         let late = |_| Err(Status::deadline_exceeded("timed out"));
         let error = match timeout(EXPORT_TIMEOUT, export).await.unwrap_or_else(late) {
@@ -59,6 +64,7 @@ pub async fn push_metrics(
                 Some(causes.last().map_or(status.message().to_owned(), ToString::to_string))
             }
         };
+
         failures.record(error);
     }
 }
@@ -69,6 +75,7 @@ fn convert(text: &str, start: u64, now: u64) -> Vec<Metric> {
     let aggregation_temporality = AggregationTemporality::Cumulative.into();
     let mut metrics = Vec::<Metric>::new();
     let mut helps = BTreeMap::new();
+
     for line in text.lines() {
         if let Some((name, help)) = line.strip_prefix("# HELP ").and_then(|it| it.split_once(' ')) {
             helps.insert(name, help);
@@ -84,6 +91,7 @@ fn convert(text: &str, start: u64, now: u64) -> Vec<Metric> {
                 }
                 _ => Data::Gauge(Gauge::default()),
             };
+
             let description = helps.remove(name).unwrap_or("").to_owned();
             let name = name.to_owned();
             metrics.push(Metric { name, description, data: Some(data), ..Metric::default() });
@@ -110,8 +118,10 @@ impl Sample<'_> {
     fn parse(line: &str) -> Option<Sample<'_>> {
         let (series, value) = line.rsplit_once(' ')?;
         let (name, labels) = series.split_once('{').unwrap_or((series, ""));
+
         let mut attributes = Vec::new();
         let mut bound = None;
+
         // None of our label values contains a quote.
         for label in labels.trim_end_matches("\"}").split("\",") {
             match label.split_once("=\"") {
@@ -126,6 +136,7 @@ impl Sample<'_> {
     /// The samples of a histogram come in this order: its buckets, its sum, its count.
     fn add_to(self, data: &mut Data, start_time_unix_nano: u64, time_unix_nano: u64) {
         let Sample { name, attributes, bound, value } = self;
+
         match data {
             Data::Gauge(Gauge { data_points }) | Data::Sum(Sum { data_points, .. }) => {
                 data_points.push(NumberDataPoint {
@@ -145,6 +156,7 @@ impl Sample<'_> {
                         ..HistogramDataPoint::default()
                     });
                 }
+
                 let point = data_points.last_mut().expect("a data point was just pushed");
                 if let Some(bound) = bound {
                     // Prometheus buckets are cumulative, OTLP buckets are not.

@@ -64,6 +64,7 @@ impl Traces {
     pub fn start(collector: &Collector, per_million: u32) -> Result<Arc<Traces>, String> {
         let builder = opentelemetry_otlp::SpanExporter::builder().with_tonic();
         let otlp = builder.with_channel(collector.connect()).build();
+
         let sent = Arc::default();
         let exporter = Exporter {
             otlp: otlp.map_err(|error| error.to_string())?,
@@ -71,16 +72,19 @@ impl Traces {
             sent: Arc::clone(&sent),
             failures: FailureLog::new("traces", collector),
         };
+
         let batches = BatchConfigBuilder::default()
             .with_max_queue_size(QUEUE_SPANS)
             .with_scheduled_delay(SEND_INTERVAL);
         let processor = BatchSpanProcessor::builder(exporter).with_batch_config(batches.build());
+
         let share = Sampler::TraceIdRatioBased(f64::from(per_million) / 1e6);
         let provider = SdkTracerProvider::builder()
             .with_span_processor(processor.build())
             .with_sampler(Sampler::ParentBased(Box::new(share)))
             .with_resource(collector.resource())
             .build();
+
         tracing::info!(address = %collector.address.0, per_million, "distributed tracing enabled");
         let tracer = provider.tracer("balsa");
         let propagator = TraceContextPropagator::new();
@@ -108,12 +112,15 @@ impl Traces {
         headers: &HeaderMap,
     ) -> Option<CallSpan> {
         let parent = self.propagator.extract_with_context(&Context::new(), &Headers(headers));
+
         let builder = SpanBuilder::from_name("").with_kind(SpanKind::Server);
         let start = SystemTime::now();
         let mut span = builder.with_start_time(start).start_with_context(&self.tracer, &parent);
+
         if !span.span_context().is_sampled() {
             return None;
         }
+
         let name = path.trim_start_matches('/');
         let (service, method) = name.split_once('/').unwrap_or_default();
         span.update_name(name.to_owned());
@@ -122,6 +129,7 @@ impl Traces {
             KeyValue::new("rpc.service", service.to_owned()),
             KeyValue::new("rpc.method", method.to_owned()),
         ]);
+
         let context = TraceContext {
             trace_id: u128::from_be_bytes(span.span_context().trace_id().to_bytes()),
             span_id: u64::from_be_bytes(span.span_context().span_id().to_bytes()),
@@ -138,10 +146,12 @@ impl Traces {
     /// Queues a span for the collector.
     pub(crate) fn record(&self, span: &Span) {
         let TraceContext { trace_id, span_id } = span.parent;
+
         let flags = TraceFlags::SAMPLED;
         let state = TraceState::NONE;
         let parent = SpanContext::new(trace_id.into(), span_id.into(), flags, false, state);
         let parent = Context::new().with_remote_span_context(parent);
+
         let mut builder = SpanBuilder::from_name(span.name).with_start_time(span.start);
         if let Some(entry) = span.entry {
             builder = builder.with_attributes([
@@ -149,6 +159,7 @@ impl Traces {
                 KeyValue::new("raft.index", entry.index.0.cast_signed()),
             ]);
         }
+
         self.ended.fetch_add(1, Ordering::Relaxed);
         let mut started = builder.start_with_context(&self.tracer, &parent);
         if let Some(error) = span.error {
@@ -172,12 +183,14 @@ impl CallSpan {
     /// Ends the span with the status of the call.
     pub fn end(mut self, code: Code) {
         let now = SystemTime::now();
+
         let admission = self.trace.first_request().map(|end| ("admission", self.start, end));
         let response = self.trace.last_response().map(|start| ("answer", start, now));
         for (name, start, end) in admission.into_iter().chain(response) {
             let parent = self.context;
             self.traces.record(&Span { name, parent, start, end, entry: None, error: None });
         }
+
         self.span.set_attribute(KeyValue::new("rpc.grpc.status_code", code as i64));
         // By OpenTelemetry's conventions, only these codes are server errors.
         if let Code::Unknown
@@ -189,6 +202,7 @@ impl CallSpan {
         {
             self.span.set_status(Status::error(format!("{code:?}")));
         }
+
         self.traces.ended.fetch_add(1, Ordering::Relaxed);
         self.span.end_with_timestamp(now);
     }
@@ -227,6 +241,7 @@ impl SpanExporter for Exporter {
             result = self.otlp.export(batch) => result,
             _ = AbortOnDropHandle::new(timer) => Err(OTelSdkError::Timeout(EXPORT_TIMEOUT)),
         };
+
         if result.is_ok() {
             self.sent.fetch_add(spans, Ordering::Relaxed);
         }

@@ -107,6 +107,7 @@ impl Auth for AuthService {
             }
             _ => Some(self.hash(&password, &hashed_password).await.map_err(status::of_error)?),
         };
+
         let header = self.change(&request, AuthChange::AddUser { user, password_hash }).await?;
         Ok(Response::new(wire::AuthUserAddResponse { header }))
     }

@@ -21,14 +21,17 @@ pub async fn list(
 ) -> Result<wire::ListResponse, Status> {
     let wire::ListRequest { prefix, start, limit, revision, serializable } = request;
     context.describe(&KeyRange::prefix(prefix.clone()));
+
     let cursor = Cursor { start, limit: page_size(limit), revision };
     let served = context.client.serve_level(prefix, cursor, consistency(serializable)).await;
     let BrowsePage { page, revision, oldest_revision } =
         context.hold(served.map_err(status::of_error)?);
+
     let children = page.children.into_iter().map(|(key, child)| match child {
         Child::Key(info) => wire::Child { key, keys: 0, version: Some(version(info)) },
         Child::Directory { keys } => wire::Child { key, keys, version: None },
     });
+
     Ok(wire::ListResponse {
         revision,
         oldest_revision,
@@ -47,12 +50,15 @@ pub async fn search(
         let message = format!("the text of a search must have 1 to {MAX_TEXT_BYTES} bytes");
         return Err(Status::invalid_argument(message));
     }
+
     context.describe(&KeyRange::prefix(prefix.clone()));
     let query = Query { text, in_values, ignore_case };
     let cursor = Cursor { start, limit: page_size(request.limit), revision };
+
     let served =
         context.client.serve_search(prefix, query, cursor, consistency(request.serializable));
     let BrowsePage { page, revision, .. } = context.hold(served.await.map_err(status::of_error)?);
+
     let matches = page.matches.into_iter().map(|Match { key, version: info, excerpt }| {
         wire::Match { key, version: Some(version(info)), excerpt }
     });
@@ -71,10 +77,12 @@ pub async fn history(
 ) -> Result<wire::HistoryResponse, Status> {
     let wire::HistoryRequest { key, limit, revision, serializable } = request;
     context.describe(&KeyRange::single(key.clone()));
+
     let served =
         context.client.serve_history(key, revision, page_size(limit), consistency(serializable));
     let BrowsePage { page, revision, oldest_revision } =
         context.hold(served.await.map_err(status::of_error)?);
+
     Ok(wire::HistoryResponse {
         revision,
         oldest_revision,

@@ -49,12 +49,14 @@ impl Cluster for ClusterService {
     ) -> Result<Response<wire::MemberAddResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let wire::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
+
         let (member, members) = context
             .client
             .cluster()
             .member_add(peer_ur_ls, is_learner)
             .await
             .map_err(status::of_error)?;
+
         Ok(Response::new(wire::MemberAddResponse {
             header: Some(context.header(0)),
             member: Some(convert::member(member)),

@@ -34,9 +34,11 @@ impl Kv for KvService {
     ) -> Result<Response<wire::RangeResponse>, Status> {
         let context =
             self.context.admit(&request, OnLearner::for_read(request.get_ref().serializable))?;
+
         let consistency = consistency(request.get_ref().serializable);
         let range = requests::range(request.into_inner()).map_err(status::of_kv_error)?;
         context.describe(&range.range);
+
         if range.is_list() && !context.call.is_json() {
             // Boxed, so that gets do not pay for the size of this future.
             return Box::pin(list::serve(context, range, consistency)).await;
@@ -45,6 +47,7 @@ impl Kv for KvService {
         let served = context.client.serve_range(range, consistency).await;
         let result = context.executed(Execution::Range, served.map_err(status::of_error)?);
         context.metrics.count_range();
+
         let header = context.header(result.revision);
         Ok(Response::new(convert::range_response(result, header)))
     }

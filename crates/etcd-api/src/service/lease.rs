@@ -39,9 +39,11 @@ impl Lease for LeaseService {
     ) -> Result<Response<wire::LeaseGrantResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let request = requests::grant_lease(request.get_ref());
+
         let granted = context.client.grant_lease_with(request).await;
         let granted = granted.map_err(|error| context.write_error(error))?;
         context.metrics.count_lease(granted.ttl_seconds);
+
         Ok(Response::new(wire::LeaseGrantResponse {
             header: Some(context.header(granted.revision)),
             id: granted.lease,
@@ -65,6 +67,7 @@ impl Lease for LeaseService {
         request: Request<Streaming<wire::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
+
         let memory = context.call.connection.accounts.calls.empty_permit();
         let keep_alive = KeepAlive {
             memory,
@@ -74,6 +77,7 @@ impl Lease for LeaseService {
             outcome: None,
             context,
         };
+
         let batches = stream::try_unfold(keep_alive, async |mut keep_alive| {
             let batch = keep_alive.next().await?;
             Ok::<_, Status>(batch.map(|batch| (stream::iter(batch).map(Ok), keep_alive)))
@@ -87,9 +91,11 @@ impl Lease for LeaseService {
     ) -> Result<Response<wire::LeaseTimeToLiveResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let wire::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
+
         let client = &context.client;
         let time = client.lease_time(id).await.map_err(status::of_error)?;
         let mut found = time.map(|time| (time, Vec::new()));
+
         if let Some((time, _)) = found
             && keys
         {
@@ -98,6 +104,7 @@ impl Lease for LeaseService {
             let served = client.serve_lease_keys(id).await.map_err(status::of_error)?;
             found = context.hold(served).map(|keys| (time, keys));
         }
+
         let header = Some(context.header(client.revision()));
         let response = match found {
             Some((time, keys)) => wire::LeaseTimeToLiveResponse {
@@ -155,6 +162,7 @@ impl KeepAlive {
         let mut has_room = |count: usize| {
             memory.try_resize(memory.amount().max(count as u64 / BLOCK_RENEWALS * BLOCK_BYTES))
         };
+
         let renew = async {
             while outcome.is_none() && !renewals.is_full() && has_room(renewals.len()) {
                 let request = if renewals.is_empty() {
@@ -170,18 +178,22 @@ impl KeepAlive {
                     None => break,
                 };
             }
+
             if renewals.is_empty() {
                 return outcome.take().unwrap_or(Ok(())).map(|()| None);
             }
+
             // As in etcd, the header has the revision from before the renewal. At that revision,
             // the lease still exists.
             let header = Some(context.header(context.client.revision()));
             let renewed = renewals.send().await.map_err(status::of_error)?.into_iter();
+
             let ttls = renewed.map(|(id, time)| (id, time.map_or(0, |time| seconds(time.ttl))));
             Ok(Some(
                 ttls.map(|(id, ttl)| wire::LeaseKeepAliveResponse { header, id, ttl }).collect(),
             ))
         };
+
         tokio::select! {
             status = end => Err(status),
             batch = renew => batch,

@@ -35,6 +35,7 @@ pub async fn serve(
     context.metrics.count_range();
 
     let header = context.header(first.revision);
+
     let first = convert::range_response(first, header);
     let Some(rest) = rest else { return Ok(Response::new(first)) };
 
@@ -52,6 +53,7 @@ pub async fn serve(
                 None => Ok(None),
             },
         );
+
     Ok(response_in_parts(stream::iter([Ok(first)]).chain(others)))
 }
 

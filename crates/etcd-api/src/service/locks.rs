@@ -51,6 +51,7 @@ impl Lock for LockService {
         let end = context.end_of_stream(request.metadata());
         let LockRequest { name, lease } = request.into_inner();
         let lease = lease_or_new(&context.client, lease).await?;
+
         let client = &context.client;
         let (lock_key, revision) = tokio::select! {
             acquired = client.acquire_lock(&name, lease, Bytes::new()) => {
@@ -58,6 +59,7 @@ impl Lock for LockService {
             }
             status = end => return Err(status),
         };
+
         let header = Some(context.header(revision));
         Ok(Response::new(LockResponse { header, key: lock_key.key }))
     }
@@ -95,12 +97,14 @@ impl Election for LockService {
         let end = context.end_of_stream(request.metadata());
         let wire::CampaignRequest { name, lease, value } = request.into_inner();
         let lease = lease_or_new(&context.client, lease).await?;
+
         let (lock_key, _) = tokio::select! {
             acquired = context.client.acquire_lock(&name, lease, value) => {
                 acquired.map_err(of_lock_error)?
             }
             status = end => return Err(status),
         };
+
         let header = Some(context.header(lock_key.revision));
         let LockKey { key, create_revision: rev, .. } = lock_key;
         let leader = Some(wire::LeaderKey { name, key, rev, lease });
@@ -139,6 +143,7 @@ impl Election for LockService {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let end = context.end_of_stream(request.metadata());
         let observer = context.client.observe(request.into_inner().name);
+
         let next =
             async |(context, mut observer, mut end): (CallContext, ElectionObserver, StreamEnd)| {
                 let (revision, elected) = tokio::select! {
@@ -149,6 +154,7 @@ impl Election for LockService {
                 let kv = Some(convert::key_value(elected));
                 Ok(Some((wire::LeaderResponse { header, kv }, (context, observer, end))))
             };
+
         Ok(stream_response(stream::try_unfold((context, observer, end), next)))
     }
 

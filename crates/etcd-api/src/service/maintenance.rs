@@ -41,6 +41,7 @@ impl MaintenanceService {
         let action = AlarmAction::try_from(request.action);
         let action = action.map_err(|_| Status::invalid_argument("unknown alarm action"))?;
         let alarm = requests::alarm_of(request);
+
         if action == AlarmAction::Get {
             client.authorize(&[], "").await.map_err(status::of_error)?;
             let mut alarms = client
@@ -51,6 +52,7 @@ impl MaintenanceService {
             alarms.retain(|found| alarm.is_none_or(|requested| requested.kind == found.kind));
             return Ok(alarms);
         }
+
         // As in etcd, a request without an alarm does nothing.
         let Some(alarm) = alarm else {
             return client
@@ -59,6 +61,7 @@ impl MaintenanceService {
                 .map(|()| Vec::new())
                 .map_err(status::of_error);
         };
+
         let has_effect = match action {
             AlarmAction::Deactivate => client.maintenance().clear_alarm(alarm).await,
             _ => client.maintenance().raise_alarm(alarm).await.map(|()| true),
@@ -99,6 +102,7 @@ impl Maintenance for MaintenanceService {
         request: Request<wire::HashKvRequest>,
     ) -> Result<Response<wire::HashKvResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
+
         let start = Instant::now();
         let hash = context
             .client
@@ -107,6 +111,7 @@ impl Maintenance for MaintenanceService {
             .await
             .map_err(status::of_error)?;
         context.metrics.operations().history_hashes.record(start.elapsed());
+
         Ok(Response::new(wire::HashKvResponse {
             header: Some(context.header(hash.revision)),
             hash: hash.hash,
@@ -151,6 +156,7 @@ impl Maintenance for MaintenanceService {
             .backup()
             .await
             .map_err(status::of_error)?;
+
         let timer = (Instant::now(), self.context.metrics.operations().backups.clone());
         let chunks = stream::try_unfold((backup, timer), async |(mut backup, timer)| {
             let Some(blob) = backup.next().await.map_err(status::of_error)? else {
@@ -164,6 +170,7 @@ impl Maintenance for MaintenanceService {
             let chunk = wire::SnapshotResponse { header: None, remaining_bytes, blob, version };
             Ok(Some((chunk, (backup, timer))))
         });
+
         Ok(Response::new(Box::pin(chunks)))
     }
 
@@ -199,10 +206,12 @@ fn quota(status: &NodeStatus) -> i64 {
 fn status_response(status: &NodeStatus, header: wire::ResponseHeader) -> wire::StatusResponse {
     let bytes = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
     let no_leader = status.leader.is_none().then(|| status::message(&Error::NoLeader));
+
     let alarms = status.alarms.iter();
     let alarms = alarms.map(|alarm| format!("memberID:{:x} alarm:{} ", alarm.member, alarm.kind));
     let no_space = status.lacks_space_for_snapshot.then(|| NO_SPACE_FOR_SNAPSHOT.to_owned());
     let errors = no_leader.into_iter().chain(alarms).chain(no_space).collect();
+
     wire::StatusResponse {
         header: Some(header),
         version: crate::version::API_VERSION.to_owned(),

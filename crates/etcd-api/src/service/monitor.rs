@@ -70,10 +70,12 @@ struct Space {
 impl MonitorService {
     pub fn new(context: Arc<Context>) -> MonitorService {
         let metrics = Arc::clone(&context.metrics);
+
         let encode = move |client: &Backend| {
             Bytes::from(member_status(&client.maintenance().status(), &metrics).encode_to_vec())
         };
         context.client.report_status(encode);
+
         MonitorService {
             context,
             writes: Mutex::default(),
@@ -89,6 +91,7 @@ impl MonitorService {
             Err(failure) => (None, failure),
         };
         let own = alarms.iter().filter(|alarm| alarm.member == member.id);
+
         wire::Member {
             id: member.id.0,
             name: member.name,
@@ -120,10 +123,12 @@ impl MonitorService {
         {
             return Ok(Arc::clone(writes));
         }
+
         let read =
             |view: &KvView| view.recent_writes().map_err(|error| Error::Storage(error.to_string()));
         let writes = self.context.client.read_latest(read).await?;
         let writes = Arc::new(writes);
+
         *last = Some((Instant::now(), Arc::clone(&writes)));
         Ok(writes)
     }
@@ -134,6 +139,7 @@ impl MonitorService {
         let is_recent = result.borrow().as_ref().is_some_and(|space| {
             space.counted.elapsed() < SPACE_AGE.max(space.took * SPACE_AGE_FACTOR)
         });
+
         if !is_recent && let Ok(counting) = Arc::clone(&self.counting).try_lock_owned() {
             let client = self.context.client.clone();
             let space = self.space.clone();
@@ -145,6 +151,7 @@ impl MonitorService {
                 drop(counting);
             });
         }
+
         if !is_recent {
             // On a timeout, a later request gets the result.
             let _ = timeout(SPACE_WAIT, result.changed()).await;
@@ -159,6 +166,7 @@ async fn count_space(client: &Backend) -> Result<Space, Error> {
     let start_time = Instant::now();
     let mut counter = PrefixCounter::default();
     let mut next = Some(Bytes::new());
+
     while let Some(start) = next {
         let batch_began = Instant::now();
         let read = move |view: &KvView| {
@@ -170,6 +178,7 @@ async fn count_space(client: &Backend) -> Result<Space, Error> {
             sleep(batch_began.elapsed()).await;
         }
     }
+
     Ok(Space { summary: counter.finish(), counted: Instant::now(), took: start_time.elapsed() })
 }
 
@@ -182,6 +191,7 @@ impl Monitor for MonitorService {
         let context = self.context.admit(&request, OnLearner::Serve)?;
         let client = &context.client;
         client.authorize(&[], "").await.map_err(status::of_error)?;
+
         let members =
             client.cluster().members(Consistency::Serializable).await.map_err(status::of_error)?;
         let alarms = client
@@ -189,14 +199,17 @@ impl Monitor for MonitorService {
             .alarms(Consistency::Serializable)
             .await
             .map_err(status::of_error)?;
+
         let members = members.into_iter().map(|member| self.member(member, &alarms));
         let mut members = join_all(members).await;
+
         let is_root = client.is_root();
         if !is_root {
             for status in members.iter_mut().filter_map(|member| member.status.as_mut()) {
                 (status.clients, status.keys) = Default::default();
             }
         }
+
         let header = client.header();
         Ok(Response::new(wire::MembersResponse {
             members,
@@ -217,9 +230,11 @@ impl Monitor for MonitorService {
             .authorize(&[RequiredPermission::Root], "")
             .await
             .map_err(status::of_error)?;
+
         let depth = request.get_ref().depth.max(1) as usize;
         let (space, writes) = tokio::join!(self.space(), self.recent_writes());
         let writes = writes.map_err(status::of_error)?;
+
         let space = space.map(|space| wire::Space {
             bytes: space.summary.total().amount,
             keys: space.summary.total().keys,
@@ -232,6 +247,7 @@ impl Monitor for MonitorService {
             last_revision: writes.last_revision,
             prefixes: prefixes(&writes.summary, depth),
         };
+
         Ok(Response::new(wire::PrefixesResponse { space, writes: Some(writes) }))
     }
 
@@ -284,12 +300,14 @@ fn prefixes(summary: &PrefixSummary, depth: usize) -> Vec<wire::Prefix> {
 
 fn member_status(status: &NodeStatus, metrics: &Metrics) -> wire::MemberStatus {
     let (received_bytes, sent_bytes) = metrics.client_bytes().read();
+
     let role = match status.role {
         RoleName::Follower => Role::Follower,
         RoleName::PreCandidate | RoleName::Candidate => Role::Candidate,
         RoleName::Leader => Role::Leader,
         RoleName::Learner => Role::Learner,
     };
+
     wire::MemberStatus {
         version: BALSA_VERSION.to_owned(),
         uptime_us: u64::try_from(metrics.age().as_micros()).unwrap_or(u64::MAX),

@@ -50,6 +50,7 @@ fn check(request: &RangeRequest) -> Result<(), Status> {
     if !is_order_supported {
         return Err(Status::unimplemented("RangeStream does not support custom sort orders"));
     }
+
     let filters = [
         request.min_mod_revision,
         request.max_mod_revision,
@@ -108,8 +109,10 @@ impl RangeChunks {
                 served => break self.context.hold(served.map_err(status::of_error)?),
             }
         };
+
         // Only the first read needs to be linearizable; the others use its revision.
         self.consistency = Consistency::Serializable;
+
         if !self.has_begun() {
             self.context.metrics.count_range();
             self.began_at = response.revision;
@@ -118,13 +121,16 @@ impl RangeChunks {
                 self.request.revision = response.revision;
             }
         }
+
         let keys = response.kvs.len() as i64;
         self.sent += keys;
         self.left -= keys;
+
         let is_last = self.request.count_only || !response.more || self.left <= 0;
         if !is_last {
             self.advance(&response);
         }
+
         let chunk = wire::RangeResponse {
             header: is_last.then(|| self.context.header(self.began_at)),
             more: is_last && response.more,

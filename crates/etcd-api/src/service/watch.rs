@@ -47,9 +47,11 @@ impl Watch for WatchService {
         request: Request<Streaming<wire::WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
+
         let interval = with_jitter(context.watch_progress_interval);
         let mut progress = interval_at(Instant::now() + interval, interval);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         Ok(stream_response(Responses {
             end: context.end_of_stream(request.metadata()),
             watches: context.client.watch_stream(),
@@ -105,13 +107,16 @@ impl Stream for Responses {
         context: &mut task::Context<'_>,
     ) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
+
         loop {
             if let Some(response) = this.take_response() {
                 return Poll::Ready(Some(Ok(response)));
             }
+
             if let Poll::Ready(status) = this.end.as_mut().poll(context) {
                 return Poll::Ready(Some(Err(status)));
             }
+
             let request = this.requests.as_mut().map(|it| Pin::new(it).poll_next(context));
             match request {
                 Some(Poll::Ready(Some(request))) => {
@@ -121,6 +126,7 @@ impl Stream for Responses {
                 Some(Poll::Ready(None)) => this.requests = None,
                 Some(Poll::Pending) | None => {}
             }
+
             if let Poll::Ready(update) = this.watches.poll(context) {
                 match update {
                     Ok(StreamItem::Update(update, memory)) => {
@@ -151,11 +157,13 @@ impl Responses {
     /// Takes the next response, and leaves its permits with the call.
     fn take_response(&mut self) -> Option<wire::WatchResponse> {
         let response = self.responses.pop_front()?;
+
         let call = &self.context.call;
         match self.memory.first_mut() {
             Some(all) if response.fragment => call.hold(all.split(response.encoded_len() as u64)),
             _ => self.memory.drain(..).for_each(|permit| call.hold(permit)),
         }
+
         if response.created || response.canceled {
             let watchers = self.watches.watchers.ranges().len() as u64;
             call.connection.watches.add(watchers);
@@ -196,6 +204,7 @@ impl Responses {
         let is_fragmented = request.fragment;
         let starts_now = request.start_revision == 0;
         let latest = self.context.client.revision();
+
         let response = match self.watches.add(id, requests::watch(request)) {
             Ok(id) => {
                 // A client that reconnects resumes after this revision.
@@ -269,11 +278,14 @@ fn fragments(mut response: wire::WatchResponse, max_bytes: usize) -> Vec<wire::W
     if response.encoded_len() < max_bytes {
         return vec![response];
     }
+
     let events = std::mem::take(&mut response.events);
     response.fragment = true;
     let empty_bytes = response.encoded_len();
+
     let mut fragments = vec![response.clone()];
     let mut bytes = empty_bytes;
+
     for event in events {
         let event_bytes = event.encoded_len();
         // Each event has a tag of one byte and its length.
@@ -285,6 +297,7 @@ fn fragments(mut response: wire::WatchResponse, max_bytes: usize) -> Vec<wire::W
         fragments.last_mut().expect("there is at least one fragment").events.push(event);
         bytes += added;
     }
+
     fragments.last_mut().expect("there is at least one fragment").fragment = false;
     fragments
 }

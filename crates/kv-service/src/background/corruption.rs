@@ -70,6 +70,7 @@ impl CorruptionChecks {
 async fn check_regularly(node: Arc<Inner>, interval: Duration, is_for_compactions: bool) {
     // The last compaction after which the members were compared.
     let mut checked = -1;
+
     while !node.replica.has_ended() {
         tokio::time::sleep(interval).await;
         let compacted = node.reader.view().compact_revision();
@@ -90,10 +91,12 @@ async fn compare(node: &Arc<Inner>) -> Result<(), Error> {
     let membership = node.replica.status().membership;
     let member = node.replica.member;
     let revision = view.revision();
+
     let others =
         request_hashes(&node.runtime, &node.peers(), &membership, member, &view, HASH_TIMEOUT);
     let own = node.hash_view(view, revision).await?;
     let hashes = hashes(member, own, others).await;
+
     for member in corrupt(&hashes) {
         let found = hashes.iter().filter_map(|(id, hash)| Some(format!("{id:x}={:x}", (*hash)?)));
         let found = found.collect::<Vec<_>>().join(",");
@@ -104,6 +107,7 @@ async fn compare(node: &Arc<Inner>) -> Result<(), Error> {
             Client::of_node(Arc::clone(node)).maintenance().raise_alarm(alarm).await?;
         }
     }
+
     let members = hashes.len();
     let compared = hashes.values().flatten().count();
     tracing::info!(revision, members, compared, "finished peer corruption check");
@@ -146,10 +150,12 @@ async fn compare_at_start(
 ) -> Result<Option<Inconsistent>, StartError> {
     let membership = view.membership()?;
     let revision = view.revision();
+
     // A new member has no data yet.
     if revision <= 1 || membership.members.len() < 2 {
         return Ok(None);
     }
+
     tracing::info!(revision, "starting initial corruption check");
     let handle = runtime.handle();
     let others = request_hashes(&handle, &client, &membership, member, &view, START_TIMEOUT);
@@ -158,10 +164,12 @@ async fn compare_at_start(
         hash => Ok(hash.expect("the revision is that of the view")),
     };
     let hashes = hashes(member, runtime.blocking(hash).await?, others).await;
+
     let corrupt = corrupt(&hashes);
     if corrupt.contains(&member) || corrupt.contains(&UNKNOWN) {
         return Ok(Some(Inconsistent { member, revision }));
     }
+
     let members = hashes.len();
     let compared = hashes.values().flatten().count();
     if compared > 1 {
@@ -189,6 +197,7 @@ pub async fn hash(node: &Inner, request: HashRequest) -> Result<DataHash, Error>
         }
         tokio::time::sleep(RETRY_BACKOFF).await;
     };
+
     // If this member has applied the entry but is at a lower revision, it has lost writes. It then
     // hashes what it has, and the hash differs.
     let revision = request.revision.min(view.revision());
@@ -236,6 +245,7 @@ async fn hashes(member: NodeId, own: HashKv, mut others: Responses) -> Hashes {
         }
         hashes.insert(member, hash.ok());
     }
+
     hashes
 }
 
@@ -251,9 +261,11 @@ fn corrupt(hashes: &Hashes) -> Vec<NodeId> {
             members.entry(*hash).or_default().push(*member);
         }
     }
+
     if members.len() < 2 {
         return Vec::new();
     }
+
     let is_majority = |members: &Vec<NodeId>| members.len() > hashes.len() / 2;
     if !members.values().any(is_majority) {
         return vec![UNKNOWN];

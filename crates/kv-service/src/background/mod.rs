@@ -32,6 +32,7 @@ pub async fn publish(client: Client, attributes: MemberAttributes) {
             }
         }
     }
+
     tracing::info!(name = attributes.name, "name and client URLs are published");
 }
 
@@ -40,8 +41,10 @@ pub async fn compact_automatically(client: Client, reader: KvReader, setting: Au
     let replica = client.cluster().replica();
     let start = Instant::now();
     let mut compactor = Compactor::new(setting);
+
     while !replica.has_ended() {
         let now = Time(0).after(start.elapsed());
+
         let is_leader = replica.leadership().borrow().role == RoleName::Leader;
         let request = compactor.run(now, &reader.view(), is_leader);
         if let Some(CompactRequest { revision }) = request {
@@ -55,6 +58,7 @@ pub async fn compact_automatically(client: Client, reader: KvReader, setting: Au
                 }
             }
         }
+
         tokio::time::sleep(compactor.run_interval()).await;
     }
 }

@@ -35,6 +35,7 @@ pub async fn keep_alarm(client: Client) {
     let mut offers = 0;
     let mut proposal: Option<JoinHandle<_>> = None;
     let mut size_current_at = Instant::now();
+
     while !inner.replica.has_ended() {
         let report = *reports.borrow_and_update();
         let needs = inner.store.space_needs();
@@ -49,6 +50,7 @@ pub async fn keep_alarm(client: Client) {
         if buffered <= state_bytes / 4 {
             size_current_at = Instant::now();
         }
+
         let may_exceed_quota = state_bytes < quota && quota - state_bytes <= buffered;
         if (may_exceed_quota || size_current_at.elapsed() > MAX_SIZE_AGE)
             && report.has_room_for_flush()
@@ -64,6 +66,7 @@ pub async fn keep_alarm(client: Client) {
             report.level == SpaceLevel::Short || state_bytes >= quota
         };
         let is_offered = std::mem::replace(&mut offers, report.snapshot_offers) != offers;
+
         let request = alarm.run(&alarms, is_low, is_offered, inner.replica.status().last);
 
         // A proposal may hang while apply is stalled, and the limits must stay current meanwhile.
@@ -89,6 +92,7 @@ pub async fn defragment_when_short(client: Client) {
     let mut reports = inner.replica.space_reports();
     // The compact revision at the last attempt, and when to try again without another compaction.
     let mut last: Option<(i64, Instant)> = None;
+
     while reports.changed().await.is_ok() && !inner.replica.has_ended() {
         let view = inner.reader.view();
         let compacted = view.compact_revision();

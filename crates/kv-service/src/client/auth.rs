@@ -61,6 +61,7 @@ impl NodeAuth {
             changed: Arc::default(),
             catching_up: Semaphore::new(MAX_CATCHING_UP),
         };
+
         let tokens = Arc::clone(&auth.tokens);
         let changed = Arc::clone(&auth.changed);
         reader.observe_auth(move |event| match event {

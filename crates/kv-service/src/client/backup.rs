@@ -82,8 +82,10 @@ impl Maintenance<'_> {
         {
             tracing::warn!(%error, "the backup may lack the latest writes");
         }
+
         let view = self.client.inner.reader.view();
         self.client.authorize_on(&view, &[RequiredPermission::Root])?;
+
         let permit = Arc::clone(&self.client.inner.backups).try_acquire_owned();
         let permit = permit.map_err(|_| Error::TooManyRequests)?;
 
@@ -92,10 +94,12 @@ impl Maintenance<'_> {
         let is_simulated = self.client.inner.environment().is_simulated();
         let queue_length = if is_simulated { Semaphore::MAX_PERMITS } else { QUEUE_LENGTH };
         let (written, mut unsent) = mpsc::channel(queue_length);
+
         self.client.inner.bulk_threads.spawn_blocking(move || {
             write_backup(view, measured, &written);
             drop(permit);
         });
+
         // The thread has no timers. This task ends it by dropping `unsent`.
         let (sender, chunks) = mpsc::channel(2);
         let stopping = self.client.inner.stopping.clone();
@@ -107,6 +111,7 @@ impl Maintenance<'_> {
                 () = forward(&mut unsent, &sender, READER_TIMEOUT) => {}
             }
         });
+
         let remaining_bytes = size.await.map_err(|_| Error::Stopped)??;
         Ok(Backup { chunks, batch: Bytes::new(), remaining_bytes })
     }
@@ -122,18 +127,22 @@ fn write_backup(
         _ if chunks.is_closed() => Error::Stopped,
         error => Error::Storage(error.to_string()),
     };
+
     let revision = view.revision();
     let export = match Export::measure(view, &|| chunks.is_closed()) {
         Ok(export) => export,
         Err(error) => return drop(measured.send(Err(failed(error)))),
     };
+
     let bytes = export.size_bytes() + HASH_BYTES;
     drop(measured.send(Ok(bytes)));
+
     let sender = ChunkSender { chunks, hash: digest::Context::new(&SHA256) };
     let mut out = BufWriter::with_capacity(BATCH_BYTES, sender);
     let written = export.write(&mut out).and_then(|()| Ok(out.flush()?));
     let hash = out.into_parts().0.hash.finish();
     let last = written.map(|()| Bytes::copy_from_slice(hash.as_ref())).map_err(failed);
+
     match (last.is_ok(), send(chunks, last)) {
         (true, Ok(())) => tracing::info!(revision, bytes, "backup sent"),
         _ => tracing::warn!(revision, bytes, "backup not completed"),

@@ -58,10 +58,12 @@ impl Client {
         let done = done.map_err(|error| Error::Storage(error.to_string()))?;
 
         self.renew_snapshot().await;
+
         // Check the disk, so that puts are accepted again before this returns.
         inner.replica.check_space().await;
         let after_bytes = inner.store.size_bytes();
         tracing::info!(before_bytes, after_bytes, done, "defragmentation finished");
+
         match done {
             true => Ok(()),
             false if inner.replica.has_ended() => Err(Error::Stopped),

@@ -74,11 +74,13 @@ impl Client {
             let random = u64::from_le_bytes(self.inner.random_bytes()?);
             lease = (random >> 1).cast_signed();
         }
+
         // As in etcd. A client must be able to renew its lease after an election.
         let min_ttl_seconds = (self.election_timeout().as_secs_f64() * 1.5).ceil() as i64;
         let ttl_seconds = ttl_seconds.max(min_ttl_seconds);
         let request = GrantLeaseRequest { lease, ttl_seconds };
         check_grant(&request)?;
+
         match self.write(Operation::GrantLease(request)).await? {
             Response::GrantLease(response) => Ok(response),
             _ => unreachable!("the response to a grant is a grant response"),
@@ -216,12 +218,14 @@ impl Client {
         let granted = self.inner.environment().now();
         let GrantLeaseResponse { lease, ttl_seconds, .. } = self.grant_lease(ttl).await?;
         let ttl = Duration::from_secs(ttl_seconds.unsigned_abs());
+
         let (is_lost, lost) = watch::channel(false);
         let client = self.clone();
         let renewing = self.inner.runtime.spawn(async move {
             renew_until_lost(&client, lease, ttl, granted).await;
             is_lost.send_replace(true);
         });
+
         Ok(LeaseGuard {
             id: lease,
             client: Some(self.clone()),
@@ -283,10 +287,12 @@ async fn renew_until_lost(client: &Client, lease: i64, ttl: Duration, mut renewe
     loop {
         let left = ttl.saturating_sub(renewed.elapsed());
         tokio::time::sleep((ttl / 3).min(left / 2)).await;
+
         let left = ttl.saturating_sub(renewed.elapsed());
         if left < RETRY_BACKOFF {
             return;
         }
+
         let sent = Instant::now();
         match tokio::time::timeout(left, client.renew_lease(lease)).await {
             Ok(Ok(Some(_))) => renewed = sent,

@@ -100,6 +100,7 @@ impl Drop for DeleteOnDrop {
     fn drop(&mut self) {
         let Some(lock_key) = self.lock_key.take() else { return };
         let client = self.client.clone();
+
         self.client.inner.runtime.spawn(async move {
             // If this fails, the key is deleted when its lease expires.
             let is_unchanged = CompareOperand::ModRevision(lock_key.create_revision);
@@ -177,12 +178,14 @@ impl Client {
     ) -> Result<(LockKey, i64), Error> {
         let put = PutRequest { lease, ..PutRequest::new(key_of(name, lease), value) };
         let mut is_retry = false;
+
         loop {
             let (lock_key, mut created) = match self.enqueue(put.clone()).await {
                 Err(Error::Request(KvError::LeaseNotFound)) if is_retry => break,
                 enqueued => enqueued?,
             };
             self.wait_for_older(name, lock_key.create_revision).await?;
+
             // The lease may have ended in the meantime.
             let request = RangeRequest::new(KeyRange::single(lock_key.key.clone()));
             let mut response = self.range(request, Consistency::Linearizable).await?;
@@ -203,6 +206,7 @@ impl Client {
                     revision => return Ok((lock_key, revision?)),
                 },
             }
+
             is_retry = true;
         }
         Err(Error::LockLost)
@@ -215,9 +219,11 @@ impl Client {
             RangeRequest { keys_only: true, ..RangeRequest::new(KeyRange::single(key.clone())) };
         let create = only_if(created_in(&key, 0), RequestOp::Put(put));
         let request = TxnRequest { failure: vec![RequestOp::Range(read)], ..create };
+
         check_txn(&request, u64::MAX)?;
         let operation = Operation::Txn(request);
         let admitted = self.admit_write(&operation).await?;
+
         let client = self.clone();
         // If the caller is gone, the result is dropped, and the key is deleted.
         let enqueued = self.inner.runtime.spawn(Trace::continue_in(async move {
@@ -249,6 +255,7 @@ impl Client {
             };
             let response = self.range(request, Consistency::Linearizable).await?;
             let Some(older) = response.kvs.into_iter().next() else { return Ok(()) };
+
             let mut watch = self.watch(WatchRequest {
                 start_revision: response.revision + 1,
                 no_put: true,
@@ -347,12 +354,14 @@ impl ElectionObserver {
                         None => continue,
                     },
                 };
+
                 self.watch = Some(self.client.watch(WatchRequest {
                     start_revision: revision + 1,
                     ..KeyRange::single(elected.key.clone()).into()
                 })?);
                 return Ok((revision, elected));
             };
+
             match watch.next().await {
                 Some(Ok(event)) if event.kind == EventKind::Put => {
                     return Ok((event.kv.mod_revision, event.kv));

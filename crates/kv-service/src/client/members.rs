@@ -99,6 +99,7 @@ impl<'a> Cluster<'a> {
     /// [`Error`].
     pub async fn move_leader(self, to: NodeId) -> Result<(), Error> {
         self.client.authorize_root(&format!("make {to:x} the leader")).await?;
+
         let status = self.client.inner.replica.status();
         if status.role != RoleName::Leader {
             return Err(Error::NotLeader);
@@ -109,6 +110,7 @@ impl<'a> Cluster<'a> {
         if to == self.client.inner.replica.member {
             return Ok(());
         }
+
         let limit = self.client.inner.limits.timeout;
         match self.client.inner.replica.transfer_leadership(Some(to), limit).await {
             Ok(_) => Ok(()),
@@ -138,17 +140,20 @@ impl<'a> Cluster<'a> {
     pub async fn transfer_leadership(self, to: NodeId) -> Result<(), Error> {
         // The leader does not check the caller again; see `change`.
         self.client.ready().await?;
+
         let status = self.client.inner.replica.status();
         let leader = status.leader.filter(|leader| *leader != self.client.inner.replica.member);
         let Some(leader) = leader else {
             return self.move_leader(to).await;
         };
+
         self.client
             .authorize(&[RequiredPermission::Root], &format!("make {to:x} the leader"))
             .await?;
         if !status.membership.voters.contains(&to) {
             return Err(Error::BadTransferee);
         }
+
         let peers = self.client.inner.peers();
         let forwarded = peers.forward_transfer(leader, to, self.client.inner.limits.timeout);
         forwarded.await.map_err(|error| {
@@ -180,7 +185,9 @@ impl<'a> Cluster<'a> {
         if self.client.identity.caller != Caller::Node {
             self.client.ready().await?;
         }
+
         self.client.authorize(&[RequiredPermission::Root], &detail).await?;
+
         let changed = self.client.inner.replica.change(change).await;
         changed.map_err(|failure| match failure {
             ChangeFailure::Rejected(rejection) => Error::Members(rejection),
@@ -216,5 +223,6 @@ fn members(view: &KvView, membership: &Membership) -> Result<Vec<MemberStatus>, 
         let is_learner = membership.is_learner(id);
         MemberStatus { id, name, peer_urls: initial_member.peer_urls, client_urls, is_learner }
     };
+
     Ok(membership::members(membership).into_iter().map(status).collect())
 }

@@ -263,6 +263,7 @@ impl Client {
         let environment = node.handle.runtime.environment();
         let (leases, lease_queue) = Leases::new(settings.election_timeout, environment);
         let pools = Pools::for_cores(settings.memory_limit, environment.cores());
+
         let client = Client::of_node(Arc::new(Inner {
             replica: Arc::clone(&node.handle),
             auth: NodeAuth::new(settings.auth, &reader, environment),
@@ -454,6 +455,7 @@ impl Client {
         let Response::Compact(response) = self.write(operation).await? else {
             unreachable!("the response to a compaction is a compact response")
         };
+
         while physical && !self.inner.reader.view().is_compaction_finished() {
             if self.inner.replica.has_ended() {
                 return Err(Error::Stopped);
@@ -526,6 +528,7 @@ impl Client {
             }
             Ok(view.txn_within(&request, meter)?)
         };
+
         self.read_authorized(needs, read).await
     }
 
@@ -542,21 +545,25 @@ impl Client {
     /// Checks a write, and waits for its turn.
     async fn admit_write(&self, operation: &Operation) -> Result<AdmittedWrite, Error> {
         self.authorize_write(operation).await?;
+
         let rewritten_bytes = self.measure(operation).await?;
         let payload = codec::encode_as(&self.identity.caller, operation);
         if payload.len() > self.inner.limits.request_bytes {
             return Err(Error::TooLarge);
         }
+
         let put_bytes = cost_bytes(operation) + rewritten_bytes;
         let mut quota = None;
         if put_bytes > 0 {
             // This comes before the permits, since it may wait for other writes.
             quota = self.inner.admit_put(put_bytes).await?;
         }
+
         // A small entry can write a lot (`ignore_value`), and the free disk space reflects that
         // only once it is applied. So this limit protects the disk too.
         let bytes = payload.len() as u64 + rewritten_bytes + operation.steps() * STEP_BYTES;
         let in_flight = self.accounts.proposals.acquire(bytes.max(SMALL_BYTES)).await;
+
         if put_bytes > 0 {
             self.inner.check_disk()?;
         }
@@ -573,6 +580,7 @@ impl Client {
         let written = self.inner.replica.write(codec::FORMAT, payload, Some(Arc::new(in_flight)));
         let Reply { outcome, took, view } = written.await?;
         drop(quota);
+
         let outcome = outcome.map_err(Error::from);
 
         match outcome.inspect_err(|error| self.record_rejection(operation, error))? {
@@ -612,6 +620,7 @@ impl Client {
             served = self.scan_view(Some(view), 0, read) => served,
             () = self.inner.replica.sleep(DEFERRED_READ_TIMEOUT) => Err(Error::TimedOut),
         };
+
         served.map_err(|error| match error {
             Error::ReadTooLarge { .. } | Error::Request(KvError::TooLarge) => {
                 Error::ResponseTooLarge { revision }
@@ -720,10 +729,12 @@ impl Maintenance<'_> {
         let status = self.client.inner.replica.status();
         let view = self.client.inner.reader.view();
         let space = self.client.inner.replica.space();
+
         // A new state has no files yet, and etcdctl divides by this size.
         let db_bytes = self.client.inner.store.size_bytes().max(1);
         // A disk error is reported by the next write. Here the whole size is returned instead.
         let in_use = self.client.inner.store.bytes_in_use(&view.row_counts()).unwrap_or(db_bytes);
+
         NodeStatus {
             header: self.client.header_in(status.hard_state.term),
             role: status.role,

@@ -119,10 +119,12 @@ impl Client {
         if password.len() > MAX_PASSWORD_BYTES {
             return Err(AuthError::PasswordTooLong.into());
         }
+
         let passwords = &self.inner.auth.passwords;
         let password = password.to_owned();
         let cost = passwords.cost;
         let salt = self.inner.random_bytes()?;
+
         let hash =
             move || bcrypt::hash_with_salt(password, cost, salt).map(|hash| hash.to_string());
         let hash = self.run_bcrypt(passwords.free_thread().await, hash).await?;
@@ -143,9 +145,11 @@ impl Client {
         let passwords = &self.inner.auth.passwords;
         let address = from.map(|from| network(from.ip()));
         let address_queue = passwords.address_queue(address)?;
+
         let arrived = Instant::now();
         let mut failures = passwords.user_queue(address, name).lock_owned().await;
         let backoff = failures.backoff(self.inner.environment().now());
+
         // Otherwise the backoffs would add up, and a few guesses would lock the user out for a long
         // time.
         if !backoff.is_zero() && arrived.elapsed() > MAX_BACKOFF {
@@ -160,6 +164,7 @@ impl Client {
             Ok(None) => (None, AuthError::NoPassword),
             Err(_) => (None, AuthError::LoginFailed),
         };
+
         let fast_hash = passwords.hasher.hash_one((name, &stored, password));
         if address_turn.contains(fast_hash) {
             return Err(rejection.into());
@@ -175,6 +180,7 @@ impl Client {
         let verifier = passwords.verifier(name, stored.as_deref());
         let user = name.to_owned();
         let password = password.to_owned();
+
         let check = move || {
             let outcome = verifier.verify(&password);
             match outcome {
@@ -185,9 +191,11 @@ impl Client {
                     log_failure(&user, from);
                 }
             }
+
             *address_turn = rejected;
             outcome.map_err(|_| rejection)
         };
+
         self.run_bcrypt(thread, check).await??;
         Ok(Caller::User { name: name.to_owned(), auth_revision: Some(auth.status().revision) })
     }

@@ -96,10 +96,12 @@ impl Client {
         consistency: Consistency,
     ) -> Result<MeteredResponse<RangeResponse>, Error> {
         check_range(&request)?;
+
         if consistency == Consistency::Linearizable {
             self.read_index().await?;
         }
         let needs = [RequiredPermission::Keys(Access::Read, request.range.clone())];
+
         // Even a scan that finds few keys may skip many tombstones, so it must not run on a thread
         // that serves connections.
         if request.range.is_single() && request.revision <= 0 {
@@ -113,6 +115,7 @@ impl Client {
                 return Ok(MeteredResponse { response, memory, took: Duration::ZERO });
             }
         }
+
         let read = move |view: &KvView, meter: &mut Meter| Ok(view.range_within(&request, meter)?);
         Box::pin(self.read_authorized(needs.into(), read)).await
     }
@@ -189,9 +192,11 @@ impl Client {
     ) -> Result<MeteredResponse<T>, Error> {
         let mut is_quick = expected_bytes < QUICK_READ_BYTES;
         let mut bytes = expected_bytes * self.copies;
+
         loop {
             let accounts = &self.accounts;
             let mut meter = self.meter(accounts.responses.acquire(bytes).await);
+
             let (threads, pool) = if is_quick {
                 (&accounts.quick_reads, &self.inner.read_threads)
             } else {
@@ -200,6 +205,7 @@ impl Client {
             let thread = threads.acquire(1).await;
             let view = view.cloned().unwrap_or_else(|| self.inner.reader.view());
             let (view, _caller) = while_caller_waits(view);
+
             let attempt = move || {
                 let _thread = thread;
                 let start = Instant::now();
@@ -212,6 +218,7 @@ impl Client {
             };
             let (returned, result, meter, took) = run_on(pool, attempt).await?;
             read = returned;
+
             let largest = || accounts.responses.largest();
             match result {
                 None => is_quick = false,
@@ -281,10 +288,12 @@ impl Inner {
         let (view, _caller) = while_caller_waits(view);
         let stopping = self.stopping.clone();
         let view = view.cancellable(move || stopping.is_cancelled());
+
         let hash = move || {
             let _turn = turn;
             view.hash_kv(revision)
         };
+
         match run_on(&self.bulk_threads, hash).await? {
             Err(_) if self.stopping.is_cancelled() => Err(Error::Stopped),
             hash => Ok(hash?),

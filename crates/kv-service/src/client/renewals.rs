@@ -163,14 +163,17 @@ impl Renewals {
         {
             return Err(Error::TimedOut);
         }
+
         let (caller, replies) = oneshot::channel();
         let requests = self.pending.iter().map(|(request, _)| *request).collect();
         inner.leases.waiting.fetch_add(1, Ordering::Relaxed);
         inner.leases.to_leader.send((requests, caller)).map_err(|_closed| Error::Stopped)?;
         let mut replies = replies.await.map_err(|_dropped| Error::Stopped)?.into_iter();
+
         // A client counts the TTL from the reply, but the next leader counts it from its election.
         // So after a late reply, the lease could expire earlier than the client expects.
         let is_in_time = sent.elapsed() <= inner.leases.election_timeout;
+
         let mut served = Vec::new();
         self.pending.retain(|(request, _)| {
             let time = match replies.next() {
@@ -186,6 +189,7 @@ impl Renewals {
             served.push((request.lease, time));
             false
         });
+
         self.retries = self.pending.len();
         if served.is_empty() {
             if inner.replica.has_ended() {
@@ -214,6 +218,7 @@ impl Inner {
         let Some(call) = self.confirm_leadership(requests).await else {
             return vec![LeaseReply::Retry; requests.len()];
         };
+
         let (mut replies, long, proposed_at) = self.ask_keeper(call, requests).await;
         if !long.is_empty() {
             let logging =
@@ -224,6 +229,7 @@ impl Inner {
             self.runtime.spawn(Arc::clone(self).log_renewals(call.term, long, proposed_at));
             replies = again;
         }
+
         let is_renewed = |(request, reply): &(&LeaseRequest, &LeaseReply)| {
             request.renews && matches!(reply, LeaseReply::Remaining { .. })
         };
@@ -257,6 +263,7 @@ impl Inner {
         let view = self.reader.view();
         let now = self.leases.now();
         let leading_term = self.leading_term();
+
         let mut long = Vec::new();
         let serve = |request: &LeaseRequest| {
             let outcome = if request.renews {
@@ -277,6 +284,7 @@ impl Inner {
             }
             LeaseReply::Retry
         };
+
         (requests.iter().map(serve).collect(), long, now)
     }
 
@@ -311,6 +319,7 @@ pub fn run(client: &Client, queue: LeaseQueue) {
 async fn send_to_leader(inner: Arc<Inner>, mut queue: LeaseQueue) {
     let mut in_flight = JoinSet::new();
     let mut next = None;
+
     loop {
         while in_flight.len() >= MAX_BATCHES_IN_FLIGHT {
             in_flight.join_next().await;
@@ -318,6 +327,7 @@ async fn send_to_leader(inner: Arc<Inner>, mut queue: LeaseQueue) {
         if next.is_none() {
             next = queue.recv().await;
         }
+
         let mut requests = Vec::new();
         let mut callers = Vec::new();
         let fits = |requests: &Vec<_>, (more, _): &Waiting| {
@@ -331,6 +341,7 @@ async fn send_to_leader(inner: Arc<Inner>, mut queue: LeaseQueue) {
             }
             next = queue.try_recv().ok();
         }
+
         let sender = Arc::clone(&inner);
         inner.runtime.spawn_in(&mut in_flight, async move {
             let mut replies = ask_leader(&sender, &requests).await.into_iter();
@@ -360,12 +371,14 @@ async fn ask_leader(inner: &Arc<Inner>, requests: &[LeaseRequest]) -> Vec<LeaseR
 async fn expire_leases(client: Client) {
     let inner = &client.inner;
     let mut leadership = inner.replica.leadership();
+
     while !inner.replica.has_ended() {
         leadership.mark_unchanged();
         let due = run_keeper(inner).await.unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot read the leases, will retry");
             Vec::new()
         });
+
         let interval = match inner.leading_term() {
             None => CHECK_INTERVAL,
             Some(term) => {
@@ -378,12 +391,14 @@ async fn expire_leases(client: Client) {
                 }
             }
         };
+
         // When the leadership changes, the keeper must run again without waiting for the proposals.
         tokio::select! {
             biased;
             () = propose(&client, due) => {}
             _ = leadership.changed() => continue,
         }
+
         tokio::select! {
             biased;
             () = sleep(interval) => {}
@@ -398,6 +413,7 @@ async fn run_keeper(inner: &Arc<Inner>) -> Result<Vec<Operation>, Error> {
     // the thread, so that it is not held while waiting for one.
     let runtime = &inner.runtime;
     let inner = Arc::clone(inner);
+
     let run = move || {
         // No task holds the lock while it waits, so on the one thread of a simulation it is free.
         let keeper = &inner.leases.keeper;
@@ -405,6 +421,7 @@ async fn run_keeper(inner: &Arc<Inner>) -> Result<Vec<Operation>, Error> {
         let view = inner.reader.view();
         keeper.run(inner.leases.now(), &view, inner.leading_term())
     };
+
     Ok(runtime.spawn_blocking(run).await.unwrap_or(Ok(Vec::new()))?)
 }
 
@@ -416,9 +433,11 @@ async fn propose(client: &Client, mut operations: Vec<Operation>) {
     let inner = &client.inner;
     operations.retain(|operation| client.admit(operation, 0).is_ok());
     let Some(position) = inner.commit(&operations).await else { return };
+
     while inner.reader.view().applied().index < position.index && !inner.replica.has_ended() {
         sleep(RETRY_BACKOFF / 10).await;
     }
+
     let view = inner.reader.view();
     for operation in operations {
         if let Operation::LeaseTime(LeaseTimeRequest { event, .. }) = operation

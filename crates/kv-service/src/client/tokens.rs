@@ -72,6 +72,7 @@ impl SimpleTokens {
     pub fn add(&self, index: Index, caller: &Caller, hash: &[u8]) {
         let Some(Known { tokens, cleaned, caught_up_at }) = &mut *self.lock() else { return };
         let now = Instant::now();
+
         if now - *cleaned > self.ttl {
             tokens.retain(|_, token| now - token.used <= self.ttl);
             *cleaned = now;
@@ -79,6 +80,7 @@ impl SimpleTokens {
         if tokens.len() == MAX_TOKENS {
             make_room(tokens);
         }
+
         let used = now.min(*caught_up_at + self.check_interval());
         tokens.insert(index, Token { caller: caller.clone(), hash: hash.to_vec(), used });
     }

@@ -79,6 +79,7 @@ impl Client {
         let watchers = self.accounts.calls.clone();
         let events = self.accounts.events.clone();
         let memory = WatchMemory { watchers, events, copies: self.copies };
+
         NodeWatchStream {
             watchers: WatchStream::new(self.inner.reader.clone(), memory),
             reading: None,
@@ -114,9 +115,11 @@ impl Stream for Watch {
             if self.events.len() == 0 {
                 (self.events, self.memory) = Default::default();
             }
+
             if let Some(event) = event {
                 return Poll::Ready(Some(Ok(event)));
             }
+
             let error = match ready!(self.stream.poll(context)) {
                 Ok(StreamItem::Update(WatchUpdate::Events { events, .. }, memory)) => {
                     (self.events, self.memory) = (events.into_iter(), memory);
@@ -187,13 +190,16 @@ impl NodeWatchStream {
             if let Some(watcher) = self.denied.pop() {
                 return Poll::Ready(Ok(StreamItem::Denied { watcher }));
             }
+
             let update = self.poll_update(context)?;
             while update.is_pending() && self.auth_changed.as_mut().poll(context).is_ready() {
                 self.auth_changed = self.client.auth_changed();
             }
+
             // This runs after the update was taken, so it sees every revocation that precedes the
             // update's events in the log.
             self.end_denied_watchers()?;
+
             match update {
                 Poll::Ready((
                     WatchUpdate::Events { watcher, .. }
@@ -213,6 +219,7 @@ impl NodeWatchStream {
         if self.client.auth().status() == self.checked {
             return Ok(());
         }
+
         let view = self.client.inner.reader.view();
         for (watcher, range) in self.watchers.ranges() {
             let needs = [RequiredPermission::Keys(Access::Read, range.clone())];
@@ -224,6 +231,7 @@ impl NodeWatchStream {
                 ended => return ended,
             }
         }
+
         for watcher in &self.denied {
             self.watchers.remove(*watcher);
         }
@@ -242,6 +250,7 @@ impl NodeWatchStream {
             if let Poll::Ready(update) = self.watchers.poll(context) {
                 return Poll::Ready(Ok(update));
             }
+
             if self.reading.is_none()
                 && let Some(history) = self.watchers.history()
             {
@@ -249,6 +258,7 @@ impl NodeWatchStream {
                 let reading = self.client.inner.runtime.spawn(reading);
                 self.reading = Some(AbortOnDropHandle::new(reading));
             }
+
             let Some(reading) = &mut self.reading else { return Poll::Pending };
             let read = ready!(Pin::new(reading).poll(context)).unwrap_or(Err(Error::Stopped));
             self.reading = None;
@@ -289,18 +299,22 @@ pub(crate) fn distribute_changes(
             () = end.stopping.cancelled() => {}
         }
     });
+
     let environment = threads.environment().clone();
     threads.spawn_loop(async move {
         let parker = Parker::new(&environment);
         let own = parker.clone();
         let hub = reader.watch_hub();
         hub.set_wake(move || own.unpark());
+
         let mut revision = reader.view().revision();
+
         while !stopping.is_cancelled() {
             let view = reader.view();
             let distributed = hub.distribute(&view);
             let is_busy = view.revision() - revision >= BUSY_REVISIONS;
             revision = view.revision();
+
             // Drop the view before waiting, since it pins old data on disk.
             drop(view);
             match distributed {

@@ -192,16 +192,19 @@ impl LeaseKeeper {
         leads: Option<Term>,
     ) -> Result<Vec<Operation>, StorageError> {
         let Some(leading) = self.lead(leads) else { return Ok(Vec::new()) };
+
         let term = leading.term;
         // Only this leader's own entries have its term.
         if !leading.accept(view) || view.applied().term != term {
             return Ok(Vec::new());
         }
+
         if leading.seen.is_none() {
             leading.begin(now, view)?;
         }
         leading.add_new(now, view)?;
         leading.remove_deleted(view)?;
+
         let mut events = leading.expire(now, view)?;
         events.extend(leading.tick(now, view));
         let propose = |event| Operation::LeaseTime(LeaseTimeRequest { term, event });
@@ -236,6 +239,7 @@ impl LeaseKeeper {
                 leading.extend(*deadline, now.after(extension));
             }
         }
+
         let term = leading.term;
         let known = leading.unapplied.through;
         Some(LeaseCall { term, known, arrived: now, read_index: Index::LAST })
@@ -276,8 +280,10 @@ impl LeaseKeeper {
         let response = self.time_to_live(now, view, leads, call, id)?;
         let LeaseResponse::Remaining { lease, .. } = response else { return Ok(response) };
         let leading = self.leading.as_mut().expect("the lease has a deadline");
+
         let deadline = leading.deadlines.get_mut(&id).expect("the lease has a deadline");
         let is_within = |time: Option<Time>, age| time.is_some_and(|time| now.since(time) <= age);
+
         if self.timing.is_long(&lease) && !is_within(deadline.logged_at, self.timing.clock_interval)
         {
             if is_within(deadline.proposed_at, self.timing.election_timeout) {
@@ -286,6 +292,7 @@ impl LeaseKeeper {
             deadline.proposed_at = Some(now);
             return Ok(LeaseResponse::Propose(lease));
         }
+
         let deadline = *deadline;
         leading.extend(deadline, now.after(lease.ttl()));
         Ok(LeaseResponse::Remaining { lease, remaining: lease.ttl() })
@@ -319,22 +326,26 @@ impl LeaseKeeper {
         if leads != Some(call.term) || now.since(call.arrived) > self.timing.election_timeout {
             return Ok(LeaseResponse::Retry);
         }
+
         let leading = self.leading.as_mut().filter(|leading| leading.term == call.term);
         let Some(leading) = leading else { return Ok(LeaseResponse::Retry) };
         if !leading.accept(view) || leading.unapplied.through < call.read_index {
             return Ok(LeaseResponse::Retry);
         }
+
         let lease = match leading.unapplied.find(view, id)? {
             Lookup::Exists(lease) => lease,
             Lookup::Missing => return Ok(LeaseResponse::NotFound),
             Lookup::Unsure => return Ok(LeaseResponse::Retry),
         };
+
         let deadline = leading.deadline_of(&lease, now.after(self.timing.lifetime(&lease)));
         let is_expiring = deadline.is_expiring;
         planted!(RenewsExpiredLease, let is_expiring = false);
         if is_expiring {
             return Ok(LeaseResponse::Retry);
         }
+
         // Always report less than the TTL, so that clients see the same whole seconds as with etcd,
         // which rounds down.
         let max = lease.ttl().saturating_sub(MIN_ELAPSED);
@@ -348,6 +359,7 @@ impl LeaseKeeper {
         self.leading.take_if(|leading| Some(leading.term) != leads);
         let term = leads?;
         let timing = self.timing;
+
         Some(self.leading.get_or_insert_with(|| Leading {
             timing,
             term,
@@ -368,19 +380,23 @@ impl Leading {
     fn begin(&mut self, now: Time, view: &KvView) -> Result<(), StorageError> {
         let timing = self.timing;
         (self.ticks, self.ticked_at) = (view.leases.ticks, now);
+
         for lease in view.leases() {
             let lease = lease?;
             // The entry may have come right before the first tick, and a renewal may have been
             // confirmed an interval later.
             let ticks = self.ticks.saturating_sub(lease.tick.saturating_add(2));
             let ticks = if timing.is_long(&lease) { ticks } else { 0 };
+
             let passed =
                 timing.clock_interval.saturating_mul(u32::try_from(ticks).unwrap_or(u32::MAX));
             let left = timing.lifetime(&lease).saturating_sub(passed);
             let at = now.after(left.saturating_add(timing.election_timeout));
+
             let deadline = self.deadline_of(&lease, at);
             self.extend(deadline, at);
         }
+
         self.seen = Some(view.leases.newest);
         Ok(())
     }
@@ -410,6 +426,7 @@ impl Leading {
         let lease = *lease;
         let at = initial;
         let new = Deadline { at, lease, proposed_at: None, logged_at: None, is_expiring: false };
+
         let deadline = match self.deadlines.get(&lease.id) {
             Some(known) if known.lease.renewed_at == lease.renewed_at => return *known,
             Some(known) if known.lease.granted_at == lease.granted_at => {
@@ -417,6 +434,7 @@ impl Leading {
             }
             _ => new,
         };
+
         self.set(deadline);
         deadline
     }
@@ -467,10 +485,12 @@ impl Leading {
         let can_end = !view.alarms().is_raised(AlarmKind::CORRUPT);
         let next = now.after(self.timing.election_timeout);
         let mut expired = Vec::new();
+
         while expired.len() < MAX_EXPIRIES {
             let Some((_, id)) = self.order.first().copied().filter(|(at, _)| *at <= now) else {
                 break;
             };
+
             let deadline = self.deadlines[&id];
             self.remove(id);
             let renewed_at = deadline.lease.renewed_at;

@@ -163,6 +163,7 @@ impl SpaceAlarm {
             self.needs_snapshot_at = Some(log_end);
         }
         self.needs_snapshot_at.take_if(|end| *end != log_end);
+
         let action = match alarms.source(self.alarm) {
             // The local state is stale and may not show the alarm, so clear it once per offer.
             _ if self.needs_snapshot() => is_offered.then_some(AlarmAction::Clear)?,

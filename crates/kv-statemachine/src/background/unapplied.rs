@@ -58,9 +58,11 @@ impl Unapplied {
             return;
         }
         self.through = entry.index;
+
         if entry.kind != EntryKind::COMMAND || codec::is_about_keys(entry) {
             return;
         }
+
         let (lease, command) = match codec::decode(entry) {
             Ok(Ok((caller, Operation::GrantLease(request)))) => {
                 (request.lease, Command::Grant { request, caller, last_barrier: self.last_barrier })
@@ -77,6 +79,7 @@ impl Unapplied {
             }
             Ok(_) => return,
         };
+
         self.commands.insert((lease, entry.index), command);
         self.leases.insert(entry.index, lease);
     }
@@ -84,6 +87,7 @@ impl Unapplied {
     /// Looks up a lease. `view` must be the state that [`Unapplied::advance`] was last called for.
     pub fn find(&self, view: &KvView, id: i64) -> Result<Lookup, StorageError> {
         let mut found = view.lease(id)?;
+
         for (&(_, index), command) in self.commands.range((id, Index::ZERO)..=(id, self.through)) {
             match (command, found) {
                 (Command::Grant { request, caller, last_barrier }, None) => {
@@ -94,6 +98,7 @@ impl Unapplied {
                     if !succeeds {
                         return Ok(Lookup::Unsure);
                     }
+
                     let ttl_seconds = request.ttl_seconds.max(1);
                     let granted_at = index;
                     let renewed_at = index;

@@ -79,13 +79,16 @@ impl Meta {
         let mut page = Vec::new();
         file.seek(SeekFrom::Start(offset + HEADER_BYTES as u64))?;
         file.take(META_BYTES as u64 + 8).read_to_end(&mut page)?;
+
         let Some((mut fields, checksum)) = page.split_at_checked(META_BYTES) else {
             return Ok(None);
         };
+
         let is_intact = checksum == fnv1a(fields).to_le_bytes();
         let [magic, format, page_bytes, _flags] = [(); 4].map(|()| fields.get_u32_le());
         let [root, _sequence, _free_list, pages, transaction] =
             [(); 5].map(|()| fields.get_u64_le());
+
         let is_valid = is_intact && (magic, format) == (MAGIC, FORMAT) && page_bytes >= 512;
         Ok(is_valid.then_some(Meta { page_bytes, root, pages, transaction }))
     }
@@ -117,10 +120,12 @@ impl<R: Read + Seek> Reader<R> {
         let second = Meta::read(&mut file, page_bytes)?;
         let meta = first.into_iter().chain(second).max_by_key(|meta| meta.transaction);
         let meta = meta.ok_or_else(|| invalid("no valid bbolt meta page"))?;
+
         let length = file.seek(SeekFrom::End(0))?;
         if length < meta.bytes() {
             return Err(invalid(format!("truncated to {length} of {} bytes", meta.bytes())));
         }
+
         let mut reader = Reader { file, meta, buckets: Vec::new() };
         let mut buckets = Vec::new();
         reader.walk(meta.root, Bytes::new(), &mut |name, value| {
@@ -181,11 +186,13 @@ impl<R: Read + Seek> Reader<R> {
         depth: usize,
     ) -> Result<(), BackupError> {
         let mut header = part(node, 8, HEADER_BYTES).ok_or_else(|| corrupt_page(id))?;
+
         let kind = header.get_u16_le();
         let count = usize::from(header.get_u16_le());
         if !matches!(kind, BRANCH | LEAF) || depth > MAX_DEPTH {
             return Err(corrupt_page(id));
         }
+
         for start in (1..=count).map(|number| number * HEADER_BYTES) {
             let mut element =
                 part(node, start, start + HEADER_BYTES).ok_or_else(|| corrupt_page(id))?;
@@ -195,13 +202,16 @@ impl<R: Read + Seek> Reader<R> {
                 self.walk_node(child, &node, walk, depth + 1)?;
                 continue;
             }
+
             let [_flags, offset, key, value] = [(); 4].map(|()| element.get_u32_le() as usize);
             let key_start = start.saturating_add(offset);
             let value_start = key_start.saturating_add(key);
             let key = part(node, key_start, value_start);
             let key = key.filter(|key| walk.last_key.as_ref() < Some(key));
             let value = part(node, value_start, value_start.saturating_add(value));
+
             let (key, value) = key.zip(value).ok_or_else(|| corrupt_page(id))?;
+
             walk.last_key = Some(key.clone());
             (walk.visit)(key, value)?;
         }
@@ -213,13 +223,16 @@ impl<R: Read + Seek> Reader<R> {
         if id >= all_pages {
             return Err(corrupt_page(id));
         }
+
         let mut node = vec![0; page_bytes as usize];
         self.file.seek(SeekFrom::Start(id * u64::from(page_bytes)))?;
         self.file.read_exact(&mut node)?;
+
         let pages = 1 + u64::from((&node[12..]).get_u32_le());
         if (&node[..]).get_u64_le() != id || pages > walk.pages_left.min(all_pages - id) {
             return Err(corrupt_page(id));
         }
+
         walk.pages_left -= pages;
         node.resize(pages as usize * page_bytes as usize, 0);
         self.file.read_exact(&mut node[page_bytes as usize..])?;
@@ -278,16 +291,19 @@ impl<'a> Writer<'a> {
     ) -> Result<(), BackupError> {
         // The pending elements of each tree level, leaves first.
         let mut levels = vec![Vec::new()];
+
         for row in rows {
             let (key, value) = row?;
             self.push(&mut levels, 0, Element(key, Content::Value(value)))?;
         }
+
         let mut level = 0;
         while level + 1 < levels.len() {
             let rest = std::mem::take(&mut levels[level]);
             self.write_child(&mut levels, level, &rest)?;
             level += 1;
         }
+
         let root = self.write_node(&levels[level])?;
         self.buckets.push(Element(name.into(), Content::Bucket(root)));
         Ok(())
@@ -338,14 +354,18 @@ impl<'a> Writer<'a> {
         let id = self.next_page;
         let pages = node_bytes(elements).div_ceil(PAGE_BYTES);
         self.next_page += pages as u64;
+
         let Some(out) = &mut self.out else { return Ok(id) };
+
         let is_branch = matches!(elements, [Element(_, Content::Child(_)), ..]);
         let mut node = header(id, if is_branch { BRANCH } else { LEAF }, elements.len(), pages);
         node.resize((1 + elements.len()) * HEADER_BYTES, 0);
+
         for (number, Element(key, content)) in elements.iter().enumerate() {
             let start = (1 + number) * HEADER_BYTES;
             let offset = (node.len() - start) as u32;
             let key_bytes = key.len() as u32;
+
             node.put_slice(key);
             let fields = match content {
                 Content::Child(page) => [offset, key_bytes, *page as u32, (page >> 32) as u32],
@@ -359,9 +379,11 @@ impl<'a> Writer<'a> {
                     [IS_BUCKET, offset, key_bytes, HEADER_BYTES as u32]
                 }
             };
+
             let mut element = &mut node[start..];
             fields.into_iter().for_each(|field| element.put_u32_le(field));
         }
+
         node.resize(pages * PAGE_BYTES, 0);
         out.write_all(&node)?;
         Ok(id)

@@ -44,6 +44,7 @@ impl Export {
             }
             buffer.slice(..length)
         };
+
         let mut encode = |key: &Bytes, version: Version| {
             if is_cancelled() {
                 return Err(io::Error::other("cancelled").into());
@@ -52,6 +53,7 @@ impl Export {
             let kv = Version { value, ..version }.to_kv(&*view.view, key)?;
             Ok(placeholder(codec::key_value_length(kv)))
         };
+
         let meta = write_buckets(&view, &mut encode, None)?;
         Ok(Export { view, meta })
     }
@@ -68,10 +70,12 @@ impl Export {
     /// If the disk or `out` fails.
     pub fn write(&self, out: &mut dyn Write) -> Result<(), BackupError> {
         self.meta.write(out)?;
+
         let rows = &*self.view.view;
         // Separate values are ordered by their change, like the backup. One scan with readahead is
         // several times faster than a lookup for each.
         let mut values = rows.scan(VALUES, &[], None, Order::Ascending);
+
         let mut encode = |key: &Bytes, mut version: Version| {
             if let Value::Separate { .. } = version.value {
                 let id = version.written.encode();
@@ -84,6 +88,7 @@ impl Export {
             }
             Ok(codec::key_value(version.to_kv(rows, key)?))
         };
+
         let meta = write_buckets(&self.view, &mut encode, Some(out))?;
         assert_eq!(meta, self.meta, "a view does not change");
         Ok(())
@@ -100,21 +105,27 @@ fn write_buckets(
     let named = |name: &str, value: &[u8]| -> Row {
         Ok((Bytes::copy_from_slice(name.as_bytes()), Bytes::copy_from_slice(value)))
     };
+
     let mut writer = Writer::new(out);
     writer.bucket("alarm", [])?;
+
     let enabled = named(AUTH_ENABLED, &[status.is_enabled.into()]);
     writer.bucket(AUTH, [enabled, named(AUTH_REVISION, &status.revision.to_be_bytes())])?;
     writer.bucket(ROLES, auth.roles().map(|(name, role)| named(name, &codec::role(name, role))))?;
     writer.bucket(USERS, auth.users().map(|(name, user)| named(name, &codec::user(name, user))))?;
+
     writer.bucket("cluster", [])?;
+
     let changes_from =
         |first| changes(view.view.as_ref(), Change::first_of(first), view.revision());
     let rows = changes_from(0).filter_map(|change| key_row(view, encode, change).transpose());
+
     // A bumped revision has no change. `etcdutl` takes the revision from the last row, so this
     // adds a row without a key, as `etcdutl` does for a bump.
     let is_bumped = view.revision() > 1 && changes_from(view.revision()).next().is_none();
     let keyless = (codec::change(Change::first_of(view.revision()), false), Bytes::new());
     writer.bucket(KEYS, rows.chain(is_bumped.then_some(Ok(keyless))))?;
+
     writer.bucket(LEASES, view.leases().map(|lease| Ok(codec::lease(&lease?))))?;
     writer.bucket("members", [])?;
     writer.bucket("members_removed", [])?;
@@ -125,8 +136,10 @@ fn write_buckets(
         meta.push(named(FINISHED_COMPACTION, &compacted));
         meta.push(named(SCHEDULED_COMPACTION, &compacted));
     }
+
     meta.push(named(VERSION, STORAGE_VERSION.as_bytes()));
     meta.push(named("term", &view.applied().term.0.to_be_bytes()));
+
     writer.bucket(META, meta)?;
     Ok(writer.finish()?)
 }
@@ -141,9 +154,11 @@ fn key_row(
     let ChangeRow { at, kind, key, .. } = change?;
     let rows = view.view.as_ref();
     let compacted = view.compact_revision();
+
     if kind.is_deletion() {
         return Ok((at.main >= compacted).then(|| (codec::change(at, true), codec::deletion(&key))));
     }
+
     let (version, end) = written_version(rows, &key, at)?;
     if end.is_some_and(|end| end <= compacted) {
         return Ok(None);

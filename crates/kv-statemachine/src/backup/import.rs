@@ -54,9 +54,11 @@ pub fn import(
 ) -> Result<Imported, BackupError> {
     let mut file = Reader::open(database)?;
     check_layout(&mut file)?;
+
     let bootstrap = SnapshotMeta::bootstrap(membership);
     let empty = KvStateMachine::open(Arc::clone(&store), bootstrap.clone())?.reader().view();
     assert_eq!(empty.applied().index, Index::ZERO, "a backup is imported into an empty store");
+
     let writer = empty.writer(Arc::clone(&store), RowCache::default());
     let mut import = Import { store: store.as_ref(), writer };
 
@@ -67,10 +69,12 @@ pub fn import(
     import.users(&mut file)?;
 
     let revision = revision.saturating_add_unsigned(revision_bump);
+
     if revision > MAX_REVISION {
         return Err(invalid(format!("the revision would exceed {MAX_REVISION}")));
     }
     let compact_revision = if revision_bump > 0 { revision } else { compact_revision };
+
     // Each lease has consumed an index. The position is never 0, so a member that joins later
     // receives the state as a snapshot.
     let mut writer = import.writer;
@@ -80,6 +84,7 @@ pub fn import(
     writer.commit(|_| {})?;
 
     let mut machine = KvStateMachine::open(Arc::clone(&store), bootstrap)?;
+
     // Until the removal of compacted history finishes, the store assumes that it has every change
     // since revision 0.
     while machine.idle()? {}
@@ -145,6 +150,7 @@ impl Import<'_> {
         compact_revision: i64,
     ) -> Result<(), StorageError> {
         let old = latest(&self.writer.overlay, &key)?;
+
         let kind = match (&version, old.as_ref().map(|old| old.written)) {
             (Some(_), None) => ChangeKind::Created,
             (Some(_), Some(previous)) => ChangeKind::Updated { previous },
@@ -155,6 +161,7 @@ impl Import<'_> {
             }
             (None, None) => return Ok(()),
         };
+
         match version {
             Some(version) => write_version(&mut self.writer.overlay, &key, &version),
             None => self.writer.overlay.delete(LATEST, key.clone()),
@@ -180,13 +187,16 @@ impl Import<'_> {
     /// exist. Returns the number of keys whose lease is missing.
     fn attach_keys_to_leases(&mut self) -> Result<u64, StorageError> {
         self.writer.commit(|_| {})?;
+
         let view = self.store.view();
         let mut missing = 0;
+
         for row in view.scan(LATEST, &[], None, Order::Ascending) {
             let (key, version) = read_latest(row)?;
             if version.lease == 0 {
                 continue;
             }
+
             let overlay = &mut self.writer.overlay;
             if leases::find(overlay, version.lease)?.is_some() {
                 leases::move_key(overlay, &key, None, Some(&version))?;
@@ -194,6 +204,7 @@ impl Import<'_> {
                 overlay.put(LATEST, key, Version { lease: 0, ..version }.encode());
                 missing += 1;
             }
+
             self.writer.commit_if_full()?;
         }
         Ok(missing)
@@ -204,20 +215,24 @@ impl Import<'_> {
         let revision = file.get(AUTH, AUTH_REVISION)?;
         let status = codec::read_auth_status(enabled, revision);
         let status = status.ok_or_else(|| bad_row(AUTH, AUTH_REVISION.as_bytes()))?;
+
         let overlay = &mut self.writer.overlay;
         let mut auth = AuthState::default();
+
         file.for_each(ROLES, &mut |name, row| {
             let (name, permissions) =
                 codec::read_role(&row).ok_or_else(|| bad_row(ROLES, &name))?;
             auth.set_role(overlay, name, permissions);
             Ok(())
         })?;
+
         file.for_each(USERS, &mut |name, row| {
             let user = codec::read_user(&row, status.revision);
             let (name, user) = user.ok_or_else(|| bad_row(USERS, &name))?;
             auth.set_user(overlay, name, user);
             Ok(())
         })?;
+
         if status != auth.status() {
             auth.set_status(overlay, status);
             meta::raise_format(overlay, FORMAT_WITH_AUTH)?;

@@ -32,13 +32,16 @@ impl BackupStatus {
     pub fn read(database: impl Read + Seek) -> Result<BackupStatus, BackupError> {
         let mut file = Reader::open(database)?;
         check_layout(&mut file)?;
+
         let mut hash = 0;
         let mut revision = 0;
         let mut keys = BTreeSet::new();
+
         for bucket in file.bucket_names() {
             hash = crc32c::crc32c_append(hash, bucket.as_bytes());
             file.for_each(&bucket, &mut |row_key, row| {
                 hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, &row_key), &row);
+
                 if bucket == KEYS {
                     let change = codec::read_key_row(&row_key, row);
                     let (at, key, version) = change.ok_or_else(|| bad_row(KEYS, &row_key))?;
@@ -51,6 +54,7 @@ impl BackupStatus {
                 Ok(())
             })?;
         }
+
         let version = file.get(META, VERSION)?.unwrap_or_default();
         let version = String::from_utf8_lossy(&version).into_owned();
         Ok(BackupStatus { hash, revision, keys: keys.len() as u64, bytes: file.bytes(), version })

@@ -51,10 +51,12 @@ impl EtcdMember {
         let applied = database.get(META, APPLIED_INDEX)?.and_then(|row| row[..].try_into().ok());
         let mut found =
             EtcdMember { applied: applied.map_or(0, u64::from_be_bytes), ..EtcdMember::default() };
+
         database.for_each(MEMBERS, &mut |_, member| {
             found.members.push(member);
             Ok(())
         })?;
+
         for file in wal_files {
             let mut file = file?;
             while let Some(record) = next_record(&mut file)? {
@@ -92,7 +94,9 @@ fn next_record(file: &mut impl Read) -> Result<Option<Vec<u8>>, BackupError> {
         let mut bytes = Vec::new();
         file.by_ref().take(length).read_to_end(&mut bytes).map(|_| bytes)
     };
+
     let field = read(8)?.try_into().map_or(0, u64::from_le_bytes);
+
     if field == 0 {
         loop {
             match read(ZEROS.len() as u64)? {
@@ -102,6 +106,7 @@ fn next_record(file: &mut impl Read) -> Result<Option<Vec<u8>>, BackupError> {
             }
         }
     }
+
     let length = field & (u64::MAX >> 8);
     let record = read(length)?;
     read((field >> 56) & 7)?;

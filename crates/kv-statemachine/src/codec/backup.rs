@@ -59,11 +59,14 @@ pub fn read_key_row(row_key: &[u8], row: Bytes) -> Option<(Change, Bytes, Option
     let (at, is_deletion) = read_change(row_key)?;
     let mvccpb::KeyValue { key, create_revision: create, mod_revision, version, value, lease } =
         Message::decode(row).ok()?;
+
     // A slice would pin its whole page in memory.
     let key = Bytes::copy_from_slice(&key);
+
     if is_deletion || key.is_empty() {
         return Some((at, key, None));
     }
+
     let is_valid = mod_revision == at.main
         && (1..=mod_revision).contains(&create)
         && (1..MAX_COUNT).contains(&version);
@@ -135,8 +138,10 @@ pub fn role(name: &str, role: &Role) -> Vec<u8> {
 /// here removes only one.
 pub fn read_role(row: &[u8]) -> Option<(String, Vec<Permission>)> {
     let authpb::Role { name, key_permission } = Message::decode(row).ok()?;
+
     let mut permissions: Vec<Permission> = Vec::new();
     let known = key_permission.iter().filter_map(|message| read_permission(Some(message)).ok());
+
     for new in known.filter(|it| !it.range.key.is_empty() && !it.range.is_empty()) {
         match permissions.iter_mut().find(|other| other.range == new.range) {
             Some(other) if other.access != new.access => other.access = Access::ReadWrite,
@@ -144,6 +149,7 @@ pub fn read_role(row: &[u8]) -> Option<(String, Vec<Permission>)> {
             None => permissions.push(new),
         }
     }
+
     Some((String::from_utf8(name.into()).ok()?, permissions))
 }
 
@@ -198,6 +204,7 @@ struct EntryMessage {
 pub fn read_wal_record(record: &[u8]) -> Option<Option<WalRecord>> {
     let RecordMessage { kind, data } = Message::decode(record).ok()?;
     let numbers = || TwoNumbers::decode(&data[..]).ok().map(|it| (it.first, it.second));
+
     Some(match kind {
         1 => Some(numbers().map(|(member, cluster)| WalRecord::Owner { member, cluster })?),
         2 => {

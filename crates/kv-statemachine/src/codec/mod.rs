@@ -43,6 +43,7 @@ pub(crate) fn listed_bytes(key: &Bytes, version: &Version) -> u64 {
         value: Bytes::new(),
         lease: version.lease,
     };
+
     let value_bytes = match version.value_bytes() {
         0 => 0,
         length => field_bytes(length),
@@ -72,13 +73,16 @@ pub fn decode(entry: &Entry) -> Result<Result<(Caller, Operation), KvError>, Sto
     if entry.format != FORMAT {
         return Err(unknown(entry, &format!("command format {} is", entry.format)));
     }
+
     let Ok(command) = wire::Command::decode(entry.payload.clone()) else {
         return Ok(Err(KvError::BadCommand));
     };
+
     // The decoder skips unknown fields.
     if command.operation.is_some() && command.encoded_len() != entry.payload.len() {
         return Err(unknown(entry, "a field of its operation is"));
     }
+
     match command.operation {
         None => Err(unknown(entry, "its operation is")),
         // This version never proposes a command that it cannot decode, so a newer version did.
@@ -222,6 +226,7 @@ fn range_message(request: &RangeRequest) -> etcd::RangeRequest {
 
 fn compare_message(compare: &Compare) -> etcd::Compare {
     use etcd::compare::{CompareTarget, TargetUnion};
+
     let (target, operand) = match &compare.operand {
         CompareOperand::Version(n) => (CompareTarget::Version, TargetUnion::Version(*n)),
         CompareOperand::CreateRevision(n) => {
@@ -231,6 +236,7 @@ fn compare_message(compare: &Compare) -> etcd::Compare {
         CompareOperand::Value(value) => (CompareTarget::Value, TargetUnion::Value(value.clone())),
         CompareOperand::Lease(n) => (CompareTarget::Lease, TargetUnion::Lease(*n)),
     };
+
     etcd::Compare {
         result: compare.result as i32,
         target: target.into(),

@@ -40,6 +40,7 @@ pub fn alarm_of(request: &wire::AlarmRequest) -> Option<Alarm> {
 pub fn range(request: wire::RangeRequest) -> Result<RangeRequest, KvError> {
     let is_empty = request.key.is_empty();
     let unknown = if is_empty { KvError::EmptyKey } else { KvError::InvalidSortOption };
+
     Ok(RangeRequest {
         range: KeyRange { key: request.key, range_end: request.range_end },
         limit: request.limit,
@@ -73,6 +74,7 @@ pub fn watch(request: wire::WatchCreateRequest) -> WatchRequest {
     let is_filtered = |filter: FilterType| request.filters.contains(&(filter as i32));
     let no_put = is_filtered(FilterType::Noput);
     let no_delete = is_filtered(FilterType::Nodelete);
+
     let key = if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key };
     WatchRequest {
         range: KeyRange { key, range_end: request.range_end },
@@ -98,16 +100,19 @@ pub fn grant_lease(request: &wire::LeaseGrantRequest) -> GrantLeaseRequest {
 /// [`check_txn`](crate::check_txn).
 pub fn client_txn(request: wire::TxnRequest, max_ops: u64) -> Result<TxnRequest, KvError> {
     let wire::TxnRequest { compare, success, failure } = request;
+
     let longest = compare.len().max(success.len()).max(failure.len()) as u64;
     let left = max_ops.checked_sub(longest).ok_or(KvError::TooManyOps)?;
     if compare.iter().any(|compare| compare.key.is_empty()) {
         return Err(KvError::EmptyKey);
     }
+
     let nested = |txn| client_txn(txn, left);
     let step = |op| {
         let step = request_op(op, &nested)?;
         check_step(&step).map(|()| step)
     };
+
     Ok(TxnRequest {
         compare: compare.into_iter().filter_map(client_compare).collect(),
         success: success.into_iter().map(step).collect::<Result<_, _>>()?,
@@ -162,6 +167,7 @@ fn logged_compare(compare: wire::Compare) -> Result<Compare, KvError> {
 fn client_compare(compare: wire::Compare) -> Option<Compare> {
     let range = KeyRange { key: compare.key, range_end: compare.range_end };
     let target = CompareTarget::try_from(compare.target).ok();
+
     let (result, operand) = match (target, CompareResult::from_number(compare.result)) {
         (Some(target), Some(result)) => (result, operand(target, compare.target_union)),
         (None, None | Some(CompareResult::Equal)) => return None,

@@ -26,6 +26,7 @@ pub(crate) fn compact(writer: &mut Writer, revision: i64) -> Result<(), KvError>
     if revision > writer.revision {
         return Err(KvError::FutureRevision);
     }
+
     // If the previous removal reached its compact revision, it kept that revision's changes, so
     // examine them again. Otherwise continue where it stands: restarting from the beginning on
     // every compaction might never finish.
@@ -70,10 +71,13 @@ pub(crate) fn remove_compacted(
     if !writer.progress.is_pending(target) {
         return Ok(());
     }
+
     let (rows, is_end) = next_changes(writer, writer.progress.next, max_examined)?;
+
     for row in &rows {
         let Some(previous) = row.kind.previous() else { continue };
         let id = |change: Change| Bytes::copy_from_slice(&change.encode());
+
         if previous.main < target {
             writer.activity.removed_versions += 1;
             writer.overlay.delete(CHANGES, id(previous));
@@ -81,16 +85,19 @@ pub(crate) fn remove_compacted(
             if row.ends_value {
                 writer.overlay.delete(VALUES, id(previous));
             }
+
             // Every deletion and every eighth change of a key has a mark, a row through which reads
             // at old revisions find the change.
             if row.is_marked {
                 writer.overlay.delete(MARKS, mark_key(&row.key, row.at));
             }
         }
+
         if row.kind.is_deletion() && row.at.main < target {
             writer.overlay.delete(CHANGES, id(row.at));
         }
     }
+
     match rows.last() {
         Some(last) if !is_end => {
             writer.progress.next = last.at.next();
@@ -108,6 +115,7 @@ fn next_changes(
 ) -> Result<(Vec<ChangeRow>, bool), StorageError> {
     let mut rows = Vec::new();
     let mut key_bytes = 0;
+
     for row in changes(&writer.overlay, next, writer.compact_revision) {
         if rows.len() == max_examined || key_bytes >= MAX_REMOVED_BYTES {
             return Ok((rows, false));

@@ -26,12 +26,15 @@ pub(crate) fn grant(
     if find(&writer.overlay, request.lease)?.is_some() {
         return Err(KvError::LeaseExists.into());
     }
+
     let id = request.lease;
     let ttl_seconds = request.ttl_seconds.max(1);
     let lease = Lease { id, ttl_seconds, granted_at: at, renewed_at: at, tick: 0, bytes: 0 };
+
     start(writer, lease, at);
     writer.leases.count += 1;
     writer.leases.granted += 1;
+
     let revision = writer.revision;
     Ok(Response::GrantLease(GrantLeaseResponse { revision, lease: id, ttl_seconds }))
 }
@@ -96,6 +99,7 @@ fn delete(writer: &mut Writer, lease: Lease) -> Result<(), StorageError> {
     // A rollback restores only keys, so the lease itself must outlive all partial commits.
     writer.overlay.delete(LEASES, lease_row(lease.id));
     writer.overlay.delete(LEASES, renewed_row(lease.renewed_at));
+
     let count = writer.leases.count.checked_sub(1);
     writer.leases.count = count.ok_or_else(|| corrupt("leases", &lease_row(lease.id)))?;
     Ok(())

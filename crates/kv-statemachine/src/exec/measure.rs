@@ -87,6 +87,7 @@ pub(crate) fn measure(
         | Operation::Auth(_)
         | Operation::Login { .. } => return Ok(0),
     };
+
     match check_cost(before, &txn, response_limit) {
         Err(Failed::Request(KvError::TooLarge))
             if matches!(operation, Operation::DeleteRange(_)) =>

@@ -70,6 +70,7 @@ impl Executor<'_> {
             writer.auth.authorize(&writer.overlay, caller, &needs(&operation))?;
         }
         writer.alarms.permit(&operation)?;
+
         let at = self.applied.position;
         match operation {
             Operation::Put(request) => {
@@ -98,6 +99,7 @@ impl Executor<'_> {
             }
             Operation::Alarm(request) => {
                 let AlarmRequest { action, alarm, source } = request;
+
                 // The member was removed after proposing this, so it could never clear the alarm.
                 if action == AlarmAction::Raise
                     && source == AlarmSource::Member
@@ -105,7 +107,9 @@ impl Executor<'_> {
                 {
                     return Err(KvError::MemberNotFound.into());
                 }
+
                 let (alarm, changed) = writer.alarms.change(request);
+
                 if changed {
                     let source = writer.alarms.source(request.alarm);
                     meta::write_alarm(&mut writer.overlay, request.alarm, source);

@@ -67,6 +67,7 @@ impl ResponseReads {
         let ResponseReads::Within { scanned, .. } = self else {
             return Ok(RangeResponse::default());
         };
+
         let read = |snapshot: Snapshot<'_>| range(snapshot, request, &mut Meter::unlimited());
         match read_within(snapshot, scanned, READ_ROW_OVERHEAD, read) {
             Ok(response) if self.keep(response.kvs.iter().map(KeyValue::memory_bytes).sum()) => {
@@ -165,6 +166,7 @@ impl DeferredReader<'_> {
     fn txn(&mut self, request: &TxnRequest, outline: &TxnResponse) -> Result<TxnResponse, Failed> {
         let steps = if outline.succeeded { &request.success } else { &request.failure };
         let mut responses = Vec::with_capacity(steps.len());
+
         for step in steps.iter().zip(&outline.responses) {
             self.count(READ_ROW_OVERHEAD)?;
             responses.push(match step {
@@ -193,6 +195,7 @@ impl DeferredReader<'_> {
         } else {
             (self.revision, Some(Change { main: self.revision, sub: self.past_changes - 1 }))
         };
+
         let revision = if request.revision > 0 { request.revision } else { seen };
         let request = RangeRequest { revision, ..request.clone() };
 
@@ -222,6 +225,7 @@ impl DeferredReader<'_> {
         let view = self.after.view;
         let first = Change { main: self.revision, sub: self.past_changes };
         let mut kvs = Vec::new();
+
         for change in changes(view, first, self.revision).take(count as usize) {
             let change = change?;
             if change.kind.previous().is_none() {

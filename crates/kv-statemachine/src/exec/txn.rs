@@ -60,6 +60,7 @@ pub(crate) fn delete_range(
         }
         Ok(first)
     });
+
     let first = match first {
         Err(Failed::Request(KvError::TooLarge)) => return Err(KvError::DeletionTooLarge.into()),
         first => first?,
@@ -83,6 +84,7 @@ fn do_delete(
 ) -> Result<DeleteRangeResponse, StorageError> {
     let mut deleted = 0;
     let mut prev_kvs = Vec::new();
+
     loop {
         if request.prev_kv {
             let keys = portion.keys.iter();
@@ -125,6 +127,7 @@ pub(crate) fn check_cost(
 ) -> Result<(), Failed> {
     let mut budget = ReadBudget::for_txn(MAX_TOUCHED_BYTES, request);
     let taken = evaluate(before, request, &mut budget)?;
+
     match check_steps(before, request, &taken, &mut budget) {
         Err(Failed::Request(error)) if error != KvError::TooLarge => {
             // Other errors are reported when the transaction is applied.
@@ -134,6 +137,7 @@ pub(crate) fn check_cost(
 
     let mut budget = ReadBudget::for_txn(MAX_RESPONSE_BYTES, request);
     let mut bytes = 0;
+
     read_within(before, &mut budget, READ_ROW_OVERHEAD, |before| {
         taken.try_each(request, &mut |step| {
             let read = match step {
@@ -146,6 +150,7 @@ pub(crate) fn check_cost(
                 }
                 _ => return Ok(()),
             };
+
             let count = |key: Bytes, version: Version| {
                 bytes += version.memory_bytes(&key);
                 Ok(())
@@ -173,6 +178,7 @@ pub(crate) fn read_txn(
     if !request.is_read_only() {
         return Err(ReadError::NotReadOnly);
     }
+
     let mut budget = ReadBudget::for_txn(MAX_TOUCHED_BYTES, request);
     let taken = evaluate_and_check(snapshot, request, &mut budget)?;
 
@@ -193,6 +199,7 @@ fn read_steps(
 ) -> Result<TxnResponse, Failed> {
     let mut responses = Vec::new();
     let mut nested = taken.nested.iter();
+
     for step in taken.steps(request) {
         responses.push(match step {
             RequestOp::Range(request) => ResponseOp::Range(range(snapshot, request, memory)?),
@@ -204,6 +211,7 @@ fn read_steps(
                 unreachable!("the transaction is read-only")
             }
         });
+
         if !memory.add(READ_ROW_OVERHEAD) {
             return Err(KvError::TooLarge.into());
         }
@@ -273,12 +281,14 @@ fn check_steps(
 
 fn compare_all(before: Snapshot<'_>, request: &TxnRequest) -> Result<TakenBranch, Failed> {
     let mut succeeded = true;
+
     for compare in &request.compare {
         if !holds(before, compare)? {
             succeeded = false;
             break;
         }
     }
+
     let mut taken = TakenBranch { succeeded, nested: Vec::new() };
     for op in taken.steps(request) {
         if let RequestOp::Txn(txn) = op {
@@ -311,6 +321,7 @@ fn matches(before: Snapshot<'_>, compare: &Compare, version: &Version) -> Result
         CompareOperand::Value(operand) => version.value(before.view)?.cmp(operand),
         CompareOperand::Lease(operand) => version.lease.cmp(operand),
     };
+
     Ok(match compare.result {
         CompareResult::Equal => order == Ordering::Equal,
         CompareResult::Greater => order == Ordering::Greater,
@@ -354,20 +365,24 @@ fn check_put_against_state(
     if request.lease != 0 && leases::find(before.view, request.lease)?.is_none() {
         return Err(KvError::LeaseNotFound.into());
     }
+
     let needs_key = request.ignore_value || request.ignore_lease;
     if !needs_key && request.lease == 0 {
         return Ok(());
     }
+
     let previous = before.get(&request.key, before.revision)?;
     if let Some(previous) = previous.as_ref().filter(|_| request.ignore_value) {
         puts.rewritten += previous.value_bytes() as u64;
     }
+
     if puts.rewritten > MAX_REWRITTEN_BYTES {
         return Err(KvError::TooLarge.into());
     }
     if needs_key && previous.is_none() {
         return Err(KvError::KeyNotFound.into());
     }
+
     puts.leases.add(before.view, request, previous.as_ref())
 }
 
@@ -379,6 +394,7 @@ fn do_steps(
 ) -> Result<TxnResponse, StorageError> {
     let mut responses = Vec::new();
     let mut nested = taken.nested.iter();
+
     for op in taken.steps(request) {
         responses.push(match op {
             RequestOp::Range(range) => ResponseOp::Range(reads.range(writer.snapshot(), range)?),
@@ -409,6 +425,7 @@ fn do_put(
     let needs_previous = prev_kv || request.ignore_value || request.ignore_lease;
     let previous =
         if needs_previous { snapshot.get(&request.key, snapshot.revision)? } else { None };
+
     let mut value = request.value.clone();
     let mut lease = request.lease;
     if let Some(previous) = &previous {
@@ -419,6 +436,7 @@ fn do_put(
             lease = previous.lease;
         }
     }
+
     writer.put(&request.key, value, lease)?;
     let prev_kv = previous
         .filter(|_| prev_kv)

@@ -162,8 +162,10 @@ impl Writer {
 
         self.activity.puts += 1;
         self.activity.put_bytes += (key.len() + value.len()) as u64;
+
         let at = self.next_change();
         let previous = latest(&self.overlay, key)?;
+
         let (create, version, kind) = match &previous {
             None => (at.main, 1, ChangeKind::Created),
             Some(old) => {
@@ -171,9 +173,11 @@ impl Writer {
             }
         };
         let version = Version { create, written: at, version, lease, value: Value::Inline(value) };
+
         write_version(&mut self.overlay, key, &version);
         self.counts.separate_values += u64::from(version.is_large());
         leases::move_key(&mut self.overlay, key, previous.as_ref(), Some(&version))?;
+
         self.record(at, kind, key.clone(), previous.as_ref());
         if kind == ChangeKind::Created {
             self.counts.created(&self.overlay, key)?;
@@ -189,6 +193,7 @@ impl Writer {
     ) -> Result<Portion, StorageError> {
         let mut keys = Vec::new();
         let mut bytes = 0;
+
         while bytes <= self.commit_bytes
             && let Some((key, version)) = scan.next().transpose()?
         {
@@ -233,11 +238,13 @@ impl Writer {
 pub(crate) fn roll_back(store: &dyn StateStore, revision: i64) -> Result<(), StorageError> {
     let view = store.view();
     let mut overlay = Overlay::new(Arc::clone(&view), RowCache::default());
+
     let first = Change::first_of(revision + 1).encode();
 
     for row in view.scan(CHANGES, &first, None, Order::Descending) {
         let (id, row) = row?;
         let change = ChangeRow::decode(&id, &row)?;
+
         // A command makes one revision.
         if change.at.main != revision + 1 {
             return Err(corrupt("changes", &id));
@@ -245,6 +252,7 @@ pub(crate) fn roll_back(store: &dyn StateStore, revision: i64) -> Result<(), Sto
 
         let ended = view.get(ENDED, &id)?.map(|row| Version::decode("ended", &row)).transpose()?;
         undo(&mut overlay, change, ended)?;
+
         if overlay.memory_bytes() > COMMIT_BYTES {
             overlay.commit(store, |_| {})?;
         }
@@ -264,18 +272,21 @@ fn undo(
 ) -> Result<(), StorageError> {
     let ChangeRow { at, kind, is_marked, key, .. } = change;
     let id = Bytes::copy_from_slice(&at.encode());
+
     if ended.as_ref().map(|version| version.written) != kind.previous() {
         return Err(corrupt("ended", &id));
     }
 
     let written = latest(overlay, &key)?;
     leases::move_key(overlay, &key, written.as_ref(), ended.as_ref())?;
+
     if written.is_some_and(|version| version.is_large()) {
         overlay.delete(VALUES, id.clone());
     }
     if is_marked {
         overlay.delete(MARKS, mark_key(&key, at));
     }
+
     overlay.delete(CHANGES, id.clone());
 
     match ended {
@@ -310,12 +321,14 @@ pub(crate) fn write_change(
     ended: Option<&Version>,
 ) {
     let id = Bytes::copy_from_slice(&at.encode());
+
     // A read at an old revision enters a key's history through the marks, which are keyed by key
     // and change, so it does not have to follow every change back from the latest one.
     let is_marked = ended.is_some_and(|old| kind.is_deletion() || old.version % MARK_INTERVAL == 0);
     if is_marked {
         overlay.put(MARKS, mark_key(&key, at), Bytes::new());
     }
+
     if let Some(ended) = ended {
         overlay.put(ENDED, id.clone(), ended.encode());
     }

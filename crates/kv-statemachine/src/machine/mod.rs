@@ -88,11 +88,13 @@ impl KvStateMachine {
         }
 
         let (applied, current) = load(store.as_ref())?;
+
         let reader = KvReader::new(current.clone());
         let removal_pace = REMOVAL_PACE as usize;
         let recent = RowCache::default();
         let clock = Box::new(Duration::default);
         let compactions = VecDeque::new();
+
         Ok(KvStateMachine {
             store,
             applied,
@@ -159,12 +161,14 @@ impl KvStateMachine {
         let has_compacted = writer.compact_revision != self.current.compact_revision();
         let keeps_history = has_compacted && replies.iter().flatten().any(Reply::is_deferred);
         let max_examined = if keeps_history { 0 } else { self.removal_pace.max(2 * replies.len()) };
+
         self.commit(writer, max_examined)?;
         for reply in replies.iter_mut().flatten().filter(|reply| reply.is_deferred()) {
             reply.view = Some(Box::new(self.current.clone()));
         }
 
         let now = (self.clock)();
+
         if let Some(slowest) = replies.iter_mut().flatten().max_by_key(|reply| reply.took) {
             slowest.took += now - start;
         }
@@ -181,12 +185,15 @@ impl KvStateMachine {
 
         let applied = writer.applied();
         let Writer { overlay, counts, alarms, leases, auth, activity, .. } = writer;
+
         let (view, recent) = overlay.into_committed();
         self.recent = recent;
         self.reader.add_activity(activity);
+
         let pages = Arc::clone(&self.current.pages);
         self.current = KvView { view, counts, applied, alarms, leases, auth, pages };
         self.reader.publish(self.current.clone());
+
         while let Some(&(revision, start)) = self.compactions.front()
             && !applied.progress.is_pending(revision)
         {
@@ -232,19 +239,23 @@ impl RawStateMachine for KvStateMachine {
         if entries.is_empty() {
             return Ok(());
         }
+
         let mut writer = self.writer();
         let mut uncommitted = replies.len();
         let mut start = (self.clock)();
+
         for entry in entries {
             if writer.is_full() {
                 start = self.commit_entries(writer, &mut replies[uncommitted..], start)?;
                 writer = self.writer();
                 uncommitted = replies.len();
             }
+
             let compact_revision = writer.compact_revision;
             advance(&mut self.applied, entry);
             let executor =
                 Executor { applied: &self.applied, report: &|event| self.reader.report(event) };
+
             let outcome = match entry.kind {
                 EntryKind::COMMAND => match codec::decode(entry)? {
                     Ok((caller, operation)) => {
@@ -267,15 +278,18 @@ impl RawStateMachine for KvStateMachine {
                 EntryKind::NOOP => None,
                 _ => return Err(codec::unknown(entry, "entries of this kind are")),
             };
+
             writer.position = self.applied.position;
             if writer.compact_revision != compact_revision {
                 self.compactions.push_back((writer.compact_revision, start));
             }
+
             // A single entry is timed together with its commit.
             let now = if entries.len() > 1 { (self.clock)() } else { start };
             replies.push(outcome.map(|outcome| Reply { took: now - start, ..Reply::new(outcome) }));
             start = now;
         }
+
         self.commit_entries(writer, &mut replies[uncommitted..], start).map(drop)
     }
 
@@ -334,6 +348,7 @@ impl SnapshotJob for KvSnapshotJob {
 fn load(store: &dyn StateStore) -> Result<(SnapshotMeta, KvView), StorageError> {
     let view = store.view();
     meta::check_format(view.as_ref())?;
+
     let (snapshot_meta, applied) = meta::read_applied(view.as_ref())?;
 
     let revision = applied.revision;
@@ -341,6 +356,7 @@ fn load(store: &dyn StateStore) -> Result<(SnapshotMeta, KvView), StorageError> 
     roll_back(store, revision)?;
 
     let view = store.view();
+
     let counts = Counts::build(view.as_ref())?;
     let alarms = meta::alarms(view.as_ref())?;
     let leases = meta::leases(view.as_ref())?;

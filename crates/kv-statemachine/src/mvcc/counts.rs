@@ -42,10 +42,12 @@ impl Counts {
         let mut buckets = Vec::new();
         let mut keys_in_last = BUCKET_MAX;
         let mut separate_values = 0;
+
         for row in view.scan(LATEST, &[], None, Order::Ascending) {
             let (key, row) = row?;
             separate_values +=
                 u64::from(Version::decode("latest", &row).is_ok_and(|it| it.is_large()));
+
             if keys_in_last >= BUCKET_MAX / 2 {
                 buckets.push((key, 0));
                 keys_in_last = 0;
@@ -55,6 +57,7 @@ impl Counts {
                 *count = keys_in_last;
             }
         }
+
         Ok(Counts { tree: CountTree::build(buckets), separate_values })
     }
 
@@ -69,6 +72,7 @@ impl Counts {
         if bucket.count <= BUCKET_MAX {
             return Ok(());
         }
+
         let half = bucket.count / 2;
         let upper = bucket.high.as_deref();
         let mut keys = view.scan(LATEST, &bucket.low, upper, Order::Ascending);
@@ -104,6 +108,7 @@ impl Counts {
         end: Option<&[u8]>,
     ) -> Result<u64, StorageError> {
         let (before_first, first) = self.tree.find(start);
+
         if end.is_some_and(|end| first.high.as_deref().is_none_or(|high| end < high)) {
             return count_by_scan(view, start, end);
         }
@@ -216,6 +221,7 @@ impl CountTree {
         let mut before = 0;
         let mut bucket = Bucket { low: lowest(), high: None, count: 0 };
         let mut node = &self.root;
+
         loop {
             let position = node.position_of(key);
             before += node.entries[..position].iter().map(|entry| entry.sum).sum::<u64>();
@@ -232,6 +238,7 @@ impl CountTree {
         self.total += 1;
         let mut bucket = Bucket { low: lowest(), high: None, count: 0 };
         let mut node = Arc::make_mut(&mut self.root);
+
         loop {
             let position = node.position_of(key);
             node.entries[position].sum += 1;
@@ -305,6 +312,7 @@ impl Node {
         let entry = &mut self.entries[position];
         assert!(entry.sum > 0, "removed a key that was never added");
         entry.sum -= 1;
+
         if let Some(below) = &mut entry.below {
             Arc::make_mut(below).remove(key);
             if entry.sum == 0 && self.entries.len() > 1 {
@@ -312,6 +320,7 @@ impl Node {
             }
             return;
         }
+
         let is_small = |pair: &[Entry]| pair[0].sum + pair[1].sum < BUCKET_MERGE;
         if let Some(left) = [position.saturating_sub(1), position]
             .into_iter()
@@ -326,6 +335,7 @@ impl Node {
     fn split(&mut self, key: &[u8], middle: Bytes, lower: u64) -> Option<Entry> {
         let position = self.position_of(key);
         let entry = &mut self.entries[position];
+
         let right = match &mut entry.below {
             Some(below) => {
                 let right = Arc::make_mut(below).split(key, middle, lower)?;
@@ -338,6 +348,7 @@ impl Node {
                 right
             }
         };
+
         self.entries.insert(position + 1, right);
         (self.entries.len() > FANOUT).then(|| Node::entry_of(self.entries.split_off(FANOUT / 2)))
     }

@@ -58,6 +58,7 @@ impl Overlay {
     ) -> Result<(), StorageError> {
         let changed = std::mem::take(&mut self.changed);
         self.memory_bytes = 0;
+
         for (key, row) in &changed[usize::from(LATEST.0)] {
             self.recent.set(key, row.as_ref());
         }
@@ -106,6 +107,7 @@ impl StateView for Overlay {
         if end.is_some_and(|end| end <= start) {
             return Box::new(std::iter::empty());
         }
+
         let base = self.base.scan(space, start, end, order);
         let end = end.map_or(Bound::Unbounded, Bound::Excluded);
         let changed =
@@ -114,6 +116,7 @@ impl StateView for Overlay {
             Order::Ascending => Box::new(changed),
             Order::Descending => Box::new(changed.rev()),
         };
+
         Box::new(Merge { base: base.peekable(), changed: changed.peekable(), order })
     }
 }
@@ -143,6 +146,7 @@ impl Iterator for Merge<'_> {
                     Order::Descending => (*changed).cmp(base),
                 },
             };
+
             if base_to_change == Ordering::Less {
                 return self.base.next();
             }
@@ -189,9 +193,11 @@ impl RowCache {
         let hash = hash(key);
         let row = row.filter(|row| size(key, row) <= self.generation_bytes / 16);
         let added = row.map_or(0, |row| size(key, row));
+
         if self.bytes + added > self.generation_bytes {
             (self.old, self.bytes) = (std::mem::take(&mut self.young), 0);
         }
+
         self.old.remove(&hash);
         let replaced = match row {
             Some(row) => self.young.insert(hash, (key.into(), row.clone())),

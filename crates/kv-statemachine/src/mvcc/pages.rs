@@ -50,11 +50,13 @@ impl PageCounts {
         if count < MIN_COUNT || range.key.len() + range.range_end.len() > MAX_RANGE_BYTES {
             return;
         }
+
         let mut pages = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         pages.retain(|page| !page.precedes(range, revision));
         if pages.len() == LISTS {
             pages.pop_front();
         }
+
         // Slices would keep the buffer of the whole request alive.
         let range = KeyRange::between(range.key.to_vec(), range.range_end.to_vec());
         pages.push_back(Page { range, revision, count });

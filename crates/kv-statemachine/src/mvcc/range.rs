@@ -26,11 +26,13 @@ pub(crate) fn range(
     {
         return get(snapshot, request, memory);
     }
+
     let sorts_by_value = request.sort_target == SortTarget::Value;
     let limit =
         usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
     let mut kept = Vec::new();
     let mut more = false;
+
     let mut keep_first = |kept: &mut Vec<(Bytes, Version)>, memory: &mut Meter| {
         if request.sort_order != SortOrder::None || request.sort_target != SortTarget::Key {
             sort(kept, request);
@@ -39,20 +41,25 @@ pub(crate) fn range(
         kept.drain(limit.min(kept.len())..)
             .for_each(|(key, version)| memory.remove(version.memory_bytes(&key)));
     };
+
     let count = visit_range(snapshot, request, |key, mut version| {
         if !memory.add(version.memory_bytes(&key)) {
             return Err(KvError::TooLarge.into());
         }
+
         if sorts_by_value {
             version.value = Value::Inline(version.value(snapshot.view)?);
         }
+
         kept.push((key, version));
         if kept.len() / 2 > limit {
             keep_first(&mut kept, memory);
         }
         Ok(())
     })?;
+
     keep_first(&mut kept, memory);
+
     // Values are read last, and only those of the response. Collecting reuses the allocation.
     let to_kv = |(key, version): (Bytes, Version)| {
         let version = if request.keys_only { version.without_value() } else { version };
@@ -87,19 +94,23 @@ pub(crate) fn visit_range(
     mut visit: impl FnMut(Bytes, Version) -> Result<(), Failed>,
 ) -> Result<i64, Failed> {
     let revision = snapshot.resolve(request.revision)?;
+
     let count = || Ok(snapshot.count(&request.range, revision)? as i64);
     if request.count_only {
         return count();
     }
+
     let limit = usize::try_from(request.limit).unwrap_or(0);
     let plan = Plan::of(request, snapshot.is_latest(revision));
     let keys = match plan {
         Plan::Backwards => snapshot.latest_descending(&request.range),
         _ => snapshot.keys(&request.range, revision)?,
     };
+
     // Read one key past the limit to find out whether there are more.
     let mut wanted = if limit == 0 || plan == Plan::Everything { usize::MAX } else { limit + 1 };
     let mut seen = 0;
+
     for found in keys {
         let (key, version) = found?;
         seen += 1;

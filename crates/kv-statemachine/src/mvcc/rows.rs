@@ -161,6 +161,7 @@ impl Version {
             Value::Inline(value) => (0, &value[..]),
             Value::Separate { bytes } => (*bytes, &[][..]),
         };
+
         let mut out = Vec::with_capacity(24 + inline.len());
         put_varint(&mut out, self.create as u64);
         put_varint(&mut out, self.written.main as u64);
@@ -208,6 +209,7 @@ impl ChangeRow {
 
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(12 + self.key.len());
+
         let kind = match self.kind {
             ChangeKind::Created => CREATED,
             ChangeKind::Updated { .. } => UPDATED,
@@ -216,6 +218,7 @@ impl ChangeRow {
         out.push(
             kind | (u8::from(self.is_marked) * MARKED) | (u8::from(self.ends_value) * ENDS_VALUE),
         );
+
         if let Some(previous) = self.kind.previous() {
             put_varint(&mut out, previous.main as u64);
             put_varint(&mut out, u64::from(previous.sub));
@@ -228,22 +231,26 @@ impl ChangeRow {
         let read = |rest: &mut &[u8]| {
             let (tag, after) = rest.split_first()?;
             *rest = after;
+
             let mut previous = || {
                 let main = take_varint(rest)? as i64;
                 let sub = u32::try_from(take_varint(rest)?).ok()?;
                 Some(Change { main, sub })
             };
+
             let kind = match *tag & !(MARKED | ENDS_VALUE) {
                 CREATED => ChangeKind::Created,
                 UPDATED => ChangeKind::Updated { previous: previous()? },
                 DELETED => ChangeKind::Deleted { previous: previous()? },
                 _ => return None,
             };
+
             let at = Change::decode(key)?;
             let is_marked = tag & MARKED != 0;
             let ends_value = tag & ENDS_VALUE != 0;
             Some(ChangeRow { at, kind, is_marked, ends_value, key: row.slice_ref(rest) })
         };
+
         read(&mut row.as_ref()).ok_or_else(|| corrupt("changes", key))
     }
 }
@@ -311,6 +318,7 @@ pub(crate) fn decode_mark_key(row_key: &[u8]) -> Result<(Bytes, Change), Storage
     let read = || {
         let (escaped, at) = row_key.split_at_checked(row_key.len().checked_sub(12)?)?;
         let escaped = escaped.strip_suffix(&[0, 1])?;
+
         let mut key = Vec::with_capacity(escaped.len());
         let mut bytes = escaped.iter();
         while let Some(byte) = bytes.next() {
@@ -321,6 +329,7 @@ pub(crate) fn decode_mark_key(row_key: &[u8]) -> Result<(Bytes, Change), Storage
         }
         Some((Bytes::from(key), Change::decode(at)?))
     };
+
     read().ok_or_else(|| corrupt("marks", row_key))
 }
 

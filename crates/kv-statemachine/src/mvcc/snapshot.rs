@@ -87,9 +87,11 @@ impl<'a> Snapshot<'a> {
             let key = range.key.clone();
             return Ok(Box::new(found.into_iter().map(move |version| Ok((key.clone(), version)))));
         }
+
         if range.is_empty() {
             return Ok(Box::new(std::iter::empty()));
         }
+
         if self.is_latest(revision) {
             let rows = self.view.scan(LATEST, &range.key, range.end(), Order::Ascending);
             return Ok(Box::new(rows.map(read_latest)));
@@ -127,10 +129,12 @@ impl<'a> Snapshot<'a> {
         if range.is_single() {
             return Ok(u64::from(self.get(&range.key, revision)?.is_some()));
         }
+
         let count = match self.count_from_earlier_page(range, revision)? {
             Some(count) => count,
             None => self.count_from_index(range, revision)?,
         };
+
         if let Some(pages) = self.pages {
             pages.record(range, revision, count);
         }
@@ -147,12 +151,14 @@ impl<'a> Snapshot<'a> {
         let Some((start, count)) = pages.and_then(|pages| pages.find(range, revision)) else {
             return Ok(None);
         };
+
         // The index is cheaper if few changes must be undone, or few keys remain.
         let remaining = self.counts.at_most(&range.key, range.end());
         let undone = (self.revision - revision).unsigned_abs().min(remaining);
         if self.counts.at_most(&start, Some(&range.key)) > undone + 2 * BUCKET_MAX {
             return Ok(None);
         }
+
         let after = Change::last_of(revision);
         let mut passed = KeysAt::new(self.view, &start, Some(&range.key), after).existing();
         passed.try_fold(count, |count, key| key.map(|_| count - 1)).map(Some)
@@ -163,9 +169,11 @@ impl<'a> Snapshot<'a> {
         if self.is_latest(revision) {
             return Ok(now);
         }
+
         if let Some(change) = self.count_change_since(range, revision, now)? {
             return Ok(now.checked_add_signed(-change).expect("a count is never negative"));
         }
+
         let mut count = 0;
         for found in self.keys(range, revision)? {
             found?;
@@ -186,6 +194,7 @@ impl<'a> Snapshot<'a> {
         if (self.revision - revision) as u64 > bound {
             return Ok(None);
         }
+
         let mut change = 0;
         let mut examined = 0;
         for row in changes(self.view, self.last_change(revision).next(), self.revision) {
@@ -315,10 +324,12 @@ impl<'a> MarkedKeys<'a> {
         let Some(row) = self.rows.next() else { return Ok(None) };
         let (key, at) = decode_mark_key(&row?.0)?;
         let was_returned = self.returned.as_ref() == Some(&key);
+
         if !was_returned && at > self.after {
             (self.returned, self.steps) = (Some(key.clone()), 0);
             return Ok(Some((key, Some(at))));
         }
+
         self.steps += 1;
         if self.steps == STEPS_BEFORE_SEEK {
             self.steps = 0;
@@ -388,11 +399,13 @@ pub(crate) fn read_within<T>(
 ) -> Result<T, Failed> {
     let view = BudgetedView::new(snapshot.view, *budget, row_bytes);
     let result = read(Snapshot { view: &view, ..snapshot });
+
     let is_exceeded = view.is_exceeded();
     let bytes = view.bytes.into_inner();
     let scans = view.scans.into_inner();
     let rest = |left: i64| u64::try_from(left).unwrap_or(0);
     *budget = ReadBudget { bytes: rest(bytes), scans: rest(scans) };
+
     match result {
         Err(Failed::Storage(_)) if is_exceeded => Err(KvError::TooLarge.into()),
         result => result,

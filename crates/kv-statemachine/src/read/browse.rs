@@ -156,18 +156,22 @@ impl KvView {
         // These counts are no pages of a list, and must not displace any.
         let snapshot = Snapshot { pages: None, ..self.snapshot() };
         let revision = snapshot.resolve(cursor.revision)?;
+
         let mut level = Level { keys: scope.count(snapshot, revision)?, ..Level::default() };
 
         let counted = BudgetedView::unlimited(snapshot.view);
         let snapshot = Snapshot { view: &counted, ..snapshot };
         let mut keys = scope.starting_at(cursor.start.clone()).keys(snapshot, revision);
+
         let mut previous = None;
         let mut bytes = 0;
+
         while let Some((key, version)) = keys.next().transpose()? {
             if ends_before(&key, previous.replace(key.clone()), counted.spent_bytes()) {
                 level.next = Some(key);
                 break;
             }
+
             let Some(version) = version else { continue };
 
             let separator = memchr::memchr(b'/', &key[scope.prefix.len()..]);
@@ -177,6 +181,7 @@ impl KvView {
                 break;
             }
             bytes += charge(memory, &name)?;
+
             let child = match separator {
                 None => Child::Key(VersionInfo::of(&version)),
                 Some(_) => {
@@ -200,6 +205,7 @@ impl KvView {
     ) -> Result<SearchStep, ReadError> {
         let snapshot = Snapshot { pages: None, ..self.snapshot() };
         let revision = snapshot.resolve(cursor.revision)?;
+
         let counted = BudgetedView::unlimited(snapshot.view);
         let snapshot = Snapshot { view: &counted, ..snapshot };
 
@@ -207,8 +213,10 @@ impl KvView {
         let mut matcher = Matcher::new(query);
         let mut previous = None;
         let mut bytes = 0;
+
         for found in scope.starting_at(cursor.start.clone()).keys(snapshot, revision) {
             let (key, version) = found?;
+
             let is_full = step.matches.len() >= cursor.limit || bytes >= PAGE_BYTES;
             if ends_before(&key, previous.replace(key.clone()), counted.spent_bytes())
                 || (is_full && version.is_some())
@@ -218,6 +226,7 @@ impl KvView {
                 step.next = Some(key);
                 break;
             }
+
             let Some(version) = version else { continue };
 
             let value = if query.in_values { version.value(snapshot.view)? } else { Bytes::new() };
@@ -226,6 +235,7 @@ impl KvView {
                 let end = value.len().min(at + query.text.len() + CONTEXT_BYTES);
                 Bytes::copy_from_slice(&value[at.saturating_sub(CONTEXT_BYTES)..end])
             });
+
             if excerpt.is_some() || matcher.find(&key).is_some() {
                 let excerpt = excerpt.unwrap_or_default();
                 bytes += charge(memory, &key)? + charge(memory, &excerpt)?;
@@ -246,6 +256,7 @@ impl KvView {
         let snapshot = self.snapshot();
         let mut history = History::default();
         let mut revision = snapshot.resolve(revision)?;
+
         while revision >= self.oldest_revision() {
             let info = match snapshot.get(key, revision)? {
                 Some(version) => VersionInfo::of(&version),
@@ -257,10 +268,12 @@ impl KvView {
                     _ => break,
                 },
             };
+
             if history.versions.len() >= limit {
                 history.next = Some(revision);
                 break;
             }
+
             charge(memory, &[])?;
             history.versions.push(info);
             revision = info.mod_revision - 1;

@@ -34,14 +34,18 @@ pub(crate) fn hash_kv(snapshot: Snapshot<'_>, revision: i64) -> Result<HashKv, R
     if revision > snapshot.revision {
         return Err(KvError::FutureRevision.into());
     }
+
     // A negative revision includes no versions, as in etcd.
     let last_revision = if revision == 0 { snapshot.revision } else { revision.max(0) };
     let everything = KeyRange::from_key(Bytes::from_static(b"\0"));
     let none_alive = last_revision == 0 || snapshot.count(&everything, last_revision)? == 0;
+
     let mut hash = crc32c::crc32c(b"key");
+
     for row in changes(snapshot.view, Change::first_of(0), last_revision) {
         let row = row?;
         let compacted = row.at.main <= snapshot.compact_revision;
+
         if row.kind.is_deletion() {
             if !compacted {
                 hash = crc32c::crc32c_append(hash, &codec::change(row.at, true));
@@ -49,6 +53,7 @@ pub(crate) fn hash_kv(snapshot: Snapshot<'_>, revision: i64) -> Result<HashKv, R
             }
             continue;
         }
+
         let newest = latest(snapshot.view, &row.key)?;
         let (version, end) = match newest {
             Some(version) if version.written == row.at => (version, None),
@@ -61,10 +66,12 @@ pub(crate) fn hash_kv(snapshot: Snapshot<'_>, revision: i64) -> Result<HashKv, R
                 (version, Some(end))
             }
         };
+
         let alive_at = |revision| end.is_none_or(|end| revision < end);
         let is_included = !compacted
             || alive_at(last_revision)
             || (none_alive && alive_at(snapshot.compact_revision));
+
         if is_included {
             hash = crc32c::crc32c_append(hash, &codec::change(row.at, false));
             hash = crc32c::crc32c_append(
@@ -73,6 +80,7 @@ pub(crate) fn hash_kv(snapshot: Snapshot<'_>, revision: i64) -> Result<HashKv, R
             );
         }
     }
+
     Ok(HashKv {
         revision: snapshot.revision,
         hash,
@@ -89,6 +97,7 @@ pub(crate) fn state_hash(
 ) -> Result<StateHash, StorageError> {
     let mut hash = RowHasher(XxHash3_128::new());
     hash.row(&snapshot.revision.to_be_bytes(), &snapshot.compact_revision.to_be_bytes());
+
     for row in extra {
         let (key, row) = row?;
         hash.row(&key, &row);
@@ -100,11 +109,13 @@ pub(crate) fn state_hash(
         let (key, row) = row?;
         hash.row(&key, &row);
     }
+
     let compacted = snapshot.compact_revision.max(0);
     let ended = Change::first_of(compacted + 1).encode();
     for row in snapshot.view.scan(ENDED, &ended, None, Order::Ascending) {
         hash.version(snapshot.view, row?)?;
     }
+
     for row in changes(snapshot.view, Change::first_of(compacted), snapshot.revision) {
         let row = row?;
         if row.kind.is_deletion() {

@@ -68,17 +68,20 @@ impl KvView {
         if !request.is_list() {
             return Ok((self.range_within(request, memory)?, None));
         }
+
         let snapshot = self.snapshot();
         let revision = snapshot.resolve(request.revision)?;
 
         let mut first = Part::new(part_bytes);
         let mut rest: Option<ListCursor> = None;
         let mut visited = 0;
+
         let count = visit_range(snapshot, request, |key, version| {
             visited += 1;
             if request.limit > 0 && visited > request.limit {
                 return Ok(());
             }
+
             if rest.is_none() && first.has_room(&key, &version) {
                 return Ok(first.push(key, version, memory)?);
             }
@@ -95,6 +98,7 @@ impl KvView {
 
         let more = request.limit > 0 && visited > request.limit;
         let kvs = first.read_values(self)?;
+
         Ok((RangeResponse { revision: snapshot.revision, kvs, more, count }, rest))
     }
 
@@ -116,9 +120,11 @@ impl KvView {
 
         let mut part = Part::new(part_bytes);
         let mut rest = cursor.clone();
+
         for found in snapshot.keys(&request.range, revision)? {
             let (key, version) = found?;
             let Some(version) = select(version, request) else { continue };
+
             if !part.has_room(&key, &version) {
                 rest.request.range.key = key;
                 return Ok((part.read_values(self)?, Some(rest)));
@@ -127,6 +133,7 @@ impl KvView {
             rest.keys -= 1;
             rest.encoded_bytes -= listed_bytes(&key, &version);
             part.push(key, version, memory)?;
+
             if rest.keys == 0 {
                 break;
             }

@@ -76,6 +76,7 @@ impl PrefixCounter {
         while !key.starts_with(&self.last().prefix) {
             self.close();
         }
+
         let known = self.last().prefix.len();
         for at in known..key.len().min(MAX_PREFIX_BYTES) {
             if SEPARATORS.contains(&key[at]) && self.open.len() <= MAX_LEVELS {
@@ -83,6 +84,7 @@ impl PrefixCounter {
                 self.open.push(PrefixUsage { prefix, ..PrefixUsage::default() });
             }
         }
+
         let last = self.last();
         last.keys += 1;
         last.amount += amount;
@@ -106,13 +108,16 @@ impl PrefixCounter {
 
     fn close(&mut self) {
         let closed = self.open.pop().expect("the empty prefix is never closed");
+
         let parent = self.last();
         parent.keys += closed.keys;
         parent.amount += closed.amount;
+
         if closed.amount < self.least {
             return;
         }
         self.closed.push(closed);
+
         if self.closed.len() > MAX_PREFIXES {
             let mut amounts: Vec<u64> = self.closed.iter().map(|closed| closed.amount).collect();
             let (_, median, _) = amounts.select_nth_unstable(MAX_PREFIXES / 2);
@@ -148,7 +153,9 @@ impl PrefixSummary {
             self.divide(start, 1, Some(largest), &mut list);
             start = largest;
         }
+
         self.divide(start, depth, None, &mut list);
+
         list.sort_by(|one, other| {
             other.amount.cmp(&one.amount).then_with(|| one.prefix.cmp(&other.prefix))
         });
@@ -164,6 +171,7 @@ impl PrefixSummary {
         list: &mut Vec<PrefixUsage>,
     ) {
         let mut rest = self.prefixes[parent].clone();
+
         if depth > 0 {
             for child in self.children(parent) {
                 rest.keys -= self.prefixes[child].keys;
@@ -173,6 +181,7 @@ impl PrefixSummary {
                 }
             }
         }
+
         if rest.keys > 0 {
             list.push(rest);
         }
@@ -241,9 +250,11 @@ impl KvView {
     pub fn recent_writes(&self) -> Result<RecentWrites, StorageError> {
         let last_revision = self.revision();
         let first = Change::first_of(self.first_complete_revision()).encode();
+
         let mut first_revision = last_revision;
         let mut bytes = 0;
         let mut changes = BTreeMap::<Bytes, u64>::new();
+
         for row in self.view.scan(CHANGES, &first, None, Order::Descending).take(MAX_CHANGES) {
             let (at, row) = row?;
             let change = ChangeRow::decode(&at, &row)?;
@@ -254,6 +265,7 @@ impl KvView {
                 break;
             }
         }
+
         let mut counter = PrefixCounter::default();
         changes.iter().for_each(|(key, changes)| counter.add(key, *changes));
         Ok(RecentWrites { summary: counter.finish(), first_revision, last_revision })

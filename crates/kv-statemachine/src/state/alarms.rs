@@ -57,6 +57,7 @@ impl Alarms {
         if self.raised.is_empty() {
             return Ok(());
         }
+
         match operation {
             Operation::SetMemberAttributes { .. }
             | Operation::Alarm(_)
@@ -82,6 +83,7 @@ impl Alarms {
         let AlarmRequest { action, alarm, source } = request;
         let found = self.source(alarm);
         let is_operator = source == AlarmSource::Operator;
+
         match (action, found) {
             (AlarmAction::Raise, None) => {}
             (AlarmAction::Raise, Some(found)) if is_operator && found != source => {}
@@ -90,6 +92,7 @@ impl Alarms {
             (AlarmAction::Clear, Some(found)) if is_operator || found == source => {}
             (AlarmAction::Clear, Some(_)) => return (None, false),
         }
+
         let raised = Arc::make_mut(&mut self.raised);
         match action {
             AlarmAction::Raise => raised.insert(alarm, source),

@@ -105,6 +105,7 @@ impl AuthState {
     ) -> Result<(), AuthError> {
         let is_enabled = self.status.is_enabled;
         let mut revision = self.status.revision + 1;
+
         match change {
             AuthChange::SetEnabled(enables) if enables == is_enabled => return Ok(()),
             AuthChange::SetEnabled(true) => {
@@ -182,6 +183,7 @@ impl AuthState {
                 self.set_role(overlay, role, permissions);
             }
         }
+
         self.set_status(overlay, AuthStatus { revision, ..self.status });
         Ok(())
     }
@@ -249,12 +251,15 @@ impl AuthState {
         if !self.restricts(caller) {
             return Ok(());
         }
+
         let user = self.user_of(caller)?;
         if user.is_some_and(|user| user.roles.contains(ROOT)) {
             return Ok(());
         }
+
         let mut keys = self.keys_of(user);
         let mut checked_leases = BTreeSet::new();
+
         for need in needs {
             let is_met = match need {
                 RequiredPermission::Root if user.is_none() => {
@@ -315,9 +320,11 @@ impl UserKeys<'_> {
         if leases::find(view, id)?.is_none_or(|lease| lease.bytes == 0) {
             return Ok(true);
         }
+
         if self.lease_lookups > MAX_LEASE_LOOKUPS {
             return Err(KvError::TooLarge.into());
         }
+
         for &part in access.parts() {
             let lookups = self.of_all_roles(part).gaps().count();
             self.lease_lookups += lookups;

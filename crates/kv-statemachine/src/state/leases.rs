@@ -102,6 +102,7 @@ impl LeaseTotals {
             ticks: row.try_get_u64().ok()?,
             newest: Index(row.try_get_u64().ok()?),
         };
+
         // No real store reaches these numbers. The limit keeps later increments from overflowing.
         let is_possible = totals.count <= totals.granted
             && totals.granted.max(totals.ticks) < 1 << 62
@@ -201,8 +202,10 @@ pub(crate) fn move_key(
     after: Option<&Version>,
 ) -> Result<(), StorageError> {
     let lease = |version: Option<&Version>| version.map_or(0, |version| version.lease);
+
     let from = lease(before);
     let to = lease(after);
+
     for (id, sign) in [(from, -1), (to, 1)].into_iter().filter(|(id, _)| *id != 0 && from != to) {
         let row = row_key(KEY, id.cast_unsigned(), key);
         if sign < 0 {
@@ -210,6 +213,7 @@ pub(crate) fn move_key(
         } else {
             overlay.put(LEASES, row, Bytes::new())
         }
+
         let corrupted = || corrupt("leases", &lease_row(id));
         let mut lease = find(overlay, id)?.ok_or_else(corrupted)?;
         lease.bytes =
@@ -244,8 +248,10 @@ impl LeaseGrowth {
         if put.lease == 0 || previous.is_some_and(|previous| previous.lease == put.lease) {
             return Ok(());
         }
+
         let growth = self.0.entry(put.lease).or_default();
         *growth += key_bytes(&put.key);
+
         let lease = find(view, put.lease)?.ok_or(KvError::LeaseNotFound)?;
         if lease.bytes + *growth > MAX_TOUCHED_BYTES {
             Err(KvError::LeaseTooLarge.into())

@@ -87,6 +87,7 @@ impl Applied {
             let revision = row.try_get_i64().ok()?;
             let compact_revision = row.try_get_i64().ok()?;
             let progress = RemovalProgress::decode(row.try_get_i64().ok()?, row)?;
+
             // No real store reaches these limits, so the row is corrupt. Increments could overflow.
             let is_possible = position.term <= Term::LAST
                 && position.index <= Index::LAST
@@ -95,6 +96,7 @@ impl Applied {
                 && progress.through >= -1;
             is_possible.then_some(Applied { position, revision, compact_revision, progress })
         };
+
         read(row).ok_or_else(|| corrupt("meta", APPLIED_KEY))
     }
 }
@@ -162,6 +164,7 @@ pub(crate) fn check_format(view: &dyn StateView) -> Result<(), StorageError> {
                     .to_owned(),
         });
     }
+
     let found = format(view)?;
     if !(FIRST_FORMAT..=LAST_FORMAT).contains(&found) {
         return Err(StorageError::Rejected {

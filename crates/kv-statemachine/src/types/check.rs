@@ -96,9 +96,11 @@ fn check_steps(request: &TxnRequest, max_ops: u64, depth: u32) -> Result<(), KvE
     if longest > max_ops || depth > MAX_TXN_DEPTH {
         return Err(KvError::TooManyOps);
     }
+
     for compare in &request.compare {
         check_key(&compare.range.key)?;
     }
+
     for op in request.success.iter().chain(&request.failure) {
         check_step(op)?;
         if let RequestOp::Txn(txn) = op {
@@ -136,6 +138,7 @@ fn check_steps(request: &TxnRequest, max_ops: u64, depth: u32) -> Result<(), KvE
 fn check_overlaps(ops: &[RequestOp]) -> Result<(), KvError> {
     let mut writes = Vec::new();
     list_writes(ops, &mut writes);
+
     if writes.len() < 2 {
         return Ok(());
     }
@@ -235,6 +238,7 @@ impl MinTree {
     fn lower(&mut self, range: Range<usize>, value: usize) {
         let mut start = self.leaf(range.start);
         let mut end = self.leaf(range.end);
+
         while start < end {
             // A node at the edge is lowered itself if its sibling is outside the range.
             if start % 2 == 1 {
@@ -245,6 +249,7 @@ impl MinTree {
                 end -= 1;
                 self.nodes[end] = self.nodes[end].min(value);
             }
+
             start /= 2;
             end /= 2;
         }

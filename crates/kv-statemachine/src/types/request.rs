@@ -147,6 +147,7 @@ impl KeyRange {
         if prefix.is_empty() {
             return KeyRange::from_key(Bytes::from_static(b"\0"));
         }
+
         match prefix.iter().rposition(|byte| *byte != 0xff) {
             None => KeyRange::from_key(prefix),
             Some(last) => {

@@ -79,6 +79,7 @@ impl WatcherIndex {
         }
 
         let mut watchers = self.search(change);
+
         watchers.retain(|watcher| {
             let next = watcher.next();
             if next <= revision && !watcher.has_ended() {
@@ -152,24 +153,29 @@ impl EventBatch {
             EventBatch { through: plan.last, skipped: Vec::new(), streams: BTreeMap::new() };
         let mut bytes = 0;
         let mut revision = plan.first;
+
         for (examined, change) in
             changes(plan.view, Change::first_of(plan.first), plan.last).enumerate()
         {
             let change = change?;
+
             if change.at.main > revision && (examined >= plan.changes || bytes >= BATCH_BYTES) {
                 batch.through = change.at.main - 1;
                 break;
             }
             revision = change.at.main;
             bytes += change.key.len();
+
             let concerned = watchers.concerned_by(&change);
             if concerned.is_empty() {
                 continue;
             }
+
             let with_previous = concerned.iter().any(|watcher| watcher.request.prev_kv);
             let written = plan.known.get(&change.at);
             let event = read_event(plan.view, &change, written, with_previous)?;
             bytes += event.bytes() + concerned.len() * size_of::<Event>();
+
             for watcher in &concerned {
                 let queue = &watcher.queue;
                 let new = || StreamEvents::new(queue, memory(queue));
@@ -221,12 +227,14 @@ impl StreamEvents {
     ) -> Result<(), Option<u64>> {
         let new = || (Arc::clone(watcher), Vec::new(), 0);
         let (_, events, own_bytes) = self.watchers.entry(watcher.number).or_insert_with(new);
+
         let bytes = event.bytes();
         events.push(event);
         *own_bytes += bytes;
         self.bytes += bytes;
         let own_bytes = *own_bytes;
         let is_alone = self.watchers.len() == 1;
+
         let has_memory = self.meter.add(bytes as u64);
         let has_room = match self.queued {
             0 => is_alone || self.bytes <= EMPTY_QUEUE_FACTOR * limit,
@@ -235,6 +243,7 @@ impl StreamEvents {
         if has_memory && has_room {
             return Ok(());
         }
+
         let refused = (is_alone && !has_memory).then_some(self.meter.needed());
         self.watchers.remove(&watcher.number);
         self.meter.remove(own_bytes as u64);
@@ -256,10 +265,12 @@ fn read_event(
     };
     let previous = previous.map(|row| Version::decode("ended", &row)).transpose()?;
     let prev_kv = previous.map(|version| version.to_kv(view, key)).transpose()?;
+
     if kind.is_deletion() {
         let kv = KeyValue { key: key.clone(), mod_revision: at.main, ..KeyValue::default() };
         return Ok(Event { kind: EventKind::Delete, kv, prev_kv });
     }
+
     let kv = match written {
         Some(version) => version.to_kv(view, key)?,
         None => written_version(view, key, *at)?.0.to_kv(view, key)?,

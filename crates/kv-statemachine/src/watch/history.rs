@@ -75,14 +75,17 @@ impl HistoryReader {
     pub fn read(mut self, mut memory: Permit) -> Result<HistoryBatch, StorageError> {
         let queue = Arc::clone(&self.queue);
         let view = self.hub.view().cancellable(move || queue.is_closed());
+
         let unread = std::mem::take(&mut self.queue.lock().unread);
         unread.iter().for_each(|watcher| self.backlog.index.insert(watcher));
         self.backlog.watchers.extend(unread);
+
         let compact_revision = view.compact_revision();
         self.end_watchers(|watcher| {
             let update = WatchUpdate::Compacted { watcher: watcher.id, compact_revision };
             (watcher.next() < view.first_complete_revision()).then_some(update)
         });
+
         let config = self.hub.config();
         let latest = view.revision();
         let first = self.backlog.watchers.iter().map(|watcher| watcher.next()).min();
@@ -97,6 +100,7 @@ impl HistoryReader {
             };
             EventBatch::read(&plan, &mut self.backlog.index, |_| std::mem::take(&mut memory))
         });
+
         // Once the stream is dropped, an error only means that the read was cancelled.
         let batch = batch.filter(|_| !self.queue.is_closed()).transpose()?;
         Ok(HistoryBatch { batch, reader: self, latest })
@@ -124,6 +128,7 @@ impl HistoryBatch {
         let HistoryReader { hub, queue, backlog, .. } = &mut self.reader;
         if let Some(mut batch) = self.batch {
             batch.deliver();
+
             // The skipped watchers stay where they are.
             let before: Vec<i64> =
                 batch.skipped.iter().map(|(watcher, _)| watcher.next()).collect();
@@ -133,9 +138,11 @@ impl HistoryBatch {
                 backlog.index.insert(&watcher);
                 backlog.refused = refused.map(|bytes| (watcher, bytes)).or(backlog.refused.take());
             }
+
             let mut queued = queue.lock();
             queued.newest = queued.newest.max(batch.through);
         }
+
         let has_caught_up = |watcher: &mut Arc<Watcher>| watcher.next() > self.latest;
         let mut joining: Vec<_> = backlog.watchers.extract_if(.., has_caught_up).collect();
         if !joining.is_empty() {

@@ -118,6 +118,7 @@ impl WatchHub {
             ended.append(&mut inbox.ended);
             (inbox.through, std::mem::take(&mut inbox.joining))
         };
+
         for _ in 0..self.config().history_changes {
             let Some(last) = ended.last_mut() else { break };
             match last.next() {
@@ -125,22 +126,27 @@ impl WatchHub {
                 None => drop(ended.pop()),
             }
         }
+
         for watcher in self.close_gap(view, through, joining)? {
             watchers.insert(&watcher);
             if watcher.is_behind.load(Ordering::Relaxed) {
                 watcher.set_behind(&mut watcher.queue.lock(), false);
             }
         }
+
         if through < view.revision() {
             through = self.deliver_next(view, through + 1, watchers)?;
         }
+
         let mut inbox = self.inbox();
         inbox.through = inbox.through.max(through);
         self.publish(&inbox);
+
         let first_later = (inbox.through + 1, 0);
         let later = inbox.waiting.split_off(&first_later);
         let waiting = std::mem::replace(&mut inbox.waiting, later);
         drop(inbox);
+
         waiting.values().for_each(|queue| wake(queue.lock()));
         Ok(through < view.revision() || !ended.is_empty())
     }
@@ -155,14 +161,17 @@ impl WatchHub {
     ) -> Result<Vec<Arc<Watcher>>, StorageError> {
         joining.retain(|watcher| !watcher.has_ended());
         planted!(JoinsTooEarly, return Ok(joining));
+
         let late: Vec<_> = joining.extract_if(.., |watcher| watcher.next() <= through).collect();
         let Some(mut first) = late.iter().map(|watcher| watcher.next()).min() else {
             return Ok(joining);
         };
+
         if first < view.first_complete_revision() || self.is_wide_gap(view, first, through)? {
             late.iter().for_each(|watcher| watcher.fall_behind(0));
             return Ok(joining);
         }
+
         let mut index = WatcherIndex::default();
         late.iter().for_each(|watcher| index.insert(watcher));
         while first <= through && !index.is_empty() {
@@ -192,6 +201,7 @@ impl WatchHub {
         watchers: &mut WatcherIndex,
     ) -> Result<i64, StorageError> {
         let (rows, _) = std::mem::take(&mut *lock(&self.offered));
+
         if first < view.first_complete_revision() {
             // A snapshot has replaced the state. Each stream works out for itself whether the
             // changes that it needs still exist.
@@ -200,6 +210,7 @@ impl WatchHub {
         if watchers.is_empty() {
             return Ok(view.revision());
         }
+
         let mut cached = Overlay::new(Arc::clone(&view.view), RowCache::default());
         let mut known = BTreeMap::new();
         for row in rows {
@@ -215,6 +226,7 @@ impl WatchHub {
                 Mutation::Delete(..) => {}
             }
         }
+
         self.deliver(&cached, first, view.revision(), watchers, &known)
     }
 
@@ -249,6 +261,7 @@ impl WatchHub {
         if self.read_through() == NO_WATCHERS {
             return;
         }
+
         let (rows, bytes) = &mut *lock(&self.offered);
         for mutation in batch {
             if let Mutation::Put(space @ (LATEST | ENDED | VALUES), key, row) = mutation
@@ -310,6 +323,7 @@ impl WatchHub {
     pub(super) fn count_watcher(&self) -> (MutexGuard<'_, Inbox>, i64, i64) {
         let mut inbox = self.inbox();
         inbox.watchers += 1;
+
         if inbox.watchers == 1 {
             // Stop the removal of history before reading the latest revision. In the other order, a
             // commit between the two could remove changes after that revision.
@@ -317,6 +331,7 @@ impl WatchHub {
             inbox.through = self.latest.read().revision();
             self.publish(&inbox);
         }
+
         let latest = self.latest.read();
         (inbox, latest.revision(), latest.compact_revision())
     }

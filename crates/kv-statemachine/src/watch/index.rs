@@ -121,6 +121,7 @@ fn remove<V>(link: &mut Link<V>, place: &Place) {
         },
         order => remove(&mut node.children[usize::from(order.is_gt())], place),
     }
+
     rebalance(node);
 }
 

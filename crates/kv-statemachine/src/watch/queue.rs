@@ -61,6 +61,7 @@ impl Watcher {
     pub fn set_behind(&self, queued: &mut Queued, is_behind: bool) {
         let is_behind = is_behind && !self.has_ended();
         let was_behind = self.is_behind.swap(is_behind, Ordering::Relaxed);
+
         // A closed queue has subtracted all its watchers from the counts.
         if is_behind != was_behind && !self.queue.is_closed() {
             let all = &self.queue.counts.behind;
@@ -140,11 +141,13 @@ impl Queue {
         if watcher.has_ended() {
             return;
         }
+
         watcher.advance(revision + 1);
         self.counts.events.fetch_add(events.len() as u64, Ordering::Relaxed);
         self.counts.queued_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         queued.bytes += bytes;
         queued.newest = queued.newest.max(revision);
+
         if let Some(last) = queued.updates.back_mut()
             && let WatchUpdate::Events { revision: end, events: earlier, .. } = &mut last.update
             && last.watcher.as_ref().is_some_and(|last| Arc::ptr_eq(last, watcher))
@@ -156,6 +159,7 @@ impl Queue {
             last.memory.push(memory);
             return;
         }
+
         let update = WatchUpdate::Events { watcher: watcher.id, revision, events };
         let memory = vec![memory];
         let watcher = Some(Arc::clone(watcher));
@@ -178,6 +182,7 @@ impl Queue {
         {
             queued.bytes -= bytes;
             self.counts.queued_bytes.fetch_sub(bytes as u64, Ordering::Relaxed);
+
             let is_cancelled = match watcher {
                 Some(watcher) => watcher.has_ended(),
                 None => {

@@ -78,15 +78,19 @@ impl WatchStream {
         if id != 0 && self.watchers.contains_key(&id) {
             return Err(KvError::DuplicateWatchId);
         }
+
         let KeyRange { key, range_end } = &request.range;
         let bytes = WATCHER_BYTES + 2 * key.len() + range_end.len();
         let memory = self.queue.memory.watchers.try_acquire(bytes as u64);
         let memory = memory.ok_or(KvError::TooManyWatchers)?;
+
         // Slices would keep the buffer of the whole request alive.
         request.range = KeyRange::between(Bytes::copy_from_slice(key), range_end.to_vec());
         let id = if id == 0 { self.free_id() } else { id };
+
         // A queued stream-wide progress notification would be wrong for the new watcher.
         self.is_progress_requested |= self.queue.cancel_common_progress();
+
         let watcher = self.start(id, request, memory);
         self.first_progress.insert((first_progress(&watcher), id));
         self.watchers.insert(id, Entry { watcher, is_quiet: true });
@@ -107,6 +111,7 @@ impl WatchStream {
             queue: Arc::clone(&self.queue),
             _memory: memory,
         });
+
         let mut queued = self.queue.lock();
         watcher.set_behind(&mut queued, first <= latest);
         if first < compact_revision {
@@ -117,6 +122,7 @@ impl WatchStream {
         } else {
             inbox.joining.push(Arc::clone(&watcher));
         }
+
         drop((queued, inbox));
         self.hub.wake();
         watcher
@@ -164,17 +170,21 @@ impl WatchStream {
         // The hub queues events before it advances this revision, so all events up to it precede
         // the notifications in the queue.
         let revision = self.hub.inbox().through;
+
         for (id, Entry { watcher, is_quiet }) in &mut self.watchers {
             if !std::mem::replace(is_quiet, true) || !watcher.request.progress_notify {
                 continue;
             }
             let mut queued = self.queue.lock();
+
             let is_behind = watcher.is_behind.load(Ordering::Relaxed);
             planted!(ProgressBeforeEvents, let is_behind = false);
+
             // A client may reconnect and resume after the revision. With an earlier one than the
             // watcher has reached, it would receive events twice.
             let reached = watcher.next() - 1;
             planted!(ProgressGoesBack, let reached = 0);
+
             if !is_behind && watcher.request.start_revision.max(reached) <= revision {
                 let update = WatchUpdate::Progress { watcher: Some(*id), revision };
                 self.queue.push(&mut queued, Some(watcher), update);
@@ -188,13 +198,16 @@ impl WatchStream {
         let mut inbox = self.hub.inbox();
         let revision = inbox.through;
         let mut queued = self.queue.lock();
+
         let are_behind = queued.behind > 0;
         planted!(ProgressBeforeEvents, let are_behind = false);
         let reached = queued.newest;
         planted!(ProgressGoesBack, let reached = 0);
+
         // The watchers may have ended since the request.
         let first = self.first_progress.last().map_or(i64::MAX, |(first, _)| *first);
         let have_all_changes = !are_behind && first.max(reached) <= revision;
+
         if have_all_changes {
             self.queue.push(&mut queued, None, WatchUpdate::Progress { watcher: None, revision });
         } else {
@@ -214,8 +227,10 @@ impl WatchStream {
         if self.is_progress_requested {
             self.is_progress_requested = !self.push_common_progress();
         }
+
         let taken = self.queue.take(&mut self.queue.lock());
         let Some((update, memory)) = taken else { return Poll::Pending };
+
         match &update {
             WatchUpdate::Events { watcher, .. } => {
                 if let Some(entry) = self.watchers.get_mut(watcher) {

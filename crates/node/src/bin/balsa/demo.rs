@@ -23,6 +23,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Writes the sample data unless it is there, and starts a client of each member.
 pub async fn start(members: &[SocketAddr]) -> io::Result<()> {
     let mut gateway = Gateway::connect(members[0]).await?;
+
     if gateway.call("kv/range", json!({ "key": base64(README) })).await?["kvs"].is_null() {
         // Authentication stays off. These fail if they exist from an interrupted start.
         for (user, role, prefix) in [("deployer", "config", "/config"), ("worker", "jobs", "/jobs")]
@@ -30,6 +31,7 @@ pub async fn start(members: &[SocketAddr]) -> io::Result<()> {
             let key = base64(format!("{prefix}/"));
             let range_end = base64(format!("{prefix}0"));
             let perm = json!({ "permType": "READWRITE", "key": key, "range_end": range_end });
+
             for (path, request) in [
                 ("auth/role/add", json!({ "name": role })),
                 ("auth/role/grant", json!({ "name": role, "perm": perm })),
@@ -39,10 +41,12 @@ pub async fn start(members: &[SocketAddr]) -> io::Result<()> {
                 let _ = gateway.call(path, request).await;
             }
         }
+
         for (key, value) in sample_data() {
             gateway.put(&key, value, &Value::Null).await?;
         }
     }
+
     for (number, &member) in members.iter().enumerate() {
         tokio::spawn(async move {
             // Users are invited to kill members, and to revoke leases.
@@ -59,12 +63,14 @@ pub async fn start(members: &[SocketAddr]) -> io::Result<()> {
 async fn run_client(member: SocketAddr, number: usize) -> io::Result<()> {
     let mut gateway = Gateway::connect(member).await?;
     let lease = gateway.call("lease/grant", json!({ "TTL": 30 })).await?["ID"].take();
+
     for (index, service) in SERVICES.iter().enumerate() {
         let key = format!("/services/{service}/instance-{number}");
         let address = format!("10.0.{index}.{}:8080", 10 + number);
         gateway.put(&key, json!({ "address": address, "weight": 100 }).to_string(), &lease).await?;
     }
     gateway.put(&format!("/locks/worker-{number}"), "", &lease).await?;
+
     let job = |step: u64| format!("/jobs/worker-{number}/{:04}", step % 10_000);
     for step in QUEUE_LENGTH.. {
         let service = SERVICES[step as usize % SERVICES.len()];
@@ -72,14 +78,17 @@ async fn run_client(member: SocketAddr, number: usize) -> io::Result<()> {
             let key = base64(format!("/config/{service}/{name}"));
             gateway.call("kv/range", json!({ "key": key })).await?;
         }
+
         let task = json!({ "id": step, "service": service, "action": "reindex" });
         gateway.put(&job(step), task.to_string(), &lease).await?;
         gateway.call("kv/deleterange", json!({ "key": base64(job(step - QUEUE_LENGTH)) })).await?;
+
         if step % 10 == 0 {
             let status = json!({ "worker": number, "completed": step - QUEUE_LENGTH });
             gateway.put(&format!("/status/worker-{number}"), status.to_string(), &lease).await?;
             gateway.call("lease/keepalive", json!({ "ID": lease })).await?;
         }
+
         // The rate swings, so that the charts move.
         let swing = (step as f64 / 40.0 + number as f64 / 2.0).sin();
         sleep(Duration::from_secs_f64(0.15 + 0.08 * swing)).await;
@@ -91,6 +100,7 @@ async fn run_client(member: SocketAddr, number: usize) -> io::Result<()> {
 fn sample_data() -> Vec<(String, Vec<u8>)> {
     let mut data = Vec::new();
     let mut add = |key: &str, value: &[u8]| data.push((key.to_owned(), value.to_vec()));
+
     for (index, service) in SERVICES.iter().enumerate() {
         for (replicas, timeout_ms, level) in [(2, 500, "info"), (4, 500, "debug"), (6, 800, "info")]
         {
@@ -104,13 +114,16 @@ fn sample_data() -> Vec<(String, Vec<u8>)> {
             });
             add(&format!("/config/{service}/settings.json"), settings.to_string().as_bytes());
         }
+
         add(&format!("/config/{service}/features"), b"new-pricing=on\ndark-launch=off\n");
         add(&format!("/secrets/{service}/database-password"), b"correct horse battery staple");
+
         for replica in 1..=8 {
             let name = format!("{service}-7d9f8-{replica}");
             add(&format!("/registry/pods/shop/{name}"), &pod(&name, service, replica));
         }
     }
+
     let routes =
         "routes:\n  - path: /cart\n    service: cart\n  - path: /pay\n    service: payments\n";
     add("/config/gateway/routes.yaml", routes.as_bytes());
@@ -118,10 +131,12 @@ fn sample_data() -> Vec<(String, Vec<u8>)> {
         "/config/gateway/bloom-filter",
         &(0..=255).map(|n: u8| n.wrapping_mul(73)).collect::<Vec<_>>(),
     );
+
     for user in 0..300 {
         let profile = json!({ "id": user, "plan": if user % 7 == 0 { "team" } else { "free" } });
         add(&format!("/users/{user:05}"), profile.to_string().as_bytes());
     }
+
     add(README, b"This is sample data. Turn on editing and change anything, or kill a member.\n");
     data
 }
@@ -177,6 +192,7 @@ impl Gateway {
         let head =
             format!("POST /v3/{path} HTTP/1.1\r\nhost: demo\r\ncontent-length: {}", body.len());
         self.0.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).await?;
+
         let head = self.read_through("\r\n\r\n").await?.to_ascii_lowercase();
         let length =
             head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
@@ -185,6 +201,7 @@ impl Gateway {
             Some(_) => drop(self.0.read_exact(&mut body).await?),
             None => drop(self.read_through("\r\n0\r\n\r\n").await?),
         }
+
         if head.starts_with("http/1.1 200") {
             Ok(serde_json::from_slice(&body).unwrap_or_default())
         } else {

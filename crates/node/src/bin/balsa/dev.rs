@@ -71,6 +71,7 @@ pub fn run(settings: DevSettings) -> ExitCode {
         Ok(runtime) => runtime.block_on(run_cluster(&settings)),
         Err(error) => Err(system("cannot start the runtime")(error)),
     };
+
     match ended {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -84,27 +85,33 @@ async fn run_cluster(settings: &DevSettings) -> Result<(), DevError> {
     let no_signals = "cannot install signal handlers";
     let mut interrupt = signal(SignalKind::interrupt()).map_err(system(no_signals))?;
     let mut terminate = signal(SignalKind::terminate()).map_err(system(no_signals))?;
+
     let directory = Directory::lock(settings)?;
     let mut cluster = Cluster(Vec::new());
+
     let run = async {
         wait_for_ports(settings, &directory).await?;
         for index in 0..settings.nodes {
             cluster.0.push(Node::start(settings, index)?);
         }
+
         cluster.wait_until_it_serves().await?;
         if settings.is_demo {
             let members: Vec<_> = cluster.0.iter().map(|node| node.client).collect();
             demo::start(&members).await.map_err(system("cannot write the sample data"))?;
         }
+
         print!("{}", cluster.describe());
         cluster.watch().await;
         Err(DevError::AllEnded)
     };
+
     let ended = tokio::select! {
         ended = run => ended,
         _ = interrupt.recv() => Ok(()),
         _ = terminate.recv() => Ok(()),
     };
+
     if !cluster.0.is_empty() {
         println!("stopping");
         cluster.stop().await;
@@ -119,6 +126,7 @@ async fn wait_for_ports(settings: &DevSettings, directory: &Directory) -> Result
     let start = Instant::now();
     let ports =
         (0..settings.nodes).flat_map(|node| [settings.client_port(node), settings.peer_port(node)]);
+
     for port in ports {
         let address = SocketAddr::new(settings.host, port);
         let mut is_reported = false;
@@ -148,6 +156,7 @@ impl Cluster {
                     return Err(node.failed(status));
                 }
             }
+
             let Some(node) = self.0.iter().find(|node| !node.serves()) else { return Ok(()) };
             if start.elapsed() > START_TIMEOUT {
                 let name = node.name.clone();
@@ -170,6 +179,7 @@ impl Cluster {
                 node.log.display()
             ));
         }
+
         let endpoints: Vec<String> = self.0.iter().map(|node| node.client.to_string()).collect();
         text.push_str(&format!(
             "\nOpen the console at http://{}/console, or try:\n\n  \
@@ -183,6 +193,7 @@ impl Cluster {
     /// Reports each node that exits, until all have exited.
     async fn watch(&mut self) {
         let mut running = self.0.len();
+
         while running > 0 {
             sleep(POLL).await;
             for node in self.0.iter_mut().filter(|node| !node.has_ended) {
@@ -203,6 +214,7 @@ impl Cluster {
     async fn stop(&mut self) {
         // They stop when the pipe closes.
         self.0.iter_mut().for_each(|node| drop(node.child.stdin.take()));
+
         let start = Instant::now();
         for node in &mut self.0 {
             while matches!(node.ended(), Ok(None)) {
@@ -259,7 +271,9 @@ impl Directory {
         let path = &settings.data_dir;
         let made = fs::create_dir_all(path);
         made.map_err(system(format!("cannot create the directory {}", path.display())))?;
+
         let lock = lock_dir(path)?;
+
         let record = path.join(CLUSTER_FILE);
         let is_used = record.exists();
         if is_used {
@@ -275,6 +289,7 @@ impl Directory {
             fs::write(&draft, settings.cluster_flags() + "\n").map_err(write_failed())?;
             fs::rename(&draft, &record).map_err(write_failed())?;
         }
+
         Ok(Directory { is_used, _lock: lock })
     }
 }
@@ -284,6 +299,7 @@ fn lock_dir(directory: &Path) -> Result<File, DevError> {
     let failed = || system(format!("cannot lock {}", path.display()));
     let opened = File::options().create(true).truncate(false).read(true).write(true).open(&path);
     let mut file = opened.map_err(failed())?;
+
     match file.try_lock() {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => {
@@ -292,6 +308,7 @@ fn lock_dir(directory: &Path) -> Result<File, DevError> {
         }
         Err(TryLockError::Error(error)) => return Err(failed()(error)),
     }
+
     file.set_len(0).map_err(failed())?;
     writeln!(file, "{}", std::process::id()).map_err(failed())?;
     Ok(file)
@@ -331,12 +348,15 @@ impl Node {
     pub fn start(settings: &DevSettings, index: u16) -> Result<Node, DevError> {
         let name = name(index);
         let log = settings.data_dir.join(format!("{name}.log"));
+
         let opened = File::options().create(true).append(true).open(&log);
         let file = opened.map_err(system(format!("cannot open {}", log.display())))?;
         let log_start = file.metadata().map_or(0, |data| data.len());
+
         let program = std::env::current_exe().map_err(system("cannot find the balsa binary"))?;
         let line = flags(settings, index);
         let command = format!("{} {}", program.display(), line.join(" "));
+
         let mut child = Command::new(program);
         child.args(line).arg("--stop-with-stdin").stdin(Stdio::piped());
         child.stdout(Stdio::null()).stderr(file);
@@ -347,6 +367,7 @@ impl Node {
                 child.env_remove(variable);
             }
         }
+
         let child = child.spawn().map_err(system(format!("cannot start {name}")))?;
         let client = SocketAddr::new(settings.host, settings.client_port(index));
         Ok(Node { name, client, log, command, child, has_ended: false, log_start })
@@ -403,6 +424,7 @@ fn flags(settings: &DevSettings, index: u16) -> Vec<String> {
     let members: Vec<String> = (0..settings.nodes)
         .map(|index| format!("{}={}", name(index), url(settings.peer_port(index))))
         .collect();
+
     let directory = settings.data_dir.join(name(index)).display().to_string();
     let flags = [
         ("name", name(index)),
@@ -416,6 +438,7 @@ fn flags(settings: &DevSettings, index: u16) -> Vec<String> {
     ];
     // The demo's load would grow the history forever.
     let compaction = settings.is_demo.then(|| ("auto-compaction-retention", "1h".to_owned()));
+
     flags
         .into_iter()
         .chain(compaction)

@@ -49,10 +49,12 @@ pub async fn find_initial_members(settings: &mut Settings) -> Result<(), Error> 
         // warning about an ignored flag.
         settings.given.remove("initial-advertise-peer-urls");
     }
+
     if !needs_initial_members(settings)? {
         tracing::info!("discovery is skipped: the data directory lists the members");
         return Ok(());
     }
+
     let (own, others) = match discovery {
         Discovery::Srv(domain) => {
             let mut urls = domain.look_up(srv::PEERS).await?;
@@ -65,6 +67,7 @@ pub async fn find_initial_members(settings: &mut Settings) -> Result<(), Error> 
                     "the SRV records name only this member: bootstrapping a single-member cluster"
                 );
             }
+
             (vec![own], urls.into_iter().map(|url| vec![url]).collect())
         }
         Discovery::Service(..) if settings.cluster_state == ClusterState::Existing => {
@@ -79,11 +82,14 @@ pub async fn find_initial_members(settings: &mut Settings) -> Result<(), Error> 
             (settings.advertised.clone(), others)
         }
     };
+
     let mut seen = BTreeSet::new();
     if let Some(url) = others.iter().flatten().chain(&own).find(|url| !seen.insert(*url)) {
         return Err(Error::DuplicateUrl(url.clone()));
     }
+
     tracing::info!(own = own.join(","), ?others, "discovery found the members");
+
     // These names only distinguish the others from this member. They are not stored.
     let other = |peer_urls: Vec<String>| InitialMember { name: peer_urls.join(","), peer_urls };
     settings.initial_members = others.into_iter().map(other).collect();
@@ -98,6 +104,7 @@ fn needs_initial_members(settings: &Settings) -> Result<bool, StartError> {
     if let Some(directory) = &settings.etcd_data_dir {
         builder = builder.etcd_data_dir(directory);
     }
+
     if settings.cluster_state == ClusterState::Existing {
         builder = builder.join_existing();
     }
@@ -120,12 +127,14 @@ async fn take_own(
     for url in advertised {
         own_addresses.extend(addresses(url).await);
     }
+
     let mut own = Vec::new();
     for (at, url) in urls.iter().enumerate() {
         if advertised.contains(url) || !addresses(url).await.is_disjoint(&own_addresses) {
             own.push(at);
         }
     }
+
     let is_tls = |url: &String| url.starts_with("https:");
     match own[..] {
         [at] if advertised.iter().any(|url| is_tls(url) == is_tls(&urls[at])) => {

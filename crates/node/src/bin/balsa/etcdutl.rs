@@ -39,6 +39,7 @@ pub enum Command {
 /// Parses the command line, and runs the command unless it is a restore.
 pub fn read(line: impl IntoIterator<Item = String>) -> Result<Command, FlagError> {
     let line = parse_args(line, &FLAGS, 3)?;
+
     let mut given: BTreeMap<_, _> = line.flags.into_iter().collect();
     if let Some(format) = given.remove("w") {
         given.insert("write-out", format);
@@ -47,7 +48,9 @@ pub fn read(line: impl IntoIterator<Item = String>) -> Result<Command, FlagError
         let name = given.get("name").map_or("default", String::as_str);
         given.insert("data-dir", format!("{name}.etcd"));
     }
+
     let values = Values::of(&FLAGS, given);
+
     let words: Vec<&str> = line.words.iter().map(String::as_str).collect();
     let text = match words[..] {
         _ if line.help => USAGE.to_owned(),
@@ -92,6 +95,7 @@ fn status(file: &str, values: &Values) -> Result<String, FlagError> {
         status.map_err(|error| FlagError::Invalid(format!("{file}: {error}")))?;
     let cells =
         [format!("{hash:x}"), revision.to_string(), keys.to_string(), size(bytes), version.clone()];
+
     Ok(match values.text("write-out") {
         "simple" => format!("{}\n", cells.join(", ")),
         "table" => table(&cells),

@@ -25,6 +25,7 @@ pub async fn warn(settings: &Settings, client: &Client) {
         // Such a node changes its address itself, and has no use for the other flags.
         return;
     }
+
     let header = client.header();
     let members = match client.cluster().members(Consistency::Serializable).await {
         Ok(members) => members,
@@ -33,12 +34,14 @@ pub async fn warn(settings: &Settings, client: &Client) {
             return;
         }
     };
+
     let own = members.iter().find(|member| member.id == header.member);
     if own.is_none() {
         // The node is joining a cluster, and has not received the list of members yet. Its flags
         // are not ignored: it used them to find the cluster.
         return;
     }
+
     for Ignored { flag, given, in_force } in find(settings, own, header.cluster, &members) {
         tracing::warn!(
             flag = format!("--{flag}"),
@@ -57,12 +60,14 @@ fn find(
     members: &[MemberStatus],
 ) -> Vec<Ignored> {
     let mut ignored = Vec::new();
+
     let mut add = |flag: &'static str, given: String, in_force: String| {
         if settings.given.contains(flag) {
             ignored.push(Ignored { flag, given, in_force });
         }
     };
     let set = |urls: &[String]| urls.iter().cloned().collect::<BTreeSet<String>>();
+
     if let Some(own) = own
         && set(&settings.advertised) != set(&own.peer_urls)
     {
@@ -86,8 +91,10 @@ fn find(
     let token = &settings.token;
     let ids = settings.initial_members.iter().map(|member| member_id(&member.peer_urls, token));
     let ids: Vec<_> = ids.collect();
+
     let cluster_of_flags = cluster_id(ids.iter().copied());
     let ids_match = members.iter().all(|member| ids.contains(&member.id));
+
     if cluster_of_flags != cluster && !ids_match {
         let in_force = format!("the one that cluster {cluster:x} was bootstrapped with");
         add("initial-cluster-token", token.clone(), in_force);

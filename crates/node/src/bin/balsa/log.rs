@@ -189,6 +189,7 @@ impl Line {
             ("caller", &self.caller),
             ("msg", &self.message),
         ];
+
         for (name, value) in head {
             push_member(&mut text, name, &Value::from(value));
         }
@@ -203,6 +204,7 @@ impl Line {
     pub fn console(&self) -> String {
         let Line { level, time, caller, message, .. } = self;
         let mut text = format!("{time}\t{level}\t{caller}\t{message}");
+
         for (name, value) in &self.fields {
             // A string of a single word needs no quotes.
             let _ = match value.as_str().filter(|word| is_plain(word)) {
@@ -413,6 +415,7 @@ impl Journal {
             Level::DEBUG | Level::TRACE => 7,
         };
         let fields = format!("PRIORITY={priority}\nSYSLOG_IDENTIFIER={}\n", self.identifier);
+
         // A message may contain line breaks, so it is sent with its length.
         let message = line.trim_ascii_end();
         let length = (message.len() as u64).to_le_bytes();

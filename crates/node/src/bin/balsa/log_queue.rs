@@ -54,6 +54,7 @@ impl LineQueue {
     pub fn push(&self, level: Level, line: &str) {
         let limit = if level == Level::ERROR { 2 * MAX_QUEUED_BYTES } else { MAX_QUEUED_BYTES };
         let mut state = self.lock();
+
         if state.bytes >= limit {
             state.lost += 1;
             return;
@@ -62,6 +63,7 @@ impl LineQueue {
         state.lines.push((level, line.to_owned()));
         state.bytes += line.len();
         state.queued += 1;
+
         if state.lines.len() == 1 {
             self.changed.notify_all();
         }
@@ -89,7 +91,9 @@ impl LineQueue {
         loop {
             // Lines are dropped only from a full queue, so these were lost after the batch.
             let (batch, lost) = self.take_batch();
+
             let failed = batch.iter().filter(|(level, line)| write(*level, line).is_err()).count();
+
             if lost > reported && write(Level::WARN, &describe_loss(lost - reported)).is_ok() {
                 reported = lost;
             }

@@ -36,6 +36,7 @@ impl Rotation {
     /// ignored.
     pub fn parse(json: &str) -> Result<Rotation, String> {
         let config: Map<_, _> = serde_json::from_str(json).map_err(|error| error.to_string())?;
+
         let get = |name: &str| {
             let entry = config.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
             entry.map(|(_, value)| value).filter(|value| !value.is_null())
@@ -80,6 +81,7 @@ impl RotatingFile {
                 }
             }
         })?;
+
         Ok(RotatingFile { path, file, max_bytes: rotation.max_bytes, cleaner })
     }
 
@@ -96,6 +98,7 @@ impl RotatingFile {
             self.file = open_for_appending(&self.path)?;
             self.file.set_permissions(metadata.permissions())?;
         }
+
         self.file.write_all(line)
     }
 }

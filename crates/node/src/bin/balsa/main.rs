@@ -50,6 +50,7 @@ fn main() -> ExitCode {
     if std::env::args_os().next().is_some_and(|program| Path::new(&program).ends_with("etcdutl")) {
         return run_etcdutl(line);
     }
+
     if line.next_if(|word| word == "dev").is_some() {
         return run_dev(line);
     }
@@ -62,6 +63,7 @@ fn main() -> ExitCode {
     if line.next_if(|word| word == "export").is_some() {
         return print_output(offline::export(line));
     }
+
     if let Some(command) = line.next_if(|word| word == "grpc-proxy" || word == "gateway") {
         let message = format!(
             "{command} is not part of Balsa: run `etcd {command}` from an etcd release, which \
@@ -69,6 +71,7 @@ fn main() -> ExitCode {
         );
         return reject(&message, EXIT_USAGE);
     }
+
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     match flags::read(line, environment) {

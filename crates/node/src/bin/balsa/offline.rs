@@ -31,6 +31,7 @@ pub fn inspect(line: impl IntoIterator<Item = String>) -> Result<String, FlagErr
     if line.help {
         return Ok(help::inspect_usage());
     }
+
     let values = Values::of(INSPECT_FLAGS, line.flags.into_iter().collect());
     let format = match values.text("write-out") {
         "simple" => as_text,
@@ -47,13 +48,16 @@ pub fn export(line: impl IntoIterator<Item = String>) -> Result<String, FlagErro
     if line.help {
         return Ok(help::export_usage());
     }
+
     let values = Values::of(EXPORT_FLAGS, line.flags.into_iter().collect());
     let [file] = &line.words[..] else {
         return Err(FlagError::Usage("name the backup file to write".to_owned()));
     };
+
     let last = values.is_given("to-index").then(|| values.number("to-index")).transpose()?;
 
     let member = open(&values)?;
+
     match backup::export(member, Path::new(file), last.map(Index)) {
         Ok(Exported { index, unconfirmed_entries, omitted_entries, revision, keys, .. }) => {
             Ok(format!(
@@ -130,6 +134,7 @@ fn as_json(member: &StoppedMember, fields: Fields) -> String {
             "peer_urls": listed.peer_urls,
         })
     });
+
     let fields = fields.into_iter().chain([("members", listed.collect())]);
     let object: Map<_, _> = fields.map(|(name, value)| (name.to_owned(), value)).collect();
     format!("{}\n", Value::Object(object))

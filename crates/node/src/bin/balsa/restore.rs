@@ -84,15 +84,18 @@ impl RestoreSettings {
             },
             _ => return usage("name either a snapshot file or --from-data-dir"),
         };
+
         let revision_bump = revision_bump(values)?;
         let name = values.text("name").to_owned();
         let data_dir = match values.text("data-dir") {
             "" => format!("{name}.balsa").into(),
             directory => directory.into(),
         };
+
         let urls = "initial-advertise-peer-urls";
         let advertised = values.urls(urls)?;
         let initial_members = initial_members(values, &name, &advertised)?;
+
         // With a wrong name, two members would get the same id.
         let advertised = InitialMember::new(name.clone(), &advertised).peer_urls;
         let own = initial_members.iter().find(|initial_member| initial_member.name == name);
@@ -102,6 +105,7 @@ impl RestoreSettings {
             let why = format!("--initial-cluster has other URLs for {name}");
             return Err(FlagError::invalid(urls, values.text(urls), why));
         }
+
         let token = values.text("initial-cluster-token").to_owned();
         let log_store = log_store(values)?;
         Ok(RestoreSettings {
@@ -125,9 +129,11 @@ impl RestoreSettings {
         for InitialMember { name, peer_urls } in self.initial_members {
             node = node.initial_member(name, peer_urls);
         }
+
         let Restored {
             cluster, member, revision, keys, leases, users, keys_of_missing_leases, ..
         } = node.restore(&self.source, self.revision_bump)?;
+
         if keys_of_missing_leases > 0 {
             eprintln!(
                 "balsa: keys whose lease is missing will never expire: {keys_of_missing_leases}"

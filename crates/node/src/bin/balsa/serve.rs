@@ -78,6 +78,7 @@ pub fn run(settings: Settings) -> ExitCode {
         }
         Err(error) => Err(RunError::Runtime(error)),
     };
+
     match ended {
         Ok(code) => code,
         Err(error) => {
@@ -96,10 +97,13 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
     if let Err(error) = balsa_raft_storage::rocksdb::lower_compaction_priority() {
         tracing::warn!(%error, "failed to lower the priority of RocksDB's compactions");
     }
+
     choose_data_dir(&mut settings)?;
     // No signal is handled yet, so one ends the process at once. The next start begins again.
     adopt_etcd_data(&settings)?;
+
     let mut stop = StopRequests::new(settings.stop_with_stdin).map_err(RunError::Signals)?;
+
     tokio::select! {
         found = discovery::find_initial_members(&mut settings) => found?,
         why = stop.requested() => {
@@ -107,24 +111,31 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
             return Ok(ExitCode::SUCCESS);
         }
     }
+
     let [client_tls, peer_tls] = [&settings.client_tls, &settings.peer_tls]
         .map(|port| port.as_ref().map(|port| port.load(&settings.data_dir)).transpose());
     let client_tls = client_tls?;
     let peer_tls = peer_tls?;
+
     let clients = bind("clients", &settings.listen_client, client_tls.as_ref())?;
     let http = bind("clients", &settings.listen_http, client_tls.as_ref())?;
     let bind_metrics = || bind("metrics", &settings.listen_metrics, client_tls.as_ref());
+
     let probes =
         StartupProbes::serve(bind_metrics()?, &Handle::current()).map_err(ServeError::Socket)?;
+
     log_build(&settings);
+
     let traces = settings.traces.as_ref().map(|(collector, rate)| Traces::start(collector, *rate));
     let traces = traces.transpose().map_err(RunError::Traces)?;
+
     let metrics = Metrics::new(settings.extensive_metrics)
         .with_traces(traces.clone())
         .with_lost_log_lines(log::lost_lines)
         .with_tls("client", client_tls.as_ref())
         .with_tls("peer", peer_tls.as_ref());
     let metrics = Arc::new(metrics);
+
     let cancel = CancellationToken::new();
     let mut starting = pin!(start(&settings, peer_tls, Arc::clone(&metrics), cancel.clone()));
     let node = tokio::select! {
@@ -135,7 +146,9 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
             return Ok(stop_in_time(stop_after_start(starting), &mut stop).await);
         }
     };
+
     ignored::warn(&settings, &node.client()).await;
+
     probes.close().await;
     let started = bind_metrics().and_then(|for_metrics| {
         let listeners = Listeners { clients, http, metrics: for_metrics };
@@ -148,10 +161,12 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
             return Err(error);
         }
     };
+
     let traffic = if settings.listen_http.is_empty() { "grpc+http" } else { "grpc" };
     let encryptions = settings.listen_client.iter().map(|(_, encryption)| *encryption);
     let clients = server.addresses().iter().cloned().zip(encryptions).collect();
     let announcing = tokio::spawn(announce(node.client(), clients, traffic));
+
     let ended = tokio::select! {
         ended = node.wait() => Some(ended),
         why = stop.requested() => {
@@ -159,9 +174,11 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
             None
         }
     };
+
     let whole_cluster_stops = stop.has_lost_parent;
     announcing.abort();
     notify_systemd("STOPPING=1");
+
     let stopping = async {
         server.shutdown().await;
         let stopped = if whole_cluster_stops {
@@ -181,18 +198,22 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
 /// Balsa's data, as it does after an adoption or a restore under the name `etcdutl`.
 fn choose_data_dir(settings: &mut Settings) -> Result<(), RunError> {
     let has_data = |path: &Path| Ok::<_, StartError>(DataDir::from(path).identify()?.is_some());
+
     let Some(other) = &settings.etcd_data_dir else { return Ok(()) };
     // A member that joins must not adopt what etcd has left there.
     let joins =
         settings.cluster_state == ClusterState::Existing || !settings.joining.urls.is_empty();
+
     let is_only_one = !joins && other.is_dir() && !settings.data_dir.exists();
     if !is_only_one && !has_data(other)? {
         return Ok(());
     }
+
     if has_data(&settings.data_dir)? {
         let [one, other] = [&settings.data_dir, other].map(|path| path.display().to_string());
         return Err(RunError::TwoDataDirs(one, other));
     }
+
     settings.data_dir = other.clone();
     Ok(())
 }
@@ -217,6 +238,7 @@ fn log_build(settings: &Settings) {
             "this is a development build, not for production or benchmarks; use `make build`"
         );
     }
+
     let build = help::BUILD;
     if help::HAS_ROCKSDB && !settings.state_in_memory {
         tracing::info!(build, "the state is kept on disk and may be larger than memory");
@@ -291,19 +313,23 @@ async fn start(
             request_bytes: settings.request_bytes,
             txn_ops: settings.txn_ops,
         });
+
     if let Some(directory) = &settings.etcd_data_dir {
         builder = builder.etcd_data_dir(directory);
     }
     if let Some(tls) = peer_tls {
         builder = builder.peer_tls(tls);
     }
+
     if let Some(address) = settings.peer_local_address {
         tracing::info!(%address, "setting member local address");
         builder = builder.peer_local_address(address);
     }
+
     for (address, encryption) in &settings.listen_peer {
         builder = builder.listen_peer_with(address.clone(), *encryption);
     }
+
     for initial_member in &settings.initial_members {
         builder = builder.initial_member(&initial_member.name, &initial_member.peer_urls);
     }
@@ -313,6 +339,7 @@ async fn start(
     for member in &settings.joining.relocated {
         builder = builder.relocate(&member.name, &member.peer_urls);
     }
+
     if settings.discovery.is_some() {
         builder = builder.unnamed_initial_members();
     }
@@ -322,12 +349,14 @@ async fn start(
     if settings.force_new_cluster {
         builder = builder.force_new_cluster().bump_revision(settings.revision_bump);
     }
+
     if let Some(entries) = settings.snapshot_count {
         builder = builder.snapshot_entries(entries);
     }
     if settings.state_in_memory {
         builder = builder.state_in_memory();
     }
+
     builder.launch().await
 }
 
@@ -494,6 +523,7 @@ impl StopRequests {
             _ = self.terminate.recv() => "SIGTERM",
             () = stdin => STDIN_ENDED,
         };
+
         self.has_lost_parent = why == STDIN_ENDED;
         self.first_request = Some(Instant::now());
         why

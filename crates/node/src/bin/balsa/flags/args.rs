@@ -43,6 +43,7 @@ pub fn parse_args(
 ) -> Result<Args, FlagError> {
     let mut parsed = Args::default();
     let mut args = args.into_iter().peekable();
+
     while let Some(arg) = args.next() {
         if arg == "--" {
             return args.next().map_or(Ok(parsed), |arg| Err(not_a_flag(&arg)));
@@ -54,6 +55,7 @@ pub fn parse_args(
             parsed.words.push(arg);
             continue;
         };
+
         let (name, value) = match body.split_once('=') {
             Some((name, value)) => (name, Some(value.to_owned())),
             None => (body, None),
@@ -61,6 +63,7 @@ pub fn parse_args(
         if name.is_empty() || name.starts_with('-') {
             return Err(FlagError::Usage(format!("bad flag syntax: {arg}")));
         }
+
         let Some(flag) = table::find(flags, name) else {
             if matches!(name, "h" | "help") {
                 parsed.help = true;
@@ -76,6 +79,7 @@ pub fn parse_args(
             }
             return Err(FlagError::Usage(format!("flag provided but not defined: -{name}")));
         };
+
         let value = match (value, flag.kind) {
             (Some(value), _) => value,
             (None, Kind::Bool) => "true".to_owned(),

@@ -34,6 +34,7 @@ pub fn advertised_urls(values: &Values) -> Result<Vec<(&'static str, String)>, F
             replaced.push((advertise, format!("{scheme}://{}", SocketAddr::new(ip, port))));
         }
     }
+
     Ok(replaced)
 }
 

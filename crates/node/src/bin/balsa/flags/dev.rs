@@ -42,26 +42,31 @@ impl DevSettings {
         if line.help {
             return Ok(None);
         }
+
         let text = |name: &'static str| {
             let given = line.flags.iter().rev().find(|(flag, _)| *flag == name);
             let default = FLAGS.iter().find(|flag| flag.name == name).map(|flag| flag.default);
             given.map_or_else(|| default.unwrap_or_default(), |(_, value)| value)
         };
+
         let nodes = text("nodes");
         let count = nodes.parse().ok().filter(|count: &u16| count % 2 == 1 && *count <= MAX_NODES);
         let nodes = count.ok_or_else(|| {
             FlagError::invalid("nodes", nodes, "it must be an odd number, at most 9")
         })?;
+
         let port = text("base-port");
         let last_port = |base: &u16| base.checked_add((nodes - 1) * PORT_DISTANCE + 1);
         let base_port = port.parse().ok().filter(|base| *base > 0 && last_port(base).is_some());
         let base_port = base_port.ok_or_else(|| {
             FlagError::invalid("base-port", port, "all ports must be between 1 and 65535")
         })?;
+
         let host = text("host");
         let address = host.parse();
         let host =
             address.map_err(|_| FlagError::invalid("host", host, "it is not an IP address"))?;
+
         let is_demo = parse_switch(text("demo"))
             .ok_or_else(|| FlagError::invalid("demo", text("demo"), "it must be true or false"))?;
         let has_directory = line.flags.iter().any(|(flag, _)| *flag == "data-dir");

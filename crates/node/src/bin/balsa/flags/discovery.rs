@@ -57,9 +57,11 @@ fn service(values: &Values) -> Result<Discovery, FlagError> {
         skips_server_verification: values.switch("discovery-insecure-skip-tls-verify")?,
         ..TlsConfig::default()
     };
+
     // As in etcd, an endpoint without a scheme uses TLS if any flag asks for it.
     let is_tls = tls != TlsConfig::default() || !values.switch("discovery-insecure-transport")?;
     let scheme = if is_tls { "https://" } else { "http://" };
+
     let text = values.text("discovery-endpoints");
     let invalid = |why| FlagError::invalid("discovery-endpoints", text, why);
     let parse = |endpoint: &str| {
@@ -70,16 +72,19 @@ fn service(values: &Values) -> Result<Discovery, FlagError> {
         let address = format!("{scheme}{endpoint}").parse::<PeerAddress>();
         address.map_err(|error| invalid(format!("{endpoint}: {}", error.why)))
     };
+
     let user = match (values.text("discovery-user"), values.text("discovery-password")) {
         ("", _) => None,
         (user, "") => user.split_once(':'),
         both => Some(both),
     };
+
     // 0 selects the default.
     let limit = |name| match values.time(name)? {
         Duration::ZERO => Values::new(BTreeMap::new()).time(name),
         time => Ok(time),
     };
+
     let service = DiscoveryService {
         endpoints: text.split(',').map(str::trim).map(parse).collect::<Result<_, _>>()?,
         token: values.text("discovery-token").to_owned(),

@@ -80,10 +80,12 @@ fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Flags, String> {
     if documents.next().is_some_and(|second| !matches!(second, Ok(Yaml::Nothing))) {
         warnings.push("only the first YAML document is used".to_owned());
     }
+
     let mut flags = Flags::new();
     // The unknown keys in the TLS sections, each with the index of its section.
     let mut unknown_tls = Vec::new();
     let mut unknown_discovery = Vec::new();
+
     for (key, value) in file.entries("it", warnings)? {
         if let Some(port) = TLS_SECTIONS.iter().position(|section| *section == key) {
             for (inner, value) in value.entries(&key, warnings)? {
@@ -99,6 +101,7 @@ fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Flags, String> {
             warnings.push(format!("the key {key} is not known and has no effect"));
         }
     }
+
     for (port, key) in unknown_tls {
         let unknown = format!("{}: the key {key} is not known", TLS_SECTIONS[port]);
         if !flags.contains_key(TRUSTED_CA[port])
@@ -111,6 +114,7 @@ fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Flags, String> {
         }
         warnings.push(format!("{unknown} and has no effect"));
     }
+
     for key in unknown_discovery {
         let unknown = format!("{DISCOVERY_SECTION}: the key {key} is not known");
         // Without discovery, the node would bootstrap a cluster of its own.
@@ -128,11 +132,13 @@ fn add(key: &str, value: &Yaml, flags: &mut Flags) -> Result<bool, String> {
     let Some(flag) = find(FLAGS, key).filter(|flag| is_key(flag.name)) else {
         return Ok(false);
     };
+
     // The value of a flag without effect is only compared with the default.
     let any = || (!matches!(flag.role, Role::Implemented(_))).then(|| format!("{value:?}"));
     let text = value.text(flag.kind).or_else(any).ok_or_else(|| {
         format!("{key}: the value must be a string, a number, a boolean or a list of these")
     })?;
+
     if !text.is_empty() {
         flags.insert(flag.name, text);
     }
@@ -191,8 +197,10 @@ impl Yaml {
             Yaml::Keys(keys) => keys,
             _ => return Err(format!("{name} must be a mapping")),
         };
+
         let mut entries = BTreeMap::new();
         let mut seen = BTreeSet::new();
+
         for (key, value) in keys {
             let key = key.to_ascii_lowercase();
             if key == "<<" {
@@ -202,6 +210,7 @@ impl Yaml {
                 }
                 continue;
             }
+
             if !seen.insert(key.clone()) {
                 warnings.push(format!("the key {key} appears twice; the last one is used"));
             }

@@ -29,6 +29,7 @@ impl Joining {
         let urls: Vec<String> = values.urls("join")?.iter().map(Url::to_string).collect();
         let bootstrap_member = Some(values.text("bootstrap-member")).filter(|it| !it.is_empty());
         let relocated = parse_members(values, "relocate")?;
+
         let fail = |text: &str| Err(FlagError::Invalid(text.to_owned()));
         if !urls.is_empty() && !values.is_given("name") {
             return fail("--join needs --name: a node replaces the member that has its name");
@@ -39,6 +40,7 @@ impl Joining {
         if !relocated.is_empty() && !relocated.iter().any(|it| it.name == values.text("name")) {
             return fail("--relocate must have the member given by --name");
         }
+
         Ok(Joining {
             urls,
             bootstrap_member: bootstrap_member.map(str::to_owned),
@@ -56,14 +58,17 @@ impl Joining {
 pub fn default_peer_urls(values: &Values) -> Result<Vec<(&'static str, String)>, FlagError> {
     const ADVERTISE: &str = "initial-advertise-peer-urls";
     const LISTEN: &str = "listen-peer-urls";
+
     let relocated = parse_members(values, "relocate")?;
     let relocated = relocated.iter().find(|member| member.name == values.text("name"));
     if let Some(own) = relocated.filter(|_| !values.is_given(ADVERTISE)) {
         return Ok(vec![(ADVERTISE, own.peer_urls.join(","))]);
     }
+
     let seeds = values.urls("join")?;
     let Some(first) = seeds.first() else { return Ok(Vec::new()) };
     let url = |is_tls, address| format!("{}://{address}", if is_tls { "https" } else { "http" });
+
     if values.is_given(ADVERTISE) {
         let advertised = values.urls(ADVERTISE)?;
         let can_bind = advertised.iter().all(|url| url.bind_address().is_ok());
@@ -75,6 +80,7 @@ pub fn default_peer_urls(values: &Values) -> Result<Vec<(&'static str, String)>,
             ))),
         };
     }
+
     let local_ip = || {
         seeds.iter().find_map(|seed| local_ip_towards(seed.host())).ok_or_else(|| {
             FlagError::Invalid(format!("no host of --join is reachable yet: set --{ADVERTISE}"))
@@ -84,6 +90,7 @@ pub fn default_peer_urls(values: &Values) -> Result<Vec<(&'static str, String)>,
         let own = url(first.is_tls, SocketAddr::new(local_ip()?, PEER_PORT));
         return Ok(vec![(ADVERTISE, own.clone()), (LISTEN, own)]);
     }
+
     let advertise = |listen: &Url| match listen.bind_address() {
         Ok(ListenAddress::Tcp(any)) if any.ip().is_unspecified() => {
             Ok(url(listen.is_tls, SocketAddr::new(local_ip()?, any.port())))

@@ -51,8 +51,10 @@ pub fn read(
     if line.help {
         return Ok(Task::Help);
     }
+
     let mut warnings = line.warnings;
     let from_environment = parse_environment(environment, &mut warnings);
+
     let mut given: BTreeMap<&'static str, String> = BTreeMap::new();
     for (name, value) in from_environment.into_iter().chain(line.flags) {
         match given.get_mut(name) {
@@ -61,15 +63,18 @@ pub fn read(
             _ => drop(given.insert(name, value)),
         }
     }
+
     let mut values = Values::new(given);
     if values.switch("version")? {
         return Ok(Task::Version);
     }
+
     let path = values.text("config-file").to_owned();
     if !path.is_empty() {
         warnings.push(format!("using only {path}; flags and environment are ignored"));
         values = Values::new(file::read(Path::new(&path), &mut warnings)?);
     }
+
     values.check(&mut warnings)?;
     let settings = Settings::new(&values, &mut warnings)?;
     if settings.revision_bump > 0 && !settings.force_new_cluster {
@@ -86,6 +91,7 @@ fn parse_environment(
     let mut flags = Vec::new();
     for (variable, value) in environment {
         let Some(name) = variable.strip_prefix("ETCD_") else { continue };
+
         let name = name.to_lowercase().replace('_', "-");
         match table::find(table::FLAGS, &name) {
             Some(flag) if flag.name == "version" => {

@@ -198,18 +198,22 @@ impl Settings {
         let joining = Joining::read(values)?;
         let values = &values.with(default_peer_urls(values)?);
         let values = &values.with(default_route::advertised_urls(values)?);
+
         let name = values.text("name").to_owned();
         let advertised = values.urls("initial-advertise-peer-urls")?;
         if advertised.is_empty() {
             return Err(empty("initial-advertise-peer-urls"));
         }
+
         let (heartbeat_interval, election_timeout) = times(values)?;
         let (data_dir, etcd_data_dir) = match values.text("data-dir") {
             "" => (format!("{name}.balsa"), Some(PathBuf::from(format!("{name}.etcd")))),
             directory => (directory.to_owned(), None),
         };
+
         let mut given: BTreeSet<_> =
             NEW_CLUSTER_FLAGS.into_iter().filter(|flag| values.is_given(flag)).collect();
+
         // If the directory cannot be read, the start fails either way.
         let has_started = |path: &Path| DataDir::from(path).has_started().unwrap_or(false);
         let (discovery, initial_members) = match bootstrap(values, &name, &advertised) {
@@ -227,6 +231,7 @@ impl Settings {
             }
             found => found?,
         };
+
         Ok(Settings {
             data_dir: PathBuf::from(data_dir),
             etcd_data_dir,
@@ -416,6 +421,7 @@ fn max_format_version(values: &Values) -> Result<u32, FlagError> {
 fn times(values: &Values) -> Result<(Duration, Duration), FlagError> {
     let heartbeat = values.milliseconds("heartbeat-interval")?;
     let election = values.milliseconds("election-timeout")?;
+
     let fault =
         |name: &'static str, why: &str| Err(FlagError::invalid(name, values.text(name), why));
     if heartbeat.is_zero() {
@@ -506,6 +512,7 @@ fn memory_limit(values: &Values) -> Result<MemoryLimit, FlagError> {
     if text == "auto" {
         return Ok(MemoryLimit::default());
     }
+
     let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
     let units =
         ["", "k", "M", "G", "T"].into_iter().zip(0..).map(|(unit, n)| (unit, 1000_u64.pow(n)));
@@ -513,6 +520,7 @@ fn memory_limit(values: &Values) -> Result<MemoryLimit, FlagError> {
         ["Ki", "Mi", "Gi", "Ti"].into_iter().zip(1..).map(|(unit, n)| (unit, 1024_u64.pow(n)));
     let unit = unit.strip_suffix('B').unwrap_or(unit);
     let factor = units.chain(binary).find(|(known, _)| *known == unit);
+
     match number
         .parse::<f64>()
         .ok()
@@ -545,6 +553,7 @@ fn auto_compaction(
     let is_by_time =
         values.choose("auto-compaction-mode", &[("periodic", true), ("revision", false)])?;
     let retention = values.text(name);
+
     let period = match retention.parse() {
         Ok(0) => return Ok(None),
         Ok(hours) if is_by_time => Duration::from_secs(u64::saturating_mul(hours, 60 * 60)),
@@ -567,11 +576,13 @@ fn corruption_checks(values: &Values) -> Result<CorruptionChecks, FlagError> {
         Some(is_on) => Ok(is_on),
         None => values.switch(older_flag),
     };
+
     let name = "compact-hash-check-time";
     let compaction_check_interval = values.time(name)?;
     if compaction_check_interval.is_zero() {
         return Err(FlagError::invalid(name, values.text(name), "it must be greater than 0"));
     }
+
     Ok(CorruptionChecks {
         at_start: is_on("InitialCorruptCheck", "experimental-initial-corrupt-check")?,
         interval: Some(values.time("corrupt-check-time")?).filter(|interval| !interval.is_zero()),
@@ -617,16 +628,19 @@ fn auth(values: &Values) -> Result<AuthSettings, FlagError> {
 fn jwt(values: &Values, warnings: &mut Vec<String>) -> Result<Option<Jwt>, FlagError> {
     let text = values.text("auth-token");
     let invalid = |why: String| FlagError::invalid("auth-token", text, why);
+
     let mut parts = text.split(',');
     match parts.next() {
         Some("simple") => return Ok(None),
         Some("jwt") => {}
         _ => return Err(invalid("it must begin with simple or jwt".to_owned())),
     }
+
     let mut method = None;
     let mut private = None;
     let mut public = None;
     let mut ttl = None;
+
     for part in parts {
         let (option, value) = match part.split_once('=') {
             Some(("sign-method", value)) => (&mut method, value),
@@ -647,9 +661,11 @@ fn jwt(values: &Values, warnings: &mut Vec<String>) -> Result<Option<Jwt>, FlagE
             return Err(invalid(format!("{part:?} repeats an option")));
         }
     }
+
     let read = |file| std::fs::read(file).map_err(|error| invalid(format!("{file}: {error}")));
     let private = private.map(read).transpose()?;
     let public = public.map(read).transpose()?;
+
     let ttl = parse_time(ttl.unwrap_or("5m")).filter(|ttl| ttl.as_secs() > 0);
     let ttl = ttl.ok_or_else(|| invalid("ttl must be 1s or more, such as 10m".to_owned()))?;
     let jwt = Jwt::new(method.unwrap_or_default(), private.as_deref(), public.as_deref(), ttl);
@@ -710,6 +726,7 @@ pub fn initial_members(
     if text.is_empty() {
         return single_member(values, name, advertised);
     }
+
     let members = parse_members(values, "initial-cluster")?;
     if members.iter().any(|member| member.name == name) {
         Ok(members)
@@ -725,6 +742,7 @@ pub(super) fn parse_members(
 ) -> Result<Vec<InitialMember>, FlagError> {
     let text = values.text(flag);
     let fault = |why: String| Err(FlagError::invalid(flag, text, why));
+
     let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         let Some((name, url)) = part.split_once('=') else {
@@ -735,6 +753,7 @@ pub(super) fn parse_members(
             Err(why) => return fault(format!("{url}: {why}")),
         }
     }
+
     let mut seen: BTreeMap<Url, String> = BTreeMap::new();
     for (member, urls) in &mut members {
         urls.sort();
@@ -745,6 +764,7 @@ pub(super) fn parse_members(
             }
         }
     }
+
     Ok(members.into_iter().map(|(name, urls)| InitialMember::new(name, &urls)).collect())
 }
 

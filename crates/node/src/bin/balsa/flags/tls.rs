@@ -95,6 +95,7 @@ impl PortFlags {
         warnings: &mut Vec<String>,
     ) -> Result<Option<PortTls>, FlagError> {
         let (min_version, max_version) = versions(values)?;
+
         let unused = self.unused_flags(values)?;
         if !unused.is_empty() {
             warnings.push(format!(
@@ -104,6 +105,7 @@ impl PortFlags {
             ));
             return Ok(None);
         }
+
         let cert = cert_files(values, self.cert)?;
         // As in etcd, certificate files take precedence.
         let is_self_signed = cert.is_none() && values.switch(self.auto_tls)?;
@@ -124,6 +126,7 @@ impl PortFlags {
             max_version,
             cipher_suites: list(values, "cipher-suites"),
         };
+
         let has_tls = config.cert.is_some() || is_self_signed;
         let needs = |name, what| {
             Err(FlagError::invalid(name, values.text(name), format!("it needs {what}")))
@@ -140,6 +143,7 @@ impl PortFlags {
         } else if !has_tls || (is_self_signed && self.port == PEER.port) {
             return needs(self.trusted_ca, a_cert);
         }
+
         let mut all_urls = values.urls(self.advertise_urls)?;
         let mut plain_urls = Vec::new();
         for &name in self.listen_urls {
@@ -152,6 +156,7 @@ impl PortFlags {
             }
             all_urls.extend(urls);
         }
+
         let self_signed =
             is_self_signed.then(|| SelfSigned::new(values, &all_urls, warnings)).transpose()?;
         Ok(has_tls.then_some(PortTls { port: self.port, config, self_signed, plain_urls }))
@@ -163,6 +168,7 @@ impl PortFlags {
     fn unused_flags(&self, values: &Values) -> Result<Vec<&'static str>, FlagError> {
         let is_set = |name: &&'static str| !values.text(name).is_empty();
         let has_cert = self.cert.iter().any(is_set) || values.switch(self.auto_tls)?;
+
         let mut uses_tls = self.port == PEER.port && has_cert;
         for &name in self.listen_urls {
             uses_tls |= values.urls(name)?.iter().any(|url| url.is_tls);
@@ -194,11 +200,13 @@ impl PortTls {
         if let Some(self_signed) = &self.self_signed {
             config.cert = Some(self_signed.find_or_create(&data_dir.join("fixtures").join(port))?);
         }
+
         let cipher_suites = config.cipher_suites.join(",");
         tracing::info!(tls_info = %config, cipher_suites, "starting with {port} TLS");
         for url in &self.plain_urls {
             tracing::warn!(url, "this {port} URL is served without TLS, and needs no certificate");
         }
+
         Tls::load(config)
     }
 }
@@ -226,6 +234,7 @@ impl SelfSigned {
         if files.are_valid() {
             return Ok(files);
         }
+
         let (cert, key) = self.generate().map_err(|error| TlsError::file(directory, error))?;
         // This may create the data directory, which must survive a power loss.
         OsFiles::new(directory).map_err(|error| TlsError::file(directory, error))?;
@@ -235,6 +244,7 @@ impl SelfSigned {
             let written = file.and_then(|mut file| file.write_all(pem.as_bytes()));
             written.map_err(|error| TlsError::file(path, error))?;
         }
+
         tracing::info!(path = %files.cert_file.display(), "created cert file");
         Ok(files)
     }
@@ -258,6 +268,7 @@ fn versions(values: &Values) -> Result<(Option<TlsVersion>, Option<TlsVersion>),
     let read = |name| (!values.text(name).is_empty()).then(|| values.choose(name, &known));
     let min = read("tls-min-version").transpose()?;
     let max = read("tls-max-version").transpose()?;
+
     let why = if max.is_some() && min > max {
         "min version (TLS1.3) is greater than max version (TLS1.2)"
     } else if min == Some(TlsVersion::V1_3) && !values.text("cipher-suites").is_empty() {

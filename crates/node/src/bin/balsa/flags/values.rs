@@ -58,6 +58,7 @@ impl Values {
                 }
             }
         }
+
         let gates = self.feature_gates()?;
         for (feature, _) in FEATURES.iter().filter(|(_, has_effect)| !has_effect) {
             if gates.contains_key(feature) {
@@ -90,6 +91,7 @@ impl Values {
             let value = parse_switch(value.trim());
             Ok((*feature, value.ok_or_else(|| format!("{name} must be true or false"))?))
         };
+
         let gates = text.split(',').filter(|gate| !gate.is_empty()).map(parse);
         let gates: Result<_, String> = gates.collect();
         gates.map_err(|why| FlagError::invalid("feature-gates", text, why))
@@ -301,10 +303,12 @@ impl Url {
             },
             _ => return Err("URL scheme must be http, https, unix, or unixs".to_owned()),
         };
+
         let rest = rest.strip_suffix('/').unwrap_or(rest);
         if rest.contains(['/', '?', '#', '@']) {
             return Err("URL must not contain a path".to_owned());
         }
+
         let (host, port) =
             rest.rsplit_once(':').ok_or("URL address does not have the form \"host:port\"")?;
         let port = port.parse().map_err(|_| "the port must be a number up to 65535")?;
@@ -316,6 +320,7 @@ impl Url {
         } else if host.is_empty() || host.contains(char::is_whitespace) {
             return Err("the host is missing".to_owned());
         }
+
         Ok(Url { is_tls, address: Address::Tcp { host: host.to_owned(), port } })
     }
 
@@ -359,6 +364,7 @@ impl Url {
             Address::Tcp { host, port } => (host.as_str(), *port),
             Address::Unix(path) => return Ok(ListenAddress::Unix(path.into())),
         };
+
         if let Some(ip) = self.ip() {
             let ip = if ip.is_unspecified() { Ipv6Addr::UNSPECIFIED.into() } else { ip };
             return Ok(SocketAddr::new(ip, port).into());
@@ -366,6 +372,7 @@ impl Url {
         if host != "localhost" {
             return Err(format!("expected IP in URL for binding ({self})"));
         }
+
         let found = (host, port).to_socket_addrs();
         let found: Vec<SocketAddr> =
             found.map_err(|error| format!("cannot find localhost: {error}"))?.collect();
