@@ -97,7 +97,7 @@ impl Checks {
         S: Service<Request<HttpBody>, Response = Response<tonic::body::Body>, Error = Infallible>,
         S::Future: Unpin + Send + 'static,
     {
-        let call = Arc::clone(Call::of(request.extensions()));
+        let call = Arc::clone(Call::from_extensions(request.extensions()));
         let uri = request.uri().clone();
 
         if self.metrics.methods().is_short(uri.path()) {

@@ -122,7 +122,7 @@ impl Call {
     }
 
     /// The call of a request.
-    pub fn of(extensions: &Extensions) -> &Arc<Call> {
+    pub fn from_extensions(extensions: &Extensions) -> &Arc<Call> {
         extensions.get().expect("the connection adds the call to each request")
     }
 

@@ -281,7 +281,7 @@ mod tests {
     #[test]
     fn the_busiest_clients_of_each_kind_are_listed_even_if_they_have_left() {
         let clients = Arc::<Clients>::default();
-        let pools = Pools::new(MemoryLimit::of(0));
+        let pools = Pools::new(MemoryLimit::from_bytes(0));
         let open = |port| {
             let address = SocketAddr::from(([10, 0, 0, 1], port));
             clients.open(Some(address), pools.accounts(), Thresholds::default())

@@ -503,7 +503,7 @@ mod tests {
     const MESSAGE_BYTES: usize = 1 << 20;
 
     fn pools() -> Pools {
-        Pools::new(MemoryLimit::of(MemoryLimit::MIN_BYTES))
+        Pools::new(MemoryLimit::from_bytes(MemoryLimit::MIN_BYTES))
     }
 
     /// A call on a new connection that sends these messages, compressed.

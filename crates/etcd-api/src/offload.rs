@@ -126,7 +126,7 @@ mod tests {
     use crate::slow::Thresholds;
 
     fn new_call() -> (Pools, Arc<Call>) {
-        let pools = Pools::new(MemoryLimit::of(MemoryLimit::MIN_BYTES));
+        let pools = Pools::new(MemoryLimit::from_bytes(MemoryLimit::MIN_BYTES));
         let metrics = Metrics::new(false);
         let connection = metrics.clients().open(None, pools.accounts(), Thresholds::default());
         (pools, Call::begin(&connection, &HeaderMap::new()).expect("there is room for a call"))

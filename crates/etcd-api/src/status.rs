@@ -12,20 +12,19 @@ use balsa_raft_replica::NotReady;
 use tonic::{Code, Status};
 
 /// The status for a store error.
-pub fn of_error(error: Error) -> Status {
+pub fn from_error(error: Error) -> Status {
     Status::new(code(&error), message(&error))
 }
 
-/// The status for an error in the `Lock` and `Election` services. The code is nearly always
-/// `IndeterminateReason`, as in etcd, whose server runs these requests through an internal client that loses
+/// The status for an error in the `Lock` and `Election` services. The code is nearly always `Unknown`, as in etcd, whose server runs these requests through an internal client that loses
 /// the codes.
-pub fn of_lock_error(error: Error) -> Status {
-    if error == Error::Stopped { of_error(error) } else { Status::unknown(message(&error)) }
+pub fn from_lock_error(error: Error) -> Status {
+    if error == Error::Stopped { from_error(error) } else { Status::unknown(message(&error)) }
 }
 
 /// The status for an invalid request.
-pub fn of_kv_error(error: KvError) -> Status {
-    of_error(error.into())
+pub fn from_kv_error(error: KvError) -> Status {
+    from_error(error.into())
 }
 
 /// The status for a request that learners do not serve.
@@ -35,7 +34,7 @@ pub fn learner() -> Status {
 
 /// The status for a request that requires a leader, while there is none.
 pub fn no_leader() -> Status {
-    of_error(Error::NoLeader)
+    from_error(Error::NoLeader)
 }
 
 /// The status for a call to a node that is not ready. The console matches on its beginning.
@@ -45,12 +44,12 @@ pub fn not_ready(reason: NotReady) -> Status {
 
 /// The status for requests and streams that end because the node is stopping.
 pub fn stopped() -> Status {
-    of_error(Error::Stopped)
+    from_error(Error::Stopped)
 }
 
 /// The status for a call for which there is no memory.
 pub fn too_many_requests() -> Status {
-    of_error(Error::TooManyRequests)
+    from_error(Error::TooManyRequests)
 }
 
 /// The status for a request whose deadline has passed.
@@ -294,7 +293,7 @@ mod tests {
         ];
         for (error, code, message) in expected {
             assert_eq!(error.to_string(), message, "only the wire format has the prefix");
-            let status = of_error(error);
+            let status = from_error(error);
             assert_eq!(
                 (status.code(), status.message()),
                 (code, &*format!("etcdserver: {message}"))
@@ -324,7 +323,7 @@ mod tests {
 
     #[test]
     fn disk_errors_are_passed_on() {
-        let status = of_error(Error::Storage("the disk is gone".to_owned()));
+        let status = from_error(Error::Storage("the disk is gone".to_owned()));
         assert_eq!((status.code(), status.message()), (Code::Internal, "the disk is gone"));
     }
 }

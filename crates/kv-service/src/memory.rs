@@ -41,7 +41,7 @@ impl MemoryLimit {
     pub const MIN_BYTES: u64 = 128 << 20;
 
     /// A limit of this many bytes, or [`MemoryLimit::MIN_BYTES`] if that is more.
-    pub fn of(bytes: u64) -> MemoryLimit {
+    pub fn from_bytes(bytes: u64) -> MemoryLimit {
         MemoryLimit(bytes.max(MemoryLimit::MIN_BYTES))
     }
 
@@ -67,7 +67,7 @@ impl Default for MemoryLimit {
     /// Where neither can be read, as on macOS, it is 4 GiB.
     fn default() -> MemoryLimit {
         let read = |path: &Path| fs::read_to_string(path).ok();
-        MemoryLimit::of(system_limit(&read).unwrap_or(4 << 30))
+        MemoryLimit::from_bytes(system_limit(&read).unwrap_or(4 << 30))
     }
 }
 

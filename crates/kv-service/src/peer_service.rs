@@ -24,13 +24,13 @@ impl PeerService {
 impl ApplicationService for PeerService {
     async fn call(&self, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
         let request = Request::decode(method, request)?;
-        let client = self.0.upgrade().map(Client::of_node);
+        let client = self.0.upgrade().map(Client::for_node);
         let client = client.ok_or_else(|| unavailable("it has stopped"))?;
         Ok(handle(&client, request).await?.encode())
     }
 
     fn page(&self, path: &str) -> Option<Page> {
-        let client = Client::of_node(self.0.upgrade()?);
+        let client = Client::for_node(self.0.upgrade()?);
         let backend = Backend::from(client);
         backend.inner.peer_pages.get()?(&backend, path)
     }

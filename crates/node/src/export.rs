@@ -93,7 +93,7 @@ pub fn export(
     let node = member.id().node;
     let cluster = member.id().cluster;
 
-    let memory = MemoryLimit::of(MemoryLimit::default().bytes().min(MEMORY_BYTES));
+    let memory = MemoryLimit::from_bytes(MemoryLimit::default().bytes().min(MEMORY_BYTES));
     let machine = member.replay(index, |bootstrap| {
         let owner = Owner { node, cluster, bootstrap };
         let directory = DataDir::from(&temporary.0);

@@ -116,7 +116,7 @@ pub struct Remote {
 
 impl Remote {
     /// Where a request came from.
-    pub fn of(extensions: &Extensions) -> Remote {
+    pub fn from_extensions(extensions: &Extensions) -> Remote {
         extensions.get::<Remote>().cloned().unwrap_or_default()
     }
 }
@@ -206,9 +206,9 @@ impl Authenticator {
 
         let mut anonymous = None;
         if !self.check(request).await? && self.client.auth().status().is_enabled {
-            let remote = Remote::of(request.extensions());
+            let remote = Remote::from_extensions(request.extensions());
             anonymous = Some(Arc::new(AnonymousCall::begin(&self.anonymous, &remote)?));
-            Call::of(request.extensions())
+            Call::from_extensions(request.extensions())
                 .max_buffered
                 .store(MAX_ANONYMOUS_BYTES, Ordering::Relaxed);
         }
@@ -226,9 +226,9 @@ impl Authenticator {
             return Ok(false);
         }
 
-        let remote = Remote::of(request.extensions());
+        let remote = Remote::from_extensions(request.extensions());
         let token = token_in(request).cloned();
-        let call = Arc::clone(Call::of(request.extensions()));
+        let call = Arc::clone(Call::from_extensions(request.extensions()));
 
         let (mut identity, error) = match self.identify(&call, token, &remote).await {
             Ok(identity) => (identity, None),
@@ -254,7 +254,7 @@ impl Authenticator {
             (Root, None) => client.check(&[RequiredPermission::Root]).await,
         };
         let is_lock = method.starts_with("v3lockpb.") || method.starts_with("v3electionpb.");
-        let status = if is_lock { status::of_lock_error } else { status::of_error };
+        let status = if is_lock { status::from_lock_error } else { status::from_error };
 
         match (auditor, &checked) {
             (Some(auditor), Err(error)) => auditor.record(&[], "", Some(error)),
@@ -286,12 +286,12 @@ impl Authenticator {
             }
         }
         let user = |name: &str| Caller::User { name: name.to_owned(), auth_revision: None };
-        Ok(Identity::of(remote.user.as_deref().map(user).unwrap_or_default()))
+        Ok(Identity::from(remote.user.as_deref().map(user).unwrap_or_default()))
     }
 
     async fn verify(&self, call: &Call, token: &str) -> Result<Identity, Error> {
         let Some(jwt) = &self.jwt else {
-            return self.client.verify_simple_token(token).await.map(Identity::of);
+            return self.client.verify_simple_token(token).await.map(Identity::from);
         };
         let claims = if jwt.is_cached(token) {
             jwt.verify(token)
@@ -351,7 +351,7 @@ impl Authenticator {
         if let Some(auditor) = auditor {
             auditor.record(&[], "", error);
         }
-        token.map_err(status::of_error)
+        token.map_err(status::from_error)
     }
 
     async fn issue_token(

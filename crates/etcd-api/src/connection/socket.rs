@@ -368,7 +368,7 @@ mod tests {
     }
 
     fn pools() -> Pools {
-        Pools::new(MemoryLimit::of(0))
+        Pools::new(MemoryLimit::from_bytes(0))
     }
 
     /// How many bytes can be read now, up to `limit`.

@@ -171,7 +171,7 @@ impl State {
         while let Some((number, group)) = self.candidates.pop() {
             // It may have closed or begun a call since.
             if let Some((connection, _)) = self.open.get(&number)
-                && Group::of(connection, is_auth_enabled).is_some_and(|now| now <= group)
+                && Group::classify(connection, is_auth_enabled).is_some_and(|now| now <= group)
             {
                 return Some(Arc::clone(connection));
             }
@@ -185,7 +185,7 @@ impl State {
         let mut by_address = BTreeMap::<_, Vec<_>>::new();
 
         for (number, (connection, admitted_at)) in &self.open {
-            if let Some(group) = Group::of(connection, is_auth_enabled) {
+            if let Some(group) = Group::classify(connection, is_auth_enabled) {
                 let address = connection.address.map(|address| address.ip());
                 let is_new = now < *admitted_at + GRACE_PERIOD;
                 let last_used = *lock(&connection.last_used);
@@ -223,7 +223,7 @@ impl State {
 }
 
 impl Group {
-    fn of(connection: &ClientConnection, is_auth_enabled: bool) -> Option<Group> {
+    fn classify(connection: &ClientConnection, is_auth_enabled: bool) -> Option<Group> {
         if connection.evicted.is_cancelled() {
             None
         } else if connection.open_calls.get() == 0 {
@@ -285,7 +285,7 @@ mod tests {
         /// Opens a connection from 10.0.0.`host`, which stays until it is evicted.
         async fn connect(&self, host: u8) -> Arc<ClientConnection> {
             let address = Some(([10, 0, 0, host], 1).into());
-            let accounts = Pools::new(MemoryLimit::of(0)).accounts();
+            let accounts = Pools::new(MemoryLimit::from_bytes(0)).accounts();
             let connection = self.clients.open(address, accounts, Thresholds::default());
             let slot = self.table.admit(Arc::clone(&connection)).await;
             tokio::spawn(async move {

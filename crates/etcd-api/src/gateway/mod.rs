@@ -135,12 +135,12 @@ impl Gateway {
             Err(status) => return rejection(&status),
         };
 
-        let call = Call::of(&head.extensions);
+        let call = Call::from_extensions(&head.extensions);
         call.set_json();
         let mut extensions = Extensions::new();
         extensions.insert(Arc::clone(call));
         // Ignore the certificate's user: a browser would present it on behalf of any web page.
-        extensions.insert(Remote { user: None, ..Remote::of(&head.extensions) });
+        extensions.insert(Remote { user: None, ..Remote::from_extensions(&head.extensions) });
 
         let length = head.headers.get(header::CONTENT_LENGTH);
         let length = length.and_then(|length| length.to_str().ok()?.parse().ok());
@@ -188,7 +188,7 @@ impl Gateway {
         };
 
         let is_stream = method.is_client_streaming();
-        let call = Arc::clone(Call::of(head.extensions()));
+        let call = Arc::clone(Call::from_extensions(head.extensions()));
         let incoming = Incoming::new(body, call, self.sending_timeout);
         let mut messages = JsonMessages::new(incoming, method.input(), message_bytes, declared);
 
@@ -219,7 +219,7 @@ impl Gateway {
     /// Checks the caller, and returns the size limit for its JSON.
     async fn admit(&self, head: &mut Request<()>) -> Result<usize, Status> {
         if !self.metrics.methods().is_short(head.uri().path()) {
-            Call::of(head.extensions()).set_long_lived()?;
+            Call::from_extensions(head.extensions()).set_long_lived()?;
         }
         let is_anonymous = match &self.authenticator {
             Some(authenticator) => authenticator.admit(head).await?.is_some(),

@@ -102,7 +102,9 @@ fn serve() -> Served {
         withholds_http2_for: None,
         router,
         options: Arc::new(options),
-        pools: Arc::new(balsa_kv_service::server::Pools::new(balsa_kv_service::MemoryLimit::of(0))),
+        pools: Arc::new(balsa_kv_service::server::Pools::new(
+            balsa_kv_service::MemoryLimit::from_bytes(0),
+        )),
         table: ConnectionTable::new(9, balsa_budget::Permit::default(), || false),
         metrics,
         stop: stop.clone(),

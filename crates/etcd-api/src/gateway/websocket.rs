@@ -37,7 +37,7 @@ pub fn handle(
     upgrade: WebSocketUpgrade,
     request: &Request<Body>,
 ) -> Response<Body> {
-    let open_call = Arc::clone(Call::of(request.extensions()));
+    let open_call = Arc::clone(Call::from_extensions(request.extensions()));
     let Some(buffers) = open_call.connection.accounts.calls.try_acquire(READ_BUFFER_BYTES) else {
         return rejection(&open_call.reject());
     };
@@ -93,7 +93,7 @@ async fn run(
     };
     let mut receive = pin!(receive);
 
-    let call = Arc::clone(Call::of(request.extensions()));
+    let call = Arc::clone(Call::from_extensions(request.extensions()));
     let respond = async {
         let response = gateway.handle(request).await;
         call.end_request();

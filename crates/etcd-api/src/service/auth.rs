@@ -57,7 +57,7 @@ impl Auth for AuthService {
     ) -> Reply<wire::AuthenticateResponse> {
         self.context.admit(&request, OnLearner::Reject)?;
         let wire::AuthenticateRequest { name, password } = request.get_ref();
-        let remote = Remote::of(request.extensions());
+        let remote = Remote::from_extensions(request.extensions());
         let token = self.authenticator.login(name, password, &remote).await?;
         Ok(Response::new(wire::AuthenticateResponse { header: self.header(), token }))
     }
@@ -67,7 +67,7 @@ impl Auth for AuthService {
         request: Request<wire::AuthStatusRequest>,
     ) -> Reply<wire::AuthStatusResponse> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
-        context.client.ready().await.map_err(status::of_error)?;
+        context.client.ready().await.map_err(status::from_error)?;
         let AuthStatus { is_enabled: enabled, revision: auth_revision, .. } =
             context.client.auth().status();
         Ok(Response::new(wire::AuthStatusResponse {
@@ -102,10 +102,10 @@ impl Auth for AuthService {
         let password_hash = match options {
             Some(options) if options.no_password => None,
             // As in etcd, a new user may have an empty password.
-            _ if hashed_password.is_empty() => {
-                Some(self.context.client.hash_password(&password).await.map_err(status::of_error)?)
-            }
-            _ => Some(self.hash(&password, &hashed_password).await.map_err(status::of_error)?),
+            _ if hashed_password.is_empty() => Some(
+                self.context.client.hash_password(&password).await.map_err(status::from_error)?,
+            ),
+            _ => Some(self.hash(&password, &hashed_password).await.map_err(status::from_error)?),
         };
 
         let header = self.change(&request, AuthChange::AddUser { user, password_hash }).await?;
@@ -119,7 +119,7 @@ impl Auth for AuthService {
         let wire::AuthUserChangePasswordRequest { name: user, password, hashed_password } =
             request.get_ref().clone();
         let password_hash =
-            self.hash(&password, &hashed_password).await.map_err(status::of_error)?;
+            self.hash(&password, &hashed_password).await.map_err(status::from_error)?;
         let header =
             self.change(&request, AuthChange::ChangePassword { user, password_hash }).await?;
         Ok(Response::new(wire::AuthUserChangePasswordResponse { header }))
@@ -176,7 +176,7 @@ impl Auth for AuthService {
     ) -> Reply<wire::AuthRoleGrantPermissionResponse> {
         let wire::AuthRoleGrantPermissionRequest { name: role, perm } = request.get_ref().clone();
         let permission =
-            read_permission(perm.as_ref()).map_err(|error| status::of_error(error.into()))?;
+            read_permission(perm.as_ref()).map_err(|error| status::from_error(error.into()))?;
         let header =
             self.change(&request, AuthChange::GrantPermission { role, permission }).await?;
         Ok(Response::new(wire::AuthRoleGrantPermissionResponse { header }))
@@ -198,7 +198,7 @@ impl Auth for AuthService {
         request: Request<wire::AuthUserListRequest>,
     ) -> Reply<wire::AuthUserListResponse> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
-        let users = context.client.auth().users().await.map_err(status::of_error)?;
+        let users = context.client.auth().users().await.map_err(status::from_error)?;
         Ok(Response::new(wire::AuthUserListResponse { header: self.header(), users }))
     }
 
@@ -207,7 +207,7 @@ impl Auth for AuthService {
         request: Request<wire::AuthRoleListRequest>,
     ) -> Reply<wire::AuthRoleListResponse> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
-        let roles = context.client.auth().roles().await.map_err(status::of_error)?;
+        let roles = context.client.auth().roles().await.map_err(status::from_error)?;
         Ok(Response::new(wire::AuthRoleListResponse { header: self.header(), roles }))
     }
 
@@ -221,7 +221,7 @@ impl Auth for AuthService {
             .auth()
             .roles_of(&request.get_ref().name)
             .await
-            .map_err(status::of_error)?;
+            .map_err(status::from_error)?;
         Ok(Response::new(wire::AuthUserGetResponse { header: self.header(), roles }))
     }
 
@@ -235,7 +235,7 @@ impl Auth for AuthService {
             .auth()
             .permissions_of(&request.get_ref().role)
             .await
-            .map_err(status::of_error)?;
+            .map_err(status::from_error)?;
         let perm = perm.iter().map(permission_message).collect();
         Ok(Response::new(wire::AuthRoleGetResponse { header: self.header(), perm }))
     }

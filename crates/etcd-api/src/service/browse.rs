@@ -25,7 +25,7 @@ pub async fn list(
     let cursor = Cursor { start, limit: page_size(limit), revision };
     let served = context.client.serve_level(prefix, cursor, consistency(serializable)).await;
     let BrowsePage { page, revision, oldest_revision } =
-        context.hold(served.map_err(status::of_error)?);
+        context.hold(served.map_err(status::from_error)?);
 
     let children = page.children.into_iter().map(|(key, child)| match child {
         Child::Key(info) => wire::Child { key, keys: 0, version: Some(version(info)) },
@@ -57,7 +57,7 @@ pub async fn search(
 
     let served =
         context.client.serve_search(prefix, query, cursor, consistency(request.serializable));
-    let BrowsePage { page, revision, .. } = context.hold(served.await.map_err(status::of_error)?);
+    let BrowsePage { page, revision, .. } = context.hold(served.await.map_err(status::from_error)?);
 
     let matches = page.matches.into_iter().map(|Match { key, version: info, excerpt }| {
         wire::Match { key, version: Some(version(info)), excerpt }
@@ -81,7 +81,7 @@ pub async fn history(
     let served =
         context.client.serve_history(key, revision, page_size(limit), consistency(serializable));
     let BrowsePage { page, revision, oldest_revision } =
-        context.hold(served.await.map_err(status::of_error)?);
+        context.hold(served.await.map_err(status::from_error)?);
 
     Ok(wire::HistoryResponse {
         revision,

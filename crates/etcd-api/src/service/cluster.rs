@@ -32,7 +32,7 @@ impl Cluster for ClusterService {
         request: Request<wire::MemberListRequest>,
     ) -> Result<Response<wire::MemberListResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
-        context.client.authorize(&[], "").await.map_err(status::of_error)?;
+        context.client.authorize(&[], "").await.map_err(status::from_error)?;
         let consistency = if request.get_ref().linearizable {
             Consistency::Linearizable
         } else {
@@ -55,7 +55,7 @@ impl Cluster for ClusterService {
             .cluster()
             .member_add(peer_ur_ls, is_learner)
             .await
-            .map_err(status::of_error)?;
+            .map_err(status::from_error)?;
 
         Ok(Response::new(wire::MemberAddResponse {
             header: Some(context.header(0)),
@@ -102,7 +102,7 @@ impl ClusterService {
         &self,
         outcome: Result<Vec<MemberStatus>, Error>,
     ) -> Result<HeaderAndMembers, Status> {
-        let members = outcome.map_err(status::of_error)?;
+        let members = outcome.map_err(status::from_error)?;
         let members = members.into_iter().map(convert::member).collect();
         Ok((Some(self.context.header(0)), members))
     }

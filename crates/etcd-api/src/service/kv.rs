@@ -36,7 +36,7 @@ impl Kv for KvService {
             self.context.admit(&request, OnLearner::for_read(request.get_ref().serializable))?;
 
         let consistency = consistency(request.get_ref().serializable);
-        let range = requests::range(request.into_inner()).map_err(status::of_kv_error)?;
+        let range = requests::range(request.into_inner()).map_err(status::from_kv_error)?;
         context.describe(&range.range);
 
         if range.is_list() && !context.call.is_json() {
@@ -45,7 +45,7 @@ impl Kv for KvService {
         }
 
         let served = context.client.serve_range(range, consistency).await;
-        let result = context.executed(Execution::Range, served.map_err(status::of_error)?);
+        let result = context.executed(Execution::Range, served.map_err(status::from_error)?);
         context.metrics.count_range();
 
         let header = context.header(result.revision);
@@ -95,7 +95,7 @@ impl Kv for KvService {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let consistency = consistency(requests::is_serializable(request.get_ref()));
         let txn = requests::client_txn(request.into_inner(), context.txn_ops);
-        let txn = txn.map_err(status::of_kv_error)?;
+        let txn = txn.map_err(status::from_kv_error)?;
         first_keys(&txn).inspect(|keys| context.describe(keys));
         let served = context.client.serve_txn(txn, consistency).await;
         let served = served.map_err(|error| context.write_error(error))?;

@@ -93,15 +93,15 @@ impl Lease for LeaseService {
         let wire::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
 
         let client = &context.client;
-        let time = client.lease_time(id).await.map_err(status::of_error)?;
+        let time = client.lease_time(id).await.map_err(status::from_error)?;
         let mut found = time.map(|time| (time, Vec::new()));
 
         if let Some((time, _)) = found
             && keys
         {
             // The TTL comes from the leader, but the keys come from this node, which may lag.
-            client.ready().await.map_err(status::of_error)?;
-            let served = client.serve_lease_keys(id).await.map_err(status::of_error)?;
+            client.ready().await.map_err(status::from_error)?;
+            let served = client.serve_lease_keys(id).await.map_err(status::from_error)?;
             found = context.hold(served).map(|keys| (time, keys));
         }
 
@@ -127,7 +127,7 @@ impl Lease for LeaseService {
     ) -> Result<Response<wire::LeaseLeasesResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let client = &context.client;
-        let leases = context.hold(client.serve_leases().await.map_err(status::of_error)?);
+        let leases = context.hold(client.serve_leases().await.map_err(status::from_error)?);
         let leases = leases.into_iter().map(|id| wire::LeaseStatus { id }).collect();
         let header = Some(context.header(client.revision()));
         Ok(Response::new(wire::LeaseLeasesResponse { header, leases }))
@@ -172,7 +172,7 @@ impl KeepAlive {
                 };
                 *outcome = match request {
                     Some(Ok(Some(request))) => {
-                        renewals.add(request.id).await.map_err(status::of_error).err().map(Err)
+                        renewals.add(request.id).await.map_err(status::from_error).err().map(Err)
                     }
                     Some(ended) => Some(ended.map(drop)),
                     None => break,
@@ -186,7 +186,7 @@ impl KeepAlive {
             // As in etcd, the header has the revision from before the renewal. At that revision,
             // the lease still exists.
             let header = Some(context.header(context.client.revision()));
-            let renewed = renewals.send().await.map_err(status::of_error)?.into_iter();
+            let renewed = renewals.send().await.map_err(status::from_error)?.into_iter();
 
             let ttls = renewed.map(|(id, time)| (id, time.map_or(0, |time| seconds(time.ttl))));
             Ok(Some(

@@ -30,7 +30,7 @@ pub async fn serve(
     consistency: Consistency,
 ) -> Result<Response<RangeResponse>, Status> {
     let served = context.client.serve_list(request, consistency).await;
-    let (first, rest) = served.map_err(status::of_error)?;
+    let (first, rest) = served.map_err(status::from_error)?;
     let first = context.executed(Execution::Range, first);
     context.metrics.count_range();
 
@@ -68,7 +68,7 @@ struct Remaining {
 impl Remaining {
     async fn next_part(self) -> Result<(Bytes, Option<Remaining>), Status> {
         let Remaining { context, rest, end } = self;
-        let (part, rest) = rest.read_part().await.map_err(status::of_error)?;
+        let (part, rest) = rest.read_part().await.map_err(status::from_error)?;
         context.call.hold(part.memory);
         let kvs = convert::key_values(part.response);
 

@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status};
 use super::{CallContext, Context, OnLearner, StreamEnd};
 use crate::convert;
 use crate::messages::stream_response;
-use crate::status::of_lock_error;
+use crate::status::from_lock_error;
 
 /// The TTL of the lease granted to a client that supplies none. As in etcd, it is never renewed.
 const TTL_SECONDS: i64 = 60;
@@ -41,7 +41,7 @@ async fn lease_or_new(client: &Backend, lease: i64) -> Result<i64, Status> {
     }
     let request = GrantLeaseRequest { lease: 0, ttl_seconds: TTL_SECONDS };
     let granted = client.grant_lease_with(request).await;
-    Ok(granted.map_err(of_lock_error)?.lease)
+    Ok(granted.map_err(from_lock_error)?.lease)
 }
 
 #[tonic::async_trait]
@@ -55,7 +55,7 @@ impl Lock for LockService {
         let client = &context.client;
         let (lock_key, revision) = tokio::select! {
             acquired = client.acquire_lock(&name, lease, Bytes::new()) => {
-                acquired.map_err(of_lock_error)?
+                acquired.map_err(from_lock_error)?
             }
             status = end => return Err(status),
         };
@@ -72,7 +72,7 @@ impl Lock for LockService {
         let range = KeyRange::single(request.into_inner().key);
         let request = DeleteRangeRequest { range, prev_kv: false };
         let deleted = context.client.delete_range(request).await;
-        let deleted = deleted.map_err(of_lock_error)?;
+        let deleted = deleted.map_err(from_lock_error)?;
         let header = Some(context.header(deleted.revision));
         Ok(Response::new(UnlockResponse { header }))
     }
@@ -100,7 +100,7 @@ impl Election for LockService {
 
         let (lock_key, _) = tokio::select! {
             acquired = context.client.acquire_lock(&name, lease, value) => {
-                acquired.map_err(of_lock_error)?
+                acquired.map_err(from_lock_error)?
             }
             status = end => return Err(status),
         };
@@ -120,7 +120,7 @@ impl Election for LockService {
         let (lock_key, lease) = lock_key_of(leader)?;
         let lease = lease_or_new(&context.client, lease).await?;
         let revision = context.client.set_value(&lock_key, lease, value).await;
-        let header = Some(context.header(revision.map_err(of_lock_error)?));
+        let header = Some(context.header(revision.map_err(from_lock_error)?));
         Ok(Response::new(wire::ProclaimResponse { header }))
     }
 
@@ -130,7 +130,7 @@ impl Election for LockService {
     ) -> Result<Response<wire::LeaderResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let elected = context.client.elected(&keys_below(&request.into_inner().name)).await;
-        let (revision, elected) = context.hold(elected.map_err(of_lock_error)?);
+        let (revision, elected) = context.hold(elected.map_err(from_lock_error)?);
         let elected = elected.ok_or_else(|| Status::unknown("election: no leader"))?;
         let header = Some(context.header(revision));
         Ok(Response::new(wire::LeaderResponse { header, kv: Some(convert::key_value(elected)) }))
@@ -148,7 +148,7 @@ impl Election for LockService {
             async |(context, mut observer, mut end): (CallContext, ElectionObserver, StreamEnd)| {
                 let (revision, elected) = tokio::select! {
                     status = &mut end => return Err(status),
-                    elected = observer.next_with_revision() => elected.map_err(of_lock_error)?,
+                    elected = observer.next_with_revision() => elected.map_err(from_lock_error)?,
                 };
                 let header = Some(context.header(revision));
                 let kv = Some(convert::key_value(elected));
@@ -165,7 +165,7 @@ impl Election for LockService {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let (lock_key, _) = lock_key_of(request.into_inner().leader)?;
         let revision = context.client.resign(&lock_key).await;
-        let header = Some(context.header(revision.map_err(of_lock_error)?));
+        let header = Some(context.header(revision.map_err(from_lock_error)?));
         Ok(Response::new(wire::ResignResponse { header }))
     }
 }

@@ -43,12 +43,12 @@ impl MaintenanceService {
         let alarm = requests::alarm_of(request);
 
         if action == AlarmAction::Get {
-            client.authorize(&[], "").await.map_err(status::of_error)?;
+            client.authorize(&[], "").await.map_err(status::from_error)?;
             let mut alarms = client
                 .maintenance()
                 .alarms(Consistency::Linearizable)
                 .await
-                .map_err(status::of_error)?;
+                .map_err(status::from_error)?;
             alarms.retain(|found| alarm.is_none_or(|requested| requested.kind == found.kind));
             return Ok(alarms);
         }
@@ -59,7 +59,7 @@ impl MaintenanceService {
                 .authorize(&[RequiredPermission::Root], "")
                 .await
                 .map(|()| Vec::new())
-                .map_err(status::of_error);
+                .map_err(status::from_error);
         };
 
         let has_effect = match action {
@@ -80,7 +80,7 @@ impl Maintenance for MaintenanceService {
         request: Request<wire::StatusRequest>,
     ) -> Result<Response<wire::StatusResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Serve)?;
-        context.client.authorize(&[], "").await.map_err(status::of_error)?;
+        context.client.authorize(&[], "").await.map_err(status::from_error)?;
         let status = context.client.maintenance().status();
         let header = context.header(status.revision);
         Ok(Response::new(status_response(&status, header)))
@@ -109,7 +109,7 @@ impl Maintenance for MaintenanceService {
             .maintenance()
             .hash_kv(request.get_ref().revision)
             .await
-            .map_err(status::of_error)?;
+            .map_err(status::from_error)?;
         context.metrics.operations().history_hashes.record(start.elapsed());
 
         Ok(Response::new(wire::HashKvResponse {
@@ -127,7 +127,7 @@ impl Maintenance for MaintenanceService {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let start = Instant::now();
         let (revision, hash) =
-            context.client.maintenance().hash().await.map_err(status::of_error)?;
+            context.client.maintenance().hash().await.map_err(status::from_error)?;
         context.metrics.operations().hashes.record(start.elapsed());
         Ok(Response::new(wire::HashResponse { header: Some(context.header(revision)), hash }))
     }
@@ -138,7 +138,7 @@ impl Maintenance for MaintenanceService {
     ) -> Result<Response<wire::DefragmentResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let start = Instant::now();
-        context.client.maintenance().defragment().await.map_err(status::of_error)?;
+        context.client.maintenance().defragment().await.map_err(status::from_error)?;
         context.metrics.operations().defragmentations.record(start.elapsed());
         // As in etcd, there is no header.
         Ok(Response::new(wire::DefragmentResponse { header: None }))
@@ -155,11 +155,11 @@ impl Maintenance for MaintenanceService {
             .maintenance()
             .backup()
             .await
-            .map_err(status::of_error)?;
+            .map_err(status::from_error)?;
 
         let timer = (Instant::now(), self.context.metrics.operations().backups.clone());
         let chunks = stream::try_unfold((backup, timer), async |(mut backup, timer)| {
-            let Some(blob) = backup.next().await.map_err(status::of_error)? else {
+            let Some(blob) = backup.next().await.map_err(status::from_error)? else {
                 let (start, durations) = timer;
                 durations.record(start.elapsed());
                 return Ok(None);
@@ -184,7 +184,7 @@ impl Maintenance for MaintenanceService {
             .cluster()
             .move_leader(NodeId(request.get_ref().target_id))
             .await
-            .map_err(status::of_error)?;
+            .map_err(status::from_error)?;
         // As in etcd, there is no header.
         Ok(Response::new(wire::MoveLeaderResponse { header: None }))
     }

@@ -159,7 +159,7 @@ impl Context {
         if leadership.leader.is_none() && requires_leader(request.metadata()) {
             return Err(status::no_leader());
         }
-        let call = Arc::clone(Call::of(request.extensions()));
+        let call = Arc::clone(Call::from_extensions(request.extensions()));
         let client = call.client(request.extensions().get().unwrap_or(&self.client));
         Ok(CallContext { client, call, shared: Arc::clone(self) })
     }
@@ -197,7 +197,7 @@ impl Context {
             | Error::ResponseTooLarge { .. } => {}
             _ => self.metrics.count_failed_proposal(),
         }
-        status::of_error(error)
+        status::from_error(error)
     }
 }
 

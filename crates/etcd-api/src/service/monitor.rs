@@ -190,15 +190,18 @@ impl Monitor for MonitorService {
     ) -> Result<Response<wire::MembersResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Serve)?;
         let client = &context.client;
-        client.authorize(&[], "").await.map_err(status::of_error)?;
+        client.authorize(&[], "").await.map_err(status::from_error)?;
 
-        let members =
-            client.cluster().members(Consistency::Serializable).await.map_err(status::of_error)?;
+        let members = client
+            .cluster()
+            .members(Consistency::Serializable)
+            .await
+            .map_err(status::from_error)?;
         let alarms = client
             .maintenance()
             .alarms(Consistency::Serializable)
             .await
-            .map_err(status::of_error)?;
+            .map_err(status::from_error)?;
 
         let members = members.into_iter().map(|member| self.member(member, &alarms));
         let mut members = join_all(members).await;
@@ -229,11 +232,11 @@ impl Monitor for MonitorService {
             .client
             .authorize(&[RequiredPermission::Root], "")
             .await
-            .map_err(status::of_error)?;
+            .map_err(status::from_error)?;
 
         let depth = request.get_ref().depth.max(1) as usize;
         let (space, writes) = tokio::join!(self.space(), self.recent_writes());
-        let writes = writes.map_err(status::of_error)?;
+        let writes = writes.map_err(status::from_error)?;
 
         let space = space.map(|space| wire::Space {
             bytes: space.summary.total().amount,
@@ -285,7 +288,7 @@ impl Monitor for MonitorService {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let transferred =
             context.client.cluster().transfer_leadership(NodeId(request.get_ref().to)).await;
-        transferred.map_err(status::of_error)?;
+        transferred.map_err(status::from_error)?;
         Ok(Response::new(wire::TransferLeadershipResponse {}))
     }
 }

@@ -28,8 +28,8 @@ pub fn start(
     request: wire::RangeRequest,
 ) -> Result<impl Stream<Item = Result<wire::RangeStreamResponse, Status>>, Status> {
     let consistency = consistency(request.serializable);
-    let request = requests::range(request).map_err(status::of_kv_error)?;
-    check_range(&request).map_err(status::of_kv_error)?;
+    let request = requests::range(request).map_err(status::from_kv_error)?;
+    check_range(&request).map_err(status::from_kv_error)?;
     check(&request)?;
     let chunks = RangeChunks::new(context, request, consistency);
     Ok(stream::try_unfold(Some(chunks), async |chunks: Option<RangeChunks>| {
@@ -106,7 +106,7 @@ impl RangeChunks {
                 {
                     self.request.limit = (self.request.limit / 16).max(1);
                 }
-                served => break self.context.hold(served.map_err(status::of_error)?),
+                served => break self.context.hold(served.map_err(status::from_error)?),
             }
         };
 

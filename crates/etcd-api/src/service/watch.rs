@@ -142,7 +142,7 @@ impl Stream for Responses {
                             &error,
                         )))));
                     }
-                    Err(error) => return Poll::Ready(Some(Err(status::of_error(error)))),
+                    Err(error) => return Poll::Ready(Some(Err(status::from_error(error)))),
                 }
             } else if this.progress.poll_tick(context).is_ready() {
                 this.watches.watchers.notify_progress();

@@ -104,7 +104,7 @@ async fn compare(node: &Arc<Inner>) -> Result<(), Error> {
         tracing::error!(member = id, revision, hashes = found, "found hash mismatch");
         let alarm = Alarm { kind: AlarmKind::CORRUPT, member };
         if node.reader.alarms().source(alarm).is_none() {
-            Client::of_node(Arc::clone(node)).maintenance().raise_alarm(alarm).await?;
+            Client::for_node(Arc::clone(node)).maintenance().raise_alarm(alarm).await?;
         }
     }
 

@@ -83,9 +83,9 @@ pub struct Identity {
     pub auditor: Option<Arc<dyn Auditor>>,
 }
 
-impl Identity {
+impl From<Caller> for Identity {
     /// A caller whose requests are not audited.
-    pub fn of(caller: Caller) -> Identity {
+    fn from(caller: Caller) -> Identity {
         Identity { caller, ..Identity::default() }
     }
 }
@@ -130,16 +130,15 @@ pub trait Auditor: Send + Sync {
 impl Auth<'_> {
     /// A client with a user's permissions, valid until that user's password changes.
     pub async fn login(self, user: &str, password: &str) -> Result<Client, Error> {
-        Ok(self
-            .client
-            .with_identity(Identity::of(self.client.check_password(user, password, None).await?)))
+        let caller = self.client.check_password(user, password, None).await?;
+        Ok(self.client.with_identity(Identity::from(caller)))
     }
 
     /// A client with a user's permissions, without a password check. Requires the role `root`.
     pub async fn as_user(self, user: &str) -> Result<Client, Error> {
         self.client.check(&[RequiredPermission::Root]).await?;
         let caller = Caller::User { name: user.to_owned(), auth_revision: None };
-        Ok(self.client.with_identity(Identity::of(caller)))
+        Ok(self.client.with_identity(Identity::from(caller)))
     }
 
     /// Adds a user. A user without a password can authenticate only with a client certificate.

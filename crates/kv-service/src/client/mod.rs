@@ -264,7 +264,7 @@ impl Client {
         let (leases, lease_queue) = Leases::new(settings.election_timeout, environment);
         let pools = Pools::for_cores(settings.memory_limit, environment.cores());
 
-        let client = Client::of_node(Arc::new(Inner {
+        let client = Client::for_node(Arc::new(Inner {
             replica: Arc::clone(&node.handle),
             auth: NodeAuth::new(settings.auth, &reader, environment),
             reader,
@@ -300,8 +300,8 @@ impl Client {
     }
 
     /// The client of the node itself, which may do everything.
-    pub(crate) fn of_node(inner: Arc<Inner>) -> Client {
-        let identity = Identity::of(Caller::Node);
+    pub(crate) fn for_node(inner: Arc<Inner>) -> Client {
+        let identity = Identity::from(Caller::Node);
         let accounts = Arc::clone(&inner.own_accounts);
         Client { inner, identity: Arc::new(identity), accounts, copies: 1 }
     }

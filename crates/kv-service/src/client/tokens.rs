@@ -111,7 +111,7 @@ impl Backend {
         self.catch_up_tokens().await?;
         let secret = format!("{:032x}", u128::from_be_bytes(self.inner.random_bytes()?));
         let login = Operation::Login { token_hash: hash(&secret).into() };
-        match self.with_identity(Identity::of(caller)).write(login).await? {
+        match self.with_identity(Identity::from(caller)).write(login).await? {
             Response::Login(index) => Ok(format!("{secret}.{}", index.0)),
             _ => unreachable!("the response to a login is a login response"),
         }

@@ -49,7 +49,7 @@ impl ResponseReads {
         if !is_awaited {
             return ResponseReads::Skip;
         }
-        let scanned = ReadBudget::of(bytes.saturating_mul(SCANNED_PER_KEPT));
+        let scanned = ReadBudget::new(bytes.saturating_mul(SCANNED_PER_KEPT));
         ResponseReads::Within { kept_bytes: bytes, scanned }
     }
 

@@ -50,7 +50,7 @@ pub(crate) fn delete_range(
     request: &DeleteRangeRequest,
     mut reads: ResponseReads,
 ) -> Result<Response, Failed> {
-    let budget = &mut ReadBudget::of(MAX_TOUCHED_BYTES);
+    let budget = &mut ReadBudget::new(MAX_TOUCHED_BYTES);
     let first = read_within(writer.snapshot(), budget, CHANGED_ROW_OVERHEAD, |before| {
         let mut keys = before.keys(&request.range, before.revision)?;
         let first = writer.portion(&mut keys)?;

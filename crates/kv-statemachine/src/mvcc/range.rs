@@ -101,7 +101,7 @@ pub(crate) fn visit_range(
     }
 
     let limit = usize::try_from(request.limit).unwrap_or(0);
-    let plan = Plan::of(request, snapshot.is_latest(revision));
+    let plan = Plan::new(request, snapshot.is_latest(revision));
     let keys = match plan {
         Plan::Backwards => snapshot.latest_descending(&request.range),
         _ => snapshot.keys(&request.range, revision)?,
@@ -149,7 +149,7 @@ enum Plan {
 }
 
 impl Plan {
-    fn of(request: &RangeRequest, at_latest: bool) -> Plan {
+    fn new(request: &RangeRequest, at_latest: bool) -> Plan {
         match (request.sort_order, request.sort_target) {
             // As in etcd: without a sort order or filter, the limit applies before sorting by any
             // target.

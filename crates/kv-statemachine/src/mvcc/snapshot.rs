@@ -370,7 +370,7 @@ pub(crate) struct ReadBudget {
 
 impl ReadBudget {
     /// A budget of this many bytes and [`MAX_SCANS`] scans.
-    pub fn of(bytes: u64) -> ReadBudget {
+    pub fn new(bytes: u64) -> ReadBudget {
         ReadBudget { bytes, scans: MAX_SCANS }
     }
 

@@ -183,7 +183,7 @@ impl KvView {
             bytes += charge(memory, &name)?;
 
             let child = match separator {
-                None => Child::Key(VersionInfo::of(&version)),
+                None => Child::Key(VersionInfo::from(&version)),
                 Some(_) => {
                     let after = KeyRange::prefix(name.clone()).range_end;
                     keys = scope.starting_at(after).keys(snapshot, revision);
@@ -239,7 +239,7 @@ impl KvView {
             if excerpt.is_some() || matcher.find(&key).is_some() {
                 let excerpt = excerpt.unwrap_or_default();
                 bytes += charge(memory, &key)? + charge(memory, &excerpt)?;
-                step.matches.push(Match { key, version: VersionInfo::of(&version), excerpt });
+                step.matches.push(Match { key, version: VersionInfo::from(&version), excerpt });
             }
         }
         Ok(step)
@@ -259,7 +259,7 @@ impl KvView {
 
         while revision >= self.oldest_revision() {
             let info = match snapshot.get(key, revision)? {
-                Some(version) => VersionInfo::of(&version),
+                Some(version) => VersionInfo::from(&version),
                 // Every deletion has a mark. Those up to the compact revision are being removed.
                 None => match last_mark(snapshot.view, key, revision)? {
                     Some(deletion) if deletion.main > snapshot.compact_revision => {
@@ -323,8 +323,8 @@ impl Scope {
     }
 }
 
-impl VersionInfo {
-    fn of(version: &Version) -> VersionInfo {
+impl From<&Version> for VersionInfo {
+    fn from(version: &Version) -> VersionInfo {
         VersionInfo {
             mod_revision: version.written.main,
             version: version.version,

@@ -185,7 +185,7 @@ impl KvView {
 
     /// Runs any read, but aborts it and returns `None` once it has read more than `bytes` of rows.
     pub fn if_small<T>(&self, bytes: u64, read: impl FnOnce(&KvView) -> T) -> Option<T> {
-        let budget = ReadBudget::of(bytes);
+        let budget = ReadBudget::new(bytes);
         let view = Arc::new(BudgetedView::new(Arc::clone(&self.view), budget, READ_ROW_OVERHEAD));
         let result = read(&KvView { view: view.clone(), ..self.clone() });
         (!view.is_exceeded()).then_some(result)

@@ -267,7 +267,7 @@ impl AuthState {
                 }
                 RequiredPermission::Root => false,
                 RequiredPermission::Keys(access, range) => {
-                    keys.include(*access, &Interval::of(range))
+                    keys.include(*access, &Interval::from(range))
                 }
                 RequiredPermission::LeaseKeys(access, id) => {
                     !checked_leases.insert((access, id))
@@ -339,7 +339,7 @@ impl UserKeys<'_> {
 
     fn include_all_leases(&mut self, view: &dyn StateView) -> Result<bool, StorageError> {
         for key in leases::keys_of_all(view) {
-            if !self.include(Access::Read, &Interval::of(&KeyRange::single(key?))) {
+            if !self.include(Access::Read, &Interval::from(&KeyRange::single(key?))) {
                 return Ok(false);
             }
         }

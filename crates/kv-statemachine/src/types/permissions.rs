@@ -61,7 +61,7 @@ impl Role {
         permissions.sort_by(|one, other| one.range.key.cmp(&other.range.key));
         let keys = [Access::Read, Access::Write].map(|access| {
             let permitted = permissions.iter().filter(|it| it.access.parts().contains(&access));
-            permitted.map(|permission| Interval::of(&permission.range)).collect()
+            permitted.map(|permission| Interval::from(&permission.range)).collect()
         });
         Role { permissions, keys }
     }
@@ -155,9 +155,9 @@ enum End {
     Unbounded,
 }
 
-impl Interval {
+impl From<&KeyRange> for Interval {
     /// An inverted range is treated as its start key alone.
-    pub(crate) fn of(range: &KeyRange) -> Interval {
+    fn from(range: &KeyRange) -> Interval {
         let end = if range.is_single() || range.is_empty() {
             End::Before([&range.key[..], b"\0"].concat().into())
         } else {
@@ -165,7 +165,9 @@ impl Interval {
         };
         Interval { start: range.key.clone(), end }
     }
+}
 
+impl Interval {
     pub(crate) fn to_range(&self) -> KeyRange {
         match &self.end {
             End::Before(end) => KeyRange::between(self.start.clone(), end.clone()),

@@ -107,7 +107,7 @@ async fn a_nested_transaction_without_a_write_fails_where_it_does_in_etcd() {
 
 /// A server on which the two copies of a response of 64 MiB would take all memory.
 async fn with_least_memory() -> TestServer {
-    let limit = MemoryLimit::of(MemoryLimit::MIN_BYTES);
+    let limit = MemoryLimit::from_bytes(MemoryLimit::MIN_BYTES);
     TestServer::with_node(Options::default(), |node| node.memory_limit(limit)).await
 }
 

@@ -29,7 +29,7 @@ pub fn builder(directory: &TempDir) -> NodeBuilder {
     Node::builder()
         .data_dir(directory.path())
         .state_in_memory()
-        .memory_limit(MemoryLimit::of(MEMORY_BYTES))
+        .memory_limit(MemoryLimit::from_bytes(MEMORY_BYTES))
         .election_timeout(LONG_TIMEOUT)
         .client_limits(ClientLimits { timeout: STEP_TIMEOUT, ..ClientLimits::default() })
 }

@@ -223,7 +223,7 @@ async fn start(
     let builder = builder
         .environment(process.environment())
         .state_in_memory()
-        .memory_limit(MemoryLimit::of(1 << 30))
+        .memory_limit(MemoryLimit::from_bytes(1 << 30))
         .auth(AuthSettings { bcrypt_cost: 4, ..Default::default() })
         .observer(Arc::clone(history) as _);
     let node = process.spawn(builder.start()).await.unwrap().expect("start node");

@@ -316,7 +316,11 @@ async fn the_response_to_a_write_waits_for_memory_whichever_branch_runs() {
     const CALLS: u64 = 4;
     let directory = TempDir::new().unwrap();
     let builder = node_in(directory.path().join("data")).state_in_memory();
-    let node = builder.memory_limit(MemoryLimit::of(MemoryLimit::MIN_BYTES)).start().await.unwrap();
+    let node = builder
+        .memory_limit(MemoryLimit::from_bytes(MemoryLimit::MIN_BYTES))
+        .start()
+        .await
+        .unwrap();
     let client = node.client();
     let value = vec![7; 1 << 20];
     let before = client.put("list/large", value.clone()).await.unwrap().revision;

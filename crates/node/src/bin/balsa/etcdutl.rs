@@ -49,7 +49,7 @@ pub fn read(line: impl IntoIterator<Item = String>) -> Result<Command, FlagError
         given.insert("data-dir", format!("{name}.etcd"));
     }
 
-    let values = Values::of(&FLAGS, given);
+    let values = Values::with_table(&FLAGS, given);
 
     let words: Vec<&str> = line.words.iter().map(String::as_str).collect();
     let text = match words[..] {

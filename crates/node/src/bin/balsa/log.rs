@@ -162,7 +162,7 @@ impl Line {
     }
 
     /// The line that stands for lost ones. It is written at any log level.
-    fn of_loss(lines: u64) -> Line {
+    fn for_loss(lines: u64) -> Line {
         Line {
             level: level_name(Level::WARN),
             time: utc(SystemTime::now()),
@@ -357,7 +357,7 @@ impl Output {
             // This includes a rotating file, which falls back to standard error.
             mut sink => {
                 let write = move |level, line: &str| sink.write(level, line.as_bytes());
-                let describe_loss = move |lines| Line::of_loss(lines).format(format);
+                let describe_loss = move |lines| Line::for_loss(lines).format(format);
                 LineQueue::start(write, describe_loss).map(Output::Queued)
             }
         }

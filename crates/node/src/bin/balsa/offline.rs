@@ -32,7 +32,7 @@ pub fn inspect(line: impl IntoIterator<Item = String>) -> Result<String, FlagErr
         return Ok(help::inspect_usage());
     }
 
-    let values = Values::of(INSPECT_FLAGS, line.flags.into_iter().collect());
+    let values = Values::with_table(INSPECT_FLAGS, line.flags.into_iter().collect());
     let format = match values.text("write-out") {
         "simple" => as_text,
         "json" => as_json,
@@ -49,7 +49,7 @@ pub fn export(line: impl IntoIterator<Item = String>) -> Result<String, FlagErro
         return Ok(help::export_usage());
     }
 
-    let values = Values::of(EXPORT_FLAGS, line.flags.into_iter().collect());
+    let values = Values::with_table(EXPORT_FLAGS, line.flags.into_iter().collect());
     let [file] = &line.words[..] else {
         return Err(FlagError::Usage("name the backup file to write".to_owned()));
     };

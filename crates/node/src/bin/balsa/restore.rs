@@ -66,7 +66,7 @@ impl RestoreSettings {
         if line.help {
             return Ok(None);
         }
-        let values = Values::of(FLAGS, line.flags.into_iter().collect());
+        let values = Values::with_table(FLAGS, line.flags.into_iter().collect());
         RestoreSettings::new(&values, &line.words).map(Some)
     }
 

@@ -527,7 +527,7 @@ fn memory_limit(values: &Values) -> Result<MemoryLimit, FlagError> {
         .zip(factor)
         .map(|(number, (_, factor))| (number * factor as f64) as u64)
     {
-        Some(bytes) if bytes >= MemoryLimit::MIN_BYTES => Ok(MemoryLimit::of(bytes)),
+        Some(bytes) if bytes >= MemoryLimit::MIN_BYTES => Ok(MemoryLimit::from_bytes(bytes)),
         Some(_) => Err(FlagError::invalid(name, text, "it must be at least 128MiB")),
         None => Err(FlagError::invalid(name, text, "it is not a size such as 512MiB or 2G")),
     }

@@ -33,10 +33,11 @@ impl Values {
             "initial-cluster" if value == ETCD_DEFAULT_CLUSTER => false,
             _ => !value.is_empty() || find(FLAGS, name).is_none_or(|flag| flag.kind != Kind::Text),
         });
-        Values::of(FLAGS, given)
+        Values::with_table(FLAGS, given)
     }
 
-    pub fn of(flags: &'static [Flag], given: BTreeMap<&'static str, String>) -> Values {
+    /// The values of another command's flags.
+    pub fn with_table(flags: &'static [Flag], given: BTreeMap<&'static str, String>) -> Values {
         Values { flags, given }
     }
 
@@ -191,7 +192,7 @@ impl Values {
 
     /// The same values, with these flags set too.
     pub fn with(&self, flags: Vec<(&'static str, String)>) -> Values {
-        Values::of(self.flags, self.given.clone().into_iter().chain(flags).collect())
+        Values::with_table(self.flags, self.given.clone().into_iter().chain(flags).collect())
     }
 
     /// The value as comma-separated URLs.
