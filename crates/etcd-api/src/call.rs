@@ -72,7 +72,7 @@ pub struct Call {
     is_json: AtomicBool,
     has_parts: AtomicBool,
     is_expensive: AtomicBool,
-    began: Instant,
+    start: Instant,
     state: Mutex<State>,
 }
 
@@ -105,18 +105,17 @@ impl Call {
         connection.open_calls.add(1);
         *lock(&connection.last_used) = tokio::time::Instant::now();
 
-        let (sent, unsent, chunk_sent, is_long_lived, is_json) = Default::default();
         Some(Arc::new(Call {
             connection: Arc::clone(connection),
             max_buffered: usize::MAX.into(),
-            sent,
-            unsent,
-            chunk_sent,
-            is_long_lived,
-            is_json,
+            sent: Count::default(),
+            unsent: Count::default(),
+            chunk_sent: AtomicWaker::new(),
+            is_long_lived: AtomicBool::new(false),
+            is_json: AtomicBool::new(false),
             has_parts: AtomicBool::new(false),
             is_expensive: AtomicBool::new(false),
-            began: Instant::now(),
+            start: Instant::now(),
             state: Mutex::new(State { overhead, ..State::default() }),
         }))
     }
@@ -274,7 +273,7 @@ impl Call {
         let mut state = self.state();
         if let Some(method) = state.open_request.take() {
             self.connection.clients.open_requests.subtract(1);
-            state.served = Some((method, self.began.elapsed()));
+            state.served = Some((method, self.start.elapsed()));
         }
         if !self.is_long_lived() {
             state.request = Permit::default();
@@ -308,7 +307,9 @@ impl Call {
             // Small chunks may stay unsent for any time, so they must not hold up a pool.
             _ if bytes <= SMALL_BYTES => permits.clear(),
             // The other copies are gone.
-            [only] if covered >= bytes => _ = only.try_resize(bytes),
+            [only] if covered >= bytes => {
+                only.try_resize(bytes);
+            }
             _ if bytes <= covered => {}
             _ => {
                 let mut rest = self.connection.accounts.responses.empty_permit();

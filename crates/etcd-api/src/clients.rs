@@ -144,22 +144,21 @@ impl Clients {
 
         let clients = Arc::clone(self);
         let accounts = Arc::new(accounts);
-        let (user, requests, received, sent, watches) = Default::default();
         let connection = Arc::new(ClientConnection {
             address,
             accounts,
             clients,
             thresholds,
-            user,
+            user: Mutex::default(),
             has_had_user: AtomicBool::new(false),
             is_http1: AtomicBool::new(false),
             open_calls: Count::default(),
             last_used: Mutex::new(tokio::time::Instant::now()),
             evicted: CancellationToken::new(),
-            requests,
-            received,
-            sent,
-            watches,
+            requests: Count::default(),
+            received: Count::default(),
+            sent: Count::default(),
+            watches: Count::default(),
             number,
         });
 

@@ -431,7 +431,8 @@ impl<M: Message> http_body::Body for Responses<M> {
                 None => Some(Status::ok("")),
             };
             if status.is_some() {
-                (self.messages, self.status) = (None, status);
+                self.messages = None;
+                self.status = status;
             }
         }
 

@@ -278,14 +278,14 @@ async fn check_health(
         pages.check_ready()?;
     }
 
-    let read = read_one_key(pages, is_serializable).await;
+    let consistency =
+        if is_serializable { Consistency::Serializable } else { Consistency::Linearizable };
+    let read = read_one_key(pages, consistency).await;
     read.map_err(|error| format!("RANGE ERROR:{}", status::message(&error)))
 }
 
 /// Looks up one key. Unlike a scan, that needs no thread, so it does not queue behind other reads.
-pub async fn read_one_key(pages: &Pages, is_serializable: bool) -> Result<(), Error> {
-    let consistency =
-        if is_serializable { Consistency::Serializable } else { Consistency::Linearizable };
+pub async fn read_one_key(pages: &Pages, consistency: Consistency) -> Result<(), Error> {
     let request = RangeRequest { keys_only: true, ..RangeRequest::new(KeyRange::single("health")) };
     pages.client.range(request, consistency).await.map(|_| ())
 }
@@ -447,12 +447,12 @@ impl Check {
                     Ok(())
                 }
             }
-            Check::SerializableRead => {
-                read_one_key(pages, true).await.map_err(|error| status::message(&error))
-            }
-            Check::LinearizableRead => {
-                read_one_key(pages, false).await.map_err(|error| status::message(&error))
-            }
+            Check::SerializableRead => read_one_key(pages, Consistency::Serializable)
+                .await
+                .map_err(|error| status::message(&error)),
+            Check::LinearizableRead => read_one_key(pages, Consistency::Linearizable)
+                .await
+                .map_err(|error| status::message(&error)),
             Check::NonLearner
                 if pages.client.cluster().replica().leadership().borrow().role
                     == RoleName::Learner =>

@@ -62,7 +62,7 @@ pub struct SlowLog([Mutex<Window>; 2]);
 
 #[derive(Debug, Default)]
 struct Window {
-    began: Option<Instant>,
+    start: Option<Instant>,
     logged: Vec<Option<SocketAddr>>,
     /// The lines that were left out since the last one.
     suppressed: u64,
@@ -115,8 +115,9 @@ impl SlowLog {
 impl Window {
     /// Returns the number of suppressed lines if this one may be logged.
     fn admit(&mut self, now: Instant, remote: Option<SocketAddr>) -> Option<u64> {
-        if self.began.is_none_or(|began| now - began >= INTERVAL) {
-            (self.began, self.logged) = (Some(now), Vec::new());
+        if self.start.is_none_or(|start| now - start >= INTERVAL) {
+            self.start = Some(now);
+            self.logged.clear();
         }
         if self.logged.len() == LINES || self.logged.contains(&remote) {
             self.suppressed += 1;

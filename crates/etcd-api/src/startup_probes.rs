@@ -57,7 +57,7 @@ impl StartupProbes {
                 builder.http1().keep_alive(false);
                 let connection = builder.serve_connection(TokioIo::new(stream), service);
                 // The client reports errors.
-                drop(closed.run_until_cancelled(timeout(CONNECTION_LIFETIME, connection)).await);
+                let _ = closed.run_until_cancelled(timeout(CONNECTION_LIFETIME, connection)).await;
             };
 
             listener.serve(runtime, &probes.tasks, &stop, &limit, serve)?;

@@ -271,7 +271,8 @@ impl Model {
             }
             Operation::BumpRevision { to } => {
                 if *to > self.revision {
-                    (self.revision, self.compact_revision) = (*to, *to);
+                    self.revision = *to;
+                    self.compact_revision = *to;
                 }
                 Response::Compact(CompactResponse { revision: self.revision })
             }

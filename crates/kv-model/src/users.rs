@@ -149,9 +149,15 @@ impl Users {
                 self.grants.retain(|(to, _)| *to != user);
             }
             AuthChange::GrantRole { user, role } if self.has_role(&user, &role) => return Ok(()),
-            AuthChange::GrantRole { user, role } => _ = self.grants.insert((user, role)),
-            AuthChange::RevokeRole { user, role } => _ = self.grants.remove(&(user, role)),
-            AuthChange::AddRole { role } => _ = self.roles.insert(role),
+            AuthChange::GrantRole { user, role } => {
+                self.grants.insert((user, role));
+            }
+            AuthChange::RevokeRole { user, role } => {
+                self.grants.remove(&(user, role));
+            }
+            AuthChange::AddRole { role } => {
+                self.roles.insert(role);
+            }
             AuthChange::DeleteRole { role } => {
                 self.roles.remove(&role);
                 self.grants.retain(|(_, granted)| *granted != role);

@@ -93,7 +93,8 @@ impl KvService {
         let mut keys = 0;
         let member_names = || {
             let view = reader.view();
-            (revision, keys) = (view.revision(), view.key_count());
+            revision = view.revision();
+            keys = view.key_count();
             Ok(view
                 .member_attributes()?
                 .into_iter()

@@ -158,8 +158,10 @@ fn take_turn(
                 let receiving = Arc::clone(receiving);
                 tokio::spawn(serve_stream(Arc::clone(endpoint), receiving, call, request, respond));
             }
-            // The client may have reset the stream.
-            None => drop(respond.send_response(rejection(&request).map(drop), true)),
+            None => {
+                // The client may have reset the stream.
+                let _ = respond.send_response(rejection(&request).map(drop), true);
+            }
         }
     }
 
@@ -187,7 +189,10 @@ async fn until_silent(mut pings: PingPong, connection: &ClientConnection, option
 
         if silent_checks >= CHECKS {
             match timeout(options.keepalive_timeout, pings.ping(Ping::opaque())).await {
-                Ok(Ok(_)) => (received, silent_checks) = (connection.received.get(), 0),
+                Ok(Ok(_)) => {
+                    received = connection.received.get();
+                    silent_checks = 0;
+                }
                 // The connection reports why it is broken.
                 Ok(Err(_)) => break,
                 Err(_) => return,
@@ -450,7 +455,8 @@ impl Queue {
         };
 
         if end.is_err() {
-            (self.data, self.memory) = Default::default();
+            self.data = Vec::new();
+            self.memory = Permit::default();
         }
         self.end = Some(end);
     }

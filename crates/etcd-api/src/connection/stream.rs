@@ -42,9 +42,14 @@ pub struct ClientStream<S> {
 impl<S> ClientStream<S> {
     /// `min_ping_interval` is the minimum interval between the client's pings.
     pub fn new(inner: S, min_ping_interval: Duration) -> ClientStream<S> {
-        let pings = PingLimit::new(min_ping_interval);
-        let (buffer, is_due, is_http1) = Default::default();
-        ClientStream { inner, buffer, is_due, is_http1, pings, _alive: None }
+        ClientStream {
+            inner,
+            buffer: BytesMut::new(),
+            is_due: false,
+            is_http1: false,
+            pings: PingLimit::new(min_ping_interval),
+            _alive: None,
+        }
     }
 
     /// Drops the sender when the stream ends.
@@ -199,7 +204,8 @@ impl PingLimit {
     /// Call this when other data is written to the client. Clients may ping while they receive
     /// data, to measure the connection.
     pub fn reset(&mut self) {
-        (self.last, self.early) = (None, 0);
+        self.last = None;
+        self.early = 0;
     }
 
     /// Call this for all bytes written to the client.

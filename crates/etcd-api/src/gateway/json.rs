@@ -47,8 +47,14 @@ impl JsonMessages {
         message_bytes: usize,
         declared: Option<u64>,
     ) -> JsonMessages {
-        let (received, end) = Default::default();
-        JsonMessages { incoming, kind, message_bytes, declared, received, end }
+        JsonMessages {
+            incoming,
+            kind,
+            message_bytes,
+            declared,
+            received: BytesMut::new(),
+            end: ObjectEnd::default(),
+        }
     }
 
     /// Returns the next message, protobuf-encoded, or `None` at the end of the body. Not cancel
@@ -64,7 +70,8 @@ impl JsonMessages {
             }
             if !self.end.has_begun() {
                 // Only whitespace has arrived, so a stream may stay idle.
-                (self.received, self.end) = Default::default();
+                self.received = BytesMut::new();
+                self.end = ObjectEnd::default();
             }
 
             if self.received.len() > self.message_bytes {
@@ -151,7 +158,10 @@ impl ObjectEnd {
                 b'\\' if self.is_string => self.is_escaped = true,
                 b'"' if self.has_begun() => self.is_string = !self.is_string,
                 _ if self.is_string => {}
-                b'{' => (self.depth, self.fields) = (self.depth + 1, self.fields + 1),
+                b'{' => {
+                    self.depth += 1;
+                    self.fields += 1;
+                }
                 b',' if self.has_begun() => self.fields += 1,
                 b'}' if self.depth > 1 => self.depth -= 1,
                 b'}' if self.depth == 1 => return Ok(Some(self.read)),
@@ -233,7 +243,9 @@ impl<'de> Visitor<'de> for NoDuplicates {
 
             match field.map(|field| field.kind()) {
                 Some(Kind::Message(kind)) => fields.next_value_seed(NoDuplicates(kind))?,
-                _ => _ = fields.next_value::<IgnoredAny>()?,
+                _ => {
+                    fields.next_value::<IgnoredAny>()?;
+                }
             }
         }
         Ok(())
@@ -280,7 +292,8 @@ fn write_message(
             let comma = if last_tag == 0 { "" } else { "," };
             let start = if field.is_list() { "[" } else { "" };
             push(json, format_args!("{end}{comma}\"{}\":{start}", field.name()));
-            (last_tag, end) = (tag, if field.is_list() { "]" } else { "" });
+            last_tag = tag;
+            end = if field.is_list() { "]" } else { "" };
         }
 
         if field.is_packed() && wire_type == WireType::LengthDelimited {

@@ -176,7 +176,8 @@ impl Gateway {
 
         let head = Request::post(path).version(Version::HTTP_2).body(());
         let mut head = head.expect("method names are valid in a path");
-        (*head.headers_mut(), *head.extensions_mut()) = (metadata, extensions);
+        *head.headers_mut() = metadata;
+        *head.extensions_mut() = extensions;
         head.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
 
         let message_bytes = match self.admit(&mut head).await {

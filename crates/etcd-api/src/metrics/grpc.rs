@@ -127,7 +127,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for CountedBody<B> {
 /// A call in progress. If it is dropped before it ends, the client has disconnected.
 struct Call {
     method: Arc<Method>,
-    began: Instant,
+    start: Instant,
     code: Code,
     span: Option<Box<CallSpan>>,
 }
@@ -135,13 +135,13 @@ struct Call {
 impl Call {
     fn start(method: Arc<Method>) -> Call {
         method.count_started();
-        Call { method, began: Instant::now(), code: Code::Cancelled, span: None }
+        Call { method, start: Instant::now(), code: Code::Cancelled, span: None }
     }
 }
 
 impl Drop for Call {
     fn drop(&mut self) {
-        self.method.count_handled(self.code, self.began.elapsed());
+        self.method.count_handled(self.code, self.start.elapsed());
         if let Some(span) = self.span.take() {
             span.end(self.code);
         }

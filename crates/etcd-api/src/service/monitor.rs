@@ -145,7 +145,9 @@ impl MonitorService {
             let space = self.space.clone();
             tokio::spawn(async move {
                 match count_space(&client).await {
-                    Ok(counted) => drop(space.send_replace(Some(Arc::new(counted)))),
+                    Ok(counted) => {
+                        space.send_replace(Some(Arc::new(counted)));
+                    }
                     Err(error) => tracing::warn!(%error, "failed to count space usage"),
                 }
                 drop(counting);
@@ -168,14 +170,14 @@ async fn count_space(client: &Backend) -> Result<Space, Error> {
     let mut next = Some(Bytes::new());
 
     while let Some(start) = next {
-        let batch_began = Instant::now();
+        let batch_start = Instant::now();
         let read = move |view: &KvView| {
             let next = view.count_space(&start, &mut counter);
             Ok((next.map_err(|error| Error::Storage(error.to_string()))?, counter))
         };
         (next, counter) = client.read_latest(read).await?;
         if next.is_some() {
-            sleep(batch_began.elapsed()).await;
+            sleep(batch_start.elapsed()).await;
         }
     }
 
@@ -209,7 +211,8 @@ impl Monitor for MonitorService {
         let is_root = client.is_root();
         if !is_root {
             for status in members.iter_mut().filter_map(|member| member.status.as_mut()) {
-                (status.clients, status.keys) = Default::default();
+                status.clients.clear();
+                status.keys = 0;
             }
         }
 

@@ -73,7 +73,7 @@ struct RangeChunks {
     /// How many keys were sent.
     sent: i64,
     /// The revision of the store at the first chunk; 0 before it.
-    began_at: i64,
+    start_revision: i64,
     /// The number of keys in the whole range.
     count: i64,
 }
@@ -89,11 +89,11 @@ impl RangeChunks {
         if request.sort_target == SortTarget::Key {
             request.limit = FIRST_KEYS.min(left);
         }
-        RangeChunks { context, consistency, request, left, sent: 0, began_at: 0, count: 0 }
+        RangeChunks { context, consistency, request, left, sent: 0, start_revision: 0, count: 0 }
     }
 
     fn has_begun(&self) -> bool {
-        self.began_at != 0
+        self.start_revision != 0
     }
 
     /// The next chunk, and whether it is the last one.
@@ -115,7 +115,7 @@ impl RangeChunks {
 
         if !self.has_begun() {
             self.context.metrics.count_range();
-            self.began_at = response.revision;
+            self.start_revision = response.revision;
             self.count = response.count;
             if self.request.revision <= 0 {
                 self.request.revision = response.revision;
@@ -132,7 +132,7 @@ impl RangeChunks {
         }
 
         let chunk = wire::RangeResponse {
-            header: is_last.then(|| self.context.header(self.began_at)),
+            header: is_last.then(|| self.context.header(self.start_revision)),
             more: is_last && response.more,
             count: if is_last { self.count } else { 0 },
             kvs: convert::key_values(response.kvs),

@@ -131,11 +131,15 @@ fn write_backup(
     let revision = view.revision();
     let export = match Export::measure(view, &|| chunks.is_closed()) {
         Ok(export) => export,
-        Err(error) => return drop(measured.send(Err(failed(error)))),
+        Err(error) => {
+            let _ = measured.send(Err(failed(error)));
+            return;
+        }
     };
 
     let bytes = export.size_bytes() + HASH_BYTES;
-    drop(measured.send(Ok(bytes)));
+    // If the caller is gone, the first chunk fails.
+    let _ = measured.send(Ok(bytes));
 
     let sender = ChunkSender { chunks, hash: digest::Context::new(&SHA256) };
     let mut out = BufWriter::with_capacity(BATCH_BYTES, sender);

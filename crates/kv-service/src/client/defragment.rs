@@ -64,10 +64,12 @@ impl Client {
         let after_bytes = inner.store.size_bytes();
         tracing::info!(before_bytes, after_bytes, done, "defragmentation finished");
 
-        match done {
-            true => Ok(()),
-            false if inner.replica.has_ended() => Err(Error::Stopped),
-            false => Err(Error::NoSpaceToReclaim),
+        if done {
+            Ok(())
+        } else if inner.replica.has_ended() {
+            Err(Error::Stopped)
+        } else {
+            Err(Error::NoSpaceToReclaim)
         }
     }
 

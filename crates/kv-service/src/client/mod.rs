@@ -372,16 +372,14 @@ impl Inner {
     fn random_bytes<const N: usize>(&self) -> Result<[u8; N], Error> {
         self.environment().random_bytes().map_err(|error| Error::Storage(error.to_string()))
     }
-}
 
-type EncodeStatus = Box<dyn Fn(&Backend) -> Bytes + Send + Sync>;
-impl Inner {
     /// Calls the other members.
     pub fn peers(&self) -> Peers {
         Peers { client: self.replica.peers.clone(), lineage: self.replica.lineage }
     }
 }
 
+type EncodeStatus = Box<dyn Fn(&Backend) -> Bytes + Send + Sync>;
 type PeerPages = fn(&Backend, &str) -> Option<Page>;
 
 /// Writes.
@@ -726,14 +724,15 @@ impl Maintenance<'_> {
     pub fn status(self) -> NodeStatus {
         // This comes first, so that it holds for the view.
         let is_ready = self.client.check_ready().is_ok();
-        let status = self.client.inner.replica.status();
-        let view = self.client.inner.reader.view();
-        let space = self.client.inner.replica.space();
+        let inner = &self.client.inner;
+        let status = inner.replica.status();
+        let view = inner.reader.view();
+        let space = inner.replica.space();
 
         // A new state has no files yet, and etcdctl divides by this size.
-        let db_bytes = self.client.inner.store.size_bytes().max(1);
+        let db_bytes = inner.store.size_bytes().max(1);
         // A disk error is reported by the next write. Here the whole size is returned instead.
-        let in_use = self.client.inner.store.bytes_in_use(&view.row_counts()).unwrap_or(db_bytes);
+        let in_use = inner.store.bytes_in_use(&view.row_counts()).unwrap_or(db_bytes);
 
         NodeStatus {
             header: self.client.header_in(status.hard_state.term),
@@ -747,13 +746,13 @@ impl Maintenance<'_> {
             db_bytes_in_use: in_use.clamp(1, db_bytes),
             lacks_space_for_snapshot: space.lacks_space_for_snapshot,
             keys: view.key_count(),
-            quota_bytes: self.client.inner.space.quota,
+            quota_bytes: inner.space.quota,
             free_bytes: space.free_bytes,
             kept_free_bytes: space.reserve_bytes.saturating_add(space.headroom_bytes),
             alarms: view.alarms().iter().map(|(alarm, _)| alarm).collect(),
-            waiting: self.client.inner.replica.pending_calls(),
+            waiting: inner.replica.pending_calls(),
             leases: self.client.lease_counts(),
-            watches: self.client.inner.reader.watch_hub().counts(),
+            watches: inner.reader.watch_hub().counts(),
         }
     }
 

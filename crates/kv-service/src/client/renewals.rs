@@ -50,7 +50,7 @@ const MIN_RUN_INTERVAL: Duration = Duration::from_millis(1);
 pub struct Leases {
     keeper: Mutex<LeaseKeeper>,
     /// The start of the keeper's clock.
-    began: Instant,
+    start: Instant,
     pub election_timeout: Duration,
     /// To the task that sends requests to the leader. A caller has one item in it at a time.
     to_leader: mpsc::UnboundedSender<Waiting>,
@@ -72,7 +72,7 @@ impl Leases {
         let (to_leader, queue) = mpsc::unbounded_channel();
         let leases = Leases {
             keeper: Mutex::new(LeaseKeeper::new(LeaseTiming::new(election_timeout))),
-            began: environment.now(),
+            start: environment.now(),
             election_timeout,
             to_leader,
             waiting: AtomicUsize::new(0),
@@ -83,7 +83,7 @@ impl Leases {
     }
 
     fn now(&self) -> Time {
-        Time(0).after(self.began.elapsed())
+        Time(0).after(self.start.elapsed())
     }
 }
 

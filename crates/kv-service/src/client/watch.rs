@@ -113,7 +113,8 @@ impl Stream for Watch {
         while !self.has_ended {
             let event = self.events.next();
             if self.events.len() == 0 {
-                (self.events, self.memory) = Default::default();
+                self.events = Vec::new().into_iter();
+                self.memory = Vec::new();
             }
 
             if let Some(event) = event {
@@ -122,7 +123,8 @@ impl Stream for Watch {
 
             let error = match ready!(self.stream.poll(context)) {
                 Ok(StreamItem::Update(WatchUpdate::Events { events, .. }, memory)) => {
-                    (self.events, self.memory) = (events.into_iter(), memory);
+                    self.events = events.into_iter();
+                    self.memory = memory;
                     continue;
                 }
                 Ok(StreamItem::Update(WatchUpdate::Progress { .. }, _)) => continue,

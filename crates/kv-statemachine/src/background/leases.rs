@@ -379,7 +379,8 @@ impl Leading {
     /// Sets the initial deadlines of a term.
     fn begin(&mut self, now: Time, view: &KvView) -> Result<(), StorageError> {
         let timing = self.timing;
-        (self.ticks, self.ticked_at) = (view.leases.ticks, now);
+        self.ticks = view.leases.ticks;
+        self.ticked_at = now;
 
         for lease in view.leases() {
             let lease = lease?;

@@ -75,7 +75,8 @@ impl Unapplied {
                 _ => return,
             },
             Ok(Ok((_, Operation::Alarm(_) | Operation::Auth(_)))) | Err(_) => {
-                return self.last_barrier = entry.index;
+                self.last_barrier = entry.index;
+                return;
             }
             Ok(_) => return,
         };

@@ -62,7 +62,8 @@ impl EtcdMember {
             while let Some(record) = next_record(&mut file)? {
                 match codec::read_wal_record(&record).ok_or_else(corrupted)? {
                     Some(WalRecord::Owner { member, cluster }) => {
-                        (found.id, found.cluster) = (member, cluster);
+                        found.id = member;
+                        found.cluster = cluster;
                     }
                     // An entry overwrites all entries from its index on. A new leader's is empty.
                     Some(WalRecord::Entry { term, index, is_empty }) => {

@@ -180,13 +180,20 @@ struct RecordMessage {
     data: Vec<u8>,
 }
 
-/// The start of etcd's `etcdserverpb.Metadata` (member, cluster) or `walpb.Snapshot` (index, term).
+/// etcd's `etcdserverpb.Metadata`.
 #[derive(Message)]
-struct TwoNumbers {
+struct MetadataMessage {
     #[prost(uint64, tag = "1")]
-    first: u64,
+    member: u64,
     #[prost(uint64, tag = "2")]
-    second: u64,
+    cluster: u64,
+}
+
+/// The term in etcd's `walpb.Snapshot`.
+#[derive(Message)]
+struct SnapshotMessage {
+    #[prost(uint64, tag = "2")]
+    term: u64,
 }
 
 /// etcd's `raftpb.Entry`, without its type.
@@ -203,15 +210,20 @@ struct EntryMessage {
 /// The inner `None` stands for the other types of records.
 pub fn read_wal_record(record: &[u8]) -> Option<Option<WalRecord>> {
     let RecordMessage { kind, data } = Message::decode(record).ok()?;
-    let numbers = || TwoNumbers::decode(&data[..]).ok().map(|it| (it.first, it.second));
 
     Some(match kind {
-        1 => Some(numbers().map(|(member, cluster)| WalRecord::Owner { member, cluster })?),
+        1 => {
+            let MetadataMessage { member, cluster } = Message::decode(&data[..]).ok()?;
+            Some(WalRecord::Owner { member, cluster })
+        }
         2 => {
             let EntryMessage { term, index, data } = Message::decode(&data[..]).ok()?;
             Some(WalRecord::Entry { term, index, is_empty: data.is_empty() })
         }
-        5 => Some(numbers().map(|(_index, term)| WalRecord::Snapshot { term })?),
+        5 => {
+            let SnapshotMessage { term } = Message::decode(&data[..]).ok()?;
+            Some(WalRecord::Snapshot { term })
+        }
         _ => None,
     })
 }

@@ -50,10 +50,12 @@ fn values_of_deletion(
     deletion: &DeleteRangeRequest,
     is_small_range: &dyn Fn(&KeyRange) -> bool,
 ) -> u64 {
-    match deletion.prev_kv {
-        true => values_read(&deletion.range),
-        false if is_small_range(&deletion.range) => 0,
-        false => u64::MAX,
+    if deletion.prev_kv {
+        values_read(&deletion.range)
+    } else if is_small_range(&deletion.range) {
+        0
+    } else {
+        u64::MAX
     }
 }
 

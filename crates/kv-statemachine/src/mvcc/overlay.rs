@@ -195,7 +195,8 @@ impl RowCache {
         let added = row.map_or(0, |row| size(key, row));
 
         if self.bytes + added > self.generation_bytes {
-            (self.old, self.bytes) = (std::mem::take(&mut self.young), 0);
+            self.old = std::mem::take(&mut self.young);
+            self.bytes = 0;
         }
 
         self.old.remove(&hash);

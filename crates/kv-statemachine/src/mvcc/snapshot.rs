@@ -326,7 +326,8 @@ impl<'a> MarkedKeys<'a> {
         let was_returned = self.returned.as_ref() == Some(&key);
 
         if !was_returned && at > self.after {
-            (self.returned, self.steps) = (Some(key.clone()), 0);
+            self.returned = Some(key.clone());
+            self.steps = 0;
             return Ok(Some((key, Some(at))));
         }
 

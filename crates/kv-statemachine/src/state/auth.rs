@@ -111,10 +111,12 @@ impl AuthState {
             AuthChange::SetEnabled(true) => {
                 let root = self.users.get(ROOT).ok_or(AuthError::NoRootUser)?;
                 reject_if(!root.roles.contains(ROOT), AuthError::NoRootRole)?;
-                (self.status.is_enabled, revision) = (true, self.status.revision);
+                self.status.is_enabled = true;
+                revision = self.status.revision;
             }
             AuthChange::SetEnabled(false) => {
-                (self.status.is_enabled, self.status.disabled_at) = (false, revision);
+                self.status.is_enabled = false;
+                self.status.disabled_at = revision;
             }
             AuthChange::AddUser { user: name, password_hash } => {
                 reject_if(name.is_empty(), AuthError::EmptyUser)?;

@@ -121,9 +121,10 @@ impl WatchHub {
 
         for _ in 0..self.config().history_changes {
             let Some(last) = ended.last_mut() else { break };
-            match last.next() {
-                Some(watcher) => watchers.remove(&watcher),
-                None => drop(ended.pop()),
+            if let Some(watcher) = last.next() {
+                watchers.remove(&watcher);
+            } else {
+                ended.pop();
             }
         }
 

@@ -104,7 +104,10 @@ fn containing<'a, V>(link: &'a Link<V>, key: &[u8], visit: &mut impl FnMut(&'a V
 }
 
 fn insert<V>(link: &mut Link<V>, new: Box<Node<V>>) {
-    let Some(node) = link else { return *link = Some(new) };
+    let Some(node) = link else {
+        *link = Some(new);
+        return;
+    };
     insert(&mut node.children[usize::from(new.place > node.place)], new);
     rebalance(node);
 }
@@ -117,7 +120,10 @@ fn remove<V>(link: &mut Link<V>, place: &Place) {
                 successor.children = std::mem::take(&mut node.children);
                 *node = successor;
             }
-            None => return *link = node.children[0].take(),
+            None => {
+                *link = node.children[0].take();
+                return;
+            }
         },
         order => remove(&mut node.children[usize::from(order.is_gt())], place),
     }

@@ -60,8 +60,8 @@ async fn a_checkpoint_at_most_doubles_the_p99_of_writes() {
     must_stop.store(true, Ordering::Relaxed);
     let mut calls = clients.join_all().await.concat();
 
-    calls.retain(|call| call.began >= quiet_since);
-    let is_around = |call: &Call| call.began + call.took + AROUND >= taken;
+    calls.retain(|call| call.start >= quiet_since);
+    let is_around = |call: &Call| call.start + call.took + AROUND >= taken;
     let (around, before): (Vec<Call>, Vec<Call>) = calls.into_iter().partition(is_around);
     let bytes = cluster.status(leader).await.expect("get leader status").db_size;
     let count_before = before.len();
@@ -101,7 +101,7 @@ async fn next_checkpoint(cluster: &Cluster, leader: usize) -> (Instant, Instant)
 /// An acknowledged write.
 #[derive(Clone, Copy)]
 struct Call {
-    began: Instant,
+    start: Instant,
     took: Duration,
 }
 
@@ -114,9 +114,9 @@ async fn write(
     while !must_stop.load(Ordering::Relaxed) {
         let key = format!("written/{client}/{}", calls.len()).into();
         let put = PutRequest { key, value: vec![b'v'; 256].into(), ..PutRequest::default() };
-        let began = Instant::now();
+        let start = Instant::now();
         connection.put(put, CALL_TIMEOUT).await.expect("write to the leader");
-        calls.push(Call { began, took: began.elapsed() });
+        calls.push(Call { start, took: start.elapsed() });
     }
     calls
 }

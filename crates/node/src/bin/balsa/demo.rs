@@ -197,9 +197,10 @@ impl Gateway {
         let length =
             head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
         let mut body = vec![0; length.unwrap_or(0)];
-        match length {
-            Some(_) => drop(self.0.read_exact(&mut body).await?),
-            None => drop(self.read_through("\r\n0\r\n\r\n").await?),
+        if length.is_some() {
+            self.0.read_exact(&mut body).await?;
+        } else {
+            self.read_through("\r\n0\r\n\r\n").await?;
         }
 
         if head.starts_with("http/1.1 200") {

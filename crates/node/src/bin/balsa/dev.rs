@@ -213,7 +213,9 @@ impl Cluster {
     /// Stops all nodes, and kills those that do not stop in time.
     async fn stop(&mut self) {
         // They stop when the pipe closes.
-        self.0.iter_mut().for_each(|node| drop(node.child.stdin.take()));
+        for node in &mut self.0 {
+            node.child.stdin = None;
+        }
 
         let start = Instant::now();
         for node in &mut self.0 {

@@ -92,8 +92,10 @@ impl RotatingFile {
         if metadata.len() > 0 && metadata.len() + line.len() as u64 > self.max_bytes {
             match fs::rename(&self.path, backup_path(&self.path, SystemTime::now())) {
                 Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-                // If the channel is full, the thread is about to run anyway.
-                _ => _ = self.cleaner.try_send(()),
+                _ => {
+                    // If the channel is full, the thread is about to run anyway.
+                    let _ = self.cleaner.try_send(());
+                }
             }
             self.file = open_for_appending(&self.path)?;
             self.file.set_permissions(metadata.permissions())?;

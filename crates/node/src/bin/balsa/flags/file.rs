@@ -90,7 +90,9 @@ fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Flags, String> {
         if let Some(port) = TLS_SECTIONS.iter().position(|section| *section == key) {
             for (inner, value) in value.entries(&key, warnings)? {
                 match TLS_KEYS.iter().find(|(known, _)| *known == inner) {
-                    Some((_, names)) => drop(add(names[port], &value, &mut flags)?),
+                    Some((_, names)) => {
+                        add(names[port], &value, &mut flags)?;
+                    }
                     None if value.is_set() => unknown_tls.push((port, inner)),
                     None => {}
                 }

@@ -60,7 +60,9 @@ pub fn read(
         match given.get_mut(name) {
             // As in etcd, this flag adds to its earlier values.
             Some(gates) if name == "feature-gates" => *gates = format!("{gates},{value}"),
-            _ => drop(given.insert(name, value)),
+            _ => {
+                given.insert(name, value);
+            }
         }
     }
 
