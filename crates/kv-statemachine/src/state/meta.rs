@@ -30,8 +30,6 @@ use crate::types::request::{FIRST_FORMAT, FORMAT_WITH_BUMP, MemberAttributes};
 const LAST_FORMAT: u32 = FORMAT_WITH_BUMP;
 
 const FORMAT_KEY: &[u8] = b"version";
-/// The name of that row in stores that kept large values with their keys.
-const OLD_FORMAT_KEY: &[u8] = b"format";
 const APPLIED_KEY: &[u8] = b"applied";
 const MEMBERSHIP_KEY: &[u8] = b"membership";
 const LEASES_KEY: &[u8] = b"leases";
@@ -155,16 +153,6 @@ pub(crate) fn raise_format(overlay: &mut Overlay, version: u32) -> Result<(), St
 
 /// Checks that the store was written in a format that this release reads.
 pub(crate) fn check_format(view: &dyn StateView) -> Result<(), StorageError> {
-    if view.get(META, OLD_FORMAT_KEY)?.is_some() {
-        return Err(StorageError::Rejected {
-            directory: "the key-value state".to_owned(),
-            why:
-                "it has the layout of format version 5 or earlier: take a backup with the version \
-                  that wrote it, and restore that"
-                    .to_owned(),
-        });
-    }
-
     let found = format(view)?;
     if !(FIRST_FORMAT..=LAST_FORMAT).contains(&found) {
         return Err(StorageError::Rejected {

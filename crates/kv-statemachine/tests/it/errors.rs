@@ -239,14 +239,6 @@ fn a_state_in_another_format_is_rejected() {
 }
 
 #[test]
-fn a_state_with_the_old_layout_is_rejected() {
-    let node = Node::new();
-    node.store.commit(vec![Mutation::Put(Keyspace(0), "format".into(), Bytes::new())]).unwrap();
-    let error = node.restart().err().expect("open must fail").to_string();
-    assert!(error.contains("take a backup"), "{error}");
-}
-
-#[test]
 fn the_error_for_a_corrupt_row_names_its_keyspace() {
     let mut node = Node::new();
     node.run(Operation::Put(PutRequest::new("k", "v")));

@@ -46,19 +46,6 @@ async fn a_data_directory_of_the_previous_version_is_read() {
     }
 }
 
-/// Up to format version 5, values were stored with their keys.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_data_directory_with_the_old_layout_is_rejected() {
-    for flags in [&[][..], &["--state-in-memory"]] {
-        let mut cluster = clusters::unstarted(1, flags);
-        let archive = Path::new(HERE).join("old_layout.tar.xz");
-        output_of(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(cluster.directory()));
-        link_member_dirs(&cluster);
-        cluster.try_start_all().await.expect_err("the node does not start");
-        assert!(cluster.log(0).contains("take a backup"), "{}", cluster.log(0));
-    }
-}
-
 /// The current binary with a version limit stands in for the previous one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_under_load_is_upgraded_and_rolled_back() {
