@@ -2,7 +2,7 @@
 //!
 //! As in etcd, a sampled call has one span named after its method. All other spans are its
 //! children: `admission` until the first request to the replica, the [steps in the replicas](Span)
-//! of all members, and `answer` after the last request.
+//! of all members, and `respond` after the last request.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -185,7 +185,7 @@ impl CallSpan {
         let now = SystemTime::now();
 
         let admission = self.trace.first_request().map(|end| ("admission", self.start, end));
-        let response = self.trace.last_response().map(|start| ("answer", start, now));
+        let response = self.trace.last_response().map(|start| ("respond", start, now));
         for (name, start, end) in admission.into_iter().chain(response) {
             let parent = self.context;
             self.traces.record(&Span { name, parent, start, end, entry: None, error: None });

@@ -31,7 +31,7 @@ async fn a_write_is_one_trace_over_three_members() {
         client.put(traced(put(), trace, true)).await.expect("put");
 
         let mut expected = BTreeSet::from([(name(leader), "proposal")]);
-        expected.extend([PUT, "admission", "answer"].map(|span| (name(node), span)));
+        expected.extend([PUT, "admission", "respond"].map(|span| (name(node), span)));
         expected.extend((node != leader).then(|| (name(node), "forward")));
         for member in 0..3 {
             expected.extend(["sync", "commit", "apply"].map(|span| (name(member), span)));
@@ -61,7 +61,7 @@ async fn a_write_is_one_trace_over_three_members() {
     let get = RangeRequest { key: "key".into(), ..RangeRequest::default() };
     client.range(traced(get, 4, true)).await.expect("range read");
     let names: BTreeSet<_> = collector.trace(4, 4).await.into_iter().map(|it| it.name).collect();
-    assert!(names.iter().eq(["admission", "answer", "etcdserverpb.KV/Range", "read index"]));
+    assert!(names.iter().eq(["admission", "etcdserverpb.KV/Range", "read index", "respond"]));
     let traces = collector.received.borrow().spans.iter().map(|span| span.trace).collect();
     assert_eq!(BTreeSet::from([1, 2, 4]), traces);
 

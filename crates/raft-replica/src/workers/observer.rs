@@ -16,7 +16,7 @@ use tracing::{Level, enabled, trace};
 use super::{Ending, Span};
 
 /// The target of the trace events. Their level is `trace`.
-pub const TRACE_TARGET: &str = "balsa::turns";
+pub const TRACE_TARGET: &str = "balsa::worker_runs";
 
 /// Receives a replica's events. It is called on worker, caller and transport threads, so it must
 /// not block, and must not call the replica except for its status. The default methods do nothing.

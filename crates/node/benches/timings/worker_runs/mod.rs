@@ -1,6 +1,6 @@
 //! Measures the steps of one write on all nodes, and draws them.
 //!
-//! With `BALSA_TRACE=turns`, the nodes log each run of a worker. The test sends one write at a
+//! With `BALSA_LOG=balsa::worker_runs=trace`, the nodes log each run of a worker. The test sends one write at a
 //! time, and waits until all nodes have applied it. Then it draws the runs of a typical write
 //! on a common time axis. The picture in `ARCHITECTURE.md` is from this test.
 
@@ -25,7 +25,8 @@ const WARM_UP: usize = 100;
 /// A write on three idle nodes must cause exactly one sync on each node.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_causes_one_sync_on_each_node() {
-    let mut cluster = Cluster::start_with_env(3, &[], &[("BALSA_TRACE", "turns".into())]).await;
+    let mut cluster =
+        Cluster::start_with_env(3, &[], &[("BALSA_LOG", "balsa::worker_runs=trace".into())]).await;
     let leader = cluster.wait_leader().await;
     let mut connection = cluster.connection(leader);
     for number in 0..WARM_UP {

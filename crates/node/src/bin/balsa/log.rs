@@ -5,7 +5,8 @@
 //! opened","name":"n1"}
 //! ```
 //!
-//! With `BALSA_TRACE=turns`, every worker run is logged too, at any log level (see
+//! `BALSA_LOG` enables further events by their `tracing` target, in the syntax of `RUST_LOG`. For
+//! example, `BALSA_LOG=balsa::worker_runs=trace` logs every worker run (see
 //! [`balsa_node::replica::TRACE_TARGET`]). That is thousands of lines per second on a busy node, and
 //! shows where a request spends its time.
 //!
@@ -13,7 +14,6 @@
 //! complete log. Any other output may block for as long as its reader likes, and gets a
 //! [`LineQueue`].
 
-use std::ffi::OsString;
 use std::fmt::{self, Write as _};
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
@@ -23,20 +23,20 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use balsa_node::replica::TRACE_TARGET;
 use serde_json::Value;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::Registry;
+use tracing_subscriber::filter::{ParseError, Targets};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
 use crate::flags::{LogFormat, Settings};
 use crate::log_queue::LineQueue;
 use crate::log_rotation::{RotatingFile, Rotation};
 
-/// The environment variable that enables logging of worker runs.
-const TRACE: &str = "BALSA_TRACE";
+/// The environment variable that enables further events.
+const FILTER_VARIABLE: &str = "BALSA_LOG";
 
 /// The socket of journald's native protocol.
 const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
@@ -56,25 +56,24 @@ pub enum LogError {
     /// An output cannot be opened.
     #[error(transparent)]
     Output(#[from] OutputError),
-    /// The value of `BALSA_TRACE` is unknown.
-    #[error("{TRACE}={0:?} is not known: set it to turns, or not at all")]
-    Trace(OsString),
+    /// The value of `BALSA_LOG` is not a filter.
+    #[error("{FILTER_VARIABLE} is invalid: {0}; set it to TARGET=LEVEL,TARGET=LEVEL")]
+    Filter(ParseError),
 }
 
 /// Installs the global subscriber.
 ///
 /// # Errors
-///
-/// [`LogError`].
+/// If an output cannot be opened, or `BALSA_LOG` is invalid.
 ///
 /// # Panics
 ///
 /// If it was called before.
 pub fn start(settings: &Settings) -> Result<(), LogError> {
-    let logs_runs = logs_runs(std::env::var_os(TRACE))?;
+    let targets = parse_targets(&std::env::var(FILTER_VARIABLE).unwrap_or_default())?;
     let outputs = Outputs::open(&settings.log_outputs, settings.log_rotation, settings.log_format)?;
     QUEUES.get_or_init(|| outputs.queues());
-    let log = Log { level: settings.log_level, logs_runs, format: settings.log_format, outputs };
+    let log = Log { level: settings.log_level, targets, format: settings.log_format, outputs };
     let subscriber = Registry::default().with(log);
     tracing::subscriber::set_global_default(subscriber).expect("logging is set up only once");
     Ok(())
@@ -93,7 +92,8 @@ pub fn lost_lines() -> u64 {
 
 struct Log {
     level: LevelFilter,
-    logs_runs: bool,
+    /// The events that are logged in addition to those of `level`.
+    targets: Targets,
     format: LogFormat,
     outputs: Outputs,
 }
@@ -102,11 +102,12 @@ impl<S: Subscriber> Layer<S> for Log {
     fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
         // The macro `enabled!` calls this with metadata that is neither a span nor an event, so
         // this excludes spans instead of testing for events.
-        !metadata.is_span() && *metadata.level() <= self.level_of(metadata.target())
+        !metadata.is_span() && self.logs(metadata.target(), *metadata.level())
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
-        Some(if self.logs_runs { LevelFilter::TRACE } else { self.level })
+        let levels = self.targets.iter().map(|(_, level)| level);
+        levels.chain(self.targets.default_level()).chain([self.level]).max()
     }
 
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
@@ -116,10 +117,11 @@ impl<S: Subscriber> Layer<S> for Log {
 }
 
 impl Log {
+    fn logs(&self, target: &str, level: Level) -> bool {
+        level <= self.level_of(target) || self.targets.would_enable(target, &level)
+    }
+
     fn level_of(&self, target: &str) -> LevelFilter {
-        if self.logs_runs && target == TRACE_TARGET {
-            return LevelFilter::TRACE;
-        }
         if target.starts_with(OWN_CRATES) {
             self.level
         } else {
@@ -129,12 +131,8 @@ impl Log {
     }
 }
 
-fn logs_runs(variable: Option<OsString>) -> Result<bool, LogError> {
-    match variable {
-        None => Ok(false),
-        Some(value) if value == "turns" => Ok(true),
-        Some(value) => Err(LogError::Trace(value)),
-    }
+fn parse_targets(filter: &str) -> Result<Targets, LogError> {
+    if filter.is_empty() { Ok(Targets::new()) } else { filter.parse().map_err(LogError::Filter) }
 }
 
 /// One line of the log.
@@ -431,30 +429,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn worker_runs_are_logged_on_request() {
-        let log = |logs_runs| Log {
+    fn a_filter_enables_more_events_of_its_targets() {
+        use balsa_node::replica::TRACE_TARGET;
+
+        let log = |filter| Log {
             level: LevelFilter::INFO,
-            logs_runs,
+            targets: parse_targets(filter).expect("parse the filter"),
             format: LogFormat::Json,
             outputs: Outputs(Vec::new()),
         };
-        assert_eq!(log(false).level_of(TRACE_TARGET), LevelFilter::INFO);
-        assert_eq!(log(true).level_of(TRACE_TARGET), LevelFilter::TRACE);
-        assert_eq!(log(true).level_of("balsa_raft_replica"), LevelFilter::INFO);
-        assert!(!logs_runs(None).expect("nothing is asked for"));
-        assert!(logs_runs(Some("turns".into())).expect("look up a known name"));
-        let error = logs_runs(Some("spans".into())).expect_err("it is not known");
-        assert_eq!(
-            error.to_string(),
-            "BALSA_TRACE=\"spans\" is not known: set it to turns, or not at all"
-        );
+        assert!(!log("").logs(TRACE_TARGET, Level::TRACE));
+
+        let log = log("balsa::worker_runs=trace");
+        assert!(log.logs(TRACE_TARGET, Level::TRACE));
+        assert!(log.logs("balsa_raft_replica", Level::INFO));
+        assert!(!log.logs("balsa_raft_replica", Level::DEBUG));
+
+        let error = parse_targets("balsa=loud").expect_err("there is no such level");
+        assert!(error.to_string().starts_with("BALSA_LOG is invalid"), "{error}");
     }
 
     #[test]
     fn other_crates_log_only_warnings_and_errors() {
         let outputs = Outputs(Vec::new());
-        let log =
-            Log { level: LevelFilter::DEBUG, logs_runs: false, format: LogFormat::Json, outputs };
+        let log = Log {
+            level: LevelFilter::DEBUG,
+            targets: Targets::new(),
+            format: LogFormat::Json,
+            outputs,
+        };
         assert_eq!(log.level_of("balsa_node::builder"), LevelFilter::DEBUG);
         assert_eq!(log.level_of("h2::proto"), LevelFilter::WARN);
         assert_eq!(log.level_of("balsamic"), LevelFilter::WARN);
