@@ -128,7 +128,7 @@ pub use balsa_raft_net::listener::Listener;
 pub use discovery::{DiscoveryError, DiscoveryService};
 pub use metrics::Metrics;
 pub use options::{Listeners, Options};
-pub use otlp::{Collector, CollectorAddress, Traces};
+pub use otlp::{Collector, CollectorAddress, Traces, TracesError};
 pub use slow::Thresholds;
 pub use startup_probes::StartupProbes;
 pub use version::{API_VERSION, BALSA_VERSION};
@@ -165,13 +165,13 @@ pub struct Server {
 pub enum ServeError {
     /// The runtime's threads could not be spawned.
     #[error("cannot start the API threads: {0}; raise the thread limit")]
-    Threads(io::Error),
+    Threads(#[source] io::Error),
     /// A socket cannot be used.
     #[error("cannot use the client socket: {0}")]
-    Socket(io::Error),
+    Socket(#[source] io::Error),
     /// The audit log cannot be opened.
     #[error("the audit log cannot be written: {0}")]
-    AuditLog(io::Error),
+    AuditLog(#[source] io::Error),
 }
 
 impl Server {

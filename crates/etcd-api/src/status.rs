@@ -104,6 +104,7 @@ pub fn message(error: &Error) -> String {
             | Error::NoSpaceToReclaim
             | Error::NeedsUpgrade { .. }
             | Error::Storage(_)
+            | Error::Internal(_)
     );
     if has_no_prefix { error.to_string() } else { format!("etcdserver: {error}") }
 }
@@ -131,7 +132,7 @@ pub fn code(error: &Error) -> Code {
         | Error::TimedOut
         | Error::ChangeUnknown
         | Error::Stopped => Code::Unavailable,
-        Error::Storage(_) => Code::Internal,
+        Error::Storage(_) | Error::Internal(_) => Code::Internal,
         _ => Code::Unknown,
     }
 }

@@ -1,5 +1,9 @@
 //! The errors of a [`Client`](crate::Client).
 
+use std::fmt;
+use std::ops::Deref;
+use std::sync::Arc;
+
 use balsa_kv_statemachine::auth::AuthError;
 use balsa_kv_statemachine::{KvError, ReadError};
 use balsa_raft_driver::request::{IndeterminateReason, RejectReason, RequestError};
@@ -7,7 +11,7 @@ use balsa_raft_net::ChangeRejection;
 use balsa_raft_replica::{CallError, lacks_leader};
 use balsa_raft_storage::StorageError;
 
-/// Why a request failed. Where etcd has a message for the error, this is that message without the
+/// Why a request failed. [`Error::is_outcome_unknown`] tells whether a write may have happened. Where etcd has a message for the error, this is that message without the
 /// prefix `etcdserver: `. The gRPC API adds the prefix, and its clients match on the result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -68,8 +72,8 @@ pub enum Error {
     /// The membership change was rejected. Nothing was done.
     #[error("{}", etcd_message(*.0))]
     Members(ChangeRejection),
-    /// The membership change may have been made, or may still be. Check the list of members before
-    /// a retry.
+    /// The membership change may have been made, or may still be. It is safe to
+    /// repeat: if both attempts are executed, the second is rejected or has no effect.
     #[error("request timed out")]
     ChangeUnknown,
     /// Only the leader can do this. Nothing was done.
@@ -93,12 +97,90 @@ pub enum Error {
         /// The format version of the request.
         format_version: u32,
     },
-    /// A read from the disk failed.
+    /// The disk failed, or its data is corrupt. The source is a [`StorageError`].
     #[error("{0}")]
-    Storage(String),
+    Storage(#[source] SharedError),
+    /// Something else on this node failed, such as its random number generator. Nothing was done.
+    #[error("{0}")]
+    Internal(#[source] SharedError),
 }
 
+/// The source of an [`Error`]. It dereferences to the original error, which can be downcast. Only
+/// clones are equal.
+#[derive(Clone, Debug)]
+pub struct SharedError(Arc<dyn std::error::Error + Send + Sync>);
+
+impl SharedError {
+    /// Wraps an error.
+    pub fn new(error: impl std::error::Error + Send + Sync + 'static) -> SharedError {
+        SharedError(Arc::new(error))
+    }
+}
+
+impl Deref for SharedError {
+    type Target = dyn std::error::Error + Send + Sync;
+
+    fn deref(&self) -> &Self::Target {
+        &*self.0
+    }
+}
+
+impl fmt::Display for SharedError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.0, f)
+    }
+}
+
+impl PartialEq for SharedError {
+    fn eq(&self, other: &SharedError) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for SharedError {}
+
 impl Error {
+    /// Whether a write that failed with this error may have taken effect, or may still do so. If
+    /// not, it was rejected and has changed nothing.
+    ///
+    /// A read cannot resolve an unknown outcome, because the write can still commit after the read.
+    /// Either repeat a write that does no harm if it is applied twice, or send it as a transaction
+    /// that compares the key's mod revision, and repeat that same transaction. At most one of the
+    /// attempts then succeeds.
+    ///
+    /// This includes [`Error::ResponseTooLarge`], where the write was executed and only its result
+    /// is unknown.
+    pub fn is_outcome_unknown(&self) -> bool {
+        match self {
+            Error::LeaderChanged
+            | Error::TimedOut
+            | Error::Stopped
+            | Error::ChangeUnknown
+            | Error::TransferTimedOut => true,
+            // A large response is read after its write is applied.
+            Error::ResponseTooLarge { .. } | Error::Storage(_) => true,
+            Error::Request(_)
+            | Error::TooLarge
+            | Error::ReadTooLarge { .. }
+            | Error::EventsTooLarge
+            | Error::TooManyRequests
+            | Error::NoLeader
+            | Error::LockLost
+            | Error::NotElected
+            | Error::Members(_)
+            | Error::NotLeader
+            | Error::BadTransferee
+            | Error::NoSpaceToReclaim
+            | Error::NeedsUpgrade { .. }
+            | Error::Internal(_) => false,
+        }
+    }
+
+    /// Wraps the cause of an [`Error::Internal`].
+    pub fn internal(source: impl std::error::Error + Send + Sync + 'static) -> Error {
+        Error::Internal(SharedError::new(source))
+    }
+
     /// The reason, if the caller or a change of users was rejected.
     pub fn auth(&self) -> Option<AuthError> {
         match self {
@@ -116,7 +198,7 @@ impl From<AuthError> for Error {
 
 impl From<StorageError> for Error {
     fn from(error: StorageError) -> Error {
-        Error::Storage(error.to_string())
+        Error::Storage(SharedError::new(error))
     }
 }
 
@@ -124,7 +206,8 @@ impl From<ReadError> for Error {
     fn from(error: ReadError) -> Error {
         match error {
             ReadError::Request(error) => Error::Request(error),
-            error => Error::Storage(error.to_string()),
+            ReadError::Storage(error) => error.into(),
+            error => Error::internal(error),
         }
     }
 }
@@ -172,5 +255,32 @@ fn etcd_message(rejection: ChangeRejection) -> &'static str {
         ChangeRejection::LastVoter => "the only member with a vote cannot be removed",
         ChangeRejection::Unhealthy => "unhealthy cluster",
         _ => "the membership change was rejected",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::error::Error as _;
+
+    use super::*;
+
+    #[test]
+    fn a_storage_error_is_kept_as_the_source() {
+        let error = Error::from(StorageError::Missing { what: "a row".to_owned() });
+        assert_eq!(error.to_string(), "a row not found");
+
+        let source = error.source().and_then(|source| source.downcast_ref());
+        assert!(matches!(source, Some(StorageError::Missing { .. })), "{source:?}");
+    }
+
+    #[test]
+    fn what_the_replica_may_have_applied_has_an_unknown_outcome() {
+        use IndeterminateReason::{SnapshotInstalled, Stopping, TimedOut};
+
+        let convert = |error| Error::from(CallError::Request(error));
+        for reason in [TimedOut, SnapshotInstalled, Stopping] {
+            assert!(convert(RequestError::Unknown(reason)).is_outcome_unknown());
+        }
+        assert!(!convert(RequestError::NotDone(RejectReason::TooLarge)).is_outcome_unknown());
     }
 }

@@ -70,7 +70,7 @@ pub use client::{
     FormatVersions, Header, LeaseCounts, LeaseGuard, LeaseTime, LockGuard, Maintenance,
     NodeActivity, NodeStatus, Watch,
 };
-pub use error::Error;
+pub use error::{Error, SharedError};
 pub use memory::MemoryLimit;
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;

@@ -147,9 +147,7 @@ impl Inner {
             self.check_disk()?;
             let store = Arc::clone(&self.store);
             let flushed = self.runtime.spawn_blocking(move || store.flush()).await;
-            flushed
-                .map_err(|_| Error::Stopped)?
-                .map_err(|error| Error::Storage(error.to_string()))?;
+            flushed.map_err(|_| Error::Stopped)??;
             buffered = 0;
             left = quota.saturating_sub(self.store.size_bytes() + bytes);
         }

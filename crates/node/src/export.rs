@@ -53,6 +53,7 @@ pub enum ExportError {
         /// The path of the backup.
         path: PathBuf,
         /// The reason.
+        #[source]
         error: io::Error,
     },
 }

@@ -365,9 +365,7 @@ impl Authenticator {
             (Caller::User { name, auth_revision: Some(revision) }, Some(jwt)) => {
                 // RSA signing takes milliseconds.
                 let signed = tokio::task::spawn_blocking(move || jwt.sign(&name, revision)).await;
-                signed
-                    .map_err(|_| Error::Stopped)?
-                    .map_err(|error| Error::Storage(error.to_string()))
+                signed.map_err(|_| Error::Stopped)?.map_err(Error::internal)
             }
             (caller, _) => self.client.issue_simple_token(caller).await,
         }

@@ -23,7 +23,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::version::BALSA_VERSION;
 
 pub(super) use traces::CallSpan;
-pub use traces::Traces;
+pub use traces::{Traces, TracesError};
 
 /// How long the collector may take to accept a connection, or to respond.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -49,6 +49,11 @@ pub struct Traces {
     sent: Arc<AtomicU64>,
 }
 
+/// An `OTEL_EXPORTER_OTLP_…` environment variable is invalid.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct TracesError(opentelemetry_otlp::ExporterBuildError);
+
 impl Traces {
     /// A call with a `traceparent` header follows that header's sampling decision. Of the others,
     /// `per_million` are sampled. The connection to the collector runs on the current tokio
@@ -61,13 +66,13 @@ impl Traces {
     /// # Panics
     ///
     /// Outside a tokio runtime.
-    pub fn start(collector: &Collector, per_million: u32) -> Result<Arc<Traces>, String> {
+    pub fn start(collector: &Collector, per_million: u32) -> Result<Arc<Traces>, TracesError> {
         let builder = opentelemetry_otlp::SpanExporter::builder().with_tonic();
         let otlp = builder.with_channel(collector.connect()).build();
 
         let sent = Arc::default();
         let exporter = Exporter {
-            otlp: otlp.map_err(|error| error.to_string())?,
+            otlp: otlp.map_err(TracesError)?,
             runtime: Handle::current(),
             sent: Arc::clone(&sent),
             failures: FailureLog::new("traces", collector),

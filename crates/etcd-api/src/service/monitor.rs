@@ -124,8 +124,7 @@ impl MonitorService {
             return Ok(Arc::clone(writes));
         }
 
-        let read =
-            |view: &KvView| view.recent_writes().map_err(|error| Error::Storage(error.to_string()));
+        let read = |view: &KvView| Ok(view.recent_writes()?);
         let writes = self.context.client.read_latest(read).await?;
         let writes = Arc::new(writes);
 
@@ -172,8 +171,8 @@ async fn count_space(client: &Backend) -> Result<Space, Error> {
     while let Some(start) = next {
         let batch_start = Instant::now();
         let read = move |view: &KvView| {
-            let next = view.count_space(&start, &mut counter);
-            Ok((next.map_err(|error| Error::Storage(error.to_string()))?, counter))
+            let next = view.count_space(&start, &mut counter)?;
+            Ok((next, counter))
         };
         (next, counter) = client.read_latest(read).await?;
         if next.is_some() {

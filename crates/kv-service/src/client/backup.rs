@@ -125,7 +125,8 @@ fn write_backup(
 ) {
     let failed = |error: BackupError| match error {
         _ if chunks.is_closed() => Error::Stopped,
-        error => Error::Storage(error.to_string()),
+        BackupError::Storage(error) => error.into(),
+        error => Error::internal(error),
     };
 
     let revision = view.revision();

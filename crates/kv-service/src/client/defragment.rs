@@ -54,8 +54,7 @@ impl Client {
             let mut has_room = |bytes| runtime.block_on(client.has_room(bytes, &mut free_before));
             client.inner.store.reclaim(&mut has_room)
         };
-        let done = inner.runtime.spawn_blocking(reclaim).await.map_err(|_| Error::Stopped)?;
-        let done = done.map_err(|error| Error::Storage(error.to_string()))?;
+        let done = inner.runtime.spawn_blocking(reclaim).await.map_err(|_| Error::Stopped)??;
 
         self.renew_snapshot().await;
 

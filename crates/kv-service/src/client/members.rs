@@ -36,8 +36,8 @@ impl<'a> Cluster<'a> {
     ///
     /// If the disk cannot be read.
     pub fn known_members(self) -> Result<Vec<MemberStatus>, Error> {
-        members(&self.client.inner.reader.view(), &self.client.inner.replica.status().membership)
-            .map_err(|error| Error::Storage(error.to_string()))
+        let inner = &self.client.inner;
+        Ok(members(&inner.reader.view(), &inner.replica.status().membership)?)
     }
 
     /// Adds a voter, or a learner, which has no vote until it is promoted. Start the new member

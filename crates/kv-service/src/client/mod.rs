@@ -370,7 +370,7 @@ impl Inner {
 
     /// Random bytes that are suitable for secrets.
     fn random_bytes<const N: usize>(&self) -> Result<[u8; N], Error> {
-        self.environment().random_bytes().map_err(|error| Error::Storage(error.to_string()))
+        self.environment().random_bytes().map_err(Error::internal)
     }
 
     /// Calls the other members.

@@ -128,7 +128,7 @@ impl Client {
         let hash =
             move || bcrypt::hash_with_salt(password, cost, salt).map(|hash| hash.to_string());
         let hash = self.run_bcrypt(passwords.free_thread().await, hash).await?;
-        hash.map(Bytes::from).map_err(|error| Error::Storage(error.to_string()))
+        hash.map(Bytes::from).map_err(Error::internal)
     }
 
     /// See [`Backend::check_password`](super::Backend::check_password).

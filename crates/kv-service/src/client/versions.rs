@@ -34,8 +34,7 @@ impl Cluster<'_> {
     ///
     /// If the disk cannot be read.
     pub fn format_versions(self) -> Result<FormatVersions, Error> {
-        let data = self.client.inner.reader.view().format_version();
-        let data = data.map_err(|error| Error::Storage(error.to_string()))?;
+        let data = self.client.inner.reader.view().format_version()?;
         let handle = &self.client.inner.replica;
         // A member that is not connected may come back as the oldest release that can connect.
         let version_of = |id| handle.welcome(id).map_or(PROTOCOL_VERSION, |it| it.format_version);

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use std::{env, io};
 
 use balsa_node::api::{
-    Listener, Listeners, Metrics, Options, ServeError, Server, StartupProbes, Traces,
+    Listener, Listeners, Metrics, Options, ServeError, Server, StartupProbes, Traces, TracesError,
 };
 use balsa_node::config::{ClientLimits, Encryption, ListenAddress, Tls, TlsError};
 use balsa_node::replica::{self, DataDir, Ending};
@@ -52,7 +52,7 @@ enum RunError {
     #[error("cannot install signal handlers: {0}")]
     Signals(io::Error),
     #[error("cannot set up tracing: {0}")]
-    Traces(String),
+    Traces(TracesError),
     #[error("both {0} and {1} hold this member's data: choose one with --data-dir")]
     TwoDataDirs(String, String),
     #[error(transparent)]
