@@ -101,7 +101,7 @@ mod status;
 mod version;
 
 use std::io;
-use std::net::{TcpListener, ToSocketAddrs};
+use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -126,7 +126,7 @@ pub use balsa_console::{Mode as ConsoleMode, is_built as has_console};
 pub use balsa_proto::gateway::GATEWAY_ROUTES;
 pub use balsa_raft_net::listener::Listener;
 pub use discovery::{DiscoveryError, DiscoveryService};
-pub use metrics::Metrics;
+pub use metrics::{Metrics, MetricsLevel};
 pub use options::{Listeners, Options};
 pub use otlp::{Collector, CollectorAddress, Traces, TracesError};
 pub use slow::Thresholds;
@@ -175,18 +175,23 @@ pub enum ServeError {
 }
 
 impl Server {
-    /// Starts serving at one TCP address, without TLS. The size limits of requests are those of the
+    /// Starts serving at one TCP address, such as `127.0.0.1:2379` or `http://localhost:2379`,
+    /// without TLS.
+    ///
+    /// The size limits of requests are those of the
     /// node, and all other [`Options`] have their defaults.
     ///
     /// # Errors
     ///
     /// See [`ServeError`].
-    pub fn bind(address: impl ToSocketAddrs, client: Client) -> Result<Server, ServeError> {
+    pub fn bind(address: impl fmt::Display, client: Client) -> Result<Server, ServeError> {
+        let address = address.to_string();
+        let address = address.strip_prefix("http://").unwrap_or(&address);
         let socket = TcpListener::bind(address).map_err(ServeError::Socket)?;
         let listeners = Listeners { clients: vec![socket.into()], ..Listeners::default() };
         let &ClientLimits { request_bytes, txn_ops, .. } = Backend::from(client.clone()).limits();
         let options = Options { request_bytes, txn_ops, ..Options::default() };
-        Server::start(listeners, client, Arc::new(Metrics::new(false)), &options)
+        Server::start(listeners, client, Arc::new(Metrics::default()), &options)
     }
 
     /// Starts serving on the listeners. Pass the same `metrics` to the node builder's `observer`,

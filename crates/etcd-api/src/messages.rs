@@ -518,7 +518,7 @@ mod tests {
             body.extend(gzip);
         }
 
-        let metrics = Metrics::new(false);
+        let metrics = Metrics::default();
         let connection = metrics.clients().open(None, pools.accounts(), Thresholds::default());
         let call = Call::begin(&connection, &HeaderMap::new()).expect("there is room for a call");
         Requests {

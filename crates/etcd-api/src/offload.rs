@@ -127,7 +127,7 @@ mod tests {
 
     fn new_call() -> (Pools, Arc<Call>) {
         let pools = Pools::new(MemoryLimit::from_bytes(MemoryLimit::MIN_BYTES));
-        let metrics = Metrics::new(false);
+        let metrics = Metrics::default();
         let connection = metrics.clients().open(None, pools.accounts(), Thresholds::default());
         (pools, Call::begin(&connection, &HeaderMap::new()).expect("there is room for a call"))
     }

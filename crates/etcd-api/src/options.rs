@@ -60,8 +60,6 @@ pub struct Options {
     pub drain_timeout: Duration,
     /// The number of threads that serve clients, at least 1.
     pub threads: usize,
-    /// Whether to keep a latency histogram per method.
-    pub extensive_metrics: bool,
     /// A collector to push all metrics to over OTLP, and the interval.
     pub pushed_metrics: Option<(Collector, Duration)>,
     /// Whether the gRPC services are also served as JSON over HTTP.
@@ -128,7 +126,6 @@ impl Default for Options {
             drain_timeout: Duration::from_secs(2),
             // The other cores are for the node's workers.
             threads: cores.div_ceil(2).clamp(1, 8),
-            extensive_metrics: false,
             pushed_metrics: None,
             has_gateway: true,
             console: Some(balsa_console::Mode::ReadWrite),

@@ -279,7 +279,7 @@ mod tests {
 
     fn response_to(path: &str, content: &str) -> Response<Body> {
         let request = Request::post(path).header(header::CONTENT_TYPE, content).body(());
-        let fallback = Fallback::new(Arc::new(Metrics::new(false)));
+        let fallback = Fallback::new(Arc::new(Metrics::default()));
         fallback.respond(&request.expect("the request is valid"))
     }
 

@@ -137,8 +137,8 @@ impl Default for NodeBuilder {
 
 /// Defines methods that call the [`Builder`]'s method of the same name.
 macro_rules! forward {
-    ($($method:ident($($argument:ident: $type:ty),*);)*) => {$(
-        #[doc = concat!("See [`Builder::", stringify!($method), "`].")]
+    ($($(#[$doc:meta])* $method:ident($($argument:ident: $type:ty),*);)*) => {$(
+        $(#[$doc])*
         pub fn $method(mut self, $($argument: $type),*) -> NodeBuilder {
             self.replica = self.replica.$method($($argument),*);
             self
@@ -149,41 +149,168 @@ macro_rules! forward {
 /// The settings that do not depend on the state machine.
 impl NodeBuilder {
     forward! {
+        /// The member's name, which must be unique in its cluster; `default` by default.
         name(name: impl Into<String>);
+
+        /// The directory for the log, the snapshots and the keys; `default.balsa` by default. It is
+        /// created if it is missing. Only one node at a time can use it.
         data_dir(data_dir: impl Into<DataDir>);
+
+        /// Tells clusters apart that could reach each other, such as staging and production. All
+        /// members need the same token. It prevents mistakes, and is not a secret.
         cluster_token(token: impl Into<String>);
-        initial_member(name: impl Into<String>, urls: impl IntoIterator<Item = impl Into<String>>);
+
+        /// Lists the members of a new cluster, each with its name and the address at which the
+        /// others reach it. This node must be one of them, and all need the same list. A node that
+        /// already has data ignores the list.
         initial_members(members: impl IntoIterator<Item = (impl Into<String>, impl Display)>);
+
+        /// Leaves the names out of the initial membership, for members that know only each other's
+        /// addresses, as after discovery. All initial members must call this. Each publishes its
+        /// name once the cluster runs.
         unnamed_initial_members();
-        advertise_peer(urls: impl IntoIterator<Item = impl Into<String>>);
+
+        /// How a node with an empty data directory finds its cluster; by default it bootstraps one.
+        /// [`NodeBuilder::join`], [`NodeBuilder::bootstrap_member`] and
+        /// [`NodeBuilder::join_existing`] are short forms.
         start_mode(mode: StartMode);
+
+        /// Joins the cluster that has a member at one of these addresses, without an operator. The
+        /// node needs a unique [name](NodeBuilder::name) and [its own
+        /// address](NodeBuilder::advertise_peer).
+        ///
+        /// A new node becomes a learner, and a voter once it has caught up. A node that has lost
+        /// its data replaces the silent member with its name. The start waits until the cluster has
+        /// a quorum. [`Builder::join`] has the exact conditions.
         join(addresses: impl IntoIterator<Item = impl Display>);
+
+        /// Lets the node with this name create the cluster if all nodes at the addresses of
+        /// [`NodeBuilder::join`] are empty. That list then needs every node, including this one, so
+        /// all nodes can share one configuration.
         bootstrap_member(name: impl Into<String>);
+
+        /// Gives a member's new addresses, after so many members have moved that the rest have no
+        /// quorum. Call it on every node for every member. No copy of a member may still run at an
+        /// old address, or two leaders could be elected.
         relocate(name: impl Into<String>, addresses: impl IntoIterator<Item = impl Display>);
+
+        /// The leadership moves to the healthy member with the highest priority; 0 by default.
         leader_priority(priority: u32);
+
+        /// Cancelling this token fails a start that is waiting for its cluster or replaying its
+        /// log.
         cancel_start_with(token: CancellationToken);
+
+        /// Joins a running cluster after
+        /// [`Cluster::member_add`](crate::cluster::Cluster::member_add). The [initial
+        /// members](NodeBuilder::initial_members) must be the cluster's current ones. A node that
+        /// already has data ignores this.
         join_existing();
+
+        /// Forms a new cluster from this member alone, after the quorum is lost for good. The other
+        /// members must be stopped. Acknowledged writes that this member lacks are lost, so
+        /// consider [`NodeBuilder::bump_revision`]. Restarts with this setting do not force another
+        /// cluster.
         force_new_cluster();
+
+        /// Which membership changes this node accepts while it is the leader.
         change_policy(policy: ChangePolicy);
+
+        /// Adds a socket on which the node listens for the other members. A cluster of one needs
+        /// none.
         listen_peer(address: impl Into<ListenAddress>);
+
+        /// Like [`NodeBuilder::listen_peer`], and sets whether that socket requires TLS.
         listen_peer_with(address: impl Into<ListenAddress>, encryption: Encryption);
+
+        /// Requires TLS from members that connect to this node, and uses it for their `https` URLs.
         peer_tls(tls: Tls);
+
+        /// The source address of connections to other members; by default the system chooses it.
+        /// Set it if a certificate or a firewall allows only one of the host's addresses.
         peer_local_address(address: IpAddr);
+
+        /// Keeps the cluster from using a newer format version, so that an upgrade can be rolled
+        /// back. The default is [`FORMAT_VERSION`](crate::cluster::FORMAT_VERSION). A version that
+        /// is already in use stays in use.
         max_format_version(version: u32);
+
+        /// A follower starts an election after one to one and a half times this long without a
+        /// leader; 1 second by default. The shortest TTL of a lease is one and a half election
+        /// timeouts.
         election_timeout(timeout: Duration);
+
+        /// The time between the leader's heartbeats; 100 ms by default.
         heartbeat_interval(interval: Duration);
+
+        /// Whether the node asks if it could win before it starts an election, so that it does not
+        /// depose a healthy leader; on by default.
         pre_vote(pre_vote: bool);
+
+        /// How many log entries lie between two snapshots; 100,000 by default. Fewer entries
+        /// shorten the log and restarts, but more is written.
         snapshot_entries(entries: u64);
+
+        /// How much log is kept for a member that is receiving a snapshot, in bytes; 8 GiB by
+        /// default, and never more than a quarter of the disk.
         catch_up_log_bytes(bytes: u64);
+
+        /// How much disk space stays free beyond what the state needs. With less, puts are rejected
+        /// and the alarm NOSPACE is raised, while reads, deletes and compactions continue.
         disk_reserve(reserve: DiskReserve);
+
+        /// Changes limits of the Raft protocol, such as the size of messages. Those that `change`
+        /// does not assign keep their values.
         raft_limits(change: impl FnOnce(&mut Limits));
+
+        /// Changes limits of the queues between the node's workers, like
+        /// [`NodeBuilder::raft_limits`].
         driver_limits(change: impl FnOnce(&mut DriverLimits));
+
+        /// Which of the node's workers share a thread.
         threads(threads: Threads);
+
+        /// Where the node gets its time, random numbers and threads; by default from the operating
+        /// system. A deterministic simulation replaces it.
         environment(environment: Environment);
+
+        /// The store of the Raft log. A new data directory gets segment files by default. The
+        /// directory records its store, and a start with another one fails.
         log_store(factory: Arc<dyn LogFactory>);
+
+        /// Keeps snapshots in a custom store, instead of in the data directory.
         snapshot_store(store: Arc<dyn SnapshotStore>);
+
+        /// Connects the members through a custom transport instead of gRPC, such as one of a
+        /// [`LocalNetwork`](crate::config::LocalNetwork) in tests. Listen addresses and TLS then do
+        /// not apply.
         transport(transport: Arc<dyn Transport>);
+
+        /// Receives the node's events, such as elections and snapshots, for logs and metrics.
         observer(observer: Arc<dyn Observer>);
+    }
+
+    /// Adds one of the [initial members](NodeBuilder::initial_members), with several addresses.
+    pub fn initial_member(
+        mut self,
+        name: impl Into<String>,
+        addresses: impl IntoIterator<Item = impl Display>,
+    ) -> NodeBuilder {
+        self.replica = self
+            .replica
+            .initial_member(name, addresses.into_iter().map(|address| address.to_string()));
+        self
+    }
+
+    /// The addresses at which the other members reach this node. If the initial members are listed
+    /// too, this node's entry must resolve to the same addresses.
+    pub fn advertise_peer(
+        mut self,
+        addresses: impl IntoIterator<Item = impl Display>,
+    ) -> NodeBuilder {
+        self.replica =
+            self.replica.advertise_peer(addresses.into_iter().map(|address| address.to_string()));
+        self
     }
 }
 
@@ -211,12 +338,10 @@ impl NodeBuilder {
         self
     }
 
-    /// The URLs at which clients reach this node, as advertised in the member list.
-    pub fn client_urls<U: Into<String>>(
-        mut self,
-        urls: impl IntoIterator<Item = U>,
-    ) -> NodeBuilder {
-        self.kv.client_urls = urls.into_iter().map(Into::into).collect();
+    /// The URLs at which clients reach this node, such as `http://10.0.0.1:2379`, as advertised in
+    /// the member list.
+    pub fn client_urls(mut self, urls: impl IntoIterator<Item = impl Display>) -> NodeBuilder {
+        self.kv.client_urls = urls.into_iter().map(|url| url.to_string()).collect();
         self
     }
 
@@ -283,11 +408,6 @@ impl NodeBuilder {
     pub fn needs_initial_members(&self) -> Result<bool, StartError> {
         self.check_no_etcd_data()?;
         Ok(self.replica.settings().needs_initial_members()?)
-    }
-
-    /// See [`Builder::bootstrap`].
-    pub fn bootstrap(&self) -> SnapshotMeta {
-        self.replica.bootstrap()
     }
 
     /// Starts the node. On return it has replayed its log. That needs no quorum, so there may be no

@@ -1,7 +1,6 @@
 //! A running node of the key-value store.
 
 use balsa_kv_service::{Client, KvService};
-use balsa_raft_net::PeerCounts;
 use balsa_raft_replica::Ending;
 
 /// A running node.
@@ -43,14 +42,9 @@ impl Node {
     #[cfg(feature = "server")]
     pub fn serve(
         &self,
-        address: impl std::net::ToSocketAddrs,
+        address: impl std::fmt::Display,
     ) -> Result<balsa_etcd_api::Server, balsa_etcd_api::ServeError> {
         balsa_etcd_api::Server::bind(address, self.client())
-    }
-
-    /// The traffic with each peer; empty without gRPC.
-    pub fn peer_counts(&self) -> Vec<(balsa_raft_core::NodeId, PeerCounts)> {
-        self.client().cluster().peer_counts().into_iter().collect()
     }
 
     /// Waits until the node has stopped, for any reason.

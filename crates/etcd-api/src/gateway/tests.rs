@@ -94,7 +94,7 @@ fn serve() -> Served {
     let service = WatchServer::new(Echo { ended: sender });
     let services = Router::new().route_service("/etcdserverpb.Watch/{*method}", service);
     let options = Options::default();
-    let metrics = Arc::new(Metrics::new(false));
+    let metrics = Arc::new(Metrics::default());
     let router = router(services, None, Arc::clone(&metrics), &options);
     let tasks = TaskTracker::new();
     let stop = CancellationToken::new();

@@ -73,6 +73,16 @@ impl Durations {
     }
 }
 
+/// Which metrics are kept.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum MetricsLevel {
+    /// Those that etcd keeps by default.
+    #[default]
+    Basic,
+    /// Also a latency histogram for each gRPC method, which adds work to every call.
+    Extensive,
+}
+
 /// The metrics of one node. Pass them to [`Builder::observer`](balsa_raft_replica::Builder::observer) and
 /// to the [`Server`](crate::Server).
 pub struct Metrics {
@@ -120,9 +130,16 @@ pub struct Metrics {
     lost_log_lines: Option<fn() -> u64>,
 }
 
+impl Default for Metrics {
+    fn default() -> Metrics {
+        Metrics::new(MetricsLevel::Basic)
+    }
+}
+
 impl Metrics {
-    /// Creates the metrics. `extensive` adds latency histograms per gRPC method.
-    pub fn new(extensive: bool) -> Metrics {
+    /// Creates the metrics.
+    pub fn new(level: MetricsLevel) -> Metrics {
+        let extensive = level == MetricsLevel::Extensive;
         let registry = Registry::new();
 
         gauges::set_versions(&registry);
@@ -596,7 +613,7 @@ mod tests {
 
     #[test]
     fn the_status_has_the_metric_names_of_etcd() {
-        let metrics = Metrics::new(false);
+        let metrics = Metrics::default();
         let text = metrics.render_status(&status(Some(NodeId(0x2a))));
         for line in [
             "etcd_server_has_leader 1",
@@ -633,7 +650,7 @@ mod tests {
 
     #[test]
     fn only_a_different_leader_counts_as_a_change() {
-        let metrics = Metrics::new(false);
+        let metrics = Metrics::default();
         let one = Some(NodeId(1));
         let two = Some(NodeId(2));
         for leader in [None, one, one, None, one, two] {
@@ -645,7 +662,7 @@ mod tests {
 
     #[test]
     fn only_the_leader_counts_a_promotion() {
-        let metrics = Metrics::new(false);
+        let metrics = Metrics::default();
         for role in [RoleName::Follower, RoleName::Leader] {
             metrics.notice(&Notice::RoleChanged { role, term: Term(1), leader: None });
             let promoted = Membership::of_voters([NodeId(1), NodeId(2)]);
@@ -661,7 +678,7 @@ mod tests {
 
     #[test]
     fn the_reason_of_a_step_down_is_counted() {
-        let metrics = Metrics::new(false);
+        let metrics = Metrics::default();
         let reason = StepDownReason::QuorumLost;
         metrics.notice(&Notice::SteppedDown { reason, other: None });
         let text = metrics.render_status(&status(None));
@@ -671,7 +688,7 @@ mod tests {
 
     #[test]
     fn without_a_quota_the_disk_limits_the_state() {
-        let metrics = Metrics::new(false);
+        let metrics = Metrics::default();
         let quota_metric = |quota_bytes, free_bytes| {
             let status = NodeStatus { quota_bytes, free_bytes, ..status(None) };
             let text = metrics.render_status(&status);
@@ -688,7 +705,7 @@ mod tests {
 
     #[test]
     fn rounds_of_reads_are_counted() {
-        let metrics = Metrics::new(false);
+        let metrics = Metrics::default();
         metrics.notice(&Notice::RoundBegun(Round(7)));
         metrics.notice(&Notice::RoundBegun(Round(8)));
         let text = metrics.render_status(&status(None));
@@ -707,7 +724,7 @@ mod tests {
 
     #[test]
     fn a_run_of_the_log_worker_counts_as_a_sync() {
-        let metrics = Metrics::new(false);
+        let metrics = Metrics::default();
         metrics.worker_ran(Worker::Log, Duration::from_millis(3));
         metrics.worker_ran(Worker::Raft, Duration::from_millis(3));
         let text = metrics.render_status(&status(None));

@@ -50,12 +50,13 @@ impl Cluster for ClusterService {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let wire::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
 
-        let (member, members) = context
-            .client
-            .cluster()
-            .member_add(peer_ur_ls, is_learner)
-            .await
-            .map_err(status::from_error)?;
+        let cluster = context.client.cluster();
+        let added = if is_learner {
+            cluster.member_add_as_learner(peer_ur_ls).await
+        } else {
+            cluster.member_add(peer_ur_ls).await
+        };
+        let (member, members) = added.map_err(status::from_error)?;
 
         Ok(Response::new(wire::MemberAddResponse {
             header: Some(context.header(0)),

@@ -110,7 +110,12 @@ impl Kv for KvService {
     ) -> Result<Response<wire::CompactionResponse>, Status> {
         let context = self.context.admit(&request, OnLearner::Reject)?;
         let wire::CompactionRequest { revision, physical } = request.into_inner();
-        let result = context.client.compact(revision, physical).await;
+        let result = if physical {
+            context.client.compact_physical(revision).await
+        } else {
+            context.client.compact(revision).await
+        };
+
         let result = result.map_err(|error| context.write_error(error))?;
         let header = Some(context.header(result.revision));
         Ok(Response::new(wire::CompactionResponse { header }))

@@ -48,7 +48,7 @@ pub async fn compact_automatically(client: Client, reader: KvReader, setting: Au
         let is_leader = replica.leadership().borrow().role == RoleName::Leader;
         let request = compactor.run(now, &reader.view(), is_leader);
         if let Some(CompactRequest { revision }) = request {
-            match client.compact(revision, false).await {
+            match client.compact(revision).await {
                 // A client may have compacted more in the meantime.
                 Ok(_) | Err(Error::Request(KvError::Compacted)) => {
                     tracing::info!(revision, "history compacted automatically");

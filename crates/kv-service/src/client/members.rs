@@ -4,6 +4,7 @@
 //! authorization, etcd's errors, and the names and client URLs that members publish in the store.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 
 use balsa_kv_statemachine::auth::{Caller, RequiredPermission};
 use balsa_kv_statemachine::{KvReader, KvView, Reply};
@@ -40,21 +41,35 @@ impl<'a> Cluster<'a> {
         Ok(members(&inner.reader.view(), &inner.replica.status().membership)?)
     }
 
-    /// Adds a voter, or a learner, which has no vote until it is promoted. Start the new member
-    /// after this. Returns the new member and all members.
+    /// Adds a voter with these peer URLs, such as `http://10.0.0.4:2380`. Start the new member after
+    /// this. Returns the new member and all members.
     ///
     /// # Errors
     ///
     /// [`Error::Members`] if it is rejected, [`Error::ChangeUnknown`] if it may have been made; see
     /// [`Error`].
-    pub async fn member_add<U: Into<String>>(
+    pub async fn member_add(
         self,
-        peer_urls: impl IntoIterator<Item = U>,
-        is_learner: bool,
+        peer_urls: impl IntoIterator<Item = impl Display>,
     ) -> Result<(MemberStatus, Vec<MemberStatus>), Error> {
-        let peer_urls = peer_urls.into_iter().map(Into::into).collect();
-        let Changed { member, members } =
-            self.change(MemberChange::Add { peer_urls, is_learner }).await?;
+        self.add(MemberChange::Add { peer_urls: to_strings(peer_urls), is_learner: false }).await
+    }
+
+    /// Like [`Cluster::member_add`], for a learner, which has no vote until it is
+    /// [promoted](Cluster::member_promote). The quorum then does not wait for it to catch up.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Cluster::member_add`].
+    pub async fn member_add_as_learner(
+        self,
+        peer_urls: impl IntoIterator<Item = impl Display>,
+    ) -> Result<(MemberStatus, Vec<MemberStatus>), Error> {
+        self.add(MemberChange::Add { peer_urls: to_strings(peer_urls), is_learner: true }).await
+    }
+
+    async fn add(self, change: MemberChange) -> Result<(MemberStatus, Vec<MemberStatus>), Error> {
+        let Changed { member, members } = self.change(change).await?;
         let added = members.iter().find(|other| other.id == member).cloned();
         Ok((added.ok_or(Error::Members(ChangeRejection::MemberNotFound))?, members))
     }
@@ -82,12 +97,12 @@ impl<'a> Cluster<'a> {
     /// # Errors
     ///
     /// As [`Cluster::member_add`].
-    pub async fn member_update<U: Into<String>>(
+    pub async fn member_update(
         self,
         id: NodeId,
-        peer_urls: impl IntoIterator<Item = U>,
+        peer_urls: impl IntoIterator<Item = impl Display>,
     ) -> Result<Vec<MemberStatus>, Error> {
-        let peer_urls = peer_urls.into_iter().map(Into::into).collect();
+        let peer_urls = to_strings(peer_urls);
         Ok(self.change(MemberChange::Update { id, peer_urls }).await?.members)
     }
 
@@ -196,6 +211,10 @@ impl<'a> Cluster<'a> {
             ChangeFailure::NotMade => Error::TimedOut,
         })
     }
+}
+
+fn to_strings(urls: impl IntoIterator<Item = impl Display>) -> Vec<String> {
+    urls.into_iter().map(|url| url.to_string()).collect()
 }
 
 /// The members, as the store records them.

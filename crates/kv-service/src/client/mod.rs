@@ -82,7 +82,7 @@ const STEP_BYTES: u64 = 3 * CHANGED_ROW_OVERHEAD;
 /// How long the response to an applied write may wait to be read. Meanwhile its view keeps old data
 /// on disk.
 const DEFERRED_READ_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often [`Client::compact`] checks whether a physical compaction is finished.
+/// How often [`Client::compact_physical`] checks whether the history is removed.
 const COMPACTION_POLL: Duration = Duration::from_millis(10);
 
 /// How fresh the result of a read must be.
@@ -442,19 +442,31 @@ impl Client {
         Ok(self.serve_txn(request, consistency).await?.response)
     }
 
-    /// Deletes the history below a revision. With `physical` it waits until this node has
-    /// removed it from the disk, however long that takes.
+    /// Deletes the history below a revision. The members then remove it from their disks in the
+    /// background.
     ///
     /// # Errors
     ///
     /// See [`Error`].
-    pub async fn compact(&self, revision: i64, physical: bool) -> Result<CompactResponse, Error> {
+    pub async fn compact(&self, revision: i64) -> Result<CompactResponse, Error> {
         let operation = Operation::Compact(CompactRequest { revision });
         let Response::Compact(response) = self.write(operation).await? else {
             unreachable!("the response to a compaction is a compact response")
         };
 
-        while physical && !self.inner.reader.view().is_compaction_finished() {
+        Ok(response)
+    }
+
+    /// Like [`Client::compact`], but also waits until this node has removed the history from its
+    /// disk, however long that takes.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Client::compact`].
+    pub async fn compact_physical(&self, revision: i64) -> Result<CompactResponse, Error> {
+        let response = self.compact(revision).await?;
+
+        while !self.inner.reader.view().is_compaction_finished() {
             if self.inner.replica.has_ended() {
                 return Err(Error::Stopped);
             }

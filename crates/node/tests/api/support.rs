@@ -109,7 +109,7 @@ impl TestServer {
         let metrics_address = ports::address();
 
         let directory = tempfile::tempdir().expect("create temp dir");
-        let metrics = Arc::new(Metrics::new(options.extensive_metrics));
+        let metrics = Arc::new(Metrics::default());
         let limits = ClientLimits {
             request_bytes: options.request_bytes,
             txn_ops: options.txn_ops,
@@ -148,7 +148,7 @@ impl TestServer {
         stream.write_all(request.as_bytes()).await.expect("send the request");
 
         let options = Options { head_timeout: SHORT_TIMEOUT, ..Options::default() };
-        let metrics = Arc::new(Metrics::new(false));
+        let metrics = Arc::new(Metrics::default());
         let server = Server::start(listeners, self.client.clone(), metrics, &options);
         let _server = server.expect("start server");
 

@@ -45,7 +45,8 @@ async fn a_new_member_started_as_an_initial_member_reports_the_running_cluster()
     };
     let why = message(new_member().start().await.err());
     assert!(why.contains("is already running") && why.contains("`Cluster::member_add`"), "{why}");
-    let added = one.client().cluster().member_add([url(second)], true).await.expect("add member").0;
+    let added =
+        one.client().cluster().member_add_as_learner([url(second)]).await.expect("add member").0;
     let why = message(new_member().start().await.err());
     assert!(why.ends_with(": start this member with `Builder::join_existing`"), "{why}");
 
@@ -76,9 +77,10 @@ async fn only_the_directory_of_a_removed_member_is_cleared() {
     let one = builder(&home, "n1", first).start().await.expect("start first node");
     let client = one.client();
     let (removed, _) =
-        client.cluster().member_add([url(ports::address())], true).await.expect("add member");
+        client.cluster().member_add_as_learner([url(ports::address())]).await.expect("add member");
     client.cluster().member_remove(removed.id).await.expect("remove member");
-    let (added, _) = client.cluster().member_add([url(second)], true).await.expect("add member");
+    let (added, _) =
+        client.cluster().member_add_as_learner([url(second)]).await.expect("add member");
 
     // The running member does not know member 7, which may have been added in the meantime.
     for (owner, expected) in [(NodeId(7), NodeId(7)), (removed.id, added.id)] {
@@ -116,8 +118,7 @@ async fn a_new_member_gets_a_snapshot_and_replaces_the_first_one() {
     );
     assert!(early.to_string().contains("member count is unequal"), "{early}");
 
-    let (added, members) =
-        client.cluster().member_add([url(second)], false).await.expect("add member");
+    let (added, members) = client.cluster().member_add([url(second)]).await.expect("add member");
     assert_eq!((added.name.as_str(), added.peer_urls.as_slice()), ("", &[url(second)][..]));
     assert_eq!(members.len(), 2);
     let two = new_member().start().await.expect("join cluster");
@@ -154,7 +155,8 @@ async fn a_member_moves_to_another_address() {
     let elsewhere = ports::address();
     let one = builder(&directory, "n1", first).start().await.expect("start first node");
     let client = one.client();
-    let (added, _) = client.cluster().member_add([url(second)], true).await.expect("add member");
+    let (added, _) =
+        client.cluster().member_add_as_learner([url(second)]).await.expect("add member");
     assert!(added.is_learner);
     let new_member =
         |at| builder(&directory, "n2", at).initial_member("n1", [url(first)]).join_existing();

@@ -123,7 +123,7 @@ async fn change_members_through(client: &Client) {
 
     // The member list shows the outcome, which the call itself may not know.
     let added = until("a learner to be added", async || {
-        let _ = client.cluster().member_add(peer_urls.clone(), true).await;
+        let _ = client.cluster().member_add_as_learner(peer_urls.clone()).await;
         find().await.ok()?
     })
     .await;

@@ -65,7 +65,7 @@ fn a_seed_decides_the_run_of_a_cluster_whose_leader_crashes() {
         let clients: Vec<Client> = members.iter().map(|(_, node)| node.client()).collect();
         use_every_feature(&history, &clients).await;
         // The new member's id depends on the time of day.
-        let added = clients[0].cluster().member_add(["http://10.0.0.4:2380"], true).await;
+        let added = clients[0].cluster().member_add_as_learner(["http://10.0.0.4:2380"]).await;
         history.record(added.unwrap());
     });
 }

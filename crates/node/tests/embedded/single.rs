@@ -136,8 +136,8 @@ async fn transactions_compactions_and_hashes_work() {
     assert_eq!(client.range(all, Consistency::Linearizable).await.unwrap().kvs.len(), 200);
 
     let revision = client.maintenance().status().revision;
-    client.compact(revision, true).await.unwrap();
-    let rejected = client.compact(revision, false).await;
+    client.compact_physical(revision).await.unwrap();
+    let rejected = client.compact(revision).await;
     assert_eq!(rejected, Err(Error::Request(KvError::Compacted)));
     let hash = client.maintenance().hash_kv(0).await.unwrap();
     assert_eq!((hash.compact_revision, hash.hash_revision), (revision, revision));
@@ -241,7 +241,7 @@ async fn a_client_that_has_logged_in_has_only_the_permissions_of_its_user() -> R
     let denied = Some(AuthError::PermissionDenied.into());
     assert_eq!(worker.get("other").await.err(), denied);
     assert_eq!(worker.auth().as_user("root").await.err(), denied);
-    assert_eq!(worker.cluster().member_add(["http://a:1"], true).await.err(), denied);
+    assert_eq!(worker.cluster().member_add_as_learner(["http://a:1"]).await.err(), denied);
     client.auth().change_password("jobs", "new").await?;
     assert_eq!(worker.get("jobs/1").await, Err(AuthError::OldRevision.into()));
     assert!(client.auth().as_user("jobs").await?.get("jobs/1").await?.is_some());
@@ -347,7 +347,7 @@ async fn the_response_to_a_write_waits_for_memory_whichever_branch_runs() {
         assert_eq!(pool.usage().used, all_memory.amount());
 
         client.delete("list/large").await.unwrap();
-        client.compact(client.revision(), true).await.unwrap();
+        client.compact_physical(client.revision()).await.unwrap();
         drop(all_memory);
     };
     let (responses, ()) = tokio::join!(calls, free_memory);

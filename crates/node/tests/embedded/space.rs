@@ -142,7 +142,7 @@ async fn puts_are_rejected_while_the_disk_is_nearly_full() {
     assert_eq!(client.cluster().replica().status().last, last, "a rejected put is not in the log");
     assert!(client.get("a").await.expect("read under an alarm").is_some());
     assert!(client.delete("a").await.expect("delete under an alarm"));
-    client.compact(client.revision(), true).await.expect("compact under an alarm");
+    client.compact_physical(client.revision()).await.expect("compact under an alarm");
     assert!(ballast.exists(), "there is room for the node itself");
 
     // Almost no space is left, so the node deletes its ballast file.
@@ -283,7 +283,7 @@ async fn puts_are_rejected_when_the_state_reaches_its_quota() {
     for key in 0..keys {
         assert!(client.delete(format!("k{key:03}")).await.expect("delete under an alarm"));
     }
-    client.compact(client.revision(), true).await.expect("compact under an alarm");
+    client.compact_physical(client.revision()).await.expect("compact under an alarm");
     until_accepted(&client).await;
     assert_eq!(alarms(&client).await, []);
     node.stop().await;

@@ -104,7 +104,7 @@ pub(super) async fn get(
 
 async fn compact(world: &World, node: &Node) -> Result<(), Error> {
     let revision = node.reader.view().revision() - world.below(20).cast_signed();
-    node.call(node.client.compact(revision.max(1), false)).await?;
+    node.call(node.client.compact(revision.max(1))).await?;
     world.count("compactions");
     Ok(())
 }

@@ -333,7 +333,7 @@ impl<'a> CarelessOperator<'a> {
         world.count("wrong addresses");
         if world.percent(30) {
             if let Some(node) = target.ready_node() {
-                let adding = node.call(node.client.cluster().member_add([foreign_url], true));
+                let adding = node.call(node.client.cluster().member_add_as_learner([foreign_url]));
                 // Whatever the outcome, the next repair removes the learner.
                 let _ = timeout(Duration::from_secs(1), adding).await;
             }

@@ -298,7 +298,7 @@ impl Operator<'_> {
         let Some(machine) = self.cluster.iter().find(|machine| machine.is_off()) else {
             return Ok(());
         };
-        let (added, members) = client.member_add([machine.url()], true).await?;
+        let (added, members) = client.member_add_as_learner([machine.url()]).await?;
         log("has added", added.id);
         let entry = |member: MemberStatus| {
             let name = if member.id == added.id { machine.name() } else { member.name };

@@ -129,7 +129,7 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
     let traces = settings.traces.as_ref().map(|(collector, rate)| Traces::start(collector, *rate));
     let traces = traces.transpose().map_err(RunError::Traces)?;
 
-    let metrics = Metrics::new(settings.extensive_metrics)
+    let metrics = Metrics::new(settings.metrics_level)
         .with_traces(traces.clone())
         .with_lost_log_lines(log::lost_lines)
         .with_tls("client", client_tls.as_ref())
@@ -370,7 +370,6 @@ fn options(settings: &Settings) -> Options {
         keepalive_interval: settings.keepalive_interval,
         keepalive_timeout: settings.keepalive_timeout,
         keepalive_min_time: settings.keepalive_min_time,
-        extensive_metrics: settings.extensive_metrics,
         pushed_metrics: settings.pushed_metrics.clone(),
         has_gateway: settings.has_gateway,
         console: settings.console,

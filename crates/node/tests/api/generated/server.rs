@@ -66,7 +66,7 @@ impl MeasuredServer {
             allowed_hosts: vec!["balsa".to_owned(), String::new()],
             ..Options::default()
         };
-        let metrics = Arc::new(Metrics::new(false));
+        let metrics = Arc::new(Metrics::default());
         let server =
             Server::start_on(runtime.handle(), listeners, node.client(), metrics, &options);
 
@@ -112,7 +112,7 @@ impl MeasuredServer {
         if client.maintenance().status().keys > 0 {
             let all = DeleteRangeRequest { range: KeyRange::prefix(""), prev_kv: false };
             let revision = client.delete_range(all).await?.revision;
-            client.compact(revision, false).await?;
+            client.compact(revision).await?;
         }
         Ok(())
     }

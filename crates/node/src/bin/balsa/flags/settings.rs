@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use balsa_node::NodeBuilder;
-use balsa_node::api::{Collector, ConsoleMode, Jwt, Thresholds};
+use balsa_node::api::{Collector, ConsoleMode, Jwt, MetricsLevel, Thresholds};
 use balsa_node::cluster::FORMAT_VERSION;
 use balsa_node::config::{
     AuthSettings, AutoCompaction, ChangePolicy, CorruptionChecks, DiskReserve, Encryption,
@@ -114,8 +114,8 @@ pub struct Settings {
     pub keepalive_timeout: Duration,
     /// The minimum interval between a client's pings.
     pub keepalive_min_time: Duration,
-    /// Whether to keep a latency histogram per method.
-    pub extensive_metrics: bool,
+    /// Which metrics are kept.
+    pub metrics_level: MetricsLevel,
     /// The trace collector, and how many calls per million are sampled.
     pub traces: Option<(Collector, u32)>,
     /// The metrics collector, and the push interval.
@@ -286,11 +286,14 @@ impl Settings {
             keepalive_interval: values.time("grpc-keepalive-interval")?,
             keepalive_timeout: values.time("grpc-keepalive-timeout")?,
             keepalive_min_time: values.time("grpc-keepalive-min-time")?,
-            extensive_metrics: values
-                .choose("metrics", &[("basic", false), ("extensive", true)])
+            metrics_level: values
+                .choose(
+                    "metrics",
+                    &[("basic", MetricsLevel::Basic), ("extensive", MetricsLevel::Extensive)],
+                )
                 .unwrap_or_else(|error| {
                     warnings.push(format!("{error}; using basic"));
-                    false
+                    MetricsLevel::Basic
                 }),
             traces: traces(values, warnings)?,
             pushed_metrics: pushed_metrics(values)?,
@@ -813,7 +816,7 @@ mod tests {
         assert_eq!(settings.concurrent_streams, u32::MAX);
         assert_eq!(settings.keepalive_interval, Duration::from_secs(7200));
         assert_eq!(settings.log_format, LogFormat::Json);
-        assert!(settings.pre_vote && !settings.extensive_metrics);
+        assert!(settings.pre_vote && settings.metrics_level == MetricsLevel::Basic);
         assert_eq!((settings.quota, settings.disk_reserve), (None, DiskReserve::Auto));
     }
 
