@@ -93,7 +93,9 @@ impl DiscoveryService {
     ///
     /// # Errors
     ///
-    /// See [`DiscoveryError`].
+    /// If the size key is missing or invalid, the cluster is full, this member's registration
+    /// conflicts with an earlier one, or the login fails. Each [`DiscoveryError`] says what the
+    /// operator must do.
     pub async fn join(
         &self,
         tls: Option<Tls>,

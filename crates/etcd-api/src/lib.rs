@@ -183,7 +183,7 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// See [`ServeError`].
+    /// [`ServeError::Socket`] if the address is invalid or in use, or [`ServeError::Threads`].
     pub fn bind(address: impl fmt::Display, client: Client) -> Result<Server, ServeError> {
         let address = address.to_string();
         let address = address.strip_prefix("http://").unwrap_or(&address);
@@ -202,7 +202,7 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// See [`ServeError`].
+    /// [`ServeError::Threads`], and the errors of [`Server::start_on`].
     pub fn start(
         listeners: Listeners,
         client: Client,
@@ -227,7 +227,8 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// See [`ServeError`].
+    /// [`ServeError::AuditLog`] if that file cannot be opened, or [`ServeError::Socket`] if a
+    /// listener cannot be registered with the runtime.
     pub fn start_on(
         runtime: &Handle,
         listeners: Listeners,

@@ -51,7 +51,9 @@ impl KvService {
     ///
     /// # Errors
     ///
-    /// See [`StartError`].
+    /// If the log does not fit the state, the peer port cannot be bound, the cluster rejects this
+    /// node, or a bump of the revision fails. The [`StartError`] says which, and the node is shut
+    /// down.
     pub async fn start(
         mut opened: Opened,
         mut machine: KvStateMachine,

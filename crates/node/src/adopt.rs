@@ -46,7 +46,8 @@ impl NodeBuilder {
     ///
     /// # Errors
     ///
-    /// [`RestoreError::Source`] if writes could be lost; see [`RestoreError`].
+    /// [`RestoreError::Source`] if writes could be lost or etcd is still running, or
+    /// [`RestoreError::Node`] if the data directory cannot be written.
     pub fn adopt_etcd_data(
         &self,
         wal_dir: Option<&Path>,

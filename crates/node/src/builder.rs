@@ -419,7 +419,10 @@ impl NodeBuilder {
     ///
     /// # Errors
     ///
-    /// See [`StartError`].
+    /// [`StartError::EtcdData`] if the directory holds etcd's data, and
+    /// [`StartError::Inconsistent`] if the initial corruption check fails. [`StartError::Replica`]
+    /// has all other causes: an invalid setting, a data directory that is locked or corrupt, a peer
+    /// port that is in use, or a cluster that rejects this node.
     pub async fn start(self) -> Result<Node, StartError> {
         let Node(service) = self.launch().await?;
         Ok(Node(service.recovered().await?))
@@ -431,7 +434,7 @@ impl NodeBuilder {
     ///
     /// # Errors
     ///
-    /// See [`StartError`]. [`Node::wait`] reports a failure of the replay.
+    /// Those of [`NodeBuilder::start`], except that [`Node::wait`] reports a failure of the replay.
     pub async fn launch(self) -> Result<Node, StartError> {
         self.check_no_etcd_data()?;
 

@@ -75,7 +75,8 @@ impl From<StorageError> for ExportError {
 ///
 /// # Errors
 ///
-/// See [`ExportError`].
+/// [`ExportError::Replay`] if the state cannot be rebuilt up to that entry, or
+/// [`ExportError::Output`] if the file cannot be written.
 pub fn export(
     member: StoppedMember,
     file: &Path,

@@ -96,7 +96,8 @@ impl NodeBuilder {
     ///
     /// # Errors
     ///
-    /// See [`RestoreError`].
+    /// [`RestoreError::Source`] if the backup is missing, damaged or in use. [`RestoreError::Node`]
+    /// if a setting is invalid, or the data directory is not empty or cannot be written.
     pub fn restore(
         self,
         source: &RestoreSource,

@@ -74,7 +74,8 @@ impl Jwt {
     ///
     /// # Errors
     ///
-    /// See [`JwtError`].
+    /// [`JwtError::Method`], [`JwtError::NoKey`] without any key, [`JwtError::Key`] if one does not
+    /// suit the method, or [`JwtError::Mismatch`].
     pub fn new(
         method: &str,
         private: Option<&[u8]>,

@@ -126,7 +126,8 @@ pub trait Auditor: Send + Sync {
 ///
 /// # Errors
 ///
-/// Rejections are [`AuthError`]s, which [`Error::auth`] returns. See [`Error`] for the others.
+/// Rejections are [`AuthError`]s, which [`Error::auth`] returns. Without a quorum, calls
+/// fail with [`Error::TimedOut`], and a change [may still take effect](Error::is_outcome_unknown).
 impl Auth<'_> {
     /// A client with a user's permissions, valid until that user's password changes.
     pub async fn login(self, user: &str, password: &str) -> Result<Client, Error> {

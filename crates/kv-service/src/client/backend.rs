@@ -151,7 +151,7 @@ impl Backend {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Those of [`Client::leases`].
     pub async fn serve_leases(&self) -> Result<MeteredResponse<Vec<i64>>, Error> {
         self.client.serve_leases().await
     }
@@ -160,7 +160,7 @@ impl Backend {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Those of [`Client::lease_keys`].
     pub async fn serve_lease_keys(
         &self,
         lease: i64,
@@ -177,7 +177,7 @@ impl Backend {
     ///
     /// # Errors
     ///
-    /// [`Error::NotElected`] if it was deleted; see [`Error`].
+    /// [`Error::NotElected`] if it was deleted, and the errors of [`Client::put_with`].
     pub async fn set_value(
         &self,
         lock_key: &LockKey,
@@ -191,7 +191,7 @@ impl Backend {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Those of [`Client::range`].
     pub async fn elected(
         &self,
         keys: &KeyRange,
@@ -214,7 +214,7 @@ impl Backend {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Those of [`Client::put_with`].
     pub fn serve_put(
         &self,
         request: PutRequest,
@@ -226,7 +226,7 @@ impl Backend {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Those of [`Client::delete_range`].
     pub fn serve_delete_range(
         &self,
         request: DeleteRangeRequest,
@@ -238,7 +238,7 @@ impl Backend {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Those of [`Client::txn`].
     pub fn serve_txn(
         &self,
         request: TxnRequest,
@@ -251,7 +251,7 @@ impl Backend {
     ///
     /// # Errors
     ///
-    /// `AuthError::PasswordTooLong` above 72 bytes; see [`Error`].
+    /// `AuthError::PasswordTooLong` above 72 bytes, or [`Error::Stopped`].
     pub async fn hash_password(&self, password: &str) -> Result<Bytes, Error> {
         self.client.hash_password(password).await
     }
@@ -261,8 +261,8 @@ impl Backend {
     ///
     /// # Errors
     ///
-    /// An `AuthError` if the login fails, [`Error::TooManyRequests`] if it is throttled; see
-    /// [`Error`].
+    /// An `AuthError` if the login fails, [`Error::TooManyRequests`] if it is throttled, and the
+    /// errors of [`Client::ready`].
     pub async fn check_password(
         &self,
         name: &str,

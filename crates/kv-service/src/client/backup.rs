@@ -75,7 +75,8 @@ impl Maintenance<'_> {
     ///
     /// # Errors
     ///
-    /// [`Error::TooManyRequests`] while this node is sending two other backups; see [`Error`].
+    /// [`Error::TooManyRequests`] while this node is sending two other backups, [`Error::Storage`]
+    /// or [`Error::Stopped`].
     pub async fn backup(self) -> Result<Backup, Error> {
         if self.client.has_leader()
             && let Err(error) = self.client.ready().await

@@ -24,8 +24,8 @@ pub struct BrowsePage<T> {
 ///
 /// # Errors
 ///
-/// Permission is denied if the client may read none of the requested keys. See [`Error`] for the
-/// others.
+/// Permission is denied if the client may read none of the requested keys. The other errors are
+/// those of [`Client::range`](crate::Client::range).
 impl Backend {
     /// Lists a page of one level of the key tree.
     pub async fn serve_level(

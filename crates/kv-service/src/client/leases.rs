@@ -53,7 +53,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// [`KvError::LeaseTtlTooLarge`], or [`KvError::NoSpace`] if a disk or the quota is full. After
+    /// [`Error::TimedOut`] or [`Error::Stopped`] a lease may exist, which expires unused.
     pub async fn grant_lease(&self, ttl: Duration) -> Result<GrantLeaseResponse, Error> {
         let seconds = ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0);
         let ttl_seconds = i64::try_from(seconds).unwrap_or(i64::MAX);
@@ -64,7 +65,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Those of [`Client::grant_lease`], and [`KvError::LeaseExists`].
     pub async fn grant_lease_with(
         &self,
         request: GrantLeaseRequest,
@@ -91,7 +92,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`KvError::LeaseNotFound`]; see [`Error`].
+    /// [`KvError::LeaseNotFound`]. After [`Error::TimedOut`] or [`Error::Stopped`] it may still
+    /// take effect; see [`Error::is_outcome_unknown`].
     pub async fn revoke_lease(&self, lease: i64) -> Result<i64, Error> {
         match self.write(Operation::RevokeLease { lease }).await? {
             Response::RevokeLease { revision } => Ok(revision),
@@ -103,7 +105,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// [`Error::TimedOut`] if no leader confirms the renewal, or [`Error::Stopped`]. The lease must
+    /// then count as not renewed.
     pub async fn renew_lease(&self, lease: i64) -> Result<Option<Duration>, Error> {
         self.authorize(&[RequiredPermission::LeaseKeys(Access::Write, lease)], "").await?;
         Ok(self.lease_request(LeaseRequest { lease, renews: true }).await?.map(|time| time.ttl))
@@ -113,7 +116,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// [`Error::TimedOut`] without a quorum, or [`Error::Stopped`].
     pub async fn lease_time(&self, lease: i64) -> Result<Option<LeaseTime>, Error> {
         self.authorize(&[], "").await?;
         self.lease_request(LeaseRequest { lease, renews: false }).await
@@ -123,7 +126,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// [`Error::ReadTooLarge`], [`Error::TimedOut`] without a quorum, or [`Error::Stopped`].
     pub async fn lease_keys(&self, lease: i64) -> Result<Option<Vec<Bytes>>, Error> {
         self.inner.replica.read_index().await?;
         Ok(self.serve_lease_keys(lease).await?.response)
@@ -133,7 +136,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// [`Error::ReadTooLarge`] or [`Error::Stopped`].
     pub async fn leases(&self) -> Result<Vec<i64>, Error> {
         Ok(self.serve_leases().await?.response)
     }
@@ -213,7 +216,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Those of [`Client::grant_lease`].
     pub async fn hold_lease(&self, ttl: Duration) -> Result<LeaseGuard, Error> {
         let granted = self.inner.environment().now();
         let GrantLeaseResponse { lease, ttl_seconds, .. } = self.grant_lease(ttl).await?;
@@ -256,7 +259,7 @@ impl LeaseGuard {
     ///
     /// # Errors
     ///
-    /// See [`Error`]. Renewals stop in any case.
+    /// [`Error::TimedOut`] or [`Error::Stopped`]. Renewals stop in any case, so the lease expires.
     pub async fn revoke(mut self) -> Result<(), Error> {
         let Some(client) = self.client.take() else { return Ok(()) };
         match client.revoke_lease(self.id).await {

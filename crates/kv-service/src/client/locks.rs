@@ -63,7 +63,7 @@ impl LockGuard {
     ///
     /// # Errors
     ///
-    /// [`Error::NotElected`] if the lock is lost; see [`Error`].
+    /// [`Error::NotElected`] if the lock is lost, and the errors of [`Client::put`].
     pub async fn set_value(&self, value: impl Into<Bytes>) -> Result<(), Error> {
         self.client.set_value(&self.lock_key, self.lease.id(), value.into()).await.map(drop)
     }
@@ -72,7 +72,8 @@ impl LockGuard {
     ///
     /// # Errors
     ///
-    /// See [`Error`]. The lock ends in any case, at the latest when its lease expires.
+    /// [`Error::TimedOut`] or [`Error::Stopped`]. The lock ends in any case, at the latest when its
+    /// lease expires.
     pub async fn release(self) -> Result<(), Error> {
         self.lease.revoke().await
     }
@@ -130,7 +131,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`Error::LockLost`] if the lease ended while this waited; see [`Error`].
+    /// [`Error::LockLost`] if the lease ended while this waited, and the errors of [`Client::put`].
+    /// After any error the lock is not held, and the call can be repeated.
     pub async fn lock(&self, name: impl Into<Bytes>, ttl: Duration) -> Result<LockGuard, Error> {
         self.campaign(name, Bytes::new(), ttl).await
     }
@@ -140,7 +142,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`Error::LockLost`] if the lease ended while this waited; see [`Error`].
+    /// Those of [`Client::lock`].
     pub async fn campaign(
         &self,
         name: impl Into<Bytes>,
@@ -169,7 +171,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`Error::LockLost`] if the key was deleted while this waited; see [`Error`].
+    /// [`Error::LockLost`] if the key was deleted while this waited, [`KvError::LeaseNotFound`],
+    /// and the errors of [`Client::put`].
     pub async fn acquire_lock(
         &self,
         name: &Bytes,
@@ -313,7 +316,7 @@ impl Backend {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Those of [`Client::delete`].
     pub async fn resign(&self, lock_key: &LockKey) -> Result<i64, Error> {
         Ok(self.if_not_deleted(lock_key, delete(&lock_key.key)).await?.revision)
     }
@@ -333,7 +336,7 @@ impl ElectionObserver {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// [`Error::TimedOut`] without a quorum, or [`Error::Stopped`].
     pub async fn next(&mut self) -> Result<KeyValue, Error> {
         Ok(self.next_with_revision().await?.1)
     }
@@ -342,7 +345,7 @@ impl ElectionObserver {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Those of [`ElectionObserver::next`].
     pub async fn next_with_revision(&mut self) -> Result<(i64, KeyValue), Error> {
         loop {
             let Some(watch) = &mut self.watch else {

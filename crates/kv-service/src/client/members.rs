@@ -25,7 +25,7 @@ impl<'a> Cluster<'a> {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// If the read is linearizable: [`Error::TimedOut`] without a quorum, or [`Error::Stopped`].
     pub async fn members(self, consistency: Consistency) -> Result<Vec<MemberStatus>, Error> {
         self.client.view(consistency).await?;
         self.known_members()
@@ -46,8 +46,8 @@ impl<'a> Cluster<'a> {
     ///
     /// # Errors
     ///
-    /// [`Error::Members`] if it is rejected, [`Error::ChangeUnknown`] if it may have been made; see
-    /// [`Error`].
+    /// [`Error::Members`] with the reason if the change is rejected, or [`Error::TimedOut`] without
+    /// a leader. After [`Error::ChangeUnknown`] it may still take effect.
     pub async fn member_add(
         self,
         peer_urls: impl IntoIterator<Item = impl Display>,
@@ -110,8 +110,8 @@ impl<'a> Cluster<'a> {
     ///
     /// # Errors
     ///
-    /// [`Error::NotLeader`], [`Error::BadTransferee`], [`Error::TransferTimedOut`]; see
-    /// [`Error`].
+    /// [`Error::NotLeader`] on any other member, [`Error::BadTransferee`] if `to` is not a voter,
+    /// or [`Error::TransferTimedOut`] if it did not take over in time.
     pub async fn move_leader(self, to: NodeId) -> Result<(), Error> {
         self.client.authorize_root(&format!("make {to:x} the leader")).await?;
 

@@ -201,6 +201,15 @@ impl NodeStatus {
 ///
 /// Its own methods are for keys, watches, leases and locks. [`Client::auth`], [`Client::cluster`]
 /// and [`Client::maintenance`] have those for administration.
+///
+/// # Errors
+///
+/// Each method names the errors that are typical for it. In addition, any call can fail with:
+///
+/// - an [authorization error](Error::auth), if the client acts as a user;
+/// - [`Error::TooManyRequests`], which is safe to retry after a backoff;
+/// - [`Error::Storage`], if the disk fails;
+/// - [`KvError::Corrupt`], if it writes while the alarm CORRUPT is raised.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) inner: Arc<Inner>,
@@ -388,7 +397,9 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// [`KvError::EmptyKey`], [`Error::TooLarge`] above [`ClientLimits::request_bytes`], or
+    /// [`KvError::NoSpace`] if a disk or the quota is full. After [`Error::TimedOut`] or
+    /// [`Error::Stopped`] it may still take effect; see [`Error::is_outcome_unknown`].
     pub async fn put(
         &self,
         key: impl Into<Bytes>,
@@ -401,7 +412,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Those of [`Client::put`]. Also [`KvError::LeaseNotFound`], and [`KvError::KeyNotFound`] if
+    /// the value or the lease of a missing key is to be kept.
     pub async fn put_with(&self, request: PutRequest) -> Result<PutResponse, Error> {
         Ok(self.serve_put(request).await?.response)
     }
@@ -410,7 +422,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// [`KvError::EmptyKey`]. After [`Error::TimedOut`] or [`Error::Stopped`] it may still take
+    /// effect; see [`Error::is_outcome_unknown`].
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<bool, Error> {
         let request = DeleteRangeRequest { range: KeyRange::single(key), prev_kv: false };
         Ok(self.delete_range(request).await?.deleted > 0)
@@ -420,7 +433,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// Those of [`Client::delete`]. Also [`KvError::DeletionTooLarge`]: delete smaller ranges.
     pub async fn delete_range(
         &self,
         request: DeleteRangeRequest,
@@ -433,7 +446,9 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// [`KvError::TooManyOps`], [`KvError::DuplicateKey`] if a branch writes a key twice, or the
+    /// error of a step, which rejects the whole transaction. After [`Error::TimedOut`] or
+    /// [`Error::Stopped`] it may still take effect; see [`Error::is_outcome_unknown`].
     pub async fn txn(
         &self,
         request: TxnRequest,
@@ -447,7 +462,9 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// [`KvError::Compacted`] at or below the last compaction, or [`KvError::FutureRevision`].
+    /// After [`Error::TimedOut`] or [`Error::Stopped`] it may still take effect; see
+    /// [`Error::is_outcome_unknown`].
     pub async fn compact(&self, revision: i64) -> Result<CompactResponse, Error> {
         let operation = Operation::Compact(CompactRequest { revision });
         let Response::Compact(response) = self.write(operation).await? else {
@@ -680,7 +697,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// If that takes longer than the timeout of a request.
+    /// [`Error::TimedOut`] without a quorum, or [`Error::Stopped`].
     pub async fn ready(&self) -> Result<(), Error> {
         self.view(Consistency::Linearizable).await.map(|_| ())
     }
@@ -784,7 +801,7 @@ impl Maintenance<'_> {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// If the read is linearizable: [`Error::TimedOut`] without a quorum, or [`Error::Stopped`].
     pub async fn alarms(self, consistency: Consistency) -> Result<Vec<Alarm>, Error> {
         let view = self.client.view(consistency).await?;
         Ok(view.alarms().iter().map(|(alarm, _)| alarm).collect())
@@ -795,7 +812,8 @@ impl Maintenance<'_> {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// [`Error::TooManyRequests`] at that limit. After [`Error::TimedOut`] or [`Error::Stopped`] it
+    /// may still take effect; see [`Error::is_outcome_unknown`].
     pub async fn raise_alarm(self, alarm: Alarm) -> Result<(), Error> {
         let raised = self.client.inner.reader.alarms();
         if raised.iter().count() >= MAX_ALARMS && raised.source(alarm).is_none() {
@@ -809,7 +827,8 @@ impl Maintenance<'_> {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// After [`Error::TimedOut`] or [`Error::Stopped`] it may still take effect; see
+    /// [`Error::is_outcome_unknown`].
     pub async fn clear_alarm(self, alarm: Alarm) -> Result<bool, Error> {
         Ok(self.change_alarm(AlarmAction::Clear, alarm).await?.is_some())
     }

@@ -70,7 +70,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// [`KvError::EmptyKey`](balsa_kv_statemachine::KvError::EmptyKey), [`Error::TimedOut`] without
+    /// a quorum, or [`Error::Stopped`].
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<KeyValue>, Error> {
         let request = RangeRequest::new(KeyRange::single(key));
         Ok(self.serve_range(request, Consistency::Linearizable).await?.response.kvs.pop())
@@ -80,7 +81,9 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`Error::ReadTooLarge`] if the keys do not fit in the memory for responses; see [`Error`].
+    /// Those of [`Client::get`]. Also [`Error::Request`] if the revision is compacted or in the
+    /// future, and [`Error::ReadTooLarge`] if the keys do not fit in the memory for responses: set
+    /// a limit.
     pub async fn range(
         &self,
         request: RangeRequest,
@@ -252,7 +255,7 @@ impl Maintenance<'_> {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// [`Error::Request`] if the revision is compacted or in the future, or [`Error::Stopped`].
     pub async fn hash_kv(self, revision: i64) -> Result<HashKv, Error> {
         self.client.authorize_root("").await?;
         self.client.inner.hash_view(self.client.inner.reader.view(), revision).await
@@ -262,7 +265,7 @@ impl Maintenance<'_> {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// [`Error::Storage`] or [`Error::Stopped`].
     pub async fn state_hash(self) -> Result<(Index, StateHash), Error> {
         self.client.authorize_root("").await?;
         self.client.read_latest(|view| Ok((view.applied().index, view.state_hash()?))).await
@@ -273,7 +276,7 @@ impl Maintenance<'_> {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// [`Error::Storage`] or [`Error::Stopped`].
     pub async fn hash(self) -> Result<(i64, u32), Error> {
         self.client.authorize_root("").await?;
         self.client.read_latest(|view| Ok((view.revision(), view.state_hash()?.0 as u32))).await

@@ -106,7 +106,8 @@ impl Backend {
     ///
     /// # Errors
     ///
-    /// See [`Error`].
+    /// [`AuthError::NotEnabled`], [`AuthError::OldRevision`] if the password has changed since,
+    /// [`Error::TimedOut`] without a quorum, or [`Error::Stopped`].
     pub async fn issue_simple_token(&self, caller: Caller) -> Result<String, Error> {
         self.catch_up_tokens().await?;
         let secret = format!("{:032x}", u128::from_be_bytes(self.inner.random_bytes()?));
@@ -121,7 +122,8 @@ impl Backend {
     ///
     /// # Errors
     ///
-    /// [`AuthError::InvalidToken`] if the token is unknown, expired or revoked; see [`Error`].
+    /// [`AuthError::InvalidToken`] if the token is unknown, expired or revoked, and the errors of
+    /// [`Backend::catch_up`].
     pub async fn verify_simple_token(&self, token: &str) -> Result<Caller, Error> {
         let (secret, index) = token.split_once('.').ok_or(AuthError::InvalidToken)?;
         let index = Index(index.parse().map_err(|_| AuthError::InvalidToken)?);

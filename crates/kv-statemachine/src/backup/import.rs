@@ -45,7 +45,8 @@ pub struct Imported {
 ///
 /// # Errors
 ///
-/// [`BackupError`]. The store is then incomplete and must be deleted.
+/// [`BackupError::Invalid`] if the file is corrupt or no backup, or an I/O error of the file or the
+/// store. The store is then incomplete and must be deleted.
 pub fn import(
     database: impl Read + Seek,
     store: Arc<dyn StateStore>,
