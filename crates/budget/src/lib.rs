@@ -38,6 +38,8 @@
 //! assert!(bob.try_acquire(30).is_some());
 //! ```
 
+#![deny(missing_debug_implementations)]
+
 mod group;
 mod ledger;
 

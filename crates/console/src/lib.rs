@@ -12,6 +12,8 @@
 //! assert_eq!(response.headers()["location"], "console/");
 //! ```
 
+#![deny(missing_debug_implementations)]
+
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Method, Response, StatusCode, header};
 

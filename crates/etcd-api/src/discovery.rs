@@ -9,6 +9,7 @@
 //! The initial members are the first to register, ordered by the create revision of their keys. So
 //! all get the same list, even if too many register concurrently.
 
+use std::fmt;
 use std::time::Duration;
 
 use balsa_proto::etcdserverpb::auth_client::AuthClient;
@@ -31,7 +32,7 @@ const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(16);
 
 /// A discovery service, and the cluster to bootstrap through it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct DiscoveryService {
     /// The client endpoints of the service. Must not be empty.
     pub endpoints: Vec<PeerAddress>,
@@ -43,6 +44,16 @@ pub struct DiscoveryService {
     pub dial_timeout: Duration,
     /// The timeout for a request.
     pub request_timeout: Duration,
+}
+
+impl fmt::Debug for DiscoveryService {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DiscoveryService")
+            .field("endpoints", &self.endpoints)
+            .field("token", &self.token)
+            .field("user", &self.user.as_ref().map(|(name, _password)| name))
+            .finish_non_exhaustive()
+    }
 }
 
 /// Why bootstrapping through a discovery service failed. The messages start like etcd's.

@@ -75,6 +75,8 @@
 //! | `version` | the versions reported to clients |
 //! | `discovery` | a client for etcd's discovery protocol, to bootstrap through another cluster |
 
+#![deny(missing_debug_implementations)]
+
 mod access;
 mod admission;
 pub mod auth;
@@ -100,6 +102,7 @@ mod startup_probes;
 mod status;
 mod version;
 
+use std::fmt;
 use std::io;
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -157,6 +160,12 @@ pub struct Server {
     health: HealthReporter,
     addresses: Vec<ListenAddress>,
     drain_timeout: Duration,
+}
+
+impl fmt::Debug for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Server").field("addresses", &self.addresses).finish_non_exhaustive()
+    }
 }
 
 /// Why a server failed to start.

@@ -1,5 +1,6 @@
 //! Starts the key-value store on a node whose log and state are open, and stops it.
 
+use std::fmt;
 use std::sync::Arc;
 
 use balsa_kv_statemachine::background::AutoCompaction;
@@ -42,6 +43,12 @@ pub struct KvSettings {
 pub struct KvService {
     client: Client,
     node: Replica<Reply>,
+}
+
+impl fmt::Debug for KvService {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KvService").field("client", &self.client).finish_non_exhaustive()
+    }
 }
 
 impl KvService {

@@ -1,5 +1,6 @@
 //! Configures a node, and wires its parts together.
 
+use std::fmt;
 use std::fmt::Display;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -45,6 +46,16 @@ pub struct NodeBuilder {
     pub(crate) in_memory: bool,
     store: Option<Arc<dyn StateStore>>,
     pub(crate) names: &'static SettingNames,
+}
+
+impl fmt::Debug for NodeBuilder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NodeBuilder")
+            .field("name", &self.replica.settings().name)
+            .field("data_dir", &self.replica.settings().data_dir.display().to_string())
+            .field("kv", &self.kv)
+            .finish_non_exhaustive()
+    }
 }
 
 /// Why a node failed to start.

@@ -49,6 +49,8 @@
 //! Without `rocksdb` the state is in memory. The log and the snapshots are always on disk, so no
 //! acknowledged write is lost.
 
+#![deny(missing_debug_implementations)]
+
 #[cfg(feature = "server")]
 mod adopt;
 mod builder;

@@ -1,5 +1,7 @@
 //! A running node of the key-value store.
 
+use std::fmt;
+
 use balsa_kv_service::{Client, KvService};
 use balsa_raft_replica::Ending;
 
@@ -21,6 +23,14 @@ use balsa_raft_replica::Ending;
 /// released once the node has stopped and its clients are dropped. A process should not exit before
 /// that.
 pub struct Node(pub(crate) KvService);
+
+impl fmt::Debug for Node {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Node")
+            .field("member", &self.client().header().member)
+            .finish_non_exhaustive()
+    }
+}
 
 impl Node {
     /// A client of this node. It has all permissions, even while authentication is enabled.

@@ -7,6 +7,7 @@ mod operations;
 mod push;
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -128,6 +129,12 @@ pub struct Metrics {
     tls: Vec<(&'static str, Tls)>,
     traces: Option<Arc<Traces>>,
     lost_log_lines: Option<fn() -> u64>,
+}
+
+impl fmt::Debug for Metrics {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Metrics").field("age", &self.age()).finish_non_exhaustive()
+    }
 }
 
 impl Default for Metrics {

@@ -8,6 +8,7 @@
 //!
 //! The rules are those of [`balsa_kv_statemachine::auth`].
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -81,6 +82,15 @@ pub struct Identity {
     pub token_error: Option<AuthError>,
     /// Records the checks, if there is an audit log.
     pub auditor: Option<Arc<dyn Auditor>>,
+}
+
+impl fmt::Debug for Identity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Identity")
+            .field("caller", &self.caller)
+            .field("token_error", &self.token_error)
+            .finish_non_exhaustive()
+    }
 }
 
 impl From<Caller> for Identity {

@@ -1,5 +1,6 @@
 //! Streams a backup of a running node: a file in etcd's database format, followed by its SHA-256.
 
+use std::fmt;
 use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,6 +39,14 @@ pub struct Backup {
     /// The rest of the last batch.
     batch: Bytes,
     remaining_bytes: u64,
+}
+
+impl fmt::Debug for Backup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Backup")
+            .field("remaining_bytes", &self.remaining_bytes)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Backup {

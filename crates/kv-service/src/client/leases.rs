@@ -2,6 +2,7 @@
 //!
 //! Grants and revocations are ordinary writes. Renewals and expiry are in `renewals.rs`.
 
+use std::fmt;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -209,6 +210,15 @@ pub struct LeaseGuard {
     client: Option<Client>,
     lost: watch::Receiver<bool>,
     _renewing: AbortOnDropHandle<()>,
+}
+
+impl fmt::Debug for LeaseGuard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LeaseGuard")
+            .field("id", &self.id)
+            .field("is_lost", &self.is_lost())
+            .finish_non_exhaustive()
+    }
 }
 
 impl Client {

@@ -4,6 +4,7 @@
 //! compaction cannot make it fail. A view pins old data on disk, so a stalled list loses it. If its
 //! client returns, the list continues at the same revision of the latest state.
 
+use std::fmt;
 use std::time::Duration;
 
 use balsa_budget::Meter;
@@ -70,6 +71,14 @@ pub struct ListRest {
     client: Client,
     cursor: ListCursor,
     view: Expiring<KvView>,
+}
+
+impl fmt::Debug for ListRest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ListRest")
+            .field("encoded_bytes", &self.encoded_bytes())
+            .finish_non_exhaustive()
+    }
 }
 
 impl ListRest {

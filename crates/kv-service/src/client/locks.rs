@@ -17,6 +17,7 @@
 //! that found the key writes it once before it succeeds. Otherwise this could happen: a call times
 //! out, its retry finds the key and returns the lock, and then the first call deletes the key.
 
+use std::fmt;
 use std::future::pending;
 use std::time::Duration;
 
@@ -40,6 +41,15 @@ pub struct LockGuard {
     client: Client,
     lock_key: LockKey,
     lease: LeaseGuard,
+}
+
+impl fmt::Debug for LockGuard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LockGuard")
+            .field("key", &self.lock_key.key)
+            .field("lease", &self.lease)
+            .finish_non_exhaustive()
+    }
 }
 
 impl LockGuard {
@@ -328,6 +338,12 @@ pub struct ElectionObserver {
     keys: KeyRange,
     /// The changes of the elected key.
     watch: Option<Watch>,
+}
+
+impl fmt::Debug for ElectionObserver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ElectionObserver").field("keys", &self.keys).finish_non_exhaustive()
+    }
 }
 
 impl ElectionObserver {

@@ -11,6 +11,7 @@
 //! Nothing here waits for the state machine or queues behind other requests. The timing rules are
 //! in [`LeaseKeeper`], which the simulator runs too.
 
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -95,6 +96,12 @@ pub struct Renewals {
     pending: Vec<(LeaseRequest, Instant)>,
     /// How many of them are left over from the last batch.
     retries: usize,
+}
+
+impl fmt::Debug for Renewals {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Renewals").field("pending", &self.pending.len()).finish_non_exhaustive()
+    }
 }
 
 impl Client {

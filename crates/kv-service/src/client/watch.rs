@@ -3,6 +3,7 @@
 //! One thread fans new changes out to all watchers. Watch streams read older changes themselves, on
 //! the threads for long reads. See [`balsa_kv_statemachine::watch`].
 
+use std::fmt;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -45,6 +46,15 @@ pub struct Watch {
     /// Covers `events`.
     memory: Vec<Permit>,
     has_ended: bool,
+}
+
+impl fmt::Debug for Watch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Watch")
+            .field("stream", &self.stream)
+            .field("has_ended", &self.has_ended)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Client {
@@ -159,7 +169,14 @@ pub struct NodeWatchStream {
     client: Client,
 }
 
+impl fmt::Debug for NodeWatchStream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NodeWatchStream").field("watchers", &self.watchers).finish_non_exhaustive()
+    }
+}
+
 /// What a [`NodeWatchStream`] returns.
+#[derive(Debug)]
 pub enum StreamItem {
     /// Events, progress or the end of a watcher, and the permits to keep until that is sent.
     Update(WatchUpdate, Vec<Permit>),

@@ -1,5 +1,6 @@
 //! Exports a view of the store as a backup.
 
+use std::fmt;
 use std::io::{self, Write};
 
 use balsa_raft_storage::{Order, StorageError};
@@ -27,6 +28,15 @@ type Encode<'a> = &'a mut dyn FnMut(&Bytes, Version) -> Result<Bytes, BackupErro
 pub struct Export {
     view: KvView,
     meta: Meta,
+}
+
+impl fmt::Debug for Export {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Export")
+            .field("view", &self.view)
+            .field("size_bytes", &self.size_bytes())
+            .finish_non_exhaustive()
+    }
 }
 
 impl Export {

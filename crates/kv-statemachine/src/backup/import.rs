@@ -29,6 +29,7 @@ use crate::types::request::FORMAT_WITH_AUTH;
 const KNOWN_VERSIONS: [&str; 2] = ["3.6.", "3.7."];
 
 /// A store restored from a backup.
+#[derive(Debug)]
 pub struct Imported {
     /// The store. Its applied position is where the log of the new cluster must begin.
     pub machine: KvStateMachine,

@@ -6,6 +6,7 @@ pub(crate) mod reader;
 pub(crate) mod reply;
 
 use std::collections::VecDeque;
+use std::fmt;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,6 +62,12 @@ pub struct KvStateMachine {
     clock: Box<dyn Fn() -> Duration + Send>,
     /// The revision and start time of each compaction whose history is still being removed.
     compactions: VecDeque<(i64, Duration)>,
+}
+
+impl fmt::Debug for KvStateMachine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KvStateMachine").field("current", &self.current).finish_non_exhaustive()
+    }
 }
 
 impl KvStateMachine {

@@ -1,5 +1,6 @@
 //! The handle through which other threads read and watch the store.
 
+use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use crate::exec::measure::may_be_expensive;
@@ -13,6 +14,12 @@ use crate::watch::WatchHub;
 /// Gives other threads views of the store's latest state. Clones read the same store.
 #[derive(Clone)]
 pub struct KvReader(Arc<Shared>);
+
+impl fmt::Debug for KvReader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KvReader").field("view", &self.view()).finish_non_exhaustive()
+    }
+}
 
 struct Shared {
     latest: LatestView,

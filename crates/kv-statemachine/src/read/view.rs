@@ -1,5 +1,6 @@
 //! An immutable view of the store, readable from any thread.
 
+use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use balsa_budget::Meter;
@@ -43,6 +44,17 @@ pub struct KvView {
     pub(crate) leases: LeaseTotals,
     pub(crate) auth: AuthState,
     pub(crate) pages: Arc<PageCounts>,
+}
+
+impl fmt::Debug for KvView {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KvView")
+            .field("applied", &self.applied())
+            .field("revision", &self.revision())
+            .field("compact_revision", &self.compact_revision())
+            .field("keys", &self.key_count())
+            .finish_non_exhaustive()
+    }
 }
 
 impl KvView {

@@ -41,7 +41,7 @@ impl Caller {
 }
 
 /// A change to users, roles or permissions. Requires the [`ROOT`] role.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, PartialEq, Eq, Hash)]
 #[expect(missing_docs, reason = "`user` and `role` are names; the variants describe the rest")]
 pub enum AuthChange {
     /// Enable or disable authentication. Enabling requires a `root` user with the `root` role.
@@ -64,6 +64,13 @@ pub enum AuthChange {
     GrantPermission { role: String, permission: Permission },
     /// Revoke the permission for exactly this range from a role.
     RevokePermission { role: String, range: KeyRange },
+}
+
+/// Like `Display`, so that password hashes stay out of logs.
+impl fmt::Debug for AuthChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "AuthChange({self})")
+    }
 }
 
 /// Describes the change, omitting password hashes.
@@ -188,7 +195,7 @@ impl Default for AuthStatus {
 }
 
 /// A user.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct User {
     /// The bcrypt hash of the password. With `None`, the user needs a certificate instead.
     pub password_hash: Option<Bytes>,
@@ -196,6 +203,16 @@ pub struct User {
     pub password_set_at: u64,
     /// The names of the roles.
     pub roles: BTreeSet<String>,
+}
+
+impl fmt::Debug for User {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("User")
+            .field("has_password", &self.password_hash.is_some())
+            .field("password_set_at", &self.password_set_at)
+            .field("roles", &self.roles)
+            .finish_non_exhaustive()
+    }
 }
 
 pub(crate) fn reject_if(is_rejected: bool, error: AuthError) -> Result<(), AuthError> {

@@ -1,6 +1,7 @@
 //! Reads older changes for the watchers of a stream that are behind.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
@@ -31,6 +32,14 @@ pub struct HistoryReader {
     pub(super) home: Arc<Mutex<Option<Backlog>>>,
 }
 
+impl fmt::Debug for HistoryReader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HistoryReader")
+            .field("watchers", &self.backlog.watchers.len())
+            .finish_non_exhaustive()
+    }
+}
+
 /// Changes that a [`HistoryReader`] has read.
 pub struct HistoryBatch {
     reader: HistoryReader,
@@ -38,6 +47,15 @@ pub struct HistoryBatch {
     batch: Option<EventBatch>,
     /// The latest revision when the batch was read.
     latest: i64,
+}
+
+impl fmt::Debug for HistoryBatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HistoryBatch")
+            .field("reader", &self.reader)
+            .field("latest", &self.latest)
+            .finish_non_exhaustive()
+    }
 }
 
 impl HistoryReader {

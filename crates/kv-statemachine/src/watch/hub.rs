@@ -6,6 +6,7 @@
 //! ever wait while the hub reads a large revision.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
@@ -42,6 +43,14 @@ pub struct WatchHub {
     /// See [`WatchHub::configure`].
     config: OnceLock<WatchConfig>,
     pub(super) counts: Arc<Counts>,
+}
+
+impl fmt::Debug for WatchHub {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("WatchHub")
+            .field("read_through", &self.read_through())
+            .finish_non_exhaustive()
+    }
 }
 
 /// What only [`WatchHub::distribute`] uses.

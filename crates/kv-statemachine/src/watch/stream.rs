@@ -2,6 +2,7 @@
 //! [`WatchStream::notify_progress`] takes longer with more watchers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
@@ -34,6 +35,14 @@ pub struct WatchStream {
     is_progress_requested: bool,
     /// The revision under which the stream last asked the hub to wake it.
     wakes_at: i64,
+}
+
+impl fmt::Debug for WatchStream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("WatchStream")
+            .field("watchers", &self.watchers.len())
+            .finish_non_exhaustive()
+    }
 }
 
 /// A watcher of a stream.
