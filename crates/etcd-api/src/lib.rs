@@ -61,7 +61,7 @@
 //! | `readiness` | holding calls back until the node is ready |
 //! | `messages` | reading requests within the memory budget; encoding streams |
 //! | `options` | the server's listeners and settings |
-//! | [`auth`] | authentication, per-method rules, JWTs, the audit log |
+//! | `auth` | authentication, per-method rules, JWTs, the audit log |
 //! | `metrics` | Prometheus metrics, also pushed over OTLP |
 //! | `otlp` | the OpenTelemetry collector, and tracing |
 //! | `offload` | moving expensive work off the threads that serve connections |
@@ -79,7 +79,7 @@
 
 mod access;
 mod admission;
-pub mod auth;
+mod auth;
 mod call;
 mod clients;
 mod connection;
@@ -126,7 +126,6 @@ use router::Routers;
 
 pub use auth::{Jwt, JwtError};
 pub use balsa_console::{Mode as ConsoleMode, is_built as has_console};
-pub use balsa_proto::gateway::GATEWAY_ROUTES;
 pub use balsa_raft_net::listener::Listener;
 pub use discovery::{DiscoveryError, DiscoveryService};
 pub use metrics::{Metrics, MetricsLevel};

@@ -59,7 +59,7 @@ mod export;
 mod node;
 mod restore;
 
-pub use balsa_kv_service::{Client, Consistency, Error};
+pub use balsa_kv_service::{Client, Consistency, Error, SharedError};
 pub use builder::{NodeBuilder, StartError};
 pub use bytes::Bytes;
 pub use node::Node;
@@ -92,9 +92,7 @@ pub mod cluster {
         NodeStatus,
     };
     pub use balsa_kv_statemachine::watch::WatchCounts;
-    pub use balsa_kv_statemachine::{
-        Activity, Alarm, AlarmKind, FinishedCompaction, HashKv, StateHash,
-    };
+    pub use balsa_kv_statemachine::{Activity, Alarm, AlarmKind, HashKv, StateHash};
     pub use balsa_raft_core::{Index, NodeId, RoleName, Term};
     pub use balsa_raft_net::PeerCounts;
     pub use balsa_raft_net::{ChangeRejection, FORMAT_VERSION, MemberChange, MemberStatus};

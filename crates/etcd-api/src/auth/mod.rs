@@ -13,7 +13,7 @@
 //! `/livez`, `/readyz`, `/version` and `/metrics` are open to all, as are the console's files.
 
 mod audit;
-pub mod jwt;
+mod jwt;
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};

@@ -311,7 +311,7 @@ impl Metrics {
 
     /// Aggregates recorded values, so that memory does not grow while nobody scrapes the metrics.
     /// Call it every few seconds.
-    pub fn upkeep(&self) {
+    pub(crate) fn upkeep(&self) {
         self.registry.upkeep();
         self.clients.sample();
     }
@@ -342,47 +342,47 @@ impl Metrics {
     }
 
     /// How long these metrics have existed.
-    pub fn age(&self) -> Duration {
+    pub(crate) fn age(&self) -> Duration {
         self.created.elapsed()
     }
 
     /// Counts a failed write.
-    pub fn count_failed_proposal(&self) {
+    pub(crate) fn count_failed_proposal(&self) {
         self.failed_proposals.increment(1);
     }
 
     /// Counts a range.
-    pub fn count_range(&self) {
+    pub(crate) fn count_range(&self) {
         self.ranges.increment(1);
     }
 
     /// Counts a lease grant.
-    pub fn count_lease(&self, ttl_seconds: i64) {
+    pub(crate) fn count_lease(&self, ttl_seconds: i64) {
         self.lease_ttls.record(ttl_seconds as f64);
     }
 
     /// Counts a connection that ended with an error.
-    pub fn count_broken_connection(&self) {
+    pub(crate) fn count_broken_connection(&self) {
         self.broken_connections.increment(1);
     }
 
     /// Counts a login with an unknown user or a wrong password.
-    pub fn count_failed_login(&self) {
+    pub(crate) fn count_failed_login(&self) {
         self.failed_logins.increment(1);
     }
 
     /// Counts lines lost from the audit log.
-    pub fn count_lost_audit_lines(&self, lines: u64) {
+    pub(crate) fn count_lost_audit_lines(&self, lines: u64) {
         self.lost_audit_lines.increment(lines);
     }
 
     /// Counts a health check.
-    pub fn count_health(&self, is_healthy: bool) {
+    pub(crate) fn count_health(&self, is_healthy: bool) {
         if is_healthy { &self.health_ok } else { &self.health_failed }.increment(1);
     }
 
     /// Counts one check of the probe `livez` or `readyz`.
-    pub fn count_check(&self, probe: &str, check: &str, has_passed: bool) {
+    pub(crate) fn count_check(&self, probe: &str, check: &str, has_passed: bool) {
         let name = ("name", check.to_owned());
         let kind = ("type", probe.to_owned());
         let help = "1 if the check passed when it last ran.";

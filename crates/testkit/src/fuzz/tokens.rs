@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use balsa_etcd_api::auth::jwt::Jwt;
+use balsa_etcd_api::Jwt;
 use jsonwebtoken::{EncodingKey, Header};
 use serde_json::Value;
 

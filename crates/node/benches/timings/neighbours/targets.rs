@@ -99,7 +99,7 @@ fn of_method(endpoint: &str, method: &MethodDescriptor, request: &DynamicMessage
         largest: encoded.into(),
     };
     let Some((route, _)) =
-        balsa_node::api::GATEWAY_ROUTES.iter().find(|(_, name)| *name == &path[1..])
+        balsa_proto::gateway::GATEWAY_ROUTES.iter().find(|(_, name)| *name == &path[1..])
     else {
         return vec![grpc];
     };

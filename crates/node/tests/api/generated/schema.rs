@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use balsa_node::api::GATEWAY_ROUTES;
+use balsa_proto::gateway::GATEWAY_ROUTES;
 use prost_reflect::{DescriptorPool, FieldDescriptor, MessageDescriptor, MethodDescriptor};
 
 /// What the generator needs of the descriptors, in a form that is quick to walk.
