@@ -1,7 +1,6 @@
 //! Configures a node, and wires its parts together.
 
-use std::fmt;
-use std::fmt::Display;
+use std::fmt::{self, Display};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,7 +12,7 @@ use balsa_kv_service::{
 };
 use balsa_kv_statemachine::KvStateMachine;
 use balsa_kv_statemachine::background::AutoCompaction;
-use balsa_raft_core::{Limits, SnapshotMeta};
+use balsa_raft_core::Limits;
 use balsa_raft_driver::DriverLimits;
 use balsa_raft_net::Transport;
 use balsa_raft_net::listener::Encryption;

@@ -52,7 +52,7 @@ impl Node {
     #[cfg(feature = "server")]
     pub fn serve(
         &self,
-        address: impl std::fmt::Display,
+        address: impl fmt::Display,
     ) -> Result<balsa_etcd_api::Server, balsa_etcd_api::ServeError> {
         balsa_etcd_api::Server::bind(address, self.client())
     }

@@ -9,12 +9,13 @@ use std::net::SocketAddr;
 
 use balsa_node::StartError;
 use balsa_node::api::DiscoveryError;
+use balsa_node::cluster::InitialMember;
 use balsa_node::config::{Tls, TlsError};
 use balsa_raft_net::PeerAddress;
 use balsa_raft_net::srv::{self, LookupError};
 use tokio::net::lookup_host;
 
-use crate::flags::{ClusterState, Discovery, InitialMember, Settings, node_builder};
+use crate::flags::{ClusterState, Discovery, Settings, node_builder};
 
 /// Why discovery failed.
 #[derive(Debug, thiserror::Error)]

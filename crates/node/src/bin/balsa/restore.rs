@@ -4,11 +4,12 @@
 use std::path::PathBuf;
 
 use balsa_node::backup::{RestoreSource, Restored};
+use balsa_node::cluster::InitialMember;
 
 use crate::flags::table::{Flag, Kind, Role, flag, implemented};
 use crate::flags::{
-    FlagError, InitialMember, Values, initial_members, log_store, node_builder, parse_args,
-    revision_bump, with_log_store,
+    FlagError, Values, initial_members, log_store, node_builder, parse_args, revision_bump,
+    with_log_store,
 };
 
 /// Flags shared with a node have the same defaults.
@@ -97,7 +98,7 @@ impl RestoreSettings {
         let initial_members = initial_members(values, &name, &advertised)?;
 
         // With a wrong name, two members would get the same id.
-        let advertised = InitialMember::new(name.clone(), &advertised).peer_urls;
+        let advertised = advertised.iter().map(ToString::to_string).collect::<Vec<_>>();
         let own = initial_members.iter().find(|initial_member| initial_member.name == name);
         if values.is_given(urls)
             && own.is_some_and(|own| !own.peer_urls.iter().all(|url| advertised.contains(url)))

@@ -2,10 +2,11 @@
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 
+use balsa_node::cluster::InitialMember;
 use balsa_node::config::ListenAddress;
 
 use super::args::FlagError;
-use super::settings::{InitialMember, parse_members};
+use super::settings::parse_members;
 use super::values::{Url, Values};
 
 /// The port of etcd's default peer URL.

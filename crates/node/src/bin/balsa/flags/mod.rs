@@ -26,8 +26,8 @@ pub use dev::DevSettings;
 pub use discovery::Discovery;
 pub use names::node_builder;
 pub use settings::{
-    ClusterState, InitialMember, LogFormat, Settings, Sockets, initial_members, log_store,
-    revision_bump, with_log_store,
+    ClusterState, LogFormat, Settings, Sockets, initial_members, log_store, revision_bump,
+    with_log_store,
 };
 pub use values::Values;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use balsa_node::NodeBuilder;
 use balsa_node::api::{Collector, ConsoleMode, Jwt, MetricsLevel, Thresholds};
-use balsa_node::cluster::FORMAT_VERSION;
+use balsa_node::cluster::{FORMAT_VERSION, InitialMember};
 use balsa_node::config::{
     AuthSettings, AutoCompaction, ChangePolicy, CorruptionChecks, DiskReserve, Encryption,
     ListenAddress, MemoryLimit, built_in_log_store,
@@ -159,19 +159,8 @@ pub struct Settings {
     pub stop_with_stdin: bool,
 }
 
-/// A member that `--initial-cluster` names. Without that flag, this node is the only one.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InitialMember {
-    /// Its name.
-    pub name: String,
-    /// The URLs at which its peers reach it.
-    pub peer_urls: Vec<String>,
-}
-
-impl InitialMember {
-    pub fn new(name: String, urls: &[Url]) -> InitialMember {
-        InitialMember { name, peer_urls: urls.iter().map(Url::to_string).collect() }
-    }
+fn member_at(name: String, urls: &[Url]) -> InitialMember {
+    InitialMember { name, peer_urls: urls.iter().map(Url::to_string).collect() }
 }
 
 /// Whether the cluster exists already.
@@ -217,9 +206,7 @@ impl Settings {
         // If the directory cannot be read, the start fails either way.
         let has_started = |path: &Path| DataDir::from(path).has_started().unwrap_or(false);
         let (discovery, initial_members) = match bootstrap(values, &name, &advertised) {
-            _ if !joining.urls.is_empty() => {
-                (None, vec![InitialMember::new(name.clone(), &advertised)])
-            }
+            _ if !joining.urls.is_empty() => (None, vec![member_at(name.clone(), &advertised)]),
             Err(error)
                 if has_started(Path::new(&data_dir))
                     || etcd_data_dir.as_deref().is_some_and(has_started) =>
@@ -227,7 +214,7 @@ impl Settings {
                 warnings
                     .push(format!("ignored, since the data directory lists the members: {error}"));
                 given.remove("initial-cluster");
-                (None, vec![InitialMember::new(name.clone(), &advertised)])
+                (None, vec![member_at(name.clone(), &advertised)])
             }
             found => found?,
         };
@@ -711,7 +698,7 @@ fn bootstrap(
 ) -> Result<(Option<Discovery>, Vec<InitialMember>), FlagError> {
     Ok(match Discovery::read(values)? {
         None => (None, initial_members(values, name, advertised)?),
-        discovery => (discovery, vec![InitialMember::new(name.to_owned(), advertised)]),
+        discovery => (discovery, vec![member_at(name.to_owned(), advertised)]),
     })
 }
 
@@ -768,7 +755,7 @@ pub(super) fn parse_members(
         }
     }
 
-    Ok(members.into_iter().map(|(name, urls)| InitialMember::new(name, &urls)).collect())
+    Ok(members.into_iter().map(|(name, urls)| member_at(name, &urls)).collect())
 }
 
 /// A single-member cluster. Other URLs than the default without a name are an error: they suggest
@@ -786,7 +773,7 @@ fn single_member(
                 .to_owned(),
         ));
     }
-    Ok(vec![InitialMember::new(name.to_owned(), advertised)])
+    Ok(vec![member_at(name.to_owned(), advertised)])
 }
 
 #[cfg(test)]
