@@ -14,10 +14,10 @@ pub type Ticket = u64;
 
 /// What one permit holds.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Holding {
+pub struct Allocation {
     pub amount: u64,
     pub is_from_reserve: bool,
-    /// The [`First::id`] of the waiting request that it has overtaken, or 0.
+    /// The [`QueueHead::id`] of the waiting request that it has overtaken, or 0.
     pub overtook: Ticket,
 }
 
@@ -28,23 +28,23 @@ pub struct Ledger {
     credit: u64,
     /// The tasks to wake once the lock is released.
     pub served: Vec<Waker>,
-    total: Held,
+    total: Balance,
     /// Indexed by account id.
-    accounts: Vec<Balance>,
+    accounts: Vec<AccountState>,
     /// The ids of closed accounts.
     vacant: Vec<usize>,
     /// The accounts that wait for room in the common part. The first one's request does not fit.
     turns: VecDeque<usize>,
     /// That request, if there is one.
-    first: Option<First>,
+    first: Option<QueueHead>,
     last_ticket: Ticket,
     waiting: u64,
     /// The requests that were served, until their tasks take the permits.
-    granted: BTreeMap<Ticket, Holding>,
+    granted: BTreeMap<Ticket, Allocation>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct First {
+struct QueueHead {
     /// Identifies this stay at the head of the line. A request leaves the line while its account
     /// holds its share, and may return. Permits that overtook it earlier are not in the new
     /// `overtaken_by`, so they must not be subtracted from it.
@@ -56,23 +56,23 @@ struct First {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Held {
+struct Balance {
     common: u64,
     reserve: u64,
 }
 
 #[derive(Debug, Default)]
-struct Balance {
-    held: Held,
+struct AccountState {
+    held: Balance,
     /// The waiting requests with their amounts, oldest first.
     queue: BTreeMap<Ticket, (u64, Waker)>,
     /// Whether the account is in [`Ledger::turns`]. It is not while it holds its share.
     has_turn: bool,
 }
 
-impl Held {
-    fn part(&mut self, holding: Holding) -> &mut u64 {
-        if holding.is_from_reserve { &mut self.reserve } else { &mut self.common }
+impl Balance {
+    fn part(&mut self, allocation: Allocation) -> &mut u64 {
+        if allocation.is_from_reserve { &mut self.reserve } else { &mut self.common }
     }
 }
 
@@ -82,7 +82,7 @@ impl Ledger {
             limits,
             credit: 0,
             served: Vec::new(),
-            total: Held::default(),
+            total: Balance::default(),
             accounts: Vec::new(),
             vacant: Vec::new(),
             turns: VecDeque::new(),
@@ -95,7 +95,7 @@ impl Ledger {
 
     pub fn open(&mut self) -> usize {
         self.vacant.pop().unwrap_or_else(|| {
-            self.accounts.push(Balance::default());
+            self.accounts.push(AccountState::default());
             self.accounts.len() - 1
         })
     }
@@ -128,7 +128,7 @@ impl Ledger {
     }
 
     pub fn held_by(&self, id: usize) -> u64 {
-        let Held { common, reserve } = self.accounts[id].held;
+        let Balance { common, reserve } = self.accounts[id].held;
         common + reserve
     }
 
@@ -147,11 +147,11 @@ impl Ledger {
         amount: u64,
         ticket: &mut Option<Ticket>,
         waker: &Waker,
-    ) -> Option<Holding> {
+    ) -> Option<Allocation> {
         if ticket.is_none() {
-            let mut holding = Holding::default();
-            if self.try_resize(id, &mut holding, amount.min(self.common())) {
-                return Some(holding);
+            let mut allocation = Allocation::default();
+            if self.try_resize(id, &mut allocation, amount.min(self.common())) {
+                return Some(allocation);
             }
 
             let new = self.new_ticket();
@@ -173,14 +173,14 @@ impl Ledger {
     pub fn cancel(&mut self, id: usize, ticket: Ticket) {
         if self.accounts[id].queue.remove(&ticket).is_some() {
             self.waiting -= 1;
-        } else if let Some(holding) = self.granted.remove(&ticket) {
-            self.subtract(id, holding);
+        } else if let Some(allocation) = self.granted.remove(&ticket) {
+            self.subtract(id, allocation);
         }
         self.serve(id);
     }
 
-    pub fn try_resize(&mut self, id: usize, holding: &mut Holding, amount: u64) -> bool {
-        let old = *holding;
+    pub fn try_resize(&mut self, id: usize, allocation: &mut Allocation, amount: u64) -> bool {
+        let old = *allocation;
         self.subtract(id, old);
 
         let is_from_reserve = match amount {
@@ -190,10 +190,10 @@ impl Ledger {
         };
         if let Some(is_from_reserve) = is_from_reserve {
             let overtook = if amount <= old.amount { old.overtook } else { self.first_id() };
-            *holding = Holding { amount, is_from_reserve, overtook };
+            *allocation = Allocation { amount, is_from_reserve, overtook };
         }
 
-        self.add(id, *holding);
+        self.add(id, *allocation);
         if self.waiting > 0 {
             self.serve(id);
         }
@@ -202,10 +202,10 @@ impl Ledger {
     }
 
     /// Resizes in the common part, whatever its limit. Returns whether it is within the limit.
-    pub fn force(&mut self, id: usize, holding: &mut Holding, amount: u64) -> bool {
-        self.subtract(id, *holding);
-        *holding = Holding { amount, is_from_reserve: false, overtook: self.first_id() };
-        self.add(id, *holding);
+    pub fn force(&mut self, id: usize, allocation: &mut Allocation, amount: u64) -> bool {
+        self.subtract(id, *allocation);
+        *allocation = Allocation { amount, is_from_reserve: false, overtook: self.first_id() };
+        self.add(id, *allocation);
         let has_room = self.total.common <= self.common();
 
         // The permit may have left the reserve.
@@ -270,8 +270,8 @@ impl Ledger {
 
     fn set_first(&mut self, ticket: Ticket, amount: u64) {
         self.first = Some(match self.first {
-            Some(first) if first.ticket == ticket => First { amount, ..first },
-            _ => First { id: self.new_ticket(), ticket, amount, overtaken_by: 0 },
+            Some(first) if first.ticket == ticket => QueueHead { amount, ..first },
+            _ => QueueHead { id: self.new_ticket(), ticket, amount, overtaken_by: 0 },
         });
     }
 
@@ -326,30 +326,32 @@ impl Ledger {
     fn grant_next(&mut self, id: usize, is_from_reserve: bool) {
         let Some((ticket, (amount, waker))) = self.accounts[id].queue.pop_first() else { return };
         let amount = amount.min(self.common());
-        let holding = Holding { amount, is_from_reserve, overtook: self.first_id() };
-        self.add(id, holding);
-        self.granted.insert(ticket, holding);
+        let allocation = Allocation { amount, is_from_reserve, overtook: self.first_id() };
+        self.add(id, allocation);
+        self.granted.insert(ticket, allocation);
         self.served.push(waker);
         self.waiting -= 1;
     }
 
-    fn add(&mut self, id: usize, holding: Holding) {
-        *self.accounts[id].held.part(holding) += holding.amount;
-        *self.total.part(holding) += holding.amount;
-        if let Some(first) = self.overtaken(holding) {
-            first.overtaken_by += holding.amount;
+    fn add(&mut self, id: usize, allocation: Allocation) {
+        *self.accounts[id].held.part(allocation) += allocation.amount;
+        *self.total.part(allocation) += allocation.amount;
+        if let Some(first) = self.overtaken(allocation) {
+            first.overtaken_by += allocation.amount;
         }
     }
 
-    fn subtract(&mut self, id: usize, holding: Holding) {
-        *self.accounts[id].held.part(holding) -= holding.amount;
-        *self.total.part(holding) -= holding.amount;
-        if let Some(first) = self.overtaken(holding) {
-            first.overtaken_by -= holding.amount;
+    fn subtract(&mut self, id: usize, allocation: Allocation) {
+        *self.accounts[id].held.part(allocation) -= allocation.amount;
+        *self.total.part(allocation) -= allocation.amount;
+        if let Some(first) = self.overtaken(allocation) {
+            first.overtaken_by -= allocation.amount;
         }
     }
 
-    fn overtaken(&mut self, holding: Holding) -> Option<&mut First> {
-        self.first.as_mut().filter(|first| first.id == holding.overtook && !holding.is_from_reserve)
+    fn overtaken(&mut self, allocation: Allocation) -> Option<&mut QueueHead> {
+        self.first
+            .as_mut()
+            .filter(|first| first.id == allocation.overtook && !allocation.is_from_reserve)
     }
 }

@@ -48,7 +48,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
 use group::Group;
-use ledger::{Holding, Ledger, Ticket};
+use ledger::{Allocation, Ledger, Ticket};
 
 /// The size of a [`Pool`], in the unit of its permits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -160,7 +160,7 @@ impl Account {
 
     /// A permit for nothing, which can be resized.
     pub fn empty_permit(&self) -> Permit {
-        Permit { account: Some(self.clone()), holding: Holding::default() }
+        Permit { account: Some(self.clone()), allocation: Allocation::default() }
     }
 
     /// The size of the largest permit: the common part, with what the pool could borrow now.
@@ -209,7 +209,7 @@ impl Future for Acquire {
         let Acquire { account, amount, ticket } = &mut *self;
         let open = account.as_ref().expect("a completed future is not polled");
         match open.with(|ledger, id| ledger.poll(id, *amount, ticket, context.waker())) {
-            Some(holding) => Poll::Ready(Permit { account: account.take(), holding }),
+            Some(allocation) => Poll::Ready(Permit { account: account.take(), allocation }),
             None => Poll::Pending,
         }
     }
@@ -229,13 +229,13 @@ impl Drop for Acquire {
 #[must_use = "the permit is returned when it is dropped"]
 pub struct Permit {
     account: Option<Account>,
-    holding: Holding,
+    allocation: Allocation,
 }
 
 impl Permit {
     /// The size of this permit.
     pub fn amount(&self) -> u64 {
-        self.holding.amount
+        self.allocation.amount
     }
 
     /// Changes the size if that needs no waiting. Shrinking always succeeds.
@@ -244,13 +244,13 @@ impl Permit {
     /// permits exceed what is still free (dynamic thresholds: Choudhury and Hahne, 1998). So
     /// clients that never release their permits leave room for a newcomer.
     pub fn try_resize(&mut self, amount: u64) -> bool {
-        let Permit { account, holding } = self;
+        let Permit { account, allocation } = self;
         match account {
-            Some(account) if amount != holding.amount => {
-                account.with(|ledger, id| ledger.try_resize(id, holding, amount))
+            Some(account) if amount != allocation.amount => {
+                account.with(|ledger, id| ledger.try_resize(id, allocation, amount))
             }
             _ => {
-                holding.amount = amount;
+                allocation.amount = amount;
                 true
             }
         }
@@ -262,15 +262,18 @@ impl Permit {
         if self.try_resize(amount) {
             return true;
         }
-        let Permit { account, holding } = self;
-        account.as_ref().is_none_or(|it| it.with(|ledger, id| ledger.force(id, holding, amount)))
+        let Permit { account, allocation } = self;
+        account.as_ref().is_none_or(|it| it.with(|ledger, id| ledger.force(id, allocation, amount)))
     }
 
     /// Moves up to `amount` into a new permit.
     pub fn split(&mut self, amount: u64) -> Permit {
-        let amount = amount.min(self.holding.amount);
-        self.holding.amount -= amount;
-        Permit { account: self.account.clone(), holding: Holding { amount, ..self.holding } }
+        let amount = amount.min(self.allocation.amount);
+        self.allocation.amount -= amount;
+        Permit {
+            account: self.account.clone(),
+            allocation: Allocation { amount, ..self.allocation },
+        }
     }
 }
 

@@ -32,11 +32,11 @@ const REQUESTED_WITH: &str = "x-requested-with";
 
 /// Marks a request that came over TLS.
 #[derive(Clone, Copy)]
-pub struct OverTls;
+pub struct TlsMarker;
 
 /// The allowed hosts and origins.
 #[derive(Debug)]
-pub struct Access {
+pub struct AccessPolicy {
     /// Host names without ports. Empty allows all.
     pub hosts: Vec<String>,
     /// Origins such as `http://example.com:8080`. Empty allows all.
@@ -45,7 +45,7 @@ pub struct Access {
 
 /// Rejects requests for hosts or from origins that are not allowed, and adds CORS headers.
 pub async fn check(
-    State(access): State<Arc<Access>>,
+    State(access): State<Arc<AccessPolicy>>,
     request: Request<Body>,
     next: Next,
 ) -> Response<Body> {
@@ -54,7 +54,7 @@ pub async fn check(
     }
 
     let host = host(&request);
-    let checks_host = !access.hosts.is_empty() && request.extensions().get::<OverTls>().is_none();
+    let checks_host = !access.hosts.is_empty() && request.extensions().get::<TlsMarker>().is_none();
     if checks_host && !access.hosts.iter().any(|allowed| allowed == host) {
         let host = excerpt(host);
         let text = format!(
@@ -82,7 +82,7 @@ pub async fn check(
     response
 }
 
-impl Access {
+impl AccessPolicy {
     /// The `Access-Control-Allow-Origin` value, if the request's origin is allowed.
     fn allowed_origin(&self, headers: &HeaderMap) -> Option<HeaderValue> {
         if self.origins.is_empty() {
@@ -168,7 +168,7 @@ mod tests {
 
     #[test]
     fn only_listed_origins_are_allowed() {
-        let access = |origins: &[&str]| Access {
+        let access = |origins: &[&str]| AccessPolicy {
             hosts: vec![],
             origins: origins.iter().map(|&origin| origin.to_owned()).collect(),
         };

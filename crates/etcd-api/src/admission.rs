@@ -28,13 +28,13 @@ use tower_service::Service;
 
 use crate::auth::{AnonymousCall, Authenticator, MAX_ANONYMOUS_BYTES};
 use crate::call::{Call, convert};
-use crate::messages::{Incoming, Requests, take_stream};
+use crate::messages::{BodyReader, RequestReader, take_stream};
 use crate::metrics::{ClientBytes, Metrics};
 use crate::readiness::ReadinessGate;
 use crate::{go_grpc, offload, status};
 
 /// What the admission checks of all services share.
-pub struct Checks {
+pub struct AdmissionChecks {
     pub gate: ReadinessGate,
     pub authenticator: Arc<Authenticator>,
     pub metrics: Arc<Metrics>,
@@ -48,7 +48,7 @@ pub struct Checks {
 #[derive(Clone)]
 pub struct Admission<S> {
     pub inner: S,
-    pub checks: Arc<Checks>,
+    pub checks: Arc<AdmissionChecks>,
 }
 
 impl<S> Service<Request<HttpBody>> for Admission<S>
@@ -87,7 +87,7 @@ where
     }
 }
 
-impl Checks {
+impl AdmissionChecks {
     async fn serve<S>(
         &self,
         mut service: S,
@@ -114,8 +114,8 @@ impl Checks {
         };
 
         let is_gzip = go_grpc::take_gzip_encoding(request.headers_mut());
-        let requests = |body| Requests {
-            incoming: Incoming::new(body, Arc::clone(&call), self.sending_timeout),
+        let requests = |body| RequestReader {
+            incoming: BodyReader::new(body, Arc::clone(&call), self.sending_timeout),
             buffer: Bytes::new(),
             message_bytes: self.message_bytes,
             anonymous_bytes: anonymous.is_some().then_some(MAX_ANONYMOUS_BYTES),

@@ -12,7 +12,7 @@
 //! bytes that it sends ([`Chunk`]). So a permit lives exactly as long as those bytes.
 //!
 //! A client could hold these permits forever by not sending or not reading. So a call that makes no
-//! progress while others wait is ended; see [`Stall`].
+//! progress while others wait is ended; see [`StallDetector`].
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -29,8 +29,8 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::{Sleep, sleep};
 use tonic::Status;
 
-use crate::clients::{ClientConnection, Count, lock};
-use crate::slow::Summary;
+use crate::clients::{AtomicCount, ClientConnection, lock};
+use crate::slow::RequestSummary;
 use crate::status;
 
 /// The memory of a call apart from its headers, in bytes: its task, and a small request or
@@ -63,9 +63,9 @@ pub struct Call {
     /// How many bytes of the request the connection may buffer before they are read.
     pub max_buffered: AtomicUsize,
     /// The bytes of the response that have been written to the socket.
-    pub sent: Count,
+    pub sent: AtomicCount,
     /// The bytes of the [`Chunk`]s that exist.
-    pub unsent: Count,
+    pub unsent: AtomicCount,
     /// Woken when a chunk is dropped.
     pub chunk_sent: AtomicWaker,
     is_long_lived: AtomicBool,
@@ -73,11 +73,11 @@ pub struct Call {
     has_parts: AtomicBool,
     is_expensive: AtomicBool,
     start: Instant,
-    state: Mutex<State>,
+    state: Mutex<CallState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct CallState {
     overhead: Permit,
     request: Permit,
     /// The permits for the next chunk.
@@ -86,7 +86,7 @@ struct State {
     open_request: Option<Uri>,
     /// The same once the response is ready, and how long that took.
     served: Option<(Uri, Duration)>,
-    summary: Summary,
+    summary: RequestSummary,
 }
 
 impl Call {
@@ -108,15 +108,15 @@ impl Call {
         Some(Arc::new(Call {
             connection: Arc::clone(connection),
             max_buffered: usize::MAX.into(),
-            sent: Count::default(),
-            unsent: Count::default(),
+            sent: AtomicCount::default(),
+            unsent: AtomicCount::default(),
             chunk_sent: AtomicWaker::new(),
             is_long_lived: AtomicBool::new(false),
             is_json: AtomicBool::new(false),
             has_parts: AtomicBool::new(false),
             is_expensive: AtomicBool::new(false),
             start: Instant::now(),
-            state: Mutex::new(State { overhead, ..State::default() }),
+            state: Mutex::new(CallState { overhead, ..CallState::default() }),
         }))
     }
 
@@ -175,7 +175,7 @@ impl Call {
     }
 
     /// Adds to what is logged if the call turns out to be slow.
-    pub fn describe(&self, change: impl FnOnce(&mut Summary)) {
+    pub fn describe(&self, change: impl FnOnce(&mut RequestSummary)) {
         change(&mut self.state().summary);
     }
 
@@ -326,7 +326,7 @@ impl Call {
         Some(Chunk { data, bytes, call: Arc::clone(self), _permits: permits })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, CallState> {
         lock(&self.state)
     }
 }
@@ -393,10 +393,10 @@ const SHARED_PERIODS: u32 = 10;
 /// Detects a transfer that makes no progress while others wait for its memory. While nobody waits,
 /// a client may be as slow as it likes.
 #[derive(Debug, Default)]
-pub struct Stall(Option<Period>);
+pub struct StallDetector(Option<StallPeriod>);
 
 #[derive(Debug)]
-struct Period {
+struct StallPeriod {
     timer: Pin<Box<Sleep>>,
     /// The bytes moved by the transfer and by its connection when the period began.
     moved: [u64; 2],
@@ -404,7 +404,7 @@ struct Period {
     stalled: u32,
 }
 
-impl Stall {
+impl StallDetector {
     /// Call this while the transfer is blocked, with the bytes that it and its whole connection
     /// have moved so far. Returns whether to end it; otherwise the task is woken for the next
     /// check.
@@ -414,7 +414,7 @@ impl Stall {
         moved: [u64; 2],
         others_wait: impl Fn() -> bool,
     ) -> bool {
-        let new = || Period { timer: Box::pin(sleep(STALL_PERIOD)), moved, stalled: 0 };
+        let new = || StallPeriod { timer: Box::pin(sleep(STALL_PERIOD)), moved, stalled: 0 };
         let period = self.0.get_or_insert_with(new);
 
         while period.timer.as_mut().poll(context).is_ready() {
@@ -424,7 +424,7 @@ impl Stall {
             if stalled > u32::from(connection_moves) * SHARED_PERIODS && others_wait() {
                 return true;
             }
-            *period = Period { stalled, ..new() };
+            *period = StallPeriod { stalled, ..new() };
         }
         false
     }
@@ -439,7 +439,7 @@ mod tests {
 
     /// After how many periods a transfer is ended, if it and its connection move this much in each.
     async fn ended_after(rates: [u64; 2], others_wait: bool) -> Option<u64> {
-        let mut stall = Stall::default();
+        let mut stall = StallDetector::default();
         for period in 0..100 {
             let moved = rates.map(|rate| rate * period);
             if poll_fn(|context| Poll::Ready(stall.poll(context, moved, || others_wait))).await {

@@ -10,37 +10,37 @@ use std::time::Instant;
 use balsa_kv_service::server::Accounts;
 use tokio_util::sync::CancellationToken;
 
-use crate::slow::{SlowLog, Thresholds};
+use crate::slow::{SlowLog, SlowThresholds};
 
 /// How many clients are listed for each kind of load.
 const BUSIEST: usize = 5;
 
 /// All clients of a node.
 #[derive(Debug)]
-pub struct Clients {
+pub struct ClientRegistry {
     /// The calls in flight, except for streams and for waiting for a lock.
-    pub open_requests: Count,
+    pub open_requests: AtomicCount,
     /// The calls that were rejected for lack of memory.
-    pub rejected: Count,
+    pub rejected: AtomicCount,
     /// The streams and connections that were reset because they made no progress.
-    pub stalled: Count,
+    pub stalled: AtomicCount,
     /// The connections that were closed to make room for others.
-    pub evicted: Count,
+    pub evicted: AtomicCount,
     /// The connections that have a large receive window.
-    pub large_windows: Count,
+    pub large_windows: AtomicCount,
     /// The bytes of responses that are not written to their sockets yet.
-    pub unsent_bytes: Count,
+    pub unsent_bytes: AtomicCount,
     /// The requests that took too long to read or apply, whether they were logged or not.
-    pub slow_applies: Count,
+    pub slow_applies: AtomicCount,
     pub slow_log: SlowLog,
-    table: Mutex<Table>,
+    table: Mutex<LoadTable>,
 }
 
 /// A statistic that any thread may change.
 #[derive(Debug, Default)]
-pub struct Count(AtomicU64);
+pub struct AtomicCount(AtomicU64);
 
-impl Count {
+impl AtomicCount {
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
@@ -60,24 +60,24 @@ pub struct ClientConnection {
     /// `None` for a Unix socket.
     pub address: Option<SocketAddr>,
     pub accounts: Arc<Accounts>,
-    pub clients: Arc<Clients>,
-    pub thresholds: Thresholds,
+    pub clients: Arc<ClientRegistry>,
+    pub thresholds: SlowThresholds,
     /// The user of its latest call.
     pub user: Mutex<String>,
     /// Whether any of its calls had a user.
     pub has_had_user: AtomicBool,
     /// Whether it speaks HTTP/1, or has become a WebSocket.
     pub is_http1: AtomicBool,
-    pub open_calls: Count,
+    pub open_calls: AtomicCount,
     /// When its latest call began, or else when it was accepted.
     pub last_used: Mutex<tokio::time::Instant>,
     /// Cancelled when it must close, to make room for others.
     pub evicted: CancellationToken,
-    pub requests: Count,
+    pub requests: AtomicCount,
     /// In bytes, without TLS.
-    pub received: Count,
-    pub sent: Count,
-    pub watches: Count,
+    pub received: AtomicCount,
+    pub sent: AtomicCount,
+    pub watches: AtomicCount,
     /// Unique among the connections of a node.
     pub number: u64,
 }
@@ -86,7 +86,7 @@ pub struct ClientConnection {
 type Totals = [u64; 3];
 
 #[derive(Debug)]
-struct Table {
+struct LoadTable {
     last_number: u64,
     /// When the last two samples were taken. Rates are measured from the earlier one.
     sampled_at: [Instant; 2],
@@ -109,34 +109,34 @@ pub struct ClientLoad {
     pub memory_bytes: u64,
 }
 
-impl Default for Clients {
-    fn default() -> Clients {
+impl Default for ClientRegistry {
+    fn default() -> ClientRegistry {
         let open = BTreeMap::new();
         let closed = BTreeMap::new();
         let sampled_at = [Instant::now(); 2];
-        let table = Mutex::new(Table { last_number: 0, sampled_at, open, closed });
+        let table = Mutex::new(LoadTable { last_number: 0, sampled_at, open, closed });
 
-        Clients {
-            open_requests: Count::default(),
-            rejected: Count::default(),
-            stalled: Count::default(),
-            evicted: Count::default(),
-            large_windows: Count::default(),
-            unsent_bytes: Count::default(),
-            slow_applies: Count::default(),
+        ClientRegistry {
+            open_requests: AtomicCount::default(),
+            rejected: AtomicCount::default(),
+            stalled: AtomicCount::default(),
+            evicted: AtomicCount::default(),
+            large_windows: AtomicCount::default(),
+            unsent_bytes: AtomicCount::default(),
+            slow_applies: AtomicCount::default(),
             slow_log: SlowLog::default(),
             table,
         }
     }
 }
 
-impl Clients {
+impl ClientRegistry {
     /// Adds a connection.
     pub fn open(
-        self: &Arc<Clients>,
+        self: &Arc<ClientRegistry>,
         address: Option<SocketAddr>,
         accounts: Accounts,
-        thresholds: Thresholds,
+        thresholds: SlowThresholds,
     ) -> Arc<ClientConnection> {
         let mut table = lock(&self.table);
         table.last_number += 1;
@@ -152,13 +152,13 @@ impl Clients {
             user: Mutex::default(),
             has_had_user: AtomicBool::new(false),
             is_http1: AtomicBool::new(false),
-            open_calls: Count::default(),
+            open_calls: AtomicCount::default(),
             last_used: Mutex::new(tokio::time::Instant::now()),
             evicted: CancellationToken::new(),
-            requests: Count::default(),
-            received: Count::default(),
-            sent: Count::default(),
-            watches: Count::default(),
+            requests: AtomicCount::default(),
+            received: AtomicCount::default(),
+            sent: AtomicCount::default(),
+            watches: AtomicCount::default(),
             number,
         });
 
@@ -279,11 +279,11 @@ mod tests {
 
     #[test]
     fn the_busiest_clients_of_each_kind_are_listed_even_if_they_have_left() {
-        let clients = Arc::<Clients>::default();
+        let clients = Arc::<ClientRegistry>::default();
         let pools = Pools::new(MemoryLimit::from_bytes(0));
         let open = |port| {
             let address = SocketAddr::from(([10, 0, 0, 1], port));
-            clients.open(Some(address), pools.accounts(), Thresholds::default())
+            clients.open(Some(address), pools.accounts(), SlowThresholds::default())
         };
         let connections: Vec<_> = (1..=20).map(open).collect();
         connections.iter().zip(1..).for_each(|(it, number)| it.requests.add(1000 * number));

@@ -123,8 +123,8 @@ impl DiscoveryService {
             for endpoint in &self.endpoints {
                 match self.join_at(endpoint, &options, name, peer_urls, &mut has_sent_own).await {
                     Ok(others) => return Ok(others),
-                    Err(Failure::Permanent(error)) => return Err(error),
-                    Err(Failure::Transient(error)) => {
+                    Err(AttemptError::Permanent(error)) => return Err(error),
+                    Err(AttemptError::Transient(error)) => {
                         let endpoint = endpoint.url();
                         tracing::warn!(endpoint, error, "retry connecting to discovery service");
                     }
@@ -141,7 +141,7 @@ impl DiscoveryService {
         name: &str,
         peer_urls: &[String],
         has_sent_own: &mut bool,
-    ) -> Result<Vec<Vec<String>>, Failure> {
+    ) -> Result<Vec<Vec<String>>, AttemptError> {
         let channel = connect_as_client(endpoint, options).await.map_err(transient)?;
         let mut session = Session { channel, token: None, limit: self.request_timeout };
 
@@ -189,27 +189,27 @@ impl DiscoveryService {
 }
 
 /// Why an attempt failed.
-enum Failure {
+enum AttemptError {
     /// A retry would have the same result.
     Permanent(DiscoveryError),
     /// A retry may succeed.
     Transient(String),
 }
 
-impl From<DiscoveryError> for Failure {
-    fn from(error: DiscoveryError) -> Failure {
-        Failure::Permanent(error)
+impl From<DiscoveryError> for AttemptError {
+    fn from(error: DiscoveryError) -> AttemptError {
+        AttemptError::Permanent(error)
     }
 }
 
-impl From<Status> for Failure {
-    fn from(status: Status) -> Failure {
-        Failure::Transient(format!("{:?}: {}", status.code(), status.message()))
+impl From<Status> for AttemptError {
+    fn from(status: Status) -> AttemptError {
+        AttemptError::Transient(format!("{:?}: {}", status.code(), status.message()))
     }
 }
 
-fn transient(error: impl ToString) -> Failure {
-    Failure::Transient(error.to_string())
+fn transient(error: impl ToString) -> AttemptError {
+    AttemptError::Transient(error.to_string())
 }
 
 /// A connection to the service.
@@ -222,7 +222,7 @@ struct Session {
 }
 
 impl Session {
-    async fn log_in(&mut self, name: &str, password: &str) -> Result<(), Failure> {
+    async fn log_in(&mut self, name: &str, password: &str) -> Result<(), AttemptError> {
         let request = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
         match self.call(AuthClient::new(self.channel.clone()).authenticate(request)).await {
             Ok(response) => self.token = Some(response.token.parse().map_err(transient)?),

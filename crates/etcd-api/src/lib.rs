@@ -131,7 +131,7 @@ pub use discovery::{DiscoveryError, DiscoveryService};
 pub use metrics::{Metrics, MetricsLevel};
 pub use options::{Listeners, Options};
 pub use otlp::{Collector, CollectorAddress, Traces, TracesError};
-pub use slow::Thresholds;
+pub use slow::SlowThresholds;
 pub use startup_probes::StartupProbes;
 pub use version::{API_VERSION, BALSA_VERSION};
 

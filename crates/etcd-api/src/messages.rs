@@ -26,7 +26,7 @@ use tokio::time::{Sleep, sleep};
 use tonic::codegen::BoxStream;
 use tonic::{Response, Status};
 
-use crate::call::{BLOCKING_BYTES, Call, Stall, convert};
+use crate::call::{BLOCKING_BYTES, Call, StallDetector, convert};
 use crate::clients::lock;
 use crate::metrics::ClientBytes;
 use crate::{offload, status};
@@ -64,22 +64,22 @@ const MESSAGE_COST_BYTES: usize = 32;
 const BATCH_BYTES: usize = 32 << 10;
 
 /// The bytes of a request. Reading fails if a message arrives too slowly.
-pub struct Incoming {
+pub struct BodyReader {
     pub call: Arc<Call>,
     body: Fuse<BodyDataStream>,
     timeout: Duration,
     received: u64,
     /// The time limits of the current message, from when it was first waited for.
-    limits: Option<(Pin<Box<Sleep>>, Stall)>,
+    limits: Option<(Pin<Box<Sleep>>, StallDetector)>,
     has_restarted: bool,
     /// The messages of this turn; see [`TURN_BYTES`].
     turn_bytes: usize,
 }
 
-impl Incoming {
+impl BodyReader {
     /// `timeout` is how long the client may take to send a message.
-    pub fn new(body: Body, call: Arc<Call>, timeout: Duration) -> Incoming {
-        Incoming {
+    pub fn new(body: Body, call: Arc<Call>, timeout: Duration) -> BodyReader {
+        BodyReader {
             call,
             body: body.into_data_stream().fuse(),
             timeout,
@@ -111,7 +111,7 @@ impl Incoming {
     /// The next bytes. A long-lived call may be idle unless a message `has_begun`.
     pub async fn next(&mut self, has_begun: bool) -> Result<Option<Bytes>, Status> {
         poll_fn(|context| {
-            let Incoming { call, body, timeout, received, limits, .. } = self;
+            let BodyReader { call, body, timeout, received, limits, .. } = self;
             if let Poll::Ready(data) = body.poll_next_unpin(context) {
                 let data =
                     data.transpose().map_err(|error| Status::from_error(error.into_inner()))?;
@@ -120,7 +120,7 @@ impl Incoming {
             }
 
             if has_begun || !call.is_long_lived() {
-                let new = || (Box::pin(sleep(*timeout)), Stall::default());
+                let new = || (Box::pin(sleep(*timeout)), StallDetector::default());
                 let (deadline, stall) = limits.get_or_insert_with(new);
                 let moved = [*received, call.connection.received.get()];
                 let is_stalled = stall.poll(context, moved, || call.blocks_a_request());
@@ -136,8 +136,8 @@ impl Incoming {
 }
 
 /// Passes the gRPC messages of a request on one at a time, each once there is memory for it.
-pub struct Requests {
-    pub incoming: Incoming,
+pub struct RequestReader {
+    pub incoming: BodyReader,
     /// What has been received and not passed on.
     pub buffer: Bytes,
     /// The service rejects a longer message by its prefix.
@@ -150,7 +150,7 @@ pub struct Requests {
     pub traffic: Arc<ClientBytes>,
 }
 
-impl Requests {
+impl RequestReader {
     /// The body for the service.
     pub fn into_body(self) -> Body {
         Body::from_stream(stream::try_unfold(self, async |mut requests| {
@@ -376,7 +376,7 @@ fn fields(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
 pub fn stream_response<M: Message + 'static>(
     messages: impl Stream<Item = Result<M, Status>> + Send + 'static,
 ) -> Response<BoxStream<M>> {
-    let body = Responses { messages: Some(messages.boxed()), status: None };
+    let body = MessageStreamBody { messages: Some(messages.boxed()), status: None };
     with_body(stream::empty().boxed(), tonic::body::Body::new(body))
 }
 
@@ -385,7 +385,7 @@ pub fn stream_response<M: Message + 'static>(
 pub fn response_in_parts<M: Default>(
     parts: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
 ) -> Response<M> {
-    let body = Parts(Some(parts.boxed()));
+    let body = PartsBody(Some(parts.boxed()));
     with_body(M::default(), tonic::body::Body::new(body))
 }
 
@@ -405,14 +405,14 @@ pub fn take_stream(response: &mut http::Response<tonic::body::Body>) {
 #[derive(Clone)]
 struct StreamBody(Arc<Mutex<tonic::body::Body>>);
 
-struct Responses<M> {
+struct MessageStreamBody<M> {
     /// `None` once the stream has ended.
     messages: Option<BoxStream<M>>,
     /// How it has ended, until that is sent.
     status: Option<Status>,
 }
 
-impl<M: Message> http_body::Body for Responses<M> {
+impl<M: Message> http_body::Body for MessageStreamBody<M> {
     type Data = Bytes;
     type Error = Status;
 
@@ -448,9 +448,9 @@ impl<M: Message> http_body::Body for Responses<M> {
 }
 
 /// The body of a [`response_in_parts`]; `None` once it has ended.
-struct Parts(Option<BoxStream<Bytes>>);
+struct PartsBody(Option<BoxStream<Bytes>>);
 
-impl http_body::Body for Parts {
+impl http_body::Body for PartsBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -499,7 +499,7 @@ mod tests {
 
     use super::*;
     use crate::metrics::Metrics;
-    use crate::slow::Thresholds;
+    use crate::slow::SlowThresholds;
 
     const MESSAGE_BYTES: usize = 1 << 20;
 
@@ -508,7 +508,7 @@ mod tests {
     }
 
     /// A call on a new connection that sends these messages, compressed.
-    fn compressed(pools: &Pools, messages: &[&[u8]]) -> Requests {
+    fn compressed(pools: &Pools, messages: &[&[u8]]) -> RequestReader {
         let mut body = Vec::new();
         for message in messages {
             let mut gzip = Vec::new();
@@ -519,10 +519,10 @@ mod tests {
         }
 
         let metrics = Metrics::default();
-        let connection = metrics.clients().open(None, pools.accounts(), Thresholds::default());
+        let connection = metrics.clients().open(None, pools.accounts(), SlowThresholds::default());
         let call = Call::begin(&connection, &HeaderMap::new()).expect("there is room for a call");
-        Requests {
-            incoming: Incoming::new(body.into(), call, Duration::from_secs(60)),
+        RequestReader {
+            incoming: BodyReader::new(body.into(), call, Duration::from_secs(60)),
             buffer: Bytes::new(),
             message_bytes: MESSAGE_BYTES,
             anonymous_bytes: None,

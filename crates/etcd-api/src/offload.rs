@@ -123,12 +123,12 @@ mod tests {
 
     use super::*;
     use crate::metrics::Metrics;
-    use crate::slow::Thresholds;
+    use crate::slow::SlowThresholds;
 
     fn new_call() -> (Pools, Arc<Call>) {
         let pools = Pools::new(MemoryLimit::from_bytes(MemoryLimit::MIN_BYTES));
         let metrics = Metrics::default();
-        let connection = metrics.clients().open(None, pools.accounts(), Thresholds::default());
+        let connection = metrics.clients().open(None, pools.accounts(), SlowThresholds::default());
         (pools, Call::begin(&connection, &HeaderMap::new()).expect("there is room for a call"))
     }
 

@@ -7,7 +7,7 @@ use balsa_raft_net::listener::Listener;
 
 use crate::auth::Jwt;
 use crate::otlp::Collector;
-use crate::slow::Thresholds;
+use crate::slow::SlowThresholds;
 
 /// The file descriptors reserved for the node, whatever the size of its state: 512 for the state,
 /// 512 for a state that replaces it, and the rest for the log, snapshots and peers. If the
@@ -35,7 +35,7 @@ pub struct Options {
     /// How long a client may take to send a message.
     pub sending_timeout: Duration,
     /// When a request is logged as slow.
-    pub slow_requests: Thresholds,
+    pub slow_requests: SlowThresholds,
     /// The maximum number of client connections, not counting the metrics listeners. `None` allows
     /// as many as the process's file descriptor limit does, minus a reserve for the node. At this
     /// limit, or when the memory budget is used up, a new connection evicts an idle one or waits.
@@ -115,7 +115,7 @@ impl Default for Options {
             request_bytes: 1536 * 1024,
             txn_ops: 128,
             sending_timeout: Duration::from_secs(60),
-            slow_requests: Thresholds::default(),
+            slow_requests: SlowThresholds::default(),
             connections: None,
             concurrent_streams: u32::MAX,
             keepalive_interval: Duration::from_secs(2 * 60 * 60),

@@ -33,7 +33,7 @@ const PROMETHEUS: HeaderValue =
 
 /// The state shared by the handlers.
 #[derive(Clone)]
-pub struct Pages {
+pub struct PageState {
     client: Backend,
     metrics: Arc<Metrics>,
     /// The metrics page as it was last rendered, and when that began. Locked while it is rendered.
@@ -42,10 +42,10 @@ pub struct Pages {
     rendered_bytes: Arc<AtomicU64>,
 }
 
-impl Pages {
-    pub fn new(client: Backend, metrics: Arc<Metrics>) -> Pages {
+impl PageState {
+    pub fn new(client: Backend, metrics: Arc<Metrics>) -> PageState {
         let rendered = Arc::new(Mutex::new((Instant::now(), Bytes::new())));
-        Pages { client, metrics, rendered, rendered_bytes: Arc::new((256 << 10).into()) }
+        PageState { client, metrics, rendered, rendered_bytes: Arc::new((256 << 10).into()) }
     }
 
     /// Renders the metrics on another thread. All requests that arrive meanwhile share the next
@@ -97,7 +97,7 @@ pub enum Parameter {
 }
 
 /// All endpoints.
-pub fn router(pages: Pages) -> Router {
+pub fn router(pages: PageState) -> Router {
     Router::new()
         .route("/version", any(version))
         .merge(status_pages(pages.clone()))
@@ -105,7 +105,7 @@ pub fn router(pages: Pages) -> Router {
 }
 
 /// The monitoring endpoints: metrics and health checks.
-pub fn metrics_router(pages: Pages) -> Router {
+pub fn metrics_router(pages: PageState) -> Router {
     Router::new().merge(status_pages(pages.clone())).with_state(pages)
 }
 
@@ -166,7 +166,7 @@ fn member_json(member: MemberStatus) -> String {
     format!("{{{}}}", fields.join(","))
 }
 
-fn status_pages(pages: Pages) -> Router<Pages> {
+fn status_pages(pages: PageState) -> Router<PageState> {
     let router = Router::new().route("/metrics", any(metrics)).route("/health", any(health));
     add_probes(router).with_state(pages)
 }
@@ -179,7 +179,7 @@ async fn version(method: Method) -> Response<Body> {
 }
 
 async fn metrics(
-    State(pages): State<Pages>,
+    State(pages): State<PageState>,
     Extension(call): Extension<Arc<Call>>,
     method: Method,
 ) -> Response<Body> {
@@ -226,7 +226,7 @@ fn values(parameters: &[(Parameter, String)], name: Parameter) -> BTreeSet<Strin
 /// `/health`: whether the node can serve requests. `serializable=true` checks only this node, not
 /// the cluster; `exclude=ALARM` ignores an alarm.
 pub async fn health(
-    State(pages): State<Pages>,
+    State(pages): State<PageState>,
     method: Method,
     parameters: Parameters,
 ) -> Response<Body> {
@@ -259,7 +259,7 @@ pub async fn health(
 
 /// Returns an error if the node is not healthy.
 async fn check_health(
-    pages: &Pages,
+    pages: &PageState,
     is_serializable: bool,
     excluded: &BTreeSet<String>,
 ) -> Result<(), String> {
@@ -285,7 +285,7 @@ async fn check_health(
 }
 
 /// Looks up one key. Unlike a scan, that needs no thread, so it does not queue behind other reads.
-pub async fn read_one_key(pages: &Pages, consistency: Consistency) -> Result<(), Error> {
+pub async fn read_one_key(pages: &PageState, consistency: Consistency) -> Result<(), Error> {
     let request = RangeRequest { keys_only: true, ..RangeRequest::new(KeyRange::single("health")) };
     pages.client.range(request, consistency).await.map(|_| ())
 }
@@ -293,7 +293,7 @@ pub async fn read_one_key(pages: &Pages, consistency: Consistency) -> Result<(),
 /// One check of `/livez` (whether to restart the node) or `/readyz` (whether to send clients to
 /// it). Each check also has its own subpath.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Check {
+enum HealthCheck {
     /// The alarm CORRUPT is not raised.
     DataCorruption,
     /// The node can read its local state.
@@ -305,16 +305,21 @@ enum Check {
 }
 
 /// The name of a probe, and its checks.
-type Probe<'a> = (&'static str, &'a [Check]);
+type Probe<'a> = (&'static str, &'a [HealthCheck]);
 
-const LIVE: Probe<'_> = ("livez", &[Check::SerializableRead]);
+const LIVE: Probe<'_> = ("livez", &[HealthCheck::SerializableRead]);
 const READY: Probe<'_> = (
     "readyz",
-    &[Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner],
+    &[
+        HealthCheck::DataCorruption,
+        HealthCheck::SerializableRead,
+        HealthCheck::LinearizableRead,
+        HealthCheck::NonLearner,
+    ],
 );
 
 /// Adds the Kubernetes probes `/livez` and `/readyz`.
-pub fn add_probes(router: Router<Pages>) -> Router<Pages> {
+pub fn add_probes(router: Router<PageState>) -> Router<PageState> {
     router
         .route("/livez", any(livez))
         .route("/livez/{check}", any(livez_check))
@@ -323,7 +328,7 @@ pub fn add_probes(router: Router<Pages>) -> Router<Pages> {
 }
 
 async fn livez(
-    State(pages): State<Pages>,
+    State(pages): State<PageState>,
     method: Method,
     parameters: Parameters,
 ) -> Response<Body> {
@@ -331,7 +336,7 @@ async fn livez(
 }
 
 async fn readyz(
-    State(pages): State<Pages>,
+    State(pages): State<PageState>,
     method: Method,
     parameters: Parameters,
 ) -> Response<Body> {
@@ -339,7 +344,7 @@ async fn readyz(
 }
 
 async fn livez_check(
-    State(pages): State<Pages>,
+    State(pages): State<PageState>,
     method: Method,
     Path(name): Path<String>,
     parameters: Parameters,
@@ -348,7 +353,7 @@ async fn livez_check(
 }
 
 async fn readyz_check(
-    State(pages): State<Pages>,
+    State(pages): State<PageState>,
     method: Method,
     Path(name): Path<String>,
     parameters: Parameters,
@@ -357,7 +362,7 @@ async fn readyz_check(
 }
 
 async fn handle_check(
-    pages: &Pages,
+    pages: &PageState,
     method: &Method,
     (probe, checks): Probe<'_>,
     name: &str,
@@ -373,7 +378,7 @@ async fn handle_check(
 }
 
 async fn handle_probe(
-    pages: &Pages,
+    pages: &PageState,
     method: &Method,
     probe: Probe<'_>,
     parameters: &Parameters,
@@ -383,7 +388,7 @@ async fn handle_probe(
 
 /// Runs the checks that are not excluded, and returns their results.
 async fn run_checks(
-    pages: &Pages,
+    pages: &PageState,
     method: &Method,
     (probe, checks): Probe<'_>,
     excluded: &BTreeSet<String>,
@@ -400,7 +405,7 @@ async fn run_checks(
         let name = check.name();
         let result = match pages.check_ready() {
             // No client must be sent here, but an alert on corruption must not fire either.
-            Err(reason) if probe == READY.0 && *check != Check::DataCorruption => Err(reason),
+            Err(reason) if probe == READY.0 && *check != HealthCheck::DataCorruption => Err(reason),
             _ => check.run(pages).await,
         };
 
@@ -427,19 +432,19 @@ async fn run_checks(
     response
 }
 
-impl Check {
+impl HealthCheck {
     fn name(self) -> &'static str {
         match self {
-            Check::DataCorruption => "data_corruption",
-            Check::SerializableRead => "serializable_read",
-            Check::LinearizableRead => "linearizable_read",
-            Check::NonLearner => "non_learner",
+            HealthCheck::DataCorruption => "data_corruption",
+            HealthCheck::SerializableRead => "serializable_read",
+            HealthCheck::LinearizableRead => "linearizable_read",
+            HealthCheck::NonLearner => "non_learner",
         }
     }
 
-    async fn run(self, pages: &Pages) -> Result<(), String> {
+    async fn run(self, pages: &PageState) -> Result<(), String> {
         match self {
-            Check::DataCorruption => {
+            HealthCheck::DataCorruption => {
                 let alarms = pages.alarms().await;
                 if alarms.iter().any(|alarm| alarm.kind == AlarmKind::CORRUPT) {
                     Err("alarm activated: CORRUPT".to_owned())
@@ -447,19 +452,19 @@ impl Check {
                     Ok(())
                 }
             }
-            Check::SerializableRead => read_one_key(pages, Consistency::Serializable)
+            HealthCheck::SerializableRead => read_one_key(pages, Consistency::Serializable)
                 .await
                 .map_err(|error| status::message(&error)),
-            Check::LinearizableRead => read_one_key(pages, Consistency::Linearizable)
+            HealthCheck::LinearizableRead => read_one_key(pages, Consistency::Linearizable)
                 .await
                 .map_err(|error| status::message(&error)),
-            Check::NonLearner
+            HealthCheck::NonLearner
                 if pages.client.cluster().replica().leadership().borrow().role
                     == RoleName::Learner =>
             {
                 Err("not supported for learner".to_owned())
             }
-            Check::NonLearner => Ok(()),
+            HealthCheck::NonLearner => Ok(()),
         }
     }
 }

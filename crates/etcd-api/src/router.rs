@@ -25,17 +25,17 @@ use tonic::server::NamedService;
 use tonic_health::server::{HealthReporter, health_reporter};
 use tower_service::Service;
 
-use crate::access::{self, Access};
-use crate::admission::{Admission, Checks};
+use crate::access::{self, AccessPolicy};
+use crate::admission::{Admission, AdmissionChecks};
 use crate::auth::Authenticator;
 use crate::go_grpc::{unknown_method, unknown_service};
-use crate::metrics::{Counted, Metrics};
+use crate::metrics::{CallCounter, Metrics};
 use crate::options::Options;
-use crate::pages::Pages;
+use crate::pages::PageState;
 use crate::readiness::ReadinessGate;
 use crate::service::{
-    AuthService, ClusterService, Context, KvService, LeaseService, LockService, MaintenanceService,
-    MonitorService, WatchService,
+    AuthHandler, ClusterHandler, Context, KvHandler, LeaseHandler, LockHandler, MaintenanceHandler,
+    MonitorHandler, WatchHandler,
 };
 use crate::{gateway, pages, status};
 
@@ -72,42 +72,42 @@ impl Routers {
             stop: stop.clone(),
         };
 
-        let checks = Checks {
+        let checks = AdmissionChecks {
             gate: gate.clone(),
             authenticator: Arc::clone(&authenticator),
             metrics: Arc::clone(metrics),
             message_bytes: options.message_bytes(),
             sending_timeout: options.sending_timeout,
         };
-        let services = Services { router: Router::new(), checks: Arc::new(checks) };
+        let services = ServiceRouter { router: Router::new(), checks: Arc::new(checks) };
 
         // Responses have no size limit except that of gRPC itself.
         let max_request_bytes = options.message_bytes();
         let max_response_bytes = i32::MAX as usize;
 
-        let kv = KvServer::new(KvService::new(context.clone()))
+        let kv = KvServer::new(KvHandler::new(context.clone()))
             .max_decoding_message_size(max_request_bytes)
             .max_encoding_message_size(max_response_bytes);
-        let lease = LeaseServer::new(LeaseService::new(context.clone()))
+        let lease = LeaseServer::new(LeaseHandler::new(context.clone()))
             .max_decoding_message_size(max_request_bytes)
             .max_encoding_message_size(max_response_bytes);
-        let cluster = ClusterServer::new(ClusterService::new(context.clone()))
+        let cluster = ClusterServer::new(ClusterHandler::new(context.clone()))
             .max_decoding_message_size(max_request_bytes);
-        let watch = WatchServer::new(WatchService::new(context.clone()))
+        let watch = WatchServer::new(WatchHandler::new(context.clone()))
             .max_decoding_message_size(max_request_bytes)
             .max_encoding_message_size(max_response_bytes);
 
-        let locks = LockService::new(context.clone());
+        let locks = LockHandler::new(context.clone());
         let lock = LockServer::new(locks.clone()).max_decoding_message_size(max_request_bytes);
         let election = ElectionServer::new(locks)
             .max_decoding_message_size(max_request_bytes)
             .max_encoding_message_size(max_response_bytes);
 
-        let maintenance = MaintenanceServer::new(MaintenanceService::new(context.clone()))
+        let maintenance = MaintenanceServer::new(MaintenanceHandler::new(context.clone()))
             .max_decoding_message_size(max_request_bytes);
-        let auth = AuthServer::new(AuthService::new(context.clone(), Arc::clone(&authenticator)))
+        let auth = AuthServer::new(AuthHandler::new(context.clone(), Arc::clone(&authenticator)))
             .max_decoding_message_size(max_request_bytes);
-        let monitor = MonitorServer::new(MonitorService::new(context))
+        let monitor = MonitorServer::new(MonitorHandler::new(context))
             .max_decoding_message_size(max_request_bytes);
         let health_service = health_service.max_decoding_message_size(max_request_bytes);
 
@@ -116,10 +116,10 @@ impl Routers {
         let services = services.add(watch).add(lock).add(election).add(health_service);
         let grpc = with_reflection(services, max_request_bytes).router;
 
-        let fallback = Counted::new(Fallback::new(Arc::clone(metrics)), Arc::clone(metrics));
+        let fallback = CallCounter::new(Fallback::new(Arc::clone(metrics)), Arc::clone(metrics));
         let grpc = grpc.fallback_service(fallback.clone());
 
-        let pages = Pages::new(client.clone(), Arc::clone(metrics));
+        let pages = PageState::new(client.clone(), Arc::clone(metrics));
         let mut http = pages::router(pages.clone());
 
         if options.has_gateway {
@@ -132,7 +132,7 @@ impl Routers {
             http = http.merge(pages::console_router(mode, options.has_gateway));
         }
 
-        let access = Access {
+        let access = AccessPolicy {
             hosts: options.allowed_hosts.clone(),
             origins: options.allowed_origins.clone(),
         };
@@ -152,19 +152,19 @@ impl Routers {
 }
 
 /// Collects gRPC services, each routed by its name.
-struct Services {
+struct ServiceRouter {
     router: Router,
-    checks: Arc<Checks>,
+    checks: Arc<AdmissionChecks>,
 }
 
-impl Services {
-    /// The service must reject messages above [`Checks::message_bytes`]. Admission reserves no
+impl ServiceRouter {
+    /// The service must reject messages above [`AdmissionChecks::message_bytes`]. Admission reserves no
     /// memory for those, while tonic allocates whatever a message within its own limit announces.
-    fn add<S: GrpcService>(self, inner: S) -> Services {
+    fn add<S: GrpcService>(self, inner: S) -> ServiceRouter {
         let path = format!("/{}/{{*method}}", S::NAME);
         let admission = Admission { inner, checks: Arc::clone(&self.checks) };
-        let counted = Counted::new(admission, Arc::clone(&self.checks.metrics));
-        Services { router: self.router.route_service(&path, counted), ..self }
+        let counted = CallCounter::new(admission, Arc::clone(&self.checks.metrics));
+        ServiceRouter { router: self.router.route_service(&path, counted), ..self }
     }
 }
 
@@ -198,7 +198,7 @@ impl<S> GrpcService for S where
 }
 
 /// Adds gRPC reflection, with which clients can list the services and their messages.
-fn with_reflection(services: Services, max_request_bytes: usize) -> Services {
+fn with_reflection(services: ServiceRouter, max_request_bytes: usize) -> ServiceRouter {
     let builder = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(balsa_proto::FILE_DESCRIPTOR_SET)

@@ -18,32 +18,32 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// When a request counts as slow. The defaults are those of etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Thresholds {
+pub struct SlowThresholds {
     /// For reading from the state or applying to it, without the time in queues.
     pub apply: Duration,
     /// For a whole unary call, until its response is ready.
     pub unary: Duration,
 }
 
-impl Default for Thresholds {
-    fn default() -> Thresholds {
-        Thresholds { apply: Duration::from_millis(100), unary: Duration::from_millis(300) }
+impl Default for SlowThresholds {
+    fn default() -> SlowThresholds {
+        SlowThresholds { apply: Duration::from_millis(100), unary: Duration::from_millis(300) }
     }
 }
 
 /// What is known about a request that has ended. Values are never logged.
 #[derive(Debug, Default)]
-pub struct Summary {
+pub struct RequestSummary {
     pub user: String,
     /// The keys; for a transaction, those of its first comparison or step.
     pub keys: Option<KeyRange>,
     pub request_bytes: u64,
     pub response_bytes: u64,
-    /// See [`Thresholds::apply`].
+    /// See [`SlowThresholds::apply`].
     pub applied_in: Duration,
 }
 
-impl Summary {
+impl RequestSummary {
     /// Records the keys, without keeping a large request in memory.
     pub fn set_keys(&mut self, keys: &KeyRange) {
         let copy =
@@ -58,10 +58,10 @@ impl Summary {
 
 /// The rate limits of both messages.
 #[derive(Debug, Default)]
-pub struct SlowLog([Mutex<Window>; 2]);
+pub struct SlowLog([Mutex<LogWindow>; 2]);
 
 #[derive(Debug, Default)]
-struct Window {
+struct LogWindow {
     start: Option<Instant>,
     logged: Vec<Option<SocketAddr>>,
     /// The lines that were left out since the last one.
@@ -72,11 +72,11 @@ impl SlowLog {
     /// Logs a request that took `total`, if it was slow.
     pub fn record(
         &self,
-        thresholds: Thresholds,
+        thresholds: SlowThresholds,
         remote: Option<SocketAddr>,
         method: &str,
         total: Duration,
-        summary: &Summary,
+        summary: &RequestSummary,
     ) {
         let checks = [
             ("apply request took too long", summary.applied_in, thresholds.apply),
@@ -112,7 +112,7 @@ impl SlowLog {
     }
 }
 
-impl Window {
+impl LogWindow {
     /// Returns the number of suppressed lines if this one may be logged.
     fn admit(&mut self, now: Instant, remote: Option<SocketAddr>) -> Option<u64> {
         if self.start.is_none_or(|start| now - start >= INTERVAL) {
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn a_flood_from_one_client_does_not_hide_the_others() {
-        let mut window = Window::default();
+        let mut window = LogWindow::default();
         let now = Instant::now();
         let client = |port| Some(SocketAddr::from(([10, 0, 0, 1], port)));
         assert_eq!((0..100).filter_map(|_| window.admit(now, client(0))).count(), 1);

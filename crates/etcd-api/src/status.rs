@@ -324,7 +324,8 @@ mod tests {
 
     #[test]
     fn disk_errors_are_passed_on() {
-        let status = from_error(Error::Storage("the disk is gone".to_owned()));
+        let cause = balsa_kv_service::SharedError::new(std::io::Error::other("the disk is gone"));
+        let status = from_error(Error::Storage(cause));
         assert_eq!((status.code(), status.message()), (Code::Internal, "the disk is gone"));
     }
 }

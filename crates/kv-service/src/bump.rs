@@ -32,11 +32,11 @@ const FILE: &str = "revision-bump";
 /// A bump that has been asked for and may not have been applied.
 pub struct PendingBump {
     data_dir: DataDir,
-    step: Step,
+    step: BumpStep,
 }
 
 #[derive(Clone, Copy)]
-enum Step {
+enum BumpStep {
     By(u64),
     To(i64),
 }
@@ -47,13 +47,13 @@ impl PendingBump {
         let settings = &opened.settings;
         let data_dir = opened.settings.data_dir.clone();
         let step = match read_step(&data_dir)? {
-            None | Some(Step::By(_)) if amount > 0 && opened.will_force_new_cluster() => {
+            None | Some(BumpStep::By(_)) if amount > 0 && opened.will_force_new_cluster() => {
                 if settings.max_format_version < FORMAT_WITH_BUMP {
                     let why = Error::NeedsUpgrade { format_version: FORMAT_WITH_BUMP };
                     return Err(failed(why));
                 }
                 data_dir.write_note(FILE, &format!("by {amount}\n"))?;
-                Some(Step::By(amount))
+                Some(BumpStep::By(amount))
             }
             found => found,
         };
@@ -74,8 +74,8 @@ impl PendingBump {
 
         let from = state.view().revision();
         let to = match self.step {
-            Step::By(amount) => from.saturating_add_unsigned(amount).min(MAX_REVISION),
-            Step::To(revision) => revision,
+            BumpStep::By(amount) => from.saturating_add_unsigned(amount).min(MAX_REVISION),
+            BumpStep::To(revision) => revision,
         };
         self.data_dir.write_note(FILE, &format!("to {to}\n"))?;
 
@@ -97,11 +97,11 @@ impl PendingBump {
     }
 }
 
-fn read_step(data_dir: &DataDir) -> Result<Option<Step>, StartError> {
+fn read_step(data_dir: &DataDir) -> Result<Option<BumpStep>, StartError> {
     let Some(text) = data_dir.read_note(FILE)? else { return Ok(None) };
     let step = match text.trim_end().split_once(' ') {
-        Some(("by", amount)) => amount.parse().ok().map(Step::By),
-        Some(("to", revision)) => revision.parse().ok().map(Step::To),
+        Some(("by", amount)) => amount.parse().ok().map(BumpStep::By),
+        Some(("to", revision)) => revision.parse().ok().map(BumpStep::To),
         _ => None,
     };
     let file = data_dir.note_path(FILE);

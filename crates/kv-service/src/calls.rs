@@ -25,15 +25,15 @@ const TRANSFER: &str = "Transfer";
 
 /// A request from another member.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Request {
+pub enum PeerRequest {
     Leases(Vec<LeaseRequest>),
     Hash(HashRequest),
     Status,
     Transfer { to: NodeId },
 }
 
-/// The response to a [`Request`].
-pub enum Response {
+/// The response to a [`PeerRequest`].
+pub enum PeerResponse {
     /// In the order of the requests.
     Leases(Vec<LeaseReply>),
     Hash {
@@ -93,12 +93,12 @@ pub struct DataHash {
 
 /// Makes the store's calls to the other members of its cluster.
 #[derive(Clone, Debug)]
-pub struct Peers {
+pub struct PeerCaller {
     pub client: PeerClient,
     pub lineage: Lineage,
 }
 
-impl Peers {
+impl PeerCaller {
     /// Sends a batch of lease requests to the leader. The replies are in the order of the requests.
     /// They are [`LeaseReply::Retry`] if there is no connection, or no response within the timeout.
     pub async fn forward_leases(
@@ -171,9 +171,9 @@ impl Peers {
     }
 }
 
-impl Request {
+impl PeerRequest {
     /// Decodes a request to one of the methods.
-    pub fn decode(method: &str, request: Bytes) -> Result<Request, PeerError> {
+    pub fn decode(method: &str, request: Bytes) -> Result<PeerRequest, PeerError> {
         let invalid = |error: prost::DecodeError| PeerError::InvalidRequest(error.to_string());
 
         match method {
@@ -183,34 +183,34 @@ impl Request {
                     let why = "too many leases in one request";
                     return Err(PeerError::InvalidRequest(why.to_owned()));
                 }
-                Ok(Request::Leases(leases.iter().map(lease_from_wire).collect()))
+                Ok(PeerRequest::Leases(leases.iter().map(lease_from_wire).collect()))
             }
             HASH => {
                 let wire::HashRequest { revision, applied } =
                     Message::decode(request).map_err(invalid)?;
-                Ok(Request::Hash(HashRequest { revision, applied: Index(applied) }))
+                Ok(PeerRequest::Hash(HashRequest { revision, applied: Index(applied) }))
             }
-            STATUS => Ok(Request::Status),
+            STATUS => Ok(PeerRequest::Status),
             TRANSFER => {
                 let wire::TransferRequest { to } = Message::decode(request).map_err(invalid)?;
-                Ok(Request::Transfer { to: NodeId(to) })
+                Ok(PeerRequest::Transfer { to: NodeId(to) })
             }
             _ => Err(PeerError::UnknownMethod),
         }
     }
 }
 
-impl Response {
+impl PeerResponse {
     pub fn encode(self) -> Bytes {
         match self {
-            Response::Leases(replies) => encode(&wire::LeasesReply {
+            PeerResponse::Leases(replies) => encode(&wire::LeasesReply {
                 leases: replies.iter().map(lease_reply_to_wire).collect(),
             }),
-            Response::Hash { sender, hash: DataHash { hash, compact_revision } } => {
+            PeerResponse::Hash { sender, hash: DataHash { hash, compact_revision } } => {
                 encode(&wire::HashReply { sender: sender.0, hash, compact_revision })
             }
-            Response::Status(status) => encode(&wire::StatusReply { status }),
-            Response::Transferred => Bytes::new(),
+            PeerResponse::Status(status) => encode(&wire::StatusReply { status }),
+            PeerResponse::Transferred => Bytes::new(),
         }
     }
 }
@@ -290,7 +290,7 @@ mod tests {
     fn a_batch_of_leases_is_limited() {
         let decode = |count| {
             let leases = vec![wire::leases_request::Lease::default(); count];
-            Request::decode(LEASES, encode(&wire::LeasesRequest { leases }))
+            PeerRequest::decode(LEASES, encode(&wire::LeasesRequest { leases }))
         };
         assert!(decode(MAX_LEASE_REQUESTS).is_ok());
         assert!(matches!(decode(MAX_LEASE_REQUESTS + 1), Err(PeerError::InvalidRequest(_))));
@@ -299,7 +299,7 @@ mod tests {
     #[test]
     fn a_hash_from_another_member_is_rejected() {
         let hash = DataHash { hash: 7, compact_revision: -1 };
-        let response = Response::Hash { sender: NodeId(1), hash }.encode();
+        let response = PeerResponse::Hash { sender: NodeId(1), hash }.encode();
         assert_eq!(hash_from(NodeId(1), response.clone()), Ok(hash));
         let error = hash_from(NodeId(3), response).expect_err("the sender differs");
         assert!(error.to_string().contains("confused with each other"), "{error}");
@@ -310,15 +310,15 @@ mod tests {
     fn requests_of_earlier_releases_are_decoded() {
         let decode = |method, fields: &[u8]| {
             let header = [0x08, 4, 0x11, 1, 2, 3, 4, 5, 6, 7, 8];
-            Request::decode(method, [&header, fields].concat().into())
+            PeerRequest::decode(method, [&header, fields].concat().into())
         };
         let renewal = LeaseRequest { lease: 7, renews: true };
         assert_eq!(
             decode("Leases", &[0x1a, 4, 0x08, 7, 0x10, 1]),
-            Ok(Request::Leases(vec![renewal]))
+            Ok(PeerRequest::Leases(vec![renewal]))
         );
         let hash = HashRequest { revision: 70, applied: Index(93) };
-        assert_eq!(decode("Hash", &[0x18, 70, 0x20, 93]), Ok(Request::Hash(hash)));
-        assert_eq!(decode("Status", &[]), Ok(Request::Status));
+        assert_eq!(decode("Hash", &[0x18, 70, 0x20, 93]), Ok(PeerRequest::Hash(hash)));
+        assert_eq!(decode("Status", &[]), Ok(PeerRequest::Status));
     }
 }

@@ -66,7 +66,7 @@ mod planted;
 mod service;
 mod space;
 
-pub use background::corruption::{CorruptionChecks, Inconsistent, find_inconsistency};
+pub use background::corruption::{CorruptionChecks, InconsistencyError, find_inconsistency};
 pub use client::{
     Auth, AuthSettings, Backup, Client, ClientLimits, Cluster, Consistency, ElectionObserver,
     FormatVersions, Header, LeaseCounts, LeaseGuard, LeaseTime, LockGuard, Maintenance,
@@ -89,8 +89,8 @@ pub use {
 /// accounting for its memory, and many watchers or leases on one stream.
 pub mod server {
     pub use crate::client::{
-        Auditor, Backend, BrowsePage, Identity, ListRest, LockKey, MeteredResponse,
-        NodeWatchStream, Renewals, StreamItem, keys_below, network,
+        Auditor, Backend, BrowsePage, Identity, ListReader, LockKey, MeteredResponse,
+        NodeWatchStream, RenewalBatch, StreamItem, keys_below, network,
     };
     pub use crate::memory::{Accounts, Pools, Resources, SMALL_BYTES};
 }

@@ -7,7 +7,7 @@ use balsa_raft_net::{ApplicationService, Page, PeerError};
 use bytes::Bytes;
 
 use crate::background::corruption;
-use crate::calls::{Request, Response};
+use crate::calls::{PeerRequest, PeerResponse};
 use crate::client::{Backend, Client, Inner};
 
 /// Serves application calls. The reference is weak, so that a connection does not keep the store
@@ -23,7 +23,7 @@ impl PeerService {
 #[async_trait]
 impl ApplicationService for PeerService {
     async fn call(&self, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
-        let request = Request::decode(method, request)?;
+        let request = PeerRequest::decode(method, request)?;
         let client = self.0.upgrade().map(Client::for_node);
         let client = client.ok_or_else(|| unavailable("it has stopped"))?;
         Ok(handle(&client, request).await?.encode())
@@ -36,23 +36,23 @@ impl ApplicationService for PeerService {
     }
 }
 
-async fn handle(client: &Client, request: Request) -> Result<Response, PeerError> {
+async fn handle(client: &Client, request: PeerRequest) -> Result<PeerResponse, PeerError> {
     Ok(match request {
-        Request::Leases(requests) => {
-            Response::Leases(client.inner.handle_lease_requests(&requests).await)
+        PeerRequest::Leases(requests) => {
+            PeerResponse::Leases(client.inner.handle_lease_requests(&requests).await)
         }
-        Request::Hash(request) => {
+        PeerRequest::Hash(request) => {
             let hash = corruption::hash(&client.inner, request).await.map_err(unavailable)?;
-            Response::Hash { sender: client.inner.replica.member, hash }
+            PeerResponse::Hash { sender: client.inner.replica.member, hash }
         }
-        Request::Transfer { to } => {
+        PeerRequest::Transfer { to } => {
             client.cluster().move_leader(to).await.map_err(unavailable)?;
-            Response::Transferred
+            PeerResponse::Transferred
         }
-        Request::Status => {
+        PeerRequest::Status => {
             let encode = client.inner.encode_status.get();
             let encode = encode.ok_or_else(|| unavailable("it does not serve clients"))?;
-            Response::Status(encode(&Backend::from(client.clone())))
+            PeerResponse::Status(encode(&Backend::from(client.clone())))
         }
     })
 }

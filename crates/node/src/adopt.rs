@@ -35,7 +35,7 @@ use serde_json::Value;
 
 use crate::builder::NodeBuilder;
 use crate::etcd_files::{ADOPTED_DATABASE, ETCD_DATABASE, ETCD_WAL, create_guard, exists};
-use crate::restore::{RestoreError, Restored, open_unused, read_complete_member};
+use crate::restore::{RestoreError, RestoreReport, open_unused, read_complete_member};
 
 impl NodeBuilder {
     /// Converts etcd's data in the data directory, if it comes from `etcdutl snapshot restore` or
@@ -51,7 +51,7 @@ impl NodeBuilder {
     pub fn adopt_etcd_data(
         &self,
         wal_dir: Option<&Path>,
-    ) -> Result<Option<Restored>, RestoreError> {
+    ) -> Result<Option<RestoreReport>, RestoreError> {
         let data_dir = &self.replica.settings().data_dir;
         let Some(root) = data_dir.path() else { return Ok(None) };
         let Some(name) = database_to_adopt(data_dir)? else { return Ok(None) };

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use balsa_kv_service::{
-    AuthSettings, ClientLimits, CorruptionChecks, Inconsistent, KvService, KvSettings, MemoryLimit,
-    find_inconsistency,
+    AuthSettings, ClientLimits, CorruptionChecks, InconsistencyError, KvService, KvSettings,
+    MemoryLimit, find_inconsistency,
 };
 use balsa_kv_statemachine::KvStateMachine;
 use balsa_kv_statemachine::background::AutoCompaction;
@@ -44,7 +44,7 @@ pub struct NodeBuilder {
     etcd_data_dir: Option<DataDir>,
     pub(crate) in_memory: bool,
     store: Option<Arc<dyn StateStore>>,
-    pub(crate) names: &'static SettingNames,
+    pub(crate) names: &'static NodeSettingNames,
 }
 
 impl fmt::Debug for NodeBuilder {
@@ -60,7 +60,7 @@ impl fmt::Debug for NodeBuilder {
 /// Why a node failed to start.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum StartError {
+pub enum NodeStartError {
     /// A setting, the data directory, the peer port or the cluster prevents startup.
     #[error(transparent)]
     Replica(#[from] balsa_raft_replica::StartError),
@@ -76,23 +76,23 @@ pub enum StartError {
         /// The directory with etcd's data.
         directory: String,
         /// How the message refers to settings.
-        names: &'static SettingNames,
+        names: &'static NodeSettingNames,
     },
     /// The initial corruption check failed.
     #[error(transparent)]
-    Inconsistent(#[from] Inconsistent),
+    Inconsistent(#[from] InconsistencyError),
 }
 
-impl From<StorageError> for StartError {
-    fn from(error: StorageError) -> StartError {
-        StartError::Replica(error.into())
+impl From<StorageError> for NodeStartError {
+    fn from(error: StorageError) -> NodeStartError {
+        NodeStartError::Replica(error.into())
     }
 }
 
 /// How errors and log messages refer to settings. A message that tells an operator what to change
 /// must use the names that the operator knows, such as the application's command-line flags.
 #[derive(Debug)]
-pub struct SettingNames {
+pub struct NodeSettingNames {
     /// The settings that do not depend on the state machine.
     pub replica: balsa_raft_replica::SettingNames,
     /// Stands for [`NodeBuilder::data_dir`].
@@ -107,9 +107,9 @@ pub struct SettingNames {
     pub convert_etcd_data: fn(&str) -> String,
 }
 
-impl SettingNames {
+impl NodeSettingNames {
     /// The default: the methods and types of this library.
-    pub const LIBRARY: SettingNames = SettingNames {
+    pub const LIBRARY: NodeSettingNames = NodeSettingNames {
         replica: balsa_raft_replica::SettingNames {
             add_member: |member| {
                 format!("`Cluster::member_add` with {}", member.peer_urls.join(","))
@@ -133,7 +133,7 @@ impl Node {
 
 impl Default for NodeBuilder {
     fn default() -> NodeBuilder {
-        let names = &SettingNames::LIBRARY;
+        let names = &NodeSettingNames::LIBRARY;
         NodeBuilder {
             replica: Builder::new().application(APPLICATION).setting_names(&names.replica),
             kv: KvSettings::default(),
@@ -404,7 +404,7 @@ impl NodeBuilder {
     }
 
     /// How errors and log messages refer to settings. By default they name this library's methods.
-    pub fn setting_names(mut self, names: &'static SettingNames) -> NodeBuilder {
+    pub fn setting_names(mut self, names: &'static NodeSettingNames) -> NodeBuilder {
         self.replica = self.replica.setting_names(&names.replica);
         self.names = names;
         self
@@ -415,7 +415,7 @@ impl NodeBuilder {
     /// # Errors
     ///
     /// If the directory cannot be read, or the node may not start with an empty one.
-    pub fn needs_initial_members(&self) -> Result<bool, StartError> {
+    pub fn needs_initial_members(&self) -> Result<bool, NodeStartError> {
         self.check_no_etcd_data()?;
         Ok(self.replica.settings().needs_initial_members()?)
     }
@@ -429,11 +429,11 @@ impl NodeBuilder {
     ///
     /// # Errors
     ///
-    /// [`StartError::EtcdData`] if the directory holds etcd's data, and
-    /// [`StartError::Inconsistent`] if the initial corruption check fails. [`StartError::Replica`]
+    /// [`NodeStartError::EtcdData`] if the directory holds etcd's data, and
+    /// [`NodeStartError::Inconsistent`] if the initial corruption check fails. [`NodeStartError::Replica`]
     /// has all other causes: an invalid setting, a data directory that is locked or corrupt, a peer
     /// port that is in use, or a cluster that rejects this node.
-    pub async fn start(self) -> Result<Node, StartError> {
+    pub async fn start(self) -> Result<Node, NodeStartError> {
         let Node(service) = self.launch().await?;
         Ok(Node(service.recovered().await?))
     }
@@ -445,7 +445,7 @@ impl NodeBuilder {
     /// # Errors
     ///
     /// Those of [`NodeBuilder::start`], except that [`Node::wait`] reports a failure of the replay.
-    pub async fn launch(self) -> Result<Node, StartError> {
+    pub async fn launch(self) -> Result<Node, NodeStartError> {
         self.check_no_etcd_data()?;
 
         let NodeBuilder { replica, kv, in_memory, store, .. } = self;
@@ -481,7 +481,7 @@ impl NodeBuilder {
 
     /// Fails rather than start with an empty store where etcd keeps this member's data. Replacing a
     /// cluster's members one by one in that way would lose all data.
-    fn check_no_etcd_data(&self) -> Result<(), StartError> {
+    fn check_no_etcd_data(&self) -> Result<(), NodeStartError> {
         let settings = self.replica.settings();
         let has_own_data = settings.data_dir.identify()?.is_some();
         etcd_files::check_one_history(&settings.data_dir, has_own_data)?;
@@ -495,7 +495,7 @@ impl NodeBuilder {
         for data_dir in [&settings.data_dir].into_iter().chain(etcd_data_dir) {
             if etcd_files::has_etcd_data(data_dir)? {
                 let directory = data_dir.display().to_string();
-                return Err(StartError::EtcdData { directory, names: self.names });
+                return Err(NodeStartError::EtcdData { directory, names: self.names });
             }
         }
         Ok(())

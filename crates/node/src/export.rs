@@ -11,7 +11,7 @@ use std::path::{self, Path, PathBuf};
 
 use aws_lc_rs::digest::{self, SHA256};
 use balsa_kv_service::MemoryLimit;
-use balsa_kv_statemachine::backup::{BackupError, Export};
+use balsa_kv_statemachine::backup::{BackupError, Exporter};
 use balsa_kv_statemachine::{KvStateMachine, KvView};
 use balsa_raft_core::Index;
 use balsa_raft_net::Application;
@@ -27,7 +27,7 @@ const MEMORY_BYTES: u64 = 512 * 1024 * 1024;
 /// What [`export`] has written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Exported {
+pub struct ExportReport {
     /// The last log entry that the backup includes.
     pub index: Index,
     /// How many of the included entries the member did not know to be committed.
@@ -81,7 +81,7 @@ pub fn export(
     member: StoppedMember,
     file: &Path,
     last: Option<Index>,
-) -> Result<Exported, ExportError> {
+) -> Result<ExportReport, ExportError> {
     check_application(&member)?;
 
     let index = last.unwrap_or(member.last().index);
@@ -113,7 +113,7 @@ pub fn export(
     fs::rename(unfinished, file).map_err(unwritable)?;
     File::open(parent).and_then(|parent| parent.sync_all()).map_err(unwritable)?;
 
-    Ok(Exported {
+    Ok(ExportReport {
         index,
         unconfirmed_entries,
         omitted_entries,
@@ -154,7 +154,7 @@ fn output_dir(data_dir: &DataDir, file: &Path) -> io::Result<PathBuf> {
 fn write_backup(view: KvView, path: &Path) -> Result<(), BackupError> {
     let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
     let mut out = BufWriter::new(HashedFile { file, hash: digest::Context::new(&SHA256) });
-    Export::measure(view, &|| false)?.write(&mut out)?;
+    Exporter::measure(view, &|| false)?.write(&mut out)?;
 
     let HashedFile { mut file, hash } = out.into_inner().map_err(io::Error::from)?;
     file.write_all(hash.finish().as_ref())?;

@@ -60,7 +60,7 @@ mod node;
 mod restore;
 
 pub use balsa_kv_service::{Client, Consistency, Error, SharedError};
-pub use builder::{NodeBuilder, StartError};
+pub use builder::{NodeBuilder, NodeStartError};
 pub use bytes::Bytes;
 pub use node::Node;
 
@@ -81,15 +81,15 @@ pub mod backup {
     pub use balsa_kv_service::Backup;
     pub use balsa_raft_replica::offline::StoppedMember;
 
-    pub use crate::export::{ExportError, Exported, export};
-    pub use crate::restore::{RestoreError, RestoreSource, Restored};
+    pub use crate::export::{ExportError, ExportReport, export};
+    pub use crate::restore::{RestoreError, RestoreReport, RestoreSource};
 }
 
 /// Members, their status and their alarms: [`Client::cluster`] and [`Client::maintenance`].
 pub mod cluster {
     pub use balsa_kv_service::{
-        Cluster, FormatVersions, Header, Inconsistent, LeaseCounts, Maintenance, NodeActivity,
-        NodeStatus,
+        Cluster, FormatVersions, Header, InconsistencyError, LeaseCounts, Maintenance,
+        NodeActivity, NodeStatus,
     };
     pub use balsa_kv_statemachine::watch::WatchCounts;
     pub use balsa_kv_statemachine::{Activity, Alarm, AlarmKind, HashKv, StateHash};
@@ -122,7 +122,7 @@ pub mod config {
     pub use balsa_raft_storage::{LogFactory, built_in_log_store};
     pub use tokio_util::sync::CancellationToken;
 
-    pub use crate::builder::SettingNames;
+    pub use crate::builder::NodeSettingNames;
 }
 
 /// Reading, writing and watching keys: the requests and their responses.

@@ -8,7 +8,7 @@ use std::io::{self, BufReader, Cursor, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::digest::{self, SHA256, SHA256_OUTPUT_LEN};
-use balsa_kv_statemachine::backup::{BackupError, EtcdMember, Imported, import};
+use balsa_kv_statemachine::backup::{BackupError, EtcdMember, ImportedStore, import};
 use balsa_raft_core::{HardState, NodeId};
 use balsa_raft_replica::StartError;
 use balsa_raft_replica::directory::{self, Owner};
@@ -17,7 +17,7 @@ use balsa_raft_replica::membership::restored_cluster_id;
 use balsa_raft_storage::{LogWrite, RawStateMachine, StorageError};
 use bytes::Bytes;
 
-use crate::builder::{NodeBuilder, SettingNames, StoreUse, open_store};
+use crate::builder::{NodeBuilder, NodeSettingNames, StoreUse, open_store};
 use crate::etcd_files::{ETCD_DATABASE, ETCD_WAL, create_guard, wal_files};
 
 /// What to restore from.
@@ -42,7 +42,7 @@ pub enum RestoreSource {
 /// What a restored data directory contains.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Restored {
+pub struct RestoreReport {
     /// The id of the new cluster. It depends on the members and on the data, so members that were
     /// restored from different data reject each other.
     pub cluster: u64,
@@ -102,7 +102,7 @@ impl NodeBuilder {
         self,
         source: &RestoreSource,
         revision_bump: u64,
-    ) -> Result<Restored, RestoreError> {
+    ) -> Result<RestoreReport, RestoreError> {
         let settings = self.replica.settings();
         let owner = settings.bootstrap_owner()?;
         let (path, file) = source.open(self.names)?;
@@ -121,7 +121,7 @@ impl NodeBuilder {
         path: &Path,
         file: impl Read + Seek,
         revision_bump: u64,
-    ) -> Result<Restored, RestoreError> {
+    ) -> Result<RestoreReport, RestoreError> {
         let settings = self.replica.settings();
         let data_dir = &settings.data_dir;
         let seed = settings.random()?;
@@ -136,7 +136,7 @@ impl NodeBuilder {
         )?;
 
         let membership = owner.bootstrap.membership.clone();
-        let Imported { mut machine, keys_of_missing_leases } =
+        let ImportedStore { mut machine, keys_of_missing_leases } =
             import(file, store, membership, revision_bump).map_err(|error| match error {
                 BackupError::Storage(error) => error.into(),
                 error => unusable(path, error),
@@ -156,7 +156,7 @@ impl NodeBuilder {
         let hard_state = HardState { term: covered.position.term, vote: None };
         log.write(&[LogWrite::HardState(hard_state), LogWrite::Reset(covered)])?;
 
-        Ok(Restored {
+        Ok(RestoreReport {
             cluster,
             member: owner.node,
             revision: view.revision(),
@@ -175,7 +175,7 @@ impl<T: Read + Seek> Database for T {}
 
 impl RestoreSource {
     /// Opens the database, and checks that it is complete.
-    fn open(&self, names: &SettingNames) -> Result<(PathBuf, Box<dyn Database>), RestoreError> {
+    fn open(&self, names: &NodeSettingNames) -> Result<(PathBuf, Box<dyn Database>), RestoreError> {
         let path = match self {
             RestoreSource::Bytes(bytes) => {
                 let path = PathBuf::from("the backup");
@@ -221,7 +221,7 @@ impl RestoreSource {
 }
 
 /// Checks the SHA-256 at the end of a file.
-fn check_hash(mut file: impl Read + Seek, names: &SettingNames) -> io::Result<()> {
+fn check_hash(mut file: impl Read + Seek, names: &NodeSettingNames) -> io::Result<()> {
     let length = file.seek(SeekFrom::End(0))?;
     file.rewind()?;
 
@@ -268,7 +268,7 @@ pub(crate) fn open_unused(path: &Path) -> Result<File, String> {
 pub(crate) fn read_complete_member(
     database: &File,
     wal_dir: &Path,
-    names: &SettingNames,
+    names: &NodeSettingNames,
 ) -> Result<EtcdMember, String> {
     let files = wal_files(wal_dir).map_err(|error| format!("{}: {error}", wal_dir.display()))?;
 

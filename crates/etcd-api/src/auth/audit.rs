@@ -37,14 +37,14 @@ const MAX_NAME_BYTES: usize = 1024;
 
 /// An open audit log. Dropping it flushes the buffered lines.
 pub struct AuditLog {
-    waiting: Arc<Mutex<Waiting>>,
+    waiting: Arc<Mutex<LineBuffer>>,
     metrics: Arc<Metrics>,
     /// Tells the thread to end, and gives it a sender to drop when it has written the last lines.
     stop: mpsc::Sender<mpsc::Sender<()>>,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct LineBuffer {
     lines: String,
     lost: u64,
 }
@@ -55,7 +55,7 @@ impl AuditLog {
         append(path, "")?;
 
         let waiting = Arc::default();
-        let writer = Writer {
+        let writer = AuditWriter {
             path: path.to_owned(),
             waiting: Arc::clone(&waiting),
             metrics: Arc::clone(metrics),
@@ -80,7 +80,7 @@ impl AuditLog {
         let user = Value::from(shorten(user.as_bytes()));
         let head =
             format!(r#""user":{user},"from":"{}","method":{method}"#, clients::describe(from));
-        Arc::new(Call {
+        Arc::new(CallAuditor {
             log: Arc::clone(self),
             head,
             last: Mutex::default(),
@@ -102,7 +102,7 @@ impl Drop for AuditLog {
 }
 
 /// The lines of one gRPC call.
-struct Call {
+struct CallAuditor {
     log: Arc<AuditLog>,
     /// The fields common to all lines of the call.
     head: String,
@@ -112,7 +112,7 @@ struct Call {
     is_allowed: AtomicBool,
 }
 
-impl Auditor for Call {
+impl Auditor for CallAuditor {
     fn record(&self, needs: &[RequiredPermission], detail: &str, rejection: Option<&Error>) {
         let mut fields = format!(r#""allowed":{}"#, rejection.is_none());
 
@@ -135,7 +135,7 @@ impl Auditor for Call {
     }
 }
 
-impl Call {
+impl CallAuditor {
     fn write(&self, fields: String) {
         let mut last = lock(&self.last);
         if *last == fields {
@@ -156,7 +156,7 @@ impl Call {
     }
 }
 
-impl Drop for Call {
+impl Drop for CallAuditor {
     /// Each call gets at least one line.
     fn drop(&mut self) {
         if lock(&self.last).is_empty() {
@@ -170,15 +170,15 @@ impl Drop for Call {
     }
 }
 
-struct Writer {
+struct AuditWriter {
     path: PathBuf,
-    waiting: Arc<Mutex<Waiting>>,
+    waiting: Arc<Mutex<LineBuffer>>,
     metrics: Arc<Metrics>,
     /// The number of lost lines that the file does not mention yet.
     unnoted: u64,
 }
 
-impl Writer {
+impl AuditWriter {
     fn run(mut self, stop: &mpsc::Receiver<mpsc::Sender<()>>) {
         loop {
             let request = stop.recv_timeout(WRITE_INTERVAL);
@@ -190,7 +190,7 @@ impl Writer {
     }
 
     fn write(&mut self) {
-        let Waiting { lines, mut lost } = std::mem::take(&mut *lock(&self.waiting));
+        let LineBuffer { lines, mut lost } = std::mem::take(&mut *lock(&self.waiting));
 
         // Start with a newline: the failed write may have stopped mid-line.
         let note = || format!("\n{{\"ts\":\"{}\",\"lost\":{}}}\n", now(), self.unnoted);

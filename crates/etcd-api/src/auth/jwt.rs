@@ -25,16 +25,16 @@ const CLOCK_SKEW_SECONDS: u64 = 60;
 
 /// Signs and verifies tokens. All members need the same key.
 #[derive(Clone)]
-pub struct Jwt(Arc<Shared>);
+pub struct Jwt(Arc<JwtState>);
 
-struct Shared {
-    keys: Keys,
+struct JwtState {
+    keys: SigningKeys,
     ttl: Duration,
     verified: Mutex<HashMap<String, Claims>>,
 }
 
 /// A signing method with its keys.
-enum Keys {
+enum SigningKeys {
     /// A method of `jsonwebtoken`.
     Common { algorithm: Algorithm, private: Option<EncodingKey>, public: DecodingKey },
     /// The one method of etcd that `jsonwebtoken` lacks.
@@ -84,12 +84,12 @@ impl Jwt {
     ) -> Result<Jwt, JwtError> {
         let private = private.filter(|key| !key.is_empty());
         let keys = if method == "ES512" {
-            Keys::es512(private, public)?
+            SigningKeys::es512(private, public)?
         } else {
-            Keys::common(method.parse().map_err(|_| JwtError::Method)?, private, public)?
+            SigningKeys::common(method.parse().map_err(|_| JwtError::Method)?, private, public)?
         };
 
-        let jwt = Jwt(Arc::new(Shared { keys, ttl, verified: Mutex::default() }));
+        let jwt = Jwt(Arc::new(JwtState { keys, ttl, verified: Mutex::default() }));
 
         if jwt.can_sign() {
             jwt.decode(&jwt.sign("test", 1)?).ok_or(JwtError::Mismatch)?;
@@ -100,7 +100,8 @@ impl Jwt {
     pub(super) fn can_sign(&self) -> bool {
         matches!(
             self.0.keys,
-            Keys::Common { private: Some(_), .. } | Keys::Es512 { private: Some(_), .. }
+            SigningKeys::Common { private: Some(_), .. }
+                | SigningKeys::Es512 { private: Some(_), .. }
         )
     }
 
@@ -165,12 +166,12 @@ impl PartialEq for Jwt {
 
 impl Eq for Jwt {}
 
-impl Keys {
+impl SigningKeys {
     fn common(
         algorithm: Algorithm,
         private: Option<&[u8]>,
         public: Option<&[u8]>,
-    ) -> Result<Keys, JwtError> {
+    ) -> Result<SigningKeys, JwtError> {
         let private = private.map(|key| private_key(algorithm, key)).transpose()?;
 
         let public = match (algorithm.family(), public, &private) {
@@ -183,10 +184,10 @@ impl Keys {
             (_, _, None) => return Err(JwtError::NoKey),
         };
         let public = public.map_err(key_error)?;
-        Ok(Keys::Common { algorithm, private, public })
+        Ok(SigningKeys::Common { algorithm, private, public })
     }
 
-    fn es512(private: Option<&[u8]>, public: Option<&[u8]>) -> Result<Keys, JwtError> {
+    fn es512(private: Option<&[u8]>, public: Option<&[u8]>) -> Result<SigningKeys, JwtError> {
         let curve = &ECDSA_P521_SHA512_FIXED_SIGNING;
         let private = private.map(|key| ecdsa_key_pair(curve, key).map(Box::new)).transpose()?;
         let public = public.map(DecodingKey::from_ec_pem).transpose().map_err(key_error)?;
@@ -196,15 +197,15 @@ impl Keys {
             (None, None) => return Err(JwtError::NoKey),
         };
         let public = ParsedPublicKey::new(&ECDSA_P521_SHA512_FIXED, point).map_err(key_error)?;
-        Ok(Keys::Es512 { private, public })
+        Ok(SigningKeys::Es512 { private, public })
     }
 
     fn sign(&self, claims: &Value) -> Result<String, JwtError> {
         match self {
-            Keys::Common { algorithm, private: Some(key), .. } => {
+            SigningKeys::Common { algorithm, private: Some(key), .. } => {
                 jsonwebtoken::encode(&Header::new(*algorithm), claims, key).map_err(key_error)
             }
-            Keys::Es512 { private: Some(pair), .. } => {
+            SigningKeys::Es512 { private: Some(pair), .. } => {
                 let header = BASE64.encode(r#"{"alg":"ES512","typ":"JWT"}"#);
                 let message = format!("{header}.{}", BASE64.encode(claims.to_string()));
                 let signature = pair.sign(&SystemRandom::new(), message.as_bytes());
@@ -217,7 +218,7 @@ impl Keys {
     /// The claims of a token that has the right method and signature.
     fn verify(&self, token: &str) -> Option<Value> {
         match self {
-            Keys::Common { algorithm, public, .. } => {
+            SigningKeys::Common { algorithm, public, .. } => {
                 let mut validation = Validation::new(*algorithm);
                 validation.required_spec_claims.clear();
                 validation.validate_exp = false;
@@ -225,7 +226,7 @@ impl Keys {
                 validation.validate_aud = false;
                 Some(jsonwebtoken::decode(token, public, &validation).ok()?.claims)
             }
-            Keys::Es512 { public, .. } => {
+            SigningKeys::Es512 { public, .. } => {
                 let (message, signature) = token.rsplit_once('.')?;
                 public.verify_sig(message.as_bytes(), &BASE64.decode(signature).ok()?).ok()?;
 

@@ -107,17 +107,17 @@ fn rule_of(method: &str) -> Option<Rule> {
 
 /// The remote end of a connection. Every request carries this in its extensions.
 #[derive(Clone, Debug, Default)]
-pub struct Remote {
+pub struct RemoteInfo {
     /// `None` for a Unix socket.
     pub address: Option<SocketAddr>,
     /// The common name in the client certificate, if common names identify users.
     pub user: Option<Arc<str>>,
 }
 
-impl Remote {
+impl RemoteInfo {
     /// Where a request came from.
-    pub fn from_extensions(extensions: &Extensions) -> Remote {
-        extensions.get::<Remote>().cloned().unwrap_or_default()
+    pub fn from_extensions(extensions: &Extensions) -> RemoteInfo {
+        extensions.get::<RemoteInfo>().cloned().unwrap_or_default()
     }
 }
 
@@ -137,7 +137,7 @@ pub struct AnonymousCall {
 }
 
 impl AnonymousCall {
-    fn begin(counts: &AnonymousCounts, remote: &Remote) -> Result<AnonymousCall, Status> {
+    fn begin(counts: &AnonymousCounts, remote: &RemoteInfo) -> Result<AnonymousCall, Status> {
         let address = remote.address.map(|address| network(address.ip()));
         match counts.lock().unwrap_or_else(PoisonError::into_inner).entry(address).or_default() {
             &mut MAX_ANONYMOUS_CALLS => return Err(status::too_many_requests()),
@@ -158,7 +158,7 @@ impl Drop for AnonymousCall {
 
 /// Caches the result of [`Authenticator::admit`] in the request's extensions.
 #[derive(Clone)]
-struct Admitted(Option<Arc<AnonymousCall>>);
+struct AuthOutcome(Option<Arc<AnonymousCall>>);
 
 /// Issues and verifies tokens, and checks which methods a caller may use.
 pub struct Authenticator {
@@ -190,7 +190,7 @@ impl Authenticator {
     pub fn ignores<B>(&self, request: &Request<B>) -> bool {
         self.audit.is_none()
             && token_in(request).is_none()
-            && request.extensions().get::<Remote>().is_none_or(|remote| remote.user.is_none())
+            && request.extensions().get::<RemoteInfo>().is_none_or(|remote| remote.user.is_none())
             && !self.client.auth().status().is_enabled
     }
 
@@ -200,20 +200,20 @@ impl Authenticator {
         &self,
         request: &mut Request<B>,
     ) -> Result<Option<Arc<AnonymousCall>>, Status> {
-        if let Some(Admitted(anonymous)) = request.extensions().get() {
+        if let Some(AuthOutcome(anonymous)) = request.extensions().get() {
             return Ok(anonymous.clone());
         }
 
         let mut anonymous = None;
         if !self.check(request).await? && self.client.auth().status().is_enabled {
-            let remote = Remote::from_extensions(request.extensions());
+            let remote = RemoteInfo::from_extensions(request.extensions());
             anonymous = Some(Arc::new(AnonymousCall::begin(&self.anonymous, &remote)?));
             Call::from_extensions(request.extensions())
                 .max_buffered
                 .store(MAX_ANONYMOUS_BYTES, Ordering::Relaxed);
         }
 
-        request.extensions_mut().insert(Admitted(anonymous.clone()));
+        request.extensions_mut().insert(AuthOutcome(anonymous.clone()));
         Ok(anonymous)
     }
 
@@ -226,7 +226,7 @@ impl Authenticator {
             return Ok(false);
         }
 
-        let remote = Remote::from_extensions(request.extensions());
+        let remote = RemoteInfo::from_extensions(request.extensions());
         let token = token_in(request).cloned();
         let call = Arc::clone(Call::from_extensions(request.extensions()));
 
@@ -276,7 +276,7 @@ impl Authenticator {
         &self,
         call: &Call,
         token: Option<HeaderValue>,
-        remote: &Remote,
+        remote: &RemoteInfo,
     ) -> Result<Identity, Error> {
         if let Some(token) = token {
             let token = token.to_str().unwrap_or_default();
@@ -325,7 +325,7 @@ impl Authenticator {
         &self,
         user: &str,
         password: &str,
-        remote: &Remote,
+        remote: &RemoteInfo,
     ) -> Result<String, Status> {
         if self.jwt.as_ref().is_some_and(|jwt| !jwt.can_sign())
             && self.client.auth().status().is_enabled
@@ -358,7 +358,7 @@ impl Authenticator {
         &self,
         user: &str,
         password: &str,
-        remote: &Remote,
+        remote: &RemoteInfo,
     ) -> Result<String, Error> {
         let caller = self.client.check_password(user, password, remote.address).await?;
         match (caller, self.jwt.clone()) {

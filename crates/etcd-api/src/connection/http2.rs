@@ -6,7 +6,7 @@
 //!   once, which would otherwise close the connection over many small ones. The client gets its
 //!   window back only when the service reads them. The window of the connection is as large as
 //!   possible, so streams that wait never block the others. That of a stream follows the load
-//!   ([`Window`]).
+//!   ([`WindowController`]).
 //! - **A stream can be reset at any time**, even while its response waits for the client's window.
 //! - **Connections take turns.** Each reads and accepts only a little before the next one runs.
 
@@ -33,9 +33,9 @@ use tonic::Status;
 
 use super::authority::AuthorityFilter;
 use super::socket::{ReadCredit, STREAM_CREDIT};
-use super::window::{MAX_WINDOW, Registration, Streams, Window};
+use super::window::{MAX_WINDOW, Registration, StreamRegistry, WindowController};
 use super::{ConnectionHandler, Endpoint, rejection};
-use crate::call::{CALL_BYTES, Call, Chunk, Stall};
+use crate::call::{CALL_BYTES, Call, Chunk, StallDetector};
 use crate::clients::{ClientConnection, lock};
 use crate::options::Options;
 use crate::{go_grpc, status};
@@ -89,7 +89,7 @@ pub async fn serve(
     };
 
     let mut window =
-        Window::new(&endpoint.connection.clients, pool, handler.options.message_bytes());
+        WindowController::new(&endpoint.connection.clients, pool, handler.options.message_bytes());
     let mut slots = endpoint.connection.accounts.calls.empty_permit();
     let pings = connection.ping_pong().expect("the pings of a new connection are not taken");
     let mut silent = pin!(until_silent(pings, &endpoint.connection, &handler.options));
@@ -140,7 +140,7 @@ fn take_turn(
     connection: &mut Connection<impl AsyncRead + AsyncWrite + Unpin, Chunk>,
     credit: &ReadCredit,
     slots: &mut Permit,
-    receiving: &Arc<Streams>,
+    receiving: &Arc<StreamRegistry>,
     endpoint: &Arc<Endpoint>,
     context: &mut Context<'_>,
 ) -> Poll<Result<(), h2::Error>> {
@@ -204,7 +204,7 @@ async fn until_silent(mut pings: PingPong, connection: &ClientConnection, option
 
 async fn serve_stream(
     endpoint: Arc<Endpoint>,
-    receiving: Arc<Streams>,
+    receiving: Arc<StreamRegistry>,
     call: Arc<Call>,
     request: Request<RecvStream>,
     mut respond: SendResponse<Chunk>,
@@ -212,7 +212,7 @@ async fn serve_stream(
     let is_grpc = go_grpc::is_call(&request);
     let (head, frames) = request.into_parts();
     let (body, mut receiver) =
-        poll_once(|context| Receiver::start(frames, &receiving, &call, context)).await;
+        poll_once(|context| BodyReceiver::start(frames, &receiving, &call, context)).await;
 
     let mut serving = pin!(async {
         let mut response = pin!(endpoint.respond(Request::from_parts(head, body), &call));
@@ -289,7 +289,7 @@ async fn send_body(mut body: Body, stream: &mut SendStream<Chunk>, call: &Arc<Ca
 /// Waits until little of the response is unsent. Returns `None` if the client has stalled or left.
 async fn until_written(stream: &mut SendStream<Chunk>, call: &Call) -> Option<()> {
     let connection = &call.connection;
-    let mut stall = Stall::default();
+    let mut stall = StallDetector::default();
 
     poll_fn(|context| {
         if call.unsent.get() > SMALL_BYTES {
@@ -310,15 +310,15 @@ async fn until_written(stream: &mut SendStream<Chunk>, call: &Call) -> Option<()
 }
 
 /// Takes the frames of a request from `h2` as they arrive, and queues their bytes for the service.
-struct Receiver {
+struct BodyReceiver {
     frames: RecvStream,
-    queue: Arc<Mutex<Queue>>,
+    queue: Arc<Mutex<BodyQueue>>,
     has_ended: bool,
     registration: Registration,
 }
 
 #[derive(Default)]
-struct Queue {
+struct BodyQueue {
     data: Vec<u8>,
     memory: Permit,
     /// How many bytes have arrived in total.
@@ -330,34 +330,34 @@ struct Queue {
 
 /// Bytes of a request that the service has taken. The client may send more once they are dropped,
 /// so a request that waits holds at most one window.
-struct Taken {
+struct RequestChunk {
     data: Vec<u8>,
     window: FlowControl,
     _memory: Permit,
 }
 
-impl AsRef<[u8]> for Taken {
+impl AsRef<[u8]> for RequestChunk {
     fn as_ref(&self) -> &[u8] {
         &self.data
     }
 }
 
-impl Drop for Taken {
+impl Drop for RequestChunk {
     fn drop(&mut self) {
         // This fails only if the stream is closed.
         let _ = self.window.release_capacity(self.data.len());
     }
 }
 
-impl Receiver {
+impl BodyReceiver {
     /// Returns the body for the service. Most requests are small and complete by now, and need no
     /// receiver.
     fn start(
         mut frames: RecvStream,
-        receiving: &Arc<Streams>,
+        receiving: &Arc<StreamRegistry>,
         call: &Call,
         context: &mut Context<'_>,
-    ) -> (Body, Option<Receiver>) {
+    ) -> (Body, Option<BodyReceiver>) {
         let first = frames.poll_data(context);
         let first = match first {
             Poll::Ready(None) => return (Body::empty(), None),
@@ -370,14 +370,14 @@ impl Receiver {
             first => first,
         };
 
-        let queue = Arc::<Mutex<Queue>>::default();
+        let queue = Arc::<Mutex<BodyQueue>>::default();
         if let Poll::Ready(first) = first {
             lock(&queue).push(first, call);
         }
         let window = frames.flow_control().clone();
         let registration = receiving.register(window.clone());
         let receiver =
-            Receiver { frames, queue: Arc::clone(&queue), has_ended: false, registration };
+            BodyReceiver { frames, queue: Arc::clone(&queue), has_ended: false, registration };
 
         let body = stream::poll_fn(move |context| {
             let mut queue = lock(&queue);
@@ -389,7 +389,7 @@ impl Receiver {
 
             let data = take(&mut queue.data);
             let _memory = take(&mut queue.memory);
-            Poll::Ready(Some(Ok(Bytes::from_owner(Taken {
+            Poll::Ready(Some(Ok(Bytes::from_owner(RequestChunk {
                 data,
                 window: window.clone(),
                 _memory,
@@ -424,7 +424,7 @@ impl Receiver {
     }
 }
 
-impl Queue {
+impl BodyQueue {
     fn push(&mut self, frame: Option<Result<Bytes, h2::Error>>, call: &Call) {
         let end = match frame {
             _ if self.end.is_some() => return,

@@ -42,8 +42,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower_service::Service as _;
 
-use crate::access::OverTls;
-use crate::auth::Remote;
+use crate::access::TlsMarker;
+use crate::auth::RemoteInfo;
 use crate::call::Call;
 use crate::clients::ClientConnection;
 use crate::metrics::Metrics;
@@ -83,7 +83,7 @@ pub struct ConnectionHandler {
 struct Endpoint {
     router: Router,
     connection: Arc<ClientConnection>,
-    remote: Remote,
+    remote: RemoteInfo,
     is_tls: bool,
 }
 
@@ -178,7 +178,7 @@ impl ConnectionHandler {
             }
             _ => None,
         };
-        let remote = Remote { address: connection.address, user };
+        let remote = RemoteInfo { address: connection.address, user };
 
         let mut socket = Socket::new(stream, Arc::clone(connection));
         if is_tls {
@@ -251,7 +251,7 @@ impl Endpoint {
         extensions.insert(Arc::clone(call));
         extensions.insert(self.remote.clone());
         if self.is_tls {
-            extensions.insert(OverTls);
+            extensions.insert(TlsMarker);
         }
         let Ok(response) = self.router.clone().call(request).await;
         call.end_request();

@@ -18,7 +18,7 @@ use balsa_budget::Permit;
 use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 
-use crate::call::Stall;
+use crate::call::StallDetector;
 use crate::clients::ClientConnection;
 
 /// An HTTP/2 client starts with these bytes, and a SETTINGS frame (RFC 9113, section 3.4).
@@ -59,7 +59,7 @@ pub struct Socket<S> {
     /// Bytes that were received, and are not passed on yet.
     unread: BytesMut,
     credit: ReadCredit,
-    stall: Stall,
+    stall: StallDetector,
     /// Whether the latest write or flush was pending.
     is_blocked: bool,
     /// How many bytes must be written before a blocked socket is read again.
@@ -83,7 +83,7 @@ impl<S: AsyncRead + Unpin> Socket<S> {
             connection,
             unread: BytesMut::new(),
             credit: Arc::new(usize::MAX.into()),
-            stall: Stall::default(),
+            stall: StallDetector::default(),
             is_blocked: false,
             write_debt: 0,
             reader: None,
@@ -297,7 +297,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = Pin::new(&mut self.inner).poll_flush(context).map_ok(|()| 0);
         ready!(self.count(context, flushed))?;
-        self.stall = Stall::default();
+        self.stall = StallDetector::default();
         Poll::Ready(Ok(()))
     }
 
@@ -356,14 +356,14 @@ mod tests {
     use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
 
     use super::*;
-    use crate::clients::Clients;
-    use crate::slow::Thresholds;
+    use crate::clients::ClientRegistry;
+    use crate::slow::SlowThresholds;
 
     /// A client and its socket, with room for `capacity` bytes in each direction.
     fn connect(pools: &Pools, capacity: usize) -> (DuplexStream, Socket<DuplexStream>) {
         let (client, server) = duplex(capacity);
-        let clients = Arc::<Clients>::default();
-        let connection = clients.open(None, pools.accounts(), Thresholds::default());
+        let clients = Arc::<ClientRegistry>::default();
+        let connection = clients.open(None, pools.accounts(), SlowThresholds::default());
         (client, Socket::new(server, connection))
     }
 

@@ -263,9 +263,9 @@ mod tests {
 
     /// Counts how often a task was woken.
     #[derive(Default)]
-    struct Wakes(AtomicUsize);
+    struct WakeCounter(AtomicUsize);
 
-    impl Wake for Wakes {
+    impl Wake for WakeCounter {
         fn wake(self: Arc<Self>) {
             self.0.fetch_add(1, Ordering::Relaxed);
         }
@@ -277,7 +277,7 @@ mod tests {
 
     #[test]
     fn writes_before_the_next_poll_are_written_together() {
-        let wakes = Arc::new(Wakes::default());
+        let wakes = Arc::new(WakeCounter::default());
         let waker = Waker::from(wakes.clone());
         let context = &mut Context::from_waker(&waker);
         let mut stream = ClientStream::new(Writes::default(), Duration::ZERO);

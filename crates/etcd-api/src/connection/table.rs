@@ -50,26 +50,26 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 pub struct ConnectionTable {
     max_connections: usize,
     is_auth_enabled: Box<dyn Fn() -> bool + Send + Sync>,
-    state: Mutex<State>,
+    state: Mutex<TableState>,
     /// Notified when a connection has closed.
     closed: Notify,
     log: LogLimit,
 }
 
-struct State {
+struct TableState {
     /// By number, with the time of admission.
     open: BTreeMap<u64, (Arc<ClientConnection>, Instant)>,
     /// One permit for all connections. Separate permits of one account would get only half of the
     /// pool, and those of separate accounts would use up the reserve for calls.
     memory: Permit,
     /// The connections to evict, the next one last, and when they were sorted.
-    candidates: Vec<(u64, Group)>,
+    candidates: Vec<(u64, EvictionClass)>,
     sorted_at: Option<Instant>,
 }
 
 /// Why a connection may be evicted. Earlier groups go first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Group {
+enum EvictionClass {
     Idle,
     Anonymous,
     Bulky,
@@ -89,7 +89,7 @@ impl ConnectionTable {
         is_auth_enabled: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Arc<ConnectionTable> {
         let state =
-            State { open: BTreeMap::new(), memory, candidates: Vec::new(), sorted_at: None };
+            TableState { open: BTreeMap::new(), memory, candidates: Vec::new(), sorted_at: None };
         Arc::new(ConnectionTable {
             max_connections,
             is_auth_enabled: Box::new(is_auth_enabled),
@@ -154,7 +154,7 @@ impl ConnectionTable {
     }
 }
 
-impl State {
+impl TableState {
     /// Takes `bytes` more from the pool, if it then still has room for a fraction of the total.
     fn reserve(&mut self, bytes: u64, headroom_divisor: u64) -> bool {
         let total = self.memory.amount() + bytes;
@@ -171,7 +171,8 @@ impl State {
         while let Some((number, group)) = self.candidates.pop() {
             // It may have closed or begun a call since.
             if let Some((connection, _)) = self.open.get(&number)
-                && Group::classify(connection, is_auth_enabled).is_some_and(|now| now <= group)
+                && EvictionClass::classify(connection, is_auth_enabled)
+                    .is_some_and(|now| now <= group)
             {
                 return Some(Arc::clone(connection));
             }
@@ -180,12 +181,12 @@ impl State {
     }
 
     /// The connections to evict before they are sorted again, the first one last.
-    fn eviction_order(&self, is_auth_enabled: bool) -> Vec<(u64, Group)> {
+    fn eviction_order(&self, is_auth_enabled: bool) -> Vec<(u64, EvictionClass)> {
         let now = Instant::now();
         let mut by_address = BTreeMap::<_, Vec<_>>::new();
 
         for (number, (connection, admitted_at)) in &self.open {
-            if let Some(group) = Group::classify(connection, is_auth_enabled) {
+            if let Some(group) = EvictionClass::classify(connection, is_auth_enabled) {
                 let address = connection.address.map(|address| address.ip());
                 let is_new = now < *admitted_at + GRACE_PERIOD;
                 let last_used = *lock(&connection.last_used);
@@ -222,19 +223,19 @@ impl State {
     }
 }
 
-impl Group {
-    fn classify(connection: &ClientConnection, is_auth_enabled: bool) -> Option<Group> {
+impl EvictionClass {
+    fn classify(connection: &ClientConnection, is_auth_enabled: bool) -> Option<EvictionClass> {
         if connection.evicted.is_cancelled() {
             None
         } else if connection.open_calls.get() == 0 {
-            Some(Group::Idle)
+            Some(EvictionClass::Idle)
         } else if is_auth_enabled && !connection.has_had_user.load(Ordering::Relaxed) {
-            Some(Group::Anonymous)
+            Some(EvictionClass::Anonymous)
         } else if connection.is_http1.load(Ordering::Relaxed)
             && connection.accounts.calls.held() > BULKY_BYTES
             && lock(&connection.last_used).elapsed() >= GRACE_PERIOD
         {
-            Some(Group::Bulky)
+            Some(EvictionClass::Bulky)
         } else {
             None
         }
@@ -261,14 +262,14 @@ mod tests {
 
     use super::*;
     use crate::call::Call;
-    use crate::clients::Clients;
-    use crate::slow::Thresholds;
+    use crate::clients::ClientRegistry;
+    use crate::slow::SlowThresholds;
 
     const MINUTE: Duration = Duration::from_secs(60);
 
     struct Port {
         table: Arc<ConnectionTable>,
-        clients: Arc<Clients>,
+        clients: Arc<ClientRegistry>,
         /// The pool of the table, with room for 90 connections.
         pool: Pool,
     }
@@ -286,7 +287,7 @@ mod tests {
         async fn connect(&self, host: u8) -> Arc<ClientConnection> {
             let address = Some(([10, 0, 0, host], 1).into());
             let accounts = Pools::new(MemoryLimit::from_bytes(0)).accounts();
-            let connection = self.clients.open(address, accounts, Thresholds::default());
+            let connection = self.clients.open(address, accounts, SlowThresholds::default());
             let slot = self.table.admit(Arc::clone(&connection)).await;
             tokio::spawn(async move {
                 slot.connection.evicted.cancelled().await;

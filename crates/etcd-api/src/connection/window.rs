@@ -25,7 +25,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Sleep, sleep};
 
 use crate::call::{Call, Chunk};
-use crate::clients::{Clients, Count, lock};
+use crate::clients::{AtomicCount, ClientRegistry, lock};
 
 /// The largest window that HTTP/2 allows, its default, and the smallest that is used.
 pub const MAX_WINDOW: u32 = (1 << 31) - 1;
@@ -40,9 +40,9 @@ const ALLOWANCE_DIVISOR: u64 = 16;
 const IDLE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Decides the window of one connection.
-pub struct Window {
-    streams: Arc<Streams>,
-    clients: Arc<Clients>,
+pub struct WindowController {
+    streams: Arc<StreamRegistry>,
+    clients: Arc<ClientRegistry>,
     allowance: u64,
     /// The size that fits any message.
     largest: u64,
@@ -50,38 +50,42 @@ pub struct Window {
     size: u64,
     /// Whether that announcement made the window smaller.
     has_shrunk: bool,
-    share: Option<Share>,
+    share: Option<WindowShare>,
 }
 
 /// The streams of a connection that are receiving a request.
 #[derive(Default)]
-pub struct Streams {
+pub struct StreamRegistry {
     /// By stream id.
     windows: Mutex<BTreeMap<u32, FlowControl>>,
     /// The short calls whose request is not small.
-    uploads: Count,
+    uploads: AtomicCount,
     /// Whether one of them has lately used half of the default window.
     has_large: AtomicBool,
     connection_task: AtomicWaker,
 }
 
-/// A stream's entry in [`Streams`], which is removed on drop.
+/// A stream's entry in [`StreamRegistry`], which is removed on drop.
 pub struct Registration {
-    streams: Arc<Streams>,
+    streams: Arc<StreamRegistry>,
     id: u32,
     is_upload: bool,
 }
 
 /// A connection's part of the allowance.
-struct Share {
-    clients: Arc<Clients>,
+struct WindowShare {
+    clients: Arc<ClientRegistry>,
     idle_timer: Pin<Box<Sleep>>,
 }
 
-impl Window {
+impl WindowController {
     /// The window of a new connection, for this capacity of the pool for calls and this size limit.
-    pub fn new(clients: &Arc<Clients>, pool_bytes: u64, message_bytes: usize) -> Window {
-        Window {
+    pub fn new(
+        clients: &Arc<ClientRegistry>,
+        pool_bytes: u64,
+        message_bytes: usize,
+    ) -> WindowController {
+        WindowController {
             streams: Arc::default(),
             clients: Arc::clone(clients),
             allowance: pool_bytes / ALLOWANCE_DIVISOR,
@@ -92,7 +96,7 @@ impl Window {
         }
     }
 
-    pub fn streams(&self) -> &Arc<Streams> {
+    pub fn streams(&self) -> &Arc<StreamRegistry> {
         &self.streams
     }
 
@@ -133,7 +137,7 @@ impl Window {
         self.streams.connection_task.register(context.waker());
 
         if self.share.is_none() && self.streams.has_large.load(Ordering::Relaxed) {
-            self.share = Some(Share::new(&self.clients));
+            self.share = Some(WindowShare::new(&self.clients));
         }
 
         while let Some(share) = &mut self.share
@@ -169,8 +173,8 @@ impl Window {
     }
 }
 
-impl Streams {
-    pub fn register(self: &Arc<Streams>, window: FlowControl) -> Registration {
+impl StreamRegistry {
+    pub fn register(self: &Arc<StreamRegistry>, window: FlowControl) -> Registration {
         let id = window.stream_id().as_u32();
         lock(&self.windows).insert(id, window);
         Registration { streams: Arc::clone(self), id, is_upload: false }
@@ -205,14 +209,14 @@ impl Drop for Registration {
     }
 }
 
-impl Share {
-    fn new(clients: &Arc<Clients>) -> Share {
+impl WindowShare {
+    fn new(clients: &Arc<ClientRegistry>) -> WindowShare {
         clients.large_windows.add(1);
-        Share { clients: Arc::clone(clients), idle_timer: Box::pin(sleep(IDLE_PERIOD)) }
+        WindowShare { clients: Arc::clone(clients), idle_timer: Box::pin(sleep(IDLE_PERIOD)) }
     }
 }
 
-impl Drop for Share {
+impl Drop for WindowShare {
     fn drop(&mut self) {
         self.clients.large_windows.subtract(1);
     }

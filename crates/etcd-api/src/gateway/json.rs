@@ -16,7 +16,7 @@ use serde::de::{
 use tonic::Status;
 
 use crate::call::{BLOCKING_BYTES, convert};
-use crate::messages::{Incoming, STEP_BYTES};
+use crate::messages::{BodyReader, STEP_BYTES};
 use crate::offload;
 use crate::quote::excerpt;
 
@@ -28,7 +28,7 @@ const PARSER_COST_BYTES: usize = 64;
 
 /// Reads consecutive JSON objects from a request body, ignoring whitespace between them.
 pub struct JsonMessages {
-    incoming: Incoming,
+    incoming: BodyReader,
     kind: MessageDescriptor,
     /// The maximum size of one message, in bytes of JSON.
     message_bytes: usize,
@@ -36,13 +36,13 @@ pub struct JsonMessages {
     declared: Option<u64>,
     /// The part of the next object received so far.
     received: BytesMut,
-    end: ObjectEnd,
+    end: ObjectScanner,
 }
 
 impl JsonMessages {
     /// Reads messages of type `kind`.
     pub fn new(
-        incoming: Incoming,
+        incoming: BodyReader,
         kind: MessageDescriptor,
         message_bytes: usize,
         declared: Option<u64>,
@@ -53,7 +53,7 @@ impl JsonMessages {
             message_bytes,
             declared,
             received: BytesMut::new(),
-            end: ObjectEnd::default(),
+            end: ObjectScanner::default(),
         }
     }
 
@@ -71,7 +71,7 @@ impl JsonMessages {
             if !self.end.has_begun() {
                 // Only whitespace has arrived, so a stream may stay idle.
                 self.received = BytesMut::new();
-                self.end = ObjectEnd::default();
+                self.end = ObjectScanner::default();
             }
 
             if self.received.len() > self.message_bytes {
@@ -136,7 +136,7 @@ fn incomplete() -> Status {
 
 /// Finds the end of a JSON object that arrives in chunks, scanning each byte once.
 #[derive(Debug, Default)]
-struct ObjectEnd {
+struct ObjectScanner {
     /// How many bytes were read.
     read: usize,
     /// The nesting depth.
@@ -147,7 +147,7 @@ struct ObjectEnd {
     is_escaped: bool,
 }
 
-impl ObjectEnd {
+impl ObjectScanner {
     /// The length of the first object, including leading whitespace, or `None` if it is incomplete.
     /// `bytes` must start with the bytes of the previous call.
     fn find(&mut self, bytes: &[u8]) -> Result<Option<usize>, Status> {
@@ -181,7 +181,7 @@ impl ObjectEnd {
 fn to_message(kind: &MessageDescriptor, json: &[u8]) -> Result<Bytes, Status> {
     let options = DeserializeOptions::new().deny_unknown_fields(false);
     let read = || serde_json::Deserializer::from_slice(json);
-    let message = NoDuplicates(kind.clone()).deserialize(&mut read()).and_then(|()| {
+    let message = DuplicateFieldCheck(kind.clone()).deserialize(&mut read()).and_then(|()| {
         DynamicMessage::deserialize_with_options(kind.clone(), &mut read(), &options)
     });
     Ok(message.map_err(invalid_json)?.encode_to_vec().into())
@@ -200,9 +200,9 @@ fn invalid_json(error: serde_json::Error) -> Status {
 /// Walks the JSON of a message or a list of messages, and rejects duplicate fields, as etcd does.
 /// [`DynamicMessage`] would use the last value, which makes `{"compare":[…],"compare":[]}` an
 /// unconditional transaction.
-struct NoDuplicates(MessageDescriptor);
+struct DuplicateFieldCheck(MessageDescriptor);
 
-impl<'de> DeserializeSeed<'de> for NoDuplicates {
+impl<'de> DeserializeSeed<'de> for DuplicateFieldCheck {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
@@ -210,7 +210,7 @@ impl<'de> DeserializeSeed<'de> for NoDuplicates {
     }
 }
 
-impl<'de> Visitor<'de> for NoDuplicates {
+impl<'de> Visitor<'de> for DuplicateFieldCheck {
     type Value = ();
 
     fn expecting(&self, text: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -223,7 +223,7 @@ impl<'de> Visitor<'de> for NoDuplicates {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
-        while list.next_element_seed(NoDuplicates(self.0.clone()))?.is_some() {}
+        while list.next_element_seed(DuplicateFieldCheck(self.0.clone()))?.is_some() {}
         Ok(())
     }
 
@@ -242,7 +242,7 @@ impl<'de> Visitor<'de> for NoDuplicates {
             }
 
             match field.map(|field| field.kind()) {
-                Some(Kind::Message(kind)) => fields.next_value_seed(NoDuplicates(kind))?,
+                Some(Kind::Message(kind)) => fields.next_value_seed(DuplicateFieldCheck(kind))?,
                 _ => {
                     fields.next_value::<IgnoredAny>()?;
                 }
@@ -510,14 +510,14 @@ mod tests {
         let text = r#" {"a":"}\"\\","b":{"c":[{}]}} {"#;
         let expected = text.len() - 2;
         for first in 0..text.len() {
-            let mut end = ObjectEnd::default();
+            let mut end = ObjectScanner::default();
             let bytes = text.as_bytes();
             let found = end.find(&bytes[..first]).expect("scan a JSON object");
             let found = found.or_else(|| end.find(bytes).expect("scan a JSON object"));
             assert_eq!(found, Some(expected), "cut at {first}");
         }
         for wrong in ["null", " [", "\"{\"", "}", "1"] {
-            assert!(ObjectEnd::default().find(wrong.as_bytes()).is_err(), "{wrong}");
+            assert!(ObjectScanner::default().find(wrong.as_bytes()).is_err(), "{wrong}");
         }
     }
 }

@@ -45,10 +45,10 @@ use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::{Code, Extensions, Status};
 use tower_service::Service as _;
 
-use crate::auth::{Authenticator, MAX_ANONYMOUS_BYTES, Remote};
+use crate::auth::{Authenticator, MAX_ANONYMOUS_BYTES, RemoteInfo};
 use crate::call::Call;
 use crate::go_grpc::parse_timeout;
-use crate::messages::{Incoming, PREFIX_BYTES};
+use crate::messages::{BodyReader, PREFIX_BYTES};
 use crate::metrics::Metrics;
 use crate::options::Options;
 use crate::quote::excerpt;
@@ -140,7 +140,8 @@ impl Gateway {
         let mut extensions = Extensions::new();
         extensions.insert(Arc::clone(call));
         // Ignore the certificate's user: a browser would present it on behalf of any web page.
-        extensions.insert(Remote { user: None, ..Remote::from_extensions(&head.extensions) });
+        extensions
+            .insert(RemoteInfo { user: None, ..RemoteInfo::from_extensions(&head.extensions) });
 
         let length = head.headers.get(header::CONTENT_LENGTH);
         let length = length.and_then(|length| length.to_str().ok()?.parse().ok());
@@ -171,7 +172,7 @@ impl Gateway {
         extensions: Extensions,
         body: Body,
         declared: Option<u64>,
-    ) -> Result<Reply, Status> {
+    ) -> Result<MethodResponse, Status> {
         let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
 
         let head = Request::post(path).version(Version::HTTP_2).body(());
@@ -190,7 +191,7 @@ impl Gateway {
 
         let is_stream = method.is_client_streaming();
         let call = Arc::clone(Call::from_extensions(head.extensions()));
-        let incoming = Incoming::new(body, call, self.sending_timeout);
+        let incoming = BodyReader::new(body, call, self.sending_timeout);
         let mut messages = JsonMessages::new(incoming, method.input(), message_bytes, declared);
 
         let mut first = messages.next().await?;
@@ -214,7 +215,7 @@ impl Gateway {
             self.services.clone().call(head.map(|()| Body::from_stream(messages))).await;
         let mut rest = messages_of(response);
         let first = rest.try_next().await?;
-        Ok(Reply { first, rest })
+        Ok(MethodResponse { first, rest })
     }
 
     /// Checks the caller, and returns the size limit for its JSON.
@@ -254,10 +255,10 @@ async fn discard(body: Body) {
 }
 
 async fn single_response(
-    reply: Result<Reply, Status>,
+    reply: Result<MethodResponse, Status>,
     kind: &MessageDescriptor,
 ) -> Result<Response<Body>, Status> {
-    let Reply { first, mut rest } = reply?;
+    let MethodResponse { first, mut rest } = reply?;
     let message = first.ok_or_else(|| Status::internal("the method returned no message"))?;
     // The status of the call comes after the message.
     rest.try_next().await?;
@@ -265,7 +266,7 @@ async fn single_response(
 }
 
 /// The encoded messages that a method returns.
-struct Reply {
+struct MethodResponse {
     first: Option<Bytes>,
     rest: BoxStream<Bytes>,
 }
@@ -308,8 +309,11 @@ fn messages_of(response: Response<Body>) -> BoxStream<Bytes> {
 }
 
 /// If a stream fails before its first message, the response has the HTTP status of the error.
-fn stream_response(reply: Result<Reply, Status>, kind: MessageDescriptor) -> Response<Body> {
-    let Reply { first, rest } = match reply {
+fn stream_response(
+    reply: Result<MethodResponse, Status>,
+    kind: MessageDescriptor,
+) -> Response<Body> {
+    let MethodResponse { first, rest } = match reply {
         Ok(reply) => reply,
         Err(status) => {
             return response(http_status(status.code()), Body::from(error_line(&status)));

@@ -14,7 +14,7 @@ use balsa_raft_net::tls::TlsStatus;
 use rustix::process::{Resource, getrlimit};
 
 use super::{ClientBytes, Registry};
-use crate::clients::Clients;
+use crate::clients::ClientRegistry;
 
 /// Sets the version gauges, which never change.
 pub fn set_versions(registry: &Registry) {
@@ -193,7 +193,7 @@ pub fn set_tls(registry: &Registry, port: &str, status: TlsStatus) {
 }
 
 /// Sets the metrics of open requests.
-pub fn set_clients(registry: &Registry, clients: &Clients) {
+pub fn set_clients(registry: &Registry, clients: &ClientRegistry) {
     let set = |name, help, value: u64| registry.gauge(name, help, &[]).set(value as f64);
 
     let help = "Unary requests in flight, except those that wait for a lock.";

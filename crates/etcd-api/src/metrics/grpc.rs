@@ -17,25 +17,25 @@ use prost_types::{FileDescriptorSet, MethodDescriptorProto};
 use tonic::Code;
 use tower_service::Service;
 
-use super::{Durations, Metrics, Registry};
+use super::{LatencyHistogram, Metrics, Registry};
 use crate::otlp::CallSpan;
 
 static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
 /// A gRPC service whose calls are counted.
 #[derive(Clone)]
-pub struct Counted<S> {
+pub struct CallCounter<S> {
     inner: S,
     metrics: Arc<Metrics>,
 }
 
-impl<S> Counted<S> {
-    pub fn new(inner: S, metrics: Arc<Metrics>) -> Counted<S> {
-        Counted { inner, metrics }
+impl<S> CallCounter<S> {
+    pub fn new(inner: S, metrics: Arc<Metrics>) -> CallCounter<S> {
+        CallCounter { inner, metrics }
     }
 }
 
-impl<S, R, B> Service<Request<R>> for Counted<S>
+impl<S, R, B> Service<Request<R>> for CallCounter<S>
 where
     S: Service<Request<R>, Response = Response<B>, Error = Infallible>,
     S::Future: Unpin,
@@ -51,7 +51,7 @@ where
 
     fn call(&mut self, request: Request<R>) -> Self::Future {
         let path = request.uri().path();
-        let mut call = self.metrics.methods().get(path).map(Call::start);
+        let mut call = self.metrics.methods().get(path).map(CallRecord::start);
         if let (Some(traces), Some(call)) = (&self.metrics.traces, &mut call) {
             call.span = traces.start_call(path, request.headers()).map(Box::new);
         }
@@ -62,7 +62,7 @@ where
 /// The response future of a counted call.
 pub struct CountedFuture<F> {
     inner: F,
-    call: Option<Call>,
+    call: Option<CallRecord>,
 }
 
 impl<F, B> Future for CountedFuture<F>
@@ -90,7 +90,7 @@ where
 /// The response body of a counted call. The trailers carry the status code.
 pub struct CountedBody<B> {
     inner: B,
-    call: Option<Call>,
+    call: Option<CallRecord>,
 }
 
 impl<B: Body<Data = Bytes> + Unpin> Body for CountedBody<B> {
@@ -125,21 +125,21 @@ impl<B: Body<Data = Bytes> + Unpin> Body for CountedBody<B> {
 }
 
 /// A call in progress. If it is dropped before it ends, the client has disconnected.
-struct Call {
-    method: Arc<Method>,
+struct CallRecord {
+    method: Arc<MethodMetrics>,
     start: Instant,
     code: Code,
     span: Option<Box<CallSpan>>,
 }
 
-impl Call {
-    fn start(method: Arc<Method>) -> Call {
+impl CallRecord {
+    fn start(method: Arc<MethodMetrics>) -> CallRecord {
         method.count_started();
-        Call { method, start: Instant::now(), code: Code::Cancelled, span: None }
+        CallRecord { method, start: Instant::now(), code: Code::Cancelled, span: None }
     }
 }
 
-impl Drop for Call {
+impl Drop for CallRecord {
     fn drop(&mut self) {
         self.method.count_handled(self.code, self.start.elapsed());
         if let Some(span) = self.span.take() {
@@ -148,7 +148,7 @@ impl Drop for Call {
     }
 }
 
-fn finish(call: &mut Option<Call>, code: Code) {
+fn finish(call: &mut Option<CallRecord>, code: Code) {
     if let Some(mut call) = call.take() {
         call.code = code;
     }
@@ -191,34 +191,34 @@ const CODES: [&str; 17] = [
 ];
 
 /// The client-facing gRPC methods, by request path.
-pub struct Methods {
-    by_path: HashMap<String, Arc<Method>>,
+pub struct MethodRegistry {
+    by_path: HashMap<String, Arc<MethodMetrics>>,
     /// The latency of ranges.
-    pub reads: Arc<Durations>,
+    pub reads: Arc<LatencyHistogram>,
     /// The latency of puts, deletes and transactions.
-    pub writes: Arc<Durations>,
+    pub writes: Arc<LatencyHistogram>,
 }
 
 /// The counters of one method.
-pub struct Method {
+pub struct MethodMetrics {
     is_short: bool,
     started: Counter,
     handled: [Counter; CODES.len()],
     took: Option<Histogram>,
     /// The same durations under another of etcd's names: failed calls, then successful ones.
     took_by_success: Option<[Histogram; 2]>,
-    durations: Option<Arc<Durations>>,
+    durations: Option<Arc<LatencyHistogram>>,
 }
 
-impl Methods {
+impl MethodRegistry {
     /// Creates the counters for all methods. `extensive` adds a latency histogram per method.
-    pub fn new(registry: &Registry, extensive: bool) -> Methods {
+    pub fn new(registry: &Registry, extensive: bool) -> MethodRegistry {
         let files = FileDescriptorSet::decode(balsa_proto::FILE_DESCRIPTOR_SET)
             .expect("decode the built-in descriptors");
 
         let mut by_path = HashMap::new();
-        let reads = Arc::new(Durations::new());
-        let writes = Arc::new(Durations::new());
+        let reads = Arc::new(LatencyHistogram::new());
+        let writes = Arc::new(LatencyHistogram::new());
 
         for file in files.file {
             if !PACKAGES.contains(&file.package()) {
@@ -228,7 +228,7 @@ impl Methods {
                 let name = format!("{}.{}", file.package(), service.name());
                 for method in &service.method {
                     let path = format!("/{name}/{}", method.name());
-                    let mut method = Method::new(registry, extensive, &name, method);
+                    let mut method = MethodMetrics::new(registry, extensive, &name, method);
                     method.durations = match path.as_str() {
                         path if READS.contains(&path) => Some(Arc::clone(&reads)),
                         path if WRITES.contains(&path) => Some(Arc::clone(&writes)),
@@ -238,11 +238,11 @@ impl Methods {
                 }
             }
         }
-        Methods { by_path, reads, writes }
+        MethodRegistry { by_path, reads, writes }
     }
 
     /// The method for a path, if etcd has it.
-    pub fn get(&self, path: &str) -> Option<Arc<Method>> {
+    pub fn get(&self, path: &str) -> Option<Arc<MethodMetrics>> {
         self.by_path.get(path).cloned()
     }
 
@@ -262,13 +262,13 @@ impl Methods {
     }
 }
 
-impl Method {
+impl MethodMetrics {
     fn new(
         registry: &Registry,
         extensive: bool,
         service: &str,
         method: &MethodDescriptorProto,
-    ) -> Method {
+    ) -> MethodMetrics {
         let kind = match (method.client_streaming(), method.server_streaming()) {
             (false, false) => "unary",
             (true, false) => "client_stream",
@@ -306,7 +306,7 @@ impl Method {
         let took_by_success = (extensive && is_request).then(|| [false, true].map(by_success));
         let took = extensive.then(took);
 
-        Method { is_short, started, handled, took, took_by_success, durations: None }
+        MethodMetrics { is_short, started, handled, took, took_by_success, durations: None }
     }
 
     /// Counts the start of a call.
@@ -337,7 +337,7 @@ mod tests {
 
     #[test]
     fn all_methods_of_etcd_are_known() {
-        let methods = Methods::new(&Registry::new(), false);
+        let methods = MethodRegistry::new(&Registry::new(), false);
         assert!(methods.get("/etcdserverpb.KV/Range").is_some());
         assert!(methods.get("/v3lockpb.Lock/Lock").is_some());
         assert!(methods.get("/etcdserverpb.KV/Nothing").is_none());
@@ -349,7 +349,7 @@ mod tests {
     #[test]
     fn calls_are_counted_by_code() {
         let registry = Registry::new();
-        let methods = Methods::new(&registry, true);
+        let methods = MethodRegistry::new(&registry, true);
         let range = methods.get("/etcdserverpb.KV/Range").expect("look up a known name");
         range.count_started();
         range.count_handled(Code::OutOfRange, Duration::from_millis(3));

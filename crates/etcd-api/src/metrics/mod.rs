@@ -26,11 +26,11 @@ use metrics_exporter_prometheus::{
     Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder,
 };
 
-use crate::clients::Clients;
+use crate::clients::ClientRegistry;
 use crate::otlp::Traces;
 
-pub use grpc::{Counted, Methods};
-pub use operations::{Execution, Operations};
+pub use grpc::{CallCounter, MethodRegistry};
+pub use operations::{KvMethod, OperationMetrics};
 pub use push::push_metrics;
 
 /// The gRPC traffic between clients and a node, in bytes.
@@ -51,13 +51,13 @@ impl ClientBytes {
 
 /// A latency histogram that can be read at any time, with a relative error of at most 12.5 %.
 #[derive(Debug)]
-pub struct Durations(AtomicHistogram);
+pub struct LatencyHistogram(AtomicHistogram);
 
-impl Durations {
+impl LatencyHistogram {
     /// An empty histogram.
-    pub fn new() -> Durations {
+    pub fn new() -> LatencyHistogram {
         // Eight buckets per power of two, up to 2^40 µs (12 days).
-        Durations(AtomicHistogram::new(3, 40).expect("the parameters are valid"))
+        LatencyHistogram(AtomicHistogram::new(3, 40).expect("the parameters are valid"))
     }
 
     /// Records a duration.
@@ -88,8 +88,8 @@ pub enum MetricsLevel {
 /// to the [`Server`](crate::Server).
 pub struct Metrics {
     registry: Registry,
-    methods: Methods,
-    operations: Operations,
+    methods: MethodRegistry,
+    operations: OperationMetrics,
     /// All members that were ever peers.
     known_peers: Mutex<BTreeSet<NodeId>>,
     /// The learners of the last membership.
@@ -98,12 +98,12 @@ pub struct Metrics {
     promotions: Counter,
     /// All alarms that were ever raised.
     known_alarms: Mutex<BTreeSet<Alarm>>,
-    clients: Arc<Clients>,
+    clients: Arc<ClientRegistry>,
     /// The duration of each worker's runs.
     runs: [Histogram; Worker::ALL.len()],
     /// The runs of the log and apply workers again, under etcd's names for fsync and commit.
     log_runs: Histogram,
-    log_syncs: Durations,
+    log_syncs: LatencyHistogram,
     apply_runs: Histogram,
     snapshot_runs: Histogram,
     leader_changes: Counter,
@@ -158,8 +158,8 @@ impl Metrics {
         });
 
         Metrics {
-            methods: Methods::new(&registry, extensive),
-            operations: Operations::new(&registry, extensive),
+            methods: MethodRegistry::new(&registry, extensive),
+            operations: OperationMetrics::new(&registry, extensive),
             known_peers: Mutex::default(),
             learners: Mutex::default(),
             is_leader: AtomicBool::new(false),
@@ -175,7 +175,7 @@ impl Metrics {
                 "The latency of writing a batch of entries to the log, including the fsync.",
                 &[],
             ),
-            log_syncs: Durations::new(),
+            log_syncs: LatencyHistogram::new(),
             apply_runs: registry.seconds(
                 "etcd_disk_backend_commit_duration_seconds",
                 "The latency of applying a batch of entries to the state.",
@@ -317,17 +317,17 @@ impl Metrics {
     }
 
     /// The counters of the gRPC methods.
-    pub(crate) fn methods(&self) -> &Methods {
+    pub(crate) fn methods(&self) -> &MethodRegistry {
         &self.methods
     }
 
     /// The durations of operations on the store.
-    pub(crate) fn operations(&self) -> &Operations {
+    pub(crate) fn operations(&self) -> &OperationMetrics {
         &self.operations
     }
 
     /// The connected clients.
-    pub(crate) fn clients(&self) -> &Arc<Clients> {
+    pub(crate) fn clients(&self) -> &Arc<ClientRegistry> {
         &self.clients
     }
 
@@ -337,7 +337,7 @@ impl Metrics {
     }
 
     /// The latency of writing a batch of entries to the log, including the fsync.
-    pub(crate) fn log_syncs(&self) -> &Durations {
+    pub(crate) fn log_syncs(&self) -> &LatencyHistogram {
         &self.log_syncs
     }
 
@@ -721,7 +721,7 @@ mod tests {
 
     #[test]
     fn durations_are_counted_with_a_small_error() {
-        let durations = Durations::new();
+        let durations = LatencyHistogram::new();
         for duration in [Duration::ZERO, Duration::from_micros(1000), Duration::MAX] {
             durations.record(duration);
             durations.record(duration);

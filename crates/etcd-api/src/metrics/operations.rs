@@ -13,7 +13,7 @@ pub const COMPACTION_MILLISECONDS: &str =
 
 /// A request of the KV service that reads or changes the state.
 #[derive(Clone, Copy, Debug)]
-pub enum Execution {
+pub enum KvMethod {
     Range,
     Put,
     DeleteRange,
@@ -21,19 +21,19 @@ pub enum Execution {
 }
 
 /// One histogram for each operation.
-pub struct Operations {
+pub struct OperationMetrics {
     pub hashes: Histogram,
     pub history_hashes: Histogram,
     pub defragmentations: Histogram,
     pub backups: Histogram,
     compactions: Histogram,
     last_compaction: Gauge,
-    /// By [`Execution`]. Only extensive metrics have them, since they add work to every request.
+    /// By [`KvMethod`]. Only extensive metrics have them, since they add work to every request.
     executions: Option<[Histogram; 4]>,
 }
 
-impl Operations {
-    pub fn new(registry: &Registry, extensive: bool) -> Operations {
+impl OperationMetrics {
+    pub fn new(registry: &Registry, extensive: bool) -> OperationMetrics {
         let seconds = |name, help| registry.seconds(name, help, &[]);
         let success = || ("success", "true".to_owned());
 
@@ -47,7 +47,7 @@ impl Operations {
             registry.seconds("etcd_server_apply_duration_seconds", help, &labels)
         };
 
-        Operations {
+        OperationMetrics {
             hashes: seconds("etcd_mvcc_hash_duration_seconds", "The time to hash the state."),
             history_hashes: seconds(
                 "etcd_mvcc_hash_rev_duration_seconds",
@@ -87,7 +87,7 @@ impl Operations {
     }
 
     /// Records how long the state machine took for a request that succeeded.
-    pub fn record(&self, execution: Execution, took: Duration) {
+    pub fn record(&self, execution: KvMethod, took: Duration) {
         if let Some(histograms) = &self.executions {
             histograms[execution as usize].record(took);
         }

@@ -116,7 +116,8 @@ impl Traces {
         path: &str,
         headers: &HeaderMap,
     ) -> Option<CallSpan> {
-        let parent = self.propagator.extract_with_context(&Context::new(), &Headers(headers));
+        let parent =
+            self.propagator.extract_with_context(&Context::new(), &HeaderExtractor(headers));
 
         let builder = SpanBuilder::from_name("").with_kind(SpanKind::Server);
         let start = SystemTime::now();
@@ -214,9 +215,9 @@ impl CallSpan {
 }
 
 /// The headers of a call, for the propagator.
-struct Headers<'a>(&'a HeaderMap);
+struct HeaderExtractor<'a>(&'a HeaderMap);
 
-impl Extractor for Headers<'_> {
+impl Extractor for HeaderExtractor<'_> {
     /// Ignores values over 512 bytes, the limit for `tracestate` (W3C Trace Context, 3.3.1.5). A
     /// longer one would be stored with every queued span.
     fn get(&self, name: &str) -> Option<&str> {

@@ -11,12 +11,12 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use tonic::{Request, Response, Status};
 
-use super::{Context, OnLearner};
-use crate::auth::{Authenticator, Remote};
+use super::{Context, LearnerPolicy};
+use crate::auth::{Authenticator, RemoteInfo};
 use crate::status;
 
 /// Logins, users and roles.
-pub struct AuthService {
+pub struct AuthHandler {
     context: Arc<Context>,
     authenticator: Arc<Authenticator>,
 }
@@ -24,9 +24,9 @@ pub struct AuthService {
 type Reply<T> = Result<Response<T>, Status>;
 type Header = Option<wire::ResponseHeader>;
 
-impl AuthService {
-    pub fn new(context: Arc<Context>, authenticator: Arc<Authenticator>) -> AuthService {
-        AuthService { context, authenticator }
+impl AuthHandler {
+    pub fn new(context: Arc<Context>, authenticator: Arc<Authenticator>) -> AuthHandler {
+        AuthHandler { context, authenticator }
     }
 
     fn header(&self) -> Header {
@@ -34,7 +34,7 @@ impl AuthService {
     }
 
     async fn change<T>(&self, request: &Request<T>, change: AuthChange) -> Result<Header, Status> {
-        let context = self.context.admit(request, OnLearner::Reject)?;
+        let context = self.context.admit(request, LearnerPolicy::Reject)?;
         context.client.auth().change(change).await.map_err(|error| context.write_error(error))?;
         Ok(self.header())
     }
@@ -50,14 +50,14 @@ impl AuthService {
 }
 
 #[tonic::async_trait]
-impl Auth for AuthService {
+impl Auth for AuthHandler {
     async fn authenticate(
         &self,
         request: Request<wire::AuthenticateRequest>,
     ) -> Reply<wire::AuthenticateResponse> {
-        self.context.admit(&request, OnLearner::Reject)?;
+        self.context.admit(&request, LearnerPolicy::Reject)?;
         let wire::AuthenticateRequest { name, password } = request.get_ref();
-        let remote = Remote::from_extensions(request.extensions());
+        let remote = RemoteInfo::from_extensions(request.extensions());
         let token = self.authenticator.login(name, password, &remote).await?;
         Ok(Response::new(wire::AuthenticateResponse { header: self.header(), token }))
     }
@@ -66,7 +66,7 @@ impl Auth for AuthService {
         &self,
         request: Request<wire::AuthStatusRequest>,
     ) -> Reply<wire::AuthStatusResponse> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         context.client.ready().await.map_err(status::from_error)?;
         let AuthStatus { is_enabled: enabled, revision: auth_revision, .. } =
             context.client.auth().status();
@@ -197,7 +197,7 @@ impl Auth for AuthService {
         &self,
         request: Request<wire::AuthUserListRequest>,
     ) -> Reply<wire::AuthUserListResponse> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let users = context.client.auth().users().await.map_err(status::from_error)?;
         Ok(Response::new(wire::AuthUserListResponse { header: self.header(), users }))
     }
@@ -206,7 +206,7 @@ impl Auth for AuthService {
         &self,
         request: Request<wire::AuthRoleListRequest>,
     ) -> Reply<wire::AuthRoleListResponse> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let roles = context.client.auth().roles().await.map_err(status::from_error)?;
         Ok(Response::new(wire::AuthRoleListResponse { header: self.header(), roles }))
     }
@@ -215,7 +215,7 @@ impl Auth for AuthService {
         &self,
         request: Request<wire::AuthUserGetRequest>,
     ) -> Reply<wire::AuthUserGetResponse> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let roles = context
             .client
             .auth()
@@ -229,7 +229,7 @@ impl Auth for AuthService {
         &self,
         request: Request<wire::AuthRoleGetRequest>,
     ) -> Reply<wire::AuthRoleGetResponse> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let perm = context
             .client
             .auth()

@@ -11,27 +11,27 @@ use balsa_raft_core::NodeId;
 use balsa_raft_net::MemberStatus;
 use tonic::{Request, Response, Status};
 
-use super::{Context, OnLearner};
+use super::{Context, LearnerPolicy};
 use crate::{convert, status};
 
 /// Lists and changes the members of the cluster.
-pub struct ClusterService {
+pub struct ClusterHandler {
     context: Arc<Context>,
 }
 
-impl ClusterService {
-    pub fn new(context: Arc<Context>) -> ClusterService {
-        ClusterService { context }
+impl ClusterHandler {
+    pub fn new(context: Arc<Context>) -> ClusterHandler {
+        ClusterHandler { context }
     }
 }
 
 #[tonic::async_trait]
-impl Cluster for ClusterService {
+impl Cluster for ClusterHandler {
     async fn member_list(
         &self,
         request: Request<wire::MemberListRequest>,
     ) -> Result<Response<wire::MemberListResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         context.client.authorize(&[], "").await.map_err(status::from_error)?;
         let consistency = if request.get_ref().linearizable {
             Consistency::Linearizable
@@ -47,7 +47,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<wire::MemberAddRequest>,
     ) -> Result<Response<wire::MemberAddResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let wire::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
 
         let cluster = context.client.cluster();
@@ -69,7 +69,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<wire::MemberRemoveRequest>,
     ) -> Result<Response<wire::MemberRemoveResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let left = context.client.cluster().member_remove(NodeId(request.get_ref().id)).await;
         let (header, members) = self.header_and_members(left)?;
         Ok(Response::new(wire::MemberRemoveResponse { header, members }))
@@ -79,7 +79,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<wire::MemberUpdateRequest>,
     ) -> Result<Response<wire::MemberUpdateResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let wire::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
         let updated = context.client.cluster().member_update(NodeId(id), peer_ur_ls).await;
         let (header, members) = self.header_and_members(updated)?;
@@ -90,14 +90,14 @@ impl Cluster for ClusterService {
         &self,
         request: Request<wire::MemberPromoteRequest>,
     ) -> Result<Response<wire::MemberPromoteResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let promoted = context.client.cluster().member_promote(NodeId(request.get_ref().id)).await;
         let (header, members) = self.header_and_members(promoted)?;
         Ok(Response::new(wire::MemberPromoteResponse { header, members }))
     }
 }
 
-impl ClusterService {
+impl ClusterHandler {
     /// The header and the members of a response.
     fn header_and_members(
         &self,

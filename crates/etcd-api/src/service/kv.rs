@@ -8,32 +8,33 @@ use balsa_proto::etcdserverpb::{self as wire, kv_server::Kv};
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
-use super::{Context, OnLearner, consistency, list, range_stream};
+use super::{Context, LearnerPolicy, consistency, list, range_stream};
 use crate::messages::stream_response;
-use crate::metrics::Execution;
+use crate::metrics::KvMethod;
 use crate::{convert, status};
 
 /// Reads and writes keys.
-pub struct KvService {
+pub struct KvHandler {
     context: Arc<Context>,
 }
 
-impl KvService {
-    pub fn new(context: Arc<Context>) -> KvService {
-        KvService { context }
+impl KvHandler {
+    pub fn new(context: Arc<Context>) -> KvHandler {
+        KvHandler { context }
     }
 }
 
 #[tonic::async_trait]
-impl Kv for KvService {
+impl Kv for KvHandler {
     type RangeStreamStream = BoxStream<wire::RangeStreamResponse>;
 
     async fn range(
         &self,
         request: Request<wire::RangeRequest>,
     ) -> Result<Response<wire::RangeResponse>, Status> {
-        let context =
-            self.context.admit(&request, OnLearner::for_read(request.get_ref().serializable))?;
+        let context = self
+            .context
+            .admit(&request, LearnerPolicy::for_read(request.get_ref().serializable))?;
 
         let consistency = consistency(request.get_ref().serializable);
         let range = requests::range(request.into_inner()).map_err(status::from_kv_error)?;
@@ -45,7 +46,7 @@ impl Kv for KvService {
         }
 
         let served = context.client.serve_range(range, consistency).await;
-        let result = context.executed(Execution::Range, served.map_err(status::from_error)?);
+        let result = context.executed(KvMethod::Range, served.map_err(status::from_error)?);
         context.metrics.count_range();
 
         let header = context.header(result.revision);
@@ -56,7 +57,7 @@ impl Kv for KvService {
         &self,
         request: Request<wire::RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         range_stream::start(context, request.into_inner()).map(stream_response)
     }
 
@@ -64,12 +65,12 @@ impl Kv for KvService {
         &self,
         request: Request<wire::PutRequest>,
     ) -> Result<Response<wire::PutResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let put = requests::put(request.into_inner());
         context.describe(&KeyRange::single(put.key.clone()));
         let served = context.client.serve_put(put).await;
         let served = served.map_err(|error| context.write_error(error))?;
-        let result = context.executed(Execution::Put, served);
+        let result = context.executed(KvMethod::Put, served);
         let header = context.header(result.revision);
         Ok(Response::new(convert::put_response(result, header)))
     }
@@ -78,12 +79,12 @@ impl Kv for KvService {
         &self,
         request: Request<wire::DeleteRangeRequest>,
     ) -> Result<Response<wire::DeleteRangeResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let delete = requests::delete_range(request.into_inner());
         context.describe(&delete.range);
         let served = context.client.serve_delete_range(delete).await;
         let served = served.map_err(|error| context.write_error(error))?;
-        let result = context.executed(Execution::DeleteRange, served);
+        let result = context.executed(KvMethod::DeleteRange, served);
         let header = context.header(result.revision);
         Ok(Response::new(convert::delete_range_response(result, header)))
     }
@@ -92,14 +93,14 @@ impl Kv for KvService {
         &self,
         request: Request<wire::TxnRequest>,
     ) -> Result<Response<wire::TxnResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let consistency = consistency(requests::is_serializable(request.get_ref()));
         let txn = requests::client_txn(request.into_inner(), context.txn_ops);
         let txn = txn.map_err(status::from_kv_error)?;
         first_keys(&txn).inspect(|keys| context.describe(keys));
         let served = context.client.serve_txn(txn, consistency).await;
         let served = served.map_err(|error| context.write_error(error))?;
-        let result = context.executed(Execution::Txn, served);
+        let result = context.executed(KvMethod::Txn, served);
         let header = context.header(result.revision);
         Ok(Response::new(convert::txn_response(result, header)))
     }
@@ -108,7 +109,7 @@ impl Kv for KvService {
         &self,
         request: Request<wire::CompactionRequest>,
     ) -> Result<Response<wire::CompactionResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let wire::CompactionRequest { revision, physical } = request.into_inner();
         let result = if physical {
             context.client.compact_physical(revision).await

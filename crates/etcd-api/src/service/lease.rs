@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use balsa_budget::Permit;
-use balsa_kv_service::server::Renewals;
+use balsa_kv_service::server::RenewalBatch;
 use balsa_kv_statemachine::codec::requests;
 use balsa_proto::etcdserverpb::{self as wire, lease_server::Lease};
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{CallContext, Context, OnLearner, StreamEnd};
+use super::{CallContext, Context, LearnerPolicy, StreamEnd};
 use crate::messages::stream_response;
 use crate::status;
 
@@ -19,25 +19,25 @@ use crate::status;
 const NO_LEASE: i64 = -1;
 
 /// Grants, renews and revokes leases.
-pub struct LeaseService {
+pub struct LeaseHandler {
     context: Arc<Context>,
 }
 
-impl LeaseService {
-    pub fn new(context: Arc<Context>) -> LeaseService {
-        LeaseService { context }
+impl LeaseHandler {
+    pub fn new(context: Arc<Context>) -> LeaseHandler {
+        LeaseHandler { context }
     }
 }
 
 #[tonic::async_trait]
-impl Lease for LeaseService {
+impl Lease for LeaseHandler {
     type LeaseKeepAliveStream = BoxStream<wire::LeaseKeepAliveResponse>;
 
     async fn lease_grant(
         &self,
         request: Request<wire::LeaseGrantRequest>,
     ) -> Result<Response<wire::LeaseGrantResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let request = requests::grant_lease(request.get_ref());
 
         let granted = context.client.grant_lease_with(request).await;
@@ -56,7 +56,7 @@ impl Lease for LeaseService {
         &self,
         request: Request<wire::LeaseRevokeRequest>,
     ) -> Result<Response<wire::LeaseRevokeResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let revoked = context.client.revoke_lease(request.get_ref().id).await;
         let revision = revoked.map_err(|error| context.write_error(error))?;
         Ok(Response::new(wire::LeaseRevokeResponse { header: Some(context.header(revision)) }))
@@ -66,7 +66,7 @@ impl Lease for LeaseService {
         &self,
         request: Request<Streaming<wire::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
 
         let memory = context.call.connection.accounts.calls.empty_permit();
         let keep_alive = KeepAlive {
@@ -89,7 +89,7 @@ impl Lease for LeaseService {
         &self,
         request: Request<wire::LeaseTimeToLiveRequest>,
     ) -> Result<Response<wire::LeaseTimeToLiveResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let wire::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
 
         let client = &context.client;
@@ -125,7 +125,7 @@ impl Lease for LeaseService {
         &self,
         request: Request<wire::LeaseLeasesRequest>,
     ) -> Result<Response<wire::LeaseLeasesResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let client = &context.client;
         let leases = context.hold(client.serve_leases().await.map_err(status::from_error)?);
         let leases = leases.into_iter().map(|id| wire::LeaseStatus { id }).collect();
@@ -147,7 +147,7 @@ const BLOCK_BYTES: u64 = 4 << 10;
 struct KeepAlive {
     context: CallContext,
     requests: Streaming<wire::LeaseKeepAliveRequest>,
-    renewals: Renewals,
+    renewals: RenewalBatch,
     /// For the largest batch so far.
     memory: Permit,
     /// How the stream ends once the pending renewals are served. No more requests are read.

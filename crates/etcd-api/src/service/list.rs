@@ -10,7 +10,7 @@
 //! The connection asks for a part only when it has written the previous one.
 
 use balsa_kv_service::Consistency;
-use balsa_kv_service::server::ListRest;
+use balsa_kv_service::server::ListReader;
 use balsa_kv_statemachine::RangeRequest;
 use balsa_proto::etcdserverpb::RangeResponse;
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -20,7 +20,7 @@ use tonic::{Response, Status};
 
 use super::CallContext;
 use crate::messages::{PREFIX_BYTES, response_in_parts};
-use crate::metrics::Execution;
+use crate::metrics::KvMethod;
 use crate::{call, convert, status};
 
 /// Serves a request for which [`RangeRequest::is_list`] holds.
@@ -31,7 +31,7 @@ pub async fn serve(
 ) -> Result<Response<RangeResponse>, Status> {
     let served = context.client.serve_list(request, consistency).await;
     let (first, rest) = served.map_err(status::from_error)?;
-    let first = context.executed(Execution::Range, first);
+    let first = context.executed(KvMethod::Range, first);
     context.metrics.count_range();
 
     let header = context.header(first.revision);
@@ -45,29 +45,27 @@ pub async fn serve(
     let first = encode(Some(length), RangeResponse { more: false, count: 0, ..first });
 
     context.call.set_has_parts()?;
-    let others =
-        stream::try_unfold(
-            Some(Remaining { context, rest, end }),
-            async |remaining| match remaining {
-                Some(remaining) => Remaining::next_part(remaining).await.map(Some),
-                None => Ok(None),
-            },
-        );
+    let others = stream::try_unfold(Some(ResponseTail { context, rest, end }), async |remaining| {
+        match remaining {
+            Some(remaining) => ResponseTail::next_part(remaining).await.map(Some),
+            None => Ok(None),
+        }
+    });
 
     Ok(response_in_parts(stream::iter([Ok(first)]).chain(others)))
 }
 
 /// What has not been sent of a response.
-struct Remaining {
+struct ResponseTail {
     context: CallContext,
-    rest: ListRest,
+    rest: ListReader,
     /// The fields that follow the last key.
     end: RangeResponse,
 }
 
-impl Remaining {
-    async fn next_part(self) -> Result<(Bytes, Option<Remaining>), Status> {
-        let Remaining { context, rest, end } = self;
+impl ResponseTail {
+    async fn next_part(self) -> Result<(Bytes, Option<ResponseTail>), Status> {
+        let ResponseTail { context, rest, end } = self;
         let (part, rest) = rest.read_part().await.map_err(status::from_error)?;
         context.call.hold(part.memory);
         let kvs = convert::key_values(part.response);
@@ -76,7 +74,7 @@ impl Remaining {
             return Ok((encode(None, RangeResponse { kvs, ..end }), None));
         };
         let part = encode(None, RangeResponse { kvs, ..RangeResponse::default() });
-        Ok((part, Some(Remaining { context, rest, end })))
+        Ok((part, Some(ResponseTail { context, rest, end })))
     }
 }
 

@@ -14,7 +14,7 @@ use futures_util::stream;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
-use super::{CallContext, Context, OnLearner, StreamEnd};
+use super::{CallContext, Context, LearnerPolicy, StreamEnd};
 use crate::convert;
 use crate::messages::stream_response;
 use crate::status::from_lock_error;
@@ -24,13 +24,13 @@ const TTL_SECONDS: i64 = 60;
 
 /// Locks and elections for clients that cannot build them from transactions and watches.
 #[derive(Clone)]
-pub struct LockService {
+pub struct LockHandler {
     context: Arc<Context>,
 }
 
-impl LockService {
-    pub fn new(context: Arc<Context>) -> LockService {
-        LockService { context }
+impl LockHandler {
+    pub fn new(context: Arc<Context>) -> LockHandler {
+        LockHandler { context }
     }
 }
 
@@ -45,9 +45,9 @@ async fn lease_or_new(client: &Backend, lease: i64) -> Result<i64, Status> {
 }
 
 #[tonic::async_trait]
-impl Lock for LockService {
+impl Lock for LockHandler {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let end = context.end_of_stream(request.metadata());
         let LockRequest { name, lease } = request.into_inner();
         let lease = lease_or_new(&context.client, lease).await?;
@@ -68,7 +68,7 @@ impl Lock for LockService {
         &self,
         request: Request<UnlockRequest>,
     ) -> Result<Response<UnlockResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let range = KeyRange::single(request.into_inner().key);
         let request = DeleteRangeRequest { range, prev_kv: false };
         let deleted = context.client.delete_range(request).await;
@@ -86,14 +86,14 @@ fn lock_key_of(leader: Option<wire::LeaderKey>) -> Result<(LockKey, i64), Status
 }
 
 #[tonic::async_trait]
-impl Election for LockService {
+impl Election for LockHandler {
     type ObserveStream = BoxStream<wire::LeaderResponse>;
 
     async fn campaign(
         &self,
         request: Request<wire::CampaignRequest>,
     ) -> Result<Response<wire::CampaignResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let end = context.end_of_stream(request.metadata());
         let wire::CampaignRequest { name, lease, value } = request.into_inner();
         let lease = lease_or_new(&context.client, lease).await?;
@@ -115,7 +115,7 @@ impl Election for LockService {
         &self,
         request: Request<wire::ProclaimRequest>,
     ) -> Result<Response<wire::ProclaimResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let wire::ProclaimRequest { leader, value } = request.into_inner();
         let (lock_key, lease) = lock_key_of(leader)?;
         let lease = lease_or_new(&context.client, lease).await?;
@@ -128,7 +128,7 @@ impl Election for LockService {
         &self,
         request: Request<wire::LeaderRequest>,
     ) -> Result<Response<wire::LeaderResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let elected = context.client.elected(&keys_below(&request.into_inner().name)).await;
         let (revision, elected) = context.hold(elected.map_err(from_lock_error)?);
         let elected = elected.ok_or_else(|| Status::unknown("election: no leader"))?;
@@ -140,7 +140,7 @@ impl Election for LockService {
         &self,
         request: Request<wire::LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let end = context.end_of_stream(request.metadata());
         let observer = context.client.observe(request.into_inner().name);
 
@@ -162,7 +162,7 @@ impl Election for LockService {
         &self,
         request: Request<wire::ResignRequest>,
     ) -> Result<Response<wire::ResignResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let (lock_key, _) = lock_key_of(request.into_inner().leader)?;
         let revision = context.client.resign(&lock_key).await;
         let header = Some(context.header(revision.map_err(from_lock_error)?));

@@ -16,20 +16,20 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 use wire::alarm_request::AlarmAction;
 
-use super::{Context, OnLearner};
+use super::{Context, LearnerPolicy};
 use crate::{convert, status};
 
 /// The error in the status of a member that needs a snapshot which does not fit on its disk.
 const NO_SPACE_FOR_SNAPSHOT: &str = "the disk has no room for the snapshot that this member needs";
 
 /// Status, alarms and maintenance, for operators.
-pub struct MaintenanceService {
+pub struct MaintenanceHandler {
     context: Arc<Context>,
 }
 
-impl MaintenanceService {
-    pub fn new(context: Arc<Context>) -> MaintenanceService {
-        MaintenanceService { context }
+impl MaintenanceHandler {
+    pub fn new(context: Arc<Context>) -> MaintenanceHandler {
+        MaintenanceHandler { context }
     }
 
     /// Executes an alarm request, and returns the alarms it lists or changes.
@@ -72,14 +72,14 @@ impl MaintenanceService {
 }
 
 #[tonic::async_trait]
-impl Maintenance for MaintenanceService {
+impl Maintenance for MaintenanceHandler {
     type SnapshotStream = BoxStream<wire::SnapshotResponse>;
 
     async fn status(
         &self,
         request: Request<wire::StatusRequest>,
     ) -> Result<Response<wire::StatusResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Serve)?;
+        let context = self.context.admit(&request, LearnerPolicy::Serve)?;
         context.client.authorize(&[], "").await.map_err(status::from_error)?;
         let status = context.client.maintenance().status();
         let header = context.header(status.revision);
@@ -90,7 +90,7 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<wire::AlarmRequest>,
     ) -> Result<Response<wire::AlarmResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let alarms = self.execute_alarm(&context.client, request.get_ref()).await?;
         let header = Some(context.header(context.client.revision()));
         let alarms = alarms.into_iter().map(convert::alarm).collect();
@@ -101,7 +101,7 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<wire::HashKvRequest>,
     ) -> Result<Response<wire::HashKvResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
 
         let start = Instant::now();
         let hash = context
@@ -124,7 +124,7 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<wire::HashRequest>,
     ) -> Result<Response<wire::HashResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let start = Instant::now();
         let (revision, hash) =
             context.client.maintenance().hash().await.map_err(status::from_error)?;
@@ -136,7 +136,7 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<wire::DefragmentRequest>,
     ) -> Result<Response<wire::DefragmentResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let start = Instant::now();
         context.client.maintenance().defragment().await.map_err(status::from_error)?;
         context.metrics.operations().defragmentations.record(start.elapsed());
@@ -150,7 +150,7 @@ impl Maintenance for MaintenanceService {
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         let backup = self
             .context
-            .admit(&request, OnLearner::Serve)?
+            .admit(&request, LearnerPolicy::Serve)?
             .client
             .maintenance()
             .backup()
@@ -178,7 +178,7 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<wire::MoveLeaderRequest>,
     ) -> Result<Response<wire::MoveLeaderResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         context
             .client
             .cluster()
@@ -193,7 +193,7 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<wire::DowngradeRequest>,
     ) -> Result<Response<wire::DowngradeResponse>, Status> {
-        self.context.admit(&request, OnLearner::Reject)?;
+        self.context.admit(&request, LearnerPolicy::Reject)?;
         Err(status::not_served("etcdserverpb.Maintenance/Downgrade"))
     }
 }

@@ -29,18 +29,18 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
 use crate::call::Call;
-use crate::metrics::{Execution, Metrics};
+use crate::metrics::{KvMethod, Metrics};
 use crate::options::Options;
 use crate::{convert, status};
 
-pub use auth::AuthService;
-pub use cluster::ClusterService;
-pub use kv::KvService;
-pub use lease::LeaseService;
-pub use locks::LockService;
-pub use maintenance::MaintenanceService;
-pub use monitor::MonitorService;
-pub use watch::WatchService;
+pub use auth::AuthHandler;
+pub use cluster::ClusterHandler;
+pub use kv::KvHandler;
+pub use lease::LeaseHandler;
+pub use locks::LockHandler;
+pub use maintenance::MaintenanceHandler;
+pub use monitor::MonitorHandler;
+pub use watch::WatchHandler;
 
 /// The metadata key with which a client asks to fail fast while there is no leader.
 const HAS_LEADER: &str = "hasleader";
@@ -95,7 +95,7 @@ impl CallContext {
     }
 
     /// Like [`CallContext::hold`], and records how long the request took in the state machine.
-    pub fn executed<T>(&self, execution: Execution, served: MeteredResponse<T>) -> T {
+    pub fn executed<T>(&self, execution: KvMethod, served: MeteredResponse<T>) -> T {
         self.metrics.operations().record(execution, served.took);
         self.hold(served)
     }
@@ -106,17 +106,17 @@ pub type StreamEnd = Pin<Box<dyn Future<Output = Status> + Send>>;
 
 /// What a learner does with a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OnLearner {
+pub enum LearnerPolicy {
     /// Serve the request.
     Serve,
     /// Reject the request.
     Reject,
 }
 
-impl OnLearner {
+impl LearnerPolicy {
     /// As in etcd, a learner serves only serializable reads.
-    fn for_read(is_serializable: bool) -> OnLearner {
-        if is_serializable { OnLearner::Serve } else { OnLearner::Reject }
+    fn for_read(is_serializable: bool) -> LearnerPolicy {
+        if is_serializable { LearnerPolicy::Serve } else { LearnerPolicy::Reject }
     }
 }
 
@@ -150,10 +150,10 @@ impl Context {
     pub fn admit<T>(
         self: &Arc<Context>,
         request: &Request<T>,
-        on_learner: OnLearner,
+        on_learner: LearnerPolicy,
     ) -> Result<CallContext, Status> {
         let leadership = *self.leadership.borrow();
-        if leadership.role == RoleName::Learner && on_learner == OnLearner::Reject {
+        if leadership.role == RoleName::Learner && on_learner == LearnerPolicy::Reject {
             return Err(status::learner());
         }
         if leadership.leader.is_none() && requires_leader(request.metadata()) {

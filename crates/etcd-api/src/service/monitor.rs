@@ -25,9 +25,9 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 
-use super::{Context, OnLearner, browse};
+use super::{Context, LearnerPolicy, browse};
 use crate::clients::ClientLoad;
-use crate::metrics::{Durations, Metrics};
+use crate::metrics::{LatencyHistogram, Metrics};
 use crate::status;
 use crate::version::BALSA_VERSION;
 
@@ -51,24 +51,24 @@ const MAX_PREFIXES: usize = 100;
 const PARTS: u64 = 1000;
 
 /// Reports what a cluster is doing.
-pub struct MonitorService {
+pub struct MonitorHandler {
     context: Arc<Context>,
     writes: Mutex<Option<(Instant, Arc<RecentWrites>)>>,
     /// The last result, which is still served during a recount.
-    space: watch::Sender<Option<Arc<Space>>>,
+    space: watch::Sender<Option<Arc<SpaceUsage>>>,
     /// Locked during a recount.
     counting: Arc<Mutex<()>>,
 }
 
 /// Space usage by prefix.
-struct Space {
+struct SpaceUsage {
     summary: PrefixSummary,
     counted: Instant,
     took: Duration,
 }
 
-impl MonitorService {
-    pub fn new(context: Arc<Context>) -> MonitorService {
+impl MonitorHandler {
+    pub fn new(context: Arc<Context>) -> MonitorHandler {
         let metrics = Arc::clone(&context.metrics);
 
         let encode = move |client: &Backend| {
@@ -76,7 +76,7 @@ impl MonitorService {
         };
         context.client.report_status(encode);
 
-        MonitorService {
+        MonitorHandler {
             context,
             writes: Mutex::default(),
             space: watch::Sender::new(None),
@@ -133,7 +133,7 @@ impl MonitorService {
     }
 
     /// The last counted space usage. Starts a recount if it is stale.
-    async fn space(&self) -> Option<Arc<Space>> {
+    async fn space(&self) -> Option<Arc<SpaceUsage>> {
         let mut result = self.space.subscribe();
         let is_recent = result.borrow().as_ref().is_some_and(|space| {
             space.counted.elapsed() < SPACE_AGE.max(space.took * SPACE_AGE_FACTOR)
@@ -163,7 +163,7 @@ impl MonitorService {
 
 /// Scans all keys in batches. After each batch it sleeps for as long as the batch took, without
 /// holding a view.
-async fn count_space(client: &Backend) -> Result<Space, Error> {
+async fn count_space(client: &Backend) -> Result<SpaceUsage, Error> {
     let start_time = Instant::now();
     let mut counter = PrefixCounter::default();
     let mut next = Some(Bytes::new());
@@ -180,16 +180,20 @@ async fn count_space(client: &Backend) -> Result<Space, Error> {
         }
     }
 
-    Ok(Space { summary: counter.finish(), counted: Instant::now(), took: start_time.elapsed() })
+    Ok(SpaceUsage {
+        summary: counter.finish(),
+        counted: Instant::now(),
+        took: start_time.elapsed(),
+    })
 }
 
 #[tonic::async_trait]
-impl Monitor for MonitorService {
+impl Monitor for MonitorHandler {
     async fn members(
         &self,
         request: Request<wire::MembersRequest>,
     ) -> Result<Response<wire::MembersResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Serve)?;
+        let context = self.context.admit(&request, LearnerPolicy::Serve)?;
         let client = &context.client;
         client.authorize(&[], "").await.map_err(status::from_error)?;
 
@@ -229,7 +233,7 @@ impl Monitor for MonitorService {
         &self,
         request: Request<wire::PrefixesRequest>,
     ) -> Result<Response<wire::PrefixesResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Serve)?;
+        let context = self.context.admit(&request, LearnerPolicy::Serve)?;
         context
             .client
             .authorize(&[RequiredPermission::Root], "")
@@ -260,7 +264,7 @@ impl Monitor for MonitorService {
         &self,
         request: Request<wire::ListRequest>,
     ) -> Result<Response<wire::ListResponse>, Status> {
-        let on_learner = OnLearner::for_read(request.get_ref().serializable);
+        let on_learner = LearnerPolicy::for_read(request.get_ref().serializable);
         let context = self.context.admit(&request, on_learner)?;
         browse::list(context, request.into_inner()).await.map(Response::new)
     }
@@ -269,7 +273,7 @@ impl Monitor for MonitorService {
         &self,
         request: Request<wire::SearchRequest>,
     ) -> Result<Response<wire::SearchResponse>, Status> {
-        let on_learner = OnLearner::for_read(request.get_ref().serializable);
+        let on_learner = LearnerPolicy::for_read(request.get_ref().serializable);
         let context = self.context.admit(&request, on_learner)?;
         browse::search(context, request.into_inner()).await.map(Response::new)
     }
@@ -278,7 +282,7 @@ impl Monitor for MonitorService {
         &self,
         request: Request<wire::HistoryRequest>,
     ) -> Result<Response<wire::HistoryResponse>, Status> {
-        let on_learner = OnLearner::for_read(request.get_ref().serializable);
+        let on_learner = LearnerPolicy::for_read(request.get_ref().serializable);
         let context = self.context.admit(&request, on_learner)?;
         browse::history(context, request.into_inner()).await.map(Response::new)
     }
@@ -287,7 +291,7 @@ impl Monitor for MonitorService {
         &self,
         request: Request<wire::TransferLeadershipRequest>,
     ) -> Result<Response<wire::TransferLeadershipResponse>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let transferred =
             context.client.cluster().transfer_leadership(NodeId(request.get_ref().to)).await;
         transferred.map_err(status::from_error)?;
@@ -350,7 +354,7 @@ fn client_load(load: ClientLoad) -> wire::ClientLoad {
     }
 }
 
-fn durations(durations: &Durations) -> wire::Durations {
+fn durations(durations: &LatencyHistogram) -> wire::Durations {
     let bucket = |(up_to_us, count)| wire::durations::Bucket { up_to_us, count };
     wire::Durations { buckets: durations.read().into_iter().map(bucket).collect() }
 }

@@ -20,7 +20,7 @@ use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 use wire::watch_request::RequestUnion;
 
-use super::{CallContext, Context, OnLearner, StreamEnd};
+use super::{CallContext, Context, LearnerPolicy, StreamEnd};
 use crate::messages::stream_response;
 use crate::{convert, status};
 
@@ -28,31 +28,31 @@ use crate::{convert, status};
 const NO_WATCHER: i64 = -1;
 
 /// Streams changes to keys.
-pub struct WatchService {
+pub struct WatchHandler {
     context: Arc<Context>,
 }
 
-impl WatchService {
-    pub fn new(context: Arc<Context>) -> WatchService {
-        WatchService { context }
+impl WatchHandler {
+    pub fn new(context: Arc<Context>) -> WatchHandler {
+        WatchHandler { context }
     }
 }
 
 #[tonic::async_trait]
-impl Watch for WatchService {
+impl Watch for WatchHandler {
     type WatchStream = BoxStream<wire::WatchResponse>;
 
     async fn watch(
         &self,
         request: Request<Streaming<wire::WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let context = self.context.admit(&request, OnLearner::Reject)?;
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
 
         let interval = with_jitter(context.watch_progress_interval);
         let mut progress = interval_at(Instant::now() + interval, interval);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
-        Ok(stream_response(Responses {
+        Ok(stream_response(WatchResponseStream {
             end: context.end_of_stream(request.metadata()),
             watches: context.client.watch_stream(),
             fragmented: BTreeSet::new(),
@@ -75,7 +75,7 @@ fn with_jitter(interval: Duration) -> Duration {
 }
 
 /// The responses on one stream. Polling it also reads the client's requests.
-struct Responses {
+struct WatchResponseStream {
     context: CallContext,
     /// `None` once the client has closed its side. The watchers continue.
     requests: Option<Streaming<wire::WatchRequest>>,
@@ -93,13 +93,13 @@ struct Responses {
     end: StreamEnd,
 }
 
-impl Drop for Responses {
+impl Drop for WatchResponseStream {
     fn drop(&mut self) {
         self.context.call.connection.watches.subtract(self.counted);
     }
 }
 
-impl Stream for Responses {
+impl Stream for WatchResponseStream {
     type Item = Result<wire::WatchResponse, Status>;
 
     fn poll_next(
@@ -153,7 +153,7 @@ impl Stream for Responses {
     }
 }
 
-impl Responses {
+impl WatchResponseStream {
     /// Takes the next response, and leaves its permits with the call.
     fn take_response(&mut self) -> Option<wire::WatchResponse> {
         let response = self.responses.pop_front()?;

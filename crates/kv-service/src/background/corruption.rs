@@ -31,7 +31,7 @@ use balsa_raft_replica::{NodeRuntime, Opened, RETRY_BACKOFF, StartError};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::calls::{DataHash, HashRequest, Peers};
+use crate::calls::{DataHash, HashRequest, PeerCaller};
 use crate::client::{Client, Inner};
 use crate::error::Error;
 
@@ -120,7 +120,7 @@ async fn compare(node: &Arc<Inner>) -> Result<(), Error> {
     "{member:x} found data inconsistency with peers at revision {revision}: replace this member \
      (see docs/operations/disk-failures.md#inconsistent-members)"
 )]
-pub struct Inconsistent {
+pub struct InconsistencyError {
     /// This member.
     pub member: NodeId,
     /// The revision at which the members were compared.
@@ -136,18 +136,18 @@ pub struct Inconsistent {
 pub fn find_inconsistency(
     opened: &Opened,
     view: KvView,
-) -> impl Future<Output = Result<Option<Inconsistent>, StartError>> + Send {
+) -> impl Future<Output = Result<Option<InconsistencyError>, StartError>> + Send {
     // The log is not `Sync`, so a future that borrowed all of `opened` could not be spawned.
-    let client = Peers { client: opened.settings.peer_client(), lineage: opened.lineage() };
+    let client = PeerCaller { client: opened.settings.peer_client(), lineage: opened.lineage() };
     compare_at_start(&opened.runtime, client, opened.owner.node, view)
 }
 
 async fn compare_at_start(
     runtime: &NodeRuntime,
-    client: Peers,
+    client: PeerCaller,
     member: NodeId,
     view: KvView,
-) -> Result<Option<Inconsistent>, StartError> {
+) -> Result<Option<InconsistencyError>, StartError> {
     let membership = view.membership()?;
     let revision = view.revision();
 
@@ -167,7 +167,7 @@ async fn compare_at_start(
 
     let corrupt = corrupt(&hashes);
     if corrupt.contains(&member) || corrupt.contains(&UNKNOWN) {
-        return Ok(Some(Inconsistent { member, revision }));
+        return Ok(Some(InconsistencyError { member, revision }));
     }
 
     let members = hashes.len();
@@ -206,20 +206,20 @@ pub async fn hash(node: &Inner, request: HashRequest) -> Result<DataHash, Error>
 }
 
 /// The hashes of all members. `None` if a member has no hash that is comparable with the others.
-type Hashes = BTreeMap<NodeId, Option<u32>>;
+type HashesByMember = BTreeMap<NodeId, Option<u32>>;
 
 /// The other members' responses to a hash request.
-type Responses = JoinSet<(NodeId, Result<DataHash, PeerError>)>;
+type HashResponses = JoinSet<(NodeId, Result<DataHash, PeerError>)>;
 
 /// Requests a hash up to the view's revision from all members except `member`.
 fn request_hashes(
     runtime: &Executor,
-    client: &Peers,
+    client: &PeerCaller,
     membership: &Membership,
     member: NodeId,
     view: &KvView,
     timeout: Duration,
-) -> Responses {
+) -> HashResponses {
     let request = HashRequest { revision: view.revision(), applied: view.applied().index };
     let mut responses = JoinSet::new();
     for peer in peers(membership).into_iter().filter(|peer| peer.id != member) {
@@ -231,8 +231,8 @@ fn request_hashes(
 }
 
 /// Collects the hashes of all members: this member's and the others' responses.
-async fn hashes(member: NodeId, own: HashKv, mut others: Responses) -> Hashes {
-    let mut hashes = Hashes::from([(member, Some(own.hash))]);
+async fn hashes(member: NodeId, own: HashKv, mut others: HashResponses) -> HashesByMember {
+    let mut hashes = HashesByMember::from([(member, Some(own.hash))]);
     // An error means that the node is stopping.
     while let Some(Ok((member, response))) = others.join_next().await {
         let hash = match response {
@@ -254,7 +254,7 @@ const UNKNOWN: NodeId = NodeId(0);
 
 /// The corrupt members: those that differ from the majority of all members. If the hashes differ
 /// and no majority agrees, this is [`UNKNOWN`].
-fn corrupt(hashes: &Hashes) -> Vec<NodeId> {
+fn corrupt(hashes: &HashesByMember) -> Vec<NodeId> {
     let mut members: BTreeMap<u32, Vec<NodeId>> = BTreeMap::new();
     for (member, hash) in hashes {
         if let Some(hash) = hash {

@@ -20,7 +20,7 @@ use balsa_kv_statemachine::{KeyRange, KvReader, KvView, Operation};
 use balsa_raft_replica::environment::Environment;
 use tokio::sync::{Notify, Semaphore};
 
-use super::passwords::Passwords;
+use super::passwords::PasswordChecker;
 use super::tokens::SimpleTokens;
 use super::{Auth, Backend, Client, Consistency};
 use crate::error::Error;
@@ -46,7 +46,7 @@ impl Default for AuthSettings {
 
 /// A node's local, unreplicated authentication state.
 pub(crate) struct NodeAuth {
-    pub passwords: Passwords,
+    pub passwords: PasswordChecker,
     pub tokens: Arc<SimpleTokens>,
     /// Notified after each change of users or roles.
     pub changed: Arc<Notify>,
@@ -57,7 +57,7 @@ pub(crate) struct NodeAuth {
 impl NodeAuth {
     pub fn new(settings: AuthSettings, reader: &KvReader, environment: &Environment) -> NodeAuth {
         let auth = NodeAuth {
-            passwords: Passwords::new(settings.bcrypt_cost, environment.cores()),
+            passwords: PasswordChecker::new(settings.bcrypt_cost, environment.cores()),
             tokens: Arc::new(SimpleTokens::new(settings.token_ttl)),
             changed: Arc::default(),
             catching_up: Semaphore::new(MAX_CATCHING_UP),

@@ -19,7 +19,7 @@ use bytes::Bytes;
 
 use super::{
     Client, ClientLimits, Consistency, Identity, LockKey, MeteredResponse, NodeWatchStream,
-    Renewals,
+    RenewalBatch,
 };
 use crate::error::Error;
 use crate::memory::{Accounts, MemoryLimit, Pools};
@@ -298,7 +298,7 @@ impl Backend {
     }
 
     /// Starts a series of renewals.
-    pub fn renewals(&self) -> Renewals {
+    pub fn renewals(&self) -> RenewalBatch {
         self.client.renewals()
     }
 

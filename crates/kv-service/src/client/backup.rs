@@ -8,7 +8,7 @@ use std::time::Duration;
 use aws_lc_rs::digest::{self, SHA256, SHA256_OUTPUT_LEN};
 use balsa_kv_statemachine::KvView;
 use balsa_kv_statemachine::auth::RequiredPermission;
-use balsa_kv_statemachine::backup::{BackupError, Export};
+use balsa_kv_statemachine::backup::{BackupError, Exporter};
 use bytes::Bytes;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -140,7 +140,7 @@ fn write_backup(
     };
 
     let revision = view.revision();
-    let export = match Export::measure(view, &|| chunks.is_closed()) {
+    let export = match Exporter::measure(view, &|| chunks.is_closed()) {
         Ok(export) => export,
         Err(error) => {
             let _ = measured.send(Err(failed(error)));

@@ -37,7 +37,7 @@ impl Backend {
         &self,
         request: RangeRequest,
         consistency: Consistency,
-    ) -> Result<(MeteredResponse<RangeResponse>, Option<ListRest>), Error> {
+    ) -> Result<(MeteredResponse<RangeResponse>, Option<ListReader>), Error> {
         check_range(&request)?;
         let view = self.view(consistency).await?;
         self.authorize_on(&view, &[RequiredPermission::Keys(Access::Read, request.range.clone())])?;
@@ -55,33 +55,33 @@ impl Client {
         &self,
         served: MeteredResponse<(T, Option<ListCursor>)>,
         view: KvView,
-    ) -> (MeteredResponse<T>, Option<ListRest>) {
+    ) -> (MeteredResponse<T>, Option<ListReader>) {
         let MeteredResponse { response: (response, cursor), memory, took } = served;
-        let rest = cursor.map(|cursor| ListRest {
+        let rest = cursor.map(|cursor| ListReader {
             client: self.clone(),
             cursor,
-            view: Expiring::new(view, VIEW_TIMEOUT, &self.inner.runtime),
+            view: TtlCell::new(view, VIEW_TIMEOUT, &self.inner.runtime),
         });
         (MeteredResponse { response, memory, took }, rest)
     }
 }
 
 /// The keys of a list that have not been read yet; see [`Backend::serve_list`].
-pub struct ListRest {
+pub struct ListReader {
     client: Client,
     cursor: ListCursor,
-    view: Expiring<KvView>,
+    view: TtlCell<KvView>,
 }
 
-impl fmt::Debug for ListRest {
+impl fmt::Debug for ListReader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ListRest")
+        f.debug_struct("ListReader")
             .field("encoded_bytes", &self.encoded_bytes())
             .finish_non_exhaustive()
     }
 }
 
-impl ListRest {
+impl ListReader {
     /// See [`ListCursor::encoded_bytes`].
     pub fn encoded_bytes(&self) -> u64 {
         self.cursor.encoded_bytes()
@@ -97,8 +97,8 @@ impl ListRest {
     /// [`Error::Stopped`].
     pub async fn read_part(
         self,
-    ) -> Result<(MeteredResponse<Vec<KeyValue>>, Option<ListRest>), Error> {
-        let ListRest { client, cursor, view } = self;
+    ) -> Result<(MeteredResponse<Vec<KeyValue>>, Option<ListReader>), Error> {
+        let ListReader { client, cursor, view } = self;
         let view = view.take().await.unwrap_or_else(|| client.inner.reader.view());
 
         let read = move |view: &KvView, meter: &mut Meter| {
@@ -111,19 +111,19 @@ impl ListRest {
 
 /// A value that is dropped unless it is taken in time. Its owner is not polled while it is stalled,
 /// so a task holds the value.
-struct Expiring<T> {
+struct TtlCell<T> {
     wanted: oneshot::Sender<()>,
     holder: JoinHandle<Option<T>>,
 }
 
-impl<T: Send + 'static> Expiring<T> {
-    fn new(value: T, lifetime: Duration, runtime: &Executor) -> Expiring<T> {
+impl<T: Send + 'static> TtlCell<T> {
+    fn new(value: T, lifetime: Duration, runtime: &Executor) -> TtlCell<T> {
         let (wanted, is_wanted) = oneshot::channel();
         let holder = runtime.spawn(async move {
             timeout(lifetime, is_wanted).await.ok()?.ok()?;
             Some(value)
         });
-        Expiring { wanted, holder }
+        TtlCell { wanted, holder }
     }
 
     async fn take(self) -> Option<T> {
@@ -140,15 +140,15 @@ mod tests {
     async fn a_value_is_kept_only_for_its_lifetime_and_its_owner() {
         let runtime = Executor::from(tokio::runtime::Handle::current());
         let hour = Duration::from_secs(3600);
-        assert_eq!(Expiring::new(7, hour, &runtime).take().await, Some(7));
+        assert_eq!(TtlCell::new(7, hour, &runtime).take().await, Some(7));
 
         let (value, dropped) = oneshot::channel::<()>();
-        let expiring = Expiring::new(value, Duration::from_millis(1), &runtime);
+        let expiring = TtlCell::new(value, Duration::from_millis(1), &runtime);
         dropped.await.expect_err("the value expires");
         assert!(expiring.take().await.is_none());
 
         let (value, dropped) = oneshot::channel::<()>();
-        drop(Expiring::new(value, hour, &runtime));
+        drop(TtlCell::new(value, hour, &runtime));
         dropped.await.expect_err("the value is dropped with its owner");
     }
 }

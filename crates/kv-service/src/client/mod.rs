@@ -55,7 +55,7 @@ use bytes::Bytes;
 use tokio::sync::{Mutex, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-use crate::calls::Peers;
+use crate::calls::PeerCaller;
 use crate::error::Error;
 use crate::memory::{Accounts, MemoryLimit, Pools, SMALL_BYTES};
 use crate::space::{QuotaGuard, WriteLimits};
@@ -65,17 +65,17 @@ pub use backend::Backend;
 pub use backup::Backup;
 pub use browse::BrowsePage;
 pub use leases::{LeaseCounts, LeaseGuard, LeaseTime};
-pub use lists::ListRest;
+pub use lists::ListReader;
 pub use locks::{ElectionObserver, LockGuard, LockKey, keys_below};
 pub(crate) use members::PublishedMembers;
 pub use passwords::network;
 pub use reads::MeteredResponse;
-pub use renewals::Renewals;
+pub use renewals::RenewalBatch;
 pub use versions::FormatVersions;
 pub use watch::{NodeWatchStream, StreamItem, Watch};
 
 use auth::NodeAuth;
-use renewals::{LeaseQueue, Leases};
+use renewals::{LeaseQueue, LeaseTracker};
 
 /// The memory that each step of a write takes while it is applied, in bytes.
 const STEP_BYTES: u64 = 3 * CHANGED_ROW_OVERHEAD;
@@ -270,7 +270,7 @@ impl Client {
         settings: ClientSettings,
     ) -> (Client, LeaseQueue) {
         let environment = node.handle.runtime.environment();
-        let (leases, lease_queue) = Leases::new(settings.election_timeout, environment);
+        let (leases, lease_queue) = LeaseTracker::new(settings.election_timeout, environment);
         let pools = Pools::for_cores(settings.memory_limit, environment.cores());
 
         let client = Client::for_node(Arc::new(Inner {
@@ -346,7 +346,7 @@ pub(crate) struct Inner {
     /// What still fits on the disk and into the quota.
     pub space: WriteLimits,
     /// Tracks the deadlines of leases.
-    leases: Leases,
+    leases: LeaseTracker,
     /// Passwords and tokens.
     auth: NodeAuth,
     memory_limit: MemoryLimit,
@@ -383,8 +383,8 @@ impl Inner {
     }
 
     /// Calls the other members.
-    pub fn peers(&self) -> Peers {
-        Peers { client: self.replica.peers.clone(), lineage: self.replica.lineage }
+    pub fn peers(&self) -> PeerCaller {
+        PeerCaller { client: self.replica.peers.clone(), lineage: self.replica.lineage }
     }
 }
 

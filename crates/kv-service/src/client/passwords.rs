@@ -14,7 +14,7 @@
 //! After a password is rotated, some clients keep trying the old one. They must not hold up the
 //! clients behind the same address that have the new one, so a wrong password is recognized twice:
 //!
-//! - It adds to the backoff only once. For that, [`Failures`] keeps its bcrypt hash, from which the
+//! - It adds to the backoff only once. For that, [`LoginFailures`] keeps its bcrypt hash, from which the
 //!   password is as hard to recover as from a stored hash.
 //! - The retries that queue up during its check fail without another check. That needs a fast hash,
 //!   which an [`AddressQueue`] keeps only while logins of the address are in progress.
@@ -54,24 +54,24 @@ const FAILURE_MEMORY: Duration = Duration::from_secs(600);
 /// How many hashes [`WrongPasswords`] keeps.
 const MAX_WRONG_PASSWORDS: usize = 16;
 
-pub struct Passwords {
+pub struct PasswordChecker {
     cost: u32,
     threads: Arc<Semaphore>,
-    by_address: std::sync::Mutex<Queues<Option<IpAddr>, Weak<AddressQueue>>>,
+    by_address: std::sync::Mutex<QueueMap<Option<IpAddr>, Weak<AddressQueue>>>,
     /// By the hash of address and user, since a name may be long.
-    by_user: std::sync::Mutex<Queues<u64, Arc<UserQueue>>>,
+    by_user: std::sync::Mutex<QueueMap<u64, Arc<UserQueue>>>,
     /// Has a random key, so that nobody can construct collisions. Only whether two hashes are equal
     /// has an effect, so a simulation needs no seed for it.
     hasher: RandomState,
 }
 
-impl Passwords {
-    pub fn new(cost: u32, cores: usize) -> Passwords {
-        Passwords {
+impl PasswordChecker {
+    pub fn new(cost: u32, cores: usize) -> PasswordChecker {
+        PasswordChecker {
             cost: cost.clamp(*COSTS.start(), *COSTS.end()),
             threads: Arc::new(Semaphore::new(cores.div_ceil(2))),
-            by_address: Queues::new().into(),
-            by_user: Queues::new().into(),
+            by_address: QueueMap::new().into(),
+            by_user: QueueMap::new().into(),
             hasher: RandomState::new(),
         }
     }
@@ -255,7 +255,7 @@ pub fn network(address: IpAddr) -> IpAddr {
 type AddressQueue = Mutex<WrongPasswords>;
 
 /// The same for the logins of one user from one address.
-type UserQueue = Mutex<Failures>;
+type UserQueue = Mutex<LoginFailures>;
 
 /// Hashes of the last wrong passwords, oldest first.
 #[derive(Default)]
@@ -276,14 +276,14 @@ impl WrongPasswords {
 
 /// The guesses since the last successful login.
 #[derive(Default)]
-struct Failures {
+struct LoginFailures {
     count: u32,
     last: Option<Instant>,
     /// The errors of [`Verifier::verify`] that have been counted.
     counted: WrongPasswords,
 }
 
-impl Failures {
+impl LoginFailures {
     fn record_failure(&mut self, slow_hash: u64) {
         if !self.counted.contains(slow_hash) {
             self.counted.insert(slow_hash);
@@ -312,15 +312,15 @@ impl Failures {
 }
 
 /// Queues that exist only as long as they are needed.
-struct Queues<K, V> {
+struct QueueMap<K, V> {
     by_key: BTreeMap<K, V>,
     /// How many were left after the last pruning.
     kept: usize,
 }
 
-impl<K: Ord, V> Queues<K, V> {
-    fn new() -> Queues<K, V> {
-        Queues { by_key: BTreeMap::new(), kept: 0 }
+impl<K: Ord, V> QueueMap<K, V> {
+    fn new() -> QueueMap<K, V> {
+        QueueMap { by_key: BTreeMap::new(), kept: 0 }
     }
 
     /// Removes the queues that are no longer needed, each time that their number has doubled.
@@ -403,7 +403,7 @@ mod tests {
 
     #[test]
     fn nothing_matches_a_missing_or_invalid_hash_and_retries_are_still_recognized() {
-        let passwords = Passwords::new(4, 2);
+        let passwords = PasswordChecker::new(4, 2);
         let bad_cost = bcrypt::hash("", 4).unwrap().replace("$04$", "$99$");
         for stored in [None, Some(""), Some(bad_cost.as_str())] {
             let stored = stored.map(str::as_bytes);
@@ -441,14 +441,14 @@ mod tests {
     #[test]
     fn the_backoff_doubles_up_to_a_limit() {
         let now = Instant::now();
-        let failures = |count| Failures { count, last: Some(now), ..Failures::default() };
+        let failures = |count| LoginFailures { count, last: Some(now), ..LoginFailures::default() };
         let backoff = |count| failures(count).backoff(now).as_millis();
         assert_eq!([4, 5, 6, 10, u32::MAX].map(backoff), [0, 100, 200, 3000, 3000]);
     }
 
     #[test]
     fn queues_are_limited_and_only_unused_ones_are_removed() {
-        let passwords = Passwords::new(4, 2);
+        let passwords = PasswordChecker::new(4, 2);
         let _waiting: Vec<_> =
             (0..MAX_LOGINS).map(|_| passwords.address_queue(None).unwrap()).collect();
         let guessed = passwords.user_queue(None, "root");

@@ -48,13 +48,13 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_RUN_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Tracks lease deadlines while this node is the leader, and queues requests for the leader.
-pub struct Leases {
+pub struct LeaseTracker {
     keeper: Mutex<LeaseKeeper>,
     /// The start of the keeper's clock.
     start: Instant,
     pub election_timeout: Duration,
     /// To the task that sends requests to the leader. A caller has one item in it at a time.
-    to_leader: mpsc::UnboundedSender<Waiting>,
+    to_leader: mpsc::UnboundedSender<QueuedRequests>,
     /// The number of those items.
     waiting: AtomicUsize,
     pub renewed: AtomicU64,
@@ -62,16 +62,19 @@ pub struct Leases {
 }
 
 /// The requests of one caller, which wait for the leader's replies.
-type Waiting = (Vec<LeaseRequest>, oneshot::Sender<Vec<LeaseReply>>);
+type QueuedRequests = (Vec<LeaseRequest>, oneshot::Sender<Vec<LeaseReply>>);
 
 /// The requests that wait to be sent to the leader.
-pub type LeaseQueue = mpsc::UnboundedReceiver<Waiting>;
+pub type LeaseQueue = mpsc::UnboundedReceiver<QueuedRequests>;
 
-impl Leases {
+impl LeaseTracker {
     /// Starts the clock. Also returns the queue of requests to the leader, for [`run`].
-    pub fn new(election_timeout: Duration, environment: &Environment) -> (Leases, LeaseQueue) {
+    pub fn new(
+        election_timeout: Duration,
+        environment: &Environment,
+    ) -> (LeaseTracker, LeaseQueue) {
         let (to_leader, queue) = mpsc::unbounded_channel();
-        let leases = Leases {
+        let leases = LeaseTracker {
             keeper: Mutex::new(LeaseKeeper::new(LeaseTiming::new(election_timeout))),
             start: environment.now(),
             election_timeout,
@@ -90,7 +93,7 @@ impl Leases {
 
 /// Renews many leases of one client in batches, as a keep-alive stream does.
 /// [`Backend::renewals`](crate::server::Backend::renewals) returns it.
-pub struct Renewals {
+pub struct RenewalBatch {
     client: Client,
     /// In the order of arrival, with its time.
     pending: Vec<(LeaseRequest, Instant)>,
@@ -98,16 +101,16 @@ pub struct Renewals {
     retries: usize,
 }
 
-impl fmt::Debug for Renewals {
+impl fmt::Debug for RenewalBatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Renewals").field("pending", &self.pending.len()).finish_non_exhaustive()
+        f.debug_struct("RenewalBatch").field("pending", &self.pending.len()).finish_non_exhaustive()
     }
 }
 
 impl Client {
     /// See [`Backend::renewals`](super::Backend::renewals).
-    pub(crate) fn renewals(&self) -> Renewals {
-        Renewals { client: self.clone(), pending: Vec::new(), retries: 0 }
+    pub(crate) fn renewals(&self) -> RenewalBatch {
+        RenewalBatch { client: self.clone(), pending: Vec::new(), retries: 0 }
     }
 
     /// Sends one request to the leader, which may be this node, and retries until it is served.
@@ -125,7 +128,7 @@ impl Client {
     }
 }
 
-impl Renewals {
+impl RenewalBatch {
     /// The number of pending renewals.
     pub fn len(&self) -> usize {
         self.pending.len()
@@ -337,7 +340,7 @@ async fn send_to_leader(inner: Arc<Inner>, mut queue: LeaseQueue) {
 
         let mut requests = Vec::new();
         let mut callers = Vec::new();
-        let fits = |requests: &Vec<_>, (more, _): &Waiting| {
+        let fits = |requests: &Vec<_>, (more, _): &QueuedRequests| {
             requests.is_empty() || requests.len() + more.len() <= MAX_LEASE_REQUESTS
         };
         while let Some((more, caller)) = next.take_if(|next| fits(&requests, next)) {

@@ -34,10 +34,10 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub struct SimpleTokens {
     ttl: Duration,
     /// `None` until [`SimpleTokens::caught_up`]. Until then the node replays old entries.
-    known: Mutex<Option<Known>>,
+    known: Mutex<Option<TokenTable>>,
 }
 
-struct Known {
+struct TokenTable {
     tokens: BTreeMap<Index, Token>,
     /// When the expired tokens were last removed.
     cleaned: Instant,
@@ -59,8 +59,11 @@ impl SimpleTokens {
     /// Records that all entries that were committed at this time are applied.
     pub fn caught_up(&self, at: Instant) {
         let mut known = self.lock();
-        let known =
-            known.get_or_insert(Known { tokens: BTreeMap::new(), cleaned: at, caught_up_at: at });
+        let known = known.get_or_insert(TokenTable {
+            tokens: BTreeMap::new(),
+            cleaned: at,
+            caught_up_at: at,
+        });
         known.caught_up_at = known.caught_up_at.max(at);
     }
 
@@ -70,7 +73,7 @@ impl SimpleTokens {
 
     /// Adds the token of a login that is applied.
     pub fn add(&self, index: Index, caller: &Caller, hash: &[u8]) {
-        let Some(Known { tokens, cleaned, caught_up_at }) = &mut *self.lock() else { return };
+        let Some(TokenTable { tokens, cleaned, caught_up_at }) = &mut *self.lock() else { return };
         let now = Instant::now();
 
         if now - *cleaned > self.ttl {
@@ -96,7 +99,7 @@ impl SimpleTokens {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Known>> {
+    fn lock(&self) -> MutexGuard<'_, Option<TokenTable>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

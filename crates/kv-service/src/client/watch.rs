@@ -307,7 +307,7 @@ pub(crate) fn distribute_changes(
     runtime: &Executor,
     threads: &Executor,
 ) {
-    let end = EndDistribution { reader: reader.clone(), stopping: stopping.clone() };
+    let end = DistributionGuard { reader: reader.clone(), stopping: stopping.clone() };
     runtime.spawn(async move {
         // If the runtime ends first, this task is dropped, and `end` with it.
         let end = end;
@@ -352,12 +352,12 @@ pub(crate) fn distribute_changes(
 }
 
 /// Ends all watches and their thread when it is dropped.
-struct EndDistribution {
+struct DistributionGuard {
     reader: KvReader,
     stopping: CancellationToken,
 }
 
-impl Drop for EndDistribution {
+impl Drop for DistributionGuard {
     fn drop(&mut self) {
         self.stopping.cancel();
         self.reader.watch_hub().wake();

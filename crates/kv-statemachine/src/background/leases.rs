@@ -38,7 +38,7 @@ use std::time::Duration;
 use balsa_raft_core::{Entry, Index, Term, Time, planted};
 use balsa_raft_storage::StorageError;
 
-use super::unapplied::{Lookup, Unapplied};
+use super::unapplied::{LeaseLookup, UnappliedLog};
 use crate::read::view::KvView;
 use crate::state::leases;
 use crate::types::alarm::AlarmKind;
@@ -101,17 +101,17 @@ impl LeaseTiming {
 pub struct LeaseKeeper {
     timing: LeaseTiming,
     /// `None` while this node is not the leader.
-    leading: Option<Leading>,
+    leading: Option<LeaderState>,
 }
 
 /// The deadlines of one term.
 #[derive(Debug)]
-struct Leading {
+struct LeaderState {
     timing: LeaseTiming,
     term: Term,
     /// The applied index of the newest view seen. An older view could miss the end of a lease.
     applied: Index,
-    unapplied: Unapplied,
+    unapplied: UnappliedLog,
     /// All leases that were granted or renewed by entries up to this one have a deadline. `None`
     /// until the first entry of the term is applied.
     seen: Option<Index>,
@@ -334,9 +334,9 @@ impl LeaseKeeper {
         }
 
         let lease = match leading.unapplied.find(view, id)? {
-            Lookup::Exists(lease) => lease,
-            Lookup::Missing => return Ok(LeaseResponse::NotFound),
-            Lookup::Unsure => return Ok(LeaseResponse::Retry),
+            LeaseLookup::Exists(lease) => lease,
+            LeaseLookup::Missing => return Ok(LeaseResponse::NotFound),
+            LeaseLookup::Unsure => return Ok(LeaseResponse::Retry),
         };
 
         let deadline = leading.deadline_of(&lease, now.after(self.timing.lifetime(&lease)));
@@ -355,16 +355,16 @@ impl LeaseKeeper {
 
     /// The deadlines of the term in which this node is the leader. Those of other terms are
     /// dropped.
-    fn lead(&mut self, leads: Option<Term>) -> Option<&mut Leading> {
+    fn lead(&mut self, leads: Option<Term>) -> Option<&mut LeaderState> {
         self.leading.take_if(|leading| Some(leading.term) != leads);
         let term = leads?;
         let timing = self.timing;
 
-        Some(self.leading.get_or_insert_with(|| Leading {
+        Some(self.leading.get_or_insert_with(|| LeaderState {
             timing,
             term,
             applied: Index::ZERO,
-            unapplied: Unapplied::default(),
+            unapplied: UnappliedLog::default(),
             seen: None,
             deadlines: BTreeMap::new(),
             order: BTreeSet::new(),
@@ -375,7 +375,7 @@ impl LeaseKeeper {
     }
 }
 
-impl Leading {
+impl LeaderState {
     /// Sets the initial deadlines of a term.
     fn begin(&mut self, now: Time, view: &KvView) -> Result<(), StorageError> {
         let timing = self.timing;

@@ -15,11 +15,11 @@ use crate::types::response::Lease;
 
 /// The commands about leases among the committed entries after the applied state.
 #[derive(Debug, Default)]
-pub(super) struct Unapplied {
+pub(super) struct UnappliedLog {
     /// All entries up to this one are applied or recorded here.
     pub through: Index,
     /// By lease id and entry.
-    commands: BTreeMap<(i64, Index), Command>,
+    commands: BTreeMap<(i64, Index), LeaseCommand>,
     /// The lease id of each of those entries.
     leases: BTreeMap<Index, i64>,
     /// The last entry that may decide differently than the state whether a grant succeeds: an
@@ -28,21 +28,21 @@ pub(super) struct Unapplied {
 }
 
 #[derive(Debug)]
-enum Command {
+enum LeaseCommand {
     Grant { request: GrantLeaseRequest, caller: Caller, last_barrier: Index },
     Revoke,
     Expire { renewed_at: Index },
 }
 
 /// Whether a lease exists at the end of the committed log.
-pub(super) enum Lookup {
+pub(super) enum LeaseLookup {
     Exists(Lease),
     Missing,
     /// That is known only once more entries are applied.
     Unsure,
 }
 
-impl Unapplied {
+impl UnappliedLog {
     /// Forgets the entries up to `applied`.
     pub fn advance(&mut self, applied: Index) {
         self.through = self.through.max(applied);
@@ -64,13 +64,14 @@ impl Unapplied {
         }
 
         let (lease, command) = match codec::decode(entry) {
-            Ok(Ok((caller, Operation::GrantLease(request)))) => {
-                (request.lease, Command::Grant { request, caller, last_barrier: self.last_barrier })
-            }
-            Ok(Ok((_, Operation::RevokeLease { lease }))) => (lease, Command::Revoke),
+            Ok(Ok((caller, Operation::GrantLease(request)))) => (
+                request.lease,
+                LeaseCommand::Grant { request, caller, last_barrier: self.last_barrier },
+            ),
+            Ok(Ok((_, Operation::RevokeLease { lease }))) => (lease, LeaseCommand::Revoke),
             Ok(Ok((_, Operation::LeaseTime(LeaseTimeRequest { term, event })))) => match event {
                 LeaseTimeEvent::Expired { lease, renewed_at } if term == entry.term => {
-                    (lease, Command::Expire { renewed_at })
+                    (lease, LeaseCommand::Expire { renewed_at })
                 }
                 _ => return,
             },
@@ -85,19 +86,19 @@ impl Unapplied {
         self.leases.insert(entry.index, lease);
     }
 
-    /// Looks up a lease. `view` must be the state that [`Unapplied::advance`] was last called for.
-    pub fn find(&self, view: &KvView, id: i64) -> Result<Lookup, StorageError> {
+    /// Looks up a lease. `view` must be the state that [`UnappliedLog::advance`] was last called for.
+    pub fn find(&self, view: &KvView, id: i64) -> Result<LeaseLookup, StorageError> {
         let mut found = view.lease(id)?;
 
         for (&(_, index), command) in self.commands.range((id, Index::ZERO)..=(id, self.through)) {
             match (command, found) {
-                (Command::Grant { request, caller, last_barrier }, None) => {
+                (LeaseCommand::Grant { request, caller, last_barrier }, None) => {
                     let succeeds = *last_barrier <= view.applied().index
                         && check_grant(request).is_ok()
                         && view.alarms().permit(&Operation::GrantLease(*request)).is_ok()
                         && view.authorize(caller, &[]).is_ok();
                     if !succeeds {
-                        return Ok(Lookup::Unsure);
+                        return Ok(LeaseLookup::Unsure);
                     }
 
                     let ttl_seconds = request.ttl_seconds.max(1);
@@ -107,13 +108,15 @@ impl Unapplied {
                         Some(Lease { id, ttl_seconds, granted_at, renewed_at, tick: 0, bytes: 0 });
                 }
                 // It is about an earlier lease with this id, or was overtaken by a renewal.
-                (Command::Expire { renewed_at }, Some(lease)) if *renewed_at < lease.renewed_at => {
+                (LeaseCommand::Expire { renewed_at }, Some(lease))
+                    if *renewed_at < lease.renewed_at => {}
+                (LeaseCommand::Revoke | LeaseCommand::Expire { .. }, Some(_)) => {
+                    return Ok(LeaseLookup::Unsure);
                 }
-                (Command::Revoke | Command::Expire { .. }, Some(_)) => return Ok(Lookup::Unsure),
                 // These commands fail.
-                (Command::Grant { .. }, Some(_)) | (_, None) => {}
+                (LeaseCommand::Grant { .. }, Some(_)) | (_, None) => {}
             }
         }
-        Ok(found.map_or(Lookup::Missing, Lookup::Exists))
+        Ok(found.map_or(LeaseLookup::Missing, LeaseLookup::Exists))
     }
 }

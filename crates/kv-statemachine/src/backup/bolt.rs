@@ -95,7 +95,7 @@ impl Meta {
 }
 
 /// Reads a database.
-pub struct Reader<R> {
+pub struct BoltReader<R> {
     file: R,
     meta: Meta,
     /// The name and the value of each bucket.
@@ -103,18 +103,18 @@ pub struct Reader<R> {
 }
 
 /// Called with each key and value.
-type Visit<'a> = dyn FnMut(Bytes, Bytes) -> Result<(), BackupError> + 'a;
+type RowVisitor<'a> = dyn FnMut(Bytes, Bytes) -> Result<(), BackupError> + 'a;
 
 /// The state of one tree traversal.
-struct Walk<'a, 'b> {
-    visit: &'a mut Visit<'b>,
+struct Traversal<'a, 'b> {
+    visit: &'a mut RowVisitor<'b>,
     last_key: Option<Bytes>,
     /// A valid tree contains each page at most once, so this bounds the walk if there are cycles.
     pages_left: u64,
 }
 
-impl<R: Read + Seek> Reader<R> {
-    pub fn open(mut file: R) -> Result<Reader<R>, BackupError> {
+impl<R: Read + Seek> BoltReader<R> {
+    pub fn open(mut file: R) -> Result<BoltReader<R>, BackupError> {
         let first = Meta::read(&mut file, 0)?;
         let page_bytes = first.map_or(PAGE_BYTES as u64, |meta| meta.page_bytes.into());
         let second = Meta::read(&mut file, page_bytes)?;
@@ -126,13 +126,13 @@ impl<R: Read + Seek> Reader<R> {
             return Err(invalid(format!("truncated to {length} of {} bytes", meta.bytes())));
         }
 
-        let mut reader = Reader { file, meta, buckets: Vec::new() };
+        let mut reader = BoltReader { file, meta, buckets: Vec::new() };
         let mut buckets = Vec::new();
         reader.walk(meta.root, Bytes::new(), &mut |name, value| {
             buckets.push((name, value));
             Ok(())
         })?;
-        Ok(Reader { buckets, ..reader })
+        Ok(BoltReader { buckets, ..reader })
     }
 
     /// The size of the database.
@@ -150,7 +150,11 @@ impl<R: Read + Seek> Reader<R> {
     }
 
     /// Visits a bucket's rows in key order. A missing bucket is treated as empty.
-    pub fn for_each(&mut self, bucket: &str, visit: &mut Visit<'_>) -> Result<(), BackupError> {
+    pub fn for_each(
+        &mut self,
+        bucket: &str,
+        visit: &mut RowVisitor<'_>,
+    ) -> Result<(), BackupError> {
         let Some((_, value)) = self.buckets.iter().find(|(name, _)| name == bucket) else {
             return Ok(());
         };
@@ -172,8 +176,13 @@ impl<R: Read + Seek> Reader<R> {
         Ok(found)
     }
 
-    fn walk(&mut self, root: u64, inline: Bytes, visit: &mut Visit<'_>) -> Result<(), BackupError> {
-        let mut walk = Walk { visit, last_key: None, pages_left: self.meta.pages };
+    fn walk(
+        &mut self,
+        root: u64,
+        inline: Bytes,
+        visit: &mut RowVisitor<'_>,
+    ) -> Result<(), BackupError> {
+        let mut walk = Traversal { visit, last_key: None, pages_left: self.meta.pages };
         let node = if root == 0 { inline } else { self.read_node(root, &mut walk)? };
         self.walk_node(root, &node, &mut walk, 0)
     }
@@ -182,7 +191,7 @@ impl<R: Read + Seek> Reader<R> {
         &mut self,
         id: u64,
         node: &Bytes,
-        walk: &mut Walk<'_, '_>,
+        walk: &mut Traversal<'_, '_>,
         depth: usize,
     ) -> Result<(), BackupError> {
         let mut header = part(node, 8, HEADER_BYTES).ok_or_else(|| corrupt_page(id))?;
@@ -218,7 +227,7 @@ impl<R: Read + Seek> Reader<R> {
         Ok(())
     }
 
-    fn read_node(&mut self, id: u64, walk: &mut Walk<'_, '_>) -> Result<Bytes, BackupError> {
+    fn read_node(&mut self, id: u64, walk: &mut Traversal<'_, '_>) -> Result<Bytes, BackupError> {
         let Meta { page_bytes, pages: all_pages, .. } = self.meta;
         if id >= all_pages {
             return Err(corrupt_page(id));
@@ -249,7 +258,7 @@ fn corrupt_page(page: u64) -> BackupError {
 }
 
 /// Writes all pages of a database except the meta pages, children before their parents.
-pub struct Writer<'a> {
+pub struct BoltWriter<'a> {
     /// `None` only counts the pages.
     out: Option<&'a mut dyn Write>,
     next_page: u64,
@@ -257,9 +266,9 @@ pub struct Writer<'a> {
 }
 
 /// An element of a node, with its key.
-struct Element(Bytes, Content);
+struct Element(Bytes, ElementContent);
 
-enum Content {
+enum ElementContent {
     Value(Bytes),
     /// A bucket, by its root page.
     Bucket(u64),
@@ -270,17 +279,17 @@ enum Content {
 impl Element {
     fn bytes(&self) -> usize {
         let value_bytes = match &self.1 {
-            Content::Value(value) => value.len(),
-            Content::Bucket(_) => HEADER_BYTES,
-            Content::Child(_) => 0,
+            ElementContent::Value(value) => value.len(),
+            ElementContent::Bucket(_) => HEADER_BYTES,
+            ElementContent::Child(_) => 0,
         };
         HEADER_BYTES + self.0.len() + value_bytes
     }
 }
 
-impl<'a> Writer<'a> {
-    pub fn new(out: Option<&'a mut dyn Write>) -> Writer<'a> {
-        Writer { out, next_page: 2, buckets: Vec::new() }
+impl<'a> BoltWriter<'a> {
+    pub fn new(out: Option<&'a mut dyn Write>) -> BoltWriter<'a> {
+        BoltWriter { out, next_page: 2, buckets: Vec::new() }
     }
 
     /// Writes a bucket. Buckets must be written in name order, and rows in key order.
@@ -294,7 +303,7 @@ impl<'a> Writer<'a> {
 
         for row in rows {
             let (key, value) = row?;
-            self.push(&mut levels, 0, Element(key, Content::Value(value)))?;
+            self.push(&mut levels, 0, Element(key, ElementContent::Value(value)))?;
         }
 
         let mut level = 0;
@@ -305,7 +314,7 @@ impl<'a> Writer<'a> {
         }
 
         let root = self.write_node(&levels[level])?;
-        self.buckets.push(Element(name.into(), Content::Bucket(root)));
+        self.buckets.push(Element(name.into(), ElementContent::Bucket(root)));
         Ok(())
     }
 
@@ -346,7 +355,7 @@ impl<'a> Writer<'a> {
         if levels.len() == level + 1 {
             levels.push(Vec::new());
         }
-        self.push(levels, level + 1, Element(elements[0].0.clone(), Content::Child(page)))
+        self.push(levels, level + 1, Element(elements[0].0.clone(), ElementContent::Child(page)))
     }
 
     /// Writes a node, and returns its page.
@@ -357,7 +366,7 @@ impl<'a> Writer<'a> {
 
         let Some(out) = &mut self.out else { return Ok(id) };
 
-        let is_branch = matches!(elements, [Element(_, Content::Child(_)), ..]);
+        let is_branch = matches!(elements, [Element(_, ElementContent::Child(_)), ..]);
         let mut node = header(id, if is_branch { BRANCH } else { LEAF }, elements.len(), pages);
         node.resize((1 + elements.len()) * HEADER_BYTES, 0);
 
@@ -368,12 +377,14 @@ impl<'a> Writer<'a> {
 
             node.put_slice(key);
             let fields = match content {
-                Content::Child(page) => [offset, key_bytes, *page as u32, (page >> 32) as u32],
-                Content::Value(value) => {
+                ElementContent::Child(page) => {
+                    [offset, key_bytes, *page as u32, (page >> 32) as u32]
+                }
+                ElementContent::Value(value) => {
                     node.put_slice(value);
                     [0, offset, key_bytes, value.len() as u32]
                 }
-                Content::Bucket(root) => {
+                ElementContent::Bucket(root) => {
                     node.put_u64_le(*root);
                     node.put_u64_le(0);
                     [IS_BUCKET, offset, key_bytes, HEADER_BYTES as u32]
@@ -426,7 +437,7 @@ mod tests {
     fn database(rows: &[(Bytes, Bytes)]) -> Vec<u8> {
         let mut file = Vec::new();
         let mut pages = Vec::new();
-        let mut writer = Writer::new(Some(&mut pages));
+        let mut writer = BoltWriter::new(Some(&mut pages));
         writer.bucket("b", rows.iter().cloned().map(Ok)).unwrap();
         writer.finish().unwrap().write(&mut file).unwrap();
         [file, pages].concat()
@@ -434,7 +445,7 @@ mod tests {
 
     fn read(file: &[u8]) -> Result<Vec<(Bytes, Bytes)>, BackupError> {
         let mut rows = Vec::new();
-        Reader::open(Cursor::new(file))?.for_each("b", &mut |key, value| {
+        BoltReader::open(Cursor::new(file))?.for_each("b", &mut |key, value| {
             rows.push((key, value));
             Ok(())
         })?;

@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use balsa_raft_storage::{Order, StorageError};
 use bytes::Bytes;
 
-use super::bolt::{Meta, Writer};
+use super::bolt::{BoltWriter, Meta};
 use super::{
     APPLIED_INDEX, AUTH, AUTH_ENABLED, AUTH_REVISION, BackupError, FINISHED_COMPACTION, KEYS,
     LEASES, META, ROLES, SCHEDULED_COMPACTION, STORAGE_VERSION, USERS, VERSION,
@@ -19,33 +19,33 @@ use crate::read::view::KvView;
 
 type Row = Result<(Bytes, Bytes), BackupError>;
 /// Encodes a version of a key as the value of its row.
-type Encode<'a> = &'a mut dyn FnMut(&Bytes, Version) -> Result<Bytes, BackupError>;
+type VersionEncoder<'a> = &'a mut dyn FnMut(&Bytes, Version) -> Result<Bytes, BackupError>;
 
 /// A backup of one view, with a known size.
 ///
 /// The first pages of a database record its size, so the keys are read twice: once to measure the
 /// backup and once to write it, with the values. This needs no temporary file and little memory.
-pub struct Export {
+pub struct Exporter {
     view: KvView,
     meta: Meta,
 }
 
-impl fmt::Debug for Export {
+impl fmt::Debug for Exporter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Export")
+        f.debug_struct("Exporter")
             .field("view", &self.view)
             .field("size_bytes", &self.size_bytes())
             .finish_non_exhaustive()
     }
 }
 
-impl Export {
+impl Exporter {
     /// Measures the backup of a view. `is_cancelled` is polled for each version.
     ///
     /// # Errors
     ///
     /// If the disk fails or the export is cancelled.
-    pub fn measure(view: KvView, is_cancelled: &dyn Fn() -> bool) -> Result<Export, BackupError> {
+    pub fn measure(view: KvView, is_cancelled: &dyn Fn() -> bool) -> Result<Exporter, BackupError> {
         // Only lengths matter, so no value is read or copied: slices of one buffer stand in.
         let mut buffer = Bytes::new();
         let mut placeholder = |length: usize| {
@@ -65,10 +65,10 @@ impl Export {
         };
 
         let meta = write_buckets(&view, &mut encode, None)?;
-        Ok(Export { view, meta })
+        Ok(Exporter { view, meta })
     }
 
-    /// The number of bytes that [`Export::write`] writes.
+    /// The number of bytes that [`Exporter::write`] writes.
     pub fn size_bytes(&self) -> u64 {
         self.meta.bytes()
     }
@@ -107,7 +107,7 @@ impl Export {
 
 fn write_buckets(
     view: &KvView,
-    encode: Encode,
+    encode: VersionEncoder,
     out: Option<&mut dyn Write>,
 ) -> Result<Meta, BackupError> {
     let auth = view.auth();
@@ -116,7 +116,7 @@ fn write_buckets(
         Ok((Bytes::copy_from_slice(name.as_bytes()), Bytes::copy_from_slice(value)))
     };
 
-    let mut writer = Writer::new(out);
+    let mut writer = BoltWriter::new(out);
     writer.bucket("alarm", [])?;
 
     let enabled = named(AUTH_ENABLED, &[status.is_enabled.into()]);
@@ -158,7 +158,7 @@ fn write_buckets(
 /// etcd, deletions at the compact revision are kept, because a watch may start there.
 fn key_row(
     view: &KvView,
-    encode: Encode,
+    encode: VersionEncoder,
     change: Result<ChangeRow, StorageError>,
 ) -> Result<Option<(Bytes, Bytes)>, BackupError> {
     let ChangeRow { at, kind, key, .. } = change?;

@@ -7,7 +7,7 @@ use balsa_raft_core::{Index, Membership, Position, SnapshotMeta};
 use balsa_raft_storage::{Order, RawStateMachine, StateStore, StorageError};
 use bytes::Bytes;
 
-use super::bolt::Reader;
+use super::bolt::BoltReader;
 use super::{
     AUTH, AUTH_ENABLED, AUTH_REVISION, BackupError, FINISHED_COMPACTION, KEYS, LEASES, META, ROLES,
     SCHEDULED_COMPACTION, USERS, VERSION, invalid,
@@ -21,7 +21,7 @@ use crate::mvcc::rows::{Change, ChangeKind, LATEST, Version, latest, read_latest
 use crate::state::auth::AuthState;
 use crate::state::leases;
 use crate::state::meta;
-use crate::types::error::Failed;
+use crate::types::error::ExecError;
 use crate::types::limits::MAX_REVISION;
 use crate::types::request::FORMAT_WITH_AUTH;
 
@@ -30,7 +30,7 @@ const KNOWN_VERSIONS: [&str; 2] = ["3.6.", "3.7."];
 
 /// A store restored from a backup.
 #[derive(Debug)]
-pub struct Imported {
+pub struct ImportedStore {
     /// The store. Its applied position is where the log of the new cluster must begin.
     pub machine: KvStateMachine,
     /// The number of keys whose lease is missing from the backup. They are restored without a
@@ -53,8 +53,8 @@ pub fn import(
     store: Arc<dyn StateStore>,
     membership: Membership,
     revision_bump: u64,
-) -> Result<Imported, BackupError> {
-    let mut file = Reader::open(database)?;
+) -> Result<ImportedStore, BackupError> {
+    let mut file = BoltReader::open(database)?;
     check_layout(&mut file)?;
 
     let bootstrap = SnapshotMeta::bootstrap(membership);
@@ -62,7 +62,7 @@ pub fn import(
     assert_eq!(empty.applied().index, Index::ZERO, "a backup is imported into an empty store");
 
     let writer = empty.writer(Arc::clone(&store), RowCache::default());
-    let mut import = Import { store: store.as_ref(), writer };
+    let mut import = Importer { store: store.as_ref(), writer };
 
     let compact_revision = read_compact_revision(&mut file)?;
     let revision = import.history(&mut file, compact_revision)?.max(compact_revision);
@@ -90,10 +90,10 @@ pub fn import(
     // Until the removal of compacted history finishes, the store assumes that it has every change
     // since revision 0.
     while machine.idle()? {}
-    Ok(Imported { machine, keys_of_missing_leases })
+    Ok(ImportedStore { machine, keys_of_missing_leases })
 }
 
-pub(super) fn check_layout(file: &mut Reader<impl Read + Seek>) -> Result<(), BackupError> {
+pub(super) fn check_layout(file: &mut BoltReader<impl Read + Seek>) -> Result<(), BackupError> {
     if !file.has_bucket(KEYS) || !file.has_bucket(META) {
         return Err(invalid("not an etcd database"));
     }
@@ -106,7 +106,7 @@ pub(super) fn check_layout(file: &mut Reader<impl Read + Seek>) -> Result<(), Ba
 }
 
 /// Returns the revision of the last compaction, finished or not, or -1 if there was none.
-fn read_compact_revision(file: &mut Reader<impl Read + Seek>) -> Result<i64, BackupError> {
+fn read_compact_revision(file: &mut BoltReader<impl Read + Seek>) -> Result<i64, BackupError> {
     let mut revision = -1;
     for name in [FINISHED_COMPACTION, SCHEDULED_COMPACTION] {
         let Some(row) = file.get(META, name)? else { continue };
@@ -117,16 +117,16 @@ fn read_compact_revision(file: &mut Reader<impl Read + Seek>) -> Result<i64, Bac
 }
 
 /// An import in progress.
-struct Import<'a> {
+struct Importer<'a> {
     store: &'a dyn StateStore,
     writer: Writer,
 }
 
-impl Import<'_> {
+impl Importer<'_> {
     /// Writes all key changes, and returns the revision of the last one.
     fn history(
         &mut self,
-        file: &mut Reader<impl Read + Seek>,
+        file: &mut BoltReader<impl Read + Seek>,
         compact_revision: i64,
     ) -> Result<i64, BackupError> {
         let mut last = Change::first_of(0);
@@ -172,15 +172,15 @@ impl Import<'_> {
         Ok(())
     }
 
-    fn leases(&mut self, file: &mut Reader<impl Read + Seek>) -> Result<(), BackupError> {
+    fn leases(&mut self, file: &mut BoltReader<impl Read + Seek>) -> Result<(), BackupError> {
         file.for_each(LEASES, &mut |id, row| {
             let request = codec::read_lease(&row).ok_or_else(|| bad_row(LEASES, &id))?;
             // The store distinguishes grants by their log index.
             let index = self.writer.leases.newest.next();
             match grant(&mut self.writer, &request, index) {
                 Ok(_) => Ok(self.writer.commit_if_full()?),
-                Err(Failed::Request(_)) => Err(bad_row(LEASES, &id)),
-                Err(Failed::Storage(error)) => Err(error.into()),
+                Err(ExecError::Request(_)) => Err(bad_row(LEASES, &id)),
+                Err(ExecError::Storage(error)) => Err(error.into()),
             }
         })
     }
@@ -212,7 +212,7 @@ impl Import<'_> {
         Ok(missing)
     }
 
-    fn users(&mut self, file: &mut Reader<impl Read + Seek>) -> Result<(), BackupError> {
+    fn users(&mut self, file: &mut BoltReader<impl Read + Seek>) -> Result<(), BackupError> {
         let enabled = file.get(AUTH, AUTH_ENABLED)?;
         let revision = file.get(AUTH, AUTH_REVISION)?;
         let status = codec::read_auth_status(enabled, revision);

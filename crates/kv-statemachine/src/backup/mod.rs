@@ -1,7 +1,7 @@
 //! Backups in etcd's snapshot format, so data can move between Balsa and etcd in both directions.
 //!
 //! ```text
-//!   KvView ── Export ──▶ a bbolt database ── import ──▶ a new KvStateMachine
+//!   KvView ── Exporter ──▶ a bbolt database ── import ──▶ a new KvStateMachine
 //! ```
 //!
 //! etcd calls such a file a snapshot. Balsa reserves that word for the Raft snapshots that members
@@ -35,8 +35,8 @@ use std::io;
 
 use balsa_raft_storage::StorageError;
 
-pub use export::Export;
-pub use import::{Imported, import};
+pub use export::Exporter;
+pub use import::{ImportedStore, import};
 pub use status::BackupStatus;
 pub use wal::EtcdMember;
 

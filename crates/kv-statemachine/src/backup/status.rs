@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::io::{Read, Seek};
 
-use super::bolt::Reader;
+use super::bolt::BoltReader;
 use super::import::{bad_row, check_layout};
 use super::{BackupError, KEYS, META, VERSION};
 use crate::codec::backup as codec;
@@ -30,7 +30,7 @@ impl BackupStatus {
     ///
     /// If it is unreadable or corrupt.
     pub fn read(database: impl Read + Seek) -> Result<BackupStatus, BackupError> {
-        let mut file = Reader::open(database)?;
+        let mut file = BoltReader::open(database)?;
         check_layout(&mut file)?;
 
         let mut hash = 0;

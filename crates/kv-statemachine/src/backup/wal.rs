@@ -12,7 +12,7 @@ use std::io::{self, Read, Seek};
 
 use bytes::Bytes;
 
-use super::bolt::Reader;
+use super::bolt::BoltReader;
 use super::{APPLIED_INDEX, BackupError, MEMBERS, META, invalid};
 use crate::codec::backup::{self as codec, WalRecord};
 
@@ -47,7 +47,7 @@ impl EtcdMember {
         database: impl Read + Seek,
         wal_files: impl IntoIterator<Item = io::Result<W>>,
     ) -> Result<EtcdMember, BackupError> {
-        let mut database = Reader::open(database)?;
+        let mut database = BoltReader::open(database)?;
         let applied = database.get(META, APPLIED_INDEX)?.and_then(|row| row[..].try_into().ok());
         let mut found =
             EtcdMember { applied: applied.map_or(0, u64::from_be_bytes), ..EtcdMember::default() };

@@ -8,7 +8,7 @@ use crate::exec::writer::Writer;
 use crate::mvcc::rows::{LEASES, corrupt, latest};
 use crate::state::leases::{find, keys_between, lease_row, renewed_row};
 use crate::types::check::check_grant;
-use crate::types::error::{Failed, KvError};
+use crate::types::error::{ExecError, KvError};
 use crate::types::request::{GrantLeaseRequest, LeaseTimeEvent, LeaseTimeRequest};
 use crate::types::response::{GrantLeaseResponse, Lease, Response};
 
@@ -21,7 +21,7 @@ pub(crate) fn grant(
     writer: &mut Writer,
     request: &GrantLeaseRequest,
     at: Index,
-) -> Result<Response, Failed> {
+) -> Result<Response, ExecError> {
     check_grant(request)?;
     if find(&writer.overlay, request.lease)?.is_some() {
         return Err(KvError::LeaseExists.into());
@@ -50,7 +50,7 @@ pub(crate) fn renew(
     id: i64,
     granted_at: Index,
     at: Index,
-) -> Result<Response, Failed> {
+) -> Result<Response, ExecError> {
     let found = find(&writer.overlay, id)?.filter(|lease| lease.granted_at == granted_at);
     let lease = found.ok_or(KvError::LeaseNotFound)?;
     writer.overlay.delete(LEASES, renewed_row(lease.renewed_at));
@@ -72,7 +72,7 @@ fn start(writer: &mut Writer, lease: Lease, at: Index) {
 /// # Errors
 ///
 /// [`KvError::LeaseNotFound`].
-pub(crate) fn revoke(writer: &mut Writer, id: i64) -> Result<Response, Failed> {
+pub(crate) fn revoke(writer: &mut Writer, id: i64) -> Result<Response, ExecError> {
     let lease = find(&writer.overlay, id)?.ok_or(KvError::LeaseNotFound)?;
     delete(writer, lease)?;
     Ok(Response::RevokeLease { revision: writer.seen_revision() })

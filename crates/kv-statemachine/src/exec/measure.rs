@@ -8,7 +8,7 @@ use std::borrow::Cow;
 
 use crate::exec::txn::check_cost;
 use crate::mvcc::snapshot::Snapshot;
-use crate::types::error::{Failed, KvError};
+use crate::types::error::{ExecError, KvError};
 use crate::types::limits::MAX_REWRITTEN_BYTES;
 use crate::types::request::{DeleteRangeRequest, KeyRange, Operation, RequestOp, TxnRequest};
 
@@ -70,7 +70,7 @@ pub(crate) fn measure(
     before: Snapshot<'_>,
     operation: &Operation,
     response_limit: u64,
-) -> Result<u64, Failed> {
+) -> Result<u64, ExecError> {
     let of_step = |step| TxnRequest { success: vec![step], ..TxnRequest::default() };
     let txn = match operation {
         Operation::Txn(txn) => Cow::Borrowed(txn),
@@ -91,7 +91,7 @@ pub(crate) fn measure(
     };
 
     match check_cost(before, &txn, response_limit) {
-        Err(Failed::Request(KvError::TooLarge))
+        Err(ExecError::Request(KvError::TooLarge))
             if matches!(operation, Operation::DeleteRange(_)) =>
         {
             return Err(KvError::DeletionTooLarge.into());

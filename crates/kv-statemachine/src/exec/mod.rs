@@ -25,7 +25,7 @@ use crate::state::meta;
 use crate::types::alarm::{Alarm, AlarmAction, AlarmRequest, AlarmSource};
 use crate::types::auth::{AuthError, AuthEvent, Caller, reject_if};
 use crate::types::check::{check_delete_range, check_put, check_txn};
-use crate::types::error::{Failed, KvError};
+use crate::types::error::{ExecError, KvError};
 use crate::types::permissions::needs;
 use crate::types::request::{MemberAttributes, Operation};
 use crate::types::response::{CompactResponse, Response};
@@ -51,8 +51,8 @@ impl Executor<'_> {
         meta::raise_format(&mut writer.overlay, operation.format_version())?;
         let outcome = match self.perform(writer, caller, operation, reads) {
             Ok(response) => Ok(response),
-            Err(Failed::Request(error)) => Err(error),
-            Err(Failed::Storage(error)) => return Err(error),
+            Err(ExecError::Request(error)) => Err(error),
+            Err(ExecError::Storage(error)) => return Err(error),
         };
         writer.finish();
         Ok(outcome)
@@ -64,7 +64,7 @@ impl Executor<'_> {
         caller: &Caller,
         operation: Operation,
         reads: ResponseReads,
-    ) -> Result<Response, Failed> {
+    ) -> Result<Response, ExecError> {
         // The proposer has already checked the request, but the state must not depend on that.
         if writer.auth.restricts(caller) {
             writer.auth.authorize(&writer.overlay, caller, &needs(&operation))?;

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use crate::mvcc::range::range;
 use crate::mvcc::rows::{Change, ENDED, Version, changes, corrupt};
 use crate::mvcc::snapshot::{ReadBudget, Snapshot, read_within};
-use crate::types::error::{Failed, KvError};
+use crate::types::error::{ExecError, KvError};
 use crate::types::limits::READ_ROW_OVERHEAD;
 use crate::types::request::{
     DeleteRangeRequest, Operation, PutRequest, RangeRequest, RequestOp, TxnRequest,
@@ -73,13 +73,13 @@ impl ResponseReads {
             Ok(response) if self.keep(response.kvs.iter().map(KeyValue::memory_bytes).sum()) => {
                 Ok(response)
             }
-            Ok(_) | Err(Failed::Request(KvError::TooLarge)) => {
+            Ok(_) | Err(ExecError::Request(KvError::TooLarge)) => {
                 *self = ResponseReads::Deferred;
                 Ok(RangeResponse::default())
             }
-            Err(Failed::Storage(error)) => Err(error),
+            Err(ExecError::Storage(error)) => Err(error),
             // A transaction must never be partially applied.
-            Err(Failed::Request(error)) => panic!("a checked range was rejected: {error}"),
+            Err(ExecError::Request(error)) => panic!("a checked range was rejected: {error}"),
         }
     }
 
@@ -125,7 +125,7 @@ pub(crate) fn read_deferred(
     operation: &Operation,
     outline: &Response,
     memory: &mut Meter,
-) -> Result<Response, Failed> {
+) -> Result<Response, ExecError> {
     let mut reader = DeferredReader {
         // The revisions were checked when the command was applied.
         after: Snapshot { compact_revision: -1, pages: None, ..after },
@@ -163,7 +163,11 @@ struct DeferredReader<'a> {
 }
 
 impl DeferredReader<'_> {
-    fn txn(&mut self, request: &TxnRequest, outline: &TxnResponse) -> Result<TxnResponse, Failed> {
+    fn txn(
+        &mut self,
+        request: &TxnRequest,
+        outline: &TxnResponse,
+    ) -> Result<TxnResponse, ExecError> {
         let steps = if outline.succeeded { &request.success } else { &request.failure };
         let mut responses = Vec::with_capacity(steps.len());
 
@@ -187,7 +191,7 @@ impl DeferredReader<'_> {
     }
 
     /// Reads a range as it was after the steps so far.
-    fn range(&mut self, request: &RangeRequest) -> Result<RangeResponse, Failed> {
+    fn range(&mut self, request: &RangeRequest) -> Result<RangeResponse, ExecError> {
         let (seen, cut) = if self.past_changes == self.all_changes {
             (self.revision, None)
         } else if self.past_changes == 0 {
@@ -203,7 +207,11 @@ impl DeferredReader<'_> {
         Ok(RangeResponse { revision: seen, ..response })
     }
 
-    fn put(&mut self, request: &PutRequest, outline: &PutResponse) -> Result<PutResponse, Failed> {
+    fn put(
+        &mut self,
+        request: &PutRequest,
+        outline: &PutResponse,
+    ) -> Result<PutResponse, ExecError> {
         let prev_kv = if request.prev_kv { self.ended_versions(1)?.pop() } else { None };
         self.past_changes += 1;
         Ok(PutResponse { prev_kv, ..*outline })
@@ -213,7 +221,7 @@ impl DeferredReader<'_> {
         &mut self,
         request: &DeleteRangeRequest,
         outline: &DeleteRangeResponse,
-    ) -> Result<DeleteRangeResponse, Failed> {
+    ) -> Result<DeleteRangeResponse, ExecError> {
         let deleted = outline.deleted as u32;
         let prev_kvs = if request.prev_kv { self.ended_versions(deleted)? } else { Vec::new() };
         self.past_changes += deleted;
@@ -221,7 +229,7 @@ impl DeferredReader<'_> {
     }
 
     /// The versions that the next `count` changes have replaced or deleted.
-    fn ended_versions(&mut self, count: u32) -> Result<Vec<KeyValue>, Failed> {
+    fn ended_versions(&mut self, count: u32) -> Result<Vec<KeyValue>, ExecError> {
         let view = self.after.view;
         let first = Change { main: self.revision, sub: self.past_changes };
         let mut kvs = Vec::new();

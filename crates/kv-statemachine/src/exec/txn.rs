@@ -17,12 +17,12 @@ use balsa_raft_storage::StorageError;
 use bytes::Bytes;
 
 use crate::exec::response::ResponseReads;
-use crate::exec::writer::{Portion, Writer};
+use crate::exec::writer::{KeyBatch, Writer};
 use crate::mvcc::range::{range, visit_range};
 use crate::mvcc::rows::Version;
 use crate::mvcc::snapshot::{ReadBudget, Snapshot, read_within};
 use crate::state::leases::{self, LeaseGrowth};
-use crate::types::error::{Failed, KvError, ReadError};
+use crate::types::error::{ExecError, KvError, ReadError};
 use crate::types::limits::{
     CHANGED_ROW_OVERHEAD, MAX_RESPONSE_BYTES, MAX_REWRITTEN_BYTES, MAX_TOUCHED_BYTES,
     READ_ROW_OVERHEAD,
@@ -38,7 +38,7 @@ pub(crate) fn put(
     writer: &mut Writer,
     request: &PutRequest,
     mut reads: ResponseReads,
-) -> Result<Response, Failed> {
+) -> Result<Response, ExecError> {
     check_put_against_state(writer.snapshot(), request, &mut PutTotals::default())?;
     let response = do_put(writer, request, &mut reads)?;
     Ok(reads.finish(Response::Put(response)))
@@ -49,7 +49,7 @@ pub(crate) fn delete_range(
     writer: &mut Writer,
     request: &DeleteRangeRequest,
     mut reads: ResponseReads,
-) -> Result<Response, Failed> {
+) -> Result<Response, ExecError> {
     let budget = &mut ReadBudget::new(MAX_TOUCHED_BYTES);
     let first = read_within(writer.snapshot(), budget, CHANGED_ROW_OVERHEAD, |before| {
         let mut keys = before.keys(&request.range, before.revision)?;
@@ -62,7 +62,7 @@ pub(crate) fn delete_range(
     });
 
     let first = match first {
-        Err(Failed::Request(KvError::TooLarge)) => return Err(KvError::DeletionTooLarge.into()),
+        Err(ExecError::Request(KvError::TooLarge)) => return Err(KvError::DeletionTooLarge.into()),
         first => first?,
     };
 
@@ -71,7 +71,7 @@ pub(crate) fn delete_range(
 }
 
 /// The first keys of a range that is to be deleted.
-fn find(writer: &Writer, range: &KeyRange) -> Result<Portion, StorageError> {
+fn find(writer: &Writer, range: &KeyRange) -> Result<KeyBatch, StorageError> {
     writer.portion(&mut writer.snapshot().keys(range, writer.seen_revision())?)
 }
 
@@ -79,7 +79,7 @@ fn find(writer: &Writer, range: &KeyRange) -> Result<Portion, StorageError> {
 fn do_delete(
     writer: &mut Writer,
     request: &DeleteRangeRequest,
-    mut portion: Portion,
+    mut portion: KeyBatch,
     reads: &mut ResponseReads,
 ) -> Result<DeleteRangeResponse, StorageError> {
     let mut deleted = 0;
@@ -109,7 +109,7 @@ pub(crate) fn txn(
     writer: &mut Writer,
     request: &TxnRequest,
     mut reads: ResponseReads,
-) -> Result<Response, Failed> {
+) -> Result<Response, ExecError> {
     let budget = &mut ReadBudget::for_txn(MAX_TOUCHED_BYTES, request);
     let taken = evaluate_and_check(writer.snapshot(), request, budget)?;
     let mut response = do_steps(writer, request, &taken, &mut reads)?;
@@ -124,12 +124,12 @@ pub(crate) fn check_cost(
     before: Snapshot<'_>,
     request: &TxnRequest,
     response_limit: u64,
-) -> Result<(), Failed> {
+) -> Result<(), ExecError> {
     let mut budget = ReadBudget::for_txn(MAX_TOUCHED_BYTES, request);
     let taken = evaluate(before, request, &mut budget)?;
 
     match check_steps(before, request, &taken, &mut budget) {
-        Err(Failed::Request(error)) if error != KvError::TooLarge => {
+        Err(ExecError::Request(error)) if error != KvError::TooLarge => {
             // Other errors are reported when the transaction is applied.
         }
         checked => checked?,
@@ -156,9 +156,9 @@ pub(crate) fn check_cost(
                 Ok(())
             };
             match visit_range(before, &read, count) {
-                Err(Failed::Storage(error)) => Err(error.into()),
+                Err(ExecError::Storage(error)) => Err(error.into()),
                 // Reported when the transaction is applied.
-                Ok(_) | Err(Failed::Request(_)) => Ok(()),
+                Ok(_) | Err(ExecError::Request(_)) => Ok(()),
             }
         })
     })?;
@@ -196,7 +196,7 @@ fn read_steps(
     request: &TxnRequest,
     taken: &TakenBranch,
     memory: &mut Meter,
-) -> Result<TxnResponse, Failed> {
+) -> Result<TxnResponse, ExecError> {
     let mut responses = Vec::new();
     let mut nested = taken.nested.iter();
 
@@ -235,8 +235,8 @@ impl TakenBranch {
     fn try_each(
         &self,
         request: &TxnRequest,
-        visit: &mut dyn FnMut(&RequestOp) -> Result<(), Failed>,
-    ) -> Result<(), Failed> {
+        visit: &mut dyn FnMut(&RequestOp) -> Result<(), ExecError>,
+    ) -> Result<(), ExecError> {
         let mut nested = self.nested.iter();
         self.steps(request).iter().try_for_each(|step| match step {
             RequestOp::Txn(txn) => {
@@ -253,7 +253,7 @@ fn evaluate_and_check(
     before: Snapshot<'_>,
     request: &TxnRequest,
     budget: &mut ReadBudget,
-) -> Result<TakenBranch, Failed> {
+) -> Result<TakenBranch, ExecError> {
     let taken = evaluate(before, request, budget)?;
     check_steps(before, request, &taken, budget)?;
     Ok(taken)
@@ -263,7 +263,7 @@ fn evaluate(
     before: Snapshot<'_>,
     request: &TxnRequest,
     budget: &mut ReadBudget,
-) -> Result<TakenBranch, Failed> {
+) -> Result<TakenBranch, ExecError> {
     read_within(before, budget, READ_ROW_OVERHEAD, |before| compare_all(before, request))
 }
 
@@ -272,14 +272,14 @@ fn check_steps(
     request: &TxnRequest,
     taken: &TakenBranch,
     budget: &mut ReadBudget,
-) -> Result<(), Failed> {
+) -> Result<(), ExecError> {
     let mut puts = PutTotals::default();
     read_within(before, budget, CHANGED_ROW_OVERHEAD, |before| {
         taken.try_each(request, &mut |step| check_step(before, step, &mut puts))
     })
 }
 
-fn compare_all(before: Snapshot<'_>, request: &TxnRequest) -> Result<TakenBranch, Failed> {
+fn compare_all(before: Snapshot<'_>, request: &TxnRequest) -> Result<TakenBranch, ExecError> {
     let mut succeeded = true;
 
     for compare in &request.compare {
@@ -300,7 +300,7 @@ fn compare_all(before: Snapshot<'_>, request: &TxnRequest) -> Result<TakenBranch
 
 /// Whether every key in the range meets the condition. An empty range is evaluated as
 /// [`Version::MISSING`], for which no value condition holds.
-fn holds(before: Snapshot<'_>, compare: &Compare) -> Result<bool, Failed> {
+fn holds(before: Snapshot<'_>, compare: &Compare) -> Result<bool, ExecError> {
     let mut any = false;
     for found in before.keys(&compare.range, before.revision)? {
         let (_, version) = found?;
@@ -313,7 +313,7 @@ fn holds(before: Snapshot<'_>, compare: &Compare) -> Result<bool, Failed> {
     Ok(any || (!is_value && matches(before, compare, &Version::MISSING)?))
 }
 
-fn matches(before: Snapshot<'_>, compare: &Compare, version: &Version) -> Result<bool, Failed> {
+fn matches(before: Snapshot<'_>, compare: &Compare, version: &Version) -> Result<bool, ExecError> {
     let order = match &compare.operand {
         CompareOperand::Version(operand) => version.version.cmp(operand),
         CompareOperand::CreateRevision(operand) => version.create.cmp(operand),
@@ -331,7 +331,11 @@ fn matches(before: Snapshot<'_>, compare: &Compare, version: &Version) -> Result
 }
 
 /// Checks a step that will run.
-fn check_step(before: Snapshot<'_>, step: &RequestOp, puts: &mut PutTotals) -> Result<(), Failed> {
+fn check_step(
+    before: Snapshot<'_>,
+    step: &RequestOp,
+    puts: &mut PutTotals,
+) -> Result<(), ExecError> {
     match step {
         RequestOp::Range(range) => Ok(before.check_txn_revision(range.revision)?),
         RequestOp::Put(put) => check_put_against_state(before, put, puts),
@@ -342,7 +346,7 @@ fn check_step(before: Snapshot<'_>, step: &RequestOp, puts: &mut PutTotals) -> R
 
 /// Reads the keys of a range that will be deleted, only to charge them to the budget. A single key
 /// costs no more than its part of the request.
-fn check_delete(before: Snapshot<'_>, request: &DeleteRangeRequest) -> Result<(), Failed> {
+fn check_delete(before: Snapshot<'_>, request: &DeleteRangeRequest) -> Result<(), ExecError> {
     if !request.range.is_single() {
         before.keys(&request.range, before.revision)?.try_for_each(|found| found.map(drop))?;
     }
@@ -361,7 +365,7 @@ fn check_put_against_state(
     before: Snapshot<'_>,
     request: &PutRequest,
     puts: &mut PutTotals,
-) -> Result<(), Failed> {
+) -> Result<(), ExecError> {
     if request.lease != 0 && leases::find(before.view, request.lease)?.is_none() {
         return Err(KvError::LeaseNotFound.into());
     }

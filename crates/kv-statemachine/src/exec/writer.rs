@@ -24,7 +24,7 @@ use balsa_raft_storage::{Mutation, Order, StateStore, StorageError};
 use bytes::Bytes;
 
 use crate::machine::activity::Activity;
-use crate::mvcc::counts::Counts;
+use crate::mvcc::counts::KeyCounts;
 use crate::mvcc::overlay::{Overlay, RowCache};
 use crate::mvcc::rows::{
     CHANGES, Change, ChangeKind, ChangeRow, ENDED, LATEST, MARK_INTERVAL, MARKS, VALUES, Value,
@@ -34,7 +34,7 @@ use crate::mvcc::snapshot::Snapshot;
 use crate::state::alarms::Alarms;
 use crate::state::auth::AuthState;
 use crate::state::leases::{self, LeaseTotals};
-use crate::state::meta::{self, Applied, RemovalProgress};
+use crate::state::meta::{self, AppliedState, RemovalProgress};
 use crate::types::limits::{CHANGED_ROW_OVERHEAD, COMMIT_BYTES};
 
 /// Writes the changes of one batch of commands. Holds the state after the commands applied so far,
@@ -44,7 +44,7 @@ pub(crate) struct Writer {
     /// The writer is full once its uncommitted rows take more memory than this, in bytes.
     pub commit_bytes: usize,
     pub overlay: Overlay,
-    pub counts: Counts,
+    pub counts: KeyCounts,
     /// The position of the last finished entry.
     pub position: Position,
     /// The revision after the last finished command.
@@ -68,7 +68,7 @@ pub(crate) struct Writer {
 }
 
 /// As many keys of a scan as a [`Writer`] holds in memory at a time.
-pub(crate) struct Portion {
+pub(crate) struct KeyBatch {
     /// Each key with its latest version.
     pub keys: Vec<(Bytes, Version)>,
     /// The key at which the scan must continue, if there are more.
@@ -80,13 +80,13 @@ impl Writer {
     pub fn new(
         store: Arc<dyn StateStore>,
         overlay: Overlay,
-        applied: Applied,
-        counts: Counts,
+        applied: AppliedState,
+        counts: KeyCounts,
         alarms: Alarms,
         leases: LeaseTotals,
         auth: AuthState,
     ) -> Writer {
-        let Applied { position, revision, compact_revision, progress } = applied;
+        let AppliedState { position, revision, compact_revision, progress } = applied;
         Writer {
             store,
             commit_bytes: COMMIT_BYTES,
@@ -106,9 +106,9 @@ impl Writer {
     }
 
     /// The `applied` row as of the last finished entry.
-    pub fn applied(&self) -> Applied {
+    pub fn applied(&self) -> AppliedState {
         let Writer { position, revision, compact_revision, progress, .. } = *self;
-        Applied { position, revision, compact_revision, progress }
+        AppliedState { position, revision, compact_revision, progress }
     }
 
     /// Whether it is time to commit.
@@ -190,7 +190,7 @@ impl Writer {
     pub fn portion(
         &self,
         scan: &mut impl Iterator<Item = Result<(Bytes, Version), StorageError>>,
-    ) -> Result<Portion, StorageError> {
+    ) -> Result<KeyBatch, StorageError> {
         let mut keys = Vec::new();
         let mut bytes = 0;
 
@@ -203,7 +203,7 @@ impl Writer {
 
         let has_ended = bytes <= self.commit_bytes;
         let next = if has_ended { None } else { scan.next().transpose()? };
-        Ok(Portion { keys, next: next.map(|(key, _)| key) })
+        Ok(KeyBatch { keys, next: next.map(|(key, _)| key) })
     }
 
     /// Deletes keys. `found` pairs each key with its latest version.

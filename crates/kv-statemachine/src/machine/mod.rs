@@ -25,12 +25,12 @@ use crate::exec::writer::{Writer, roll_back};
 use crate::machine::activity::FinishedCompaction;
 use crate::machine::reader::KvReader;
 use crate::machine::reply::Reply;
-use crate::mvcc::counts::Counts;
+use crate::mvcc::counts::KeyCounts;
 use crate::mvcc::overlay::{Overlay, RowCache};
 use crate::mvcc::rows::KEYSPACE_NAMES;
 use crate::read::view::KvView;
 use crate::state::auth::AuthState;
-use crate::state::meta::{self, Applied};
+use crate::state::meta::{self, AppliedState};
 use crate::types::limits::{APPLY_READ_BYTES, COMMIT_BYTES};
 
 /// The default number of changes that each batch examines for a pending compaction.
@@ -88,7 +88,7 @@ impl KvStateMachine {
         bootstrap: SnapshotMeta,
     ) -> Result<KvStateMachine, StorageError> {
         let view = store.view();
-        if Applied::read(view.as_ref())?.is_none() {
+        if AppliedState::read(view.as_ref())?.is_none() {
             let mut overlay = Overlay::new(view, RowCache::default());
             meta::initialize(&mut overlay, &bootstrap);
             overlay.commit(store.as_ref(), |_| {})?;
@@ -233,7 +233,7 @@ impl RawStateMachine for KvStateMachine {
     }
 
     fn durable(&self) -> Result<Index, StorageError> {
-        let applied = Applied::read_durable(self.store.as_ref())?;
+        let applied = AppliedState::read_durable(self.store.as_ref())?;
         Ok(applied.map_or(Index::ZERO, |applied| applied.position.index))
     }
 
@@ -364,7 +364,7 @@ fn load(store: &dyn StateStore) -> Result<(SnapshotMeta, KvView), StorageError> 
 
     let view = store.view();
 
-    let counts = Counts::build(view.as_ref())?;
+    let counts = KeyCounts::build(view.as_ref())?;
     let alarms = meta::alarms(view.as_ref())?;
     let leases = meta::leases(view.as_ref())?;
     let auth = AuthState::load(view.as_ref())?;

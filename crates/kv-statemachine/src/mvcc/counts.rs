@@ -30,15 +30,15 @@ use crate::mvcc::rows::{LATEST, Version};
 
 /// Counts the live keys, which are those in the `latest` keyspace.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Counts {
+pub(crate) struct KeyCounts {
     tree: CountTree,
     /// How many of them have a row in `values`.
     pub separate_values: u64,
 }
 
-impl Counts {
+impl KeyCounts {
     /// Builds the index by reading all keys once.
-    pub fn build(view: &dyn StateView) -> Result<Counts, StorageError> {
+    pub fn build(view: &dyn StateView) -> Result<KeyCounts, StorageError> {
         let mut buckets = Vec::new();
         let mut keys_in_last = BUCKET_MAX;
         let mut separate_values = 0;
@@ -58,7 +58,7 @@ impl Counts {
             }
         }
 
-        Ok(Counts { tree: CountTree::build(buckets), separate_values })
+        Ok(KeyCounts { tree: CountTree::build(buckets), separate_values })
     }
 
     /// The total number of keys.
@@ -88,7 +88,7 @@ impl Counts {
         self.tree.remove(key);
     }
 
-    /// Returns an upper bound on [`Counts::count`] without reading keys. It overestimates by at
+    /// Returns an upper bound on [`KeyCounts::count`] without reading keys. It overestimates by at
     /// most two buckets.
     pub fn at_most(&self, start: &[u8], end: Option<&[u8]>) -> u64 {
         let (from, _) = self.tree.find(start);
@@ -173,21 +173,21 @@ struct Bucket {
 /// own `start` is ignored.
 #[derive(Clone, Debug)]
 struct CountTree {
-    root: Arc<Node>,
+    root: Arc<CountNode>,
     total: u64,
 }
 
 #[derive(Clone, Debug)]
-struct Node {
-    entries: Vec<Entry>,
+struct CountNode {
+    entries: Vec<CountEntry>,
 }
 
 #[derive(Clone, Debug)]
-struct Entry {
+struct CountEntry {
     start: Bytes,
     sum: u64,
     /// `None` if the entry is a bucket.
-    below: Option<Arc<Node>>,
+    below: Option<Arc<CountNode>>,
 }
 
 impl Default for CountTree {
@@ -200,15 +200,18 @@ impl CountTree {
     /// Builds a tree from buckets in order, each with its first key and its count.
     pub fn build(buckets: Vec<(Bytes, u64)>) -> CountTree {
         let total = buckets.iter().map(|bucket| bucket.1).sum();
-        let mut level: Vec<Entry> =
-            buckets.into_iter().map(|(start, sum)| Entry { start, sum, below: None }).collect();
+        let mut level: Vec<CountEntry> = buckets
+            .into_iter()
+            .map(|(start, sum)| CountEntry { start, sum, below: None })
+            .collect();
         if level.is_empty() {
-            level.push(Entry { start: lowest(), sum: 0, below: None });
+            level.push(CountEntry { start: lowest(), sum: 0, below: None });
         }
         while level.len() > FANOUT {
-            level = level.chunks(FANOUT / 2).map(|part| Node::entry_of(part.to_vec())).collect();
+            level =
+                level.chunks(FANOUT / 2).map(|part| CountNode::entry_of(part.to_vec())).collect();
         }
-        CountTree { root: Arc::new(Node { entries: level }), total }
+        CountTree { root: Arc::new(CountNode { entries: level }), total }
     }
 
     /// The total number of keys.
@@ -260,7 +263,7 @@ impl CountTree {
         self.total -= 1;
         let root = Arc::make_mut(&mut self.root);
         root.remove(key);
-        while let [Entry { below: Some(only), .. }] = self.root.entries.as_slice() {
+        while let [CountEntry { below: Some(only), .. }] = self.root.entries.as_slice() {
             self.root = only.clone();
         }
     }
@@ -271,7 +274,7 @@ impl CountTree {
         let middle = Bytes::copy_from_slice(middle);
         let root = Arc::make_mut(&mut self.root);
         if let Some(right) = root.split(key, middle, lower) {
-            let left = Node::entry_of(std::mem::take(&mut root.entries));
+            let left = CountNode::entry_of(std::mem::take(&mut root.entries));
             root.entries = vec![left, right];
         }
     }
@@ -284,11 +287,11 @@ impl CountTree {
     }
 }
 
-impl Node {
-    fn entry_of(entries: Vec<Entry>) -> Entry {
+impl CountNode {
+    fn entry_of(entries: Vec<CountEntry>) -> CountEntry {
         let start = entries[0].start.clone();
         let sum = entries.iter().map(|entry| entry.sum).sum();
-        Entry { start, sum, below: Some(Arc::new(Node { entries })) }
+        CountEntry { start, sum, below: Some(Arc::new(CountNode { entries })) }
     }
 
     /// The entry that a key belongs to.
@@ -321,7 +324,7 @@ impl Node {
             return;
         }
 
-        let is_small = |pair: &[Entry]| pair[0].sum + pair[1].sum < BUCKET_MERGE;
+        let is_small = |pair: &[CountEntry]| pair[0].sum + pair[1].sum < BUCKET_MERGE;
         if let Some(left) = [position.saturating_sub(1), position]
             .into_iter()
             .find(|left| self.entries.get(*left..left + 2).is_some_and(is_small))
@@ -332,7 +335,7 @@ impl Node {
     }
 
     /// Returns the node's upper half if the node became too large.
-    fn split(&mut self, key: &[u8], middle: Bytes, lower: u64) -> Option<Entry> {
+    fn split(&mut self, key: &[u8], middle: Bytes, lower: u64) -> Option<CountEntry> {
         let position = self.position_of(key);
         let entry = &mut self.entries[position];
 
@@ -343,14 +346,15 @@ impl Node {
                 right
             }
             None => {
-                let right = Entry { start: middle, sum: entry.sum - lower, below: None };
+                let right = CountEntry { start: middle, sum: entry.sum - lower, below: None };
                 entry.sum = lower;
                 right
             }
         };
 
         self.entries.insert(position + 1, right);
-        (self.entries.len() > FANOUT).then(|| Node::entry_of(self.entries.split_off(FANOUT / 2)))
+        (self.entries.len() > FANOUT)
+            .then(|| CountNode::entry_of(self.entries.split_off(FANOUT / 2)))
     }
 
     #[cfg(test)]
@@ -393,7 +397,7 @@ mod tests {
         for seed in 0..20 {
             let mut rng = Random::new(seed);
             let mut view = empty();
-            let mut counts = Counts::default();
+            let mut counts = KeyCounts::default();
             let mut set = BTreeSet::new();
             let keys = 10 + rng.below(6000);
             for step in 0..6000 {
@@ -422,7 +426,7 @@ mod tests {
                     counts.tree.assert_valid();
                 }
             }
-            let rebuilt = Counts::build(&view).unwrap();
+            let rebuilt = KeyCounts::build(&view).unwrap();
             rebuilt.tree.assert_valid();
             assert_eq!(rebuilt.total(), set.len() as u64, "seed {seed}");
         }
@@ -431,7 +435,7 @@ mod tests {
     #[test]
     fn a_clone_does_not_change() {
         let mut view = empty();
-        let mut counts = Counts::default();
+        let mut counts = KeyCounts::default();
         for n in 0..1000 {
             let key = Bytes::from(format!("{n:04}"));
             view.put(LATEST, key.clone(), Bytes::new());

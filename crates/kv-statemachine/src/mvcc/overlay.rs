@@ -112,26 +112,26 @@ impl StateView for Overlay {
         let end = end.map_or(Bound::Unbounded, Bound::Excluded);
         let changed =
             self.changed[usize::from(space.0)].range::<[u8], _>((Bound::Included(start), end));
-        let changed: Changed<'a> = match order {
+        let changed: ChangeScan<'a> = match order {
             Order::Ascending => Box::new(changed),
             Order::Descending => Box::new(changed.rev()),
         };
 
-        Box::new(Merge { base: base.peekable(), changed: changed.peekable(), order })
+        Box::new(MergedScan { base: base.peekable(), changed: changed.peekable(), order })
     }
 }
 
 /// A scan over changes. `None` is a tombstone.
-type Changed<'a> = Box<dyn Iterator<Item = (&'a Bytes, &'a Option<Bytes>)> + 'a>;
+type ChangeScan<'a> = Box<dyn Iterator<Item = (&'a Bytes, &'a Option<Bytes>)> + 'a>;
 
 /// Merges two scans. If both contain a key, the change wins.
-struct Merge<'a> {
+struct MergedScan<'a> {
     base: Peekable<Scan<'a>>,
-    changed: Peekable<Changed<'a>>,
+    changed: Peekable<ChangeScan<'a>>,
     order: Order,
 }
 
-impl Iterator for Merge<'_> {
+impl Iterator for MergedScan<'_> {
     type Item = Result<(Bytes, Bytes), StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {

@@ -21,15 +21,15 @@ const MAX_RANGE_BYTES: usize = 4 << 10;
 /// The last page of each list, oldest first. The keys at a revision never change, so all views of a
 /// store share this.
 #[derive(Default)]
-pub(crate) struct PageCounts(Mutex<VecDeque<Page>>);
+pub(crate) struct PageCounts(Mutex<VecDeque<PageCount>>);
 
-struct Page {
+struct PageCount {
     range: KeyRange,
     revision: i64,
     count: u64,
 }
 
-impl Page {
+impl PageCount {
     fn precedes(&self, range: &KeyRange, revision: i64) -> bool {
         self.revision == revision
             && self.range.range_end == range.range_end
@@ -59,6 +59,6 @@ impl PageCounts {
 
         // Slices would keep the buffer of the whole request alive.
         let range = KeyRange::between(range.key.to_vec(), range.range_end.to_vec());
-        pages.push_back(Page { range, revision, count });
+        pages.push_back(PageCount { range, revision, count });
     }
 }

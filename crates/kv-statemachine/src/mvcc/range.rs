@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use super::rows::{Value, Version};
 use super::snapshot::Snapshot;
-use crate::types::error::{Failed, KvError};
+use crate::types::error::{ExecError, KvError};
 use crate::types::request::{RangeRequest, SortOrder, SortTarget};
 use crate::types::response::RangeResponse;
 
@@ -18,7 +18,7 @@ pub(crate) fn range(
     snapshot: Snapshot<'_>,
     request: &RangeRequest,
     memory: &mut Meter,
-) -> Result<RangeResponse, Failed> {
+) -> Result<RangeResponse, ExecError> {
     if request.range.is_single()
         && !has_filters(request)
         && !request.count_only
@@ -74,7 +74,7 @@ fn get(
     snapshot: Snapshot<'_>,
     request: &RangeRequest,
     memory: &mut Meter,
-) -> Result<RangeResponse, Failed> {
+) -> Result<RangeResponse, ExecError> {
     let key = &request.range.key;
     let kvs = match snapshot.get(key, snapshot.resolve(request.revision)?)? {
         Some(version) if memory.add(version.memory_bytes(key)) => {
@@ -91,8 +91,8 @@ fn get(
 pub(crate) fn visit_range(
     snapshot: Snapshot<'_>,
     request: &RangeRequest,
-    mut visit: impl FnMut(Bytes, Version) -> Result<(), Failed>,
-) -> Result<i64, Failed> {
+    mut visit: impl FnMut(Bytes, Version) -> Result<(), ExecError>,
+) -> Result<i64, ExecError> {
     let revision = snapshot.resolve(request.revision)?;
 
     let count = || Ok(snapshot.count(&request.range, revision)? as i64);
@@ -101,14 +101,15 @@ pub(crate) fn visit_range(
     }
 
     let limit = usize::try_from(request.limit).unwrap_or(0);
-    let plan = Plan::new(request, snapshot.is_latest(revision));
+    let plan = ScanPlan::new(request, snapshot.is_latest(revision));
     let keys = match plan {
-        Plan::Backwards => snapshot.latest_descending(&request.range),
+        ScanPlan::Backwards => snapshot.latest_descending(&request.range),
         _ => snapshot.keys(&request.range, revision)?,
     };
 
     // Read one key past the limit to find out whether there are more.
-    let mut wanted = if limit == 0 || plan == Plan::Everything { usize::MAX } else { limit + 1 };
+    let mut wanted =
+        if limit == 0 || plan == ScanPlan::Everything { usize::MAX } else { limit + 1 };
     let mut seen = 0;
 
     for found in keys {
@@ -139,7 +140,7 @@ pub(crate) fn select(version: Version, request: &RangeRequest) -> Option<Version
 
 /// The order in which keys are read.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Plan {
+enum ScanPlan {
     /// Ascending, up to the limit.
     Forwards,
     /// Descending, up to the limit.
@@ -148,19 +149,19 @@ enum Plan {
     Everything,
 }
 
-impl Plan {
-    fn new(request: &RangeRequest, at_latest: bool) -> Plan {
+impl ScanPlan {
+    fn new(request: &RangeRequest, at_latest: bool) -> ScanPlan {
         match (request.sort_order, request.sort_target) {
             // As in etcd: without a sort order or filter, the limit applies before sorting by any
             // target.
             (SortOrder::None, SortTarget::Key) | (SortOrder::Ascend, SortTarget::Key) => {
-                Plan::Forwards
+                ScanPlan::Forwards
             }
-            (SortOrder::None, _) if !has_filters(request) => Plan::Forwards,
+            (SortOrder::None, _) if !has_filters(request) => ScanPlan::Forwards,
             (SortOrder::Descend, SortTarget::Key) if at_latest && !request.range.is_single() => {
-                Plan::Backwards
+                ScanPlan::Backwards
             }
-            _ => Plan::Everything,
+            _ => ScanPlan::Everything,
         }
     }
 }

@@ -12,9 +12,9 @@ use super::rows::{
     CHANGES, Change, LATEST, MARKS, VALUES, Version, changes, decode_mark_key, ended_version,
     escape, follow_changes, latest, read_latest,
 };
-use crate::mvcc::counts::{BUCKET_MAX, Counts};
+use crate::mvcc::counts::{BUCKET_MAX, KeyCounts};
 use crate::mvcc::pages::PageCounts;
-use crate::types::error::{Failed, KvError};
+use crate::types::error::{ExecError, KvError};
 use crate::types::limits::{MAX_SCANS, READ_ROW_OVERHEAD};
 use crate::types::request::{KeyRange, TxnRequest};
 
@@ -22,7 +22,7 @@ use crate::types::request::{KeyRange, TxnRequest};
 #[derive(Clone, Copy)]
 pub(crate) struct Snapshot<'a> {
     pub view: &'a dyn StateView,
-    pub counts: &'a Counts,
+    pub counts: &'a KeyCounts,
     /// The latest revision. The view has nothing newer.
     pub revision: i64,
     /// The revision of the last compaction; -1 if there was none.
@@ -97,7 +97,7 @@ impl<'a> Snapshot<'a> {
             return Ok(Box::new(rows.map(read_latest)));
         }
         let after = self.last_change(revision);
-        Ok(Box::new(KeysAt::new(self.view, &range.key, range.end(), after).existing()))
+        Ok(Box::new(HistoricalScan::new(self.view, &range.key, range.end(), after).existing()))
     }
 
     /// Like [`Snapshot::keys`], with the keys that it skips. At a past revision there may be any
@@ -105,7 +105,7 @@ impl<'a> Snapshot<'a> {
     pub fn examined_keys(&self, range: &KeyRange, revision: i64) -> ExaminedKeys<'a> {
         if !self.is_latest(revision) && !range.is_single() && !range.is_empty() {
             let after = self.last_change(revision);
-            return Box::new(KeysAt::new(self.view, &range.key, range.end(), after));
+            return Box::new(HistoricalScan::new(self.view, &range.key, range.end(), after));
         }
         match self.keys(range, revision) {
             Ok(keys) => {
@@ -160,7 +160,7 @@ impl<'a> Snapshot<'a> {
         }
 
         let after = Change::last_of(revision);
-        let mut passed = KeysAt::new(self.view, &start, Some(&range.key), after).existing();
+        let mut passed = HistoricalScan::new(self.view, &start, Some(&range.key), after).existing();
         passed.try_fold(count, |count, key| key.map(|_| count - 1)).map(Some)
     }
 
@@ -228,21 +228,21 @@ impl<'a> Snapshot<'a> {
 /// Merges a scan over `latest` with a scan over the keys marked since that change. Every deletion
 /// and every eighth change of a key is marked, so a key that existed then and has no later mark
 /// still exists, and has at most eight newer versions.
-struct KeysAt<'a> {
+struct HistoricalScan<'a> {
     view: &'a dyn StateView,
     after: Change,
     latest: Peekable<Scan<'a>>,
     marked: Peekable<MarkedKeys<'a>>,
 }
 
-impl<'a> KeysAt<'a> {
+impl<'a> HistoricalScan<'a> {
     pub fn new(
         view: &'a dyn StateView,
         start: &[u8],
         end: Option<&[u8]>,
         after: Change,
-    ) -> KeysAt<'a> {
-        KeysAt {
+    ) -> HistoricalScan<'a> {
+        HistoricalScan {
             view,
             after,
             latest: view.scan(LATEST, start, end, Order::Ascending).peekable(),
@@ -287,7 +287,7 @@ impl<'a> KeysAt<'a> {
     }
 }
 
-impl Iterator for KeysAt<'_> {
+impl Iterator for HistoricalScan<'_> {
     type Item = Result<ExaminedKey, StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -396,8 +396,8 @@ pub(crate) fn read_within<T>(
     snapshot: Snapshot<'_>,
     budget: &mut ReadBudget,
     row_bytes: u64,
-    read: impl FnOnce(Snapshot<'_>) -> Result<T, Failed>,
-) -> Result<T, Failed> {
+    read: impl FnOnce(Snapshot<'_>) -> Result<T, ExecError>,
+) -> Result<T, ExecError> {
     let view = BudgetedView::new(snapshot.view, *budget, row_bytes);
     let result = read(Snapshot { view: &view, ..snapshot });
 
@@ -408,7 +408,7 @@ pub(crate) fn read_within<T>(
     *budget = ReadBudget { bytes: rest(bytes), scans: rest(scans) };
 
     match result {
-        Err(Failed::Storage(_)) if is_exceeded => Err(KvError::TooLarge.into()),
+        Err(ExecError::Storage(_)) if is_exceeded => Err(KvError::TooLarge.into()),
         result => result,
     }
 }

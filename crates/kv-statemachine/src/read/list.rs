@@ -72,7 +72,7 @@ impl KvView {
         let snapshot = self.snapshot();
         let revision = snapshot.resolve(request.revision)?;
 
-        let mut first = Part::new(part_bytes);
+        let mut first = ListPart::new(part_bytes);
         let mut rest: Option<ListCursor> = None;
         let mut visited = 0;
 
@@ -118,7 +118,7 @@ impl KvView {
         let snapshot = self.snapshot();
         let revision = snapshot.resolve(request.revision)?;
 
-        let mut part = Part::new(part_bytes);
+        let mut part = ListPart::new(part_bytes);
         let mut rest = cursor.clone();
 
         for found in snapshot.keys(&request.range, revision)? {
@@ -145,14 +145,14 @@ impl KvView {
 }
 
 /// The keys of a part, before their values are read.
-struct Part {
+struct ListPart {
     versions: Vec<(Bytes, Version)>,
     free_bytes: u64,
 }
 
-impl Part {
-    fn new(bytes: u64) -> Part {
-        Part { versions: Vec::new(), free_bytes: bytes }
+impl ListPart {
+    fn new(bytes: u64) -> ListPart {
+        ListPart { versions: Vec::new(), free_bytes: bytes }
     }
 
     fn has_room(&self, key: &[u8], version: &Version) -> bool {

@@ -12,7 +12,7 @@ use crate::exec::measure::measure;
 use crate::exec::response::read_deferred;
 use crate::exec::txn::read_txn;
 use crate::exec::writer::Writer;
-use crate::mvcc::counts::Counts;
+use crate::mvcc::counts::KeyCounts;
 use crate::mvcc::overlay::{Overlay, RowCache};
 use crate::mvcc::pages::PageCounts;
 use crate::mvcc::range::range;
@@ -22,7 +22,7 @@ use crate::read::hash;
 use crate::state::alarms::Alarms;
 use crate::state::auth::AuthState;
 use crate::state::leases::{self, LeaseTotals};
-use crate::state::meta::{self, Applied};
+use crate::state::meta::{self, AppliedState};
 use crate::types::auth::Caller;
 use crate::types::error::ReadError;
 use crate::types::limits::{CHANGED_ROW_OVERHEAD, READ_ROW_OVERHEAD, UNMEASURED_BYTES};
@@ -38,8 +38,8 @@ use crate::types::response::{HashKv, Lease, RangeResponse, Response, StateHash, 
 #[derive(Clone)]
 pub struct KvView {
     pub(crate) view: Arc<dyn StateView>,
-    pub(crate) counts: Counts,
-    pub(crate) applied: Applied,
+    pub(crate) counts: KeyCounts,
+    pub(crate) applied: AppliedState,
     pub(crate) alarms: Alarms,
     pub(crate) leases: LeaseTotals,
     pub(crate) auth: AuthState,

@@ -23,7 +23,7 @@ use crate::mvcc::overlay::Overlay;
 use crate::mvcc::rows::{META, corrupt};
 use crate::state::leases;
 use crate::types::auth::{AuthChange, AuthError, AuthStatus, Caller, ROOT, User, reject_if};
-use crate::types::error::{Failed, KvError};
+use crate::types::error::{ExecError, KvError};
 use crate::types::limits::MAX_LEASE_LOOKUPS;
 use crate::types::permissions::{Access, Interval, KeySet, Permission, RequiredPermission, Role};
 use crate::types::request::KeyRange;
@@ -249,7 +249,7 @@ impl AuthState {
         view: &dyn StateView,
         caller: &Caller,
         needs: &[RequiredPermission],
-    ) -> Result<(), Failed> {
+    ) -> Result<(), ExecError> {
         if !self.restricts(caller) {
             return Ok(());
         }
@@ -318,7 +318,7 @@ impl UserKeys<'_> {
         view: &dyn StateView,
         access: Access,
         id: i64,
-    ) -> Result<bool, Failed> {
+    ) -> Result<bool, ExecError> {
         if leases::find(view, id)?.is_none_or(|lease| lease.bytes == 0) {
             return Ok(true);
         }

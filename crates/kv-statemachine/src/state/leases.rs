@@ -36,7 +36,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::mvcc::overlay::Overlay;
 use crate::mvcc::rows::{LEASES, Version, corrupt};
-use crate::types::error::{Failed, KvError};
+use crate::types::error::{ExecError, KvError};
 use crate::types::limits::{CHANGED_ROW_OVERHEAD, MAX_TOUCHED_BYTES};
 use crate::types::request::PutRequest;
 use crate::types::response::Lease;
@@ -244,7 +244,7 @@ impl LeaseGrowth {
         view: &dyn StateView,
         put: &PutRequest,
         previous: Option<&Version>,
-    ) -> Result<(), Failed> {
+    ) -> Result<(), ExecError> {
         if put.lease == 0 || previous.is_some_and(|previous| previous.lease == put.lease) {
             return Ok(());
         }

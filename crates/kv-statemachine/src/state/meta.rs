@@ -42,7 +42,7 @@ const ALARM_END: &[u8] = b"alarm0";
 
 /// The `applied` row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Applied {
+pub(crate) struct AppliedState {
     pub position: Position,
     /// The latest revision; 1 in a new store.
     pub revision: i64,
@@ -51,21 +51,21 @@ pub(crate) struct Applied {
     pub progress: RemovalProgress,
 }
 
-impl Applied {
+impl AppliedState {
     /// The row of a new store.
-    pub fn new(position: Position) -> Applied {
+    pub fn new(position: Position) -> AppliedState {
         let progress = RemovalProgress::default();
-        Applied { position, revision: 1, compact_revision: -1, progress }
+        AppliedState { position, revision: 1, compact_revision: -1, progress }
     }
 
     /// Reads the row. Returns `None` for a new store.
-    pub fn read(view: &dyn StateView) -> Result<Option<Applied>, StorageError> {
-        view.get(META, APPLIED_KEY)?.map(|row| Applied::decode(&row)).transpose()
+    pub fn read(view: &dyn StateView) -> Result<Option<AppliedState>, StorageError> {
+        view.get(META, APPLIED_KEY)?.map(|row| AppliedState::decode(&row)).transpose()
     }
 
     /// Reads the row as it would be after a crash.
-    pub fn read_durable(store: &dyn StateStore) -> Result<Option<Applied>, StorageError> {
-        store.durable_get(META, APPLIED_KEY)?.map(|row| Applied::decode(&row)).transpose()
+    pub fn read_durable(store: &dyn StateStore) -> Result<Option<AppliedState>, StorageError> {
+        store.durable_get(META, APPLIED_KEY)?.map(|row| AppliedState::decode(&row)).transpose()
     }
 
     pub fn write(&self, overlay: &mut Overlay) {
@@ -79,7 +79,7 @@ impl Applied {
         overlay.put(META, Bytes::from_static(APPLIED_KEY), row.freeze());
     }
 
-    fn decode(row: &Bytes) -> Result<Applied, StorageError> {
+    fn decode(row: &Bytes) -> Result<AppliedState, StorageError> {
         let read = |mut row: &[u8]| {
             let position = Position::new(row.try_get_u64().ok()?, row.try_get_u64().ok()?);
             let revision = row.try_get_i64().ok()?;
@@ -92,7 +92,7 @@ impl Applied {
                 && (1..i64::MAX / 2).contains(&revision)
                 && (-1..=revision).contains(&compact_revision)
                 && progress.through >= -1;
-            is_possible.then_some(Applied { position, revision, compact_revision, progress })
+            is_possible.then_some(AppliedState { position, revision, compact_revision, progress })
         };
 
         read(row).ok_or_else(|| corrupt("meta", APPLIED_KEY))
@@ -131,7 +131,7 @@ pub(crate) fn initialize(overlay: &mut Overlay, bootstrap: &SnapshotMeta) {
     let format = Bytes::copy_from_slice(&FIRST_FORMAT.to_be_bytes());
     overlay.put(META, Bytes::from_static(FORMAT_KEY), format);
     write_membership(overlay, &bootstrap.membership);
-    Applied::new(bootstrap.position).write(overlay);
+    AppliedState::new(bootstrap.position).write(overlay);
 }
 
 /// The format version of the store.
@@ -167,8 +167,10 @@ pub(crate) fn check_format(view: &dyn StateView) -> Result<(), StorageError> {
 }
 
 /// Reads the applied position and the membership. The store must be initialized.
-pub(crate) fn read_applied(view: &dyn StateView) -> Result<(SnapshotMeta, Applied), StorageError> {
-    let applied = Applied::read(view)?.ok_or_else(|| corrupt("meta", APPLIED_KEY))?;
+pub(crate) fn read_applied(
+    view: &dyn StateView,
+) -> Result<(SnapshotMeta, AppliedState), StorageError> {
+    let applied = AppliedState::read(view)?.ok_or_else(|| corrupt("meta", APPLIED_KEY))?;
     let row = view.get(META, MEMBERSHIP_KEY)?.ok_or_else(|| corrupt("meta", MEMBERSHIP_KEY))?;
     let membership = row
         .split_first()
@@ -309,14 +311,14 @@ fn take_string(row: &mut &[u8]) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn decoded(index: u64, revision: i64, compact_revision: i64) -> Option<Applied> {
+    fn decoded(index: u64, revision: i64, compact_revision: i64) -> Option<AppliedState> {
         let mut row = BytesMut::new();
         row.put_u64(1);
         row.put_u64(index);
         row.put_i64(revision);
         row.put_i64(compact_revision);
         row.put_bytes(0, 20);
-        Applied::decode(&row.freeze()).ok()
+        AppliedState::decode(&row.freeze()).ok()
     }
 
     #[test]
@@ -342,7 +344,7 @@ mod tests {
             row.put_i64(-1);
             row.put_i64(through);
             row.put_slice(&[0; 12]);
-            Applied::decode(&row.freeze()).ok()
+            AppliedState::decode(&row.freeze()).ok()
         };
         assert!(removed_through(-1).is_some());
         assert_eq!(removed_through(-2), None);

@@ -161,7 +161,7 @@ fn check_overlaps(ops: &[RequestOp]) -> Result<(), KvError> {
 }
 
 /// A put or a deletion in a transaction.
-struct Write<'a> {
+struct TxnWrite<'a> {
     /// Its index if success branches are listed first.
     position: usize,
     is_put: bool,
@@ -170,7 +170,7 @@ struct Write<'a> {
     range_end: &'a [u8],
 }
 
-impl Write<'_> {
+impl TxnWrite<'_> {
     /// The indexes of the sorted `keys` that this writes.
     fn covered(&self, keys: &[&[u8]]) -> Range<usize> {
         let start = keys.partition_point(|key| *key < self.key);
@@ -185,11 +185,11 @@ impl Write<'_> {
 
 /// Appends the writes of a list of steps: its deletions, then the writes of its nested transactions
 /// with each failure branch first, then its puts.
-fn list_writes<'a>(ops: &'a [RequestOp], writes: &mut Vec<Write<'a>>) {
+fn list_writes<'a>(ops: &'a [RequestOp], writes: &mut Vec<TxnWrite<'a>>) {
     for op in ops {
         if let RequestOp::DeleteRange(DeleteRangeRequest { range, .. }) = op {
             let KeyRange { key, range_end } = range;
-            writes.push(Write { position: writes.len(), is_put: false, key, range_end });
+            writes.push(TxnWrite { position: writes.len(), is_put: false, key, range_end });
         }
     }
 
@@ -205,7 +205,7 @@ fn list_writes<'a>(ops: &'a [RequestOp], writes: &mut Vec<Write<'a>>) {
 
     for op in ops {
         if let RequestOp::Put(PutRequest { key, .. }) = op {
-            writes.push(Write { position: writes.len(), is_put: true, key, range_end: &[] });
+            writes.push(TxnWrite { position: writes.len(), is_put: true, key, range_end: &[] });
         }
     }
 }

@@ -102,34 +102,34 @@ pub enum ReadError {
 
 /// Why an internal operation failed: the request was rejected, or the disk failed.
 #[derive(Debug)]
-pub(crate) enum Failed {
+pub(crate) enum ExecError {
     Request(KvError),
     Storage(StorageError),
 }
 
-impl From<KvError> for Failed {
-    fn from(error: KvError) -> Failed {
-        Failed::Request(error)
+impl From<KvError> for ExecError {
+    fn from(error: KvError) -> ExecError {
+        ExecError::Request(error)
     }
 }
 
-impl From<AuthError> for Failed {
-    fn from(error: AuthError) -> Failed {
-        Failed::Request(error.into())
+impl From<AuthError> for ExecError {
+    fn from(error: AuthError) -> ExecError {
+        ExecError::Request(error.into())
     }
 }
 
-impl From<StorageError> for Failed {
-    fn from(error: StorageError) -> Failed {
-        Failed::Storage(error)
+impl From<StorageError> for ExecError {
+    fn from(error: StorageError) -> ExecError {
+        ExecError::Storage(error)
     }
 }
 
-impl From<Failed> for ReadError {
-    fn from(failed: Failed) -> ReadError {
+impl From<ExecError> for ReadError {
+    fn from(failed: ExecError) -> ReadError {
         match failed {
-            Failed::Request(error) => ReadError::Request(error),
-            Failed::Storage(error) => ReadError::Storage(error),
+            ExecError::Request(error) => ReadError::Request(error),
+            ExecError::Storage(error) => ReadError::Storage(error),
         }
     }
 }

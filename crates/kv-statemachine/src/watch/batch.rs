@@ -8,7 +8,7 @@ use balsa_budget::{Meter, Permit};
 use balsa_raft_storage::{StateView, StorageError};
 
 use super::index::IntervalTree;
-use super::queue::{Queue, Watcher, wake};
+use super::queue::{UpdateQueue, Watcher, wake};
 use super::{Event, EventKind};
 use crate::mvcc::rows::{Change, ChangeRow, ENDED, Version, changes, written_version};
 use crate::types::response::KeyValue;
@@ -107,7 +107,7 @@ impl WatcherIndex {
 }
 
 /// What to read.
-pub(super) struct Plan<'a> {
+pub(super) struct BatchPlan<'a> {
     pub view: &'a dyn StateView,
     /// The first revision, which must not be compacted.
     pub first: i64,
@@ -133,7 +133,7 @@ pub(super) struct EventBatch {
 }
 
 struct StreamEvents {
-    queue: Arc<Queue>,
+    queue: Arc<UpdateQueue>,
     meter: Meter,
     /// The bytes that were in the queue before.
     queued: usize,
@@ -145,9 +145,9 @@ struct StreamEvents {
 impl EventBatch {
     /// Reads a batch. `memory` returns the permit that a stream's events start with.
     pub fn read(
-        plan: &Plan<'_>,
+        plan: &BatchPlan<'_>,
         watchers: &mut WatcherIndex,
-        mut memory: impl FnMut(&Queue) -> Permit,
+        mut memory: impl FnMut(&UpdateQueue) -> Permit,
     ) -> Result<EventBatch, StorageError> {
         let mut batch =
             EventBatch { through: plan.last, skipped: Vec::new(), streams: BTreeMap::new() };
@@ -205,7 +205,7 @@ impl EventBatch {
 }
 
 impl StreamEvents {
-    fn new(queue: &Arc<Queue>, permit: Permit) -> StreamEvents {
+    fn new(queue: &Arc<UpdateQueue>, permit: Permit) -> StreamEvents {
         let meter = Meter::new(permit, queue.memory.copies);
         let queued = queue.lock().bytes;
         StreamEvents {
@@ -296,7 +296,7 @@ mod tests {
             next: first.into(),
             is_behind: false.into(),
             is_removed: false.into(),
-            queue: Arc::new(Queue::new(Arc::default(), WatchMemory::default())),
+            queue: Arc::new(UpdateQueue::new(Arc::default(), WatchMemory::default())),
             _memory: Permit::default(),
         })
     }

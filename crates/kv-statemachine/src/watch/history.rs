@@ -9,9 +9,9 @@ use balsa_budget::Permit;
 use balsa_raft_storage::StorageError;
 
 use super::WatchUpdate;
-use super::batch::{EventBatch, Plan, WatcherIndex};
+use super::batch::{BatchPlan, EventBatch, WatcherIndex};
 use super::hub::WatchHub;
-use super::queue::{Queue, Watcher, lock, wake};
+use super::queue::{UpdateQueue, Watcher, lock, wake};
 
 /// The watchers that a stream's history readers have taken on. Their index is kept between batches.
 #[derive(Default)]
@@ -26,7 +26,7 @@ pub(super) struct Backlog {
 /// run on a thread that serves connections.
 pub struct HistoryReader {
     pub(super) hub: Arc<WatchHub>,
-    pub(super) queue: Arc<Queue>,
+    pub(super) queue: Arc<UpdateQueue>,
     pub(super) backlog: Backlog,
     /// Where the backlog is returned to, so that the stream can create the next reader.
     pub(super) home: Arc<Mutex<Option<Backlog>>>,
@@ -108,7 +108,7 @@ impl HistoryReader {
         let latest = view.revision();
         let first = self.backlog.watchers.iter().map(|watcher| watcher.next()).min();
         let batch = first.filter(|first| *first <= latest).map(|first| {
-            let plan = Plan {
+            let plan = BatchPlan {
                 view: view.view.as_ref(),
                 first,
                 last: latest,

@@ -15,8 +15,8 @@ use balsa_raft_storage::{Mutation, StateView, StorageError};
 use bytes::Bytes;
 
 use super::WatchConfig;
-use super::batch::{EventBatch, Plan, WatcherIndex};
-use super::queue::{Counts, Queue, WatchCounts, Watcher, lock, wake};
+use super::batch::{BatchPlan, EventBatch, WatcherIndex};
+use super::queue::{UpdateQueue, WatchCounters, WatchCounts, Watcher, lock, wake};
 use crate::mvcc::overlay::{Overlay, RowCache};
 use crate::mvcc::rows::{Change, ENDED, LATEST, VALUES, Version, changes};
 use crate::read::view::{KvView, LatestView};
@@ -30,7 +30,7 @@ const MAX_OFFERED_BYTES: usize = 4 << 20;
 /// Delivers new changes to the watchers of one store.
 pub struct WatchHub {
     latest: LatestView,
-    up_to_date: Mutex<UpToDate>,
+    up_to_date: Mutex<LiveWatchers>,
     inbox: Mutex<Inbox>,
     /// The revision up to which no up-to-date watcher still needs history: [`Inbox::through`], or
     /// [`NO_WATCHERS`].
@@ -42,7 +42,7 @@ pub struct WatchHub {
     wake: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// See [`WatchHub::configure`].
     config: OnceLock<WatchConfig>,
-    pub(super) counts: Arc<Counts>,
+    pub(super) counts: Arc<WatchCounters>,
 }
 
 impl fmt::Debug for WatchHub {
@@ -55,7 +55,7 @@ impl fmt::Debug for WatchHub {
 
 /// What only [`WatchHub::distribute`] uses.
 #[derive(Default)]
-struct UpToDate {
+struct LiveWatchers {
     watchers: WatcherIndex,
     /// Ended watchers that may still be in the index. Each batch removes some of them.
     ended: Vec<Watchers>,
@@ -77,7 +77,7 @@ pub(super) struct Inbox {
     ended: Vec<Watchers>,
     /// The streams to wake after a batch, by the revision that `through` must have reached, and by
     /// their number.
-    pub waiting: BTreeMap<(i64, u64), Arc<Queue>>,
+    pub waiting: BTreeMap<(i64, u64), Arc<UpdateQueue>>,
 }
 
 impl WatchHub {
@@ -118,7 +118,7 @@ impl WatchHub {
     ///
     /// If the state cannot be read.
     pub fn distribute(&self, view: &KvView) -> Result<bool, StorageError> {
-        let UpToDate { watchers, ended } = &mut *lock(&self.up_to_date);
+        let LiveWatchers { watchers, ended } = &mut *lock(&self.up_to_date);
         let (mut through, joining) = {
             let mut inbox = self.inbox();
             if view.revision() < inbox.through {
@@ -249,8 +249,8 @@ impl WatchHub {
         known: &BTreeMap<Change, Version>,
     ) -> Result<i64, StorageError> {
         let &WatchConfig { live_changes: changes, queue_bytes, .. } = self.config();
-        let plan = Plan { view, first, last, changes, queue_bytes, known };
-        let memory = |queue: &Queue| queue.memory.events.empty_permit();
+        let plan = BatchPlan { view, first, last, changes, queue_bytes, known };
+        let memory = |queue: &UpdateQueue| queue.memory.events.empty_permit();
         let mut batch = EventBatch::read(&plan, watchers, memory)?;
         batch.skipped.iter().for_each(|(watcher, _)| watcher.fall_behind(first));
         batch.deliver();
@@ -259,7 +259,7 @@ impl WatchHub {
 
     /// The current counts.
     pub fn counts(&self) -> WatchCounts {
-        let Counts { streams, behind, events, queued_bytes, .. } = &*self.counts;
+        let WatchCounters { streams, behind, events, queued_bytes, .. } = &*self.counts;
         let [streams, behind, events, queued_bytes] =
             [streams, behind, events, queued_bytes].map(|count| count.load(Ordering::Relaxed));
         WatchCounts { streams, watchers: self.inbox().watchers, behind, events, queued_bytes }

@@ -17,14 +17,14 @@ pub(super) struct IntervalTree<V>(Link<V>);
 type Link<V> = Option<Box<Node<V>>>;
 
 /// The start of a range, and the number of its value.
-type Place = (Bytes, u64);
+type NodeKey = (Bytes, u64);
 
 struct Node<V> {
-    place: Place,
-    end: End,
+    place: NodeKey,
+    end: IntervalEnd,
     value: V,
     /// The greatest end in this subtree.
-    max_end: End,
+    max_end: IntervalEnd,
     height: u8,
     /// The left and the right subtree.
     children: [Link<V>; 2],
@@ -32,7 +32,7 @@ struct Node<V> {
 
 /// The first key after a range.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum End {
+enum IntervalEnd {
     Before(Bytes),
     Unbounded,
 }
@@ -51,9 +51,9 @@ impl<V> IntervalTree<V> {
     /// Adds a value. `number` must be unique.
     pub fn insert(&mut self, range: &KeyRange, number: u64, value: V) {
         let end = match range.end() {
-            _ if range.is_single() => End::Before([&range.key[..], &[0]].concat().into()),
-            Some(_) => End::Before(range.range_end.clone()),
-            None => End::Unbounded,
+            _ if range.is_single() => IntervalEnd::Before([&range.key[..], &[0]].concat().into()),
+            Some(_) => IntervalEnd::Before(range.range_end.clone()),
+            None => IntervalEnd::Unbounded,
         };
         let place = (range.key.clone(), number);
         let max_end = end.clone();
@@ -83,11 +83,11 @@ impl<V> IntervalTree<V> {
     }
 }
 
-impl End {
+impl IntervalEnd {
     fn is_after(&self, key: &[u8]) -> bool {
         match self {
-            End::Before(end) => key < end.as_ref(),
-            End::Unbounded => true,
+            IntervalEnd::Before(end) => key < end.as_ref(),
+            IntervalEnd::Unbounded => true,
         }
     }
 }
@@ -112,7 +112,7 @@ fn insert<V>(link: &mut Link<V>, new: Box<Node<V>>) {
     rebalance(node);
 }
 
-fn remove<V>(link: &mut Link<V>, place: &Place) {
+fn remove<V>(link: &mut Link<V>, place: &NodeKey) {
     let Some(node) = link else { return };
     match place.cmp(&node.place) {
         Ordering::Equal => match take_first(&mut node.children[1]) {
@@ -230,7 +230,7 @@ mod tests {
         // Make the earlier nodes match if the search reaches them. `max_end` still guides it.
         let mut nodes = Vec::from_iter(tree.0.as_mut());
         while let Some(node) = nodes.pop() {
-            node.end = End::Unbounded;
+            node.end = IntervalEnd::Unbounded;
             nodes.extend(node.children.iter_mut().flatten());
         }
 

@@ -29,7 +29,7 @@ pub(super) struct Watcher {
     pub is_behind: AtomicBool,
     pub is_removed: AtomicBool,
     /// The queue of its stream.
-    pub queue: Arc<Queue>,
+    pub queue: Arc<UpdateQueue>,
     pub _memory: Permit,
 }
 
@@ -58,7 +58,7 @@ impl Watcher {
         wake(queued);
     }
 
-    pub fn set_behind(&self, queued: &mut Queued, is_behind: bool) {
+    pub fn set_behind(&self, queued: &mut QueueState, is_behind: bool) {
         let is_behind = is_behind && !self.has_ended();
         let was_behind = self.is_behind.swap(is_behind, Ordering::Relaxed);
 
@@ -75,18 +75,18 @@ impl Watcher {
     }
 }
 
-pub(super) struct Queue {
+pub(super) struct UpdateQueue {
     /// The number of the stream.
     pub number: u64,
     pub memory: WatchMemory,
-    pub counts: Arc<Counts>,
+    pub counts: Arc<WatchCounters>,
     /// Whether the stream was dropped. Set while the queue is locked.
     is_closed: AtomicBool,
-    queued: Mutex<Queued>,
+    queued: Mutex<QueueState>,
 }
 
 #[derive(Default)]
-pub(super) struct Queued {
+pub(super) struct QueueState {
     updates: VecDeque<QueuedUpdate>,
     pub bytes: usize,
     /// The last revision that any watcher has received all changes of.
@@ -112,15 +112,15 @@ struct QueuedUpdate {
     watcher: Option<Arc<Watcher>>,
 }
 
-impl Queue {
-    pub fn new(counts: Arc<Counts>, memory: WatchMemory) -> Queue {
+impl UpdateQueue {
+    pub fn new(counts: Arc<WatchCounters>, memory: WatchMemory) -> UpdateQueue {
         counts.streams.fetch_add(1, Ordering::Relaxed);
         let number = counts.next_number();
         let is_closed = AtomicBool::new(false);
-        Queue { number, memory, counts, is_closed, queued: Mutex::default() }
+        UpdateQueue { number, memory, counts, is_closed, queued: Mutex::default() }
     }
 
-    pub fn lock(&self) -> MutexGuard<'_, Queued> {
+    pub fn lock(&self) -> MutexGuard<'_, QueueState> {
         lock(&self.queued)
     }
 
@@ -167,7 +167,12 @@ impl Queue {
     }
 
     /// Adds an update without events, for one watcher or for all.
-    pub fn push(&self, queued: &mut Queued, watcher: Option<&Arc<Watcher>>, update: WatchUpdate) {
+    pub fn push(
+        &self,
+        queued: &mut QueueState,
+        watcher: Option<&Arc<Watcher>>,
+        update: WatchUpdate,
+    ) {
         if !watcher.is_some_and(|watcher| watcher.has_ended()) {
             queued.common_progress += usize::from(watcher.is_none());
             let memory = Vec::new();
@@ -177,7 +182,7 @@ impl Queue {
     }
 
     /// Pops the next update, with the permits for its memory.
-    pub fn take(&self, queued: &mut Queued) -> Option<(WatchUpdate, Vec<Permit>)> {
+    pub fn take(&self, queued: &mut QueueState) -> Option<(WatchUpdate, Vec<Permit>)> {
         while let Some(QueuedUpdate { update, bytes, memory, watcher }) = queued.updates.pop_front()
         {
             queued.bytes -= bytes;
@@ -211,14 +216,14 @@ impl Queue {
     pub fn close(&self) {
         let mut queued = self.lock();
         self.is_closed.store(true, Ordering::Relaxed);
-        let Queued { bytes, behind, .. } = std::mem::take(&mut *queued);
+        let QueueState { bytes, behind, .. } = std::mem::take(&mut *queued);
         self.counts.queued_bytes.fetch_sub(bytes as u64, Ordering::Relaxed);
         self.counts.behind.fetch_sub(behind, Ordering::Relaxed);
         self.counts.streams.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl Queued {
+impl QueueState {
     /// Whether there are no updates.
     pub fn is_empty(&self) -> bool {
         self.updates.is_empty()
@@ -226,7 +231,7 @@ impl Queued {
 }
 
 /// Unlocks a queue, and wakes the task that is waiting for its updates.
-pub(super) fn wake(mut queued: MutexGuard<'_, Queued>) {
+pub(super) fn wake(mut queued: MutexGuard<'_, QueueState>) {
     let waker = queued.waker.take();
     drop(queued);
     waker.into_iter().for_each(Waker::wake);
@@ -234,7 +239,7 @@ pub(super) fn wake(mut queued: MutexGuard<'_, Queued>) {
 
 /// Counters across all streams; see [`WatchCounts`].
 #[derive(Default)]
-pub(super) struct Counts {
+pub(super) struct WatchCounters {
     last_number: AtomicU64,
     pub streams: AtomicU64,
     pub behind: AtomicU64,
@@ -242,7 +247,7 @@ pub(super) struct Counts {
     pub queued_bytes: AtomicU64,
 }
 
-impl Counts {
+impl WatchCounters {
     /// A number for a new stream or watcher.
     pub fn next_number(&self) -> u64 {
         self.last_number.fetch_add(1, Ordering::Relaxed)

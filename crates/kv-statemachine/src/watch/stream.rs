@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use super::history::{Backlog, HistoryReader};
 use super::hub::WatchHub;
-use super::queue::{Queue, Watcher, lock};
+use super::queue::{UpdateQueue, Watcher, lock};
 use super::{WatchMemory, WatchRequest, WatchUpdate};
 use crate::types::error::KvError;
 use crate::types::request::KeyRange;
@@ -24,8 +24,8 @@ const WATCHER_BYTES: usize = 640;
 /// A set of watchers that share a queue. They end when the stream is dropped.
 pub struct WatchStream {
     hub: Arc<WatchHub>,
-    queue: Arc<Queue>,
-    watchers: BTreeMap<i64, Entry>,
+    queue: Arc<UpdateQueue>,
+    watchers: BTreeMap<i64, WatcherEntry>,
     /// For each watcher, the first revision that a progress notification may report, and its id.
     first_progress: BTreeSet<(i64, i64)>,
     /// `None` while a history reader exists.
@@ -46,7 +46,7 @@ impl fmt::Debug for WatchStream {
 }
 
 /// A watcher of a stream.
-struct Entry {
+struct WatcherEntry {
     watcher: Arc<Watcher>,
     /// Whether the watcher has had no events since the last [`WatchStream::notify_progress`].
     is_quiet: bool,
@@ -59,7 +59,7 @@ impl WatchStream {
     pub fn new(reader: impl Into<Arc<WatchHub>>, memory: WatchMemory) -> WatchStream {
         let hub: Arc<WatchHub> = reader.into();
         WatchStream {
-            queue: Arc::new(Queue::new(Arc::clone(&hub.counts), memory)),
+            queue: Arc::new(UpdateQueue::new(Arc::clone(&hub.counts), memory)),
             hub,
             watchers: BTreeMap::new(),
             first_progress: BTreeSet::new(),
@@ -102,7 +102,7 @@ impl WatchStream {
 
         let watcher = self.start(id, request, memory);
         self.first_progress.insert((first_progress(&watcher), id));
-        self.watchers.insert(id, Entry { watcher, is_quiet: true });
+        self.watchers.insert(id, WatcherEntry { watcher, is_quiet: true });
         Ok(id)
     }
 
@@ -157,7 +157,7 @@ impl WatchStream {
 
     /// Ends a watcher and drops its updates. Returns whether the watcher existed.
     pub fn remove(&mut self, id: i64) -> bool {
-        let Some(Entry { watcher, .. }) = self.watchers.remove(&id) else { return false };
+        let Some(WatcherEntry { watcher, .. }) = self.watchers.remove(&id) else { return false };
         self.first_progress.remove(&(first_progress(&watcher), id));
         let mut queued = self.queue.lock();
         watcher.is_removed.store(true, Ordering::Relaxed);
@@ -180,7 +180,7 @@ impl WatchStream {
         // the notifications in the queue.
         let revision = self.hub.inbox().through;
 
-        for (id, Entry { watcher, is_quiet }) in &mut self.watchers {
+        for (id, WatcherEntry { watcher, is_quiet }) in &mut self.watchers {
             if !std::mem::replace(is_quiet, true) || !watcher.request.progress_notify {
                 continue;
             }

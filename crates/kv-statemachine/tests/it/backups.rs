@@ -2,14 +2,14 @@
 
 use std::io::Cursor;
 
-use balsa_kv_statemachine::backup::{Export, import};
+use balsa_kv_statemachine::backup::{Exporter, import};
 use balsa_kv_statemachine::{KvView, Operation};
 use balsa_raft_core::Random;
 
 use crate::support::{Node, membership, random};
 
 fn export(view: &KvView) -> Vec<u8> {
-    let export = Export::measure(view.clone(), &|| false).unwrap();
+    let export = Exporter::measure(view.clone(), &|| false).unwrap();
     let mut file = Vec::new();
     export.write(&mut file).unwrap();
     assert_eq!(file.len() as u64, export.size_bytes());
@@ -98,5 +98,5 @@ fn measuring_can_be_cancelled() {
     let mut node = Node::new();
     let mut rng = Random::new(1);
     node.run_all((0..10).map(|_| Operation::Put(random::put(&mut rng))));
-    assert!(Export::measure(node.view(), &|| true).is_err());
+    assert!(Exporter::measure(node.view(), &|| true).is_err());
 }

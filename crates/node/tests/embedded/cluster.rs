@@ -5,7 +5,7 @@ use std::time::Duration;
 use balsa_kv_statemachine::{KeyRange, RangeRequest};
 use balsa_node::cluster::FORMAT_VERSION;
 use balsa_node::config::ClientLimits;
-use balsa_node::{Consistency, Error, NodeBuilder, StartError};
+use balsa_node::{Consistency, Error, NodeBuilder, NodeStartError};
 use balsa_testkit::wait::until;
 
 use super::support::Cluster;
@@ -67,7 +67,9 @@ async fn a_member_that_lost_its_directory_is_rejected() {
     cluster.stop("n3").await;
     std::fs::remove_dir_all(cluster.directory.path().join("n3")).unwrap();
     match cluster.builder("n3").start().await {
-        Err(StartError::Replica(balsa_node::replica::StartError::DataDirectoryLost { .. })) => {}
+        Err(NodeStartError::Replica(balsa_node::replica::StartError::DataDirectoryLost {
+            ..
+        })) => {}
         Err(error) => panic!("{error}"),
         Ok(_) => panic!("a wiped member must not start"),
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use balsa_node::cluster::ChangeRejection;
 use balsa_node::replica::Ending;
-use balsa_node::{Consistency, Error, Node, NodeBuilder, StartError};
+use balsa_node::{Consistency, Error, Node, NodeBuilder, NodeStartError};
 use balsa_raft_core::{NodeId, RoleName, SnapshotMeta, StopReason};
 use balsa_raft_storage::files::OsFiles;
 use balsa_raft_storage::segments::{SegmentLog, SegmentsConfig};
@@ -40,7 +40,7 @@ async fn a_new_member_started_as_an_initial_member_reports_the_running_cluster()
     let one = initial_member().start().await.expect("start first node");
     one.client().put("colour", "green").await.expect("put");
 
-    let message = |rejected: Option<StartError>| {
+    let message = |rejected: Option<NodeStartError>| {
         rejected.expect("start fails while the cluster is running").to_string()
     };
     let why = message(new_member().start().await.err());
@@ -113,7 +113,7 @@ async fn a_new_member_gets_a_snapshot_and_replaces_the_first_one() {
 
     let early = new_member().start().await.err().expect("join fails before the member is added");
     assert!(
-        matches!(early, StartError::Replica(balsa_node::replica::StartError::Join(_))),
+        matches!(early, NodeStartError::Replica(balsa_node::replica::StartError::Join(_))),
         "{early}"
     );
     assert!(early.to_string().contains("member count is unequal"), "{early}");

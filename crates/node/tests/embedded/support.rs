@@ -62,7 +62,8 @@ impl Cluster {
         let cluster = Cluster::without_leader(configure).await;
 
         until("connections between all nodes", async || {
-            let peers = cluster.nodes.values().flat_map(Node::peer_counts);
+            let peers =
+                cluster.nodes.values().flat_map(|node| node.client().cluster().peer_counts());
             peers.filter(|(_, counts)| counts.streams_open == STREAMS).count()
                 == 2 * cluster.nodes.len()
         })

@@ -4,7 +4,7 @@ use std::io::Cursor;
 use std::sync::Arc;
 
 use balsa_kv_statemachine::auth::{Access, AuthChange, Caller, Permission, ROOT};
-use balsa_kv_statemachine::backup::{self, Export, Imported};
+use balsa_kv_statemachine::backup::{self, Exporter, ImportedStore};
 use balsa_kv_statemachine::{
     CompactRequest, GrantLeaseRequest, KeyRange, KvStateMachine, LeaseTimeEvent, LeaseTimeRequest,
     Operation, PutRequest, RangeRequest, Reply, RequestOp, TxnRequest, codec,
@@ -128,7 +128,7 @@ pub fn snapshot_installations(bytes: &[u8]) {
 pub fn backups(bytes: &[u8]) {
     let export = |machine: &KvStateMachine| {
         let mut file = Vec::new();
-        let export = Export::measure(machine.reader().view(), &|| false);
+        let export = Exporter::measure(machine.reader().view(), &|| false);
         export.and_then(|export| export.write(&mut file)).expect("the state is consistent");
         file
     };
@@ -147,7 +147,7 @@ pub fn backups(bytes: &[u8]) {
     }
     let _ = backup::EtcdMember::read(Cursor::new(&file), [Ok(input.rest())]);
     let imported = memory::bounded(file.len(), INSTALL_MEMORY_PER_BYTE, || import(&file));
-    let Ok(Imported { mut machine, .. }) = imported else { return };
+    let Ok(ImportedStore { mut machine, .. }) = imported else { return };
     let revision = machine.reader().view().revision();
     for operation in [
         Operation::Put(PutRequest::new("a", "again")),

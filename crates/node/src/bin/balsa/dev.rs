@@ -86,13 +86,13 @@ async fn run_cluster(settings: &DevSettings) -> Result<(), DevError> {
     let mut interrupt = signal(SignalKind::interrupt()).map_err(system(no_signals))?;
     let mut terminate = signal(SignalKind::terminate()).map_err(system(no_signals))?;
 
-    let directory = Directory::lock(settings)?;
-    let mut cluster = Cluster(Vec::new());
+    let directory = ClusterDirectory::lock(settings)?;
+    let mut cluster = LocalCluster(Vec::new());
 
     let run = async {
         wait_for_ports(settings, &directory).await?;
         for index in 0..settings.nodes {
-            cluster.0.push(Node::start(settings, index)?);
+            cluster.0.push(NodeProcess::start(settings, index)?);
         }
 
         cluster.wait_until_it_serves().await?;
@@ -122,7 +122,10 @@ async fn run_cluster(settings: &DevSettings) -> Result<(), DevError> {
 /// Checks that the ports are free. The children of a killed `balsa dev` take a moment to stop, so
 /// this waits for their ports. If no cluster has run in this directory yet, another program must be
 /// using the ports, and this fails immediately.
-async fn wait_for_ports(settings: &DevSettings, directory: &Directory) -> Result<(), DevError> {
+async fn wait_for_ports(
+    settings: &DevSettings,
+    directory: &ClusterDirectory,
+) -> Result<(), DevError> {
     let start = Instant::now();
     let ports =
         (0..settings.nodes).flat_map(|node| [settings.client_port(node), settings.peer_port(node)]);
@@ -145,9 +148,9 @@ async fn wait_for_ports(settings: &DevSettings, directory: &Directory) -> Result
     Ok(())
 }
 
-struct Cluster(Vec<Node>);
+struct LocalCluster(Vec<NodeProcess>);
 
-impl Cluster {
+impl LocalCluster {
     async fn wait_until_it_serves(&mut self) -> Result<(), DevError> {
         let start = Instant::now();
         loop {
@@ -256,20 +259,20 @@ const CLUSTER_FILE: &str = "cluster";
 ///
 /// Nodes keep the addresses they were bootstrapped with and would never find each other at
 /// different ones, so a change is rejected before anything starts.
-struct Directory {
+struct ClusterDirectory {
     /// Whether a cluster has run here before.
     pub is_used: bool,
     /// The lock is held while this is open. The children do not inherit it.
     _lock: File,
 }
 
-impl Directory {
+impl ClusterDirectory {
     /// Locks the directory, creating it if necessary.
     ///
     /// # Errors
     ///
     /// If a cluster is running there, if it holds another cluster's data, or on an I/O error.
-    pub fn lock(settings: &DevSettings) -> Result<Directory, DevError> {
+    pub fn lock(settings: &DevSettings) -> Result<ClusterDirectory, DevError> {
         let path = &settings.data_dir;
         let made = fs::create_dir_all(path);
         made.map_err(system(format!("cannot create the directory {}", path.display())))?;
@@ -292,7 +295,7 @@ impl Directory {
             fs::rename(&draft, &record).map_err(write_failed())?;
         }
 
-        Ok(Directory { is_used, _lock: lock })
+        Ok(ClusterDirectory { is_used, _lock: lock })
     }
 }
 
@@ -334,7 +337,7 @@ fn absolute(path: &Path) -> String {
 const LAST_LINES: usize = 10;
 
 /// One node: a child process.
-struct Node {
+struct NodeProcess {
     pub name: String,
     pub client: SocketAddr,
     pub log: PathBuf,
@@ -346,8 +349,8 @@ struct Node {
     log_start: u64,
 }
 
-impl Node {
-    pub fn start(settings: &DevSettings, index: u16) -> Result<Node, DevError> {
+impl NodeProcess {
+    pub fn start(settings: &DevSettings, index: u16) -> Result<NodeProcess, DevError> {
         let name = name(index);
         let log = settings.data_dir.join(format!("{name}.log"));
 
@@ -372,7 +375,7 @@ impl Node {
 
         let child = child.spawn().map_err(system(format!("cannot start {name}")))?;
         let client = SocketAddr::new(settings.host, settings.client_port(index));
-        Ok(Node { name, client, log, command, child, has_ended: false, log_start })
+        Ok(NodeProcess { name, client, log, command, child, has_ended: false, log_start })
     }
 
     /// The exit status, if the node has exited.
@@ -464,25 +467,25 @@ mod tests {
     fn only_one_cluster_can_use_a_directory() {
         let directory = tempfile::tempdir().expect("create temp dir");
         let ours = settings(directory.path(), "--nodes 3");
-        let taken = Directory::lock(&ours).expect("lock an unused directory");
+        let taken = ClusterDirectory::lock(&ours).expect("lock an unused directory");
         assert!(!taken.is_used);
-        let Err(DevError::Busy { process, .. }) = Directory::lock(&ours) else {
+        let Err(DevError::Busy { process, .. }) = ClusterDirectory::lock(&ours) else {
             panic!("it is taken");
         };
         assert_eq!(process, std::process::id().to_string());
         drop(taken);
-        assert!(Directory::lock(&ours).expect("lock the released directory").is_used);
+        assert!(ClusterDirectory::lock(&ours).expect("lock the released directory").is_used);
     }
 
     #[test]
     fn other_addresses_are_rejected() {
         let directory = tempfile::tempdir().expect("create temp dir");
         drop(
-            Directory::lock(&settings(directory.path(), "--nodes 3"))
+            ClusterDirectory::lock(&settings(directory.path(), "--nodes 3"))
                 .expect("lock an unused directory"),
         );
         for line in ["--nodes 1", "--base-port 3379", "--host 127.0.0.2"] {
-            let rejected = Directory::lock(&settings(directory.path(), line)).err();
+            let rejected = ClusterDirectory::lock(&settings(directory.path(), line)).err();
             let rejected = rejected.expect("another cluster is rejected").to_string();
             let command = "balsa dev --nodes 3 --host 127.0.0.1 --base-port 2379 --data-dir ";
             assert!(rejected.contains(command), "{rejected}");
@@ -493,7 +496,7 @@ mod tests {
     fn nodes_of_unknown_addresses_are_rejected() {
         let directory = tempfile::tempdir().expect("create temp dir");
         fs::create_dir(directory.path().join("n1")).expect("create temp dir");
-        let rejected = Directory::lock(&settings(directory.path(), "")).err();
+        let rejected = ClusterDirectory::lock(&settings(directory.path(), "")).err();
         assert!(matches!(rejected, Some(DevError::Foreign { .. })));
     }
 }

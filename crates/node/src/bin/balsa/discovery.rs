@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use balsa_node::StartError;
+use balsa_node::NodeStartError;
 use balsa_node::api::DiscoveryError;
 use balsa_node::cluster::InitialMember;
 use balsa_node::config::{Tls, TlsError};
@@ -21,7 +21,7 @@ use crate::flags::{ClusterState, Discovery, Settings, node_builder};
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(transparent)]
-    Start(#[from] StartError),
+    Start(#[from] NodeStartError),
     #[error(transparent)]
     Tls(#[from] TlsError),
     #[error("error querying DNS SRV records: {0}")]
@@ -100,7 +100,7 @@ pub async fn find_initial_members(settings: &mut Settings) -> Result<(), Error> 
 
 /// Whether the data directory is empty. A node that may not start with an empty one fails here,
 /// before it takes a slot among the initial members or waits for them.
-fn needs_initial_members(settings: &Settings) -> Result<bool, StartError> {
+fn needs_initial_members(settings: &Settings) -> Result<bool, NodeStartError> {
     let mut builder = node_builder().data_dir(&settings.data_dir);
     if let Some(directory) = &settings.etcd_data_dir {
         builder = builder.etcd_data_dir(directory);

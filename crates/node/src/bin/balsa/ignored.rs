@@ -13,7 +13,7 @@ use crate::flags::Settings;
 
 /// A flag without effect, whose value differs from the actual one.
 #[derive(Debug, PartialEq, Eq)]
-struct Ignored {
+struct IgnoredFlag {
     flag: &'static str,
     given: String,
     in_force: String,
@@ -42,7 +42,7 @@ pub async fn warn(settings: &Settings, client: &Client) {
         return;
     }
 
-    for Ignored { flag, given, in_force } in find(settings, own, header.cluster, &members) {
+    for IgnoredFlag { flag, given, in_force } in find(settings, own, header.cluster, &members) {
         tracing::warn!(
             flag = format!("--{flag}"),
             given,
@@ -58,12 +58,12 @@ fn find(
     own: Option<&MemberStatus>,
     cluster: u64,
     members: &[MemberStatus],
-) -> Vec<Ignored> {
+) -> Vec<IgnoredFlag> {
     let mut ignored = Vec::new();
 
     let mut add = |flag: &'static str, given: String, in_force: String| {
         if settings.given.contains(flag) {
-            ignored.push(Ignored { flag, given, in_force });
+            ignored.push(IgnoredFlag { flag, given, in_force });
         }
     };
     let set = |urls: &[String]| urls.iter().cloned().collect::<BTreeSet<String>>();

@@ -73,7 +73,7 @@ pub fn start(settings: &Settings) -> Result<(), LogError> {
     let targets = parse_targets(&std::env::var(FILTER_VARIABLE).unwrap_or_default())?;
     let outputs = Outputs::open(&settings.log_outputs, settings.log_rotation, settings.log_format)?;
     QUEUES.get_or_init(|| outputs.queues());
-    let log = Log { level: settings.log_level, targets, format: settings.log_format, outputs };
+    let log = LogLayer { level: settings.log_level, targets, format: settings.log_format, outputs };
     let subscriber = Registry::default().with(log);
     tracing::subscriber::set_global_default(subscriber).expect("logging is set up only once");
     Ok(())
@@ -90,7 +90,7 @@ pub fn lost_lines() -> u64 {
     QUEUES.get().into_iter().flatten().map(|queue| queue.lost_lines()).sum()
 }
 
-struct Log {
+struct LogLayer {
     level: LevelFilter,
     /// The events that are logged in addition to those of `level`.
     targets: Targets,
@@ -98,7 +98,7 @@ struct Log {
     outputs: Outputs,
 }
 
-impl<S: Subscriber> Layer<S> for Log {
+impl<S: Subscriber> Layer<S> for LogLayer {
     fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
         // The macro `enabled!` calls this with metadata that is neither a span nor an event, so
         // this excludes spans instead of testing for events.
@@ -111,12 +111,12 @@ impl<S: Subscriber> Layer<S> for Log {
     }
 
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let line = Line::read(event, std::time::SystemTime::now());
+        let line = LogLine::read(event, std::time::SystemTime::now());
         self.outputs.write(*event.metadata().level(), &line.format(self.format));
     }
 }
 
-impl Log {
+impl LogLayer {
     fn logs(&self, target: &str, level: Level) -> bool {
         level <= self.level_of(target) || self.targets.would_enable(target, &level)
     }
@@ -136,7 +136,7 @@ fn parse_targets(filter: &str) -> Result<Targets, LogError> {
 }
 
 /// One line of the log.
-pub struct Line {
+pub struct LogLine {
     level: &'static str,
     time: String,
     caller: String,
@@ -144,11 +144,11 @@ pub struct Line {
     fields: Vec<(&'static str, Value)>,
 }
 
-impl Line {
+impl LogLine {
     /// Converts an event.
-    pub fn read(event: &Event<'_>, time: SystemTime) -> Line {
+    pub fn read(event: &Event<'_>, time: SystemTime) -> LogLine {
         let metadata = event.metadata();
-        let mut line = Line {
+        let mut line = LogLine {
             level: level_name(*metadata.level()),
             time: utc(time),
             caller: caller(metadata.file(), metadata.line()),
@@ -160,8 +160,8 @@ impl Line {
     }
 
     /// The line that stands for lost ones. It is written at any log level.
-    fn for_loss(lines: u64) -> Line {
-        Line {
+    fn for_loss(lines: u64) -> LogLine {
+        LogLine {
             level: level_name(Level::WARN),
             time: utc(SystemTime::now()),
             caller: caller(Some(file!()), Some(line!())),
@@ -200,7 +200,7 @@ impl Line {
 
     /// As human-readable text.
     pub fn console(&self) -> String {
-        let Line { level, time, caller, message, .. } = self;
+        let LogLine { level, time, caller, message, .. } = self;
         let mut text = format!("{time}\t{level}\t{caller}\t{message}");
 
         for (name, value) in &self.fields {
@@ -223,7 +223,7 @@ impl Line {
     }
 }
 
-impl Visit for Line {
+impl Visit for LogLine {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         self.add(field, Value::from(format!("{value:?}")));
     }
@@ -355,7 +355,7 @@ impl Output {
             // This includes a rotating file, which falls back to standard error.
             mut sink => {
                 let write = move |level, line: &str| sink.write(level, line.as_bytes());
-                let describe_loss = move |lines| Line::for_loss(lines).format(format);
+                let describe_loss = move |lines| LogLine::for_loss(lines).format(format);
                 LineQueue::start(write, describe_loss).map(Output::Queued)
             }
         }
@@ -432,7 +432,7 @@ mod tests {
     fn a_filter_enables_more_events_of_its_targets() {
         use balsa_node::replica::TRACE_TARGET;
 
-        let log = |filter| Log {
+        let log = |filter| LogLayer {
             level: LevelFilter::INFO,
             targets: parse_targets(filter).expect("parse the filter"),
             format: LogFormat::Json,
@@ -452,7 +452,7 @@ mod tests {
     #[test]
     fn other_crates_log_only_warnings_and_errors() {
         let outputs = Outputs(Vec::new());
-        let log = Log {
+        let log = LogLayer {
             level: LevelFilter::DEBUG,
             targets: Targets::new(),
             format: LogFormat::Json,
@@ -461,12 +461,12 @@ mod tests {
         assert_eq!(log.level_of("balsa_node::builder"), LevelFilter::DEBUG);
         assert_eq!(log.level_of("h2::proto"), LevelFilter::WARN);
         assert_eq!(log.level_of("balsamic"), LevelFilter::WARN);
-        let log = Log { level: LevelFilter::ERROR, ..log };
+        let log = LogLayer { level: LevelFilter::ERROR, ..log };
         assert_eq!(log.level_of("h2::proto"), LevelFilter::ERROR);
     }
 
-    fn line() -> Line {
-        Line {
+    fn line() -> LogLine {
+        LogLine {
             level: "info",
             time: "2026-01-02T03:04:05.678901Z".to_owned(),
             caller: "start/mod.rs:155".to_owned(),

@@ -20,13 +20,13 @@ const MAX_QUEUED_BYTES: usize = 1 << 20;
 
 /// The lines that wait for one output. Its thread runs until the process exits.
 pub struct LineQueue {
-    state: Mutex<State>,
+    state: Mutex<QueueState>,
     /// Notified when there is work for the thread, and when it has finished a batch.
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct State {
+struct QueueState {
     lines: Vec<(Level, String)>,
     bytes: usize,
     /// The lines that were ever queued, and how many of them the thread is done with.
@@ -113,7 +113,7 @@ impl LineQueue {
         (std::mem::take(&mut state.lines), state.lost)
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, QueueState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -27,7 +27,7 @@ mod serve;
 use std::path::Path;
 use std::process::ExitCode;
 
-use flags::{DevSettings, FlagError, Task};
+use flags::{DevSettings, FlagError, Invocation};
 use restore::RestoreSettings;
 use serve::EXIT_FAILURE;
 
@@ -75,15 +75,15 @@ fn main() -> ExitCode {
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     match flags::read(line, environment) {
-        Ok(Task::Help) => {
+        Ok(Invocation::Help) => {
             print!("{}", help::usage());
             ExitCode::SUCCESS
         }
-        Ok(Task::Version) => {
+        Ok(Invocation::Version) => {
             print!("{}", help::version());
             ExitCode::SUCCESS
         }
-        Ok(Task::Serve(settings, warnings)) => {
+        Ok(Invocation::Serve(settings, warnings)) => {
             if let Err(error) = log::start(&settings) {
                 return reject(&error.to_string(), EXIT_FAILURE);
             }

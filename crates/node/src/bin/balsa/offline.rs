@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use balsa_node::backup::{self, ExportError, Exported};
+use balsa_node::backup::{self, ExportError, ExportReport};
 use balsa_node::replica::membership::members;
 use balsa_node::replica::offline::{ReplayError, StoppedMember};
 use balsa_raft_core::Index;
@@ -59,13 +59,13 @@ pub fn export(line: impl IntoIterator<Item = String>) -> Result<String, FlagErro
     let member = open(&values)?;
 
     match backup::export(member, Path::new(file), last.map(Index)) {
-        Ok(Exported { index, unconfirmed_entries, omitted_entries, revision, keys, .. }) => {
-            Ok(format!(
-                "Exported {file} up to index {index}\n\
+        Ok(ExportReport {
+            index, unconfirmed_entries, omitted_entries, revision, keys, ..
+        }) => Ok(format!(
+            "Exported {file} up to index {index}\n\
                  revision: {revision}, keys: {keys}, entries left out: {omitted_entries}, \
                  included beyond the commit index: {unconfirmed_entries}\n"
-            ))
-        }
+        )),
         Err(error @ ExportError::Replay(ReplayError::Entry { index, .. })) => {
             let before = index.prev();
             Err(FlagError::Invalid(format!("{error}\nTo stop before it, use --to-index {before}")))

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use balsa_node::backup::{RestoreSource, Restored};
+use balsa_node::backup::{RestoreReport, RestoreSource};
 use balsa_node::cluster::InitialMember;
 
 use crate::flags::table::{Flag, Kind, Role, flag, implemented};
@@ -131,8 +131,15 @@ impl RestoreSettings {
             node = node.initial_member(name, peer_urls);
         }
 
-        let Restored {
-            cluster, member, revision, keys, leases, users, keys_of_missing_leases, ..
+        let RestoreReport {
+            cluster,
+            member,
+            revision,
+            keys,
+            leases,
+            users,
+            keys_of_missing_leases,
+            ..
         } = node.restore(&self.source, self.revision_bump)?;
 
         if keys_of_missing_leases > 0 {

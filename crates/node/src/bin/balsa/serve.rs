@@ -14,7 +14,7 @@ use balsa_node::api::{
 };
 use balsa_node::config::{ClientLimits, Encryption, ListenAddress, Tls, TlsError};
 use balsa_node::replica::{self, DataDir, Ending};
-use balsa_node::{Client, Node, StartError};
+use balsa_node::{Client, Node, NodeStartError};
 use balsa_raft_core::StopReason;
 use balsa_raft_driver::Fatal;
 use tokio::runtime::Handle;
@@ -60,7 +60,7 @@ enum RunError {
     #[error(transparent)]
     Discovery(#[from] discovery::Error),
     #[error(transparent)]
-    Start(#[from] StartError),
+    Start(#[from] NodeStartError),
     #[error(transparent)]
     Serve(#[from] ServeError),
     #[error(transparent)]
@@ -84,7 +84,7 @@ pub fn run(settings: Settings) -> ExitCode {
         Err(error) => {
             tracing::error!(%error, "the node failed to start");
             match error {
-                RunError::Start(StartError::Replica(error)) => start_exit_code(&error),
+                RunError::Start(NodeStartError::Replica(error)) => start_exit_code(&error),
                 _ => ExitCode::from(EXIT_FAILURE),
             }
         }
@@ -197,7 +197,7 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
 /// Without `--data-dir`, uses etcd's default directory if only that one exists, or if it holds
 /// Balsa's data, as it does after an adoption or a restore under the name `etcdutl`.
 fn choose_data_dir(settings: &mut Settings) -> Result<(), RunError> {
-    let has_data = |path: &Path| Ok::<_, StartError>(DataDir::from(path).identify()?.is_some());
+    let has_data = |path: &Path| Ok::<_, NodeStartError>(DataDir::from(path).identify()?.is_some());
 
     let Some(other) = &settings.etcd_data_dir else { return Ok(()) };
     // A member that joins must not adopt what etcd has left there.
@@ -254,7 +254,9 @@ fn log_build(settings: &Settings) {
 
 /// Waits for startup to finish, then stops the node. The process must not exit while one of its
 /// threads is opening or closing the state.
-async fn stop_after_start(starting: impl Future<Output = Result<Node, StartError>>) -> ExitCode {
+async fn stop_after_start(
+    starting: impl Future<Output = Result<Node, NodeStartError>>,
+) -> ExitCode {
     match starting.await {
         Ok(node) => {
             node.stop().await;
@@ -285,7 +287,7 @@ async fn start(
     peer_tls: Option<Tls>,
     metrics: Arc<Metrics>,
     cancel: CancellationToken,
-) -> Result<Node, StartError> {
+) -> Result<Node, NodeStartError> {
     let mut builder = with_log_store(node_builder(), settings.log_store)
         .name(&settings.name)
         .data_dir(&settings.data_dir)

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
-use balsa_node::api::{Listeners, Metrics, Options, Server, Thresholds};
+use balsa_node::api::{Listeners, Metrics, Options, Server, SlowThresholds};
 use balsa_node::auth::Access;
 use balsa_node::config::AuthSettings;
 use balsa_node::kv::{DeleteRangeRequest, KeyRange};
@@ -62,7 +62,7 @@ impl MeasuredServer {
         let listeners = Listeners { clients: vec![socket.into()], ..Listeners::default() };
         let options = Options {
             // So that the log of slow requests quotes the generated keys.
-            slow_requests: Thresholds { apply: Duration::ZERO, unary: Duration::ZERO },
+            slow_requests: SlowThresholds { apply: Duration::ZERO, unary: Duration::ZERO },
             allowed_hosts: vec!["balsa".to_owned(), String::new()],
             ..Options::default()
         };

@@ -97,12 +97,12 @@ fn service(values: &Values) -> Result<Discovery, FlagError> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Task, read};
+    use super::super::{Invocation, read};
     use super::*;
 
     fn discovery(line: &str) -> Result<Option<Discovery>, FlagError> {
         match read(line.split(' ').map(str::to_owned), [])? {
-            Task::Serve(settings, _) => Ok(settings.discovery),
+            Invocation::Serve(settings, _) => Ok(settings.discovery),
             other => panic!("it should serve: {other:?}"),
         }
     }

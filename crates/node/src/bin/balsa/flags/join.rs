@@ -14,7 +14,7 @@ const PEER_PORT: u16 = 2380;
 
 /// How a node joins its cluster, and follows changes of addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Joining {
+pub struct JoinSettings {
     /// The peer URLs of members; empty if an operator manages the members.
     pub urls: Vec<String>,
     /// The node that bootstraps the cluster if all of `urls` have no data.
@@ -25,8 +25,8 @@ pub struct Joining {
     pub leader_priority: u32,
 }
 
-impl Joining {
-    pub fn read(values: &Values) -> Result<Joining, FlagError> {
+impl JoinSettings {
+    pub fn read(values: &Values) -> Result<JoinSettings, FlagError> {
         let urls: Vec<String> = values.urls("join")?.iter().map(Url::to_string).collect();
         let bootstrap_member = Some(values.text("bootstrap-member")).filter(|it| !it.is_empty());
         let relocated = parse_members(values, "relocate")?;
@@ -42,7 +42,7 @@ impl Joining {
             return fail("--relocate must have the member given by --name");
         }
 
-        Ok(Joining {
+        Ok(JoinSettings {
             urls,
             bootstrap_member: bootstrap_member.map(str::to_owned),
             relocated,
@@ -150,7 +150,7 @@ mod tests {
             (("relocate", "a=http://a:1"), "given by --name"),
             (("relocate", "http://a:1"), "name=url"),
         ] {
-            let found = Joining::read(&values(&[flag])).unwrap_err().to_string();
+            let found = JoinSettings::read(&values(&[flag])).unwrap_err().to_string();
             assert!(found.contains(error), "{found}");
         }
     }

@@ -33,7 +33,7 @@ pub use values::Values;
 
 /// What the binary should do.
 #[derive(Debug)]
-pub enum Task {
+pub enum Invocation {
     /// Print the help.
     Help,
     /// Print the versions.
@@ -46,10 +46,10 @@ pub enum Task {
 pub fn read(
     line: impl IntoIterator<Item = String>,
     environment: impl IntoIterator<Item = (String, String)>,
-) -> Result<Task, FlagError> {
+) -> Result<Invocation, FlagError> {
     let line = parse_args(line, table::FLAGS, 0)?;
     if line.help {
-        return Ok(Task::Help);
+        return Ok(Invocation::Help);
     }
 
     let mut warnings = line.warnings;
@@ -68,7 +68,7 @@ pub fn read(
 
     let mut values = Values::new(given);
     if values.switch("version")? {
-        return Ok(Task::Version);
+        return Ok(Invocation::Version);
     }
 
     let path = values.text("config-file").to_owned();
@@ -82,7 +82,7 @@ pub fn read(
     if settings.revision_bump > 0 && !settings.force_new_cluster {
         warnings.push("--bump-revision has no effect without --force-new-cluster".to_owned());
     }
-    Ok(Task::Serve(Box::new(settings), warnings))
+    Ok(Invocation::Serve(Box::new(settings), warnings))
 }
 
 /// The flags in the environment. Unknown variables with the prefix are reported as warnings.
@@ -112,7 +112,7 @@ fn parse_environment(
 mod tests {
     use super::*;
 
-    fn task(line: &str, environment: &[(&str, &str)]) -> Result<Task, FlagError> {
+    fn task(line: &str, environment: &[(&str, &str)]) -> Result<Invocation, FlagError> {
         let environment =
             environment.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         read(line.split_whitespace().map(str::to_owned), environment)
@@ -120,7 +120,7 @@ mod tests {
 
     fn served(line: &str, environment: &[(&str, &str)]) -> (Settings, Vec<String>) {
         match task(line, environment).expect("the flags are valid") {
-            Task::Serve(settings, warnings) => (*settings, warnings),
+            Invocation::Serve(settings, warnings) => (*settings, warnings),
             other => panic!("it should serve: {other:?}"),
         }
     }
@@ -257,8 +257,8 @@ tls-max-version: 'TLS1.3'
 
     #[test]
     fn help_and_version_ignore_other_flags() {
-        assert!(matches!(task("--help", &[]), Ok(Task::Help)));
-        assert!(matches!(task("--version --client-cert-auth", &[]), Ok(Task::Version)));
+        assert!(matches!(task("--help", &[]), Ok(Invocation::Help)));
+        assert!(matches!(task("--version --client-cert-auth", &[]), Ok(Invocation::Version)));
         assert!(matches!(task("--version=maybe", &[]), Err(FlagError::Invalid(_))));
     }
 

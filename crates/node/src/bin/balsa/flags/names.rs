@@ -1,6 +1,6 @@
 //! Makes the library's errors and log messages name this binary's flags.
 
-use balsa_node::config::SettingNames;
+use balsa_node::config::NodeSettingNames;
 use balsa_node::{Node, NodeBuilder, replica};
 
 /// The builder from which every command of the binary starts.
@@ -8,7 +8,7 @@ pub fn node_builder() -> NodeBuilder {
     Node::builder().setting_names(&FLAGS)
 }
 
-const FLAGS: SettingNames = SettingNames {
+const FLAGS: NodeSettingNames = NodeSettingNames {
     replica: replica::SettingNames {
         name: "--name",
         cluster_token: "--initial-cluster-token",

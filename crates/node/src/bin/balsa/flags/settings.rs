@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use balsa_node::NodeBuilder;
-use balsa_node::api::{Collector, ConsoleMode, Jwt, MetricsLevel, Thresholds};
+use balsa_node::api::{Collector, ConsoleMode, Jwt, MetricsLevel, SlowThresholds};
 use balsa_node::cluster::{FORMAT_VERSION, InitialMember};
 use balsa_node::config::{
     AuthSettings, AutoCompaction, ChangePolicy, CorruptionChecks, DiskReserve, Encryption,
@@ -18,7 +18,7 @@ use balsa_raft_driver::request::MAX_COMMAND_BYTES;
 use super::args::FlagError;
 use super::default_route;
 use super::discovery::Discovery;
-use super::join::{Joining, default_peer_urls};
+use super::join::{JoinSettings, default_peer_urls};
 use super::tls::{self, PortTls};
 use super::values::{Url, Values, parse_time};
 use crate::log_rotation::Rotation;
@@ -69,7 +69,7 @@ pub struct Settings {
     /// one.
     pub discovery: Option<Discovery>,
     /// How the node manages its own membership.
-    pub joining: Joining,
+    pub joining: JoinSettings,
     /// The token that distinguishes clusters with the same addresses.
     pub token: String,
     /// Which of the bootstrap-only flags are set.
@@ -99,7 +99,7 @@ pub struct Settings {
     /// How much memory the process may use.
     pub memory_limit: MemoryLimit,
     /// When a request is logged as slow.
-    pub slow_requests: Thresholds,
+    pub slow_requests: SlowThresholds,
     /// The maximum number of operations in each branch of a transaction.
     pub txn_ops: u64,
     /// The maximum size of a request, in bytes.
@@ -184,7 +184,7 @@ pub enum LogFormat {
 impl Settings {
     /// Reads and validates the flags, and adds a warning for each value that is adjusted.
     pub fn new(values: &Values, warnings: &mut Vec<String>) -> Result<Settings, FlagError> {
-        let joining = Joining::read(values)?;
+        let joining = JoinSettings::read(values)?;
         let values = &values.with(default_peer_urls(values)?);
         let values = &values.with(default_route::advertised_urls(values)?);
 
@@ -524,12 +524,12 @@ fn memory_limit(values: &Values) -> Result<MemoryLimit, FlagError> {
 }
 
 /// As in etcd, 0 means the default.
-fn slow_requests(values: &Values) -> Result<Thresholds, FlagError> {
+fn slow_requests(values: &Values) -> Result<SlowThresholds, FlagError> {
     let time =
         |name, default| values.time(name).map(|time| if time.is_zero() { default } else { time });
-    Ok(Thresholds {
-        apply: time("warning-apply-duration", Thresholds::default().apply)?,
-        unary: time("warning-unary-request-duration", Thresholds::default().unary)?,
+    Ok(SlowThresholds {
+        apply: time("warning-apply-duration", SlowThresholds::default().apply)?,
+        unary: time("warning-unary-request-duration", SlowThresholds::default().unary)?,
     })
 }
 

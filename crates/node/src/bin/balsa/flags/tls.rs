@@ -75,14 +75,14 @@ pub const PEER: PortFlags = PortFlags {
 pub struct PortTls {
     port: &'static str,
     config: TlsConfig,
-    self_signed: Option<SelfSigned>,
+    self_signed: Option<SelfSignedCert>,
     /// The URLs at which the port is also served without TLS.
     plain_urls: Vec<String>,
 }
 
 /// A certificate that the node generates.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct SelfSigned {
+struct SelfSignedCert {
     hosts: Vec<String>,
     years: u32,
 }
@@ -158,7 +158,7 @@ impl PortFlags {
         }
 
         let self_signed =
-            is_self_signed.then(|| SelfSigned::new(values, &all_urls, warnings)).transpose()?;
+            is_self_signed.then(|| SelfSignedCert::new(values, &all_urls, warnings)).transpose()?;
         Ok(has_tls.then_some(PortTls { port: self.port, config, self_signed, plain_urls }))
     }
 
@@ -211,17 +211,17 @@ impl PortTls {
     }
 }
 
-impl SelfSigned {
+impl SelfSignedCert {
     fn new(
         values: &Values,
         urls: &[Url],
         warnings: &mut Vec<String>,
-    ) -> Result<SelfSigned, FlagError> {
+    ) -> Result<SelfSignedCert, FlagError> {
         let mut hosts: Vec<String> = urls.iter().map(|url| url.host().to_owned()).collect();
         hosts.sort();
         hosts.dedup();
         let years = values.clamped("self-signed-cert-validity", 1..=MAX_YEARS, warnings)?;
-        Ok(SelfSigned { hosts, years: years as u32 })
+        Ok(SelfSignedCert { hosts, years: years as u32 })
     }
 
     /// Reuses the files in `directory` if they are valid. A crash can leave invalid ones, which the
@@ -345,7 +345,7 @@ mod tests {
     #[test]
     fn a_self_signed_certificate_is_kept_while_it_is_valid() {
         let directory = tempfile::tempdir().expect("create temp dir");
-        let self_signed = SelfSigned { hosts: vec!["::1".to_owned()], years: 1 };
+        let self_signed = SelfSignedCert { hosts: vec!["::1".to_owned()], years: 1 };
         let key = || {
             let files =
                 self_signed.find_or_create(directory.path()).expect("the directory is writable");
