@@ -33,7 +33,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     println!("written on a: {}", nodes[0].write(Add(5)).await?);
     println!("read on b: {}", nodes[1].read(|counter| counter.total).await?);
-    nodes.remove(0).stop().await;
+    nodes.remove(0).stop().await?;
     println!("written without a: {}", nodes[0].write(Add(1)).await?);
     Ok(())
 }

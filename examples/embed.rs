@@ -22,6 +22,6 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     for found in client.range(colours, Consistency::Linearizable).await?.kvs {
         println!("{} = {}", found.key.escape_ascii(), found.value.escape_ascii());
     }
-    node.stop().await;
+    node.stop().await?;
     Ok(())
 }

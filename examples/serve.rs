@@ -6,6 +6,6 @@
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let node = balsa_node::Node::builder().data_dir("colours-data").start().await?;
     let _server = node.serve("127.0.0.1:2379")?;
-    println!("the node ended: {}", node.wait().await);
+    node.wait().await?;
     Ok(())
 }

@@ -57,13 +57,19 @@ impl LogFactory for MemoryLogFactory {
     }
 }
 
-/// Starts a cluster, lets `clients` write for `duration`, and returns the writes per second. The
-/// data directories are in the system's temporary directory.
+/// Starts a cluster, lets `clients` write for `duration`, and returns the writes per second. Each of
+/// `waiters` tasks on the leader waits for a state that never comes. The data directories are in
+/// the system's temporary directory.
 ///
 /// # Errors
 ///
 /// If a node or a write fails, or a replica has not applied exactly the acknowledged writes.
-pub async fn run(mode: Mode, clients: u32, duration: Duration) -> Result<f64, Box<dyn Error>> {
+pub async fn run(
+    mode: Mode,
+    clients: u32,
+    waiters: u32,
+    duration: Duration,
+) -> Result<f64, Box<dyn Error>> {
     let directory = tempfile::tempdir()?;
     let network = LocalNetwork::default();
     let members = ["a", "b", "c"].map(|name| (name, ports::address().to_string()));
@@ -82,6 +88,14 @@ pub async fn run(mode: Mode, clients: u32, duration: Duration) -> Result<f64, Bo
     nodes[0].read(|_| ()).await?;
     let is_leader = |node: &&ReplicatedNode<Count>| Some(node.id()) == nodes[0].leader();
     let leader = nodes.iter().find(is_leader).ok_or("the cluster has lost its leader")?;
+
+    let mut idle = JoinSet::new();
+    for _ in 0..waiters {
+        let leader = leader.clone();
+        idle.spawn(
+            async move { leader.wait_for(|count| (count.0 == u64::MAX).then_some(())).await },
+        );
+    }
 
     let is_over = Arc::new(AtomicBool::new(false));
     let start = Instant::now();
@@ -110,7 +124,7 @@ pub async fn run(mode: Mode, clients: u32, duration: Duration) -> Result<f64, Bo
         }
     }
     for node in nodes {
-        node.stop().await;
+        node.stop().await?;
     }
     Ok(rate)
 }

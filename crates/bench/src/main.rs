@@ -138,6 +138,9 @@ struct EngineArgs {
     /// The numbers of concurrent clients, each with one write in flight
     #[arg(long, value_delimiter = ',', default_value = "1,64,256,4096")]
     clients: Vec<u32>,
+    /// The number of idle `wait_for` callers on the leader
+    #[arg(long, default_value_t = 0)]
+    waiters: u32,
     /// The duration of each measurement in seconds
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, default_value = "3")]
     duration: Duration,
@@ -211,7 +214,8 @@ impl EngineArgs {
         let mut table = "| mode | clients | writes/s |\n|---|---|---|".to_owned();
         for &mode in &self.modes {
             for &clients in &self.clients {
-                let rate = runtime.block_on(engine::run(mode, clients, self.duration))?;
+                let rate =
+                    runtime.block_on(engine::run(mode, clients, self.waiters, self.duration))?;
                 table += &format!("\n| {mode:?} | {clients} | {rate:.0} |").to_lowercase();
             }
         }

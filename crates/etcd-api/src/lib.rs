@@ -33,7 +33,7 @@
 //!
 //! drop(remote);
 //! server.shutdown().await;
-//! # node.stop().await;
+//! # node.stop().await?;
 //! # Ok(())
 //! # }
 //! ```

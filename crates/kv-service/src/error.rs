@@ -8,7 +8,7 @@ use balsa_kv_statemachine::auth::AuthError;
 use balsa_kv_statemachine::{KvError, ReadError};
 use balsa_raft_driver::request::{IndeterminateReason, RejectReason, RequestError};
 use balsa_raft_net::ChangeRejection;
-use balsa_raft_replica::{CallError, lacks_leader};
+use balsa_raft_replica::CallError;
 use balsa_raft_storage::StorageError;
 
 /// Why a request failed. [`Error::is_outcome_unknown`] tells whether a write may have happened. Where etcd has a message for the error, this is that message without the
@@ -216,7 +216,7 @@ impl From<CallError> for Error {
     /// A request without a leader was retried until its timeout, so that is a timeout.
     fn from(error: CallError) -> Error {
         let error = match error {
-            error if lacks_leader(error) => return Error::TimedOut,
+            error if error.lacks_leader() => return Error::TimedOut,
             CallError::TooMany(_) => return Error::TooManyRequests,
             CallError::Request(error) => error,
         };

@@ -33,7 +33,7 @@
 //! assert!(client.get("workers/a").await?.is_some());
 //! client.revoke_lease(lease).await?;
 //! assert!(client.get("workers/a").await?.is_none());
-//! service.stop().await;
+//! service.stop().await?;
 //! # Ok(())
 //! # }
 //! ```
@@ -94,3 +94,6 @@ pub mod server {
     };
     pub use crate::memory::{Accounts, Pools, Resources, SMALL_BYTES};
 }
+
+/// The pause before a call to another member is repeated.
+const RETRY_BACKOFF: std::time::Duration = std::time::Duration::from_millis(20);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use balsa_kv_statemachine::background::AutoCompaction;
 use balsa_kv_statemachine::{FinishedCompaction, KvStateMachine, MemberAttributes, Reply};
-use balsa_raft_replica::{Ending, Opened, Replica, StartError, StartReport, Started};
+use balsa_raft_replica::{NodeError, Opened, Replica, StartError, StartReport, Started};
 use balsa_raft_storage::StateStore;
 
 use crate::background::corruption::CorruptionChecks;
@@ -154,7 +154,7 @@ impl KvService {
     /// Those of [`Replica::wait_until_recovered`]. The node is shut down on error.
     pub async fn recovered(self) -> Result<KvService, StartError> {
         if let Err(error) = self.node.wait_until_recovered().await {
-            self.stop_without_transfer().await;
+            let _ = self.stop_without_transfer().await;
             return Err(error);
         }
         Ok(self)
@@ -166,12 +166,20 @@ impl KvService {
     }
 
     /// Waits until the node has ended, for any reason.
-    pub async fn wait(&self) -> Ending {
+    ///
+    /// # Errors
+    ///
+    /// A [`NodeError`] if the node has ended without being stopped, or cannot make its state durable.
+    pub async fn wait(&self) -> Result<(), NodeError> {
         self.node.wait().await
     }
 
     /// Ends all watches, then stops as [`Replica::stop`] does, and waits for the threads.
-    pub async fn stop(self) -> Ending {
+    ///
+    /// # Errors
+    ///
+    /// A [`NodeError`] if the node has ended without being stopped, or cannot make its state durable.
+    pub async fn stop(self) -> Result<(), NodeError> {
         self.client.inner.stopping.cancel();
         let ending = self.node.stop().await;
         self.close().await;
@@ -179,7 +187,11 @@ impl KvService {
     }
 
     /// Like [`KvService::stop`], but without a leader transfer.
-    pub async fn stop_without_transfer(self) -> Ending {
+    ///
+    /// # Errors
+    ///
+    /// A [`NodeError`] if the node has ended without being stopped, or cannot make its state durable.
+    pub async fn stop_without_transfer(self) -> Result<(), NodeError> {
         self.client.inner.stopping.cancel();
         let ending = self.node.stop_without_transfer().await;
         self.close().await;
@@ -195,7 +207,7 @@ impl KvService {
 
 /// Shuts down a node that has failed to start. Its threads have the files open until they end.
 async fn abandon(node: Replica<Reply>, error: StartError) -> StartError {
-    node.stop_without_transfer().await;
+    let _ = node.stop_without_transfer().await;
     node.close().await;
     error
 }

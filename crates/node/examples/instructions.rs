@@ -42,7 +42,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     for number in 0..gets {
         client.get(key(number)).await?.ok_or("a key is missing")?;
     }
-    node.stop().await;
+    node.stop().await?;
     Ok(())
 }
 

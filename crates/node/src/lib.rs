@@ -30,7 +30,7 @@
 //!
 //! let colours = RangeRequest::new(KeyRange::prefix("colour/"));
 //! assert_eq!(client.range(colours, Consistency::Linearizable).await?.count, 2);
-//! node.stop().await;
+//! node.stop().await?;
 //! # Ok(())
 //! # }
 //! ```
@@ -97,7 +97,7 @@ pub mod cluster {
     pub use balsa_raft_net::PeerCounts;
     pub use balsa_raft_net::{ChangeRejection, FORMAT_VERSION, MemberChange, MemberStatus};
     pub use balsa_raft_replica::membership::{InitialMember, cluster_id, member_id};
-    pub use balsa_raft_replica::{Ending, NotReady};
+    pub use balsa_raft_replica::{NodeError, NotReady};
 }
 
 /// The arguments of [`NodeBuilder`]'s methods.

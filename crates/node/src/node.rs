@@ -3,7 +3,7 @@
 use std::fmt;
 
 use balsa_kv_service::{Client, KvService};
-use balsa_raft_replica::Ending;
+use balsa_raft_replica::NodeError;
 
 /// A running node.
 ///
@@ -13,7 +13,7 @@ use balsa_raft_replica::Ending;
 /// let client = node.client();
 /// client.put("colour", "green").await?;
 /// assert!(client.get("colour").await?.is_some());
-/// node.stop().await;
+/// node.stop().await?;
 /// # Ok(())
 /// # }
 /// ```
@@ -58,20 +58,32 @@ impl Node {
     }
 
     /// Waits until the node has stopped, for any reason.
-    pub async fn wait(&self) -> Ending {
+    ///
+    /// # Errors
+    ///
+    /// A [`NodeError`] if the node has ended without being stopped, or cannot make its state durable.
+    pub async fn wait(&self) -> Result<(), NodeError> {
         self.0.wait().await
     }
 
     /// Stops the node gracefully: ends all watches, transfers leadership if this node is the
     /// leader, responds to all waiting callers, makes the state durable and closes the connections.
     /// Takes a second or two, or up to seven if large reads are in progress.
-    pub async fn stop(self) -> Ending {
+    ///
+    /// # Errors
+    ///
+    /// A [`NodeError`] if the node has ended without being stopped, or cannot make its state durable.
+    pub async fn stop(self) -> Result<(), NodeError> {
         self.0.stop().await
     }
 
     /// Like [`Node::stop`], but without a leader transfer. Use it when the whole cluster is
     /// stopping.
-    pub async fn stop_without_transfer(self) -> Ending {
+    ///
+    /// # Errors
+    ///
+    /// A [`NodeError`] if the node has ended without being stopped, or cannot make its state durable.
+    pub async fn stop_without_transfer(self) -> Result<(), NodeError> {
         self.0.stop_without_transfer().await
     }
 }

@@ -116,7 +116,10 @@ impl<S: StateMachine> RawStateMachine for Applier<S> {
         let proposals = entries.iter().map(proposal_in::<S>).collect::<Result<_, _>>()?;
         let expected = outcomes.len() + entries.len();
         let batch = Batch { table: &mut self.table, entries, proposals, outcomes };
-        self.state.apply_batch(batch).map_err(failed("apply a batch to"))?;
+        if let Err(error) = self.state.apply_batch(batch) {
+            let what = format!("log entry {} to the state machine", self.applied_index());
+            return Err(StorageError::io("apply", what, io::Error::other(error)));
+        }
         if outcomes.len() < expected {
             let why = "`apply_batch` must call `Batch::apply`, and return its error";
             return Err(failed("apply a batch to")(why.into()));

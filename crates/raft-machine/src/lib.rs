@@ -61,7 +61,7 @@ pub use applier::Applier;
 pub use planted::Bug;
 pub use replicated::Replicated;
 pub use reply_table::Outcome;
-pub use session::{Commands, FORMAT, PendingWrite, Session};
+pub use session::{Commands, FORMAT, PendingWrite, Resolution, Session, UnresolvedWrite};
 pub use state_machine::{Batch, BoxError, Row, RowChanges, SnapshotWriter, StateMachine};
 
 /// Decodes a value that must fill all of `bytes`.

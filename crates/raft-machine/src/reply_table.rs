@@ -1,12 +1,14 @@
 //! The library's part of the replicated state: the applied position, and the reply table.
 //!
-//! The table has one record for each recent write, under the index of its entry. A record is removed
-//! in one of two ways, both decided by log entries alone:
+//! The table has one record for each recent write, under the index of its entry. It has two parts,
+//! each with a size limit, and only log entries decide what leaves them:
 //!
-//! - Its session reports that the write has finished. This keeps the table small.
-//! - Its part of the table exceeds the size limit, and the record is the oldest there. This removes
-//!   idempotency keys and the last writes of processes that have exited. Keys and sessions are
-//!   separate parts, so that a burst of large replies does not evict keys.
+//! - **Sessions.** A record is removed when its session reports that the write has finished, which
+//!   keeps this part small. Beyond the limit the oldest records are evicted. Those are the last
+//!   writes of processes that have exited, and writes that were abandoned in doubt.
+//! - **Idempotency keys.** A key is evicted only beyond the limit, and only after a writer has
+//!   reported that its window has passed. If that does not free enough, the largest replies are
+//!   dropped, and their keys stay. If the keys alone fill the part, new ones are rejected.
 //!
 //! After an eviction, a write that is not in the table may still have been applied. So each part
 //! remembers the index of its last evicted record, and rejects every write that was first sent
@@ -14,7 +16,7 @@
 //!
 //! As rows, key 0 holds the [`Summary`], and every other key the record with that index.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use balsa_raft_core::{Membership, Position, SnapshotMeta, planted};
 use bytes::Bytes;
@@ -22,7 +24,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::decode;
-use crate::session::{Proposal, WriteId};
+use crate::session::{Header, Proposal, WriteId};
 use crate::state_machine::{BoxError, Row};
 
 const SUMMARY_KEY: u64 = 0;
@@ -38,8 +40,10 @@ pub enum Outcome<R> {
     Applied(Vec<R>),
     /// The write was applied by an earlier entry, with these replies.
     Duplicate(Vec<R>),
-    /// The write was applied by an earlier entry, but its replies cannot be decoded.
-    Unreadable,
+    /// The write was applied by an earlier entry, but its replies were dropped or cannot be decoded.
+    ReplyUnavailable,
+    /// The entry was skipped, since the table has no room for its idempotency key.
+    TooManyKeys,
     /// The entry was skipped, since the write is too old to tell whether it is a duplicate.
     Expired,
 }
@@ -49,6 +53,10 @@ pub(crate) struct ReplyTable {
     /// Indexed by [`part_of`].
     parts: [Part; 2],
     by_key: BTreeMap<Vec<u8>, u64>,
+    /// The size of the replies and the index, for each record with a key and replies.
+    key_replies: BTreeSet<(u64, u64)>,
+    /// The keys of the entries up to this index have outlived their window.
+    expired_through: u64,
     /// The sessions that have a record.
     sessions: BTreeMap<u64, SessionRecords>,
     /// The rows that have changed since the last batch; `None` if the machine stores no rows.
@@ -60,18 +68,39 @@ struct Part {
     records: BTreeMap<u64, Record>,
     /// The size of the records, as it counts toward the limit.
     bytes: u64,
+    /// How much of that size is replies.
+    reply_bytes: u64,
     /// The index of the last record that was evicted.
     evicted_through: u64,
 }
 
+const SESSIONS: usize = 0;
+const KEYS: usize = 1;
+
 fn part_of(id: &WriteId) -> usize {
-    usize::from(matches!(id, WriteId::Key(_)))
+    match id {
+        WriteId::Session { .. } => SESSIONS,
+        WriteId::Key(_) => KEYS,
+    }
 }
 
 struct Record {
     id: WriteId,
-    /// The id, followed by the replies if they could be encoded.
+    /// The id, followed by the replies unless they were dropped or could not be encoded.
     row: Bytes,
+    /// Where the replies begin in the row.
+    id_bytes: usize,
+}
+
+impl Record {
+    fn replies(&self) -> &[u8] {
+        &self.row[self.id_bytes..]
+    }
+
+    /// The size, as it counts toward the limit.
+    fn bytes(&self) -> u64 {
+        self.row.len() as u64 + RECORD_OVERHEAD_BYTES
+    }
 }
 
 #[derive(Default)]
@@ -89,6 +118,7 @@ struct Summary {
     membership_format: u8,
     membership: Vec<u8>,
     evicted_through: [u64; 2],
+    expired_through: u64,
     /// Detects a machine that has lost or kept too many rows.
     records: usize,
 }
@@ -99,6 +129,8 @@ impl ReplyTable {
             applied,
             parts: Default::default(),
             by_key: BTreeMap::new(),
+            key_replies: BTreeSet::new(),
+            expired_through: 0,
             sessions: BTreeMap::new(),
             changes: None,
         }
@@ -122,9 +154,12 @@ impl ReplyTable {
         table.parts = summary
             .evicted_through
             .map(|evicted_through| Part { evicted_through, ..Part::default() });
+        table.expired_through = summary.expired_through;
+
         for (index, row) in rows {
-            let (id, _replies) = postcard::take_from_bytes(&row)?;
-            table.insert(index, Record { id, row: row.into() });
+            let (id, replies) = postcard::take_from_bytes(&row)?;
+            let id_bytes = row.len() - replies.len();
+            table.insert(index, Record { id, row: row.into(), id_bytes });
         }
         Ok(table)
     }
@@ -173,14 +208,23 @@ impl ReplyTable {
         if let Some(outcome) = header.as_ref().and_then(|it| self.find(&it.id, it.sent_at)) {
             return Ok(outcome);
         }
+        if header.as_ref().is_some_and(|header| !self.admit(header)) {
+            return Ok(Outcome::TooManyKeys);
+        }
+
         let mut replies = Vec::with_capacity(commands.len());
         for command in commands {
             replies.push(apply(command)?);
         }
+
         if let Some(header) = header {
             let part = part_of(&header.id);
             self.record(header.id, &replies);
-            self.evict(part, header.table_bytes);
+            if part == KEYS {
+                self.shrink_keys(header.table_bytes);
+            } else {
+                self.shrink_sessions(header.table_bytes);
+            }
         }
         Ok(Outcome::Applied(replies))
     }
@@ -196,76 +240,141 @@ impl ReplyTable {
         };
         let part = &self.parts[part_of(id)];
         if let Some(index) = index {
-            let record = decode::<(WriteId, Vec<R>)>(&part.records[index].row);
-            return Some(record.map_or(Outcome::Unreadable, |record| Outcome::Duplicate(record.1)));
+            let replies = decode(part.records[index].replies());
+            return Some(replies.map_or(Outcome::ReplyUnavailable, Outcome::Duplicate));
         }
         let may_be_evicted = sent_at < part.evicted_through;
         planted!(AppliesExpiredRetry, let may_be_evicted = false);
         (is_finished || may_be_evicted).then_some(Outcome::Expired)
     }
 
+    /// Makes room for the key of a new write, if it has one. Returns whether there is room.
+    fn admit(&mut self, header: &Header) -> bool {
+        let WriteId::Key(key) = &header.id else { return true };
+        self.expired_through = self.expired_through.max(header.expired_through);
+
+        let needed = key.len() as u64 + RECORD_OVERHEAD_BYTES;
+        loop {
+            // Replies do not count, since they are dropped before a key is rejected.
+            let Part { records, bytes, reply_bytes, .. } = &self.parts[KEYS];
+            if records.is_empty() || bytes - reply_bytes + needed <= header.table_bytes {
+                return true;
+            }
+            if !self.evict_oldest(KEYS, self.expired_through) {
+                return false;
+            }
+        }
+    }
+
     fn record<R: Serialize>(&mut self, mut id: WriteId, replies: &[R]) {
         let mut finished = Vec::new();
-        let part = part_of(&id);
         if let WriteId::Session { session, finished_below, .. } = &mut id
             && let Some(known) = self.sessions.get(session)
         {
             *finished_below = known.finished_below.max(*finished_below);
             finished.extend(known.by_number.range(..*finished_below).map(|(_, index)| *index));
         }
-        let row = postcard::to_stdvec(&(&id, replies)).or_else(|_| postcard::to_stdvec(&id));
-        let index = self.applied.position.index.0;
-        let row = row.expect("an id is encodable");
-        if let Some(changes) = &mut self.changes {
-            changes.insert(index, Some(row.clone()));
+
+        let mut row = postcard::to_stdvec(&id).expect("an id is encodable");
+        let id_bytes = row.len();
+        if postcard::to_io(replies, &mut row).is_err() {
+            row.truncate(id_bytes);
         }
-        self.insert(index, Record { id, row: row.into_boxed_slice().into() });
-        finished.into_iter().for_each(|index| self.remove(part, index));
+
+        let index = self.applied.position.index.0;
+        self.store(index, Record { id, row: row.into_boxed_slice().into(), id_bytes });
+        for index in finished {
+            self.remove(SESSIONS, index);
+        }
     }
 
-    /// Removes the oldest records until the rest fit. The newest one always stays.
-    fn evict(&mut self, part: usize, limit_bytes: u64) {
-        while let Part { records, bytes, .. } = &self.parts[part]
-            && *bytes > limit_bytes
-            && records.len() > 1
-            && let Some((&oldest, _)) = records.first_key_value()
+    /// Evicts the oldest records of sessions until the rest fit. The newest one always stays.
+    fn shrink_sessions(&mut self, limit_bytes: u64) {
+        let before_newest = self.applied.position.index.0 - 1;
+        while self.parts[SESSIONS].bytes > limit_bytes && self.evict_oldest(SESSIONS, before_newest)
         {
-            self.remove(part, oldest);
-            self.parts[part].evicted_through = oldest;
         }
+    }
+
+    /// Evicts expired keys, and then drops the largest replies, until the rest fit.
+    fn shrink_keys(&mut self, limit_bytes: u64) {
+        while self.parts[KEYS].bytes > limit_bytes {
+            if self.evict_oldest(KEYS, self.expired_through) {
+                continue;
+            }
+            let Some(&(_, index)) = self.key_replies.last() else { return };
+            let record = self.remove(KEYS, index);
+            // A copy, since a slice would keep the replies in memory.
+            let row = Bytes::copy_from_slice(&record.row[..record.id_bytes]);
+            self.store(index, Record { row, ..record });
+        }
+    }
+
+    /// Evicts the oldest record of a part if its index is at most `through`. Returns whether it did.
+    fn evict_oldest(&mut self, part: usize, through: u64) -> bool {
+        let Some((&oldest, _)) = self.parts[part].records.range(..=through).next() else {
+            return false;
+        };
+        self.remove(part, oldest);
+        self.parts[part].evicted_through = oldest;
+        true
+    }
+
+    /// Inserts a record that the machine does not have yet.
+    fn store(&mut self, index: u64, record: Record) {
+        if let Some(changes) = &mut self.changes {
+            changes.insert(index, Some(record.row.to_vec()));
+        }
+        self.insert(index, record);
     }
 
     fn insert(&mut self, index: u64, record: Record) {
+        let reply_bytes = record.replies().len() as u64;
         match &record.id {
-            WriteId::Key(key) => drop(self.by_key.insert(key.clone(), index)),
+            WriteId::Key(key) => {
+                self.by_key.insert(key.clone(), index);
+                if reply_bytes > 0 {
+                    self.key_replies.insert((reply_bytes, index));
+                }
+            }
             WriteId::Session { session, number, finished_below } => {
                 let known = self.sessions.entry(*session).or_default();
                 known.finished_below = *finished_below;
                 known.by_number.insert(*number, index);
             }
         }
+
         let part = &mut self.parts[part_of(&record.id)];
-        part.bytes += record.row.len() as u64 + RECORD_OVERHEAD_BYTES;
+        part.bytes += record.bytes();
+        part.reply_bytes += reply_bytes;
         part.records.insert(index, record);
     }
 
-    fn remove(&mut self, part: usize, index: u64) {
+    fn remove(&mut self, part: usize, index: u64) -> Record {
         let part = &mut self.parts[part];
         let record = part.records.remove(&index).expect("the maps refer to existing records");
-        part.bytes -= record.row.len() as u64 + RECORD_OVERHEAD_BYTES;
-        match record.id {
-            WriteId::Key(key) => drop(self.by_key.remove(&key)),
+        let reply_bytes = record.replies().len() as u64;
+        part.bytes -= record.bytes();
+        part.reply_bytes -= reply_bytes;
+
+        match &record.id {
+            WriteId::Key(key) => {
+                self.by_key.remove(key);
+                self.key_replies.remove(&(reply_bytes, index));
+            }
             WriteId::Session { session, number, .. } => {
-                let known = self.sessions.get_mut(&session).expect("a record's session is known");
-                known.by_number.remove(&number);
+                let known = self.sessions.get_mut(session).expect("a record's session is known");
+                known.by_number.remove(number);
                 if known.by_number.is_empty() {
-                    self.sessions.remove(&session);
+                    self.sessions.remove(session);
                 }
             }
         }
+
         if let Some(changes) = &mut self.changes {
             changes.insert(index, None);
         }
+        record
     }
 
     fn summary(&self) -> Vec<u8> {
@@ -275,6 +384,7 @@ impl ReplyTable {
             membership_format: Membership::FORMAT,
             membership: self.applied.membership.encode().to_vec(),
             evicted_through: self.parts.each_ref().map(|part| part.evicted_through),
+            expired_through: self.expired_through,
             records: self.parts.iter().map(|part| part.records.len()).sum(),
         };
         postcard::to_extend(&summary, vec![VERSION]).expect("a summary is encodable")

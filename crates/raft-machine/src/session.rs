@@ -4,8 +4,9 @@
 //! bytes, little-endian, and its postcard encoding.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
-use balsa_raft_core::{Index, planted};
+use balsa_raft_core::{Index, Random, planted};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -77,10 +78,11 @@ impl Session {
         let number = self.next;
         self.next += 1;
         self.pending.insert(number);
+
         let finished_below = self.pending.first().copied().unwrap_or(number);
         let id =
             key.map_or(WriteId::Session { session: self.id, number, finished_below }, WriteId::Key);
-        let header = Header { id, sent_at: 0, table_bytes: self.table_bytes };
+        let header = Header { id, sent_at: 0, table_bytes: self.table_bytes, expired_through: 0 };
         PendingWrite { number, header, commands, is_in_doubt: false }
     }
 
@@ -88,6 +90,37 @@ impl Session {
     /// to forget its reply.
     pub fn finish(&mut self, write: &PendingWrite) {
         self.pending.remove(&write.number);
+    }
+
+    /// Ends a write of `count` commands that is in doubt, so that it can be resolved later. Returns
+    /// `None` for a write with a key, which is resolved by repeating it.
+    pub fn abandon(&mut self, write: &PendingWrite, count: usize) -> Option<UnresolvedWrite> {
+        self.finish(write);
+        let WriteId::Session { session, number, finished_below } = write.header.id else {
+            return None;
+        };
+
+        // The next write under this id would report this one as finished, and delete its record.
+        if session == self.id {
+            self.id = Random::new(self.id).bits();
+        }
+        let sent_at = write.header.sent_at;
+        Some(UnresolvedWrite { session, number, finished_below, sent_at, commands: 0..count })
+    }
+
+    /// Begins to resolve a write that any session has abandoned. Pass the replies to
+    /// [`UnresolvedWrite::resolution`].
+    ///
+    /// This is a retry without the commands. If it comes after the write in the log, it gets the
+    /// write's replies. Otherwise it takes the write's place in the reply table, so that a copy that
+    /// is still on its way is skipped as a duplicate.
+    pub fn begin_resolution(&mut self, write: &UnresolvedWrite) -> PendingWrite {
+        let UnresolvedWrite { session, number, finished_below, sent_at, .. } = *write;
+        let mut retry = self.begin(Commands::default(), None);
+        retry.header.id = WriteId::Session { session, number, finished_below };
+        retry.header.sent_at = sent_at;
+        retry.set_in_doubt();
+        retry
     }
 
     /// Whether all writes have finished.
@@ -120,6 +153,12 @@ impl PendingWrite {
         payload.into()
     }
 
+    /// Tells the replicas that the idempotency keys of the entries up to `index` are older than
+    /// their window, and may be evicted. Replicas have no clock, so only a writer can tell.
+    pub fn expire_keys_through(&mut self, index: Index) {
+        self.header.expired_through = index.0;
+    }
+
     /// Records that the outcome of an attempt is unknown.
     pub fn set_in_doubt(&mut self) {
         self.is_in_doubt = true;
@@ -130,6 +169,44 @@ impl PendingWrite {
     pub fn is_in_doubt(&self) -> bool {
         self.is_in_doubt
     }
+}
+
+/// Identifies a write whose outcome is unknown. Any node of the cluster can resolve it, so it may be
+/// serialized and passed to another process.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnresolvedWrite {
+    session: u64,
+    number: u64,
+    finished_below: u64,
+    sent_at: u64,
+    /// Which commands of the entry belong to the caller.
+    commands: Range<usize>,
+}
+
+impl UnresolvedWrite {
+    /// The same write, for the caller of one of its commands.
+    pub fn for_command(&self, position: usize) -> UnresolvedWrite {
+        let position = self.commands.start + position;
+        UnresolvedWrite { commands: position..position + 1, ..*self }
+    }
+
+    /// Interprets the replies to a [resolution](Session::begin_resolution).
+    pub fn resolution<R>(&self, mut replies: Vec<R>) -> Resolution<R> {
+        if replies.is_empty() {
+            return Resolution::NotApplied;
+        }
+        replies.truncate(self.commands.end);
+        Resolution::Applied(replies.into_iter().skip(self.commands.start).collect())
+    }
+}
+
+/// The final outcome of an [`UnresolvedWrite`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Resolution<R> {
+    /// The write was applied once. There is one reply for each of its commands.
+    Applied(Vec<R>),
+    /// The write was not applied, and never will be. It is safe to write the commands again.
+    NotApplied,
 }
 
 /// What all attempts of a write have in common.
@@ -151,6 +228,8 @@ pub(crate) struct Header {
     pub sent_at: u64,
     /// The size limit of the reply table.
     pub table_bytes: u64,
+    /// The keys of the entries up to this index have outlived their window.
+    pub expired_through: u64,
 }
 
 /// A decoded payload.

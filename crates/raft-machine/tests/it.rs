@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use balsa_raft_core::{Entry, EntryKind, Index, Position, SnapshotMeta, Term};
-use balsa_raft_machine::{Applier, Commands, FORMAT, Outcome, Replicated, Session};
+use balsa_raft_machine::{Applier, Commands, FORMAT, Outcome, Replicated, Resolution, Session};
 use balsa_raft_storage::memory::MemoryFiles;
 use balsa_raft_storage::snapshots::FileSnapshots;
 use balsa_raft_storage::{RawStateMachine, SnapshotStore, StorageError};
@@ -46,14 +46,14 @@ fn golden_bytes() {
     let mut session = Session::new(9, 100);
     let commands = || Commands::encode([5_u8]).expect("encode");
     let plain = session.begin(commands(), None).payload(Index(7));
-    assert_eq!(plain[..], [0, 9, 0, 0, 7, 100, 1, 0, 0, 0, 5]);
+    assert_eq!(plain[..], [0, 9, 0, 0, 7, 100, 0, 1, 0, 0, 0, 5]);
     let keyed = session.begin(commands(), Some(b"k".to_vec())).payload(Index(7));
-    assert_eq!(keyed[..], [1, 1, b'k', 7, 100, 1, 0, 0, 0, 5]);
+    assert_eq!(keyed[..], [1, 1, b'k', 7, 100, 0, 1, 0, 0, 0, 5]);
 }
 
 #[test]
 fn an_unknown_command_changes_nothing_and_says_to_upgrade() {
-    let longer = [0, 9, 0, 0, 0, 100, 2, 0, 0, 0, 5, 5];
+    let longer = [0, 9, 0, 0, 0, 100, 0, 2, 0, 0, 0, 5, 5];
     for (format, payload) in
         [(FORMAT, &longer[..]), (FORMAT, &longer[..8]), (FORMAT, &[2]), (FORMAT + 1, &[])]
     {
@@ -105,4 +105,67 @@ fn writes_without_a_key_do_not_evict_keys() {
     // None of these finishes, so they fill their part of the table.
     (0..50).for_each(|_| drop(write(None)));
     assert_eq!(write(Some(b"key".to_vec())), Outcome::Duplicate(vec![1]));
+}
+
+#[test]
+fn a_resolution_finds_the_write_or_cancels_it() {
+    for arrives_first in [true, false] {
+        let mut applier = open();
+        let mut session = Session::new(1, u64::MAX);
+        let mut write = session.begin(Commands::encode([1_u8, 2, 4]).expect("encode"), None);
+        let delayed = write.payload(Index::ZERO);
+        let unresolved = session.abandon(&write, 3).expect("the write has no key");
+        if arrives_first {
+            apply(&mut applier, FORMAT, &delayed).expect("apply");
+        }
+
+        // Later writes do not report the abandoned one as finished.
+        for _ in 0..3 {
+            let mut later = session.begin(Commands::default(), None);
+            apply(&mut applier, FORMAT, &later.payload(Index::ZERO)).expect("apply");
+            session.finish(&later);
+        }
+
+        let mut other_session = Session::new(2, u64::MAX);
+        for _ in 0..2 {
+            let payload = other_session.begin_resolution(&unresolved).payload(Index(3));
+            let outcome = apply(&mut applier, FORMAT, &payload).expect("apply");
+            let (Outcome::Applied(replies) | Outcome::Duplicate(replies)) = outcome else {
+                panic!("{outcome:?}");
+            };
+            let expected =
+                if arrives_first { Resolution::Applied(vec![3]) } else { Resolution::NotApplied };
+            assert_eq!(unresolved.for_command(1).resolution(replies), expected);
+
+            apply(&mut applier, FORMAT, &delayed).expect("apply");
+            assert_eq!(applier.state().0, if arrives_first { 7 } else { 0 });
+        }
+    }
+}
+
+#[test]
+fn a_full_table_drops_large_replies_then_rejects_keys_until_some_expire() {
+    let mut applier = open();
+    let mut session = Session::new(1, 1000);
+    let mut write = |key: u8, commands: usize, expired_through: u64| {
+        let commands = Commands::encode(vec![0_u8; commands]).expect("encode");
+        let mut write = session.begin(commands, Some(vec![key]));
+        write.expire_keys_through(Index(expired_through));
+        let payload = write.payload(applier.applied_index());
+        apply(&mut applier, FORMAT, &payload).expect("apply")
+    };
+
+    write(1, 1, 0);
+    write(2, 500, 0);
+    assert_eq!(write(2, 1, 0), Outcome::Duplicate(vec![0; 500]));
+    write(3, 1, 0);
+    assert_eq!(write(2, 1, 0), Outcome::ReplyUnavailable);
+
+    assert_eq!(write(4, 1, 0), Outcome::Applied(vec![0]));
+    assert_eq!(write(5, 1, 0), Outcome::TooManyKeys);
+    assert_eq!(write(1, 1, 0), Outcome::Duplicate(vec![0]));
+
+    // The first key has outlived its window.
+    assert_eq!(write(5, 1, 1), Outcome::Applied(vec![0]));
+    assert_eq!(write(6, 1, 1), Outcome::TooManyKeys);
 }

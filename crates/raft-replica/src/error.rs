@@ -1,14 +1,13 @@
-//! Startup errors.
+//! Why a node fails to start, and why it ends.
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use balsa_raft_core::{NodeId, StopReason};
-use balsa_raft_driver::OpenError;
+use balsa_raft_driver::{Fatal, OpenError};
 use balsa_raft_net::{InvalidAddress, ListenError};
 use balsa_raft_storage::StorageError;
-
-use crate::workers::Ending;
 
 /// Why a node failed to start.
 #[derive(Debug, thiserror::Error)]
@@ -25,7 +24,7 @@ pub enum StartError {
     Storage(#[from] StorageError),
     /// The function that opens the state machine has failed.
     #[error("cannot open the state machine: {0}")]
-    StateMachine(balsa_raft_machine::BoxError),
+    StateMachine(#[source] balsa_raft_machine::BoxError),
     /// The replica cannot start from the data on the disk.
     #[error(transparent)]
     Open(#[from] OpenError),
@@ -74,7 +73,7 @@ pub enum StartError {
     Cancelled,
     /// The node ended before it had replayed its log.
     #[error("the node ended while it replayed its log: {0}")]
-    Ended(Ending),
+    Ended(#[source] NodeError),
     /// [`Builder::force_new_cluster`](crate::Builder::force_new_cluster) was rejected.
     #[error("{0}")]
     NotForced(String),
@@ -97,6 +96,7 @@ pub enum StartError {
         /// What failed.
         what: &'static str,
         /// The error of the operating system.
+        #[source]
         error: io::Error,
     },
 }
@@ -107,7 +107,7 @@ impl StartError {
     pub fn needs_operator(&self) -> bool {
         matches!(
             self,
-            StartError::Ended(Ending::Dismissed(_) | Ending::Conflict(_))
+            StartError::Ended(NodeError::Dismissed(_) | NodeError::Conflict(_))
                 | StartError::DataDirectoryLost { .. }
                 | StartError::NotAdmitted(_)
                 | StartError::Dismissed { .. }
@@ -115,4 +115,26 @@ impl StartError {
                 | StartError::Removed { .. }
         )
     }
+}
+
+/// Why a node has ended without being stopped.
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum NodeError {
+    /// The protocol required it, for example because the member was removed. The node must not be
+    /// started again with the same data.
+    #[error("{0}")]
+    Dismissed(StopReason),
+    /// Another node has reported something that would have kept this one from starting.
+    #[error(transparent)]
+    Conflict(Arc<StartError>),
+    /// A disk or the state machine has failed.
+    #[error(transparent)]
+    Failed(Arc<Fatal>),
+    /// The state machine has panicked, or an invariant is broken. This is the panic's message.
+    #[error("a thread panicked: {0}")]
+    Panicked(String),
+    /// A simulation has [crashed](crate::environment::SimulatedProcess::crash) its process.
+    #[error("crashed")]
+    Crashed,
 }

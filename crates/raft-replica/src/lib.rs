@@ -26,7 +26,7 @@
 //! let node = ReplicatedNode::<Counter>::builder().data_dir(directory).start().await?;
 //! assert_eq!(node.write(5).await?, 5);
 //! assert_eq!(node.read(|counter| counter.0).await?, 5);
-//! node.stop().await;
+//! node.stop().await?;
 //! # Ok(())
 //! # }
 //! ```
@@ -39,6 +39,7 @@
 //! | keep the state in memory | [`Replicated`], [`Builder::start`] |
 //! | keep it in SQLite, redb or files | [`StateMachine`], [`Builder::start_with`] |
 //! | write | [`write`](ReplicatedNode::write), [`write_batch`](ReplicatedNode::write_batch), [`write_with_key`](ReplicatedNode::write_with_key) |
+//! | find out what became of a write that timed out | [`resolve`](ReplicatedNode::resolve) |
 //! | read, or wait for a change | [`read`](ReplicatedNode::read), [`read_local`](ReplicatedNode::read_local), [`wait_for`](ReplicatedNode::wait_for) |
 //! | wait for the cluster after a start | [`wait_until_ready`](ReplicatedNode::wait_until_ready), [`check_ready`](ReplicatedNode::check_ready) |
 //! | delete data while a disk is nearly full | [`Replicated::frees_space`], [`space`] |
@@ -81,6 +82,7 @@
 //! | `raft_write_duration_seconds`, `raft_read_duration_seconds` | latency; concurrent writes may share an entry, and count once |
 //! | `raft_log_write_duration_seconds`, `raft_apply_duration_seconds` | time for one log write with its fsync; for one batch |
 //! | `raft_snapshots_taken_total`, `raft_snapshots_installed_total` | own and received snapshots |
+//! | `raft_snapshots_failed_total` | snapshots that could not be written; the log grows until one succeeds |
 //! | `raft_reply_table_bytes` | see [`Builder::reply_table_bytes`] |
 //!
 //! The node logs through [`tracing`]. At the level `debug` it has the spans `write` and `read`, as
@@ -112,24 +114,25 @@ mod workers;
 
 #[cfg(feature = "testing")]
 pub use application::testing;
-pub use application::{ReplicatedNode, ReplicationError};
+pub use application::{ErrorSource, ReplicatedNode, ReplicationError};
 pub use balsa_raft_machine::{
-    Batch, BoxError, Outcome, Replicated, Row, RowChanges, SnapshotWriter, StateMachine,
+    Batch, BoxError, Outcome, Replicated, Resolution, Row, RowChanges, SnapshotWriter,
+    StateMachine, UnresolvedWrite,
 };
 pub use builder::Builder;
 pub use directory::DataDir;
-pub use error::StartError;
+pub use error::{NodeError, StartError};
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
-pub use replica::{
-    MemberRecords, NodeObserver, NotReady, RETRY_BACKOFF, Replica, ReplicaHandle, lacks_leader,
-};
-pub use runtime::{NodeRuntime, OwnedRuntime};
+pub use replica::{MemberRecords, NodeObserver, NotReady, Replica, ReplicaHandle};
+pub use runtime::NodeRuntime;
+// For the API server, which has a runtime of its own.
+#[doc(hidden)]
+pub use runtime::OwnedRuntime;
 pub use settings::{SettingNames, Settings, StartMode};
 pub use start::{Opened, StartReport, Started};
 pub use workers::{
-    CallError, Ending, Guard, Leadership, NoopObserver, Observer, Span, TRACE_TARGET, Threads,
-    Trace,
+    CallError, Guard, Leadership, NoopObserver, Observer, Span, TRACE_TARGET, Threads, Trace,
 };
 
 /// For the tests of this crate, which run the workers on failing stores.

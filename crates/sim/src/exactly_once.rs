@@ -2,13 +2,14 @@
 //!
 //! Three nodes replicate a list of unique commands. Their clients retry with short timeouts,
 //! while nodes lose power or pause, and links drop or delay frames. Half of the seeds have a reply
-//! table of a few records, so that retries expire. In the others, a write with an idempotency key
-//! moves to another node when its own crashes. A seed fails if:
+//! table of a few records, so that retries expire and keys are rejected. In the others, a write with
+//! an idempotency key moves to another node when its own crashes. A client that gives up in doubt
+//! resolves its write through any node. A seed fails if:
 //!
 //! - any replica applies a command twice;
 //! - two replicas differ at the same index, in their state or in their reply tables;
 //! - a client's reply is not the one that the command produced;
-//! - a write that was reported as not done is applied;
+//! - a write that was reported or resolved as not done is applied;
 //! - writes do not finish once the faults have ended.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -37,6 +38,8 @@ use crate::report::catch_panic;
 const NODES: usize = 3;
 /// The number of concurrent writes on each node.
 const CLIENTS: usize = 3;
+/// The age at which a key may leave a small table.
+const KEY_WINDOW_ENTRIES: u64 = 10;
 const TICK: Duration = Duration::from_millis(10);
 const CHAOS: Duration = Duration::from_secs(40);
 const RECOVERY: Duration = Duration::from_secs(30);
@@ -84,6 +87,10 @@ pub struct Counts {
     pub duplicates: u64,
     /// Writes that were too old for another retry.
     pub expired: u64,
+    /// Writes in doubt that were resolved as not applied.
+    pub cancelled: u64,
+    /// Writes whose key found no room in the table.
+    pub rejected_keys: u64,
     /// Snapshots received from a leader.
     pub installs: u64,
     /// Power failures.
@@ -191,6 +198,8 @@ struct Disks {
 struct Call {
     command: u64,
     has_key: bool,
+    /// Whether `write` only resolves an abandoned one.
+    is_resolution: bool,
     write: PendingWrite,
 }
 
@@ -349,7 +358,13 @@ impl World<'_> {
     fn begin(&mut self, number: usize, command: u64, has_key: bool) -> Call {
         let commands = Commands::encode([command]).expect("a number is encodable");
         let key = has_key.then(|| command.to_le_bytes().to_vec());
-        Call { command, has_key, write: self.nodes[number].session.begin(commands, key) }
+        let node = &mut self.nodes[number];
+        let mut write = node.session.begin(commands, key);
+        if self.has_small_table {
+            let applied = node.driver.machine().applied_index();
+            write.expire_keys_through(Index(applied.0.saturating_sub(KEY_WINDOW_ENTRIES)));
+        }
+        Call { command, has_key, is_resolution: false, write }
     }
 
     fn send(&mut self, number: usize, mut call: Call) {
@@ -393,6 +408,24 @@ impl World<'_> {
         // Once the faults have ended, every write must get its outcome.
         let may_give_up = self.now < Time(0).after(CHAOS);
         let is_finished = match response.result {
+            Ok(Completion::Written {
+                reply: Outcome::Applied(replies) | Outcome::Duplicate(replies),
+                ..
+            }) if replies.is_empty() => {
+                self.counts.cancelled += 1;
+                self.not_done.insert(call.command);
+                true
+            }
+            Ok(Completion::Written { reply: Outcome::ReplyUnavailable, .. }) if call.has_key => {
+                true
+            }
+            Ok(Completion::Written { reply: Outcome::TooManyKeys, .. }) => {
+                self.counts.rejected_keys += 1;
+                if !call.write.is_in_doubt() {
+                    self.not_done.insert(call.command);
+                }
+                true
+            }
             Ok(Completion::Written { reply: Outcome::Applied(replies), .. }) => {
                 self.counts.applied += 1;
                 self.replies.insert(call.command, replies[0]);
@@ -409,6 +442,10 @@ impl World<'_> {
             }
             Err(RequestError::Unknown(_)) => {
                 call.write.set_in_doubt();
+                if !call.has_key && !call.is_resolution && self.rng.one_in(5) {
+                    self.resolve_elsewhere(number, call);
+                    return Ok(());
+                }
                 may_give_up && self.rng.one_in(20)
             }
             Ok(Completion::Written { reply: Outcome::Expired, .. })
@@ -427,6 +464,15 @@ impl World<'_> {
             self.send(number, call)
         }
         Ok(())
+    }
+
+    fn resolve_elsewhere(&mut self, number: usize, call: Call) {
+        let unresolved = self.nodes[number].session.abandon(&call.write, 1);
+        let unresolved = unresolved.expect("the write has no key");
+
+        let elsewhere = self.rng.below(NODES as u64) as usize;
+        let write = self.nodes[elsewhere].session.begin_resolution(&unresolved);
+        self.send(elsewhere, Call { is_resolution: true, write, ..call });
     }
 
     fn check_replica(&mut self, number: usize) -> Result<(), String> {

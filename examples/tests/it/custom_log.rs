@@ -21,7 +21,7 @@ async fn a_custom_log_is_recorded_exported_and_restored() {
     let custom = |name: &str| plain(name).log_store(Arc::new(FileLogFactory));
     let node = custom("old").start().await.expect("start the node");
     node.client().put("colour", "green").await.expect("put");
-    node.stop().await;
+    node.stop().await.expect("stop the node");
 
     let error = plain("old").start().await.err().expect("the store is not built in");
     assert!(error.to_string().contains("its log store is \"one-file\""), "{error}");
@@ -32,7 +32,7 @@ async fn a_custom_log_is_recorded_exported_and_restored() {
     custom("new").restore(&RestoreSource::File(file), 0).expect("restore");
     let node = custom("new").start().await.expect("start the restored node");
     assert!(node.client().get("colour").await.expect("get").is_some());
-    node.stop().await;
+    node.stop().await.expect("stop the node");
 
     fs::remove_file(home.path().join("new/member/log/log")).expect("delete the log");
     let error = custom("new").start().await.err().expect("the log is lost");

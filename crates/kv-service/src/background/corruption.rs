@@ -27,10 +27,11 @@ use balsa_raft_core::{Membership, NodeId};
 use balsa_raft_net::PeerError;
 use balsa_raft_replica::environment::Executor;
 use balsa_raft_replica::membership::peers;
-use balsa_raft_replica::{NodeRuntime, Opened, RETRY_BACKOFF, StartError};
+use balsa_raft_replica::{NodeRuntime, Opened, StartError};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use crate::RETRY_BACKOFF;
 use crate::calls::{DataHash, HashRequest, PeerCaller};
 use crate::client::{Client, Inner};
 use crate::error::Error;

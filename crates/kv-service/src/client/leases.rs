@@ -12,13 +12,13 @@ use balsa_kv_statemachine::limits::READ_ROW_OVERHEAD;
 use balsa_kv_statemachine::{
     GrantLeaseRequest, GrantLeaseResponse, KvError, KvView, Operation, Response, check_grant,
 };
-use balsa_raft_replica::RETRY_BACKOFF;
 use balsa_raft_replica::environment::watch;
 use bytes::Bytes;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Client, MeteredResponse};
+use crate::RETRY_BACKOFF;
 use crate::calls::LeaseRequest;
 use crate::error::Error;
 

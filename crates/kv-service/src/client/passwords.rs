@@ -373,7 +373,7 @@ mod tests {
             fail_login(&client, password).await;
         }
         assert_eq!(queue.lock().await.count, 1);
-        service.stop().await;
+        service.stop().await.expect("stop the node");
     }
 
     #[tokio::test]
@@ -398,7 +398,7 @@ mod tests {
         drop(other_login);
         let next_login = passwords.address_queue(None).unwrap();
         assert!(next_login.lock().await.0.is_empty(), "a fast hash has outlived the logins");
-        service.stop().await;
+        service.stop().await.expect("stop the node");
     }
 
     #[test]
@@ -435,7 +435,7 @@ mod tests {
         }
         let has_turn = passwords.address_queue(None).unwrap().try_lock().is_err();
         assert!(has_turn || !has_thread());
-        service.stop().await;
+        service.stop().await.expect("stop the node");
     }
 
     #[test]

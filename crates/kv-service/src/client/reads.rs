@@ -366,6 +366,6 @@ mod tests {
             _started = reports.recv() => {}
         }
         assert_eq!(reports.recv().await, Some("aborted"));
-        service.stop().await;
+        service.stop().await.expect("stop the node");
     }
 }

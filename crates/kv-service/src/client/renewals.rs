@@ -22,13 +22,13 @@ use balsa_kv_statemachine::background::leases::{
 };
 use balsa_kv_statemachine::{Lease, LeaseTimeEvent, LeaseTimeRequest, Operation, codec};
 use balsa_raft_core::{Position, RoleName, Term, Time};
-use balsa_raft_replica::RETRY_BACKOFF;
 use balsa_raft_replica::environment::Environment;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Client, Inner, LeaseTime};
+use crate::RETRY_BACKOFF;
 use crate::calls::{LeaseReply, LeaseRequest, MAX_LEASE_REQUESTS};
 use crate::error::Error;
 
@@ -485,6 +485,6 @@ mod tests {
         let ran = tokio::time::timeout(Duration::from_secs(120), run).await;
         assert_eq!(ran.expect("the keeper runs without a read thread"), Ok(Vec::new()));
         end.cancel();
-        service.stop().await;
+        service.stop().await.expect("stop the node");
     }
 }

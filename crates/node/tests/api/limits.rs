@@ -371,5 +371,5 @@ async fn an_embedded_node_serves_the_api_with_its_own_limits() {
     let found = node.client().get("k").await.expect("get");
     assert!(found.is_some_and(|found| found.value == value), "the node has the value");
     server.shutdown().await;
-    node.stop().await;
+    node.stop().await.expect("stop the node");
 }

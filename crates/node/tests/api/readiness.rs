@@ -25,7 +25,7 @@ async fn a_replay_holds_up_calls_but_no_probes() {
     let directory = tempfile::tempdir().expect("create temp dir");
     let node = builder(&directory).start().await.expect("start node");
     node.client().put("a", "1").await.expect("put");
-    node.stop().await;
+    node.stop().await.expect("stop the node");
 
     let brake = Arc::new(ApplyBrake::default());
     let braking = brake.0.lock().await;
@@ -55,7 +55,7 @@ async fn a_replay_holds_up_calls_but_no_probes() {
     assert!(body.contains(r#""revision":"2""#), "{body}");
     assert_line(&request(address, "GET /metrics").await.1, "balsa_ready 1");
     server.shutdown().await;
-    node.stop().await;
+    node.stop().await.expect("stop the node");
 }
 
 /// The first space check runs before the replay, when the state is still empty.
@@ -66,7 +66,7 @@ async fn the_replayed_state_counts_against_the_quota_from_the_first_put() {
     let value = vec![7; 600 << 10];
     let node = builder().start().await.expect("start node");
     node.client().put("a", value.clone()).await.expect("put within the quota");
-    node.stop().await;
+    node.stop().await.expect("stop the node");
 
     let brake = Arc::new(ApplyBrake::default());
     let braking = brake.0.lock().await;
@@ -79,7 +79,7 @@ async fn the_replayed_state_counts_against_the_quota_from_the_first_put() {
     drop(braking);
     client.wait_until_ready().await.expect("node becomes ready");
     assert_eq!(client.put("b", value).await, Err(Error::Request(KvError::NoSpace)));
-    node.stop().await;
+    node.stop().await.expect("stop the node");
 }
 
 #[tokio::test]
@@ -113,7 +113,7 @@ async fn calls_over_http_1_fail_if_the_node_is_not_ready_in_time() {
 async fn the_grpc_health_service_reports_a_node_that_has_ended() {
     let served = TestServer::start().await;
     let mut health = HealthClient::new(served.channel().await);
-    served.node.stop().await;
+    served.node.stop().await.expect("stop the node");
 
     until("the service not to be serving", async || {
         let response = health.check(HealthCheckRequest::default()).await.expect("health check");

@@ -28,7 +28,7 @@ async fn a_shutdown_lets_open_requests_end_and_frees_the_socket() {
     until("the socket to close", async || TcpStream::connect(address).await.is_err()).await;
     drop(idle);
     assert!(client.get("a").await.expect("get after server shutdown").is_some());
-    node.stop().await;
+    node.stop().await.expect("stop the node");
 }
 
 #[tokio::test]

@@ -83,7 +83,7 @@ impl TestServer {
         let directory = tempfile::tempdir().expect("create temp dir");
         let peer = one_of_two(builder(&directory), addresses, 1).start().await.expect("start peer");
         until("the node to be ready", async || served.client.check_ready()).await;
-        peer.stop_without_transfer().await;
+        peer.stop_without_transfer().await.expect("stop the node");
 
         // Once it campaigns, no message of the peer is still on its way.
         let replica = served.client.cluster().replica();

@@ -82,7 +82,7 @@ async fn without_a_majority_only_serializable_reads_work() {
     cluster.assert_equal().await;
     cluster.stop("n2").await;
     cluster.stop("n3").await;
-    cluster.nodes.remove("n1").unwrap().stop_without_transfer().await;
+    cluster.nodes.remove("n1").unwrap().stop_without_transfer().await.expect("stop the node");
     let limits = ClientLimits { timeout: Duration::from_millis(300), ..ClientLimits::default() };
     let node = cluster.builder("n1").client_limits(limits).start().await.unwrap();
     let client = node.client();

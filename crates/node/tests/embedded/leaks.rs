@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
-use balsa_node::replica::Ending;
 use balsa_node::{Bytes, NodeBuilder};
 use balsa_raft_core::NodeId;
 use balsa_raft_net::async_trait::async_trait;
@@ -69,7 +68,7 @@ async fn run_node(builder: NodeBuilder, values: u8) {
         client.put("k", vec![number; VALUE_BYTES]).await.expect("put");
     }
     drop(client);
-    assert!(matches!(node.stop().await, Ending::Stopped));
+    node.stop().await.expect("stop the node");
 }
 
 async fn run_node_in_memory() {

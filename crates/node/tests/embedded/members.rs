@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use balsa_node::cluster::ChangeRejection;
-use balsa_node::replica::Ending;
+use balsa_node::replica::NodeError;
 use balsa_node::{Consistency, Error, Node, NodeBuilder, NodeStartError};
 use balsa_raft_core::{NodeId, RoleName, SnapshotMeta, StopReason};
 use balsa_raft_storage::files::OsFiles;
@@ -50,10 +50,10 @@ async fn a_new_member_started_as_an_initial_member_reports_the_running_cluster()
     let why = message(new_member().start().await.err());
     assert!(why.ends_with(": start this member with `Builder::join_existing`"), "{why}");
 
-    one.stop().await;
+    one.stop().await.expect("stop the node");
     let two = new_member().start().await.expect("start while no member responds");
     assert_ne!(own_id(&two), added.id);
-    two.stop().await;
+    two.stop().await.expect("stop the node");
     let one = initial_member().start().await.expect("restart node");
     one.client().ready().await.expect("node becomes ready");
     let two = new_member().join_existing().start().await.expect("join cluster");
@@ -61,7 +61,7 @@ async fn a_new_member_started_as_an_initial_member_reports_the_running_cluster()
     until_equal(&[&one, &two]).await;
 
     // The next start uses the member's existing data.
-    two.stop().await;
+    two.stop().await.expect("stop the node");
     let two = new_member().join_existing().start().await.expect("restart node");
     assert_eq!(own_id(&two), added.id);
     until_equal(&[&one, &two]).await;
@@ -94,7 +94,7 @@ async fn only_the_directory_of_a_removed_member_is_cleared() {
             builder(&directory, "n2", second).initial_member("n1", [url(first)]).join_existing();
         let two = two.start().await.expect("start node");
         assert_eq!(own_id(&two), expected);
-        two.stop().await;
+        two.stop().await.expect("stop the node");
     }
 }
 
@@ -140,8 +140,8 @@ async fn a_new_member_gets_a_snapshot_and_replaces_the_first_one() {
     let remaining =
         client.cluster().member_remove(own_id(&one)).await.expect("leader removes itself");
     assert_eq!(remaining.iter().map(|member| member.id).collect::<Vec<_>>(), [added.id]);
-    let ending = one.wait().await;
-    assert!(matches!(ending, Ending::Dismissed(StopReason::Removed)), "{ending}");
+    let ending = one.wait().await.expect_err("the node was removed");
+    assert!(matches!(ending, NodeError::Dismissed(StopReason::Removed)), "{ending}");
     two.client().put("alone", "value").await.expect("write on the remaining member");
     let rejected = two.client().cluster().member_remove(added.id).await;
     assert_eq!(rejected, Err(Error::Members(ChangeRejection::LastVoter)));
@@ -162,7 +162,7 @@ async fn a_member_moves_to_another_address() {
         |at| builder(&directory, "n2", at).initial_member("n1", [url(first)]).join_existing();
     let two = new_member(second).start().await.expect("join cluster");
     until_equal(&[&one, &two]).await;
-    two.stop().await;
+    two.stop().await.expect("stop the node");
 
     let members =
         client.cluster().member_update(added.id, [url(elsewhere)]).await.expect("update member");

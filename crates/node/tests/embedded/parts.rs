@@ -74,7 +74,7 @@ async fn run_suite(network: Option<LocalNetwork>, log: Arc<dyn LogFactory>) {
 
     // A node that has lost its directory replaces its member.
     let lost = second.id();
-    second.node.stop().await;
+    second.node.stop().await.expect("stop the node");
     std::fs::remove_dir_all(parts.directory.path().join("n1")).expect("wipe the directory");
     let second = parts.start(1).await;
     assert_ne!(second.id(), lost);

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
-use balsa_node::cluster::{Ending, RoleName};
+use balsa_node::cluster::{NodeError, RoleName};
 use balsa_node::config::{AuthSettings, MemoryLimit, Observer, SimulatedProcess};
 use balsa_node::kv::{KeyRange, PutRequest};
 use balsa_node::service::server::Backend;
@@ -131,7 +131,7 @@ fn a_crash_ends_all_tasks_and_calls_and_writes_nothing() {
         assert!(client.get("synced").await.is_err());
         assert!(put.await.unwrap().is_err());
         assert_eq!(watch.next().await, Some(Err(Error::Stopped)));
-        assert!(matches!(node.wait().await, Ending::Crashed));
+        assert!(matches!(node.wait().await, Err(NodeError::Crashed)));
         lock.lost().await;
         assert_eq!(crashed.elapsed(), Duration::ZERO, "nothing waits for a timeout");
 

@@ -19,7 +19,7 @@ async fn a_disk_survives_a_power_loss_and_a_copy_stays_as_it_was() {
 
     let disk = disk.restart(Outage::PowerLoss);
     crashed.client().put("colour", "blue").await.expect_err("the old process has no disk");
-    crashed.stop().await;
+    crashed.stop().await.expect("stop the node");
 
     let storage_id = |disk: &SimFiles| {
         let member = StoppedMember::open(DataDir::new(disk.clone()));
@@ -62,7 +62,7 @@ async fn backup_of_green() -> RestoreSource {
     while let Some(chunk) = backup.next().await.expect("read the backup") {
         bytes.extend(chunk);
     }
-    node.stop().await;
+    node.stop().await.expect("stop the node");
     RestoreSource::Bytes(bytes.into())
 }
 
@@ -79,6 +79,6 @@ async fn start(disk: &SimFiles) -> Node {
 async fn colour(disk: &SimFiles) -> Option<Bytes> {
     let node = start(disk).await;
     let found = node.client().get("colour").await.expect("get");
-    node.stop().await;
+    node.stop().await.expect("stop the node");
     found.map(|found| found.value)
 }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use balsa_node::replica::Ending;
 use balsa_testkit::wait::until;
 // All types that a user needs must be exported by `balsa`.
 use balsa_node::auth::{Access, AuthError};
@@ -40,7 +39,7 @@ async fn writes_can_be_read_and_survive_a_restart() {
     assert_eq!(client.put("a", "1").await.unwrap().revision, 2);
     assert_eq!(client.put("b", "2").await.unwrap().revision, 3);
     assert!(client.delete("a").await.unwrap());
-    assert!(matches!(node.stop().await, Ending::Stopped));
+    node.stop().await.expect("stop the node");
     assert_eq!(client.put("c", "3").await, Err(Error::Stopped));
     drop(client);
 
@@ -82,7 +81,7 @@ async fn a_state_moves_between_memory_and_disk() {
         // This write comes after the purge, so the purge is durable, too.
         client.put("last", "v").await.expect("put");
         drop(client);
-        assert!(matches!(node.stop().await, Ending::Stopped));
+        node.stop().await.expect("stop the node");
     }
 }
 
@@ -191,7 +190,7 @@ async fn a_node_with_data_ignores_invalid_initial_members() {
     let directory = TempDir::new().unwrap();
     let node = start(&directory).await;
     node.client().put("a", "1").await.expect("put");
-    node.stop().await;
+    node.stop().await.expect("stop the node");
     let builder = node_in(directory.path().join("data")).state_in_memory();
     let node = builder.initial_member("other", ["http://a:1"]).start().await.expect("restart");
     assert_eq!(value(&node.client(), "a").await.as_deref(), Some("1"));
@@ -216,7 +215,7 @@ async fn old_revisions_are_compacted_automatically() {
     })
     .await;
     assert_eq!(read_at(last).await.map(|read| read.kvs.len()), Ok(1));
-    node.stop().await;
+    node.stop().await.expect("stop the node");
 }
 
 #[tokio::test]
@@ -245,7 +244,7 @@ async fn a_client_that_has_logged_in_has_only_the_permissions_of_its_user() -> R
     client.auth().change_password("jobs", "new").await?;
     assert_eq!(worker.get("jobs/1").await, Err(AuthError::OldRevision.into()));
     assert!(client.auth().as_user("jobs").await?.get("jobs/1").await?.is_some());
-    node.stop().await;
+    node.stop().await.expect("stop the node");
     Ok(())
 }
 
@@ -261,7 +260,7 @@ async fn a_backup_is_restored_with_the_state_in_memory() {
     while let Some(chunk) = backup.next().await.expect("read backup chunk") {
         bytes.extend(chunk);
     }
-    node.stop().await;
+    node.stop().await.expect("stop the node");
     let file = directory.path().join("backup.db");
     std::fs::write(&file, bytes).expect("write file");
 
@@ -271,7 +270,7 @@ async fn a_backup_is_restored_with_the_state_in_memory() {
     for _ in 0..2 {
         let node = builder("new").start().await.expect("start node");
         assert_eq!(node.client().get("colour").await, expected);
-        node.stop().await;
+        node.stop().await.expect("stop the node");
     }
 }
 
@@ -300,13 +299,13 @@ async fn a_start_returns_after_the_replay_and_the_first_space_check() {
     let puts = (0..2000).map(|number| client.put(number.to_string(), "value"));
     futures_util::future::try_join_all(puts).await.expect("put");
     drop(client);
-    node.stop().await;
+    node.stop().await.expect("stop the node");
 
     let node = builder().start().await.expect("restart node");
     let status = node.client().maintenance().status();
     assert_eq!(status.revision, 2001);
     assert!(status.free_bytes.is_some());
-    node.stop().await;
+    node.stop().await.expect("stop the node");
 }
 
 /// Concurrent "create it, or else list" transactions may all be measured for the branch that

@@ -165,7 +165,7 @@ async fn puts_are_rejected_while_the_disk_is_nearly_full() {
     disk.set(BETWEEN);
     until_noticed(&client, BETWEEN).await;
     client.put("c", "3").await.expect("put above the activation threshold");
-    node.stop().await;
+    node.stop().await.expect("stop the node");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -188,7 +188,7 @@ async fn the_disk_is_checked_while_the_alarm_cannot_be_applied() {
 
     drop(stall);
     until("the alarm to be active", async || alarms(&client).await == [own_alarm(&client)]).await;
-    node.stop().await;
+    node.stop().await.expect("stop the node");
 }
 
 #[tokio::test]
@@ -198,7 +198,7 @@ async fn an_alarm_survives_a_restart_and_is_deactivated_after_it() {
     let node = builder(&directory, &disk).start().await.unwrap();
     let client = node.client();
     until("the alarm to be active", async || alarms(&client).await == [own_alarm(&client)]).await;
-    node.stop().await;
+    node.stop().await.expect("stop the node");
     drop(client);
 
     disk.set(BETWEEN);
@@ -219,7 +219,7 @@ async fn an_alarm_survives_a_restart_and_is_deactivated_after_it() {
     until_rejected(&client).await;
     disk.set(ENOUGH);
     until_accepted(&client).await;
-    node.stop().await;
+    node.stop().await.expect("stop the node");
 }
 
 #[tokio::test]
@@ -250,7 +250,7 @@ async fn an_alarm_of_an_operator_stays_until_an_operator_deactivates_it() {
     assert!(client.get("a").await.expect("read under an alarm").is_some());
     assert!(client.maintenance().clear_alarm(corrupt).await.expect("clear alarm"));
     assert!(client.delete("a").await.expect("delete after the alarm is cleared"));
-    node.stop().await;
+    node.stop().await.expect("stop the node");
 }
 
 #[tokio::test]
@@ -286,7 +286,7 @@ async fn puts_are_rejected_when_the_state_reaches_its_quota() {
     client.compact_physical(client.revision()).await.expect("compact under an alarm");
     until_accepted(&client).await;
     assert_eq!(alarms(&client).await, []);
-    node.stop().await;
+    node.stop().await.expect("stop the node");
 }
 
 /// A put with `ignore_value` is small in the log but rewrites a large value. The value must count
@@ -307,7 +307,7 @@ async fn values_that_are_written_again_count_against_the_quota() {
     assert_eq!(rejected, Err(Error::Request(KvError::NoSpace)));
     assert_eq!(client.put_with(rewrite).await, Err(Error::Request(KvError::NoSpace)));
     assert_eq!(client.revision(), revision, "nothing was written");
-    node.stop().await;
+    node.stop().await.expect("stop the node");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -103,7 +103,7 @@ impl Cluster {
     }
 
     pub async fn stop(&mut self, name: &str) {
-        self.nodes.remove(name).expect("the node is running").stop().await;
+        self.nodes.remove(name).expect("the node is running").stop().await.expect("stop the node");
     }
 
     /// Waits until all running nodes serve linearizable reads.

@@ -1,18 +1,24 @@
 //! Shares a state machine between the apply worker and readers.
 
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use balsa_raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta};
 use balsa_raft_machine::{Applier, Outcome, StateMachine};
 use balsa_raft_net::MemberStatus;
 use balsa_raft_storage::{RawStateMachine, SnapshotJob, SnapshotSource, StorageError};
 
+use super::key_window::KeyWindow;
+use super::state_lock::StateLock;
 use super::telemetry::Metrics;
-use crate::environment::watch;
+use crate::environment::{Environment, watch};
 use crate::membership;
 use crate::replica::MemberRecords;
-use crate::workers::lock;
+use crate::workers::{lock, panic_message};
+
+const NOT_CLOSED: &str = "a machine that has failed is not used again";
 
 /// The apply worker's side. Dropping it closes the state machine, even if there are readers.
 pub struct Machine<S> {
@@ -25,46 +31,69 @@ pub struct Machine<S> {
 pub struct SharedState<S> {
     /// `None` once it is closed. The lock is held while user code runs, which may take arbitrarily
     /// long.
-    applier: RwLock<Option<Applier<S>>>,
+    applier: StateLock<Option<Applier<S>>>,
     /// Locked separately, because the transport reads it: a node whose state is locked for a long
     /// time must still talk to its peers.
     membership: Mutex<Membership>,
     /// The index of the last applied entry. The channel closes with the state machine.
     pub applied: watch::Receiver<Index>,
+    key_window: Mutex<KeyWindow>,
+    environment: Environment,
 }
 
 impl<S: StateMachine> Machine<S> {
-    pub fn new(applier: Applier<S>, metrics: Arc<Metrics>) -> (Machine<S>, Arc<SharedState<S>>) {
+    pub fn new(
+        applier: Applier<S>,
+        key_window: Duration,
+        environment: Environment,
+        metrics: Arc<Metrics>,
+    ) -> (Machine<S>, Arc<SharedState<S>>) {
+        let mut key_window = KeyWindow::new(key_window);
+        key_window.record(applier.applied_index(), environment.now());
+
         let (sender, applied) = watch::channel(applier.applied_index());
-        let membership = Mutex::new(applier.applied().membership);
-        let applier = RwLock::new(Some(applier));
-        let shared = Arc::new(SharedState { applier, membership, applied });
+        let shared = Arc::new(SharedState {
+            membership: Mutex::new(applier.applied().membership),
+            applier: StateLock::new(Some(applier)),
+            applied,
+            key_window: Mutex::new(key_window),
+            environment,
+        });
         (Machine { shared: Arc::clone(&shared), applied: sender, metrics }, shared)
     }
 
     fn read<T>(&self, read: impl FnOnce(&Applier<S>) -> T) -> T {
-        self.shared.read(read).expect("a machine that has failed is not used again")
+        self.shared.applier.read_blocking(|applier| read(applier.as_ref().expect(NOT_CLOSED)))
     }
 
-    /// Changes the state. After an error it may be incomplete, so it is closed.
+    /// Changes the state. After an error or a panic it may be incomplete, so it is closed.
     fn change(
         &self,
         changes_membership: bool,
         change: impl FnOnce(&mut Applier<S>) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        let mut guard = self.shared.applier.write().unwrap_or_else(PoisonError::into_inner);
-        let applier = guard.as_mut().expect("a machine that has failed is not used again");
-        if let Err(error) = change(applier) {
-            *guard = None;
-            return Err(error);
-        }
-        if changes_membership {
-            *lock(&self.shared.membership) = applier.applied().membership;
-        }
-        let index = applier.applied_index();
-        let table_bytes = applier.table_bytes();
-        drop(guard);
+        let (index, table_bytes) = self.shared.applier.write(|slot| {
+            let applier = slot.as_mut().expect(NOT_CLOSED);
+            match catch_unwind(AssertUnwindSafe(|| change(applier))) {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => {
+                    *slot = None;
+                    return Err(error);
+                }
+                Err(panic) => {
+                    *slot = None;
+                    resume_unwind(panic);
+                }
+            }
+
+            if changes_membership {
+                *lock(&self.shared.membership) = applier.applied().membership;
+            }
+            Ok((applier.applied_index(), applier.table_bytes()))
+        })?;
+
         self.metrics.applied(index, table_bytes);
+        lock(&self.shared.key_window).record(index, self.shared.environment.now());
         self.applied.send_if_modified(|last| std::mem::replace(last, index) != index);
         Ok(())
     }
@@ -97,7 +126,15 @@ impl<S: StateMachine> RawStateMachine for Machine<S> {
         let last = last.map(|it| it.index.0);
         let _span = tracing::debug_span!("apply", first, last).entered();
         let changes_membership = entries.iter().any(|entry| entry.kind == EntryKind::MEMBERSHIP);
-        self.change(changes_membership, |applier| applier.apply(entries, is_awaited, outcomes))
+
+        self.change(changes_membership, |applier| {
+            let apply = AssertUnwindSafe(|| applier.apply(entries, is_awaited, outcomes));
+            catch_unwind(apply).unwrap_or_else(|panic| {
+                let message = panic_message(panic.as_ref());
+                let index = applier.applied_index();
+                resume_unwind(Box::new(format!("{message} (while applying log entry {index})")))
+            })
+        })
     }
 
     fn flush(&mut self) -> Result<(), StorageError> {
@@ -133,14 +170,19 @@ impl<S: StateMachine> RawStateMachine for Machine<S> {
 impl<S> Drop for Machine<S> {
     fn drop(&mut self) {
         self.metrics.ended();
-        *self.shared.applier.write().unwrap_or_else(PoisonError::into_inner) = None;
+        self.shared.applier.write(|applier| *applier = None);
     }
 }
 
 impl<S> SharedState<S> {
-    /// Reads the state; `None` if it is closed, or applying a command has panicked.
-    pub fn read<T>(&self, read: impl FnOnce(&Applier<S>) -> T) -> Option<T> {
-        self.applier.read().ok()?.as_ref().map(read)
+    /// Reads the state between two batches; `None` if it is closed.
+    pub async fn read<T>(&self, read: impl FnOnce(&Applier<S>) -> T) -> Option<T> {
+        self.applier.read(|applier| applier.as_ref().map(read)).await
+    }
+
+    /// The last entry whose idempotency key has outlived its window.
+    pub fn keys_expired_through(&self) -> Index {
+        lock(&self.key_window).expired_through(self.environment.now())
     }
 }
 

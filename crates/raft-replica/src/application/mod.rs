@@ -7,48 +7,60 @@
 //!          └──────────────────────── read ─────────────────────────────────────────────┘
 //! ```
 
+mod error;
+mod key_window;
 mod machine;
 mod space;
 mod start;
+mod state_lock;
 mod telemetry;
 #[cfg(feature = "testing")]
 pub mod testing;
+mod waiters;
 mod writes;
 
-use std::fmt::Display;
+use std::fmt::{self, Display};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use balsa_raft_core::{Index, NodeId, RoleName, Term};
-use balsa_raft_driver::request::{IndeterminateReason, RejectReason, RequestError};
-use balsa_raft_machine::{Commands, Outcome, StateMachine};
+use balsa_raft_machine::{Commands, Outcome, Resolution, StateMachine, UnresolvedWrite};
 use balsa_raft_net::{ChangeFailure, MemberChange, MemberStatus};
 use tokio::time::Instant;
 use tracing::{Instrument, debug_span};
 
 use crate::builder::Builder;
+use crate::error::NodeError;
 use crate::membership;
 use crate::replica::{MemberRecords as _, NotReady, Replica, ReplicaHandle};
-use crate::workers::{CallError, Ending, Leadership};
+use crate::workers::Leadership;
 
+pub use error::{ErrorSource, ReplicationError};
 use machine::SharedState;
 use space::Shortages;
 use telemetry::Metrics;
+use waiters::Waiters;
 use writes::{Admission, Writes};
 
 /// The maximum size of an idempotency key.
 const MAX_KEY_BYTES: usize = 1024;
+/// How long after its timeout a call still waits for the workers, whose errors are more precise.
+const TIMEOUT_GRACE: Duration = Duration::from_millis(250);
 
 /// A running node of a [`StateMachine`]. Clones are handles to the same node.
 ///
 /// Every node of the cluster accepts writes and reads. Dropping the last clone stops the node
 /// without a leader transfer, as in a crash; no acknowledged write is lost. The
 /// [crate's front page](crate) has an example.
+///
+/// No method blocks the caller's runtime, however slow the state machine is.
 pub struct ReplicatedNode<S: StateMachine>(Arc<Inner<S>>);
 
 struct Inner<S: StateMachine> {
     running: Replica<Outcome<S::Reply>>,
     state: Arc<SharedState<S>>,
     writes: Mutex<Writes<S::Reply>>,
+    waiters: Waiters,
     shortages: Arc<Shortages>,
     metrics: Arc<Metrics>,
     max_command_bytes: usize,
@@ -60,61 +72,30 @@ impl<S: StateMachine> Clone for ReplicatedNode<S> {
     }
 }
 
-/// Why a call failed, grouped by what the caller must do.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum ReplicationError {
-    /// The request was not executed and will not be. Retry it, on this node or another.
-    #[error(transparent)]
-    NotDone(CallError),
-    /// The write was not executed, because the [disk](crate::space) of a member is nearly full.
-    /// Retry it later. Reads, and commands that [free space](StateMachine::frees_space), still work.
-    #[error(
-        "not done: the disk of member {member:x} is nearly full; free space on it, or delete data"
-    )]
-    DiskFull {
-        /// The member, which may be this one.
-        member: NodeId,
-    },
-    /// The request was not executed, and a retry would fail again.
-    #[error("not done: {0}")]
-    Rejected(String),
-    /// The request may have been executed, or may still be: the cluster did not respond within the
-    /// [request timeout](Builder::request_timeout), or this node stopped. A write with an
-    /// [idempotency key](ReplicatedNode::write_with_key) is safe to repeat. Otherwise read the state
-    /// before a retry.
-    #[error(transparent)]
-    Unknown(CallError),
-    /// The write may have been applied once, and is not retried any more: the
-    /// [reply table](Builder::reply_table_bytes) has since evicted newer writes. Read the state to
-    /// find out.
-    #[error("the outcome is unknown: the write is older than the cluster's table of replies")]
-    Expired,
-    /// The write was applied once, but a retry could not decode its stored reply. Make the type of
-    /// replies survive a round trip through postcard.
-    #[error("the write was applied, but its stored reply cannot be decoded")]
-    UnreadableReply,
-    /// [`ReplicatedNode::take_snapshot`] has failed. The node keeps running.
-    #[error("cannot take a snapshot: {0}")]
-    Snapshot(String),
-}
-
-impl From<CallError> for ReplicationError {
-    fn from(error: CallError) -> ReplicationError {
-        match error {
-            CallError::Request(RequestError::Unknown(_)) => ReplicationError::Unknown(error),
-            CallError::Request(RequestError::NotDone(RejectReason::TooLarge)) => {
-                ReplicationError::Rejected(RejectReason::TooLarge.to_string())
-            }
-            CallError::TooMany(_) | CallError::Request(RequestError::NotDone(_)) => {
-                ReplicationError::NotDone(error)
-            }
-        }
+impl<S: StateMachine> fmt::Debug for ReplicatedNode<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReplicatedNode")
+            .field("id", &self.id())
+            .field("leader", &self.leader())
+            .field("applied_index", &self.applied_index())
+            .finish_non_exhaustive()
     }
 }
 
-const STOPPED: ReplicationError =
-    ReplicationError::NotDone(CallError::Request(RequestError::NotDone(RejectReason::Stopping)));
+impl<S: StateMachine> Inner<S> {
+    /// Gives up on a call after the request timeout. The workers have the same timeout, but the apply
+    /// worker cannot act on it in the middle of a slow command.
+    async fn with_timeout<T>(&self, call: impl Future<Output = T>) -> Option<T> {
+        let node = &self.running.handle;
+        // The timer is created only if the call has to wait.
+        let timeout = async { node.sleep(node.timeout.saturating_add(TIMEOUT_GRACE)).await };
+        tokio::select! {
+            biased;
+            output = call => Some(output),
+            () = timeout => None,
+        }
+    }
+}
 
 /// Writes.
 impl<S: StateMachine> ReplicatedNode<S> {
@@ -135,7 +116,8 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// # Errors
     ///
-    /// See [`ReplicationError`].
+    /// After [`ReplicationError::OutcomeUnknown`], call [`ReplicatedNode::resolve`] before you write
+    /// the command again. [`ReplicationError::is_retryable`] tells which other errors may pass.
     pub async fn write(&self, command: S::Command) -> Result<S::Reply, ReplicationError> {
         let (command, admission) = self.encode([command])?;
         self.0.write_one(command, admission).instrument(debug_span!("write")).await
@@ -145,26 +127,23 @@ impl<S: StateMachine> ReplicatedNode<S> {
     /// applied before, through any node. Otherwise it returns that write's reply, even if the
     /// commands differ. So a client can repeat its request elsewhere after this process has crashed.
     ///
-    /// A key has at most 1,024 bytes. It is remembered until it is evicted from the
-    /// [reply table](Builder::reply_table_bytes): by default for the next 100,000 keys, if a key and
-    /// its reply take up to 100 bytes. After that, a write with the same key is applied again.
+    /// A key has 1 to 1,024 bytes. It is remembered for at least the
+    /// [key window](Builder::key_window), 5 minutes by default. After that, a write with the same key
+    /// may be applied again.
     ///
     /// # Errors
     ///
-    /// See [`ReplicationError`]. It describes this call, not earlier ones with the same key.
+    /// Those of [`ReplicatedNode::write`], [`ReplicationError::InvalidKey`],
+    /// [`ReplicationError::TooManyKeys`] and [`ReplicationError::ReplyUnavailable`]. If the outcome is
+    /// unknown, repeat the call. An error says nothing about earlier calls with the same key.
     pub async fn write_with_key(
         &self,
         key: impl AsRef<[u8]>,
         command: S::Command,
     ) -> Result<S::Reply, ReplicationError> {
-        let key = key.as_ref().to_vec();
-        if !(1..=MAX_KEY_BYTES).contains(&key.len()) {
-            let why = format!("a key must have 1 to {MAX_KEY_BYTES} bytes, not {}", key.len());
-            return Err(ReplicationError::Rejected(why));
-        }
-        let (command, admission) = self.encode([command])?;
-        let write = self.0.replicate(command, 1, Some(key), admission);
-        write.instrument(debug_span!("write")).await?.pop().ok_or(ReplicationError::UnreadableReply)
+        let mut replies = self.write_batch_with_key(key, [command]).await?;
+        // The key may have been used for an empty batch.
+        replies.pop().ok_or(ReplicationError::ReplyUnavailable)
     }
 
     /// Like [`ReplicatedNode::write`], for several commands. All or none are applied, in order and
@@ -172,17 +151,72 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// # Errors
     ///
-    /// See [`ReplicationError`]. [`Builder::max_command_bytes`] limits the whole batch.
+    /// Those of [`ReplicatedNode::write`]. [`Builder::max_command_bytes`] limits the whole batch.
     pub async fn write_batch(
         &self,
         commands: impl IntoIterator<Item = S::Command>,
     ) -> Result<Vec<S::Reply>, ReplicationError> {
+        self.write_entry(None, commands).await
+    }
+
+    /// A [batch](ReplicatedNode::write_batch) with one idempotency key.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`ReplicatedNode::write_with_key`].
+    pub async fn write_batch_with_key(
+        &self,
+        key: impl AsRef<[u8]>,
+        commands: impl IntoIterator<Item = S::Command>,
+    ) -> Result<Vec<S::Reply>, ReplicationError> {
+        let key = key.as_ref().to_vec();
+        if !(1..=MAX_KEY_BYTES).contains(&key.len()) {
+            return Err(ReplicationError::InvalidKey { bytes: key.len() });
+        }
+        self.write_entry(Some(key), commands).await
+    }
+
+    /// Finds out what became of a write whose outcome was unknown, through any node of the cluster.
+    /// If it has not been applied yet, this makes sure that it never will be. The call is safe to
+    /// repeat.
+    ///
+    /// ```
+    /// # use balsa_raft_replica::{ReplicatedNode, ReplicationError, Resolution, StateMachine};
+    /// # async fn deposit<S: StateMachine<Command = u64, Reply = u64>>(
+    /// #     node: ReplicatedNode<S>,
+    /// # ) -> Result<u64, ReplicationError> {
+    /// match node.write(5).await {
+    ///     Err(ReplicationError::OutcomeUnknown(Some(write))) => match node.resolve(&write).await? {
+    ///         Resolution::Applied(mut replies) => Ok(replies.remove(0)),
+    ///         Resolution::NotApplied => node.write(5).await,
+    ///     },
+    ///     result => result,
+    /// }
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`ReplicationError::OutcomeUnknown`] again if there is still no quorum, or this node has
+    /// stopped. [`ReplicationError::Expired`] if the reply table has overflowed since the write.
+    pub async fn resolve(
+        &self,
+        write: &UnresolvedWrite,
+    ) -> Result<Resolution<S::Reply>, ReplicationError> {
+        self.0.resolve(write).instrument(debug_span!("resolve")).await
+    }
+
+    /// Replicates commands as a log entry of their own.
+    async fn write_entry(
+        &self,
+        key: Option<Vec<u8>>,
+        commands: impl IntoIterator<Item = S::Command>,
+    ) -> Result<Vec<S::Reply>, ReplicationError> {
         let mut count = 0;
         let (commands, admission) = self.encode(commands.into_iter().inspect(|_| count += 1))?;
-        self.0
-            .replicate(commands, count, None, admission)
-            .instrument(debug_span!("write", count))
-            .await
+
+        let write = self.0.replicate(commands, count, key, admission);
+        write.instrument(debug_span!("write", count)).await
     }
 
     fn encode(
@@ -195,20 +229,14 @@ impl<S: StateMachine> ReplicatedNode<S> {
                 admission = Admission::IfSpace;
             }
         });
+        let encoded =
+            Commands::encode(commands).map_err(|error| ReplicationError::Encoding(error.into()))?;
 
-        let why = match Commands::encode(commands) {
-            Ok(encoded) if encoded.size_bytes() <= self.0.max_command_bytes => {
-                return Ok((encoded, admission));
-            }
-            Ok(encoded) => format!(
-                "write of {} bytes exceeds the limit of {}: write less at once, or raise \
-                 `Builder::max_command_bytes`",
-                encoded.size_bytes(),
-                self.0.max_command_bytes
-            ),
-            Err(error) => format!("the command cannot be encoded and decoded: {error}"),
-        };
-        Err(ReplicationError::Rejected(why))
+        let limit = self.0.max_command_bytes;
+        if encoded.size_bytes() > limit {
+            return Err(ReplicationError::TooLarge { bytes: encoded.size_bytes(), limit });
+        }
+        Ok((encoded, admission))
     }
 }
 
@@ -222,15 +250,24 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// # Errors
     ///
-    /// [`ReplicationError::NotDone`] if there is no quorum, or the node has stopped.
+    /// [`ReplicationError::NoLeader`] or [`ReplicationError::TimedOut`] if there is no quorum, or the
+    /// state machine is too far behind. [`ReplicationError::Overloaded`], and
+    /// [`ReplicationError::Stopped`].
     pub async fn read<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, ReplicationError> {
         let start = Instant::now();
-        self.0.running.handle.read_index().instrument(debug_span!("read")).await?;
-        self.0.metrics.read_seconds.record(start.elapsed());
-        self.read_local(read)
+        let call = async {
+            match self.replica().read_index().instrument(debug_span!("read")).await {
+                Ok(()) => self.0.metrics.read_seconds.record(start.elapsed()),
+                // A read has no outcome to be in doubt about.
+                Err(_) if self.replica().has_ended() => return Err(ReplicationError::Stopped),
+                Err(error) => return Err(error.into()),
+            }
+            self.read_state(read).await
+        };
+        self.0.with_timeout(call).await.unwrap_or(Err(ReplicationError::TimedOut))
     }
 
-    /// Reads the local state, which may be stale, without contacting other nodes. It blocks while a
+    /// Reads the local state, which may be stale, without contacting other nodes. It waits while a
     /// batch is applied or a snapshot is restored. The rules of [`ReplicatedNode::read`] apply.
     ///
     /// After a crash, the state may lack the last writes that this node had applied, until the node
@@ -238,32 +275,43 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// # Errors
     ///
-    /// If the node has stopped.
-    pub fn read_local<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, ReplicationError> {
-        self.0.state.read(|applier| read(applier.state())).ok_or(STOPPED)
+    /// [`ReplicationError::TimedOut`] if the state machine is busy for the whole request timeout, and
+    /// [`ReplicationError::Stopped`].
+    pub async fn read_local<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, ReplicationError> {
+        self.0.with_timeout(self.read_state(read)).await.unwrap_or(Err(ReplicationError::TimedOut))
     }
 
-    /// Waits until `check` returns `Some` for the local state, and returns that value. It is called
-    /// as soon as the node is [ready](ReplicatedNode::wait_until_ready) and after each batch, as in
-    /// [`ReplicatedNode::read_local`], so it may miss a state that lasts only briefly. The local
-    /// state may be stale: call [`ReplicatedNode::read`] first if it must include all acknowledged
-    /// writes. There is no timeout.
+    /// Waits until `check` returns `Some` for the local state, and returns that value. There is no
+    /// timeout.
+    ///
+    /// `check` is called as soon as the node is [ready](ReplicatedNode::wait_until_ready) and after
+    /// changes, as in [`ReplicatedNode::read_local`]. It may miss a state that lasts only briefly.
+    /// The local state may be stale: call [`ReplicatedNode::read`] first if it must include all
+    /// acknowledged writes.
+    ///
+    /// If 100 or more callers wait, they see a change up to 10 µs per caller later, so that they do
+    /// not slow down writes.
     ///
     /// # Errors
     ///
-    /// If the node stops first.
+    /// [`ReplicationError::Stopped`] if the node ends first.
     pub async fn wait_for<T>(
         &self,
         mut check: impl FnMut(&S) -> Option<T>,
     ) -> Result<T, ReplicationError> {
         self.wait_until_ready().await?;
+
+        let mut waiter = self.0.waiters.register();
         loop {
-            let seen = self.applied_index();
-            if let Some(found) = self.read_local(&mut check)? {
+            if let Some(found) = self.read_state(&mut check).await? {
                 return Ok(found);
             }
-            self.changed_after(seen).await?;
+            waiter.changed().await.map_err(|_| ReplicationError::Stopped)?;
         }
+    }
+
+    async fn read_state<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, ReplicationError> {
+        self.0.state.read(|applier| read(applier.state())).await.ok_or(ReplicationError::Stopped)
     }
 
     /// The index of the last log entry in the local state.
@@ -276,10 +324,14 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// # Errors
     ///
-    /// If the node stops first.
+    /// [`ReplicationError::Stopped`] if the node ends first.
     pub async fn changed_after(&self, seen: Index) -> Result<Index, ReplicationError> {
         let mut applied = self.0.state.applied.clone();
-        applied.wait_for(|index| *index > seen).await.map(|index| *index).map_err(|_| STOPPED)
+        applied
+            .wait_for(|index| *index > seen)
+            .await
+            .map(|index| *index)
+            .map_err(|_| ReplicationError::Stopped)
     }
 
     /// Runs a task only while this node is the leader. Each time the node is elected and has applied
@@ -292,7 +344,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// # Errors
     ///
-    /// If the node stops first.
+    /// [`ReplicationError::Stopped`] if the node ends first.
     pub async fn while_leader<F: Future>(
         &self,
         mut task: impl FnMut(Term) -> F,
@@ -302,7 +354,8 @@ impl<S: StateMachine> ReplicatedNode<S> {
         let leads = |now: &Leadership| now.role == RoleName::Leader;
         let lead = async {
             loop {
-                let term = leadership.wait_for(leads).await.map_err(|_| STOPPED)?.term;
+                let term =
+                    leadership.wait_for(leads).await.map_err(|_| ReplicationError::Stopped)?.term;
                 let run = async {
                     while node.read_index().await.is_err() {
                         node.wait_for_leader_change().await;
@@ -312,14 +365,14 @@ impl<S: StateMachine> ReplicatedNode<S> {
                 let is_deposed = |now: &Leadership| !leads(now) || now.term != term;
                 tokio::select! {
                     biased;
-                    () = async { drop(leadership.wait_for(is_deposed).await) } => {}
+                    _ = async { leadership.wait_for(is_deposed).await.is_ok() } => {}
                     output = run => return Ok(output),
                 }
             }
         };
         tokio::select! {
             biased;
-            _ = self.wait() => Err(STOPPED),
+            _ = self.wait() => Err(ReplicationError::Stopped),
             output = lead => output,
         }
     }
@@ -349,9 +402,9 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// # Errors
     ///
-    /// If the node stops first.
+    /// [`ReplicationError::Stopped`] if the node ends first.
     pub async fn wait_until_ready(&self) -> Result<(), ReplicationError> {
-        self.0.running.handle.wait_until_ready().await.map_err(|_| STOPPED)
+        self.0.running.handle.wait_until_ready().await.map_err(|_| ReplicationError::Stopped)
     }
 
     /// Like [`ReplicatedNode::wait_until_ready`], without waiting.
@@ -368,7 +421,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// # Errors
     ///
-    /// If the node stops first.
+    /// [`ReplicationError::Stopped`] if the node ends first.
     pub async fn wait_until_voter(&self) -> Result<(), ReplicationError> {
         loop {
             let seen = self.applied_index();
@@ -386,7 +439,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// # Errors
     ///
-    /// See [`ReplicationError`].
+    /// Those of [`ReplicatedNode::change_members`].
     pub async fn add_member(&self, address: impl Display) -> Result<NodeId, ReplicationError> {
         let peer_urls = vec![membership::peer_url(address)];
         self.change_members(MemberChange::Add { peer_urls, is_learner: false }).await
@@ -396,7 +449,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// # Errors
     ///
-    /// See [`ReplicationError`].
+    /// Those of [`ReplicatedNode::change_members`].
     pub async fn remove_member(&self, id: NodeId) -> Result<(), ReplicationError> {
         self.change_members(MemberChange::Remove(id)).await.map(drop)
     }
@@ -405,23 +458,20 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// # Errors
     ///
-    /// See [`ReplicationError`].
+    /// [`ReplicationError::ChangeRejected`] or [`ReplicationError::NoPeerAddress`]. Without a quorum,
+    /// [`ReplicationError::TimedOut`] or [`ReplicationError::OutcomeUnknown`].
     pub async fn change_members(&self, change: MemberChange) -> Result<NodeId, ReplicationError> {
         if matches!(change, MemberChange::Add { .. }) && !self.0.running.has_transport() {
             // The new member could not join, and without it there would be no quorum.
-            let text = "this node does not listen for peers: start it with \
-                        `Builder::address`";
-            return Err(ReplicationError::Rejected(text.to_owned()));
+            return Err(ReplicationError::NoPeerAddress);
         }
-        let error = match self.0.running.handle.change(change).await {
-            Ok(changed) => return Ok(changed.member),
-            Err(ChangeFailure::Rejected(rejection)) => {
-                return Err(ReplicationError::Rejected(rejection.to_string()));
-            }
-            Err(ChangeFailure::Unknown) => RequestError::Unknown(IndeterminateReason::TimedOut),
-            Err(ChangeFailure::NotMade) => RequestError::NotDone(RejectReason::TimedOut),
-        };
-        Err(CallError::Request(error).into())
+
+        match self.0.with_timeout(self.0.running.handle.change(change)).await {
+            Some(Ok(changed)) => Ok(changed.member),
+            Some(Err(ChangeFailure::Rejected(why))) => Err(ReplicationError::ChangeRejected(why)),
+            Some(Err(ChangeFailure::NotMade)) => Err(ReplicationError::TimedOut),
+            Some(Err(ChangeFailure::Unknown)) | None => Err(ReplicationError::OutcomeUnknown(None)),
+        }
     }
 
     /// Takes a snapshot instead of waiting for [`Builder::snapshot_entries`], and returns the index
@@ -431,7 +481,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// # Errors
     ///
-    /// If the snapshot cannot be written, or the node stops first.
+    /// [`ReplicationError::Snapshot`] if it cannot be written, and [`ReplicationError::Stopped`].
     pub async fn take_snapshot(&self) -> Result<Index, ReplicationError> {
         let wanted = self.applied_index();
         let mut last = self.replica().workers.snapshots();
@@ -439,11 +489,13 @@ impl<S: StateMachine> ReplicatedNode<S> {
         loop {
             tokio::select! {
                 biased;
-                _ = self.wait() => return Err(STOPPED),
+                _ = self.wait() => return Err(ReplicationError::Stopped),
                 _ = last.changed() => {}
             }
             // An older snapshot may have been in progress.
-            let taken = last.borrow_and_update().clone().map_err(ReplicationError::Snapshot)?;
+            let result = last.borrow_and_update().clone();
+            let taken =
+                result.map_err(|error| ReplicationError::Snapshot(ErrorSource::new(error)))?;
             if taken >= wanted {
                 return Ok(taken);
             }
@@ -455,14 +507,22 @@ impl<S: StateMachine> ReplicatedNode<S> {
         &self.0.running.handle
     }
 
-    /// Waits until the node has ended, for any reason.
-    pub async fn wait(&self) -> Ending {
+    /// Waits until the node has ended.
+    ///
+    /// # Errors
+    ///
+    /// Why it ended, unless it was [stopped](ReplicatedNode::stop). The node has logged that too.
+    pub async fn wait(&self) -> Result<(), NodeError> {
         self.0.running.workers.wait().await
     }
 
     /// Stops the node: transfers leadership if this node is the leader, completes all pending
     /// calls, closes the connections, drops the state machine and releases the data directory.
-    pub async fn stop(&self) -> Ending {
+    ///
+    /// # Errors
+    ///
+    /// Why the node had already ended, or could not make its state durable.
+    pub async fn stop(&self) -> Result<(), NodeError> {
         self.0.running.stop().await
     }
 }

@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use balsa_raft_machine::{Applier, BoxError, Session, StateMachine};
 
 use super::machine::Machine;
 use super::space::{Shortages, announce_shortages};
 use super::telemetry::Metrics;
+use super::waiters::Waiters;
 use super::writes::Writes;
 use super::{Inner, ReplicatedNode};
 use crate::builder::Builder;
@@ -31,13 +33,23 @@ impl<S: StateMachine> Builder<S> {
 
     /// The size limit of the table in which every node keeps the replies to recent writes, to
     /// recognize retries; 32 MiB by default. A write counts with its key, its replies and 200 bytes.
-    /// The oldest writes are evicted first. The limit applies separately to writes with an
-    /// [idempotency key](ReplicatedNode::write_with_key), for which it is the window, and to other
-    /// writes, which leave the table once they and all earlier ones have finished.
+    /// The limit applies separately to writes with an [idempotency key](Builder::key_window), and to
+    /// other writes, which leave the table once they and all earlier ones have finished.
     ///
     /// The limit of the node that receives a write applies, so use the same on all nodes.
     pub fn reply_table_bytes(mut self, bytes: u64) -> Self {
         self.settings.reply_table_bytes = bytes;
+        self
+    }
+
+    /// For how long an [idempotency key](ReplicatedNode::write_with_key) is remembered at least; 5
+    /// minutes by default. It stays longer while the [reply table](Builder::reply_table_bytes) has
+    /// room. When the table is full, it drops its largest replies, and at last rejects new keys.
+    ///
+    /// So the table must hold the keys of one window. By default that is 140,000 keys of 36 bytes,
+    /// or 470 a second. Use the same window on all nodes, since the shortest one applies.
+    pub fn key_window(mut self, window: Duration) -> Self {
+        self.settings.key_window = window;
         self
     }
 
@@ -95,7 +107,9 @@ impl<S: StateMachine> Builder<S> {
             Ok::<_, StartError>(Applier::open(state, bootstrap, snapshot)?)
         };
         let applier = opened.runtime.blocking(open).await?;
-        let (machine, state) = Machine::new(applier, Arc::clone(&metrics));
+        let environment = opened.settings.environment.clone();
+        let (machine, state) =
+            Machine::new(applier, opened.settings.key_window, environment, Arc::clone(&metrics));
         let started = opened.run(machine, Arc::clone(&state) as _, || Ok(BTreeMap::new())).await?;
         let settings = started.settings();
         let node = &started.node.handle;
@@ -115,17 +129,19 @@ impl<S: StateMachine> Builder<S> {
         running.handle.runtime.spawn(announce_shortages(Arc::clone(&running.handle)));
         if let Err(error) = running.wait_until_recovered().await {
             // The threads have the files open until they end.
-            running.stop_without_transfer().await;
+            let _ = running.stop_without_transfer().await;
             running.close().await;
             return Err(error);
         }
 
         running.handle.runtime.spawn(Arc::clone(&running.handle).publish_name(name));
         let writes = Writes::new(session);
+        let waiters = Waiters::spawn(&running.handle.runtime, state.applied.clone());
         Ok(ReplicatedNode(Arc::new(Inner {
             running,
             state,
             writes,
+            waiters,
             shortages,
             metrics,
             max_command_bytes,

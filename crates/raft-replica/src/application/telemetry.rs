@@ -8,7 +8,8 @@ use balsa_raft_driver::Worker;
 use balsa_raft_driver::queues::Notice;
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 
-use crate::workers::{Ending, Observer, Span};
+use crate::error::NodeError;
+use crate::workers::{Observer, Span};
 
 /// Handles of the recorder that was installed when the node started.
 pub struct Metrics {
@@ -25,6 +26,7 @@ pub struct Metrics {
     reply_table_bytes: Gauge,
     snapshots_taken: Counter,
     snapshots_installed: Counter,
+    snapshots_failed: Counter,
     log_seconds: Histogram,
     apply_seconds: Histogram,
     /// The user's observer, which receives all calls too.
@@ -48,6 +50,7 @@ impl Metrics {
             reply_table_bytes: gauge!("raft_reply_table_bytes", labels),
             snapshots_taken: counter!("raft_snapshots_taken_total", labels),
             snapshots_installed: counter!("raft_snapshots_installed_total", labels),
+            snapshots_failed: counter!("raft_snapshots_failed_total", labels),
             log_seconds: histogram!("raft_log_write_duration_seconds", labels),
             apply_seconds: histogram!("raft_apply_duration_seconds", labels),
             next,
@@ -76,6 +79,7 @@ impl Observer for Metrics {
             }
             Notice::SnapshotTaken(_) => self.snapshots_taken.increment(1),
             Notice::SnapshotInstalled(_) => self.snapshots_installed.increment(1),
+            Notice::SnapshotFailed(_) => self.snapshots_failed.increment(1),
             _ => {}
         }
         self.next.notice(notice);
@@ -90,8 +94,8 @@ impl Observer for Metrics {
         self.next.worker_ran(worker, took);
     }
 
-    fn ended(&self, ending: &Ending) {
-        self.next.ended(ending);
+    fn ended(&self, error: Option<&NodeError>) {
+        self.next.ended(error);
     }
 
     fn wants_spans(&self) -> bool {

@@ -133,7 +133,7 @@ impl<S: StateMachine> TestCluster<S> {
     /// its files stay. Unlike a power failure, this does not discard unsynced data.
     pub async fn crash(&mut self, number: usize) {
         self.network.kill(&url(number));
-        self.node(number).0.running.workers.stop().await;
+        let _ = self.node(number).0.running.workers.stop().await;
         self.nodes[number] = None;
     }
 
@@ -208,7 +208,7 @@ impl<S: StateMachine> TestCluster<S> {
             for (number, node) in self.running() {
                 node.read(|_| ()).await.unwrap_or_else(|error| panic!("node {number}: {error}"));
                 let read = node.0.state.read(|it| (number, it.applied_index(), value(it.state())));
-                replicas.push(read.unwrap_or_else(|| panic!("node {number} has stopped")));
+                replicas.push(read.await.unwrap_or_else(|| panic!("node {number} has stopped")));
             }
             let (last, index, expected) = replicas.pop().expect("a node is running");
             if replicas.iter().all(|replica| replica.1 == index) {

@@ -18,14 +18,16 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use balsa_raft_driver::request::{IndeterminateReason, RejectReason, RequestError};
-use balsa_raft_machine::{Commands, FORMAT, Outcome, PendingWrite, Session, StateMachine};
+use balsa_raft_machine::{
+    Commands, FORMAT, Outcome, PendingWrite, Resolution, Session, StateMachine, UnresolvedWrite,
+};
 use tokio::runtime::{Handle, Id, RuntimeFlavor};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::{Inner, ReplicationError};
 use crate::environment::Executor;
-use crate::replica::{RETRY_BACKOFF, is_overload, lacks_leader};
+use crate::replica::RETRY_BACKOFF;
 use crate::workers::{CallError, Trace, lock, yield_now};
 
 /// A group takes no command that would make it larger than this.
@@ -80,8 +82,9 @@ impl<S: StateMachine> Inner<S> {
         admission: Admission,
     ) -> Result<S::Reply, ReplicationError> {
         let reply = match self.join_group(&command, admission) {
+            // The group's task is dropped if its runtime shuts down.
             Some(reply) => {
-                return reply.await.unwrap_or(Err(unknown(IndeterminateReason::Stopping)));
+                return reply.await.unwrap_or(Err(ReplicationError::OutcomeUnknown(None)));
             }
             // Boxed, so that the future of a grouped write stays small.
             None => Box::pin(self.replicate(command, 1, None, admission)).await?.pop(),
@@ -97,10 +100,19 @@ impl<S: StateMachine> Inner<S> {
         key: Option<Vec<u8>>,
         admission: Admission,
     ) -> Result<Vec<S::Reply>, ReplicationError> {
-        let write = lock(&self.writes).session.begin(commands, key);
-        let mut write = Unfinished { writes: &self.writes, write };
+        let has_key = key.is_some();
+        let mut write = lock(&self.writes).session.begin(commands, key);
+        if has_key {
+            write.expire_keys_through(self.state.keys_expired_through());
+        }
+        let mut guard = WriteGuard { writes: &self.writes, write };
+
         let start = Instant::now();
-        let result = self.send_until_known(&mut write.write, admission, start).await;
+        let mut result = self.send_until_known(&mut guard.write, admission, start).await;
+        if let Err(ReplicationError::OutcomeUnknown(unresolved)) = &mut result {
+            *unresolved = lock(&self.writes).session.abandon(&guard.write, count);
+        }
+
         self.metrics.write_seconds.record(start.elapsed());
         self.metrics.commands.increment(count as u64);
         if result.is_err() {
@@ -109,7 +121,34 @@ impl<S: StateMachine> Inner<S> {
         result
     }
 
+    /// Decides the outcome of a write that any node has abandoned.
+    pub async fn resolve(
+        &self,
+        unresolved: &UnresolvedWrite,
+    ) -> Result<Resolution<S::Reply>, ReplicationError> {
+        let write = lock(&self.writes).session.begin_resolution(unresolved);
+        let mut guard = WriteGuard { writes: &self.writes, write };
+
+        match self.send_until_known(&mut guard.write, Admission::Always, Instant::now()).await {
+            Ok(replies) => Ok(unresolved.resolution(replies)),
+            Err(ReplicationError::OutcomeUnknown(_)) => {
+                Err(ReplicationError::OutcomeUnknown(Some(unresolved.clone())))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
     async fn send_until_known(
+        &self,
+        write: &mut PendingWrite,
+        admission: Admission,
+        start: Instant,
+    ) -> Result<Vec<S::Reply>, ReplicationError> {
+        let attempts = self.send_repeatedly(write, admission, start);
+        self.with_timeout(attempts).await.unwrap_or(Err(ReplicationError::OutcomeUnknown(None)))
+    }
+
+    async fn send_repeatedly(
         &self,
         write: &mut PendingWrite,
         admission: Admission,
@@ -127,20 +166,25 @@ impl<S: StateMachine> Inner<S> {
             }
 
             let payload = write.payload(*self.state.applied.borrow());
-            let error = match node.workers.write(FORMAT, payload, patience.min(left)).await {
-                Ok((_, Outcome::Applied(replies))) => return Ok(replies),
-                Ok((_, Outcome::Duplicate(replies))) => {
+            let response = node.workers.write(FORMAT, payload, patience.min(left)).await;
+            let error = match response.map(|(_, outcome)| outcome) {
+                Ok(Outcome::Applied(replies)) => return Ok(replies),
+                Ok(Outcome::Duplicate(replies)) => {
                     self.metrics.duplicates.increment(1);
                     return Ok(replies);
                 }
-                Ok((_, Outcome::Unreadable)) => return Err(ReplicationError::UnreadableReply),
-                Ok((_, Outcome::Expired)) if write.is_in_doubt() => {
+                Ok(Outcome::ReplyUnavailable) => return Err(ReplicationError::ReplyUnavailable),
+                Ok(Outcome::TooManyKeys) => {
+                    return Err(give_up(write, ReplicationError::TooManyKeys));
+                }
+                Ok(Outcome::Expired) if write.is_in_doubt() => {
                     return Err(ReplicationError::Expired);
                 }
                 // This node was far behind when it sent the write. Now it has caught up.
-                Ok((_, Outcome::Expired)) => RequestError::NotDone(RejectReason::TimedOut).into(),
+                Ok(Outcome::Expired) => RequestError::NotDone(RejectReason::TimedOut).into(),
                 Err(error) => error,
             };
+
             let may_succeed = match error {
                 CallError::Request(RequestError::Unknown(why)) => {
                     write.set_in_doubt();
@@ -148,7 +192,7 @@ impl<S: StateMachine> Inner<S> {
                     why != IndeterminateReason::Stopping
                 }
                 CallError::Request(RequestError::NotDone(RejectReason::TimedOut)) => true,
-                _ if lacks_leader(error) || is_overload(error) => {
+                _ if error.lacks_leader() || error.is_overload() => {
                     node.wait_for_leader_change().await;
                     true
                 }
@@ -156,12 +200,9 @@ impl<S: StateMachine> Inner<S> {
             };
             left = node.timeout.saturating_sub(start.elapsed());
             if !may_succeed || left < RETRY_BACKOFF {
-                return Err(match write.is_in_doubt() {
-                    true if may_succeed => unknown(IndeterminateReason::TimedOut),
-                    true => unknown(IndeterminateReason::Stopping),
-                    false => error.into(),
-                });
+                return Err(give_up(write, error.into()));
             }
+
             tracing::debug!(%error, "retrying a write");
             self.metrics.retries.increment(1);
         }
@@ -206,29 +247,33 @@ impl<S: StateMachine> Inner<S> {
             callers: vec![caller],
         });
         drop(guard);
-        executor.spawn(GroupTask(Some(Arc::clone(self)), runtime).run(turn));
+        executor.spawn(GroupTask { node: Some(Arc::clone(self)), runtime }.run(turn));
         Some(reply)
     }
 }
 
 /// Finishes a write in its session, even if the caller is dropped.
-struct Unfinished<'a, R> {
+struct WriteGuard<'a, R> {
     writes: &'a Mutex<Writes<R>>,
     write: PendingWrite,
 }
 
-impl<R> Drop for Unfinished<'_, R> {
+impl<R> Drop for WriteGuard<'_, R> {
     fn drop(&mut self) {
         lock(self.writes).session.finish(&self.write);
     }
 }
 
 /// The duty to send one group. If its runtime shuts down first, the group's callers get an error.
-struct GroupTask<S: StateMachine>(Option<Arc<Inner<S>>>, Id);
+struct GroupTask<S: StateMachine> {
+    /// `None` once the task has taken its group.
+    node: Option<Arc<Inner<S>>>,
+    runtime: Id,
+}
 
 impl<S: StateMachine> GroupTask<S> {
     async fn run(mut self, turn: Option<Arc<tokio::sync::Mutex<()>>>) {
-        let _turn = match (turn, &self.0) {
+        let _turn = match (turn, &self.node) {
             (Some(turn), Some(node)) => tokio::select! {
                 biased;
                 turn = turn.lock_owned() => Some(turn),
@@ -237,10 +282,12 @@ impl<S: StateMachine> GroupTask<S> {
             _ => None,
         };
         yield_now().await;
-        let node = self.0.take().expect("a task runs once");
-        let group = lock(&node.writes).take_group(self.1);
+
+        let node = self.node.take().expect("a task runs once");
+        let group = lock(&node.writes).take_group(self.runtime);
         let Group { admission, commands, mut callers, .. } =
             group.expect("there is a group for each task");
+
         let count = callers.len();
         let all_are_gone = async {
             for caller in &mut callers {
@@ -254,23 +301,32 @@ impl<S: StateMachine> GroupTask<S> {
             () = all_are_gone => return,
         };
         drop(node);
+
         // A caller may be gone.
-        let callers = callers.into_iter();
         match result {
-            Ok(replies) => callers.zip(replies).for_each(|(to, reply)| drop(to.send(Ok(reply)))),
-            Err(error) => callers.for_each(|to| drop(to.send(Err(error.clone())))),
+            Ok(replies) => {
+                for (caller, reply) in callers.into_iter().zip(replies) {
+                    let _ = caller.send(Ok(reply));
+                }
+            }
+            Err(error) => {
+                for (position, caller) in callers.into_iter().enumerate() {
+                    let _ = caller.send(Err(error.for_command(position)));
+                }
+            }
         }
     }
 }
 
 impl<S: StateMachine> Drop for GroupTask<S> {
     fn drop(&mut self) {
-        if let Some(node) = &self.0 {
-            let _group = lock(&node.writes).take_group(self.1);
+        if let Some(node) = &self.node {
+            let _group = lock(&node.writes).take_group(self.runtime);
         }
     }
 }
 
-fn unknown(why: IndeterminateReason) -> ReplicationError {
-    ReplicationError::Unknown(RequestError::Unknown(why).into())
+/// The error for a write whose last attempt has failed. An earlier attempt may still be on its way.
+fn give_up(write: &PendingWrite, error: ReplicationError) -> ReplicationError {
+    if write.is_in_doubt() { ReplicationError::OutcomeUnknown(None) } else { error }
 }

@@ -100,7 +100,7 @@ impl SimulatedProcess {
     /// [`LocalNetwork::kill`](balsa_raft_net::local::LocalNetwork::kill), and crash the disk.
     ///
     /// The runtime drops the tasks before any time passes. That releases what they hold, fails all
-    /// pending calls, and ends the node with [`Ending::Crashed`](crate::Ending::Crashed).
+    /// pending calls, and ends the node with [`NodeError::Crashed`](crate::NodeError::Crashed).
     pub fn crash(&self) {
         self.0.tasks.cancel();
     }

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use balsa_raft_core::{Index, Membership, NodeId, Position, Rejection, Status};
-use balsa_raft_driver::request::{LogTail, RejectReason, RequestError};
+use balsa_raft_core::{Index, Membership, NodeId, Position, Status};
+use balsa_raft_driver::request::LogTail;
 use balsa_raft_net::{Lineage, MemberStatus, PeerClient, TransportEvent, Welcome};
 use balsa_raft_storage::StorageError;
 use bytes::Bytes;
@@ -116,7 +116,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         let mut left = self.timeout;
         loop {
             match attempt(left).await {
-                Err(error) if lacks_leader(error) || is_overload(error) => {
+                Err(error) if error.lacks_leader() || error.is_overload() => {
                     self.wait_for_leader_change().await;
                     left = self.timeout.saturating_sub(start.elapsed());
                     if left < RETRY_BACKOFF {
@@ -128,7 +128,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         }
     }
 
-    /// Waits for a leader change, up to [`RETRY_BACKOFF`].
+    /// Waits for a leader change, for 20 ms at most.
     pub async fn wait_for_leader_change(&self) {
         let mut leadership = self.workers.leadership();
         tokio::select! {
@@ -219,23 +219,4 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     pub fn deliver(&self, event: TransportEvent) {
         self.workers.deliver(event);
     }
-}
-
-/// Whether a request was certainly not executed because there was no leader.
-pub fn lacks_leader(error: CallError) -> bool {
-    let CallError::Request(RequestError::NotDone(why)) = error else { return false };
-    matches!(
-        why,
-        RejectReason::NoLeader
-            | RejectReason::Replaced
-            | RejectReason::Rejected(
-                Rejection::NotLeader | Rejection::LeadershipLost | Rejection::Transferring
-            )
-    )
-}
-
-/// Whether a request was certainly not executed because a queue was full, here or on the leader.
-pub(crate) fn is_overload(error: CallError) -> bool {
-    let overloaded = RequestError::NotDone(RejectReason::Rejected(Rejection::Overloaded));
-    matches!(error, CallError::TooMany(_)) || error == CallError::Request(overloaded)
 }

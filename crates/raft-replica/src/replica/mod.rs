@@ -13,12 +13,13 @@ use std::time::Duration;
 
 use balsa_raft_core::RoleName;
 
+use crate::error::NodeError;
 use crate::runtime::NodeRuntime;
-use crate::workers::{Ending, WorkerSet};
+use crate::workers::WorkerSet;
 
 pub(crate) use changes::NodeMemberService;
-pub(crate) use handle::is_overload;
-pub use handle::{MemberRecords, RETRY_BACKOFF, ReplicaHandle, lacks_leader};
+pub(crate) use handle::RETRY_BACKOFF;
+pub use handle::{MemberRecords, ReplicaHandle};
 pub use observer::NodeObserver;
 pub use readiness::NotReady;
 pub(crate) use readiness::Readiness;
@@ -45,13 +46,21 @@ impl<R: Send + 'static> Replica<R> {
     }
 
     /// Waits until the node has ended, for any reason.
-    pub fn wait(&self) -> impl Future<Output = Ending> + Send + use<R> {
+    ///
+    /// # Errors
+    ///
+    /// A [`NodeError`] if the node has ended without being stopped, or cannot make its state durable.
+    pub fn wait(&self) -> impl Future<Output = Result<(), NodeError>> + Send + use<R> {
         self.workers.wait()
     }
 
     /// Transfers leadership, if this node is the leader and there is another voter, then stops like
     /// [`Replica::stop_without_transfer`].
-    pub async fn stop(&self) -> Ending {
+    ///
+    /// # Errors
+    ///
+    /// A [`NodeError`] if the node has ended without being stopped, or cannot make its state durable.
+    pub async fn stop(&self) -> Result<(), NodeError> {
         if !self.workers.has_ended() {
             self.transfer_leadership().await;
         }
@@ -59,7 +68,11 @@ impl<R: Send + 'static> Replica<R> {
     }
 
     /// Completes all pending calls, makes the state durable and closes the connections.
-    pub async fn stop_without_transfer(&self) -> Ending {
+    ///
+    /// # Errors
+    ///
+    /// A [`NodeError`] if the node has ended without being stopped, or cannot make its state durable.
+    pub async fn stop_without_transfer(&self) -> Result<(), NodeError> {
         let ending = self.workers.stop().await;
         let transport = Arc::clone(self.handle.peers.transport());
         let closed = self.runtime.handle().spawn(async move { transport.close().await });

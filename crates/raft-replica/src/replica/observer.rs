@@ -11,11 +11,12 @@ use balsa_raft_net::{Epoch, HandshakeError, Peer, PeerAddress, Transport, member
 
 use crate::directory::DataDir;
 use crate::environment::watch;
+use crate::error::NodeError;
 use crate::identity::record_dismissal;
 use crate::membership::{InitialMember, peers};
 use crate::settings::{SettingNames, Settings};
 use crate::space::SpaceMonitor;
-use crate::workers::{Ending, Observer, Span, lock};
+use crate::workers::{Observer, Span, lock};
 
 /// Logs the replica's notices, updates the transport's peers, and forwards each notice to the
 /// user's observer.
@@ -193,14 +194,20 @@ impl Observer for NodeObserver {
         self.user_observer.worker_ran(worker, took);
     }
 
-    fn ended(&self, ending: &Ending) {
-        if let Ending::Dismissed(reason) = ending
+    fn ended(&self, error: Option<&NodeError>) {
+        match error {
+            None => {}
+            Some(reason @ NodeError::Dismissed(_)) => tracing::warn!(%reason, "node ended"),
+            Some(error) => tracing::error!(%error, "node failed"),
+        }
+
+        if let Some(NodeError::Dismissed(reason)) = error
             && let Err(error) = record_dismissal(&self.data_dir, reason)
         {
             tracing::error!(%error, "cannot record that this member must not start again");
         }
         self.space.close();
-        self.user_observer.ended(ending);
+        self.user_observer.ended(error);
     }
 
     fn wants_spans(&self) -> bool {

@@ -95,7 +95,9 @@ impl<R: Send + 'static> Replica<R> {
         while self.handle.workers.status().applied < readiness.recorded_commit {
             tokio::select! {
                 biased;
-                ending = self.workers.wait() => return Err(StartError::Ended(ending)),
+                result = self.workers.wait() => {
+                    return Err(result.map_or_else(StartError::Ended, |()| StartError::Cancelled));
+                }
                 () = readiness.start_cancelled.cancelled() => return Err(StartError::Cancelled),
                 () = self.handle.sleep(REPLAY_POLL_INTERVAL) => {}
             }
@@ -116,7 +118,7 @@ impl<R: Send + 'static> Replica<R> {
         let guard = ended.drop_guard();
         let ending = self.workers.wait();
         self.handle.runtime.spawn(async move {
-            ending.await;
+            let _ = ending.await;
             drop(guard);
         });
     }

@@ -25,12 +25,12 @@ use super::checks::dismiss;
 use super::survey::Survey;
 use crate::directory::DataDir;
 use crate::environment::{Executor, watch};
+use crate::error::NodeError;
 use crate::error::StartError;
 use crate::identity::{ClusterRecord, Force};
 use crate::membership;
 use crate::replica::ReplicaHandle;
 use crate::settings::Settings;
-use crate::workers::Ending;
 
 impl ClusterRecord {
     /// Whether a start with these settings forces a new cluster.
@@ -125,7 +125,7 @@ pub async fn stop_if_left_behind<R: Send + 'static>(
             }
         };
         if !has_had_leader || !has_quorum(&node).await {
-            return node.workers.stop_because(Ending::Dismissed(StopReason::Superseded));
+            return node.workers.stop_because(NodeError::Dismissed(StopReason::Superseded));
         }
 
         outlived = epoch;

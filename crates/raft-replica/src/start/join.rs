@@ -25,12 +25,12 @@ use super::sole_voter::is_sole_voter;
 use super::survey::{Survey, WaitLog, may_share_join_url, poll_interval};
 use crate::directory::Owner;
 use crate::environment::Executor;
+use crate::error::NodeError;
 use crate::error::StartError;
 use crate::identity::{ClusterRecord, newcomer_id};
 use crate::membership::{self, InitialMember};
 use crate::replica::ReplicaHandle;
 use crate::settings::{SettingNames, Settings};
-use crate::workers::Ending;
 
 /// Waits until there is a cluster to join, or until this node may bootstrap one. Returns what the
 /// new data directory will belong to.
@@ -279,7 +279,7 @@ impl JoinTask {
                     tracing::error!(%why, "stopping: this node is not a member");
                     return node
                         .workers
-                        .stop_because(Ending::Conflict(Arc::new(self.rejection(why))));
+                        .stop_because(NodeError::Conflict(Arc::new(self.rejection(why))));
                 }
                 Next::Run | Next::Wait => node.sleep(poll_interval(self.election_timeout)).await,
             }

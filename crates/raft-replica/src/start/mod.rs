@@ -321,7 +321,7 @@ impl Opened {
 
         if has_peer_port && let Err(error) = port.connect(identity, replica.events()).await {
             // The threads have the files open until they end.
-            replica.stop().await;
+            let _ = replica.stop().await;
             drop(replica);
             runtime.end().await;
             return Err(error);
@@ -411,7 +411,7 @@ impl<R: Send + 'static> Started<R> {
             Ok(()) => Ok(node),
             Err(error) => {
                 // The threads have the files open until they end.
-                node.stop_without_transfer().await;
+                let _ = node.stop_without_transfer().await;
                 node.close().await;
                 Err(error)
             }

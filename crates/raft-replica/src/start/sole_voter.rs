@@ -17,11 +17,11 @@ use super::port::PeerPort;
 use super::survey::{Survey, WaitLog, may_share_join_url, poll_interval};
 use crate::directory::DataDir;
 use crate::environment::Executor;
+use crate::error::NodeError;
 use crate::error::StartError;
 use crate::identity::ClusterRecord;
 use crate::replica::ReplicaHandle;
 use crate::settings::{SettingNames, Settings};
-use crate::workers::Ending;
 
 /// Whether a member is a quorum by itself.
 pub fn is_sole_voter(membership: &Membership, member: NodeId) -> bool {
@@ -132,11 +132,11 @@ impl SoleVoterCheck {
 
             match self.judge(&own, log_end, &others, running_view) {
                 Some(Verdict::Dismissed(reason)) => {
-                    node.workers.stop_because(Ending::Dismissed(reason))
+                    node.workers.stop_because(NodeError::Dismissed(reason))
                 }
                 Some(Verdict::Undecided(error)) => {
                     tracing::error!(%error, "stopping: another node contradicts this one");
-                    node.workers.stop_because(Ending::Conflict(Arc::new(error)));
+                    node.workers.stop_because(NodeError::Conflict(Arc::new(error)));
                 }
                 None => node.sleep(node.election_timeout).await,
             }

@@ -18,33 +18,31 @@ mod observer;
 mod shared;
 mod traces;
 
-use std::fmt;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use balsa_raft_core::{Change, Index, NodeId, Position, Status, StopReason};
+use balsa_raft_core::{Change, Index, NodeId, Position, Rejection, Status};
 use balsa_raft_driver::recovery::Stores;
 use balsa_raft_driver::request::{
-    Completion, IndeterminateReason, LogTail, RequestBody, RequestError, TooManyRequests,
+    Completion, IndeterminateReason, LogTail, RejectReason, RequestBody, RequestError,
+    TooManyRequests,
 };
-use balsa_raft_driver::{
-    AnyWorker, DriverConfig, Fatal, OpenError, RecoveryReport, Worker, Workers,
-};
+use balsa_raft_driver::{AnyWorker, DriverConfig, OpenError, RecoveryReport, Worker, Workers};
 use balsa_raft_net::{EventSink, Transport, TransportEvent};
-use balsa_raft_storage::RawStateMachine;
+use balsa_raft_storage::{RawStateMachine, StorageError};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
 pub use observer::{NoopObserver, Observer, TRACE_TARGET};
-pub(crate) use shared::lock;
 pub use shared::{Leadership, Threads};
+pub(crate) use shared::{lock, panic_message};
 pub use traces::{Span, Trace};
 
 use crate::environment::{Environment, Thread, watch};
-use crate::error::StartError;
-use shared::{Clock, Shared, Started, WorkerThread, panic_message};
+use crate::error::NodeError;
+use shared::{Clock, Shared, Started, WorkerThread};
 
 /// A value that the replica keeps until it has completed a request, even if the caller has given
 /// up. With a permit in it, a caller's limit also covers the requests that it has cancelled.
@@ -53,37 +51,7 @@ pub type Guard = Arc<dyn Send + Sync>;
 /// The running workers of a replica. Dropping this stops them; [`WorkerSet::stop`] also waits.
 pub struct WorkerSet<R> {
     shared: Arc<Shared<R>>,
-    ending: watch::Receiver<Option<Ending>>,
-}
-
-/// Why a replica ended.
-#[derive(Clone, Debug)]
-pub enum Ending {
-    /// It was stopped. Everything it had applied is durable.
-    Stopped,
-    /// The protocol required it. The node must not be started again with the same data.
-    Dismissed(StopReason),
-    /// Another node has reported something that would have kept this one from starting.
-    Conflict(Arc<StartError>),
-    /// A disk failed.
-    Failed(Arc<Fatal>),
-    /// A worker panicked because of a broken invariant.
-    Panicked(String),
-    /// A simulation has [crashed](crate::environment::SimulatedProcess::crash) its process.
-    Crashed,
-}
-
-impl fmt::Display for Ending {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Ending::Stopped => f.write_str("stopped"),
-            Ending::Dismissed(reason) => write!(f, "{reason}"),
-            Ending::Conflict(error) => write!(f, "{error}"),
-            Ending::Failed(fatal) => write!(f, "{fatal}"),
-            Ending::Panicked(message) => write!(f, "a broken invariant: {message}"),
-            Ending::Crashed => f.write_str("crashed"),
-        }
-    }
+    ending: watch::Receiver<Option<Result<(), NodeError>>>,
 }
 
 impl<R: Send + 'static> WorkerSet<R> {
@@ -166,20 +134,28 @@ impl<R: Send + 'static> WorkerSet<R> {
         self.ending.borrow().is_some()
     }
 
-    /// Waits until the replica has ended, for any reason.
-    pub fn wait(&self) -> impl Future<Output = Ending> + Send + use<R> {
+    /// Waits until the replica has ended.
+    ///
+    /// # Errors
+    ///
+    /// Why it ended, unless it was stopped.
+    pub fn wait(&self) -> impl Future<Output = Result<(), NodeError>> + Send + use<R> {
         let mut ending = self.ending.clone();
         async move {
             match ending.wait_for(Option::is_some).await {
-                Ok(ended) => ended.clone().unwrap_or(Ending::Stopped),
-                Err(_) => Ending::Panicked("the replica's supervisor thread is gone".to_owned()),
+                Ok(ended) => ended.clone().unwrap_or(Ok(())),
+                Err(_) => Err(NodeError::Panicked("the supervisor thread is gone".to_owned())),
             }
         }
     }
 
     /// Stops the replica: completes all pending calls and makes the state durable. Does not
     /// transfer leadership; see [`WorkerHandle::transfer_leadership`].
-    pub async fn stop(&self) -> Ending {
+    ///
+    /// # Errors
+    ///
+    /// Why the replica had already ended, or could not make its state durable.
+    pub async fn stop(&self) -> Result<(), NodeError> {
         self.shared.stop();
         self.wait().await
     }
@@ -194,7 +170,8 @@ impl<R> Drop for WorkerSet<R> {
 /// Sends requests to a running replica. Clones use the same replica. Any thread or task can use
 /// it, with any async runtime.
 ///
-/// Each call returns within its timeout, and must be polled until then. Dropping a call does not
+/// Each call returns within its timeout, or else as soon as the state machine has finished its
+/// current batch, and must be polled until then. Dropping a call does not
 /// cancel it: its write may still be applied. The replica may do some of its work on the caller's
 /// thread while the call is polled.
 pub struct WorkerHandle<R> {
@@ -305,7 +282,7 @@ impl<R: Send + 'static> WorkerHandle<R> {
     }
 
     /// A watch channel with the index of each new snapshot, or why taking it failed.
-    pub(crate) fn snapshots(&self) -> watch::Receiver<Result<Index, String>> {
+    pub(crate) fn snapshots(&self) -> watch::Receiver<Result<Index, Arc<StorageError>>> {
         self.shared.last_snapshot.subscribe()
     }
 
@@ -331,7 +308,7 @@ impl<R: Send + 'static> WorkerHandle<R> {
     }
 
     /// Like [`WorkerSet::stop`], but does not wait, and makes the replica end with this reason.
-    pub(crate) fn stop_because(&self, reason: Ending) {
+    pub(crate) fn stop_because(&self, reason: NodeError) {
         self.shared.stop_because(reason);
     }
 
@@ -389,6 +366,28 @@ pub enum CallError {
     Request(#[from] RequestError),
 }
 
+impl CallError {
+    /// Whether the request was certainly not executed because there was no leader.
+    pub fn lacks_leader(self) -> bool {
+        let CallError::Request(RequestError::NotDone(why)) = self else { return false };
+        matches!(
+            why,
+            RejectReason::NoLeader
+                | RejectReason::Replaced
+                | RejectReason::Rejected(
+                    Rejection::NotLeader | Rejection::LeadershipLost | Rejection::Transferring
+                )
+        )
+    }
+
+    /// Whether the request was certainly not executed because a queue was full, here or on the
+    /// leader.
+    pub fn is_overload(self) -> bool {
+        let overloaded = RequestError::NotDone(RejectReason::Rejected(Rejection::Overloaded));
+        matches!(self, CallError::TooMany(_)) || self == CallError::Request(overloaded)
+    }
+}
+
 /// Wakes the Raft worker's own thread if a call is dropped before it has run the worker. The
 /// dropping thread may hold locks, so it must not run the worker itself.
 struct WakeRaft<'a, R>(&'a Shared<R>);
@@ -415,7 +414,7 @@ pub(crate) async fn yield_now() {
 /// Waits for the end of a replica.
 struct Supervisor<R> {
     shared: Arc<Shared<R>>,
-    ending: watch::Sender<Option<Ending>>,
+    ending: watch::Sender<Option<Result<(), NodeError>>>,
 }
 
 impl<R: Send + 'static> Supervisor<R> {
@@ -434,23 +433,23 @@ impl<R: Send + 'static> Supervisor<R> {
                 Ok((workers, result)) => {
                     let ended = workers.end_workers(failure.is_some() || result.is_err());
                     if let Err(fatal) = result.and(ended) {
-                        failure.get_or_insert(Ending::Failed(Arc::new(fatal)));
+                        failure.get_or_insert(NodeError::Failed(Arc::new(fatal)));
                     }
                 }
                 Err(panic) => {
-                    failure.get_or_insert(Ending::Panicked(panic_message(panic.as_ref())));
+                    failure.get_or_insert(NodeError::Panicked(panic_message(panic.as_ref())));
                 }
             }
         }
         shared.end_calls();
         // A panic of the Raft worker is the root cause of any later failure.
         if let Some(message) = shared.panicked.get() {
-            failure = Some(Ending::Panicked(message.clone()));
+            failure = Some(NodeError::Panicked(message.clone()));
         }
-        let dismissed = || shared.stop_reason.get().cloned();
-        let how = failure.or_else(dismissed).unwrap_or(Ending::Stopped);
-        shared.observer.ended(&how);
-        self.ending.send_replace(Some(how));
+
+        let error = failure.or_else(|| shared.stop_reason.get().cloned());
+        shared.observer.ended(error.as_ref());
+        self.ending.send_replace(Some(error.map_or(Ok(()), Err)));
     }
 }
 
@@ -460,7 +459,7 @@ impl<R> Drop for Supervisor<R> {
         if self.shared.environment.has_crashed() {
             self.shared.end_calls();
             self.ending.send_modify(|ending| {
-                ending.get_or_insert(Ending::Crashed);
+                ending.get_or_insert(Err(NodeError::Crashed));
             });
         }
     }

@@ -13,7 +13,8 @@ use balsa_raft_driver::Worker;
 use balsa_raft_driver::queues::{Notice, Output};
 use tracing::{Level, enabled, trace};
 
-use super::{Ending, Span};
+use super::Span;
+use crate::error::NodeError;
 
 /// The target of the trace events. Their level is `trace`.
 pub const TRACE_TARGET: &str = "balsa::worker_runs";
@@ -32,9 +33,9 @@ pub trait Observer: Send + Sync {
     }
 
     /// Called once, when all workers have ended and before [`Replica::wait`](crate::Replica::wait)
-    /// returns. Unlike the other methods, it may block.
-    fn ended(&self, ending: &Ending) {
-        let _ = ending;
+    /// returns. There is no error if the node was stopped. Unlike the other methods, it may block.
+    fn ended(&self, error: Option<&NodeError>) {
+        let _ = error;
     }
 
     /// Whether the replica records spans for [traced](super::Trace) requests. Called once, at

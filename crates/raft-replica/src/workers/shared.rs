@@ -33,14 +33,15 @@ use balsa_raft_driver::request::{
 };
 use balsa_raft_driver::{AnyWorker, DriverLimits, Fatal, Worker};
 use balsa_raft_net::{Transport, TransportEvent};
+use balsa_raft_storage::StorageError;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::Ending;
 use super::observer::{self, Observer};
 use super::traces::Tracer;
 use super::{CallError, Guard};
 use crate::environment::{Environment, Parker, Thread, watch};
+use crate::error::NodeError;
 
 /// The maximum number of consecutive runs of the Raft worker before a thread returns to its own
 /// work.
@@ -158,9 +159,9 @@ pub struct Shared<R> {
     /// This node's role and the current leader.
     pub leadership: watch::Sender<Leadership>,
     /// The index of the newest snapshot since the start, or why the last attempt failed.
-    pub last_snapshot: watch::Sender<Result<Index, String>>,
+    pub last_snapshot: watch::Sender<Result<Index, Arc<StorageError>>>,
     /// Why the node must stop, if nobody has asked it to.
-    pub stop_reason: OnceLock<Ending>,
+    pub stop_reason: OnceLock<NodeError>,
     /// The message of a panic in the Raft worker.
     pub panicked: OnceLock<String>,
     threads: [OnceLock<Parker>; Worker::ALL.len()],
@@ -468,12 +469,12 @@ impl<R> Shared<R> {
                 Notice::SnapshotTaken(meta) | Notice::SnapshotInstalled(meta) => {
                     self.last_snapshot.send_modify(|last| *last = Ok(meta.position.index));
                 }
-                Notice::SnapshotFailed(error) => {
-                    self.last_snapshot.send_modify(|last| *last = Err(error.to_string()));
-                }
                 _ => {}
             }
             self.observer.notice(&notice);
+            if let Notice::SnapshotFailed(error) = notice {
+                self.last_snapshot.send_replace(Err(Arc::new(error)));
+            }
         }
         if !outgoing.responses.is_empty() {
             let mut calls = lock(&self.calls);
@@ -488,12 +489,12 @@ impl<R> Shared<R> {
             }
         }
         if let Some(reason) = outgoing.stop.take() {
-            self.stop_because(Ending::Dismissed(reason));
+            self.stop_because(NodeError::Dismissed(reason));
         }
     }
 
     /// Begins to stop. The first reason wins.
-    pub fn stop_because(&self, reason: Ending) {
+    pub fn stop_because(&self, reason: NodeError) {
         let _ = self.stop_reason.set(reason);
         self.stop();
     }

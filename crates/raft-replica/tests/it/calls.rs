@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use balsa_raft_driver::request::{IndeterminateReason, RejectReason, RequestError};
-use balsa_raft_replica::{CallError, Ending};
+use balsa_raft_replica::CallError;
 use balsa_testkit::journal::command;
 use balsa_testkit::wait::{STEP_TIMEOUT, until};
 
@@ -51,7 +51,7 @@ async fn reach_the_limit(rounds: u64) {
     }
     let texts = node.texts();
     assert_eq!(texts.len() as u64, MAX_CALLS * rounds, "exactly the admitted calls are done");
-    assert!(matches!(replica.stop().await, Ending::Stopped));
+    replica.stop().await.expect("stop the node");
 }
 
 #[tokio::test]
@@ -71,7 +71,7 @@ async fn a_call_ends_at_its_deadline_while_the_disk_hangs() {
     node.log_faults.writes.unblock();
     write(&handle, "after").await.expect("the write completes after the hang");
     assert_eq!(node.texts(), ["late", "after"], "it was done after all");
-    assert!(matches!(replica.stop().await, Ending::Stopped));
+    replica.stop().await.expect("stop the node");
 }
 
 #[tokio::test]
@@ -92,5 +92,5 @@ async fn without_a_leader_every_call_completes_by_its_deadline() {
         assert!(expected, "without a leader nothing is done: {error}");
     }
     assert_eq!(handle.pending_calls(), 0);
-    assert!(matches!(replica.stop().await, Ending::Stopped));
+    replica.stop().await.expect("stop the node");
 }

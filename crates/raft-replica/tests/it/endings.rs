@@ -5,7 +5,7 @@ use balsa_raft_core::Change;
 use balsa_raft_driver::Fatal;
 use balsa_raft_driver::request::{RejectReason, RequestError};
 use balsa_raft_replica::internals::{WorkerHandle, WorkerSet};
-use balsa_raft_replica::{CallError, Ending};
+use balsa_raft_replica::{CallError, NodeError};
 use balsa_testkit::journal::Reply;
 use balsa_testkit::wait::{STEP_TIMEOUT, until};
 
@@ -30,7 +30,7 @@ async fn after_a_failed_log_write_the_replica_ends_and_waiting_writes_are_unknow
         assert_eq!(write.await.expect("the client does not panic"), Err(UNKNOWN));
     }
     let ending = ended(&replica, &handle).await;
-    assert!(matches!(&ending, Ending::Failed(fatal) if matches!(**fatal, Fatal::Log(_))));
+    assert!(matches!(&ending, NodeError::Failed(fatal) if matches!(**fatal, Fatal::Log(_))));
     assert!(ending.to_string().contains("repair the disk"), "{ending}");
     drop((replica, handle));
 
@@ -39,7 +39,7 @@ async fn after_a_failed_log_write_the_replica_ends_and_waiting_writes_are_unknow
     in_time("the read", handle.read_index(STEP_TIMEOUT)).await.expect("the disk works again");
     let texts = node.texts();
     assert!(texts.starts_with(&known), "all that was acknowledged is there: {texts:?}");
-    assert!(matches!(replica.stop().await, Ending::Stopped));
+    replica.stop().await.expect("stop the node");
 }
 
 #[tokio::test]
@@ -53,7 +53,7 @@ async fn a_failed_write_of_the_state_ends_the_replica() {
         assert_eq!(write.await.expect("the client does not panic"), Err(UNKNOWN));
     }
     let ending = ended(&replica, &handle).await;
-    assert!(matches!(ending, Ending::Failed(fatal) if matches!(*fatal, Fatal::State(_))));
+    assert!(matches!(ending, NodeError::Failed(fatal) if matches!(*fatal, Fatal::State(_))));
 }
 
 #[tokio::test]
@@ -75,8 +75,7 @@ async fn a_panic_of_the_state_machine_ends_the_replica_on_any_thread() {
             assert!(says_that_it_ended(error), "{threads:?}: {error}");
         }
         let ending = ended(&replica, &handle).await;
-        let is_expected =
-            matches!(&ending, Ending::Panicked(message) if message.contains("as the test wants"));
+        let is_expected = matches!(&ending, NodeError::Panicked(message) if message.contains("as the test wants"));
         assert!(is_expected, "{threads:?}: {ending}");
     }
 }
@@ -92,7 +91,7 @@ async fn a_panic_of_the_log_ends_the_replica_on_any_thread() {
         let error = write(&handle, "lost").await.expect_err("the replica has ended");
         assert_eq!(error, UNKNOWN, "{threads:?}");
         let ending = ended(&replica, &handle).await;
-        assert!(matches!(ending, Ending::Panicked(_)), "{threads:?}: {ending}");
+        assert!(matches!(ending, NodeError::Panicked(_)), "{threads:?}: {ending}");
     }
 }
 
@@ -106,12 +105,12 @@ async fn the_write_of_a_client_that_stops_waiting_is_done() {
     until("the call to complete", async || handle.pending_calls() == 0).await;
     write(&handle, "after").await.expect("the replica keeps running");
     assert_eq!(node.texts(), ["left", "after"], "both writes are done");
-    assert!(matches!(replica.stop().await, Ending::Stopped));
+    replica.stop().await.expect("stop the node");
 }
 
 /// Waits until the replica has ended, and checks that it rejects all later calls.
-async fn ended(replica: &WorkerSet<Reply>, handle: &WorkerHandle<Reply>) -> Ending {
-    let ending = in_time("it ends", replica.wait()).await;
+async fn ended(replica: &WorkerSet<Reply>, handle: &WorkerHandle<Reply>) -> NodeError {
+    let ending = in_time("it ends", replica.wait()).await.expect_err("it has failed");
     let late = CallError::Request(RequestError::NotDone(RejectReason::Stopping));
     assert_eq!(write(handle, "late").await, Err(late));
     assert_eq!(in_time("a late read", handle.read_index(STEP_TIMEOUT)).await, Err(late));

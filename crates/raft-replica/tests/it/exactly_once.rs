@@ -7,10 +7,11 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use balsa_raft_replica::testing::TestCluster;
 use balsa_raft_replica::{
-    Batch, BoxError, Replicated, ReplicatedNode, ReplicationError, Row, SnapshotWriter,
+    Batch, BoxError, Builder, Replicated, ReplicatedNode, ReplicationError, Row, SnapshotWriter,
     StateMachine,
 };
 use balsa_testkit::election::LONG_TIMEOUT;
@@ -88,8 +89,8 @@ async fn a_blocked_runtime_does_not_hold_up_the_writes_of_another() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_is_remembered_across_nodes_and_restarts_until_it_is_evicted() {
-    let mut cluster =
-        TestCluster::start_with(3, |_| Ok(Total(0)), |node| node.reply_table_bytes(1000)).await;
+    let configure = |node: Builder<Total>| node.reply_table_bytes(1000).key_window(Duration::ZERO);
+    let mut cluster = TestCluster::start_with(3, |_| Ok(Total(0)), configure).await;
     assert_eq!(cluster.node(0).write_with_key("first", 1).await, Ok(1));
     cluster.check_replicas(|total| total.0).await.expect("equal replicas");
     cluster.snapshot().await;
@@ -103,7 +104,7 @@ async fn a_key_is_remembered_across_nodes_and_restarts_until_it_is_evicted() {
     }
     assert_eq!(cluster.node(1).write_with_key("first", 1).await, Ok(2));
     let empty = cluster.node(1).write_with_key("", 1).await;
-    assert!(matches!(empty, Err(ReplicationError::Rejected(_))), "{empty:?}");
+    assert_eq!(empty, Err(ReplicationError::InvalidKey { bytes: 0 }));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -124,7 +125,7 @@ async fn concurrent_writes_get_their_own_replies_through_crashes_and_partitions(
         });
     }
     for fault in 1..=6 {
-        let before = cluster.node(0).read_local(|total| total.0).expect("read");
+        let before = cluster.node(0).read_local(|total| total.0).await.expect("read");
         let progress = cluster
             .node(0)
             .wait_for(|total| (total.0 > before + WRITES_BETWEEN_FAULTS).then_some(()));
@@ -193,9 +194,9 @@ async fn a_leader_task_moves_with_the_leadership_and_waiting_ends_with_the_node(
     let node = cluster.node(first).clone();
     let waiting = pin!(node.wait_for(|_| None::<()>));
     let (waited, ()) = tokio::join!(waiting, cluster.crash(first));
-    assert!(matches!(waited, Err(ReplicationError::NotDone(_))), "{waited:?}");
+    assert!(matches!(waited, Err(ReplicationError::Stopped)), "{waited:?}");
     let ended = tasks.join_next().await.expect("three tasks").expect("join the task");
-    assert!(matches!(ended, Err(ReplicationError::NotDone(_))), "{ended:?}");
+    assert!(matches!(ended, Err(ReplicationError::Stopped)), "{ended:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -295,7 +296,7 @@ async fn metrics_reach_the_recorder_and_are_documented() {
     assert_eq!(value("raft_write_duplicates_total"), 1);
     until("the snapshot to be counted", async || value("raft_snapshots_taken_total") == 1).await;
     until("the node to be reported as the leader", async || value("raft_is_leader") != 0).await;
-    node.stop().await;
+    node.stop().await.expect("stop the node");
     assert_eq!(value("raft_is_leader"), 0);
     for name in values.0.lock().expect("lock").keys() {
         assert!(include_str!("../../src/lib.rs").contains(&format!("`{name}`")), "{name}");

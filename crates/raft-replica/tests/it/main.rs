@@ -4,6 +4,7 @@
 mod calls;
 mod endings;
 mod exactly_once;
+mod guest;
 mod offline;
 mod raft_runs;
 mod readiness;
@@ -12,3 +13,4 @@ mod space;
 mod stop;
 mod support;
 mod threads;
+mod unknown_outcomes;

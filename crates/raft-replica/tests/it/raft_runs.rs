@@ -9,7 +9,7 @@ use balsa_raft_core::{Incarnation, NodeId};
 use balsa_raft_driver::queues::Notice;
 use balsa_raft_net::{HandshakeError, TransportEvent};
 use balsa_raft_replica::internals::WorkerHandle;
-use balsa_raft_replica::{Ending, Observer};
+use balsa_raft_replica::{NodeError, Observer};
 use balsa_testkit::journal::{Reply, command};
 use balsa_testkit::wait::until;
 
@@ -58,7 +58,7 @@ async fn no_call_is_lost_when_many_threads_add_input() {
                 joined.expect("join the caller").expect("each call completed");
             }
             assert_eq!(node.texts().len(), 400 / clients * clients, "{threads:?}");
-            assert!(matches!(replica.stop().await, Ending::Stopped), "{threads:?}");
+            replica.stop().await.expect("stop the node");
         }
     }
 }
@@ -76,7 +76,7 @@ async fn input_that_arrives_during_a_run_is_handled_after_it() {
     handle.deliver(rejected());
     // If the rest of the chain needed a timer every few events, this wait would time out.
     until("the chain to end", async || chain.left.load(Ordering::SeqCst) == 0).await;
-    assert!(matches!(replica.stop().await, Ending::Stopped));
+    replica.stop().await.expect("stop the node");
 }
 
 /// Delivers a new event each time that the last one is handled, `left` times.
@@ -111,8 +111,8 @@ async fn a_panic_of_the_raft_worker_ends_the_replica_and_not_the_thread_that_ran
     let (replica, handle) = node.start_as_leader().await;
     write(&handle, "before").await.expect("the node is the leader");
     handle.deliver(rejected());
-    match in_time("it ends", replica.wait()).await {
-        Ending::Panicked(message) => assert_eq!(message, "a panic for this test"),
+    match in_time("it ends", replica.wait()).await.expect_err("the node has failed") {
+        NodeError::Panicked(message) => assert_eq!(message, "a panic for this test"),
         other => panic!("it ended with another reason: {other}"),
     }
     // The replica ignores later events.

@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::task::{Context, Waker};
 
 use balsa_raft_replica::testing::TestCluster;
-use balsa_raft_replica::{Ending, NotReady, Replicated, ReplicatedNode, StartError};
+use balsa_raft_replica::{NodeError, NotReady, Replicated, ReplicatedNode, StartError};
 use balsa_testkit::wait::STEP_TIMEOUT;
 use serde::{Deserialize, Serialize};
 
@@ -31,7 +31,7 @@ async fn a_node_recovers_alone_and_is_ready_with_a_quorum() {
 
     cluster.restart(0).await;
     let node = cluster.node(0).clone();
-    assert_eq!(node.read_local(|counter| counter.0), Ok(20_000));
+    assert_eq!(node.read_local(|counter| counter.0).await, Ok(20_000));
     assert_eq!(node.check_ready(), Err(NotReady::NoLeader));
     let mut first_seen = pin!(node.wait_for(|counter| Some(counter.0)));
     assert!(first_seen.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
@@ -68,12 +68,12 @@ async fn a_failed_replay_fails_the_start_and_releases_the_directory() {
     };
     let node = builder().start().await.expect("start node");
     node.write(1).await.expect("write");
-    node.stop().await;
+    node.stop().await.expect("stop the node");
 
     let error = builder().start_with(|_| Ok(Counter(u64::MAX))).await.err();
-    assert!(matches!(error, Some(StartError::Ended(Ending::Panicked(_)))), "{error:?}");
+    assert!(matches!(error, Some(StartError::Ended(NodeError::Panicked(_)))), "{error:?}");
 
     let node = builder().start().await.expect("start node again");
     assert_eq!(node.wait_for(|counter| Some(counter.0)).await, Ok(1));
-    node.stop().await;
+    node.stop().await.expect("stop the node");
 }

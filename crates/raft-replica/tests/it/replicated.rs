@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use balsa_raft_core::StopReason;
 use balsa_raft_replica::testing::TestCluster;
-use balsa_raft_replica::{Builder, Ending, Replicated, ReplicatedNode, ReplicationError};
+use balsa_raft_replica::{Builder, NodeError, Replicated, ReplicatedNode, ReplicationError};
 use balsa_testkit::election::LONG_TIMEOUT;
 use balsa_testkit::ports;
 use balsa_testkit::wait::{STEP_TIMEOUT, until};
@@ -136,11 +136,11 @@ async fn members_are_added_restarted_and_removed() {
         two.members().len() == 1 || two.remove_member(one.id()).await.is_ok()
     })
     .await;
-    let ending = one.wait().await;
-    assert!(matches!(ending, Ending::Dismissed(StopReason::Removed)), "{ending}");
+    let ending = one.wait().await.expect_err("the node was removed");
+    assert!(matches!(ending, NodeError::Dismissed(StopReason::Removed)), "{ending}");
     two.write(Change::Add(1)).await.expect("write on the remaining member");
     let rejected = two.remove_member(two.id()).await;
-    assert!(matches!(rejected, Err(ReplicationError::Rejected(_))), "{rejected:?}");
+    assert!(matches!(rejected, Err(ReplicationError::ChangeRejected(_))), "{rejected:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -151,11 +151,11 @@ async fn a_stopped_leader_is_replaced_at_once() {
     leader.write(Change::Add(1)).await.expect("write");
     cluster.check_replicas(|sums| sums.total).await.expect("equal replicas");
 
-    assert!(matches!(leader.stop().await, Ending::Stopped));
+    leader.stop().await.expect("stop the node");
     assert_eq!(cluster.node(1).write(Change::Add(1)).await, Ok(2));
-    assert!(leader.read_local(|_| ()).is_err(), "the stopped node has dropped its state");
+    assert!(leader.read_local(|_| ()).await.is_err(), "the stopped node has dropped its state");
     let stopped = leader.write(Change::Add(1)).await;
-    assert!(matches!(stopped, Err(ReplicationError::NotDone(_))), "{stopped:?}");
+    assert!(matches!(stopped, Err(ReplicationError::Stopped)), "{stopped:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -166,12 +166,13 @@ async fn errors_say_whether_a_command_was_rejected_or_not_done() {
     let long = Change::Note(Some("x".repeat(100)), 1);
     for change in [Change::Note(None, 1), long] {
         let rejected = node.write(change).await;
-        assert!(matches!(rejected, Err(ReplicationError::Rejected(_))), "{rejected:?}");
+        let error = rejected.expect_err("the command is invalid");
+        assert!(!error.is_retryable() && !error.is_outcome_unknown(), "{error}");
     }
     assert_eq!(node.write(Change::Note(Some("x".to_owned()), 1)).await, Ok(1));
     let rejected = node.add_member(ports::address()).await;
     assert!(
-        matches!(rejected, Err(ReplicationError::Rejected(_))),
+        matches!(rejected, Err(ReplicationError::NoPeerAddress)),
         "no member can join a node in memory: {rejected:?}"
     );
     assert_eq!(node.write(Change::Add(1)).await, Ok(2));

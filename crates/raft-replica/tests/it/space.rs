@@ -150,7 +150,7 @@ async fn a_node_starts_on_a_disk_without_a_free_byte() {
     let mut disk = small_disk();
     let node = start(&disk).await;
     node.write(Command::Keep(text())).await.expect("write");
-    node.stop().await;
+    node.stop().await.expect("stop the node");
 
     fill_leaving(&disk, 0);
     let node = restart(node, &mut disk).await;
@@ -212,7 +212,7 @@ async fn start(disk: &SimFiles) -> Node {
 /// Restarts a node, which must not have failed.
 async fn restart(node: Node, disk: &mut SimFiles) -> Node {
     let ending = node.stop().await;
-    assert!(matches!(ending, balsa_raft_replica::Ending::Stopped), "{ending}");
+    ending.expect("stop the node");
     *disk = disk.restart(Outage::Kill);
     start(disk).await
 }

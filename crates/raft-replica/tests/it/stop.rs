@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use balsa_raft_driver::request::RequestError;
+use balsa_raft_replica::CallError;
 use balsa_raft_replica::internals::WorkerHandle;
-use balsa_raft_replica::{CallError, Ending};
 use balsa_testkit::journal::Reply;
 use balsa_testkit::wait::{STEP_TIMEOUT, until};
 
@@ -40,7 +40,7 @@ async fn all_responses_are_correct_when_a_replica_stops_under_load() {
             until("enough to be written", async || count.load(Ordering::SeqCst) >= ACKNOWLEDGED)
                 .await;
             let ending = in_time("it stops", replica.stop()).await;
-            assert!(matches!(ending, Ending::Stopped), "{threads:?}: {ending}");
+            ending.expect("stop the node");
             let mut results = Vec::new();
             for client in clients {
                 results.push(
@@ -94,7 +94,7 @@ async fn check(node: &mut TestNode, results: &[ClientResults]) {
             CallError::TooMany(_) => panic!("{text}: {error}"),
         }
     }
-    assert!(matches!(replica.stop().await, Ending::Stopped));
+    replica.stop().await.expect("stop the node");
     drop((replica, handle));
     node.restart();
 }
@@ -104,12 +104,12 @@ async fn the_applied_state_is_durable_after_a_stop() {
     let mut node = TestNode::new();
     let (replica, handle) = node.start_as_leader().await;
     write(&handle, "kept").await.expect("the node is the leader");
-    assert!(matches!(replica.stop().await, Ending::Stopped));
+    replica.stop().await.expect("stop the node");
     drop((replica, handle));
     node.restart();
     let replica = node.start();
     assert_eq!(node.texts(), ["kept"], "the state has it before the log is read");
-    replica.stop().await;
+    replica.stop().await.expect("stop the node");
 }
 
 #[tokio::test]
@@ -128,7 +128,7 @@ async fn a_stop_waits_for_a_hung_disk_and_responds_to_all_clients() {
         assert!(result.is_ok() || result == Err(UNKNOWN), "{result:?}");
     }
     let ending = in_time("it stops", stopped).await.expect("nothing panics");
-    assert!(matches!(ending, Ending::Stopped), "{ending}");
+    ending.expect("stop the node");
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! Tests that the workers can be distributed over threads in any way.
 
 use balsa_raft_driver::Worker;
-use balsa_raft_replica::{Ending, Threads};
+use balsa_raft_replica::Threads;
 use balsa_testkit::wait::{STEP_TIMEOUT, until};
 
 use crate::support::{TestNode, in_time, thread_layouts, write, write_while_log_hangs};
@@ -26,7 +26,7 @@ async fn a_replica_works_with_any_distribution_of_workers_over_threads() {
                 assert!(read >= position.index, "{threads:?}: a read shows what was written");
                 assert_eq!(node.texts(), written, "{threads:?}");
             }
-            assert!(matches!(replica.stop().await, Ending::Stopped), "{threads:?}");
+            replica.stop().await.expect("stop the node");
             drop((replica, handle));
             node.restart();
         }
@@ -45,7 +45,7 @@ async fn idle_is_called_for_the_log_with_any_distribution_of_workers() {
             until("the idle log to be called", async || node.log_faults.idle_calls() > before)
                 .await;
         }
-        replica.stop().await;
+        replica.stop().await.expect("stop the node");
     }
 }
 
@@ -63,7 +63,7 @@ async fn the_only_voter_serves_reads_while_its_disk_hangs() {
     for write in writes {
         write.await.expect("the client does not panic").expect("the write is done");
     }
-    assert!(matches!(replica.stop().await, Ending::Stopped));
+    replica.stop().await.expect("stop the node");
 }
 
 #[test]

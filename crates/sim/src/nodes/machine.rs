@@ -14,7 +14,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use balsa_raft_core::NodeId;
-use balsa_raft_replica::{Ending, StartError};
+use balsa_raft_replica::{NodeError, StartError};
 use balsa_raft_storage::testing::{Outage, SimFiles};
 use tokio::time::sleep;
 
@@ -320,7 +320,7 @@ impl From<StartError> for Exit {
         let message = error.to_string();
         let kind = match error {
             StartError::Cancelled => return Exit::Stopped,
-            StartError::Ended(ending) => return ending.into(),
+            StartError::Ended(ending) => return Exit::from(Err(ending)),
             StartError::Dismissed { .. } => ComplaintKind::Dismissed,
             StartError::NotForced(_) => ComplaintKind::NotForced,
             StartError::Config(_) | StartError::Join(_) => ComplaintKind::Other,
@@ -331,13 +331,13 @@ impl From<StartError> for Exit {
     }
 }
 
-impl From<Ending> for Exit {
-    fn from(ending: Ending) -> Exit {
-        let message = ending.to_string();
-        let kind = match ending {
-            Ending::Stopped => return Exit::Stopped,
-            Ending::Dismissed(_) => ComplaintKind::Dismissed,
-            Ending::Conflict(_) => ComplaintKind::Other,
+impl From<Result<(), NodeError>> for Exit {
+    fn from(result: Result<(), NodeError>) -> Exit {
+        let Err(error) = result else { return Exit::Stopped };
+        let message = error.to_string();
+        let kind = match error {
+            NodeError::Dismissed(_) => ComplaintKind::Dismissed,
+            NodeError::Conflict(_) => ComplaintKind::Other,
             _ => return Exit::Failure(message),
         };
         Exit::Complaint(Complaint { message, kind })

@@ -11,6 +11,8 @@ fn no_command_is_applied_twice() {
         let replay = format!("sim exactly-once --first-seed {seed} --seeds 1");
         assert_eq!(run(seed, &mut counts), Ok(()), "{replay}");
     }
-    let Counts { applied, duplicates, expired, installs, crashes } = counts;
-    assert!([applied, duplicates, expired, installs, crashes].iter().all(|n| *n > 0), "{counts:?}");
+    let Counts { applied, duplicates, expired, cancelled, rejected_keys, installs, crashes } =
+        counts;
+    let all = [applied, duplicates, expired, cancelled, rejected_keys, installs, crashes];
+    assert!(all.iter().all(|n| *n > 0), "{counts:?}");
 }

@@ -43,6 +43,11 @@ const EXCEPTIONS: &[(&str, &str, &str)] = &[
     ("raft-net/src/local.rs", "tokio::spawn", "`LocalNetwork::kill` ends the network's tasks"),
     ("workers/observer.rs", "SystemTime::now", "only for the log"),
     ("workers/traces.rs", "static ", "the key of a task-local value"),
+    (
+        "application/state_lock.rs",
+        "Condvar",
+        "only if a reader on another thread has found the lock taken",
+    ),
     ("client/backup.rs", "blocking_", "only if the queue is full, and a simulation's never is"),
     ("client/renewals.rs", "blocking_", "only if another thread has the lock"),
     ("client/defragment.rs", "block_on", "a state in memory never calls it"),

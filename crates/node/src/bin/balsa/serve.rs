@@ -13,7 +13,7 @@ use balsa_node::api::{
     Listener, Listeners, Metrics, Options, ServeError, Server, StartupProbes, Traces, TracesError,
 };
 use balsa_node::config::{ClientLimits, Encryption, ListenAddress, Tls, TlsError};
-use balsa_node::replica::{self, DataDir, Ending};
+use balsa_node::replica::{self, DataDir, NodeError};
 use balsa_node::{Client, Node, NodeStartError};
 use balsa_raft_core::StopReason;
 use balsa_raft_driver::Fatal;
@@ -157,7 +157,7 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
     let server = match started {
         Ok(server) => server,
         Err(error) => {
-            node.stop().await;
+            let _ = node.stop().await;
             return Err(error);
         }
     };
@@ -259,7 +259,7 @@ async fn stop_after_start(
 ) -> ExitCode {
     match starting.await {
         Ok(node) => {
-            node.stop().await;
+            let _ = node.stop().await;
         }
         Err(error) => tracing::warn!(%error, "the node would not have started"),
     }
@@ -435,25 +435,31 @@ fn raise_file_limit() {
 fn start_exit_code(error: &replica::StartError) -> ExitCode {
     match error {
         replica::StartError::Dismissed { reason, .. } => {
-            exit_code(&Ending::Dismissed(reason.clone()))
+            failure_exit_code(&NodeError::Dismissed(reason.clone()))
         }
         error if error.needs_operator() => ExitCode::from(EXIT_NEEDS_OPERATOR),
         _ => ExitCode::from(EXIT_FAILURE),
     }
 }
 
-fn exit_code(ended: &Ending) -> ExitCode {
-    match ended {
-        Ending::Stopped => {
+fn exit_code(result: &Result<(), NodeError>) -> ExitCode {
+    match result {
+        Ok(()) => {
             tracing::info!("stopped");
             ExitCode::SUCCESS
         }
-        Ending::Failed(error) if !matches!(**error, Fatal::Outdated(_)) => {
+        Err(error) => failure_exit_code(error),
+    }
+}
+
+fn failure_exit_code(error: &NodeError) -> ExitCode {
+    match error {
+        NodeError::Failed(error) if !matches!(**error, Fatal::Outdated(_)) => {
             tracing::error!(%error, "the node is exiting: writes can no longer be made durable");
             ExitCode::from(EXIT_DISK)
         }
         // As in etcd, this is a success, because an operator asked for the removal.
-        Ending::Dismissed(StopReason::Removed) => {
+        NodeError::Dismissed(StopReason::Removed) => {
             tracing::warn!(
                 "the member has been permanently removed from the cluster; \
                  the data-dir used by this member must be removed"
@@ -461,7 +467,7 @@ fn exit_code(ended: &Ending) -> ExitCode {
             ExitCode::SUCCESS
         }
         // etcd treats this as a removal too.
-        Ending::Dismissed(reason @ StopReason::Superseded) => {
+        NodeError::Dismissed(reason @ StopReason::Superseded) => {
             tracing::error!(
                 %reason,
                 "the member has been permanently removed from the cluster; once you have checked \
@@ -469,7 +475,7 @@ fn exit_code(ended: &Ending) -> ExitCode {
             );
             ExitCode::SUCCESS
         }
-        Ending::Dismissed(reason @ StopReason::RolledBack) => {
+        NodeError::Dismissed(reason @ StopReason::RolledBack) => {
             tracing::error!(
                 %reason,
                 "the node is exiting: put its current data directory back, or replace the member \
@@ -477,9 +483,9 @@ fn exit_code(ended: &Ending) -> ExitCode {
             );
             ExitCode::from(EXIT_NEEDS_OPERATOR)
         }
-        Ending::Conflict(error) => start_exit_code(error),
-        Ending::Failed(_) | Ending::Dismissed(_) | Ending::Panicked(_) | Ending::Crashed => {
-            tracing::error!(reason = %ended, "the node is exiting");
+        NodeError::Conflict(error) => start_exit_code(error),
+        _ => {
+            tracing::error!(reason = %error, "the node is exiting");
             ExitCode::from(EXIT_FAILURE)
         }
     }
