@@ -1,5 +1,6 @@
 //! The settings of a node, and their validation. The [`Builder`](crate::Builder) sets them.
 
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -30,6 +31,8 @@ pub struct Settings {
     pub data_dir: DataDir,
     /// The store of the log; `None` for the one that the directory records, or else segments.
     pub log_store: Option<Arc<dyn LogFactory>>,
+    /// Where the state machine keeps its files, if the data directory is simulated.
+    pub(crate) state_dir: Option<PathBuf>,
     pub(crate) start_mode: StartMode,
     /// The election timeout.
     pub election_timeout: Duration,
@@ -183,6 +186,7 @@ impl Default for Settings {
             environment: Environment::default(),
             threads: Threads::default(),
             log_store: None,
+            state_dir: None,
             snapshot_store: None,
             transport: TransportSettings::default(),
             observer: Arc::new(NoopObserver),

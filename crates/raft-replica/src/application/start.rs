@@ -102,8 +102,10 @@ impl<S: StateMachine> Builder<S> {
         let bootstrap = opened.bootstrap();
         let snapshot = opened.newest_snapshot();
         let data_dir = opened.settings.data_dir.clone();
+        let chosen_dir = opened.settings.state_dir.clone();
         let open = move || {
-            let state = open(&state_dir::<S>(&data_dir)?).map_err(StartError::StateMachine)?;
+            let directory = chosen_dir.map_or_else(|| state_dir::<S>(&data_dir), Ok)?;
+            let state = open(&directory).map_err(StartError::StateMachine)?;
             Ok::<_, StartError>(Applier::open(state, bootstrap, snapshot)?)
         };
         let applier = opened.runtime.blocking(open).await?;

@@ -20,24 +20,58 @@
 //! cluster.snapshot().await;
 //! cluster.restart(2).await;
 //!
+//! // A fourth node joins.
+//! cluster.join().await;
+//!
 //! assert_eq!(cluster.check_replicas(|counter| counter.0).await?, 6);
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! # Two versions of a program
+//!
+//! Keep the state machine of the previous release as a second type. Any node can run either:
+//!
+//! ```no_run
+//! # use balsa_raft_replica::testing::TestCluster;
+//! # use balsa_raft_replica::{BoxError, Builder, StateMachine};
+//! # async fn run<Old: StateMachine + Default, New: StateMachine + Default>(
+//! #     old_total: fn(&Old) -> u64,
+//! #     new_total: fn(&New) -> u64,
+//! # ) -> Result<(), BoxError> {
+//! let mut cluster = TestCluster::<Old>::start(3).await;
+//!
+//! // Upgrade one node.
+//! cluster.stop(0).await;
+//! cluster.restart_as::<New>(0, Builder::start).await?;
+//! cluster.check_versions(old_total, new_total).await?;
+//!
+//! // Roll it back.
+//! cluster.stop(0).await;
+//! cluster.restart(0).await;
+//! # Ok(())
+//! # }
+//! ```
 
-use std::fmt::Debug;
+use std::any::{Any, type_name};
+use std::fmt::{self, Debug};
+use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use balsa_raft_core::Index;
 use balsa_raft_machine::{BoxError, StateMachine};
+use balsa_raft_net::async_trait::async_trait;
 use balsa_raft_net::local::LocalNetwork;
+use balsa_raft_storage::testing::{Outage, SimFiles};
 use tempfile::TempDir;
 use tokio::time::Instant;
 
 use super::ReplicatedNode;
 use crate::builder::Builder;
+use crate::directory::DataDir;
+use crate::error::{NodeError, StartError};
 use crate::space::DiskReserve;
 
 /// How long a call or a method of the cluster may take. It is only reached if a test fails.
@@ -46,17 +80,26 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 type Open<S> = Arc<dyn Fn(&Path) -> Result<S, BoxError> + Send + Sync>;
 type Configure<S> = Box<dyn Fn(Builder<S>) -> Builder<S> + Send + Sync>;
 
-/// A fixed number of real nodes, numbered from 0. They have temporary data directories and an
-/// election timeout of 300 ms, and exchange messages by function calls.
+/// Real nodes, numbered from 0. They keep their logs and snapshots on simulated disks, have an
+/// election timeout of 300 ms, and exchange messages by function calls. A state machine with files
+/// gets a real, temporary directory.
 ///
 /// The methods panic if a node does not exist, is not in the state that they need, or fails.
 pub struct TestCluster<S: StateMachine> {
-    /// `None` for a node that has crashed.
-    nodes: Vec<Option<ReplicatedNode<S>>>,
+    hosts: Vec<Host>,
+    /// How many nodes have bootstrapped the cluster. The others have joined it.
+    initial_members: usize,
     network: LocalNetwork,
     open: Open<S>,
     configure: Configure<S>,
+    /// Holds the files of the state machines.
     directory: TempDir,
+}
+
+struct Host {
+    disk: SimFiles,
+    /// `None` while the node is down.
+    node: Option<Box<dyn AnyNode>>,
 }
 
 /// Two replicas differ after applying the same log entries.
@@ -93,7 +136,8 @@ impl<S: StateMachine> TestCluster<S> {
         configure: impl Fn(Builder<S>) -> Builder<S> + Send + Sync + 'static,
     ) -> TestCluster<S> {
         let mut cluster = TestCluster {
-            nodes: vec![None; nodes],
+            hosts: (0..nodes).map(Host::new).collect(),
+            initial_members: nodes,
             network: LocalNetwork::default(),
             open: Arc::new(open),
             configure: Box::new(configure),
@@ -107,7 +151,14 @@ impl<S: StateMachine> TestCluster<S> {
 
     /// A running node. After a crash, the calls of its clones fail.
     pub fn node(&self, number: usize) -> &ReplicatedNode<S> {
-        self.nodes[number].as_ref().unwrap_or_else(|| panic!("node {number} has crashed"))
+        self.node_as(number)
+    }
+
+    /// A running node that was [restarted as](TestCluster::restart_as) a `T`.
+    pub fn node_as<T: StateMachine>(&self, number: usize) -> &ReplicatedNode<T> {
+        let node = self.hosts[number].node.as_deref();
+        let node = node.unwrap_or_else(|| panic!("node {number} is down"));
+        downcast(node).unwrap_or_else(|| panic!("node {number} is not a {}", type_name::<T>()))
     }
 
     /// Waits until a node leads with the support of a majority, and returns its number.
@@ -115,52 +166,97 @@ impl<S: StateMachine> TestCluster<S> {
         let start = Instant::now();
         loop {
             for (number, node) in self.running() {
-                let handle = &node.0.running.handle;
-                let leads = || node.leader() == Some(node.id());
-                if leads()
-                    && handle.workers.read_index(handle.election_timeout).await.is_ok()
-                    && leads()
-                {
+                if node.confirm_leadership().await {
                     return number;
                 }
-                handle.wait_for_leader_change().await;
             }
             assert!(start.elapsed() < TIMEOUT, "no leader was elected within {TIMEOUT:?}");
         }
     }
 
-    /// Disconnects a node and stops it without a leader transfer. Its state machine is dropped, and
-    /// its files stay. Unlike a power failure, this does not discard unsynced data.
+    /// Cuts a node's power. What it has not synced to its log and its snapshots may be lost or torn,
+    /// and its state machine is not [flushed](StateMachine::flush).
+    ///
+    /// The state machine's own files are real, so they lose nothing. It completes the batch that it
+    /// is applying, and is dropped. This does not test how your database survives a power failure.
     pub async fn crash(&mut self, number: usize) {
+        let host = &mut self.hosts[number];
+        let node = host.node.take().unwrap_or_else(|| panic!("node {number} is down"));
+
         self.network.kill(&url(number));
-        let _ = self.node(number).0.running.workers.stop().await;
-        self.nodes[number] = None;
+        node.crash(&host.disk).await;
+        host.disk = host.disk.restart(Outage::PowerLoss);
     }
 
-    /// Starts a crashed node from its files.
+    /// Stops a node [gracefully](ReplicatedNode::stop), as for an upgrade. It loses nothing.
+    pub async fn stop(&mut self, number: usize) {
+        let host = &mut self.hosts[number];
+        let node = host.node.take().unwrap_or_else(|| panic!("node {number} is down"));
+
+        node.stop().await.unwrap_or_else(|error| panic!("node {number}: {error}"));
+        self.network.kill(&url(number));
+        host.disk = host.disk.restart(Outage::Kill);
+    }
+
+    /// Starts a node that is down from its files.
     pub async fn restart(&mut self, number: usize) {
-        assert!(self.nodes[number].is_none(), "node {number} is running");
-        let members = (0..self.nodes.len()).map(|it| (format!("n{it}"), url(it)));
         let open = Arc::clone(&self.open);
-        let mut builder = ReplicatedNode::builder()
-            .name(format!("n{number}"))
-            .initial_members(members)
-            .data_dir(self.directory.path().join(number.to_string()))
-            .heartbeat_interval(Duration::from_millis(30))
-            .election_timeout(Duration::from_millis(300))
-            .request_timeout(TIMEOUT)
-            .transport(self.network.transport(&url(number)));
-        builder.settings.raft_limits.trailing_bytes = 0;
-        // A test needs no ballast.
-        builder.settings.disk_reserve = DiskReserve::Bytes(0);
-        let started = (self.configure)(builder).start_with(move |path| open(path)).await;
-        let node = started.unwrap_or_else(|error| panic!("node {number} cannot start: {error}"));
-        self.nodes[number] = Some(node);
+        let start = |builder: Builder<S>| builder.start_with(move |path| open(path));
+        if let Err(error) = self.restart_as(number, start).await {
+            panic!("node {number} cannot start: {error}");
+        }
+    }
+
+    /// Starts a node that is down as another version of the program, whose state machine is a
+    /// `T`. `start` gets the node's settings, and is usually [`Builder::start`].
+    ///
+    /// # Errors
+    ///
+    /// That of `start`, as for a program that is older than its data. The node stays down.
+    pub async fn restart_as<T: StateMachine>(
+        &mut self,
+        number: usize,
+        start: impl AsyncFnOnce(Builder<T>) -> Result<ReplicatedNode<T>, StartError>,
+    ) -> Result<(), StartError> {
+        assert!(self.hosts[number].node.is_none(), "node {number} is running");
+        let mut builder = Builder::<T>::default();
+        builder.settings = (self.configure)(self.builder(number)).settings;
+
+        let started = start(builder).await;
+        let host = &mut self.hosts[number];
+        match started {
+            Ok(node) => host.node = Some(Box::new(node)),
+            Err(error) => {
+                // The process exits, which releases its port and its locks.
+                self.network.kill(&url(number));
+                host.disk = host.disk.restart(Outage::Kill);
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts a new node that [joins](Builder::join) the cluster, waits until it is a voter, and
+    /// returns its number.
+    pub async fn join(&mut self) -> usize {
+        let number = self.hosts.len();
+        self.hosts.push(Host::new(number));
+        self.restart(number).await;
+
+        let node = self.node(number);
+        tokio::select! {
+            biased;
+            voter = node.wait_until_voter() => {
+                voter.unwrap_or_else(|error| panic!("node {number}: {error}"));
+            }
+            () = node.replica().sleep(TIMEOUT) => panic!("node {number} was not promoted"),
+        }
+        number
     }
 
     /// Separates these nodes from the others, until [`TestCluster::heal`].
     pub fn partition(&self, group: &[usize]) {
-        for outside in (0..self.nodes.len()).filter(|number| !group.contains(number)) {
+        for outside in (0..self.hosts.len()).filter(|number| !group.contains(number)) {
             for &inside in group {
                 self.cut(inside, outside);
                 self.cut(outside, inside);
@@ -182,12 +278,7 @@ impl<S: StateMachine> TestCluster<S> {
     /// a snapshot to catch up.
     pub async fn snapshot(&self) {
         for (number, node) in self.running() {
-            let taken = tokio::select! {
-                biased;
-                taken = node.take_snapshot() => taken,
-                () = node.0.running.handle.sleep(TIMEOUT) => panic!("node {number} needs a leader"),
-            };
-            taken.unwrap_or_else(|error| panic!("node {number}: {error}"));
+            node.snapshot().await.unwrap_or_else(|error| panic!("node {number}: {error}"));
         }
     }
 
@@ -198,18 +289,34 @@ impl<S: StateMachine> TestCluster<S> {
     /// # Errors
     ///
     /// If two nodes differ.
-    pub async fn check_replicas<T: PartialEq + Debug>(
+    pub async fn check_replicas<V: PartialEq + Debug>(
         &self,
-        value: impl Fn(&S) -> T,
-    ) -> Result<T, Divergence> {
+        value: impl Fn(&S) -> V,
+    ) -> Result<V, Divergence> {
+        self.check_versions(&value, &value).await
+    }
+
+    /// Like [`TestCluster::check_replicas`], while some nodes were
+    /// [restarted as](TestCluster::restart_as) a `T`. `other_value` is called for those.
+    ///
+    /// # Errors
+    ///
+    /// If two nodes differ.
+    pub async fn check_versions<T: StateMachine, V: PartialEq + Debug>(
+        &self,
+        value: impl Fn(&S) -> V,
+        other_value: impl Fn(&T) -> V,
+    ) -> Result<V, Divergence> {
         let start = Instant::now();
         loop {
             let mut replicas = Vec::new();
             for (number, node) in self.running() {
-                node.read(|_| ()).await.unwrap_or_else(|error| panic!("node {number}: {error}"));
-                let read = node.0.state.read(|it| (number, it.applied_index(), value(it.state())));
-                replicas.push(read.await.unwrap_or_else(|| panic!("node {number} has stopped")));
+                replicas.push(match downcast(node) {
+                    Some(node) => read(number, node, &value).await,
+                    None => read(number, self.node_as(number), &other_value).await,
+                });
             }
+
             let (last, index, expected) = replicas.pop().expect("a node is running");
             if replicas.iter().all(|replica| replica.1 == index) {
                 let Some((other, _, found)) = replicas.iter().find(|it| it.2 != expected) else {
@@ -222,9 +329,106 @@ impl<S: StateMachine> TestCluster<S> {
         }
     }
 
-    fn running(&self) -> impl Iterator<Item = (usize, &ReplicatedNode<S>)> {
-        self.nodes.iter().enumerate().filter_map(|(number, node)| Some((number, node.as_ref()?)))
+    fn builder(&self, number: usize) -> Builder<S> {
+        let state_dir = self.directory.path().join(number.to_string());
+        fs::create_dir_all(&state_dir).expect("create a temporary directory");
+
+        let mut builder = ReplicatedNode::builder()
+            .name(format!("n{number}"))
+            .data_dir(DataDir::new(self.hosts[number].disk.clone()))
+            .heartbeat_interval(Duration::from_millis(30))
+            .election_timeout(Duration::from_millis(300))
+            .request_timeout(TIMEOUT)
+            .raft_limits(|limits| limits.trailing_bytes = 0)
+            .disk_reserve(DiskReserve::Bytes(0))
+            .transport(self.network.transport(&url(number)));
+        builder.settings.state_dir = Some(state_dir);
+
+        if number < self.initial_members {
+            builder.initial_members((0..self.initial_members).map(|it| (format!("n{it}"), url(it))))
+        } else {
+            builder.address(url(number)).join((0..number).map(url))
+        }
     }
+
+    fn running(&self) -> impl Iterator<Item = (usize, &dyn AnyNode)> {
+        let hosts = self.hosts.iter().enumerate();
+        hosts.filter_map(|(number, host)| Some((number, host.node.as_deref()?)))
+    }
+}
+
+impl<S: StateMachine> Debug for TestCluster<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let running: Vec<usize> = self.running().map(|(number, _)| number).collect();
+        f.debug_struct("TestCluster").field("running", &running).finish_non_exhaustive()
+    }
+}
+
+impl Host {
+    fn new(number: usize) -> Host {
+        Host { disk: SimFiles::new(number as u64), node: None }
+    }
+}
+
+/// What the cluster does with a node, whichever state machine it has.
+#[async_trait]
+trait AnyNode: Any + Send + Sync {
+    /// Whether the node leads, and a majority confirms it. If not, waits briefly for a change.
+    async fn confirm_leadership(&self) -> bool;
+
+    async fn snapshot(&self) -> Result<(), BoxError>;
+
+    async fn crash(&self, disk: &SimFiles);
+
+    async fn stop(&self) -> Result<(), NodeError>;
+}
+
+#[async_trait]
+impl<S: StateMachine> AnyNode for ReplicatedNode<S> {
+    async fn confirm_leadership(&self) -> bool {
+        let handle = self.replica();
+        let leads = || self.leader() == Some(self.id());
+        if leads() && handle.workers.read_index(handle.election_timeout).await.is_ok() && leads() {
+            return true;
+        }
+
+        handle.wait_for_leader_change().await;
+        false
+    }
+
+    async fn snapshot(&self) -> Result<(), BoxError> {
+        tokio::select! {
+            biased;
+            taken = self.take_snapshot() => Ok(taken.map(drop)?),
+            () = self.replica().sleep(TIMEOUT) => Err("a snapshot needs a leader".into()),
+        }
+    }
+
+    async fn crash(&self, disk: &SimFiles) {
+        // The reason comes first, so that the errors of the disk do not count as a failure.
+        self.replica().workers.stop_because(NodeError::Crashed);
+        disk.crash();
+        let _crashed = self.wait().await;
+    }
+
+    async fn stop(&self) -> Result<(), NodeError> {
+        ReplicatedNode::stop(self).await
+    }
+}
+
+fn downcast<S: StateMachine>(node: &dyn AnyNode) -> Option<&ReplicatedNode<S>> {
+    (node as &dyn Any).downcast_ref()
+}
+
+/// Reads a node linearizably. Returns its number, its applied index, and its value at that index.
+async fn read<S: StateMachine, V>(
+    number: usize,
+    node: &ReplicatedNode<S>,
+    value: impl Fn(&S) -> V,
+) -> (usize, Index, V) {
+    node.read(|_| ()).await.unwrap_or_else(|error| panic!("node {number}: {error}"));
+    let read = node.0.state.read(|it| (number, it.applied_index(), value(it.state())));
+    read.await.unwrap_or_else(|| panic!("node {number} has stopped"))
 }
 
 /// The peer URL of a node.

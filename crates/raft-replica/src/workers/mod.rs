@@ -421,6 +421,7 @@ impl<R: Send + 'static> Supervisor<R> {
     /// Joins all threads, completes the remaining calls, and publishes why the replica ended.
     async fn run(self, mut threads: Vec<(bool, Started<R>)>) {
         let shared = &self.shared;
+        let has_crashed = || matches!(shared.stop_reason.get(), Some(NodeError::Crashed));
         let mut failure = None;
         // Join the log thread last, since its disk may hang. Calls waiting on the other workers
         // complete before that.
@@ -431,7 +432,8 @@ impl<R: Send + 'static> Supervisor<R> {
             }
             match thread.join().await {
                 Ok((workers, result)) => {
-                    let ended = workers.end_workers(failure.is_some() || result.is_err());
+                    let has_failed = failure.is_some() || result.is_err() || has_crashed();
+                    let ended = workers.end_workers(has_failed);
                     if let Err(fatal) = result.and(ended) {
                         failure.get_or_insert(NodeError::Failed(Arc::new(fatal)));
                     }
@@ -442,6 +444,8 @@ impl<R: Send + 'static> Supervisor<R> {
             }
         }
         shared.end_calls();
+        // The disk of a crashed node fails every operation.
+        failure.take_if(|failure| has_crashed() && matches!(failure, NodeError::Failed(_)));
         // A panic of the Raft worker is the root cause of any later failure.
         if let Some(message) = shared.panicked.get() {
             failure = Some(NodeError::Panicked(message.clone()));

@@ -12,5 +12,6 @@ mod replicated;
 mod space;
 mod stop;
 mod support;
+mod test_cluster;
 mod threads;
 mod unknown_outcomes;

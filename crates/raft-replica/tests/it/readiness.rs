@@ -26,8 +26,9 @@ async fn a_node_recovers_alone_and_is_ready_with_a_quorum() {
     for _ in 0..20 {
         cluster.node(0).write_batch([1; 1000]).await.expect("write");
     }
-    cluster.crash(0).await;
-    cluster.crash(1).await;
+    // A power failure could lose the record of what is committed.
+    cluster.stop(0).await;
+    cluster.stop(1).await;
 
     cluster.restart(0).await;
     let node = cluster.node(0).clone();

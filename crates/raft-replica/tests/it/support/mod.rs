@@ -2,6 +2,7 @@
 
 pub mod faulty_log;
 pub mod faulty_machine;
+pub mod file_counter;
 
 use std::sync::Arc;
 use std::task::{Context, Waker};
