@@ -47,7 +47,7 @@
 //! use balsa_kv_statemachine::{KeyRange, KvStateMachine, Operation, PutRequest, RangeRequest, codec};
 //!
 //! let store = Arc::new(MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES)?);
-//! let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters([NodeId(1)]));
+//! let bootstrap = SnapshotMeta::bootstrap(Membership::from_voters([NodeId(1)]));
 //! let mut machine = KvStateMachine::open(store, bootstrap)?;
 //!
 //! let put = |index, value: &'static str| Entry {

@@ -109,7 +109,7 @@ pub enum Effect {
         /// The sender, if it came from a node.
         from: Option<NodeId>,
         /// Why.
-        reason: Ignored,
+        reason: IgnoreReason,
     },
     /// This node must stop, permanently or until it is upgraded.
     Stop(StopReason),
@@ -200,7 +200,7 @@ pub enum StepDownReason {
 /// Why an input was ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
-pub enum Ignored {
+pub enum IgnoreReason {
     /// It is addressed to another node, or names this node as the sender.
     Misdirected,
     /// It is a response from an older term.

@@ -181,7 +181,7 @@
 //! }
 //!
 //! let ids = [NodeId(1), NodeId(2), NodeId(3)];
-//! let nodes = ids.map(|id| (id, Node::start(id, Membership::of_voters(ids))));
+//! let nodes = ids.map(|id| (id, Node::start(id, Membership::from_voters(ids))));
 //! let mut cluster = Cluster { nodes: nodes.into(), now: Time(0) };
 //!
 //! let first_leader = cluster.replicate(Ticket(1), "x = 1");
@@ -248,7 +248,7 @@ mod types;
 pub use bug_switch::{PlantGuard, is_planted, plant};
 pub use config::{Config, InvalidConfig, Limits};
 pub use effect::{
-    Effect, Effects, Ignored, Rejection, Reply, RoleName, StepDownReason, StopReason,
+    Effect, Effects, IgnoreReason, Rejection, Reply, RoleName, StepDownReason, StopReason,
 };
 pub use entry::{Entry, EntryKind};
 pub use event::{Delivery, Event, Proposal};
@@ -258,7 +258,7 @@ pub use log::{
     BrokenLog, LogSizes, LogSummary, PersistentState, RestoreError, SnapshotMeta, Write, WriteOp,
 };
 pub use membership::{
-    Change, InvalidChange, Leave, Member, Membership, MembershipDecodeError, Step, quorum,
+    Change, InvalidChange, LeaveMode, Member, Membership, MembershipDecodeError, Step, quorum,
 };
 pub use message::{Body, Health, Message, Round};
 #[cfg(feature = "planted-bugs")]

@@ -86,7 +86,7 @@ mod tests {
 
     fn fresh() -> Raft {
         let config = Config { pre_vote: false, ..Config::new(NodeId(1), Incarnation(1)) };
-        let voters = Membership::of_voters([1, 2, 3].map(NodeId));
+        let voters = Membership::from_voters([1, 2, 3].map(NodeId));
         let saved = PersistentState::bootstrap(SnapshotMeta::bootstrap(voters));
         Raft::restore(config, saved, Time(0)).expect("restore core")
     }

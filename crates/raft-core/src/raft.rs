@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use crate::apply::ApplyCursor;
 use crate::config::Config;
-use crate::effect::{Effect, Effects, Ignored, Rejection, Reply, RoleName};
+use crate::effect::{Effect, Effects, IgnoreReason, Rejection, Reply, RoleName};
 use crate::election::Transfer;
 use crate::event::Event;
 use crate::invariant::invariant;
@@ -142,11 +142,11 @@ impl Raft {
     fn on_message(&mut self, incarnation: Incarnation, message: Message, fx: &mut Effects) {
         let Message { from, to, term, body } = message;
         if to != self.config.id || from == self.config.id || from == NodeId(0) {
-            self.ignore(from, Ignored::Misdirected, fx);
+            self.ignore(from, IgnoreReason::Misdirected, fx);
             return;
         }
         if term > Term::LAST {
-            self.ignore(from, Ignored::Malformed, fx);
+            self.ignore(from, IgnoreReason::Malformed, fx);
             return;
         }
         // A pre-vote response refers to the term in `next`. The voter's own term may be lower,
@@ -246,18 +246,18 @@ impl Raft {
 
     /// Responds to a request from a lower term with this node's term.
     fn respond_to_old_term(&mut self, from: NodeId, body: &Body, fx: &mut Effects) {
-        planted!(SilentToOldTerms, return self.ignore(from, Ignored::OldTerm, fx));
+        planted!(SilentToOldTerms, return self.ignore(from, IgnoreReason::OldTerm, fx));
         match body {
             Body::PreVote { next, .. } => {
                 self.send(from, Body::PreVoteReply { next: *next, granted: false }, fx);
             }
             body if body.is_request() => self.send(from, Body::HigherTerm, fx),
-            _ => self.ignore(from, Ignored::OldTerm, fx),
+            _ => self.ignore(from, IgnoreReason::OldTerm, fx),
         }
     }
 
     /// Reports an ignored input, so that the caller can count it.
-    pub(crate) fn ignore(&self, from: NodeId, reason: Ignored, fx: &mut Effects) {
+    pub(crate) fn ignore(&self, from: NodeId, reason: IgnoreReason, fx: &mut Effects) {
         fx.push(Effect::Ignored { from: Some(from), reason });
     }
 

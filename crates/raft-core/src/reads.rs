@@ -24,7 +24,7 @@
 
 use std::time::Duration;
 
-use crate::effect::{Effect, Effects, Ignored, Rejection, Reply};
+use crate::effect::{Effect, Effects, IgnoreReason, Rejection, Reply};
 use crate::message::{Body, Round};
 use crate::raft::Raft;
 use crate::role::Role;
@@ -368,7 +368,7 @@ impl Raft {
             .follower()
             .and_then(|follower| follower.reads.requested.take_if(|batch| batch.id == id));
         let Some(batch) = responded else {
-            self.ignore(from, Ignored::Stale, fx);
+            self.ignore(from, IgnoreReason::Stale, fx);
             return;
         };
         let next_batch_at = self.now.after(batching_delay(batch.tickets.len()));

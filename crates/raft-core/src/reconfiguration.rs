@@ -4,7 +4,7 @@
 
 use crate::effect::{Effect, Effects, Rejection, Reply, StepDownReason, StopReason};
 use crate::entry::EntryKind;
-use crate::membership::{Change, InvalidChange, Leave, Membership};
+use crate::membership::{Change, InvalidChange, LeaveMode, Membership};
 use crate::raft::Raft;
 use crate::role::Role;
 use crate::types::{Position, Ticket};
@@ -59,7 +59,7 @@ impl Raft {
         let membership = self.log.summary().membership();
         planted!(OnlyBeginnerLeavesJoint if !self.has_appended_membership(), return);
         if membership.is_joint()
-            && membership.leave == Leave::Auto
+            && membership.leave == LeaveMode::Auto
             && let Ok(next) = self.next_membership(&Change::LeaveJoint)
         {
             self.append_membership(&next, fx);

@@ -16,7 +16,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::effect::{Effect, Effects, Ignored, Rejection, RoleName, StopReason};
+use crate::effect::{Effect, Effects, IgnoreReason, Rejection, RoleName, StopReason};
 use crate::invariant::invariant;
 use crate::leader::Leader;
 use crate::raft::Raft;
@@ -116,12 +116,12 @@ impl Raft {
         }
         match &mut self.role {
             Role::Leader(_) => {
-                self.ignore(from, Ignored::SecondLeader, fx);
+                self.ignore(from, IgnoreReason::SecondLeader, fx);
                 return false;
             }
             Role::Follower(follower) => match follower.leader {
                 Some((leader, _)) if leader != from => {
-                    self.ignore(from, Ignored::SecondLeader, fx);
+                    self.ignore(from, IgnoreReason::SecondLeader, fx);
                     return false;
                 }
                 Some(_) => follower.leader = Some((from, incarnation)),

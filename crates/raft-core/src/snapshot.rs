@@ -14,7 +14,7 @@
 //! between leaves a state that ends before the log begins. The caller then completes the
 //! installation before restoring the core.
 
-use crate::effect::{Effect, Effects, Ignored};
+use crate::effect::{Effect, Effects, IgnoreReason};
 use crate::event::Delivery;
 use crate::invariant::invariant;
 use crate::log::SnapshotMeta;
@@ -248,7 +248,7 @@ impl Raft {
             if is_passed {
                 fx.push(discard);
             }
-            self.ignore(from, Ignored::Stale, fx);
+            self.ignore(from, IgnoreReason::Stale, fx);
             return;
         }
         let is_own = from == self.config.id || from == NodeId(0);
@@ -258,7 +258,7 @@ impl Raft {
             || !meta.membership.is_valid();
         if is_own || is_broken {
             fx.push(discard);
-            let reason = if is_own { Ignored::Misdirected } else { Ignored::Malformed };
+            let reason = if is_own { IgnoreReason::Misdirected } else { IgnoreReason::Malformed };
             self.ignore(from, reason, fx);
             return;
         }
@@ -290,7 +290,7 @@ impl Raft {
             // leader contradicts itself. If the snapshot were installed, the log would end before
             // the verified index.
             fx.push(discard);
-            self.ignore(from, Ignored::Malformed, fx);
+            self.ignore(from, IgnoreReason::Malformed, fx);
             return;
         } else {
             self.install(from, id, meta, fx);
@@ -337,7 +337,7 @@ mod tests {
 
     #[test]
     fn the_last_term_and_index_are_valid() {
-        let membership = Membership::of_voters([1, 2, 3].map(NodeId));
+        let membership = Membership::from_voters([1, 2, 3].map(NodeId));
         let saved = PersistentState::bootstrap(SnapshotMeta::bootstrap(membership.clone()));
         let config = Config::new(NodeId(1), Incarnation(1));
         let mut raft = Raft::restore(config, saved, Time(0)).expect("restore core");

@@ -5,10 +5,10 @@
 //!
 //! | Property | Type |
 //! |---|---|
-//! | Election Safety (figure 3) | [`Leaders`] |
-//! | one vote a term (section 5.2) | [`Votes`] |
-//! | Log Matching (figure 3) | [`Entries`] |
-//! | State Machine Safety, Leader Completeness (figure 3) | [`Committed`] |
+//! | Election Safety (figure 3) | [`LeaderHistory`] |
+//! | one vote a term (section 5.2) | [`VoteHistory`] |
+//! | Log Matching (figure 3) | [`EntryHistory`] |
+//! | State Machine Safety, Leader Completeness (figure 3) | [`CommittedLog`] |
 //!
 //! The golden scripts (`tests/scripts`), the simulator and its model checker (`balsa_sim::explore`) use
 //! these types. Each also checks properties of disks, memberships and reads that are not in the
@@ -23,9 +23,9 @@ use crate::types::{HardState, Index, NodeId, Position, Term};
 
 /// Election Safety: at most one node leads a term.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Leaders(BTreeMap<Term, NodeId>);
+pub struct LeaderHistory(BTreeMap<Term, NodeId>);
 
-impl Leaders {
+impl LeaderHistory {
     /// The leader of a term, if one was reported.
     pub fn of(&self, term: Term) -> Option<NodeId> {
         self.0.get(&term).copied()
@@ -46,9 +46,9 @@ impl Leaders {
 
 /// A node votes for at most one candidate in a term, even if it restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Votes(BTreeMap<(NodeId, Term), NodeId>);
+pub struct VoteHistory(BTreeMap<(NodeId, Term), NodeId>);
 
-impl Votes {
+impl VoteHistory {
     /// Reports a hard state that is on a node's disk, or that the node sent ([`hard_state_in`]).
     pub fn report(&mut self, node: NodeId, hard_state: HardState) -> Result<(), String> {
         let HardState { term, vote: Some(vote) } = hard_state else { return Ok(()) };
@@ -74,9 +74,9 @@ pub fn hard_state_in(message: &Message) -> Option<HardState> {
 ///
 /// This holds if each position has the same entry in all logs, and the same position before it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Entries(BTreeMap<Position, (Term, Entry)>);
+pub struct EntryHistory(BTreeMap<Position, (Term, Entry)>);
 
-impl Entries {
+impl EntryHistory {
     /// Reports an entry of a log, with the term of the entry before it.
     ///
     /// # Errors
@@ -100,9 +100,9 @@ impl Entries {
 /// The committed log from entry 1 on, with the term in which each entry was first reported as
 /// committed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Committed(Vec<(Entry, Term)>);
+pub struct CommittedLog(Vec<(Entry, Term)>);
 
-impl Committed {
+impl CommittedLog {
     /// The last committed index.
     pub fn last(&self) -> Index {
         Index(self.0.len() as u64)
@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn a_second_leader_of_a_term_is_an_error() {
-        let mut leaders = Leaders::default();
+        let mut leaders = LeaderHistory::default();
         assert_eq!(leaders.report(Term(2), N1), Ok(()));
         assert_eq!(leaders.report(Term(3), N2), Ok(()));
         assert_eq!(leaders.report(Term(2), N1), Ok(()));
@@ -189,7 +189,7 @@ mod tests {
     fn a_second_vote_in_a_term_is_an_error() {
         let message = |to, term, body| Message { from: N1, to, term: Term(term), body };
         let granted = |to, term| message(to, term, Body::VoteReply { granted: true });
-        let mut votes = Votes::default();
+        let mut votes = VoteHistory::default();
         let mut report =
             |message| hard_state_in(&message).map(|hard_state| votes.report(N1, hard_state));
         assert_eq!(report(granted(N2, 5)), Some(Ok(())));
@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn a_position_with_two_contents_or_two_predecessors_is_an_error() {
-        let mut entries = Entries::default();
+        let mut entries = EntryHistory::default();
         assert_eq!(entries.report(Term(1), &entry(2, 2, "b")), Ok(()));
         assert_eq!(entries.report(Term(1), &entry(2, 2, "b")), Ok(()));
         assert_eq!(entries.report(Term(1), &entry(3, 2, "c")), Ok(()));
@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn a_second_entry_committed_at_an_index_is_an_error() {
-        let mut committed = Committed::default();
+        let mut committed = CommittedLog::default();
         assert_eq!(committed.report(N1, &entry(1, 1, "a"), Term(1)), Ok(true));
         assert_eq!(committed.report(N2, &entry(1, 1, "a"), Term(3)), Ok(false));
         committed.report(N2, &entry(1, 1, "x"), Term(1)).expect_err("it is another entry");
@@ -225,7 +225,7 @@ mod tests {
 
     #[test]
     fn a_leader_without_a_committed_entry_is_an_error() {
-        let mut committed = Committed::default();
+        let mut committed = CommittedLog::default();
         for (index, term) in [(1, 1), (2, 3)] {
             committed.report(N1, &entry(1, index, "a"), Term(term)).expect("report next entry");
         }

@@ -12,7 +12,7 @@ use balsa_raft_core::{
 };
 use balsa_raft_storage::{RawStateMachine, SnapshotStore, StorageError};
 
-use crate::error::Fatal;
+use crate::error::FatalError;
 use crate::queues::{ApplyInbox, ApplyItem, Notice, Output, PreparedSnapshot, PurgeBound};
 use crate::request::{Completion, IndeterminateReason, RejectReason, RequestError, Waiter};
 
@@ -67,13 +67,13 @@ impl<S: RawStateMachine> ApplyWorker<S> {
     /// # Errors
     ///
     /// If the state cannot be written. The worker does no further work.
-    pub fn idle(&mut self) -> Result<(), Fatal> {
+    pub fn idle(&mut self) -> Result<(), FatalError> {
         if self.failed {
             return Ok(());
         }
         let result = self.machine.idle();
         self.failed = result.is_err();
-        self.has_background_work = result.map_err(Fatal::State)?;
+        self.has_background_work = result.map_err(FatalError::State)?;
         Ok(())
     }
 
@@ -92,15 +92,19 @@ impl<S: RawStateMachine> ApplyWorker<S> {
     /// # Panics
     ///
     /// If entries come out of order.
-    pub fn run(&mut self, inbox: &mut ApplyInbox, out: &mut Output<S::Reply>) -> Result<(), Fatal> {
+    pub fn run(
+        &mut self,
+        inbox: &mut ApplyInbox,
+        out: &mut Output<S::Reply>,
+    ) -> Result<(), FatalError> {
         if self.failed {
             return Ok(());
         }
         let result = self.work(inbox, out);
         self.failed = result.is_err();
         result.map_err(|error| match error {
-            StorageError::Rejected { .. } => Fatal::Outdated(error),
-            _ => Fatal::State(error),
+            StorageError::Rejected { .. } => FatalError::Outdated(error),
+            _ => FatalError::State(error),
         })
     }
 
@@ -110,13 +114,13 @@ impl<S: RawStateMachine> ApplyWorker<S> {
     /// # Errors
     ///
     /// If the state cannot be written.
-    pub fn flush(&mut self) -> Result<(), Fatal> {
+    pub fn flush(&mut self) -> Result<(), FatalError> {
         if self.failed {
             return Ok(());
         }
         let result = self.machine.flush();
         self.failed = result.is_err();
-        result.map_err(Fatal::State)
+        result.map_err(FatalError::State)
     }
 
     /// Fails all waiting clients, because the node is stopping.

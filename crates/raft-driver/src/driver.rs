@@ -5,7 +5,7 @@ use balsa_raft_net::TransportEvent;
 use balsa_raft_storage::RawStateMachine;
 
 use crate::config::DriverConfig;
-use crate::error::{Fatal, OpenError};
+use crate::error::{FatalError, OpenError};
 use crate::queues::{Inboxes, Outgoing, Output, RaftInbox, Worker};
 use crate::recovery::Stores;
 use crate::request::{CallId, PendingCalls, Request, RequestBody, TooManyRequests};
@@ -89,7 +89,7 @@ impl<S: RawStateMachine> Driver<S> {
     /// # Errors
     ///
     /// If a write fails. All waiting clients then get a response, and no worker runs again.
-    pub fn run(&mut self, worker: Worker, now: Time) -> Result<(), Fatal> {
+    pub fn run(&mut self, worker: Worker, now: Time) -> Result<(), FatalError> {
         if !self.can_run(worker) {
             return Ok(());
         }
@@ -105,7 +105,7 @@ impl<S: RawStateMachine> Driver<S> {
     /// # Errors
     ///
     /// See [`Driver::run`].
-    pub fn begin(&mut self, worker: Worker, now: Time) -> Result<(), Fatal> {
+    pub fn begin(&mut self, worker: Worker, now: Time) -> Result<(), FatalError> {
         if !self.can_run(worker) {
             return Ok(());
         }
@@ -139,7 +139,7 @@ impl<S: RawStateMachine> Driver<S> {
     /// # Errors
     ///
     /// See [`Driver::run`].
-    pub fn idle(&mut self) -> Result<(), Fatal> {
+    pub fn idle(&mut self) -> Result<(), FatalError> {
         let mut result = Ok(());
         for worker in Worker::ALL {
             if result.is_ok() && self.can_do_idle_work(worker) {
@@ -155,7 +155,7 @@ impl<S: RawStateMachine> Driver<S> {
     /// # Errors
     ///
     /// If a write to a disk fails.
-    pub fn close(&mut self) -> Result<(), Fatal> {
+    pub fn close(&mut self) -> Result<(), FatalError> {
         let mut result = Ok(());
         for worker in Worker::ALL {
             if result.is_ok() && !self.has_ended {
@@ -224,7 +224,7 @@ impl<S: RawStateMachine> Driver<S> {
     }
 
     /// Routes the output of a run, or ends the driver if the run failed.
-    fn route_after(&mut self, result: Result<(), Fatal>) -> Result<(), Fatal> {
+    fn route_after(&mut self, result: Result<(), FatalError>) -> Result<(), FatalError> {
         match &result {
             Ok(()) => self.output.route(&mut self.inboxes),
             Err(_) => self.abandon(),

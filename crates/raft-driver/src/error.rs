@@ -10,7 +10,7 @@ use crate::config::InvalidLimit;
 /// clients are told that the outcome is unknown.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum Fatal {
+pub enum FatalError {
     /// The log cannot be written.
     #[error("the log cannot be written: {0}; repair the disk and restart the node")]
     Log(StorageError),

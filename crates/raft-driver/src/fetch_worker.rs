@@ -16,7 +16,7 @@ use balsa_raft_net::{
 use balsa_raft_storage::{ChunkSink, LogReader, SnapshotSource, SnapshotStore, StorageError};
 
 use crate::config::DriverLimits;
-use crate::error::Fatal;
+use crate::error::FatalError;
 use crate::queues::{FetchInbox, FetchItem, Notice, Output};
 
 /// The backoff grows with each failed transfer to a peer, up to this multiple of the initial
@@ -75,7 +75,7 @@ impl FetchWorker {
         now: Time,
         inbox: &mut FetchInbox,
         out: &mut Output<R>,
-    ) -> Result<(), Fatal> {
+    ) -> Result<(), FatalError> {
         if self.failed {
             return Ok(());
         }
@@ -87,7 +87,12 @@ impl FetchWorker {
         Ok(())
     }
 
-    fn act<R>(&mut self, now: Time, item: FetchItem, out: &mut Output<R>) -> Result<(), Fatal> {
+    fn act<R>(
+        &mut self,
+        now: Time,
+        item: FetchItem,
+        out: &mut Output<R>,
+    ) -> Result<(), FatalError> {
         match item {
             FetchItem::Read { id, epoch, first, last, max_bytes, for_state } => {
                 let entries = match self.reader.read(first, last, max_bytes) {
@@ -97,7 +102,7 @@ impl FetchWorker {
                     Err(StorageError::Missing { .. }) => None,
                     Err(error) if for_state => {
                         self.failed = true;
-                        return Err(Fatal::Unreadable(error));
+                        return Err(FatalError::Unreadable(error));
                     }
                     Err(error) => {
                         out.outgoing

@@ -52,12 +52,12 @@ pub enum Discovery<'a> {
     /// The addresses lead to more than one cluster: probe again.
     Ambiguous,
     /// The settings are wrong: give up.
-    Mistake(Mistake<'a>),
+    Mistake(AddressError<'a>),
 }
 
 /// What is wrong with the addresses that a node with an empty directory was given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mistake<'a> {
+pub enum AddressError<'a> {
     /// They lead to nodes of this other application.
     OtherApplication(Application),
     /// They lead to nodes with this other cluster token.
@@ -122,20 +122,24 @@ fn bootstrap<'a>(node: &EmptyNode, voters: Vec<&'a EmptyNode>) -> Discovery<'a> 
             return Discovery::Mistake(mistake);
         }
         if !ids.insert(voter.id) || !names.insert(&voter.name) || !urls.insert(&voter.peer_urls) {
-            return Discovery::Mistake(Mistake::NotOneUrlEach);
+            return Discovery::Mistake(AddressError::NotOneUrlEach);
         }
     }
     if !ids.contains(&node.id) {
-        return Discovery::Mistake(Mistake::NotOneUrlEach);
+        return Discovery::Mistake(AddressError::NotOneUrlEach);
     }
     Discovery::Bootstrap(voters)
 }
 
-fn compare<'a>(node: &EmptyNode, application: Application, token: &'a str) -> Option<Mistake<'a>> {
+fn compare<'a>(
+    node: &EmptyNode,
+    application: Application,
+    token: &'a str,
+) -> Option<AddressError<'a>> {
     if application != node.application {
-        return Some(Mistake::OtherApplication(application));
+        return Some(AddressError::OtherApplication(application));
     }
-    (token != node.token).then_some(Mistake::OtherToken(token))
+    (token != node.token).then_some(AddressError::OtherToken(token))
 }
 
 /// Why a sole voter must not serve.
@@ -184,7 +188,7 @@ pub fn find_conflict(own: &ClusterView, log_end: Index, other: &ClusterView) -> 
 
 /// What the leader knows.
 #[derive(Clone, Copy, Debug)]
-pub struct Cluster<'a> {
+pub struct LeaderView<'a> {
     /// Its status.
     pub status: &'a Status,
     /// The cluster token.
@@ -208,8 +212,8 @@ pub enum Decision {
 
 /// Decides what a request needs next. `context` is the node's name and URLs, encoded for the
 /// membership.
-pub fn decide(request: &JoinRequest, context: Bytes, cluster: Cluster<'_>) -> Decision {
-    let Cluster { status, members, .. } = cluster;
+pub fn decide(request: &JoinRequest, context: Bytes, cluster: LeaderView<'_>) -> Decision {
+    let LeaderView { status, members, .. } = cluster;
     if status.role != RoleName::Leader {
         return Decision::Respond(JoinStatus::NotLeader);
     }
@@ -227,7 +231,7 @@ pub fn decide(request: &JoinRequest, context: Bytes, cluster: Cluster<'_>) -> De
     steps.map_or_else(Decision::Respond, Decision::Change)
 }
 
-impl Cluster<'_> {
+impl LeaderView<'_> {
     /// Adds a node as a learner, in place of its former self if there is one.
     fn add(&self, request: &JoinRequest, context: Bytes) -> Result<Vec<Step>, JoinStatus> {
         // No leader of this cluster has sent the node its entries, but they would pass for the
@@ -359,7 +363,7 @@ pub struct Joiner {
 
 /// What a [`Joiner`] does after a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Next {
+pub enum JoinAction {
     /// Ask again, and do not start the replica yet.
     Wait,
     /// Start the replica if it is not running, and keep asking.
@@ -378,35 +382,35 @@ impl Joiner {
     }
 
     /// Handles the outcome of one request. Without any response, pass [`JoinStatus::NotLeader`].
-    pub fn on_response(&mut self, now: Time, status: JoinStatus) -> Next {
+    pub fn on_response(&mut self, now: Time, status: JoinStatus) -> JoinAction {
         let in_use_since = self.in_use_since.take().unwrap_or(now);
         match status {
-            JoinStatus::Voter => Next::Done,
-            JoinStatus::Learner => Next::Run,
-            JoinStatus::NotLeader | JoinStatus::Busy if self.may_run_unconfirmed => Next::Run,
+            JoinStatus::Voter => JoinAction::Done,
+            JoinStatus::Learner => JoinAction::Run,
+            JoinStatus::NotLeader | JoinStatus::Busy if self.may_run_unconfirmed => JoinAction::Run,
             // Within one lineage, a leader that has never heard of a member has lost entries. It
             // stops once the other members have elected their own leader.
-            JoinStatus::UnknownMember if self.may_run_unconfirmed => Next::Run,
+            JoinStatus::UnknownMember if self.may_run_unconfirmed => JoinAction::Run,
             JoinStatus::NotLeader
             | JoinStatus::Busy
             | JoinStatus::NoQuorum
-            | JoinStatus::OtherLearners => Next::Wait,
+            | JoinStatus::OtherLearners => JoinAction::Wait,
             // A member that has just died looks alive for one election timeout, and for another
             // one if a new leader is elected meanwhile.
             JoinStatus::InUse if now.since(in_use_since) > 3 * self.election_timeout => {
-                Next::Fail(status)
+                JoinAction::Fail(status)
             }
             JoinStatus::InUse | JoinStatus::RecentlyInUse => {
                 self.in_use_since = (status == JoinStatus::InUse).then_some(in_use_since);
                 self.may_run_unconfirmed = false;
-                Next::Wait
+                JoinAction::Wait
             }
             JoinStatus::Removed
             | JoinStatus::OtherDirectory
             | JoinStatus::Invalid
             | JoinStatus::OtherToken
             | JoinStatus::UnknownMember
-            | JoinStatus::RolledBack => Next::Fail(status),
+            | JoinStatus::RolledBack => JoinAction::Fail(status),
         }
     }
 }

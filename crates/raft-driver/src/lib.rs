@@ -42,7 +42,7 @@
 //!     command: &'static str,
 //! ) -> Result<S::Reply, Box<dyn Error>> {
 //!     let ids = [NodeId(1), NodeId(2), NodeId(3)];
-//!     let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters(ids));
+//!     let bootstrap = SnapshotMeta::bootstrap(Membership::from_voters(ids));
 //!     let mut drivers = Vec::new();
 //!     let mut now = Time(0);
 //!     for id in ids {
@@ -127,7 +127,7 @@ mod workers;
 
 pub use config::{DriverConfig, DriverLimits, InvalidLimit};
 pub use driver::Driver;
-pub use error::{Fatal, OpenError};
+pub use error::{FatalError, OpenError};
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
 pub use queues::Worker;

@@ -17,7 +17,7 @@ use balsa_raft_core::{
 };
 use balsa_raft_storage::{LogStore, LogWrite, SnapshotStore, StorageError};
 
-use crate::error::Fatal;
+use crate::error::FatalError;
 use crate::queues::{ApplyItem, FetchItem, LogInbox, Output, PurgeBound};
 
 /// Owns the log store.
@@ -89,7 +89,7 @@ impl LogWorker {
     /// # Panics
     ///
     /// If writes come out of order, or a purge would lose entries.
-    pub fn run<R>(&mut self, inbox: &mut LogInbox, out: &mut Output<R>) -> Result<(), Fatal> {
+    pub fn run<R>(&mut self, inbox: &mut LogInbox, out: &mut Output<R>) -> Result<(), FatalError> {
         if self.has_failed {
             return Ok(());
         }
@@ -109,7 +109,7 @@ impl LogWorker {
     /// # Errors
     ///
     /// See [`LogWorker::run`].
-    pub fn idle(&mut self, inbox: &LogInbox) -> Result<(), Fatal> {
+    pub fn idle(&mut self, inbox: &LogInbox) -> Result<(), FatalError> {
         if self.has_failed {
             return Ok(());
         }
@@ -123,7 +123,11 @@ impl LogWorker {
         self.store.size_bytes()
     }
 
-    fn write_waiting<R>(&mut self, inbox: &mut LogInbox, out: &mut Output<R>) -> Result<(), Fatal> {
+    fn write_waiting<R>(
+        &mut self,
+        inbox: &mut LogInbox,
+        out: &mut Output<R>,
+    ) -> Result<(), FatalError> {
         let before = self.last;
         let mut group = Vec::new();
         let mut install = None;
@@ -171,22 +175,27 @@ impl LogWorker {
 
     /// Resets the log to begin after a received snapshot. The snapshot is promoted first, so that a
     /// snapshot always covers everything before the log.
-    fn install(&mut self, from: NodeId, id: TransferId, meta: SnapshotMeta) -> Result<(), Fatal> {
+    fn install(
+        &mut self,
+        from: NodeId,
+        id: TransferId,
+        meta: SnapshotMeta,
+    ) -> Result<(), FatalError> {
         planted!(ResetsLogFirst, return self.reset_log_first(from, id, meta));
         self.promote(from, id)?;
         self.write(&[LogWrite::Reset(meta)])
     }
 
     /// Makes a received snapshot this node's newest one.
-    pub(crate) fn promote(&mut self, from: NodeId, id: TransferId) -> Result<(), Fatal> {
+    pub(crate) fn promote(&mut self, from: NodeId, id: TransferId) -> Result<(), FatalError> {
         let promoted = self.snapshots.promote(from, id);
         self.has_failed |= promoted.is_err();
-        promoted.map(drop).map_err(Fatal::Snapshots)
+        promoted.map(drop).map_err(FatalError::Snapshots)
     }
 
     /// Passes the commit index to the log store, so that it is known after a restart even before
     /// there is a leader.
-    fn note_committed(&mut self, inbox: &LogInbox) -> Result<(), Fatal> {
+    fn note_committed(&mut self, inbox: &LogInbox) -> Result<(), FatalError> {
         if inbox.committed <= self.noted_commit {
             return Ok(());
         }
@@ -194,15 +203,15 @@ impl LogWorker {
         self.store.note_committed(self.noted_commit).map_err(|error| self.fail(error))
     }
 
-    pub(crate) fn write(&mut self, group: &[LogWrite]) -> Result<(), Fatal> {
+    pub(crate) fn write(&mut self, group: &[LogWrite]) -> Result<(), FatalError> {
         self.is_end_unrecorded = true;
         planted!(LogBeforeHardState, return self.write_hard_states_last(group));
         self.store.write(group).map_err(|error| self.fail(error))
     }
 
-    pub(crate) fn fail(&mut self, error: StorageError) -> Fatal {
+    pub(crate) fn fail(&mut self, error: StorageError) -> FatalError {
         self.has_failed = true;
-        Fatal::Log(error)
+        FatalError::Log(error)
     }
 
     /// Asserts that the purged entries are durable in the state and covered by a complete snapshot.

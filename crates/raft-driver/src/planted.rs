@@ -5,7 +5,7 @@ use balsa_raft_core::{HardState, NodeId, SnapshotMeta, TransferId};
 use balsa_raft_net::ClusterView;
 use balsa_raft_storage::LogWrite;
 
-use crate::error::Fatal;
+use crate::error::FatalError;
 use crate::log_worker::LogWorker;
 
 /// A bug in the writes to the disks, in joining or in forwarding. Each copies a failure of a real
@@ -79,7 +79,7 @@ pub(crate) fn id_by_name(name: &str, views: &[&ClusterView]) -> Option<NodeId> {
 
 impl LogWorker {
     /// [`Bug::LogBeforeHardState`].
-    pub(crate) fn write_hard_states_last(&mut self, group: &[LogWrite]) -> Result<(), Fatal> {
+    pub(crate) fn write_hard_states_last(&mut self, group: &[LogWrite]) -> Result<(), FatalError> {
         let is_hard_state = |write: &LogWrite| matches!(write, LogWrite::HardState(_));
         let (hard_states, others): (Vec<_>, Vec<_>) =
             group.iter().cloned().partition(is_hard_state);
@@ -95,7 +95,7 @@ impl LogWorker {
         from: NodeId,
         id: TransferId,
         meta: SnapshotMeta,
-    ) -> Result<(), Fatal> {
+    ) -> Result<(), FatalError> {
         self.write(&[LogWrite::Reset(meta)])?;
         self.promote(from, id)
     }

@@ -16,7 +16,7 @@ use std::fmt;
 use std::time::Duration;
 
 use balsa_raft_core::{
-    Entry, Event, Ignored, Index, Membership, NodeId, Position, Rejection, RoleName, Round,
+    Entry, Event, IgnoreReason, Index, Membership, NodeId, Position, Rejection, RoleName, Round,
     SnapshotMeta, StepDownReason, StopReason, Term, Ticket, TransferId, Write,
 };
 use balsa_raft_net::{
@@ -448,7 +448,7 @@ pub enum Notice {
         /// The sender, if a peer sent it.
         from: Option<NodeId>,
         /// Why.
-        reason: Ignored,
+        reason: IgnoreReason,
     },
     /// This leader began a heartbeat round: to confirm reads, or to inform a removed peer of its
     /// removal. In a cluster of one member there are no rounds.

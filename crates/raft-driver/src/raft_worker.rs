@@ -30,9 +30,9 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use balsa_raft_core::{
-    Body, Change, Effect, Effects, Event, Ignored, Incarnation, Index, Leave, Membership, Message,
-    NodeId, Position, Proposal, Raft, Rejection, Reply, RequestId, RoleName, Round, Status, Step,
-    StopReason, Term, Ticket, Time, planted,
+    Body, Change, Effect, Effects, Event, IgnoreReason, Incarnation, Index, LeaveMode, Membership,
+    Message, NodeId, Position, Proposal, Raft, Rejection, Reply, RequestId, RoleName, Round,
+    Status, Step, StopReason, Term, Ticket, Time, planted,
 };
 use balsa_raft_net::{
     ForwardOutcome, ForwardRejection, Frame, FrameBody, HandshakeError, TransportEvent,
@@ -204,7 +204,7 @@ impl RaftWorker {
                 FrameBody::Raft(message) if message.from == from => {
                     self.step(now, Event::Message { incarnation, message }, out);
                 }
-                FrameBody::Raft(_) => ignore(from, Ignored::Misdirected, out),
+                FrameBody::Raft(_) => ignore(from, IgnoreReason::Misdirected, out),
                 FrameBody::Forward { term, request, format, payload } => {
                     if self.forwards.accept(from, incarnation, request) {
                         let ticket = self.requests.next_ticket();
@@ -212,7 +212,7 @@ impl RaftWorker {
                         let request = Some(request);
                         forwarded.push((term, Proposal { ticket, format, payload, request }));
                     } else {
-                        ignore(from, Ignored::Stale, out);
+                        ignore(from, IgnoreReason::Stale, out);
                     }
                 }
                 FrameBody::ForwardReply { request, outcome } => {
@@ -286,7 +286,7 @@ impl RaftWorker {
         out: &mut Output<R>,
     ) {
         if (request.node, request.incarnation) != self.own {
-            ignore(from, Ignored::Stale, out);
+            ignore(from, IgnoreReason::Stale, out);
             return;
         }
         if let ForwardOutcome::Rejected { reason, .. } = outcome {
@@ -591,7 +591,7 @@ impl RaftWorker {
     }
 }
 
-fn ignore<R>(from: NodeId, reason: Ignored, out: &mut Output<R>) {
+fn ignore<R>(from: NodeId, reason: IgnoreReason, out: &mut Output<R>) {
     out.outgoing.notices.push(Notice::Ignored { from: Some(from), reason });
 }
 
@@ -599,7 +599,7 @@ fn ignore<R>(from: NodeId, reason: Ignored, out: &mut Output<R>) {
 /// the peer applies the entry itself.
 fn respond_to_peer<R>(peer: NodeId, request: RequestId, reply: &Reply, out: &mut Output<R>) {
     let Reply::Rejected { reason, leader } = *reply else { return };
-    let reason = ForwardRejection::of_proposal(reason)
+    let reason = ForwardRejection::from_rejection(reason)
         .expect("each rejection of a proposal can be sent to a peer");
     let outcome = ForwardOutcome::Rejected { reason, leader };
     out.outgoing.frames.push((peer, Frame::new(FrameBody::ForwardReply { request, outcome })));
@@ -786,7 +786,7 @@ impl StorageIds {
             return None;
         }
         self.is_proposed = true;
-        Some(Change::Steps { steps: self.unrecorded.clone(), leave: Leave::Auto })
+        Some(Change::Steps { steps: self.unrecorded.clone(), leave: LeaveMode::Auto })
     }
 
     /// Handles the core's reply to the change, accepted or rejected.
@@ -848,14 +848,14 @@ mod tests {
 
     #[test]
     fn unrecorded_storage_ids_are_proposed_again_only_after_a_reply() {
-        let mut membership = Membership::of_voters([NodeId(1), NodeId(2)]);
+        let mut membership = Membership::from_voters([NodeId(1), NodeId(2)]);
         let mut ids = StorageIds::default();
         assert_eq!(ids.take_change(Time(0)), None);
         ids.learn(NodeId(2), 22, &membership);
         ids.learn(NodeId(2), 23, &membership);
         ids.learn(NodeId(9), 99, &membership);
         let step = Step::SetStorage { id: NodeId(2), storage_id: 22 };
-        let change = Change::Steps { steps: vec![step], leave: Leave::Auto };
+        let change = Change::Steps { steps: vec![step], leave: LeaveMode::Auto };
         assert_eq!(
             ids.take_change(Time(0)),
             Some(change.clone()),

@@ -36,7 +36,7 @@ pub struct Stores<S> {
 
 /// The result of [`recover`].
 #[derive(Debug)]
-pub struct Recovered {
+pub struct RecoveredState {
     /// For [`balsa_raft_core::Raft::restore`].
     pub saved: PersistentState,
     /// How far the log may be purged now.
@@ -54,7 +54,7 @@ pub struct Recovered {
 /// # Errors
 ///
 /// If a disk operation fails, or the stores contradict each other.
-pub fn recover<S: RawStateMachine>(stores: &mut Stores<S>) -> Result<Recovered, OpenError> {
+pub fn recover<S: RawStateMachine>(stores: &mut Stores<S>) -> Result<RecoveredState, OpenError> {
     install_newest_snapshot(stores)?;
     let RecoveredLog { hard_state, mut log, committed, cut_off_bytes } =
         stores.log.recovered().clone();
@@ -81,7 +81,7 @@ pub fn recover<S: RawStateMachine>(stores: &mut Stores<S>) -> Result<Recovered, 
     let applied = applied.index;
     let snapshot = newest.min(applied);
     let saved = PersistentState { hard_state, log, applied, committed, snapshot };
-    Ok(Recovered { saved, purge_bound, finished_install, cut_off_bytes })
+    Ok(RecoveredState { saved, purge_bound, finished_install, cut_off_bytes })
 }
 
 /// If the state is older than the newest snapshot, replaces it with that snapshot and returns what

@@ -5,13 +5,13 @@ use balsa_raft_storage::RawStateMachine;
 
 use crate::apply_worker::ApplyWorker;
 use crate::config::DriverConfig;
-use crate::error::{Fatal, OpenError};
+use crate::error::{FatalError, OpenError};
 use crate::fetch_worker::FetchWorker;
 use crate::force_new_cluster::force_new_cluster;
 use crate::log_worker::LogWorker;
 use crate::queues::{Inboxes, Output, Worker};
 use crate::raft_worker::RaftWorker;
-use crate::recovery::{Recovered, Stores, recover};
+use crate::recovery::{RecoveredState, Stores, recover};
 use crate::snapshot_worker::SnapshotWorker;
 
 /// The workers of a node.
@@ -59,7 +59,7 @@ impl<S: RawStateMachine> Workers<S> {
         config.check_messages()?;
         let own = (config.raft.id, config.raft.incarnation);
         let recovered = recover(&mut stores)?;
-        let Recovered { mut saved, purge_bound, finished_install, cut_off_bytes } = recovered;
+        let RecoveredState { mut saved, purge_bound, finished_install, cut_off_bytes } = recovered;
         if config.force_new_cluster {
             force_new_cluster(stores.log.as_mut(), &mut saved, config.raft.id)?;
         }
@@ -113,7 +113,12 @@ pub trait AnyWorker<R>: Send {
     /// # Errors
     ///
     /// If the node must stop. The worker does no further work.
-    fn run(&mut self, now: Time, inboxes: &mut Inboxes, out: &mut Output<R>) -> Result<(), Fatal>;
+    fn run(
+        &mut self,
+        now: Time,
+        inboxes: &mut Inboxes,
+        out: &mut Output<R>,
+    ) -> Result<(), FatalError>;
 
     /// Runs the worker if it has work, and returns whether it ran.
     ///
@@ -125,7 +130,7 @@ pub trait AnyWorker<R>: Send {
         now: Time,
         inboxes: &mut Inboxes,
         out: &mut Output<R>,
-    ) -> Result<bool, Fatal> {
+    ) -> Result<bool, FatalError> {
         let has_work = self.has_work(inboxes, now);
         if has_work {
             self.run(now, inboxes, out)?;
@@ -148,7 +153,7 @@ pub trait AnyWorker<R>: Send {
     /// # Errors
     ///
     /// See [`AnyWorker::run`].
-    fn idle(&mut self, _inboxes: &Inboxes) -> Result<(), Fatal> {
+    fn idle(&mut self, _inboxes: &Inboxes) -> Result<(), FatalError> {
         Ok(())
     }
 
@@ -157,7 +162,7 @@ pub trait AnyWorker<R>: Send {
     /// # Errors
     ///
     /// See [`AnyWorker::run`].
-    fn close(&mut self, _inboxes: &Inboxes) -> Result<(), Fatal> {
+    fn close(&mut self, _inboxes: &Inboxes) -> Result<(), FatalError> {
         Ok(())
     }
 
@@ -170,7 +175,12 @@ impl<R> AnyWorker<R> for RaftWorker {
         self.has_work(&inboxes.raft, now)
     }
 
-    fn run(&mut self, now: Time, inboxes: &mut Inboxes, out: &mut Output<R>) -> Result<(), Fatal> {
+    fn run(
+        &mut self,
+        now: Time,
+        inboxes: &mut Inboxes,
+        out: &mut Output<R>,
+    ) -> Result<(), FatalError> {
         self.run(now, &mut inboxes.raft, out);
         Ok(())
     }
@@ -189,7 +199,12 @@ impl<R> AnyWorker<R> for LogWorker {
         self.has_work(&inboxes.log)
     }
 
-    fn run(&mut self, _now: Time, inboxes: &mut Inboxes, out: &mut Output<R>) -> Result<(), Fatal> {
+    fn run(
+        &mut self,
+        _now: Time,
+        inboxes: &mut Inboxes,
+        out: &mut Output<R>,
+    ) -> Result<(), FatalError> {
         self.run(&mut inboxes.log, out)
     }
 
@@ -197,11 +212,11 @@ impl<R> AnyWorker<R> for LogWorker {
         self.has_idle_work(&inboxes.log)
     }
 
-    fn idle(&mut self, inboxes: &Inboxes) -> Result<(), Fatal> {
+    fn idle(&mut self, inboxes: &Inboxes) -> Result<(), FatalError> {
         self.idle(&inboxes.log)
     }
 
-    fn close(&mut self, inboxes: &Inboxes) -> Result<(), Fatal> {
+    fn close(&mut self, inboxes: &Inboxes) -> Result<(), FatalError> {
         self.idle(&inboxes.log)
     }
 }
@@ -216,7 +231,7 @@ impl<S: RawStateMachine> AnyWorker<S::Reply> for ApplyWorker<S> {
         _now: Time,
         inboxes: &mut Inboxes,
         out: &mut Output<S::Reply>,
-    ) -> Result<(), Fatal> {
+    ) -> Result<(), FatalError> {
         self.run(&mut inboxes.apply, out)
     }
 
@@ -224,11 +239,11 @@ impl<S: RawStateMachine> AnyWorker<S::Reply> for ApplyWorker<S> {
         self.has_idle_work(&inboxes.apply)
     }
 
-    fn idle(&mut self, _inboxes: &Inboxes) -> Result<(), Fatal> {
+    fn idle(&mut self, _inboxes: &Inboxes) -> Result<(), FatalError> {
         self.idle()
     }
 
-    fn close(&mut self, _inboxes: &Inboxes) -> Result<(), Fatal> {
+    fn close(&mut self, _inboxes: &Inboxes) -> Result<(), FatalError> {
         self.flush()
     }
 
@@ -242,7 +257,12 @@ impl<R> AnyWorker<R> for FetchWorker {
         self.has_work(&inboxes.fetch, now)
     }
 
-    fn run(&mut self, now: Time, inboxes: &mut Inboxes, out: &mut Output<R>) -> Result<(), Fatal> {
+    fn run(
+        &mut self,
+        now: Time,
+        inboxes: &mut Inboxes,
+        out: &mut Output<R>,
+    ) -> Result<(), FatalError> {
         self.run(now, &mut inboxes.fetch, out)
     }
 
@@ -256,7 +276,12 @@ impl<R> AnyWorker<R> for SnapshotWorker {
         self.has_work(&inboxes.snapshot)
     }
 
-    fn run(&mut self, _now: Time, inboxes: &mut Inboxes, out: &mut Output<R>) -> Result<(), Fatal> {
+    fn run(
+        &mut self,
+        _now: Time,
+        inboxes: &mut Inboxes,
+        out: &mut Output<R>,
+    ) -> Result<(), FatalError> {
         self.run(&mut inboxes.snapshot, out);
         Ok(())
     }

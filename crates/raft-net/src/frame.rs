@@ -109,7 +109,7 @@ pub enum ForwardRejection {
 impl ForwardRejection {
     /// Converts the reason for which a proposal was rejected. `None` if proposals are never
     /// rejected for this reason.
-    pub fn of_proposal(rejection: Rejection) -> Option<ForwardRejection> {
+    pub fn from_rejection(rejection: Rejection) -> Option<ForwardRejection> {
         match rejection {
             Rejection::NotLeader => Some(ForwardRejection::NotLeader),
             Rejection::LeadershipLost => Some(ForwardRejection::LeadershipLost),

@@ -79,8 +79,8 @@ pub use frame::{
 pub use handshake::{FORMAT_VERSION, HandshakeError, Hello, Identity, PROTOCOL_VERSION, Welcome};
 pub use lineage::{Application, Epoch, Lineage};
 pub use members::{
-    ChangeFailure, ChangeOutcome, ChangeRejection, Changed, ClusterView, EmptyNode, JoinRequest,
-    JoinStatus, MemberChange, MemberRecord, MemberStatus, NodeReport, member_label,
+    ChangeFailure, ChangeOutcome, ChangeRejection, ClusterView, CommittedChange, EmptyNode,
+    JoinRequest, JoinStatus, MemberChange, MemberRecord, MemberStatus, NodeReport, member_label,
 };
 pub use service::{ApplicationService, MemberService, Page, PeerService};
 pub use transport::{

@@ -128,7 +128,7 @@ impl fmt::Display for MemberChange {
 
 /// A committed change.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Changed {
+pub struct CommittedChange {
     /// The changed member.
     pub member: NodeId,
     /// All members after the change.
@@ -187,7 +187,7 @@ pub enum ChangeFailure {
 }
 
 /// The outcome of a change.
-pub type ChangeOutcome = Result<Changed, ChangeFailure>;
+pub type ChangeOutcome = Result<CommittedChange, ChangeFailure>;
 
 /// A node's request to be a member at its current address. `balsa_raft_driver::join` describes how the
 /// leader decides.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use balsa_raft_core::{NodeId, StopReason};
-use balsa_raft_driver::{Fatal, OpenError};
+use balsa_raft_driver::{FatalError, OpenError};
 use balsa_raft_net::{InvalidAddress, ListenError};
 use balsa_raft_storage::StorageError;
 
@@ -130,7 +130,7 @@ pub enum NodeError {
     Conflict(Arc<StartError>),
     /// A disk or the state machine has failed.
     #[error(transparent)]
-    Failed(Arc<Fatal>),
+    Failed(Arc<FatalError>),
     /// The state machine has panicked, or an invariant is broken. This is the panic's message.
     #[error("a thread panicked: {0}")]
     Panicked(String),

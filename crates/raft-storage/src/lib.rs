@@ -32,7 +32,7 @@
 //! let node = NodeId(1);
 //! let cluster = 7;
 //! let seed = 42;
-//! let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters([node]));
+//! let bootstrap = SnapshotMeta::bootstrap(Membership::from_voters([node]));
 //! let config = || SegmentsConfig::new(node, cluster, seed, bootstrap.clone());
 //!
 //! let hard_state = HardState { term: Term(1), vote: Some(node) };

@@ -263,7 +263,7 @@ impl World<'_> {
         config.limits.trailing_bytes = 0;
         let table_bytes = if self.has_small_table { self.rng.between(0, 2000) } else { u64::MAX };
         let open = || {
-            let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters((0..NODES).map(id)));
+            let bootstrap = SnapshotMeta::bootstrap(Membership::from_voters((0..NODES).map(id)));
             let log = Box::new(MemoryLog::open(&disks.log, bootstrap.clone()));
             let snapshots = Arc::new(FileSnapshots::open(Arc::new(disks.snapshots.clone()))?);
             let data = disks.state.lock().expect("a run has one thread").clone();

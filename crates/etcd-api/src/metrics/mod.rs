@@ -672,7 +672,7 @@ mod tests {
         let metrics = Metrics::default();
         for role in [RoleName::Follower, RoleName::Leader] {
             metrics.notice(&Notice::RoleChanged { role, term: Term(1), leader: None });
-            let promoted = Membership::of_voters([NodeId(1), NodeId(2)]);
+            let promoted = Membership::from_voters([NodeId(1), NodeId(2)]);
             let mut with_learner = promoted.clone();
             with_learner.voters.remove(&NodeId(2));
             for membership in [with_learner, promoted.clone(), promoted] {

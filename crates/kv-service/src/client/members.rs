@@ -11,7 +11,7 @@ use balsa_kv_statemachine::{KvReader, KvView, Reply};
 use balsa_raft_core::{Membership, NodeId, Rejection, RoleName};
 use balsa_raft_driver::request::{IndeterminateReason, RejectReason, RequestError};
 use balsa_raft_net::{
-    ChangeFailure, ChangeRejection, Changed, MemberChange, MemberStatus, PeerCounts,
+    ChangeFailure, ChangeRejection, CommittedChange, MemberChange, MemberStatus, PeerCounts,
 };
 use balsa_raft_replica::membership::{self, InitialMember};
 use balsa_raft_replica::{CallError, MemberRecords, ReplicaHandle};
@@ -69,7 +69,7 @@ impl<'a> Cluster<'a> {
     }
 
     async fn add(self, change: MemberChange) -> Result<(MemberStatus, Vec<MemberStatus>), Error> {
-        let Changed { member, members } = self.change(change).await?;
+        let CommittedChange { member, members } = self.change(change).await?;
         let added = members.iter().find(|other| other.id == member).cloned();
         Ok((added.ok_or(Error::Members(ChangeRejection::MemberNotFound))?, members))
     }
@@ -187,7 +187,7 @@ impl<'a> Cluster<'a> {
         &self.client.inner.replica
     }
 
-    async fn change(self, change: MemberChange) -> Result<Changed, Error> {
+    async fn change(self, change: MemberChange) -> Result<CommittedChange, Error> {
         let detail = match &change {
             MemberChange::Add { peer_urls, .. } => format!("member at {}", peer_urls.join(",")),
             MemberChange::Update { id, peer_urls } => {

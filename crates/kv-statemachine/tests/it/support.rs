@@ -20,7 +20,7 @@ pub use balsa_kv_model::random;
 
 /// The membership that every replica starts with.
 pub fn membership() -> Membership {
-    Membership::of_voters([NodeId(1), NodeId(2), NodeId(3)])
+    Membership::from_voters([NodeId(1), NodeId(2), NodeId(3)])
 }
 
 /// A replica on an in-memory store.

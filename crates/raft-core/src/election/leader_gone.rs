@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use crate::effect::{Effects, Ignored};
+use crate::effect::{Effects, IgnoreReason};
 use crate::raft::Raft;
 use crate::role::Role;
 use crate::types::{Incarnation, NodeId, Time};
@@ -54,7 +54,7 @@ impl Raft {
             Some(leader) if leader == (peer, incarnation) => {}
             // That process was not this term's leader, or its successor on the node leads now.
             _ => {
-                self.ignore(peer, Ignored::Stale, fx);
+                self.ignore(peer, IgnoreReason::Stale, fx);
                 return;
             }
         }

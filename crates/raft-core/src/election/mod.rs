@@ -10,7 +10,7 @@
 mod leader_gone;
 mod transfer;
 
-use crate::effect::{Effect, Effects, Ignored};
+use crate::effect::{Effect, Effects, IgnoreReason};
 use crate::invariant::invariant;
 use crate::membership::Membership;
 use crate::message::Body;
@@ -110,14 +110,14 @@ impl Raft {
                 campaign.votes.entry(from).or_insert(granted);
                 self.count_votes(fx);
             }
-            _ => self.ignore(from, Ignored::Stale, fx),
+            _ => self.ignore(from, IgnoreReason::Stale, fx),
         }
     }
 
     /// Handles a RequestVote response.
     pub(crate) fn on_vote_reply(&mut self, from: NodeId, granted: bool, fx: &mut Effects) {
         let Role::Candidate(campaign) = &mut self.role else {
-            self.ignore(from, Ignored::Stale, fx);
+            self.ignore(from, IgnoreReason::Stale, fx);
             return;
         };
         // The requests are not sent until the hard state is durable, so an earlier response cannot
@@ -128,7 +128,7 @@ impl Raft {
             campaign.votes.entry(from).or_insert(granted);
             self.count_votes(fx);
         } else {
-            self.ignore(from, Ignored::Stale, fx);
+            self.ignore(from, IgnoreReason::Stale, fx);
         }
     }
 
@@ -265,7 +265,7 @@ impl Raft {
             Role::PreCandidate(_) | Role::Candidate(_) => false,
         };
         if rejects {
-            self.ignore(from, Ignored::LeaderIsHealthy, fx);
+            self.ignore(from, IgnoreReason::LeaderIsHealthy, fx);
         }
         rejects
     }

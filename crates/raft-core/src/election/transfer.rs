@@ -24,7 +24,7 @@
 
 use std::time::Duration;
 
-use crate::effect::{Effect, Effects, Ignored, Rejection, Reply, StepDownReason};
+use crate::effect::{Effect, Effects, IgnoreReason, Rejection, Reply, StepDownReason};
 use crate::message::{Body, Health};
 use crate::raft::Raft;
 use crate::replication::Progress;
@@ -210,7 +210,7 @@ impl Raft {
         let is_from_leader = self.known_leader() == Some(from);
         let can_lead = !self.disk_hangs() && self.health() < Health::StateHangs;
         if !is_from_leader || !self.can_campaign() || !can_lead {
-            self.ignore(from, Ignored::WrongRole, fx);
+            self.ignore(from, IgnoreReason::WrongRole, fx);
             return;
         }
         // There is no pre-vote, since the leader itself requested the election.

@@ -126,7 +126,7 @@ struct Model {
 
 impl Model {
     fn new() -> Model {
-        let membership = Membership::of_voters([NodeId(1)]);
+        let membership = Membership::from_voters([NodeId(1)]);
         let summary = LogSummary::new(SnapshotMeta::bootstrap(membership));
         Model {
             log: Log::restore(summary),
@@ -181,7 +181,7 @@ impl Model {
             }
             Action::Install { beyond } if self.installing.is_none() => {
                 let index = self.applied + u64::from(*beyond);
-                let membership = Membership::of_voters([NodeId(1)]);
+                let membership = Membership::from_voters([NodeId(1)]);
                 let position = crate::types::Position::new(1, index);
                 let meta = SnapshotMeta { position, membership };
                 let epoch = self.log.epoch();
@@ -235,7 +235,7 @@ impl Model {
         self.writes.clear();
         self.memory = self.disk.clone();
         let base = crate::types::Position::new(1, self.disk.base);
-        let membership = Membership::of_voters([NodeId(1)]);
+        let membership = Membership::from_voters([NodeId(1)]);
         let mut summary = LogSummary::new(SnapshotMeta { position: base, membership });
         for entry in &self.disk.entries {
             summary.append(entry).expect("the disk holds a log");

@@ -5,7 +5,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use super::{Leave, Member, Membership};
+use super::{LeaveMode, Member, Membership};
 use crate::types::NodeId;
 
 /// A membership change.
@@ -16,7 +16,7 @@ pub enum Change {
         /// The steps, performed in this order.
         steps: Vec<Step>,
         /// How a joint phase ends, if there is one.
-        leave: Leave,
+        leave: LeaveMode,
     },
     /// Ends the joint phase.
     LeaveJoint,
@@ -111,12 +111,12 @@ impl Membership {
         }
         let mut next = self.clone();
         next.outgoing.clear();
-        next.leave = Leave::Auto;
+        next.leave = LeaveMode::Auto;
         next.remove_leaving();
         Ok(next)
     }
 
-    fn after_steps(&self, steps: &[Step], leave: Leave) -> Result<Membership, InvalidChange> {
+    fn after_steps(&self, steps: &[Step], leave: LeaveMode) -> Result<Membership, InvalidChange> {
         let mut next = self.clone();
         for step in steps {
             next.take_step(step)?;

@@ -9,7 +9,7 @@
 //!   outgoing  as voters
 //!   leaving   as voters
 //!   removed   as voters
-//!   leave     u8: 0 `Leave::Auto`, 1 `Leave::Explicit`
+//!   leave     u8: 0 `LeaveMode::Auto`, 1 `LeaveMode::Explicit`
 //! ```
 //!
 //! Log entries and files contain it, so this format never changes. Another encoding gets another
@@ -20,7 +20,7 @@ use std::fmt;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::{Leave, Member, Membership};
+use super::{LeaveMode, Member, Membership};
 use crate::types::NodeId;
 
 /// The bytes are not a membership in a known format.
@@ -55,8 +55,8 @@ impl Membership {
             ids.iter().for_each(|id| out.put_u64_le(id.0));
         }
         out.put_u8(match self.leave {
-            Leave::Auto => 0,
-            Leave::Explicit => 1,
+            LeaveMode::Auto => 0,
+            LeaveMode::Explicit => 1,
         });
         out.freeze()
     }
@@ -91,8 +91,8 @@ impl Membership {
         let leaving = reader.ids()?;
         let removed = reader.ids()?;
         let leave = match reader.u8()? {
-            0 => Leave::Auto,
-            1 => Leave::Explicit,
+            0 => LeaveMode::Auto,
+            1 => LeaveMode::Explicit,
             _ => return Err(MembershipDecodeError("unknown end of the joint phase")),
         };
         if !reader.rest.is_empty() {

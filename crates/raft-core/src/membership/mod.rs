@@ -48,7 +48,7 @@ pub struct Membership {
     /// The ids of removed members. They are never reused.
     pub removed: BTreeSet<NodeId>,
     /// How the joint phase ends.
-    pub leave: Leave,
+    pub leave: LeaveMode,
 }
 
 /// One member's record in the membership.
@@ -65,7 +65,7 @@ pub struct Member {
 
 /// How a joint phase ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Leave {
+pub enum LeaveMode {
     /// The leader proposes the end as soon as the joint membership is committed.
     #[default]
     Auto,
@@ -75,7 +75,7 @@ pub enum Leave {
 
 impl Membership {
     /// A membership of voters without any data about them.
-    pub fn of_voters(ids: impl IntoIterator<Item = NodeId>) -> Membership {
+    pub fn from_voters(ids: impl IntoIterator<Item = NodeId>) -> Membership {
         Membership::new(ids.into_iter().map(|id| (id, Member::default())))
     }
 
@@ -179,7 +179,7 @@ impl fmt::Display for Membership {
         if !self.removed.is_empty() {
             list(f, " removed=", self.removed.iter())?;
         }
-        if self.is_joint() && self.leave == Leave::Explicit {
+        if self.is_joint() && self.leave == LeaveMode::Explicit {
             f.write_str(" leave=explicit")?;
         }
         Ok(())
@@ -238,7 +238,7 @@ mod tests {
 
     /// A joint phase from {1 2} to {1 3}, with learner 4. Node 2 is removed at its end.
     fn joint() -> Membership {
-        let mut membership = Membership::of_voters([1, 2, 3, 4].map(NodeId));
+        let mut membership = Membership::from_voters([1, 2, 3, 4].map(NodeId));
         membership.voters = [1, 3].map(NodeId).into();
         membership.outgoing = [1, 2].map(NodeId).into();
         membership.leaving = [2].map(NodeId).into();

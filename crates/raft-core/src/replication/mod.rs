@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::config::Limits;
-use crate::effect::{Effect, Effects, Ignored};
+use crate::effect::{Effect, Effects, IgnoreReason};
 use crate::entry::Entry;
 use crate::event::Delivery;
 use crate::invariant::invariant;
@@ -279,7 +279,7 @@ impl Raft {
         let is_outdated = epoch != self.log.epoch();
         planted!(FetchUnchecked, let (id, is_outdated) = (self.misdirect(id, &entries), false));
         let Some((node, peer)) = self.peer_of_fetch(id) else {
-            fx.push(Effect::Ignored { from: None, reason: Ignored::Stale });
+            fx.push(Effect::Ignored { from: None, reason: IgnoreReason::Stale });
             return;
         };
         let first = peer.fetch.take().map(|fetch| fetch.first);
@@ -289,7 +289,7 @@ impl Raft {
             SendMode::Snapshot { .. } => false,
         };
         if !may_send || first != Some(peer.next) || is_outdated {
-            fx.push(Effect::Ignored { from: None, reason: Ignored::Stale });
+            fx.push(Effect::Ignored { from: None, reason: IgnoreReason::Stale });
             return;
         }
         match entries.filter(|entries| self.are_in_log(first, entries)) {
@@ -300,7 +300,7 @@ impl Raft {
                 if let Some((_, peer)) = self.peer(node) {
                     peer.probe(peer.next, true);
                 }
-                fx.push(Effect::Ignored { from: None, reason: Ignored::Stale });
+                fx.push(Effect::Ignored { from: None, reason: IgnoreReason::Stale });
             }
         }
     }
@@ -337,8 +337,8 @@ impl Raft {
         planted!(AcknowledgesAllSent, let matched = matched.max(self.last_sent_to(from)));
         match self.peer(from) {
             Some((_, peer)) if matched <= last => peer.acknowledge(matched),
-            Some(_) => self.ignore(from, Ignored::Malformed, fx),
-            None => self.ignore(from, Ignored::WrongRole, fx),
+            Some(_) => self.ignore(from, IgnoreReason::Malformed, fx),
+            None => self.ignore(from, IgnoreReason::WrongRole, fx),
         }
     }
 
@@ -359,7 +359,7 @@ impl Raft {
         let last_candidate = self.log.summary().last_at_most(hint.index, hint.term);
         let next = last_candidate.map_or(self.log.summary().base().index, |at| at.index.next());
         let Some((_, peer)) = self.peer(from) else {
-            self.ignore(from, Ignored::WrongRole, fx);
+            self.ignore(from, IgnoreReason::WrongRole, fx);
             return;
         };
         let is_current = match &peer.mode {
@@ -370,7 +370,7 @@ impl Raft {
         if is_current && hint.index < prev {
             peer.probe(next, false);
         } else {
-            self.ignore(from, Ignored::Stale, fx);
+            self.ignore(from, IgnoreReason::Stale, fx);
         }
     }
 
@@ -384,7 +384,7 @@ impl Raft {
     ) {
         let last = self.log.last_index();
         let Some((_, peer)) = self.peer(from) else {
-            self.ignore(from, Ignored::WrongRole, fx);
+            self.ignore(from, IgnoreReason::WrongRole, fx);
             return;
         };
         // The reported health may be outdated, since the peer may be replacing its state now.
@@ -392,7 +392,7 @@ impl Raft {
         let is_current = matches!(peer.mode, SendMode::Snapshot { id: sent, .. } if sent == id);
         planted!(SnapshotAckByTermAlone, let (is_current, matched) = peer.accept_any_ack(matched));
         if matched > last {
-            self.ignore(from, Ignored::Malformed, fx);
+            self.ignore(from, IgnoreReason::Malformed, fx);
         } else if is_current {
             peer.matched = peer.matched.max(matched);
             peer.replicate();
@@ -400,7 +400,7 @@ impl Raft {
             // The response belongs to an earlier transfer, but still proves that the entries up to
             // `matched` are durable.
             peer.acknowledge(matched);
-            self.ignore(from, Ignored::Stale, fx);
+            self.ignore(from, IgnoreReason::Stale, fx);
         }
     }
 
@@ -426,9 +426,9 @@ impl Raft {
                     }
                     self.snapshots.on_sent(delivery);
                 }
-                _ => self.ignore(to, Ignored::Stale, fx),
+                _ => self.ignore(to, IgnoreReason::Stale, fx),
             },
-            None => self.ignore(to, Ignored::Stale, fx),
+            None => self.ignore(to, IgnoreReason::Stale, fx),
         }
     }
 
@@ -488,7 +488,7 @@ impl Raft {
         let timeout = self.config.election_timeout;
         let base = self.log.summary().base().index;
         let Some((id, peer)) = self.peer(from) else {
-            self.ignore(from, Ignored::WrongRole, fx);
+            self.ignore(from, IgnoreReason::WrongRole, fx);
             return;
         };
         peer.confirmed = peer.confirmed.max(round);
@@ -790,7 +790,7 @@ mod tests {
     /// A node whose log begins after entry 2 of term 1. It holds the entries 3 and 4 of term 2, and
     /// entry 5 of term 3.
     fn raft() -> Raft {
-        let membership = Membership::of_voters([NodeId(1)]);
+        let membership = Membership::from_voters([NodeId(1)]);
         let mut log = LogSummary::new(SnapshotMeta { position: Position::new(1, 2), membership });
         for entry in [(3, 2), (4, 2), (5, 3)].map(entry) {
             log.append(&entry).expect("append entry");

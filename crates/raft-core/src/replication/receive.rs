@@ -1,6 +1,6 @@
 //! The follower's side of AppendEntries and heartbeats.
 
-use crate::effect::{Effect, Effects, Ignored, StopReason};
+use crate::effect::{Effect, Effects, IgnoreReason, StopReason};
 use crate::entry::Entry;
 use crate::log::BrokenLog;
 use crate::message::{Body, Round};
@@ -31,7 +31,7 @@ impl Raft {
             return;
         }
         if !entries.is_empty() && self.state_is_behind() {
-            fx.push(Effect::Ignored { from: Some(from), reason: Ignored::StateIsSlow });
+            fx.push(Effect::Ignored { from: Some(from), reason: IgnoreReason::StateIsSlow });
             return;
         }
         planted!(EarlyAcknowledgement if self.ack_early(from, &entries, end, commit, fx), return);
@@ -173,7 +173,7 @@ impl BadAppend {
     fn into_effect(self, from: NodeId) -> Effect {
         match self {
             BadAppend::Malformed => {
-                Effect::Ignored { from: Some(from), reason: Ignored::Malformed }
+                Effect::Ignored { from: Some(from), reason: IgnoreReason::Malformed }
             }
             BadAppend::UnknownEntry(position) => Effect::Stop(StopReason::UnknownEntry(position)),
         }

@@ -18,7 +18,7 @@ fn entry(index: u64) -> Entry {
 /// A log that begins after entry 2 of term 1, and holds the entries 3 and 4 of term 2. The state
 /// has applied entry 3.
 fn saved() -> PersistentState {
-    let membership = Membership::of_voters([1, 2, 3].map(NodeId));
+    let membership = Membership::from_voters([1, 2, 3].map(NodeId));
     let mut log = LogSummary::new(SnapshotMeta { position: Position::new(1, 2), membership });
     [3, 4].map(entry).iter().for_each(|entry| log.append(entry).expect("append entry"));
     let hard_state = HardState { term: Term(2), vote: None };
@@ -106,7 +106,7 @@ fn a_gap_between_the_newest_snapshot_and_the_log_is_rejected() {
 #[test]
 fn a_snapshot_ahead_of_the_state_is_accepted() {
     let mut raft = restore(|saved| saved.snapshot = Index(4)).expect("restore core");
-    let membership = Membership::of_voters([1, 2, 3].map(NodeId));
+    let membership = Membership::from_voters([1, 2, 3].map(NodeId));
     let older = SnapshotMeta { position: Position::new(2, 3), membership };
     let mut effects = Effects::new();
     raft.step(Time(1), Event::SnapshotTaken(older), &mut effects);

@@ -30,7 +30,7 @@ impl Fixture {
 
     /// A worker whose state machine has background work for this many idle runs.
     fn with_background_work(upkeep: u64) -> Fixture {
-        let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters([NODE]));
+        let bootstrap = SnapshotMeta::bootstrap(Membership::from_voters([NODE]));
         let mut stores = Disks::new(1, bootstrap).open();
         stores.machine.upkeep = upkeep;
         let worker = ApplyWorker::new(stores.machine, stores.snapshots, (NODE, INCARNATION));
@@ -239,7 +239,7 @@ fn after_a_flush_no_entry_must_be_applied_again() {
 fn a_written_snapshot_flushes_the_state_only_if_needed() {
     let mut fixture = Fixture::new();
     let position = Position::new(1, 2);
-    let written = SnapshotMeta { position, membership: Membership::of_voters([NODE]) };
+    let written = SnapshotMeta { position, membership: Membership::from_voters([NODE]) };
     let bound = PurgeBound { durable: Index(2), snapshot: Index(2) };
     // The first time, the state at entry 2 is not durable, so it is flushed. The second time it is
     // durable, so there is no flush, which would include entry 3.

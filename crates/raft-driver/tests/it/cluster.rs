@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use balsa_raft_core::{Change, Leave, Limits, NodeId, RoleName, Step};
+use balsa_raft_core::{Change, LeaveMode, Limits, NodeId, RoleName, Step};
 use balsa_raft_driver::request::{
     CallId, Completion, IndeterminateReason, RejectReason, RequestBody, RequestError,
 };
-use balsa_raft_driver::{Driver, Fatal, Worker};
+use balsa_raft_driver::{Driver, FatalError, Worker};
 use balsa_raft_storage::RawStateMachine;
 use balsa_testkit::journal;
 
@@ -223,7 +223,7 @@ fn a_membership_change_completes_when_it_is_committed() {
     let leader = cluster.leader();
     cluster.run_for(Duration::from_secs(3));
     let demoted = others(&cluster, leader)[0];
-    let change = Change::Steps { steps: vec![Step::Demote(demoted)], leave: Leave::Auto };
+    let change = Change::Steps { steps: vec![Step::Demote(demoted)], leave: LeaveMode::Auto };
     let call = cluster.ask(leader, RequestBody::ChangeMembership(change.clone()));
     let Ok(Completion::Changed(position)) = cluster.response(leader, call) else {
         panic!("expected a successful change");
@@ -247,7 +247,7 @@ fn a_failed_disk_ends_the_node_and_waiting_writes_are_unknown() {
     cluster.nodes[&leader].disks.log.crash_at(Some(writes + 1));
     cluster.run_worker(leader, Worker::Raft).expect("the Raft worker needs no disk");
     let error = cluster.run_worker(leader, Worker::Log).expect_err("the disk fails");
-    assert!(matches!(error, Fatal::Log(_)), "{error}");
+    assert!(matches!(error, FatalError::Log(_)), "{error}");
     let unknown = Err(RequestError::Unknown(IndeterminateReason::Stopping));
     assert_eq!(cluster.responses[&(leader, call)], unknown);
     let now = cluster.now;

@@ -8,9 +8,9 @@ use balsa_raft_driver::apply_worker::ApplyWorker;
 use balsa_raft_driver::fetch_worker::FetchWorker;
 use balsa_raft_driver::log_worker::LogWorker;
 use balsa_raft_driver::queues::{ApplyItem, Inboxes, Output, PurgeBound};
-use balsa_raft_driver::recovery::{Recovered, Stores, recover};
+use balsa_raft_driver::recovery::{RecoveredState, Stores, recover};
 use balsa_raft_driver::request::{CallId, RejectReason, RequestError, Waiter};
-use balsa_raft_driver::{DriverLimits, Fatal, Worker};
+use balsa_raft_driver::{DriverLimits, FatalError, Worker};
 use balsa_raft_storage::memory::MemoryDisk;
 use balsa_raft_storage::{LogWrite, RawStateMachine, SnapshotStore};
 use balsa_testkit::Random;
@@ -28,7 +28,7 @@ const COVERED: u64 = 20;
 const VOTE: HardState = HardState { term: Term(8), vote: Some(NodeId(3)) };
 
 fn bootstrap() -> SnapshotMeta {
-    SnapshotMeta::bootstrap(Membership::of_voters([NodeId(1), SENDER]))
+    SnapshotMeta::bootstrap(Membership::from_voters([NodeId(1), SENDER]))
 }
 
 /// The disks of a node with an old log, an old state and an old snapshot.
@@ -99,7 +99,7 @@ impl Workers {
 
     /// Runs a random worker that has work, and returns whether there was one. Once the log begins
     /// with the snapshot, requests that the state be replaced, as the core does.
-    fn run_worker(&mut self, random: &mut Random) -> Result<bool, Fatal> {
+    fn run_worker(&mut self, random: &mut Random) -> Result<bool, FatalError> {
         let Inboxes { log, apply, fetch, .. } = &mut self.inboxes;
         let ready = [
             (Worker::Log, self.log.has_work(log)),
@@ -166,7 +166,7 @@ fn check(disks: &Disks, acknowledged: Acknowledged, context: &str) -> Found {
     let begins_at = stores.log.recovered().log.base().index.0;
     let had_old_state = begins_at == COVERED && stores.machine.applied().position.index.0 < COVERED;
     let found = recover(&mut stores).unwrap_or_else(|error| panic!("{context}: {error}"));
-    let Recovered { saved, finished_install: had_old_log, purge_bound, .. } = found;
+    let RecoveredState { saved, finished_install: had_old_log, purge_bound, .. } = found;
     if saved.applied.0 == COVERED {
         assert_eq!(saved.log.base(), Position::new(1 + COVERED / 3, COVERED), "{context}");
         assert_eq!(stores.machine.texts().len() as u64, COVERED, "{context}");

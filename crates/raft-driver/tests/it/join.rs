@@ -7,8 +7,8 @@ use balsa_raft_core::{
     Status, Step, Time,
 };
 use balsa_raft_driver::join::{
-    Cluster, Conflict, Decision, Discovery, GONE_TIMEOUTS, Joiner, Mistake, Next, Probe, decide,
-    find_cluster, find_conflict,
+    AddressError, Conflict, Decision, Discovery, GONE_TIMEOUTS, JoinAction, Joiner, LeaderView,
+    Probe, decide, find_cluster, find_conflict,
 };
 use balsa_raft_driver::leader_priority::LeaderPriority;
 use balsa_raft_net::{
@@ -43,7 +43,7 @@ fn leader(silences: &[u32]) -> Status {
         last: Position::new(1, 9),
         snapshot: Index::ZERO,
         takes_snapshot: false,
-        membership: Membership::of_voters((1..=silences.len() as u64 + 1).map(NodeId)),
+        membership: Membership::from_voters((1..=silences.len() as u64 + 1).map(NodeId)),
         membership_index: Index(1),
         membership_version: 0,
         transferring: None,
@@ -78,7 +78,8 @@ fn decided(status: &Status, request: &JoinRequest) -> Result<String, JoinStatus>
     let members: Vec<_> = status.membership.members.keys().map(member).collect();
     let recorded = status.membership.members.get(&request.member);
     let is_unnamed = recorded.is_some_and(|member| member.context == "unnamed");
-    let cluster = Cluster { status, token: TOKEN, members: &members, is_unnamed, max_learners: 1 };
+    let cluster =
+        LeaderView { status, token: TOKEN, members: &members, is_unnamed, max_learners: 1 };
     match decide(request, request.name.clone().into(), cluster) {
         Decision::Change(steps) => {
             Ok(steps.iter().map(Step::to_string).collect::<Vec<_>>().join(", "))
@@ -105,7 +106,7 @@ fn view(responder: u64, voters: &[u64]) -> ClusterView {
         responder: NodeId(responder),
         incarnation: Incarnation(0),
         commit: Index(5),
-        membership: Membership::of_voters(voters.iter().copied().map(NodeId)),
+        membership: Membership::from_voters(voters.iter().copied().map(NodeId)),
         membership_index: Index(5),
         members: Vec::new(),
     }
@@ -145,11 +146,11 @@ fn wrong_addresses_are_recognized() {
     let namesake = EmptyNode { name: "n9".to_owned(), ..newcomer(8) };
     let staging = EmptyNode { token: "staging".to_owned(), ..newcomer(8) };
     for (probes, mistake) in [
-        ([empty(9), empty(9)], Mistake::NotOneUrlEach),
-        ([empty(7), empty(8)], Mistake::NotOneUrlEach),
-        ([empty(9), Some(NodeReport::Empty(namesake))], Mistake::NotOneUrlEach),
-        ([empty(9), Some(NodeReport::Empty(staging))], Mistake::OtherToken("staging")),
-        ([empty(9), running(foreign)], Mistake::OtherApplication(foreign.application)),
+        ([empty(9), empty(9)], AddressError::NotOneUrlEach),
+        ([empty(7), empty(8)], AddressError::NotOneUrlEach),
+        ([empty(9), Some(NodeReport::Empty(namesake))], AddressError::NotOneUrlEach),
+        ([empty(9), Some(NodeReport::Empty(staging))], AddressError::OtherToken("staging")),
+        ([empty(9), running(foreign)], AddressError::OtherApplication(foreign.application)),
     ] {
         assert_eq!(found(&probes), Discovery::Mistake(mistake));
     }
@@ -278,12 +279,12 @@ fn only_an_unnamed_member_gets_the_name_that_it_asks_for() {
 fn a_joiner_gives_up_only_if_its_namesake_stays_alive() {
     let mut joiner = Joiner::new(Duration::from_secs(1), true);
     let mut next = |second: u64, status| joiner.on_response(Time(second * 1_000_000), status);
-    assert_eq!(next(0, JoinStatus::NotLeader), Next::Run);
-    assert_eq!(next(1, JoinStatus::InUse), Next::Wait);
-    assert_eq!(next(3, JoinStatus::NotLeader), Next::Wait, "its log is known to be outdated");
-    assert_eq!(next(5, JoinStatus::InUse), Next::Wait);
-    assert_eq!(next(8, JoinStatus::InUse), Next::Wait);
-    assert_eq!(next(9, JoinStatus::InUse), Next::Fail(JoinStatus::InUse));
+    assert_eq!(next(0, JoinStatus::NotLeader), JoinAction::Run);
+    assert_eq!(next(1, JoinStatus::InUse), JoinAction::Wait);
+    assert_eq!(next(3, JoinStatus::NotLeader), JoinAction::Wait, "its log is known to be outdated");
+    assert_eq!(next(5, JoinStatus::InUse), JoinAction::Wait);
+    assert_eq!(next(8, JoinStatus::InUse), JoinAction::Wait);
+    assert_eq!(next(9, JoinStatus::InUse), JoinAction::Fail(JoinStatus::InUse));
 }
 
 /// After how many checks the leadership goes to which member, if a member's priority is its id.

@@ -5,7 +5,7 @@ use balsa_raft_core::{
     Event, HardState, Incarnation, Index, Membership, NodeId, Position, SnapshotMeta, Term,
     TransferId, Write, WriteOp, WriteSeq,
 };
-use balsa_raft_driver::Fatal;
+use balsa_raft_driver::FatalError;
 use balsa_raft_driver::log_worker::LogWorker;
 use balsa_raft_driver::queues::{ApplyItem, FetchItem, LogInbox, Output, PurgeBound};
 use balsa_raft_storage::Chunk;
@@ -20,7 +20,7 @@ const ID: TransferId = TransferId { incarnation: Incarnation(5), counter: 1 };
 const MAX_UNFLUSHED_BYTES: u64 = 66;
 
 fn bootstrap() -> SnapshotMeta {
-    SnapshotMeta::bootstrap(Membership::of_voters([NodeId(1)]))
+    SnapshotMeta::bootstrap(Membership::from_voters([NodeId(1)]))
 }
 
 fn meta(term: u64, index: u64) -> SnapshotMeta {
@@ -168,7 +168,7 @@ fn after_an_error_nothing_is_written_or_acknowledged() {
     disks.log.crash_at(Some(2));
     let mut first = inbox(1, vec![append(1, 1), append(1, 2)]);
     let error = worker.run(&mut first, &mut out).expect_err("the disk fails");
-    assert!(matches!(error, Fatal::Log(_)), "{error}");
+    assert!(matches!(error, FatalError::Log(_)), "{error}");
     assert!(out.completions.is_empty());
     let mut later = inbox(3, vec![append(1, 3)]);
     assert!(!worker.has_work(&later));

@@ -17,7 +17,7 @@ const OWN: NodeId = NodeId(1);
 /// The disks of one of three members. It has seven entries, and knows that the first five are
 /// committed.
 fn survivor() -> Disks {
-    let initial_members = Membership::of_voters([1, 2, 3].map(NodeId));
+    let initial_members = Membership::from_voters([1, 2, 3].map(NodeId));
     let disks = Disks::new(1, SnapshotMeta::bootstrap(initial_members));
     let mut stores = disks.open();
     let hard_state = HardState { term: Term(2), vote: Some(NodeId(3)) };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use balsa_raft_core::{
-    Body, Config, Event, Health, Ignored, Incarnation, Index, Membership, Message, NodeId,
+    Body, Config, Event, Health, IgnoreReason, Incarnation, Index, Membership, Message, NodeId,
     PersistentState, Raft, Rejection, RequestId, Round, SnapshotMeta, StopReason, Term, Ticket,
     Time, WriteOp, WriteSeq,
 };
@@ -27,7 +27,7 @@ const UNKNOWN_FORMAT: u8 = 200;
 
 /// The Raft worker of node 1 of three. It has received no messages yet.
 fn worker() -> RaftWorker {
-    let voters = Membership::of_voters([1, 2, 3].map(NodeId));
+    let voters = Membership::from_voters([1, 2, 3].map(NodeId));
     let saved = PersistentState::bootstrap(SnapshotMeta::bootstrap(voters));
     let config = Config { pre_vote: false, ..Config::new(NODE, INCARNATION) };
     let raft = Raft::restore(config.clone(), saved, Time(0)).expect("restore core");
@@ -98,7 +98,7 @@ fn heartbeat_ack(round: Round) -> Body {
     Body::HeartbeatAck { round, verified, health: Health::Healthy, applied }
 }
 
-fn ignored(out: &Output<Reply>) -> Vec<Ignored> {
+fn ignored(out: &Output<Reply>) -> Vec<IgnoreReason> {
     let reason = |notice: &Notice| match notice {
         Notice::Ignored { from: Some(PEER), reason } => Some(*reason),
         _ => None,
@@ -110,7 +110,7 @@ fn ignored(out: &Output<Reply>) -> Vec<Ignored> {
 fn a_message_in_the_name_of_another_peer_is_ignored() {
     let mut worker = worker();
     let out = receive(&mut worker, message(NodeId(3), Body::HigherTerm));
-    assert_eq!(ignored(&out), [Ignored::Misdirected]);
+    assert_eq!(ignored(&out), [IgnoreReason::Misdirected]);
     assert_eq!(worker.status().hard_state.term, Term(0));
 }
 
@@ -174,7 +174,10 @@ fn rejections_for_forwarded_writes_of_an_earlier_incarnation_are_ignored() {
     let out = rejected(INCARNATION);
     assert_eq!(out.apply, [ApplyItem::ForwardRejected { ticket, reason }]);
     let out = rejected(Incarnation(6));
-    assert_eq!((out.apply, ignored(&rejected(Incarnation(6)))), (vec![], vec![Ignored::Stale]));
+    assert_eq!(
+        (out.apply, ignored(&rejected(Incarnation(6)))),
+        (vec![], vec![IgnoreReason::Stale])
+    );
 }
 
 #[test]

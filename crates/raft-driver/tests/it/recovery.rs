@@ -13,7 +13,7 @@ use crate::support::disks::Disks;
 use crate::support::entry;
 
 fn bootstrap() -> SnapshotMeta {
-    SnapshotMeta::bootstrap(Membership::of_voters([NodeId(1)]))
+    SnapshotMeta::bootstrap(Membership::from_voters([NodeId(1)]))
 }
 
 fn entries(term: u64, last: u64) -> Vec<Entry> {

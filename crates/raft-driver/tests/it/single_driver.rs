@@ -17,7 +17,7 @@ use crate::support::{entry, run_until_idle, run_worker};
 /// Starts node 1 of a cluster of `voters` nodes. Its state machine has background work
 /// for three idle runs.
 fn driver(voters: u64) -> (Disks, Driver<Journal>) {
-    let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters((1..=voters).map(NodeId)));
+    let bootstrap = SnapshotMeta::bootstrap(Membership::from_voters((1..=voters).map(NodeId)));
     let disks = Disks::new(1, bootstrap);
     let config = DriverConfig::new(Config::new(NodeId(1), Incarnation(1)));
     let mut stores = disks.open();

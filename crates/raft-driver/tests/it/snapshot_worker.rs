@@ -12,7 +12,7 @@ use crate::support::disks::{Disks, take_snapshot};
 use crate::support::entry;
 
 fn open() -> (Journal, Arc<dyn SnapshotStore>) {
-    let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters([NodeId(1)]));
+    let bootstrap = SnapshotMeta::bootstrap(Membership::from_voters([NodeId(1)]));
     let stores = Disks::new(1, bootstrap).open();
     (stores.machine, stores.snapshots)
 }

@@ -11,8 +11,8 @@ use crate::frame::Lane;
 use crate::handshake::{HandshakeError, Hello, Identity, PROTOCOL_VERSION, Welcome, check_version};
 use crate::lineage::{Application, Epoch, Lineage};
 use crate::members::{
-    ChangeFailure, ChangeOutcome, ChangeRejection, Changed, ClusterView, EmptyNode, JoinRequest,
-    JoinStatus, MemberChange, MemberStatus, NodeReport,
+    ChangeFailure, ChangeOutcome, ChangeRejection, ClusterView, CommittedChange, EmptyNode,
+    JoinRequest, JoinStatus, MemberChange, MemberStatus, NodeReport,
 };
 
 pub(crate) fn lineage_to_wire(lineage: &Lineage) -> wire::Lineage {
@@ -267,7 +267,7 @@ pub(crate) fn change_from_wire(change: Option<Change>) -> Result<MemberChange, D
 
 pub(crate) fn outcome_to_wire(outcome: ChangeOutcome) -> wire::ChangeMembersReply {
     let outcome = match outcome {
-        Ok(Changed { member, members }) => {
+        Ok(CommittedChange { member, members }) => {
             Outcome::Done(Done { member: member.0, members: members_to_wire(members) })
         }
         Err(failure) => Outcome::Rejected(failure_to_wire(failure).into()),
@@ -280,7 +280,7 @@ pub(crate) fn outcome_from_wire(
 ) -> Result<ChangeOutcome, DecodeError> {
     match required(reply.outcome, "the outcome of a change")? {
         Outcome::Done(Done { member, members }) => {
-            Ok(Ok(Changed { member: node(member)?, members: members_from_wire(members)? }))
+            Ok(Ok(CommittedChange { member: node(member)?, members: members_from_wire(members)? }))
         }
         Outcome::Rejected(rejection) => {
             let rejection = Rejection::try_from(rejection).unwrap_or_default();
@@ -422,7 +422,7 @@ mod tests {
             is_learner: true,
         };
         let outcomes = [
-            Ok(Changed { member: NodeId(7), members: vec![member] }),
+            Ok(CommittedChange { member: NodeId(7), members: vec![member] }),
             Err(ChangeFailure::NotMade),
             Err(ChangeFailure::Unknown),
             Err(ChangeRejection::BadUrls.into()),

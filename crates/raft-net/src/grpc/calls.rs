@@ -38,8 +38,8 @@ pub async fn call(
         .max_encoding_message_size(super::message_limit(options));
     client.ready().await.map_err(|error| PeerError::Unreachable(error.to_string()))?;
 
-    let codec = ChecksumCodec::<Opaque, Opaque>::default();
-    let response = client.unary(Request::new(Opaque(request)), path, codec).await;
+    let codec = ChecksumCodec::<RawMessage, RawMessage>::default();
+    let response = client.unary(Request::new(RawMessage(request)), path, codec).await;
     Ok(response.map_err(from_status)?.into_inner().0)
 }
 
@@ -49,16 +49,16 @@ pub struct Method {
     pub name: String,
 }
 
-impl UnaryService<Opaque> for Method {
-    type Response = Opaque;
-    type Future = BoxFuture<Response<Opaque>, Status>;
+impl UnaryService<RawMessage> for Method {
+    type Response = RawMessage;
+    type Future = BoxFuture<Response<RawMessage>, Status>;
 
-    fn call(&mut self, request: Request<Opaque>) -> Self::Future {
+    fn call(&mut self, request: Request<RawMessage>) -> Self::Future {
         let service = Arc::clone(&self.service);
         let name = self.name.clone();
         Box::pin(async move {
             let response = service.call(&name, request.into_inner().0).await;
-            Ok(Response::new(Opaque(response.map_err(to_status)?)))
+            Ok(Response::new(RawMessage(response.map_err(to_status)?)))
         })
     }
 }
@@ -89,9 +89,9 @@ pub fn from_status(status: Status) -> PeerError {
 
 /// A protobuf message that stays encoded.
 #[derive(Debug, Default)]
-pub struct Opaque(Bytes);
+pub struct RawMessage(Bytes);
 
-impl Message for Opaque {
+impl Message for RawMessage {
     fn encode_raw(&self, out: &mut impl BufMut) {
         out.put_slice(&self.0);
     }

@@ -1,8 +1,8 @@
 //! Random valid frames of every kind.
 
 use balsa_raft_core::{
-    Body, Entry, EntryKind, Health, Incarnation, Index, Leave, Member, Membership, Message, NodeId,
-    Position, RequestId, Round, SnapshotMeta, Term, TransferId,
+    Body, Entry, EntryKind, Health, Incarnation, Index, LeaveMode, Member, Membership, Message,
+    NodeId, Position, RequestId, Round, SnapshotMeta, Term, TransferId,
 };
 use balsa_raft_net::codec::MAX_NUMBER;
 use balsa_raft_net::{
@@ -132,7 +132,7 @@ fn membership() -> impl Strategy<Value = Membership> {
             }
             // No member has this id, since members have ids below 20.
             membership.removed.insert(NodeId(removed));
-            membership.leave = if explicit { Leave::Explicit } else { Leave::Auto };
+            membership.leave = if explicit { LeaveMode::Explicit } else { LeaveMode::Auto };
             membership
         },
     )

@@ -245,7 +245,7 @@ impl Cluster<'_> {
 
 #[cfg(test)]
 mod tests {
-    use balsa_raft_core::{Change, Leave};
+    use balsa_raft_core::{Change, LeaveMode};
 
     use super::*;
 
@@ -291,7 +291,7 @@ mod tests {
         }
 
         fn with(mut self, step: Step) -> TestCluster {
-            let change = Change::Steps { steps: vec![step], leave: Leave::Auto };
+            let change = Change::Steps { steps: vec![step], leave: LeaveMode::Auto };
             self.membership = self.membership.changed(&change).expect("the step makes sense");
             self.list_members();
             self

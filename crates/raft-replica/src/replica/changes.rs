@@ -16,14 +16,16 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, UNIX_EPOCH};
 
-use balsa_raft_core::{Change, InvalidChange, Leave, NodeId, Rejection, RoleName, Status, Step};
+use balsa_raft_core::{
+    Change, InvalidChange, LeaveMode, NodeId, Rejection, RoleName, Status, Step,
+};
 use balsa_raft_driver::join::{self, Decision};
 use balsa_raft_driver::leader_priority::LeaderPriority;
 use balsa_raft_driver::request::{RejectReason, RequestError};
 use balsa_raft_net::async_trait::async_trait;
 use balsa_raft_net::{
-    ChangeFailure, ChangeOutcome, ChangeRejection, Changed, ClusterView, JoinRequest, JoinStatus,
-    MemberChange, MemberRecord, MemberService,
+    ChangeFailure, ChangeOutcome, ChangeRejection, ClusterView, CommittedChange, JoinRequest,
+    JoinStatus, MemberChange, MemberRecord, MemberService,
 };
 use tokio::time::Instant;
 
@@ -104,7 +106,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         tracing::info!(member = format!("{member:x}"), %change, "proposing membership change");
         let adds_second_voter =
             matches!(step, Step::AddVoter { .. }) && status.membership.voters.len() == 1;
-        let steps = Change::Steps { steps: vec![step], leave: Leave::Auto };
+        let steps = Change::Steps { steps: vec![step], leave: LeaveMode::Auto };
         let proposing = self.workers.change_membership(steps, left);
         let proposed = if adds_second_voter {
             tokio::select! {
@@ -119,7 +121,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             convert_change_error(error)?;
         }
         let members = self.records.members(&self.workers.status().membership);
-        Ok(Changed { member, members: members.map_err(|_| ChangeFailure::Unknown)? })
+        Ok(CommittedChange { member, members: members.map_err(|_| ChangeFailure::Unknown)? })
     }
 
     /// Makes the changes that a node asks for, if this node is the leader.
@@ -147,7 +149,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             let max_learners = self.policy.max_learners;
             let recorded = membership::members(&status.membership).remove(&request.member);
             let is_unnamed = recorded.is_some_and(|member| member.name.is_empty());
-            let cluster = join::Cluster {
+            let cluster = join::LeaderView {
                 status: &status,
                 token: &self.token,
                 members: &members,
@@ -176,7 +178,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
                     "proposing change for a joining node"
                 );
             }
-            let change = Change::Steps { steps, leave: Leave::Auto };
+            let change = Change::Steps { steps, leave: LeaveMode::Auto };
             if self.workers.change_membership(change, self.timeout).await.is_err() {
                 return JoinStatus::Busy;
             }

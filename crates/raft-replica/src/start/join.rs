@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use balsa_raft_core::{Index, LogSummary, NodeId, RoleName, SnapshotMeta, StopReason, Time};
-use balsa_raft_driver::join::{Discovery, Joiner, Mistake, Next, find_cluster};
+use balsa_raft_driver::join::{AddressError, Discovery, JoinAction, Joiner, find_cluster};
 use balsa_raft_net::{
     ClusterView, EmptyNode, Epoch, HandshakeError, Identity, JoinRequest, JoinStatus, MemberStatus,
     NodeReport, PeerAddress, PeerClient, PeerError, member_label,
@@ -65,7 +65,7 @@ pub async fn find_owner(
             }
             Discovery::Mistake(mistake) => break Err(explain(settings, mistake, &survey)),
             Discovery::NotFound if may_bootstrap && may_share_join_url(settings) => {
-                break Err(explain(settings, Mistake::NotOneUrlEach, &survey));
+                break Err(explain(settings, AddressError::NotOneUrlEach, &survey));
             }
             Discovery::NotFound => log.waits(format!("no cluster is running: {survey}")),
             Discovery::Ambiguous => log.waits(format!("there are several clusters: {survey}")),
@@ -101,18 +101,18 @@ fn bootstrap(node: NodeId, voters: &[&EmptyNode]) -> Owner {
     Owner { node, cluster, bootstrap: membership::bootstrap_with_ids(ids.zip(&members)) }
 }
 
-fn explain(settings: &Settings, mistake: Mistake<'_>, survey: &Survey) -> StartError {
+fn explain(settings: &Settings, mistake: AddressError<'_>, survey: &Survey) -> StartError {
     let SettingNames { join, cluster_token, .. } = settings.names;
     let why = match mistake {
-        Mistake::OtherApplication(found) => {
+        AddressError::OtherApplication(found) => {
             HandshakeError::Application { expected: settings.application, found }.to_string()
         }
-        Mistake::OtherToken(found) => format!(
+        AddressError::OtherToken(found) => format!(
             "{join} leads to a node with the cluster token {found:?}, but this node has {:?}: \
              correct {join} or {cluster_token}",
             settings.token
         ),
-        Mistake::NotOneUrlEach => format!(
+        AddressError::NotOneUrlEach => format!(
             "to bootstrap a cluster, {join} needs one URL for each node, including this one at {}, \
              and each node needs its own name and peer URL",
             settings.advertised.join(",")
@@ -226,15 +226,17 @@ impl JoinTask {
                 return Ok(Admission::Dismissed(StopReason::Superseded));
             }
             match self.on_response(response) {
-                Next::Run | Next::Done => return Ok(Admission::Granted),
-                Next::Fail(JoinStatus::Removed) => {
+                JoinAction::Run | JoinAction::Done => return Ok(Admission::Granted),
+                JoinAction::Fail(JoinStatus::Removed) => {
                     return Ok(Admission::Dismissed(StopReason::Removed));
                 }
-                Next::Fail(JoinStatus::RolledBack) => {
+                JoinAction::Fail(JoinStatus::RolledBack) => {
                     return Ok(Admission::Dismissed(StopReason::RolledBack));
                 }
-                Next::Fail(why) => return Err(self.rejection(why)),
-                Next::Wait => settings.wait(runtime, poll_interval(self.election_timeout)).await?,
+                JoinAction::Fail(why) => return Err(self.rejection(why)),
+                JoinAction::Wait => {
+                    settings.wait(runtime, poll_interval(self.election_timeout)).await?
+                }
             }
             if self.is_dispensable && response.is_none() {
                 return Ok(Admission::StartOver);
@@ -271,17 +273,19 @@ impl JoinTask {
                 _ => self.ask(&node.runtime).await,
             };
             match self.on_response(response) {
-                Next::Done => return,
-                Next::Run if !self.joins && response == Some(JoinStatus::Learner) => return,
+                JoinAction::Done => return,
+                JoinAction::Run if !self.joins && response == Some(JoinStatus::Learner) => return,
                 // The transport learns of a removal too, and reports it.
-                Next::Fail(JoinStatus::Removed) => return,
-                Next::Fail(why) => {
+                JoinAction::Fail(JoinStatus::Removed) => return,
+                JoinAction::Fail(why) => {
                     tracing::error!(%why, "stopping: this node is not a member");
                     return node
                         .workers
                         .stop_because(NodeError::Conflict(Arc::new(self.rejection(why))));
                 }
-                Next::Run | Next::Wait => node.sleep(poll_interval(self.election_timeout)).await,
+                JoinAction::Run | JoinAction::Wait => {
+                    node.sleep(poll_interval(self.election_timeout)).await
+                }
             }
         }
     }
@@ -354,13 +358,13 @@ impl JoinTask {
         }
     }
 
-    fn on_response(&mut self, response: Option<JoinStatus>) -> Next {
+    fn on_response(&mut self, response: Option<JoinStatus>) -> JoinAction {
         let status = response.unwrap_or(JoinStatus::NotLeader);
         let next = self.joiner.on_response(Time(0).after(self.began.elapsed()), status);
         match (next, status) {
-            (Next::Wait, _) if response.is_none() => self.log.waits(&self.errors),
-            (Next::Wait, _) | (_, JoinStatus::Learner) => self.log.waits(status),
-            (Next::Done, _) if self.log.has_waited() => tracing::info!("joined: {status}"),
+            (JoinAction::Wait, _) if response.is_none() => self.log.waits(&self.errors),
+            (JoinAction::Wait, _) | (_, JoinStatus::Learner) => self.log.waits(status),
+            (JoinAction::Done, _) if self.log.has_waited() => tracing::info!("joined: {status}"),
             _ => {}
         }
         next

@@ -31,7 +31,7 @@ use balsa_raft_driver::raft_worker::RaftWorker;
 use balsa_raft_driver::request::{
     CallId, Completion, PendingCalls, RejectReason, Request, RequestBody, RequestError, Response,
 };
-use balsa_raft_driver::{AnyWorker, DriverLimits, Fatal, Worker};
+use balsa_raft_driver::{AnyWorker, DriverLimits, FatalError, Worker};
 use balsa_raft_net::{Transport, TransportEvent};
 use balsa_raft_storage::StorageError;
 use tokio::sync::oneshot;
@@ -320,8 +320,8 @@ impl<R> Shared<R> {
         &self,
         worker: Worker,
         buffers: &mut Buffers<R>,
-        run: impl FnOnce(Time, &mut Inboxes, &mut Output<R>) -> Result<bool, Fatal>,
-    ) -> Result<bool, Fatal> {
+        run: impl FnOnce(Time, &mut Inboxes, &mut Output<R>) -> Result<bool, FatalError>,
+    ) -> Result<bool, FatalError> {
         let Buffers { inboxes, output } = buffers;
         self.take_input(worker, inboxes);
         let start = self.environment.now();
@@ -539,7 +539,7 @@ impl ApplySchedule {
 
 /// A running thread. It returns its workers when it exits, so that the calls waiting on them can be
 /// completed.
-pub type Started<R> = Thread<(WorkerThread<R>, Result<(), Fatal>)>;
+pub type Started<R> = Thread<(WorkerThread<R>, Result<(), FatalError>)>;
 
 impl<R: Send + 'static> WorkerThread<R> {
     /// Starts a thread for these workers, which it takes out of `workers`.
@@ -574,7 +574,7 @@ impl<R: Send + 'static> WorkerThread<R> {
 
 impl<R> WorkerThread<R> {
     /// Runs the workers until the replica stops or one of them fails.
-    async fn run(&mut self, parker: &Parker) -> Result<(), Fatal> {
+    async fn run(&mut self, parker: &Parker) -> Result<(), FatalError> {
         loop {
             let is_stopping = self.shared.is_stopping();
             if !self.run_each(is_stopping, parker).await? {
@@ -588,7 +588,7 @@ impl<R> WorkerThread<R> {
 
     /// Runs each worker that has work once, and returns whether any had. During a stop, only the
     /// log and apply workers drain their inboxes.
-    async fn run_each(&mut self, is_stopping: bool, parker: &Parker) -> Result<bool, Fatal> {
+    async fn run_each(&mut self, is_stopping: bool, parker: &Parker) -> Result<bool, FatalError> {
         let mut had_work = self.runs_raft && !is_stopping && self.shared.wait_and_run_raft();
         for (name, worker) in &mut self.workers {
             if is_stopping && !matches!(name, Worker::Log | Worker::Apply) {
@@ -623,7 +623,7 @@ impl<R> WorkerThread<R> {
 
     /// Sleeps until it is woken or a timer is due. If there was no work for [`IDLE_AFTER`], the
     /// workers do their background work first.
-    async fn sleep(&mut self, parker: &Parker) -> Result<(), Fatal> {
+    async fn sleep(&mut self, parker: &Parker) -> Result<(), FatalError> {
         let raft_wakeup = if self.runs_raft { self.shared.raft_wakeup() } else { Time::NEVER };
         let wakeups = self.workers.iter().map(|(_, worker)| worker.next_wakeup());
         let mut timeout = self.shared.clock.until(wakeups.fold(raft_wakeup, Time::min));
@@ -654,7 +654,7 @@ impl<R> WorkerThread<R> {
     /// # Errors
     ///
     /// If a write to a disk fails.
-    pub fn end_workers(self, has_failed: bool) -> Result<(), Fatal> {
+    pub fn end_workers(self, has_failed: bool) -> Result<(), FatalError> {
         let WorkerThread { shared, runs_raft, workers, mut buffers, .. } = self;
         let inboxes = &mut buffers.inboxes;
         let mut result = Ok(());

@@ -2,7 +2,7 @@
 //! clients.
 
 use balsa_raft_core::Change;
-use balsa_raft_driver::Fatal;
+use balsa_raft_driver::FatalError;
 use balsa_raft_driver::request::{RejectReason, RequestError};
 use balsa_raft_replica::internals::{WorkerHandle, WorkerSet};
 use balsa_raft_replica::{CallError, NodeError};
@@ -30,7 +30,7 @@ async fn after_a_failed_log_write_the_replica_ends_and_waiting_writes_are_unknow
         assert_eq!(write.await.expect("the client does not panic"), Err(UNKNOWN));
     }
     let ending = ended(&replica, &handle).await;
-    assert!(matches!(&ending, NodeError::Failed(fatal) if matches!(**fatal, Fatal::Log(_))));
+    assert!(matches!(&ending, NodeError::Failed(fatal) if matches!(**fatal, FatalError::Log(_))));
     assert!(ending.to_string().contains("repair the disk"), "{ending}");
     drop((replica, handle));
 
@@ -53,7 +53,7 @@ async fn a_failed_write_of_the_state_ends_the_replica() {
         assert_eq!(write.await.expect("the client does not panic"), Err(UNKNOWN));
     }
     let ending = ended(&replica, &handle).await;
-    assert!(matches!(ending, NodeError::Failed(fatal) if matches!(*fatal, Fatal::State(_))));
+    assert!(matches!(ending, NodeError::Failed(fatal) if matches!(*fatal, FatalError::State(_))));
 }
 
 #[tokio::test]

@@ -58,7 +58,7 @@ fn a_received_snapshot_replaces_a_log_that_was_not_reset_yet() {
 }
 
 fn open_log(data_dir: &Path) -> Result<Box<dyn LogStore>, StorageError> {
-    let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters([NodeId(1)]));
+    let bootstrap = SnapshotMeta::bootstrap(Membership::from_voters([NodeId(1)]));
     let owner = Owner { node: NodeId(1), cluster: 1, bootstrap };
     Ok(DataDir::from(data_dir).open_log(None, &owner, 1)?.0)
 }

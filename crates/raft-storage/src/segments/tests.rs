@@ -24,7 +24,7 @@ const GROUP: u64 = 10;
 const BLOCK: u64 = 8 * SECTOR;
 
 fn bootstrap() -> SnapshotMeta {
-    SnapshotMeta::bootstrap(Membership::of_voters([NodeId(1), NodeId(2)]))
+    SnapshotMeta::bootstrap(Membership::from_voters([NodeId(1), NodeId(2)]))
 }
 
 fn entry(index: u64) -> Entry {

@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn a_manifest_is_read_back_and_every_flipped_bit_is_detected() {
-        let membership = Membership::of_voters([NodeId(1), NodeId(2)]);
+        let membership = Membership::from_voters([NodeId(1), NodeId(2)]);
         let meta = SnapshotMeta { position: Position::new(3, 70), membership };
         let file = FileRecord { name: "state".to_owned(), length: 9, checksum: 77 };
         let manifest = Manifest { meta, files: vec![file] };

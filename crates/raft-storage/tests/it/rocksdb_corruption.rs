@@ -254,7 +254,7 @@ fn make_log(directory: &Path) -> Vec<(u64, u64)> {
 }
 
 fn open_log(directory: &Path) -> Result<RocksLog, StorageError> {
-    let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters([NodeId(1)]));
+    let bootstrap = SnapshotMeta::bootstrap(Membership::from_voters([NodeId(1)]));
     RocksLog::open(directory, RocksLogConfig::new(NodeId(1), 7, 42, bootstrap))
 }
 

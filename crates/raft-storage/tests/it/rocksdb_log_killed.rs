@@ -115,7 +115,7 @@ fn write_until_killed(directory: &Path) -> ! {
 }
 
 fn open(directory: &Path) -> RocksLog {
-    let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters([NodeId(1)]));
+    let bootstrap = SnapshotMeta::bootstrap(Membership::from_voters([NodeId(1)]));
     let mut config = RocksLogConfig::new(NodeId(1), 7, 42, bootstrap);
     // A small memtable, so that flushes are frequent.
     config.write_buffer_bytes = 64 * 1024;

@@ -496,7 +496,7 @@ fn snapshots(directory: &Path) -> FileSnapshots {
 }
 
 fn meta() -> SnapshotMeta {
-    SnapshotMeta::bootstrap(Membership::of_voters([NodeId(1)]))
+    SnapshotMeta::bootstrap(Membership::from_voters([NodeId(1)]))
 }
 
 fn list(directory: &Path) -> Vec<String> {

@@ -263,7 +263,7 @@ fn snapshots(directory: &Path) -> FileSnapshots {
 }
 
 fn meta(index: u64) -> SnapshotMeta {
-    let membership = Membership::of_voters([NodeId(1)]);
+    let membership = Membership::from_voters([NodeId(1)]);
     SnapshotMeta { position: Position::new(1, index), membership }
 }
 

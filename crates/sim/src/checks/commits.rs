@@ -408,7 +408,7 @@ mod tests {
     #[test]
     fn a_majority_of_another_membership_is_rejected() {
         let to =
-            |ids: &[u64]| [change(2, 1, &Membership::of_voters(ids.iter().copied().map(NodeId)))];
+            |ids: &[u64]| [change(2, 1, &Membership::from_voters(ids.iter().copied().map(NodeId)))];
         let committed = [entry(3, 1, "a")];
         holding([&committed, &committed, &to(&[3])])
             .rejects(&Fact::Status { status: &committing(1) });

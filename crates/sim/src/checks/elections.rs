@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use balsa_raft_core::testing::{Leaders, Votes, hard_state_in};
+use balsa_raft_core::testing::{LeaderHistory, VoteHistory, hard_state_in};
 use balsa_raft_core::{NodeId, RoleName, Term};
 use balsa_raft_storage::LogWrite;
 
@@ -10,7 +10,7 @@ use super::{Fact, Invariant, KnownState, leader_in};
 
 /// A term has at most one leader. Any node that sends a leader-only message counts as a leader.
 #[derive(Debug, Default)]
-pub struct ElectionSafety(Leaders);
+pub struct ElectionSafety(LeaderHistory);
 
 impl Invariant for ElectionSafety {
     fn check(&mut self, _: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
@@ -21,7 +21,7 @@ impl Invariant for ElectionSafety {
 /// A node votes at most once per term, even across a crash, judging by both its messages and its
 /// disk. The hard state on its disk never regresses.
 #[derive(Debug, Default)]
-pub struct OneVote(Votes);
+pub struct OneVote(VoteHistory);
 
 impl Invariant for OneVote {
     fn check(&mut self, known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {

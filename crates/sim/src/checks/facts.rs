@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use balsa_kv_model::{Model, Users};
 use balsa_kv_statemachine::watch::{Event, WatchRequest};
 use balsa_kv_statemachine::{KvError, Response, StateHash, codec};
-use balsa_raft_core::testing::Committed;
+use balsa_raft_core::testing::CommittedLog;
 use balsa_raft_core::{
     Entry, EntryKind, HardState, Index, LogSummary, Membership, Message, NodeId, SnapshotMeta,
     Status, Term, Time,
@@ -195,7 +195,7 @@ pub enum Fact<'a> {
 #[derive(Debug, Default)]
 pub struct KnownState {
     /// All entries that were applied anywhere.
-    pub committed: Committed,
+    pub committed: CommittedLog,
     /// The applied memberships, by index. The initial membership is at index 0.
     pub memberships: BTreeMap<Index, Membership>,
     /// The reference model of the store, after all applied entries.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use balsa_raft_core::testing::Entries;
+use balsa_raft_core::testing::EntryHistory;
 use balsa_raft_core::{Body, Entry, NodeId, Position, RoleName, Status, Term};
 use balsa_raft_storage::LogWrite;
 
@@ -11,7 +11,7 @@ use super::{Disk, Fact, Invariant, KnownState};
 /// If two logs have an entry with the same index and term, they are identical up to that entry.
 /// Checked for every entry that is written.
 #[derive(Debug, Default)]
-pub struct LogMatching(Entries);
+pub struct LogMatching(EntryHistory);
 
 impl Invariant for LogMatching {
     fn check(&mut self, known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {

@@ -128,7 +128,7 @@ mod tests {
     const N1: NodeId = NodeId(1);
 
     fn of(ids: &[u64]) -> Membership {
-        Membership::of_voters(ids.iter().copied().map(NodeId))
+        Membership::from_voters(ids.iter().copied().map(NodeId))
     }
 
     fn append(term: u64, index: u64, membership: &Membership) -> [LogWrite; 1] {

@@ -66,7 +66,7 @@ fn check_has_led(known: &KnownState, node: NodeId, response: &AdminResponse) -> 
 
 #[cfg(test)]
 mod tests {
-    use balsa_raft_core::{Body, Entry, Index, Leave, RoleName, Round, Step};
+    use balsa_raft_core::{Body, Entry, Index, LeaveMode, RoleName, Round, Step};
     use bytes::Bytes;
 
     use super::*;
@@ -77,7 +77,7 @@ mod tests {
 
     fn adding(id: u64) -> Change {
         let steps = vec![Step::AddLearner { id: NodeId(id), context: Bytes::new() }];
-        Change::Steps { steps, leave: Leave::Auto }
+        Change::Steps { steps, leave: LeaveMode::Auto }
     }
 
     fn changed(change: Change, at: Position) -> AdminResponse {

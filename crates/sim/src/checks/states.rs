@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use balsa_kv_statemachine::StateHash;
-use balsa_raft_core::testing::Committed;
+use balsa_raft_core::testing::CommittedLog;
 use balsa_raft_core::{Entry, Index, NodeId, SnapshotMeta};
 
 use super::{Fact, Invariant, KnownState};
@@ -13,7 +13,7 @@ use super::{Fact, Invariant, KnownState};
 #[derive(Debug, Default)]
 pub struct StateMachineSafety {
     /// All entries that were applied anywhere.
-    committed: Committed,
+    committed: CommittedLog,
     /// The last applied index of each node.
     applied: BTreeMap<NodeId, Index>,
 }

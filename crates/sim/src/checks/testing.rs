@@ -46,7 +46,7 @@ impl<I: Invariant> History<I> {
 }
 
 pub fn membership() -> Membership {
-    Membership::of_voters([1, 2, 3].map(NodeId))
+    Membership::from_voters([1, 2, 3].map(NodeId))
 }
 
 /// The log that a node recovers on its first start.

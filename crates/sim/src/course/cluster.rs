@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
 use balsa_raft_core::{
-    Change, Config, Entry, Event, Incarnation, Index, Leave, Membership, NodeId, Position,
+    Change, Config, Entry, Event, Incarnation, Index, LeaveMode, Membership, NodeId, Position,
     Proposal, Reply, RoleName, Status, Step, Term, Ticket, Time,
 };
 
@@ -46,7 +46,7 @@ impl Cluster {
         let node = |id| {
             let setup = NodeSetup {
                 config: Config::new(id, Incarnation(1)),
-                initial_members: Membership::of_voters((1..=nodes).map(NodeId)),
+                initial_members: Membership::from_voters((1..=nodes).map(NodeId)),
                 slow_disk: false,
                 slow_state: false,
                 slow_fetch: false,
@@ -76,7 +76,9 @@ impl Cluster {
 
     /// Makes only the first nodes members.
     pub fn begin_with_voters(&mut self, count: u64) -> &mut Cluster {
-        self.set_up(|setup| setup.initial_members = Membership::of_voters((1..=count).map(NodeId)));
+        self.set_up(|setup| {
+            setup.initial_members = Membership::from_voters((1..=count).map(NodeId))
+        });
         self
     }
 
@@ -123,7 +125,7 @@ impl Cluster {
     }
 
     pub fn change(&mut self, node: u64, step: Step) -> &mut Cluster {
-        let change = Change::Steps { steps: vec![step], leave: Leave::Auto };
+        let change = Change::Steps { steps: vec![step], leave: LeaveMode::Auto };
         let text = change.to_string();
         self.event(id(node), "operator", &text, Event::ChangeMembership { ticket: CHANGE, change })
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
 
-use balsa_raft_core::testing::{Committed, Leaders, Votes, hard_state_in};
+use balsa_raft_core::testing::{CommittedLog, LeaderHistory, VoteHistory, hard_state_in};
 use balsa_raft_core::{Entry, HardState, Index, NodeId, Position, Reply, RoleName, Ticket};
 
 use super::model::Packet;
@@ -88,10 +88,10 @@ pub type Nodes = Vec<Rc<Node>>;
 /// History variables: what the properties need to know about the steps that led to a state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct History {
-    leaders: Leaders,
+    leaders: LeaderHistory,
     /// The votes seen in messages.
-    votes: Votes,
-    committed: Committed,
+    votes: VoteHistory,
+    committed: CommittedLog,
     /// The reads in flight, each with the commit index at its start.
     reads: BTreeMap<Ticket, Index>,
 }

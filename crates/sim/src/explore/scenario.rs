@@ -2,7 +2,9 @@
 
 use std::fmt;
 
-use balsa_raft_core::{Change, Config, Incarnation, Leave, Limits, Membership, NodeId, Term, Time};
+use balsa_raft_core::{
+    Change, Config, Incarnation, LeaveMode, Limits, Membership, NodeId, Term, Time,
+};
 
 use super::model::{Model, Packet, State, Step};
 use super::node::NodeSetup;
@@ -155,14 +157,14 @@ impl Scenario {
         let others = (1..self.nodes).map(|position| id_of(position as usize));
         Change::Steps {
             steps: others.map(balsa_raft_core::Step::Remove).collect(),
-            leave: Leave::Auto,
+            leave: LeaveMode::Auto,
         }
     }
 
     /// The settings of the nodes.
     pub fn setups(&self) -> Vec<NodeSetup> {
         let ids: Vec<NodeId> = (0..self.nodes as usize).map(id_of).collect();
-        let initial_members = Membership::of_voters(ids.iter().copied());
+        let initial_members = Membership::from_voters(ids.iter().copied());
         let setup = |id: &NodeId| NodeSetup {
             config: self.config_of(*id),
             initial_members: initial_members.clone(),

@@ -28,7 +28,9 @@ use balsa_kv_statemachine::watch::WatchConfig;
 use balsa_kv_statemachine::{
     KvReader, KvView, Lease, Operation, RangeRequest, ReadError, Reply, codec,
 };
-use balsa_raft_core::{Ignored, NodeId, RoleName, SnapshotMeta, Status, StopReason, Term, Time};
+use balsa_raft_core::{
+    IgnoreReason, NodeId, RoleName, SnapshotMeta, Status, StopReason, Term, Time,
+};
 use balsa_raft_driver::queues::Notice;
 use balsa_raft_driver::recovery::Stores;
 use balsa_raft_driver::request::{CallId, Completion, RequestBody, RequestError, Response};
@@ -381,7 +383,9 @@ impl Process {
                 }
                 Notice::Failed { what, error } => output.failures.push(format!("{what}: {error}")),
                 // A stale notice without a sender refers to fetched entries.
-                Notice::Ignored { from: None, reason: Ignored::Stale } => output.stale_fetches += 1,
+                Notice::Ignored { from: None, reason: IgnoreReason::Stale } => {
+                    output.stale_fetches += 1
+                }
                 _ => {}
             }
         }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use balsa_raft_core::{
-    Change, Leave, Membership, NodeId, Random, RoleName, SnapshotMeta, Step, Time,
+    Change, LeaveMode, Membership, NodeId, Random, RoleName, SnapshotMeta, Step, Time,
 };
 use bytes::Bytes;
 
@@ -68,7 +68,7 @@ impl World {
     }
 
     fn request_change(&mut self, leader: NodeId, membership: &Membership, fault: &Fault) {
-        if membership.is_joint() && membership.leave == Leave::Explicit {
+        if membership.is_joint() && membership.leave == LeaveMode::Explicit {
             return self.change(leader, Change::LeaveJoint, &[]);
         }
         match fault {
@@ -89,7 +89,7 @@ impl World {
                     Some(id) => {
                         self.change(
                             leader,
-                            change_of_steps(vec![Step::Promote(id)], Leave::Auto),
+                            change_of_steps(vec![Step::Promote(id)], LeaveMode::Auto),
                             &[],
                         );
                     }
@@ -101,12 +101,20 @@ impl World {
                 let members = membership.members.keys().copied().collect();
                 if let Some(id) = self.admin.pick(&members).filter(|_| membership.voters.len() > 1)
                 {
-                    self.change(leader, change_of_steps(vec![Step::Remove(id)], Leave::Auto), &[]);
+                    self.change(
+                        leader,
+                        change_of_steps(vec![Step::Remove(id)], LeaveMode::Auto),
+                        &[],
+                    );
                 }
             }
             Fault::RemoveLeader if membership.voters.len() > 1 => {
                 self.counts.add(Counter::LeaderRemoved);
-                self.change(leader, change_of_steps(vec![Step::Remove(leader)], Leave::Auto), &[]);
+                self.change(
+                    leader,
+                    change_of_steps(vec![Step::Remove(leader)], LeaveMode::Auto),
+                    &[],
+                );
             }
             Fault::Replace => self.replace(leader, membership, 1),
             Fault::ReplaceSeveral => self.replace(leader, membership, 2),
@@ -117,7 +125,7 @@ impl World {
     fn add_learner(&mut self, leader: NodeId) {
         if let Some(id) = self.new_ids(1).pop() {
             let steps = vec![Step::AddLearner { id, context: Bytes::new() }];
-            self.change(leader, change_of_steps(steps, Leave::Auto), &[id]);
+            self.change(leader, change_of_steps(steps, LeaveMode::Auto), &[id]);
         }
     }
 
@@ -130,7 +138,8 @@ impl World {
         let add = new.iter().map(|&id| Step::AddVoter { id, context: Bytes::new() });
         let steps: Vec<Step> = add.chain(old).collect();
         if !steps.is_empty() {
-            let leave = if self.admin.rng.one_in(3) { Leave::Explicit } else { Leave::Auto };
+            let leave =
+                if self.admin.rng.one_in(3) { LeaveMode::Explicit } else { LeaveMode::Auto };
             self.change(leader, change_of_steps(steps, leave), &new);
         }
     }
@@ -234,7 +243,7 @@ impl World {
 
     /// Leaves a joint membership that is waiting for the operator.
     pub(super) fn leave_joint(&mut self, leader: NodeId, membership: &Membership) {
-        if membership.is_joint() && membership.leave == Leave::Explicit {
+        if membership.is_joint() && membership.leave == LeaveMode::Explicit {
             self.change(leader, Change::LeaveJoint, &[]);
         }
     }
@@ -259,6 +268,6 @@ impl World {
     }
 }
 
-fn change_of_steps(steps: Vec<Step>, leave: Leave) -> Change {
+fn change_of_steps(steps: Vec<Step>, leave: LeaveMode) -> Change {
     Change::Steps { steps, leave }
 }

@@ -5,11 +5,11 @@
 //! cause go through the leader's log like any others.
 
 use balsa_raft_core::{
-    Change, Incarnation, Index, Leave, Membership, NodeId, Random, RoleName, SnapshotMeta, Status,
-    Time,
+    Change, Incarnation, Index, LeaveMode, Membership, NodeId, Random, RoleName, SnapshotMeta,
+    Status, Time,
 };
 use balsa_raft_driver::join::{
-    Cluster, Decision, Discovery, Joiner, Next, Probe, decide, find_cluster,
+    Decision, Discovery, JoinAction, Joiner, LeaderView, Probe, decide, find_cluster,
 };
 use balsa_raft_net::{ClusterView, EmptyNode, JoinRequest, JoinStatus, MemberStatus, NodeReport};
 
@@ -115,7 +115,7 @@ impl World {
                 false
             }
             Discovery::Bootstrap(_) => {
-                let alone = Membership::of_voters([applicant.id]);
+                let alone = Membership::from_voters([applicant.id]);
                 self.add_node(applicant.id, SnapshotMeta::bootstrap(alone));
                 false
             }
@@ -148,7 +148,7 @@ impl World {
             let members = members(&status.membership);
             let is_unnamed =
                 status.membership.members.get(&id).is_some_and(|it| it.context.is_empty());
-            let cluster = Cluster {
+            let cluster = LeaderView {
                 status: &status,
                 token: TOKEN,
                 members: &members,
@@ -158,17 +158,17 @@ impl World {
             match decide(&request, request.name.clone().into(), cluster) {
                 Decision::Respond(response) => response,
                 Decision::Change(steps) => {
-                    self.change(status.id, Change::Steps { steps, leave: Leave::Auto }, &[]);
+                    self.change(status.id, Change::Steps { steps, leave: LeaveMode::Auto }, &[]);
                     JoinStatus::Busy
                 }
             }
         });
         self.trace_node(id, "joins", &response);
         let counter = match applicant.joiner.on_response(self.now, response) {
-            Next::Wait | Next::Run => return true,
-            Next::Done if applicant.former.is_some() => Counter::WipedRejoined,
-            Next::Done => Counter::JoinedByItself,
-            Next::Fail(_) => Counter::JoinRejected,
+            JoinAction::Wait | JoinAction::Run => return true,
+            JoinAction::Done if applicant.former.is_some() => Counter::WipedRejoined,
+            JoinAction::Done => Counter::JoinedByItself,
+            JoinAction::Fail(_) => Counter::JoinRejected,
         };
         self.counts.add(counter);
         false

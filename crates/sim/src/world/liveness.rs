@@ -15,7 +15,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use balsa_kv_statemachine::{KeyRange, Operation, RangeRequest};
-use balsa_raft_core::{Change, Index, Leave, NodeId, RoleName, Status, Step, Term, Time};
+use balsa_raft_core::{Change, Index, LeaveMode, NodeId, RoleName, Status, Step, Term, Time};
 use balsa_raft_driver::request::{Completion, IndeterminateReason, RequestError};
 use bytes::Bytes;
 
@@ -424,7 +424,7 @@ impl World {
             return Some(AdminRequest::Transfer(Some(dead)));
         }
         if let Some(step) = self.next_step() {
-            let change = Change::Steps { steps: vec![step], leave: Leave::Auto };
+            let change = Change::Steps { steps: vec![step], leave: LeaveMode::Auto };
             return Some(AdminRequest::Change(change));
         }
         let transfer_target =

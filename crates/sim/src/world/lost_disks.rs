@@ -12,7 +12,7 @@
 //! The number of lost nodes is limited: every possibly active membership must have a quorum without
 //! them.
 
-use balsa_raft_core::{Change, Leave, Membership, NodeId, Step, Time};
+use balsa_raft_core::{Change, LeaveMode, Membership, NodeId, Step, Time};
 use bytes::Bytes;
 
 use super::nodes::{CrashKind, DiskState};
@@ -167,7 +167,7 @@ impl World {
         } else {
             Step::AddVoter { id: new, context: Bytes::new() }
         };
-        let change = Change::Steps { steps: vec![add, Step::Remove(id)], leave: Leave::Auto };
+        let change = Change::Steps { steps: vec![add, Step::Remove(id)], leave: LeaveMode::Auto };
         self.change(leader, change, &to_start);
         Ok(())
     }

@@ -216,7 +216,7 @@ impl Setup {
 
     /// The initial membership.
     pub fn membership(&self) -> Membership {
-        let mut membership = Membership::of_voters(self.nodes.iter().copied());
+        let mut membership = Membership::from_voters(self.nodes.iter().copied());
         let learners = self.learners.iter().map(|id| (*id, Member::default()));
         membership.members.extend(learners);
         membership

@@ -216,7 +216,7 @@ fn replica() -> KvStateMachine {
 }
 
 fn bootstrap() -> SnapshotMeta {
-    SnapshotMeta::bootstrap(Membership::of_voters([NodeId(1), NodeId(2)]))
+    SnapshotMeta::bootstrap(Membership::from_voters([NodeId(1), NodeId(2)]))
 }
 
 fn next_entry(machine: &KvStateMachine, payload: Bytes) -> Entry {

@@ -171,7 +171,7 @@ fn membership(input: &mut Input<'_>) -> Bytes {
     if input.below(16) == 15 {
         return Bytes::copy_from_slice(input.short_bytes());
     }
-    Membership::of_voters((1..=1 + input.below(3) as u64).map(NodeId)).encode()
+    Membership::from_voters((1..=1 + input.below(3) as u64).map(NodeId)).encode()
 }
 
 /// Writes a log, corrupts its files and opens it. It must be rejected, or have the contents that it
@@ -322,5 +322,5 @@ fn open(files: &SimFiles) -> Result<SegmentLog, StorageError> {
 }
 
 fn bootstrap() -> SnapshotMeta {
-    SnapshotMeta::bootstrap(Membership::of_voters([NodeId(1), NodeId(2)]))
+    SnapshotMeta::bootstrap(Membership::from_voters([NodeId(1), NodeId(2)]))
 }

@@ -52,7 +52,7 @@ const FROM: NodeId = NodeId(2);
 const ID: TransferId = TransferId { incarnation: Incarnation(9), counter: 1 };
 
 fn meta() -> SnapshotMeta {
-    let membership = Membership::of_voters([NodeId(1), NodeId(2)]);
+    let membership = Membership::from_voters([NodeId(1), NodeId(2)]);
     SnapshotMeta { position: Position::new(3, 70), membership }
 }
 

@@ -16,7 +16,7 @@ use balsa_node::config::{ClientLimits, Encryption, ListenAddress, Tls, TlsError}
 use balsa_node::replica::{self, DataDir, NodeError};
 use balsa_node::{Client, Node, NodeStartError};
 use balsa_raft_core::StopReason;
-use balsa_raft_driver::Fatal;
+use balsa_raft_driver::FatalError;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -454,7 +454,7 @@ fn exit_code(result: &Result<(), NodeError>) -> ExitCode {
 
 fn failure_exit_code(error: &NodeError) -> ExitCode {
     match error {
-        NodeError::Failed(error) if !matches!(**error, Fatal::Outdated(_)) => {
+        NodeError::Failed(error) if !matches!(**error, FatalError::Outdated(_)) => {
             tracing::error!(%error, "the node is exiting: writes can no longer be made durable");
             ExitCode::from(EXIT_DISK)
         }

@@ -56,7 +56,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use balsa_raft_core::{
-    Change, Config, Event, Incarnation, Leave, Limits, Membership, NodeId, Proposal, RoleName,
+    Change, Config, Event, Incarnation, LeaveMode, Limits, Membership, NodeId, Proposal, RoleName,
     SnapshotMeta, Step, Time, WriteSeq,
 };
 use bytes::Bytes;
@@ -118,7 +118,7 @@ impl Runner {
         let pre_vote = args.optional("pre-vote")?.unwrap_or(true);
         let limits = limits(args)?;
         let start = args.optional("start")?.unwrap_or(true);
-        let mut membership = Membership::of_voters((1..=voters).map(NodeId));
+        let mut membership = Membership::from_voters((1..=voters).map(NodeId));
         let all = voters + learners + joining;
         for id in (voters + 1..=voters + learners).map(NodeId) {
             membership.members.insert(id, Default::default());
@@ -403,8 +403,8 @@ fn limits(args: &mut Args) -> Parsed<Limits> {
 
 fn change(args: &mut Args) -> Parsed<Change> {
     let leave = match args.optional::<String>("leave")?.as_deref() {
-        None | Some("auto") => Leave::Auto,
-        Some("explicit") => Leave::Explicit,
+        None | Some("auto") => LeaveMode::Auto,
+        Some("explicit") => LeaveMode::Explicit,
         Some(other) => return Err(format!("leave cannot be {other}")),
     };
     let mut steps = Vec::new();

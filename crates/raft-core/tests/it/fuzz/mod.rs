@@ -71,7 +71,7 @@ impl FuzzRun {
         let voters = 1 + rng.below(5);
         let all = voters + rng.below(3);
         let initial_members =
-            SnapshotMeta::bootstrap(Membership::of_voters((1..=voters).map(NodeId)));
+            SnapshotMeta::bootstrap(Membership::from_voters((1..=voters).map(NodeId)));
         let joiner =
             if rng.percent(50) { initial_members.clone() } else { SnapshotMeta::default() };
         let pre_vote = rng.percent(75);

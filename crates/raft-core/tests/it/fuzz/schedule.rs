@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use balsa_raft_core::{
-    Change, Event, Incarnation, Index, Leave, NodeId, Proposal, RequestId, RoleName, Step, Ticket,
-    Time, WriteSeq,
+    Change, Event, Incarnation, Index, LeaveMode, NodeId, Proposal, RequestId, RoleName, Step,
+    Ticket, Time, WriteSeq,
 };
 use bytes::Bytes;
 
@@ -177,7 +177,7 @@ impl FuzzRun {
             }
         });
         let steps = steps.collect();
-        let leave = if self.rng.percent(30) { Leave::Explicit } else { Leave::Auto };
+        let leave = if self.rng.percent(30) { LeaveMode::Explicit } else { LeaveMode::Auto };
         let change =
             if self.rng.percent(20) { Change::LeaveJoint } else { Change::Steps { steps, leave } };
         let ticket = self.ticket(id);

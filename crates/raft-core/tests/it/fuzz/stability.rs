@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use balsa_raft_core::{Change, Event, Leave, Membership, NodeId, PeerState, RoleName, Status};
+use balsa_raft_core::{Change, Event, LeaveMode, Membership, NodeId, PeerState, RoleName, Status};
 
 use super::FuzzRun;
 use crate::cluster::Outcome;
@@ -31,7 +31,7 @@ impl FuzzRun {
                 missing = "there is no leader".to_owned();
                 continue;
             };
-            if leader.membership.is_joint() && leader.membership.leave == Leave::Explicit {
+            if leader.membership.is_joint() && leader.membership.leave == LeaveMode::Explicit {
                 let id = leader.id;
                 let ticket = self.ticket(leader.id);
                 let change = Change::LeaveJoint;

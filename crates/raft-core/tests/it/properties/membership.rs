@@ -1,6 +1,6 @@
 //! Tests membership changes and the encoding of memberships.
 
-use balsa_raft_core::{Change, Leave, Membership, NodeId, Step};
+use balsa_raft_core::{Change, LeaveMode, Membership, NodeId, Step};
 use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -23,7 +23,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 fn change() -> impl Strategy<Value = Change> {
-    let leave = prop_oneof![Just(Leave::Auto), Just(Leave::Explicit)];
+    let leave = prop_oneof![Just(LeaveMode::Auto), Just(LeaveMode::Explicit)];
     prop_oneof![
         3 => (vec(step(), 0..4), leave).prop_map(|(steps, leave)| Change::Steps { steps, leave }),
         1 => Just(Change::LeaveJoint),
@@ -33,7 +33,7 @@ fn change() -> impl Strategy<Value = Change> {
 /// The memberships after a sequence of changes to three voters. Invalid changes are skipped.
 fn history() -> impl Strategy<Value = Vec<Membership>> {
     vec(change(), 1..12).prop_map(|changes| {
-        let mut all = vec![Membership::of_voters([1, 2, 3].map(NodeId))];
+        let mut all = vec![Membership::from_voters([1, 2, 3].map(NodeId))];
         for change in changes {
             let next = all[all.len() - 1].changed(&change);
             all.extend(next.ok());

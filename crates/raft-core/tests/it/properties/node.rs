@@ -6,10 +6,10 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use balsa_raft_core::{
-    Body, Change, Config, Delivery, Effect, Effects, Entry, EntryKind, Event, Health, Ignored,
-    Incarnation, Index, Leave, LogSummary, Membership, Message, NodeId, PersistentState, Position,
-    Proposal, Raft, RequestId, Round, SnapshotMeta, Step, Term, Ticket, Time, TransferId, Write,
-    WriteOp, WriteSeq,
+    Body, Change, Config, Delivery, Effect, Effects, Entry, EntryKind, Event, Health, IgnoreReason,
+    Incarnation, Index, LeaveMode, LogSummary, Membership, Message, NodeId, PersistentState,
+    Position, Proposal, Raft, RequestId, Round, SnapshotMeta, Step, Term, Ticket, Time, TransferId,
+    Write, WriteOp, WriteSeq,
 };
 use bytes::Bytes;
 use proptest::collection::vec;
@@ -67,7 +67,7 @@ impl NodeHarness {
         limits.snapshot_entries = if keeps_log { 5 } else { 2 };
         limits.trailing_bytes = u64::from(keeps_log) * 2_000;
         limits.catch_up_bytes = 2_500;
-        let meta = SnapshotMeta::bootstrap(Membership::of_voters((1..=voters).map(NodeId)));
+        let meta = SnapshotMeta::bootstrap(Membership::from_voters((1..=voters).map(NodeId)));
         let saved = PersistentState::bootstrap(meta.clone());
         let raft = Raft::restore(config.clone(), saved.clone(), Time(0)).expect("restore new core");
         NodeHarness {
@@ -281,7 +281,7 @@ impl NodeHarness {
 
     fn snapshot_event(&self, [_, a, b, c, d, e, ..]: Dice) -> Event {
         let status = self.raft.status();
-        let membership = Membership::of_voters((1..=1 + e % 4).map(NodeId));
+        let membership = Membership::from_voters((1..=1 + e % 4).map(NodeId));
         Event::SnapshotReceived {
             from: NodeId(a % 5),
             term: Term(NodeHarness::near(status.hard_state.term.0, b)),
@@ -371,12 +371,12 @@ fn entries(prev: Position, count: u64, dice: u64, kind_dice: u64) -> Vec<Entry> 
             0 => (EntryKind(9), 0, Bytes::new()),
             1 => (EntryKind::MEMBERSHIP, Membership::FORMAT, Bytes::from_static(b"garbage")),
             2 => {
-                let mut membership = Membership::of_voters([2, 3].map(NodeId));
+                let mut membership = Membership::from_voters([2, 3].map(NodeId));
                 membership.removed.insert(NodeId(1));
                 (EntryKind::MEMBERSHIP, Membership::FORMAT, membership.encode())
             }
             3 => {
-                let membership = Membership::of_voters((1..=1 + kind_dice / 16 % 8).map(NodeId));
+                let membership = Membership::from_voters((1..=1 + kind_dice / 16 % 8).map(NodeId));
                 (EntryKind::MEMBERSHIP, Membership::FORMAT, membership.encode())
             }
             4 => (EntryKind::MEMBERSHIP, Membership::FORMAT, Membership::default().encode()),
@@ -405,7 +405,7 @@ fn change([_, a, b, c, d, ..]: Dice) -> Change {
             _ => Step::SetStorage { id, storage_id: dice },
         }
     };
-    let leave = if d % 2 == 0 { Leave::Auto } else { Leave::Explicit };
+    let leave = if d % 2 == 0 { LeaveMode::Auto } else { LeaveMode::Explicit };
     Change::Steps { steps: [b, c].map(step).to_vec(), leave }
 }
 
@@ -465,7 +465,7 @@ fn a_leader_that_contradicts_itself_by_a_snapshot_is_rejected() {
     let mut effects = Effects::new();
     harness.raft.step(harness.now, Event::SnapshotReceived { from, term, id, meta }, &mut effects);
     let effects: Vec<Effect> = effects.drain().collect();
-    let ignored = Effect::Ignored { from: Some(from), reason: Ignored::Malformed };
+    let ignored = Effect::Ignored { from: Some(from), reason: IgnoreReason::Malformed };
     assert_eq!(effects, [Effect::DiscardSnapshot { from, id }, ignored]);
 
     let heartbeat = Body::Heartbeat { round: Round(1), commit: Index(3), keep_log_from: None };

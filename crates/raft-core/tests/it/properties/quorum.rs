@@ -48,7 +48,7 @@ properties! {
     fn a_joint_membership_needs_majorities_of_both_voter_sets(
         voters in voters(9), outgoing in voters(9), values in values(9),
     ) {
-        let mut membership = Membership::of_voters(voters.union(&outgoing).copied());
+        let mut membership = Membership::from_voters(voters.union(&outgoing).copied());
         membership.voters = voters.clone();
         membership.outgoing = outgoing.clone();
         let reached = membership.reached(|id| value(&values, id));

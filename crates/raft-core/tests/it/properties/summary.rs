@@ -53,7 +53,7 @@ struct Model {
 
 impl Model {
     fn new() -> Model {
-        let membership = Membership::of_voters([NodeId(1)]);
+        let membership = Membership::from_voters([NodeId(1)]);
         Model { base: SnapshotMeta::bootstrap(membership), entries: Vec::new(), term: 1 }
     }
 
@@ -69,7 +69,7 @@ impl Model {
     fn make(&self, index: u64, membership: Option<u8>) -> Entry {
         let (kind, payload) = match membership {
             Some(id) => {
-                let members = Membership::of_voters([NodeId(1), NodeId(u64::from(id) + 2)]);
+                let members = Membership::from_voters([NodeId(1), NodeId(u64::from(id) + 2)]);
                 (EntryKind::MEMBERSHIP, members.encode())
             }
             None => (EntryKind::COMMAND, Bytes::from_static(b"x")),

@@ -24,7 +24,7 @@ const SENDER: NodeId = NodeId(1);
 const RECEIVER: NodeId = NodeId(2);
 
 fn bootstrap() -> SnapshotMeta {
-    SnapshotMeta::bootstrap(Membership::of_voters([SENDER, RECEIVER]))
+    SnapshotMeta::bootstrap(Membership::from_voters([SENDER, RECEIVER]))
 }
 
 fn id(counter: u64) -> TransferId {

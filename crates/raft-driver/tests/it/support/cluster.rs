@@ -8,7 +8,7 @@ use balsa_raft_core::{
 };
 use balsa_raft_driver::queues::Notice;
 use balsa_raft_driver::request::{CallId, Completion, RequestBody, RequestError, Response};
-use balsa_raft_driver::{Driver, DriverConfig, Fatal, Worker};
+use balsa_raft_driver::{Driver, DriverConfig, FatalError, Worker};
 use balsa_raft_net::{Frame, TransportEvent};
 use balsa_testkit::Random;
 use balsa_testkit::journal::{self, Journal, Reply};
@@ -60,7 +60,7 @@ impl Cluster {
     /// Starts nodes 1 to `count`. The seed determines the order in which workers run.
     pub fn new(count: u64, seed: u64, limits: Limits) -> Cluster {
         println!("seed {seed}");
-        let bootstrap = SnapshotMeta::bootstrap(Membership::of_voters((1..=count).map(NodeId)));
+        let bootstrap = SnapshotMeta::bootstrap(Membership::from_voters((1..=count).map(NodeId)));
         let mut cluster = Cluster {
             now: Time(0),
             nodes: BTreeMap::new(),
@@ -206,7 +206,7 @@ impl Cluster {
     }
 
     /// Runs a worker and passes on its output.
-    pub fn run_worker(&mut self, id: NodeId, worker: Worker) -> Result<(), Fatal> {
+    pub fn run_worker(&mut self, id: NodeId, worker: Worker) -> Result<(), FatalError> {
         let now = self.now;
         let result = self.driver(id).run(worker, now);
         let outgoing = self.driver(id).take_outgoing();

@@ -6,9 +6,9 @@ use std::time::Duration;
 use balsa_raft_core::{Incarnation, Index, Membership, NodeId};
 use balsa_raft_net::async_trait::async_trait;
 use balsa_raft_net::{
-    ApplicationCall, ApplicationService, ChangeFailure, ChangeRejection, Changed, ClusterView,
-    HandshakeError, MemberChange, MemberRecord, MemberStatus, NodeReport, PeerAddress, PeerClient,
-    PeerError, TransportEvent,
+    ApplicationCall, ApplicationService, ChangeFailure, ChangeRejection, ClusterView,
+    CommittedChange, HandshakeError, MemberChange, MemberRecord, MemberStatus, NodeReport,
+    PeerAddress, PeerClient, PeerError, TransportEvent,
 };
 use balsa_testkit::ports;
 use balsa_testkit::wait::{STEP_TIMEOUT, until_blocking};
@@ -39,7 +39,7 @@ fn view() -> ClusterView {
         responder: NodeId(1),
         incarnation: Incarnation(0),
         commit: Index(7),
-        membership: Membership::of_voters([NodeId(1)]),
+        membership: Membership::from_voters([NodeId(1)]),
         membership_index: Index(3),
         members: vec![member()],
     }
@@ -158,7 +158,7 @@ fn membership_requests_are_served() {
     };
     let remove = MemberChange::Remove(NodeId(9));
     let promote = MemberChange::Promote(NodeId(9));
-    let done = Ok(Changed { member: NodeId(9), members: Vec::new() });
+    let done = Ok(CommittedChange { member: NodeId(9), members: Vec::new() });
     assert_eq!(ask(&address, CLUSTER, &remove), done);
     assert_eq!(ask(&address, CLUSTER, &promote), Err(ChangeRejection::Unhealthy.into()));
     assert_eq!(ask(&address, 0xbad, &remove), Err(ChangeFailure::NotMade), "another cluster");

@@ -24,7 +24,7 @@ fn frame(node: &TestNode) -> FrameBody {
 }
 
 fn header() -> FrameBody {
-    let membership = Membership::of_voters([NodeId(1), NodeId(2)]);
+    let membership = Membership::from_voters([NodeId(1), NodeId(2)]);
     let meta = SnapshotMeta { position: Position::new(3, 1000), membership };
     FrameBody::SnapshotHeader(SnapshotHeader { id: ID, term: Term(4), meta, bytes: 0 })
 }

@@ -12,9 +12,9 @@ use balsa_raft_core::{
 use balsa_raft_net::async_trait::async_trait;
 use balsa_raft_net::grpc::{GrpcTransport, Options};
 use balsa_raft_net::{
-    ApplicationService, ChangeOutcome, ChangeRejection, Changed, ClusterView, Frame, FrameBody,
-    Identity, JoinRequest, JoinStatus, Lineage, MemberChange, MemberRecord, MemberService, Peer,
-    PeerClient, PeerCounts, PeerService, Transport, TransportEvent,
+    ApplicationService, ChangeOutcome, ChangeRejection, ClusterView, CommittedChange, Frame,
+    FrameBody, Identity, JoinRequest, JoinStatus, Lineage, MemberChange, MemberRecord,
+    MemberService, Peer, PeerClient, PeerCounts, PeerService, Transport, TransportEvent,
 };
 use balsa_testkit::ports;
 use balsa_testkit::wait::{STEP_TIMEOUT, until_blocking};
@@ -106,7 +106,7 @@ impl MemberService for TestMembers {
     async fn change(&self, change: MemberChange, timeout: Duration) -> ChangeOutcome {
         self.received.lock().unwrap().push((change.clone(), timeout));
         match change {
-            MemberChange::Remove(member) => Ok(Changed { member, members: Vec::new() }),
+            MemberChange::Remove(member) => Ok(CommittedChange { member, members: Vec::new() }),
             _ => Err(ChangeRejection::Unhealthy.into()),
         }
     }

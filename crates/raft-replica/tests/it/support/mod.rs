@@ -73,7 +73,7 @@ impl TestNode {
             threads: Threads::default(),
             observer: Arc::new(NoopObserver),
             log_faults: Arc::default(),
-            bootstrap: SnapshotMeta::bootstrap(Membership::of_voters((1..=voters).map(NodeId))),
+            bootstrap: SnapshotMeta::bootstrap(Membership::from_voters((1..=voters).map(NodeId))),
             log: SimFiles::new(1),
             snapshots: SimFiles::new(2),
             state: MemoryDisk::with_seed(3),

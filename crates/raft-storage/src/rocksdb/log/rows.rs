@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     fn head() -> Head {
-        let membership = Membership::of_voters([NodeId(1)]);
+        let membership = Membership::from_voters([NodeId(1)]);
         Head {
             group: Group { number: 5, previous: 0, checksum: 9 },
             hard_state: HardState { term: Term(3), vote: Some(NodeId(2)) },

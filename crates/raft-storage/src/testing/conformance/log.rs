@@ -571,5 +571,5 @@ fn random_entry(position: Position, random: &mut Random) -> Entry {
 
 fn random_membership(random: &mut Random) -> Membership {
     let first = 1 + random.below(5);
-    Membership::of_voters((first..=first + random.below(5)).map(NodeId))
+    Membership::from_voters((first..=first + random.below(5)).map(NodeId))
 }

@@ -214,7 +214,7 @@ fn entries<F: MachineFixture>(fixture: &F) -> Vec<Entry> {
         let (kind, (format, payload)) = match index % 13 {
             0 => (EntryKind::NOOP, (0, Bytes::new())),
             7 => {
-                let membership = Membership::of_voters((1..=1 + index % 5).map(NodeId));
+                let membership = Membership::from_voters((1..=1 + index % 5).map(NodeId));
                 (EntryKind::MEMBERSHIP, (Membership::FORMAT, membership.encode()))
             }
             _ => (EntryKind::COMMAND, fixture.command(index)),

@@ -29,5 +29,5 @@ pub use state::{StateFixture, state_store, state_store_with_seeds};
 
 /// The position after which every log in the suites starts.
 fn bootstrap() -> SnapshotMeta {
-    SnapshotMeta::bootstrap(Membership::of_voters([NodeId(1), NodeId(2), NodeId(3)]))
+    SnapshotMeta::bootstrap(Membership::from_voters([NodeId(1), NodeId(2), NodeId(3)]))
 }

@@ -9,7 +9,9 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use balsa_raft_core::testing::{Committed, Entries, Leaders, Votes, hard_state_in};
+use balsa_raft_core::testing::{
+    CommittedLog, EntryHistory, LeaderHistory, VoteHistory, hard_state_in,
+};
 use balsa_raft_core::{
     Body, Entry, EntryKind, HardState, Index, Membership, Message, NodeId, Position, Reply,
     RoleName, SnapshotMeta, Term, Ticket,
@@ -46,10 +48,10 @@ pub struct CoreStatus {
 /// The part of the history that the properties need.
 #[derive(Default)]
 pub struct Checker {
-    leaders: Leaders,
-    votes: Votes,
-    entries: Entries,
-    committed: Committed,
+    leaders: LeaderHistory,
+    votes: VoteHistory,
+    entries: EntryHistory,
+    committed: CommittedLog,
     /// The last term on each disk.
     terms: BTreeMap<NodeId, Term>,
     /// The last commit index of each process.

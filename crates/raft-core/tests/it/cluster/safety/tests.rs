@@ -25,7 +25,7 @@ struct TestNode {
 }
 
 fn membership() -> Membership {
-    Membership::of_voters([1, 2, 3].map(NodeId))
+    Membership::from_voters([1, 2, 3].map(NodeId))
 }
 
 fn entry(term: u64, index: u64, text: &'static str) -> Entry {
@@ -212,7 +212,7 @@ fn a_commit_that_only_one_voter_set_of_a_joint_membership_has() {
     let joint = Membership {
         outgoing: BTreeSet::from([1, 2, 3].map(NodeId)),
         voters: BTreeSet::from([1, 4, 5].map(NodeId)),
-        ..Membership::of_voters([1, 2, 3, 4, 5].map(NodeId))
+        ..Membership::from_voters([1, 2, 3, 4, 5].map(NodeId))
     };
     let log = [membership_entry(1, &joint)];
     let nodes = [node(1, 1, &log).leads().commits(1), node(4, 1, &log), node(5, 1, &log)];
@@ -246,32 +246,33 @@ fn a_state_ahead_of_its_log() {
 
 #[test]
 fn memberships_with_disjoint_majorities() {
-    let five = Membership::of_voters([1, 2, 3, 4, 5].map(NodeId));
+    let five = Membership::from_voters([1, 2, 3, 4, 5].map(NodeId));
     breaks("configuration", &[&[node(1, 1, &[membership_entry(1, &five)])]]);
     assert!(!always_meet(&membership(), &five));
-    let four = Membership::of_voters([1, 2, 3, 4].map(NodeId));
+    let four = Membership::from_voters([1, 2, 3, 4].map(NodeId));
     assert!(always_meet(&membership(), &four));
 }
 
 #[test]
 fn a_membership_that_is_not_the_last_one_in_the_log() {
-    let mut stale = node(1, 1, &[membership_entry(1, &Membership::of_voters([1, 2].map(NodeId)))]);
+    let mut stale =
+        node(1, 1, &[membership_entry(1, &Membership::from_voters([1, 2].map(NodeId)))]);
     stale.core.as_mut().expect("node is running").membership = membership();
     breaks("configuration: n1 does not use", &[&[stale]]);
 }
 
 #[test]
 fn two_open_changes_of_one_leader() {
-    let four = Membership::of_voters([1, 2, 3, 4].map(NodeId));
-    let five = Membership::of_voters([1, 2, 3, 4, 5].map(NodeId));
+    let four = Membership::from_voters([1, 2, 3, 4].map(NodeId));
+    let five = Membership::from_voters([1, 2, 3, 4, 5].map(NodeId));
     let log = [membership_entry(1, &four), membership_entry(2, &five)];
     breaks("configuration: n1 has 2", &[&[node(1, 1, &log).leads()]]);
 }
 
 #[test]
 fn a_new_leader_that_does_not_know_what_is_committed() {
-    let four = Membership::of_voters([1, 2, 3, 4].map(NodeId));
-    let five = Membership::of_voters([1, 2, 3, 4, 5].map(NodeId));
+    let four = Membership::from_voters([1, 2, 3, 4].map(NodeId));
+    let five = Membership::from_voters([1, 2, 3, 4, 5].map(NodeId));
     let one = [membership_entry(1, &four)];
     let both = [membership_entry(1, &four), membership_entry(2, &five)];
     let mut checker = Checker::default();
