@@ -22,7 +22,7 @@ use balsa_raft_net::srv::{self, Domain};
 use balsa_raft_net::tls::{CertFiles, Tls, TlsConfig};
 use serde_yaml_ng::{Mapping, Value};
 
-use crate::args::Globals;
+use crate::args::GlobalFlags;
 use crate::failure::{Exit, Failure};
 use crate::go::{format_duration, parse_bool, parse_duration, parse_flag_int};
 use crate::print::{Format, Output};
@@ -69,7 +69,7 @@ impl Settings {
     /// # Errors
     /// A flag names an unknown output format or a domain without SRV records, or the configuration
     /// file is malformed.
-    pub fn resolve(globals: &Globals) -> Result<Settings, Failure> {
+    pub fn resolve(globals: &GlobalFlags) -> Result<Settings, Failure> {
         Settings::resolve_in(globals, None, environment())
     }
 
@@ -79,7 +79,7 @@ impl Settings {
     /// # Errors
     /// As for [`Settings::resolve`].
     pub fn resolve_with_cluster(
-        globals: &Globals,
+        globals: &GlobalFlags,
         cluster: Option<bool>,
     ) -> Result<Settings, Failure> {
         Settings::resolve_in(globals, Some(cluster), environment())
@@ -88,7 +88,7 @@ impl Settings {
     /// `cluster` is `None` for a command without the flag `--cluster`, and `Some(None)` if the flag
     /// is not given.
     fn resolve_in(
-        globals: &Globals,
+        globals: &GlobalFlags,
         cluster: Option<Option<bool>>,
         variables: Vec<(String, String)>,
     ) -> Result<Settings, Failure> {
@@ -319,7 +319,10 @@ impl Sources {
     ///
     /// # Errors
     /// The file cannot be read, or is malformed.
-    pub fn new(globals: &Globals, variables: Vec<(String, String)>) -> Result<Sources, Failure> {
+    pub fn new(
+        globals: &GlobalFlags,
+        variables: Vec<(String, String)>,
+    ) -> Result<Sources, Failure> {
         let mut sources = Sources {
             variables,
             used: vec![CONFIG_VARIABLE.to_owned()],
@@ -560,7 +563,7 @@ fn environment() -> Vec<(String, String)> {
 mod tests {
     use super::*;
 
-    fn resolve(globals: &Globals, variables: &[(&str, &str)]) -> Result<Settings, Failure> {
+    fn resolve(globals: &GlobalFlags, variables: &[(&str, &str)]) -> Result<Settings, Failure> {
         let variables =
             variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         Settings::resolve_in(globals, None, variables.collect())
@@ -569,7 +572,7 @@ mod tests {
     #[test]
     fn our_variable_wins_over_etcdctls() {
         let settings = resolve(
-            &Globals::default(),
+            &GlobalFlags::default(),
             &[("ETCDCTL_ENDPOINTS", "a:1"), ("KVCTL_ENDPOINTS", "b:2, c:3"), ("ETCDCTL_HEX", "1")],
         )
         .expect("resolve settings");
@@ -579,7 +582,8 @@ mod tests {
 
     #[test]
     fn a_flag_wins_over_its_variable() {
-        let globals = Globals { endpoints: Some(vec!["a:1".to_owned()]), ..Globals::default() };
+        let globals =
+            GlobalFlags { endpoints: Some(vec!["a:1".to_owned()]), ..GlobalFlags::default() };
         for variable in ["ETCDCTL_ENDPOINTS", "KVCTL_ENDPOINTS"] {
             let settings = resolve(&globals, &[(variable, "b:2")]).expect("resolve settings");
             assert_eq!(settings.endpoints, ["a:1"], "{variable}");
@@ -588,7 +592,7 @@ mod tests {
 
     #[test]
     fn a_malformed_variable_is_ignored() {
-        let settings = resolve(&Globals::default(), &[("ETCDCTL_DIAL_TIMEOUT", "soon")])
+        let settings = resolve(&GlobalFlags::default(), &[("ETCDCTL_DIAL_TIMEOUT", "soon")])
             .expect("resolve settings");
         assert_eq!(settings.dial_timeout, Duration::from_secs(2));
     }
@@ -600,7 +604,7 @@ mod tests {
         std::fs::write(&path, "endpoints: [f:1, f:2]\nhex: true\ndial-timeout: 7s\n")
             .expect("write config file");
         let path = path.to_str().expect("path is UTF-8");
-        let globals = Globals { hex: Some(false), ..Globals::default() };
+        let globals = GlobalFlags { hex: Some(false), ..GlobalFlags::default() };
         let variables = [("KVCTL_CONFIG", path), ("ETCDCTL_DIAL_TIMEOUT", "3s")];
         let settings = resolve(&globals, &variables).expect("resolve settings");
         assert_eq!(settings.endpoints, ["f:1", "f:2"]);
@@ -608,7 +612,8 @@ mod tests {
         assert_eq!(settings.dial_timeout, Duration::from_secs(3));
 
         // The flag names another file than the environment.
-        let globals = Globals { config: Some("/nowhere.yaml".into()), ..Globals::default() };
+        let globals =
+            GlobalFlags { config: Some("/nowhere.yaml".into()), ..GlobalFlags::default() };
         let failure = resolve(&globals, &variables).expect_err("missing file");
         assert!(failure.message().contains("/nowhere.yaml"), "{failure:?}");
     }
@@ -624,7 +629,7 @@ mod tests {
         ] {
             std::fs::write(&path, text).expect("write config file");
             let home = directory.path().to_str().expect("path is UTF-8");
-            let failure = resolve(&Globals::default(), &[("XDG_CONFIG_HOME", home)]);
+            let failure = resolve(&GlobalFlags::default(), &[("XDG_CONFIG_HOME", home)]);
             let failure = failure.expect_err(message);
             assert!(failure.message().contains(message), "{failure:?}");
         }
@@ -644,7 +649,7 @@ mod tests {
             ("ETCDCTL_USER", "root"),
             ("ETCDCTL_PASSWORD", "secret"),
         ];
-        let settings = resolve(&Globals::default(), &variables).expect("resolve settings");
+        let settings = resolve(&GlobalFlags::default(), &variables).expect("resolve settings");
         assert_eq!(settings.keepalive_time, Duration::from_secs(4));
         assert_eq!(settings.keepalive_timeout, Duration::from_secs(5));
         assert_eq!((settings.max_request_bytes, settings.max_recv_bytes), (100, 200));

@@ -42,7 +42,7 @@ mod counting {
     /// Runs a function in which broken invariants of the core are counted and do not panic. Returns
     /// its result and their number.
     pub fn count_broken_invariants<T>(run: impl FnOnce() -> T) -> (T, u64) {
-        let before = Before(BROKEN.replace(Some(0)));
+        let before = RestoreGuard(BROKEN.replace(Some(0)));
         let result = run();
         let number = BROKEN.get().unwrap_or(0);
         drop(before);
@@ -50,9 +50,9 @@ mod counting {
     }
 
     /// Restores the previous value of `BROKEN` when it is dropped, even after a panic.
-    struct Before(Option<u64>);
+    struct RestoreGuard(Option<u64>);
 
-    impl Drop for Before {
+    impl Drop for RestoreGuard {
         fn drop(&mut self) {
             BROKEN.set(self.0);
         }

@@ -264,15 +264,15 @@ thread_local! {
 /// Runs a function in which leaders fetch durable entries from disk even if they are cached. This
 /// is not a bug: it lets a test replace entries between the fetch and the send.
 pub fn with_durable_fetches<T>(run: impl FnOnce() -> T) -> T {
-    struct Restore(bool);
+    struct RestoreGuard(bool);
 
-    impl Drop for Restore {
+    impl Drop for RestoreGuard {
         fn drop(&mut self) {
             FETCHES_DURABLE.set(self.0);
         }
     }
 
-    let _restore = Restore(FETCHES_DURABLE.replace(true));
+    let _restore = RestoreGuard(FETCHES_DURABLE.replace(true));
     run()
 }
 

@@ -14,7 +14,7 @@ use crate::invariant::invariant;
 use crate::log::{Log, PersistentState, RestoreError};
 use crate::message::{Body, Message};
 use crate::role::{Follower, Role};
-use crate::snapshot::Snapshots;
+use crate::snapshot::SnapshotSchedule;
 use crate::timers::{ElectionTimer, Jitter};
 use crate::types::{HardState, Incarnation, Index, NodeId, Term, Ticket, Time, WriteSeq};
 
@@ -29,7 +29,7 @@ pub struct Raft {
     pub(crate) log: Log,
     pub(crate) commit: Index,
     pub(crate) apply: ApplyCursor,
-    pub(crate) snapshots: Snapshots,
+    pub(crate) snapshots: SnapshotSchedule,
     pub(crate) role: Role,
     pub(crate) election: ElectionTimer,
     pub(crate) outbox: Outbox,
@@ -78,7 +78,7 @@ impl Raft {
             hard_state: saved.hard_state,
             commit,
             apply: ApplyCursor::new(saved.applied),
-            snapshots: Snapshots::new(saved.snapshot, purgeable),
+            snapshots: SnapshotSchedule::new(saved.snapshot, purgeable),
             role: Role::Follower(follower),
             election: ElectionTimer { deadline, jitter, gone_leader: None },
             outbox: Outbox::default(),

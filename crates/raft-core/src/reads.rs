@@ -272,7 +272,7 @@ impl Raft {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct FollowerReads {
     /// The batch whose index was requested from the leader.
-    requested: Option<Batch>,
+    requested: Option<ReadBatch>,
     /// The next batch.
     waiting: Vec<Ticket>,
     /// The next batch is not sent before this time.
@@ -280,7 +280,7 @@ pub(crate) struct FollowerReads {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Batch {
+struct ReadBatch {
     id: RequestId,
     tickets: Vec<Ticket>,
     sent_at: Time,
@@ -335,7 +335,7 @@ impl Raft {
         }
         let id = RequestId { node: own, incarnation, counter };
         let tickets = std::mem::take(&mut follower.reads.waiting);
-        follower.reads.requested = Some(Batch { id, tickets, sent_at: now });
+        follower.reads.requested = Some(ReadBatch { id, tickets, sent_at: now });
         self.counter = counter;
         self.send(leader, Body::ReadIndex { id }, fx);
     }

@@ -25,7 +25,7 @@ use crate::types::{Incarnation, Index, NodeId, Term, TransferId, WriteSeq};
 
 /// When to take the next snapshot, and how far the log may be purged.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Snapshots {
+pub(crate) struct SnapshotSchedule {
     /// The newest complete snapshot. It covers all purged entries.
     pub(crate) newest: Index,
     /// Whether a snapshot is being taken.
@@ -50,9 +50,9 @@ pub(crate) struct Snapshots {
 /// After this many consecutive failures, the snapshot counts as unreadable.
 const MAX_UNREADABLE: u32 = 3;
 
-impl Snapshots {
-    pub(crate) fn new(newest: Index, purgeable: Index) -> Snapshots {
-        Snapshots {
+impl SnapshotSchedule {
+    pub(crate) fn new(newest: Index, purgeable: Index) -> SnapshotSchedule {
+        SnapshotSchedule {
             newest,
             taking: false,
             purgeable,
@@ -173,7 +173,7 @@ impl Raft {
     fn purge(&mut self, fx: &mut Effects) {
         let limits = &self.config.limits;
         let summary = self.log.summary();
-        let Snapshots { newest, for_space, .. } = self.snapshots;
+        let SnapshotSchedule { newest, for_space, .. } = self.snapshots;
         let trailing = summary.before_last_bytes(limits.trailing_bytes);
         let purgeable = newest.min(match for_space {
             Some(_) => trailing.max(self.log.cache().first().prev().min(self.min_matched())),

@@ -15,7 +15,7 @@
 use std::time::Duration;
 
 use crate::effect::{Effects, StepDownReason};
-use crate::election::GoneLeader;
+use crate::election::LeaderExit;
 use crate::leader::Leader;
 use crate::raft::Raft;
 use crate::random::split_mix;
@@ -29,7 +29,7 @@ pub(crate) struct ElectionTimer {
     pub(crate) deadline: Time,
     pub(crate) jitter: Jitter,
     /// The report that the leader's process has exited, until it is withdrawn.
-    pub(crate) gone_leader: Option<GoneLeader>,
+    pub(crate) gone_leader: Option<LeaderExit>,
 }
 
 impl Raft {

@@ -28,7 +28,7 @@ pub struct FetchWorker {
     reader: Arc<dyn LogReader>,
     snapshots: Arc<dyn SnapshotStore>,
     limits: DriverLimits,
-    sending: BTreeMap<NodeId, Sending>,
+    sending: BTreeMap<NodeId, OutgoingSnapshot>,
     /// The peers whose last transfer failed, and when their backoff ends. A peer whose disk is full
     /// will still be full a moment later.
     failed_peers: BTreeMap<NodeId, (Backoff, Time)>,
@@ -52,7 +52,7 @@ impl FetchWorker {
     /// Whether a run would do something now.
     pub fn has_work(&self, inbox: &FetchInbox, now: Time) -> bool {
         let window = self.limits.snapshot_window;
-        let can_send = |sending: &Sending| sending.can_send(window);
+        let can_send = |sending: &OutgoingSnapshot| sending.can_send(window);
         !self.failed
             && (!inbox.items.is_empty()
                 || self.next_wakeup() <= now
@@ -61,7 +61,7 @@ impl FetchWorker {
 
     /// When the next timer is due.
     pub fn next_wakeup(&self) -> Time {
-        self.sending.values().map(Sending::wakes_at).min().unwrap_or(Time::NEVER)
+        self.sending.values().map(OutgoingSnapshot::wakes_at).min().unwrap_or(Time::NEVER)
     }
 
     /// Performs the next task, and sends a chunk of each transfer.
@@ -154,7 +154,7 @@ impl FetchWorker {
             }
             Ok(source) => {
                 let stalls_at = now.after(self.limits.snapshot_stall);
-                let mut sending = Sending::new(to, term, id, source, stalls_at);
+                let mut sending = OutgoingSnapshot::new(to, term, id, source, stalls_at);
                 out.outgoing.frames.push(sending.ask());
                 self.sending.insert(to, sending);
             }
@@ -255,7 +255,7 @@ impl FetchWorker {
 ///   chunks   ══════════│ kept, not acknowledged │─ ─ ─ ─ ─ ─
 ///                 acknowledged                next
 /// ```
-struct Sending {
+struct OutgoingSnapshot {
     to: NodeId,
     header: SnapshotHeader,
     source: Box<dyn SnapshotSource>,
@@ -289,18 +289,18 @@ enum TransferState {
 /// The transfer has failed.
 const FAILED: TransferState = TransferState::Ended(Delivery::Failed);
 
-impl Sending {
-    /// A transfer. Its header is to be sent next; see [`Sending::ask`].
+impl OutgoingSnapshot {
+    /// A transfer. Its header is to be sent next; see [`OutgoingSnapshot::ask`].
     fn new(
         to: NodeId,
         term: Term,
         id: TransferId,
         source: Box<dyn SnapshotSource>,
         stalls_at: Time,
-    ) -> Sending {
+    ) -> OutgoingSnapshot {
         let header =
             SnapshotHeader { id, term, meta: source.meta().clone(), bytes: source.size_bytes() };
-        Sending {
+        OutgoingSnapshot {
             to,
             header,
             source,
@@ -408,14 +408,14 @@ impl Sending {
 /// to install or discard.
 #[derive(Default)]
 struct ReceivedSnapshots {
-    current: Option<Receiving>,
+    current: Option<IncomingSnapshot>,
     /// Complete snapshots, by sender, with their number of chunks. Each waits until the protocol
     /// has decided to install or discard it. Until then no other snapshot is received from the same
     /// sender, since that would delete the first one.
     complete: BTreeMap<NodeId, (TransferId, u64)>,
 }
 
-struct Receiving {
+struct IncomingSnapshot {
     from: NodeId,
     id: TransferId,
     term: Term,
@@ -467,7 +467,7 @@ impl ReceivedSnapshots {
         match received {
             Ok(sink) => {
                 let SnapshotHeader { term, meta, .. } = header;
-                self.current = Some(Receiving { from, id, term, meta, sink, next: 0 });
+                self.current = Some(IncomingSnapshot { from, id, term, meta, sink, next: 0 });
                 report(from, id, 0, Progress::Receiving, out);
             }
             Err(error) => {
@@ -487,7 +487,7 @@ impl ReceivedSnapshots {
         out: &mut Output<R>,
     ) {
         let id = chunk.id;
-        let is_current = |current: &&mut Receiving| (current.from, current.id) == (from, id);
+        let is_current = |current: &&mut IncomingSnapshot| (current.from, current.id) == (from, id);
         let Some(current) = self.current.as_mut().filter(is_current) else { return };
         if chunk.number > current.next {
             return;
@@ -518,7 +518,8 @@ impl ReceivedSnapshots {
     }
 
     fn finish<R>(&mut self, out: &mut Output<R>) {
-        let Some(Receiving { from, id, term, meta, sink, next }) = self.current.take() else {
+        let Some(IncomingSnapshot { from, id, term, meta, sink, next }) = self.current.take()
+        else {
             return;
         };
         match sink.finish() {
@@ -535,7 +536,7 @@ impl ReceivedSnapshots {
     }
 
     fn drop_current<R>(&mut self, store: &dyn SnapshotStore, out: &mut Output<R>) {
-        let Some(Receiving { from, id, sink, .. }) = self.current.take() else { return };
+        let Some(IncomingSnapshot { from, id, sink, .. }) = self.current.take() else { return };
         drop(sink);
         if let Err(error) = store.discard(from, id) {
             out.outgoing.notices.push(Notice::Failed { what: "drop a part of a snapshot", error });

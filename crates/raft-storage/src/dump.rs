@@ -70,7 +70,7 @@ pub(crate) fn read_records(
     snapshot: &mut dyn SnapshotSource,
     take: &mut dyn FnMut(Vec<Mutation>) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
-    let mut stream = Stream { bytes: BytesMut::from(&first.bytes[..]), snapshot };
+    let mut stream = DumpStream { bytes: BytesMut::from(&first.bytes[..]), snapshot };
     if stream.take(MAGIC.len())? != MAGIC[..] {
         return Err(invalid_snapshot("it was written by another kind of store"));
     }
@@ -118,12 +118,12 @@ pub(crate) fn read_records(
 }
 
 /// The bytes of a dump.
-struct Stream<'a> {
+struct DumpStream<'a> {
     bytes: BytesMut,
     snapshot: &'a mut dyn SnapshotSource,
 }
 
-impl Stream<'_> {
+impl DumpStream<'_> {
     fn take(&mut self, length: usize) -> Result<Bytes, StorageError> {
         while self.bytes.len() < length {
             if !self.read()? {

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use crate::memory::state::{Durable, Keyspaces};
+use crate::memory::state::{DurableState, Keyspaces};
 
 /// A storage bug that a real system had.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -41,7 +41,7 @@ impl Bug {
     }
 }
 
-impl Durable {
+impl DurableState {
     /// [`Bug::FlushesByParts`]: makes only the first keyspace of a state durable.
     pub(crate) fn flush_first_keyspace(&mut self, state: &Keyspaces, commits: u64) {
         match &mut self.state {

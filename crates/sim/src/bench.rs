@@ -13,7 +13,7 @@ use crate::world;
 
 /// Totals over a range of seeds.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Speed {
+pub struct Throughput {
     /// The simulated time of all runs.
     pub simulated: Duration,
     /// The CPU time that the runs took.
@@ -24,7 +24,7 @@ pub struct Speed {
     pub acknowledged: u64,
 }
 
-impl Speed {
+impl Throughput {
     /// Simulated seconds per CPU second.
     pub fn seconds_per_second(&self) -> f64 {
         self.simulated.as_secs_f64() / self.cpu.as_secs_f64()
@@ -46,8 +46,8 @@ impl Speed {
 /// # Errors
 ///
 /// If a seed fails, which would invalidate the measurement.
-pub fn measure(seeds: u64, options: &Options) -> io::Result<Speed> {
-    let mut speed = Speed::default();
+pub fn measure(seeds: u64, options: &Options) -> io::Result<Throughput> {
+    let mut speed = Throughput::default();
     let start = thread_time();
     for seed in 1..=seeds {
         let report = world::run(seed, options, Trace::silent());

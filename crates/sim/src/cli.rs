@@ -44,7 +44,7 @@ enum Command {
     /// Measure simulated seconds per CPU second.
     Bench(BenchArgs),
     /// Model-check the Raft core: explore the bounded state space of small clusters.
-    Explore(explore::cli::Explore),
+    Explore(explore::cli::ExploreArgs),
     /// Simulate retried writes to an application's state machine, and check that none applies twice.
     ExactlyOnce(ExactlyOnceArgs),
     /// Simulate whole nodes with their real start and clients, and an operator who makes mistakes.
@@ -86,8 +86,8 @@ struct SharedArgs {
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     requests_per_second: Option<u64>,
     /// Inject only these faults of the seed's plan: "3,7-9", or "none".
-    #[arg(long, value_parser = Numbers::read)]
-    faults: Option<Numbers>,
+    #[arg(long, value_parser = NumberList::read)]
+    faults: Option<NumberList>,
     /// The maximum time between two faults, and after the last one, in seconds.
     #[arg(long, value_parser = seconds)]
     gap: Option<f64>,
@@ -116,7 +116,7 @@ struct SharedArgs {
 impl SharedArgs {
     /// Prints a warning if `--faults` names faults that the seed does not have.
     fn warn_of_missing_faults(&self, seed: u64) {
-        let Some(Numbers(wanted)) = &self.faults else { return };
+        let Some(NumberList(wanted)) = &self.faults else { return };
         let existing = world::faults(seed, &Options { faults: None, ..self.options() });
         let missing: Vec<u32> =
             wanted.iter().copied().filter(|number| !existing.contains(number)).collect();
@@ -135,7 +135,7 @@ impl SharedArgs {
             learners: self.learners,
             clients: self.clients,
             requests_per_second: self.requests_per_second,
-            faults: self.faults.as_ref().map(|Numbers(numbers)| numbers.clone()),
+            faults: self.faults.as_ref().map(|NumberList(numbers)| numbers.clone()),
             gap: self.gap.map(Duration::from_secs_f64),
             variant: self.variant,
             #[cfg(feature = "planted-bugs")]
@@ -150,11 +150,11 @@ impl SharedArgs {
 
 /// A list of numbers. This is a newtype because clap treats a `Vec` as a repeated flag.
 #[derive(Clone, Debug)]
-struct Numbers(Vec<u32>);
+struct NumberList(Vec<u32>);
 
-impl Numbers {
-    fn read(text: &str) -> Result<Numbers, String> {
-        parse_numbers(text).map(Numbers)
+impl NumberList {
+    fn read(text: &str) -> Result<NumberList, String> {
+        parse_numbers(text).map(NumberList)
     }
 }
 

@@ -121,14 +121,14 @@ pub fn run(seed: u64, counts: &mut Counts) -> Result<(), String> {
 
 /// The state machine. The reply to a command is its rank among the applied ones.
 struct Tally {
-    data: Data,
+    data: TallyState,
     /// What survives a power failure.
-    disk: Arc<Mutex<Data>>,
+    disk: Arc<Mutex<TallyState>>,
     applied_twice: Option<u64>,
 }
 
 #[derive(Clone, Default, Hash)]
-struct Data {
+struct TallyState {
     commands: Vec<u64>,
     rows: BTreeMap<u64, Vec<u8>>,
 }
@@ -192,7 +192,7 @@ struct Node {
 struct Disks {
     log: MemoryLogDisk,
     snapshots: SimFiles,
-    state: Arc<Mutex<Data>>,
+    state: Arc<Mutex<TallyState>>,
 }
 
 struct Call {

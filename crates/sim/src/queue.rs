@@ -15,7 +15,7 @@ use balsa_raft_core::Time;
 /// ```
 #[derive(Debug)]
 pub struct EventQueue<E> {
-    heap: BinaryHeap<Reverse<Due>>,
+    heap: BinaryHeap<Reverse<QueueKey>>,
     events: Vec<Option<E>>,
     /// The free slots in `events`.
     free: Vec<usize>,
@@ -25,7 +25,7 @@ pub struct EventQueue<E> {
 
 /// An event's time, sequence number and slot in `events`. Sequence numbers are unique, so the slot
 /// does not affect the order.
-type Due = (Time, u64, usize);
+type QueueKey = (Time, u64, usize);
 
 impl<E> Default for EventQueue<E> {
     fn default() -> EventQueue<E> {

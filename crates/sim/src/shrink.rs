@@ -39,7 +39,7 @@ const EFFORT_DIVISOR: u64 = 12;
 
 /// A shrunk run.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Shrunk {
+pub struct ShrinkOutcome {
     /// The options of the run.
     pub options: Options,
     /// The run's report.
@@ -52,13 +52,13 @@ pub struct Shrunk {
 
 /// Shrinks the run of a seed, with a step budget of `effort` times the original run's length.
 /// Returns `None` if the seed does not fail.
-pub fn shrink(seed: u64, options: &Options, effort: u64) -> Option<Shrunk> {
+pub fn shrink(seed: u64, options: &Options, effort: u64) -> Option<ShrinkOutcome> {
     let report = world::run(seed, options, Trace::silent());
     let property = report.failure.as_ref().map(Failure::name)?;
     let lines_before = report.lines;
     let steps_left = lines_before.saturating_mul(effort);
     let numbers = world::faults(seed, options);
-    let best = Shrunk { options: options.clone(), report, lines_before, runs: 0 };
+    let best = ShrinkOutcome { options: options.clone(), report, lines_before, runs: 0 };
     let rng = Random::new(seed).fork("shrink");
     let mut shrinker = Shrinker { seed, property, whole: options, numbers, steps_left, rng, best };
     shrinker.try_random_runs();
@@ -76,7 +76,7 @@ struct Shrinker<'a> {
     numbers: Vec<u32>,
     steps_left: u64,
     rng: Random,
-    best: Shrunk,
+    best: ShrinkOutcome,
 }
 
 impl Shrinker<'_> {

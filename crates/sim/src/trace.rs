@@ -36,7 +36,7 @@ impl Line<'_> {
         format!(
             "{{\"line\":{number},\"us\":{},\"node\":{node},\"what\":\"{what}\",\"words\":\"{}\"}}",
             at.0,
-            Escaped(text)
+            JsonString(text)
         )
     }
 }
@@ -49,9 +49,9 @@ impl Display for Line<'_> {
 }
 
 /// Displays a string with JSON escaping.
-struct Escaped<'a>(&'a str);
+struct JsonString<'a>(&'a str);
 
-impl Display for Escaped<'_> {
+impl Display for JsonString<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for character in self.0.chars() {
             match character {
@@ -188,24 +188,24 @@ impl Default for TraceHasher {
 impl TraceHasher {
     /// Hashes the text of a value without allocating it.
     fn write_text<D: Display + ?Sized>(&mut self, detail: &D) {
-        let mut words = Words { hasher: self, filled: 0, last: [0; 8] };
+        let mut words = WordHasher { hasher: self, filled: 0, last: [0; 8] };
         // This writer never fails, so an error can only come from the `Display` implementation. The
         // text written before the error is still hashed.
         let _ = write!(words, "{detail}");
-        let Words { filled, last, .. } = words;
+        let WordHasher { filled, last, .. } = words;
         self.write_u64(u64::from_le_bytes(last) ^ ((filled as u64) << 56));
     }
 }
 
 /// Hashes text in 8-byte words, so that the result does not depend on how the text is split across
 /// calls.
-struct Words<'a> {
+struct WordHasher<'a> {
     hasher: &'a mut TraceHasher,
     filled: usize,
     last: [u8; 8],
 }
 
-impl Write for Words<'_> {
+impl Write for WordHasher<'_> {
     fn write_str(&mut self, fragment: &str) -> fmt::Result {
         let mut bytes = fragment.as_bytes();
         if self.filled > 0 {
@@ -222,7 +222,7 @@ impl Write for Words<'_> {
     }
 }
 
-impl Words<'_> {
+impl WordHasher<'_> {
     /// Appends to the last, partial word. The bytes must fit.
     fn keep(&mut self, bytes: &[u8]) {
         self.last[self.filled..self.filled + bytes.len()].copy_from_slice(bytes);

@@ -31,7 +31,7 @@ pub use browse::{ConsoleArgs, FindArgs, HistoryArgs, LsArgs, ReadArgs};
 pub struct Args {
     /// Flags that every command takes.
     #[command(flatten)]
-    pub globals: Globals,
+    pub globals: GlobalFlags,
 
     /// The command. Without one, help is printed.
     #[command(subcommand)]
@@ -40,7 +40,7 @@ pub struct Args {
 
 /// Flags that every command takes. Absent ones are read from the environment.
 #[derive(Clone, Debug, Default, clap::Args)]
-pub struct Globals {
+pub struct GlobalFlags {
     /// The configuration file (default: kvctl/config.yaml in $XDG_CONFIG_HOME or ~/.config).
     #[arg(long, global = true, value_name = "FILE", allow_hyphen_values = true)]
     pub config: Option<PathBuf>,

@@ -9,7 +9,7 @@ use prost::Message;
 use tonic::Status;
 
 use super::{bad_arguments, bytes, print_help, print_response};
-use crate::args::{AuthCommand, Globals, RoleCommand, UserCommand};
+use crate::args::{AuthCommand, GlobalFlags, RoleCommand, UserCommand};
 use crate::connection::{Connection, RequestKind, Servers};
 use crate::failure::Failure;
 use crate::print::{AuthContent, AuthResponse, Output, Response, permitted_keys};
@@ -23,7 +23,7 @@ type Api = AuthClient<Connection>;
 ///
 /// # Errors
 /// The arguments are invalid, or the request failed.
-pub async fn run_auth(globals: &Globals, command: Option<AuthCommand>) -> Result<(), Failure> {
+pub async fn run_auth(globals: &GlobalFlags, command: Option<AuthCommand>) -> Result<(), Failure> {
     match command {
         None => print_help(&["auth"], &[]),
         Some(AuthCommand::Other(words)) => print_help(&["auth"], &words),
@@ -68,7 +68,7 @@ async fn enable(session: &mut Session) -> Result<(), Failure> {
 ///
 /// # Errors
 /// The arguments are invalid, or the request failed.
-pub async fn run_user(globals: &Globals, command: Option<UserCommand>) -> Result<(), Failure> {
+pub async fn run_user(globals: &GlobalFlags, command: Option<UserCommand>) -> Result<(), Failure> {
     let needs = |command, what| format!("user {command} requires {what} as its argument");
     match command {
         None => print_help(&["user"], &[]),
@@ -145,7 +145,7 @@ fn new_password(name: &str, is_interactive: bool) -> Result<String, Failure> {
 ///
 /// # Errors
 /// The arguments are invalid, or the request failed.
-pub async fn run_role(globals: &Globals, command: Option<RoleCommand>) -> Result<(), Failure> {
+pub async fn run_role(globals: &GlobalFlags, command: Option<RoleCommand>) -> Result<(), Failure> {
     let needs = |command, what| format!("role {command} command requires {what} as its argument");
     match command {
         None => print_help(&["role"], &[]),
@@ -240,7 +240,7 @@ fn text(word: &OsString) -> String {
 
 /// Makes a change, and prints the response. `done` is the message for the `simple` format.
 async fn change<Q: Clone, R: Message>(
-    globals: &Globals,
+    globals: &GlobalFlags,
     method: impl AsyncFn(&mut Api, Q) -> Result<tonic::Response<R>, Status>,
     request: Q,
     done: String,
@@ -259,7 +259,7 @@ struct Session {
 }
 
 impl Session {
-    fn new(globals: &Globals) -> Result<Session, Failure> {
+    fn new(globals: &GlobalFlags) -> Result<Session, Failure> {
         let settings = Settings::resolve(globals)?;
         let servers = Servers::new(&settings, &settings.endpoints)?;
         Ok(Session { servers, output: settings.output, kind: RequestKind::Idempotent })

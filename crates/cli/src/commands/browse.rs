@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tonic::{Response, Status};
 
 use super::{bytes, is_serializable, monitor_failure};
-use crate::args::{FindArgs, Globals, HistoryArgs, LsArgs, ReadArgs};
+use crate::args::{FindArgs, GlobalFlags, HistoryArgs, LsArgs, ReadArgs};
 use crate::connection::{Connection, RequestKind, Servers};
 use crate::failure::{Failure, Retry};
 use crate::go::{format_size, quote};
@@ -26,8 +26,8 @@ use crate::terminal::{self, Progress};
 const PAGE_SIZE: usize = 1000;
 
 /// Prints one level of the key tree.
-pub async fn run_ls(globals: &Globals, args: &LsArgs) -> Result<(), Failure> {
-    let mut pages = Pages::new(globals, &args.read)?;
+pub async fn run_ls(globals: &GlobalFlags, args: &LsArgs) -> Result<(), Failure> {
+    let mut pages = Paginator::new(globals, &args.read)?;
     let mut request = ListRequest {
         prefix: optional(&args.prefix),
         revision: args.read.rev,
@@ -65,8 +65,8 @@ pub async fn run_ls(globals: &Globals, args: &LsArgs) -> Result<(), Failure> {
 }
 
 /// Prints the keys that match.
-pub async fn run_find(globals: &Globals, args: &FindArgs) -> Result<(), Failure> {
-    let mut pages = Pages::new(globals, &args.read)?;
+pub async fn run_find(globals: &GlobalFlags, args: &FindArgs) -> Result<(), Failure> {
+    let mut pages = Paginator::new(globals, &args.read)?;
     let mut request = SearchRequest {
         prefix: optional(&args.prefix),
         text: bytes(&args.text),
@@ -104,8 +104,8 @@ pub async fn run_find(globals: &Globals, args: &FindArgs) -> Result<(), Failure>
 }
 
 /// Prints the versions of a key, newest first.
-pub async fn run_history(globals: &Globals, args: &HistoryArgs) -> Result<(), Failure> {
-    let mut pages = Pages::new(globals, &args.read)?;
+pub async fn run_history(globals: &GlobalFlags, args: &HistoryArgs) -> Result<(), Failure> {
+    let mut pages = Paginator::new(globals, &args.read)?;
     let key = bytes(&args.key);
     let serializable = pages.is_serializable;
     let mut request = HistoryRequest { key, limit: 0, revision: args.read.rev, serializable };
@@ -152,7 +152,7 @@ pub async fn run_history(globals: &Globals, args: &HistoryArgs) -> Result<(), Fa
 }
 
 /// Fetches and prints pages of results, up to `--limit`.
-struct Pages {
+struct Paginator {
     servers: Servers,
     is_serializable: bool,
     is_json: bool,
@@ -161,8 +161,8 @@ struct Pages {
     left: usize,
 }
 
-impl Pages {
-    fn new(globals: &Globals, args: &ReadArgs) -> Result<Pages, Failure> {
+impl Paginator {
+    fn new(globals: &GlobalFlags, args: &ReadArgs) -> Result<Paginator, Failure> {
         let is_serializable = is_serializable(&args.consistency)?;
         let settings = Settings::resolve(globals)?;
         let is_json = match settings.output.format {
@@ -174,7 +174,7 @@ impl Pages {
         };
         let servers = Servers::new(&settings, &settings.endpoints)?;
         let left = if args.limit == 0 { usize::MAX } else { args.limit };
-        Ok(Pages { servers, is_serializable, is_json, is_hex: settings.output.hex, left })
+        Ok(Paginator { servers, is_serializable, is_json, is_hex: settings.output.hex, left })
     }
 
     fn is_done(&self, has_next_page: bool) -> bool {

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until};
 use super::print_help;
 use super::process::ShutdownSignals;
 use super::queue::interrupted;
-use crate::args::{CheckArgs, CheckCommand, CheckLoad, Globals};
+use crate::args::{CheckArgs, CheckCommand, CheckLoad, GlobalFlags};
 use crate::connection::{RequestKind, Servers, fetch_page, run_request};
 use crate::failure::{Exit, Failure};
 use crate::go::quote;
@@ -64,7 +64,7 @@ const DELETE_BATCH_KEYS: i64 = 10_000;
 ///
 /// # Errors
 /// The arguments are invalid, the prefix has keys, or the check fails.
-pub async fn run(globals: &Globals, args: CheckArgs) -> Result<(), Failure> {
+pub async fn run(globals: &GlobalFlags, args: CheckArgs) -> Result<(), Failure> {
     match args.command {
         None => print_help(&["check"], &[]),
         Some(CheckCommand::Other(words)) => print_help(&["check"], &words),
@@ -77,7 +77,7 @@ pub async fn run(globals: &Globals, args: CheckArgs) -> Result<(), Failure> {
     }
 }
 
-async fn check_perf(globals: &Globals, args: &CheckLoad, prefix: &str) -> Result<(), Failure> {
+async fn check_perf(globals: &GlobalFlags, args: &CheckLoad, prefix: &str) -> Result<(), Failure> {
     let load = find(&PERF, &args.load)?;
     let settings = Settings::resolve(globals)?;
     let mut signals = ShutdownSignals::receive()?;
@@ -109,7 +109,11 @@ async fn check_perf(globals: &Globals, args: &CheckLoad, prefix: &str) -> Result
     if passed { Ok(()) } else { Err(Failure::reported()) }
 }
 
-async fn check_datascale(globals: &Globals, args: &CheckLoad, prefix: &str) -> Result<(), Failure> {
+async fn check_datascale(
+    globals: &GlobalFlags,
+    args: &CheckLoad,
+    prefix: &str,
+) -> Result<(), Failure> {
     let load = find(&DATASCALE, &args.load)?;
     let settings = Settings::resolve(globals)?;
     let mut signals = ShutdownSignals::receive()?;
@@ -250,7 +254,7 @@ struct Writers {
     key_bytes: usize,
     value: Bytes,
     idle: Vec<Servers>,
-    busy: JoinSet<Written>,
+    busy: JoinSet<WriteSample>,
     /// The number of keys for which a request was sent.
     sent: u64,
     began: Instant,
@@ -258,7 +262,7 @@ struct Writers {
 }
 
 /// A completed request.
-struct Written {
+struct WriteSample {
     client: Servers,
     took: Duration,
     outcome: Result<(), Failure>,
@@ -340,7 +344,7 @@ impl Writers {
                 Ok(())
             });
             let outcome = put.await;
-            Written { client, took: start.elapsed(), outcome }
+            WriteSample { client, took: start.elapsed(), outcome }
         });
     }
 
@@ -355,7 +359,7 @@ impl Writers {
     }
 
     /// Records a completed request, and marks its client idle.
-    fn complete(&mut self, written: Written) {
+    fn complete(&mut self, written: WriteSample) {
         self.statistics.add(written.took, written.outcome);
         self.idle.push(written.client);
     }

@@ -50,7 +50,7 @@ use tonic::{Code, Status, Streaming};
 
 use super::monitor_failure;
 use super::process::ShutdownSignals;
-use crate::args::{ConsoleArgs, Globals};
+use crate::args::{ConsoleArgs, GlobalFlags};
 use crate::connection::{Connection, RequestKind, Servers, is_login_error, run_request};
 use crate::failure::{Exit, Failure};
 use crate::settings::Settings;
@@ -87,7 +87,7 @@ type Body = UnsyncBoxBody<Bytes, Infallible>;
 ///
 /// # Errors
 /// This build has no console, no member responds, or the port is in use.
-pub async fn run(globals: &Globals, args: &ConsoleArgs) -> Result<(), Failure> {
+pub async fn run(globals: &GlobalFlags, args: &ConsoleArgs) -> Result<(), Failure> {
     let settings = Settings::resolve(globals)?;
     if !balsa_console::is_built() {
         return Err(Failure::new(Exit::Error, "this kvctl was built without the web console")

@@ -5,7 +5,7 @@ use std::time::Duration;
 use balsa_proto::etcdserverpb::DeleteRangeRequest;
 
 use super::{bad_arguments, parse_range, print_response};
-use crate::args::{DelArgs, Globals};
+use crate::args::{DelArgs, GlobalFlags};
 use crate::connection::{RequestKind, run_request};
 use crate::failure::Failure;
 use crate::go::quote;
@@ -20,7 +20,7 @@ const CANCEL_DELAY: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 /// The arguments are invalid, or the request failed.
-pub async fn run(globals: &Globals, args: &DelArgs) -> Result<(), Failure> {
+pub async fn run(globals: &GlobalFlags, args: &DelArgs) -> Result<(), Failure> {
     let request = request(args)?;
     let settings = Settings::resolve(globals)?;
     let response =

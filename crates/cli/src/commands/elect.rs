@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::process::ShutdownSignals;
 use super::queue::{Contender, interrupted, lost};
 use super::{bad_arguments, bytes, print_response};
-use crate::args::{ElectArgs, Globals};
+use crate::args::{ElectArgs, GlobalFlags};
 use crate::connection::watch::Watcher;
 use crate::connection::{RequestKind, Servers};
 use crate::failure::{Exit, Failure};
@@ -26,7 +26,7 @@ const TTL: i64 = 60;
 ///
 /// # Errors
 /// The arguments are invalid, a request failed, or leadership was lost.
-pub async fn run(globals: &Globals, args: &ElectArgs) -> Result<(), Failure> {
+pub async fn run(globals: &GlobalFlags, args: &ElectArgs) -> Result<(), Failure> {
     let (name, proposal) = match args.words.as_slice() {
         [_] if !args.listen => {
             return Err(bad_arguments("no proposal argument but -l not set"));

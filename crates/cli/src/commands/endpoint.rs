@@ -8,7 +8,7 @@ use tokio::task::LocalSet;
 use tokio::time::Instant;
 
 use super::{member, print_help, print_response};
-use crate::args::{EndpointArgs, EndpointCommand, Globals};
+use crate::args::{EndpointArgs, EndpointCommand, GlobalFlags};
 use crate::connection::{Connection, RequestKind, run_request};
 use crate::failure::{Exit, Failure};
 use crate::print::{Format, Health, Response, unhealthy};
@@ -19,7 +19,7 @@ use crate::terminal;
 ///
 /// # Errors
 /// An endpoint did not respond, or is unhealthy.
-pub async fn run(globals: &Globals, args: EndpointArgs) -> Result<(), Failure> {
+pub async fn run(globals: &GlobalFlags, args: EndpointArgs) -> Result<(), Failure> {
     let command = match args.command {
         None => return print_help(&["endpoint"], &[]),
         Some(EndpointCommand::Other(words)) => return print_help(&["endpoint"], &words),

@@ -4,7 +4,7 @@ use balsa_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use balsa_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
 use super::{bad_arguments, is_serializable, parse_range, print_response};
-use crate::args::{GetArgs, Globals};
+use crate::args::{GetArgs, GlobalFlags};
 use crate::connection::{Connection, RequestKind, run_request};
 use crate::failure::{Exit, Failure};
 use crate::print::{Format, Response};
@@ -14,7 +14,7 @@ use crate::settings::Settings;
 ///
 /// # Errors
 /// The arguments are invalid, the request failed, or the format cannot print the response.
-pub async fn run(globals: &Globals, args: &GetArgs) -> Result<(), Failure> {
+pub async fn run(globals: &GlobalFlags, args: &GetArgs) -> Result<(), Failure> {
     let request = request(args)?;
     let settings = Settings::resolve(globals)?;
     let response =

@@ -7,7 +7,7 @@ use balsa_proto::etcdserverpb::{
 };
 
 use super::{bad_arguments, print_help, print_response};
-use crate::args::{Globals, LeaseArgs, LeaseCommand};
+use crate::args::{GlobalFlags, LeaseArgs, LeaseCommand};
 use crate::connection::lease::KeepAlive;
 use crate::connection::{Connection, RequestKind, run_request};
 use crate::failure::{Exit, Failure};
@@ -20,7 +20,7 @@ use crate::terminal;
 ///
 /// # Errors
 /// The arguments are invalid, or the request failed.
-pub async fn run(globals: &Globals, args: LeaseArgs) -> Result<(), Failure> {
+pub async fn run(globals: &GlobalFlags, args: LeaseArgs) -> Result<(), Failure> {
     match args.command {
         None => print_help(&["lease"], &[]),
         Some(LeaseCommand::Other(words)) => print_help(&["lease"], &words),
@@ -36,7 +36,7 @@ pub async fn run(globals: &Globals, args: LeaseArgs) -> Result<(), Failure> {
     }
 }
 
-async fn grant(globals: &Globals, words: &[OsString]) -> Result<(), Failure> {
+async fn grant(globals: &GlobalFlags, words: &[OsString]) -> Result<(), Failure> {
     let ttl = only(words, "lease grant command needs TTL argument")?;
     let ttl = parse_int(&ttl, 10).map_err(|error| bad_arguments(&format!("bad TTL ({error})")))?;
     let settings = resolve(globals)?;
@@ -48,7 +48,7 @@ async fn grant(globals: &Globals, words: &[OsString]) -> Result<(), Failure> {
     print_response(&Response::LeaseGranted(granted), settings.output)
 }
 
-async fn revoke(globals: &Globals, words: &[OsString]) -> Result<(), Failure> {
+async fn revoke(globals: &GlobalFlags, words: &[OsString]) -> Result<(), Failure> {
     let id = lease_id(&only(words, "lease revoke command needs 1 argument")?)?;
     let settings = resolve(globals)?;
     let revoked = request(&settings, RequestKind::Write, async |connection| {
@@ -58,7 +58,7 @@ async fn revoke(globals: &Globals, words: &[OsString]) -> Result<(), Failure> {
     print_response(&Response::LeaseRevoked(id, revoked), settings.output)
 }
 
-async fn show_time(globals: &Globals, words: &[OsString], keys: bool) -> Result<(), Failure> {
+async fn show_time(globals: &GlobalFlags, words: &[OsString], keys: bool) -> Result<(), Failure> {
     let id = lease_id(&only(words, "lease timetolive command needs lease ID as argument")?)?;
     let settings = resolve(globals)?;
     let found = request(&settings, RequestKind::Read, async |connection| {
@@ -69,7 +69,7 @@ async fn show_time(globals: &Globals, words: &[OsString], keys: bool) -> Result<
     print_response(&Response::LeaseTime(time), settings.output)
 }
 
-async fn list(globals: &Globals) -> Result<(), Failure> {
+async fn list(globals: &GlobalFlags) -> Result<(), Failure> {
     let settings = resolve(globals)?;
     let found = request(&settings, RequestKind::Read, async |connection| {
         Ok(connection.lease().lease_leases(LeaseLeasesRequest {}).await?.into_inner())
@@ -78,7 +78,7 @@ async fn list(globals: &Globals) -> Result<(), Failure> {
 }
 
 /// Renews a lease, once or until it is lost.
-async fn keep_alive(globals: &Globals, words: &[OsString], once: bool) -> Result<(), Failure> {
+async fn keep_alive(globals: &GlobalFlags, words: &[OsString], once: bool) -> Result<(), Failure> {
     let id = lease_id(&only(words, "lease keep-alive command needs lease ID as argument")?)?;
     let settings = resolve(globals)?;
     let mut renewal = KeepAlive::new(&settings, id)?;
@@ -100,7 +100,7 @@ async fn keep_alive(globals: &Globals, words: &[OsString], once: bool) -> Result
 }
 
 /// Resolves the settings, and rejects the `table` format, which cannot print leases.
-fn resolve(globals: &Globals) -> Result<Settings, Failure> {
+fn resolve(globals: &GlobalFlags) -> Result<Settings, Failure> {
     let settings = Settings::resolve(globals)?;
     settings.output.reject_table()?;
     Ok(settings)

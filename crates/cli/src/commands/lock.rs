@@ -11,7 +11,7 @@ use tokio::time::{Duration, sleep};
 use super::process::{self, ShutdownSignals};
 use super::queue::{Contender, Session, interrupted, lost};
 use super::{bad_arguments, bytes, print_response};
-use crate::args::{Globals, LockArgs};
+use crate::args::{GlobalFlags, LockArgs};
 use crate::failure::{Exit, Failure};
 use crate::print::Response;
 use crate::settings::Settings;
@@ -26,7 +26,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// The name is missing, a request failed, the lock was lost, or the command failed.
-pub async fn run(globals: &Globals, args: &LockArgs) -> Result<(), Failure> {
+pub async fn run(globals: &GlobalFlags, args: &LockArgs) -> Result<(), Failure> {
     let Some((name, command)) = args.words.split_first() else {
         return Err(bad_arguments(
             "lock takes a lock name argument and an optional command to execute",

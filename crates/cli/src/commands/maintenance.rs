@@ -11,7 +11,9 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::{bad_arguments, endpoint, member_id, print_help, print_response};
-use crate::args::{AlarmArgs, AlarmCommand, CompactionArgs, DefragArgs, Globals, MoveLeaderArgs};
+use crate::args::{
+    AlarmArgs, AlarmCommand, CompactionArgs, DefragArgs, GlobalFlags, MoveLeaderArgs,
+};
 use crate::connection::{Connection, RequestKind, run_request};
 use crate::failure::{Exit, Failure};
 use crate::go::{format_duration, parse_int};
@@ -23,7 +25,7 @@ use crate::terminal;
 ///
 /// # Errors
 /// There are arguments, or the request failed.
-pub async fn run_alarm(globals: &Globals, args: AlarmArgs) -> Result<(), Failure> {
+pub async fn run_alarm(globals: &GlobalFlags, args: AlarmArgs) -> Result<(), Failure> {
     let (words, name, kind) = match &args.command {
         None => return print_help(&["alarm"], &[]),
         Some(AlarmCommand::Other(words)) => return print_help(&["alarm"], words),
@@ -76,7 +78,7 @@ fn reject_arguments(words: &[OsString], name: &str) -> Result<(), Failure> {
 ///
 /// # Errors
 /// The revision is missing or not a number, or the server rejects it.
-pub async fn run_compaction(globals: &Globals, args: &CompactionArgs) -> Result<(), Failure> {
+pub async fn run_compaction(globals: &GlobalFlags, args: &CompactionArgs) -> Result<(), Failure> {
     let [word] = args.words.as_slice() else {
         return Err(bad_arguments("compaction command needs 1 argument"));
     };
@@ -95,7 +97,7 @@ pub async fn run_compaction(globals: &Globals, args: &CompactionArgs) -> Result<
 ///
 /// # Errors
 /// An endpoint failed or timed out. After a timeout, the server keeps defragmenting.
-pub async fn run_defrag(globals: &Globals, args: &DefragArgs) -> Result<(), Failure> {
+pub async fn run_defrag(globals: &GlobalFlags, args: &DefragArgs) -> Result<(), Failure> {
     let settings = Settings::resolve_with_cluster(globals, args.cluster)?;
     let mut failed = false;
     for endpoint in endpoint::endpoints(&settings).await? {
@@ -125,7 +127,7 @@ pub async fn run_defrag(globals: &Globals, args: &DefragArgs) -> Result<(), Fail
 ///
 /// # Errors
 /// The ID is malformed, no endpoint is the leader, or the leader rejects the transfer.
-pub async fn run_move_leader(globals: &Globals, args: &MoveLeaderArgs) -> Result<(), Failure> {
+pub async fn run_move_leader(globals: &GlobalFlags, args: &MoveLeaderArgs) -> Result<(), Failure> {
     let [word] = args.words.as_slice() else {
         return Err(bad_arguments("move-leader command needs 1 argument"));
     };

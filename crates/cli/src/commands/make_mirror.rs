@@ -24,7 +24,7 @@ use bytes::Bytes;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::{bad_arguments, bytes};
-use crate::args::{Globals, MakeMirrorArgs};
+use crate::args::{GlobalFlags, MakeMirrorArgs};
 use crate::connection::watch::{COMPACTED, Watcher, cancel_reason};
 use crate::connection::{RequestKind, Servers};
 use crate::failure::{Exit, Failure, Retry};
@@ -48,7 +48,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 ///
 /// # Errors
 /// The arguments are invalid, or either cluster rejects a request.
-pub async fn run(globals: &Globals, args: &MakeMirrorArgs) -> Result<(), Failure> {
+pub async fn run(globals: &GlobalFlags, args: &MakeMirrorArgs) -> Result<(), Failure> {
     let [word] = args.words.as_slice() else {
         return Err(bad_arguments("make-mirror takes one destination argument"));
     };

@@ -12,7 +12,7 @@ use prost::Message;
 use tonic::{Code, Status};
 
 use super::{bad_arguments, is_serializable, member_id, print_help, print_response};
-use crate::args::{Globals, MemberArgs, MemberCommand};
+use crate::args::{GlobalFlags, MemberArgs, MemberCommand};
 use crate::connection::{Connection, RequestKind, run_request};
 use crate::failure::{Exit, Failure};
 use crate::print::{MemberAction, MemberChange, Response};
@@ -22,7 +22,7 @@ use crate::settings::Settings;
 ///
 /// # Errors
 /// The arguments are invalid, or the request failed.
-pub async fn run(globals: &Globals, args: MemberArgs) -> Result<(), Failure> {
+pub async fn run(globals: &GlobalFlags, args: MemberArgs) -> Result<(), Failure> {
     let change = match args.command {
         None => return print_help(&["member"], &[]),
         Some(MemberCommand::Other(words)) => return print_help(&["member"], &words),
@@ -50,7 +50,7 @@ pub async fn run(globals: &Globals, args: MemberArgs) -> Result<(), Failure> {
     print_response(&Response::Changed(changed), settings.output)
 }
 
-async fn run_list(globals: &Globals, consistency: &str) -> Result<(), Failure> {
+async fn run_list(globals: &GlobalFlags, consistency: &str) -> Result<(), Failure> {
     let linearizable = !is_serializable(consistency)?;
     let settings = Settings::resolve(globals)?;
     let members =

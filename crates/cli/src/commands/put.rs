@@ -6,7 +6,7 @@ use balsa_proto::etcdserverpb::PutRequest;
 use bytes::Bytes;
 
 use super::{bad_arguments, bytes, print_response};
-use crate::args::{Globals, PutArgs};
+use crate::args::{GlobalFlags, PutArgs};
 use crate::connection::{RequestKind, run_request};
 use crate::failure::Failure;
 use crate::go::parse_int;
@@ -19,7 +19,7 @@ const MISSING_ARGUMENT: &str = "put command needs 1 argument and input from stdi
 ///
 /// # Errors
 /// The arguments are invalid, or the request failed.
-pub async fn run(globals: &Globals, args: &PutArgs) -> Result<(), Failure> {
+pub async fn run(globals: &GlobalFlags, args: &PutArgs) -> Result<(), Failure> {
     let settings = Settings::resolve(globals);
     // Errors in the arguments are reported before errors in the settings.
     let limit =

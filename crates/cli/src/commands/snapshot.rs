@@ -11,7 +11,7 @@ use tempfile::NamedTempFile;
 use tokio::time::{Instant, timeout};
 
 use super::{bad_arguments, print_help};
-use crate::args::{Globals, SnapshotCommand};
+use crate::args::{GlobalFlags, SnapshotCommand};
 use crate::connection::Servers;
 use crate::failure::{Exit, Failure};
 use crate::settings::Settings;
@@ -21,7 +21,7 @@ use crate::terminal;
 ///
 /// # Errors
 /// There is not exactly one file and one endpoint, or the request or the transfer failed.
-pub async fn run(globals: &Globals, command: Option<SnapshotCommand>) -> Result<(), Failure> {
+pub async fn run(globals: &GlobalFlags, command: Option<SnapshotCommand>) -> Result<(), Failure> {
     let words = match command {
         None => return print_help(&["snapshot"], &[]),
         Some(SnapshotCommand::Other(words)) => return Err(unknown_subcommand(&words)),

@@ -28,7 +28,7 @@ use balsa_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
 use clap::Parser;
 
 use super::{bad_arguments, del, get, print_response, put};
-use crate::args::{DelArgs, GetArgs, Globals, PutArgs, TxnArgs};
+use crate::args::{DelArgs, GetArgs, GlobalFlags, PutArgs, TxnArgs};
 use crate::connection::{RequestKind, run_request};
 use crate::failure::{Exit, Failure};
 use crate::go::{parse_int, quote, unquote};
@@ -45,7 +45,7 @@ const MAX_TEXT_FACTOR: u64 = 8;
 ///
 /// # Errors
 /// There are arguments, the script is malformed, or the request failed.
-pub async fn run(globals: &Globals, args: &TxnArgs) -> Result<(), Failure> {
+pub async fn run(globals: &GlobalFlags, args: &TxnArgs) -> Result<(), Failure> {
     if !args.words.is_empty() {
         return Err(bad_arguments("txn command does not accept argument"));
     }
@@ -161,7 +161,7 @@ fn parse_compare(line: &str) -> Result<Compare, Failure> {
             .with_hint("a condition looks like mod(\"key\") > \"0\"; operators are =, !=, < and >")
     };
     let (target, rest) = line.split_once('(').ok_or_else(|| malformed(String::new()))?;
-    let Scanned { key, op, value } = scan(rest);
+    let ComparisonParts { key, op, value } = scan(rest);
     let Some(value) = value else {
         let tail = format!("; got {target}({}) {op} \"\"", quote(&key));
         return Err(malformed(tail));
@@ -197,15 +197,15 @@ fn parse_compare(line: &str) -> Result<Compare, Failure> {
 }
 
 /// The parts of `"key") op "value"` that could be parsed.
-struct Scanned<'a> {
+struct ComparisonParts<'a> {
     key: Vec<u8>,
     op: &'a str,
     value: Option<Vec<u8>>,
 }
 
 /// Parses the text up to the first error.
-fn scan(text: &str) -> Scanned<'_> {
-    let mut scanned = Scanned { key: Vec::new(), op: "", value: None };
+fn scan(text: &str) -> ComparisonParts<'_> {
+    let mut scanned = ComparisonParts { key: Vec::new(), op: "", value: None };
     let Some((key, rest)) = unquote(text.trim_start()) else { return scanned };
     scanned.key = key;
     let Some(rest) = rest.strip_prefix(')') else { return scanned };

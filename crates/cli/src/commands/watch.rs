@@ -16,7 +16,7 @@ use tokio::task::{JoinSet, LocalSet};
 
 use super::txn::split_words;
 use super::{bad_arguments, bytes, print_response, process};
-use crate::args::{Globals, WatchArgs};
+use crate::args::{GlobalFlags, WatchArgs};
 use crate::connection::watch::{Watcher, cancel_reason};
 use crate::failure::{Exit, Failure};
 use crate::go::quote;
@@ -31,8 +31,8 @@ const BAD_ARGUMENT_COUNT: &str = "bad number of arguments";
 ///
 /// # Errors
 /// The arguments are invalid, the server canceled the watch, or a command failed.
-pub async fn run(globals: &Globals, args: &WatchArgs) -> Result<(), Failure> {
-    let range = Variables::read()?;
+pub async fn run(globals: &GlobalFlags, args: &WatchArgs) -> Result<(), Failure> {
+    let range = WatchEnv::read()?;
     if args.interactive {
         let settings = Settings::resolve(globals)?;
         settings.output.reject_table()?;
@@ -50,16 +50,16 @@ pub async fn run(globals: &Globals, args: &WatchArgs) -> Result<(), Failure> {
 }
 
 /// The key and range end from the environment, used in place of the arguments.
-struct Variables(Vec<OsString>);
+struct WatchEnv(Vec<OsString>);
 
-impl Variables {
-    fn read() -> Result<Variables, Failure> {
+impl WatchEnv {
+    fn read() -> Result<WatchEnv, Failure> {
         match (watch_variable("KEY"), watch_variable("RANGE_END")) {
             (None, Some(end)) => Err(bad_arguments(&format!(
                 "ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={}",
                 quote(&bytes(&end))
             ))),
-            (key, end) => Ok(Variables(key.into_iter().chain(end).collect())),
+            (key, end) => Ok(WatchEnv(key.into_iter().chain(end).collect())),
         }
     }
 }
@@ -84,7 +84,7 @@ impl Request {
     /// The key is missing or given twice, or no command follows the separator `--`.
     fn new(
         args: &WatchArgs,
-        range: &Variables,
+        range: &WatchEnv,
         ends_with_separator: bool,
     ) -> Result<Request, Failure> {
         if args.command.is_empty() && ends_with_separator {
@@ -227,7 +227,7 @@ const LINE_QUEUE_CAPACITY: usize = 16;
 ///
 /// # Errors
 /// The input has ended, a line is malformed, or a command has failed.
-async fn run_interactive(settings: &Settings, range: &Variables) -> Result<(), Failure> {
+async fn run_interactive(settings: &Settings, range: &WatchEnv) -> Result<(), Failure> {
     let mut lines = read_lines();
     let mut watches = JoinSet::new();
     let mut progress: Vec<mpsc::Sender<()>> = Vec::new();
@@ -284,7 +284,7 @@ async fn run_interactive(settings: &Settings, range: &Variables) -> Result<(), F
 }
 
 /// Parses a line such as `watch key --prefix -- echo changed`.
-fn parse_line(words: &[OsString], range: &Variables) -> Result<Request, Failure> {
+fn parse_line(words: &[OsString], range: &WatchEnv) -> Result<Request, Failure> {
     let args = WatchArgs::try_parse_from(words)
         .map_err(|error| bad_arguments(&usage::describe(&error, &words[1..])))?;
     let ends_with_separator = words.last().is_some_and(|word| word == OsStr::new("--"));
@@ -312,11 +312,12 @@ mod tests {
 
     fn request(line: &str, range: &[&str]) -> Result<Request, Failure> {
         let words = split_words(line).expect("split line");
-        parse_line(&words, &Variables(range.iter().map(Into::into).collect()))
+        parse_line(&words, &WatchEnv(range.iter().map(Into::into).collect()))
     }
 
     fn message(line: &str, range: &[&str]) -> String {
-        let settings = Settings::resolve(&Globals::default()).expect("resolve default settings");
+        let settings =
+            Settings::resolve(&GlobalFlags::default()).expect("resolve default settings");
         let watcher = request(line, range).and_then(|request| request.watcher(&settings));
         watcher.err().expect("malformed line is rejected").message().to_owned()
     }

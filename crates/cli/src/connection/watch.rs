@@ -148,10 +148,11 @@ mod tests {
     use balsa_proto::mvccpb::{Event, KeyValue};
 
     use super::*;
-    use crate::args::Globals;
+    use crate::args::GlobalFlags;
 
     fn watcher(start_revision: i64) -> Watcher {
-        let settings = Settings::resolve(&Globals::default()).expect("resolve default settings");
+        let settings =
+            Settings::resolve(&GlobalFlags::default()).expect("resolve default settings");
         Watcher::new(&settings, WatchCreateRequest { start_revision, ..Default::default() })
             .expect("parse default endpoint")
     }

@@ -17,14 +17,14 @@ use crate::types::{Incarnation, NodeId, Time};
 
 /// The transport's report that the process of this term's leader has exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct GoneLeader {
+pub(crate) struct LeaderExit {
     pub(crate) leader: NodeId,
     pub(crate) incarnation: Incarnation,
     /// When the report arrived.
     reported_at: Time,
 }
 
-impl GoneLeader {
+impl LeaderExit {
     /// For model checkers ([`Raft::normalize`]): sets the time of the report to 0.
     pub(crate) fn reset_time(&mut self) {
         self.reported_at = Time(0);
@@ -59,7 +59,7 @@ impl Raft {
             }
         }
         self.election.gone_leader =
-            Some(GoneLeader { leader: peer, incarnation, reported_at: self.now });
+            Some(LeaderExit { leader: peer, incarnation, reported_at: self.now });
         let rank = self.rank_without(peer);
         let delay = RANK_STEP * rank + self.election.jitter.draw(self.hard_state.term, RANK_JITTER);
         self.election.deadline = self.election.deadline.min(self.now.after(delay));
@@ -73,7 +73,7 @@ impl Raft {
     /// wrong.
     pub(crate) fn on_leader_contact(&mut self, leader: NodeId, incarnation: Incarnation) {
         let timeout = self.config.election_timeout;
-        let is_late = |gone: GoneLeader| {
+        let is_late = |gone: LeaderExit| {
             (gone.leader, gone.incarnation) == (leader, incarnation)
                 && self.now < gone.reported_at.after(timeout)
         };

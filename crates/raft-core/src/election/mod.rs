@@ -18,7 +18,7 @@ use crate::raft::Raft;
 use crate::role::{Campaign, Role};
 use crate::types::{HardState, NodeId, Position, Term};
 
-pub(crate) use leader_gone::GoneLeader;
+pub(crate) use leader_gone::LeaderExit;
 pub(crate) use transfer::Transfer;
 
 impl Raft {

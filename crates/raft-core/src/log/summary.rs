@@ -47,7 +47,7 @@ pub struct LogSummary {
     last: Index,
     /// First index and term of each run, ascending in both.
     runs: Vec<(Index, Term)>,
-    pub(crate) history: History,
+    pub(crate) history: MembershipHistory,
     sizes: LogSizes,
 }
 
@@ -99,7 +99,7 @@ impl LogSummary {
             base: meta.position,
             last: meta.position.index,
             runs: Vec::new(),
-            history: History::new(meta.position.index, meta.membership),
+            history: MembershipHistory::new(meta.position.index, meta.membership),
             sizes: LogSizes::default(),
         }
     }
@@ -325,14 +325,14 @@ fn membership_of(entry: &Entry) -> Result<Option<Membership>, BrokenLog> {
 ///   {a b c}    {a b c d}   {a b c d e}   ← current
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct History {
+pub(crate) struct MembershipHistory {
     /// Never empty.
     pub(crate) list: Vec<(Index, Membership)>,
 }
 
-impl History {
-    pub(crate) fn new(base: Index, membership: Membership) -> History {
-        History { list: vec![(base, membership)] }
+impl MembershipHistory {
+    pub(crate) fn new(base: Index, membership: Membership) -> MembershipHistory {
+        MembershipHistory { list: vec![(base, membership)] }
     }
 
     pub(crate) fn push(&mut self, index: Index, membership: Membership) {

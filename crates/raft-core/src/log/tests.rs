@@ -66,12 +66,12 @@ fn action() -> impl Strategy<Value = Action> {
 /// A log as a list. Each entry has a unique payload, so that an entry that replaced an equal one
 /// can be distinguished.
 #[derive(Clone, Default)]
-struct List {
+struct ListLog {
     base: u64,
     entries: Vec<Entry>,
 }
 
-impl List {
+impl ListLog {
     fn last(&self) -> u64 {
         self.base + self.entries.len() as u64
     }
@@ -95,11 +95,11 @@ impl List {
     }
 
     /// The last index up to which both lists hold the same entries.
-    fn agrees_up_to(&self, other: &List) -> u64 {
+    fn agrees_up_to(&self, other: &ListLog) -> u64 {
         let start = self.base.max(other.base);
         let mut end = start;
         while end < self.last() && end < other.last() {
-            let next = |list: &List| list.entries[(end - list.base) as usize].clone();
+            let next = |list: &ListLog| list.entries[(end - list.base) as usize].clone();
             if next(self) != next(other) {
                 break;
             }
@@ -112,9 +112,9 @@ impl List {
 struct Model {
     log: Log,
     /// The log after all writes that were issued.
-    memory: List,
+    memory: ListLog,
     /// The log after all writes that were performed.
-    disk: List,
+    disk: ListLog,
     writes: Vec<Write>,
     applied: u64,
     /// The entries up to here were on disk at the last start, and are not in memory.
@@ -130,8 +130,8 @@ impl Model {
         let summary = LogSummary::new(SnapshotMeta::bootstrap(membership));
         Model {
             log: Log::restore(summary),
-            memory: List::default(),
-            disk: List::default(),
+            memory: ListLog::default(),
+            disk: ListLog::default(),
             writes: Vec::new(),
             applied: 0,
             restored: 0,

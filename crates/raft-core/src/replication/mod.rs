@@ -67,7 +67,7 @@ pub(crate) enum SendMode {
         waiting: bool,
     },
     /// Pipelines appends, without waiting for responses.
-    Replicate(Inflight),
+    Replicate(InflightWindow),
     /// Sends a snapshot and nothing else.
     Snapshot {
         id: TransferId,
@@ -124,22 +124,22 @@ impl Raft {
             let Role::Leader(leader) = &self.role else { return };
             let Some(peer) = leader.peers.get(&id) else { return };
             match self.need_of(peer) {
-                Need::Nothing => return,
-                Need::Entries(last) => {
+                SendAction::Nothing => return,
+                SendAction::Entries(last) => {
                     let first = peer.next;
                     let entries = self.log.cache().range(first, last);
                     let entries = self.cut_to_message(entries);
                     self.send_append(id, entries, fx);
                 }
-                Need::Fetch(last) => {
+                SendAction::Fetch(last) => {
                     self.fetch_for_peer(id, last, fx);
                     return;
                 }
-                Need::Snapshot => {
+                SendAction::Snapshot => {
                     self.send_snapshot(id, fx);
                     return;
                 }
-                Need::Empty => {
+                SendAction::Empty => {
                     self.send_append(id, Vec::new(), fx);
                     return;
                 }
@@ -147,42 +147,44 @@ impl Raft {
         }
     }
 
-    fn need_of(&self, peer: &Progress) -> Need {
+    fn need_of(&self, peer: &Progress) -> SendAction {
         let last = self.log.last_index();
         let probing = match &peer.mode {
-            SendMode::Probe { waiting: true } | SendMode::Snapshot { .. } => return Need::Nothing,
+            SendMode::Probe { waiting: true } | SendMode::Snapshot { .. } => {
+                return SendAction::Nothing;
+            }
             SendMode::Probe { waiting: false } => true,
             SendMode::Replicate(_) if peer.next > last => {
                 let needs_commit = peer.sent_commit < self.commit;
-                return if needs_commit { Need::Empty } else { Need::Nothing };
+                return if needs_commit { SendAction::Empty } else { SendAction::Nothing };
             }
             // The entries it needs are purged, so no response to an in-flight append can help.
             SendMode::Replicate(_) if peer.next < self.log.summary().first_index() => true,
             SendMode::Replicate(inflight) if inflight.is_full(&self.config.limits) => {
-                return Need::Nothing;
+                return SendAction::Nothing;
             }
             SendMode::Replicate(_) => false,
         };
         if peer.next < self.log.summary().first_index() {
-            planted!(NoSnapshotForUnknown if peer.matched == Index::ZERO, return Need::Nothing);
-            if peer.can_install() { Need::Snapshot } else { Need::Nothing }
+            planted!(NoSnapshotForUnknown if peer.matched == Index::ZERO, return SendAction::Nothing);
+            if peer.can_install() { SendAction::Snapshot } else { SendAction::Nothing }
         } else if peer.fetch.is_some() {
-            Need::Nothing
+            SendAction::Nothing
         } else if probing && peer.next > last {
-            Need::Empty
+            SendAction::Empty
         } else {
             self.source_of(peer.next, last)
         }
     }
 
     /// Whether the entries from `next` to `last` come from the cache or from disk.
-    fn source_of(&self, next: Index, last: Index) -> Need {
-        planted!(_ if self.fetches_durable(next), return Need::Fetch(self.durable_up_to(last)));
+    fn source_of(&self, next: Index, last: Index) -> SendAction {
+        planted!(_ if self.fetches_durable(next), return SendAction::Fetch(self.durable_up_to(last)));
         let first_cached = self.log.cache().first();
         if next < first_cached {
-            Need::Fetch(last.min(first_cached.prev()))
+            SendAction::Fetch(last.min(first_cached.prev()))
         } else {
-            Need::Entries(last)
+            SendAction::Entries(last)
         }
     }
 
@@ -623,7 +625,7 @@ impl Raft {
 }
 
 /// What a peer needs next.
-enum Need {
+enum SendAction {
     /// Nothing for now: the in-flight window is full, a response is pending, or the peer is up to
     /// date.
     Nothing,
@@ -674,7 +676,7 @@ impl Progress {
 
     /// Starts pipelining appends after the match index.
     fn replicate(&mut self) {
-        self.mode = SendMode::Replicate(Inflight::default());
+        self.mode = SendMode::Replicate(InflightWindow::default());
         self.next = self.matched.next();
         self.fetch = None;
     }
@@ -744,12 +746,12 @@ impl Progress {
 /// The window of in-flight appends to one follower, oldest first, with the last index and size of
 /// each. Both their number and their total size are limited.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Inflight {
+pub(crate) struct InflightWindow {
     appends: VecDeque<(Index, u64)>,
     bytes: u64,
 }
 
-impl Inflight {
+impl InflightWindow {
     pub(crate) fn push(&mut self, last: Index, bytes: u64) {
         self.appends.push_back((last, bytes));
         self.bytes += bytes;

@@ -125,21 +125,21 @@ impl Raft {
     }
 
     /// Checks for errors that no correct leader makes.
-    fn check_message(&self, prev: Position, entries: &[Entry]) -> Result<(), BadAppend> {
+    fn check_message(&self, prev: Position, entries: &[Entry]) -> Result<(), AppendError> {
         let mut before = prev;
         for entry in entries {
             let follows = entry.index.prev() == before.index && entry.index > before.index;
             if !follows || entry.term < before.term || entry.term > self.hard_state.term {
-                return Err(BadAppend::Malformed);
+                return Err(AppendError::Malformed);
             }
             before = entry.position();
         }
-        if prev.term > self.hard_state.term { Err(BadAppend::Malformed) } else { Ok(()) }
+        if prev.term > self.hard_state.term { Err(AppendError::Malformed) } else { Ok(()) }
     }
 
     /// Appends the entries that the log does not have yet. Only a conflict truncates the log: a
     /// delayed append must not remove later entries.
-    fn append_new(&mut self, mut entries: Vec<Entry>, fx: &mut Effects) -> Result<(), BadAppend> {
+    fn append_new(&mut self, mut entries: Vec<Entry>, fx: &mut Effects) -> Result<(), AppendError> {
         let new_from = entries.iter().take_while(|entry| self.has_entry(entry)).count();
         planted!(AppendEndsLog, let new_from = entries.partition_point(|e| e.index <= self.commit));
         entries.drain(..new_from);
@@ -150,12 +150,12 @@ impl Raft {
         let protected = self.commit.max(verified);
         planted!(AppendEndsLog, let protected = Index::ZERO);
         if first.index <= protected {
-            return Err(BadAppend::Malformed);
+            return Err(AppendError::Malformed);
         }
         let write = self.log.append(self.now, entries).map_err(|broken| match broken {
-            BrokenLog::UnknownKind(position) => BadAppend::UnknownEntry(position),
+            BrokenLog::UnknownKind(position) => AppendError::UnknownEntry(position),
             BrokenLog::Gap { .. } | BrokenLog::TermDecreases(_) | BrokenLog::BadMembership(_) => {
-                BadAppend::Malformed
+                AppendError::Malformed
             }
         })?;
         fx.push(Effect::Persist(write));
@@ -164,18 +164,18 @@ impl Raft {
 }
 
 /// Why an append is rejected.
-enum BadAppend {
+enum AppendError {
     Malformed,
     UnknownEntry(Position),
 }
 
-impl BadAppend {
+impl AppendError {
     fn into_effect(self, from: NodeId) -> Effect {
         match self {
-            BadAppend::Malformed => {
+            AppendError::Malformed => {
                 Effect::Ignored { from: Some(from), reason: IgnoreReason::Malformed }
             }
-            BadAppend::UnknownEntry(position) => Effect::Stop(StopReason::UnknownEntry(position)),
+            AppendError::UnknownEntry(position) => Effect::Stop(StopReason::UnknownEntry(position)),
         }
     }
 }

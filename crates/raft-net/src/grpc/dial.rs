@@ -102,7 +102,7 @@ impl Call<'_> {
         let (start, started) = oneshot::channel();
         let mut hello = codec::calls::hello_to_wire(&self.identity.hello(self.peer, lane));
         hello.addresses.clone_from(&self.addresses);
-        let outgoing = Outgoing {
+        let outgoing = OutboundStream {
             hello: Some(hello),
             started: Some(started),
             connection: queue.next_connection(),
@@ -324,7 +324,7 @@ pub(super) fn why_unreachable(error: &(dyn Error + 'static)) -> PeerError {
 
 /// What a connection sends: the handshake, then, once the peer has accepted it, the frames in the
 /// queue.
-struct Outgoing {
+struct OutboundStream {
     /// `None` after it was sent.
     hello: Option<wire::Hello>,
     /// Gets a message when frames may be sent, and is `None` after that.
@@ -335,7 +335,7 @@ struct Outgoing {
     counters: Arc<PeerCounters>,
 }
 
-impl Stream for Outgoing {
+impl Stream for OutboundStream {
     type Item = wire::LaneRequest;
 
     fn poll_next(

@@ -105,16 +105,17 @@ mod tests {
     async fn the_reader_of_a_body_learns_that_a_header_is_damaged() {
         let mut damaged = stream(&[10]);
         damaged[2] ^= 1;
-        let mut body = tonic::body::Body::new(CheckedHeaders::new(Whole(Some(damaged.into()))));
+        let mut body =
+            tonic::body::Body::new(CheckedHeaders::new(SingleChunkBody(Some(damaged.into()))));
         let ended = std::future::poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await;
         let status = ended.expect("the body yields a frame").expect_err("the frame is an error");
         assert!(balsa_proto::checksum_error(&status).is_some(), "{status:?}");
     }
 
     /// A body that arrives as one chunk.
-    struct Whole(Option<Bytes>);
+    struct SingleChunkBody(Option<Bytes>);
 
-    impl Body for Whole {
+    impl Body for SingleChunkBody {
         type Data = Bytes;
         type Error = Box<dyn std::error::Error + Send + Sync>;
 

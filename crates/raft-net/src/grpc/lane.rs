@@ -367,7 +367,7 @@ struct QueueState {
 
 /// What happened to a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pushed {
+pub enum PushOutcome {
     /// It is in the queue.
     Queued,
     /// It was dropped: the queue is full or closed.
@@ -384,14 +384,14 @@ impl LaneQueue {
     }
 
     /// Adds a frame of this size.
-    pub fn push(&self, frame: wire::Frame, bytes: usize) -> Pushed {
+    pub fn push(&self, frame: wire::Frame, bytes: usize) -> PushOutcome {
         let mut state = self.lock();
         let full = !state.frames.is_empty()
             && (state.frames.len() >= self.max_frames || state.bytes + bytes > self.max_bytes);
         if full || state.closed {
             let first = !state.overflowing;
             state.overflowing = true;
-            return Pushed::Dropped { first };
+            return PushOutcome::Dropped { first };
         }
         state.overflowing = false;
         state.bytes += bytes;
@@ -401,7 +401,7 @@ impl LaneQueue {
         if let Some(reader) = reader {
             reader.wake();
         }
-        Pushed::Queued
+        PushOutcome::Queued
     }
 
     /// Returns the number for a new connection. Earlier connections get no more frames.
@@ -554,8 +554,8 @@ mod tests {
         let queue = LaneQueue::new(10, 100);
         let connection = queue.next_connection();
         assert_eq!(pop(&queue, connection), Poll::Pending);
-        assert_eq!(queue.push(frame(1), 10), Pushed::Queued);
-        assert_eq!(queue.push(frame(2), 10), Pushed::Queued);
+        assert_eq!(queue.push(frame(1), 10), PushOutcome::Queued);
+        assert_eq!(queue.push(frame(2), 10), PushOutcome::Queued);
         assert_eq!(pop(&queue, connection), Poll::Ready(Some(1)));
         assert_eq!(pop(&queue, connection), Poll::Ready(Some(2)));
         assert_eq!(pop(&queue, connection), Poll::Pending);
@@ -567,15 +567,15 @@ mod tests {
         let connection = queue.next_connection();
         queue.push(frame(1), 1);
         queue.push(frame(2), 1);
-        assert_eq!(queue.push(frame(3), 1), Pushed::Dropped { first: true });
-        assert_eq!(queue.push(frame(4), 1), Pushed::Dropped { first: false });
+        assert_eq!(queue.push(frame(3), 1), PushOutcome::Dropped { first: true });
+        assert_eq!(queue.push(frame(4), 1), PushOutcome::Dropped { first: false });
         assert_eq!(pop(&queue, connection), Poll::Ready(Some(1)));
-        assert_eq!(queue.push(frame(5), 1), Pushed::Queued);
-        assert_eq!(queue.push(frame(6), 1), Pushed::Dropped { first: true });
+        assert_eq!(queue.push(frame(5), 1), PushOutcome::Queued);
+        assert_eq!(queue.push(frame(6), 1), PushOutcome::Dropped { first: true });
 
         assert_eq!(queue.clear(), 2);
-        assert_eq!(queue.push(frame(7), 1000), Pushed::Queued, "one frame always fits");
-        assert_eq!(queue.push(frame(8), 1), Pushed::Dropped { first: true });
+        assert_eq!(queue.push(frame(7), 1000), PushOutcome::Queued, "one frame always fits");
+        assert_eq!(queue.push(frame(8), 1), PushOutcome::Dropped { first: true });
     }
 
     #[test]
@@ -594,7 +594,7 @@ mod tests {
         let connection = queue.next_connection();
         queue.push(frame(1), 1);
         queue.close();
-        assert_eq!(queue.push(frame(2), 1), Pushed::Dropped { first: true });
+        assert_eq!(queue.push(frame(2), 1), PushOutcome::Dropped { first: true });
         assert_eq!(pop(&queue, connection), Poll::Ready(Some(1)));
         assert_eq!(pop(&queue, connection), Poll::Ready(None));
     }

@@ -11,7 +11,7 @@ use tokio_util::task::TaskTracker;
 use tonic::transport::Channel;
 
 use super::counters::PeerCounters;
-use super::lane::{LaneQueue, LaneTask, OpenChannel, Pushed};
+use super::lane::{LaneQueue, LaneTask, OpenChannel, PushOutcome};
 use super::shared::Shared;
 use crate::address::PeerAddress;
 use crate::codec;
@@ -115,7 +115,7 @@ impl Link {
             return;
         }
         let lane = &self.lanes[frame.lane() as usize];
-        if let Pushed::Dropped { first } = lane.queue.push(wire, bytes) {
+        if let PushOutcome::Dropped { first } = lane.queue.push(wire, bytes) {
             self.counters.frames_dropped.increment();
             if first {
                 shared.emit(TransportEvent::PeerUnreachable(self.peer));

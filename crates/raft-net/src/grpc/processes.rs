@@ -57,7 +57,7 @@ struct Process {
 pub struct DialStart(u64);
 
 /// The result of a new stream.
-pub struct Opened {
+pub struct StreamRegistration {
     /// Whether it is the first one of this process.
     pub first: bool,
     /// Cancelled when the stream must be closed: the process has ended, or is rejected.
@@ -66,7 +66,7 @@ pub struct Opened {
 
 /// The result of a closed stream.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Closed {
+pub enum CloseOutcome {
     /// Other streams of the same process are open.
     OthersOpen,
     /// It was the last one. Connect now to find out whether the process has ended.
@@ -82,7 +82,12 @@ impl PeerProcesses {
     }
 
     /// Records a stream from or to this process.
-    pub fn opened(&self, peer: NodeId, incarnation: Incarnation, storage_id: u64) -> Opened {
+    pub fn opened(
+        &self,
+        peer: NodeId,
+        incarnation: Incarnation,
+        storage_id: u64,
+    ) -> StreamRegistration {
         let mut state = self.lock();
         let now = state.tick();
         let processes = state.peers.entry(peer).or_default();
@@ -99,12 +104,12 @@ impl PeerProcesses {
             cut: CancellationToken::new(),
         });
         process.open += 1;
-        Opened { first, cut: process.cut.clone() }
+        StreamRegistration { first, cut: process.cut.clone() }
     }
 
     /// Records that a stream from or to this process is closed. All that came from the stream must
     /// have been delivered.
-    pub fn closed(&self, peer: NodeId, incarnation: Incarnation) -> Closed {
+    pub fn closed(&self, peer: NodeId, incarnation: Incarnation) -> CloseOutcome {
         let mut state = self.lock();
         let now = state.tick();
         let processes = state.peers.entry(peer).or_default();
@@ -112,13 +117,13 @@ impl PeerProcesses {
         process.open -= 1;
         process.last_closed = now;
         if process.open > 0 {
-            return Closed::OthersOpen;
+            return CloseOutcome::OthersOpen;
         }
         if !process.has_successor {
-            return Closed::Last;
+            return CloseOutcome::Last;
         }
         processes.remove(&incarnation);
-        Closed::Gone
+        CloseOutcome::Gone
     }
 
     /// Handles a refused dial. Returns the processes that have exited.
@@ -206,13 +211,13 @@ mod tests {
         let processes = PeerProcesses::default();
         processes.opened(PEER, OLD, 1);
         processes.opened(PEER, OLD, 1);
-        assert_eq!(processes.closed(PEER, OLD), Closed::OthersOpen);
+        assert_eq!(processes.closed(PEER, OLD), CloseOutcome::OthersOpen);
         assert_eq!(
             processes.connection_refused(PEER, processes.begin_dial()),
             [],
             "one stream is open"
         );
-        assert_eq!(processes.closed(PEER, OLD), Closed::Last);
+        assert_eq!(processes.closed(PEER, OLD), CloseOutcome::Last);
         assert_eq!(processes.connection_refused(PEER, processes.begin_dial()), [OLD]);
         assert_eq!(
             processes.connection_refused(PEER, processes.begin_dial()),
@@ -248,7 +253,7 @@ mod tests {
         processes.opened(PEER, NEW, 1);
         assert_eq!(processes.reached(PEER, NEW, start), []);
         assert!(cut.is_cancelled());
-        assert_eq!(processes.closed(PEER, OLD), Closed::Gone);
+        assert_eq!(processes.closed(PEER, OLD), CloseOutcome::Gone);
     }
 
     /// A dial reached the old process, which was slow to respond. The new process connected in the
@@ -260,7 +265,7 @@ mod tests {
         let cut = processes.opened(PEER, NEW, 1).cut;
         assert_eq!(processes.reached(PEER, OLD, early), []);
         assert!(!cut.is_cancelled());
-        assert_eq!(processes.closed(PEER, NEW), Closed::Last);
+        assert_eq!(processes.closed(PEER, NEW), CloseOutcome::Last);
     }
 
     #[test]

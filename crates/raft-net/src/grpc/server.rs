@@ -93,7 +93,7 @@ impl LaneAcceptor {
         let response = match self.service.accept(&hello) {
             Ok(welcome) => {
                 self.shared.reported_addresses.record(peer.node, &addresses);
-                let inbound = Inbound {
+                let inbound = InboundLane {
                     shared: Arc::clone(&self.shared),
                     counters: self.shared.counters.of(peer.node),
                     stream: self.shared.opened(&peer),
@@ -126,7 +126,7 @@ impl LaneAcceptor {
 }
 
 /// A lane from a peer.
-struct Inbound {
+struct InboundLane {
     shared: Arc<Shared>,
     counters: Arc<PeerCounters>,
     stream: OpenStream,
@@ -136,7 +136,7 @@ struct Inbound {
     replies: Replies,
 }
 
-impl Inbound {
+impl InboundLane {
     async fn run(self, mut requests: Streaming<wire::LaneRequest>, stop: CancellationToken) {
         // The peer may have just started, so connect to it now.
         if let Some(link) = self.shared.link(self.peer.node) {

@@ -10,7 +10,7 @@ use super::Options;
 use super::counters::{Counters, MAX_PEERS};
 use super::dial::Call;
 use super::link::Link;
-use super::processes::{Closed, PeerProcesses};
+use super::processes::{CloseOutcome, PeerProcesses};
 use crate::address::PeerAddress;
 use crate::handshake::{HandshakeError, Identity};
 use crate::members::member_label;
@@ -174,9 +174,9 @@ impl Drop for OpenStream {
     fn drop(&mut self) {
         self.shared.counters.of(self.peer).streams_open.decrement();
         match self.shared.processes.closed(self.peer, self.incarnation) {
-            Closed::OthersOpen => {}
-            Closed::Gone => self.shared.report_gone(self.peer, vec![self.incarnation]),
-            Closed::Last => {
+            CloseOutcome::OthersOpen => {}
+            CloseOutcome::Gone => self.shared.report_gone(self.peer, vec![self.incarnation]),
+            CloseOutcome::Last => {
                 if let Some(link) = self.shared.link(self.peer) {
                     link.redial_now();
                 }

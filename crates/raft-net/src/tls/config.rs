@@ -15,7 +15,7 @@ use rustls::{ClientConfig, ServerConfig, SupportedCipherSuite};
 use x509_parser::prelude::{Validity, parse_x509_certificate, parse_x509_crl};
 
 use super::leaf::normalize;
-use super::verify::{Revoked, Verifier, reason};
+use super::verify::{RevokedSerials, Verifier, reason};
 
 /// The settings of a [`Tls`](super::Tls), with the same semantics as in etcd.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -107,7 +107,7 @@ impl TlsError {
 pub(super) type FileContents = BTreeMap<PathBuf, Result<Vec<u8>, TlsError>>;
 
 /// What handshakes need.
-pub(super) struct Loaded {
+pub(super) struct HandshakeConfig {
     /// `None` without a certificate.
     pub server: Option<Arc<ServerConfig>>,
     pub client: Arc<ClientConfig>,
@@ -167,7 +167,7 @@ impl TlsConfig {
         &self,
         contents: &FileContents,
         in_use: &FileContents,
-    ) -> Result<Loaded, TlsError> {
+    ) -> Result<HandshakeConfig, TlsError> {
         self.check_dates(contents, in_use)?;
         let loaded = self.load(contents)?;
         // A revocation always applies, even to this side's own certificate.
@@ -185,7 +185,11 @@ impl TlsConfig {
     }
 
     /// Checks that a server with these files accepts a client with the same files.
-    fn check_own_cert(&self, loaded: &Loaded, contents: &FileContents) -> Result<(), TlsError> {
+    fn check_own_cert(
+        &self,
+        loaded: &HandshakeConfig,
+        contents: &FileContents,
+    ) -> Result<(), TlsError> {
         let (Some(files), Some(_)) = (self.own_certs().last(), &self.trusted_ca_file) else {
             return Ok(());
         };
@@ -195,7 +199,7 @@ impl TlsConfig {
         })
     }
 
-    pub(super) fn load(&self, contents: &FileContents) -> Result<Loaded, TlsError> {
+    pub(super) fn load(&self, contents: &FileContents) -> Result<HandshakeConfig, TlsError> {
         let provider = Arc::new(self.provider());
         let allowed = self.min_version.unwrap_or(TlsVersion::V1_2)
             ..=self.max_version.unwrap_or(TlsVersion::V1_3);
@@ -239,7 +243,12 @@ impl TlsConfig {
         client.resumption = rustls::client::Resumption::disabled();
         let dates = self.own_certs().filter_map(|files| files.dates(contents).ok());
         let expires_at = dates.map(|dates| dates.not_after.timestamp()).min();
-        Ok(Loaded { server: server.transpose()?, client: Arc::new(client), verifier, expires_at })
+        Ok(HandshakeConfig {
+            server: server.transpose()?,
+            client: Arc::new(client),
+            verifier,
+            expires_at,
+        })
     }
 
     /// Checks that this side's certificates are valid now, unless they are in use already.
@@ -356,12 +365,12 @@ fn certificates(
 }
 
 /// The serial numbers in the revocation lists of a file.
-fn revoked_serials(path: &Path, contents: &FileContents) -> Result<Revoked, TlsError> {
+fn revoked_serials(path: &Path, contents: &FileContents) -> Result<RevokedSerials, TlsError> {
     let mut lists: Vec<CertificateRevocationListDer<'_>> = pem_sections(path, contents)?;
     if lists.is_empty() {
         lists.push(contents[path].clone()?.into());
     }
-    let mut serials = Revoked::new();
+    let mut serials = RevokedSerials::new();
     for list in &lists {
         let Ok(([], list)) = parse_x509_crl(list) else {
             return Err(TlsError::file(

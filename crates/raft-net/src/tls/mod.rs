@@ -38,7 +38,7 @@ pub use config::{CertFiles, TlsConfig, TlsError, TlsVersion};
 pub use verify::explain;
 
 use crate::socket::Socket;
-use config::{FileContents, Loaded};
+use config::{FileContents, HandshakeConfig};
 use verify::Verifier;
 
 /// How often the files are polled.
@@ -54,7 +54,7 @@ pub struct Tls(Arc<Shared>);
 
 struct Shared {
     config: TlsConfig,
-    loaded: watch::Receiver<Arc<Loaded>>,
+    loaded: watch::Receiver<Arc<HandshakeConfig>>,
     /// Why the files are not in use, if they are not.
     reload_error: watch::Receiver<Option<TlsError>>,
     rejected: AtomicU64,
@@ -208,7 +208,7 @@ fn explained(error: io::Error) -> io::Error {
 async fn follow_files(
     config: TlsConfig,
     mut in_use: FileContents,
-    reloads: watch::Sender<Arc<Loaded>>,
+    reloads: watch::Sender<Arc<HandshakeConfig>>,
     errors: watch::Sender<Option<TlsError>>,
 ) {
     let config = Arc::new(config);
@@ -257,7 +257,7 @@ async fn wait_until_rejected(
     chain: Vec<CertificateDer<'static>>,
     accepted_at: UnixTime,
     mut verifier: Arc<Verifier>,
-    mut reloads: watch::Receiver<Arc<Loaded>>,
+    mut reloads: watch::Receiver<Arc<HandshakeConfig>>,
 ) {
     while let Some((cert, intermediates)) = chain.split_first()
         && reloads.changed().await.is_ok()

@@ -37,7 +37,7 @@ static SYSTEM_ROOTS: LazyLock<RootCertStore> = LazyLock::new(|| {
 });
 
 /// Revoked serial numbers, big-endian, each with the names of the CAs whose lists have it.
-pub(super) type Revoked = BTreeMap<Vec<u8>, BTreeSet<String>>;
+pub(super) type RevokedSerials = BTreeMap<Vec<u8>, BTreeSet<String>>;
 
 /// Checks certificates of clients and of servers.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ pub(super) struct Verifier {
     trusted: Vec<TrustedCert>,
     /// Their names, by which a client chooses its certificate.
     subjects: Vec<DistinguishedName>,
-    revoked: Revoked,
+    revoked: RevokedSerials,
     provider: Arc<CryptoProvider>,
 }
 
@@ -64,7 +64,11 @@ struct TrustedCert {
 }
 
 impl Verifier {
-    pub fn new(config: &TlsConfig, revoked: Revoked, provider: &Arc<CryptoProvider>) -> Verifier {
+    pub fn new(
+        config: &TlsConfig,
+        revoked: RevokedSerials,
+        provider: &Arc<CryptoProvider>,
+    ) -> Verifier {
         let config = config.clone();
         let provider = Arc::clone(provider);
         Verifier { config, trusted: Vec::new(), subjects: Vec::new(), revoked, provider }

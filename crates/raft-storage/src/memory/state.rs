@@ -20,10 +20,10 @@ pub struct MemoryState {
     names: Arc<Vec<String>>,
     /// Counts the stores opened on the disk. Only the latest one may write.
     incarnation: u64,
-    current: Mutex<Current>,
+    current: Mutex<LiveState>,
 }
 
-struct Current {
+struct LiveState {
     state: Keyspaces,
     /// How many commits of this store the state includes.
     commits: u64,
@@ -54,11 +54,11 @@ impl MemoryState {
         let incarnation = durable.incarnation;
         drop(durable);
         let names = Arc::new(keyspaces.iter().map(|name| (*name).to_owned()).collect());
-        let current = Mutex::new(Current { state, commits: 0 });
+        let current = Mutex::new(LiveState { state, commits: 0 });
         Ok(MemoryState { disk: disk.clone(), names, incarnation, current })
     }
 
-    fn current(&self) -> MutexGuard<'_, Current> {
+    fn current(&self) -> MutexGuard<'_, LiveState> {
         self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -220,7 +220,7 @@ fn read_checkpoint(
 
 /// Rejects operations of a store whose process has exited.
 fn check_incarnation(
-    durable: &Durable,
+    durable: &DurableState,
     incarnation: u64,
     operation: &'static str,
 ) -> Result<(), StorageError> {
@@ -238,11 +238,11 @@ const EARLY_FLUSH_ODDS: u64 = 8;
 /// opened on the disk.
 #[derive(Clone, Default)]
 pub struct MemoryDisk {
-    durable: Arc<Mutex<Durable>>,
+    durable: Arc<Mutex<DurableState>>,
 }
 
 #[derive(Default)]
-pub(crate) struct Durable {
+pub(crate) struct DurableState {
     /// `None` before the first flush.
     pub(crate) state: Option<Keyspaces>,
     /// How many commits of the open store the state includes.
@@ -263,7 +263,7 @@ impl MemoryDisk {
     /// An empty disk on which, as on a real one, some commits become durable without a flush. The
     /// seed determines which.
     pub fn with_seed(seed: u64) -> MemoryDisk {
-        let durable = Durable { random: Some(Random::new(seed)), ..Durable::default() };
+        let durable = DurableState { random: Some(Random::new(seed)), ..DurableState::default() };
         MemoryDisk { durable: Arc::new(Mutex::new(durable)) }
     }
 
@@ -273,12 +273,12 @@ impl MemoryDisk {
         self.lock().incarnation += 1;
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, Durable> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, DurableState> {
         self.durable.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Durable {
+impl DurableState {
     /// Makes a state durable, unless a later state is already durable.
     pub(crate) fn flush(&mut self, state: &Keyspaces, commits: u64) {
         if self.state.is_none() || commits > self.commits {

@@ -23,7 +23,7 @@ use rocksdb::checkpoint::Checkpoint as RocksDbCheckpoint;
 
 use super::database::{self, Database, RocksView, invalid_input};
 use super::directory::{self, Directory, failed};
-use super::options::Setup;
+use super::options::StoreOptions;
 use crate::error::StorageError;
 use crate::snapshot_store::SnapshotSink;
 use crate::state_store::{Checkpoint, StateView};
@@ -127,7 +127,7 @@ const BUFFER_BYTES: usize = 256 * 1024;
 pub(super) struct RocksCheckpoint {
     pub(super) pin: Arc<PinnedState>,
     pub(super) names: Arc<Vec<String>>,
-    pub(super) setup: Setup,
+    pub(super) setup: StoreOptions,
 }
 
 impl Checkpoint for RocksCheckpoint {

@@ -14,14 +14,14 @@ use rocksdb::{
 use self_cell::self_cell;
 
 use super::directory::Directory;
-use super::long_keys::{self, Keys, LongWrites};
+use super::long_keys::{self, KeyScan, LongWrites};
 use super::memtable_bytes_of;
-use super::options::Setup;
+use super::options::StoreOptions;
 use crate::error::StorageError;
 use crate::state_store::{Keyspace, Mutation, Order, Scan, StateView};
 
 /// RocksDB with a fixed set of column families.
-pub(super) type Rocks = DBWithThreadMode<SingleThreaded>;
+pub(super) type RocksHandle = DBWithThreadMode<SingleThreaded>;
 
 /// The column family that every database has. It holds the tails of [`long_keys`].
 pub(super) const TAILS_FAMILY: &str = "default";
@@ -37,9 +37,9 @@ pub(super) enum Family {
 
 /// An open database: the current state, or a checkpoint of it.
 pub(super) struct Database {
-    rocks: Rocks,
+    rocks: RocksHandle,
     pub(super) names: Arc<Vec<String>>,
-    pub(super) setup: Setup,
+    pub(super) setup: StoreOptions,
     /// Whether automatic compactions are enabled.
     pub(super) compactions_allowed: Mutex<bool>,
     /// Declared after `rocks`, so that the database is closed before the directory is removed.
@@ -51,14 +51,15 @@ impl Database {
     pub(super) fn create(
         directory: PathBuf,
         names: &Arc<Vec<String>>,
-        setup: &Setup,
+        setup: &StoreOptions,
     ) -> Result<Database, StorageError> {
         let mut options = setup.database()?;
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         options.set_error_if_exists(true);
-        let rocks = Rocks::open_cf_descriptors(&options, &directory, descriptors(names, setup))
-            .map_err(|error| failed("create", &directory, &error))?;
+        let rocks =
+            RocksHandle::open_cf_descriptors(&options, &directory, descriptors(names, setup))
+                .map_err(|error| failed("create", &directory, &error))?;
         Ok(Database::new(rocks, Directory::new(directory), names, setup))
     }
 
@@ -66,12 +67,15 @@ impl Database {
     pub(super) fn open(
         directory: PathBuf,
         names: &Arc<Vec<String>>,
-        setup: &Setup,
+        setup: &StoreOptions,
     ) -> Result<Database, StorageError> {
         check_families(&directory, names)?;
-        let rocks =
-            Rocks::open_cf_descriptors(&setup.database()?, &directory, descriptors(names, setup))
-                .map_err(|error| failed_to_open(&directory, &error))?;
+        let rocks = RocksHandle::open_cf_descriptors(
+            &setup.database()?,
+            &directory,
+            descriptors(names, setup),
+        )
+        .map_err(|error| failed_to_open(&directory, &error))?;
         Ok(Database::new(rocks, Directory::new(directory), names, setup))
     }
 
@@ -80,21 +84,25 @@ impl Database {
     pub(super) fn open_read_only(
         directory: Directory,
         names: &Arc<Vec<String>>,
-        setup: &Setup,
+        setup: &StoreOptions,
     ) -> Result<Database, StorageError> {
         let options = setup.read_only()?;
         let descriptors = descriptors(names, setup);
-        let rocks =
-            Rocks::open_cf_descriptors_read_only(&options, directory.path(), descriptors, false)
-                .map_err(|error| failed_to_open(directory.path(), &error))?;
+        let rocks = RocksHandle::open_cf_descriptors_read_only(
+            &options,
+            directory.path(),
+            descriptors,
+            false,
+        )
+        .map_err(|error| failed_to_open(directory.path(), &error))?;
         Ok(Database::new(rocks, directory, names, setup))
     }
 
     fn new(
-        rocks: Rocks,
+        rocks: RocksHandle,
         directory: Directory,
         names: &Arc<Vec<String>>,
-        setup: &Setup,
+        setup: &StoreOptions,
     ) -> Database {
         Database {
             rocks,
@@ -110,7 +118,7 @@ impl Database {
         self.directory.remove_on_drop();
     }
 
-    pub(super) fn rocks(&self) -> &Rocks {
+    pub(super) fn rocks(&self) -> &RocksHandle {
         &self.rocks
     }
 
@@ -277,7 +285,7 @@ impl Database {
     }
 }
 
-fn descriptors(names: &[String], setup: &Setup) -> Vec<ColumnFamilyDescriptor> {
+fn descriptors(names: &[String], setup: &StoreOptions) -> Vec<ColumnFamilyDescriptor> {
     let of_keyspace = |name: &String| ColumnFamilyDescriptor::new(name, setup.keyspace(name));
     let tails = ColumnFamilyDescriptor::new(TAILS_FAMILY, setup.tails());
     names.iter().map(of_keyspace).chain([tails]).collect()
@@ -285,7 +293,7 @@ fn descriptors(names: &[String], setup: &Setup) -> Vec<ColumnFamilyDescriptor> {
 
 /// Rejects a database that was written with different keyspaces.
 pub(super) fn check_families(directory: &Path, names: &[String]) -> Result<(), StorageError> {
-    let mut found = Rocks::list_cf(&Options::default(), directory)
+    let mut found = RocksHandle::list_cf(&Options::default(), directory)
         .map_err(|error| failed_to_open(directory, &error))?;
     found.retain(|name| name != TAILS_FAMILY);
     let mut wanted: Vec<_> = names.iter().collect();
@@ -306,7 +314,7 @@ pub(super) fn check_families(directory: &Path, names: &[String]) -> Result<(), S
 /// A key that is greater than almost all others.
 const LAST_KEY: [u8; 64] = [0xff; 64];
 
-type Snapshot<'a> = SnapshotWithThreadMode<'a, Rocks>;
+type Snapshot<'a> = SnapshotWithThreadMode<'a, RocksHandle>;
 
 self_cell!(
     struct SnapshotCell {
@@ -381,7 +389,7 @@ impl StateView for RocksView {
         end: Option<&[u8]>,
         order: Order,
     ) -> Scan<'a> {
-        Box::new(Keys::new(self, keyspace, start, end, order))
+        Box::new(KeyScan::new(self, keyspace, start, end, order))
     }
 
     fn disk_bytes(&self, keyspace: Keyspace, start: &[u8], end: Option<&[u8]>) -> u64 {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::database::{Database, RocksView, check_families, invalid_input};
 use super::directory::{self, Directory, failed};
-use super::options::{RocksOptions, Setup};
+use super::options::{RocksOptions, StoreOptions};
 use crate::dump;
 use crate::error::StorageError;
 use crate::snapshot_store::{Chunk, SnapshotSource};
@@ -34,7 +34,7 @@ pub(super) fn create_from_snapshot(
     snapshot: &mut dyn SnapshotSource,
     target: PathBuf,
     names: &Arc<Vec<String>>,
-    setup: &Setup,
+    setup: &StoreOptions,
 ) -> Result<Directory, StorageError> {
     fs::create_dir(&target).map_err(|error| failed("create", &target, error))?;
     let target = Directory::temporary(target);
@@ -90,7 +90,7 @@ pub(crate) fn read_snapshot(
     let options = RocksOptions { block_cache_bytes: CACHE_BYTES, ..RocksOptions::default() };
     let names = Arc::new(names.to_vec());
     let directory = Directory::new(directory.to_owned());
-    let database = Database::open_read_only(directory, &names, &Setup::new(options))?;
+    let database = Database::open_read_only(directory, &names, &StoreOptions::new(options))?;
     let view = RocksView::new(Arc::new(database));
     for keyspace in (0..names.len()).map(|keyspace| Keyspace(keyspace as u8)) {
         let mut batch = Vec::new();

@@ -183,7 +183,7 @@ impl LongWrites {
 }
 
 /// A scan of a keyspace that follows the links.
-pub(super) struct Keys<'a> {
+pub(super) struct KeyScan<'a> {
     view: &'a RocksView,
     keyspace: Keyspace,
     order: Order,
@@ -211,14 +211,14 @@ struct LongBounds {
     end: Option<Bytes>,
 }
 
-impl<'a> Keys<'a> {
+impl<'a> KeyScan<'a> {
     pub fn new(
         view: &'a RocksView,
         keyspace: Keyspace,
         start: &[u8],
         end: Option<&[u8]>,
         order: Order,
-    ) -> Keys<'a> {
+    ) -> KeyScan<'a> {
         let lower = is_long(start).then(|| lower_bound(&[], start, HEAD_BYTES));
         let upper = end.filter(|end| is_long(end)).map(|end| upper_bound(&[], end, HEAD_BYTES));
         let family = Family::Of(keyspace);
@@ -227,7 +227,7 @@ impl<'a> Keys<'a> {
 
         let if_long = |key: &[u8]| is_long(key).then(|| Bytes::copy_from_slice(key));
         let bounds = LongBounds { start: if_long(start), end: end.and_then(if_long) };
-        Keys { view, keyspace, order, bounds, heads, nodes: Vec::new(), prefix: Vec::new() }
+        KeyScan { view, keyspace, order, bounds, heads, nodes: Vec::new(), prefix: Vec::new() }
     }
 
     fn advance(&mut self) -> Result<Option<(Bytes, Bytes)>, StorageError> {
@@ -267,7 +267,7 @@ impl<'a> Keys<'a> {
     }
 }
 
-impl Iterator for Keys<'_> {
+impl Iterator for KeyScan<'_> {
     type Item = Result<(Bytes, Bytes), StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {

@@ -57,7 +57,7 @@ use self::checkpoint::{PinnedState, RocksCheckpoint};
 use self::compaction::compact;
 use self::database::{Database, RocksView, TAILS_FAMILY, corrupt};
 use self::directory::failed;
-use self::options::{MAX_TOMBSTONES, Setup};
+use self::options::{MAX_TOMBSTONES, StoreOptions};
 use self::pointer::{POINTER, POINTER_TEMPORARY, Pointer};
 use crate::directory::{DirectoryId, lock};
 use crate::error::StorageError;
@@ -107,7 +107,7 @@ pub struct RocksState {
     names: Arc<Vec<String>>,
     /// The numbers of the [`RocksOptions::scanned_keyspaces`].
     scanned: Vec<u8>,
-    setup: Setup,
+    setup: StoreOptions,
     current: Mutex<Arc<Database>>,
     writer: Mutex<Writer>,
     /// Held during a manual compaction.
@@ -155,7 +155,7 @@ impl RocksState {
         let files = OsFiles::new(directory).map_err(|error| failed("create", directory, error))?;
         let lock = lock(&files)?;
         let names = Arc::new(keyspaces.iter().map(|name| (*name).to_owned()).collect());
-        let setup = Setup::new(config.options.clone());
+        let setup = StoreOptions::new(config.options.clone());
         let storage_id = match DirectoryId::read(&files)? {
             Some(id) => {
                 id.check(&files, config.node, config.cluster)?;
@@ -392,7 +392,7 @@ fn create(
     files: &OsFiles,
     root: &Path,
     names: &Arc<Vec<String>>,
-    setup: &Setup,
+    setup: &StoreOptions,
     config: &RocksConfig,
 ) -> Result<u64, StorageError> {
     for name in directory::list(root)?.iter().filter(|name| name.starts_with(DATABASE)) {

@@ -124,21 +124,21 @@ const INFO_LOG_BYTES: usize = 1024 * 1024;
 
 /// The options of a store, and the cache that all its databases share.
 #[derive(Clone)]
-pub(super) struct Setup {
+pub(super) struct StoreOptions {
     options: RocksOptions,
     cache: Cache,
 }
 
-impl Setup {
-    pub(super) fn new(options: RocksOptions) -> Setup {
+impl StoreOptions {
+    pub(super) fn new(options: RocksOptions) -> StoreOptions {
         let cache = Cache::new_lru_cache(options.block_cache_bytes);
-        Setup { options, cache }
+        StoreOptions { options, cache }
     }
 
     /// The same setup, except that compactions do not wait for space.
-    pub(super) fn with_compactions(&self) -> Setup {
+    pub(super) fn with_compactions(&self) -> StoreOptions {
         let options = RocksOptions { compactions_wait_for_space: false, ..self.options.clone() };
-        Setup { options, cache: self.cache.clone() }
+        StoreOptions { options, cache: self.cache.clone() }
     }
 
     /// How many bytes can be committed to a keyspace before RocksDB may flush its memtable: half

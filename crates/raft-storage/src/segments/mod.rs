@@ -53,7 +53,7 @@ use balsa_raft_core::{HardState, Index, LogSummary, NodeId, SnapshotMeta, plante
 
 use self::frame::{FrameHeader, MAX_ENTRY_BYTES, MAX_PAYLOAD_BYTES, WritePart, split_into_frames};
 use self::reader::{Location, SharedIndex};
-use self::recovery::Recovered;
+use self::recovery::Recovery;
 use self::segment::{Chain, SegmentFile, SegmentHeader, SegmentName};
 use crate::error::StorageError;
 use crate::files::{Files, scaled};
@@ -117,7 +117,7 @@ impl LogFactory for SegmentLogFactory {
         let files = &*directory.files;
         let storage_id = directory.id.storage_id;
         let Progress { synced, committed } = ProgressFile::open(files, storage_id)?.current();
-        let (Recovered { hard_state, log, index, cut_off_bytes, .. }, _) =
+        let (Recovery { hard_state, log, index, cut_off_bytes, .. }, _) =
             recovery::scan(files, storage_id, synced)?;
 
         let committed = committed.clamp(log.base().index, log.last().index);
@@ -205,7 +205,7 @@ impl SegmentLog {
         let storage_id = directory.id.storage_id;
         let mut progress = ProgressFile::open(files, storage_id)?;
         let Progress { synced, committed } = progress.current();
-        let Recovered { hard_state, log, index, segments, end, chain, has_marker, cut_off_bytes } =
+        let Recovery { hard_state, log, index, segments, end, chain, has_marker, cut_off_bytes } =
             recovery::recover(files, storage_id, synced)?;
         let last_frame = chain.next_seq - 1;
         planted!(MarksEndOnlyAfterWrite, let last_frame = synced);

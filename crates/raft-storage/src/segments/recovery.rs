@@ -36,7 +36,7 @@ use crate::files::Files;
 const ZEROS: usize = 256 * 1024;
 
 /// The recovered log.
-pub(super) struct Recovered {
+pub(super) struct Recovery {
     pub(super) hard_state: HardState,
     pub(super) log: LogSummary,
     pub(super) index: LogIndex,
@@ -69,7 +69,7 @@ pub(super) fn recover(
     files: &dyn Files,
     storage_id: u64,
     synced: u64,
-) -> Result<Recovered, StorageError> {
+) -> Result<Recovery, StorageError> {
     let (recovered, tail) = scan(files, storage_id, synced)?;
     let active = recovered.segments.last().expect("a log has a segment");
     repair(active, &tail.end, tail.cut_off)?;
@@ -82,7 +82,7 @@ pub(super) fn scan(
     files: &dyn Files,
     storage_id: u64,
     synced: u64,
-) -> Result<(Recovered, Tail), StorageError> {
+) -> Result<(Recovery, Tail), StorageError> {
     let mut segments = open_all(files)?;
     let unfinished = take_unfinished(&mut segments, storage_id)?;
     let Some((oldest, _)) = segments.split_first() else {
@@ -127,7 +127,7 @@ pub(super) fn scan(
         _ => oldest.corrupt(0, None, format!("{broken}; a segment is missing")),
     })?;
     let cut_off_bytes = cut_off.map_or(0, |(from, to)| to - from);
-    let recovered = Recovered {
+    let recovered = Recovery {
         hard_state,
         log,
         index,

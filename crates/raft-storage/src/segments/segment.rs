@@ -165,7 +165,7 @@ pub(super) struct ChainEnd {
 
 /// What a segment contains after an offset.
 #[derive(Default)]
-pub(super) struct Rest {
+pub(super) struct Remainder {
     /// The offset of the first complete frame or marker.
     pub(super) frame: Option<u64>,
     /// The start of the first and the end of the last sector that is not all zeros.
@@ -267,7 +267,7 @@ impl SegmentFile {
     }
 
     /// Scans the segment from `from` to its end for frames and non-zero sectors.
-    pub(super) fn rest(&self, from: u64) -> Result<Rest, StorageError> {
+    pub(super) fn rest(&self, from: u64) -> Result<Remainder, StorageError> {
         self.read_rest(from).map_err(|error| StorageError::io("read", self.path.clone(), error))
     }
 
@@ -282,9 +282,9 @@ impl SegmentFile {
         }
     }
 
-    fn read_rest(&self, from: u64) -> io::Result<Rest> {
+    fn read_rest(&self, from: u64) -> io::Result<Remainder> {
         let mut file = BufferedFile::new(self.file.clone())?;
-        let mut rest = Rest::default();
+        let mut rest = Remainder::default();
         let mut offset = from;
         while offset + SECTOR <= self.length {
             if file.get(offset, SECTOR)? != [0; SECTOR as usize] {

@@ -281,7 +281,7 @@ struct FileSource {
     stored: Arc<StoredSnapshot>,
     files: Vec<Arc<dyn File>>,
     /// Declared after `stored` and `files`, so that it is dropped after them.
-    registry: RemovesUnused,
+    registry: CleanupGuard,
     /// The index of the current file, the offset in it, and its checksum so far.
     file_index: usize,
     offset: u64,
@@ -290,9 +290,9 @@ struct FileSource {
 
 /// A reference to the registry that, when dropped, removes replaced snapshots that no longer have
 /// readers.
-struct RemovesUnused(Arc<Registry>);
+struct CleanupGuard(Arc<Registry>);
 
-impl Drop for RemovesUnused {
+impl Drop for CleanupGuard {
     fn drop(&mut self) {
         // On failure, they are removed at the next startup.
         let _ = self.0.remove_unused();
@@ -313,7 +313,7 @@ impl FileSource {
         let files: Result<_, _> =
             stored.manifest.files.iter().map(|record| open(&record.name)).collect();
         let files = files?;
-        let registry = RemovesUnused(registry);
+        let registry = CleanupGuard(registry);
         Ok(FileSource { stored, files, registry, file_index: 0, offset: 0, checksum: 0 })
     }
 

@@ -62,7 +62,7 @@ impl Contents {
 
 /// The names of the directories that hold no usable snapshot.
 #[derive(Default)]
-pub(super) struct Leftovers {
+pub(super) struct StaleDirectories {
     /// Snapshots that were being written, received or removed.
     incomplete: Vec<String>,
     /// Corrupt snapshots that are older than the newest one.
@@ -95,10 +95,10 @@ impl Registry {
     pub(super) fn load(
         files: Arc<dyn Files>,
         lock: Box<dyn Lock>,
-    ) -> Result<(Registry, Leftovers), StorageError> {
+    ) -> Result<(Registry, StaleDirectories), StorageError> {
         let failed = |error| StorageError::io("list", files.describe(""), error);
         let mut contents = Contents::default();
-        let mut leftovers = Leftovers::default();
+        let mut leftovers = StaleDirectories::default();
         let mut damaged = Vec::new();
         for name in files.list("").map_err(failed)? {
             if let Some(number) = parse_number(&name, OWN) {

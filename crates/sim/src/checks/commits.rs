@@ -198,14 +198,14 @@ fn has_copy(theirs: &Disk, own: &Disk, term: Term, matched: Index) -> bool {
 ///
 /// Checked when the highest commit index advances, and when a disk loses or overwrites entries.
 #[derive(Debug, Default)]
-pub struct Electable {
+pub struct ElectionRestriction {
     /// The highest position that a leader has committed.
     committed: Option<Position>,
     /// A disk has lost or overwritten entries since the last check.
     has_lost: bool,
 }
 
-impl Invariant for Electable {
+impl Invariant for ElectionRestriction {
     fn check(&mut self, known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
         match fact {
             Fact::Booted { .. } => self.has_lost = true,
@@ -357,8 +357,8 @@ mod tests {
         history.rejects(&Fact::Status { status: &follower(2) });
     }
 
-    fn holding(logs: [&[Entry]; 3]) -> History<Electable> {
-        let mut history = History::of(Electable::default());
+    fn holding(logs: [&[Entry]; 3]) -> History<ElectionRestriction> {
+        let mut history = History::of(ElectionRestriction::default());
         for (node, log) in (1..).zip(logs) {
             history.synced(node, &[vote(3, 1), LogWrite::Append(log.to_vec())]);
         }

@@ -105,12 +105,12 @@ fn acknowledged(body: &Body) -> Option<Index> {
 /// A leader relies on an acknowledgement for its whole term. If an old snapshot or a delayed append
 /// removed acknowledged entries in that term, the leader would count a copy that does not exist.
 #[derive(Debug, Default)]
-pub struct KeptPromises {
+pub struct DurableAcknowledgements {
     /// The latest term in which each node acknowledged entries, and the highest index in it.
     acknowledged: BTreeMap<NodeId, (Term, Index)>,
 }
 
-impl Invariant for KeptPromises {
+impl Invariant for DurableAcknowledgements {
     fn check(&mut self, known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
         match *fact {
             Fact::Sent { message } => {
@@ -129,7 +129,7 @@ impl Invariant for KeptPromises {
     }
 }
 
-impl KeptPromises {
+impl DurableAcknowledgements {
     /// Checks that a group of writes removes nothing that was acknowledged in the same term.
     fn check_group(&self, node: NodeId, disk: &Disk, group: &[LogWrite]) -> Result<(), String> {
         let Some(&(term, matched)) = self.acknowledged.get(&node) else { return Ok(()) };
@@ -244,8 +244,8 @@ mod tests {
         assert!(history.rejects(&Fact::Sent { message: &later }).contains("term 3"));
     }
 
-    fn acknowledging(matched: u64) -> History<KeptPromises> {
-        let mut history = History::of(KeptPromises::default());
+    fn acknowledging(matched: u64) -> History<DurableAcknowledgements> {
+        let mut history = History::of(DurableAcknowledgements::default());
         let log = vec![entry(1, 1, "a"), entry(1, 2, "b"), entry(1, 3, "c")];
         history.synced(1, &[vote(2, 2), LogWrite::Append(log)]);
         let accepted = message(1, 2, 2, Body::AppendAccepted { matched: Index(matched) });

@@ -205,7 +205,7 @@ pub struct KnownState {
     /// The model's users after each entry that may have changed them.
     pub users: BTreeMap<Index, Users>,
     /// Where each tagged write was applied.
-    pub writes: BTreeMap<Tag, Applied>,
+    pub writes: BTreeMap<Tag, AppliedWrite>,
     /// What is known to be on each node's disk.
     pub disks: BTreeMap<NodeId, Disk>,
     /// The highest commit index of any node.
@@ -222,7 +222,7 @@ pub struct KnownState {
 
 /// A write that was applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Applied {
+pub struct AppliedWrite {
     /// The index of its first entry.
     pub index: Index,
     /// The number of entries with this write. More than one is an error.
@@ -344,7 +344,7 @@ impl KnownState {
             }
             self.outcomes.insert(entry.index, outcome);
             if let Some(tag) = tag_of(&operation) {
-                let applied = Applied { index: entry.index, times: 0 };
+                let applied = AppliedWrite { index: entry.index, times: 0 };
                 self.writes.entry(tag).or_insert(applied).times += 1;
             }
         }

@@ -13,14 +13,14 @@ pub struct LeasePromises {
     /// By lease id: the entry that granted the lease, and the time until which it must exist.
     promised: BTreeMap<i64, (Index, Time)>,
     /// By lease id: the last lease that expired.
-    expired: BTreeMap<i64, Expired>,
+    expired: BTreeMap<i64, LeaseExpiry>,
     /// By lease id: the entry of the last revocation, and when it was first applied.
     revoked: BTreeMap<i64, (Index, Time)>,
 }
 
 /// A lease that expired.
 #[derive(Debug)]
-struct Expired {
+struct LeaseExpiry {
     /// The entry that granted or renewed it.
     renewed_at: Index,
     /// The entry that expired it.
@@ -28,7 +28,7 @@ struct Expired {
     at: Time,
 }
 
-impl Expired {
+impl LeaseExpiry {
     /// Whether this expiry breaks the promise that the lease granted by entry `granted_at` exists
     /// until `until`. The promise does not cover another lease that reuses the id.
     fn breaks(&self, granted_at: Index, until: Time) -> bool {
@@ -43,7 +43,7 @@ impl Invariant for LeasePromises {
                 if let Some(expired) = self.expired.get(&lease)
                     && expired.breaks(granted_at, until)
                 {
-                    let Expired { index, at, .. } = expired;
+                    let LeaseExpiry { index, at, .. } = expired;
                     return Err(format!(
                         "lease {lease} was renewed until {until}, but entry {index} expired it at \
                          {at}"
@@ -53,7 +53,7 @@ impl Invariant for LeasePromises {
                 *promise = (*promise).max((granted_at, until));
             }
             Fact::LeaseExpired { lease, renewed_at, index, at } => {
-                let expired = Expired { renewed_at, index, at };
+                let expired = LeaseExpiry { renewed_at, index, at };
                 if let Some((granted_at, until)) = self.promised.get(&lease)
                     && expired.breaks(*granted_at, *until)
                 {

@@ -35,7 +35,7 @@ use balsa_raft_core::{Body, NodeId, RoleName, Term};
 
 use crate::workload::Outcome;
 
-pub use facts::{Applied, Disk, Fact, KnownState};
+pub use facts::{AppliedWrite, Disk, Fact, KnownState};
 
 /// The names of the properties, each with its source.
 pub(crate) mod property {
@@ -137,7 +137,7 @@ impl Default for Checks {
             (property::PERMITTED, Box::new(permissions::permitted)),
             (property::ONE_VOTE, Box::new(elections::OneVote::default())),
             (property::DURABLE_PROMISES, Box::new(disks::durable_promises)),
-            (property::KEPT_PROMISES, Box::new(disks::KeptPromises::default())),
+            (property::KEPT_PROMISES, Box::new(disks::DurableAcknowledgements::default())),
             (property::DURABLE_MATCH_INDEXES, Box::new(commits::DurableMatchIndexes::default())),
             (property::ELECTION_QUORUM, Box::new(elections::ElectionQuorum::default())),
             (property::LEADER_APPEND_ONLY, Box::new(logs::LeaderAppendOnly::default())),
@@ -153,7 +153,7 @@ impl Default for Checks {
             (property::REPORTED_TRANSFERS, Box::new(operators::reported_transfers)),
             (property::MONOTONIC_COMMIT, Box::new(commits::MonotonicCommit::default())),
             (property::COMMIT_QUORUM, Box::new(commits::CommitQuorum::default())),
-            (property::ELECTABLE, Box::new(commits::Electable::default())),
+            (property::ELECTABLE, Box::new(commits::ElectionRestriction::default())),
             (property::STATE_MACHINE_SAFETY, Box::new(states::StateMachineSafety::default())),
             (property::APPLIED_IS_DURABLE, Box::new(states::applied_is_durable)),
             (property::READY_STATE, Box::new(states::ReadyState::default())),

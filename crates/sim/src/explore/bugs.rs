@@ -12,7 +12,7 @@ use balsa_raft_core::{Bug, count_broken_invariants};
 use super::properties::Property;
 use super::scenario::Scenario;
 use super::scenarios;
-use super::search::{self, End, Outcome};
+use super::search::{self, Outcome, StopReason};
 
 /// A bug, and how it is to be found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,8 +72,8 @@ impl BugCase {
     /// Whether the bug was found by its property.
     pub fn is_found(&self, outcome: &Outcome) -> bool {
         match &outcome.end {
-            End::Violated(example) => example.violation.property == self.property,
-            End::Complete | End::StateLimit => false,
+            StopReason::Violated(example) => example.violation.property == self.property,
+            StopReason::Complete | StopReason::StateLimit => false,
         }
     }
 }
@@ -103,15 +103,17 @@ pub fn print_table(max_states: u64, out: &mut impl Write) -> io::Result<bool> {
         let outcome = case.explore(max_states);
         let without = (without_bugs.entry(case.scenario))
             .or_insert_with(|| search::explore(&case.load_scenario(), max_states));
-        good &= case.is_found(&outcome) && without.end == End::Complete;
+        good &= case.is_found(&outcome) && without.end == StopReason::Complete;
         let (steps, by) = match &outcome.end {
-            End::Violated(example) => (example.path.len(), example.violation.property.name()),
-            End::Complete | End::StateLimit => (0, "NOT FOUND"),
+            StopReason::Violated(example) => {
+                (example.path.len(), example.violation.property.name())
+            }
+            StopReason::Complete | StopReason::StateLimit => (0, "NOT FOUND"),
         };
         let without = match &without.end {
-            End::Complete => format!("{} states, complete", without.states),
-            End::StateLimit => "TOO MANY STATES".to_owned(),
-            End::Violated(example) => format!("VIOLATED: {}", example.violation),
+            StopReason::Complete => format!("{} states, complete", without.states),
+            StopReason::StateLimit => "TOO MANY STATES".to_owned(),
+            StopReason::Violated(example) => format!("VIOLATED: {}", example.violation),
         };
         writeln!(
             out,

@@ -9,12 +9,12 @@ use clap::Args;
 use super::bugs;
 use super::scenario::{MAX_NODES, Scenario};
 use super::scenarios;
-use super::search::{self, End, Outcome};
+use super::search::{self, Outcome, StopReason};
 use crate::recording::write_page;
 
 /// The arguments of `sim explore`.
 #[derive(Clone, Debug, PartialEq, Eq, Args)]
-pub struct Explore {
+pub struct ExploreArgs {
     /// Explore only this scenario.
     #[arg(long, value_parser = parse_scenario)]
     scenario: Option<String>,
@@ -38,7 +38,7 @@ pub struct Explore {
     bug: Option<balsa_raft_core::Bug>,
 }
 
-impl Explore {
+impl ExploreArgs {
     /// Runs the model checker and prints the results. Returns whether every scenario was exhausted
     /// without a violation or, with planted bugs, whether all were caught.
     ///
@@ -62,7 +62,7 @@ impl Explore {
         for scenario in scenarios::all().into_iter().filter(is_chosen) {
             let without_bugs = |scenario: &Scenario| search::explore(scenario, self.max_states);
             let outcome = self.explore(scenario, without_bugs, out)?;
-            passed &= outcome.end == End::Complete;
+            passed &= outcome.end == StopReason::Complete;
             states += outcome.states;
             steps += outcome.steps;
         }
@@ -86,9 +86,11 @@ impl Explore {
             "  {states} states, {nodes} states of single nodes, {steps} steps, depth {depth}"
         )?;
         match &outcome.end {
-            End::Complete => writeln!(out, "  complete; all properties hold")?,
-            End::StateLimit => writeln!(out, "  stopped: more states than --max-states allows")?,
-            End::Violated(example) => {
+            StopReason::Complete => writeln!(out, "  complete; all properties hold")?,
+            StopReason::StateLimit => {
+                writeln!(out, "  stopped: more states than --max-states allows")?
+            }
+            StopReason::Violated(example) => {
                 writeln!(out, "  violated; the shortest path is:\n{example}")?;
                 if let Some(path) = &self.html {
                     let title = format!("sim explore: {}", scenario.name);
@@ -109,7 +111,7 @@ impl Explore {
         for scenario in scenarios::all().into_iter().filter(is_chosen) {
             let explore =
                 |scenario: &Scenario| bugs::explore_with(bug, scenario.clone(), self.max_states);
-            if matches!(self.explore(scenario, explore, out)?.end, End::Violated(_)) {
+            if matches!(self.explore(scenario, explore, out)?.end, StopReason::Violated(_)) {
                 return Ok(true);
             }
         }

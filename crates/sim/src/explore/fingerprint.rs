@@ -11,21 +11,21 @@ pub type Fingerprint = u128;
 
 /// The fingerprint of a value.
 pub fn of(value: &impl Hash) -> Fingerprint {
-    let mut hasher = Folding::default();
+    let mut hasher = FoldHasher::default();
     value.hash(&mut hasher);
     hasher.fingerprint()
 }
 
 /// Two 64-bit lanes. Each step does a 128-bit multiply and folds the halves.
-struct Folding {
+struct FoldHasher {
     lanes: [u64; 2],
 }
 
 const KEYS: [u64; 2] = [0x9e37_79b9_7f4a_7c15, 0xd6e8_feb8_6659_fd93];
 
-impl Default for Folding {
-    fn default() -> Folding {
-        Folding { lanes: [0x2545_f491_4f6c_dd1d, 0x853c_49e6_748f_ea9b] }
+impl Default for FoldHasher {
+    fn default() -> FoldHasher {
+        FoldHasher { lanes: [0x2545_f491_4f6c_dd1d, 0x853c_49e6_748f_ea9b] }
     }
 }
 
@@ -34,7 +34,7 @@ fn fold(lane: u64, word: u64, key: u64) -> u64 {
     ((product >> 64) as u64) ^ (product as u64).rotate_left(23)
 }
 
-impl Folding {
+impl FoldHasher {
     fn fingerprint(&self) -> Fingerprint {
         let [first, second] = self.lanes;
         let ends = [fold(first, second, KEYS[1]), fold(second, first.rotate_left(32), KEYS[0])];
@@ -42,7 +42,7 @@ impl Folding {
     }
 }
 
-impl Hasher for Folding {
+impl Hasher for FoldHasher {
     fn finish(&self) -> u64 {
         self.fingerprint() as u64
     }
@@ -165,18 +165,18 @@ impl<V> Table<V> {
 /// A small cluster has millions of states, but they combine only a few thousand distinct nodes,
 /// messages and histories. Interning reduces a state to a few integers.
 #[derive(Debug)]
-pub struct Interned<T> {
+pub struct Interner<T> {
     numbers: Table<u32>,
     values: Vec<T>,
 }
 
-impl<T> Default for Interned<T> {
-    fn default() -> Interned<T> {
-        Interned { numbers: Table::default(), values: Vec::new() }
+impl<T> Default for Interner<T> {
+    fn default() -> Interner<T> {
+        Interner { numbers: Table::default(), values: Vec::new() }
     }
 }
 
-impl<T> Interned<T> {
+impl<T> Interner<T> {
     /// The number of the value with this fingerprint. The value is created if it is new.
     ///
     /// # Panics
@@ -197,7 +197,7 @@ impl<T> Interned<T> {
         self.numbers.get(fingerprint).copied()
     }
 
-    /// The value with a number that [`Interned::number`] returned.
+    /// The value with a number that [`Interner::number`] returned.
     pub fn get(&self, number: u32) -> &T {
         &self.values[number as usize]
     }
@@ -251,7 +251,7 @@ mod tests {
 
     #[test]
     fn equal_values_have_the_same_number() {
-        let mut words = Interned::default();
+        let mut words = Interner::default();
         let mut number = |word: &'static str| words.number(of(&word), || word);
         let numbers = ["a", "b", "a", "c", "b"].map(&mut number);
         assert_eq!(numbers, [0, 1, 0, 2, 1]);

@@ -9,7 +9,7 @@ use balsa_raft_core::{
 };
 use bytes::Bytes;
 
-use super::fingerprint::{self, Fingerprint, Interned};
+use super::fingerprint::{self, Fingerprint, Interner};
 use super::node::{Node, NodeEvent, NodeSetup, Reaction};
 use super::properties::{History, Nodes, Violation, id_of, position_of};
 use super::scenario::{Budget, MAX_NODES, SILENCE, Scenario};
@@ -64,14 +64,14 @@ impl State {
 pub struct Model {
     setups: Vec<NodeSetup>,
     scenario: Scenario,
-    nodes: Interned<Rc<Node>>,
-    packets: Interned<Packet>,
-    histories: Interned<Rc<History>>,
+    nodes: Interner<Rc<Node>>,
+    packets: Interner<Packet>,
+    histories: Interner<Rc<History>>,
     /// Whether the scenario's opening, the scripted steps before the search, is over.
     opening_is_over: bool,
     /// Memoizes the result of each event at each node state, since the same node state occurs in
     /// many cluster states.
-    reactions: Interned<Result<Rc<StoredReaction>, Violation>>,
+    reactions: Interner<Result<Rc<StoredReaction>, Violation>>,
 }
 
 /// A reaction, with its values interned.
@@ -88,11 +88,11 @@ impl Model {
         Model {
             setups: scenario.setups(),
             scenario,
-            nodes: Interned::default(),
-            packets: Interned::default(),
-            histories: Interned::default(),
+            nodes: Interner::default(),
+            packets: Interner::default(),
+            histories: Interner::default(),
             opening_is_over: false,
-            reactions: Interned::default(),
+            reactions: Interner::default(),
         }
     }
 

@@ -21,12 +21,12 @@ pub struct Outcome {
     /// The number of distinct node states, including their disks.
     pub nodes: u64,
     /// Why the exploration ended.
-    pub end: End,
+    pub end: StopReason,
 }
 
 /// Why an exploration ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum StopReason {
     /// The bounded state space was exhausted, and all properties hold.
     Complete,
     /// The state limit was exceeded.
@@ -87,13 +87,17 @@ struct Search {
 }
 
 impl Search {
-    fn run(&mut self, scenario: &Scenario, max_states: u64) -> (u32, End) {
+    fn run(&mut self, scenario: &Scenario, max_states: u64) -> (u32, StopReason) {
         let first = match play_opening(&mut self.model, scenario) {
             Ok(first) => first,
             Err(violation) => {
                 return (
                     0,
-                    End::Violated(Counterexample::new(violation, Vec::new(), Recording::default())),
+                    StopReason::Violated(Counterexample::new(
+                        violation,
+                        Vec::new(),
+                        Recording::default(),
+                    )),
                 );
             }
         };
@@ -120,16 +124,16 @@ impl Search {
                         }
                         Err(violation) => {
                             let example = self.counterexample(&first, origin, violation);
-                            return (depth + 1, End::Violated(example));
+                            return (depth + 1, StopReason::Violated(example));
                         }
                     }
                 }
                 if self.seen.len() as u64 > max_states {
-                    return (depth, End::StateLimit);
+                    return (depth, StopReason::StateLimit);
                 }
             }
             if next.is_empty() {
-                return (depth, End::Complete);
+                return (depth, StopReason::Complete);
             }
             depth += 1;
             level = next;

@@ -46,7 +46,7 @@ pub use balsa_raft_driver::Worker;
 pub use clock::Clock;
 pub use disks::{DiskFailure, Disks, lineage};
 pub use observed::{Observation, Observations};
-pub use watches::{WatchThread, Woken};
+pub use watches::{WakeFlag, WatchThread};
 
 /// A node raises its space alarm when fewer bytes than this are free. The disk-full fault always
 /// leaves less.
@@ -72,7 +72,7 @@ pub struct ProcessConfig {
 }
 
 /// The result of starting a process.
-pub struct Booted {
+pub struct BootOutcome {
     /// The recovered log, if it could be opened.
     pub recovered_log: Option<RecoveredLog>,
     /// The observations made during startup.
@@ -142,11 +142,11 @@ pub struct Output {
 
 impl Process {
     /// Starts a process on a node's disks.
-    pub fn boot(config: &ProcessConfig, disks: &mut Disks, now: Time) -> Booted {
+    pub fn boot(config: &ProcessConfig, disks: &mut Disks, now: Time) -> BootOutcome {
         let observations = Observations::default();
         let mut recovered_log = None;
         let process = open(config, disks, now, &observations, &mut recovered_log);
-        Booted { recovered_log, observations: observations.take(), process }
+        BootOutcome { recovered_log, observations: observations.take(), process }
     }
 
     /// The random id of the node's data directory.

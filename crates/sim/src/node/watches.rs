@@ -10,9 +10,9 @@ use balsa_raft_storage::StorageError;
 
 /// Whether a thread or a task was woken since it last ran.
 #[derive(Debug, Default)]
-pub struct Woken(AtomicBool);
+pub struct WakeFlag(AtomicBool);
 
-impl Woken {
+impl WakeFlag {
     /// Returns and clears the flag.
     pub fn take(&self) -> bool {
         self.0.swap(false, Ordering::SeqCst)
@@ -27,7 +27,7 @@ impl Woken {
     }
 }
 
-impl Wake for Woken {
+impl Wake for WakeFlag {
     fn wake(self: Arc<Self>) {
         self.set();
     }
@@ -39,7 +39,7 @@ impl Wake for Woken {
 /// other thread may run in between.
 pub struct WatchThread {
     reader: KvReader,
-    woken: Arc<Woken>,
+    woken: Arc<WakeFlag>,
     /// The view that was taken and not yet used.
     view: Option<KvView>,
 }
@@ -47,7 +47,7 @@ pub struct WatchThread {
 impl WatchThread {
     /// Creates the thread for a store.
     pub fn new(reader: KvReader) -> WatchThread {
-        let woken = Arc::new(Woken::default());
+        let woken = Arc::new(WakeFlag::default());
         let waker = Arc::clone(&woken);
         reader.watch_hub().set_wake(move || waker.set());
         WatchThread { reader, woken, view: None }

@@ -34,7 +34,7 @@ pub(super) struct Clients {
     /// Indexed by client id.
     clients: Vec<Client>,
     /// The requests in flight.
-    pending: BTreeMap<OpId, Pending>,
+    pending: BTreeMap<OpId, PendingRequest>,
     /// The number of requests sent so far.
     sent: u64,
 }
@@ -47,7 +47,7 @@ struct Client {
 }
 
 #[derive(Debug)]
-struct Pending {
+struct PendingRequest {
     client: u64,
     node: NodeId,
     request: Request,
@@ -122,14 +122,15 @@ impl World {
         {
             let clock_time = target.clock.local_time(now);
             process.submit(op, &request, clock_time, Time(clock_time.0 + timeout_us));
-            self.clients.pending.insert(op, Pending { client, node, request, since: now });
+            self.clients.pending.insert(op, PendingRequest { client, node, request, since: now });
         }
         self.handle_output(node)
     }
 
     /// Handles the response to a request.
     pub(super) fn complete_request(&mut self, op: OpId, outcome: Outcome) -> Result<(), Failure> {
-        let Some(Pending { client, node, request, since }) = self.clients.pending.remove(&op)
+        let Some(PendingRequest { client, node, request, since }) =
+            self.clients.pending.remove(&op)
         else {
             return Ok(());
         };

@@ -23,7 +23,7 @@ use balsa_raft_core::{Membership, NodeId, Random, Time};
 
 use super::World;
 use super::nodes::{CrashKind, DiskState};
-use super::setup::Ending;
+use super::setup::FinalStage;
 use crate::counts::Counter;
 use crate::report::Failure;
 
@@ -170,7 +170,7 @@ impl World {
     /// from the leader would depose it repeatedly (thesis, section 9.6).
     pub(super) fn cut_some_links(&mut self, rng: &mut Random) {
         let cuts = match self.setup.ending {
-            Some(ending) => ending == Ending::PartialPartition,
+            Some(ending) => ending == FinalStage::PartialPartition,
             None => !rng.one_in(2),
         };
         if !self.setup.pre_vote || !cuts {

@@ -11,7 +11,9 @@ use super::workers::WorkerTiming;
 use super::{World, WorldEvent};
 use crate::checks::Fact;
 use crate::counts::Counter;
-use crate::node::{Booted, Clock, DiskFailure, Disks, Observation, Process, ProcessConfig, Worker};
+use crate::node::{
+    BootOutcome, Clock, DiskFailure, Disks, Observation, Process, ProcessConfig, Worker,
+};
 use crate::report::Failure;
 
 /// The maximum backoff before a process that failed to start is restarted, in microseconds.
@@ -203,7 +205,7 @@ impl World {
             auto_compaction: self.setup.auto_compaction,
         };
         let clock_time = node.clock.local_time(self.now);
-        let Booted { recovered_log, observations, process } =
+        let BootOutcome { recovered_log, observations, process } =
             Process::boot(&config, &mut node.disks, clock_time);
         if node.is_wiped {
             self.wiped_incarnations.insert(node.incarnation);

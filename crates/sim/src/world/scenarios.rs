@@ -10,7 +10,7 @@ use balsa_kv_statemachine::background::AutoCompaction;
 use balsa_kv_statemachine::watch::WatchConfig;
 use balsa_raft_core::{Limits, NodeId};
 
-use super::setup::{Ending, Setup};
+use super::setup::{FinalStage, Setup};
 use crate::faults::{Fault, FaultEffect, Script, Trigger};
 use crate::network::Profile;
 
@@ -257,7 +257,7 @@ pub const PARTIAL_PARTITION: Scenario = Scenario {
     name: "partial-partition",
     voters: 4,
     seconds: 2,
-    configure: |setup| setup.ending = Some(Ending::PartialPartition),
+    configure: |setup| setup.ending = Some(FinalStage::PartialPartition),
     ..BASE
 };
 
@@ -412,7 +412,7 @@ pub const STALE_RENEWALS: Scenario = Scenario {
 pub const STALLED_APPLY: Scenario = Scenario {
     name: "stalled-apply",
     seconds: 1,
-    configure: |setup| setup.ending = Some(Ending::StalledApply),
+    configure: |setup| setup.ending = Some(FinalStage::StalledApply),
     ..BASE
 };
 

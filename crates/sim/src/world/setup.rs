@@ -78,12 +78,12 @@ pub struct Setup {
     /// A wiped node joins again by itself one time in this many. Otherwise the operator replaces it.
     pub rejoin_one_in: u64,
     /// The course of the recovery phase. `None`: it is drawn, and some nodes may stay faulty.
-    pub ending: Option<Ending>,
+    pub ending: Option<FinalStage>,
 }
 
 /// What happens in a recovery phase in which all nodes are healed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub enum FinalStage {
     /// No further faults.
     Calm,
     /// Some links between voters stay down.
@@ -181,7 +181,7 @@ impl Setup {
         self.driver_limits.admitted_bytes = 1 << 20;
         self.auto_compaction = None;
         self.has_users = false;
-        self.ending = Some(Ending::Calm);
+        self.ending = Some(FinalStage::Calm);
 
         (scenario.configure)(self);
     }

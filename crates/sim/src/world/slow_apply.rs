@@ -14,7 +14,7 @@ use balsa_kv_statemachine::{GrantLeaseRequest, Operation};
 use balsa_raft_core::{Random, Time};
 
 use super::World;
-use super::setup::Ending;
+use super::setup::FinalStage;
 use crate::counts::Counter;
 use crate::report::Failure;
 use crate::workload::{LEASES, LeaseOutcome, Outcome, Request};
@@ -31,12 +31,12 @@ const LONG_LEASE_LOG_BYTES: u64 = 16 << 10;
 pub(super) enum SlowApply {
     NotBegun,
     Granting { ttl: Duration, rng: Random },
-    Renewing(Renewing),
+    Renewing(RenewalProbe),
     Over,
 }
 
 #[derive(Debug)]
-pub(super) struct Renewing {
+pub(super) struct RenewalProbe {
     ttl: Duration,
     confirmed_at: Time,
     until: Time,
@@ -52,7 +52,7 @@ impl World {
         let mut rng = self.rng.fork("slow apply");
         let leader = self.healed_leader().map(|status| status.id);
         let stalls = match self.setup.ending {
-            Some(ending) => ending == Ending::StalledApply,
+            Some(ending) => ending == FinalStage::StalledApply,
             None => rng.one_in(4),
         };
         if !stalls || !matches!(self.slow_apply, SlowApply::NotBegun) {
@@ -73,7 +73,7 @@ impl World {
 
     /// Sends a renewal if one is due. Returns whether this step is in progress.
     pub(super) fn renew_during_stall(&mut self) -> Result<bool, Failure> {
-        let SlowApply::Renewing(Renewing { ttl, confirmed_at, until, process_runs, .. }) =
+        let SlowApply::Renewing(RenewalProbe { ttl, confirmed_at, until, process_runs, .. }) =
             self.slow_apply
         else {
             return Ok(matches!(self.slow_apply, SlowApply::Granting { .. }));
@@ -117,7 +117,7 @@ impl World {
                 self.stall_apply(stalls_all, resumes);
                 let until = resumes.after(ttl);
                 let process_runs = self.process_runs();
-                self.slow_apply = SlowApply::Renewing(Renewing {
+                self.slow_apply = SlowApply::Renewing(RenewalProbe {
                     ttl,
                     confirmed_at: self.now,
                     until,

@@ -25,7 +25,7 @@ use super::{Phase, World, WorldEvent};
 use crate::checks::Fact;
 use crate::checks::watches::changes;
 use crate::counts::Counter;
-use crate::node::Woken;
+use crate::node::WakeFlag;
 use crate::report::Failure;
 
 /// The number of clients.
@@ -82,7 +82,7 @@ struct Connection {
     /// Maps the stream's watcher ids to watch ids.
     watchers: BTreeMap<i64, u64>,
     /// Whether the task that sends updates was woken.
-    woken: Arc<Woken>,
+    woken: Arc<WakeFlag>,
     /// Whether that task is already scheduled.
     is_scheduled: bool,
     /// The client has requested a progress notification and not yet received it.

@@ -2,7 +2,7 @@
 //! explores all of them.
 
 use balsa_sim::explore::scenarios;
-use balsa_sim::explore::search::{End, Outcome, explore};
+use balsa_sim::explore::search::{Outcome, StopReason, explore};
 
 /// The state limit for these scenarios.
 const MAX_STATES: u64 = 600_000;
@@ -10,7 +10,7 @@ const MAX_STATES: u64 = 600_000;
 fn explore_completely(name: &str) -> Outcome {
     let scenario = scenarios::named(name).unwrap_or_else(|| panic!("there is no scenario {name}"));
     let outcome = explore(&scenario, MAX_STATES);
-    assert_eq!(outcome.end, End::Complete, "{name}: run `sim explore --scenario {name}`");
+    assert_eq!(outcome.end, StopReason::Complete, "{name}: run `sim explore --scenario {name}`");
     outcome
 }
 
@@ -31,6 +31,6 @@ fn an_exploration_is_deterministic() {
 fn an_exploration_stops_at_its_limit() {
     let scenario = scenarios::named("slow-follower").expect("scenario exists");
     let outcome = explore(&scenario, 1000);
-    assert_eq!(outcome.end, End::StateLimit);
+    assert_eq!(outcome.end, StopReason::StateLimit);
     assert!(outcome.states < 2000, "{outcome:?}");
 }

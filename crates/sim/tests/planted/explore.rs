@@ -2,7 +2,7 @@
 //! scenarios.
 
 use balsa_raft_core::Bug;
-use balsa_sim::explore::search::End;
+use balsa_sim::explore::search::StopReason;
 use balsa_sim::explore::{bugs, scenarios};
 
 /// Each bug must be caught within this many states.
@@ -28,7 +28,7 @@ fn every_planted_bug_violates_its_expected_property() {
 fn a_counterexample_is_printed() {
     let scenario = scenarios::named("slow-follower").expect("scenario exists");
     let outcome = bugs::explore_with(Bug::AppliesBeforeDurable, scenario, MAX_STATES);
-    let End::Violated(example) = outcome.end else { panic!("the bug was not caught") };
+    let StopReason::Violated(example) = outcome.end else { panic!("the bug was not caught") };
     let path = example.to_string();
     let lines = [
         "   1. n1 gets a command",

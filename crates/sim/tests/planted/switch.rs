@@ -3,7 +3,7 @@
 use balsa_raft_core::{count_broken_invariants, is_planted, plant};
 use balsa_sim::explore::bugs;
 use balsa_sim::explore::properties::Property;
-use balsa_sim::explore::search::{End, explore};
+use balsa_sim::explore::search::{StopReason, explore};
 
 use crate::explore::MAX_STATES;
 
@@ -25,7 +25,9 @@ fn broken_invariants_are_counted_only_on_request() {
         let run = || explore(&case.load_scenario(), MAX_STATES);
         let (_, broken) = count_broken_invariants(run);
         if broken > 0 {
-            let End::Violated(example) = run().end else { panic!("{case:?} was not caught") };
+            let StopReason::Violated(example) = run().end else {
+                panic!("{case:?} was not caught")
+            };
             assert_eq!(example.violation.property, Property::NoPanic);
             return;
         }

@@ -22,13 +22,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::monitor_failure;
 use super::process::ShutdownSignals;
-use crate::args::{Globals, TopArgs};
+use crate::args::{GlobalFlags, TopArgs};
 use crate::connection::{RequestKind, Servers};
 use crate::failure::{Exit, Failure, Retry};
 use crate::print::{Format, unsupported};
 use crate::settings::Settings;
 use crate::terminal;
-use rates::{Cluster, MemberView, PrefixView, Quantiles, Rates, Recent};
+use rates::{Activity, Cluster, MemberView, PrefixView, Quantiles, Rates};
 use view::View;
 
 /// The output width when stdout is not a terminal.
@@ -42,7 +42,7 @@ const MAX_DEPTH: u32 = 8;
 ///
 /// # Errors
 /// No server responds, or the server is not Balsa. Later failures are shown in the view.
-pub async fn run(globals: &Globals, args: &TopArgs) -> Result<(), Failure> {
+pub async fn run(globals: &GlobalFlags, args: &TopArgs) -> Result<(), Failure> {
     let settings = Settings::resolve(globals)?;
     let format = settings.output.format;
     match format {
@@ -327,7 +327,7 @@ fn client_to_json(load: &ClientLoad) -> Value {
     })
 }
 
-fn recent_to_json(recent: &Recent) -> Value {
+fn recent_to_json(recent: &Activity) -> Value {
     json!({
         "writes": recent.writes,
         "reads": recent.reads,

@@ -44,14 +44,14 @@ pub struct StatusView {
     pub quota_bytes: u64,
     pub free_disk_bytes: Option<u64>,
     /// `None` if there is no earlier sample from the same process.
-    pub recent: Option<Recent>,
+    pub recent: Option<Activity>,
     /// Its busiest clients.
     pub clients: Vec<ClientLoad>,
 }
 
 /// A member's rates (per second) and latencies since the previous poll.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Recent {
+pub struct Activity {
     pub writes: f64,
     pub reads: f64,
     pub received_bytes: f64,
@@ -107,14 +107,14 @@ impl Rates {
 }
 
 /// A member's activity between two samples. `None` if it restarted in between.
-fn recent(earlier: &MemberStatus, now: &MemberStatus) -> Option<Recent> {
+fn recent(earlier: &MemberStatus, now: &MemberStatus) -> Option<Activity> {
     let micros = now.uptime_us.checked_sub(earlier.uptime_us).filter(|micros| *micros > 0)?;
     let rate = |count: u64| count as f64 * 1e6 / micros as f64;
     let grown = |earlier: u64, now: u64| rate(now.saturating_sub(earlier));
     let writes = new_durations(earlier.writes.as_ref(), now.writes.as_ref());
     let reads = new_durations(earlier.reads.as_ref(), now.reads.as_ref());
     let syncs = new_durations(earlier.log_syncs.as_ref(), now.log_syncs.as_ref());
-    Some(Recent {
+    Some(Activity {
         writes: rate(writes.values().sum()),
         reads: rate(reads.values().sum()),
         received_bytes: grown(earlier.received_bytes, now.received_bytes),
@@ -244,7 +244,7 @@ mod tests {
         MembersResponse { members: vec![member], ..MembersResponse::default() }
     }
 
-    fn recent_of(cluster: &Cluster) -> Option<&Recent> {
+    fn recent_of(cluster: &Cluster) -> Option<&Activity> {
         cluster.members[0].status.as_ref().expect("member has a status").recent.as_ref()
     }
 

@@ -20,7 +20,9 @@ use ratatui::style::{Color, Style, Stylize};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Cell, Row, Table, Widget};
 
-use super::rates::{Cluster, MemberView, PrefixView, Quantiles, Recent, StatusView, space, writes};
+use super::rates::{
+    Activity, Cluster, MemberView, PrefixView, Quantiles, StatusView, space, writes,
+};
 use crate::go::format_size;
 
 /// Explains to the user how prefixes are chosen.
@@ -388,7 +390,7 @@ pub fn role(role: Role) -> &'static str {
     }
 }
 
-fn recent(status: &StatusView, format: impl Fn(&Recent) -> String) -> String {
+fn recent(status: &StatusView, format: impl Fn(&Activity) -> String) -> String {
     or_dash(status.recent.as_ref(), format)
 }
 
@@ -445,7 +447,7 @@ mod tests {
     use super::*;
 
     fn view() -> View {
-        let recent = Recent {
+        let recent = Activity {
             writes: 1234.4,
             reads: 0.5,
             received_bytes: 2.5e6,

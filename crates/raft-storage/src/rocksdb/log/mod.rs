@@ -50,14 +50,14 @@ use rocksdb::{WriteBatch, WriteOptions};
 
 use self::compactor::Compactor;
 use self::reader::{IndexRange, RocksLogReader, SharedLog};
-use self::recovery::{Access, Recovered};
+use self::recovery::{AccessMode, Recovery};
 use self::rows::{Group, HEAD, Head};
 use crate::error::StorageError;
 use crate::files::{OsFiles, scaled};
 use crate::log_factory::{LogDirectory, LogFactory, ReadOnlyLog};
 use crate::log_store::{LogReader, LogStore, LogWrite, RecoveredLog};
 use crate::progress::{Progress, ProgressFile};
-use crate::rocksdb::database::{Rocks, corrupt, failed, invalid_input};
+use crate::rocksdb::database::{RocksHandle, corrupt, failed, invalid_input};
 use crate::rocksdb::directory;
 
 /// The name of the database's directory.
@@ -111,8 +111,8 @@ impl LogFactory for RocksLogFactory {
     fn open_read_only(&self, directory: &LogDirectory) -> Result<ReadOnlyLog, StorageError> {
         let path = directory.path()?.join(DATABASE);
         let progress = ProgressFile::open(&*directory.files, directory.id.storage_id)?;
-        let rocks = recovery::open(&path, self.write_buffer_bytes, Access::ReadOnly)?;
-        let Recovered { recovered, .. } = recovery::recover(&rocks, &path, progress.current())?;
+        let rocks = recovery::open(&path, self.write_buffer_bytes, AccessMode::ReadOnly)?;
+        let Recovery { recovered, .. } = recovery::recover(&rocks, &path, progress.current())?;
 
         let shared = Arc::new(SharedLog::new(rocks, path, range_of(&recovered.log)));
         Ok(ReadOnlyLog { recovered, reader: Arc::new(RocksLogReader { shared }) })
@@ -194,8 +194,8 @@ impl RocksLog {
         let progress = ProgressFile::open(&*directory.files, directory.id.storage_id)?;
         // RocksDB flushes what it replays, so a group that a killed process had not synced yet is
         // durable from here on.
-        let rocks = recovery::open(&path, write_buffer_bytes, Access::Write)?;
-        let Recovered { head, recovered } = recovery::recover(&rocks, &path, progress.current())?;
+        let rocks = recovery::open(&path, write_buffer_bytes, AccessMode::Write)?;
+        let Recovery { head, recovered } = recovery::recover(&rocks, &path, progress.current())?;
 
         let shared = Arc::new(SharedLog::new(rocks, path, range_of(&recovered.log)));
         let mut store = RocksLog {
@@ -395,7 +395,7 @@ fn create(
     let path = directory.path()?.join(DATABASE);
     remove_empty_database(&path, write_buffer_bytes)?;
 
-    let rocks = recovery::open(&path, write_buffer_bytes, Access::Create)?;
+    let rocks = recovery::open(&path, write_buffer_bytes, AccessMode::Create)?;
     let mut head = Head {
         group: Group { number: 0, previous: 0, checksum: 0 },
         hard_state: HardState::default(),
@@ -418,7 +418,7 @@ fn remove_empty_database(path: &Path, write_buffer_bytes: usize) -> Result<(), S
     }
     // If this file is missing, the database was never fully created.
     if path.join("CURRENT").try_exists().map_err(failed)? {
-        let rocks = recovery::open(path, write_buffer_bytes, Access::ReadOnly)?;
+        let rocks = recovery::open(path, write_buffer_bytes, AccessMode::ReadOnly)?;
         if !recovery::has_no_groups(&rocks, path)? {
             return Err(corrupt(path, "it holds a log, but the identity file is missing"));
         }
@@ -426,7 +426,11 @@ fn remove_empty_database(path: &Path, write_buffer_bytes: usize) -> Result<(), S
     std::fs::remove_dir_all(path).map_err(failed)
 }
 
-fn write_synced(rocks: &Rocks, directory: &Path, batch: WriteBatch) -> Result<(), StorageError> {
+fn write_synced(
+    rocks: &RocksHandle,
+    directory: &Path,
+    batch: WriteBatch,
+) -> Result<(), StorageError> {
     let mut options = WriteOptions::default();
     options.set_sync(true);
     rocks.write_opt(batch, &options).map_err(|error| failed("write", directory, &error))

@@ -9,7 +9,7 @@ use rocksdb::{IteratorMode, ReadOptions};
 use super::rows;
 use crate::error::StorageError;
 use crate::log_store::LogReader;
-use crate::rocksdb::database::{Rocks, corrupt, failed};
+use crate::rocksdb::database::{RocksHandle, corrupt, failed};
 
 /// The inclusive range of readable indexes. It is empty if `last < first`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,34 +31,34 @@ impl IndexRange {
 /// The database and the readable range, shared by the writer and the readers. The range shrinks
 /// before a write removes entries and grows after a write is durable, so every entry in it exists.
 pub(super) struct SharedLog {
-    pub(super) rocks: Rocks,
+    pub(super) rocks: RocksHandle,
     pub(super) directory: PathBuf,
-    readable: Mutex<Readable>,
+    readable: Mutex<VersionedRange>,
 }
 
 #[derive(Clone, Copy)]
-struct Readable {
+struct VersionedRange {
     range: IndexRange,
     /// How many times the range has changed.
     changes: u64,
 }
 
 impl SharedLog {
-    pub(super) fn new(rocks: Rocks, directory: PathBuf, range: IndexRange) -> SharedLog {
-        SharedLog { rocks, directory, readable: Mutex::new(Readable { range, changes: 0 }) }
+    pub(super) fn new(rocks: RocksHandle, directory: PathBuf, range: IndexRange) -> SharedLog {
+        SharedLog { rocks, directory, readable: Mutex::new(VersionedRange { range, changes: 0 }) }
     }
 
     /// Hides the entries that a write is about to remove. `range` is the range after the write.
     pub(super) fn shrink(&self, range: IndexRange) {
         let mut readable = self.readable();
         let both = readable.range.intersect(&range);
-        *readable = Readable { range: both, changes: readable.changes + 1 };
+        *readable = VersionedRange { range: both, changes: readable.changes + 1 };
     }
 
     /// Sets the readable range after a write.
     pub(super) fn publish(&self, range: IndexRange) {
         let mut readable = self.readable();
-        *readable = Readable { range, changes: readable.changes + 1 };
+        *readable = VersionedRange { range, changes: readable.changes + 1 };
     }
 
     /// The index of the first entry, or of the next one if the log is empty.
@@ -66,7 +66,7 @@ impl SharedLog {
         self.readable().range.first
     }
 
-    fn readable(&self) -> MutexGuard<'_, Readable> {
+    fn readable(&self) -> MutexGuard<'_, VersionedRange> {
         self.readable.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -11,18 +11,18 @@ use super::rows::{self, ENTRIES_END, GROUPS_END, Group, HEAD, Head};
 use crate::error::StorageError;
 use crate::log_store::RecoveredLog;
 use crate::progress::Progress;
-use crate::rocksdb::database::{Rocks, corrupt, failed, failed_to_open};
+use crate::rocksdb::database::{RocksHandle, corrupt, failed, failed_to_open};
 use crate::rocksdb::options;
 
 /// The recovered log.
-pub(super) struct Recovered {
+pub(super) struct Recovery {
     pub(super) head: Head,
     pub(super) recovered: RecoveredLog,
 }
 
 /// What a database is opened for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Access {
+pub(super) enum AccessMode {
     /// It must not exist yet.
     Create,
     Write,
@@ -34,29 +34,30 @@ pub(super) enum Access {
 pub(super) fn open(
     directory: &Path,
     write_buffer_bytes: usize,
-    access: Access,
-) -> Result<Rocks, StorageError> {
+    access: AccessMode,
+) -> Result<RocksHandle, StorageError> {
     let mut options = options::base_options()?;
     configure(&mut options, write_buffer_bytes);
-    options.create_if_missing(access == Access::Create);
-    options.set_error_if_exists(access == Access::Create);
+    options.create_if_missing(access == AccessMode::Create);
+    options.set_error_if_exists(access == AccessMode::Create);
 
     let unusable = |error| failed_to_open(directory, &error);
     match access {
-        Access::Create => {
-            Rocks::open(&options, directory).map_err(|error| failed("create", directory, &error))
+        AccessMode::Create => RocksHandle::open(&options, directory)
+            .map_err(|error| failed("create", directory, &error)),
+        AccessMode::Write => RocksHandle::open(&options, directory).map_err(unusable),
+        AccessMode::ReadOnly => {
+            RocksHandle::open_for_read_only(&options, directory, false).map_err(unusable)
         }
-        Access::Write => Rocks::open(&options, directory).map_err(unusable),
-        Access::ReadOnly => Rocks::open_for_read_only(&options, directory, false).map_err(unusable),
     }
 }
 
 /// Reads and checks all rows of the database in `directory`.
 pub(super) fn recover(
-    rocks: &Rocks,
+    rocks: &RocksHandle,
     directory: &Path,
     progress: Progress,
-) -> Result<Recovered, StorageError> {
+) -> Result<Recovery, StorageError> {
     let head = rocks.get(HEAD).map_err(|error| failed("read", directory, &error))?;
     let head = head.ok_or_else(|| corrupt(directory, "it has no head"))?;
     let mut head = Head::decode(&head).map_err(|what| corrupt(directory, what))?;
@@ -68,11 +69,11 @@ pub(super) fn recover(
 
     let committed = progress.committed.clamp(log.base().index, log.last().index);
     let recovered = RecoveredLog { hard_state: head.hard_state, log, committed, cut_off_bytes: 0 };
-    Ok(Recovered { head, recovered })
+    Ok(Recovery { head, recovered })
 }
 
 /// Whether nothing has been written to the database since its (possibly incomplete) creation.
-pub(super) fn has_no_groups(rocks: &Rocks, directory: &Path) -> Result<bool, StorageError> {
+pub(super) fn has_no_groups(rocks: &RocksHandle, directory: &Path) -> Result<bool, StorageError> {
     let head = rocks.get(HEAD).map_err(|error| failed("read", directory, &error))?;
     let head = head.map(|row| Head::decode(&row)).transpose();
     let head = head.map_err(|what| corrupt(directory, what))?;
@@ -94,7 +95,11 @@ fn configure(options: &mut Options, write_buffer_bytes: usize) {
 
 /// Follows the chain of groups to the head, and fills in the field of the head that is stored only
 /// in its group's row. Returns the number of the oldest group.
-fn check_groups(rocks: &Rocks, directory: &Path, head: &mut Head) -> Result<u64, StorageError> {
+fn check_groups(
+    rocks: &RocksHandle,
+    directory: &Path,
+    head: &mut Head,
+) -> Result<u64, StorageError> {
     let mut before: Option<Group> = None;
     let mut oldest = None;
     let bounds = scan(&rows::group_key(0), GROUPS_END);
@@ -120,7 +125,7 @@ fn check_groups(rocks: &Rocks, directory: &Path, head: &mut Head) -> Result<u64,
 
 /// Reads all entries from the base to the end.
 fn check_entries(
-    rocks: &Rocks,
+    rocks: &RocksHandle,
     directory: &Path,
     head: &Head,
     oldest: u64,
