@@ -18,13 +18,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use balsa_go_syntax::{ParseError, format_duration, parse_bool, parse_duration, parse_flag_int};
 use balsa_raft_net::srv::{self, Domain};
 use balsa_raft_net::tls::{CertFiles, Tls, TlsConfig};
 use serde_yaml_ng::{Mapping, Value};
 
 use crate::args::GlobalFlags;
 use crate::failure::{Exit, Failure};
-use crate::go::{format_duration, parse_bool, parse_duration, parse_flag_int};
 use crate::print::{Format, Output};
 use crate::terminal;
 
@@ -340,7 +340,7 @@ impl Sources {
         &mut self,
         name: &str,
         flag: &Option<T>,
-        parse: impl Fn(&str) -> Result<T, String>,
+        parse: impl Fn(&str) -> Result<T, ParseError>,
     ) -> Result<Option<T>, Failure> {
         let mut found = flag.clone();
         for prefix in PREFIXES {
@@ -359,7 +359,8 @@ impl Sources {
         if found.is_none()
             && let Some(value) = self.file.get(name)
         {
-            let parsed = parse(value).map_err(|reason| self.file.malformed(name, &reason))?;
+            let parsed =
+                parse(value).map_err(|reason| self.file.malformed(name, &reason.to_string()))?;
             found = Some(parsed);
         }
         Ok(found)

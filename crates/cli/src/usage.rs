@@ -2,10 +2,10 @@
 
 use std::ffi::{OsStr, OsString};
 
+use balsa_go_syntax::quote;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use crate::failure::{Exit, Failure};
-use crate::go::quote;
 
 /// The error message for a malformed command line, without the prefix `Error: `.
 ///

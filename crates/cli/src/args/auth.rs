@@ -2,9 +2,8 @@
 
 use std::ffi::OsString;
 
+use balsa_go_syntax::parse_bool as boolean;
 use clap::Subcommand;
-
-use crate::go::parse_bool as boolean;
 
 /// The subcommands of `auth`.
 #[derive(Clone, Debug, Subcommand)]

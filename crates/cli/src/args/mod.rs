@@ -11,12 +11,11 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Parser, Subcommand};
-
-use crate::go::{
+use balsa_go_syntax::{
     parse_bool as boolean, parse_duration as duration, parse_flag_int as number,
     parse_flag_uint as count,
 };
+use clap::{Parser, Subcommand};
 
 pub use auth::{AuthCommand, RoleCommand, UserCommand};
 pub use browse::{ConsoleArgs, FindArgs, HistoryArgs, LsArgs, ReadArgs};

@@ -5,6 +5,7 @@
 
 use std::ffi::OsString;
 
+use balsa_go_syntax::quote;
 use balsa_proto::balsa::monitor::v1::{HistoryRequest, ListRequest, SearchRequest, Version};
 use balsa_proto::etcdserverpb::RangeRequest;
 use base64::Engine as _;
@@ -17,8 +18,7 @@ use super::{bytes, is_serializable, monitor_failure};
 use crate::args::{FindArgs, GlobalFlags, HistoryArgs, LsArgs, ReadArgs};
 use crate::connection::{Connection, RequestKind, Servers};
 use crate::failure::{Failure, Retry};
-use crate::go::{format_size, quote};
-use crate::print::{Format, unsupported};
+use crate::print::{Format, format_size, unsupported};
 use crate::settings::Settings;
 use crate::terminal::{self, Progress};
 

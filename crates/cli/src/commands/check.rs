@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use balsa_go_syntax::quote;
 use balsa_proto::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };
@@ -19,7 +20,6 @@ use super::queue::interrupted;
 use crate::args::{CheckArgs, CheckCommand, CheckLoad, GlobalFlags};
 use crate::connection::{RequestKind, Servers, fetch_page, run_request};
 use crate::failure::{Exit, Failure};
-use crate::go::quote;
 use crate::request::get_prefix;
 use crate::settings::Settings;
 use crate::terminal::{self, Progress};

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use balsa_go_syntax::quote;
 use balsa_proto::etcdserverpb::DeleteRangeRequest;
 
 use super::{bad_arguments, parse_range, print_response};
 use crate::args::{DelArgs, GlobalFlags};
 use crate::connection::{RequestKind, run_request};
 use crate::failure::Failure;
-use crate::go::quote;
 use crate::print::Response;
 use crate::settings::Settings;
 use crate::terminal;

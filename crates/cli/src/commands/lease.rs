@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 
+use balsa_go_syntax::parse_int;
 use balsa_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
 };
@@ -11,7 +12,6 @@ use crate::args::{GlobalFlags, LeaseArgs, LeaseCommand};
 use crate::connection::lease::KeepAlive;
 use crate::connection::{Connection, RequestKind, run_request};
 use crate::failure::{Exit, Failure};
-use crate::go::parse_int;
 use crate::print::{Format, LeaseTime, Response};
 use crate::settings::Settings;
 use crate::terminal;

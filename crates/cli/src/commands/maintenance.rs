@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 
+use balsa_go_syntax::{format_duration, parse_int};
 use balsa_proto::etcdserverpb::alarm_request::AlarmAction;
 use balsa_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, CompactionRequest, DefragmentRequest,
@@ -16,7 +17,6 @@ use crate::args::{
 };
 use crate::connection::{Connection, RequestKind, run_request};
 use crate::failure::{Exit, Failure};
-use crate::go::{format_duration, parse_int};
 use crate::print::{LeaderTransfer, Response};
 use crate::settings::Settings;
 use crate::terminal;
@@ -131,7 +131,7 @@ pub async fn run_move_leader(globals: &GlobalFlags, args: &MoveLeaderArgs) -> Re
     let [word] = args.words.as_slice() else {
         return Err(bad_arguments("move-leader command needs 1 argument"));
     };
-    let to = member_id(word).map_err(|why| bad_arguments(&why))?;
+    let to = member_id(word).map_err(|error| bad_arguments(&error.to_string()))?;
     let settings = Settings::resolve(globals)?;
     settings.output.require_format_for_change()?;
     for endpoint in &settings.endpoints {

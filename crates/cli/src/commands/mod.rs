@@ -27,6 +27,7 @@ mod watch;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
+use balsa_go_syntax::{ParseError, parse_uint, quote};
 use bytes::Bytes;
 use clap::CommandFactory;
 use clap_complete::{Shell, generate};
@@ -35,7 +36,6 @@ use tonic::{Code, Status};
 use crate::args::{Args, Command, CompletionArgs};
 use crate::connection::BoxFuture;
 use crate::failure::{Exit, Failure};
-use crate::go::{parse_uint, quote};
 use crate::print::{Output, Response};
 use crate::request::{UNBOUNDED, prefix_end, range_start};
 use crate::{terminal, usage};
@@ -185,7 +185,7 @@ fn is_serializable(consistency: &str) -> Result<bool, Failure> {
 }
 
 /// Parses a hexadecimal member ID.
-fn member_id(word: &OsStr) -> Result<u64, String> {
+fn member_id(word: &OsStr) -> Result<u64, ParseError> {
     parse_uint(&word.to_string_lossy(), 16)
 }
 

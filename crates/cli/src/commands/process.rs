@@ -5,11 +5,11 @@ use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitStatus, Stdio};
 
+use balsa_go_syntax::quote;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::failure::{Exit, Failure};
-use crate::go::quote;
 
 /// Spawns a command. As in etcdctl, it gets no stdin.
 ///

@@ -2,6 +2,7 @@
 
 use std::io::Read;
 
+use balsa_go_syntax::parse_int;
 use balsa_proto::etcdserverpb::PutRequest;
 use bytes::Bytes;
 
@@ -9,7 +10,6 @@ use super::{bad_arguments, bytes, print_response};
 use crate::args::{GlobalFlags, PutArgs};
 use crate::connection::{RequestKind, run_request};
 use crate::failure::Failure;
-use crate::go::parse_int;
 use crate::print::Response;
 use crate::settings::{DEFAULT_REQUEST_BYTES, Settings};
 

@@ -22,6 +22,7 @@ use std::ffi::OsString;
 use std::io::{BufRead, Read};
 use std::os::unix::ffi::OsStringExt;
 
+use balsa_go_syntax::{parse_int, quote, unquote};
 use balsa_proto::etcdserverpb::compare::{CompareResult, TargetUnion};
 use balsa_proto::etcdserverpb::request_op::Request;
 use balsa_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
@@ -31,7 +32,6 @@ use super::{bad_arguments, del, get, print_response, put};
 use crate::args::{DelArgs, GetArgs, GlobalFlags, PutArgs, TxnArgs};
 use crate::connection::{RequestKind, run_request};
 use crate::failure::{Exit, Failure};
-use crate::go::{parse_int, quote, unquote};
 use crate::print::Response;
 use crate::request::{compare, txn_op};
 use crate::settings::Settings;

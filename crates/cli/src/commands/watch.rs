@@ -7,6 +7,7 @@ use std::ffi::{OsStr, OsString};
 use std::io::BufRead;
 use std::thread;
 
+use balsa_go_syntax::quote;
 use balsa_proto::etcdserverpb::WatchCreateRequest;
 use balsa_proto::mvccpb::Event;
 use bytes::Bytes;
@@ -19,7 +20,6 @@ use super::{bad_arguments, bytes, print_response, process};
 use crate::args::{GlobalFlags, WatchArgs};
 use crate::connection::watch::{Watcher, cancel_reason};
 use crate::failure::{Exit, Failure};
-use crate::go::quote;
 use crate::print::{Response, event_type};
 use crate::request::{prefix_end, range_start};
 use crate::settings::{Settings, watch_variable};

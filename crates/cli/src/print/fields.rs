@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 
+use balsa_go_syntax::{format_duration, quote};
 use balsa_proto::etcdserverpb::{
     AlarmResponse, DeleteRangeResponse, HashKvResponse, LeaseTimeToLiveResponse,
     MemberListResponse, PutResponse, RangeResponse, ResponseHeader, StatusResponse, TxnResponse,
@@ -10,7 +11,6 @@ use balsa_proto::etcdserverpb::{
 use balsa_proto::mvccpb::KeyValue;
 
 use super::{AuthContent, AuthResponse, Health, Response, alarm_name, event_type};
-use crate::go::{format_duration, quote};
 
 /// Formats a response. `None` if the format does not support it. `hex` affects ids, not keys and
 /// values.

@@ -2,6 +2,7 @@
 //!
 //! As in the Go client's encoding, zero-valued fields are omitted, and bytes are base64.
 
+use balsa_go_syntax::format_duration;
 use balsa_proto::etcdserverpb::{
     DeleteRangeResponse, HashKvResponse, LeaseTimeToLiveResponse, Member, PutResponse,
     RangeResponse, ResponseHeader, StatusResponse, TxnResponse, WatchResponse, response_op,
@@ -11,7 +12,6 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
 use super::{AuthContent, AuthResponse, Health, Response};
-use crate::go::format_duration;
 
 /// Formats a response. `hex` affects only the ids in a list of members.
 pub fn render(response: &Response, hex: bool) -> String {

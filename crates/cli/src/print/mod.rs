@@ -3,9 +3,11 @@
 mod fields;
 mod json;
 mod simple;
+mod size;
 mod table;
 
 pub use simple::{permitted_keys, unhealthy};
+pub use size::format_size;
 
 use std::time::Duration;
 

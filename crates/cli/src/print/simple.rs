@@ -1,5 +1,6 @@
 //! The `simple` format: short, human-readable text.
 
+use balsa_go_syntax::{format_duration, quote};
 use balsa_proto::authpb::{Permission, permission};
 use balsa_proto::etcdserverpb::{
     AlarmMember, DeleteRangeResponse, PutResponse, RangeResponse, TxnResponse, WatchResponse,
@@ -11,7 +12,6 @@ use super::{
     AuthContent, Health, LeaderTransfer, LeaseTime, MemberAction, MemberChange, Output, Response,
     alarm_name, event_type, table,
 };
-use crate::go::{format_duration, quote};
 use crate::request::prefix_end;
 
 /// Formats a response. Unhealthy endpoints are omitted. The command prints them to standard error,

@@ -2,10 +2,11 @@
 //!
 //! Headings are centred and cells are right-aligned. The `simple` format uses the same rows.
 
+use balsa_go_syntax::format_duration;
 use balsa_proto::etcdserverpb::{HashKvResponse, Member, MemberListResponse, StatusResponse};
 
 use super::{Health, Response};
-use crate::go::{format_duration, format_size};
+use crate::print::format_size;
 
 /// Formats a response. `None` if it is not a list.
 pub fn render(response: &Response) -> Option<String> {

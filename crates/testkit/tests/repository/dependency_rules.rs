@@ -103,6 +103,12 @@ const RULES: &[Rule] = &[
         others: WITHOUT_SYSTEM_ACCESS,
     },
     Rule {
+        package: "balsa-go-syntax",
+        features: DEFAULT_FEATURES,
+        ours: &[],
+        others: Others::Only(&[]),
+    },
+    Rule {
         package: "balsa-kv-statemachine",
         features: DEFAULT_FEATURES,
         ours: &["balsa-budget", "balsa-proto", "balsa-raft-core", "balsa-raft-storage"],
@@ -211,6 +217,7 @@ const RULES: &[Rule] = &[
             "balsa-budget",
             "balsa-console",
             "balsa-etcd-api",
+            "balsa-go-syntax",
             "balsa-kv-service",
             "balsa-kv-statemachine",
             "balsa-proto",
@@ -252,6 +259,7 @@ const RULES: &[Rule] = &[
         features: DEFAULT_FEATURES,
         ours: &[
             "balsa-console",
+            "balsa-go-syntax",
             "balsa-proto",
             "balsa-raft-core",
             "balsa-raft-net",

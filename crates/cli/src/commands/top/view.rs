@@ -23,7 +23,7 @@ use ratatui::widgets::{Cell, Row, Table, Widget};
 use super::rates::{
     Activity, Cluster, MemberView, PrefixView, Quantiles, StatusView, space, writes,
 };
-use crate::go::format_size;
+use crate::print::format_size;
 
 /// Explains to the user how prefixes are chosen.
 pub const PREFIX_RULE: &str = "A prefix ends with / or :. One with more than half of the total is \

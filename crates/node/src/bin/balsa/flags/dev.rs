@@ -3,9 +3,10 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use balsa_go_syntax::parse_bool;
+
 use super::args::{FlagError, parse_args};
 use super::table::{Flag, Kind, describe, implemented};
-use super::values::parse_switch;
 
 /// The distance between the ports of two nodes.
 const PORT_DISTANCE: u16 = 10;
@@ -67,8 +68,8 @@ impl DevSettings {
         let host =
             address.map_err(|_| FlagError::invalid("host", host, "it is not an IP address"))?;
 
-        let is_demo = parse_switch(text("demo"))
-            .ok_or_else(|| FlagError::invalid("demo", text("demo"), "it must be true or false"))?;
+        let is_demo = parse_bool(text("demo"))
+            .map_err(|_| FlagError::invalid("demo", text("demo"), "it must be true or false"))?;
         let has_directory = line.flags.iter().any(|(flag, _)| *flag == "data-dir");
         let data_dir = if is_demo && !has_directory { "balsa-demo" } else { text("data-dir") };
         Ok(Some(DevSettings { nodes, base_port, host, data_dir: data_dir.into(), is_demo }))

@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use balsa_go_syntax::{parse_bool, parse_flag_int, parse_flag_uint, parse_signed_duration};
 use balsa_node::config::ListenAddress;
 use balsa_raft_net::socket::host_of_unix_socket;
 
@@ -89,8 +90,8 @@ impl Values {
             let (name, value) = gate.split_once('=').unwrap_or((gate, ""));
             let known = FEATURES.iter().find(|(feature, _)| *feature == name.trim());
             let (feature, _) = known.ok_or_else(|| format!("unrecognized feature gate: {name}"))?;
-            let value = parse_switch(value.trim());
-            Ok((*feature, value.ok_or_else(|| format!("{name} must be true or false"))?))
+            let value = parse_bool(value.trim());
+            Ok((*feature, value.map_err(|_| format!("{name} must be true or false"))?))
         };
 
         let gates = text.split(',').filter(|gate| !gate.is_empty()).map(parse);
@@ -112,8 +113,7 @@ impl Values {
     /// The value as a boolean.
     pub fn switch(&self, name: &'static str) -> Result<bool, FlagError> {
         let text = self.text(name);
-        parse_switch(text)
-            .ok_or_else(|| FlagError::invalid(name, text, "it is neither true nor false"))
+        parse_bool(text).map_err(|_| FlagError::invalid(name, text, "it is neither true nor false"))
     }
 
     /// The value as a non-negative integer.
@@ -206,72 +206,24 @@ impl Values {
         let default = flag.default;
         match flag.kind {
             Kind::Text => value == default,
-            Kind::Bool => parse_switch(value) == parse_switch(default),
+            Kind::Bool => parse_bool(value).ok() == parse_bool(default).ok(),
             Kind::Number => parse_integer(value) == parse_integer(default),
             Kind::Time => parse_time(value) == parse_time(default),
         }
     }
 }
 
-/// Parses an integer as Go does: with an optional sign, underscores, and a prefix for the base.
+/// Parses an integer of either a signed or an unsigned flag. `None` if it is invalid.
 fn parse_integer(text: &str) -> Option<i128> {
-    let (is_negative, digits) = split_sign(text);
-    let digits = digits.replace('_', "").to_ascii_lowercase();
-    let (radix, digits) = match digits.split_at_checked(2) {
-        Some(("0x", digits)) => (16, digits),
-        Some(("0o", digits)) => (8, digits),
-        Some(("0b", digits)) => (2, digits),
-        _ => (if digits.starts_with('0') { 8 } else { 10 }, digits.as_str()),
-    };
-    let number = i128::from(u64::from_str_radix(digits, radix).ok()?);
-    Some(if is_negative { -number } else { number })
+    let signed = parse_flag_int(text).map(i128::from);
+    signed.or_else(|_| parse_flag_uint(text).map(i128::from)).ok()
 }
 
-/// Whether a number is negative, and the text after its sign.
-fn split_sign(text: &str) -> (bool, &str) {
-    (text.starts_with('-'), text.strip_prefix(['-', '+']).unwrap_or(text))
-}
-
-/// Parses a boolean as Go does.
-pub(super) fn parse_switch(text: &str) -> Option<bool> {
-    match text {
-        "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
-        "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
-        _ => None,
-    }
-}
-
-const UNITS: [(&str, f64); 8] = [
-    ("ns", 1e-9),
-    ("us", 1e-6),
-    ("\u{b5}s", 1e-6),
-    ("\u{3bc}s", 1e-6),
-    ("ms", 1e-3),
-    ("s", 1.0),
-    ("m", 60.0),
-    ("h", 3600.0),
-];
-
-/// Parses a duration as Go writes it: `300ms`, `1h2m3.5s`. `None` if it is invalid. A negative
-/// duration becomes zero, which etcd treats alike.
+/// Parses a duration such as `300ms` or `1h2m3.5s`. `None` if it is invalid. A negative duration
+/// becomes zero, which etcd treats alike.
 pub fn parse_time(text: &str) -> Option<Duration> {
-    let (is_negative, text) = split_sign(text);
-    if text == "0" {
-        return Some(Duration::ZERO);
-    }
-    let mut rest = text;
-    let mut seconds = 0.0;
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
-        let (number, after) = rest.split_at(digits);
-        let unit = after.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(after.len());
-        let (unit, after) = after.split_at(unit);
-        let (_, scale) = UNITS.iter().find(|(name, _)| *name == unit)?;
-        seconds += number.parse::<f64>().ok()? * scale;
-        rest = after;
-    }
-    let seconds = if is_negative { 0.0 } else { seconds };
-    if text.is_empty() { None } else { Duration::try_from_secs_f64(seconds).ok() }
+    let nanoseconds = parse_signed_duration(text).ok()?;
+    Some(Duration::from_nanos(u64::try_from(nanoseconds).unwrap_or(0)))
 }
 
 /// A URL at which a node listens or is reached: `http://host:port` or `unix://path`, and with TLS
