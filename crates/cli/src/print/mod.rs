@@ -253,7 +253,7 @@ impl Response {
     pub fn render(&self, output: Output) -> Result<Vec<u8>, Failure> {
         match output.format {
             Format::Simple => Ok(simple::render(self, output)),
-            Format::Json => Ok(json::render(self, output.hex).into_bytes()),
+            Format::Json => Ok(json::render(self, output.hex)),
             Format::Fields => fields::render(self, output.hex)
                 .map(String::into_bytes)
                 .ok_or_else(|| unsupported("fields")),
