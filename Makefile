@@ -158,10 +158,10 @@ check: fmt-check clippy doc-check proto-check deny ## Check the format, lints, A
 sim: simulator ## Catch the planted bugs, simulate SEEDS (200) clusters from FIRST_SEED (1), and model-check small ones
 	cargo test $(SIMULATOR) --test planted
 	$(SIM) run --first-seed $(FIRST_SEED) --seeds $(SEEDS)
-	$(SIM) run --first-seed $(FIRST_SEED) --seeds $(SHORT_SEEDS) --short --least-limits
+	$(SIM) run --first-seed $(FIRST_SEED) --seeds $(SHORT_SEEDS) --short --min-limits
 	@# A seed has one history: the simulator that `make test` builds must print the same bytes.
 	cargo build --locked --bin sim
-	for args in "run --seeds 20 --first-seed" "run --least-limits --seeds 20 --first-seed" replay; do \
+	for args in "run --seeds 20 --first-seed" "run --min-limits --seeds 20 --first-seed" replay; do \
 		$(SIM) $$args $(FIRST_SEED) --short >$(TARGET_DIR)/sim-release.txt; \
 		$(TARGET_DIR)/debug/sim $$args $(FIRST_SEED) --short | cmp - $(TARGET_DIR)/sim-release.txt; \
 	done

@@ -74,7 +74,7 @@ test("only the run with the rule explains why Figure 8's entry is not committed"
 
 test("a failing seed leads to its violation", async ({ page }, info) => {
   const file = info.outputPath("seed.html");
-  const bug = ["--short", "--mutation", "responds-before-sync"];
+  const bug = ["--short", "--bug", "responds-before-sync"];
   await open(page, file, "replay", "1", ...bug, "--html", file);
   await page.getByRole("button", { name: "violation" }).click();
   await expect(page.getByRole("status")).toContainText("Violation");

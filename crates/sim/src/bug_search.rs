@@ -144,7 +144,7 @@ pub fn find_bug(search: BugSearch) -> SearchResult {
 
 /// The options of a scenario, or else the defaults of `sim run`.
 fn options(scenario: Option<&'static Scenario>) -> Options {
-    scenario.map_or_else(|| Options::default().with_chaos(LONG_CHAOS), Options::of_scenario)
+    scenario.map_or_else(|| Options::default().with_chaos(LONG_CHAOS), Options::from_scenario)
 }
 
 fn first_finding(search: BugSearch, counts_broken_invariants: bool) -> Option<Finding> {

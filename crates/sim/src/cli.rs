@@ -65,7 +65,7 @@ enum Command {
 #[derive(Debug, Args)]
 struct SharedArgs {
     /// Run a directed scenario instead of random faults.
-    #[arg(long, value_parser = scenarios::by_name, conflicts_with_all = ["minutes", "short", "least_limits"])]
+    #[arg(long, value_parser = scenarios::by_name, conflicts_with_all = ["minutes", "short", "min_limits"])]
     scenario: Option<&'static Scenario>,
     /// Inject faults for this many minutes.
     #[arg(long, default_value_t = LONG_CHAOS.as_secs_f64() / 60.0, value_parser = minutes)]
@@ -98,14 +98,14 @@ struct SharedArgs {
     /// Set all limits to their minimum: batches, windows and queues of size one, and a snapshot
     /// every third entry.
     #[arg(long)]
-    least_limits: bool,
+    min_limits: bool,
     /// Plant a known bug, to verify that it is caught.
     #[cfg(feature = "planted-bugs")]
     #[arg(long, value_parser = crate::mutation::by_name)]
-    mutation: Option<&'static crate::mutation::Mutation>,
+    bug: Option<&'static crate::mutation::Mutation>,
     /// Check only this property instead of the one expected to catch the bug.
     #[cfg(feature = "planted-bugs")]
-    #[arg(long, requires = "mutation", value_parser = crate::mutation::property_by_name)]
+    #[arg(long, requires = "bug", value_parser = crate::mutation::property_by_name)]
     property: Option<&'static str>,
     /// Count failed assertions in the Raft core instead of panicking.
     #[cfg(feature = "planted-bugs")]
@@ -128,7 +128,7 @@ impl SharedArgs {
     fn options(&self) -> Options {
         let chaos = Duration::from_secs_f64(self.minutes * 60.0);
         Options {
-            least_limits: self.least_limits,
+            min_limits: self.min_limits,
             scenario: self.scenario,
             chaos: (!self.short && self.scenario.is_none()).then_some(chaos),
             nodes: self.nodes,
@@ -139,7 +139,7 @@ impl SharedArgs {
             gap: self.gap.map(Duration::from_secs_f64),
             variant: self.variant,
             #[cfg(feature = "planted-bugs")]
-            mutation: self.mutation,
+            mutation: self.bug,
             #[cfg(feature = "planted-bugs")]
             property: self.property,
             #[cfg(feature = "planted-bugs")]

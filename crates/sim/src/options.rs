@@ -17,7 +17,7 @@ pub struct Options {
     pub scenario: Option<&'static Scenario>,
     /// Set all limits to their minimum: batches, windows and queues of size one, and a snapshot
     /// every third entry.
-    pub least_limits: bool,
+    pub min_limits: bool,
     /// The length of the chaos phase. `None`: 6 to 30 seconds.
     pub chaos: Option<Duration>,
     /// The initial number of voters. `None`: 1 to 7.
@@ -49,14 +49,14 @@ pub struct Options {
 
 impl Options {
     /// The options of a directed run.
-    pub fn of_scenario(scenario: &'static Scenario) -> Options {
+    pub fn from_scenario(scenario: &'static Scenario) -> Options {
         Options { scenario: Some(scenario), ..Options::default() }
     }
 
     /// Sets all limits to their minimum.
     #[must_use]
-    pub fn with_least_limits(mut self) -> Options {
-        self.least_limits = true;
+    pub fn with_min_limits(mut self) -> Options {
+        self.min_limits = true;
         self
     }
 
@@ -88,8 +88,8 @@ impl Options {
             Some(chaos) if chaos == LONG_CHAOS => {}
             Some(chaos) => flags.push_str(&format!(" --minutes {}", chaos.as_secs_f64() / 60.0)),
         }
-        if self.least_limits {
-            flags.push_str(" --least-limits");
+        if self.min_limits {
+            flags.push_str(" --min-limits");
         }
         if let Some(nodes) = self.nodes {
             flags.push_str(&format!(" --nodes {nodes}"));
@@ -114,7 +114,7 @@ impl Options {
         }
         #[cfg(feature = "planted-bugs")]
         if let Some(mutation) = self.mutation {
-            flags.push_str(&format!(" --mutation {mutation}"));
+            flags.push_str(&format!(" --bug {mutation}"));
             let other = self.property.filter(|property| *property != mutation.property);
             if let Some(property) = other {
                 flags.push_str(&format!(" --property '{property}'"));
@@ -129,7 +129,7 @@ impl Options {
 }
 
 /// The core's limits, each at its minimum.
-pub fn least_limits() -> Limits {
+pub fn min_limits() -> Limits {
     Limits {
         message_entries: 1,
         message_bytes: 1,
@@ -228,15 +228,15 @@ mod tests {
         assert_eq!(options.flags(), "");
         let half = Duration::from_secs(30);
         let options = Options { faults: Some(vec![1, 2, 3, 9]), nodes: Some(3), ..options };
-        let flags = options.with_chaos(half).with_least_limits().flags();
-        assert_eq!(flags, " --minutes 0.5 --least-limits --nodes 3 --faults 1-3,9");
+        let flags = options.with_chaos(half).with_min_limits().flags();
+        assert_eq!(flags, " --minutes 0.5 --min-limits --nodes 3 --faults 1-3,9");
         assert_eq!(Options::default().flags(), " --short");
     }
 
     #[test]
     fn the_minimum_limits_are_valid() {
         let mut config = Config::new(NodeId(1), Incarnation(1));
-        config.limits = least_limits();
+        config.limits = min_limits();
         assert_eq!(config.validate(), Ok(()));
     }
 

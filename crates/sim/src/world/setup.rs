@@ -108,8 +108,8 @@ impl Setup {
         let heartbeat_ms = rng.between(15, 100);
         let election_ms = heartbeat_ms * rng.between(4, 12);
         let apply_ms = rng.fork("apply").between(100, 3_000);
-        let is_minimal = options.least_limits;
-        let limits = if is_minimal { options::least_limits() } else { limits(rng) };
+        let is_minimal = options.min_limits;
+        let limits = if is_minimal { options::min_limits() } else { limits(rng) };
         let driver_limits =
             if is_minimal { options::min_driver_limits() } else { driver_limits(rng) };
         let catches_up_under_load = !is_minimal && rng.fork("catch up").one_in(3);

@@ -30,7 +30,7 @@ fn text(output: &Output) -> String {
 fn a_replay_in_another_environment_prints_the_same_history() {
     for args in [
         &["replay", "7", BRIEF][..],
-        &["replay", "7", BRIEF, "--least-limits"],
+        &["replay", "7", BRIEF, "--min-limits"],
         &["replay", "8", BRIEF, "--nodes", "5", "--json"],
     ] {
         let first = sim(args);

@@ -26,7 +26,7 @@ fn seeds_pass() {
 
 #[test]
 fn seeds_pass_with_all_limits_at_their_minimum() {
-    let options = Options::default().with_least_limits();
+    let options = Options::default().with_min_limits();
     let seeds = Seeds { first: 1, number: 3 };
     assert_eq!(failures(seeds, &options), Vec::<String>::new());
 }

@@ -32,7 +32,7 @@ fn each_scenario_fails_with_its_bugs_and_passes_without_them() {
             }
         }
 
-        let options = Options::of_scenario(scenario);
+        let options = Options::from_scenario(scenario);
         for seed in 1..=last_seed {
             if let Some(failure) = world::run(seed, &options, Trace::silent()).failure {
                 problems.push(format!("sim replay {seed}{}: {failure}", options.flags()));
