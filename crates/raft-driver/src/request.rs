@@ -130,8 +130,9 @@ pub enum RequestError {
     /// The request was not performed and never will be. The client may safely retry.
     #[error("not done: {0}")]
     NotDone(RejectReason),
-    /// The request may have been performed, or may still be. The client should read the state to
-    /// find out before retrying.
+    /// The request may have been performed, or may still be. A read cannot tell, since the request
+    /// can still commit after it. Retry only a request that is safe to repeat, such as a write that
+    /// the state machine deduplicates, or one that is conditional on the state that it changes.
     #[error("the outcome is unknown: {0}")]
     Unknown(IndeterminateReason),
 }

@@ -182,7 +182,7 @@ pub enum ChangeFailure {
     #[error("the change was not made: send it again to the current leader")]
     NotMade,
     /// The change may have been made, or may be made later.
-    #[error("the outcome is unknown: check the list of members before you retry")]
+    #[error("the outcome is unknown: the change may have been made, or may still be")]
     Unknown,
 }
 

@@ -210,11 +210,8 @@ fn hint(code: Code, message: &str) -> Option<&'static str> {
         "too many learner members in cluster" => {
             "promote or remove the existing learner, or raise --max-learners on the nodes"
         }
-        "request timed out" => {
-            "the change may have been made: check `kvctl member list` before retrying"
-        }
-        _ if code == Code::Unavailable => {
-            "the change may have been made: check `kvctl member list` before retrying"
+        _ if message == "request timed out" || code == Code::Unavailable => {
+            "the change may have been made, or may still be: repeat the same command, which cannot take effect twice"
         }
         _ => return None,
     })

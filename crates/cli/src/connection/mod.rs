@@ -229,15 +229,20 @@ fn with_last_error(failure: Failure, last: &Option<String>) -> Failure {
     }
 }
 
+/// The advice for a write without a response. A read cannot settle its outcome, since the write can
+/// still commit after the read.
+const UNKNOWN_OUTCOME: &str = "the write may have been applied, or may still be: retry only a \
+    write that is safe to repeat, such as a `kvctl txn` that compares the key's revision";
+
 /// The failure for a request that got no response before the deadline.
 fn timed_out(server: &str, kind: RequestKind) -> Failure {
     let outcome = match kind {
-        RequestKind::Read | RequestKind::Idempotent => "",
-        RequestKind::Write => "; the write may have been applied, so read before retrying",
+        RequestKind::Read | RequestKind::Idempotent => String::new(),
+        RequestKind::Write => format!("; {UNKNOWN_OUTCOME}"),
         RequestKind::Maintenance => {
             return Failure::deadline().with_hint(format_args!(
                 "{server} continues the operation, and still accepts reads and writes; set a \
-                 longer --command-timeout to back_off for it to finish"
+                 longer --command-timeout to wait for it to finish"
             ));
         }
     };
@@ -250,7 +255,7 @@ fn timed_out(server: &str, kind: RequestKind) -> Failure {
 /// Adds a hint if a write may have been executed.
 fn with_outcome_hint(failure: Failure, kind: RequestKind) -> Failure {
     if failure.hint.is_none() && failure.retry == Retry::Reads && kind == RequestKind::Write {
-        return failure.with_hint("the write may have been applied: read before retrying");
+        return failure.with_hint(UNKNOWN_OUTCOME);
     }
     failure
 }

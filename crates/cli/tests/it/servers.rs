@@ -219,7 +219,7 @@ async fn a_write_that_certainly_did_not_execute_is_retried() {
 fn a_timeout_has_a_hint() {
     let faulty = FaultyServer::start(Behaviour::Hangs);
     for (line, hint) in [
-        ("put a b", "the write may have been applied, so read before retrying"),
+        ("put a b", "the write may have been applied, or may still be"),
         ("defrag", "continues the operation, and still accepts reads and writes"),
     ] {
         time_out(&faulty.endpoint, line, hint);
