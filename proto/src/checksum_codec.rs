@@ -1,6 +1,7 @@
 //! The gRPC codec that adds and checks the checksums of [`checksummed`].
 
 use std::error::Error as _;
+use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
@@ -54,12 +55,17 @@ pub fn checksum_error(status: &Status) -> Option<ChecksumError> {
 }
 
 /// Encodes the messages of a stream with their checksums.
-#[derive(Debug)]
 pub struct ChecksumEncoder<T> {
     checksum: StreamChecksum,
     /// The encoded message. Its checksum must be written before it.
     buffer: Vec<u8>,
     messages: PhantomData<T>,
+}
+
+impl<T> fmt::Debug for ChecksumEncoder<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ChecksumEncoder").field("checksum", &self.checksum).finish_non_exhaustive()
+    }
 }
 
 impl<T: Message> Encoder for ChecksumEncoder<T> {

@@ -19,6 +19,8 @@
 //! # Ok::<(), balsa_proto::prost::DecodeError>(())
 //! ```
 
+#![deny(missing_debug_implementations)]
+
 pub mod append;
 #[cfg(feature = "grpc")]
 mod checksum_codec;

@@ -4,6 +4,7 @@
 //! Also home to the outbox, which holds messages until a write is durable.
 
 use std::collections::VecDeque;
+use std::fmt;
 
 use crate::apply::ApplyCursor;
 use crate::config::Config;
@@ -19,7 +20,7 @@ use crate::timers::{ElectionTimer, Jitter};
 use crate::types::{HardState, Incarnation, Index, NodeId, Term, Ticket, Time, WriteSeq};
 
 /// The protocol state of one node. It is a value: it can be cloned, compared and hashed.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Raft {
     pub(crate) config: Config,
     /// The latest time passed to [`Raft::step`].
@@ -299,6 +300,12 @@ impl Raft {
             "purged entries are in a snapshot"
         );
         self.assert_cursor();
+    }
+}
+
+impl fmt::Debug for Raft {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Raft").field("status", &self.status()).finish_non_exhaustive()
     }
 }
 

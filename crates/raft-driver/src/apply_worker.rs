@@ -5,6 +5,7 @@
 //! the two in that order. Clients are identified by [`Ticket`], the node's id for a request.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::sync::Arc;
 
 use balsa_raft_core::{
@@ -368,6 +369,15 @@ impl<S: RawStateMachine> ApplyWorker<S> {
         self.fail_replaced(covered, is_new_term, out);
         self.applied = covered;
         self.serve_reads(out);
+    }
+}
+
+impl<S: RawStateMachine> fmt::Debug for ApplyWorker<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ApplyWorker")
+            .field("applied", &self.applied)
+            .field("failed", &self.failed)
+            .finish_non_exhaustive()
     }
 }
 

@@ -107,6 +107,8 @@
 //! | [`recovery`] | crash recovery at startup |
 //! | [`join`], [`leader_priority`] | the decisions with which a cluster manages its members |
 
+#![deny(missing_debug_implementations)]
+
 pub mod apply_worker;
 mod config;
 mod driver;

@@ -10,6 +10,7 @@
 //! limit it asks the apply worker for a flush, and gets back a new purge bound: the index up to
 //! which entries may be deleted from the log.
 
+use std::fmt;
 use std::sync::Arc;
 
 use balsa_raft_core::{
@@ -226,5 +227,16 @@ impl LogWorker {
             bound.durable,
             bound.snapshot
         );
+    }
+}
+
+impl fmt::Debug for LogWorker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LogWorker")
+            .field("last", &self.last)
+            .field("purge_bound", &self.purge_bound)
+            .field("unflushed_bytes", &self.unflushed_bytes)
+            .field("has_failed", &self.has_failed)
+            .finish_non_exhaustive()
     }
 }

@@ -26,6 +26,7 @@
 //! work while the apply worker is stalled.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -588,6 +589,16 @@ impl RaftWorker {
         };
         self.requests.remove_deadline(client.ticket);
         out.outgoing.responses.push(client.respond(result));
+    }
+}
+
+impl fmt::Debug for RaftWorker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RaftWorker")
+            .field("raft", &self.raft)
+            .field("applied", &self.applied)
+            .field("is_stopping", &self.is_stopping)
+            .finish_non_exhaustive()
     }
 }
 

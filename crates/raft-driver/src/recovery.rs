@@ -14,6 +14,7 @@
 //! Rejected means that the member must be removed and added again, since it may have acknowledged
 //! entries that it no longer has.
 
+use std::fmt;
 use std::sync::Arc;
 
 use balsa_raft_core::{Index, LogSummary, PersistentState, Position, RestoreError, SnapshotMeta};
@@ -32,6 +33,12 @@ pub struct Stores<S> {
     pub machine: S,
     /// Snapshots.
     pub snapshots: Arc<dyn SnapshotStore>,
+}
+
+impl<S> fmt::Debug for Stores<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Stores").finish_non_exhaustive()
+    }
 }
 
 /// The result of [`recover`].

@@ -3,6 +3,7 @@
 //! This may take minutes. A separate worker does it, so that the fetch worker can send old entries
 //! and the previous snapshot to peers at the same time.
 
+use std::fmt;
 use std::sync::Arc;
 
 use balsa_raft_core::{Event, SnapshotMeta};
@@ -51,5 +52,11 @@ impl SnapshotWorker {
         }
         sink.finish(meta.clone())?;
         Ok(Some(meta))
+    }
+}
+
+impl fmt::Debug for SnapshotWorker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SnapshotWorker").finish_non_exhaustive()
     }
 }

@@ -44,6 +44,8 @@
 //!   needs no async runtime.
 //! - `srv`: finding members through DNS SRV records.
 
+#![deny(missing_debug_implementations)]
+
 mod address;
 mod backoff;
 #[cfg(feature = "tokio")]

@@ -314,6 +314,14 @@ impl ServerStream {
     }
 }
 
+impl fmt::Debug for ServerStream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ServerStream")
+            .field("is_rejected", &self.rejection.is_some())
+            .finish_non_exhaustive()
+    }
+}
+
 impl AsyncRead for ServerStream {
     fn poll_read(
         mut self: Pin<&mut Self>,

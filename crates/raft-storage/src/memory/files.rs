@@ -1,6 +1,7 @@
 //! An in-memory file system.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -40,6 +41,12 @@ impl MemoryFiles {
             return Err(ErrorKind::InvalidInput.into());
         }
         Ok((self.find_dir(parent)?, name))
+    }
+}
+
+impl fmt::Debug for MemoryFiles {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MemoryFiles").finish_non_exhaustive()
     }
 }
 

@@ -1,5 +1,6 @@
 //! An in-memory log store.
 
+use std::fmt;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -33,6 +34,15 @@ impl MemoryLog {
         };
         drop(contents);
         MemoryLog { disk: disk.clone(), incarnation, recovered, failed: false }
+    }
+}
+
+impl fmt::Debug for MemoryLog {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MemoryLog")
+            .field("incarnation", &self.incarnation)
+            .field("failed", &self.failed)
+            .finish_non_exhaustive()
     }
 }
 
@@ -147,6 +157,12 @@ impl MemoryLogDisk {
 
     fn lock(&self) -> MutexGuard<'_, Contents> {
         self.contents.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl fmt::Debug for MemoryLogDisk {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MemoryLogDisk").finish_non_exhaustive()
     }
 }
 

@@ -1,5 +1,6 @@
 //! An in-memory state store.
 
+use std::fmt;
 use std::io;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -60,6 +61,15 @@ impl MemoryState {
 
     fn current(&self) -> MutexGuard<'_, LiveState> {
         self.current.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl fmt::Debug for MemoryState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MemoryState")
+            .field("keyspaces", &self.names)
+            .field("incarnation", &self.incarnation)
+            .finish_non_exhaustive()
     }
 }
 
@@ -275,6 +285,12 @@ impl MemoryDisk {
 
     pub(super) fn lock(&self) -> MutexGuard<'_, DurableState> {
         self.durable.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl fmt::Debug for MemoryDisk {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MemoryDisk").finish_non_exhaustive()
     }
 }
 

@@ -45,6 +45,7 @@ mod long_keys;
 mod options;
 mod pointer;
 
+use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -229,6 +230,16 @@ impl RocksState {
 
     fn next_number(&self) -> u64 {
         self.next_dir.fetch_add(1, Ordering::Relaxed)
+    }
+}
+
+impl fmt::Debug for RocksState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RocksState")
+            .field("root", &self.root)
+            .field("storage_id", &self.storage_id)
+            .field("keyspaces", &self.names)
+            .finish_non_exhaustive()
     }
 }
 

@@ -46,6 +46,7 @@ mod segment;
 #[cfg(test)]
 mod tests;
 
+use std::fmt;
 use std::io;
 use std::sync::Arc;
 
@@ -424,6 +425,18 @@ impl SegmentLog {
     fn invalid_input(&self, what: String) -> StorageError {
         let source = io::Error::new(io::ErrorKind::InvalidInput, what);
         StorageError::io("write", self.directory.files.describe(""), source)
+    }
+}
+
+impl fmt::Debug for SegmentLog {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SegmentLog")
+            .field("directory", &self.directory)
+            .field("last", &self.log.last())
+            .field("committed", &self.committed)
+            .field("failed", &self.failed)
+            .field("segments", &self.segments.len())
+            .finish_non_exhaustive()
     }
 }
 

@@ -19,6 +19,7 @@ mod builder;
 mod manifest;
 mod registry;
 
+use std::fmt;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -77,6 +78,12 @@ impl FileSnapshots {
     #[must_use]
     pub fn with_reserve(self, reserve: u64) -> FileSnapshots {
         FileSnapshots { reserve, ..self }
+    }
+}
+
+impl fmt::Debug for FileSnapshots {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FileSnapshots").field("reserve", &self.reserve).finish_non_exhaustive()
     }
 }
 

@@ -10,6 +10,7 @@
 //!
 //! The outcome is determined by the seed and the preceding operations.
 
+use std::fmt;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -132,6 +133,15 @@ impl SimFiles {
 
     fn handle(&self, inode: u64) -> Arc<dyn File> {
         Arc::new(SimFile { files: self.clone(), inode })
+    }
+}
+
+impl fmt::Debug for SimFiles {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SimFiles")
+            .field("root", &self.root)
+            .field("incarnation", &self.incarnation)
+            .finish_non_exhaustive()
     }
 }
 

@@ -429,7 +429,7 @@ properties! {
     ) {
         let (one, other) = (run(voters, pre_vote, &events), run(voters, pre_vote, &events));
         prop_assert_eq!(one.trace, other.trace);
-        prop_assert_eq!(format!("{:?}", &one.raft), format!("{:?}", &other.raft));
+        prop_assert_eq!(&one.raft, &other.raft);
         prop_assert!(one.raft == other.raft);
     }
 }

@@ -42,6 +42,7 @@ mod recovery;
 mod rows;
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -332,6 +333,17 @@ impl RocksLog {
 
     fn invalid_input(&self, what: String) -> StorageError {
         invalid_input("write", self.path(), what)
+    }
+}
+
+impl fmt::Debug for RocksLog {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RocksLog")
+            .field("directory", &self.directory)
+            .field("last", &self.log.last())
+            .field("committed", &self.committed)
+            .field("failed", &self.failed)
+            .finish_non_exhaustive()
     }
 }
 
