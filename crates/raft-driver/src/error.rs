@@ -13,19 +13,19 @@ use crate::config::InvalidLimit;
 pub enum FatalError {
     /// The log cannot be written.
     #[error("the log cannot be written: {0}; repair the disk and restart the node")]
-    Log(StorageError),
+    Log(#[source] StorageError),
     /// Entries that the state lacks cannot be read from the log.
     #[error("the log cannot be read, and the state machine needs it: {0}")]
-    Unreadable(StorageError),
+    Unreadable(#[source] StorageError),
     /// The state cannot be written.
     #[error("the state cannot be written: {0}; repair the disk and restart the node")]
-    State(StorageError),
+    State(#[source] StorageError),
     /// An entry or a snapshot was written by a newer version, in an unknown format.
     #[error("{0}")]
-    Outdated(StorageError),
+    Outdated(#[source] StorageError),
     /// A received snapshot cannot become this node's newest one, so it cannot be installed.
     #[error("the received snapshot cannot be kept: {0}; repair the disk and restart the node")]
-    Snapshots(StorageError),
+    Snapshots(#[source] StorageError),
 }
 
 /// Why a node cannot start from its stores.
@@ -43,7 +43,7 @@ pub enum OpenError {
     Restore(#[from] RestoreError),
     /// The operating system could not spawn a thread.
     #[error("cannot spawn a thread: {0}; raise the thread limit")]
-    Thread(std::io::Error),
+    Thread(#[source] std::io::Error),
     /// The state was built from different entries than those in the log.
     #[error(
         "the state has applied entry {applied}, but the log holds another one there: \

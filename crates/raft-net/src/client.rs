@@ -260,5 +260,5 @@ fn encode(request: &impl Message) -> Bytes {
 }
 
 fn decode<T: Message + Default>(response: Bytes) -> Result<T, DecodeError> {
-    T::decode(response).map_err(|error| DecodeError::Malformed(error.to_string()))
+    T::decode(response).map_err(DecodeError::Malformed)
 }

@@ -159,6 +159,7 @@ pub enum PeerError {
         /// Whether the peer rejected this node.
         by_peer: bool,
         /// Why.
+        #[source]
         error: HandshakeError,
     },
 }
@@ -182,6 +183,7 @@ pub struct ListenError {
     /// The address.
     pub address: String,
     /// Why.
+    #[source]
     pub error: io::Error,
 }
 

@@ -43,6 +43,7 @@ pub enum StorageError {
         /// The file.
         file: String,
         /// What is wrong.
+        #[source]
         broken: BrokenLog,
     },
     /// This process cannot use the directory: it belongs to another node or cluster, has an

@@ -71,8 +71,7 @@ pub fn decode(bytes: &[u8]) -> Result<Frame, DecodeError> {
         });
     }
     let bytes = StreamChecksum::default().open(bytes)?;
-    let frame =
-        wire::Frame::decode(bytes).map_err(|error| DecodeError::Malformed(error.to_string()))?;
+    let frame = wire::Frame::decode(bytes).map_err(DecodeError::Malformed)?;
     frame_from_wire(frame)
 }
 
@@ -85,7 +84,7 @@ pub enum DecodeError {
     Damaged(#[from] ChecksumError),
     /// The bytes are not a message of `balsa.raft.v1`.
     #[error("not a message of a peer: {0}")]
-    Malformed(String),
+    Malformed(#[source] prost::DecodeError),
     /// A required part is missing. An unknown kind of body looks like this too.
     #[error("{0} is missing, or of an unknown kind")]
     Missing(&'static str),
