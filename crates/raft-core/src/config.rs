@@ -113,7 +113,7 @@ impl Config {
     ///
     /// # Errors
     ///
-    /// The first invalid setting.
+    /// [`InvalidConfig`], which names the first invalid setting.
     pub fn validate(&self) -> Result<(), InvalidConfig> {
         if self.id == NodeId(0) {
             return Err(InvalidConfig("id must not be 0"));

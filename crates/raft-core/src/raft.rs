@@ -46,8 +46,8 @@ impl Raft {
     ///
     /// # Errors
     ///
-    /// If a setting is invalid, or the saved state is inconsistent. The latter means that synced
-    /// data was lost, and the node must not rejoin the cluster.
+    /// [`RestoreError::Config`] if a setting is invalid. Any other [`RestoreError`] says how the
+    /// saved state is inconsistent: synced data was lost, and the node must not rejoin the cluster.
     pub fn restore(
         config: Config,
         saved: PersistentState,

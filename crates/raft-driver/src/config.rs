@@ -35,7 +35,7 @@ impl DriverConfig {
     ///
     /// # Errors
     ///
-    /// The first limit that is out of range.
+    /// [`InvalidLimit`], which names the first limit that is out of range.
     pub(crate) fn check_messages(&self) -> Result<(), InvalidLimit> {
         let raft = &self.raft.limits;
         let driver = &self.limits;

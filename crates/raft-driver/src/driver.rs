@@ -31,7 +31,10 @@ impl<S: RawStateMachine> Driver<S> {
     ///
     /// # Errors
     ///
-    /// See [`Workers::open`].
+    /// [`OpenError::Limit`] or [`OpenError::Restore`] if a setting is invalid, and
+    /// [`OpenError::Storage`] if a disk operation fails. [`OpenError::Restore`] or
+    /// [`OpenError::StateOfAnotherLog`] if the stores contradict each other; see
+    /// [`recovery`](crate::recovery).
     pub fn open(
         config: &DriverConfig,
         stores: Stores<S>,
@@ -54,7 +57,7 @@ impl<S: RawStateMachine> Driver<S> {
     ///
     /// # Errors
     ///
-    /// If too many requests are pending.
+    /// [`TooManyRequests`] if too many requests are pending. The request was not submitted.
     ///
     /// # Panics
     ///
@@ -90,7 +93,8 @@ impl<S: RawStateMachine> Driver<S> {
     ///
     /// # Errors
     ///
-    /// If a write fails. All waiting clients then get a response, and no worker runs again.
+    /// [`FatalError`] if a write fails, or entries that the state machine needs cannot be read. All
+    /// waiting clients then get a response, and no worker runs again.
     pub fn run(&mut self, worker: Worker, now: Time) -> Result<(), FatalError> {
         if !self.can_run(worker) {
             return Ok(());
@@ -106,7 +110,7 @@ impl<S: RawStateMachine> Driver<S> {
     ///
     /// # Errors
     ///
-    /// See [`Driver::run`].
+    /// The worker's [`FatalError`], which ends the driver as in [`Driver::run`].
     pub fn begin(&mut self, worker: Worker, now: Time) -> Result<(), FatalError> {
         if !self.can_run(worker) {
             return Ok(());
@@ -140,7 +144,8 @@ impl<S: RawStateMachine> Driver<S> {
     ///
     /// # Errors
     ///
-    /// See [`Driver::run`].
+    /// [`FatalError::Log`] or [`FatalError::State`] if a write fails, which ends the driver as in
+    /// [`Driver::run`].
     pub fn idle(&mut self) -> Result<(), FatalError> {
         let mut result = Ok(());
         for worker in Worker::ALL {
@@ -156,7 +161,7 @@ impl<S: RawStateMachine> Driver<S> {
     ///
     /// # Errors
     ///
-    /// If a write to a disk fails.
+    /// [`FatalError::Log`] or [`FatalError::State`] if a last write fails.
     pub fn close(&mut self) -> Result<(), FatalError> {
         let mut result = Ok(());
         for worker in Worker::ALL {

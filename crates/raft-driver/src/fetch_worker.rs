@@ -69,8 +69,8 @@ impl FetchWorker {
     ///
     /// # Errors
     ///
-    /// If entries that the state machine needs cannot be read. Any other disk failure produces a
-    /// [`Notice`], and the operation can be retried.
+    /// [`FatalError::Unreadable`] if entries that the state machine needs cannot be read. Any other
+    /// disk failure produces a [`Notice`], and the operation can be retried.
     pub fn run<R>(
         &mut self,
         now: Time,

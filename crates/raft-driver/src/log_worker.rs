@@ -85,7 +85,8 @@ impl LogWorker {
     ///
     /// # Errors
     ///
-    /// If a write fails. The worker does no further work.
+    /// [`FatalError::Log`] if a write fails, and [`FatalError::Snapshots`] if a received snapshot
+    /// cannot be kept. The worker does no further work.
     ///
     /// # Panics
     ///
@@ -109,7 +110,7 @@ impl LogWorker {
     ///
     /// # Errors
     ///
-    /// See [`LogWorker::run`].
+    /// [`FatalError::Log`] if a write fails. The worker does no further work.
     pub fn idle(&mut self, inbox: &LogInbox) -> Result<(), FatalError> {
         if self.has_failed {
             return Ok(());

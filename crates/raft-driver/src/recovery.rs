@@ -60,7 +60,8 @@ pub struct RecoveredState {
 ///
 /// # Errors
 ///
-/// If a disk operation fails, or the stores contradict each other.
+/// [`OpenError::Storage`] if a disk operation fails. [`OpenError::Restore`] or
+/// [`OpenError::StateOfAnotherLog`] if the stores contradict each other.
 pub fn recover<S: RawStateMachine>(stores: &mut Stores<S>) -> Result<RecoveredState, OpenError> {
     install_newest_snapshot(stores)?;
     let RecoveredLog { hard_state, mut log, committed, cut_off_bytes } =
@@ -101,7 +102,8 @@ pub fn recover<S: RawStateMachine>(stores: &mut Stores<S>) -> Result<RecoveredSt
 ///
 /// # Errors
 ///
-/// If a disk operation fails, or the snapshot is corrupt.
+/// [`StorageError::Corrupt`] if the snapshot is corrupt, and [`StorageError::Io`] if a disk
+/// operation fails.
 pub fn install_newest_snapshot<S: RawStateMachine>(
     stores: &mut Stores<S>,
 ) -> Result<Option<SnapshotMeta>, StorageError> {

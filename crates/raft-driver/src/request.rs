@@ -234,7 +234,7 @@ impl<C> PendingCalls<C> {
     ///
     /// # Errors
     ///
-    /// If too many requests are pending.
+    /// [`TooManyRequests`] if too many requests are pending.
     ///
     /// # Panics
     ///

@@ -51,7 +51,9 @@ impl<S: RawStateMachine> Workers<S> {
     ///
     /// # Errors
     ///
-    /// If a setting is invalid, a disk operation fails, or the stores are inconsistent; see
+    /// [`OpenError::Limit`] or [`OpenError::Restore`] if a setting is invalid, and
+    /// [`OpenError::Storage`] if a disk operation fails. [`OpenError::Restore`] or
+    /// [`OpenError::StateOfAnotherLog`] if the stores contradict each other; see
     /// [`recovery`](crate::recovery).
     pub fn open(
         config: &DriverConfig,
@@ -126,7 +128,7 @@ pub trait AnyWorker<R>: Send {
     ///
     /// # Errors
     ///
-    /// If the node must stop. The worker does no further work.
+    /// [`FatalError`] if the node must stop. The worker does no further work.
     fn run(
         &mut self,
         now: Time,
@@ -138,7 +140,7 @@ pub trait AnyWorker<R>: Send {
     ///
     /// # Errors
     ///
-    /// See [`AnyWorker::run`].
+    /// [`FatalError`] if the node must stop. The worker does no further work.
     fn run_if_ready(
         &mut self,
         now: Time,
@@ -166,7 +168,7 @@ pub trait AnyWorker<R>: Send {
     ///
     /// # Errors
     ///
-    /// See [`AnyWorker::run`].
+    /// [`FatalError::Log`] or [`FatalError::State`] if a write fails. The node must stop.
     fn idle(&mut self, _inboxes: &Inboxes) -> Result<(), FatalError> {
         Ok(())
     }
@@ -175,7 +177,7 @@ pub trait AnyWorker<R>: Send {
     ///
     /// # Errors
     ///
-    /// See [`AnyWorker::run`].
+    /// [`FatalError::Log`] or [`FatalError::State`] if a last write fails.
     fn close(&mut self, _inboxes: &Inboxes) -> Result<(), FatalError> {
         Ok(())
     }

@@ -61,7 +61,8 @@ impl PeerClient {
     ///
     /// # Errors
     ///
-    /// If no node responds within the timeout, or the response is invalid.
+    /// [`PeerError::ConnectionRefused`], [`PeerError::Unreachable`] or [`PeerError::TimedOut`] if
+    /// no node responds, and [`PeerError::InvalidResponse`] if the response cannot be decoded.
     pub async fn report(
         &self,
         address: &PeerAddress,
@@ -105,7 +106,8 @@ impl PeerClient {
     ///
     /// # Errors
     ///
-    /// If no node responds within the timeout. [`PeerError::Rejected`] if it has another lineage.
+    /// [`PeerError::ConnectionRefused`], [`PeerError::Unreachable`] or [`PeerError::TimedOut`] if
+    /// no node responds. [`PeerError::Rejected`] if it has another lineage.
     pub async fn join(
         &self,
         address: &PeerAddress,
@@ -169,7 +171,8 @@ impl PeerClient {
     ///
     /// # Errors
     ///
-    /// If there is no connection, the member fails the call, or it times out.
+    /// [`PeerError::Unreachable`] if there is no connection, so that nothing was sent. After
+    /// [`PeerError::Failed`] or [`PeerError::TimedOut`], the call may have been executed.
     pub async fn call(&self, member: NodeId, call: ApplicationCall) -> Result<Bytes, PeerError> {
         self.send(Target::Member(member), call.method, call.encode(), call.timeout).await
     }
@@ -179,7 +182,9 @@ impl PeerClient {
     ///
     /// # Errors
     ///
-    /// If the member cannot be reached, belongs to another cluster, fails the call or times out.
+    /// [`PeerError::ConnectionRefused`] or [`PeerError::Unreachable`] if the member cannot be
+    /// reached, and [`PeerError::InvalidRequest`] if it belongs to another cluster. After
+    /// [`PeerError::Failed`] or [`PeerError::TimedOut`], the call may have been executed.
     pub async fn call_at(
         &self,
         addresses: &[PeerAddress],

@@ -188,7 +188,7 @@ impl Identity {
     ///
     /// # Errors
     ///
-    /// The first reason to reject it.
+    /// The [`HandshakeError`] for the first reason to reject it.
     pub fn check_hello(&self, hello: &Hello, recorded: Option<u64>) -> Result<(), HandshakeError> {
         check_version(hello.protocol_version)?;
         self.lineage.check(&hello.sender.lineage)?;
@@ -204,7 +204,7 @@ impl Identity {
     ///
     /// # Errors
     ///
-    /// The first reason to reject it.
+    /// The [`HandshakeError`] for the first reason to reject it.
     pub fn check_welcome(
         &self,
         welcome: &Welcome,

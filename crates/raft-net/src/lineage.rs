@@ -36,7 +36,7 @@ impl Lineage {
     ///
     /// # Errors
     ///
-    /// The first part that differs.
+    /// The [`HandshakeError`] for the first part that differs.
     pub fn check(&self, peer: &Lineage) -> Result<(), HandshakeError> {
         if peer.application != self.application {
             Err(HandshakeError::Application { expected: self.application, found: peer.application })

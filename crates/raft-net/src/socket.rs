@@ -52,7 +52,8 @@ impl ListenAddress {
     ///
     /// # Errors
     ///
-    /// If the address is in use, or cannot be bound for another reason.
+    /// [`io::ErrorKind::AddrInUse`] if the address is in use, or another error of the operating
+    /// system.
     pub fn bind(&self) -> io::Result<BoundSocket> {
         match self {
             ListenAddress::Tcp(address) => {

@@ -42,8 +42,8 @@ impl Domain {
     ///
     /// # Errors
     ///
-    /// If there is no URL. For [`PEERS`], also if either lookup fails: with only some of the
-    /// members, a node would bootstrap a separate cluster.
+    /// [`LookupError`] if there is no URL. For [`PEERS`], also if either lookup fails: with only
+    /// some of the members, a node would bootstrap a separate cluster.
     pub async fn look_up(&self, service: &str) -> Result<Vec<String>, LookupError> {
         let resolver = TokioResolver::builder_tokio()
             .and_then(|builder| builder.build())

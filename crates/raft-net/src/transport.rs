@@ -48,14 +48,14 @@ pub trait Transport: Send + Sync {
     ///
     /// # Errors
     ///
-    /// If an address is in use, or invalid.
+    /// [`ListenError`] if an address is in use, or invalid.
     async fn bind(&self, own: &[PeerAddress]) -> Result<Vec<String>, ListenError>;
 
     /// Passes the calls and handshakes that arrive at the bound addresses to `service`.
     ///
     /// # Errors
     ///
-    /// If the transport cannot listen.
+    /// [`ListenError`] if the transport cannot listen.
     async fn listen(&self, service: Arc<PeerService>) -> Result<(), ListenError>;
 
     /// Releases the addresses. After [`Transport::connect`], it first tries briefly to send the

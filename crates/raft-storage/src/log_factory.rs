@@ -59,7 +59,7 @@ pub trait LogFactory: Send + Sync {
     ///
     /// # Errors
     ///
-    /// Those of [`LogFactory::open`].
+    /// [`StorageError::Corrupt`] if the log is damaged or missing.
     fn open_read_only(&self, directory: &LogDirectory) -> Result<ReadOnlyLog, StorageError> {
         let log = self.open(directory.clone())?;
         Ok(ReadOnlyLog { recovered: log.recovered().clone(), reader: log.reader() })

@@ -49,7 +49,8 @@ pub trait LogStore: Send {
     ///
     /// # Errors
     ///
-    /// Every error is fatal: the store rejects all further writes.
+    /// [`StorageError::Io`] if the disk fails. Every error is fatal: the store rejects all further
+    /// writes.
     fn write(&mut self, group: &[LogWrite]) -> Result<(), StorageError>;
 
     /// Called when the writer is briefly idle: after startup, after writes, and when the commit
@@ -58,7 +59,7 @@ pub trait LogStore: Send {
     ///
     /// # Errors
     ///
-    /// Fatal, as for [`LogStore::write`].
+    /// [`StorageError::Io`] if the disk fails. The error is fatal, as for [`LogStore::write`].
     fn idle(&mut self) -> Result<(), StorageError>;
 
     /// Hints that all entries up to `index` are committed, as far as the log holds them. The store
@@ -70,7 +71,7 @@ pub trait LogStore: Send {
     ///
     /// # Errors
     ///
-    /// Fatal, as for [`LogStore::write`].
+    /// [`StorageError::Io`] if the disk fails. The error is fatal, as for [`LogStore::write`].
     fn note_committed(&mut self, _index: Index) -> Result<(), StorageError> {
         Ok(())
     }

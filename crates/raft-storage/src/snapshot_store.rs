@@ -21,7 +21,7 @@ pub trait SnapshotStore: Send + Sync {
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. The caller may retry.
+    /// [`StorageError::Io`] if an I/O operation fails. The caller may retry.
     fn create(&self) -> Result<Box<dyn SnapshotSink>, StorageError>;
 
     /// Opens the newest complete snapshot for reading. It stays readable until the source is
@@ -37,7 +37,8 @@ pub trait SnapshotStore: Send + Sync {
     ///
     /// # Errors
     ///
-    /// If there is not enough space. The message tells the operator what to do.
+    /// [`StorageError::Io`] if there is not enough space. The message tells the operator what to
+    /// do.
     fn check_space(&self, bytes: u64) -> Result<(), StorageError> {
         let _ = bytes;
         Ok(())
@@ -48,7 +49,7 @@ pub trait SnapshotStore: Send + Sync {
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails.
+    /// [`StorageError::Io`] if an I/O operation fails.
     fn receive(
         &self,
         from: NodeId,
@@ -76,14 +77,15 @@ pub trait SnapshotStore: Send + Sync {
     ///
     /// # Errors
     ///
-    /// If there is no such snapshot or an I/O operation fails.
+    /// [`StorageError::Missing`] if there is no such snapshot, and [`StorageError::Io`] if an I/O
+    /// operation fails.
     fn promote(&self, from: NodeId, id: TransferId) -> Result<(), StorageError>;
 
     /// Removes a received snapshot, if it exists, and any files that no longer have readers.
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails.
+    /// [`StorageError::Io`] if an I/O operation fails.
     fn discard(&self, from: NodeId, id: TransferId) -> Result<(), StorageError>;
 }
 
@@ -93,14 +95,15 @@ pub trait SnapshotSink: Send {
     ///
     /// # Errors
     ///
-    /// If the name is invalid or an I/O operation fails.
+    /// [`StorageError::Rejected`] if the name is invalid, and [`StorageError::Io`] if an I/O
+    /// operation fails.
     fn begin_file(&mut self, name: &str) -> Result<(), StorageError>;
 
     /// Appends to the current file.
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails.
+    /// [`StorageError::Io`] if an I/O operation fails.
     fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError>;
 
     /// An empty directory on the same file system. Files that the state machine puts there, such as
@@ -113,7 +116,7 @@ pub trait SnapshotSink: Send {
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails, in which case the snapshot is not valid.
+    /// [`StorageError::Io`] if an I/O operation fails, in which case the snapshot is not valid.
     fn finish(self: Box<Self>, meta: SnapshotMeta) -> Result<(), StorageError>;
 }
 
@@ -130,7 +133,8 @@ pub trait SnapshotSource: Send {
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails or a file does not match its checksum.
+    /// [`StorageError::Corrupt`] if a file does not match its checksum, and [`StorageError::Io`] if
+    /// an I/O operation fails.
     fn next_chunk(&mut self, max_bytes: usize) -> Result<Option<Chunk>, StorageError>;
 
     /// The directory that contains the files, if any, so that a state machine can hard-link them
@@ -155,7 +159,8 @@ pub trait ChunkSink: Send {
     ///
     /// # Errors
     ///
-    /// If data is missing or an I/O operation fails, in which case the snapshot is removed.
+    /// [`StorageError::Corrupt`] if data is missing, and [`StorageError::Io`] if an I/O operation
+    /// fails. The snapshot is then removed.
     fn finish(self: Box<Self>) -> Result<(), StorageError>;
 }
 

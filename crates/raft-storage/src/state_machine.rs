@@ -32,7 +32,7 @@ pub trait RawStateMachine: Send + 'static {
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails.
+    /// [`StorageError::Io`] if an I/O operation fails.
     fn durable(&self) -> Result<Index, StorageError>;
 
     /// Applies consecutive entries of any kind. Pushes one item per entry onto `replies`: `Some`
@@ -48,8 +48,8 @@ pub trait RawStateMachine: Send + 'static {
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails or an entry has an unknown format. The error is fatal: the node
-    /// stops.
+    /// [`StorageError::Rejected`] if an entry has an unknown format, and [`StorageError::Io`] if an
+    /// I/O operation fails. The error is fatal: the node stops.
     fn apply(
         &mut self,
         entries: &[Entry],
@@ -61,7 +61,7 @@ pub trait RawStateMachine: Send + 'static {
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. The error is fatal.
+    /// [`StorageError::Io`] if an I/O operation fails. The error is fatal.
     fn flush(&mut self) -> Result<(), StorageError>;
 
     /// Does a small amount of background work while there are no entries to apply, and returns
@@ -70,7 +70,7 @@ pub trait RawStateMachine: Send + 'static {
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. The error is fatal.
+    /// [`StorageError::Io`] if an I/O operation fails. The error is fatal.
     fn idle(&mut self) -> Result<bool, StorageError> {
         Ok(false)
     }
@@ -80,7 +80,7 @@ pub trait RawStateMachine: Send + 'static {
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. The caller retries later.
+    /// [`StorageError::Io`] if an I/O operation fails. The caller retries later.
     fn prepare_snapshot(&mut self) -> Result<Box<dyn SnapshotJob>, StorageError>;
 
     /// Atomically and durably replaces the whole state with a snapshot: a crash leaves either the
@@ -90,8 +90,8 @@ pub trait RawStateMachine: Send + 'static {
     ///
     /// # Errors
     ///
-    /// If the snapshot was not written by this kind of state machine or an I/O operation fails. The
-    /// error is fatal.
+    /// [`StorageError::Rejected`] or [`StorageError::Corrupt`] if this kind of state machine cannot
+    /// read the snapshot, and [`StorageError::Io`] if an I/O operation fails. The error is fatal.
     fn install(&mut self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError>;
 
     /// Whether the state is marked as installing.
@@ -101,7 +101,7 @@ pub trait RawStateMachine: Send + 'static {
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. The error is fatal.
+    /// [`StorageError::Io`] if an I/O operation fails. The error is fatal.
     fn finish_install(&mut self) -> Result<(), StorageError>;
 }
 
@@ -112,7 +112,8 @@ pub trait SnapshotJob: Send {
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. The snapshot is discarded, and the caller retries later.
+    /// [`StorageError::Io`] if an I/O operation fails. The snapshot is discarded, and the caller
+    /// retries later.
     fn run(self: Box<Self>, sink: &mut dyn SnapshotSink) -> Result<SnapshotMeta, StorageError>;
 }
 

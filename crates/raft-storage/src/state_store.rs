@@ -30,7 +30,7 @@ pub trait StateView: Send + Sync {
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails.
+    /// [`StorageError::Io`] if an I/O operation fails.
     fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
     /// Iterates over the keys from `start` (inclusive) to `end` (exclusive), or to the end of the
@@ -72,28 +72,28 @@ pub trait StateStore: Send + Sync {
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. The error is fatal.
+    /// [`StorageError::Io`] if an I/O operation fails. The error is fatal.
     fn commit(&self, batch: Vec<Mutation>) -> Result<(), StorageError>;
 
     /// Makes all commits so far durable, atomically across keyspaces.
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. The error is fatal.
+    /// [`StorageError::Io`] if an I/O operation fails. The error is fatal.
     fn flush(&self) -> Result<(), StorageError>;
 
     /// The value that a key would have if the node crashed now.
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails.
+    /// [`StorageError::Io`] if an I/O operation fails.
     fn durable_get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
     /// Prepares a checkpoint of the state as of the last commit, for another thread to write.
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. The caller may retry.
+    /// [`StorageError::Io`] if an I/O operation fails. The caller may retry.
     fn checkpoint(&self) -> Result<Box<dyn Checkpoint>, StorageError>;
 
     /// Atomically and durably replaces the whole state with a snapshot. Existing views do not
@@ -102,7 +102,8 @@ pub trait StateStore: Send + Sync {
     ///
     /// # Errors
     ///
-    /// If the snapshot is not from a state store or an I/O operation fails. The error is fatal.
+    /// [`StorageError::Rejected`] or [`StorageError::Corrupt`] if the snapshot is not from a state
+    /// store, and [`StorageError::Io`] if an I/O operation fails. The error is fatal.
     fn install(&self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError>;
 
     /// Whether the state is marked as installing.
@@ -112,7 +113,7 @@ pub trait StateStore: Send + Sync {
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. The error is fatal.
+    /// [`StorageError::Io`] if an I/O operation fails. The error is fatal.
     fn finish_install(&self) -> Result<(), StorageError>;
 
     /// Incrementally frees the disk space of overwritten and deleted values, while commits, reads
@@ -124,7 +125,8 @@ pub trait StateStore: Send + Sync {
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. The caller may retry, unless the error reports corruption.
+    /// [`StorageError::Io`] if an I/O operation fails. The caller may retry, unless the error
+    /// reports corruption.
     fn reclaim(&self, has_room: &mut dyn FnMut(u64) -> bool) -> Result<bool, StorageError>;
 
     /// The size of the state's files, or its estimated size if it is in memory, in bytes. It does
@@ -141,7 +143,7 @@ pub trait StateStore: Send + Sync {
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. The caller may retry.
+    /// [`StorageError::Io`] if an I/O operation fails. The caller may retry.
     fn keep_compactions_within(&self, free_bytes: u64) -> Result<(), StorageError> {
         let _ = free_bytes;
         Ok(())
@@ -151,7 +153,7 @@ pub trait StateStore: Send + Sync {
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. The error is fatal.
+    /// [`StorageError::Io`] if an I/O operation fails. The error is fatal.
     fn begin_flush(&self) -> Result<(), StorageError> {
         Ok(())
     }
@@ -162,7 +164,7 @@ pub trait StateStore: Send + Sync {
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails.
+    /// [`StorageError::Io`] if an I/O operation fails.
     fn bytes_in_use(&self, row_counts: &[(Keyspace, u64)]) -> Result<u64, StorageError> {
         let _ = row_counts;
         Ok(self.size_bytes())
@@ -186,7 +188,7 @@ pub trait Checkpoint: Send {
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails.
+    /// [`StorageError::Io`] if an I/O operation fails.
     fn write(
         self: Box<Self>,
         sink: &mut dyn SnapshotSink,

@@ -216,7 +216,7 @@ impl LogSummary {
     ///
     /// # Errors
     ///
-    /// If they do not. The error describes the first invalid entry.
+    /// [`BrokenLog`] if they do not. It describes the first invalid entry.
     pub fn check(&self, entries: &[Entry]) -> Result<(), BrokenLog> {
         let Some(first) = entries.first() else { return Ok(()) };
         if first.index <= self.base.index || first.index > self.last.next() {
@@ -245,7 +245,7 @@ impl LogSummary {
     ///
     /// # Errors
     ///
-    /// If the entry does not continue the log, which is then left unchanged.
+    /// [`BrokenLog`] if the entry does not continue the log, which is then left unchanged.
     pub fn append(&mut self, entry: &Entry) -> Result<(), BrokenLog> {
         self.check(std::slice::from_ref(entry))?;
         let membership = membership_of(entry)?;

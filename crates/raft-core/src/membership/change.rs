@@ -93,7 +93,7 @@ impl Membership {
     ///
     /// # Errors
     ///
-    /// If the change is not possible with this membership.
+    /// [`InvalidChange`] if the change is not possible with this membership.
     pub fn changed(&self, change: &Change) -> Result<Membership, InvalidChange> {
         let next = match change {
             Change::LeaveJoint => self.after_joint()?,

@@ -65,7 +65,8 @@ impl Membership {
     ///
     /// # Errors
     ///
-    /// If the format is unknown, or the bytes are truncated, too long or inconsistent.
+    /// [`MembershipDecodeError`] if the format is unknown, or the bytes are truncated, too long or
+    /// inconsistent.
     pub fn decode(format: u8, bytes: &[u8]) -> Result<Membership, MembershipDecodeError> {
         if format != Membership::FORMAT {
             return Err(MembershipDecodeError("unknown format"));

@@ -61,7 +61,8 @@ pub fn encoded_len(frame: &Frame) -> usize {
 ///
 /// # Errors
 ///
-/// If the bytes are corrupt, or not a valid frame.
+/// [`DecodeError::Damaged`] if the checksum is wrong, and another [`DecodeError`] if the bytes are
+/// not a valid frame.
 pub fn decode(bytes: &[u8]) -> Result<Frame, DecodeError> {
     if bytes.len() > MAX_FRAME_BYTES {
         return Err(DecodeError::TooLarge {

@@ -78,7 +78,8 @@ impl Tls {
     ///
     /// # Errors
     ///
-    /// If a file is missing or invalid, or the settings contradict each other.
+    /// [`TlsError::File`] if a file is missing or invalid, [`TlsError::Config`] if the settings
+    /// contradict each other, and [`TlsError::Thread`] if no thread can be spawned.
     pub fn load(config: TlsConfig) -> Result<Tls, TlsError> {
         config.check()?;
         let contents = config.read_files();

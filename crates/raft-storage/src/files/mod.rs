@@ -49,14 +49,14 @@ pub trait Files: Send + Sync {
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails.
+    /// Any error of the file system.
     fn create_dir(&self, name: &str) -> io::Result<()>;
 
     /// Returns a view rooted at a subdirectory, which is created durably if it does not exist.
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails.
+    /// Any error of the file system.
     fn directory(&self, name: &str) -> io::Result<Arc<dyn Files>>;
 
     /// Atomically renames a file or directory within its parent directory, replacing any existing
@@ -64,14 +64,14 @@ pub trait Files: Send + Sync {
     ///
     /// # Errors
     ///
-    /// If it does not exist or an I/O operation fails.
+    /// [`io::ErrorKind::NotFound`] if it does not exist, or another error of the file system.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
     /// Removes a file. Open handles can still read it, and its space is freed later.
     ///
     /// # Errors
     ///
-    /// If it does not exist or an I/O operation fails.
+    /// [`io::ErrorKind::NotFound`] if it does not exist, or another error of the file system.
     fn remove(&self, name: &str) -> io::Result<()>;
 
     /// Removes a file whose readers all share the handle `file`. Once they have dropped it, the
@@ -79,7 +79,7 @@ pub trait Files: Send + Sync {
     ///
     /// # Errors
     ///
-    /// See [`Files::remove`].
+    /// [`io::ErrorKind::NotFound`] if it does not exist, or another error of the file system.
     fn remove_gradually(&self, name: &str, file: Arc<dyn File>) -> io::Result<()> {
         drop(file);
         self.remove(name)
@@ -89,7 +89,8 @@ pub trait Files: Send + Sync {
     ///
     /// # Errors
     ///
-    /// If it does not exist, is not empty, or an I/O operation fails.
+    /// [`io::ErrorKind::NotFound`] if it does not exist, [`io::ErrorKind::DirectoryNotEmpty`] if it
+    /// is not empty, or another error of the file system.
     fn remove_dir(&self, name: &str) -> io::Result<()>;
 
     /// Removes a file, or a directory with all its contents, and frees the space immediately.
@@ -97,7 +98,7 @@ pub trait Files: Send + Sync {
     ///
     /// # Errors
     ///
-    /// If it does not exist or an I/O operation fails.
+    /// [`io::ErrorKind::NotFound`] if it does not exist, or another error of the file system.
     fn remove_all(&self, name: &str) -> io::Result<()> {
         let entries = match self.list(name) {
             Err(error) if error.kind() == ErrorKind::NotADirectory => return self.remove(name),
@@ -138,21 +139,21 @@ pub trait Files: Send + Sync {
     ///
     /// # Errors
     ///
-    /// If either does not exist or an I/O operation fails.
+    /// [`io::ErrorKind::NotFound`] if either does not exist, or another error of the file system.
     fn is_same_file(&self, one: &str, other: &str) -> io::Result<bool>;
 
     /// Fsyncs a directory, making the creations, renames and removals in it durable.
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails, in which case it is unknown what is durable.
+    /// Any error of the file system, in which case it is unknown what is durable.
     fn sync_dir(&self, name: &str) -> io::Result<()>;
 
     /// Lists the names in a directory, sorted.
     ///
     /// # Errors
     ///
-    /// If it does not exist or an I/O operation fails.
+    /// [`io::ErrorKind::NotFound`] if it does not exist, or another error of the file system.
     fn list(&self, name: &str) -> io::Result<Vec<String>>;
 
     /// Locks a file or a directory until the returned value is dropped or the process ends. A file
@@ -180,29 +181,29 @@ pub trait File: Send + Sync {
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails, possibly after a partial write.
+    /// Any error of the file system, possibly after a partial write.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
 
     /// Allocates disk space and zero-extends the file to at least `length`.
     ///
     /// # Errors
     ///
-    /// If there is not enough space.
+    /// [`io::ErrorKind::StorageFull`] if there is not enough space.
     fn preallocate(&self, length: u64) -> io::Result<()>;
 
     /// Makes all writes so far durable, including the file's length.
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails. It is then unknown what is durable, even after a later successful
-    /// sync.
+    /// Any error of the file system. It is then unknown what is durable, even after a later
+    /// successful sync.
     fn sync(&self) -> io::Result<()>;
 
     /// The length of the file.
     ///
     /// # Errors
     ///
-    /// If an I/O operation fails.
+    /// Any error of the file system.
     fn length(&self) -> io::Result<u64>;
 
     /// Advises the operating system not to read ahead, because the file gets small synced writes.
@@ -219,7 +220,7 @@ pub trait Lock: Send + Sync {}
 ///
 /// # Errors
 ///
-/// If an I/O operation fails.
+/// Any error of the file system.
 pub fn read_file(files: &dyn Files, name: &str) -> io::Result<Option<Vec<u8>>> {
     let file = match files.open(name) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),

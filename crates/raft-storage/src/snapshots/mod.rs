@@ -64,7 +64,9 @@ impl FileSnapshots {
     ///
     /// # Errors
     ///
-    /// Those of [`FileSnapshots::open`].
+    /// [`StorageError::Rejected`] if a snapshot has an unsupported format,
+    /// [`StorageError::Corrupt`] if the newest complete snapshot is corrupt, and
+    /// [`StorageError::Io`] if an I/O operation fails.
     pub fn read_newest(
         files: Arc<dyn Files>,
     ) -> Result<Option<Box<dyn SnapshotSource>>, StorageError> {
