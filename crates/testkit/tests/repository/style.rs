@@ -1,4 +1,4 @@
-//! Tests that the source has no forbidden words.
+//! Tests that the source has no forbidden words, and one binding for each `let`.
 
 use balsa_testkit::repository::{self, Source};
 
@@ -107,6 +107,71 @@ fn a_banned_word_is_reported_with_its_place() {
     assert_eq!(banned_words(&longer, &bans), Vec::<String>::new(), "a longer word is another");
     let in_a_text = Source { path: "core/a.rs".into(), text: "a(\"http://b\", tokio)".into() };
     assert_eq!(banned_words(&in_a_text, &bans).len(), 1, "a // within a string is no comment");
+}
+
+#[test]
+fn each_let_has_one_binding() {
+    let found: Vec<String> = repository::rust().iter().flat_map(packed_lets).collect();
+    assert!(found.is_empty(), "write one `let` for each value at:\n  {}", found.join("\n  "));
+}
+
+#[test]
+fn a_let_that_packs_values_is_reported() {
+    let check = |rest: &str| {
+        packed_lets(&Source { path: "a.rs".into(), text: format!("start();\nlet {rest}\n") })
+    };
+
+    for packed in [
+        "(a, b) = (x, y);",
+        "(mut a, b): (u8, Vec<(u8, u8)>) = (f(x, 1), vec![]);",
+        "(a, b) =\n    (x, // why\n y);",
+    ] {
+        assert_eq!(check(packed), ["a.rs:2"], "{packed}");
+    }
+    for fine in [
+        "(a, b) = split(x, y);",
+        "(a, b) = (x, y).into();",
+        "(a, b) = (self.split)(x, y);",
+        "(Some(a), Some(b)) = (x, y) else { return };",
+        "pair = (x, y);",
+    ] {
+        assert_eq!(check(fine), Vec::<String>::new(), "{fine}");
+    }
+}
+
+/// The places where a `let` builds a tuple only to take it apart again.
+fn packed_lets(source: &Source) -> Vec<String> {
+    let lines: Vec<&str> = source.text.lines().map(without_comment).collect();
+    let mut found = Vec::new();
+
+    for (number, line) in lines.iter().enumerate() {
+        if !line.trim_start().starts_with("let (") {
+            continue;
+        }
+
+        let code = lines[number..].concat();
+        let value = code.split_once('=').map_or("", |(_, value)| value.trim_start());
+        if after_parentheses(value).is_some_and(|rest| rest.starts_with(';')) {
+            found.push(format!("{}:{}", source.path, number + 1));
+        }
+    }
+    found
+}
+
+/// If the code begins with a parenthesis, returns what follows the one that closes it.
+fn after_parentheses(code: &str) -> Option<&str> {
+    let inside = code.strip_prefix('(')?;
+    let mut depth = 0;
+
+    for (at, character) in inside.char_indices() {
+        match character {
+            '(' => depth += 1,
+            ')' if depth == 0 => return Some(&inside[at + 1..]),
+            ')' => depth -= 1,
+            _ => {}
+        }
+    }
+    None
 }
 
 fn banned_words(source: &Source, bans: &[Ban]) -> Vec<String> {
