@@ -119,7 +119,7 @@ impl Failure {
 
 impl From<Status> for Failure {
     fn from(status: Status) -> Failure {
-        if let Some(error) = ConnectionError::of(&status) {
+        if let Some(error) = ConnectionError::from_status(&status) {
             return Failure::from(error);
         }
         // As in etcdctl, another server may be available.
@@ -202,7 +202,7 @@ impl ConnectionError {
     ///
     /// A status from a server has no source. One created by the transport does, and its source
     /// shows whether the request was sent.
-    pub fn of(status: &Status) -> Option<ConnectionError> {
+    pub fn from_status(status: &Status) -> Option<ConnectionError> {
         let first = status.source()?;
         let mut source = Some(first);
         while let Some(error) = source {
@@ -271,7 +271,10 @@ mod tests {
 
     #[test]
     fn a_response_is_not_a_connection_error() {
-        assert_eq!(ConnectionError::of(&Status::unavailable("etcdserver: no leader")), None);
+        assert_eq!(
+            ConnectionError::from_status(&Status::unavailable("etcdserver: no leader")),
+            None
+        );
     }
 
     #[test]
@@ -279,12 +282,12 @@ mod tests {
         let refused = || io::Error::from(io::ErrorKind::ConnectionRefused);
         let status = Status::from_error(Box::new(ConnectError(Box::new(refused()))));
         assert!(
-            matches!(ConnectionError::of(&status), Some(ConnectionError::NotExecuted(_))),
+            matches!(ConnectionError::from_status(&status), Some(ConnectionError::NotExecuted(_))),
             "{status:?}"
         );
         let status = Status::from_error(Box::new(io::Error::from(io::ErrorKind::BrokenPipe)));
         assert_eq!(
-            ConnectionError::of(&status),
+            ConnectionError::from_status(&status),
             Some(ConnectionError::Unknown("broken pipe".to_owned()))
         );
     }

@@ -27,7 +27,7 @@ pub struct LeaderHistory(BTreeMap<Term, NodeId>);
 
 impl LeaderHistory {
     /// The leader of a term, if one was reported.
-    pub fn of(&self, term: Term) -> Option<NodeId> {
+    pub fn get(&self, term: Term) -> Option<NodeId> {
         self.0.get(&term).copied()
     }
 
@@ -181,7 +181,7 @@ mod tests {
         assert_eq!(leaders.report(Term(2), N1), Ok(()));
         assert_eq!(leaders.report(Term(3), N2), Ok(()));
         assert_eq!(leaders.report(Term(2), N1), Ok(()));
-        assert_eq!((leaders.of(Term(2)), leaders.of(Term(4))), (Some(N1), None));
+        assert_eq!((leaders.get(Term(2)), leaders.get(Term(4))), (Some(N1), None));
         leaders.report(Term(2), N2).expect_err("n1 leads term 2");
     }
 

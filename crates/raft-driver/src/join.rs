@@ -314,10 +314,12 @@ impl LeaderView<'_> {
         if self.is_unnamed {
             return Ok(vec![Step::SetContext { id, context }]);
         }
-        match known.is_learner {
-            false => Err(JoinStatus::Voter),
-            true if request.wants_vote && self.silence(id) == 0 => Ok(vec![Step::Promote(id)]),
-            true => Err(JoinStatus::Learner),
+        if !known.is_learner {
+            Err(JoinStatus::Voter)
+        } else if request.wants_vote && self.silence(id) == 0 {
+            Ok(vec![Step::Promote(id)])
+        } else {
+            Err(JoinStatus::Learner)
         }
     }
 

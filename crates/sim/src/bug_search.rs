@@ -27,7 +27,7 @@ pub struct BugSearch {
 
 impl BugSearch {
     /// A search that uses the property and the scenario that [`ALL`] names for the bug.
-    pub fn of(mutation: &'static Mutation, seeds: u64, jobs: usize) -> BugSearch {
+    pub fn new(mutation: &'static Mutation, seeds: u64, jobs: usize) -> BugSearch {
         BugSearch {
             mutation,
             property: mutation.property,
@@ -41,7 +41,7 @@ impl BugSearch {
     pub fn all(seeds: u64, jobs: usize) -> Vec<BugSearch> {
         let mut searches = Vec::new();
         for mutation in ALL {
-            let search = BugSearch::of(mutation, seeds, jobs);
+            let search = BugSearch::new(mutation, seeds, jobs);
             searches.push(search);
             for &(property, bug, scenario) in OTHER_PROPERTIES {
                 if bug == mutation.bug {

@@ -35,9 +35,9 @@ pub struct Operation<K, V> {
     /// The key.
     pub key: K,
     /// When the client sent the request.
-    pub began: u64,
+    pub start: u64,
     /// When the client got the response, or `None` if it never did. Omit reads without a response.
-    pub ended: Option<u64>,
+    pub end: Option<u64>,
     /// What the operation did.
     pub action: Action<V>,
 }
@@ -64,11 +64,11 @@ pub struct NotLinearizable<K, V> {
 
 impl<K: fmt::Debug, V: fmt::Debug> fmt::Display for NotLinearizable<K, V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Operation { began, ended, action, .. } = &self.operation;
-        let ended = ended.unwrap_or(u64::MAX);
+        let Operation { start, end, action, .. } = &self.operation;
+        let end = end.unwrap_or(u64::MAX);
         write!(
             f,
-            "key {:?}: {action:?} from {began} to {ended} is impossible; the value was one of {:?}",
+            "key {:?}: {action:?} from {start} to {end} is impossible; the value was one of {:?}",
             self.key, self.possible
         )
     }
@@ -131,7 +131,7 @@ fn check_key<K: Clone, V: Copy + Ord>(
         states: BTreeSet::from([State { value: None, done: BTreeSet::new() }]),
     };
     for (number, operation) in operations.iter().enumerate() {
-        if let (Action::Read(Some(value)), Some(_)) = (operation.action, operation.ended) {
+        if let (Action::Read(Some(value)), Some(_)) = (operation.action, operation.end) {
             key.unread.entry(value).or_default().insert(number);
         }
     }
@@ -158,18 +158,18 @@ impl<K, V: Copy + Ord> Key<'_, K, V> {
                 Action::Write(None) => true,
                 Action::Read(_) => false,
             };
-            if operation.ended.is_some() || is_found {
-                events.push((operation.began, false, number));
+            if operation.end.is_some() || is_found {
+                events.push((operation.start, false, number));
             }
-            events.extend(operation.ended.map(|ended| (ended, true, number)));
+            events.extend(operation.end.map(|end| (end, true, number)));
         }
         events.sort_unstable();
         events.into_iter().map(|(_, is_end, number)| (number, is_end)).collect()
     }
 
     fn begin(&mut self, number: usize) {
-        let Operation { action, ended, .. } = &self.operations[number];
-        match (*action, ended) {
+        let Operation { action, end, .. } = &self.operations[number];
+        match (*action, end) {
             (Action::Write(None), None) => {
                 self.may_be_deleted = true;
                 return;
@@ -187,22 +187,22 @@ impl<K, V: Copy + Ord> Key<'_, K, V> {
     /// Keeps the states in which the operation has taken effect. If there are none, returns the
     /// values that the key could have had.
     fn end(&mut self, number: usize) -> Result<(), Vec<Option<V>>> {
-        let mut ended = BTreeSet::new();
+        let mut survivors = BTreeSet::new();
         let mut seen = self.states.clone();
         let mut waiting: Vec<State<V>> = self.states.iter().cloned().collect();
         while let Some(mut state) = waiting.pop() {
             if state.done.remove(&number) {
-                ended.insert(state);
+                survivors.insert(state);
                 continue;
             }
             let next = self.successors(&state, number);
             waiting.extend(next.into_iter().filter(|next| seen.insert(next.clone())));
         }
-        if ended.is_empty() {
+        if survivors.is_empty() {
             let values: BTreeSet<Option<V>> = self.states.iter().map(|state| state.value).collect();
             return Err(values.into_iter().collect());
         }
-        self.states = ended;
+        self.states = survivors;
         self.open.remove(&number);
         if let Action::Read(Some(value)) = self.operations[number].action {
             self.complete_read(number, value);
@@ -248,7 +248,7 @@ impl<K, V: Copy + Ord> Key<'_, K, V> {
             .partition(|number| self.may_be_seen(**number, state));
         let mut deletions: Vec<usize> =
             seen.iter().copied().filter(|number| self.deletes(*number)).collect();
-        deletions.sort_unstable_by_key(|number| self.operations[*number].ended);
+        deletions.sort_unstable_by_key(|number| self.operations[*number].end);
         let candidates =
             seen.into_iter().chain(unseen.iter().copied().filter(|number| *number == ending));
         for number in candidates {
@@ -302,22 +302,22 @@ mod tests {
 
     type Op = Operation<u8, u64>;
 
-    /// An operation from `began` to `ended`. An end of 0 means that there was no response.
-    fn op(key: u8, began: u64, ended: u64, action: Action<u64>) -> Op {
-        Operation { key, began, ended: (ended > 0).then_some(ended), action }
+    /// An operation from `start` to `end`. An end of 0 means that there was no response.
+    fn op(key: u8, start: u64, end: u64, action: Action<u64>) -> Op {
+        Operation { key, start, end: (end > 0).then_some(end), action }
     }
 
-    fn put(start: u64, ended: u64, value: u64) -> Op {
-        op(1, start, ended, Action::Write(Some(value)))
+    fn put(start: u64, end: u64, value: u64) -> Op {
+        op(1, start, end, Action::Write(Some(value)))
     }
 
-    fn delete(start: u64, ended: u64) -> Op {
-        op(1, start, ended, Action::Write(None))
+    fn delete(start: u64, end: u64) -> Op {
+        op(1, start, end, Action::Write(None))
     }
 
     /// A read that returned this value, or found no key if `value` is 0.
-    fn get(start: u64, ended: u64, value: u64) -> Op {
-        op(1, start, ended, Action::Read((value > 0).then_some(value)))
+    fn get(start: u64, end: u64, value: u64) -> Op {
+        op(1, start, end, Action::Read((value > 0).then_some(value)))
     }
 
     fn is_linearizable(history: &[Op]) -> bool {
@@ -391,8 +391,8 @@ mod tests {
             let start = free_at[client] + rng.between(1, 50);
             // The time of the effect, and the unique value, so that no two effects are equal.
             let effect = (start + rng.between(0, 99)) * 100_000 + value;
-            let ended = effect / 100_000 + rng.between(0, 99);
-            free_at[client] = ended;
+            let end = effect / 100_000 + rng.between(0, 99);
+            free_at[client] = end;
             let action = match rng.below(10) {
                 0 => Action::Write(None),
                 1..=4 => Action::Write(Some(value)),
@@ -400,7 +400,7 @@ mod tests {
             };
             let is_indeterminate = action != Action::Read(None) && rng.one_in(20);
             effects.insert(effect, (history.len(), action));
-            history.push(op(1, start, if is_indeterminate { 0 } else { ended }, action));
+            history.push(op(1, start, if is_indeterminate { 0 } else { end }, action));
         }
         let mut value = None;
         for (number, action) in effects.into_values() {
@@ -427,11 +427,11 @@ mod tests {
 
     /// Brute-force oracle: whether some order of `rest` is valid, starting from `value`.
     fn brute_force(value: Option<u64>, rest: &[Op]) -> bool {
-        rest.iter().all(|op| op.ended.is_none())
+        rest.iter().all(|op| op.end.is_none())
             || rest.iter().enumerate().any(|(position, op)| {
                 let mut others = rest.to_vec();
                 others.remove(position);
-                let ended_before = |other: &Op| other.ended.is_some_and(|ended| ended < op.began);
+                let ended_before = |other: &Op| other.end.is_some_and(|end| end < op.start);
                 let next = match op.action {
                     Action::Write(written) => Some(written),
                     Action::Read(found) => (found == value).then_some(found),
@@ -449,11 +449,11 @@ mod tests {
             let history: Vec<Op> = (1..=6)
                 .map(|value| {
                     let start = rng.between(1, 12);
-                    let ended = start + rng.between(0, 6);
+                    let end = start + rng.between(0, 6);
                     match rng.below(6) {
-                        0 => delete(start, ended),
-                        1 | 2 => put(start, if rng.one_in(4) { 0 } else { ended }, value),
-                        _ => get(start, ended, rng.below(6)),
+                        0 => delete(start, end),
+                        1 | 2 => put(start, if rng.one_in(4) { 0 } else { end }, value),
+                        _ => get(start, end, rng.below(6)),
                     }
                 })
                 .collect();

@@ -83,7 +83,7 @@ pub struct NodeView {
 
 impl NodeView {
     /// The view of a running node. `entry` returns the term and the name of an entry in its log.
-    pub fn of(status: &Status, entry: impl Fn(Index) -> (Term, String)) -> NodeView {
+    pub fn new(status: &Status, entry: impl Fn(Index) -> (Term, String)) -> NodeView {
         let base = status.base.index.0;
         let last = status.last.index.0;
         let first = base.max(last.saturating_sub(SHOWN_ENTRIES)) + 1;

@@ -99,7 +99,8 @@ impl Results {
     /// One server's median over all rounds, if the metric was measured.
     pub(super) fn median(&self, load: Load, metric: Metric, side: usize) -> Option<f64> {
         let samples = &self.rows.iter().find(|row| row.load == load)?.samples[side];
-        let mut values: Vec<f64> = samples.iter().filter_map(|sample| metric.of(sample)).collect();
+        let mut values: Vec<f64> =
+            samples.iter().filter_map(|sample| metric.value(sample)).collect();
         values.sort_by(f64::total_cmp);
         let last = values.len().checked_sub(1)?;
         Some(values[last / 2].midpoint(values[last.div_ceil(2)]))
@@ -181,7 +182,7 @@ impl Metric {
         }
     }
 
-    fn of(self, sample: &Sample) -> Option<f64> {
+    fn value(self, sample: &Sample) -> Option<f64> {
         match self {
             Self::Rate => Some(sample.rate),
             Self::Cpu => Some(sample.cpu_us),

@@ -99,7 +99,7 @@ impl Shared {
         let key = key_of(number, order, keys, key_size);
         match self.plan.operation {
             Operation::Put => {
-                let value = self.values.of(number);
+                let value = self.values.get(number);
                 let request = PutRequest { key, value, ..PutRequest::default() };
                 connection.put(request, call_timeout).await.map(drop)
             }

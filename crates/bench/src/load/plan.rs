@@ -163,7 +163,7 @@ impl Values {
     }
 
     /// The value for call number `call`.
-    pub fn of(&self, call: u64) -> Bytes {
+    pub fn get(&self, call: u64) -> Bytes {
         let start = (mix(call) % (self.buffer.len() - self.size) as u64) as usize;
         self.buffer.slice(start..start + self.size)
     }
@@ -242,10 +242,10 @@ mod tests {
 
     #[test]
     fn sizes_are_exact() {
-        assert_eq!(Values::new(0).of(5).len(), 0);
-        assert_eq!(Values::new(13).of(5).len(), 13);
-        assert_eq!(Values::new(256).of(5), Values::new(256).of(5));
-        assert_ne!(Values::new(256).of(5), Values::new(256).of(6));
+        assert_eq!(Values::new(0).get(5).len(), 0);
+        assert_eq!(Values::new(13).get(5).len(), 13);
+        assert_eq!(Values::new(256).get(5), Values::new(256).get(5));
+        assert_ne!(Values::new(256).get(5), Values::new(256).get(6));
         assert_eq!(max_keys(2), 100);
         assert_eq!(max_keys(40), u64::MAX);
     }

@@ -257,7 +257,7 @@ struct Writers {
     busy: JoinSet<WriteSample>,
     /// The number of keys for which a request was sent.
     sent: u64,
-    began: Instant,
+    start: Instant,
     statistics: Statistics,
 }
 
@@ -294,7 +294,7 @@ impl Writers {
             idle: idle?,
             busy: JoinSet::new(),
             sent: 0,
-            began: Instant::now(),
+            start: Instant::now(),
             statistics: Statistics::default(),
         })
     }
@@ -371,7 +371,7 @@ impl Writers {
                 self.complete(written);
             }
         }
-        Statistics { total: self.began.elapsed(), ..self.statistics }
+        Statistics { total: self.start.elapsed(), ..self.statistics }
     }
 }
 

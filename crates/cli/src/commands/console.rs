@@ -113,7 +113,9 @@ pub async fn run(globals: &GlobalFlags, args: &ConsoleArgs) -> Result<(), Failur
     let accept = async {
         loop {
             match listener.accept().await {
-                Ok((socket, _)) => drop(spawn_local(Rc::clone(&proxy).serve(socket))),
+                Ok((socket, _)) => {
+                    spawn_local(Rc::clone(&proxy).serve(socket));
+                }
                 Err(_) => tokio::time::sleep(ACCEPT_BACKOFF).await,
             }
         }
@@ -188,12 +190,12 @@ impl Proxy {
         })?;
         let method = self.method(head.uri.path()).filter(|_| head.method == Method::POST);
         let method = method.ok_or_else(|| Status::not_found("Not Found"))?;
-        let kind = match READS.contains(&method.name()) {
-            true => RequestKind::Read,
-            false if self.mode == Mode::ReadWrite => RequestKind::Write,
-            false => {
-                return Err(Status::failed_precondition("kvctl console runs with --read-only"));
-            }
+        let kind = if READS.contains(&method.name()) {
+            RequestKind::Read
+        } else if self.mode == Mode::ReadWrite {
+            RequestKind::Write
+        } else {
+            return Err(Status::failed_precondition("kvctl console runs with --read-only"));
         };
         // JSON is longer than the message that it encodes.
         let body = Limited::new(body, self.settings.max_request_bytes.saturating_mul(2));

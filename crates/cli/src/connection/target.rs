@@ -251,7 +251,7 @@ pub enum Protocol {
 
 impl Protocol {
     /// Detects the protocol. `None` if more bytes are needed.
-    pub fn of(bytes: &[u8]) -> Option<Protocol> {
+    pub fn detect(bytes: &[u8]) -> Option<Protocol> {
         // Go servers send this message to a plaintext client.
         let text = String::from_utf8_lossy(bytes);
         match bytes {
@@ -285,7 +285,7 @@ impl DetectingStream {
             return;
         }
         self.first_bytes.extend_from_slice(bytes);
-        if let Some(protocol) = Protocol::of(&self.first_bytes)
+        if let Some(protocol) = Protocol::detect(&self.first_bytes)
             && let Some(report) = self.report.take()
         {
             self.first_bytes = Vec::new();
@@ -365,7 +365,7 @@ mod tests {
             ),
             (b"220 mail.example ESMTP", Some(Protocol::Other)),
         ] {
-            assert_eq!(Protocol::of(bytes), protocol, "{bytes:?}");
+            assert_eq!(Protocol::detect(bytes), protocol, "{bytes:?}");
         }
     }
 }

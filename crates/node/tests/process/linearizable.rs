@@ -163,7 +163,12 @@ async fn use_keys(
                 // A write without a response may still take effect. Such a read does not matter.
                 let put = value.map(|value| Action::Write(Some(value)));
                 let began = micros(began);
-                unanswered.extend(put.map(|action| Operation { key, began, ended: None, action }));
+                unanswered.extend(put.map(|action| Operation {
+                    key,
+                    start: began,
+                    end: None,
+                    action,
+                }));
             }
         }
     }
@@ -179,7 +184,7 @@ impl Call {
         };
         let began = micros(self.began);
         let ended = Some(micros(self.ended));
-        Operation { key: self.key, began, ended, action }
+        Operation { key: self.key, start: began, end: ended, action }
     }
 }
 

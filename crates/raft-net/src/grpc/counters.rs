@@ -22,7 +22,7 @@ pub struct Counters {
 
 impl Counters {
     /// The counters of one peer.
-    pub fn of(&self, peer: NodeId) -> Arc<PeerCounters> {
+    pub fn peer(&self, peer: NodeId) -> Arc<PeerCounters> {
         let mut peers = self.peers.lock().expect("lock is not poisoned");
         let known = peers.contains_key(&peer) || peers.len() < MAX_PEERS;
         let peer = if known { peer } else { NodeId(0) };
@@ -111,7 +111,7 @@ mod tests {
     fn peers_beyond_the_limit_are_counted_together() {
         let counters = Counters::default();
         for peer in 1..=MAX_PEERS as u64 + 10 {
-            counters.of(NodeId(peer)).dials_failed.increment();
+            counters.peer(NodeId(peer)).dials_failed.increment();
         }
         let counts = counters.read();
         assert_eq!(counts.len(), MAX_PEERS + 1);

@@ -64,7 +64,7 @@ impl Link {
             queue: Arc::new(LaneQueue::new(options.queue_frames, options.queue_bytes)),
             redial_requests: watch::Sender::new(()),
         });
-        let counters = shared.counters.of(peer.id);
+        let counters = shared.counters.peer(peer.id);
         let addresses = watch::Sender::new(peer.addresses.clone());
         let own_tasks = TaskTracker::new();
         let channel = OpenChannel::default();

@@ -95,7 +95,7 @@ impl LaneAcceptor {
                 self.shared.reported_addresses.record(peer.node, &addresses);
                 let inbound = InboundLane {
                     shared: Arc::clone(&self.shared),
-                    counters: self.shared.counters.of(peer.node),
+                    counters: self.shared.counters.peer(peer.node),
                     stream: self.shared.opened(&peer),
                     peer,
                     lane: hello.lane,
@@ -119,7 +119,7 @@ impl LaneAcceptor {
     /// Counts a corrupt handshake for node 0, since the sender is unknown.
     fn count_damage(&self, status: &Status) {
         if balsa_proto::checksum_error(status).is_some() {
-            self.shared.counters.of(NodeId(0)).messages_damaged.increment();
+            self.shared.counters.peer(NodeId(0)).messages_damaged.increment();
             tracing::warn!(why = status.message(), "handshake damaged, connection refused");
         }
     }

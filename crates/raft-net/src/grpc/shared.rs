@@ -103,14 +103,14 @@ impl Shared {
     pub fn report_gone(&self, peer: NodeId, gone: Vec<Incarnation>) {
         for incarnation in gone {
             tracing::info!(peer = self.label(peer), %incarnation, "the peer's process is gone");
-            self.counters.of(peer).processes_gone.increment();
+            self.counters.peer(peer).processes_gone.increment();
             self.emit(TransportEvent::PeerGone { peer, incarnation });
         }
     }
 
     /// Reports a rejected handshake. Only once, until the reason changes or a handshake succeeds.
     pub fn report_rejection(&self, peer: NodeId, by_peer: bool, error: HandshakeError) {
-        self.counters.of(peer).handshakes_rejected.increment();
+        self.counters.peer(peer).handshakes_rejected.increment();
         let mut rejections = self.rejections();
         let known = rejections.contains_key(&(peer, by_peer));
         if !known && rejections.len() >= MAX_PEERS {
@@ -145,7 +145,7 @@ impl Shared {
             });
         }
         self.rejections().retain(|(rejected, _), _| *rejected != peer.node);
-        self.counters.of(peer.node).streams_open.increment();
+        self.counters.peer(peer.node).streams_open.increment();
         OpenStream {
             shared: Arc::clone(self),
             peer: peer.node,
@@ -172,7 +172,7 @@ impl OpenStream {
 
 impl Drop for OpenStream {
     fn drop(&mut self) {
-        self.shared.counters.of(self.peer).streams_open.decrement();
+        self.shared.counters.peer(self.peer).streams_open.decrement();
         match self.shared.processes.closed(self.peer, self.incarnation) {
             CloseOutcome::OthersOpen => {}
             CloseOutcome::Gone => self.shared.report_gone(self.peer, vec![self.incarnation]),

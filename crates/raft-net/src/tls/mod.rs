@@ -243,7 +243,9 @@ async fn follow_files(
         let error = take(&groups.concat()).err();
         if error.is_some() {
             // A broken key must not delay a revocation. The error is known already.
-            groups.iter().for_each(|group| drop(take(group)));
+            for group in &groups {
+                let _ = take(group);
+            }
         }
         let is_new = errors.send_replace(error.clone()) != error;
         if let Some(error) = error.filter(|_| is_new) {

@@ -276,7 +276,9 @@ pub(super) async fn check_address(cert: &CertificateDer<'static>, ip: IpAddr) ->
         let GeneralName::DNSName(name) = name else { continue };
         match name.strip_prefix('*') {
             Some(domain) => domains.push(domain.to_ascii_lowercase()),
-            None => drop(lookups.spawn(resolves_to((*name).to_owned(), ip))),
+            None => {
+                lookups.spawn(resolves_to((*name).to_owned(), ip));
+            }
         }
     }
     if !domains.is_empty() {

@@ -278,7 +278,7 @@ mod tests {
 
     #[test]
     fn a_lower_commit_index_is_rejected_except_after_a_restart() {
-        let mut history = History::of(MonotonicCommit::default());
+        let mut history = History::new(MonotonicCommit::default());
         let at = |commit| status(1, RoleName::Follower, 1, commit);
         history.accepts(&Fact::Status { status: &at(4) });
         history.accepts(&Fact::Status { status: &at(4) });
@@ -289,7 +289,7 @@ mod tests {
 
     #[test]
     fn a_commit_without_a_majority_of_disks_is_rejected() {
-        let mut history = History::of(CommitQuorum::default());
+        let mut history = History::new(CommitQuorum::default());
         let leader = status(1, RoleName::Leader, 2, 1);
         let group = [vote(2, 1), LogWrite::Append(vec![entry(2, 1, "a")])];
         history.synced(1, &group);
@@ -300,7 +300,7 @@ mod tests {
 
     #[test]
     fn a_commit_of_an_older_term_by_counting_is_rejected() {
-        let mut history = History::of(CommitQuorum::default());
+        let mut history = History::new(CommitQuorum::default());
         for node in 1..=3 {
             history.synced(node, &[vote(3, 1), LogWrite::Append(vec![entry(2, 1, "a")])]);
         }
@@ -321,7 +321,7 @@ mod tests {
 
     /// A leader with two entries, and a follower with the given writes.
     fn copied(follower: &[LogWrite]) -> History<DurableMatchIndexes> {
-        let mut history = History::of(DurableMatchIndexes::default());
+        let mut history = History::new(DurableMatchIndexes::default());
         let log = vec![entry(1, 1, "a"), entry(2, 2, "b")];
         history.synced(1, &[vote(2, 1), LogWrite::Append(log)]);
         history.synced(2, follower);
@@ -358,7 +358,7 @@ mod tests {
     }
 
     fn holding(logs: [&[Entry]; 3]) -> History<ElectionRestriction> {
-        let mut history = History::of(ElectionRestriction::default());
+        let mut history = History::new(ElectionRestriction::default());
         for (node, log) in (1..).zip(logs) {
             history.synced(node, &[vote(3, 1), LogWrite::Append(log.to_vec())]);
         }

@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn a_lease_must_not_end_before_the_promised_time() {
-        let mut history = History::of(LeasePromises::default());
+        let mut history = History::new(LeasePromises::default());
         history.accepts(&promised(1, 100));
         history.rejects(&expired(2, 99));
         history.accepts(&expired(2, 100));
@@ -113,7 +113,7 @@ mod tests {
     /// The first lease was revoked, and its id was granted again.
     #[test]
     fn a_promise_does_not_apply_to_a_later_lease_with_the_same_id() {
-        let mut history = History::of(LeasePromises::default());
+        let mut history = History::new(LeasePromises::default());
         history.accepts(&promised(1, 100));
         history.accepts(&expired(5, 50));
     }
@@ -125,7 +125,7 @@ mod tests {
             granted_at: Index(granted_at),
             sent: Time(sent),
         };
-        let mut history = History::of(LeasePromises::default());
+        let mut history = History::new(LeasePromises::default());
         history.accepts(&Fact::LeaseRevoked { lease: 1, index: Index(5), at: Time(100) });
         history.rejects(&renewed(4, 101));
         // A renewal that is concurrent with the revocation, and one of a later lease.
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn an_expired_lease_must_not_be_renewed() {
-        let mut history = History::of(LeasePromises::default());
+        let mut history = History::new(LeasePromises::default());
         history.accepts(&expired(5, 100));
         history.rejects(&promised(4, 101));
         history.accepts(&promised(6, 101));

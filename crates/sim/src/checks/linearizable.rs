@@ -95,7 +95,7 @@ fn check_rejected(
 #[derive(Debug, Default)]
 pub struct LinearizableKeys {
     time: u64,
-    began: BTreeMap<OpId, u64>,
+    starts: BTreeMap<OpId, u64>,
     history: Vec<Operation<Bytes, u64>>,
     /// The indeterminate range deletes: the first key and the invocation time of each.
     indeterminate_range_deletes: Vec<(Bytes, u64)>,
@@ -106,13 +106,13 @@ impl Invariant for LinearizableKeys {
         match fact {
             Fact::Invoked { op, .. } => {
                 self.time += 1;
-                self.began.insert(*op, self.time);
+                self.starts.insert(*op, self.time);
                 Ok(())
             }
             Fact::Completed { op, request, outcome } => {
                 self.time += 1;
-                if let Some(began) = self.began.remove(op) {
-                    self.completed(began, request, outcome);
+                if let Some(start) = self.starts.remove(op) {
+                    self.completed(start, request, outcome);
                 }
                 Ok(())
             }
@@ -126,8 +126,8 @@ impl Invariant for LinearizableKeys {
 }
 
 impl LinearizableKeys {
-    fn completed(&mut self, began: u64, request: &Request, outcome: &Outcome) {
-        let ended = match outcome {
+    fn completed(&mut self, start: u64, request: &Request, outcome: &Outcome) {
+        let end = match outcome {
             Outcome::Written(..) | Outcome::Read(Ok(_)) => Some(self.time),
             Outcome::Unknown => None,
             Outcome::NotWritten
@@ -138,10 +138,10 @@ impl LinearizableKeys {
                 return;
             }
         };
-        if let (Request::Write(Write::DeleteRange(delete)), None) = (request, ended)
+        if let (Request::Write(Write::DeleteRange(delete)), None) = (request, end)
             && deletes_range(delete)
         {
-            self.indeterminate_range_deletes.push((delete.range.key.clone(), began));
+            self.indeterminate_range_deletes.push((delete.range.key.clone(), start));
             return;
         }
         let actions = match (request, outcome) {
@@ -154,7 +154,7 @@ impl LinearizableKeys {
             (Request::Write(operation), outcome) => written(operation, outcome),
             _ => return,
         };
-        let operation = |(key, action)| Operation { key, began, ended, action };
+        let operation = |(key, action)| Operation { key, start, end, action };
         self.history.extend(actions.into_iter().map(operation));
     }
 
@@ -162,11 +162,11 @@ impl LinearizableKeys {
     /// were written later.
     fn add_indeterminate_range_deletes(&mut self) {
         let keys: BTreeSet<Bytes> = self.history.iter().map(|done| done.key.clone()).collect();
-        for (from, began) in std::mem::take(&mut self.indeterminate_range_deletes) {
+        for (from, start) in std::mem::take(&mut self.indeterminate_range_deletes) {
             let deletion = |key: &Bytes| Operation {
                 key: key.clone(),
-                began,
-                ended: None,
+                start,
+                end: None,
                 action: Action::Write(None),
             };
             self.history.extend(keys.range(from..).map(deletion));
@@ -256,7 +256,7 @@ mod tests {
     use crate::workload::OpId;
 
     fn history() -> History<impl Invariant> {
-        let mut history = History::of(linearizable);
+        let mut history = History::new(linearizable);
         for (index, value) in [(1, "1"), (2, "2")] {
             let put = Operation::Put(PutRequest::new("k", value));
             let payload: Bytes = codec::encode(&put);
@@ -359,7 +359,7 @@ mod tests {
 
     #[test]
     fn an_older_value_is_rejected_at_the_end() {
-        let mut history = History::of(LinearizableKeys::default());
+        let mut history = History::new(LinearizableKeys::default());
         put(&mut history, 1, "1");
         read(&mut history, 2, "1");
         put(&mut history, 3, "2..");

@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn another_entry_at_the_same_position_is_rejected() {
-        let mut history = History::of(LogMatching::default());
+        let mut history = History::new(LogMatching::default());
         write(&mut history, 2, vec![entry(1, 1, "a"), entry(1, 2, "b")]);
         write(&mut history, 1, vec![entry(1, 1, "a")]);
         history.rejects(&writing(&[LogWrite::Append(vec![entry(1, 2, "c")])]));
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn an_entry_after_another_predecessor_is_rejected() {
-        let mut history = History::of(LogMatching::default());
+        let mut history = History::new(LogMatching::default());
         write(&mut history, 2, vec![entry(1, 1, "a"), entry(3, 2, "b")]);
         write(&mut history, 1, vec![entry(2, 1, "x")]);
         history.rejects(&writing(&[LogWrite::Append(vec![entry(3, 2, "b")])]));
@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn entries_that_the_same_group_replaces_are_not_compared() {
-        let mut history = History::of(LogMatching::default());
+        let mut history = History::new(LogMatching::default());
         write(&mut history, 2, vec![entry(1, 1, "a"), entry(3, 2, "b"), entry(3, 3, "c")]);
         history.accepts(&writing(&[
             LogWrite::Append(vec![entry(1, 1, "a"), entry(2, 2, "x")]),
@@ -207,14 +207,14 @@ mod tests {
 
     #[test]
     fn an_overwritten_suffix_is_accepted() {
-        let mut history = History::of(LogMatching::default());
+        let mut history = History::new(LogMatching::default());
         write(&mut history, 1, vec![entry(1, 1, "a"), entry(1, 2, "b")]);
         write(&mut history, 1, vec![entry(2, 2, "c")]);
     }
 
     /// Node 1 has two entries, and this role in term 2.
     fn in_role(role: RoleName) -> History<LeaderAppendOnly> {
-        let mut history = History::of(LeaderAppendOnly::default());
+        let mut history = History::new(LeaderAppendOnly::default());
         let log = [entry(1, 1, "a"), entry(1, 2, "b")];
         history.synced(1, &[vote(2, 1), LogWrite::Append(log.to_vec())]);
         history.accepts(&Fact::Status { status: &status(1, role, 2, 2) });
@@ -252,7 +252,7 @@ mod tests {
 
     #[test]
     fn a_leader_without_a_committed_entry_is_rejected() {
-        let mut history = History::of(LeaderCompleteness::default());
+        let mut history = History::new(LeaderCompleteness::default());
         let entries = [entry(1, 1, "a")];
         for node in [1, 2] {
             history.synced(node, &[vote(1, 1), LogWrite::Append(entries.to_vec())]);
@@ -265,7 +265,7 @@ mod tests {
 
     #[test]
     fn an_entry_that_was_replaced_is_rejected() {
-        let mut history = History::of(own_entries);
+        let mut history = History::new(own_entries);
         let log = vec![entry(1, 1, "a"), entry(2, 2, "b")];
         history.synced(1, &[vote(2, 1), LogWrite::Append(log)]);
         let sends =

@@ -127,7 +127,7 @@ mod tests {
 
     const N1: NodeId = NodeId(1);
 
-    fn of(ids: &[u64]) -> Membership {
+    fn voters(ids: &[u64]) -> Membership {
         Membership::from_voters(ids.iter().copied().map(NodeId))
     }
 
@@ -137,8 +137,8 @@ mod tests {
 
     #[test]
     fn a_membership_that_is_not_in_the_log_is_rejected() {
-        let pair = of(&[1, 2]);
-        let mut history = History::of(active_membership);
+        let pair = voters(&[1, 2]);
+        let mut history = History::new(active_membership);
         history.synced(1, &[vote(1, 1)]);
         history.synced(1, &append(1, 1, &pair));
         let stale = Status { durable: Index(1), ..status(1, RoleName::Follower, 1, 1) };
@@ -152,33 +152,33 @@ mod tests {
 
     #[test]
     fn two_voters_at_once_need_a_joint_phase() {
-        let mut history = History::of(membership_steps);
-        history.synced(1, &append(1, 1, &of(&[1, 2, 3, 4])));
-        let next = of(&[1, 2, 3, 4, 5, 6]);
+        let mut history = History::new(membership_steps);
+        history.synced(1, &append(1, 1, &voters(&[1, 2, 3, 4])));
+        let next = voters(&[1, 2, 3, 4, 5, 6]);
         history.rejects(&Fact::Synced { node: N1, group: &append(1, 2, &next) });
-        let joint = Membership { outgoing: of(&[1, 2, 3, 4]).voters, ..next.clone() };
+        let joint = Membership { outgoing: voters(&[1, 2, 3, 4]).voters, ..next.clone() };
         history.synced(1, &append(1, 2, &joint));
         history.synced(1, &append(1, 3, &next));
     }
 
     #[test]
     fn a_removed_id_never_comes_back() {
-        let mut history = History::of(membership_steps);
-        let without = Membership { removed: [NodeId(3)].into(), ..of(&[1, 2]) };
+        let mut history = History::new(membership_steps);
+        let without = Membership { removed: [NodeId(3)].into(), ..voters(&[1, 2]) };
         history.synced(1, &append(1, 1, &without));
-        history.rejects(&Fact::Synced { node: N1, group: &append(1, 2, &of(&[1, 2, 3])) });
+        history.rejects(&Fact::Synced { node: N1, group: &append(1, 2, &voters(&[1, 2, 3])) });
     }
 
     #[test]
     fn a_change_before_the_first_commit_of_the_term_is_rejected() {
         let committed = |commit| {
-            let mut history = History::of(changes_after_commit);
+            let mut history = History::new(changes_after_commit);
             history.synced(1, &[vote(2, 1), LogWrite::Append(vec![entry(1, 1, "a")])]);
             history.synced(1, &[LogWrite::Append(vec![entry(2, 2, "b")])]);
             history.accepts(&Fact::Status { status: &status(1, RoleName::Leader, 2, commit) });
             history
         };
-        let group = append(2, 3, &of(&[1, 2, 3, 4]));
+        let group = append(2, 3, &voters(&[1, 2, 3, 4]));
         committed(1).rejects(&Fact::Synced { node: N1, group: &group });
         committed(2).accepts(&Fact::Synced { node: N1, group: &group });
     }

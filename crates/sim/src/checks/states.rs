@@ -151,7 +151,7 @@ mod tests {
     fn another_entry_at_an_index_is_rejected() {
         let log = [entry(1, 1, "a"), entry(2, 2, "b")];
         for other in [entry(2, 2, "c"), entry(3, 2, "b"), entry(2, 3, "b")] {
-            let mut history = History::of(StateMachineSafety::default());
+            let mut history = History::new(StateMachineSafety::default());
             history.accepts(&Fact::Applying { node: N1, entries: &log });
             history.accepts(&Fact::Applying { node: N2, entries: &log[..1] });
             history.rejects(&Fact::Applying { node: N2, entries: &[other] });
@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn a_snapshot_of_entries_that_no_node_applied_is_rejected() {
-        let mut history = History::of(StateMachineSafety::default());
+        let mut history = History::new(StateMachineSafety::default());
         history.accepts(&Fact::Applying { node: N1, entries: &[entry(1, 1, "a")] });
         let meta = |term, index| SnapshotMeta {
             position: Position::new(term, index),
@@ -176,7 +176,7 @@ mod tests {
 
     #[test]
     fn applying_entries_that_are_not_on_disk_is_rejected() {
-        let mut history = History::of(applied_is_durable);
+        let mut history = History::new(applied_is_durable);
         let entries = [entry(1, 1, "a"), entry(1, 2, "b")];
         history.synced(1, &[LogWrite::Append(entries[..1].to_vec())]);
         history.accepts(&Fact::Applying { node: N1, entries: &entries[..1] });
@@ -185,7 +185,7 @@ mod tests {
 
     #[test]
     fn a_purge_beyond_the_durable_state_or_the_snapshot_is_rejected() {
-        let mut history = History::of(purge_bound);
+        let mut history = History::new(purge_bound);
         let purge = |last, durable, snapshot| Fact::Purging {
             node: N1,
             last: Index(last),
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn different_hashes_at_one_index_are_rejected() {
-        let mut history = History::of(EqualHashes::default());
+        let mut history = History::new(EqualHashes::default());
         let hashed = |node, index, hash| Fact::Hashed {
             node: NodeId(node),
             index: Index(index),

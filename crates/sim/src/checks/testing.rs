@@ -17,7 +17,7 @@ pub struct History<I> {
 
 impl<I: Invariant> History<I> {
     /// Three nodes that have started with empty logs.
-    pub fn of(invariant: I) -> History<I> {
+    pub fn new(invariant: I) -> History<I> {
         let mut history = History { known: KnownState::default(), invariant };
         for id in 1..=3 {
             history.accepts(&Fact::Booted { node: NodeId(id), found: &fresh() });

@@ -139,7 +139,7 @@ mod tests {
 
     /// Revision 2 writes `a`, 3 writes `b`, 4 writes `a` again, and 5 deletes it.
     fn history<I: Invariant>(invariant: I) -> History<I> {
-        let mut history = History::of(invariant);
+        let mut history = History::new(invariant);
         let delete = DeleteRangeRequest { range: KeyRange::single("a"), prev_kv: false };
         let writes = [
             Operation::Put(PutRequest::new("a", "1")),

@@ -301,7 +301,9 @@ impl Cluster {
         let Node { role, term, .. } = *reaction.node;
         if role == RoleName::Leader {
             match self.leaders.insert(term, at) {
-                None => drop(self.step(Some(at), "role", &format!("leader, term {term}"))),
+                None => {
+                    self.step(Some(at), "role", &format!("leader, term {term}"));
+                }
                 Some(other) if other == at => {}
                 Some(other) => {
                     return Err(format!("Term {term} has two leaders, {other} and {at}."));
@@ -310,7 +312,9 @@ impl Cluster {
         }
         for (ticket, reply) in &reaction.replies {
             match (*ticket, reply) {
-                (WRITE, Reply::Accepted(position)) => drop(self.waiting.insert((at, *position))),
+                (WRITE, Reply::Accepted(position)) => {
+                    self.waiting.insert((at, *position));
+                }
                 (_, Reply::ReadAt(index)) => {
                     self.step(Some(at), "response", &format!("read the state at index {index}"));
                     if let Some((_, missed)) = self.acknowledged.range(index.next()..).next() {

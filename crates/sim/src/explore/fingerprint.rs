@@ -10,7 +10,7 @@ use std::hash::{Hash, Hasher};
 pub type Fingerprint = u128;
 
 /// The fingerprint of a value.
-pub fn of(value: &impl Hash) -> Fingerprint {
+pub fn compute(value: &impl Hash) -> Fingerprint {
     let mut hasher = FoldHasher::default();
     value.hash(&mut hasher);
     hasher.fingerprint()
@@ -221,19 +221,19 @@ mod tests {
     fn a_table_returns_the_inserted_values() {
         let mut table = Table::default();
         for number in 0..5000_u64 {
-            assert!(table.insert(of(&number), number));
-            assert!(!table.insert(of(&number), number + 1));
+            assert!(table.insert(compute(&number), number));
+            assert!(!table.insert(compute(&number), number + 1));
         }
         assert_eq!(table.len(), 5000);
-        assert!((0..5000_u64).all(|number| table.get(of(&number)) == Some(&number)));
-        assert_eq!(table.get(of(&5000_u64)), None);
+        assert!((0..5000_u64).all(|number| table.get(compute(&number)) == Some(&number)));
+        assert_eq!(table.get(compute(&5000_u64)), None);
     }
 
     #[test]
     fn similar_values_differ_in_both_halves() {
         let mut halves: Vec<u64> = Vec::new();
         for (a, b) in (0..64_u64).flat_map(|a| (0..64_u64).map(move |b| (a, b))) {
-            let fingerprint = of(&(a, b));
+            let fingerprint = compute(&(a, b));
             halves.extend([(fingerprint >> 64) as u64, fingerprint as u64]);
         }
         let count = halves.len();
@@ -244,18 +244,18 @@ mod tests {
 
     #[test]
     fn lengths_and_order_change_the_fingerprint() {
-        assert_ne!(of(&(vec![1_u8], vec![2_u8, 3])), of(&(vec![1_u8, 2], vec![3_u8])));
-        assert_ne!(of(&(1_u64, 2_u64)), of(&(2_u64, 1_u64)));
-        assert_ne!(of(&"ab"), of(&"ba"));
+        assert_ne!(compute(&(vec![1_u8], vec![2_u8, 3])), compute(&(vec![1_u8, 2], vec![3_u8])));
+        assert_ne!(compute(&(1_u64, 2_u64)), compute(&(2_u64, 1_u64)));
+        assert_ne!(compute(&"ab"), compute(&"ba"));
     }
 
     #[test]
     fn equal_values_have_the_same_number() {
         let mut words = Interner::default();
-        let mut number = |word: &'static str| words.number(of(&word), || word);
+        let mut number = |word: &'static str| words.number(compute(&word), || word);
         let numbers = ["a", "b", "a", "c", "b"].map(&mut number);
         assert_eq!(numbers, [0, 1, 0, 2, 1]);
         assert_eq!((words.len(), *words.get(2)), (3, "c"));
-        assert_eq!(words.find(of(&"d")), None);
+        assert_eq!(words.find(compute(&"d")), None);
     }
 }

@@ -30,7 +30,7 @@ pub struct State {
 impl State {
     /// The fingerprint of the state.
     pub fn fingerprint(&self) -> Fingerprint {
-        fingerprint::of(self)
+        fingerprint::compute(self)
     }
 
     /// The number of packets in flight.
@@ -171,7 +171,7 @@ impl Model {
     }
 
     fn number_of(&mut self, history: History) -> u32 {
-        self.histories.number(fingerprint::of(&history), || Rc::new(history))
+        self.histories.number(fingerprint::compute(&history), || Rc::new(history))
     }
 
     /// Lists the steps that are enabled in a state, in an order that depends only on the state.
@@ -398,8 +398,10 @@ impl Model {
     ) -> Result<Rc<StoredReaction>, Violation> {
         let number = state.nodes[position];
         let key = match step {
-            Step::Deliver { position } => fingerprint::of(&(number, 0_u8, state.packets[position])),
-            _ => fingerprint::of(&(number, 1_u8, self.node_event(state, step).1)),
+            Step::Deliver { position } => {
+                fingerprint::compute(&(number, 0_u8, state.packets[position]))
+            }
+            _ => fingerprint::compute(&(number, 1_u8, self.node_event(state, step).1)),
         };
         if let Some(known) = self.reactions.find(key) {
             return self.reactions.get(known).clone();
@@ -412,7 +414,7 @@ impl Model {
             let packets = reaction
                 .packets
                 .iter()
-                .map(|packet| self.packets.number(fingerprint::of(packet), || packet.clone()));
+                .map(|packet| self.packets.number(fingerprint::compute(packet), || packet.clone()));
             let packets = packets.collect();
             let has_no_effect = node == number && reaction.is_silent();
             Rc::new(StoredReaction { node, packets, has_no_effect, reaction })

@@ -187,7 +187,7 @@ impl Node {
 
     /// What the viewer shows of this node.
     pub fn view(&self) -> NodeView {
-        NodeView::of(&self.status(), |index| {
+        NodeView::new(&self.status(), |index| {
             let entry = entry_at(&self.log, index).expect("the log has all entries");
             (entry.term, entry_name(entry))
         })
@@ -247,7 +247,7 @@ impl Node {
         let inside = (&self.raft, &self.disk, &self.writes, &self.batches, &self.fetches);
         let outside =
             (self.takes_snapshot, &self.received_snapshots, &self.outgoing_snapshots, self.stopped);
-        self.fingerprint = fingerprint::of(&(inside, outside));
+        self.fingerprint = fingerprint::compute(&(inside, outside));
     }
 
     pub(super) fn write_oldest(&mut self) {
@@ -321,7 +321,7 @@ impl EventHandler<'_> {
         let raft = &mut self.node.raft;
         let mut effects = Effects::new();
         let stepped = catch_panic(|| raft.step(now, event, &mut effects));
-        stepped.map_err(|what| Violation::of(Property::NoPanic, what))?;
+        stepped.map_err(|what| Violation::new(Property::NoPanic, what))?;
         self.node.raft.normalize();
         for effect in effects.drain() {
             self.note(|| format!("    {effect}"));
@@ -352,7 +352,7 @@ impl EventHandler<'_> {
             Effect::Apply(entries) => {
                 for entry in &entries {
                     if !node.has_durable(entry.position()) {
-                        return Err(Violation::of(
+                        return Err(Violation::new(
                             Property::AppliedIsDurable,
                             format!("{entry} is applied but not on the node's disk"),
                         ));
@@ -533,7 +533,7 @@ impl Disk {
     pub fn take_snapshot(&mut self) -> Result<SnapshotMeta, Violation> {
         let meta = self.summary()?.meta_at(self.applied).ok_or_else(|| {
             let what = format!("the log does not contain the applied entry {}", self.applied);
-            Violation::of(Property::AppliedIsDurable, what)
+            Violation::new(Property::AppliedIsDurable, what)
         })?;
         let entries = self.log.iter().take(self.applied.0 as usize).cloned().collect();
         self.snapshot = Snapshot { meta: meta.clone(), entries };
@@ -579,7 +579,7 @@ impl Disk {
 }
 
 fn rejected(why: &impl fmt::Display) -> Violation {
-    Violation::of(Property::StartsAgain, why.to_string())
+    Violation::new(Property::StartsAgain, why.to_string())
 }
 
 /// Appends entries, overwriting the log from the first one's index.

@@ -71,7 +71,7 @@ pub struct Violation {
 
 impl Violation {
     /// A violation of a property.
-    pub fn of(property: Property, what: String) -> Violation {
+    pub fn new(property: Property, what: String) -> Violation {
         Violation { property, what }
     }
 }
@@ -106,7 +106,7 @@ impl History {
     pub fn is_extended_by(&self, id: NodeId, reaction: &Reaction) -> bool {
         let node = &reaction.node;
         let applied = reaction.applied.last().map_or(Index::ZERO, |entry| entry.index);
-        (node.role == RoleName::Leader && self.leaders.of(node.term) != Some(id))
+        (node.role == RoleName::Leader && self.leaders.get(node.term) != Some(id))
             || node.commit.max(applied) > self.committed.last()
             || reaction.packets.iter().any(|packet| hard_state_in_packet(packet).is_some())
             || reaction.replies.iter().any(|(ticket, _)| self.reads.contains_key(ticket))
@@ -167,7 +167,7 @@ impl History {
                     show(own),
                     show(first)
                 );
-                return Err(Violation::of(Property::StateMachineSafety, what));
+                return Err(Violation::new(Property::StateMachineSafety, what));
             }
         }
         for (position, node) in nodes.iter().enumerate() {
@@ -182,7 +182,7 @@ impl History {
 
     fn record_reply(&mut self, ticket: Ticket, reply: &Reply) -> Result<(), Violation> {
         match (self.reads.remove(&ticket), reply) {
-            (Some(begun), Reply::ReadAt(index)) if *index < begun => Err(Violation::of(
+            (Some(begun), Reply::ReadAt(index)) if *index < begun => Err(Violation::new(
                 Property::LinearizableReads,
                 format!(
                     "read {ticket} is served at {index}, but {begun} was committed when it began"
@@ -201,7 +201,7 @@ fn hard_state_in_packet(packet: &Packet) -> Option<HardState> {
 }
 
 fn breaks(property: Property) -> impl Fn(String) -> Violation {
-    move |what| Violation::of(property, what)
+    move |what| Violation::new(property, what)
 }
 
 /// The id of the node at `position` in [`Nodes`].
@@ -221,7 +221,7 @@ fn check_on_majority(nodes: &[Rc<Node>], leader: &Node, entry: Position) -> Resu
     if leader.membership.has_quorum(has) {
         return Ok(());
     }
-    Err(Violation::of(
+    Err(Violation::new(
         Property::CommittedIsDurable,
         format!(
             "the leader of term {} has {entry} committed, but no majority of {} has it on disk",
@@ -244,7 +244,7 @@ fn check_matching_logs(nodes: &[Rc<Node>], position: usize) -> Result<(), Violat
             let same = |(a, b): &(&Entry, &Entry)| a.position() == b.position();
             let Some(last) = one.iter().zip(two).rposition(|pair| same(&pair)) else { continue };
             if let Some((a, b)) = one.iter().zip(two).take(last + 1).find(|(a, b)| a != b) {
-                return Err(Violation::of(
+                return Err(Violation::new(
                     Property::LogMatching,
                     format!(
                         "{} and {} both have {}, but {a} and {b} before it",

@@ -193,7 +193,7 @@ pub struct PerNode([u8; MAX_NODES]);
 
 impl PerNode {
     /// The counts for nodes 1, 2, 3 …
-    pub const fn of<const N: usize>(counts: [u8; N]) -> PerNode {
+    pub const fn new<const N: usize>(counts: [u8; N]) -> PerNode {
         let mut all = [0; MAX_NODES];
         let mut at = 0;
         while at < N {
@@ -382,7 +382,7 @@ pub fn play_opening(model: &mut Model, scenario: &Scenario) -> Result<State, Vio
 }
 
 fn unlimited() -> Budget {
-    let many = PerNode::of([u8::MAX; 5]);
+    let many = PerNode::new([u8::MAX; 5]);
     Budget {
         elections: many,
         heartbeats: many,

@@ -47,8 +47,8 @@ fn terms_to(last: u64, budget: Budget) -> Bounds {
 
 fn elections() -> Scenario {
     let budget = Budget {
-        elections: PerNode::of([1, 1]),
-        crashes: PerNode::of([0, 0, 1]),
+        elections: PerNode::new([1, 1]),
+        crashes: PerNode::new([0, 0, 1]),
         ..Budget::default()
     };
     let about = "two nodes campaign at once or in turn, and a voter crashes";
@@ -57,8 +57,8 @@ fn elections() -> Scenario {
 
 fn pre_votes() -> Scenario {
     let budget = Budget {
-        elections: PerNode::of([0, 2]),
-        heartbeats: PerNode::of([1]),
+        elections: PerNode::new([0, 2]),
+        heartbeats: PerNode::new([1]),
         ..Budget::default()
     };
     let about = "two elections at once, with pre-votes; a voter campaigns and gives up again";
@@ -75,17 +75,17 @@ fn pre_votes() -> Scenario {
 
 fn hard_states() -> Scenario {
     let budget = Budget {
-        elections: PerNode::of([1, 0, 2]),
-        crashes: PerNode::of([1]),
+        elections: PerNode::new([1, 0, 2]),
+        crashes: PerNode::new([1]),
         ..Budget::default()
     };
     let about = "elections while a hard state is being written to a slow disk, and a crash";
-    let bounds = Bounds { slow_disks: PerNode::of([1]), ..terms_to(2, budget) };
+    let bounds = Bounds { slow_disks: PerNode::new([1]), ..terms_to(2, budget) };
     Scenario::new("hard-state", about, bounds).with_old_packets()
 }
 
 fn figure_8() -> Scenario {
-    let budget = Budget { elections: PerNode::of([1, 1]), ..Budget::default() };
+    let budget = Budget { elections: PerNode::new([1, 1]), ..Budget::default() };
     let about = "leaders in turn, each with an entry that the others lack";
     // Node 1 leads term 1 and node 2 leads term 2. Their entries reach no other node. Then node 1
     // learns of term 2.
@@ -103,8 +103,8 @@ fn figure_8() -> Scenario {
 
 fn replication() -> Scenario {
     let budget = Budget {
-        elections: PerNode::of([0, 1]),
-        crashes: PerNode::of([1]),
+        elections: PerNode::new([0, 1]),
+        crashes: PerNode::new([1]),
         commands: 1,
         ..Budget::default()
     };
@@ -116,13 +116,13 @@ fn replication() -> Scenario {
 
 fn stale_responses() -> Scenario {
     let budget = Budget {
-        elections: PerNode::of([1]),
-        crashes: PerNode::of([1]),
+        elections: PerNode::new([1]),
+        crashes: PerNode::new([1]),
         commands: 1,
         ..Budget::default()
     };
     let about = "a leader loses entries in a crash while responses about them are in flight";
-    let bounds = Bounds { slow_disks: PerNode::of([1]), ..terms_to(2, budget) };
+    let bounds = Bounds { slow_disks: PerNode::new([1]), ..terms_to(2, budget) };
     Scenario::new("old-answers", about, bounds)
         .with_old_packets()
         .with_opening(&[Campaign(1), DeliverAll])
@@ -130,13 +130,13 @@ fn stale_responses() -> Scenario {
 
 fn replaced_writes() -> Scenario {
     let budget = Budget {
-        elections: PerNode::of([0, 1]),
-        heartbeats: PerNode::of([0, 1]),
-        crashes: PerNode::of([1]),
+        elections: PerNode::new([0, 1]),
+        heartbeats: PerNode::new([0, 1]),
+        crashes: PerNode::new([1]),
         ..Budget::default()
     };
     let about = "entries are replaced while they are being written to a slow disk";
-    let bounds = Bounds { slow_disks: PerNode::of([1, 0, 1]), ..terms_to(2, budget) };
+    let bounds = Bounds { slow_disks: PerNode::new([1, 0, 1]), ..terms_to(2, budget) };
     // Node 1 leads with the vote of node 2. Its first entry is being written on its own disk and
     // on that of node 3. `DropAll` is repeated only because both rows need the same length.
     let opening = [
@@ -150,40 +150,40 @@ fn replaced_writes() -> Scenario {
 
 fn repeated_appends() -> Scenario {
     let budget = Budget {
-        elections: PerNode::of([0, 0, 1]),
-        heartbeats: PerNode::of([0, 0, 1]),
-        crashes: PerNode::of([0, 1]),
+        elections: PerNode::new([0, 0, 1]),
+        heartbeats: PerNode::new([0, 0, 1]),
+        crashes: PerNode::new([0, 1]),
         ..Budget::default()
     };
     let about = "appends without new entries to a slow disk, and a crash";
-    let bounds = Bounds { slow_disks: PerNode::of([0, 1]), ..terms_to(2, budget) };
+    let bounds = Bounds { slow_disks: PerNode::new([0, 1]), ..terms_to(2, budget) };
     Scenario::new("repeated-appends", about, bounds)
         .with_old_packets()
         .with_opening(&[Campaign(1), DeliverAll])
 }
 
 fn slow_follower() -> Scenario {
-    let budget = Budget { crashes: PerNode::of([0, 1]), commands: 2, ..Budget::default() };
+    let budget = Budget { crashes: PerNode::new([0, 1]), commands: 2, ..Budget::default() };
     let about = "a follower with a slow disk learns what the others have committed";
-    let slow = PerNode::of([0, 1]);
+    let slow = PerNode::new([0, 1]);
     let bounds = Bounds { slow_disks: slow, slow_states: slow, ..terms_to(1, budget) };
     Scenario::new("slow-follower", about, bounds).with_opening(&[Campaign(1), DeliverAll])
 }
 
 fn membership() -> Scenario {
-    let budget = Budget { elections: PerNode::of([1, 1]), changes: 1, ..Budget::default() };
+    let budget = Budget { elections: PerNode::new([1, 1]), changes: 1, ..Budget::default() };
     let about =
         "two of three voters go through a joint phase; one that has not applied it campaigns";
-    let bounds = Bounds { slow_states: PerNode::of([0, 1]), ..terms_to(2, budget) };
+    let bounds = Bounds { slow_states: PerNode::new([0, 1]), ..terms_to(2, budget) };
     Scenario::new("membership", about, bounds)
         .with_repeats()
         .with_opening(&[Campaign(1), DeliverAll])
 }
 
 fn fetches() -> Scenario {
-    let budget = Budget { elections: PerNode::of([1, 1]), ..Budget::default() };
+    let budget = Budget { elections: PerNode::new([1, 1]), ..Budget::default() };
     let about = "old entries are being read from the disk while the leader changes";
-    let bounds = Bounds { slow_fetches: PerNode::of([1]), ..terms_to(3, budget) };
+    let bounds = Bounds { slow_fetches: PerNode::new([1]), ..terms_to(3, budget) };
     // Node 3 lacks two entries of node 1. The first one is committed and no longer in memory.
     let opening = [
         [Campaign(1), DeliverAll, Propose(1), DeliverAll, Propose(1), Deliver(1, 2)],
@@ -199,9 +199,9 @@ fn fetches() -> Scenario {
 /// never replaced. Here it fetches them anyway, to test the checks of fetched entries alone.
 #[cfg(feature = "planted-bugs")]
 fn uncommitted_fetches() -> Scenario {
-    let budget = Budget { elections: PerNode::of([1, 1]), ..Budget::default() };
+    let budget = Budget { elections: PerNode::new([1, 1]), ..Budget::default() };
     let about = "entries are being read from the disk while others replace them";
-    let bounds = Bounds { slow_fetches: PerNode::of([1]), ..terms_to(3, budget) };
+    let bounds = Bounds { slow_fetches: PerNode::new([1]), ..terms_to(3, budget) };
     // Node 1 has two entries that no other node has, and node 3 needs them.
     let opening = [
         [Campaign(1), DeliverAll, Propose(1), Propose(1), DropAll],
@@ -220,8 +220,8 @@ const READS_OPENING: [OpeningStep; 6] =
 
 fn reads() -> Scenario {
     let budget = Budget {
-        elections: PerNode::of([0, 1]),
-        reads: PerNode::of([3, 2]),
+        elections: PerNode::new([0, 1]),
+        reads: PerNode::new([3, 2]),
         commands: 1,
         ..Budget::default()
     };
@@ -233,9 +233,9 @@ fn reads() -> Scenario {
 
 fn repeated_reads() -> Scenario {
     let budget = Budget {
-        elections: PerNode::of([0, 1]),
-        heartbeats: PerNode::of([1]),
-        reads: PerNode::of([3, 1]),
+        elections: PerNode::new([0, 1]),
+        heartbeats: PerNode::new([1]),
+        reads: PerNode::new([3, 1]),
         ..Budget::default()
     };
     let about = "reads at a leader that another one deposes, confirmed again and again";
@@ -248,9 +248,9 @@ fn repeated_reads() -> Scenario {
 /// A follower retries a read after a long wait, so time must not pass in this scenario.
 fn follower_reads() -> Scenario {
     let budget = Budget {
-        elections: PerNode::of([0, 1]),
-        reports: PerNode::of([0, 1, 1]),
-        reads: PerNode::of([1, 0, 2]),
+        elections: PerNode::new([0, 1]),
+        reports: PerNode::new([0, 1, 1]),
+        reads: PerNode::new([1, 0, 2]),
         ..Budget::default()
     };
     let about = "reads at a follower and at its leader, which is deposed after a wrong report";
@@ -263,8 +263,8 @@ fn follower_reads() -> Scenario {
 
 fn transfers() -> Scenario {
     let budget = Budget {
-        elections: PerNode::of([0, 0, 1]),
-        transfers: PerNode::of([1, 1]),
+        elections: PerNode::new([0, 0, 1]),
+        transfers: PerNode::new([1, 1]),
         ..Budget::default()
     };
     let about =
@@ -274,9 +274,9 @@ fn transfers() -> Scenario {
 
 fn reports() -> Scenario {
     let budget = Budget {
-        elections: PerNode::of([0, 1, 1]),
-        reports: PerNode::of([0, 1, 1]),
-        crashes: PerNode::of([1]),
+        elections: PerNode::new([0, 1, 1]),
+        reports: PerNode::new([0, 1, 1]),
+        crashes: PerNode::new([1]),
         ..Budget::default()
     };
     let about = "followers get right or wrong reports that the leader's process is gone";
@@ -292,25 +292,25 @@ const SNAPSHOTS_OPENING: [OpeningStep; 6] =
 
 fn snapshots() -> Scenario {
     let budget = Budget {
-        elections: PerNode::of([0, 1]),
-        heartbeats: PerNode::of([1]),
-        crashes: PerNode::of([0, 0, 1]),
+        elections: PerNode::new([0, 1]),
+        heartbeats: PerNode::new([1]),
+        crashes: PerNode::new([0, 0, 1]),
         ..Budget::default()
     };
     let about = "two leaders send a snapshot to a follower with a slow disk, which crashes";
-    let bounds = Bounds { slow_disks: PerNode::of([0, 0, 1]), ..terms_to(2, budget) };
+    let bounds = Bounds { slow_disks: PerNode::new([0, 0, 1]), ..terms_to(2, budget) };
     Scenario::new("snapshots", about, bounds).with_snapshots().with_opening(&SNAPSHOTS_OPENING)
 }
 
 fn broken_snapshots() -> Scenario {
     let budget = Budget {
-        heartbeats: PerNode::of([1]),
-        breaks: PerNode::of([1]),
+        heartbeats: PerNode::new([1]),
+        breaks: PerNode::new([1]),
         commands: 1,
         ..Budget::default()
     };
     let about = "a leader sends a snapshot again, with more in it, when its stream breaks";
-    let bounds = Bounds { slow_disks: PerNode::of([0, 0, 1]), ..terms_to(1, budget) };
+    let bounds = Bounds { slow_disks: PerNode::new([0, 0, 1]), ..terms_to(1, budget) };
     Scenario::new("broken-snapshots", about, bounds)
         .with_snapshots()
         .with_opening(&SNAPSHOTS_OPENING)

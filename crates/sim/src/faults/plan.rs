@@ -325,16 +325,16 @@ impl FaultRates {
     /// enabled, always including [`FaultKind::Heal`].
     pub fn storm(rng: &mut Random) -> FaultRates {
         let interval_us = rng.between(40_000, 600_000);
-        FaultRates::of(interval_us, false, rng)
+        FaultRates::new(interval_us, false, rng)
     }
 
     /// Draws the rates of a lull, a period of few faults.
     pub fn lull(rng: &mut Random) -> FaultRates {
         let interval_us = rng.between(700_000, 6_000_000);
-        FaultRates::of(interval_us, true, rng)
+        FaultRates::new(interval_us, true, rng)
     }
 
-    fn of(interval_us: u64, is_lull: bool, rng: &mut Random) -> FaultRates {
+    fn new(interval_us: u64, is_lull: bool, rng: &mut Random) -> FaultRates {
         let mut weights: Vec<(FaultKind, u64)> = Vec::new();
         for &(kind, weight) in WEIGHTS {
             if kind == FaultKind::Heal || rng.below(3) > 0 {

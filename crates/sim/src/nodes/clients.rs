@@ -142,7 +142,7 @@ impl<'a> Call<'a> {
     }
 
     fn record(&self, ended: Option<u64>, action: Action<u64>) {
-        let operation = Operation { key: self.key.clone(), began: self.began, ended, action };
+        let operation = Operation { key: self.key.clone(), start: self.began, end: ended, action };
         self.world.history(self.node.history).operation(operation);
     }
 }

@@ -84,7 +84,7 @@ impl History {
         History {
             changes: changes.map(|(place, change)| (*place, change.clone())).collect(),
             acknowledged: revision,
-            operations: writes.map(|write| Operation { ended: None, ..write.clone() }).collect(),
+            operations: writes.map(|write| Operation { end: None, ..write.clone() }).collect(),
             ..History::default()
         }
     }

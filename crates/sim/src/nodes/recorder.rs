@@ -149,7 +149,7 @@ impl Recorder {
             let chosen = world.machines.iter().find(|it| vote.is_some() && it.member.get() == vote);
             status.hard_state.vote = chosen.map(|machine| machine.id);
             let entry = |index| (self.term_at(node.history, status.last, index), String::new());
-            views.insert(machine.id, NodeView::of(&status, entry));
+            views.insert(machine.id, NodeView::new(&status, entry));
         }
 
         if let Some(mut recording) = self.trace.recording(at) {

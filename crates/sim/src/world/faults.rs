@@ -350,7 +350,7 @@ impl World {
 
     /// Fires the triggers that a node reached between two statuses.
     pub(super) fn fire_status_triggers(&mut self, before: Option<&TriggerStatus>, status: &Status) {
-        let now = TriggerStatus::of(status);
+        let now = TriggerStatus::new(status);
         let was = |is: fn(&TriggerStatus) -> bool| before.is_some_and(is);
         if now.leads && !was(|before| before.leads) {
             self.fire_trigger(Trigger::Elected, status.id);
@@ -434,7 +434,7 @@ pub(super) struct TriggerStatus {
 }
 
 impl TriggerStatus {
-    pub(super) fn of(status: &Status) -> TriggerStatus {
+    pub(super) fn new(status: &Status) -> TriggerStatus {
         let leads = status.role == balsa_raft_core::RoleName::Leader;
         TriggerStatus { leads, membership_index: status.membership_index }
     }

@@ -27,7 +27,7 @@ impl World {
         let driver = &node.process.as_ref()?.driver;
         let entry =
             |index| (driver.term_at(index).expect("the entry is in the log"), String::new());
-        let mut view = NodeView::of(&driver.status(), entry);
+        let mut view = NodeView::new(&driver.status(), entry);
         let wakeup = Some(driver.next_wakeup()).filter(|at| *at != Time::NEVER);
         view.timer_us = wakeup.map(|at| node.clock.true_time(at).0);
         Some(view)

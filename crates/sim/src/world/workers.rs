@@ -235,7 +235,7 @@ impl World {
         let before = node.last_status.take();
         let leadership =
             before.as_ref().map(|status| (status.role, status.hard_state, status.leader));
-        let trigger_status = before.as_ref().map(|status| TriggerStatus::of(status));
+        let trigger_status = before.as_ref().map(|status| TriggerStatus::new(status));
         let membership_index = before.as_ref().map(|status| status.membership_index);
         let (status, changed) = match before {
             Some(mut status) => {

@@ -47,7 +47,7 @@ fn each_scenario_fails_with_its_bugs_and_passes_without_them() {
 #[test]
 fn a_failing_run_is_shrunk() {
     let mutation = by_name("removed-leader-stays").expect("the bug is listed");
-    let result = find_bug(BugSearch { scenario: None, ..BugSearch::of(mutation, SEEDS, 1) });
+    let result = find_bug(BugSearch { scenario: None, ..BugSearch::new(mutation, SEEDS, 1) });
     let seed = result.seed().expect("the bug is found");
     let shrunk = shrink(seed, &result.options(), SHRINKING_EFFORT).expect("the seed fails");
     let again = world::run(seed, &shrunk.options, Trace::silent());

@@ -54,7 +54,8 @@ properties! {
     #[test]
     fn quorums_of_successive_memberships_overlap(history in history()) {
         for pair in history.windows(2) {
-            let (old, new) = (&pair[0], &pair[1]);
+            let old = &pair[0];
+            let new = &pair[1];
             prop_assert!(!can_have_disjoint_quorums(old, new), "{old} → {new}");
         }
     }
@@ -62,7 +63,8 @@ properties! {
     #[test]
     fn changes_keep_the_invariants(history in history()) {
         for pair in history.windows(2) {
-            let (old, new) = (&pair[0], &pair[1]);
+            let old = &pair[0];
+            let new = &pair[1];
             new.assert_valid();
             prop_assert!(!new.voters.is_empty());
             prop_assert!(new.removed.is_superset(&old.removed), "forgot a removed id: {new}");

@@ -427,7 +427,8 @@ properties! {
     fn equal_events_give_equal_effects_and_states(
         voters in 1_u64..5, pre_vote in any::<bool>(), events in vec(dice(), 0..60),
     ) {
-        let (one, other) = (run(voters, pre_vote, &events), run(voters, pre_vote, &events));
+        let one = run(voters, pre_vote, &events);
+        let other = run(voters, pre_vote, &events);
         prop_assert_eq!(one.trace, other.trace);
         prop_assert_eq!(&one.raft, &other.raft);
         prop_assert!(one.raft == other.raft);
