@@ -9,6 +9,7 @@ use std::hash::{Hash, Hasher};
 use std::rc::Rc;
 
 use balsa_raft_core::{NodeId, Time};
+use serde::Serialize;
 
 use crate::recording::Recording;
 
@@ -31,13 +32,23 @@ impl Line<'_> {
     /// The line as a JSON object: `line`, `us` (the time in microseconds), `node` (the name, or
     /// `null` for the cluster), `what` and `words`.
     pub fn json(&self) -> String {
-        let Line { number, at, node, what, text } = self;
-        let node = node.map_or("null".to_owned(), |node| format!("\"{node}\""));
-        format!(
-            "{{\"line\":{number},\"us\":{},\"node\":{node},\"what\":\"{what}\",\"words\":\"{}\"}}",
-            at.0,
-            JsonString(text)
-        )
+        #[derive(Serialize)]
+        struct JsonLine<'a> {
+            line: u64,
+            us: u64,
+            node: Option<String>,
+            what: &'a str,
+            words: &'a str,
+        }
+
+        let line = JsonLine {
+            line: self.number,
+            us: self.at.0,
+            node: self.node.map(|node| node.to_string()),
+            what: self.what,
+            words: self.text,
+        };
+        serde_json::to_string(&line).expect("numbers and strings can be serialized")
     }
 }
 
@@ -45,22 +56,6 @@ impl Display for Line<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let node = self.node.map_or("--".to_owned(), |node| node.to_string());
         write!(f, "{:>12} {node:<4} {:<10} {}", self.at.to_string(), self.what, self.text)
-    }
-}
-
-/// Displays a string with JSON escaping.
-struct JsonString<'a>(&'a str);
-
-impl Display for JsonString<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for character in self.0.chars() {
-            match character {
-                '"' | '\\' => write!(f, "\\{character}")?,
-                control if control.is_control() => write!(f, "\\u{:04x}", u32::from(control))?,
-                other => write!(f, "{other}")?,
-            }
-        }
-        Ok(())
     }
 }
 
@@ -318,7 +313,7 @@ mod tests {
         assert_eq!(lines.borrow()[0], "     1.500ms n3   boot       with an \"empty\" log\n");
         assert_eq!(
             lines.borrow()[1],
-            r#"{"line":1,"us":1500,"node":"n3","what":"boot","words":"with an \"empty\" log\u000a"}"#
+            r#"{"line":1,"us":1500,"node":"n3","what":"boot","words":"with an \"empty\" log\n"}"#
         );
         assert_eq!(trace.lines(), 1);
     }

@@ -38,6 +38,7 @@ use prost::Message as _;
 use prost_reflect::{
     DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions,
 };
+use serde::{Serialize, Serializer};
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Mutex;
@@ -210,13 +211,14 @@ impl Proxy {
         let (first, rest) = call(servers, kind, &method, &message, &metadata).await?;
         if !method.is_server_streaming() {
             let first = first.ok_or_else(|| Status::internal("no response"))?;
-            return Ok(json_response(StatusCode::OK, whole(to_json(&first))));
+            return Ok(json_response(StatusCode::OK, whole(to_json(JsonMessage(&first)))));
         }
         let lines = tokio_stream::iter(first.map(Ok)).chain(rest).map(|message| {
-            Ok(Frame::data(Bytes::from(match message {
-                Ok(message) => format!("{{\"result\":{}}}\n", to_json(&message)),
-                Err(status) => format!("{}\n", json!({ "error": error_json(&status) })),
-            })))
+            let item = match &message {
+                Ok(message) => StreamItem::Result(JsonMessage(message)),
+                Err(status) => StreamItem::Error(error_json(status)),
+            };
+            Ok(Frame::data(Bytes::from(to_json(item) + "\n")))
         });
         Ok(json_response(StatusCode::OK, StreamBody::new(lines).boxed_unsync()))
     }
@@ -273,11 +275,26 @@ async fn call(
     })
 }
 
-fn to_json(message: &DynamicMessage) -> String {
-    let mut json = serde_json::Serializer::new(Vec::new());
-    let options = SerializeOptions::new().use_proto_field_name(true);
-    message.serialize_with_options(&mut json, &options).expect("serialize a message to memory");
-    String::from_utf8(json.into_inner()).expect("JSON is UTF-8")
+/// One line of a streamed response.
+#[derive(Serialize)]
+#[serde(rename_all = "lowercase")]
+enum StreamItem<'a> {
+    Result(JsonMessage<'a>),
+    Error(serde_json::Value),
+}
+
+/// Serializes a message with the field names of its `.proto` file, as the gateway does.
+struct JsonMessage<'a>(&'a DynamicMessage);
+
+impl Serialize for JsonMessage<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let options = SerializeOptions::new().use_proto_field_name(true);
+        self.0.serialize_with_options(serializer, &options)
+    }
+}
+
+fn to_json(value: impl Serialize) -> String {
+    serde_json::to_string(&value).expect("serialize a message to memory")
 }
 
 fn error_json(status: &Status) -> serde_json::Value {
