@@ -130,7 +130,8 @@ impl ApplyCursor {
         if is_new {
             self.applied = index;
             self.installing.take_if(|installation| installation.index <= index);
-            (self.busy_since, self.busy_up_to) = (now, self.passed);
+            self.busy_since = now;
+            self.busy_up_to = self.passed;
         }
         is_new
     }

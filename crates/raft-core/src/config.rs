@@ -170,7 +170,8 @@ mod tests {
 
     fn with_timeouts(timeout: Duration, heartbeat: Duration) -> Result<(), InvalidConfig> {
         validate_with(|config| {
-            (config.election_timeout, config.heartbeat_interval) = (timeout, heartbeat);
+            config.election_timeout = timeout;
+            config.heartbeat_interval = heartbeat;
         })
     }
 

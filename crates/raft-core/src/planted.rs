@@ -410,7 +410,8 @@ impl Raft {
             && self.log.summary().term_at(first.prev()).is_some()
             && first > peer.matched
         {
-            (fetch.first, peer.next) = (first, first);
+            fetch.first = first;
+            peer.next = first;
         }
         fetch.id
     }

@@ -77,7 +77,8 @@ impl SnapshotSchedule {
     /// A snapshot from the leader became the newest one.
     pub(crate) fn on_installed(&mut self, index: Index) {
         self.newest = self.newest.max(index);
-        (self.bytes_since, self.unreadable) = (0, 0);
+        self.bytes_since = 0;
+        self.unreadable = 0;
     }
 
     /// Records whether the newest snapshot could be read for a peer. Taking a new snapshot does not

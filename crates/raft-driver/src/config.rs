@@ -44,9 +44,9 @@ impl DriverConfig {
             ("message_bytes", raft.message_bytes, MAX_CONTENT_BYTES),
             ("snapshot_chunk_bytes", driver.snapshot_chunk_bytes as u64, MAX_CHUNK_BYTES),
         ];
-        let mut bounds = bounds.into_iter().map(|(name, value, most)| (name, value, most as u64));
-        match bounds.find(|(_, value, most)| !(1..=*most).contains(value)) {
-            Some((name, value, most)) => Err(InvalidLimit { name, value, most }),
+        let mut bounds = bounds.into_iter().map(|(name, value, max)| (name, value, max as u64));
+        match bounds.find(|(_, value, max)| !(1..=*max).contains(value)) {
+            Some((name, value, max)) => Err(InvalidLimit { name, value, max }),
             None => Ok(()),
         }
     }
@@ -54,14 +54,14 @@ impl DriverConfig {
 
 /// A limit that would make messages too large for other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid configuration: {name} must be from 1 to {most}, not {value}")]
+#[error("invalid configuration: {name} must be from 1 to {max}, not {value}")]
 pub struct InvalidLimit {
     /// The limit's name.
     pub name: &'static str,
     /// The configured value.
     pub value: u64,
     /// The highest valid value.
-    pub most: u64,
+    pub max: u64,
 }
 
 /// The driver's limits. The workers' inboxes need none, since these and [`balsa_raft_core::Limits`] bound

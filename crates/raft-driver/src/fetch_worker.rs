@@ -386,7 +386,8 @@ impl OutgoingSnapshot {
         if done > 0 {
             self.stalls = 0;
         }
-        (self.is_asking, self.is_broken) = (false, false);
+        self.is_asking = false;
+        self.is_broken = false;
         self.ask_at = Time::NEVER;
         TransferState::Running
     }

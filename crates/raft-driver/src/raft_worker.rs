@@ -491,7 +491,9 @@ impl RaftWorker {
             }
             Effect::Respond { ticket, reply } => self.on_reply(now, ticket, reply, out),
             Effect::RoleChanged { role, term, leader } => {
-                (self.role, self.term, self.leader) = (role, term, leader);
+                self.role = role;
+                self.term = term;
+                self.leader = leader;
                 out.outgoing.notices.push(Notice::RoleChanged { role, term, leader });
             }
             Effect::SteppedDown { reason, other } => {

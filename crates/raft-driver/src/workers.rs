@@ -69,7 +69,7 @@ impl<S: RawStateMachine> Workers<S> {
         }
         let raft = Raft::restore(config.raft.clone(), saved, now)?;
         let Status { base, last, hard_state, .. } = raft.status();
-        let found =
+        let report =
             RecoveryReport { finished_install, cut_off_bytes, base, last, term: hard_state.term };
         let Stores { log, machine, snapshots } = stores;
         let reader = log.reader();
@@ -82,7 +82,7 @@ impl<S: RawStateMachine> Workers<S> {
             fetch: FetchWorker::new(reader, snapshots.clone(), config.limits.clone()),
             snapshot: SnapshotWorker::new(snapshots),
         };
-        Ok((workers, found))
+        Ok((workers, report))
     }
 
     pub(crate) fn get(&self, worker: Worker) -> &dyn AnyWorker<S::Reply> {

@@ -166,7 +166,8 @@ impl Network {
     /// Adds `slower_us` of latency in one direction until `until`.
     pub fn slow_down(&mut self, from: NodeId, to: NodeId, until: Time, slower_us: u64) {
         let link = self.links.entry((from, to)).or_default();
-        (link.slow_until, link.slower_us) = (until, slower_us);
+        link.slow_until = until;
+        link.slower_us = slower_us;
     }
 
     /// Cuts all links between nodes of different groups, both ways. A node in no group keeps its
@@ -191,7 +192,9 @@ impl Network {
     /// Heals all links.
     pub fn heal(&mut self) {
         for link in self.links.values_mut() {
-            (link.cut, link.clogged_until, link.slow_until) = (false, Time(0), Time(0));
+            link.cut = false;
+            link.clogged_until = Time(0);
+            link.slow_until = Time(0);
         }
     }
 }

@@ -170,7 +170,8 @@ impl Tally {
                 let first = report.seed.wrapping_sub(self.batch_seeds - 1);
                 summary.coverage_gaps.push(CoverageGap { first, last: report.seed, counters });
             }
-            (self.batch_seeds, self.batch_time) = (0, Duration::ZERO);
+            self.batch_seeds = 0;
+            self.batch_time = Duration::ZERO;
         }
     }
 }

@@ -157,7 +157,8 @@ impl Shrinker<'_> {
         let is_same = report.failure.as_ref().map(Failure::name) == Some(self.property);
         let is_kept = is_same && report.lines <= lines;
         if is_kept {
-            (self.best.options, self.best.report) = (options, report);
+            self.best.options = options;
+            self.best.report = report;
         }
         is_kept
     }

@@ -224,7 +224,8 @@ impl WordHasher<'_> {
         self.filled += bytes.len();
         if self.filled == self.last.len() {
             self.hasher.write_u64(u64::from_le_bytes(self.last));
-            (self.filled, self.last) = (0, [0; 8]);
+            self.filled = 0;
+            self.last = [0; 8];
         }
     }
 }

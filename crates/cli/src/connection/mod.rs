@@ -364,7 +364,8 @@ impl Servers {
             };
             let failure = match outcome {
                 Err(failure) if logins < MAX_LOGINS && self.needs_login(failure.message()) => {
-                    (logins, self.open) = (logins + 1, None);
+                    logins += 1;
+                    self.open = None;
                     continue;
                 }
                 Err(failure) if failure.retry != Retry::Never => failure,

@@ -46,7 +46,8 @@ impl Raft {
     /// Records the health and the applied index that a peer reported.
     pub(crate) fn note_health(&mut self, from: NodeId, health: Health, applied: Index) {
         if let Some((_, peer)) = self.peer(from) {
-            (peer.health, peer.applied) = (Some(health), applied);
+            peer.health = Some(health);
+            peer.applied = applied;
         }
     }
 

@@ -123,7 +123,7 @@ impl Raft {
         loop {
             let Role::Leader(leader) = &self.role else { return };
             let Some(peer) = leader.peers.get(&id) else { return };
-            match self.need_of(peer) {
+            match self.next_action(peer) {
                 SendAction::Nothing => return,
                 SendAction::Entries(last) => {
                     let first = peer.next;
@@ -147,7 +147,7 @@ impl Raft {
         }
     }
 
-    fn need_of(&self, peer: &Progress) -> SendAction {
+    fn next_action(&self, peer: &Progress) -> SendAction {
         let last = self.log.last_index();
         let probing = match &peer.mode {
             SendMode::Probe { waiting: true } | SendMode::Snapshot { .. } => {

@@ -130,7 +130,9 @@ fn repair(c: &mut Cluster) {
 fn snapshot(c: &mut Cluster) {
     c.configure(|config| {
         let limits = &mut config.limits;
-        (limits.snapshot_entries, limits.trailing_bytes, limits.catch_up_bytes) = (4, 0, 0);
+        limits.snapshot_entries = 4;
+        limits.trailing_bytes = 0;
+        limits.catch_up_bytes = 0;
     });
     c.begin_with_leader(1);
     c.say("n3 crashes, and misses three writes. Here nodes take a snapshot every four entries.");

@@ -277,7 +277,9 @@ mod tests {
 
     fn leader(term: u64, log: &[Entry]) -> Rc<Node> {
         node(|node| {
-            (node.role, node.term, node.log) = (RoleName::Leader, Term(term), log.to_vec());
+            node.role = RoleName::Leader;
+            node.term = Term(term);
+            node.log = log.to_vec();
         })
     }
 

@@ -37,7 +37,8 @@ impl Clock {
 
     /// Jumps the clock forward.
     pub fn jump(&mut self, now: Time, by_us: u64) {
-        (self.local, self.since) = (Time(self.local_time(now).0 + by_us), now);
+        self.local = Time(self.local_time(now).0 + by_us);
+        self.since = now;
     }
 }
 

@@ -129,7 +129,8 @@ impl Disks {
 
     fn restart(&mut self, outage: Outage) {
         self.files = self.files.restart(outage);
-        (self.planned, self.planned_read) = (None, None);
+        self.planned = None;
+        self.planned_read = None;
         self.state.restart();
     }
 
@@ -159,7 +160,8 @@ impl Disks {
 
     /// Clears an armed failure that has happened and that the process survived.
     pub fn forget_failure(&mut self) {
-        (self.planned, self.planned_read) = (None, None);
+        self.planned = None;
+        self.planned_read = None;
     }
 
     /// Whether an injected fault would explain an error from this disk.

@@ -70,7 +70,7 @@ impl World {
         for id in lost {
             self.leave_dead(id)?;
         }
-        if self.setup.ending.is_some() || rng.one_in(2) {
+        if self.setup.final_stage.is_some() || rng.one_in(2) {
             self.cut_some_links(&mut rng);
             return Ok(());
         }
@@ -169,8 +169,8 @@ impl World {
     /// still reaches a majority. Does nothing without pre-vote, because a voter that does not hear
     /// from the leader would depose it repeatedly (thesis, section 9.6).
     pub(super) fn cut_some_links(&mut self, rng: &mut Random) {
-        let cuts = match self.setup.ending {
-            Some(ending) => ending == FinalStage::PartialPartition,
+        let cuts = match self.setup.final_stage {
+            Some(final_stage) => final_stage == FinalStage::PartialPartition,
             None => !rng.one_in(2),
         };
         if !self.setup.pre_vote || !cuts {

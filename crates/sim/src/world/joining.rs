@@ -107,7 +107,8 @@ impl World {
             // The remaining outcomes are bugs. They are carried out, for the checks to find.
             Discovery::Join { member, .. } => {
                 if let Some(node) = self.nodes.get_mut(&member).filter(|node| node.is_wiped) {
-                    (node.is_wiped, node.is_permanently_down) = (false, false);
+                    node.is_wiped = false;
+                    node.is_permanently_down = false;
                     node.disk_state = DiskState::Sound;
                     self.queue.push(self.now, WorldEvent::Boot { node: member });
                 }

@@ -113,7 +113,8 @@ impl World {
         match self.nodes.get_mut(&id).filter(|_| !has_bug) {
             Some(node) if rng.one_in(self.setup.rejoin_one_in) => {
                 // The machine comes back as a new member.
-                (node.disk_state, node.is_permanently_down) = (DiskState::Lost, true);
+                node.disk_state = DiskState::Lost;
+                node.is_permanently_down = true;
                 self.begin_joining(Some(id), rng);
             }
             Some(_) => self.mark_lost(id),

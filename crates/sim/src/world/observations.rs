@@ -95,7 +95,8 @@ impl World {
                 counts.push(Counter::Truncation);
                 counts.extend((first.index <= last_in_group).then_some(Counter::ReplacedInFlight));
             }
-            (last, last_in_group) = (end.index, end.index);
+            last = end.index;
+            last_in_group = end.index;
         }
         counts.into_iter().for_each(|kind| self.counts.add(kind));
     }

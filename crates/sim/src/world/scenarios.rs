@@ -257,7 +257,7 @@ pub const PARTIAL_PARTITION: Scenario = Scenario {
     name: "partial-partition",
     voters: 4,
     seconds: 2,
-    configure: |setup| setup.ending = Some(FinalStage::PartialPartition),
+    configure: |setup| setup.final_stage = Some(FinalStage::PartialPartition),
     ..BASE
 };
 
@@ -412,7 +412,7 @@ pub const STALE_RENEWALS: Scenario = Scenario {
 pub const STALLED_APPLY: Scenario = Scenario {
     name: "stalled-apply",
     seconds: 1,
-    configure: |setup| setup.ending = Some(FinalStage::StalledApply),
+    configure: |setup| setup.final_stage = Some(FinalStage::StalledApply),
     ..BASE
 };
 

@@ -78,7 +78,7 @@ pub struct Setup {
     /// A wiped node joins again by itself one time in this many. Otherwise the operator replaces it.
     pub rejoin_one_in: u64,
     /// The course of the recovery phase. `None`: it is drawn, and some nodes may stay faulty.
-    pub ending: Option<FinalStage>,
+    pub final_stage: Option<FinalStage>,
 }
 
 /// What happens in a recovery phase in which all nodes are healed.
@@ -155,7 +155,7 @@ impl Setup {
             lease_think_us: 300_000,
             late_expiry_one_in: 4,
             rejoin_one_in: 2,
-            ending: None,
+            final_stage: None,
         };
 
         if let Some(scenario) = options.scenario {
@@ -181,7 +181,7 @@ impl Setup {
         self.driver_limits.admitted_bytes = 1 << 20;
         self.auto_compaction = None;
         self.has_users = false;
-        self.ending = Some(FinalStage::Calm);
+        self.final_stage = Some(FinalStage::Calm);
 
         (scenario.configure)(self);
     }

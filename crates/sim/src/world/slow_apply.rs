@@ -51,8 +51,8 @@ impl World {
     pub(super) fn begin_slow_apply(&mut self) -> Result<bool, Failure> {
         let mut rng = self.rng.fork("slow apply");
         let leader = self.healed_leader().map(|status| status.id);
-        let stalls = match self.setup.ending {
-            Some(ending) => ending == FinalStage::StalledApply,
+        let stalls = match self.setup.final_stage {
+            Some(final_stage) => final_stage == FinalStage::StalledApply,
             None => rng.one_in(4),
         };
         if !stalls || !matches!(self.slow_apply, SlowApply::NotBegun) {

@@ -186,7 +186,8 @@ impl Screen {
                     Ok(sample) => {
                         view.cluster = Some(rates.update(sample.members));
                         view.prefixes = Some(sample.prefixes);
-                        (sampled_at, last_failure) = (Instant::now(), None);
+                        sampled_at = Instant::now();
+                        last_failure = None;
                     }
                     Err(failure) => last_failure = Some(failure),
                 },
