@@ -16,7 +16,7 @@ const TOO_LARGE: &str = "etcdserver: request is too large";
 
 /// The exit codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Exit {
+pub enum ExitKind {
     /// The reader closed stdout. The exit code is 0.
     OutputClosed,
     /// A server or network error, or a malformed flag.
@@ -35,25 +35,25 @@ pub enum Exit {
     Command(u8),
 }
 
-impl Exit {
+impl ExitKind {
     /// The process exit code.
     pub fn code(self) -> u8 {
         match self {
-            Exit::OutputClosed => 0,
-            Exit::Error => 1,
-            Exit::BadConnection => 2,
-            Exit::InvalidInput => 3,
-            Exit::BadFeature => 4,
-            Exit::Interrupted => 5,
-            Exit::BadArguments => 128,
-            Exit::Command(code) => code,
+            ExitKind::OutputClosed => 0,
+            ExitKind::Error => 1,
+            ExitKind::BadConnection => 2,
+            ExitKind::InvalidInput => 3,
+            ExitKind::BadFeature => 4,
+            ExitKind::Interrupted => 5,
+            ExitKind::BadArguments => 128,
+            ExitKind::Command(code) => code,
         }
     }
 }
 
 /// Which requests may be retried on another server after a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Retry {
+pub enum RetryPolicy {
     /// None: the response would be the same.
     Never,
     /// Only reads and other idempotent requests: the request may have been executed.
@@ -66,9 +66,9 @@ pub enum Retry {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// The exit code.
-    pub exit: Exit,
+    pub exit: ExitKind,
     /// Whether the request may be retried on another server.
-    pub retry: Retry,
+    pub retry: RetryPolicy,
     /// The message to print after `Error: `. `None` if the command has already printed its errors.
     pub message: Option<String>,
     /// What the user can do about it, printed on a separate line.
@@ -77,13 +77,13 @@ pub struct Failure {
 
 impl Failure {
     /// A failure with a message.
-    pub fn new(exit: Exit, message: impl Display) -> Failure {
-        Failure { exit, retry: Retry::Never, message: Some(message.to_string()), hint: None }
+    pub fn new(exit: ExitKind, message: impl Display) -> Failure {
+        Failure { exit, retry: RetryPolicy::Never, message: Some(message.to_string()), hint: None }
     }
 
     /// A failure that the command has already printed.
     pub fn reported() -> Failure {
-        Failure { exit: Exit::Error, retry: Retry::Never, message: None, hint: None }
+        Failure { exit: ExitKind::Error, retry: RetryPolicy::Never, message: None, hint: None }
     }
 
     /// Attaches a hint.
@@ -98,17 +98,20 @@ impl Failure {
 
     /// The command timeout has expired.
     pub fn deadline() -> Failure {
-        let failure = Failure::new(Exit::Error, "context deadline exceeded");
-        Failure { retry: Retry::Reads, ..failure }
+        let failure = Failure::new(ExitKind::Error, "context deadline exceeded");
+        Failure { retry: RetryPolicy::Reads, ..failure }
     }
 
     /// The request exceeds this client's size limit. Both sizes are in bytes.
     pub fn too_large(size: impl Display, limit: usize) -> Failure {
         let message = format!("trying to send message larger than max ({size} vs. {limit})");
-        Failure::new(Exit::Error, format!("rpc error: code = ResourceExhausted desc = {message}"))
-            .with_hint(
-                "--max-request-bytes raises this client's limit; servers accept 1.5 MiB by default",
-            )
+        Failure::new(
+            ExitKind::Error,
+            format!("rpc error: code = ResourceExhausted desc = {message}"),
+        )
+        .with_hint(
+            "--max-request-bytes raises this client's limit; servers accept 1.5 MiB by default",
+        )
     }
 
     /// The message, or an empty string.
@@ -124,8 +127,8 @@ impl From<Status> for Failure {
         }
         // As in etcdctl, another server may be available.
         let retry = match status.code() {
-            Code::Unavailable => Retry::Reads,
-            _ => Retry::Never,
+            Code::Unavailable => RetryPolicy::Reads,
+            _ => RetryPolicy::Never,
         };
         let mut failure = Failure::from_response(&status);
         if status.message() == "etcdserver: user name is empty" {
@@ -142,7 +145,7 @@ impl Failure {
     /// Converts a status sent by a server. etcd's own errors are printed without the status code.
     fn from_response(status: &Status) -> Failure {
         if status.message().starts_with("etcdserver: ") {
-            let failure = Failure::new(Exit::Error, status.message());
+            let failure = Failure::new(ExitKind::Error, status.message());
             return match status.message() {
                 NO_LEADER => failure.with_hint(
                     "the request was not executed: check that a quorum is up with `kvctl endpoint status` on all members",
@@ -168,22 +171,24 @@ impl Failure {
     fn with_code(status: &Status) -> Failure {
         let code = status.code();
         let message = status.message();
-        Failure::new(Exit::Error, format!("rpc error: code = {code:?} desc = {message}"))
+        Failure::new(ExitKind::Error, format!("rpc error: code = {code:?} desc = {message}"))
     }
 }
 
 impl From<ConnectionError> for Failure {
     fn from(error: ConnectionError) -> Failure {
         let (retry, what) = match error {
-            ConnectionError::NotExecuted(why) => {
-                (Retry::All, format!("the connection broke before the request was sent: {why}"))
-            }
-            ConnectionError::Unknown(why) => {
-                (Retry::Reads, format!("the connection broke before the response arrived: {why}"))
-            }
+            ConnectionError::NotExecuted(why) => (
+                RetryPolicy::All,
+                format!("the connection broke before the request was sent: {why}"),
+            ),
+            ConnectionError::Unknown(why) => (
+                RetryPolicy::Reads,
+                format!("the connection broke before the response arrived: {why}"),
+            ),
         };
         let failure =
-            Failure::new(Exit::Error, format!("rpc error: code = Unavailable desc = {what}"));
+            Failure::new(ExitKind::Error, format!("rpc error: code = Unavailable desc = {what}"));
         Failure { retry, ..failure }
     }
 }
@@ -251,16 +256,16 @@ mod tests {
         let failure =
             Failure::from(Status::new(Code::NotFound, "etcdserver: requested lease not found"));
         assert_eq!(failure.message(), "etcdserver: requested lease not found");
-        assert_eq!(failure.exit, Exit::Error);
+        assert_eq!(failure.exit, ExitKind::Error);
     }
 
     #[test]
     fn a_missing_leader_has_a_hint() {
         let failure = Failure::from(Status::unavailable(NO_LEADER));
-        assert_eq!((failure.message(), failure.retry), (NO_LEADER, Retry::Reads));
+        assert_eq!((failure.message(), failure.retry), (NO_LEADER, RetryPolicy::Reads));
         assert!(failure.hint.is_some_and(|hint| hint.starts_with("the request was not executed")));
         let failure = Failure::from(Status::unavailable("etcdserver: request timed out"));
-        assert_eq!((failure.hint, failure.retry), (None, Retry::Reads));
+        assert_eq!((failure.hint, failure.retry), (None, RetryPolicy::Reads));
     }
 
     #[test]

@@ -27,7 +27,7 @@ use clap::Parser;
 use clap::error::ErrorKind;
 
 use crate::args::{Args, Command};
-use crate::failure::{Exit, Failure};
+use crate::failure::{ExitKind, Failure};
 
 fn main() -> ExitCode {
     let raw = expand_abbreviation(std::env::args_os().collect());
@@ -40,7 +40,7 @@ fn main() -> ExitCode {
         }
         Err(error) => {
             let failure = Failure::new(
-                Exit::Error,
+                ExitKind::Error,
                 usage::describe(&error, raw.get(1..).unwrap_or_default()),
             );
             report(&failure);

@@ -24,7 +24,7 @@ use balsa_raft_net::tls::{CertFiles, Tls, TlsConfig};
 use serde_yaml_ng::{Mapping, Value};
 
 use crate::args::GlobalFlags;
-use crate::failure::{Exit, Failure};
+use crate::failure::{ExitKind, Failure};
 use crate::print::{Format, Output};
 use crate::terminal;
 
@@ -219,7 +219,7 @@ impl TlsFlags {
         if self == TlsFlags::default() {
             return Ok(None);
         }
-        let invalid = |why: String| Failure::new(Exit::BadArguments, why);
+        let invalid = |why: String| Failure::new(ExitKind::BadArguments, why);
         let path = |text: String| (!text.is_empty()).then(|| PathBuf::from(text));
         let cert = match (path(self.cert), path(self.key)) {
             (Some(cert_file), Some(key_file)) => Some(CertFiles { cert_file, key_file }),
@@ -241,9 +241,10 @@ impl TlsFlags {
 fn discover(domain: &Domain, is_secure: bool) -> Result<Vec<String>, Failure> {
     let look_up = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(|error| Failure::new(Exit::Error, error))?;
+        let runtime = runtime.map_err(|error| Failure::new(ExitKind::Error, error))?;
         runtime.block_on(domain.look_up(srv::CLIENTS)).map_err(|error| {
-            Failure::new(Exit::Error, error).with_hint("check --discovery-srv, or use --endpoints")
+            Failure::new(ExitKind::Error, error)
+                .with_hint("check --discovery-srv, or use --endpoints")
         })
     };
     // The caller's thread may have a runtime already, and cannot run a second one.
@@ -471,7 +472,7 @@ impl ConfigFile {
     fn parse(path: &Path, text: &str) -> Result<ConfigFile, Failure> {
         // The parser's message has the line.
         let value: Value = serde_yaml_ng::from_str(text).map_err(|error| {
-            Failure::new(Exit::BadArguments, format!("{}: {error}", path.display()))
+            Failure::new(ExitKind::BadArguments, format!("{}: {error}", path.display()))
                 .with_hint(CONFIG_HINT)
         })?;
         let map = match value {
@@ -519,12 +520,12 @@ const CONFIG_HINT: &str = "the file has lines like `endpoints: [10.0.0.1:2379, 1
      `kvctl --help` lists the global flags, whose names are the keys";
 
 fn invalid_line(path: &Path, line: usize, what: &str) -> Failure {
-    Failure::new(Exit::BadArguments, format!("{}, line {line}: {what}", path.display()))
+    Failure::new(ExitKind::BadArguments, format!("{}, line {line}: {what}", path.display()))
         .with_hint(CONFIG_HINT)
 }
 
 fn unreadable(path: &Path, error: &io::Error) -> Failure {
-    Failure::new(Exit::BadArguments, format!("cannot read {}: {error}", path.display()))
+    Failure::new(ExitKind::BadArguments, format!("cannot read {}: {error}", path.display()))
         .with_hint(format_args!("--config or {CONFIG_VARIABLE} sets the file's path"))
 }
 
@@ -701,7 +702,7 @@ mod tests {
         ] {
             let failure = parse(text).expect_err(message);
             assert_eq!(failure.message(), message);
-            assert_eq!(failure.exit, Exit::BadArguments);
+            assert_eq!(failure.exit, ExitKind::BadArguments);
         }
         let failure = parse("hex: true\nuser: {\n").expect_err("invalid YAML");
         assert!(failure.message().contains("line "), "{}", failure.message());

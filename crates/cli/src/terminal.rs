@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
-use crate::failure::{Exit, Failure};
+use crate::failure::{ExitKind, Failure};
 
 /// Writes to standard output.
 ///
@@ -15,10 +15,10 @@ pub fn print(bytes: &[u8]) -> Result<(), Failure> {
     match out.write_all(bytes).and_then(|()| out.flush()) {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => {
-            Err(Failure { exit: Exit::OutputClosed, ..Failure::reported() })
+            Err(Failure { exit: ExitKind::OutputClosed, ..Failure::reported() })
         }
         Err(error) => {
-            Err(Failure::new(Exit::Error, format!("cannot write to standard output: {error}")))
+            Err(Failure::new(ExitKind::Error, format!("cannot write to standard output: {error}")))
         }
     }
 }
@@ -58,7 +58,7 @@ pub fn read_password_line() -> Result<String, Failure> {
 }
 
 fn password_failure(why: impl Display) -> Failure {
-    Failure::new(Exit::BadArguments, format!("failed to ask password: {why}"))
+    Failure::new(ExitKind::BadArguments, format!("failed to ask password: {why}"))
         .with_hint("the password can also be given as name:password")
 }
 

@@ -5,7 +5,7 @@ use std::ffi::{OsStr, OsString};
 use balsa_go_syntax::quote;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
-use crate::failure::{Exit, Failure};
+use crate::failure::{ExitKind, Failure};
 
 /// The error message for a malformed command line, without the prefix `Error: `.
 ///
@@ -154,7 +154,7 @@ pub fn unknown_command(words: &[OsString]) -> Failure {
     if !similar.is_empty() {
         message += &format!("\nDid you mean this?\n\t{}\n\n", similar.join("\n\t"));
     }
-    Failure::new(Exit::Error, message + "Run 'kvctl --help' for usage.")
+    Failure::new(ExitKind::Error, message + "Run 'kvctl --help' for usage.")
 }
 
 /// The Levenshtein distance of two words, computed one table row at a time.

@@ -17,7 +17,7 @@ use crate::request::{UNBOUNDED, prefix_end, range_start};
 use crate::settings::Settings;
 use crate::terminal;
 
-type Api = AuthClient<Connection>;
+type AuthApi = AuthClient<Connection>;
 
 /// Runs a subcommand of `auth`.
 ///
@@ -34,13 +34,13 @@ pub async fn run_auth(globals: &GlobalFlags, command: Option<AuthCommand>) -> Re
         }
         Some(AuthCommand::Disable { words }) => {
             let [] = names(&words, "auth disable command does not accept any arguments")?;
-            Session::new(globals)?.call(Api::auth_disable, wire::AuthDisableRequest {}).await?;
+            Session::new(globals)?.call(AuthApi::auth_disable, wire::AuthDisableRequest {}).await?;
             terminal::print(b"Authentication Disabled\n")
         }
         Some(AuthCommand::Status { words }) => {
             let [] = names(&words, "auth status command does not accept any arguments")?;
             let mut session = Session::new(globals)?;
-            let response = session.call(Api::auth_status, wire::AuthStatusRequest {}).await?;
+            let response = session.call(AuthApi::auth_status, wire::AuthStatusRequest {}).await?;
             session.print(&response, AuthContent::Status(response.enabled, response.auth_revision))
         }
     }
@@ -48,20 +48,20 @@ pub async fn run_auth(globals: &GlobalFlags, command: Option<AuthCommand>) -> Re
 
 /// As in etcdctl, grants the role `root` to the user `root` if it is missing.
 async fn enable(session: &mut Session) -> Result<(), Failure> {
-    match session.call(Api::auth_enable, wire::AuthEnableRequest {}).await {
+    match session.call(AuthApi::auth_enable, wire::AuthEnableRequest {}).await {
         Err(failure) if failure.message() == "etcdserver: root user does not have root role" => {}
         outcome => return outcome.map(drop),
     }
     let root = || "root".to_owned();
-    match session.call(Api::role_add, wire::AuthRoleAddRequest { name: root() }).await {
+    match session.call(AuthApi::role_add, wire::AuthRoleAddRequest { name: root() }).await {
         Err(failure) if failure.message() != "etcdserver: role name already exists" => {
             return Err(failure);
         }
         _ => {}
     }
     let grant = wire::AuthUserGrantRoleRequest { user: root(), role: root() };
-    session.call(Api::user_grant_role, grant).await?;
-    session.call(Api::auth_enable, wire::AuthEnableRequest {}).await.map(drop)
+    session.call(AuthApi::user_grant_role, grant).await?;
+    session.call(AuthApi::auth_enable, wire::AuthEnableRequest {}).await.map(drop)
 }
 
 /// Runs a subcommand of `user`.
@@ -86,12 +86,12 @@ pub async fn run_user(globals: &GlobalFlags, command: Option<UserCommand>) -> Re
             let options = Some(UserAddOptions { no_password });
             let request =
                 wire::AuthUserAddRequest { name, password, options, ..Default::default() };
-            change(globals, Api::user_add, request, done).await
+            change(globals, AuthApi::user_add, request, done).await
         }
         Some(UserCommand::Delete { words }) => {
             let [name] = names(&words, &needs("delete command", "user name"))?;
             let done = format!("User {name} deleted");
-            change(globals, Api::user_delete, wire::AuthUserDeleteRequest { name }, done).await
+            change(globals, AuthApi::user_delete, wire::AuthUserDeleteRequest { name }, done).await
         }
         Some(UserCommand::Get { words, detail }) => {
             let [name] = names(&words, &needs("get command", "user name"))?;
@@ -100,7 +100,7 @@ pub async fn run_user(globals: &GlobalFlags, command: Option<UserCommand>) -> Re
         Some(UserCommand::List { words }) => {
             let [] = names(&words, "user list command requires no arguments")?;
             let mut session = Session::new(globals)?;
-            let response = session.call(Api::user_list, wire::AuthUserListRequest {}).await?;
+            let response = session.call(AuthApi::user_list, wire::AuthUserListRequest {}).await?;
             session.print(&response, AuthContent::Users(response.users.clone()))
         }
         Some(UserCommand::Passwd { words, interactive }) => {
@@ -108,19 +108,19 @@ pub async fn run_user(globals: &GlobalFlags, command: Option<UserCommand>) -> Re
             let password = new_password(&name, interactive)?;
             let request =
                 wire::AuthUserChangePasswordRequest { name, password, ..Default::default() };
-            change(globals, Api::user_change_password, request, "Password updated".into()).await
+            change(globals, AuthApi::user_change_password, request, "Password updated".into()).await
         }
         Some(UserCommand::GrantRole { words }) => {
             let [user, role] = names(&words, &needs("grant command", "user name and role name"))?;
             let done = format!("Role {role} is granted to user {user}");
             let request = wire::AuthUserGrantRoleRequest { user, role };
-            change(globals, Api::user_grant_role, request, done).await
+            change(globals, AuthApi::user_grant_role, request, done).await
         }
         Some(UserCommand::RevokeRole { words }) => {
             let [name, role] = names(&words, &needs("revoke-role", "user name and role name"))?;
             let done = format!("Role {role} is revoked from user {name}");
             let request = wire::AuthUserRevokeRoleRequest { name, role };
-            change(globals, Api::user_revoke_role, request, done).await
+            change(globals, AuthApi::user_revoke_role, request, done).await
         }
     }
 }
@@ -153,12 +153,12 @@ pub async fn run_role(globals: &GlobalFlags, command: Option<RoleCommand>) -> Re
         Some(RoleCommand::Add { words }) => {
             let [name] = names(&words, &needs("add", "role name"))?;
             let done = format!("Role {name} created");
-            change(globals, Api::role_add, wire::AuthRoleAddRequest { name }, done).await
+            change(globals, AuthApi::role_add, wire::AuthRoleAddRequest { name }, done).await
         }
         Some(RoleCommand::Delete { words }) => {
             let [role] = names(&words, &needs("delete", "role name"))?;
             let done = format!("Role {role} deleted");
-            change(globals, Api::role_delete, wire::AuthRoleDeleteRequest { role }, done).await
+            change(globals, AuthApi::role_delete, wire::AuthRoleDeleteRequest { role }, done).await
         }
         Some(RoleCommand::Get { words }) => {
             let [role] = names(&words, &needs("get", "role name"))?;
@@ -167,7 +167,7 @@ pub async fn run_role(globals: &GlobalFlags, command: Option<RoleCommand>) -> Re
         Some(RoleCommand::List { words }) => {
             let [] = names(&words, "role list command requires no arguments")?;
             let mut session = Session::new(globals)?;
-            let response = session.call(Api::role_list, wire::AuthRoleListRequest {}).await?;
+            let response = session.call(AuthApi::role_list, wire::AuthRoleListRequest {}).await?;
             session.print(&response, AuthContent::Roles(response.roles.clone()))
         }
         Some(RoleCommand::GrantPermission { words, prefix, from_key }) => {
@@ -185,7 +185,7 @@ pub async fn run_role(globals: &GlobalFlags, command: Option<RoleCommand>) -> Re
                 Some(Permission { perm_type: kind.into(), ..keys(key, rest, prefix, from_key)? });
             let done = format!("Role {name} updated");
             let request = wire::AuthRoleGrantPermissionRequest { name, perm };
-            change(globals, Api::role_grant_permission, request, done).await
+            change(globals, AuthApi::role_grant_permission, request, done).await
         }
         Some(RoleCommand::RevokePermission { words, prefix, from_key }) => {
             let [role, first, rest @ ..] = &words[..] else {
@@ -200,7 +200,7 @@ pub async fn run_role(globals: &GlobalFlags, command: Option<RoleCommand>) -> Re
             let kind = if range_end.is_empty() { "key" } else { "range" };
             let done = format!("Permission of {kind} {shown} is revoked from role {role}");
             let request = wire::AuthRoleRevokePermissionRequest { role, key, range_end };
-            change(globals, Api::role_revoke_permission, request, done).await
+            change(globals, AuthApi::role_revoke_permission, request, done).await
         }
     }
 }
@@ -241,7 +241,7 @@ fn text(word: &OsString) -> String {
 /// Makes a change, and prints the response. `done` is the message for the `simple` format.
 async fn change<Q: Clone, R: Message>(
     globals: &GlobalFlags,
-    method: impl AsyncFn(&mut Api, Q) -> Result<tonic::Response<R>, Status>,
+    method: impl AsyncFn(&mut AuthApi, Q) -> Result<tonic::Response<R>, Status>,
     request: Q,
     done: String,
 ) -> Result<(), Failure> {
@@ -267,18 +267,18 @@ impl Session {
 
     async fn call<Q: Clone, R>(
         &mut self,
-        method: impl AsyncFn(&mut Api, Q) -> Result<tonic::Response<R>, Status>,
+        method: impl AsyncFn(&mut AuthApi, Q) -> Result<tonic::Response<R>, Status>,
         request: Q,
     ) -> Result<R, Failure> {
         let called = self.servers.request(self.kind, async |connection| {
-            Ok(method(&mut Api::new(connection), request.clone()).await?.into_inner())
+            Ok(method(&mut AuthApi::new(connection), request.clone()).await?.into_inner())
         });
         called.await
     }
 
     async fn show_user(&mut self, name: String, with_permissions: bool) -> Result<(), Failure> {
         let response =
-            self.call(Api::user_get, wire::AuthUserGetRequest { name: name.clone() }).await?;
+            self.call(AuthApi::user_get, wire::AuthUserGetRequest { name: name.clone() }).await?;
         if !with_permissions {
             return self.print(&response, AuthContent::User(name, response.roles.clone()));
         }
@@ -292,7 +292,7 @@ impl Session {
 
     async fn show_role(&mut self, role: String) -> Result<(), Failure> {
         let response =
-            self.call(Api::role_get, wire::AuthRoleGetRequest { role: role.clone() }).await?;
+            self.call(AuthApi::role_get, wire::AuthRoleGetRequest { role: role.clone() }).await?;
         self.print(&response, AuthContent::Role(role, response.perm.clone()))
     }
 

@@ -17,7 +17,7 @@ use tonic::{Response, Status};
 use super::{bytes, is_serializable, monitor_failure};
 use crate::args::{FindArgs, GlobalFlags, HistoryArgs, LsArgs, ReadArgs};
 use crate::connection::{Connection, RequestKind, Servers};
-use crate::failure::{Failure, Retry};
+use crate::failure::{Failure, RetryPolicy};
 use crate::print::{Format, format_size, unsupported};
 use crate::settings::Settings;
 use crate::terminal::{self, Progress};
@@ -195,7 +195,7 @@ impl Paginator {
         let send = async |server| call(server).await.map_err(monitor_failure);
         match self.servers.request(RequestKind::Read, send).await {
             Ok(response) => Ok(response.into_inner()),
-            Err(failure) if failure.retry != Retry::Never && !self.is_serializable => {
+            Err(failure) if failure.retry != RetryPolicy::Never && !self.is_serializable => {
                 let hint = failure.hint.iter().map(|hint| format!("{hint}. ")).collect::<String>();
                 Err(failure.with_hint(hint + "Without a quorum, --consistency s still works"))
             }

@@ -19,7 +19,7 @@ use super::process::ShutdownSignals;
 use super::queue::interrupted;
 use crate::args::{CheckArgs, CheckCommand, CheckLoad, GlobalFlags};
 use crate::connection::{RequestKind, Servers, fetch_page, run_request};
-use crate::failure::{Exit, Failure};
+use crate::failure::{ExitKind, Failure};
 use crate::request::get_prefix;
 use crate::settings::Settings;
 use crate::terminal::{self, Progress};
@@ -152,7 +152,7 @@ async fn check_datascale(
 fn find<'a>(loads: &'a [Load; 4], name: &str) -> Result<&'a Load, Failure> {
     let number = NAMES.iter().position(|names| names.contains(&name));
     number.map(|number| &loads[number]).ok_or_else(|| {
-        Failure::new(Exit::BadFeature, format!("unknown load option {name}"))
+        Failure::new(ExitKind::BadFeature, format!("unknown load option {name}"))
             .with_hint("--load takes s, m, l or xl")
     })
 }
@@ -169,7 +169,7 @@ async fn reject_existing(settings: &Settings, prefix: &str, mark: &str) -> Resul
     }
     let quoted = quote(prefix.as_bytes());
     Err(Failure::new(
-        Exit::InvalidInput,
+        ExitKind::InvalidInput,
         format!(
             "prefix {quoted} has keys. Delete with {mark}kvctl del --prefix {prefix}{mark} first"
         ),
@@ -485,8 +485,8 @@ mod tests {
     #[test]
     fn each_reason_to_fail_is_named() {
         let mut slow = statistics(&[10, 610]);
-        slow.add(Duration::ZERO, Err(Failure::new(Exit::Error, "no")));
-        slow.add(Duration::ZERO, Err(Failure::new(Exit::Error, "no")));
+        slow.add(Duration::ZERO, Err(Failure::new(ExitKind::Error, "no")));
+        slow.add(Duration::ZERO, Err(Failure::new(ExitKind::Error, "no")));
         let (text, passed) = slow.judge(150);
         assert!(!passed);
         assert_eq!(
@@ -502,6 +502,9 @@ mod tests {
     fn loads_have_two_names() {
         assert_eq!(find(&PERF, "xLarge").map(|load| load.clients).ok(), Some(1_000));
         assert_eq!(find(&PERF, "m").map(|load| load.keys).ok(), Some(1_000));
-        assert_eq!(find(&PERF, "xl ").err().map(|failure| failure.exit), Some(Exit::BadFeature));
+        assert_eq!(
+            find(&PERF, "xl ").err().map(|failure| failure.exit),
+            Some(ExitKind::BadFeature)
+        );
     }
 }

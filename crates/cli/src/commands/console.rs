@@ -53,7 +53,7 @@ use super::monitor_failure;
 use super::process::ShutdownSignals;
 use crate::args::{ConsoleArgs, GlobalFlags};
 use crate::connection::{Connection, RequestKind, Servers, is_login_error, run_request};
-use crate::failure::{Exit, Failure};
+use crate::failure::{ExitKind, Failure};
 use crate::settings::Settings;
 use crate::terminal;
 
@@ -91,7 +91,7 @@ type Body = UnsyncBoxBody<Bytes, Infallible>;
 pub async fn run(globals: &GlobalFlags, args: &ConsoleArgs) -> Result<(), Failure> {
     let settings = Settings::resolve(globals)?;
     if !balsa_console::is_built() {
-        return Err(Failure::new(Exit::Error, "this kvctl was built without the web console")
+        return Err(Failure::new(ExitKind::Error, "this kvctl was built without the web console")
             .with_hint("install Node.js 20 or later with npm, and run `make build` again"));
     }
     // Report a wrong address or certificate here, not in the browser.
@@ -100,7 +100,7 @@ pub async fn run(globals: &GlobalFlags, args: &ConsoleArgs) -> Result<(), Failur
     })
     .await?;
     let cannot_listen = |error: io::Error| {
-        Failure::new(Exit::Error, format!("cannot listen on 127.0.0.1:{}: {error}", args.port))
+        Failure::new(ExitKind::Error, format!("cannot listen on 127.0.0.1:{}: {error}", args.port))
     };
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await;
     let listener = listener.map_err(cannot_listen)?;
@@ -140,7 +140,7 @@ impl Proxy {
     fn new(settings: Settings, is_read_only: bool) -> Result<Proxy, Failure> {
         let mut key = [0; 16];
         aws_lc_rs::rand::fill(&mut key)
-            .map_err(|_| Failure::new(Exit::Error, "cannot generate a random key"))?;
+            .map_err(|_| Failure::new(ExitKind::Error, "cannot generate a random key"))?;
         Ok(Proxy {
             settings,
             mode: if is_read_only { Mode::ReadOnly } else { Mode::ReadWrite },

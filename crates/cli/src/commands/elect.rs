@@ -14,7 +14,7 @@ use super::{bad_arguments, bytes, print_response};
 use crate::args::{ElectArgs, GlobalFlags};
 use crate::connection::watch::Watcher;
 use crate::connection::{RequestKind, Servers};
-use crate::failure::{Exit, Failure};
+use crate::failure::{ExitKind, Failure};
 use crate::print::Response;
 use crate::request::get_prefix;
 use crate::settings::Settings;
@@ -73,7 +73,7 @@ async fn campaign(
             tokio::select! {
                 _ = signals.next() => Ok(()),
                 () = session.until_lost() => {
-                    Err(Failure::new(Exit::Error, "elect: session expired"))
+                    Err(Failure::new(ExitKind::Error, "elect: session expired"))
                 }
             }
         }
@@ -148,7 +148,8 @@ fn print(
 /// Fails if the server canceled the watch for any reason other than compaction.
 fn check(response: &WatchResponse) -> Result<(), Failure> {
     if response.canceled && response.compact_revision == 0 {
-        Err(Failure::new(Exit::Error, "elect: observer lost").with_hint(&response.cancel_reason))
+        Err(Failure::new(ExitKind::Error, "elect: observer lost")
+            .with_hint(&response.cancel_reason))
     } else {
         Ok(())
     }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::{member, print_help, print_response};
 use crate::args::{EndpointArgs, EndpointCommand, GlobalFlags};
 use crate::connection::{Connection, RequestKind, run_request};
-use crate::failure::{Exit, Failure};
+use crate::failure::{ExitKind, Failure};
 use crate::print::{Format, Health, Response, unhealthy};
 use crate::settings::Settings;
 use crate::terminal;
@@ -123,7 +123,7 @@ async fn health(settings: &Settings, endpoints: Vec<String>) -> Result<(), Failu
     }
     let healthy = list.iter().all(|health| health.error.is_none());
     print_response(&Response::Health(list), settings.output)?;
-    if healthy { Ok(()) } else { Err(Failure::new(Exit::Error, "unhealthy cluster")) }
+    if healthy { Ok(()) } else { Err(Failure::new(ExitKind::Error, "unhealthy cluster")) }
 }
 
 /// Queries all endpoints in parallel, each with the whole command timeout, so that an unreachable
@@ -150,7 +150,7 @@ async fn query_all<T: 'static>(
             let mut responses = Vec::with_capacity(tasks.len());
             for task in tasks {
                 responses.push(task.await.map_err(|error| {
-                    Failure::new(Exit::Error, format!("failed to query an endpoint: {error}"))
+                    Failure::new(ExitKind::Error, format!("failed to query an endpoint: {error}"))
                 })?);
             }
             Ok(responses)

@@ -6,7 +6,7 @@ use balsa_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use super::{bad_arguments, is_serializable, parse_range, print_response};
 use crate::args::{GetArgs, GlobalFlags};
 use crate::connection::{Connection, RequestKind, run_request};
-use crate::failure::{Exit, Failure};
+use crate::failure::{ExitKind, Failure};
 use crate::print::{Format, Response};
 use crate::settings::Settings;
 
@@ -92,7 +92,7 @@ fn order(args: &GetArgs) -> Result<SortOrder, Failure> {
         "" => Ok(SortOrder::None),
         "ASCEND" => Ok(SortOrder::Ascend),
         "DESCEND" => Ok(SortOrder::Descend),
-        _ => Err(Failure::new(Exit::BadFeature, format!("bad sort order {}", args.order))
+        _ => Err(Failure::new(ExitKind::BadFeature, format!("bad sort order {}", args.order))
             .with_hint("--order takes ASCEND or DESCEND")),
     }
 }
@@ -104,7 +104,7 @@ fn target(args: &GetArgs) -> Result<SortTarget, Failure> {
         "MODIFY" => Ok(SortTarget::Mod),
         "VALUE" => Ok(SortTarget::Value),
         "VERSION" => Ok(SortTarget::Version),
-        _ => Err(Failure::new(Exit::BadFeature, format!("bad sort target {}", args.sort_by))
+        _ => Err(Failure::new(ExitKind::BadFeature, format!("bad sort target {}", args.sort_by))
             .with_hint("--sort-by takes CREATE, KEY, MODIFY, VALUE or VERSION")),
     }
 }
@@ -112,7 +112,7 @@ fn target(args: &GetArgs) -> Result<SortTarget, Failure> {
 fn check_bounds(min_name: &str, min: i64, max_name: &str, max: i64) -> Result<(), Failure> {
     if max > 0 && min > max {
         return Err(Failure::new(
-            Exit::BadFeature,
+            ExitKind::BadFeature,
             format!("{min_name}(={min}) > {max_name}(={max})"),
         ));
     }

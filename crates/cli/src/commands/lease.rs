@@ -11,7 +11,7 @@ use super::{bad_arguments, print_help, print_response};
 use crate::args::{GlobalFlags, LeaseArgs, LeaseCommand};
 use crate::connection::lease::KeepAlive;
 use crate::connection::{Connection, RequestKind, run_request};
-use crate::failure::{Exit, Failure};
+use crate::failure::{ExitKind, Failure};
 use crate::print::{Format, LeaseTime, Response};
 use crate::settings::Settings;
 use crate::terminal;
@@ -89,7 +89,7 @@ async fn keep_alive(globals: &GlobalFlags, words: &[OsString], once: bool) -> Re
         }
     }
     if once {
-        return Err(Failure::new(Exit::Error, "etcdserver: requested lease not found"));
+        return Err(Failure::new(ExitKind::Error, "etcdserver: requested lease not found"));
     }
     match settings.output.format {
         Format::Simple => {
@@ -130,7 +130,7 @@ fn lease_id(word: &str) -> Result<i64, Failure> {
 /// As in etcdctl, some subcommands use this exit code for all server errors.
 fn as_connection_failure(failure: Failure) -> Failure {
     match failure.exit {
-        Exit::Error => Failure { exit: Exit::BadConnection, ..failure },
+        ExitKind::Error => Failure { exit: ExitKind::BadConnection, ..failure },
         _ => failure,
     }
 }

@@ -12,7 +12,7 @@ use super::process::{self, ShutdownSignals};
 use super::queue::{Contender, Session, interrupted, lost};
 use super::{bad_arguments, bytes, print_response};
 use crate::args::{GlobalFlags, LockArgs};
-use crate::failure::{Exit, Failure};
+use crate::failure::{ExitKind, Failure};
 use crate::print::Response;
 use crate::settings::Settings;
 
@@ -73,12 +73,12 @@ async fn run_command(
     let key = own.kvs.first().map(|kv| String::from_utf8_lossy(&kv.key).into_owned());
     let variables =
         [("ETCD_LOCK_KEY", key.unwrap_or_default()), ("ETCD_LOCK_REV", revision.to_string())];
-    let mut child =
-        process::start(command, &variables).map_err(|error| Failure::new(Exit::Error, error))?;
+    let mut child = process::start(command, &variables)
+        .map_err(|error| Failure::new(ExitKind::Error, error))?;
     loop {
         tokio::select! {
             ended = child.wait() => {
-                let status = ended.map_err(|error| Failure::new(Exit::Error, error))?;
+                let status = ended.map_err(|error| Failure::new(ExitKind::Error, error))?;
                 return process::check(status);
             }
             () = session.until_lost() => {
@@ -113,6 +113,6 @@ fn terminate(child: &Child) {
 }
 
 fn expired() -> Failure {
-    Failure::new(Exit::Error, "session expired")
+    Failure::new(ExitKind::Error, "session expired")
         .with_hint("the lease was not renewed in time: another process may hold the lock now")
 }

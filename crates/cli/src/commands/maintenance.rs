@@ -16,7 +16,7 @@ use crate::args::{
     AlarmArgs, AlarmCommand, CompactionArgs, DefragArgs, GlobalFlags, MoveLeaderArgs,
 };
 use crate::connection::{Connection, RequestKind, run_request};
-use crate::failure::{Exit, Failure};
+use crate::failure::{ExitKind, Failure};
 use crate::print::{LeaderTransfer, Response};
 use crate::settings::Settings;
 use crate::terminal;
@@ -82,8 +82,8 @@ pub async fn run_compaction(globals: &GlobalFlags, args: &CompactionArgs) -> Res
     let [word] = args.words.as_slice() else {
         return Err(bad_arguments("compaction command needs 1 argument"));
     };
-    let revision =
-        parse_int(&word.to_string_lossy(), 10).map_err(|error| Failure::new(Exit::Error, error))?;
+    let revision = parse_int(&word.to_string_lossy(), 10)
+        .map_err(|error| Failure::new(ExitKind::Error, error))?;
     let request = CompactionRequest { revision, physical: args.physical };
     let settings = Settings::resolve(globals)?;
     run_request(&settings, &settings.endpoints, RequestKind::Write, async |connection| {

@@ -27,7 +27,7 @@ use super::{bad_arguments, bytes};
 use crate::args::{GlobalFlags, MakeMirrorArgs};
 use crate::connection::watch::{COMPACTED, Watcher, cancel_reason};
 use crate::connection::{RequestKind, Servers};
-use crate::failure::{Exit, Failure, Retry};
+use crate::failure::{ExitKind, Failure, RetryPolicy};
 use crate::request::{compare, get_prefix, prefix_end, range_start, txn_op};
 use crate::settings::{Settings, TlsFlags, credentials, split_endpoints};
 use crate::terminal;
@@ -133,7 +133,7 @@ impl Mirror<'_> {
         // As in etcdctl, revision 1 means everything.
         if revision > 1 {
             self.follow(revision).await?;
-            return Err(Failure::new(Exit::Error, COMPACTED)
+            return Err(Failure::new(ExitKind::Error, COMPACTED)
                 .with_hint("without --rev, all keys are copied again"));
         }
         loop {
@@ -206,7 +206,7 @@ impl Mirror<'_> {
                 return Ok(());
             }
             if response.canceled {
-                return Err(Failure::new(Exit::Error, cancel_reason(&response)));
+                return Err(Failure::new(ExitKind::Error, cancel_reason(&response)));
             }
             self.copy_changes(response).await?;
         }
@@ -315,7 +315,7 @@ impl Destination<'_> {
             });
             match sent.await {
                 Ok(response) if response.succeeded => break response,
-                Err(failure) if failure.retry == Retry::Never => return Err(failure),
+                Err(failure) if failure.retry == RetryPolicy::Never => return Err(failure),
                 // The outcome is unknown, or another client has changed the key.
                 _ => self.fence().await?,
             }

@@ -14,7 +14,7 @@ use tonic::{Code, Status};
 use super::{bad_arguments, is_serializable, member_id, print_help, print_response};
 use crate::args::{GlobalFlags, MemberArgs, MemberCommand};
 use crate::connection::{Connection, RequestKind, run_request};
-use crate::failure::{Exit, Failure};
+use crate::failure::{ExitKind, Failure};
 use crate::print::{MemberAction, MemberChange, Response};
 use crate::settings::Settings;
 
@@ -166,7 +166,7 @@ fn parse_urls(urls: &str) -> Result<Vec<String>, Failure> {
 /// Validates a member's URL as etcd's client does. The server checks the rest.
 fn check_url(url: &str) -> Result<(), Failure> {
     let url = url.trim();
-    let wrong = |why: &str| Err(Failure::new(Exit::Error, format!("{why}: {url}")));
+    let wrong = |why: &str| Err(Failure::new(ExitKind::Error, format!("{why}: {url}")));
     let rest = match url.split_once("://") {
         Some(("http" | "https", rest)) => rest,
         Some(("unix" | "unixs", _)) => return Ok(()),
@@ -255,7 +255,7 @@ mod tests {
             ("http://a:1/", "URL must not contain a path: http://a:1/"),
         ] {
             let failure = check_url(url).expect_err(why);
-            assert_eq!((failure.message(), failure.exit), (why, Exit::Error));
+            assert_eq!((failure.message(), failure.exit), (why, ExitKind::Error));
         }
     }
 

@@ -35,7 +35,7 @@ use tonic::{Code, Status};
 
 use crate::args::{Args, Command, CompletionArgs};
 use crate::connection::BoxFuture;
-use crate::failure::{Exit, Failure};
+use crate::failure::{ExitKind, Failure};
 use crate::print::{Output, Response};
 use crate::request::{UNBOUNDED, prefix_end, range_start};
 use crate::{terminal, usage};
@@ -48,7 +48,7 @@ pub fn run(args: Args) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|error| Failure::new(Exit::Error, format!("cannot start: {error}")))?;
+        .map_err(|error| Failure::new(ExitKind::Error, format!("cannot start: {error}")))?;
     let globals = &args.globals;
     // Boxing avoids one huge future for all commands, which is slow to compile.
     let command: BoxFuture<'_> = match args.command {
@@ -120,12 +120,12 @@ const SHELLS: [(&str, Shell); 4] = [
 fn run_completion(args: &CompletionArgs) -> Result<(), Failure> {
     let [word] = args.words.as_slice() else {
         let message = format!("accepts 1 arg(s), received {}", args.words.len());
-        return Err(Failure::new(Exit::Error, message).with_hint(COMPLETION_HINT));
+        return Err(Failure::new(ExitKind::Error, message).with_hint(COMPLETION_HINT));
     };
     let shell = SHELLS.iter().find(|(name, _)| OsStr::new(name) == word).ok_or_else(|| {
         let word = quote(word.as_bytes());
         let message = format!("invalid argument {word} for \"kvctl completion\"");
-        Failure::new(Exit::Error, message).with_hint(COMPLETION_HINT)
+        Failure::new(ExitKind::Error, message).with_hint(COMPLETION_HINT)
     })?;
     let mut script = Vec::new();
     generate(shell.1, &mut Args::command(), "kvctl", &mut script);
@@ -160,7 +160,7 @@ fn print_response(response: &Response, output: Output) -> Result<(), Failure> {
 fn monitor_failure(status: Status) -> Failure {
     match status.code() {
         Code::Unimplemented => {
-            Failure::new(Exit::Error, "the server is not Balsa, or is an older version")
+            Failure::new(ExitKind::Error, "the server is not Balsa, or is an older version")
                 .with_hint("`kvctl endpoint status` shows the state of any server")
         }
         _ => status.into(),
@@ -168,7 +168,7 @@ fn monitor_failure(status: Status) -> Failure {
 }
 
 fn bad_arguments(message: &str) -> Failure {
-    Failure::new(Exit::BadArguments, message)
+    Failure::new(ExitKind::BadArguments, message)
 }
 
 /// Whether `--consistency` selects a serializable read, which a server serves without a quorum.
@@ -178,7 +178,7 @@ fn is_serializable(consistency: &str) -> Result<bool, Failure> {
         "s" => Ok(true),
         other => {
             let quoted = quote(other.as_bytes());
-            Err(Failure::new(Exit::BadFeature, format!("unknown consistency flag {quoted}"))
+            Err(Failure::new(ExitKind::BadFeature, format!("unknown consistency flag {quoted}"))
                 .with_hint("--consistency takes l (linearizable) or s (serializable)"))
         }
     }

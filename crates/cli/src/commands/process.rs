@@ -9,7 +9,7 @@ use balsa_go_syntax::quote;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::failure::{Exit, Failure};
+use crate::failure::{ExitKind, Failure};
 
 /// Spawns a command. As in etcdctl, it gets no stdin.
 ///
@@ -41,14 +41,14 @@ pub fn check(status: ExitStatus) -> Result<(), Failure> {
     match (status.code(), status.signal()) {
         (Some(0), _) => Ok(()),
         (Some(code), _) => Err(Failure::new(
-            Exit::Command(u8::try_from(code).unwrap_or(u8::MAX)),
+            ExitKind::Command(u8::try_from(code).unwrap_or(u8::MAX)),
             format!("exit status {code}"),
         )),
         (None, signal) => {
             let signal = signal.unwrap_or_default();
             let name = SIGNALS.iter().find(|(number, _)| *number == signal);
             let name = name.map_or_else(|| signal.to_string(), |(_, name)| (*name).to_owned());
-            Err(Failure::new(Exit::Command(u8::MAX), format!("signal: {name}")))
+            Err(Failure::new(ExitKind::Command(u8::MAX), format!("signal: {name}")))
         }
     }
 }
@@ -78,7 +78,7 @@ impl ShutdownSignals {
     pub fn receive() -> Result<ShutdownSignals, Failure> {
         let receive = |kind| {
             signal(kind).map_err(|error| {
-                Failure::new(Exit::Error, format!("cannot install a signal handler: {error}"))
+                Failure::new(ExitKind::Error, format!("cannot install a signal handler: {error}"))
             })
         };
         Ok(ShutdownSignals {

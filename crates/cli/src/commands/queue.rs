@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use crate::connection::lease::KeepAlive;
 use crate::connection::watch::Watcher;
 use crate::connection::{RequestKind, Servers};
-use crate::failure::{Exit, Failure};
+use crate::failure::{ExitKind, Failure};
 use crate::request::{compare, get_prefix, txn_op};
 use crate::settings::Settings;
 use crate::terminal::print_note;
@@ -167,7 +167,7 @@ impl Contender {
                 return Ok(());
             }
             if response.canceled {
-                return Err(Failure::new(Exit::Error, response.cancel_reason));
+                return Err(Failure::new(ExitKind::Error, response.cancel_reason));
             }
         }
     }
@@ -194,10 +194,10 @@ impl Contender {
 
 /// The failure for a contender whose lease expired while it was waiting.
 pub fn lost() -> Failure {
-    Failure::new(Exit::Error, "mutex: session is expired")
+    Failure::new(ExitKind::Error, "mutex: session is expired")
 }
 
 /// The failure for a contender that a signal interrupted while it was waiting.
 pub fn interrupted() -> Failure {
-    Failure::new(Exit::Error, "context canceled")
+    Failure::new(ExitKind::Error, "context canceled")
 }

@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout};
 use super::{bad_arguments, print_help};
 use crate::args::{GlobalFlags, SnapshotCommand};
 use crate::connection::Servers;
-use crate::failure::{Exit, Failure};
+use crate::failure::{ExitKind, Failure};
 use crate::settings::Settings;
 use crate::terminal;
 
@@ -34,7 +34,7 @@ pub async fn run(globals: &GlobalFlags, command: Option<SnapshotCommand>) -> Res
     if settings.endpoints.len() > 1 {
         let all = settings.endpoints.join(" ");
         let why = format!("snapshot must be requested to one selected node, not multiple [{all}]");
-        return Err(Failure::new(Exit::Interrupted, why));
+        return Err(Failure::new(ExitKind::Interrupted, why));
     }
     let path = Path::new(word);
     // As in etcdctl, the transfer has a timeout only if the flag is given.
@@ -43,7 +43,7 @@ pub async fn run(globals: &GlobalFlags, command: Option<SnapshotCommand>) -> Res
         None => Ok(save(&settings, path).await),
     };
     let saved = saved.unwrap_or_else(|_| Err(Failure::deadline()));
-    let version = saved.map_err(|failure| Failure { exit: Exit::Interrupted, ..failure })?;
+    let version = saved.map_err(|failure| Failure { exit: ExitKind::Interrupted, ..failure })?;
     let mut text = format!("Snapshot saved at {}\n", path.display());
     if !version.is_empty() {
         text += &format!("Server version {version}\n");
@@ -62,7 +62,7 @@ fn unknown_subcommand(words: &[OsString]) -> Failure {
 /// Writes the snapshot to a temporary file and renames it. Returns the server's version.
 async fn save(settings: &Settings, path: &Path) -> Result<String, Failure> {
     let failed = |error: io::Error| {
-        Failure::new(Exit::Error, format!("could not write {}: {error}", path.display()))
+        Failure::new(ExitKind::Error, format!("could not write {}: {error}", path.display()))
     };
     let directory =
         path.parent().filter(|directory| *directory != Path::new("")).unwrap_or(Path::new("."));
@@ -84,7 +84,7 @@ async fn save(settings: &Settings, path: &Path) -> Result<String, Failure> {
         version = chunk.version;
     }
     if hash.finish().as_ref() != end {
-        return Err(Failure::new(Exit::Error, "the snapshot does not match its SHA-256"));
+        return Err(Failure::new(ExitKind::Error, "the snapshot does not match its SHA-256"));
     }
     file.as_file().sync_all().map_err(failed)?;
     file.persist(path).map_err(|error| failed(error.error))?;

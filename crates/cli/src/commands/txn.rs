@@ -31,7 +31,7 @@ use clap::Parser;
 use super::{bad_arguments, del, get, print_response, put};
 use crate::args::{DelArgs, GetArgs, GlobalFlags, PutArgs, TxnArgs};
 use crate::connection::{RequestKind, run_request};
-use crate::failure::{Exit, Failure};
+use crate::failure::{ExitKind, Failure};
 use crate::print::Response;
 use crate::request::{compare, txn_op};
 use crate::settings::Settings;
@@ -101,10 +101,10 @@ fn part<T>(
     loop {
         let mut line = String::new();
         input.read_line(&mut line).map_err(|error| {
-            Failure::new(Exit::InvalidInput, format!("cannot read the transaction: {error}"))
+            Failure::new(ExitKind::InvalidInput, format!("cannot read the transaction: {error}"))
         })?;
         if !line.ends_with('\n') {
-            return Err(Failure::new(Exit::InvalidInput, "EOF").with_hint(
+            return Err(Failure::new(ExitKind::InvalidInput, "EOF").with_hint(
                 "each of the three parts (compares, success requests, failure requests) ends with an empty line",
             ));
         }
@@ -121,14 +121,14 @@ fn operation(line: &str) -> Result<RequestOp, Failure> {
     let words = split_words(line)?;
     if words.len() < 2 {
         return Err(Failure::new(
-            Exit::InvalidInput,
+            ExitKind::InvalidInput,
             format!("invalid txn compare request: {line}"),
         )
         .with_hint("a request is put, get or del with a key"));
     }
     let invalid = |error: Option<clap::Error>| {
         let hint = error.and_then(|error| error.to_string().lines().next().map(str::to_owned));
-        Failure::new(Exit::InvalidInput, format!("invalid txn request: {line}")).with_hint(
+        Failure::new(ExitKind::InvalidInput, format!("invalid txn request: {line}")).with_hint(
             hint.unwrap_or_else(|| "a request is put, get or del with its arguments".to_owned()),
         )
     };
@@ -157,7 +157,7 @@ fn operation(line: &str) -> Result<RequestOp, Failure> {
 /// The condition is malformed. The message shows the part that could be parsed.
 fn parse_compare(line: &str) -> Result<Compare, Failure> {
     let malformed = |tail: String| {
-        Failure::new(Exit::InvalidInput, format!("malformed comparison: {line}{tail}"))
+        Failure::new(ExitKind::InvalidInput, format!("malformed comparison: {line}{tail}"))
             .with_hint("a condition looks like mod(\"key\") > \"0\"; operators are =, !=, < and >")
     };
     let (target, rest) = line.split_once('(').ok_or_else(|| malformed(String::new()))?;
@@ -169,7 +169,7 @@ fn parse_compare(line: &str) -> Result<Compare, Failure> {
     let number = || {
         let text = String::from_utf8_lossy(&value);
         parse_int(&text, 10).map_err(|error| {
-            Failure::new(Exit::InvalidInput, format!("invalid txn compare request: {line}"))
+            Failure::new(ExitKind::InvalidInput, format!("invalid txn compare request: {line}"))
                 .with_hint(error)
         })
     };
@@ -183,7 +183,7 @@ fn parse_compare(line: &str) -> Result<Compare, Failure> {
             let text = String::from_utf8_lossy(&value);
             let lease = parse_int(&text, 16).map_err(|error| {
                 Failure::new(
-                    Exit::InvalidInput,
+                    ExitKind::InvalidInput,
                     format!("bad lease ID ({error}), expecting ID in Hex"),
                 )
             })?;
@@ -276,7 +276,7 @@ fn double_quoted(text: &str) -> Option<usize> {
 
 fn unescape(word: &str) -> Result<Vec<u8>, Failure> {
     unquote(word).map(|(bytes, _)| bytes).ok_or_else(|| {
-        Failure::new(Exit::InvalidInput, "invalid syntax").with_hint(format_args!(
+        Failure::new(ExitKind::InvalidInput, "invalid syntax").with_hint(format_args!(
             "{word} has an unknown escape: valid ones include \\n \\t \\\" \\\\ \\xFF \\u00FF"
         ))
     })
@@ -316,15 +316,15 @@ mod tests {
     #[test]
     fn malformed_requests_are_named() {
         for (line, message, exit) in [
-            ("get", "invalid txn compare request: get", Exit::InvalidInput),
-            ("foo a", "invalid txn request: foo a", Exit::InvalidInput),
-            ("put --x a b", "invalid txn request: put --x a b", Exit::InvalidInput),
+            ("get", "invalid txn compare request: get", ExitKind::InvalidInput),
+            ("foo a", "invalid txn request: foo a", ExitKind::InvalidInput),
+            ("put --x a b", "invalid txn request: put --x a b", ExitKind::InvalidInput),
             (
                 "put a",
                 "put command needs 1 argument and input from stdin or 2 arguments",
-                Exit::BadArguments,
+                ExitKind::BadArguments,
             ),
-            ("get a --order up", "bad sort order up", Exit::BadFeature),
+            ("get a --order up", "bad sort order up", ExitKind::BadFeature),
         ] {
             let failure = operation(line).expect_err("malformed line is rejected");
             assert_eq!((failure.message(), failure.exit), (message, exit));
@@ -412,6 +412,6 @@ mod tests {
 
     #[test]
     fn unknown_escapes_are_rejected() {
-        assert_eq!(split_words(r#"put "\q""#).unwrap_err().exit, Exit::InvalidInput);
+        assert_eq!(split_words(r#"put "\q""#).unwrap_err().exit, ExitKind::InvalidInput);
     }
 }

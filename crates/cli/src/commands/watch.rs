@@ -19,7 +19,7 @@ use super::txn::split_words;
 use super::{bad_arguments, bytes, print_response, process};
 use crate::args::{GlobalFlags, WatchArgs};
 use crate::connection::watch::{Watcher, cancel_reason};
-use crate::failure::{Exit, Failure};
+use crate::failure::{ExitKind, Failure};
 use crate::print::{Response, event_type};
 use crate::request::{prefix_end, range_start};
 use crate::settings::{Settings, watch_variable};
@@ -46,7 +46,7 @@ pub async fn run(globals: &GlobalFlags, args: &WatchArgs) -> Result<(), Failure>
     // Only `--interactive` can request progress, so nothing is sent on this channel.
     let (_progress, requests) = mpsc::channel(1);
     print(watcher, &request.command, &settings, requests).await?;
-    Err(Failure::new(Exit::Interrupted, "watch is canceled by the server"))
+    Err(Failure::new(ExitKind::Interrupted, "watch is canceled by the server"))
 }
 
 /// The key and range end from the environment, used in place of the arguments.
@@ -153,7 +153,7 @@ async fn print(
     loop {
         let response = tokio::select! {
             response = watcher.next() => match response {
-                Err(failure) if failure.exit == Exit::Error => {
+                Err(failure) if failure.exit == ExitKind::Error => {
                     print_cancellation(failure.message());
                     return Ok(());
                 }
@@ -237,12 +237,15 @@ async fn run_interactive(settings: &Settings, range: &WatchEnv) -> Result<(), Fa
                 // One canceled watch does not stop the others.
                 Ok(Ok(())) => continue,
                 Ok(Err(failure)) => return Err(failure),
-                Err(error) => return Err(Failure::new(Exit::Error, error)),
+                Err(error) => return Err(Failure::new(ExitKind::Error, error)),
             },
             line = lines.recv() => line.unwrap_or_else(|| Err("EOF".to_owned())),
         };
         let line = line.map_err(|error| {
-            Failure::new(Exit::InvalidInput, format!("error reading watch request line: {error}"))
+            Failure::new(
+                ExitKind::InvalidInput,
+                format!("error reading watch request line: {error}"),
+            )
         })?;
         let words = split_words(&line)?;
         match words.first().and_then(|word| word.to_str()) {

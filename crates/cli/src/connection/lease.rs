@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::Streaming;
 
 use super::{Servers, request_stream};
-use crate::failure::{Exit, Failure, Retry};
+use crate::failure::{ExitKind, Failure, RetryPolicy};
 use crate::settings::Settings;
 
 /// A lease is renewed after this fraction (1/n) of its TTL.
@@ -87,7 +87,7 @@ impl KeepAlive {
             match self.renew_once().await {
                 outcome if give_up.is_some_and(|time| Instant::now() >= time) => return outcome,
                 Err(failure)
-                    if failure.retry != Retry::Never
+                    if failure.retry != RetryPolicy::Never
                         || self.servers.needs_login(failure.message()) =>
                 {
                     self.servers.back_off(&failure).await
@@ -139,6 +139,6 @@ impl KeepAlive {
 
 /// The failure for a stream that the server closed.
 fn ended() -> Failure {
-    let failure = Failure::new(Exit::Error, "the server closed the keep-alive stream");
-    Failure { retry: Retry::All, ..failure }
+    let failure = Failure::new(ExitKind::Error, "the server closed the keep-alive stream");
+    Failure { retry: RetryPolicy::All, ..failure }
 }

@@ -35,7 +35,7 @@ use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
 use tonic::transport::channel::{Channel, ResponseFuture};
 use tower_service::Service;
 
-use crate::failure::{Exit, Failure, Retry};
+use crate::failure::{ExitKind, Failure, RetryPolicy};
 use crate::settings::Settings;
 use crate::terminal;
 
@@ -105,14 +105,14 @@ impl Connection {
         };
         let token = log_in(settings, connection.clone()).await.map_err(|failure| {
             let retry = match failure.retry {
-                Retry::Never => Retry::Never,
-                Retry::Reads | Retry::All => Retry::All,
+                RetryPolicy::Never => RetryPolicy::Never,
+                RetryPolicy::Reads | RetryPolicy::All => RetryPolicy::All,
             };
-            Failure { exit: Exit::BadConnection, retry, ..failure }
+            Failure { exit: ExitKind::BadConnection, retry, ..failure }
         })?;
         if let Some(token) = token {
             let token = HeaderValue::try_from(token)
-                .map_err(|_| Failure::new(Exit::BadArguments, "the token is malformed"))?;
+                .map_err(|_| Failure::new(ExitKind::BadArguments, "the token is malformed"))?;
             connection.metadata.insert("token", token);
         }
         if require_leader {
@@ -254,7 +254,7 @@ fn timed_out(server: &str, kind: RequestKind) -> Failure {
 
 /// Adds a hint if a write may have been executed.
 fn with_outcome_hint(failure: Failure, kind: RequestKind) -> Failure {
-    if failure.hint.is_none() && failure.retry == Retry::Reads && kind == RequestKind::Write {
+    if failure.hint.is_none() && failure.retry == RetryPolicy::Reads && kind == RequestKind::Write {
         return failure.with_hint(UNKNOWN_OUTCOME);
     }
     failure
@@ -300,8 +300,11 @@ impl Servers {
         let targets = endpoints.iter().map(|endpoint| Target::new(endpoint, settings));
         let targets = targets.collect::<Result<Vec<_>, _>>()?;
         if targets.is_empty() {
-            return Err(Failure::new(Exit::BadConnection, "etcdclient: no available endpoints")
-                .with_hint("list the servers with --endpoints"));
+            return Err(Failure::new(
+                ExitKind::BadConnection,
+                "etcdclient: no available endpoints",
+            )
+            .with_hint("list the servers with --endpoints"));
         }
         Ok(Servers {
             settings: settings.clone(),
@@ -368,11 +371,11 @@ impl Servers {
                     self.open = None;
                     continue;
                 }
-                Err(failure) if failure.retry != Retry::Never => failure,
+                Err(failure) if failure.retry != RetryPolicy::Never => failure,
                 outcome => return outcome,
             };
             self.disconnect();
-            let can_retry = failure.retry == Retry::All || kind != RequestKind::Write;
+            let can_retry = failure.retry == RetryPolicy::All || kind != RequestKind::Write;
             if !can_retry || Instant::now() >= deadline {
                 return Err(with_outcome_hint(failure, kind));
             }
@@ -392,7 +395,9 @@ impl Servers {
     ) -> Result<T, Failure> {
         loop {
             match self.request(kind, &send).await {
-                Err(failure) if failure.retry != Retry::Never => self.back_off(&failure).await,
+                Err(failure) if failure.retry != RetryPolicy::Never => {
+                    self.back_off(&failure).await
+                }
                 outcome => {
                     self.is_reported = false;
                     return outcome;
@@ -475,7 +480,7 @@ impl Servers {
                         });
                     }
                     Err(error) => {
-                        return Err(Failure::new(Exit::Error, format!("dialing failed: {error}")));
+                        return Err(Failure::new(ExitKind::Error, format!("dialing failed: {error}")));
                     }
                 },
                 () = sleep_until(deadline) => return Err(self.unreachable()),

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tower_service::Service;
 
-use crate::failure::{Exit, Failure, root_cause};
+use crate::failure::{ExitKind, Failure, root_cause};
 use crate::settings::{Settings, TlsFlags};
 
 /// Servers close an idle connection that is pinged more often than every five seconds. etcdctl has
@@ -54,7 +54,7 @@ impl Target {
     pub fn new(name: &str, settings: &Settings) -> Result<Target, Failure> {
         let (scheme, address) = name.split_once("://").unwrap_or(("", name));
         let malformed = |reason: &str| {
-            Failure::new(Exit::BadArguments, format!("invalid endpoint {name}: {reason}"))
+            Failure::new(ExitKind::BadArguments, format!("invalid endpoint {name}: {reason}"))
                 .with_hint("endpoints look like 127.0.0.1:2379, https://host:2379 or unix:///path")
         };
         let tls = match scheme {

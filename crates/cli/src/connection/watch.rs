@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Streaming;
 
 use super::{Servers, request_stream};
-use crate::failure::{Exit, Failure, Retry};
+use crate::failure::{ExitKind, Failure, RetryPolicy};
 use crate::settings::Settings;
 
 /// A watch of a key or a range.
@@ -55,7 +55,7 @@ impl Watcher {
                         return Ok(response);
                     }
                 }
-                Err(failure) if failure.retry == Retry::Never => return Err(failure),
+                Err(failure) if failure.retry == RetryPolicy::Never => return Err(failure),
                 Err(failure) => {
                     self.stream = None;
                     self.servers.back_off(&failure).await;
@@ -95,13 +95,13 @@ impl Watcher {
         };
         match responses.message().await? {
             Some(response) if self.servers.needs_login(&response.cancel_reason) => Err(Failure {
-                retry: Retry::All,
-                ..Failure::new(Exit::Error, &response.cancel_reason)
+                retry: RetryPolicy::All,
+                ..Failure::new(ExitKind::Error, &response.cancel_reason)
             }),
             Some(response) => Ok(response),
             None => {
-                let failure = Failure::new(Exit::Error, "the server closed the watch stream");
-                Err(Failure { retry: Retry::Reads, ..failure })
+                let failure = Failure::new(ExitKind::Error, "the server closed the watch stream");
+                Err(Failure { retry: RetryPolicy::Reads, ..failure })
             }
         }
     }

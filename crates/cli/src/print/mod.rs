@@ -22,7 +22,7 @@ use balsa_proto::mvccpb::Event;
 use balsa_proto::mvccpb::event::EventType;
 use prost::Message;
 
-use crate::failure::{Exit, Failure};
+use crate::failure::{ExitKind, Failure};
 
 /// The output formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ impl Format {
             "table" => Ok(Format::Table),
             "fields" => Ok(Format::Fields),
             "protobuf" => Ok(Format::Protobuf),
-            _ => Err(Failure::new(Exit::BadFeature, "unsupported output format")
+            _ => Err(Failure::new(ExitKind::BadFeature, "unsupported output format")
                 .with_hint("--write-out takes simple, json, table, fields or protobuf")),
         }
     }
@@ -267,7 +267,7 @@ impl Response {
 
 /// The failure for a format that a command does not support.
 pub fn unsupported(format: &str) -> Failure {
-    Failure::new(Exit::BadFeature, format!("{format} not supported as output format"))
+    Failure::new(ExitKind::BadFeature, format!("{format} not supported as output format"))
 }
 
 /// Encodes the response as protobuf. Returns `None` for per-endpoint lists, for which the API has

@@ -37,7 +37,7 @@ use crate::tls::ClientStream;
 use crate::transport::PeerError;
 
 /// An open lane.
-pub struct Session {
+pub struct LaneSession {
     /// The peer's handshake response.
     pub welcome: Welcome,
     /// The peer's replies. After the welcome no more messages follow. When this stream ends, the
@@ -52,7 +52,7 @@ pub struct Session {
 }
 
 /// The peer to connect to, and this node's identity.
-pub struct Call<'a> {
+pub struct Dialer<'a> {
     /// This node.
     pub identity: &'a Identity,
     /// The settings.
@@ -65,9 +65,9 @@ pub struct Call<'a> {
     pub addresses: Vec<String>,
 }
 
-impl Call<'_> {
+impl Dialer<'_> {
     /// Opens a lane for the frames in the queue. They are sent after a message to
-    /// [`Session::start`]. Tries the addresses in order.
+    /// [`LaneSession::start`]. Tries the addresses in order.
     ///
     /// # Errors
     ///
@@ -79,7 +79,7 @@ impl Call<'_> {
         lane: Lane,
         queue: &Arc<LaneQueue>,
         counters: &Arc<PeerCounters>,
-    ) -> Result<Session, PeerError> {
+    ) -> Result<LaneSession, PeerError> {
         let mut failures = Vec::new();
         for address in addresses {
             match self.open_lane_at(address, lane, queue, counters).await {
@@ -96,7 +96,7 @@ impl Call<'_> {
         lane: Lane,
         queue: &Arc<LaneQueue>,
         counters: &Arc<PeerCounters>,
-    ) -> Result<Session, PeerError> {
+    ) -> Result<LaneSession, PeerError> {
         let channel = open_channel(address, self.options).await?;
         let mut client = peer_client(channel.clone(), self.options);
         let (start, started) = oneshot::channel();
@@ -124,7 +124,7 @@ impl Call<'_> {
             wire::lane_reply::Message::Welcome(welcome) => {
                 let welcome = codec::calls::welcome_from_wire(&welcome)?;
                 match self.identity.check_welcome(&welcome, self.peer, self.recorded_storage_id) {
-                    Ok(()) => Ok(Session { welcome, replies, start, client, channel }),
+                    Ok(()) => Ok(LaneSession { welcome, replies, start, client, channel }),
                     Err(error) => Err(PeerError::Rejected { by_peer: false, error }),
                 }
             }
@@ -135,7 +135,7 @@ impl Call<'_> {
     ///
     /// # Errors
     ///
-    /// Those of [`Call::open_lane`].
+    /// Those of [`Dialer::open_lane`].
     pub async fn inquire(
         &self,
         addresses: &[PeerAddress],
@@ -164,7 +164,7 @@ impl Call<'_> {
     ///
     /// # Errors
     ///
-    /// Those of [`Call::open_lane`].
+    /// Those of [`Dialer::open_lane`].
     pub async fn inquire_on(
         &self,
         client: &mut PeerClient<Channel>,
@@ -188,7 +188,7 @@ impl Call<'_> {
     ///
     /// # Errors
     ///
-    /// Those of [`Call::open_lane`].
+    /// Those of [`Dialer::open_lane`].
     pub async fn fetch_incarnation(
         &self,
         addresses: &[PeerAddress],

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 use super::counters::PeerCounters;
-use super::dial::Session;
+use super::dial::LaneSession;
 use super::shared::Shared;
 use crate::Backoff;
 use crate::address::PeerAddress;
@@ -138,7 +138,7 @@ impl LaneTask {
         }
     }
 
-    async fn dial(&self) -> Result<Session, PeerError> {
+    async fn dial(&self) -> Result<LaneSession, PeerError> {
         let processes = &self.shared.processes;
         let start = processes.begin_dial();
         let call = self.shared.call(self.peer);
@@ -188,7 +188,7 @@ impl LaneTask {
     }
 
     /// Sends frames until the lane ends, or until `outdated` asks for a new connection.
-    async fn serve(&self, mut session: Session, outdated: impl Future<Output = ()>) {
+    async fn serve(&self, mut session: LaneSession, outdated: impl Future<Output = ()>) {
         let stream = self.shared.opened(&session.welcome.sender);
         // This fails only if the connection broke. Then the replies end too.
         let _ = session.start.send(());

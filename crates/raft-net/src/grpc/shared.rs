@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Options;
 use super::counters::{Counters, MAX_PEERS};
-use super::dial::Call;
+use super::dial::Dialer;
 use super::link::Link;
 use super::processes::{CloseOutcome, PeerProcesses};
 use crate::address::PeerAddress;
@@ -81,11 +81,11 @@ impl Shared {
     }
 
     /// Prepares a connection to a peer.
-    pub fn call(&self, peer: NodeId) -> Call<'_> {
+    pub fn call(&self, peer: NodeId) -> Dialer<'_> {
         let identity = &self.identity;
         let options = &self.options;
         let addresses = self.reported_addresses.own();
-        Call {
+        Dialer {
             identity,
             options,
             peer,

@@ -30,7 +30,7 @@ pub(super) const TAILS_FAMILY: &str = "default";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Family {
     /// That of a keyspace.
-    Of(Keyspace),
+    Keyspace(Keyspace),
     /// That of the tails of long keys.
     Tails,
 }
@@ -139,7 +139,7 @@ impl Database {
 
     fn handle(&self, family: Family) -> Result<&ColumnFamily, StorageError> {
         match family {
-            Family::Of(keyspace) => self.family(keyspace),
+            Family::Keyspace(keyspace) => self.family(keyspace),
             Family::Tails => Ok(self.rocks.cf_handle(TAILS_FAMILY).expect("it is always opened")),
         }
     }
@@ -401,7 +401,7 @@ impl StateView for RocksView {
         };
 
         let [first_tail, end_of_tails] = long_keys::tails_between(keyspace, start, end);
-        size(Family::Of(keyspace), start, end.unwrap_or(&LAST_KEY))
+        size(Family::Keyspace(keyspace), start, end.unwrap_or(&LAST_KEY))
             + size(Family::Tails, &first_tail, &end_of_tails)
     }
 }

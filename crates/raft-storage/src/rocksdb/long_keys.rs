@@ -77,7 +77,7 @@ type Row = (Family, Bytes);
 /// The rows of a long key: its links from the head on, and then the row with its value.
 fn rows_of(keyspace: Keyspace, key: &[u8]) -> Vec<Row> {
     let (head, mut rest) = key.split_at(HEAD_BYTES);
-    let mut rows = vec![(Family::Of(keyspace), link(&[], head).into())];
+    let mut rows = vec![(Family::Keyspace(keyspace), link(&[], head).into())];
     let mut id = first_id(keyspace, head);
 
     while rest.len() > SEGMENT_BYTES {
@@ -221,7 +221,7 @@ impl<'a> KeyScan<'a> {
     ) -> KeyScan<'a> {
         let lower = is_long(start).then(|| lower_bound(&[], start, HEAD_BYTES));
         let upper = end.filter(|end| is_long(end)).map(|end| upper_bound(&[], end, HEAD_BYTES));
-        let family = Family::Of(keyspace);
+        let family = Family::Keyspace(keyspace);
         let heads =
             view.rows(family, lower.as_deref().unwrap_or(start), upper.as_deref().or(end), order);
 

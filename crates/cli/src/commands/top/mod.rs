@@ -24,7 +24,7 @@ use super::monitor_failure;
 use super::process::ShutdownSignals;
 use crate::args::{GlobalFlags, TopArgs};
 use crate::connection::{RequestKind, Servers};
-use crate::failure::{Exit, Failure, Retry};
+use crate::failure::{ExitKind, Failure, RetryPolicy};
 use crate::print::{Format, unsupported};
 use crate::settings::Settings;
 use crate::terminal;
@@ -129,7 +129,9 @@ async fn poll(
         let current_depth = *depth.borrow_and_update();
         let sample = fetch_sample(&mut servers, current_depth).await;
         match sample {
-            Err(failure) if !has_responded && failure.retry == Retry::Never => return failure,
+            Err(failure) if !has_responded && failure.retry == RetryPolicy::Never => {
+                return failure;
+            }
             sample => {
                 has_responded |= sample.is_ok();
                 // The receiver outlives this future.
@@ -247,7 +249,7 @@ fn terminal_events() -> Result<mpsc::Receiver<Event>, Failure> {
 }
 
 fn failed(error: &io::Error) -> Failure {
-    Failure::new(Exit::Error, format!("cannot use the terminal: {error}"))
+    Failure::new(ExitKind::Error, format!("cannot use the terminal: {error}"))
         .with_hint("--once prints the view without a terminal")
 }
 
