@@ -129,13 +129,13 @@ impl<S: RawStateMachine> ApplyWorker<S> {
         for item in inbox.items.drain(..) {
             match item {
                 ApplyItem::AwaitPosition { position, waiter } => {
-                    self.waiters.add(waiter, Awaited::Position(position));
+                    self.waiters.add(waiter, WaitTarget::Position(position));
                 }
                 ApplyItem::AwaitForwarded(waiter, term) => {
-                    self.waiters.add(waiter, Awaited::Forwarded(term))
+                    self.waiters.add(waiter, WaitTarget::Forwarded(term))
                 }
                 ApplyItem::AwaitRead { index, waiter } => {
-                    self.waiters.add(waiter, Awaited::Read(index));
+                    self.waiters.add(waiter, WaitTarget::Read(index));
                 }
                 ApplyItem::Entries(_)
                 | ApplyItem::ForwardRejected { .. }
@@ -148,8 +148,8 @@ impl<S: RawStateMachine> ApplyWorker<S> {
         }
         for (waiter, awaited) in self.waiters.take_all() {
             let error = match awaited {
-                Awaited::Read(_) => RequestError::NotDone(RejectReason::Stopping),
-                Awaited::Position(_) | Awaited::Forwarded(_) => {
+                WaitTarget::Read(_) => RequestError::NotDone(RejectReason::Stopping),
+                WaitTarget::Position(_) | WaitTarget::Forwarded(_) => {
                     RequestError::Unknown(IndeterminateReason::Stopping)
                 }
             };
@@ -170,13 +170,13 @@ impl<S: RawStateMachine> ApplyWorker<S> {
                 ApplyItem::Entries(mut entries) => batch.append(&mut entries),
                 // The client's entry comes later, so the batch need not be applied first.
                 ApplyItem::AwaitPosition { position, waiter } => {
-                    self.waiters.add(waiter, Awaited::Position(position));
+                    self.waiters.add(waiter, WaitTarget::Position(position));
                 }
                 ApplyItem::AwaitForwarded(waiter, term) => {
-                    self.waiters.add(waiter, Awaited::Forwarded(term))
+                    self.waiters.add(waiter, WaitTarget::Forwarded(term))
                 }
                 ApplyItem::AwaitRead { index, waiter } => {
-                    self.waiters.add(waiter, Awaited::Read(index));
+                    self.waiters.add(waiter, WaitTarget::Read(index));
                     self.serve_reads(out);
                 }
                 ApplyItem::ForwardRejected { ticket, reason } => {
@@ -279,8 +279,8 @@ impl<S: RawStateMachine> ApplyWorker<S> {
     fn expire(&mut self, ticket: Ticket, out: &mut Output<S::Reply>) {
         if let Some((waiter, awaited)) = self.waiters.take(ticket) {
             let result = match awaited {
-                Awaited::Read(_) => not_done(RejectReason::TimedOut),
-                Awaited::Position(_) | Awaited::Forwarded(_) => {
+                WaitTarget::Read(_) => not_done(RejectReason::TimedOut),
+                WaitTarget::Position(_) | WaitTarget::Forwarded(_) => {
                     unknown(IndeterminateReason::TimedOut)
                 }
             };
@@ -403,7 +403,7 @@ fn unknown<R>(why: IndeterminateReason) -> Result<Completion<R>, RequestError> {
 /// The clients that wait at the apply worker, indexed by what they wait for.
 #[derive(Debug, Default)]
 struct Waiters {
-    all: BTreeMap<Ticket, (Waiter, Awaited)>,
+    all: BTreeMap<Ticket, (Waiter, WaitTarget)>,
     by_position: BTreeMap<(Index, Term), Ticket>,
     by_read: BTreeSet<(Index, Ticket)>,
     forwarded: BTreeSet<Ticket>,
@@ -411,7 +411,7 @@ struct Waiters {
 
 /// What a client waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Awaited {
+enum WaitTarget {
     /// The entry at this position.
     Position(Position),
     /// The entry with the client's ticket, whose index is unknown. It can only have this term.
@@ -421,16 +421,16 @@ enum Awaited {
 }
 
 impl Waiters {
-    fn add(&mut self, waiter: Waiter, awaited: Awaited) {
+    fn add(&mut self, waiter: Waiter, awaited: WaitTarget) {
         let ticket = waiter.ticket;
         match awaited {
-            Awaited::Position(at) => {
+            WaitTarget::Position(at) => {
                 self.by_position.insert((at.index, at.term), ticket);
             }
-            Awaited::Forwarded(_) => {
+            WaitTarget::Forwarded(_) => {
                 self.forwarded.insert(ticket);
             }
-            Awaited::Read(index) => {
+            WaitTarget::Read(index) => {
                 self.by_read.insert((index, ticket));
             }
         }
@@ -439,16 +439,16 @@ impl Waiters {
     }
 
     /// Removes the client with this ticket.
-    fn take(&mut self, ticket: Ticket) -> Option<(Waiter, Awaited)> {
+    fn take(&mut self, ticket: Ticket) -> Option<(Waiter, WaitTarget)> {
         let (waiter, awaited) = self.all.remove(&ticket)?;
         match awaited {
-            Awaited::Position(at) => {
+            WaitTarget::Position(at) => {
                 self.by_position.remove(&(at.index, at.term));
             }
-            Awaited::Forwarded(_) => {
+            WaitTarget::Forwarded(_) => {
                 self.forwarded.remove(&ticket);
             }
-            Awaited::Read(index) => {
+            WaitTarget::Read(index) => {
                 self.by_read.remove(&(index, ticket));
             }
         }
@@ -487,7 +487,7 @@ impl Waiters {
     /// Removes the clients whose writes were forwarded before this term.
     fn take_forwarded_before(&mut self, term: Term) -> Vec<Waiter> {
         let is_earlier =
-            |ticket: &Ticket| matches!(self.all[ticket].1, Awaited::Forwarded(at) if at < term);
+            |ticket: &Ticket| matches!(self.all[ticket].1, WaitTarget::Forwarded(at) if at < term);
         let tickets: Vec<_> = self.forwarded.iter().copied().filter(is_earlier).collect();
         self.take_each(tickets)
     }
@@ -531,7 +531,7 @@ impl Waiters {
     }
 
     /// Removes all clients.
-    fn take_all(&mut self) -> Vec<(Waiter, Awaited)> {
+    fn take_all(&mut self) -> Vec<(Waiter, WaitTarget)> {
         let all = std::mem::take(self);
         all.all.into_values().collect()
     }
@@ -546,7 +546,7 @@ mod tests {
     use super::*;
     use crate::request::CallId;
 
-    fn waiters(awaited: &[Awaited]) -> Waiters {
+    fn waiters(awaited: &[WaitTarget]) -> Waiters {
         let mut waiters = Waiters::default();
         for (ticket, awaited) in (1..).zip(awaited) {
             waiters.add(Waiter { ticket: Ticket(ticket), call: CallId(ticket) }, *awaited);
@@ -555,8 +555,8 @@ mod tests {
     }
 
     /// The entry with this index and term. ([`Position::new`] takes the term first.)
-    fn at(index: u64, term: u64) -> Awaited {
-        Awaited::Position(Position::new(term, index))
+    fn at(index: u64, term: u64) -> WaitTarget {
+        WaitTarget::Position(Position::new(term, index))
     }
 
     fn tickets(taken: Vec<Waiter>) -> Vec<u64> {
@@ -600,17 +600,18 @@ mod tests {
 
     #[test]
     fn reads_are_served_when_their_index_is_applied() {
-        let mut waiters = waiters(&[Awaited::Read(Index(5)), Awaited::Read(Index(3)), at(4, 1)]);
+        let mut waiters =
+            waiters(&[WaitTarget::Read(Index(5)), WaitTarget::Read(Index(3)), at(4, 1)]);
         assert_eq!(tickets(waiters.take_readable(Index(2))), [] as [u64; 0]);
         assert_eq!(tickets(waiters.take_readable(Index(4))), [2]);
-        assert_eq!(waiters.take(Ticket(1)).map(|taken| taken.1), Some(Awaited::Read(Index(5))));
+        assert_eq!(waiters.take(Ticket(1)).map(|taken| taken.1), Some(WaitTarget::Read(Index(5))));
         assert_eq!(tickets(waiters.take_readable(Index(9))), [] as [u64; 0]);
     }
 
     #[test]
     fn a_forwarded_write_is_found_by_its_ticket_only() {
         let mut waiters =
-            waiters(&[Awaited::Forwarded(Term(1)), at(4, 1), Awaited::Forwarded(Term(1))]);
+            waiters(&[WaitTarget::Forwarded(Term(1)), at(4, 1), WaitTarget::Forwarded(Term(1))]);
         assert!(waiters.is_awaited(Position::new(8, 8), Some(Ticket(1))));
         assert!(!waiters.is_awaited(Position::new(1, 4), Some(Ticket(2))), "not a forwarded one");
         assert!(waiters.is_awaited(Position::new(1, 4), None));
