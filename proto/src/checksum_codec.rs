@@ -105,11 +105,11 @@ impl<U: Message + Default> Decoder for ChecksumDecoder<U> {
         // The checksum of the header was compared earlier, if at all. Now the length is certainly
         // right.
         if checksummed.remaining() < CHECKSUM_BYTES {
-            return Err(broken(ChecksumError::TooShort { bytes: checksummed.remaining() }));
+            return Err(ChecksumError::TooShort { bytes: checksummed.remaining() }.into());
         }
         checksummed.advance(CHECKSUM_BYTES);
         // The message is contiguous, so the chunk is the whole message.
-        self.checksum.open(checksummed.chunk()).map_err(broken)?;
+        self.checksum.open(checksummed.chunk())?;
         checksummed.advance(CHECKSUM_BYTES);
         let message = U::decode(checksummed)
             .map_err(|error| Status::invalid_argument(format!("not a peer's message: {error}")))?;
@@ -118,8 +118,10 @@ impl<U: Message + Default> Decoder for ChecksumDecoder<U> {
 }
 
 /// The status of a call or stream that ended with a checksum error.
-pub fn broken(checksum: ChecksumError) -> Status {
-    let mut status = Status::data_loss(checksum.to_string());
-    status.set_source(Arc::new(checksum));
-    status
+impl From<ChecksumError> for Status {
+    fn from(checksum: ChecksumError) -> Status {
+        let mut status = Status::data_loss(checksum.to_string());
+        status.set_source(Arc::new(checksum));
+        status
+    }
 }

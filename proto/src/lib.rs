@@ -29,7 +29,7 @@ pub mod checksummed;
 pub mod gateway;
 
 #[cfg(feature = "grpc")]
-pub use checksum_codec::{ChecksumCodec, ChecksumDecoder, ChecksumEncoder, broken, checksum_error};
+pub use checksum_codec::{ChecksumCodec, ChecksumDecoder, ChecksumEncoder, checksum_error};
 
 // The crates whose types appear in this crate's signatures.
 #[cfg(feature = "grpc")]

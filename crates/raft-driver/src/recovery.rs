@@ -132,6 +132,8 @@ fn reset_log<S: RawStateMachine>(stores: &mut Stores<S>) -> Result<LogSummary, O
 /// Whether a log has to be reset to begin after an installed snapshot. A log that holds the last
 /// position of the snapshot must stay as it is: either it was reset before the crash, or the node
 /// has since run with its state in memory, and the log's new entries must not be lost.
+// Shared with Balsa's other crates, and not part of the API.
+#[doc(hidden)]
 pub fn must_be_reset(log: &LogSummary, covered: Position) -> bool {
     covered.index >= log.base().index && !log.holds(covered)
 }

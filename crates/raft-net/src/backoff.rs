@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 /// Capped exponential backoff.
+// Shared with Balsa's other crates, and not part of the API.
+#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Backoff {
     initial: Duration,

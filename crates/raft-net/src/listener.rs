@@ -297,7 +297,7 @@ pub fn socket_of(connection: &Connection) -> &Socket {
 }
 
 /// The address of the other side. A Unix socket has none.
-pub fn remote_address(socket: &Socket) -> Option<SocketAddr> {
+pub(crate) fn remote_address(socket: &Socket) -> Option<SocketAddr> {
     let Either::Left(stream) = socket else { return None };
     let mut address = stream.peer_addr().ok()?;
     // A dual-stack socket reports an IPv4 client as `::ffff:a.b.c.d`.
@@ -414,6 +414,8 @@ impl HandshakeLimit {
 
 /// Counts an event that may repeat often. It is logged immediately, and then at most once per
 /// interval.
+// Shared with Balsa's other crates, and not part of the API.
+#[doc(hidden)]
 #[derive(Debug)]
 pub struct LogLimit {
     interval: Duration,

@@ -82,6 +82,8 @@ impl ClusterView {
 }
 
 /// The member for log messages: its id as in the list of members, with its name if known.
+// Shared with Balsa's other crates, and not part of the API.
+#[doc(hidden)]
 pub fn member_label(id: NodeId, name: &str) -> String {
     if name.is_empty() { format!("{id:x}") } else { format!("{id:x} ({name})") }
 }

@@ -207,7 +207,7 @@ impl LogSummary {
     }
 
     /// The size of the entries after an index, as counted by [`LogSizes`].
-    pub fn bytes_after(&self, index: Index) -> u64 {
+    pub(crate) fn bytes_after(&self, index: Index) -> u64 {
         let later = self.sizes.ranges.iter().rev().take_while(|(first, _)| *first > index);
         later.map(|(_, bytes)| bytes).sum()
     }

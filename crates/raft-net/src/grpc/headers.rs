@@ -52,7 +52,7 @@ where
         };
         let frame = frame.map_err(Into::into)?;
         if let Some(bytes) = frame.data_ref() {
-            self.headers.check(bytes).map_err(balsa_proto::broken)?;
+            self.headers.check(bytes).map_err(tonic::Status::from)?;
         }
         Poll::Ready(Some(Ok(frame)))
     }
