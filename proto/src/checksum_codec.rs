@@ -79,10 +79,12 @@ impl<T: Message> Encoder for ChecksumEncoder<T> {
         let Ok(length) = u32::try_from(bytes) else {
             return Err(Status::resource_exhausted("a message above 4 GB cannot be sent"));
         };
+
         out.reserve(bytes);
         out.put_u32_le(checksummed::head_checksum(checksummed::head(length)));
         out.put_u32_le(self.checksum.next(&self.buffer));
         out.put_slice(&self.buffer);
+
         if self.buffer.capacity() > KEPT_BYTES {
             self.buffer = Vec::new();
         }
@@ -108,9 +110,11 @@ impl<U: Message + Default> Decoder for ChecksumDecoder<U> {
             return Err(ChecksumError::TooShort { bytes: checksummed.remaining() }.into());
         }
         checksummed.advance(CHECKSUM_BYTES);
+
         // The message is contiguous, so the chunk is the whole message.
         self.checksum.open(checksummed.chunk())?;
         checksummed.advance(CHECKSUM_BYTES);
+
         let message = U::decode(checksummed)
             .map_err(|error| Status::invalid_argument(format!("not a peer's message: {error}")))?;
         Ok(Some(message))

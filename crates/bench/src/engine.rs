@@ -74,6 +74,7 @@ pub async fn run(
     let network = LocalNetwork::default();
     let members = ["a", "b", "c"].map(|name| (name, ports::address().to_string()));
     let mut nodes = Vec::new();
+
     for (name, address) in &members {
         let node = ReplicatedNode::<Count>::builder().name(*name).initial_members(members.clone());
         let node = match mode {
@@ -85,6 +86,7 @@ pub async fn run(
         };
         nodes.push(node.start().await?);
     }
+
     nodes[0].read(|_| ()).await?;
     let is_leader = |node: &&ReplicatedNode<Count>| Some(node.id()) == nodes[0].leader();
     let leader = nodes.iter().find(is_leader).ok_or("the cluster has lost its leader")?;
@@ -112,6 +114,7 @@ pub async fn run(
             Ok::<_, balsa_raft_replica::ReplicationError>(writes)
         });
     }
+
     tokio::time::sleep(duration).await;
     is_over.store(true, Ordering::Relaxed);
     let writes = tasks.join_all().await.into_iter().sum::<Result<u64, _>>()?;
@@ -123,6 +126,7 @@ pub async fn run(
             return Err(format!("{writes} writes were acknowledged, but {applied} applied").into());
         }
     }
+
     for node in nodes {
         node.stop().await?;
     }

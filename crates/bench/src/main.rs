@@ -165,6 +165,7 @@ impl Cli {
             Ok(runtime) => runtime,
             Err(error) => return fail(&format!("cannot start the runtime: {error}")),
         };
+
         match self.command {
             Command::Put(args) => report(runtime.block_on(load::run(&args.plan(Operation::Put)))),
             Command::Get(args) => {
@@ -187,6 +188,7 @@ impl LoadArgs {
             (Some(total), _) => Limit::Calls(total),
             (None, duration) => Limit::Time(duration.unwrap_or_default()),
         };
+
         let without_scheme = |endpoint: &String| endpoint.trim_start_matches("http://").to_owned();
         Plan {
             operation,
@@ -231,6 +233,7 @@ impl CompareArgs {
         {
             return fail(&format!("cannot create {}: {error}", directory.display()));
         }
+
         let comparison = Comparison {
             balsa: Server { name: "Balsa", path: self.balsa },
             etcd: Server { name: "etcd", path: self.etcd },
@@ -244,10 +247,12 @@ impl CompareArgs {
             requests: self.requests,
             directory: self.data_dir,
         };
+
         let results = match compare::run(&comparison, |line| eprintln!("{line}")).await {
             Ok(results) => results,
             Err(error) => return fail(&error.to_string()),
         };
+
         let code = finish(&results.to_string(), !self.check || results.failures().is_empty());
         match self.charts.map(|directory| write_charts(&results, &directory)) {
             Some(Err(message)) => fail(&message),

@@ -125,11 +125,13 @@ impl From<Status> for Failure {
         if let Some(error) = ConnectionError::from_status(&status) {
             return Failure::from(error);
         }
+
         // As in etcdctl, another server may be available.
         let retry = match status.code() {
             Code::Unavailable => RetryPolicy::Reads,
             _ => RetryPolicy::Never,
         };
+
         let mut failure = Failure::from_response(&status);
         if status.message() == "etcdserver: user name is empty" {
             failure = failure.with_hint(
@@ -137,6 +139,7 @@ impl From<Status> for Failure {
                  server has --client-cert-auth",
             );
         }
+
         Failure { retry, ..failure }
     }
 }
@@ -159,6 +162,7 @@ impl Failure {
                 _ => failure,
             };
         }
+
         match status.code() {
             Code::DeadlineExceeded | Code::Cancelled => Failure::deadline(),
             Code::Unimplemented => Failure::with_code(status).with_hint(
@@ -229,6 +233,7 @@ fn is_not_executed(error: &(dyn Error + 'static)) -> bool {
         // The request was still queued when the connection broke.
         return error.is_canceled();
     }
+
     // The server did not process a stream that it reset with REFUSED_STREAM (RFC 9113, section
     // 8.7).
     error.downcast_ref::<h2::Error>().is_some_and(|error| {

@@ -50,6 +50,7 @@ fn main() -> ExitCode {
             return ExitCode::from(failure.exit.code());
         }
     };
+
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {

@@ -34,6 +34,7 @@ pub fn compare(key: Bytes, result: CompareResult, operand: TargetUnion) -> Compa
         TargetUnion::Value(_) => CompareTarget::Value,
         TargetUnion::Lease(_) => CompareTarget::Lease,
     };
+
     Compare {
         result: result.into(),
         target: target.into(),

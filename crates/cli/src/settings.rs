@@ -106,6 +106,7 @@ impl Settings {
             from.get_setting("keepalive-time", &globals.keepalive_time, parse_duration)?;
         let keepalive_timeout =
             from.get_setting("keepalive-timeout", &globals.keepalive_timeout, parse_duration)?;
+
         let format = from.get_setting("write-out", &globals.write_out, parse_text)?;
         let hex = from.get_setting("hex", &globals.hex, parse_bool)?;
         let debug = from.get_setting("debug", &globals.debug, parse_bool)?;
@@ -113,6 +114,7 @@ impl Settings {
             from.get_setting("max-request-bytes", &globals.max_request_bytes, parse_flag_int)?;
         let max_recv_bytes =
             from.get_setting("max-recv-bytes", &globals.max_recv_bytes, parse_flag_int)?;
+
         let user = from.get_setting("user", &globals.user, parse_text)?;
         let password = from.get_setting("password", &globals.password, parse_text)?;
         let token = from.get_setting("auth-jwt-token", &globals.auth_jwt_token, parse_text)?;
@@ -122,12 +124,14 @@ impl Settings {
             Some(flag) => from.get_setting("cluster", &flag, parse_bool)?,
             None => None,
         };
+
         let domain = from.get_setting("discovery-srv", &globals.discovery_srv, parse_text)?;
         let suffix =
             from.get_setting("discovery-srv-name", &globals.discovery_srv_name, parse_text)?;
         let domain = domain
             .filter(|name| !name.is_empty())
             .map(|name| Domain { name, suffix: suffix.unwrap_or_default() });
+
         let is_discovery_secure =
             from.get_setting("insecure-discovery", &globals.insecure_discovery, parse_bool)?
                 == Some(false);
@@ -145,6 +149,7 @@ impl Settings {
             server_name: domain.clone().filter(|_| is_discovery_secure).map(|domain| domain.name),
             is_required: insecure_transport == Some(false),
         };
+
         from.warn_of_unknown_variables();
         let discovered = domain.map(|domain| discover(&domain, is_discovery_secure)).transpose()?;
         // As in etcdctl, the given endpoints are used only if discovery yields none.
@@ -169,6 +174,7 @@ impl Settings {
             },
             cluster: cluster.unwrap_or(false),
         };
+
         if debug == Some(true) {
             settings.print();
         }
@@ -219,6 +225,7 @@ impl TlsFlags {
         if self == TlsFlags::default() {
             return Ok(None);
         }
+
         let invalid = |why: String| Failure::new(ExitKind::BadArguments, why);
         let path = |text: String| (!text.is_empty()).then(|| PathBuf::from(text));
         let cert = match (path(self.cert), path(self.key)) {
@@ -226,6 +233,7 @@ impl TlsFlags {
             (None, None) => None,
             _ => return Err(invalid("a certificate and its key must both be given".to_owned())),
         };
+
         let config = TlsConfig {
             cert,
             trusted_ca_file: path(self.cacert),
@@ -247,12 +255,14 @@ fn discover(domain: &Domain, is_secure: bool) -> Result<Vec<String>, Failure> {
                 .with_hint("check --discovery-srv, or use --endpoints")
         })
     };
+
     // The caller's thread may have a runtime already, and cannot run a second one.
     let found = std::thread::scope(|scope| scope.spawn(look_up).join());
     let mut urls = found.expect("SRV lookup thread panicked")?;
     for url in urls.extract_if(.., |url| is_secure && url.starts_with("http://")) {
         terminal::print_error(format_args!("ignoring discovered insecure endpoint {url:?}"));
     }
+
     Ok(urls)
 }
 
@@ -285,6 +295,7 @@ pub fn credentials(user: String, password: String) -> Result<Option<(String, Str
     if !password.is_empty() {
         return Ok(Some((user, password)));
     }
+
     match user.split_once(':') {
         Some((name, password)) => Ok(Some((name.to_owned(), password.to_owned()))),
         None => {
@@ -357,6 +368,7 @@ impl Sources {
             }
             self.used.push(variable);
         }
+
         if found.is_none()
             && let Some(value) = self.file.get(name)
         {
@@ -364,6 +376,7 @@ impl Sources {
                 parse(value).map_err(|reason| self.file.malformed(name, &reason.to_string()))?;
             found = Some(parsed);
         }
+
         Ok(found)
     }
 
@@ -445,11 +458,13 @@ impl ConfigFile {
             let text = std::fs::read_to_string(&path);
             return ConfigFile::parse(&path, &text.map_err(|error| unreadable(&path, &error))?);
         }
+
         let home = variable("HOME").map(|home| Path::new(&home).join(".config"));
         let Some(directory) = variable("XDG_CONFIG_HOME").map(PathBuf::from).or(home) else {
             return Ok(ConfigFile::default());
         };
         let path = directory.join(CONFIG_PATH);
+
         match std::fs::read_to_string(&path) {
             Ok(text) => ConfigFile::parse(&path, &text),
             Err(error) if is_absent(&error) => Ok(ConfigFile::default()),
@@ -475,11 +490,13 @@ impl ConfigFile {
             Failure::new(ExitKind::BadArguments, format!("{}: {error}", path.display()))
                 .with_hint(CONFIG_HINT)
         })?;
+
         let map = match value {
             Value::Null => Mapping::new(),
             Value::Mapping(map) => map,
             _ => return Err(invalid_line(path, 1, "expected a mapping of keys to values")),
         };
+
         let mut entries = Vec::new();
         for (key, value) in &map {
             let name = text_of(key).ok_or_else(|| invalid_line(path, 1, "keys must be strings"))?;
@@ -494,6 +511,7 @@ impl ConfigFile {
             if !CONFIG_KEYS.contains(&name.as_str()) {
                 return Err(invalid_line(path, line, &format!("unknown key {name:?}")));
             }
+
             let value = match value {
                 Value::Null => continue,
                 Value::Sequence(list) if name == "endpoints" => {
@@ -502,6 +520,7 @@ impl ConfigFile {
                 }
                 other => text_of(other),
             };
+
             let value = value.ok_or_else(|| {
                 let expected = match name.as_str() {
                     "endpoints" => "one address or a list of addresses",
@@ -511,6 +530,7 @@ impl ConfigFile {
             })?;
             entries.push((name, value, line));
         }
+
         Ok(ConfigFile { path: path.to_owned(), entries })
     }
 }

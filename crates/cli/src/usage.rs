@@ -52,6 +52,7 @@ fn missing_value(argument: &str, raw: &[OsString]) -> String {
     let long = flag_names(argument);
     let long = long.rsplit(", ").next().unwrap_or_default().to_owned();
     let last = raw.last().map(|word| word.to_string_lossy().into_owned()).unwrap_or_default();
+
     // Only the last word can lack its value, so it shows whether the short or the long name was
     // used.
     match last
@@ -151,6 +152,7 @@ pub fn unknown_command(words: &[OsString]) -> Failure {
         })
         .map(|(name, _)| *name)
         .collect();
+
     if !similar.is_empty() {
         message += &format!("\nDid you mean this?\n\t{}\n\n", similar.join("\n\t"));
     }
@@ -161,6 +163,7 @@ pub fn unknown_command(words: &[OsString]) -> Failure {
 fn distance(from: &str, to: &str) -> usize {
     let to: Vec<char> = to.chars().collect();
     let mut row: Vec<usize> = (0..=to.len()).collect();
+
     for (line, letter) in from.chars().enumerate() {
         let mut diagonal = row[0];
         row[0] = line + 1;

@@ -24,6 +24,7 @@ pub fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
         let (inside, rest) = raw.split_once('`')?;
         return Some((inside.as_bytes().to_vec(), rest));
     }
+
     let mut bytes = Vec::new();
     let mut rest = text.strip_prefix('"')?;
     loop {
@@ -101,6 +102,7 @@ fn unescape<'a>(text: &'a str, bytes: &mut Vec<u8>) -> Option<&'a str> {
         'U' => return digits(rest, 8, 16, |code| push_char(bytes, code)),
         _ => return None,
     };
+
     bytes.push(simple);
     Some(rest)
 }

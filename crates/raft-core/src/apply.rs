@@ -126,6 +126,7 @@ impl ApplyCursor {
             self.bytes_in_flight -= bytes;
             self.in_flight.pop_front();
         }
+
         let is_new = index > self.applied;
         if is_new {
             self.applied = index;
@@ -168,6 +169,7 @@ impl Raft {
                 self.fetch_for_state(end, free_bytes, fx);
                 return;
             }
+
             let mut bytes = 0;
             let mut batch: Vec<Entry> = Vec::new();
             for entry in self.log.cache().range(self.apply.next(), end) {
@@ -263,6 +265,7 @@ impl Raft {
         if self.apply.is_fetching() {
             return;
         }
+
         self.counter += 1;
         self.apply.begin_fetch(self.now, self.counter);
         fx.push(Effect::Fetch {

@@ -36,6 +36,7 @@ impl Raft {
         if quorum_index <= self.commit {
             return;
         }
+
         // Entries of earlier terms are never committed by counting replicas, only along with a
         // later entry. Even if a majority has such an entry, a leader that never saw it can still
         // replace it (Raft paper, figure 8).

@@ -127,6 +127,7 @@ impl Config {
         if self.election_timeout > Duration::from_secs(50) {
             return Err(InvalidConfig("election_timeout must be at most 50 s"));
         }
+
         let limits = &self.limits;
         let positive = [
             (limits.message_entries, "message_entries must not be 0"),
@@ -139,6 +140,7 @@ impl Config {
             (limits.snapshot_entries, "snapshot_entries must not be 0"),
             (limits.snapshot_bytes, "snapshot_bytes must not be 0"),
         ];
+
         match positive.iter().find(|(value, _)| *value == 0) {
             Some((_, why)) => Err(InvalidConfig(why)),
             None => Ok(()),

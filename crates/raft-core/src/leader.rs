@@ -51,6 +51,7 @@ impl Raft {
             // By then the peers have reported their health.
             no_transfer_before: self.now.after(self.config.election_timeout),
         };
+
         self.role = Role::Leader(Box::new(leader));
         self.election.gone_leader = None;
         self.snapshots.assume_readable();
@@ -94,11 +95,13 @@ impl Raft {
             let peer = leader.peers.entry(*id).or_insert_with(|| Progress::new(next, self.now));
             peer.removal = None;
         }
+
         for (id, peer) in &mut leader.peers {
             if !membership.members.contains_key(id) {
                 peer.begin_removal(self.log.summary().membership_index(), self.now);
             }
         }
+
         leader.peers_version = self.log.membership_version();
     }
 
@@ -151,9 +154,11 @@ impl Raft {
             proposals.iter().for_each(|proposal| self.reject(proposal.ticket, reason, fx));
             return;
         }
+
         let accepted = self.count_admissible(&proposals, limit);
         let term = self.hard_state.term;
         let mut index = self.log.last_index();
+
         let mut entries = Vec::with_capacity(accepted);
         let mut responses = Vec::with_capacity(accepted);
         let mut proposals = proposals.into_iter();
@@ -163,6 +168,7 @@ impl Raft {
             let reply = Reply::Accepted(Position { term, index });
             responses.push(Effect::Respond { ticket, reply });
         }
+
         if !entries.is_empty() {
             self.append_entries(entries, fx);
         }

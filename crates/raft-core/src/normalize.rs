@@ -23,6 +23,7 @@ impl Raft {
         self.apply.renumber(persisted);
         self.apply.reset_time();
         self.now = Time(0);
+
         self.election.deadline = Time(0);
         self.election.jitter = Jitter::new(self.config.id, self.config.incarnation);
         if let Some(gone) = &mut self.election.gone_leader {
@@ -31,6 +32,7 @@ impl Raft {
         if let Some(transfer) = &mut self.transfer {
             transfer.deadline = Time(0);
         }
+
         match &mut self.role {
             Role::Follower(follower) => {
                 follower.contact = Time(0);
@@ -55,6 +57,7 @@ fn reset_times(peer: &mut Progress) {
     if let SendMode::Snapshot { delivered_at: Some(at), .. } = &mut peer.mode {
         *at = Time(0);
     }
+
     // A removed peer gets a new deadline. With 0 the next heartbeat would end its removal.
     if let Some(removal) = peer.removal.take() {
         peer.begin_removal(removal.index, Time(0));

@@ -406,6 +406,7 @@ impl Raft {
             return id;
         };
         let Some(fetch) = &mut peer.fetch else { return id };
+
         if let Some(first) = entries.iter().flatten().next().map(|entry| entry.index)
             && self.log.summary().term_at(first.prev()).is_some()
             && first > peer.matched

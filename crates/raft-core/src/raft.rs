@@ -55,6 +55,7 @@ impl Raft {
     ) -> Result<Raft, RestoreError> {
         config.validate().map_err(RestoreError::Config)?;
         saved.check()?;
+
         let membership = saved.log.membership();
         let is_alone = membership.has_quorum(|id| id == config.id);
         let timeout = config.election_timeout;
@@ -70,10 +71,12 @@ impl Raft {
             verified: commit,
             reads: Default::default(),
         };
+
         let trailing = saved.log.before_last_bytes(config.limits.trailing_bytes);
         let purgeable = trailing.min(saved.snapshot).min(saved.applied);
         let log = Log::restore(saved.log);
         planted!(RemembersDeadLeader, planted::remember_leader(config.id, None));
+
         Ok(Raft {
             now,
             hard_state: saved.hard_state,
@@ -104,6 +107,7 @@ impl Raft {
     pub fn step(&mut self, now: Time, event: Event, effects: &mut Effects) {
         self.now = self.now.max(now);
         let before = self.visible_state();
+
         match event {
             Event::Wakeup => self.on_wakeup(effects),
             Event::Message { incarnation, message } => {
@@ -135,6 +139,7 @@ impl Raft {
             Event::PeerGone { peer, incarnation } => self.on_peer_gone(peer, incarnation, effects),
             Event::PeerUnreachable(peer) => self.on_peer_unreachable(peer),
         }
+
         self.after_event(effects);
         self.report_changes(&before, effects);
         self.assert_invariants();
@@ -150,6 +155,7 @@ impl Raft {
             self.ignore(from, IgnoreReason::Malformed, fx);
             return;
         }
+
         // A pre-vote response refers to the term in `next`. The voter's own term may be lower,
         // since a pre-vote does not raise it.
         let may_be_old = matches!(body, Body::PreVoteReply { .. });
@@ -158,6 +164,7 @@ impl Raft {
             self.respond_to_old_term(from, &body, fx);
             return;
         }
+
         if term > self.hard_state.term && adopts_term(&body) {
             self.report_if_deposed(from, fx);
             self.follow_term(term, fx);
@@ -165,6 +172,7 @@ impl Raft {
         if proves_contact(&body) {
             self.note_contact(from);
         }
+
         match body {
             Body::Append { prev, entries, commit } => {
                 if self.accept_leader(from, incarnation, fx) {
@@ -215,8 +223,10 @@ impl Raft {
         self.confirm_reads(fx);
         self.begin_read_round(fx);
         self.ask_read_index(fx);
+
         self.replicate_to_all(fx);
         self.advance_transfer(fx);
+
         self.apply_snapshot(fx);
         self.apply_committed(fx);
         self.take_snapshot_if_due(fx);
@@ -281,6 +291,7 @@ impl Raft {
                 membership: summary.membership().clone(),
             });
         }
+
         let VisibleState { role, term, leader, .. } = now;
         if (role, term, leader) != (before.role, before.term, before.leader) {
             fx.push(Effect::RoleChanged { role, term, leader });

@@ -174,6 +174,7 @@ impl Raft {
         if !knows_commit {
             return;
         }
+
         let own = self.config.id;
         let now = self.now;
         let Role::Leader(leader) = &mut self.role else { return };
@@ -182,8 +183,10 @@ impl Raft {
         if !reads.in_flight.is_empty() || reads.waiting.is_empty() || now < reads.next_round_at {
             return;
         }
+
         reads.in_flight = std::mem::take(&mut reads.waiting);
         reads.awaited = reads.begin_round();
+
         let quorum = std::mem::take(&mut reads.quorum);
         let suffices = |id: NodeId| id == own || quorum.contains(&id);
         if self.log.summary().membership().has_quorum(suffices) {
@@ -193,6 +196,7 @@ impl Raft {
             reads.retry_at = Time::NEVER;
             self.broadcast_heartbeat(fx);
         }
+
         self.confirm_reads(fx);
     }
 
@@ -229,6 +233,7 @@ impl Raft {
         if leader.reads.in_flight.is_empty() {
             return;
         }
+
         let awaited = leader.reads.awaited;
         let confirmed = |id: NodeId| match leader.peers.get(&id) {
             Some(peer) => peer.confirmed >= awaited,
@@ -239,10 +244,12 @@ impl Raft {
         if !is_confirmed {
             return;
         }
+
         let voters = self.log.summary().membership();
         let responded = leader.peers.iter().filter(|(_, peer)| peer.confirmed >= awaited);
         leader.reads.quorum =
             responded.map(|(id, _)| *id).filter(|id| voters.is_voter(*id)).collect();
+
         let reads = std::mem::take(&mut leader.reads.in_flight);
         leader.reads.next_round_at = self.now.after(batching_delay(reads.len()));
         for read in reads {
@@ -333,6 +340,7 @@ impl Raft {
         if follower.reads.wakeup() > now {
             return;
         }
+
         let id = RequestId { node: own, incarnation, counter };
         let tickets = std::mem::take(&mut follower.reads.waiting);
         follower.reads.requested = Some(ReadBatch { id, tickets, sent_at: now });
@@ -371,10 +379,12 @@ impl Raft {
             self.ignore(from, IgnoreReason::Stale, fx);
             return;
         };
+
         let next_batch_at = self.now.after(batching_delay(batch.tickets.len()));
         if let Some(follower) = self.follower() {
             follower.reads.next_batch_at = next_batch_at;
         }
+
         for ticket in batch.tickets {
             match index {
                 Some(index) => fx.push(Effect::Respond { ticket, reply: Reply::ReadAt(index) }),

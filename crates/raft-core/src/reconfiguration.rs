@@ -37,10 +37,12 @@ impl Raft {
         if self.transfer.is_some() {
             return Err(Rejection::Transferring);
         }
+
         let current = self.log.summary().membership();
         if current.is_joint() && *change != Change::LeaveJoint {
             return Err(Rejection::InvalidChange(InvalidChange::Joint));
         }
+
         let is_committed = self.commit >= self.log.summary().membership_index();
         let may_change = is_committed && self.has_committed_in_term();
         planted!(ChangesBeforeOwnTerm, let may_change = is_committed);
@@ -48,6 +50,7 @@ impl Raft {
         if !may_change {
             return Err(Rejection::ChangeInProgress);
         }
+
         let next = current.changed(change).map_err(Rejection::InvalidChange)?;
         planted!(NoJointPhase if next.is_joint(), return planted::skip_joint_phase(&next));
         Ok(next)
@@ -73,20 +76,25 @@ impl Raft {
         if self.commit < self.log.summary().membership_index() {
             return;
         }
+
         self.leave_joint(fx);
+
         let own = self.config.id;
         let membership = self.log.summary().membership();
         // The end of the joint phase may just have been appended, and is then not committed yet.
         if self.commit < self.log.summary().membership_index() {
             return;
         }
+
         let is_voter = membership.is_voter(own);
         let is_removed = membership.removed.contains(&own);
         planted!(RemovedLeaderStays, let is_voter = true);
+
         if !is_voter && matches!(self.role, Role::Leader(_)) {
             self.transfer_at_once(fx);
             self.step_down(StepDownReason::NotVoter, fx);
         }
+
         if is_removed && !self.stopping {
             self.stopping = true;
             fx.push(Effect::Stop(StopReason::Removed));

@@ -82,12 +82,14 @@ impl Raft {
             Role::PreCandidate(_) | Role::Candidate(_) => self.retry_soon_if_leader_gone(),
             Role::Follower(_) => {}
         }
+
         self.role = Role::Follower(Follower {
             leader,
             contact: self.now,
             verified: self.commit,
             reads: FollowerReads::default(),
         });
+
         // Reject the reads after the role change, so that the response does not name the old
         // leader.
         reads.into_iter().for_each(|read| self.reject_read(read, Rejection::LeadershipLost, fx));
@@ -114,6 +116,7 @@ impl Raft {
             fx.push(Effect::Stop(StopReason::RolledBack));
             return false;
         }
+
         match &mut self.role {
             Role::Leader(_) => {
                 self.ignore(from, IgnoreReason::SecondLeader, fx);
@@ -132,6 +135,7 @@ impl Raft {
                 self.become_follower(Some((from, incarnation)), fx);
             }
         }
+
         planted!(RemembersDeadLeader, self.remember_leader());
         self.finish_transfer(from, fx);
         self.on_leader_contact(from, incarnation);

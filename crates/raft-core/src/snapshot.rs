@@ -112,11 +112,13 @@ impl Raft {
         if self.is_installing() || !self.log.summary().knows_members_at(applied) {
             return;
         }
+
         // After a restart, the state machine and peers still read old entries from disk. Writing a
         // snapshot would block those reads, so none is taken yet.
         if applied.next() < self.log.cache().first() {
             return;
         }
+
         let limits = &self.config.limits;
         let snapshots = &mut self.snapshots;
         let due_by_bytes =
@@ -126,11 +128,13 @@ impl Raft {
         if snapshots.taking || !(is_due || snapshots.space_wanted.is_some()) {
             return;
         }
+
         snapshots.for_space = snapshots.space_wanted.take();
         snapshots.taking = true;
         if is_due {
             snapshots.bytes_since = 0;
         }
+
         fx.push(Effect::TakeSnapshot);
     }
 
@@ -180,11 +184,13 @@ impl Raft {
             Some(_) => trailing.max(self.log.cache().first().prev().min(self.min_matched())),
             None => trailing,
         });
+
         // `Some(true)` means that space is short.
         let unneeded_up_to = match self.keep_log_from() {
             Some(first) if for_space != Some(true) => first.prev(),
             _ => newest,
         };
+
         let end =
             unneeded_up_to.max(summary.before_last_bytes(limits.catch_up_bytes)).min(purgeable);
         self.snapshots.purgeable = purgeable;
@@ -252,6 +258,7 @@ impl Raft {
             self.ignore(from, IgnoreReason::Stale, fx);
             return;
         }
+
         let is_own = from == self.config.id || from == NodeId(0);
         let is_broken = term > Term::LAST
             || meta.position.term > term
@@ -263,21 +270,25 @@ impl Raft {
             self.ignore(from, reason, fx);
             return;
         }
+
         if term < self.hard_state.term {
             fx.push(discard);
             self.send(from, Body::HigherTerm, fx);
             return;
         }
+
         if term > self.hard_state.term {
             self.report_if_deposed(from, fx);
             self.follow_term(term, fx);
         }
+
         let incarnation: Incarnation = id.incarnation;
         if !self.accept_leader(from, incarnation, fx) {
             fx.push(discard);
             return;
         }
         planted!(SnapshotOverNewer if self.install_over_newer(from, id, &meta, fx), return);
+
         let index = meta.position.index;
         // There is one installation at a time. With two, it would be unknown which snapshot the
         // state holds. The leader continues with the entries after the first snapshot.
@@ -296,6 +307,7 @@ impl Raft {
         } else {
             self.install(from, id, meta, fx);
         }
+
         self.acknowledge_snapshot(from, id, fx);
     }
 

@@ -112,19 +112,23 @@ impl Raft {
             self.step_down(StepDownReason::QuorumLost, fx);
             return;
         }
+
         if self.disk_step_down_at() <= now {
             self.transfer_at_once(fx);
             self.step_down(StepDownReason::DiskHangs, fx);
             return;
         }
+
         let Role::Leader(leader) = &mut self.role else { return };
         leader.peers.retain(|_, peer| peer.removal.as_ref().is_none_or(|r| r.deadline > now));
+
         if leader.heartbeat_at <= now {
             leader.heartbeat_at = now.after(self.config.heartbeat_interval);
             leader.reads.forget_quorum();
             self.broadcast_heartbeat(fx);
             self.transfer_if_unhealthy(fx);
         }
+
         self.retry_read_round(fx);
     }
 

@@ -146,6 +146,7 @@ impl<S: RawStateMachine> ApplyWorker<S> {
                 | ApplyItem::Flush => {}
             }
         }
+
         for (waiter, awaited) in self.waiters.take_all() {
             let error = match awaited {
                 WaitTarget::Read(_) => RequestError::NotDone(RejectReason::Stopping),
@@ -201,6 +202,7 @@ impl<S: RawStateMachine> ApplyWorker<S> {
                 ApplyItem::Flush => flush = true,
             }
         }
+
         self.apply(&mut batch, out)?;
         if flush {
             self.flush_for_the_log(out)?;
@@ -217,7 +219,9 @@ impl<S: RawStateMachine> ApplyWorker<S> {
         let (Some(first), Some(last)) = (batch.first(), batch.last()) else { return Ok(()) };
         assert_eq!(first.index, self.applied.index.next(), "entries are applied in order");
         let last = last.position();
+
         self.replies.clear();
+
         let waiters = &self.waiters;
         let own = self.own;
         let is_awaited =
@@ -228,10 +232,12 @@ impl<S: RawStateMachine> ApplyWorker<S> {
             batch.len(),
             "the state machine returns one item for each entry"
         );
+
         let mut replies = std::mem::take(&mut self.replies);
         for (entry, reply) in batch.drain(..).zip(replies.drain(..)) {
             self.respond_for_entry(&entry, reply, out);
         }
+
         self.replies = replies;
         self.applied = last;
         self.has_background_work = true;
@@ -250,6 +256,7 @@ impl<S: RawStateMachine> ApplyWorker<S> {
         let at = entry.position();
         let is_new_term = at.term > self.applied.term;
         self.applied = at;
+
         let waiter = match forwarded_ticket(entry, self.own) {
             Some(ticket) => self.waiters.take_forwarded(ticket),
             None => self.waiters.take_at(at),
@@ -261,6 +268,7 @@ impl<S: RawStateMachine> ApplyWorker<S> {
             };
             respond(waiter, Ok(done), out);
         }
+
         self.fail_replaced(at, is_new_term, out);
     }
 
@@ -345,11 +353,13 @@ impl<S: RawStateMachine> ApplyWorker<S> {
         let mut source = self.snapshots.open_newest()?;
         let meta = source.meta().clone();
         assert_eq!(meta.position.index, index, "the newest snapshot is the one to install");
+
         self.machine.install(source.as_mut())?;
         assert_eq!(self.machine.applied(), meta, "the state is that of the snapshot");
         self.machine.finish_install()?;
         self.has_background_work = true;
         self.respond_for_covered(meta.position, out);
+
         let durable = self.machine.durable()?;
         out.purge_bounds.push(PurgeBound { durable, snapshot: index });
         out.completions.push(Event::Applied(index));
@@ -434,6 +444,7 @@ impl Waiters {
                 self.by_read.insert((index, ticket));
             }
         }
+
         let before = self.all.insert(ticket, (waiter, awaited));
         assert!(before.is_none(), "request {ticket} is already waiting");
     }

@@ -44,6 +44,7 @@ impl DriverConfig {
             ("message_bytes", raft.message_bytes, MAX_CONTENT_BYTES),
             ("snapshot_chunk_bytes", driver.snapshot_chunk_bytes as u64, MAX_CHUNK_BYTES),
         ];
+
         let mut bounds = bounds.into_iter().map(|(name, value, max)| (name, value, max as u64));
         match bounds.find(|(_, value, max)| !(1..=*max).contains(value)) {
             Some((name, value, max)) => Err(InvalidLimit { name, value, max }),

@@ -148,6 +148,7 @@ impl FetchWorker {
             out.completions.push(Event::SnapshotSent { to, id, delivery: Delivery::Failed });
             return;
         }
+
         match self.snapshots.open_newest() {
             // The newest snapshot is from a later leader: this node no longer leads.
             Ok(source) if source.meta().position.term > term => {
@@ -213,6 +214,7 @@ impl FetchWorker {
                 }
             }
         }
+
         let unreadable = TransferState::Ended(Delivery::Unreadable);
         broken.into_iter().for_each(|to| self.end_transfer_if_done(now, to, unreadable, out));
     }
@@ -235,6 +237,7 @@ impl FetchWorker {
             } else {
                 self.failed_peers.remove(&to);
             }
+
             out.completions.push(Event::SnapshotSent { to, id: sending.header.id, delivery });
         }
     }
@@ -365,6 +368,7 @@ impl OutgoingSnapshot {
             Progress::Failed => return FAILED,
             Progress::Receiving => {}
         }
+
         let acknowledged = self.next - self.kept.len() as u64;
         if progress.chunks > self.next {
             return FAILED;
@@ -374,12 +378,15 @@ impl OutgoingSnapshot {
             // has lost acknowledged chunks, and a new transfer is needed.
             return if self.is_asking { FAILED } else { TransferState::Running };
         }
+
         let done = (progress.chunks - acknowledged) as usize;
         self.kept.drain(..done);
+
         // If a polled receiver has no new chunks, some were lost and are resent. If it has new
         // chunks, it is merely slow, and duplicates would delay it further.
         let is_lost = self.is_broken || (self.is_asking && done == 0);
         self.sent = if is_lost { 0 } else { self.sent.saturating_sub(done) };
+
         if done > 0 || self.is_asking {
             self.stalls_at = now.after(stall);
         }
@@ -409,6 +416,7 @@ impl OutgoingSnapshot {
             self.kept.push_back(SnapshotChunk { id: self.header.id, number: self.next, chunk });
             self.next += 1;
         }
+
         let chunk = self.kept[self.sent].clone();
         self.sent += 1;
         Ok(Some((self.to, Frame::new(FrameBody::SnapshotChunk(chunk)))))
@@ -458,6 +466,7 @@ impl ReceivedSnapshots {
             }
             None => {}
         }
+
         if let Some(current) = &mut self.current {
             if current.from == from && current.id == id {
                 current.term = current.term.max(header.term);
@@ -471,9 +480,11 @@ impl ReceivedSnapshots {
                 return;
             }
         }
+
         self.drop_current(store, out);
         let checked = store.check_space(header.bytes);
         out.outgoing.notices.push(Notice::SnapshotOffered { fits: checked.is_ok() });
+
         let received = checked.and_then(|()| store.receive(from, id, header.meta.clone()));
         match received {
             Ok(sink) => {
@@ -507,12 +518,14 @@ impl ReceivedSnapshots {
             report(from, id, current.next, Progress::Receiving, out);
             return;
         }
+
         if let Err(error) = current.sink.write(&chunk.chunk) {
             out.outgoing.notices.push(Notice::Failed { what: "receive a snapshot", error });
             self.drop_current(store, out);
             report(from, id, 0, Progress::Failed, out);
             return;
         }
+
         current.next += 1;
         if chunk.chunk.ends_snapshot {
             self.finish(out);
@@ -533,6 +546,7 @@ impl ReceivedSnapshots {
         else {
             return;
         };
+
         match sink.finish() {
             Ok(()) => {
                 self.complete.insert(from, (id, next));

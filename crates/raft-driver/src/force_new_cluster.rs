@@ -34,6 +34,7 @@ pub(crate) fn force_new_cluster(
     if next == *saved.log.membership() {
         return Ok(());
     }
+
     let hard_state = HardState { term: saved.hard_state.term.next(), vote: Some(own) };
     let entry = Entry {
         term: hard_state.term,
@@ -43,6 +44,7 @@ pub(crate) fn force_new_cluster(
         payload: next.encode(),
         request: None,
     };
+
     saved.log.append(&entry).expect("the entry continues the log in a later term");
     saved.hard_state = hard_state;
     log.write(&[LogWrite::HardState(hard_state), LogWrite::Append(vec![entry])])?;

@@ -102,6 +102,7 @@ pub fn find_cluster<'a>(
         planted!(WipedKeepsId, let member = planted::id_by_name(&node.name, &views).unwrap_or(member));
         return Discovery::Join { cluster, member };
     }
+
     if let Some(mistake) = mistake {
         return Discovery::Mistake(mistake);
     }
@@ -125,6 +126,7 @@ fn bootstrap<'a>(node: &EmptyNode, voters: Vec<&'a EmptyNode>) -> Discovery<'a> 
             return Discovery::Mistake(AddressError::NotOneUrlEach);
         }
     }
+
     if !ids.contains(&node.id) {
         return Discovery::Mistake(AddressError::NotOneUrlEach);
     }
@@ -170,6 +172,7 @@ pub fn find_conflict(own: &ClusterView, log_end: Index, other: &ClusterView) -> 
         // Another application cannot serve this one's clients, and an earlier epoch was abandoned.
         Err(_) => return None,
     }
+
     let removed = &own.membership.removed;
     if removed.contains(&other.responder) {
         return None;
@@ -183,6 +186,7 @@ pub fn find_conflict(own: &ClusterView, log_end: Index, other: &ClusterView) -> 
     if !has_other_voters && other.responder == own.responder {
         return (other.incarnation != own.incarnation).then_some(Conflict::SameMember);
     }
+
     (has_other_voters || other.commit > log_end).then_some(Conflict::Outdated)
 }
 
@@ -217,6 +221,7 @@ pub fn decide(request: &JoinRequest, context: Bytes, cluster: LeaderView<'_>) ->
     if status.role != RoleName::Leader {
         return Decision::Respond(JoinStatus::NotLeader);
     }
+
     // The node acts on the response, so the response must not rest on an entry that may be lost.
     if status.commit < status.membership_index || status.membership.is_joint() {
         return Decision::Respond(JoinStatus::Busy);
@@ -224,10 +229,12 @@ pub fn decide(request: &JoinRequest, context: Bytes, cluster: LeaderView<'_>) ->
     if status.membership.removed.contains(&request.member) {
         return Decision::Respond(JoinStatus::Removed);
     }
+
     let steps = match members.iter().find(|member| member.id == request.member) {
         Some(known) => cluster.update(known, request, context),
         None => cluster.add(request, context),
     };
+
     steps.map_or_else(Decision::Respond, Decision::Change)
 }
 
@@ -255,6 +262,7 @@ impl LeaderView<'_> {
         };
         let former: Vec<NodeId> = self.members.iter().filter(is_former).map(|it| it.id).collect();
         former.iter().try_for_each(|id| self.check_is_gone(*id))?;
+
         let mut steps = Vec::new();
         if let Some(&id) = former.first() {
             let mut rest = self.status.membership.clone();
@@ -264,9 +272,11 @@ impl LeaderView<'_> {
             }
             steps.push(Step::Remove(id));
         }
+
         if former.len() > 1 {
             return Ok(steps);
         }
+
         // Learners that are down, stalled or up to date must not block a replacement.
         let catching_up = self.status.peers.iter().filter(|peer| {
             self.status.membership.is_learner(peer.id)
@@ -277,6 +287,7 @@ impl LeaderView<'_> {
         if catching_up.count() as u64 >= self.max_learners.max(1) {
             return Err(JoinStatus::OtherLearners);
         }
+
         let id = request.member;
         let storage_id = request.storage_id;
         steps.extend([Step::AddLearner { id, context }, Step::SetStorage { id, storage_id }]);
@@ -295,6 +306,7 @@ impl LeaderView<'_> {
         if recorded.is_some_and(|recorded| recorded != request.storage_id) {
             return Err(JoinStatus::OtherDirectory);
         }
+
         if known.peer_urls != request.peer_urls {
             self.check_token(request)?;
             // A copy of a directory looks like the original, and the two could vote in the same
@@ -303,17 +315,20 @@ impl LeaderView<'_> {
                 self.check_is_gone(id)?;
                 self.check_urls_are_free(request)?;
             }
+
             let peer = self.status.peers.iter().find(|peer| peer.id == id);
             if peer.zip(request.log_end).is_some_and(|(peer, log_end)| log_end < peer.matched) {
                 return Err(JoinStatus::RolledBack);
             }
             return Ok(vec![Step::SetContext { id, context }]);
         }
+
         // A member that has a name keeps it. Otherwise a copy of its directory could rename it, and
         // a new node with that name would replace it.
         if self.is_unnamed {
             return Ok(vec![Step::SetContext { id, context }]);
         }
+
         if !known.is_learner {
             Err(JoinStatus::Voter)
         } else if request.wants_vote && self.silence(id) == 0 {

@@ -50,6 +50,7 @@ impl LeaderPriority {
         if self.checks_since_handover > 2 * MAX_FIT_CHECKS {
             self.required_checks = FIT_CHECKS;
         }
+
         let earlier_commit = std::mem::replace(&mut self.commit, status.commit);
         let previous = self.candidate.take();
         let fit = status.peers.iter().filter(|peer| {
@@ -59,12 +60,14 @@ impl LeaderPriority {
                 && peer.matched >= earlier_commit
                 && priority(peer.id) > priority(status.id)
         });
+
         let best = fit.map(|peer| peer.id).max_by_key(|id| (priority(*id), Reverse(*id)))?;
         let checks = previous.filter(|(id, _)| *id == best).map_or(0, |(_, checks)| checks) + 1;
         if checks < self.required_checks {
             self.candidate = Some((best, checks));
             return None;
         }
+
         self.required_checks = (2 * self.required_checks).min(MAX_FIT_CHECKS);
         self.checks_since_handover = 0;
         Some(best)

@@ -155,15 +155,18 @@ impl LogWorker {
             }
             self.last = seq;
         }
+
         if self.last > before {
             self.note_committed(inbox)?;
             self.write(&group)?;
             out.completions.push(Event::Persisted(self.last));
         }
+
         if self.unflushed_bytes > self.unflushed_limit && !self.is_flush_requested {
             self.is_flush_requested = true;
             out.apply.push(ApplyItem::Flush);
         }
+
         if let Some((seq, from, id, meta)) = install {
             self.install(from, id, meta)?;
             self.last = seq;
@@ -172,6 +175,7 @@ impl LogWorker {
             // it.
             out.fetch.push(FetchItem::Discard { from, id });
         }
+
         Ok(())
     }
 

@@ -66,10 +66,12 @@ pub fn recover<S: RawStateMachine>(stores: &mut Stores<S>) -> Result<RecoveredSt
     install_newest_snapshot(stores)?;
     let RecoveredLog { hard_state, mut log, committed, cut_off_bytes } =
         stores.log.recovered().clone();
+
     let finished_install = stores.machine.install_unfinished();
     if finished_install {
         log = reset_log(stores)?;
     }
+
     let applied = stores.machine.applied().position;
     let base = log.base().index;
     let last = log.last().index;
@@ -83,9 +85,11 @@ pub fn recover<S: RawStateMachine>(stores: &mut Stores<S>) -> Result<RecoveredSt
     if !log.holds(applied) {
         return Err(OpenError::StateOfAnotherLog { applied });
     }
+
     // The bootstrap snapshot at index 0 has no files: it is empty.
     let newest = stores.snapshots.newest().map_or(Index::ZERO, |meta| meta.position.index);
     let purge_bound = PurgeBound { durable: stores.machine.durable()?, snapshot: newest };
+
     let applied = applied.index;
     let snapshot = newest.min(applied);
     let saved = PersistentState { hard_state, log, applied, committed, snapshot };

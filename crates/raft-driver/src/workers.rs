@@ -67,14 +67,17 @@ impl<S: RawStateMachine> Workers<S> {
         if config.force_new_cluster {
             force_new_cluster(stores.log.as_mut(), &mut saved, config.raft.id)?;
         }
+
         let raft = Raft::restore(config.raft.clone(), saved, now)?;
         let Status { base, last, hard_state, .. } = raft.status();
         let report =
             RecoveryReport { finished_install, cut_off_bytes, base, last, term: hard_state.term };
+
         let Stores { log, machine, snapshots } = stores;
         let reader = log.reader();
         let unflushed = config.limits.unflushed_bytes;
         let log = LogWorker::new(log, snapshots.clone(), purge_bound, unflushed);
+
         let workers = Workers {
             raft: RaftWorker::new(raft, &config.raft, config.storage_id, machine.command_formats()),
             log,

@@ -59,6 +59,7 @@ impl FromStr for PeerAddress {
             }
             _ => return Err(invalid("the scheme must be http, https, unix or unixs")),
         };
+
         let (host, port) = rest.rsplit_once(':').ok_or_else(|| invalid("the port is missing"))?;
         let port = port.parse().map_err(|_| invalid("the port is not a number up to 65535"))?;
         check_host(host).map_err(invalid)?;
@@ -74,6 +75,7 @@ fn check_host(host: &str) -> Result<(), &'static str> {
             Err(_) => Err("the brackets contain no IPv6 address"),
         };
     }
+
     if host.is_empty() {
         return Err("the host is missing");
     }
@@ -84,6 +86,7 @@ fn check_host(host: &str) -> Result<(), &'static str> {
     if !host.chars().all(plain) {
         return Err("a host name has only letters, digits, dots, hyphens and underscores");
     }
+
     Ok(())
 }
 

@@ -246,6 +246,7 @@ impl fmt::Display for Frame {
         if self.group != 0 {
             write!(f, "group {} ", self.group)?;
         }
+
         match &self.body {
             FrameBody::Raft(message) => write!(f, "{message}"),
             FrameBody::Forward { request, payload, .. } => {

@@ -171,10 +171,12 @@ impl Listener {
     {
         let tls = self.tls.clone();
         let http1_until = self.prefers_http1_until.clone();
+
         let listener = self.open(runtime)?;
         let tracker = tasks.clone();
         let stop = stop.clone();
         let limit = Arc::clone(limit);
+
         let accepting = async move {
             loop {
                 let next = async { (limit.acquire().await, accept(&listener).await) };
@@ -182,6 +184,7 @@ impl Listener {
                     next = next => next,
                     () = stop.cancelled() => return,
                 };
+
                 match accepted {
                     Ok(socket) => {
                         let admitted = stop.run_until_cancelled(admit(remote_address(&socket)));
@@ -192,10 +195,12 @@ impl Listener {
                             (Some(_), Some(pending)) => Some(pending.admit(&socket, &abort).await),
                             _ => None,
                         };
+
                         let prefers_http1 =
                             http1_until.as_ref().is_some_and(|end| !end.is_cancelled());
                         let handshake =
                             handshake(socket, tls.clone(), prefers_http1, Arc::clone(&limit));
+
                         // Boxed, so that open connections do not pay for the size of this future.
                         let handshake = Box::pin(handshake);
                         tracker.spawn(async move {
@@ -218,6 +223,7 @@ impl Listener {
                 }
             }
         };
+
         tasks.spawn_on(accepting, runtime);
         Ok(())
     }
@@ -270,11 +276,13 @@ async fn handshake(
             Some(_) => Ok(Some(Either::Right(tls.accept(socket, from, prefers_http1).await?))),
         }
     };
+
     let error = match timeout(HANDSHAKE_TIMEOUT, handshake).await {
         Ok(Ok(connection)) => return connection,
         Ok(Err(error)) => error,
         Err(_) => io::Error::other("the handshake timed out"),
     };
+
     tls.count_rejected();
     limit.log_rejection(from, &error);
     None
@@ -400,11 +408,13 @@ impl HandshakeLimit {
                 tokens.retain(|token| !token.is_cancelled());
                 !tokens.is_empty()
             });
+
             if self.permits.available_permits() == 0
                 && let Some(most) = pending.values().max_by_key(|tokens| tokens.len())
             {
                 most[0].cancel();
             }
+
             let ip = remote_address(socket).map(|address| address.ip());
             pending.entry(ip).or_default().push(abort.clone());
         }

@@ -51,6 +51,7 @@ impl Domain {
         let [secure, plain] = self.record_names(service);
         let found =
             tokio::join!(look_up(&resolver, &secure, "https"), look_up(&resolver, &plain, "http"));
+
         let mut urls = Vec::new();
         let mut reasons = Vec::new();
         let mut has_failed = false;
@@ -64,9 +65,11 @@ impl Domain {
                 }
             }
         }
+
         if urls.is_empty() || (has_failed && service == PEERS) {
             return Err(LookupError(reasons.join("; ")));
         }
+
         Ok(urls)
     }
 
@@ -114,7 +117,9 @@ fn urls(records: &[Record], scheme: &str) -> Vec<String> {
             found.push((srv.priority, url));
         }
     }
+
     found.sort();
+
     let mut urls = Vec::new();
     for (_, url) in found {
         if !urls.contains(&url) {

@@ -87,6 +87,7 @@ impl DirectoryId {
         } else {
             return Ok(());
         };
+
         Err(StorageError::Rejected { directory: files.describe(""), why })
     }
 
@@ -150,12 +151,14 @@ fn decode(bytes: &[u8], directory: String, file: String) -> Result<DirectoryId, 
         what: what.to_owned(),
         advice: StorageError::REPLACE_MEMBER,
     };
+
     let Some((body, mut checksum)) = bytes.split_last_chunk::<4>().map(|(b, c)| (b, &c[..])) else {
         return Err(corrupt("it is truncated"));
     };
     if crc32c::crc32c(body) != checksum.get_u32_le() {
         return Err(corrupt("its checksum does not match"));
     }
+
     let Some(mut rest) = body.strip_prefix(MAGIC).filter(|rest| rest.len() >= 4) else {
         return Err(corrupt("it is not a Balsa identity file"));
     };
@@ -173,6 +176,7 @@ fn decode(bytes: &[u8], directory: String, file: String) -> Result<DirectoryId, 
     if bytes.len() != LENGTH {
         return Err(corrupt("its length is wrong for its format"));
     }
+
     Ok(DirectoryId {
         storage_id: rest.get_u64_le(),
         node: NodeId(rest.get_u64_le()),

@@ -47,6 +47,7 @@ pub(crate) fn write<'a>(
         out.put_u32_le(name.len() as u32);
         out.put_slice(name.as_bytes());
     }
+
     for (keyspace, key, value) in rows {
         out.put_u8(keyspace.0);
         out.put_u32_le(key.len() as u32);
@@ -58,6 +59,7 @@ pub(crate) fn write<'a>(
             out.clear();
         }
     }
+
     out.put_u8(END);
     sink.write(&out)
 }
@@ -80,6 +82,7 @@ pub(crate) fn read_records(
             "its format is {format}, but this version reads only format {FORMAT}"
         )));
     }
+
     let mut found = Vec::new();
     for _ in 0..stream.number()? {
         let length = stream.number()?;
@@ -88,8 +91,10 @@ pub(crate) fn read_records(
     if !found.iter().eq(names.iter().map(String::as_bytes)) {
         return Err(invalid_snapshot("it has different keyspaces"));
     }
+
     let mut batch = Vec::new();
     let mut bytes = 0;
+
     loop {
         let keyspace = stream.take(1)?[0];
         if keyspace == END {
@@ -100,18 +105,21 @@ pub(crate) fn read_records(
                 "a record refers to the unknown keyspace {keyspace}"
             )));
         }
+
         let key_length = stream.number()? as usize;
         let value_length = stream.number()? as usize;
         bytes += key_length + value_length;
         let key = stream.take(key_length)?;
         let value = stream.take(value_length)?;
         batch.push(Mutation::Put(Keyspace(keyspace), key, value));
+
         if bytes >= BATCH_BYTES {
             take(std::mem::take(&mut batch))?;
             bytes = 0;
         }
     }
     take(batch)?;
+
     // The file's checksum is verified when its last chunk is read.
     while stream.read()? {}
     Ok(())

@@ -131,6 +131,7 @@ impl LogDirectory {
         let id = DirectoryId { storage_id: random.bits(), node, cluster };
         let mut directory = LogDirectory { files, id, random, path, _lock: lock };
         create(&mut directory)?;
+
         id.write(&*directory.files)?;
         Ok(directory)
     }

@@ -72,11 +72,13 @@ impl ProgressFile {
         if progress == self.current {
             return Ok(());
         }
+
         let failed = |error| StorageError::io("write", files.describe(FILE_NAME), error);
         let file = match &mut self.file {
             Some(file) => file,
             none => none.insert(files.create(FILE_NAME).map_err(failed)?),
         };
+
         file.write_at(0, &encode(self.storage_id, progress)).map_err(failed)?;
         self.current = progress;
         Ok(())
@@ -87,6 +89,7 @@ fn read(file: &dyn File, storage_id: u64) -> io::Result<Option<Progress>> {
     if file.length()? != LENGTH as u64 {
         return Ok(None);
     }
+
     let mut found = [0; LENGTH];
     file.read_at(0, &mut found)?;
     let (synced, rest) = found.split_first_chunk::<8>().expect("the file has 20 bytes");

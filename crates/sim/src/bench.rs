@@ -58,6 +58,7 @@ pub fn measure(seeds: u64, options: &Options) -> io::Result<Throughput> {
         speed.operations += report.counts.get(Counter::Operation);
         speed.acknowledged += report.counts.acknowledged();
     }
+
     speed.cpu = thread_time().saturating_sub(start);
     Ok(speed)
 }
@@ -90,6 +91,7 @@ impl BenchArgs {
         let all_faults = Options { nodes: Some(3), learners: Some(0), ..defaults };
         let only_network = Options { faults: Some(Vec::new()), ..all_faults.clone() };
         writeln!(out, "three nodes, {} seeds of 5 minutes, CPU time of one thread", self.seeds)?;
+
         for (name, options) in [("network errors only", only_network), ("all faults", all_faults)] {
             let speed = measure(self.seeds, &options)?;
             writeln!(
@@ -101,6 +103,7 @@ impl BenchArgs {
                 speed.acknowledged_per_second()
             )?;
         }
+
         writeln!(out, "the target is {GOAL:.0} simulated s per CPU s")?;
         Ok(true)
     }

@@ -120,6 +120,7 @@ impl fmt::Display for SearchResult {
             Some(finding) => finding.seed.to_string(),
             None => "-".to_owned(),
         };
+
         write!(
             f,
             "{:>3}  {:<30} {:>7} {:>7}  {}",
@@ -185,6 +186,7 @@ pub struct SearchOptions {
 pub fn search_for_bugs(search_options: SearchOptions, out: &mut impl Write) -> io::Result<bool> {
     let SearchOptions { only, is_undirected, seeds, jobs, shrinking_effort } = search_options;
     writeln!(out, "{:>3}  {:<30} {:>7} {:>7}  found by", "row", "bug", "checked", "ignored")?;
+
     let mut results = Vec::new();
     let mut fractions = Vec::new();
     let is_wanted = |search: &BugSearch| only.is_none_or(|only| *only == *search.mutation);
@@ -195,14 +197,17 @@ pub fn search_for_bugs(search_options: SearchOptions, out: &mut impl Write) -> i
         if let Some(effort) = shrinking_effort {
             fractions.extend(shrunk_fraction(&result, effort, out)?);
         }
+
         out.flush()?;
         results.push(result);
     }
+
     writeln!(out, "the seeds that find each bug, with the core's assertions checked or ignored")?;
     summarize(&results, seeds, out)?;
     if let Some(median) = median(&mut fractions) {
         writeln!(out, "the median shrunk run has {median:.3} of the original steps")?;
     }
+
     let is_clean = run_without_bugs(&results, jobs, out)?;
     Ok(is_clean && results.iter().all(SearchResult::is_found))
 }

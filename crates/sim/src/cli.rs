@@ -204,6 +204,7 @@ impl Cli {
                 return Ok(ExitCode::from(2));
             }
         };
+
         Ok(if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 }
@@ -249,6 +250,7 @@ impl RunArgs {
             if done % PROGRESS_SEEDS == 0 && done < self.seeds {
                 eprintln!("sim: {done} of {} seeds, {failed} failed", self.seeds);
             }
+
             if report.failure.is_some() {
                 written = print_failure(report, &options, out);
                 // Shrinking takes a while, so only the first failure is shrunk.
@@ -259,6 +261,7 @@ impl RunArgs {
             }
             written.is_ok() && (self.keep_going || report.failure.is_none())
         });
+
         written?;
         print_summary(&summary, out)?;
         Ok(summary.passed())
@@ -279,12 +282,14 @@ fn print_summary(summary: &Summary, out: &mut impl Write) -> io::Result<()> {
             names.join(", ")
         )?;
     }
+
     writeln!(
         out,
         "{} operations acknowledged in the median seed, {} simulated seconds in total",
         summary.median_acknowledged(),
         summary.simulated.as_secs()
     )?;
+
     let longest = summary.longest_recovery.as_secs_f64();
     writeln!(out, "the longest recovery after chaos took {longest:.1} simulated seconds")?;
     let failed = summary.failed.len();
@@ -321,6 +326,7 @@ impl ReplayArgs {
         if let Some(failure) = report.failure.as_ref().filter(|_| report.ended <= until) {
             recording.step(Some(report.ended), None, "violation", &failure.to_string());
         }
+
         let title = format!("sim replay {}{}", self.seed, options.flags());
         print_failure(&report, &options, out)?;
         recording::write_page(path, &title, &[recording])?;
@@ -335,12 +341,14 @@ impl ReplayArgs {
         if let Some(path) = &self.html {
             return self.write_page(path, until, out);
         }
+
         let node = self.node;
         let json = self.json;
         let printed = Rc::new(Cell::new(0_u64));
         let write_error = Rc::new(RefCell::new(None));
         let counter = Rc::clone(&printed);
         let first_error = Rc::clone(&write_error);
+
         let trace = Trace::to(move |line| {
             let is_wanted = line.at <= until && (node.is_none() || line.node == node);
             if !is_wanted || first_error.borrow().is_some() {
@@ -351,19 +359,23 @@ impl ReplayArgs {
                 *first_error.borrow_mut() = Some(error);
             }
         });
+
         let report = world::run(self.seed, &options, trace);
         if let Some(error) = write_error.take() {
             return Err(error);
         }
+
         if let Some(node) = node.filter(|_| printed.get() == 0) {
             eprintln!("sim: the trace has no steps of {node}; check the node name");
         }
+
         match (&report.failure, json) {
             (Some(_), true) => print_failure(&report, &options, &mut io::stderr())?,
             (Some(_), false) => print_failure(&report, &options, out)?,
             (None, true) => {}
             (None, false) => writeln!(out, "seed {} passed after {}", self.seed, report.ended)?,
         }
+
         if until < report.ended && !json {
             writeln!(out, "steps after {until} are not printed")?;
         }
@@ -419,6 +431,7 @@ fn print_shrunk(
         writeln!(out, "seed {seed} passes: there is nothing to shrink")?;
         return Ok(false);
     };
+
     let lines = shrunk.report.lines;
     writeln!(
         out,
@@ -428,6 +441,7 @@ fn print_shrunk(
     for line in end_of_trace(seed, &shrunk.options) {
         writeln!(out, "  {line}")?;
     }
+
     print_failure(&shrunk.report, &shrunk.options, out)?;
     Ok(true)
 }

@@ -130,11 +130,13 @@ fn check_key<K: Clone, V: Copy + Ord>(
         may_be_deleted: false,
         states: BTreeSet::from([State { value: None, done: BTreeSet::new() }]),
     };
+
     for (number, operation) in operations.iter().enumerate() {
         if let (Action::Read(Some(value)), Some(_)) = (operation.action, operation.end) {
             key.unread.entry(value).or_default().insert(number);
         }
     }
+
     for (number, is_end) in key.events() {
         if !is_end {
             key.begin(number);
@@ -143,6 +145,7 @@ fn check_key<K: Clone, V: Copy + Ord>(
             return Err(NotLinearizable { key: operation.key.clone(), operation, possible });
         }
     }
+
     Ok(())
 }
 
@@ -163,6 +166,7 @@ impl<K, V: Copy + Ord> Key<'_, K, V> {
             }
             events.extend(operation.end.map(|end| (end, true, number)));
         }
+
         events.sort_unstable();
         events.into_iter().map(|(_, is_end, number)| (number, is_end)).collect()
     }
@@ -179,6 +183,7 @@ impl<K, V: Copy + Ord> Key<'_, K, V> {
             }
             _ => {}
         }
+
         self.open.insert(number);
         let states = std::mem::take(&mut self.states);
         self.states = states.into_iter().map(|state| self.with_reads(state)).collect();
@@ -195,18 +200,22 @@ impl<K, V: Copy + Ord> Key<'_, K, V> {
                 survivors.insert(state);
                 continue;
             }
+
             let next = self.successors(&state, number);
             waiting.extend(next.into_iter().filter(|next| seen.insert(next.clone())));
         }
+
         if survivors.is_empty() {
             let values: BTreeSet<Option<V>> = self.states.iter().map(|state| state.value).collect();
             return Err(values.into_iter().collect());
         }
+
         self.states = survivors;
         self.open.remove(&number);
         if let Action::Read(Some(value)) = self.operations[number].action {
             self.complete_read(number, value);
         }
+
         Ok(())
     }
 
@@ -232,6 +241,7 @@ impl<K, V: Copy + Ord> Key<'_, K, V> {
         if state.value.is_some_and(|value| self.is_awaited(value, state)) {
             return Vec::new();
         }
+
         let mut successors = Vec::new();
         let mut add_state = |value: Option<V>, done: BTreeSet<usize>| {
             successors.push(self.with_reads(State { value, done }));
@@ -239,6 +249,7 @@ impl<K, V: Copy + Ord> Key<'_, K, V> {
         if self.may_be_deleted && state.value.is_some() {
             add_state(None, state.done.clone());
         }
+
         // Split the pending writes by whether a read may observe them.
         let (seen, unseen): (Vec<usize>, Vec<usize>) = self
             .open
@@ -249,6 +260,7 @@ impl<K, V: Copy + Ord> Key<'_, K, V> {
         let mut deletions: Vec<usize> =
             seen.iter().copied().filter(|number| self.deletes(*number)).collect();
         deletions.sort_unstable_by_key(|number| self.operations[*number].end);
+
         let candidates =
             seen.into_iter().chain(unseen.iter().copied().filter(|number| *number == ending));
         for number in candidates {
@@ -263,6 +275,7 @@ impl<K, V: Copy + Ord> Key<'_, K, V> {
                 add_state(value, done);
             }
         }
+
         successors
     }
 

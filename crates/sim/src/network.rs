@@ -100,6 +100,7 @@ impl Network {
         if self.is_cut(from, to) {
             return Delivery::Lost { cut: true };
         }
+
         let profile = &self.profile;
         let loss = match lane {
             Lane::Snapshot => profile.stream_break_per_mille,
@@ -108,22 +109,26 @@ impl Network {
         if self.rng.per_mille(loss) {
             return Delivery::Lost { cut: false };
         }
+
         let mut at = profile.arrival(now, &mut self.rng);
         let link = self.links.entry((from, to)).or_default();
         if link.slow_until > now {
             at.0 += link.slower_us;
         }
+
         if link.clogged_until > at {
             // Held-back frames arrive in the order they were sent.
             at = Time(link.clogged_until.max(link.last_clogged).0 + self.rng.between(0, 300));
             link.last_clogged = at;
         }
+
         let duplicates = lane != Lane::Snapshot && self.rng.per_mille(profile.duplicate_per_mille);
         let duplicate_at = duplicates.then(|| profile.arrival(at, &mut self.rng));
         if lane == Lane::Snapshot {
             at = at.max(link.last_chunk);
             link.last_chunk = at;
         }
+
         let overtakes = at < link.last_arrival;
         link.last_arrival = link.last_arrival.max(at).max(duplicate_at.unwrap_or(at));
         Delivery::Arrives { at, overtakes, duplicate_at }

@@ -82,12 +82,14 @@ impl Options {
         if let Some(scenario) = self.scenario {
             flags.push_str(&format!(" --scenario {}", scenario.name));
         }
+
         match self.chaos {
             None if self.scenario.is_some() => {}
             None => flags.push_str(" --short"),
             Some(chaos) if chaos == LONG_CHAOS => {}
             Some(chaos) => flags.push_str(&format!(" --minutes {}", chaos.as_secs_f64() / 60.0)),
         }
+
         if self.min_limits {
             flags.push_str(" --min-limits");
         }
@@ -112,6 +114,7 @@ impl Options {
         if self.variant > 0 {
             flags.push_str(&format!(" --variant {}", self.variant));
         }
+
         #[cfg(feature = "planted-bugs")]
         if let Some(mutation) = self.mutation {
             flags.push_str(&format!(" --bug {mutation}"));
@@ -120,6 +123,7 @@ impl Options {
                 flags.push_str(&format!(" --property '{property}'"));
             }
         }
+
         #[cfg(feature = "planted-bugs")]
         if self.counts_broken_invariants {
             flags.push_str(" --count-broken-invariants");
@@ -172,9 +176,11 @@ pub fn format_numbers(numbers: &[u32]) -> String {
             _ => runs.push((number, number)),
         }
     }
+
     if runs.is_empty() {
         return "none".to_owned();
     }
+
     let words: Vec<String> = runs
         .iter()
         .map(
@@ -195,6 +201,7 @@ pub fn parse_numbers(text: &str) -> Result<Vec<u32>, String> {
     if text == "none" {
         return Ok(Vec::new());
     }
+
     let mut numbers = Vec::new();
     for word in text.split(',') {
         let (first, last) = word.split_once('-').unwrap_or((word, word));
@@ -208,6 +215,7 @@ pub fn parse_numbers(text: &str) -> Result<Vec<u32>, String> {
         }
         numbers.extend(first..=last);
     }
+
     numbers.sort_unstable();
     numbers.dedup();
     Ok(numbers)

@@ -165,17 +165,22 @@ impl Recording {
             let first = self.touched.entry(node).or_default();
             *first = first.or(number);
         }
+
         if !is_step {
             return;
         }
+
         let text: String = line.text.chars().take(MAX_TEXT_CHARS).collect();
+
         // A loss is reported directly after its message.
         let last_sent = self.steps.back().and_then(|step| step.sent.last()).map(|it| it.3.clone());
         self.step(Some(line.at), line.node, line.what, &text);
+
         let (address, _) = line.text.split_once(": ").unwrap_or((line.text, ""));
         let peer = address.rsplit_once(" n").and_then(|it| u64::from_str_radix(it.1, 16).ok());
         let message = line.text.get(address.len() + 2..).unwrap_or_default();
         let message: String = message.chars().take(MAX_TEXT_CHARS).collect();
+
         match (line.what, line.node, peer.map(NodeId)) {
             ("send", Some(from), Some(to)) => self.send(from, to, &message),
             ("receive", Some(to), Some(from)) => self.end(from, to, &message),
@@ -201,6 +206,7 @@ impl Recording {
             self.set_node(id, NodeView::default());
             self.current.remove(&id);
         }
+
         let touched = std::mem::take(&mut self.touched);
         for (&id, &fault) in faults {
             let last = self.current.get(&id);
@@ -232,6 +238,7 @@ impl Recording {
             self.current.insert(id, view);
             return;
         }
+
         if (NodeView { timer_us: last.timer_us, fault: last.fault, ..view.clone() }) != last {
             self.step(Some(now), Some(id), "work", "");
         } else if last.fault == Some("paused") && fault != last.fault {
@@ -261,9 +268,11 @@ pub fn write_page(path: &Path, title: &str, runs: &[Recording]) -> io::Result<()
     if runs.iter().any(|run| run.steps.is_empty()) {
         return Err(io::Error::other("the run has no steps to show"));
     }
+
     let viewer = std::fs::read_to_string(VIEWER).map_err(|error| {
         io::Error::other(format!("cannot read the viewer ({error}): run `make console`"))
     })?;
+
     // Inside a script element, `</script` would end the data.
     let data = serde_json::to_string(&Page { title, runs })?.replace('<', "\\u003c");
     std::fs::write(path, viewer.replacen("{{data}}", &data, 1))

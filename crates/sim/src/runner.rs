@@ -102,6 +102,7 @@ pub fn for_each_seed<R: Send>(
     thread::scope(|scope| {
         let (reports, arriving) = mpsc::channel();
         let jobs = u64::try_from(jobs.max(1)).unwrap_or(u64::MAX);
+
         for _ in 0..jobs.min(seeds.number) {
             let next = &next;
             let reports = reports.clone();
@@ -118,7 +119,9 @@ pub fn for_each_seed<R: Send>(
                 }
             });
         }
+
         drop(reports);
+
         // Buffers the reports that arrive out of order.
         let mut waiting = BTreeMap::new();
         let mut next_position = 0;
@@ -161,6 +164,7 @@ impl Tally {
         if report.failure.is_some() {
             summary.failed.push(report.seed);
         }
+
         self.batch_seeds += 1;
         self.batch_time += Duration::from_micros(report.ended.0);
         let full_time = LONG_CHAOS * FULL_COVERAGE_SEEDS as u32;

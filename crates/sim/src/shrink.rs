@@ -123,6 +123,7 @@ impl Shrinker<'_> {
         if options.nodes.is_none() && rng.one_in(4) {
             options.nodes = Some(rng.between(1, 5));
         }
+
         let number = usize::try_from(rng.between(0, MAX_FAULTS)).unwrap_or(0);
         let mut numbers = self.numbers.clone();
         if rng.one_in(2) {
@@ -132,6 +133,7 @@ impl Shrinker<'_> {
         } else {
             rng.shuffle(&mut numbers);
         }
+
         numbers.truncate(number);
         numbers.sort_unstable();
         options.faults = Some(numbers);
@@ -151,9 +153,11 @@ impl Shrinker<'_> {
         if self.steps_left == 0 {
             return false;
         }
+
         self.best.runs += 1;
         let report = world::run_up_to(lines, self.seed, &options, Trace::silent());
         self.steps_left = self.steps_left.saturating_sub(report.lines.max(1));
+
         let is_same = report.failure.as_ref().map(Failure::name) == Some(self.property);
         let is_kept = is_same && report.lines <= lines;
         if is_kept {
@@ -205,14 +209,17 @@ impl Shrinker<'_> {
                 break;
             }
         }
+
         if self.best.options.learners.is_none() {
             self.attempt(Options { learners: Some(0), ..self.best.options.clone() });
         }
+
         for clients in 1..self.best.options.clients.unwrap_or(8) {
             if self.attempt(Options { clients: Some(clients), ..self.best.options.clone() }) {
                 break;
             }
         }
+
         for requests in REQUESTS_PER_SECOND {
             self.attempt(Options {
                 requests_per_second: Some(requests),

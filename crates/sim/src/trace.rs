@@ -208,10 +208,12 @@ impl Write for WordHasher<'_> {
             self.keep(head);
             bytes = rest;
         }
+
         let mut words = bytes.chunks_exact(8);
         for word in &mut words {
             self.hasher.write_u64(u64::from_le_bytes(word.try_into().expect("chunks are 8 bytes")));
         }
+
         self.keep(words.remainder());
         Ok(())
     }

@@ -57,9 +57,11 @@ fn draw(results: &Results, section: &Section) -> String {
         text(MARGIN, 22.0, r#"font-size="17" font-weight="600""#, section.title),
     ];
     elements.extend(legend(&results.servers));
+
     for (row, load) in section.loads.iter().enumerate() {
         elements.extend(row_heading(*load, row_top(row)));
     }
+
     for (column, metric) in section.metrics.iter().enumerate() {
         let left = MARGIN + NAME_WIDTH + column as f64 * column_width;
         elements.extend(column_heading(*metric, left));
@@ -68,6 +70,7 @@ fn draw(results: &Results, section: &Section) -> String {
             elements.extend(bars(values, left, row_top(row), column_width - VALUE_WIDTH));
         }
     }
+
     let footer = format!("{}. Each pair of bars has its own scale.", results.setup);
     elements.extend([rule(bottom), text(MARGIN, bottom + 20.0, r#"font-size="11""#, &footer)]);
     elements.join("\n") + "\n</svg>\n"
@@ -113,6 +116,7 @@ fn bars(values: [f64; 2], left: f64, top: f64, max_width: f64) -> Vec<String> {
             ),
             _ => (String::new(), figure(value)),
         };
+
         elements.extend([
             bar(left, y, width, side),
             text(left + width + 4.0, y + 11.0, &style, &label),

@@ -87,6 +87,7 @@ fn run(
     });
     process.start()?;
     process.wait(timeout)?;
+
     let output = fs::read(&target.log).unwrap_or_default();
     parse(&String::from_utf8_lossy(&output))
         .ok_or_else(|| CompareError::NoReport { program: name, log: process.log_end() })
@@ -109,6 +110,7 @@ fn benchmark_args(operation: Operation, connections: usize, requests: u64) -> Ve
             format!("--consistency={}", if serializable { "s" } else { "l" }),
         ]),
     }
+
     args.push(format!("--total={requests}"));
     args
 }
@@ -118,6 +120,7 @@ fn parse_kubebench(output: &str) -> Option<Sample> {
     let report: Value =
         serde_json::from_str(output.lines().rfind(|line| line.starts_with('{'))?).ok()?;
     let problems = report["problems"].as_array()?.iter().filter_map(Value::as_str);
+
     Some(Sample {
         rate: report["writes_per_second"].as_f64()?,
         // The field is omitted if it is 0.
@@ -135,8 +138,10 @@ fn parse_benchmark(output: &str) -> Option<Sample> {
         let rest = output.lines().find_map(|line| line.trim_start().strip_prefix(name))?;
         rest.split_whitespace().next()?.parse::<f64>().ok()
     };
+
     let (_, errors) = output.split_once("Error distribution:").unwrap_or_default();
     let errors = errors.lines().filter_map(|line| line.trim().strip_prefix('[')?.split_once("]\t"));
+
     Some(Sample {
         rate: number("Requests/sec:")?,
         cpu_us: 0.0,

@@ -66,6 +66,7 @@ pub fn by_cluster(selections: &[Selection]) -> Vec<Vec<Load>> {
         Operation::Get { serializable: false },
         Operation::Put,
     ];
+
     let small = |operation| [1, 20, 200].map(|connections| Load::Small { operation, connections });
     let groups: [(&[Selection], Vec<Load>); 5] = [
         (&[Kubernetes, Pods8Kb, FixedRate], vec![Load::TYPICAL]),
@@ -74,6 +75,7 @@ pub fn by_cluster(selections: &[Selection]) -> Vec<Vec<Load>> {
         (&[Kubernetes, Pods100Kb], vec![Load::Kubernetes { pod_kb: 100 }]),
         (&[Small], operations.into_iter().flat_map(small).collect()),
     ];
+
     let is_selected = |names: &[Selection]| names.iter().any(|name| selections.contains(name));
     groups.into_iter().filter(|(names, _)| is_selected(names)).map(|(_, loads)| loads).collect()
 }

@@ -134,6 +134,7 @@ pub async fn run(
         1 => "one round".to_owned(),
         _ => format!("median of {rounds} rounds"),
     };
+
     let mut results = Results::new(
         [
             format!("{} {}", balsa.name, version(balsa)?),
@@ -141,6 +142,7 @@ pub async fn run(
         ],
         format!("{}-member clusters, {summary}; {}", comparison.nodes, machine()),
     );
+
     for round in 1..=*rounds {
         let mut order = [(ETCD, etcd), (BALSA, balsa)];
         order.rotate_left(usize::from(round - 1) % 2);
@@ -158,6 +160,7 @@ pub async fn run(
             }
         }
     }
+
     Ok(results)
 }
 
@@ -182,17 +185,20 @@ async fn run_on_fresh_cluster(
         args: vec![format!("--quota-backend-bytes={QUOTA_BYTES}")],
         env: vec![],
     })?;
+
     cluster.spawn()?;
     cluster.ready(START_TIMEOUT).await?;
     if loads.iter().any(|load| !load.is_kubernetes()) {
         load::run(&fill(cluster.endpoints())).await?;
     }
+
     let mut samples = Vec::new();
     for (number, load) in loads.iter().enumerate() {
         // A single connection goes to the first endpoint, and lists go to the last. With the leader
         // first, the results do not depend on which member won the election.
         let mut endpoints = cluster.endpoints();
         endpoints.swap(0, cluster.leader(START_TIMEOUT).await?);
+
         let log = cluster.directory().join(format!("load-{number}.log"));
         let target = Target { endpoints, pids: cluster.pids(), log };
         samples.push(match *load {
@@ -205,6 +211,7 @@ async fn run_on_fresh_cluster(
             }
         });
     }
+
     Ok(samples)
 }
 
@@ -232,11 +239,13 @@ fn version(server: &Server) -> Result<String, CompareError> {
         server: server.path.display().to_string(),
         reason,
     };
+
     let output = Command::new(&server.path).arg("--version").output();
     let output = output.map_err(|error| failed(error.to_string()))?;
     if !output.status.success() {
         return Err(failed(output.status.to_string()));
     }
+
     let text = String::from_utf8_lossy(&output.stdout);
     let line = text.lines().find(|line| line.starts_with(server.name));
     let word = line.and_then(|line| line.split_whitespace().last());

@@ -75,6 +75,7 @@ impl Results {
                         .push(format!("{load}: {name} ratio is {ratio:.3}, but must be {bound}"));
                 }
             }
+
             for (server, samples) in self.servers.iter().zip(samples) {
                 let problems = samples.iter().flat_map(|sample| &sample.problems);
                 failures.extend(problems.map(|problem| format!("{load}: {server}: {problem}")));
@@ -143,6 +144,7 @@ impl fmt::Display for Results {
             for metric in metrics {
                 write!(formatter, " {} |", metric.name())?;
             }
+
             writeln!(formatter, "\n|---|{}", "--:|".repeat(metrics.len()))?;
             for load in loads {
                 write!(formatter, "| {load} |")?;
@@ -155,6 +157,7 @@ impl fmt::Display for Results {
             }
             writeln!(formatter)?;
         }
+
         match self.failures().as_slice() {
             [] => write!(formatter, "All bounds are met."),
             failures => write!(formatter, "FAILED:\n\n- {}", failures.join("\n- ")),

@@ -97,10 +97,12 @@ impl fmt::Display for Measurement {
         for (name, quantile) in [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99.9", 0.999)] {
             writeln!(formatter, "{:<11} {:.3} ms", format!("{name}:"), self.latency_ms(quantile))?;
         }
+
         writeln!(formatter, "max:        {:.3} ms", self.latency_ms(1.0))?;
         if !self.cpu.is_zero() {
             writeln!(formatter, "cpu/call:   {:.1} us", self.cpu_micros())?;
         }
+
         write!(formatter, "errors:     {}", self.errors)?;
         if let Some(error) = &self.first_error {
             write!(formatter, ", the first: {error}")?;

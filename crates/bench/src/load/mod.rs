@@ -59,6 +59,7 @@ pub async fn run(plan: &Plan) -> Result<Measurement, LoadError> {
         values: Values::new(plan.value_size),
         next: AtomicU64::new(0),
     });
+
     let cpu_before = total_cpu(&plan.pids)?;
     let started = Instant::now();
     let mut clients = JoinSet::new();
@@ -66,10 +67,12 @@ pub async fn run(plan: &Plan) -> Result<Measurement, LoadError> {
         let connection = connections[client % connections.len()].clone();
         clients.spawn(client_loop(shared.clone(), connection, started));
     }
+
     let mut all = Measurement::new();
     while let Some(one) = clients.join_next().await {
         all.add_concurrent(&one.expect("client task panicked or was cancelled"));
     }
+
     all.elapsed = started.elapsed();
     all.cpu = total_cpu(&plan.pids)?.saturating_sub(cpu_before);
     Ok(all)

@@ -105,6 +105,7 @@ impl Plan {
         if let Some(bad) = self.endpoints.iter().find(|endpoint| !is_host_and_port(endpoint)) {
             return Err(PlanError::BadEndpoint(bad.clone()));
         }
+
         let calls = match self.limit {
             Limit::Calls(calls) => calls,
             Limit::Time(_) => 1,

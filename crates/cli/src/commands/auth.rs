@@ -52,6 +52,7 @@ async fn enable(session: &mut Session) -> Result<(), Failure> {
         Err(failure) if failure.message() == "etcdserver: root user does not have root role" => {}
         outcome => return outcome.map(drop),
     }
+
     let root = || "root".to_owned();
     match session.call(AuthApi::role_add, wire::AuthRoleAddRequest { name: root() }).await {
         Err(failure) if failure.message() != "etcdserver: role name already exists" => {
@@ -59,6 +60,7 @@ async fn enable(session: &mut Session) -> Result<(), Failure> {
         }
         _ => {}
     }
+
     let grant = wire::AuthUserGrantRoleRequest { user: root(), role: root() };
     session.call(AuthApi::user_grant_role, grant).await?;
     session.call(AuthApi::auth_enable, wire::AuthEnableRequest {}).await.map(drop)
@@ -82,6 +84,7 @@ pub async fn run_user(globals: &GlobalFlags, command: Option<UserCommand>) -> Re
                 Some((name, password)) => (name.to_owned(), password.to_owned()),
                 None => (word.clone(), new_password(&word, interactive)?),
             };
+
             let done = format!("User {name} created");
             let options = Some(UserAddOptions { no_password });
             let request =
@@ -131,6 +134,7 @@ fn new_password(name: &str, is_interactive: bool) -> Result<String, Failure> {
     } else {
         terminal::read_password_line()?.split_whitespace().take(1).collect()
     };
+
     if password.is_empty() {
         return Err(bad_arguments("empty password"));
     }
@@ -175,12 +179,14 @@ pub async fn run_role(globals: &GlobalFlags, command: Option<RoleCommand>) -> Re
                 let what = "role name, permission type, and key [endkey]";
                 return Err(bad_arguments(&needs("grant", what)));
             };
+
             let name = text(name);
             let kind = text(kind);
             let Some(kind) = permission::Type::from_str_name(&kind.to_uppercase()) else {
                 let failure = bad_arguments(&format!("invalid permission type: {kind}"));
                 return Err(failure.with_hint("it must be read, write or readwrite"));
             };
+
             let perm =
                 Some(Permission { perm_type: kind.into(), ..keys(key, rest, prefix, from_key)? });
             let done = format!("Role {name} updated");
@@ -194,6 +200,7 @@ pub async fn run_role(globals: &GlobalFlags, command: Option<RoleCommand>) -> Re
                     "role name and key [endkey]",
                 )));
             };
+
             let Permission { key, range_end, .. } = keys(first, rest, prefix, from_key)?;
             let role = text(role);
             let shown = permitted_keys(&bytes(first), &range_end);
@@ -222,6 +229,7 @@ fn keys(
         (Some(_), true, _) => Err("unexpected endkey argument with --prefix flag"),
         (Some(_), false, true) => Err("unexpected endkey argument with --from-key flag"),
     };
+
     Ok(Permission {
         perm_type: 0,
         key: range_start(&key),

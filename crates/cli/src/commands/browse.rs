@@ -34,6 +34,7 @@ pub async fn run_ls(globals: &GlobalFlags, args: &LsArgs) -> Result<(), Failure>
         serializable: pages.is_serializable,
         ..ListRequest::default()
     };
+
     loop {
         request.limit = pages.size();
         let page = pages.fetch(async |server| server.monitor().list(request.clone()).await).await?;
@@ -47,6 +48,7 @@ pub async fn run_ls(globals: &GlobalFlags, args: &LsArgs) -> Result<(), Failure>
             request.prefix = only.key.clone();
             continue;
         }
+
         for child in page.children {
             let (size, mut fields) = match child.version {
                 Some(version) => (format_size(version.value_bytes), version_fields(version)),
@@ -57,9 +59,11 @@ pub async fn run_ls(globals: &GlobalFlags, args: &LsArgs) -> Result<(), Failure>
             let key = pages.display(&child.key);
             pages.print(if args.long { format!("{size:>13}  {key}") } else { key }, fields)?;
         }
+
         if pages.is_done(!page.next.is_empty()) {
             return Ok(());
         }
+
         request.start = page.next;
     }
 }
@@ -76,12 +80,14 @@ pub async fn run_find(globals: &GlobalFlags, args: &FindArgs) -> Result<(), Fail
         serializable: pages.is_serializable,
         ..SearchRequest::default()
     };
+
     let mut progress = Progress::new();
     let mut examined = 0;
     loop {
         request.limit = pages.size();
         let step = pages.fetch(async |server| server.monitor().search(request.clone()).await);
         let step = step.await?;
+
         for found in step.matches {
             // This erases the bar.
             progress = Progress::new();
@@ -94,9 +100,11 @@ pub async fn run_find(globals: &GlobalFlags, args: &FindArgs) -> Result<(), Fail
             }
             pages.print(line, fields)?;
         }
+
         if pages.is_done(!step.next.is_empty()) {
             return Ok(());
         }
+
         examined += step.examined;
         progress.show(examined as f64 / (examined + step.remaining).max(1) as f64);
         request.start = step.next;
@@ -109,6 +117,7 @@ pub async fn run_history(globals: &GlobalFlags, args: &HistoryArgs) -> Result<()
     let key = bytes(&args.key);
     let serializable = pages.is_serializable;
     let mut request = HistoryRequest { key, limit: 0, revision: args.read.rev, serializable };
+
     loop {
         request.limit = pages.size();
         let page = pages.fetch(async |server| server.monitor().history(request.clone()).await);
@@ -123,6 +132,7 @@ pub async fn run_history(globals: &GlobalFlags, args: &HistoryArgs) -> Result<()
                     format_size(value_bytes)
                 ),
             };
+
             if args.values && number > 0 {
                 let key = request.key.clone();
                 let revision = mod_revision.max(page.oldest_revision);
@@ -135,6 +145,7 @@ pub async fn run_history(globals: &GlobalFlags, args: &HistoryArgs) -> Result<()
             }
             pages.print(line, fields)?;
         }
+
         match page.versions.last() {
             None => {
                 terminal::print_note("the key never existed, or its history has been compacted")
@@ -144,9 +155,11 @@ pub async fn run_history(globals: &GlobalFlags, args: &HistoryArgs) -> Result<()
             }
             Some(_) => {}
         }
+
         if pages.is_done(page.next != 0) {
             return Ok(());
         }
+
         request.revision = page.next;
     }
 }
@@ -172,6 +185,7 @@ impl Paginator {
             Format::Fields => return Err(unsupported("fields")),
             Format::Protobuf => return Err(unsupported("protobuf")),
         };
+
         let servers = Servers::new(&settings, &settings.endpoints)?;
         let left = if args.limit == 0 { usize::MAX } else { args.limit };
         Ok(Paginator { servers, is_serializable, is_json, is_hex: settings.output.hex, left })

@@ -82,14 +82,17 @@ async fn check_perf(globals: &GlobalFlags, args: &CheckLoad, prefix: &str) -> Re
     let settings = Settings::resolve(globals)?;
     let mut signals = ShutdownSignals::receive()?;
     reject_existing(&settings, prefix, "'").await?;
+
     // The keys have 256 bytes and the values 1024, as in etcdctl.
     let mut writers = Writers::connect(&settings, prefix, load.clients, 256, 1024).await?;
     let per_second = u32::try_from(load.keys).unwrap_or(u32::MAX);
+
     tokio::select! {
         () = writers.write_for(PERF_DURATION, per_second) => {}
         // The verdict then covers the time up to the signal.
         _ = signals.next() => {}
     }
+
     let statistics = writers.finish().await;
 
     match delete_keys(&settings, prefix).await {
@@ -101,9 +104,11 @@ async fn check_perf(globals: &GlobalFlags, args: &CheckLoad, prefix: &str) -> Re
             terminal::print(line.as_bytes())?;
         }
     }
+
     if args.auto_defrag {
         defragment(&settings).await?;
     }
+
     let (text, passed) = statistics.judge(load.keys);
     terminal::print(text.as_bytes())?;
     if passed { Ok(()) } else { Err(Failure::reported()) }
@@ -119,15 +124,18 @@ async fn check_datascale(
     let mut signals = ShutdownSignals::receive()?;
     reject_existing(&settings, prefix, "").await?;
     let before = resident_memory(&settings, "before").await?;
+
     // The keys and the values have 512 bytes each, as in etcdctl.
     let mut writers = Writers::connect(&settings, prefix, load.clients, 512, 512).await?;
     let keys = load.keys;
     let clients = load.clients;
     terminal::print(format!("Start data scale check for work load [{keys} key-value pairs, 1024 bytes per key-value, {clients} concurrent clients].\n").as_bytes())?;
+
     let is_complete = tokio::select! {
         () = writers.write(keys) => true,
         _ = signals.next() => false,
     };
+
     let statistics = writers.finish().await;
     let after = resident_memory(&settings, "after").await;
     let revision = delete_keys(&settings, prefix).await?;
@@ -137,14 +145,17 @@ async fn check_datascale(
     if args.auto_defrag {
         defragment(&settings).await?;
     }
+
     if !is_complete {
         return Err(interrupted());
     }
+
     let used = (after? - before) / (1024.0 * 1024.0);
     if !statistics.errors.is_empty() {
         terminal::print(statistics.describe_errors().as_bytes())?;
         return Err(Failure::reported());
     }
+
     terminal::print(format!("PASS: Approximate system memory used : {used:.2} MB.\n").as_bytes())
 }
 
@@ -167,6 +178,7 @@ async fn reject_existing(settings: &Settings, prefix: &str, mark: &str) -> Resul
     if found.await?.kvs.is_empty() {
         return Ok(());
     }
+
     let quoted = quote(prefix.as_bytes());
     Err(Failure::new(
         ExitKind::InvalidInput,
@@ -182,6 +194,7 @@ async fn delete_keys(settings: &Settings, prefix: &str) -> Result<i64, Failure> 
     let mut servers = Servers::new(&settings, &settings.endpoints)?;
     let list =
         RangeRequest { limit: DELETE_BATCH_KEYS, keys_only: true, ..get_prefix(prefix.as_bytes()) };
+
     loop {
         let page = servers.request(RequestKind::Read, async |connection| {
             Ok(connection.kv().range(list.clone()).await?.into_inner())
@@ -190,6 +203,7 @@ async fn delete_keys(settings: &Settings, prefix: &str) -> Result<i64, Failure> 
         let Some(last) = page.kvs.last() else {
             return Ok(page.header.map_or(0, |header| header.revision));
         };
+
         let delete = DeleteRangeRequest {
             key: prefix.to_owned().into(),
             range_end: [&last.key[..], b"\0"].concat().into(),
@@ -224,6 +238,7 @@ async fn defragment(settings: &Settings) -> Result<(), Failure> {
         .await?;
         terminal::print(format!("Defragmented {name}\n").as_bytes())?;
     }
+
     Ok(())
 }
 
@@ -238,11 +253,13 @@ async fn resident_memory(settings: &Settings, when: &str) -> Result<f64, Failure
         let line = page.lines().find_map(|line| line.strip_prefix(MEMORY_METRIC));
         line.and_then(|value| value.trim().parse::<f64>().ok())
     });
+
     match value {
         Ok(Some(bytes)) if bytes > 0.0 => return Ok(bytes),
         Ok(_) => terminal::print(format!("could not find: {MEMORY_METRIC}\n").as_bytes())?,
         Err(error) => terminal::print(format!("fetch error: {error}\n").as_bytes())?,
     }
+
     let line = format!("FAIL: Could not read {MEMORY_METRIC} {when} the put operations.\n");
     terminal::print(line.as_bytes())?;
     Err(Failure::reported())
@@ -286,6 +303,7 @@ impl Writers {
             let mut client = Servers::new(settings, &settings.endpoints)?;
             connecting.spawn_local(async move { client.connect(deadline).await.map(|_| client) });
         }
+
         let idle: Result<Vec<Servers>, Failure> = connecting.join_all().await.into_iter().collect();
         Ok(Writers {
             prefix: prefix.to_owned(),
@@ -333,10 +351,12 @@ impl Writers {
         {
             self.complete(written);
         }
+
         let Some(mut client) = self.idle.pop() else { return };
         let request =
             PutRequest { key: self.key().into(), value: self.value.clone(), ..Default::default() };
         self.sent += 1;
+
         self.busy.spawn_local(async move {
             let start = Instant::now();
             let put = client.request(RequestKind::Write, async |connection| {
@@ -430,10 +450,12 @@ impl Statistics {
         if !passed {
             text += &self.describe_errors();
         }
+
         let mut judge = |is_good: bool, good: String, bad: String| {
             passed &= is_good;
             text += &if is_good { format!("PASS: {good}\n") } else { format!("{bad}\n") };
         };
+
         let rate = self.count as f64 / self.total.as_secs_f64().max(f64::MIN_POSITIVE);
         // etcdctl rounds in the same way.
         let rounded = rate as u64 + 1;
@@ -442,18 +464,21 @@ impl Statistics {
             format!("Throughput is {rounded} writes/s"),
             format!("FAIL: Throughput too low: {rounded} writes/s"),
         );
+
         let slowest = self.slowest;
         judge(
             slowest <= 0.5,
             format!("Slowest request took {slowest:.6}s"),
             format!("Slowest request took too long: {slowest:.6}s"),
         );
+
         let deviation = self.deviation();
         judge(
             deviation <= 0.1,
             format!("Stddev is {deviation:.6}s"),
             format!("Stddev too high: {deviation:.6}s"),
         );
+
         text += if passed { "PASS\n" } else { "FAIL\n" };
         (text, passed)
     }

@@ -94,23 +94,28 @@ pub async fn run(globals: &GlobalFlags, args: &ConsoleArgs) -> Result<(), Failur
         return Err(Failure::new(ExitKind::Error, "this kvctl was built without the web console")
             .with_hint("install Node.js 20 or later with npm, and run `make build` again"));
     }
+
     // Report a wrong address or certificate here, not in the browser.
     run_request(&settings, &settings.endpoints, RequestKind::Read, async |server| {
         server.monitor().members(MembersRequest {}).await.map_err(monitor_failure)
     })
     .await?;
+
     let cannot_listen = |error: io::Error| {
         Failure::new(ExitKind::Error, format!("cannot listen on 127.0.0.1:{}: {error}", args.port))
     };
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await;
     let listener = listener.map_err(cannot_listen)?;
     let address = listener.local_addr().map_err(cannot_listen)?;
+
     let proxy = Rc::new(Proxy::new(settings, args.read_only)?);
     let mut signals = ShutdownSignals::receive()?;
+
     terminal::print(format!("http://{address}/console/#key={}\n", proxy.key).as_bytes())?;
     terminal::print_note(
         "open this link, and keep it private: it grants kvctl's access. Ctrl-C stops",
     );
+
     let accept = async {
         loop {
             match listener.accept().await {
@@ -121,6 +126,7 @@ pub async fn run(globals: &GlobalFlags, args: &ConsoleArgs) -> Result<(), Failur
             }
         }
     };
+
     let tasks = LocalSet::new();
     tokio::select! {
         () = tasks.run_until(accept) => {}
@@ -163,6 +169,7 @@ impl Proxy {
                 json_response(http_status(status.code()), whole(error_json(&status).to_string()))
             }))
         });
+
         let _ = socket.set_nodelay(true);
         // The timer closes connections that send no request. Browsers cause errors all the time.
         let mut server = http1::Builder::new();
@@ -189,6 +196,7 @@ impl Proxy {
         verify_slices_are_equal(key, self.key.as_bytes()).map_err(|_| {
             Status::permission_denied("kvctl: open the link that `kvctl console` printed")
         })?;
+
         let method = self.method(head.uri.path()).filter(|_| head.method == Method::POST);
         let method = method.ok_or_else(|| Status::not_found("Not Found"))?;
         let kind = if READS.contains(&method.name()) {
@@ -198,11 +206,13 @@ impl Proxy {
         } else {
             return Err(Status::failed_precondition("kvctl console runs with --read-only"));
         };
+
         // JSON is longer than the message that it encodes.
         let body = Limited::new(body, self.settings.max_request_bytes.saturating_mul(2));
         let json = body.collect().await.map_err(invalid)?.to_bytes();
         let mut json = serde_json::Deserializer::from_slice(&json);
         let message = DynamicMessage::deserialize(method.input(), &mut json).map_err(invalid)?;
+
         let mut metadata = MetadataMap::new();
         if head.headers.contains_key("grpc-metadata-hasleader") {
             metadata.insert("hasleader", MetadataValue::from_static("true"));
@@ -213,6 +223,7 @@ impl Proxy {
             let first = first.ok_or_else(|| Status::internal("no response"))?;
             return Ok(json_response(StatusCode::OK, whole(to_json(JsonMessage(&first)))));
         }
+
         let lines = tokio_stream::iter(first.map(Ok)).chain(rest).map(|message| {
             let item = match &message {
                 Ok(message) => StreamItem::Result(JsonMessage(message)),
@@ -249,6 +260,7 @@ async fn call(
         let mut messages = response?.into_inner();
         Ok((messages.message().await?, messages))
     };
+
     // A member's own error goes to the page unchanged.
     let rejection = RefCell::new(None);
     let send = async |server| {
@@ -258,6 +270,7 @@ async fn call(
             Failure::from(status)
         })
     };
+
     let response = match method.name() {
         // A backup begins after a pass over all keys, so the command timeout must not apply.
         "Snapshot" => match servers.request(kind, async |server| Ok(server)).await {
@@ -266,6 +279,7 @@ async fn call(
         },
         _ => servers.request(kind, send).await,
     };
+
     response.map_err(|failure| {
         if is_login_error(failure.message()) {
             return Status::unknown("kvctl must log in: start `kvctl console` again with --user");

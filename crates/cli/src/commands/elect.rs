@@ -40,8 +40,10 @@ pub async fn run(globals: &GlobalFlags, args: &ElectArgs) -> Result<(), Failure>
             ));
         }
     };
+
     let settings = Settings::resolve(globals)?;
     settings.output.reject_table()?;
+
     let mut signals = ShutdownSignals::receive()?;
     let name = bytes(name);
     match proposal {
@@ -66,6 +68,7 @@ async fn campaign(
         () = session.until_lost() => Err(lost()),
         _ = signals.next() => Err(interrupted()),
     };
+
     let outcome = match elected {
         Err(failure) => Err(failure),
         Ok(own) => {
@@ -78,6 +81,7 @@ async fn campaign(
             }
         }
     };
+
     let resigned = contender.leave().await;
     outcome.and(resigned)
 }
@@ -90,7 +94,9 @@ async fn observe(settings: &Settings, name: &[u8]) -> Result<(), Failure> {
         limit: 1,
         ..get_prefix(&[name, b"/"].concat())
     };
+
     let mut servers = Servers::new(settings, &settings.endpoints)?;
+
     loop {
         let found = servers.request_with_failover(RequestKind::Read, async |connection| {
             Ok(connection.kv().range(first.clone()).await?.into_inner())
@@ -109,6 +115,7 @@ async fn observe(settings: &Settings, name: &[u8]) -> Result<(), Failure> {
             check(&watcher.next().await?)?;
             continue;
         };
+
         let key = leader.key.clone();
         print(settings, found.header, leader)?;
         follow(settings, key, revision + 1).await?;
@@ -124,6 +131,7 @@ async fn follow(settings: &Settings, key: Bytes, start_revision: i64) -> Result<
         if response.compact_revision > 0 {
             return Ok(());
         }
+
         check(&response)?;
         for event in response.events {
             match event.kv {

@@ -25,6 +25,7 @@ pub async fn run(globals: &GlobalFlags, args: EndpointArgs) -> Result<(), Failur
         Some(EndpointCommand::Other(words)) => return print_help(&["endpoint"], &words),
         Some(command) => command,
     };
+
     let settings = Settings::resolve_with_cluster(globals, args.cluster)?;
     let endpoints = endpoints(&settings).await?;
     match command {
@@ -42,6 +43,7 @@ pub async fn endpoints(settings: &Settings) -> Result<Vec<String>, Failure> {
     if !settings.cluster {
         return Ok(settings.endpoints.clone());
     }
+
     let list = run_request(settings, &settings.endpoints, RequestKind::Read, async |connection| {
         member::list(connection, true).await
     })
@@ -53,10 +55,12 @@ pub async fn endpoints(settings: &Settings) -> Result<Vec<String>, Failure> {
         );
         Failure { message: Some(message), ..failure }
     })?;
+
     for member in list.members.iter().filter(|member| member.client_ur_ls.is_empty()) {
         let id = member.id;
         terminal::print_note(format_args!("member {id:x} is skipped: it has never joined"));
     }
+
     Ok(list.members.into_iter().flat_map(|member| member.client_ur_ls).collect())
 }
 
@@ -67,6 +71,7 @@ async fn status(settings: &Settings, endpoints: Vec<String>) -> Result<(), Failu
         })
         .await
     });
+
     let mut responses = Vec::new();
     let mut failed = false;
     for (endpoint, response) in queried.await? {
@@ -81,6 +86,7 @@ async fn status(settings: &Settings, endpoints: Vec<String>) -> Result<(), Failu
             }
         }
     }
+
     print_response(&Response::Status(responses), settings.output)?;
     if failed { Err(Failure::reported()) } else { Ok(()) }
 }
@@ -92,6 +98,7 @@ async fn hash(settings: &Settings, endpoints: Vec<String>, revision: i64) -> Res
         })
         .await
     });
+
     let mut responses = Vec::new();
     let mut last = None;
     for (endpoint, response) in queried.await? {
@@ -103,6 +110,7 @@ async fn hash(settings: &Settings, endpoints: Vec<String>, revision: i64) -> Res
             }
         }
     }
+
     print_response(&Response::Hash(responses), settings.output)?;
     last.map_or(Ok(()), Err)
 }
@@ -111,9 +119,11 @@ async fn health(settings: &Settings, endpoints: Vec<String>) -> Result<(), Failu
     let queried = query_all(settings, endpoints, async |settings, endpoint| {
         check_health(settings, endpoint).await
     });
+
     let mut list: Vec<Health> = queried.await?.into_iter().map(|(_, health)| health).collect();
     // The fastest endpoints are printed first.
     list.sort_by_key(|health| health.took);
+
     if settings.output.format == Format::Simple {
         for health in &list {
             if let Some(error) = &health.error {
@@ -121,6 +131,7 @@ async fn health(settings: &Settings, endpoints: Vec<String>) -> Result<(), Failu
             }
         }
     }
+
     let healthy = list.iter().all(|health| health.error.is_none());
     print_response(&Response::Health(list), settings.output)?;
     if healthy { Ok(()) } else { Err(Failure::new(ExitKind::Error, "unhealthy cluster")) }
@@ -145,6 +156,7 @@ async fn query_all<T: 'static>(
             })
         })
         .collect();
+
     local
         .run_until(async move {
             let mut responses = Vec::with_capacity(tasks.len());
@@ -170,6 +182,7 @@ async fn check_health(settings: &Settings, endpoint: &[String]) -> Health {
         Ok((took, alarms.map(|response| response.into_inner().alarms)))
     })
     .await;
+
     let endpoint = endpoint.concat();
     match outcome {
         Ok((took, alarms)) => {

@@ -32,12 +32,14 @@ pub async fn run(globals: &GlobalFlags, args: &GetArgs) -> Result<(), Failure> {
     if args.count_only && output.format != Format::Fields {
         return Err(bad_arguments("--count-only is only for `--write-out=fields`"));
     }
+
     if args.print_value_only {
         if output.format != Format::Simple {
             return Err(bad_arguments("print-value-only is only for `--write-out=simple`"));
         }
         output.value_only = true;
     }
+
     print_response(&Response::Get(response), output)
 }
 
@@ -58,6 +60,7 @@ pub fn request(args: &GetArgs) -> Result<RangeRequest, Failure> {
             "`--keys-only` and `--count-only` cannot be set at the same time, choose one",
         ));
     }
+
     let (key, range_end) = parse_range(&args.words, args.prefix, args.from_key, missing)?;
     let (target, order) = match (target(args)?, order(args)?) {
         // Keys come in this order anyway. With an explicit order, etcd reads the whole range before
@@ -65,10 +68,13 @@ pub fn request(args: &GetArgs) -> Result<RangeRequest, Failure> {
         (SortTarget::Key, SortOrder::Ascend) => (SortTarget::Key, SortOrder::None),
         sort => sort,
     };
+
     let serializable = is_serializable(&args.consistency)?;
+
     // These names appear in etcdctl's messages.
     check_bounds("getMinCreateRev", args.min_create_rev, "getMaxCreateRev", args.max_create_rev)?;
     check_bounds("getMinModRev", args.min_mod_rev, "getMaxModRev", args.max_mod_rev)?;
+
     Ok(RangeRequest {
         key,
         range_end,

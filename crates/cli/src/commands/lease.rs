@@ -82,15 +82,18 @@ async fn keep_alive(globals: &GlobalFlags, words: &[OsString], once: bool) -> Re
     let id = lease_id(&only(words, "lease keep-alive command needs lease ID as argument")?)?;
     let settings = resolve(globals)?;
     let mut renewal = KeepAlive::new(&settings, id)?;
+
     while let Some(renewed) = renewal.renew().await? {
         print_response(&Response::LeaseRenewed(renewed), settings.output)?;
         if once {
             return Ok(());
         }
     }
+
     if once {
         return Err(Failure::new(ExitKind::Error, "etcdserver: requested lease not found"));
     }
+
     match settings.output.format {
         Format::Simple => {
             terminal::print(format!("lease {id:016x} expired or revoked.\n").as_bytes())

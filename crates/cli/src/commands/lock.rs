@@ -32,8 +32,10 @@ pub async fn run(globals: &GlobalFlags, args: &LockArgs) -> Result<(), Failure> 
             "lock takes a lock name argument and an optional command to execute",
         ));
     };
+
     let settings = Settings::resolve(globals)?;
     settings.output.reject_table()?;
+
     let mut signals = ShutdownSignals::receive()?;
     let ttl = if args.ttl > 0 { args.ttl } else { DEFAULT_TTL };
     let (mut contender, mut session) = Contender::enter(&settings, &bytes(name), b"", ttl).await?;
@@ -42,6 +44,7 @@ pub async fn run(globals: &GlobalFlags, args: &LockArgs) -> Result<(), Failure> 
         () = session.until_lost() => Err(lost()),
         _ = signals.next() => Err(interrupted()),
     };
+
     let outcome = match acquired {
         Err(failure) => Err(failure),
         Ok(own) if command.is_empty() => {
@@ -53,6 +56,7 @@ pub async fn run(globals: &GlobalFlags, args: &LockArgs) -> Result<(), Failure> 
         }
         Ok(own) => run_command(command, &own, &mut session, &mut signals).await,
     };
+
     // The command's failure takes precedence over a failed release.
     let released = contender.leave().await;
     outcome.and(released)
@@ -75,6 +79,7 @@ async fn run_command(
         [("ETCD_LOCK_KEY", key.unwrap_or_default()), ("ETCD_LOCK_REV", revision.to_string())];
     let mut child = process::start(command, &variables)
         .map_err(|error| Failure::new(ExitKind::Error, error))?;
+
     loop {
         tokio::select! {
             ended = child.wait() => {

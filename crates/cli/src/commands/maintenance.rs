@@ -33,10 +33,12 @@ pub async fn run_alarm(globals: &GlobalFlags, args: AlarmArgs) -> Result<(), Fai
         Some(AlarmCommand::Disarm { words }) => (words, "disarm", RequestKind::Write),
     };
     reject_arguments(words, name)?;
+
     let settings = Settings::resolve(globals)?;
     if kind == RequestKind::Write {
         settings.output.reject_table()?;
     }
+
     let response =
         run_request(&settings, &settings.endpoints, kind, async |connection| match kind {
             RequestKind::Read => request(&connection, AlarmAction::Get, None).await,
@@ -85,6 +87,7 @@ pub async fn run_compaction(globals: &GlobalFlags, args: &CompactionArgs) -> Res
     let revision = parse_int(&word.to_string_lossy(), 10)
         .map_err(|error| Failure::new(ExitKind::Error, error))?;
     let request = CompactionRequest { revision, physical: args.physical };
+
     let settings = Settings::resolve(globals)?;
     run_request(&settings, &settings.endpoints, RequestKind::Write, async |connection| {
         Ok(connection.kv().compact(request).await?)
@@ -100,6 +103,7 @@ pub async fn run_compaction(globals: &GlobalFlags, args: &CompactionArgs) -> Res
 pub async fn run_defrag(globals: &GlobalFlags, args: &DefragArgs) -> Result<(), Failure> {
     let settings = Settings::resolve_with_cluster(globals, args.cluster)?;
     let mut failed = false;
+
     for endpoint in endpoint::endpoints(&settings).await? {
         let start = Instant::now();
         let target = std::slice::from_ref(&endpoint);
@@ -107,6 +111,7 @@ pub async fn run_defrag(globals: &GlobalFlags, args: &DefragArgs) -> Result<(), 
             Ok(connection.maintenance().defragment(DefragmentRequest {}).await?)
         })
         .await;
+
         let took = format_duration(start.elapsed());
         match done {
             Ok(_) => {
@@ -120,6 +125,7 @@ pub async fn run_defrag(globals: &GlobalFlags, args: &DefragArgs) -> Result<(), 
             }
         }
     }
+
     if failed { Err(Failure::reported()) } else { Ok(()) }
 }
 
@@ -134,6 +140,7 @@ pub async fn run_move_leader(globals: &GlobalFlags, args: &MoveLeaderArgs) -> Re
     let to = member_id(word).map_err(|error| bad_arguments(&error.to_string()))?;
     let settings = Settings::resolve(globals)?;
     settings.output.require_format_for_change()?;
+
     for endpoint in &settings.endpoints {
         let endpoint = std::slice::from_ref(endpoint);
         let moved = run_request(&settings, endpoint, RequestKind::Write, async |connection| {
@@ -143,14 +150,17 @@ pub async fn run_move_leader(globals: &GlobalFlags, args: &MoveLeaderArgs) -> Re
             if status.header.is_none_or(|header| header.member_id != from) {
                 return Ok(None);
             }
+
             let request = MoveLeaderRequest { target_id: to };
             let response = client.move_leader(request).await?.into_inner();
             Ok(Some(LeaderTransfer { from, to, protobuf: response.encode_to_vec() }))
         });
+
         if let Some(moved) = moved.await? {
             return print_response(&Response::Moved(moved), settings.output);
         }
     }
+
     let endpoints = settings.endpoints.join(" ");
     Err(bad_arguments(&format!("no leader endpoint given at [{endpoints}]"))
         .with_hint("only the leader can transfer leadership: list all members in --endpoints"))

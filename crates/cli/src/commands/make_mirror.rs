@@ -52,6 +52,7 @@ pub async fn run(globals: &GlobalFlags, args: &MakeMirrorArgs) -> Result<(), Fai
     let [word] = args.words.as_slice() else {
         return Err(bad_arguments("make-mirror takes one destination argument"));
     };
+
     let source = Settings::resolve(globals)?;
     let tls = TlsFlags {
         cacert: args.dest_cacert.clone(),
@@ -61,6 +62,7 @@ pub async fn run(globals: &GlobalFlags, args: &MakeMirrorArgs) -> Result<(), Fai
         server_name: None,
         is_required: !args.dest_insecure_transport,
     };
+
     let destination = Settings {
         tls: tls.load()?,
         endpoints: split_endpoints(&[word.to_string_lossy().into_owned()]),
@@ -68,6 +70,7 @@ pub async fn run(globals: &GlobalFlags, args: &MakeMirrorArgs) -> Result<(), Fai
         user: credentials(args.dest_user.clone(), args.dest_password.clone())?,
         ..source.clone()
     };
+
     let prefix = bytes(&args.prefix);
     let new_prefix = match (args.no_dest_prefix, args.dest_prefix.is_empty()) {
         (true, false) => {
@@ -79,6 +82,7 @@ pub async fn run(globals: &GlobalFlags, args: &MakeMirrorArgs) -> Result<(), Fai
         (false, true) => prefix.clone(),
         (false, false) => bytes(&args.dest_prefix),
     };
+
     let total = Cell::new(0);
     let mut mirror = Mirror {
         reader: Servers::new(&source, &source.endpoints)?,
@@ -97,6 +101,7 @@ pub async fn run(globals: &GlobalFlags, args: &MakeMirrorArgs) -> Result<(), Fai
         new_prefix,
         copied: HashSet::new(),
     };
+
     tokio::select! {
         outcome = mirror.run(args.rev) => outcome,
         outcome = report(&total) => outcome,
@@ -136,6 +141,7 @@ impl Mirror<'_> {
             return Err(Failure::new(ExitKind::Error, COMPACTED)
                 .with_hint("without --rev, all keys are copied again"));
         }
+
         loop {
             let revision = self.copy_all().await?;
             self.follow(revision + 1).await?;
@@ -160,9 +166,11 @@ impl Mirror<'_> {
                 outcome => break outcome?,
             }
         };
+
         for key in copied_before.difference(&self.copied) {
             self.destination.delete(key.clone()).await?;
         }
+
         self.destination.flush().await?;
         Ok(revision)
     }
@@ -174,19 +182,23 @@ impl Mirror<'_> {
                 Ok(connection.kv().range(request.clone()).await?.into_inner())
             });
             let page = page.await?;
+
             // All pages are read at the revision of the first one.
             if request.revision == 0 {
                 request.revision = page.header.map_or(0, |header| header.revision);
             }
+
             let last = page.kvs.last().map(|kv| kv.key.clone());
             for kv in page.kvs {
                 self.put(kv).await?;
             }
+
             match last {
                 Some(last) if page.more => request.key = [&last[..], b"\0"].concat().into(),
                 _ => break,
             }
         }
+
         self.destination.flush().await?;
         Ok(request.revision)
     }
@@ -199,6 +211,7 @@ impl Mirror<'_> {
             start_revision: revision,
             ..Default::default()
         };
+
         let mut watcher = Watcher::new(&self.source, request)?;
         loop {
             let response = watcher.next().await?;
@@ -208,6 +221,7 @@ impl Mirror<'_> {
             if response.canceled {
                 return Err(Failure::new(ExitKind::Error, cancel_reason(&response)));
             }
+
             self.copy_changes(response).await?;
         }
     }
@@ -221,6 +235,7 @@ impl Mirror<'_> {
                 self.destination.flush().await?;
                 revision = kv.mod_revision;
             }
+
             if event.r#type == EventType::Delete as i32 {
                 let key = self.renamed(&kv.key);
                 self.copied.remove(&key);
@@ -229,6 +244,7 @@ impl Mirror<'_> {
                 self.put(kv).await?;
             }
         }
+
         self.destination.flush().await
     }
 
@@ -306,8 +322,10 @@ impl Destination<'_> {
         if self.compared.is_none() {
             self.fence().await?;
         }
+
         let operations = std::mem::take(&mut self.operations);
         self.bytes = 0;
+
         let response = loop {
             let txn = self.guarded(operations.clone());
             let sent = self.servers.request(RequestKind::Write, async |connection| {
@@ -320,10 +338,12 @@ impl Destination<'_> {
                 _ => self.fence().await?,
             }
         };
+
         if let Some(key) = self.last_put.take() {
             let revision = response.header.map_or(0, |header| header.revision);
             self.compared = Some((key, revision));
         }
+
         self.total.set(self.total.get() + operations.len() as u64);
         Ok(())
     }
@@ -350,6 +370,7 @@ impl Destination<'_> {
                 ignore_lease: true,
                 ..Default::default()
             };
+
             let txn = self.guarded(vec![txn_op(Request::RequestPut(touch))]);
             self.servers
                 .request_with_failover(RequestKind::Idempotent, async |connection| {
@@ -357,6 +378,7 @@ impl Destination<'_> {
                 })
                 .await?;
         }
+
         let [key, range_end] = self.range.clone();
         let any_key =
             RangeRequest { key, range_end, limit: 1, keys_only: true, ..Default::default() };
@@ -365,6 +387,7 @@ impl Destination<'_> {
         });
         let found = found.await?;
         self.compared = found.kvs.into_iter().next().map(|kv| (kv.key, kv.mod_revision));
+
         Ok(())
     }
 }

@@ -39,9 +39,11 @@ pub async fn run(globals: &GlobalFlags, args: MemberArgs) -> Result<(), Failure>
         }
         Some(MemberCommand::Promote { words }) => Change::Promote(only_id(&words)?),
     };
+
     let settings = Settings::resolve(globals)?;
     // Fail before making a change whose response cannot be printed.
     settings.output.require_format_for_change()?;
+
     let changed =
         run_request(&settings, &settings.endpoints, RequestKind::Write, async |connection| {
             change.clone().send(ClusterClient::new(connection)).await
@@ -172,6 +174,7 @@ fn check_url(url: &str) -> Result<(), Failure> {
         Some(("unix" | "unixs", _)) => return Ok(()),
         _ => return wrong("URL scheme must be http, https, unix, or unixs"),
     };
+
     let (address, path) = rest.find('/').map_or((rest, ""), |at| rest.split_at(at));
     if !address.contains(':') {
         return wrong("URL address does not have the form \"host:port\"");
@@ -179,6 +182,7 @@ fn check_url(url: &str) -> Result<(), Failure> {
     if !path.is_empty() {
         return wrong("URL must not contain a path");
     }
+
     Ok(())
 }
 

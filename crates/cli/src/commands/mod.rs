@@ -49,6 +49,7 @@ pub fn run(args: Args) -> Result<(), Failure> {
         .enable_all()
         .build()
         .map_err(|error| Failure::new(ExitKind::Error, format!("cannot start: {error}")))?;
+
     let globals = &args.globals;
     // Boxing avoids one huge future for all commands, which is slow to compile.
     let command: BoxFuture<'_> = match args.command {
@@ -127,6 +128,7 @@ fn run_completion(args: &CompletionArgs) -> Result<(), Failure> {
         let message = format!("invalid argument {word} for \"kvctl completion\"");
         Failure::new(ExitKind::Error, message).with_hint(COMPLETION_HINT)
     })?;
+
     let mut script = Vec::new();
     generate(shell.1, &mut Args::command(), "kvctl", &mut script);
     terminal::print(&script)
@@ -143,12 +145,14 @@ fn print_help(path: &[&str], unknown: &[OsString]) -> Result<(), Failure> {
             word.to_string_lossy()
         ));
     }
+
     let mut command = Args::command();
     command.build();
     let mut found = &mut command;
     for name in path {
         found = found.find_subcommand_mut(name).expect("subcommand path is valid");
     }
+
     terminal::print(found.render_long_help().to_string().as_bytes())
 }
 
@@ -207,6 +211,7 @@ fn parse_range(
             "`--prefix` and `--from-key` cannot be set at the same time, choose one",
         ));
     }
+
     let key = bytes(first);
     match words.get(1) {
         Some(_) if prefix || from_key => Err(bad_arguments(

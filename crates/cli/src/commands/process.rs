@@ -20,6 +20,7 @@ pub fn start(words: &[OsString], variables: &[(&str, String)]) -> Result<Child, 
     let mut command = Command::new(program);
     command.args(&words[1..]).stdin(Stdio::null());
     command.envs(variables.iter().map(|(name, value)| (name, value)));
+
     command.spawn().map_err(|error| {
         let program = program.to_string_lossy();
         match error.kind() {

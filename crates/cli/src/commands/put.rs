@@ -25,6 +25,7 @@ pub async fn run(globals: &GlobalFlags, args: &PutArgs) -> Result<(), Failure> {
     let limit =
         settings.as_ref().map_or(DEFAULT_REQUEST_BYTES, |settings| settings.max_request_bytes);
     let request = request(args, &mut std::io::stdin().lock(), limit)?;
+
     let settings = settings?;
     let response =
         run_request(&settings, &settings.endpoints, RequestKind::Write, async |connection| {
@@ -49,11 +50,13 @@ pub fn request(args: &PutArgs, input: &mut impl Read, limit: usize) -> Result<Pu
     if args.ignore_value && args.words.len() > 1 {
         return Err(bad_arguments("put command needs only 1 argument when 'ignore-value' is set"));
     }
+
     let value = match args.words.get(1) {
         _ if args.ignore_value => Bytes::new(),
         Some(word) => bytes(word),
         None => read_value(input, limit)?.into(),
     };
+
     let lease = parse_int(&args.lease, 16)
         .map_err(|error| bad_arguments(&format!("bad lease ID ({error}), expecting ID in Hex")))?;
     let PutArgs { prev_kv, ignore_value, ignore_lease, .. } = *args;

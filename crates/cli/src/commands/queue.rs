@@ -81,6 +81,7 @@ impl Contender {
             let granted = connection.lease().lease_grant(LeaseGrantRequest { ttl, id: 0 }).await?;
             Ok((requested, granted.into_inner()))
         });
+
         let (requested, granted) = granted.await?;
         let session = KeepAlive::for_new_lease(settings, granted.id, requested, granted.ttl)?;
         let prefix = [name, b"/"].concat();
@@ -88,6 +89,7 @@ impl Contender {
         let settings = settings.clone();
         let mut contender =
             Contender { settings, servers, lease: granted.id, prefix, key, create_revision: 0 };
+
         contender.put(value).await?;
         Ok((contender, Session(session)))
     }
@@ -102,6 +104,7 @@ impl Contender {
             success: vec![txn_op(Request::RequestPut(put))],
             failure: vec![txn_op(Request::RequestRange(self.get_own_key()))],
         };
+
         let done = self.servers.request(RequestKind::Idempotent, async |connection| {
             Ok(connection.kv().txn(txn.clone()).await?.into_inner())
         });
@@ -110,10 +113,12 @@ impl Contender {
             Some(response_op::Response::ResponseRange(range)) => range.kvs.first(),
             _ => None,
         });
+
         self.create_revision = match existing {
             Some(kv) => kv.create_revision,
             None => done.header.map_or(0, |header| header.revision),
         };
+
         Ok(())
     }
 
@@ -130,6 +135,7 @@ impl Contender {
                 max_create_revision: self.create_revision - 1,
                 ..get_prefix(&self.prefix)
             };
+
             let found = self.get(predecessor).await?;
             let revision = found.header.as_ref().map_or(0, |header| header.revision);
             match found.kvs.into_iter().next() {
@@ -137,6 +143,7 @@ impl Contender {
                 None => break,
             }
         }
+
         let own = self.get(self.get_own_key()).await?;
         if own.kvs.is_empty() { Err(lost()) } else { Ok(own) }
     }
@@ -181,6 +188,7 @@ impl Contender {
         let revoked = self.servers.request(RequestKind::Idempotent, async |connection| {
             Ok(connection.lease().lease_revoke(request).await?)
         });
+
         match revoked.await {
             // An earlier attempt succeeded but its response was lost, or the lease expired.
             Err(failure) if failure.message() == "etcdserver: requested lease not found" => Ok(()),

@@ -30,24 +30,28 @@ pub async fn run(globals: &GlobalFlags, command: Option<SnapshotCommand>) -> Res
     let [word] = words.as_slice() else {
         return Err(bad_arguments("snapshot save expects one argument <filename>"));
     };
+
     let settings = Settings::resolve(globals)?;
     if settings.endpoints.len() > 1 {
         let all = settings.endpoints.join(" ");
         let why = format!("snapshot must be requested to one selected node, not multiple [{all}]");
         return Err(Failure::new(ExitKind::Interrupted, why));
     }
+
     let path = Path::new(word);
     // As in etcdctl, the transfer has a timeout only if the flag is given.
     let saved = match globals.command_timeout {
         Some(limit) => timeout(limit, save(&settings, path)).await,
         None => Ok(save(&settings, path).await),
     };
+
     let saved = saved.unwrap_or_else(|_| Err(Failure::deadline()));
     let version = saved.map_err(|failure| Failure { exit: ExitKind::Interrupted, ..failure })?;
     let mut text = format!("Snapshot saved at {}\n", path.display());
     if !version.is_empty() {
         text += &format!("Server version {version}\n");
     }
+
     terminal::print(text.as_bytes())
 }
 
@@ -69,6 +73,7 @@ async fn save(settings: &Settings, path: &Path) -> Result<String, Failure> {
     // The name is random, since another save to the same path may be running. Only the owner can
     // read the file.
     let mut file = NamedTempFile::with_suffix_in(".part", directory).map_err(failed)?;
+
     let deadline = Instant::now() + settings.command_timeout;
     let connection = Servers::new(settings, &settings.endpoints)?.connect(deadline).await?;
     let mut chunks = connection.maintenance().snapshot(SnapshotRequest {}).await?.into_inner();
@@ -83,9 +88,11 @@ async fn save(settings: &Settings, path: &Path) -> Result<String, Failure> {
         hash.update(end.drain(..end.len().saturating_sub(SHA256_OUTPUT_LEN)).as_slice());
         version = chunk.version;
     }
+
     if hash.finish().as_ref() != end {
         return Err(Failure::new(ExitKind::Error, "the snapshot does not match its SHA-256"));
     }
+
     file.as_file().sync_all().map_err(failed)?;
     file.persist(path).map_err(|error| failed(error.error))?;
     File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)?;

@@ -49,18 +49,22 @@ pub async fn run(globals: &GlobalFlags, args: &TxnArgs) -> Result<(), Failure> {
     if !args.words.is_empty() {
         return Err(bad_arguments("txn command does not accept argument"));
     }
+
     let settings = Settings::resolve(globals)?;
     let announce = |heading: &str| {
         if args.interactive { terminal::print(format!("{heading}\n").as_bytes()) } else { Ok(()) }
     };
+
     let limit = settings.max_request_bytes;
     let max_text_bytes = u64::try_from(limit).unwrap_or(u64::MAX).saturating_mul(MAX_TEXT_FACTOR);
     let mut input = std::io::stdin().lock().take(max_text_bytes);
     let read = read_script(&mut input, announce);
+
     // The script was truncated at the limit, so any parse error is meaningless.
     if input.limit() == 0 {
         return Err(Failure::too_large(format_args!("over {limit}"), limit));
     }
+
     let txn = read?;
     let response =
         run_request(&settings, &settings.endpoints, RequestKind::Write, async |connection| {
@@ -108,6 +112,7 @@ fn part<T>(
                 "each of the three parts (compares, success requests, failure requests) ends with an empty line",
             ));
         }
+
         let line = line.trim();
         if line.is_empty() {
             return Ok(parsed);
@@ -126,12 +131,14 @@ fn operation(line: &str) -> Result<RequestOp, Failure> {
         )
         .with_hint("a request is put, get or del with a key"));
     }
+
     let invalid = |error: Option<clap::Error>| {
         let hint = error.and_then(|error| error.to_string().lines().next().map(str::to_owned));
         Failure::new(ExitKind::InvalidInput, format!("invalid txn request: {line}")).with_hint(
             hint.unwrap_or_else(|| "a request is put, get or del with its arguments".to_owned()),
         )
     };
+
     let name = words[0].to_string_lossy().into_owned();
     match OPERATIONS.iter().find(|operation| !name.is_empty() && operation.starts_with(&name)) {
         Some(&"put") => {
@@ -160,12 +167,14 @@ fn parse_compare(line: &str) -> Result<Compare, Failure> {
         Failure::new(ExitKind::InvalidInput, format!("malformed comparison: {line}{tail}"))
             .with_hint("a condition looks like mod(\"key\") > \"0\"; operators are =, !=, < and >")
     };
+
     let (target, rest) = line.split_once('(').ok_or_else(|| malformed(String::new()))?;
     let ComparisonParts { key, op, value } = scan(rest);
     let Some(value) = value else {
         let tail = format!("; got {target}({}) {op} \"\"", quote(&key));
         return Err(malformed(tail));
     };
+
     let number = || {
         let text = String::from_utf8_lossy(&value);
         parse_int(&text, 10).map_err(|error| {
@@ -173,6 +182,7 @@ fn parse_compare(line: &str) -> Result<Compare, Failure> {
                 .with_hint(error)
         })
     };
+
     // The target and the number are checked before the operator, as in etcdctl.
     let operand = match target {
         "ver" | "version" => TargetUnion::Version(number()?),
@@ -191,6 +201,7 @@ fn parse_compare(line: &str) -> Result<Compare, Failure> {
         }
         _ => return Err(malformed(format!(" (unknown target {target})"))),
     };
+
     let result = operator(op)
         .ok_or_else(|| malformed(format!(" (unknown operator {})", quote(op.as_bytes()))))?;
     Ok(compare(key.into(), result, operand))
@@ -245,10 +256,12 @@ pub(super) fn split_words(line: &str) -> Result<Vec<OsString>, Failure> {
                 rest.find(|character: char| character.is_ascii_whitespace()).unwrap_or(rest.len()),
             ),
         };
+
         let Some(length) = length else {
             rest = &rest[first.len_utf8()..];
             continue;
         };
+
         let word = &rest[..length];
         words.push(OsString::from_vec(match first {
             '"' => unescape(word)?,

@@ -38,11 +38,13 @@ pub async fn run(globals: &GlobalFlags, args: &WatchArgs) -> Result<(), Failure>
         settings.output.reject_table()?;
         return LocalSet::new().run_until(run_interactive(&settings, &range)).await;
     }
+
     let ends_with_separator = std::env::args_os().next_back().is_some_and(|word| word == "--");
     let request = Request::new(args, &range, ends_with_separator)?;
     let settings = Settings::resolve(globals)?;
     settings.output.reject_table()?;
     let watcher = request.watcher(&settings)?;
+
     // Only `--interactive` can request progress, so nothing is sent on this channel.
     let (_progress, requests) = mpsc::channel(1);
     print(watcher, &request.command, &settings, requests).await?;
@@ -92,6 +94,7 @@ impl Request {
                 "{BAD_ARGUMENT_COUNT} (found separator --, but no commands)"
             )));
         }
+
         let words = match (args.words.as_slice(), range.0.as_slice()) {
             ([], []) => return Err(bad_arguments(BAD_ARGUMENT_COUNT)),
             (words, []) => words,
@@ -102,6 +105,7 @@ impl Request {
                 )));
             }
         };
+
         Ok(Request {
             words: words.to_vec(),
             command: args.command.clone(),
@@ -127,6 +131,7 @@ impl Request {
             // etcdctl would watch only the first key then.
             _ => return Err(bad_arguments(BAD_ARGUMENT_COUNT)),
         };
+
         let request = WatchCreateRequest {
             key,
             range_end,
@@ -164,6 +169,7 @@ async fn print(
                 continue;
             }
         };
+
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         let is_canceled = response.canceled;
         if is_canceled {
@@ -177,11 +183,13 @@ async fn print(
         } else if response.events.is_empty() {
             terminal::print(format!("progress notify: {revision}\n").as_bytes())?;
         }
+
         let response = Response::Watch(response);
         print_response(&response, settings.output)?;
         if is_canceled {
             return Ok(());
         }
+
         if let (Response::Watch(response), false) = (response, command.is_empty()) {
             for event in &response.events {
                 run_command(command, revision, event).await?;
@@ -206,6 +214,7 @@ async fn run_command(command: &[OsString], revision: i64, event: &Event) -> Resu
         ("ETCD_WATCH_KEY", quote(&kv.key)),
         ("ETCD_WATCH_VALUE", quote(&kv.value)),
     ];
+
     let ended = match process::start(command, &variables) {
         Ok(mut child) => match child.wait().await {
             Ok(status) => process::check(status).map_err(|failure| failure.message().to_owned()),
@@ -213,6 +222,7 @@ async fn run_command(command: &[OsString], revision: i64, event: &Event) -> Resu
         },
         Err(error) => Err(error),
     };
+
     ended.map_err(|error| {
         let words: Vec<String> = command.iter().map(|word| quote(&bytes(word))).collect();
         terminal::print_error(format_args!("command [{}] error ({error})", words.join(" ")));
@@ -231,6 +241,7 @@ async fn run_interactive(settings: &Settings, range: &WatchEnv) -> Result<(), Fa
     let mut lines = read_lines();
     let mut watches = JoinSet::new();
     let mut progress: Vec<mpsc::Sender<()>> = Vec::new();
+
     loop {
         let line = tokio::select! {
             Some(ended) = watches.join_next() => match ended {
@@ -241,12 +252,14 @@ async fn run_interactive(settings: &Settings, range: &WatchEnv) -> Result<(), Fa
             },
             line = lines.recv() => line.unwrap_or_else(|| Err("EOF".to_owned())),
         };
+
         let line = line.map_err(|error| {
             Failure::new(
                 ExitKind::InvalidInput,
                 format!("error reading watch request line: {error}"),
             )
         })?;
+
         let words = split_words(&line)?;
         match words.first().and_then(|word| word.to_str()) {
             None => terminal::print_error(format_args!(

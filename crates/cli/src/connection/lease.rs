@@ -102,6 +102,7 @@ impl KeepAlive {
         let sent = Instant::now();
         let deadline = sent + self.attempt_timeout;
         let request = LeaseKeepAliveRequest { id: self.id };
+
         // Cancel safety: the stream is put back only after the response arrives, so a late response
         // cannot be mistaken for that of a later renewal.
         let (requests, mut responses) = match self.stream.take() {
@@ -116,12 +117,15 @@ impl KeepAlive {
                 (requests, opened.map_err(|_| Failure::deadline())??.into_inner())
             }
         };
+
         let response = timeout_at(deadline, responses.message()).await;
         let response = response.map_err(|_| Failure::deadline())??.ok_or_else(ended)?;
         self.stream = Some((requests, responses));
+
         if response.ttl <= 0 {
             return Ok(None);
         }
+
         self.servers.is_reported = false;
         self.schedule(sent, response.ttl);
         Ok(Some(response))

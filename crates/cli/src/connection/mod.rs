@@ -103,6 +103,7 @@ impl Connection {
             max_request_bytes: settings.max_request_bytes,
             max_response_bytes: settings.max_recv_bytes,
         };
+
         let token = log_in(settings, connection.clone()).await.map_err(|failure| {
             let retry = match failure.retry {
                 RetryPolicy::Never => RetryPolicy::Never,
@@ -110,14 +111,17 @@ impl Connection {
             };
             Failure { exit: ExitKind::BadConnection, retry, ..failure }
         })?;
+
         if let Some(token) = token {
             let token = HeaderValue::try_from(token)
                 .map_err(|_| Failure::new(ExitKind::BadArguments, "the token is malformed"))?;
             connection.metadata.insert("token", token);
         }
+
         if require_leader {
             connection.metadata.insert("hasleader", HeaderValue::from_static("true"));
         }
+
         Ok(connection)
     }
 
@@ -246,6 +250,7 @@ fn timed_out(server: &str, kind: RequestKind) -> Failure {
             ));
         }
     };
+
     Failure::deadline().with_hint(format_args!(
         "{server} accepted the request but did not respond in time{outcome}. `kvctl endpoint status` \
          shows whether there is a leader; --command-timeout allows more time"
@@ -306,6 +311,7 @@ impl Servers {
             )
             .with_hint("list the servers with --endpoints"));
         }
+
         Ok(Servers {
             settings: settings.clone(),
             require_leader: false,
@@ -365,6 +371,7 @@ impl Servers {
                     .unwrap_or_else(|_| Err(timed_out(self.name(), kind))),
                 Err(failure) => Err(with_last_error(failure, &last)),
             };
+
             let failure = match outcome {
                 Err(failure) if logins < MAX_LOGINS && self.needs_login(failure.message()) => {
                     logins += 1;
@@ -374,11 +381,14 @@ impl Servers {
                 Err(failure) if failure.retry != RetryPolicy::Never => failure,
                 outcome => return outcome,
             };
+
             self.disconnect();
+
             let can_retry = failure.retry == RetryPolicy::All || kind != RequestKind::Write;
             if !can_retry || Instant::now() >= deadline {
                 return Err(with_outcome_hint(failure, kind));
             }
+
             last = Some(format!("{}: {}", self.name(), failure.message()));
             sleep(RETRY_BACKOFF).await;
         }
@@ -414,8 +424,10 @@ impl Servers {
         if let Some(connection) = &self.open {
             return Ok(connection.clone());
         }
+
         let (index, channel) = self.dial(deadline).await?;
         self.current = index;
+
         let login = Connection::new(&self.settings, channel, self.require_leader);
         let login = timeout_at(deadline, login).await;
         let connection = login.map_err(|_| {
@@ -425,6 +437,7 @@ impl Servers {
                 self.name()
             ))
         })??;
+
         Ok(self.open.insert(connection).clone())
     }
 
@@ -462,11 +475,13 @@ impl Servers {
         let all = self.targets.len();
         let mut waiting: VecDeque<usize> =
             (0..all).map(|index| (self.first + index) % all).collect();
+
         loop {
             if let Some(index) = waiting.pop_front() {
                 let target = self.targets[index].clone();
                 attempts.spawn(async move { (index, target.connect().await) });
             }
+
             tokio::select! {
                 biased;
                 Some(attempt) = attempts.join_next() => match attempt {

@@ -57,6 +57,7 @@ impl Target {
             Failure::new(ExitKind::BadArguments, format!("invalid endpoint {name}: {reason}"))
                 .with_hint("endpoints look like 127.0.0.1:2379, https://host:2379 or unix:///path")
         };
+
         let tls = match scheme {
             "http" => None,
             "https" | "unixs" if settings.tls.is_none() => {
@@ -65,6 +66,7 @@ impl Target {
             "" | "https" | "unix" | "unixs" => settings.tls.clone(),
             _ => return Err(malformed("the scheme must be http, https, unix or unixs")),
         };
+
         let is_tls = tls.is_some();
         let target = |endpoint: Endpoint, address| Target {
             name: name.to_owned(),
@@ -75,6 +77,7 @@ impl Target {
             tls,
             dial_timeout: settings.dial_timeout,
         };
+
         let is_unix = scheme.starts_with("unix");
         let authority = if is_unix { "localhost" } else { address };
         // With `https`, tonic would run a second TLS handshake. The server sees only the origin.
@@ -83,12 +86,15 @@ impl Target {
         if is_tls && let Ok(origin) = format!("https://{authority}").parse() {
             endpoint = endpoint.origin(origin);
         }
+
         if is_unix {
             return Ok(target(endpoint, Address::Unix(address.to_owned())));
         }
+
         let uri = endpoint.uri();
         let host = uri.host().filter(|host| !host.is_empty());
         let host = host.ok_or_else(|| malformed("missing host"))?;
+
         // `port_u16` returns `None` for a malformed port too.
         let rest = uri.authority().map_or("", |authority| authority.as_str());
         let rest = rest.rsplit_once('@').map_or(rest, |(_, address)| address);
@@ -99,6 +105,7 @@ impl Target {
                 uri.port_u16().ok_or_else(|| malformed("the port must be a number up to 65535"))?
             }
         };
+
         // Brackets are part of the URL, not of an IPv6 address.
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         Ok(target(endpoint, Address::Tcp(host, port)))
@@ -166,6 +173,7 @@ impl Target {
             }
             None => "the server accepted the connection, then closed it",
         };
+
         match protocol.await.map_err(|_| closed)? {
             Ok(Protocol::Http2) => channel.map_err(|error| root_cause(&error)),
             Ok(Protocol::Tls) => Err("the server requires TLS: use https://".to_owned()),

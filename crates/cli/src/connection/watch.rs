@@ -86,6 +86,7 @@ impl Watcher {
                     start_revision: self.next_revision,
                     ..self.request.clone()
                 };
+
                 let request_union = Some(RequestUnion::CreateRequest(create));
                 let (requests, queued) = request_stream(WatchRequest { request_union });
                 let opened = timeout_at(deadline, client.watch(queued)).await;
@@ -93,6 +94,7 @@ impl Watcher {
                 self.stream.insert((requests, responses))
             }
         };
+
         match responses.message().await? {
             Some(response) if self.servers.needs_login(&response.cancel_reason) => Err(Failure {
                 retry: RetryPolicy::All,
@@ -112,6 +114,7 @@ impl Watcher {
         if response.canceled {
             return Some(response);
         }
+
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         if response.created {
             if self.next_revision == 0 {
@@ -119,6 +122,7 @@ impl Watcher {
             }
             return None;
         }
+
         // The header carries the store's revision, which may be later than that of the last event.
         // A response without events confirms that there were none up to that revision. A watch that
         // starts at a future revision also gets such responses for earlier revisions, and they must

@@ -46,6 +46,7 @@ pub fn render(response: &Response, hex: bool) -> Option<String> {
             list.iter().for_each(|(endpoint, hash)| fields.hash(endpoint, hash))
         }
     }
+
     Some(fields.text)
 }
 

@@ -60,6 +60,7 @@ pub fn render(response: &Response, output: Output) -> Vec<u8> {
         Response::Status(list) => lists(&mut text, table::status(list)),
         Response::Hash(list) => lists(&mut text, table::hashes(list)),
     }
+
     text
 }
 
@@ -162,6 +163,7 @@ fn lease_time(text: &mut Vec<u8>, time: &LeaseTime) {
     if granted == 0 && remaining == -1 {
         return line(text, format!("lease {id:016x} already expired").as_bytes());
     }
+
     let words = format!("lease {id:016x} granted with TTL({granted}s), remaining({remaining}s)");
     let mut words = words.into_bytes();
     if *with_keys {
@@ -169,6 +171,7 @@ fn lease_time(text: &mut Vec<u8>, time: &LeaseTime) {
         words.extend_from_slice(&response.keys.join(&b' '));
         words.extend_from_slice(b"])");
     }
+
     line(text, &words);
 }
 
@@ -188,6 +191,7 @@ fn change(text: &mut Vec<u8>, changed: &MemberChange) {
         MemberAction::Promoted => "promoted in",
     };
     line(text, format!("Member {id:16x} {done} cluster {cluster:16x}").as_bytes());
+
     let MemberAction::Added { name, peer_urls } = &changed.action else { return };
     let entries = changed.members.iter().flat_map(|member| {
         let name = if member.id == id { name } else { &member.name };

@@ -7,12 +7,14 @@ pub fn format_size(bytes: u64) -> String {
     if bytes < 10 {
         return format!("{bytes} B");
     }
+
     let mut unit = 0;
     let mut divisor = 1_u64;
     while bytes / divisor >= 1000 {
         divisor *= 1000;
         unit += 1;
     }
+
     // Rounded half up to the first decimal, before the number of digits is chosen.
     let tenths = (bytes as f64 / divisor as f64 * 10.0 + 0.5).floor() / 10.0;
     if tenths < 10.0 {

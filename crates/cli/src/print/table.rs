@@ -50,6 +50,7 @@ fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
     for cells in rows {
         text += &row(cells.iter().zip(&widths).map(|(cell, width)| format!("{cell:>width$}")));
     }
+
     text + &border(&widths, "└", "┴", "┘")
 }
 

@@ -58,8 +58,10 @@ impl Raft {
                 return;
             }
         }
+
         self.election.gone_leader =
             Some(LeaderExit { leader: peer, incarnation, reported_at: self.now });
+
         let rank = self.rank_without(peer);
         let delay = RANK_STEP * rank + self.election.jitter.draw(self.hard_state.term, RANK_JITTER);
         self.election.deadline = self.election.deadline.min(self.now.after(delay));
@@ -80,7 +82,9 @@ impl Raft {
         if self.election.gone_leader.is_some_and(is_late) {
             return;
         }
+
         self.election.gone_leader = None;
+
         let now = self.now;
         if let Some(follower) = self.follower() {
             follower.contact = now;

@@ -26,6 +26,7 @@ impl Raft {
     pub(crate) fn campaign_if_healthy(&mut self, fx: &mut Effects) {
         let pre_vote = self.config.pre_vote;
         planted!(IgnoresHealthyLeader, let pre_vote = false);
+
         if self.disk_hangs() {
             // A node that cannot write cannot lead (docs/rules.md, rule 12).
             self.reset_election_timer();
@@ -46,12 +47,15 @@ impl Raft {
     fn pre_campaign(&mut self, fx: &mut Effects) {
         self.become_follower(None, fx);
         self.reset_election_timer();
+
         // The next pre-vote may start before all responses to this one arrive. None is lost:
         // responses to an earlier pre-vote in the same term still count.
         self.retry_soon_if_leader_gone();
+
         let mut campaign = Campaign::default();
         campaign.votes.insert(self.config.id, true);
         self.role = Role::PreCandidate(campaign);
+
         let body =
             Body::PreVote { next: self.hard_state.term.next(), last: self.log.summary().last() };
         self.send_to_voters(body, Raft::send, fx);
@@ -120,10 +124,12 @@ impl Raft {
             self.ignore(from, IgnoreReason::Stale, fx);
             return;
         };
+
         // The requests are not sent until the hard state is durable, so an earlier response cannot
         // belong to this campaign.
         let were_sent = self.log.writes().is_persisted(campaign.hard_state_write);
         planted!(CandidateBeforeDurable, let were_sent = true);
+
         if were_sent {
             campaign.votes.entry(from).or_insert(granted);
             self.count_votes(fx);
@@ -168,16 +174,19 @@ impl Raft {
             Role::Candidate(campaign) => (campaign, true),
             Role::Follower(_) | Role::Leader(_) => return,
         };
+
         let membership = self.electorate();
         let won = membership.has_quorum(|id| campaign.votes.get(&id) == Some(&true));
         let rejects = |id: NodeId| campaign.votes.get(&id) == Some(&false);
         let lost = !membership.can_agree_without(rejects);
+
         // Only the former leader's vote is missing, and no other candidate has a majority either.
         let is_missing = |id: &NodeId| !campaign.votes.contains_key(id);
         let is_split = self.election.gone_leader.is_some_and(|gone| {
             membership.all_voters().filter(is_missing).eq([gone.leader])
                 && !membership.has_quorum(rejects)
         });
+
         match (won, is_candidate) {
             (true, true) => self.become_leader(fx),
             (true, false) => self.campaign(false, fx),
@@ -220,17 +229,20 @@ impl Raft {
             self.send(from, Body::VoteReply { granted: false }, fx);
             return;
         }
+
         let is_new_term = term > self.hard_state.term;
         let has_free_vote =
             is_new_term || (self.hard_state.vote.is_none() && self.known_leader().is_none());
         let voted_for_sender = !is_new_term && self.hard_state.vote == Some(from);
         let granted = (has_free_vote || voted_for_sender) && self.is_up_to_date(last);
+
         if is_new_term || (granted && !voted_for_sender) {
             self.report_if_deposed(from, fx);
             // The new term and the vote are one record.
             self.write_hard_state(term, Some(from).filter(|_| granted), fx);
             self.become_follower(None, fx);
         }
+
         if granted {
             self.reset_election_timer();
             self.send_durable(from, Body::VoteReply { granted }, fx);
@@ -249,6 +261,7 @@ impl Raft {
     fn rejects_because_of_leader(&self, from: NodeId, fx: &mut Effects) -> bool {
         planted!(IgnoresHealthyLeader, return false);
         planted!(RemembersDeadLeader if self.remembers_leader(), return true);
+
         let rejects = match &self.role {
             Role::Leader(_) => true,
             Role::Follower(follower) => match follower.leader {
@@ -264,6 +277,7 @@ impl Raft {
             },
             Role::PreCandidate(_) | Role::Candidate(_) => false,
         };
+
         if rejects {
             self.ignore(from, IgnoreReason::LeaderIsHealthy, fx);
         }

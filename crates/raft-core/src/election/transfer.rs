@@ -61,10 +61,12 @@ impl Raft {
             Health::SnapshotUnreadable => StepDownReason::SnapshotUnreadable,
             Health::StateHangs => StepDownReason::StateHangs,
         };
+
         let Some(successor) = self.best_successor(|peer| self.is_healthier(peer, leader_health))
         else {
             return;
         };
+
         let timeout = self.apply_timeout();
         let first = self.log.summary().first_index();
         let Role::Leader(leader) = &mut self.role else { return };
@@ -142,6 +144,7 @@ impl Raft {
             transfer.ticket = Some(ticket);
             return;
         }
+
         let target = to.or_else(|| self.best_successor(Progress::can_lead));
         let rejection = match (&self.role, target) {
             (Role::Leader(_), _) if self.transfer.is_some() => Some(Rejection::Transferring),
@@ -149,6 +152,7 @@ impl Raft {
             (Role::Leader(_), _) => Some(Rejection::BadTransferTarget),
             _ => Some(Rejection::NotLeader),
         };
+
         match (rejection, target) {
             (None, Some(to)) => {
                 self.begin_transfer(Some(ticket), to, StepDownReason::HandedOver, fx);
@@ -179,6 +183,7 @@ impl Raft {
         else {
             return;
         };
+
         let to = transfer.to;
         if self.peer_matched(to) == Some(last) {
             self.send(to, Body::TimeoutNow, fx);
@@ -227,6 +232,7 @@ impl Raft {
                 && is_fit(peer)
                 && peer.contact.after(self.config.election_timeout) > self.now
         });
+
         // A voter that missed the latest heartbeats may be down. A voter that lacks entries
         // receives them before the transfer.
         let two_heartbeats = self.config.heartbeat_interval.saturating_mul(2);

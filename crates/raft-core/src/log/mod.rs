@@ -85,15 +85,18 @@ impl Log {
         self.summary.check(&entries)?;
         let first = entries.first().map_or(self.last_index().next(), |entry| entry.index);
         let membership_before = self.summary.membership_index();
+
         if first <= self.last_index() {
             self.writes.clip(first);
             self.epoch += 1;
         }
+
         self.extend_summary(&entries)?;
         self.cache.append(first, &entries);
         if self.summary.membership_index() != membership_before || membership_before >= first {
             self.membership_version += 1;
         }
+
         let seq = self.writes.issue(now, Some(self.last_index()));
         Ok(Write { seq, op: WriteOp::Append(entries) })
     }
@@ -124,6 +127,7 @@ impl Log {
         // Durable entries and writes after the snapshot belong to the old log. They must not count
         // for later entries.
         self.writes.clip(index);
+
         let base = meta.clone();
         planted!(KeepsMembershipOverSnapshot, let base = self.with_current_membership(base));
         self.summary = LogSummary::new(base);
@@ -228,11 +232,13 @@ impl PendingWrites {
         if seq <= self.persisted {
             return false;
         }
+
         self.persisted = seq;
         while let Some(write) = self.in_flight.front().filter(|write| write.seq <= seq) {
             self.durable = self.durable.max(write.reaches.unwrap_or(self.durable));
             self.in_flight.pop_front();
         }
+
         if let Some(oldest) = self.in_flight.front_mut() {
             oldest.issued_at = oldest.issued_at.max(now);
         }

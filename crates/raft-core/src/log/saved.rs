@@ -58,6 +58,7 @@ impl PersistentState {
         if self.snapshot < base {
             return Err(RestoreError::NoSnapshotForLog { snapshot: self.snapshot, base });
         }
+
         Ok(())
     }
 }

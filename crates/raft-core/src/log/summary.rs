@@ -222,8 +222,10 @@ impl LogSummary {
         if first.index <= self.base.index || first.index > self.last.next() {
             return Err(BrokenLog::Gap { last: self.last, found: first.index });
         }
+
         let term = self.term_at(first.index.prev()).expect("the predecessor is in the log");
         let mut before = Position { term, index: first.index.prev() };
+
         for entry in entries {
             if entry.index != before.index.next() {
                 return Err(BrokenLog::Gap { last: before.index, found: entry.index });
@@ -237,6 +239,7 @@ impl LogSummary {
             membership_of(entry)?;
             before = entry.position();
         }
+
         Ok(())
     }
 
@@ -249,12 +252,14 @@ impl LogSummary {
     pub fn append(&mut self, entry: &Entry) -> Result<(), BrokenLog> {
         self.check(std::slice::from_ref(entry))?;
         let membership = membership_of(entry)?;
+
         if entry.index <= self.last {
             self.truncate(entry.index);
         }
         if self.last().term != entry.term || self.runs.is_empty() {
             self.runs.push((entry.index, entry.term));
         }
+
         self.last = entry.index;
         self.sizes.push(entry.index, entry.size());
         if let Some(membership) = membership {
@@ -288,6 +293,7 @@ impl LogSummary {
         let term = self.term_at(index).expect("a purge stays within the log");
         let after = self.runs.partition_point(|(first, _)| *first <= index);
         self.runs.drain(..after.saturating_sub(1));
+
         if index == self.last {
             self.runs.clear();
         } else if let Some(run) = self.runs.first_mut().filter(|run| run.0 <= index) {
@@ -297,6 +303,7 @@ impl LogSummary {
                 self.runs.remove(0);
             }
         }
+
         self.base = Position { term, index };
         self.history.purge(index);
         self.sizes.purge(index, self.last);

@@ -121,18 +121,21 @@ impl Membership {
         for step in steps {
             next.take_step(step)?;
         }
+
         if next == *self {
             return Err(InvalidChange::Empty);
         }
         if next.voters.is_empty() {
             return Err(InvalidChange::NoVoters);
         }
+
         if voters_changed(&self.voters, &next.voters) > 1 {
             next.outgoing = self.voters.clone();
             next.leave = leave;
         } else {
             next.remove_leaving();
         }
+
         Ok(next)
     }
 

@@ -50,14 +50,17 @@ impl Membership {
             out.put_u32_le(member.context.len() as u32);
             out.put_slice(&member.context);
         }
+
         for ids in [&self.voters, &self.outgoing, &self.leaving, &self.removed] {
             out.put_u32_le(ids.len() as u32);
             ids.iter().for_each(|id| out.put_u64_le(id.0));
         }
+
         out.put_u8(match self.leave {
             LeaveMode::Auto => 0,
             LeaveMode::Explicit => 1,
         });
+
         out.freeze()
     }
 
@@ -71,6 +74,7 @@ impl Membership {
         if format != Membership::FORMAT {
             return Err(MembershipDecodeError("unknown format"));
         }
+
         let mut reader = Reader { rest: bytes };
         let mut members = BTreeMap::new();
         for _ in 0..reader.u32()? {
@@ -80,6 +84,7 @@ impl Membership {
                 1 => true,
                 _ => return Err(MembershipDecodeError("a flag is neither 0 nor 1")),
             };
+
             let storage_id = Some(reader.u64()?).filter(|_| has_storage_id);
             let length = reader.u32()? as usize;
             let context = Bytes::copy_from_slice(reader.take(length)?);
@@ -87,6 +92,7 @@ impl Membership {
                 return Err(MembershipDecodeError("a member is listed twice"));
             }
         }
+
         let voters = reader.ids()?;
         let outgoing = reader.ids()?;
         let leaving = reader.ids()?;
@@ -99,10 +105,12 @@ impl Membership {
         if !reader.rest.is_empty() {
             return Err(MembershipDecodeError("trailing bytes"));
         }
+
         let membership = Membership { members, voters, outgoing, leaving, removed, leave };
         if !membership.is_valid() {
             return Err(MembershipDecodeError("inconsistent contents"));
         }
+
         Ok(membership)
     }
 }

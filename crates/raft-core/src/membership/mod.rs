@@ -165,6 +165,7 @@ impl fmt::Display for Membership {
             }
             Ok(())
         }
+
         list(f, "voters=", self.voters.iter())?;
         if self.is_joint() {
             list(f, " outgoing=", self.outgoing.iter())?;
@@ -182,6 +183,7 @@ impl fmt::Display for Membership {
         if self.is_joint() && self.leave == LeaveMode::Explicit {
             f.write_str(" leave=explicit")?;
         }
+
         Ok(())
     }
 }
@@ -212,14 +214,17 @@ pub mod quorum {
     pub fn reached(voters: &BTreeSet<NodeId>, value: impl Fn(NodeId) -> u64) -> u64 {
         // Up to this many voters, the values fit on the stack.
         const INLINE: usize = 16;
+
         if voters.is_empty() {
             return 0;
         }
+
         let middle = (majority(voters.len() as u64) - 1) as usize;
         let descending = |values: &mut [u64]| {
             values.sort_unstable_by(|a, b| b.cmp(a));
             values[middle]
         };
+
         if voters.len() <= INLINE {
             let mut values = [0; INLINE];
             for (slot, id) in values.iter_mut().zip(voters) {

@@ -165,6 +165,7 @@ impl Raft {
             }
             SendMode::Replicate(_) => false,
         };
+
         if peer.next < self.log.summary().first_index() {
             planted!(NoSnapshotForUnknown if peer.matched == Index::ZERO, return SendAction::Nothing);
             if peer.can_install() { SendAction::Snapshot } else { SendAction::Nothing }
@@ -210,6 +211,7 @@ impl Raft {
         let Some(peer) = leader.peers.get_mut(&id) else { return };
         let before = peer.next.prev();
         let term = self.log.summary().term_at(before).expect("the entry before is in the log");
+
         if let Some(last) = entries.last() {
             assert_eq!(entries[0].index, peer.next, "appends continue where the last one ended");
             match &mut peer.mode {
@@ -220,9 +222,11 @@ impl Raft {
                 SendMode::Probe { .. } | SendMode::Snapshot { .. } => {}
             }
         }
+
         if let SendMode::Probe { waiting } = &mut peer.mode {
             *waiting = true;
         }
+
         peer.sent_commit = commit;
         let prev = Position { term, index: before };
         self.send(id, Body::Append { prev, entries, commit }, fx);
@@ -234,6 +238,7 @@ impl Raft {
         let transfer = TransferId { incarnation: self.config.incarnation, counter: self.counter };
         let index = self.snapshots.newest;
         invariant!(index >= self.log.summary().base().index, "purged entries are in a snapshot");
+
         let term = self.hard_state.term;
         let Role::Leader(leader) = &mut self.role else { return };
         let Some(peer) = leader.peers.get_mut(&id) else { return };
@@ -252,6 +257,7 @@ impl Raft {
         let Role::Leader(leader) = &mut self.role else { return };
         let Some(peer) = leader.peers.get_mut(&id) else { return };
         peer.fetch = Some(PendingFetch { id: fetch, first: peer.next });
+
         let limits = &self.config.limits;
         let last = last.min(Index(peer.next.0.saturating_add(limits.message_entries - 1)));
         fx.push(Effect::Fetch {
@@ -278,13 +284,16 @@ impl Raft {
             self.on_fetched_for_state(entries, fx);
             return;
         }
+
         let is_outdated = epoch != self.log.epoch();
         planted!(FetchUnchecked, let (id, is_outdated) = (self.misdirect(id, &entries), false));
+
         let Some((node, peer)) = self.peer_of_fetch(id) else {
             fx.push(Effect::Ignored { from: None, reason: IgnoreReason::Stale });
             return;
         };
         let first = peer.fetch.take().map(|fetch| fetch.first);
+
         let may_send = match &peer.mode {
             SendMode::Probe { waiting } => !waiting,
             SendMode::Replicate(_) => true,
@@ -294,6 +303,7 @@ impl Raft {
             fx.push(Effect::Ignored { from: None, reason: IgnoreReason::Stale });
             return;
         }
+
         match entries.filter(|entries| self.are_in_log(first, entries)) {
             Some(entries) => self.send_append(node, entries, fx),
             // The entries were purged in the meantime, or are unreadable. The leader retries after
@@ -360,10 +370,12 @@ impl Raft {
         // gets a snapshot.
         let last_candidate = self.log.summary().last_at_most(hint.index, hint.term);
         let next = last_candidate.map_or(self.log.summary().base().index, |at| at.index.next());
+
         let Some((_, peer)) = self.peer(from) else {
             self.ignore(from, IgnoreReason::WrongRole, fx);
             return;
         };
+
         let is_current = match &peer.mode {
             SendMode::Replicate(_) => prev > peer.matched,
             SendMode::Probe { .. } => prev == peer.next.prev(),
@@ -389,10 +401,12 @@ impl Raft {
             self.ignore(from, IgnoreReason::WrongRole, fx);
             return;
         };
+
         // The reported health may be outdated, since the peer may be replacing its state now.
         peer.health.take_if(|health| *health < Health::StateHangs);
         let is_current = matches!(peer.mode, SendMode::Snapshot { id: sent, .. } if sent == id);
         planted!(SnapshotAckByTermAlone, let (is_current, matched) = peer.accept_any_ack(matched));
+
         if matched > last {
             self.ignore(from, IgnoreReason::Malformed, fx);
         } else if is_current {
@@ -449,6 +463,7 @@ impl Raft {
         let commit = self.commit;
         let keep_log_from = self.keep_log_from();
         self.snapshots.keep_log_from = keep_log_from;
+
         let Role::Leader(leader) = &mut self.role else { return };
         for peer in leader.peers.values_mut() {
             if let Some(removal) = &mut peer.removal
@@ -459,6 +474,7 @@ impl Raft {
                 removal.informed_in_round = Some(leader.reads.begin_round());
             }
         }
+
         let peers: Vec<NodeId> = leader.peers.keys().copied().collect();
         peers.into_iter().for_each(|id| self.send_heartbeat(id, fx));
         self.purge_kept_entries(fx);
@@ -493,13 +509,16 @@ impl Raft {
             self.ignore(from, IgnoreReason::WrongRole, fx);
             return;
         };
+
         peer.confirmed = peer.confirmed.max(round);
+
         // A removed follower knows that its removal is committed only if its log is verified up to
         // that entry. After a restart the log is verified again.
         let informed_in_round = peer
             .removal
             .filter(|removal| verified >= removal.index)
             .and_then(|removal| removal.informed_in_round);
+
         let mut checks_for_loss = false;
         match &mut peer.mode {
             SendMode::Probe { waiting } => *waiting = false,
@@ -529,6 +548,7 @@ impl Raft {
         if checks_for_loss {
             peer.checked_at = now;
         }
+
         if informed_in_round.is_some_and(|informed_in_round| round >= informed_in_round) {
             if let Role::Leader(leader) = &mut self.role {
                 leader.peers.remove(&id);
@@ -603,10 +623,12 @@ impl Raft {
     fn catching_up(&self) -> impl Iterator<Item = (NodeId, Index)> {
         let retains = self.config.limits.catch_up_bytes > 0;
         planted!(KeepsNothingForSnapshots, let retains = false);
+
         let peers = match &self.role {
             Role::Leader(leader) if retains => Some(&leader.peers),
             _ => None,
         };
+
         let away = self.config.election_timeout * AWAY_TIMEOUTS;
         let is_not_away = move |peer: &Progress| {
             // A new leader retains the log for all peers. A peer that has not responded to this
@@ -615,6 +637,7 @@ impl Raft {
             let timeout = if has_responded { away.max(INSTALL_TIMEOUT) } else { away };
             peer.removal.is_none() && peer.contact.after(timeout) > self.now
         };
+
         let first = self.log.summary().first_index();
         let catching_up = peers
             .into_iter()

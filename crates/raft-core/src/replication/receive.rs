@@ -21,6 +21,7 @@ impl Raft {
             fx.push(reason.into_effect(from));
             return;
         }
+
         let end = entries.last().map_or(prev.index, |entry| entry.index);
         if !self.agrees_at(prev) {
             let found = self.log.summary().last_at_most(prev.index.prev(), prev.term);
@@ -30,19 +31,23 @@ impl Raft {
             self.send(from, Body::AppendRejected { prev: prev.index, hint }, fx);
             return;
         }
+
         if !entries.is_empty() && self.state_is_behind() {
             fx.push(Effect::Ignored { from: Some(from), reason: IgnoreReason::StateIsSlow });
             return;
         }
         planted!(EarlyAcknowledgement if self.ack_early(from, &entries, end, commit, fx), return);
+
         if let Err(reason) = self.append_new(entries, fx) {
             fx.push(reason.into_effect(from));
             return;
         }
+
         let Some(follower) = self.follower() else { return };
         follower.verified = follower.verified.max(end);
         let verified = follower.verified;
         self.follow_commit(commit, verified);
+
         // `send_durable` holds the response until all writes so far are durable, so the leader
         // never counts an entry that this node could lose.
         //
@@ -65,6 +70,7 @@ impl Raft {
     ) {
         let Some(follower) = self.follower() else { return };
         let verified = follower.verified;
+
         // A heartbeat's commit index is at most what this node has acknowledged in this term. The
         // leader never sends those entries again, so a node that has lost them would not catch up,
         // and could help to elect a leader that lacks them too (docs/rules.md, rule 13).
@@ -73,8 +79,10 @@ impl Raft {
             fx.push(Effect::Stop(StopReason::RolledBack));
             return;
         }
+
         self.snapshots.keep_log_from = keep_log_from;
         self.follow_commit(commit, verified);
+
         let health = self.health();
         let applied = self.apply.applied();
         self.send(from, Body::HeartbeatAck { round, verified, health, applied }, fx);
@@ -144,6 +152,7 @@ impl Raft {
         planted!(AppendEndsLog, let new_from = entries.partition_point(|e| e.index <= self.commit));
         entries.drain(..new_from);
         let Some(first) = entries.first() else { return Ok(()) };
+
         // Committed entries, and those that this leader sent in this term, are never replaced. A
         // leader that tries breaks the protocol.
         let verified = self.follower().map_or(Index::ZERO, |follower| follower.verified);
@@ -152,6 +161,7 @@ impl Raft {
         if first.index <= protected {
             return Err(AppendError::Malformed);
         }
+
         let write = self.log.append(self.now, entries).map_err(|broken| match broken {
             BrokenLog::UnknownKind(position) => AppendError::UnknownEntry(position),
             BrokenLog::Gap { .. } | BrokenLog::TermDecreases(_) | BrokenLog::BadMembership(_) => {

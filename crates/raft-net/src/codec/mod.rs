@@ -177,6 +177,7 @@ pub(crate) fn frame_to_wire(frame: &Frame) -> wire::Frame {
             Wire::SnapshotProgress(snapshot_progress_to_wire(progress))
         }
     };
+
     wire::Frame { group: frame.group, body: Some(body), traces: traces_to_wire(&frame.traces) }
 }
 
@@ -195,6 +196,7 @@ fn traces_to_wire(traces: &[TracedWrite]) -> Bytes {
 
 fn message_to_wire(message: &Message) -> wire::RaftMessage {
     use wire::raft_message::Body as Wire;
+
     let body = match &message.body {
         Body::Append { prev, entries, commit } => Wire::Append(wire::Append {
             prev: Some(position_to_wire(*prev)),
@@ -245,6 +247,7 @@ fn message_to_wire(message: &Message) -> wire::RaftMessage {
             matched: matched.0,
         }),
     };
+
     wire::RaftMessage {
         from: message.from.0,
         to: message.to.0,
@@ -291,6 +294,7 @@ fn forward_outcome_to_wire(outcome: ForwardOutcome) -> wire::forward_reply::Outc
         ForwardOutcome::Accepted(at) => return Outcome::Accepted(position_to_wire(at)),
         ForwardOutcome::Rejected { reason, leader } => (reason, leader),
     };
+
     let reason = match reason {
         ForwardRejection::NotLeader => Rejection::NotLeader,
         ForwardRejection::LeadershipLost => Rejection::LeadershipLost,
@@ -363,6 +367,7 @@ pub(crate) fn frame_from_wire(frame: wire::Frame) -> Result<Frame, DecodeError> 
             FrameBody::SnapshotProgress(snapshot_progress_from_wire(progress)?)
         }
     };
+
     Ok(Frame { group: frame.group, body, traces: traces_from_wire(&frame.traces)? })
 }
 
@@ -424,6 +429,7 @@ fn message_from_wire(message: wire::RaftMessage) -> Result<Message, DecodeError>
             Body::SnapshotAck { id: transfer_from_wire(body.id)?, matched: index(body.matched)? }
         }
     };
+
     Ok(Message { from: node(message.from)?, to: node(message.to)?, term, body })
 }
 
@@ -444,21 +450,25 @@ fn entries_from_wire(
     at_most("an append's entries", entries.len(), MAX_ENTRIES)?;
     let mut decoded = Vec::with_capacity(entries.len());
     let mut before = prev;
+
     for entry in entries {
         let entry = entry_from_wire(entry)?;
         let expected = before.index.next();
         if entry.index != expected {
             return Err(DecodeError::NotConsecutive { expected, found: entry.index });
         }
+
         if entry.term < before.term || entry.term > sender_term {
             let entry = entry.position();
             let low = before.term;
             let high = sender_term;
             return Err(DecodeError::WrongTerm { entry, low, high });
         }
+
         before = entry.position();
         decoded.push(entry);
     }
+
     Ok(decoded)
 }
 
@@ -471,6 +481,7 @@ fn entry_from_wire(entry: wire::Entry) -> Result<Entry, DecodeError> {
         payload: entry.payload,
         request: entry.request.map(|id| request_id_from_wire(Some(id))).transpose()?,
     };
+
     if entry.kind == EntryKind::MEMBERSHIP {
         membership(entry.position(), entry.format, &entry.payload)?;
     }
@@ -487,6 +498,7 @@ fn forward_outcome_from_wire(
         }
         Outcome::Rejected(rejected) => rejected,
     };
+
     let reason = match rejected.reason() {
         Rejection::Unspecified => return Err(DecodeError::Missing("the reason of a rejection")),
         Rejection::NotLeader => ForwardRejection::NotLeader,
@@ -495,6 +507,7 @@ fn forward_outcome_from_wire(
         Rejection::Overloaded => ForwardRejection::Overloaded,
         Rejection::UnknownFormat => ForwardRejection::UnknownFormat,
     };
+
     let leader = Some(NodeId(rejected.leader)).filter(|leader| *leader != NodeId(0));
     Ok(ForwardOutcome::Rejected { reason, leader })
 }
@@ -504,12 +517,14 @@ fn snapshot_header_from_wire(header: wire::SnapshotHeader) -> Result<SnapshotHea
     let format = byte(header.membership_format, "a membership's format")?;
     let membership = membership(position, format, &header.membership)?;
     let term = term(header.term)?;
+
     if position.term > term {
         let entry = position;
         let low = Term::ZERO;
         let high = term;
         return Err(DecodeError::WrongTerm { entry, low, high });
     }
+
     let meta = SnapshotMeta { position, membership };
     Ok(SnapshotHeader { id: transfer_from_wire(header.id)?, term, meta, bytes: header.bytes })
 }
@@ -518,6 +533,7 @@ fn snapshot_chunk_from_wire(chunk: wire::SnapshotChunk) -> Result<SnapshotChunk,
     at_most("a chunk's bytes", chunk.bytes.len(), MAX_CHUNK_BYTES)?;
     let id = transfer_from_wire(chunk.id)?;
     let number = number(chunk.number, "a chunk's number")?;
+
     let decoded = Chunk {
         file: file_name(chunk.file)?,
         offset: self::number(chunk.offset, "a chunk's offset")?,
@@ -526,11 +542,13 @@ fn snapshot_chunk_from_wire(chunk: wire::SnapshotChunk) -> Result<SnapshotChunk,
         ends_file: chunk.ends_file,
         ends_snapshot: chunk.ends_snapshot,
     };
+
     let found = decoded.compute_checksum();
     if found != decoded.checksum {
         let Chunk { file, offset, checksum: expected, .. } = decoded;
         return Err(DecodeError::WrongChecksum { number, file, offset, expected, found });
     }
+
     Ok(SnapshotChunk { id, number, chunk: decoded })
 }
 

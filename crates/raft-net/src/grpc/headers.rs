@@ -76,6 +76,7 @@ impl HeaderCheck {
                 bytes = &bytes[passed..];
                 continue;
             }
+
             let taken = (HEADER_BYTES - self.filled).min(bytes.len());
             self.head[self.filled..self.filled + taken].copy_from_slice(&bytes[..taken]);
             self.filled += taken;
@@ -85,6 +86,7 @@ impl HeaderCheck {
                 self.left = self.length()?;
             }
         }
+
         Ok(())
     }
 

@@ -64,6 +64,7 @@ impl Link {
             queue: Arc::new(LaneQueue::new(options.queue_frames, options.queue_bytes)),
             redial_requests: watch::Sender::new(()),
         });
+
         let counters = shared.counters.peer(peer.id);
         let addresses = watch::Sender::new(peer.addresses.clone());
         let own_tasks = TaskTracker::new();
@@ -83,6 +84,7 @@ impl Link {
             };
             tasks.spawn_on(own_tasks.track_future(task.run()), runtime);
         }
+
         Arc::new(Link {
             peer: peer.id,
             label: member_label(peer.id, &peer.name),
@@ -114,6 +116,7 @@ impl Link {
             );
             return;
         }
+
         let lane = &self.lanes[frame.lane() as usize];
         if let PushOutcome::Dropped { first } = lane.queue.push(wire, bytes) {
             self.counters.frames_dropped.increment();
@@ -128,6 +131,7 @@ impl Link {
         if self.probing.swap(true, Ordering::AcqRel) {
             return;
         }
+
         let start = shared.processes.begin_dial();
         let call = shared.call(self.peer);
         let addresses =
@@ -137,6 +141,7 @@ impl Link {
             outcome = call.fetch_incarnation(&addresses) => Some(outcome),
         };
         self.probing.store(false, Ordering::Release);
+
         let gone = match outcome {
             Some(Ok(incarnation)) => shared.processes.reached(self.peer, incarnation, start),
             Some(Err(PeerError::ConnectionRefused)) => {

@@ -95,6 +95,7 @@ impl PeerProcesses {
         if first && processes.len() >= MAX_PROCESSES {
             remove_oldest(processes);
         }
+
         let process = processes.entry(incarnation).or_insert_with(|| Process {
             storage_id,
             first_seen: now,
@@ -103,6 +104,7 @@ impl PeerProcesses {
             has_successor: false,
             cut: CancellationToken::new(),
         });
+
         process.open += 1;
         StreamRegistration { first, cut: process.cut.clone() }
     }
@@ -116,12 +118,14 @@ impl PeerProcesses {
         let process = processes.get_mut(&incarnation).expect("a stream that closes was opened");
         process.open -= 1;
         process.last_closed = now;
+
         if process.open > 0 {
             return CloseOutcome::OthersOpen;
         }
         if !process.has_successor {
             return CloseOutcome::Last;
         }
+
         processes.remove(&incarnation);
         CloseOutcome::Gone
     }

@@ -85,10 +85,12 @@ impl LaneAcceptor {
                 return Err(Status::invalid_argument("a lane must begin with a hello message"));
             }
         };
+
         let addresses = hello.addresses.clone();
         let hello = codec::calls::hello_from_wire(Some(hello)).map_err(invalid)?;
 
         let peer = hello.sender;
+
         let (replies, stream) = mpsc::channel(2);
         let response = match self.service.accept(&hello) {
             Ok(welcome) => {
@@ -142,6 +144,7 @@ impl InboundLane {
         if let Some(link) = self.shared.link(self.peer.node) {
             link.redial_now();
         }
+
         let peer = self.shared.label(self.peer.node);
         loop {
             let request = tokio::select! {
@@ -149,6 +152,7 @@ impl InboundLane {
                 () = self.stream.wait_until_cut() => return,
                 request = requests.message() => request,
             };
+
             let received = match request {
                 Ok(Some(request)) => self.receive(request),
                 Ok(None) => return,
@@ -163,6 +167,7 @@ impl InboundLane {
                     return;
                 }
             };
+
             if let Err(status) = received {
                 self.counters.streams_rejected.increment();
                 tracing::warn!(peer, lane = %self.lane, why = status.message(), "lane rejected");
@@ -180,6 +185,7 @@ impl InboundLane {
         let bytes = frame.encoded_len();
         let frame = codec::frame_from_wire(frame).map_err(invalid)?;
         self.check_sender(&frame)?;
+
         self.counters.frames_received.increment();
         self.counters.bytes_received.add(bytes);
         self.shared.emit(TransportEvent::Frame {
@@ -299,6 +305,7 @@ impl PeerPort {
             }
             _ => PeerError::UnknownMethod,
         };
+
         Box::pin(ready(Ok(to_status(error).into_http())))
     }
 
@@ -322,8 +329,10 @@ impl PeerPort {
                 self.route(request)
             })
         };
+
         let connection = self.builder.serve_connection(TokioIo::new(stream), service);
         let mut connection = std::pin::pin!(connection);
+
         let limit = self.handshake_timeout;
         let ended = tokio::select! {
             ended = connection.as_mut() => ended,
@@ -339,6 +348,7 @@ impl PeerPort {
                 connection.await
             }
         };
+
         ended.map_err(|error| error.to_string())
     }
 }

@@ -138,6 +138,7 @@ impl TlsConfig {
             let why = "allowed names and revocation lists need a file of trusted CAs";
             return Err(TlsError::Config(why.to_owned()));
         }
+
         for name in &self.cipher_suites {
             if aws_lc_rs::DEFAULT_CIPHER_SUITES.iter().any(|suite| has_name(suite, name)) {
                 continue;
@@ -148,6 +149,7 @@ impl TlsConfig {
             }
             tracing::warn!(name, "this cipher suite is outdated and never used");
         }
+
         Ok(())
     }
 
@@ -170,6 +172,7 @@ impl TlsConfig {
     ) -> Result<HandshakeConfig, TlsError> {
         self.check_dates(contents, in_use)?;
         let loaded = self.load(contents)?;
+
         // A revocation always applies, even to this side's own certificate.
         let is_revocation = contents
             .iter()
@@ -181,6 +184,7 @@ impl TlsConfig {
         {
             return Err(error);
         }
+
         Ok(loaded)
     }
 
@@ -231,6 +235,7 @@ impl TlsConfig {
             server.send_tls13_tickets = 0;
             Ok(Arc::new(server))
         });
+
         let client = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&versions)
             .map_err(no_suite)?
@@ -241,6 +246,7 @@ impl TlsConfig {
             None => client.with_no_client_auth(),
         };
         client.resumption = rustls::client::Resumption::disabled();
+
         let dates = self.own_certs().filter_map(|files| files.dates(contents).ok());
         let expires_at = dates.map(|dates| dates.not_after.timestamp()).min();
         Ok(HandshakeConfig {
@@ -331,6 +337,7 @@ impl CertFiles {
         let key = provider.key_provider.load_private_key(key).map_err(|_| {
             invalid_key("the key must be RSA of 2048 to 8192 bits, P-256, P-384, P-521 or Ed25519")
         })?;
+
         let chain = certificates(&self.cert_file, contents)?;
         let normal = vec![normalize(&chain[0]).into_owned()];
         match CertifiedKey::new(normal, Arc::clone(&key)).keys_match() {
@@ -370,6 +377,7 @@ fn revoked_serials(path: &Path, contents: &FileContents) -> Result<RevokedSerial
     if lists.is_empty() {
         lists.push(contents[path].clone()?.into());
     }
+
     let mut serials = RevokedSerials::new();
     for list in &lists {
         let Ok(([], list)) = parse_x509_crl(list) else {
@@ -385,6 +393,7 @@ fn revoked_serials(path: &Path, contents: &FileContents) -> Result<RevokedSerial
                 .insert(list.issuer().to_string());
         }
     }
+
     Ok(serials)
 }
 

@@ -84,19 +84,23 @@ impl Tls {
         config.check()?;
         let contents = config.read_files();
         let first = config.load(&contents)?;
+
         // As in etcd, this does not stop a start: the clock may be wrong.
         if let Err(error) = config.check_dates(&contents, &FileContents::new()) {
             tracing::error!(%error, "others will reject this certificate");
         }
+
         let runtime = Builder::new_multi_thread()
             .thread_name("balsa-tls")
             .worker_threads(1)
             .enable_all()
             .build()
             .map_err(|error| TlsError::Thread(error.to_string()))?;
+
         let (reloads, loaded) = watch::channel(Arc::new(first));
         let (errors, reload_error) = watch::channel(None);
         runtime.spawn(follow_files(config.clone(), contents, reloads, errors));
+
         let rejected = AtomicU64::new(0);
         let runtime = Some(runtime);
         Ok(Tls(Arc::new(Shared { config, loaded, reload_error, rejected, runtime })))
@@ -142,21 +146,25 @@ impl Tls {
         let mut reloads = self.0.loaded.clone();
         let loaded = Arc::clone(&reloads.borrow_and_update());
         let address_to_check = from.filter(|_| self.0.config.checks_client_address);
+
         let handshake = async move {
             let config = loaded.server.clone();
             let mut config = config.ok_or_else(|| io::Error::other("there is no certificate"))?;
             if prefers_http1 {
                 Arc::make_mut(&mut config).alpn_protocols.sort_by_key(|name| name != b"http/1.1");
             }
+
             let stream = TlsAcceptor::from(config).accept(socket).await.map_err(explained)?;
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
             if let (Some(cert), Some(address)) = (chain.first(), address_to_check) {
                 verify::check_address(cert, address.ip()).await?;
             }
+
             let verifier = Arc::clone(&loaded.verifier);
             let rejection = wait_until_rejected(chain, UnixTime::now(), verifier, reloads);
             Ok(Box::new(ServerStream { stream, rejection: Some(Box::pin(rejection)) }))
         };
+
         let runtime = self.0.runtime.as_ref().expect("only `drop` takes the runtime");
         AbortOnDropHandle::new(runtime.spawn(handshake)).await?
     }
@@ -220,12 +228,14 @@ async fn follow_files(
         let Ok(read) = tokio::task::spawn_blocking(move || files.read_files()).await else {
             return;
         };
+
         // A change counts only once it has been read twice. A half-written file can be valid: with
         // only the first of two CAs, it would close the connections of the second.
         if read != previous {
             previous = read;
             continue;
         }
+
         // Loads these files, if they have changed.
         let mut take = |paths: &[&PathBuf]| {
             let mut contents = in_use.clone();
@@ -239,6 +249,7 @@ async fn follow_files(
             }
             Ok(())
         };
+
         let groups = config.file_groups();
         let error = take(&groups.concat()).err();
         if error.is_some() {
@@ -247,6 +258,7 @@ async fn follow_files(
                 let _ = take(group);
             }
         }
+
         let is_new = errors.send_replace(error.clone()) != error;
         if let Some(error) = error.filter(|_| is_new) {
             tracing::error!(%error, "TLS files are invalid: the previous ones stay in use");

@@ -83,12 +83,15 @@ impl Verifier {
         let (Ok(usage), Ok(purposes)) = (cert.key_usage(), cert.extended_key_usage()) else {
             return Err(CertificateError::BadEncoding.into());
         };
+
         // Version 1 has no field that marks a CA.
         let is_ca = cert.is_ca() || cert.version() == X509Version::V1;
+
         let mut store = RootCertStore::empty();
         if is_ca && usage.is_none_or(|usage| usage.value.key_cert_sign()) {
             store.add(der.clone())?;
         }
+
         let purposes = purposes.map(|purposes| purposes.value).filter(|purposes| !purposes.any);
         self.subjects.push(cert.subject().as_raw().to_vec().into());
         self.trusted.push(TrustedCert {
@@ -163,11 +166,13 @@ impl Verifier {
         if is_revoked {
             return Err(CertificateError::Revoked.into());
         }
+
         let common_name = common_name(&parsed);
         let names = &self.config.allowed_common_names;
         let hosts = &self.config.allowed_hostnames;
         let has_name = names.is_empty() || names.iter().any(|name| common_name == Some(name));
         let has_host = hosts.is_empty() || hosts.iter().any(|host| is_valid_for(cert, host));
+
         if has_name && has_host {
             return Ok(());
         }
@@ -269,6 +274,7 @@ pub(super) async fn check_address(cert: &CertificateDer<'static>, ip: IpAddr) ->
     if !names.iter().any(is_host) || is_valid_for(cert, &ip.to_string()) {
         return Ok(());
     }
+
     // Look all names up concurrently, since an unknown name can take seconds.
     let mut lookups = JoinSet::new();
     let mut domains = Vec::new();
@@ -281,6 +287,7 @@ pub(super) async fn check_address(cert: &CertificateDer<'static>, ip: IpAddr) ->
             }
         }
     }
+
     if !domains.is_empty() {
         // A Kubernetes pod has one reverse name for each service that selects it.
         #[cfg(feature = "srv")]
@@ -290,11 +297,13 @@ pub(super) async fn check_address(cert: &CertificateDer<'static>, ip: IpAddr) ->
         });
         lookups.spawn(async move { has_name_in(domains, first_reverse_name(ip).await, ip).await });
     }
+
     while let Some(matches) = lookups.join_next().await {
         if matches? {
             return Ok(());
         }
     }
+
     Err(io::Error::other(format!(
         "{ip} is none of the hosts in the certificate of {:?}; add it there, or skip client SAN \
          verification",
@@ -411,5 +420,6 @@ fn check_host(cert: &CertificateDer<'_>, host: &ServerName<'_>) -> Result<(), Er
             }
         }
     }
+
     result
 }

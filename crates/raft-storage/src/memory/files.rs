@@ -91,10 +91,12 @@ impl Files for MemoryFiles {
         if !Arc::ptr_eq(&parent, &target_parent) {
             return Err(io::Error::other("cannot rename across directories"));
         }
+
         let mut entries = locked(&parent.entries);
         if let Some(Entry::Directory(target)) = entries.get(to) {
             target.check_empty()?;
         }
+
         let entry = entries.remove(from).ok_or(ErrorKind::NotFound)?;
         entries.insert(to.to_owned(), entry);
         Ok(())

@@ -24,6 +24,7 @@ impl MemoryLog {
     pub fn open(disk: &MemoryLogDisk, bootstrap: SnapshotMeta) -> MemoryLog {
         let mut contents = disk.lock();
         contents.incarnation += 1;
+
         let incarnation = contents.incarnation;
         let log = contents.log.get_or_insert_with(|| Log::new(bootstrap));
         let recovered = RecoveredLog {
@@ -32,6 +33,7 @@ impl MemoryLog {
             committed: log.summary.base().index,
             cut_off_bytes: 0,
         };
+
         drop(contents);
         MemoryLog { disk: disk.clone(), incarnation, recovered, failed: false }
     }
@@ -90,6 +92,7 @@ impl LogReader for MemoryLogReader {
         if first < log.summary.first_index() || first > log.summary.last().index || last < first {
             return Err(StorageError::missing_entry(first));
         }
+
         let mut bytes = 0;
         let mut read = Vec::new();
         for entry in log.from(first) {
@@ -99,6 +102,7 @@ impl LogReader for MemoryLogReader {
             }
             read.push(entry.clone());
         }
+
         Ok(read)
     }
 }
@@ -217,6 +221,7 @@ impl Log {
                 self.entries.clear();
             }
         }
+
         Ok(())
     }
 

@@ -40,6 +40,7 @@ impl MemoryState {
     pub fn open(disk: &MemoryDisk, keyspaces: &[&str]) -> Result<MemoryState, StorageError> {
         let mut durable = disk.lock();
         let state = durable.state.clone().unwrap_or_else(|| Keyspaces::empty(keyspaces.len()));
+
         if state.count() != keyspaces.len() {
             return Err(StorageError::Rejected {
                 directory: "memory".to_owned(),
@@ -50,10 +51,12 @@ impl MemoryState {
                 ),
             });
         }
+
         durable.incarnation += 1;
         durable.commits = 0;
         let incarnation = durable.incarnation;
         drop(durable);
+
         let names = Arc::new(keyspaces.iter().map(|name| (*name).to_owned()).collect());
         let current = Mutex::new(LiveState { state, commits: 0 });
         Ok(MemoryState { disk: disk.clone(), names, incarnation, current })
@@ -82,6 +85,7 @@ impl StateStore for MemoryState {
         let mut current = self.current();
         let mut durable = self.disk.lock();
         check_incarnation(&durable, self.incarnation, "commit")?;
+
         let count = current.state.count();
         let known = |keyspace: &Keyspace| usize::from(keyspace.0) < count;
         if !batch.iter().all(|mutation| match mutation {
@@ -93,11 +97,13 @@ impl StateStore for MemoryState {
             );
             return Err(StorageError::io("commit to", "memory", source));
         }
+
         current.state.apply(batch);
         current.commits += 1;
         if durable.should_flush_early() {
             durable.flush_early(&current.state, current.commits);
         }
+
         Ok(())
     }
 
@@ -189,6 +195,7 @@ fn read_snapshot(
         state.apply(batch);
         Ok(())
     };
+
     match snapshot.next_chunk(CHUNK_BYTES)? {
         Some(first) if first.file == dump::FILE => {
             dump::read_records(names, first, snapshot, &mut take)?

@@ -108,6 +108,7 @@ impl PinnedState {
             }
             std::thread::sleep(POLL_INTERVAL);
         }
+
         let directory = Directory::temporary(self.target.clone());
         let failed =
             |error| database::failed("take a checkpoint of", self.database.directory(), &error);
@@ -137,6 +138,7 @@ impl Checkpoint for RocksCheckpoint {
     ) -> Result<Arc<dyn StateView>, StorageError> {
         let captured = self.pin.take()?;
         let files = files_of(captured.path())?;
+
         let written = match sink.directory() {
             Some(target) => {
                 for name in &files {
@@ -152,6 +154,7 @@ impl Checkpoint for RocksCheckpoint {
                 captured
             }
         };
+
         let database = Database::open_read_only(written, &self.names, &self.setup)?;
         Ok(Arc::new(RocksView::new(Arc::new(database))))
     }

@@ -36,13 +36,16 @@ pub(super) fn compact(
     if !has_room(database.memtable_bytes()?) {
         return Ok(false);
     }
+
     // Recent tombstones are only in the memtables.
     database.flush(true)?;
     let errors_before = database.background_errors()?;
     let mut options = CompactOptions::default();
     options.set_exclusive_manual_compaction(false);
+
     // Compact the bottommost level too. It may hold deleted values that a view needed until now.
     options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+
     for name in database.family_names() {
         let Some(family) = database.rocks().cf_handle(name) else { continue };
         for KeyRange { from, to } in key_ranges(&files_of(database, name)?) {
@@ -54,6 +57,7 @@ pub(super) fn compact(
                 return Ok(false);
             }
             database.rocks().compact_range_cf_opt(family, from, Some(to), &options);
+
             // That call reports failures only through the background error count.
             if database.background_errors()? > errors_before {
                 let what = "the compaction failed; see RocksDB's LOG file there".to_owned();
@@ -61,6 +65,7 @@ pub(super) fn compact(
             }
         }
     }
+
     Ok(true)
 }
 
@@ -126,6 +131,7 @@ impl Database {
             let set = self.rocks().set_options_cf(family, &[("disable_auto_compactions", value)]);
             set.map_err(|error| failed("configure compactions of", self.directory(), &error))?;
         }
+
         *allowed = fits;
         Ok(())
     }
@@ -159,6 +165,7 @@ impl Database {
                 tombstones: self.property(name, "rocksdb.num-deletes-active-mem-table")?
                     + self.property(name, "rocksdb.num-deletes-imm-mem-tables")?,
             };
+
             for file in files.iter().filter(|file| file.column_family_name == name) {
                 // After startup, the entry count of some files is not known yet.
                 match file.num_entries {
@@ -166,9 +173,11 @@ impl Database {
                     entries => rows.add(file.size as u64, entries, file.num_deletions),
                 }
             }
+
             let known = row_counts.iter().find(|(keyspace, _)| usize::from(keyspace.0) == number);
             in_use += rows.bytes_in_use(known.map_or(0, |(_, count)| *count));
         }
+
         Ok(in_use)
     }
 }

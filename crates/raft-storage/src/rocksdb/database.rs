@@ -172,6 +172,7 @@ impl Database {
                 self.family(*keyspace)?;
                 continue;
             };
+
             match mutation {
                 Mutation::Put(keyspace, key, value) if long_keys::is_long(&key) => {
                     long_writes.put(keyspace, &key, value);
@@ -296,12 +297,14 @@ pub(super) fn check_families(directory: &Path, names: &[String]) -> Result<(), S
     let mut found = RocksHandle::list_cf(&Options::default(), directory)
         .map_err(|error| failed_to_open(directory, &error))?;
     found.retain(|name| name != TAILS_FAMILY);
+
     let mut wanted: Vec<_> = names.iter().collect();
     found.sort();
     wanted.sort();
     if found.iter().eq(wanted.iter().copied()) {
         return Ok(());
     }
+
     Err(StorageError::Rejected {
         directory: directory.display().to_string(),
         why: format!(
@@ -347,16 +350,19 @@ impl RocksView {
         if end.is_some_and(|end| end <= start) {
             return Box::new(std::iter::empty());
         }
+
         let database = self.database();
         let family = match database.handle(family) {
             Ok(family) => family,
             Err(error) => return Box::new(std::iter::once(Err(error))),
         };
+
         let mut options = ReadOptions::default();
         options.set_iterate_lower_bound(start);
         if let Some(end) = end {
             options.set_iterate_upper_bound(end);
         }
+
         let mode = match order {
             Order::Ascending => IteratorMode::Start,
             Order::Descending => IteratorMode::End,
@@ -426,11 +432,13 @@ pub(super) fn failed_to_open(directory: &Path, error: &rocksdb::Error) -> Storag
             why: "it is still open in this process: drop all views of it first".to_owned(),
         };
     }
+
     let missing = match error.kind() {
         ErrorKind::InvalidArgument => true,
         ErrorKind::IOError => error.as_ref().contains("No such file"),
         _ => false,
     };
+
     if missing { corrupt(directory, error.as_ref()) } else { failed("open", directory, error) }
 }
 

@@ -40,6 +40,7 @@ pub(super) fn create_from_snapshot(
     let target = Directory::temporary(target);
     let mut complete = false;
     let mut unfinished_file = None;
+
     while let Some(chunk) = snapshot.next_chunk(CHUNK_BYTES)? {
         if chunk.file == dump::FILE {
             // Compact while the records are written. Compacting all files at once later would need
@@ -50,6 +51,7 @@ pub(super) fn create_from_snapshot(
             complete = true;
             break;
         }
+
         let path = target_path(target.path(), &chunk.file)?;
         let source_dir = snapshot.directory().filter(|_| chunk.file.ends_with(".sst"));
         if let Some(source_dir) = source_dir {
@@ -58,23 +60,28 @@ pub(super) fn create_from_snapshot(
             }
             continue;
         }
+
         let write = |file: &mut File| {
             file.write_all(&chunk.bytes)?;
             if chunk.ends_file { file.sync_all() } else { Ok(()) }
         };
+
         let failed = |error| failed("write", &path, error);
         let mut file = match unfinished_file.take() {
             Some(file) => file,
             None => new_file(&path).map_err(failed)?,
         };
+
         write(&mut file).map_err(failed)?;
         unfinished_file = Some(file).filter(|_| !chunk.ends_file);
         complete |= chunk.file == CURRENT;
     }
+
     if !complete {
         let what = "it was written by another kind of store".to_owned();
         return Err(invalid_input("install a snapshot into", target.path(), what));
     }
+
     directory::sync(target.path())?;
     Ok(target)
 }
@@ -92,6 +99,7 @@ pub(crate) fn read_snapshot(
     let directory = Directory::new(directory.to_owned());
     let database = Database::open_read_only(directory, &names, &StoreOptions::new(options))?;
     let view = RocksView::new(Arc::new(database));
+
     for keyspace in (0..names.len()).map(|keyspace| Keyspace(keyspace as u8)) {
         let mut batch = Vec::new();
         for row in view.scan(keyspace, &[], None, Order::Ascending) {
@@ -103,6 +111,7 @@ pub(crate) fn read_snapshot(
         }
         take(batch)?;
     }
+
     Ok(())
 }
 

@@ -178,6 +178,7 @@ impl LongWrites {
                 }
             }
         }
+
         Ok(true)
     }
 }
@@ -254,6 +255,7 @@ impl<'a> KeyScan<'a> {
                 self.prefix.truncate(self.prefix.len().saturating_sub(SEGMENT_BYTES));
                 continue;
             };
+
             let rest = &row[ID_BYTES..];
             if rest.len() <= SEGMENT_BYTES {
                 return Ok(Some(([&self.prefix[..], rest].concat().into(), value)));

@@ -153,10 +153,12 @@ impl RocksState {
         config: RocksConfig,
     ) -> Result<RocksState, StorageError> {
         assert!(!keyspaces.contains(&TAILS_FAMILY), "the keyspace {TAILS_FAMILY:?} is reserved");
+
         let files = OsFiles::new(directory).map_err(|error| failed("create", directory, error))?;
         let lock = lock(&files)?;
         let names = Arc::new(keyspaces.iter().map(|name| (*name).to_owned()).collect());
         let setup = StoreOptions::new(config.options.clone());
+
         let storage_id = match DirectoryId::read(&files)? {
             Some(id) => {
                 id.check(&files, config.node, config.cluster)?;
@@ -164,6 +166,7 @@ impl RocksState {
             }
             None => create(&files, directory, &names, &setup, &config)?,
         };
+
         let pointer = Pointer::read(&files)?.ok_or_else(|| {
             corrupt(
                 &directory.join(POINTER),
@@ -171,8 +174,10 @@ impl RocksState {
             )
         })?;
         remove_all_but(directory, pointer.database)?;
+
         let database = Database::open(database_dir(directory, pointer.database), &names, &setup)?;
         let pin = Weak::new();
+
         Ok(RocksState {
             files,
             root: directory.to_owned(),
@@ -265,15 +270,18 @@ impl StateStore for RocksState {
                 matches!(mutation, Mutation::Delete(Keyspace(at), _) if self.scanned.contains(at))
             };
             writer.tombstones += batch.iter().filter(is_tombstone).count();
+
             let has_many_tombstones = writer.tombstones >= MAX_TOMBSTONES;
             if has_many_tombstones || writer.bytes_since_pin > self.setup.bytes_before_flush() {
                 writer.capture_pin();
             }
+
             self.database().commit(batch)?;
             if has_many_tombstones && self.database().can_flush_without_stall()? {
                 writer.tombstones = 0;
                 return self.database().flush(false);
             }
+
             Ok(())
         })
     }
@@ -297,8 +305,10 @@ impl StateStore for RocksState {
         if writer.is_compacting {
             pin.capture();
         }
+
         writer.pin = Arc::downgrade(&pin);
         writer.bytes_since_pin = 0;
+
         let names = self.names.clone();
         let setup = self.setup.clone();
         Ok(Box::new(RocksCheckpoint { pin, names, setup }))
@@ -313,6 +323,7 @@ impl StateStore for RocksState {
                 &self.names,
                 &self.setup,
             )?;
+
             directory::sync(&self.root)?;
             let database = Database::open(received.path().to_owned(), &self.names, &self.setup)?;
             // Even if the next step fails, the pointer may name this directory.
@@ -320,6 +331,7 @@ impl StateStore for RocksState {
             let pointer = Pointer { database: number, installing: true };
             pointer.write(&self.files)?;
             writer.pointer = pointer;
+
             let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
             std::mem::replace(&mut *current, Arc::new(database)).remove_on_drop();
             Ok(())
@@ -412,12 +424,14 @@ fn create(
             return Err(corrupt(&path, "it holds a state, but the identity file is missing"));
         }
     }
+
     let pointer = Pointer { database: 1, installing: false };
     // Databases are numbered from 1, so this removes all of them.
     remove_all_but(root, 0)?;
     Database::create(database_dir(root, pointer.database), names, setup)?;
     directory::sync(root)?;
     pointer.write(files)?;
+
     let storage_id = Random::new(config.seed).bits();
     DirectoryId { storage_id, node: config.node, cluster: config.cluster }.write(files)?;
     Ok(storage_id)

@@ -61,12 +61,14 @@ impl Default for RocksOptions {
 pub fn lower_compaction_priority() -> std::io::Result<()> {
     /// RocksDB's own setting is 19, at which a busy machine starves compactions until writes stall.
     const NICENESS: i32 = 10;
+
     // A new thread inherits the priority of the thread that starts it.
     let start_pool = || {
         rustix::process::nice(NICENESS)?;
         Env::new().map_err(std::io::Error::other)?.set_low_priority_background_threads(1);
         Ok(())
     };
+
     if cfg!(target_os = "linux") {
         std::thread::Builder::new().spawn(start_pool)?.join().expect("it does not panic")
     } else {
@@ -217,6 +219,7 @@ impl StoreOptions {
         if self.options.appended_keyspaces.iter().any(|appended| appended == name) {
             return options.get_options_from_string(APPENDED).expect("the options are valid");
         }
+
         options
     }
 
@@ -271,6 +274,7 @@ pub(super) fn base_options() -> Result<Options, StorageError> {
         .map_err(|error| {
             StorageError::io("set up", "RocksDB", std::io::Error::other(error.into_string()))
         })?;
+
     options.set_paranoid_checks(true);
     options.set_log_level(LogLevel::Warn);
     options.set_keep_log_file_num(INFO_LOG_FILES);

@@ -78,11 +78,13 @@ fn decode(bytes: &[u8]) -> Result<Pointer, &'static str> {
     if crc32c::crc32c(body) != u32::from_le_bytes(*checksum) {
         return Err("its checksum does not match");
     }
+
     let mut reader =
         Reader { rest: body.strip_prefix(MAGIC).ok_or("it has the wrong magic number")? };
     if reader.u32()? != FORMAT {
         return Err("its format differs from its directory's");
     }
+
     let database = reader.u64()?;
     let installing = match reader.u32()? {
         0 => false,

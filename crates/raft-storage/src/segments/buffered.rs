@@ -50,6 +50,7 @@ impl BufferedFile {
                 return Err(error);
             }
         }
+
         let from = (offset - self.start) as usize;
         Ok(&self.bytes[from..from + length as usize])
     }

@@ -141,10 +141,12 @@ pub(super) fn read(file: &mut BufferedFile, offset: u64, segment: u64) -> io::Re
     if left < SECTOR {
         return Ok(Slot::Empty);
     }
+
     let sector = file.get(offset, SECTOR)?;
     if sector.iter().all(|byte| *byte == 0) {
         return Ok(Slot::Empty);
     }
+
     let mut rest = &sector[..HEADER];
     let magic = [rest.get_u8(), rest.get_u8(), rest.get_u8(), rest.get_u8()];
     let length = rest.get_u32_le() as usize;
@@ -154,6 +156,7 @@ pub(super) fn read(file: &mut BufferedFile, offset: u64, segment: u64) -> io::Re
         durable: rest.get_u64_le(),
         previous: rest.get_u32_le(),
     };
+
     if rest.get_u32_le() != crc32c::crc32c(&sector[..HEADER - 4]) {
         return Ok(Slot::Bad("a frame's header does not match its checksum"));
     }
@@ -163,15 +166,18 @@ pub(super) fn read(file: &mut BufferedFile, offset: u64, segment: u64) -> io::Re
     if padded_length(length) > left {
         return Ok(Slot::Bad("a frame is longer than its segment"));
     }
+
     let whole = file.get(offset, (HEADER + length + TRAILER) as u64)?;
     let (body, mut trailer) = whole.split_at(HEADER + length);
     let checksum = trailer.get_u32_le();
     if checksum != crc32c::crc32c(body) {
         return Ok(Slot::Bad("a frame does not match its checksum"));
     }
+
     if &magic == IDLE_MARKER {
         return Ok(Slot::Marker(header));
     }
+
     let payload = body[HEADER..].to_vec();
     Ok(Slot::Frame(Frame { header, payload, checksum, padded_length: padded_length(length) }))
 }
@@ -188,6 +194,7 @@ fn complete(out: &mut Vec<u8>, magic: &[u8; 4], header: &FrameHeader) -> u32 {
     head.put_u32_le(header.previous);
     head.put_u32_le(crc32c::crc32c(&head));
     out[..HEADER].copy_from_slice(&head);
+
     let checksum = crc32c::crc32c(out);
     out.put_u32_le(checksum);
     out.resize(out.len().next_multiple_of(SECTOR as usize), 0);
@@ -227,6 +234,7 @@ impl WritePart<'_> {
 pub(super) fn split_into_frames(group: &[LogWrite], frame_bytes: usize) -> Vec<Vec<WritePart<'_>>> {
     let mut frames = vec![Vec::new()];
     let mut bytes = 0;
+
     for write in group {
         match write {
             LogWrite::HardState(hard_state) => {
@@ -254,6 +262,7 @@ pub(super) fn split_into_frames(group: &[LogWrite], frame_bytes: usize) -> Vec<V
             }
         }
     }
+
     frames.retain(|frame| !frame.is_empty());
     frames
 }
@@ -338,6 +347,7 @@ fn entry_bytes(entry: &Entry) -> usize {
 pub(super) fn decode_payload(payload: &[u8]) -> Result<Vec<DecodedWrite<'_>>, &'static str> {
     let mut reader = Reader { rest: payload };
     let mut writes = Vec::new();
+
     while !reader.rest.is_empty() {
         writes.push(match reader.u8()? {
             HARD_STATE => DecodedWrite::HardState(read_hard_state(&mut reader)?),
@@ -355,6 +365,7 @@ pub(super) fn decode_payload(payload: &[u8]) -> Result<Vec<DecodedWrite<'_>>, &'
             _ => return Err("it holds a write of an unknown kind"),
         });
     }
+
     Ok(writes)
 }
 

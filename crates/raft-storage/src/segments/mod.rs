@@ -210,7 +210,9 @@ impl SegmentLog {
             recovery::recover(files, storage_id, synced)?;
         let last_frame = chain.next_seq - 1;
         planted!(MarksEndOnlyAfterWrite, let last_frame = synced);
+
         progress.raise(files, Progress { synced: last_frame, committed })?;
+
         let committed = committed.clamp(log.base().index, log.last().index);
         let mut store = SegmentLog {
             directory,
@@ -228,6 +230,7 @@ impl SegmentLog {
             failed: false,
             buffer: Vec::new(),
         };
+
         store.remove_unused_segments()?;
         Ok(store)
     }
@@ -259,9 +262,11 @@ impl SegmentLog {
                 )));
             }
         }
+
         for parts in split_into_frames(group, MAX_PAYLOAD_BYTES) {
             self.write_frame(&parts)?;
         }
+
         self.note_progress()?;
         self.remove_unused_segments()
     }
@@ -270,25 +275,31 @@ impl SegmentLog {
         let mut bytes = std::mem::take(&mut self.buffer);
         frame::begin(&mut bytes);
         parts.iter().for_each(|part| part.put(&mut bytes));
+
         let length = frame::padded_length(frame::payload_length(&bytes));
         // There must always be space for a marker after the frame.
         if self.end + length + SECTOR > self.active().length {
             self.begin_segment(length)?;
         }
+
         for part in parts {
             self.apply(part)?;
         }
+
         let header = FrameHeader { seq: self.chain.next_seq, ..self.marker_header() };
         let checksum = frame::finish(&mut bytes, &header);
         let active = self.active();
         let failed = |error| StorageError::io("write", active.path.clone(), error);
         active.file.write_at(self.end, &bytes).map_err(failed)?;
+
         self.sync_group()?;
         self.publish(parts);
+
         self.end += length;
         self.chain = Chain { next_seq: header.seq + 1, previous: checksum };
         self.has_marker = false;
         self.buffer = bytes;
+
         Ok(())
     }
 
@@ -361,6 +372,7 @@ impl SegmentLog {
         let segment = self.active().name.first_seq;
         let offset = self.end;
         let mut index = self.index.lock();
+
         for (write_index, part) in parts.iter().enumerate() {
             match part {
                 WritePart::Append([first, .., last]) | WritePart::Append([first @ last]) => {
@@ -386,9 +398,11 @@ impl SegmentLog {
             last: self.log.last(),
             base: self.log.meta_at(base).expect("a log knows its base"),
         };
+
         let header_length = header.encode().len() as u64;
         header.length =
             self.segment_bytes.max(header_length + frame_length + SECTOR).next_multiple_of(SECTOR);
+
         let segment = create_segment(&*self.directory.files, &header)?;
         self.index.lock().add_segment(segment.clone());
         self.segments.push(segment);
@@ -406,6 +420,7 @@ impl SegmentLog {
         if count == 0 {
             return Ok(());
         }
+
         self.index.lock().remove_segments_before(oldest);
         for segment in self.segments.drain(..count) {
             let failed = |error| StorageError::io("remove", segment.path.clone(), error);
@@ -415,6 +430,7 @@ impl SegmentLog {
                 .map_err(failed)?;
             self.directory.files.sync_dir("").map_err(failed)?;
         }
+
         Ok(())
     }
 
@@ -498,6 +514,7 @@ fn create_log(
         last: bootstrap.position,
         base: bootstrap.clone(),
     };
+
     header.length = segment_bytes.max(header.encode().len() as u64).next_multiple_of(SECTOR);
     create_segment(files, &header).map(drop)
 }

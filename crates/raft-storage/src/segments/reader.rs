@@ -47,6 +47,7 @@ impl LogReader for SharedIndex {
         let mut located = located.ok_or_else(|| StorageError::missing_entry(first))?;
         let mut collector =
             Collector { next: first, last, bytes: 0, max_bytes, entries: Vec::new() };
+
         loop {
             let wants_more = read_span(&located, &mut collector)?;
             let next = if wants_more { self.lock().locate(collector.next) } else { None };
@@ -93,6 +94,7 @@ fn read_span(located: &LocatedSpan, collector: &mut Collector) -> Result<bool, S
     let failed = |error| StorageError::io("read", segment.path.clone(), error);
     let mut file = BufferedFile::with_buffer(segment.file.clone(), BUFFER_BYTES).map_err(failed)?;
     let mut location = located.span.location;
+
     loop {
         let offset = location.offset;
         let index = Some(collector.next);
@@ -102,6 +104,7 @@ fn read_span(located: &LocatedSpan, collector: &mut Collector) -> Result<bool, S
             Slot::Bad(what) => return Err(corrupt(what)),
             Slot::Marker(_) | Slot::Empty => return Err(corrupt("a frame is missing")),
         };
+
         let writes = frame::decode_payload(&frame.payload).map_err(corrupt)?;
         for write in writes.iter().skip(location.write_index) {
             let DecodedWrite::Append(entries) = write else { continue };
@@ -117,6 +120,7 @@ fn read_span(located: &LocatedSpan, collector: &mut Collector) -> Result<bool, S
                 }
             }
         }
+
         location.offset += frame.padded_length;
         location.write_index = 0;
     }
@@ -177,11 +181,13 @@ impl LogIndex {
         while self.spans.back().is_some_and(|span| span.first >= first) {
             self.spans.pop_back();
         }
+
         let continues = first == self.last.next();
         let near = self.spans.back().is_some_and(|span| {
             span.location.segment == location.segment
                 && location.offset - span.location.offset < SPAN_BYTES
         });
+
         if !continues || !near {
             self.spans.push_back(Span { first, location });
         }

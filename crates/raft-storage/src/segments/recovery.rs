@@ -88,14 +88,17 @@ pub(super) fn scan(
     let Some((oldest, _)) = segments.split_first() else {
         return Err(no_segments(files));
     };
+
     let mut headers = Vec::new();
     for segment in &segments {
         let header = segment.header(storage_id)?;
         headers.push(header.map_err(|what| segment.corrupt(0, None, what.to_owned()))?);
     }
+
     let mut replay = Replay::new(&headers[0]);
     let mut chain = Chain { next_seq: oldest.name.first_seq, previous: headers[0].previous };
     let mut scanned = None;
+
     for (at, (segment, header)) in segments.iter().zip(&headers).enumerate() {
         replay.index.add_segment(segment.clone());
         let end = read_segment(segment, header, &mut chain, &mut replay)?;
@@ -103,6 +106,7 @@ pub(super) fn scan(
         if let Some(next) = next {
             check_next_segment(segment, &end, next, &chain, &replay)?;
         }
+
         if let Some(header) = headers.get(at + 1)
             && (header.previous != chain.previous || !replay.matches(header))
         {
@@ -111,7 +115,9 @@ pub(super) fn scan(
         }
         scanned = Some((segment, end));
     }
+
     let (segment, end) = scanned.expect("segments is not empty");
+
     let cut_off = check_rest(segment, &end, &replay)?;
     if chain.next_seq <= synced {
         let what = format!(
@@ -121,11 +127,13 @@ pub(super) fn scan(
         );
         return Err(segment.corrupt(end.offset, Some(replay.last_index().next()), what));
     }
+
     let hard_state = replay.hard_state;
     let (log, index) = replay.finish().map_err(|broken| match broken {
         BrokenLog::UnknownKind(_) => StorageError::BrokenLog { file: files.describe(""), broken },
         _ => oldest.corrupt(0, None, format!("{broken}; a segment is missing")),
     })?;
+
     let cut_off_bytes = cut_off.map_or(0, |(from, to)| to - from);
     let recovered = Recovery {
         hard_state,
@@ -251,6 +259,7 @@ fn repair(
             from += length;
         }
     }
+
     // The file's length may not be durable either, so rewrite the last sector too.
     rewrite(segment, segment.length - SECTOR, SECTOR)?;
     segment.file.sync().map_err(failed)
@@ -314,6 +323,7 @@ impl Replay {
     pub(super) fn new(header: &SegmentHeader) -> Replay {
         let mut index = LogIndex::default();
         index.reset(header.last.index);
+
         Replay {
             hard_state: header.hard_state,
             index,
@@ -363,6 +373,7 @@ impl Replay {
                 }
             }
         }
+
         let has_entries = writes.iter().any(|write| match write {
             DecodedWrite::Append(entries) => !entries.is_empty(),
             _ => false,
@@ -370,6 +381,7 @@ impl Replay {
         if has_entries {
             self.sizes.add_write_overhead();
         }
+
         Ok(())
     }
 
@@ -380,6 +392,7 @@ impl Replay {
         if self.last.index < base {
             return gap(self.last.index);
         }
+
         let mut log = LogSummary::new(self.base);
         if self.last.index > base {
             match self.first {
@@ -388,6 +401,7 @@ impl Replay {
                 None => return gap(self.last.index),
             }
         }
+
         let mut special =
             self.special.into_iter().skip_while(|entry| entry.index <= base).peekable();
         let mut start = 0;
@@ -395,6 +409,7 @@ impl Replay {
             while self.term_starts.get(start + 1).is_some_and(|next| next.0 <= index) {
                 start += 1;
             }
+
             let entry = match special.next_if(|entry| entry.index == index) {
                 Some(entry) => entry,
                 // A command or a no-op. The summary uses only its term and its index.
@@ -409,6 +424,7 @@ impl Replay {
             };
             log.append(&entry)?;
         }
+
         self.index.purge(base);
         Ok((log.with_sizes(self.sizes), self.index))
     }
@@ -418,12 +434,14 @@ impl Replay {
         if first.index > self.last.index.next() {
             return Err(BrokenLog::Gap { last: self.last.index, found: first.index });
         }
+
         self.term_starts.retain(|start| start.0 < first.index);
         self.special.retain(|entry| entry.index < first.index);
         self.sizes.truncate(first.index);
         if self.first.is_none_or(|known| known > first.index) {
             self.first = Some(first.index);
         }
+
         let mut before = first.index.prev();
         for entry in entries {
             if entry.index != before.next() {
@@ -438,6 +456,7 @@ impl Replay {
             self.sizes.push(entry.index, entry.size());
             before = entry.index;
         }
+
         self.last = Position { term: last.term, index: last.index };
         self.index.append(first.index, last.index, location);
         Ok(())

@@ -83,7 +83,9 @@ impl SegmentHeader {
         put_hard_state(&mut out, &self.hard_state);
         put_position(&mut out, &self.last);
         put_meta(&mut out, &self.base);
+
         let size = out.len() + 4;
+
         let mut fixed = Vec::with_capacity(FIXED_BYTES);
         fixed.put_slice(MAGIC);
         fixed.put_u32_le(FORMAT);
@@ -93,6 +95,7 @@ impl SegmentHeader {
         fixed.put_u64_le(self.name.first_seq);
         fixed.put_u64_le(self.length);
         fixed.put_u32_le(self.previous);
+
         out[..FIXED_BYTES].copy_from_slice(&fixed);
         out.put_u32_le(crc32c::crc32c(&out));
         out.resize(size.next_multiple_of(SECTOR as usize), 0);
@@ -110,11 +113,13 @@ impl SegmentHeader {
         if crc32c::crc32c(body) != u32::from_le_bytes(*checksum) {
             return Err("its header does not match its checksum");
         }
+
         let foreign = "its header has an unknown format";
         let mut reader = Reader { rest: body.strip_prefix(MAGIC).ok_or(foreign)? };
         if reader.u32()? != FORMAT || reader.u32()? as usize != bytes.len() {
             return Err(foreign);
         }
+
         let storage_id = reader.u64()?;
         let id = reader.u64()?;
         let first_seq = reader.u64()?;
@@ -127,6 +132,7 @@ impl SegmentHeader {
             last: reader.position()?,
             base: reader.meta()?,
         };
+
         if reader.rest.is_empty() { Ok(header) } else { Err("its header has trailing bytes") }
     }
 }
@@ -197,17 +203,20 @@ impl SegmentFile {
         if self.length < SECTOR {
             return Ok(Err("it is shorter than a header"));
         }
+
         self.file.read_at(0, &mut start).map_err(failed)?;
         let size = SegmentHeader::size(&start);
         if size.next_multiple_of(SECTOR) > self.length {
             return Ok(Err("its header is longer than the file"));
         }
+
         let mut bytes = vec![0; size as usize];
         self.file.read_at(0, &mut bytes).map_err(failed)?;
         let header = match SegmentHeader::decode(&bytes) {
             Ok(header) => header,
             Err(what) => return Ok(Err(what)),
         };
+
         if header.storage_id != storage_id || header.name != self.name {
             let what = "its header belongs to another segment: the file was moved here".to_owned();
             return Err(self.corrupt(0, None, what));
@@ -215,6 +224,7 @@ impl SegmentFile {
         if header.length != self.length {
             return Ok(Err("its length differs from its header"));
         }
+
         Ok(Ok(header))
     }
 
@@ -233,6 +243,7 @@ impl SegmentFile {
             has_marker: false,
             damage: None,
         };
+
         loop {
             let slot = frame::read(&mut file, end.offset, self.name.id).map_err(failed)?;
             match slot {
@@ -286,6 +297,7 @@ impl SegmentFile {
         let mut file = BufferedFile::new(self.file.clone())?;
         let mut rest = Remainder::default();
         let mut offset = from;
+
         while offset + SECTOR <= self.length {
             if file.get(offset, SECTOR)? != [0; SECTOR as usize] {
                 let start = rest.nonzero.map_or(offset, |(start, _)| start);
@@ -297,6 +309,7 @@ impl SegmentFile {
             }
             offset += SECTOR;
         }
+
         Ok(rest)
     }
 }

@@ -56,6 +56,7 @@ impl SnapshotBuilder {
         if self.finished.iter().any(|file| file.name == name) {
             return Err(self.rejected(name, "the snapshot already has a file with this name"));
         }
+
         let file = self
             .registry
             .files
@@ -107,6 +108,7 @@ impl SnapshotBuilder {
         let records = previous.iter().flat_map(|previous| &previous.manifest.files);
         let known: BTreeMap<_, _> = records.map(|file| (file.name.as_str(), file)).collect();
         let listed = self.registry.files.list(&self.directory);
+
         for name in listed.map_err(|error| self.failed("list", "", error))? {
             if self.finished.iter().any(|file| file.name == name) {
                 continue;
@@ -114,10 +116,12 @@ impl SnapshotBuilder {
             if let Some(why) = find_error(&name) {
                 return Err(self.rejected(&name, why));
             }
+
             let is_linked = |_: &&&FileRecord| {
                 let link = format!("{directory}/{name}");
                 self.registry.files.is_same_file(&link, &self.path(&name)).unwrap_or(false)
             };
+
             let record = match known.get(name.as_str()).filter(is_linked) {
                 Some(record) => (*record).clone(),
                 None => {
@@ -126,6 +130,7 @@ impl SnapshotBuilder {
             };
             self.finished.push(record);
         }
+
         Ok(())
     }
 
@@ -157,12 +162,14 @@ impl SnapshotBuilder {
         let mut checksum = 0;
         let mut buffer = vec![0; BUFFER_BYTES];
         let mut offset = 0;
+
         while offset < length {
             let part = &mut buffer[..(length - offset).min(BUFFER_BYTES as u64) as usize];
             file.read_at(offset, part)?;
             checksum = crc32c::crc32c_append(checksum, part);
             offset += part.len() as u64;
         }
+
         file.sync()?;
         Ok(FileRecord { name: name.to_owned(), length, checksum })
     }

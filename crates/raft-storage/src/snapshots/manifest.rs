@@ -49,6 +49,7 @@ impl Manifest {
         let file = files.open(&path).map_err(failed)?;
         let mut bytes = vec![0; file.length().map_err(failed)? as usize];
         file.read_at(0, &mut bytes).map_err(failed)?;
+
         let corrupt = |path: &str, what: &str| StorageError::Corrupt {
             file: files.describe(path),
             offset: 0,
@@ -56,6 +57,7 @@ impl Manifest {
             what: what.to_owned(),
             advice: StorageError::REPLACE_MEMBER,
         };
+
         let manifest = decode(&bytes).map_err(|error| match error {
             ManifestError::Damaged(what) => corrupt(&path, what),
             ManifestError::Newer(format) => StorageError::Rejected {
@@ -66,6 +68,7 @@ impl Manifest {
                 ),
             },
         })?;
+
         for record in &manifest.files {
             let path = format!("{directory}/{}", record.name);
             let failed = |error| StorageError::io("open", files.describe(&path), error);
@@ -74,6 +77,7 @@ impl Manifest {
                 return Err(corrupt(&path, "its length differs from the manifest"));
             }
         }
+
         Ok(manifest)
     }
 
@@ -83,12 +87,14 @@ impl Manifest {
         out.put_u32_le(FORMAT);
         put_meta(&mut out, &self.meta);
         out.put_u32_le(self.files.len() as u32);
+
         for file in &self.files {
             out.put_u32_le(file.name.len() as u32);
             out.put_slice(file.name.as_bytes());
             out.put_u64_le(file.length);
             out.put_u32_le(file.checksum);
         }
+
         out.put_u32_le(crc32c::crc32c(&out));
         out
     }
@@ -112,12 +118,14 @@ fn decode(bytes: &[u8]) -> Result<Manifest, ManifestError> {
     if crc32c::crc32c(body) != u32::from_le_bytes(*checksum) {
         return Err(ManifestError::Damaged("its checksum does not match"));
     }
+
     let rest = body.strip_prefix(MAGIC).ok_or("it is not a manifest")?;
     let mut reader = Reader { rest };
     let format = reader.u32()?;
     if format != FORMAT {
         return Err(ManifestError::Newer(format));
     }
+
     let meta = reader.meta()?;
     let mut files = Vec::new();
     for _ in 0..reader.u32()? {
@@ -126,9 +134,11 @@ fn decode(bytes: &[u8]) -> Result<Manifest, ManifestError> {
             .map_err(|_| "a file's name is not UTF-8")?;
         files.push(FileRecord { name, length: reader.u64()?, checksum: reader.u32()? });
     }
+
     if !reader.rest.is_empty() {
         return Err(ManifestError::Damaged("it has trailing bytes"));
     }
+
     Ok(Manifest { meta, files })
 }
 

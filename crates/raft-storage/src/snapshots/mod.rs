@@ -113,6 +113,7 @@ impl SnapshotStore for FileSnapshots {
         if disk_space.free_bytes >= bytes.saturating_add(self.reserve) {
             return Ok(());
         }
+
         let why = format!(
             "a snapshot of {bytes} bytes does not fit beside the state: {} bytes are free, and {} \
              must stay free; free up disk space, grow the disk, or replace this member",
@@ -238,6 +239,7 @@ impl FileChunkSink {
         if chunk.ends_snapshot && !chunk.ends_file {
             return Some("the stream ends within a file");
         }
+
         match self.builder.current() {
             None if chunk.offset != 0 => Some("the start of a file is missing"),
             Some((name, _)) if name != chunk.file => Some("the end of a file is missing"),
@@ -262,6 +264,7 @@ impl ChunkSink for FileChunkSink {
         if let Some(what) = self.find_error(chunk) {
             return Err(self.corrupt(&chunk.file, chunk.offset, what));
         }
+
         if self.builder.current().is_none() {
             self.builder.begin(&chunk.file)?;
         }
@@ -348,9 +351,11 @@ impl SnapshotSource for FileSource {
         self.files[self.file_index]
             .read_at(self.offset, &mut bytes)
             .map_err(|error| StorageError::io("read", self.path(&record.name), error))?;
+
         self.checksum = crc32c::crc32c_append(self.checksum, &bytes);
         let offset = self.offset;
         self.offset += length;
+
         let ends_file = self.offset == record.length;
         let ends_snapshot = ends_file && self.file_index + 1 == records.len();
         if ends_file && self.checksum != record.checksum {
@@ -362,12 +367,14 @@ impl SnapshotSource for FileSource {
                 advice: StorageError::REPLACE_MEMBER,
             });
         }
+
         let chunk = Chunk::new(&record.name, offset, Bytes::from(bytes), ends_file, ends_snapshot);
         if ends_file {
             self.file_index += 1;
             self.offset = 0;
             self.checksum = 0;
         }
+
         Ok(Some(chunk))
     }
 

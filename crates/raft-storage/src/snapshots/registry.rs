@@ -81,11 +81,13 @@ impl Registry {
         for name in &leftovers.incomplete {
             remove_dir(files, name)?;
         }
+
         // The previous process may have renamed a directory without syncing.
         files.sync_dir("").map_err(|error| StorageError::io("sync", files.describe(""), error))?;
         for name in &leftovers.damaged {
             registry.remove(name)?;
         }
+
         registry.contents().replace_older();
         registry.remove_unused()?;
         Ok(registry)
@@ -100,6 +102,7 @@ impl Registry {
         let mut contents = Contents::default();
         let mut leftovers = StaleDirectories::default();
         let mut damaged = Vec::new();
+
         for name in files.list("").map_err(failed)? {
             if let Some(number) = parse_number(&name, OWN) {
                 contents.next_number = contents.next_number.max(number + 1);
@@ -111,6 +114,7 @@ impl Registry {
                     }
                     Err(error) => return Err(error),
                 };
+
                 let key = (manifest.meta.position.index.0, number);
                 let stored = StoredSnapshot { manifest, directory: Mutex::new(name) };
                 contents.own.insert(key, Arc::new(stored));
@@ -127,6 +131,7 @@ impl Registry {
             }
             leftovers.damaged.push(name);
         }
+
         Ok((Registry { files, _lock: lock, contents: Mutex::new(contents) }, leftovers))
     }
 

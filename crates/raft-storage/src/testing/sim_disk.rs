@@ -167,11 +167,13 @@ impl SimDisk {
                 }
             }
         }
+
         for inode in self.inodes.values_mut() {
             if let Inode::File(file) = inode {
                 file.handles = 0;
             }
         }
+
         self.locks.clear();
         self.incarnation += 1;
         self.crashed = false;
@@ -227,12 +229,14 @@ impl SimDisk {
         if parent != other {
             return Err(io::Error::other("renames stay within a directory"));
         }
+
         let target = self.directory(parent)?.current.get(&to).copied();
         if let Some(Inode::Directory(target)) = target.and_then(|target| self.inodes.get(&target))
             && !target.current.is_empty()
         {
             return Err(ErrorKind::DirectoryNotEmpty.into());
         }
+
         let directory = self.directory(parent)?;
         let inode = *directory.current.get(&from).ok_or(ErrorKind::NotFound)?;
         directory.change(DirectoryChange::Rename(from, to, inode));
@@ -337,6 +341,7 @@ impl SimDisk {
                 return Err(error);
             }
         }
+
         self.file(inode)?.sync();
         self.counters.syncs += 1;
         Ok(())
@@ -354,12 +359,14 @@ impl SimDisk {
         if self.failing_reads.remove(&self.counters.reads) {
             return Err(Failure::Device.error());
         }
+
         let data = &self.file(inode)?.current;
         let start = usize::try_from(offset).unwrap_or(usize::MAX).min(data.len());
         let rest = &data[start..];
         if rest.len() < into.len() {
             return Err(ErrorKind::UnexpectedEof.into());
         }
+
         into.copy_from_slice(&rest[..into.len()]);
         Ok(())
     }
@@ -482,6 +489,7 @@ impl SimDisk {
         if !std::mem::take(&mut self.may_have_unreachable) {
             return;
         }
+
         let mut found = vec![ROOT];
         let mut directories = vec![ROOT];
         let mut next = 0;
@@ -497,6 +505,7 @@ impl SimDisk {
             }
             next += 1;
         }
+
         found.sort_unstable();
         let mut held = false;
         self.inodes.retain(|number, inode| {
@@ -608,8 +617,10 @@ impl FileInode {
             self.durable = left;
             self.changes.clear();
         }
+
         self.current = self.durable.clone();
         self.handles = 0;
+
         loss
     }
 
@@ -641,6 +652,7 @@ impl FileInode {
                 }
             }
         }
+
         for writes in writes_by_sector.values() {
             let kept = random.below(writes.len() as u64 + 1) as usize;
             for (at, part) in &writes[..kept] {
@@ -651,6 +663,7 @@ impl FileInode {
                 put(&mut left, *at, &part[..bytes]);
             }
         }
+
         left
     }
 }

@@ -27,6 +27,7 @@ impl Invariant for MonotonicCommit {
             }
             _ => return Ok(()),
         };
+
         let Status { id, commit, last, .. } = status;
         let before = self.commits.insert(*id, *commit).unwrap_or_default();
         if *commit < before {
@@ -35,6 +36,7 @@ impl Invariant for MonotonicCommit {
         if *commit > last.index {
             return Err(format!("{id} has commit index {commit} and a log up to {last}"));
         }
+
         Ok(())
     }
 }
@@ -59,14 +61,17 @@ impl Invariant for CommitQuorum {
             }
             _ => return Ok(()),
         };
+
         let version = status.membership_version;
         let before = match self.memberships.get(&status.id) {
             Some((same, _)) if *same == version => None,
             _ => self.memberships.insert(status.id, (version, status.membership.clone())),
         };
+
         if status.commit <= known.commit {
             return Ok(());
         }
+
         let before = before.as_ref().map(|(_, membership)| membership);
         let mut memberships = [Some(&status.membership), before].into_iter().flatten();
         let positions = possible_positions(known, status);
@@ -77,9 +82,11 @@ impl Invariant for CommitQuorum {
                 })
             })
         };
+
         if memberships.any(has_quorum) {
             return Ok(());
         }
+
         Err(format!(
             "{} ({}) commits up to {}, but no majority of {} has that entry of the leader's term \
              {} on disk",
@@ -143,6 +150,7 @@ fn check_own_copy(known: &KnownState, status: &Status) -> Result<(), String> {
     if status.durable <= end {
         return Ok(());
     }
+
     Err(format!(
         "{} counts its log as durable up to {}; it ends at {}, and on the disk at {}",
         status.id,
@@ -164,12 +172,14 @@ fn check_copy_of_peer(
     let (Some(theirs), Some(own)) = (known.disks.get(&peer.id), known.disks.get(&status.id)) else {
         return Ok(());
     };
+
     if matched == Index::ZERO
         || theirs.hard_state.term > term
         || has_copy(theirs, own, term, matched)
     {
         return Ok(());
     }
+
     Err(format!(
         "{} leads term {term} with match index {matched} for {}, which has {} and a log up to {}",
         status.id,

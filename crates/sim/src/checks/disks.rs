@@ -14,16 +14,19 @@ pub fn synced_writes_survive(known: &KnownState, fact: &Fact<'_>) -> Result<(), 
     let Fact::Booted { node, found } = fact else { return Ok(()) };
     let Some(disk) = known.disks.get(node) else { return Ok(()) };
     let is_found = |disk: &Disk| disk.hard_state == found.hard_state && disk.log == found.log;
+
     let mut possible = disk.clone();
     if is_found(&possible) {
         return Ok(());
     }
+
     for write in one_by_one(&disk.in_flight) {
         possible.write(&write)?;
         if is_found(&possible) {
             return Ok(());
         }
     }
+
     let RecoveredLog { hard_state, log, .. } = found;
     Err(format!(
         "{node} finds {hard_state} and a log after {} up to {}; it synced {} and a log after {} up \
@@ -52,6 +55,7 @@ fn one_by_one(group: &[LogWrite]) -> impl Iterator<Item = LogWrite> {
 pub fn terms_before_entries(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Synced { node, group } = fact else { return Ok(()) };
     let Some(disk) = known.disks.get(node) else { return Ok(()) };
+
     let mut hard_state = disk.hard_state;
     for write in *group {
         match write {
@@ -77,6 +81,7 @@ pub fn durable_promises(known: &KnownState, fact: &Fact<'_>) -> Result<(), Strin
     let Some(disk) = known.disks.get(&message.from) else {
         return Err(format!("{message} comes from a node that never started"));
     };
+
     let Disk { hard_state, log, .. } = disk;
     let is_durable = match (hard_state_in(message), acknowledged(&message.body)) {
         // If the disk is in a later term, the promised hard state was durable earlier.
@@ -84,9 +89,11 @@ pub fn durable_promises(known: &KnownState, fact: &Fact<'_>) -> Result<(), Strin
         (None, Some(matched)) => hard_state.term >= message.term && log.last().index >= matched,
         (None, None) => true,
     };
+
     if is_durable {
         return Ok(());
     }
+
     let last = log.last();
     Err(format!("{message}, while the sender's disk holds {hard_state} and a log up to {last}"))
 }
@@ -134,6 +141,7 @@ impl DurableAcknowledgements {
     fn check_group(&self, node: NodeId, disk: &Disk, group: &[LogWrite]) -> Result<(), String> {
         let Some(&(term, matched)) = self.acknowledged.get(&node) else { return Ok(()) };
         let mut current_term = disk.hard_state.term;
+
         for write in group {
             let lost_from = match write {
                 LogWrite::HardState(hard_state) => {

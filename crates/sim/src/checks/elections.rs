@@ -65,6 +65,7 @@ impl Invariant for ElectionQuorum {
         if status.role != RoleName::Leader || !self.counted.insert((term, leader)) {
             return Ok(());
         }
+
         // A voter that is in a later term now may have voted for this leader.
         let supports = |voter: NodeId| {
             known.disks.get(&voter).is_some_and(|disk| {
@@ -72,9 +73,11 @@ impl Invariant for ElectionQuorum {
                 voted || disk.hard_state.term > term
             })
         };
+
         if status.membership.has_quorum(supports) {
             return Ok(());
         }
+
         let voters: Vec<NodeId> =
             status.membership.all_voters().filter(|id| supports(*id)).collect();
         Err(format!(

@@ -19,6 +19,7 @@ impl Invariant for LogMatching {
         if !group.iter().any(|write| matches!(write, LogWrite::Append(_))) {
             return Ok(());
         }
+
         let Some(before) = known.disks.get(node) else { return Ok(()) };
         // The disk's state between two writes of the group. Most groups have only one write.
         let mut between = None;
@@ -33,10 +34,12 @@ impl Invariant for LogMatching {
                     previous_term = entry.term;
                 }
             }
+
             if position + 1 < group.len() {
                 between.get_or_insert_with(|| before.clone()).write(write)?;
             }
         }
+
         Ok(())
     }
 }
@@ -77,6 +80,7 @@ impl LeaderAppendOnly {
             self.leaders.remove(&status.id);
             return Ok(());
         }
+
         let now = (status.hard_state.term, status.last);
         match self.leaders.insert(status.id, now) {
             Some((term, before)) if term == now.0 && status.last < before => Err(format!(

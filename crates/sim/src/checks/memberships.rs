@@ -51,6 +51,7 @@ fn check_step(before: &Membership, next: &Membership) -> Result<(), &'static str
     if next.members.keys().any(|id| next.removed.contains(id)) {
         return Err("a removed id comes back");
     }
+
     let changed = before.voters.symmetric_difference(&next.voters).count();
     match (before.is_joint(), next.is_joint()) {
         (false, false) if changed > 1 => Err("several voters change without a joint phase"),
@@ -79,6 +80,7 @@ pub fn changes_after_commit(known: &KnownState, fact: &Fact<'_>) -> Result<(), S
         if log.last_at_most(end, term).is_none_or(|last| last.term == term) {
             return Ok(());
         }
+
         Err(format!(
             "{node} writes the membership {at}, but no entry of term {term} before it is \
              committed: the commit index is {}",
@@ -99,9 +101,11 @@ fn check_each_change(
         LogWrite::Append(entries) => entries.iter().any(is_change),
         _ => false,
     };
+
     if !group.iter().any(has_change) {
         return Ok(());
     }
+
     let Some(mut disk) = known.disks.get(&node).cloned() else { return Ok(()) };
     for write in group {
         let LogWrite::Append(entries) = write else {

@@ -25,6 +25,7 @@ fn check_is_committed(known: &KnownState, change: &Change, at: Position) -> Resu
         Some(entry) => return Err(format!("{} was applied there", entry.position())),
         None => return Err(format!("{} was applied last", known.committed.last())),
     }
+
     let Some(next) = known.memberships.get(&at.index) else {
         return Err("that entry is not a membership change".to_owned());
     };
@@ -49,9 +50,11 @@ fn check_has_led(known: &KnownState, node: NodeId, response: &AdminResponse) -> 
         Ok(_) => return Err("not a response to a leader transfer".to_owned()),
         Err(_) => return Ok(()),
     };
+
     if successor == node || wanted.is_some_and(|wanted| wanted != successor) {
         return Err("the wrong node became the leader".to_owned());
     }
+
     // The node that got the request leads in the request's term or a later one, so its successor
     // must lead in a term after the request's.
     let first = Term(response.request_term.0 + 1);

@@ -13,6 +13,7 @@ pub fn permitted(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     let wrong = |place, expected: &dyn std::fmt::Debug| {
         Err(format!("{op} ({request}) at entry {place}: {outcome}, but the model has {expected:?}"))
     };
+
     match (request, outcome) {
         (Request::WriteAs(..), Outcome::Written(at, result)) => {
             let expected = known.outcomes.get(&at.index);

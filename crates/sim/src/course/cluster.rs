@@ -54,6 +54,7 @@ impl Cluster {
             let node = Rc::new(Node::new(&setup).expect("a new node starts"));
             (id, (setup, node))
         };
+
         let mut recording = Recording::default();
         recording.label = label.to_owned();
         Cluster {
@@ -291,6 +292,7 @@ impl Cluster {
                 }
                 self.check(at, &reaction)
             });
+
         if let Err(violation) = checked {
             self.step(Some(at), "violation", &violation);
         }
@@ -310,6 +312,7 @@ impl Cluster {
                 }
             }
         }
+
         for (ticket, reply) in &reaction.replies {
             match (*ticket, reply) {
                 (WRITE, Reply::Accepted(position)) => {
@@ -330,6 +333,7 @@ impl Cluster {
                 _ => {}
             }
         }
+
         for entry in &reaction.applied {
             let index = entry.index;
             let name = entry_name(entry);
@@ -345,11 +349,13 @@ impl Cluster {
                     entry_name(first)
                 ));
             }
+
             if self.waiting.remove(&(at, entry.position())) {
                 self.acknowledged.insert(index, entry.clone());
                 self.step(Some(at), "response", &format!("{name} is written"));
             }
         }
+
         Ok(())
     }
 }

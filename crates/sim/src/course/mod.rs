@@ -69,6 +69,7 @@ impl Lesson {
             (self.schedule)(&mut cluster);
             cluster.finish()
         };
+
         let mut runs = vec![play("With the rule", self.rule == Some(Rule::PreVote))];
         if let Some(rule) = self.rule {
             let _planted = match rule {
@@ -192,16 +193,20 @@ fn figure_8(c: &mut Cluster) {
     c.partition(&[1, 2]).write(1, "x").settle();
     c.say("(b) n1 crashes. n3 and n4 elect n5, which puts its own entry at index 2 and crashes.");
     c.crash(1).time_out(5).settle_until(|c| c.leads(5)).crash(5);
+
     c.say("(c) n1 restarts, and on its second try n2 and n3 elect it, for term 3.");
     c.partition(&[1, 2, 3]).restart(1).time_out(1).settle();
     c.time_out(1).settle_until(|c| c.leads(1));
+
     c.say(
         "(c) n1 copies x to n3. Then x, from term 1, is on three of five nodes. Is it committed?",
     );
     c.settle_until(|c| c.status(1).peers.iter().any(|it| it.id == id(3) && it.matched.0 == 2));
+
     c.say("(d) n1 crashes before its entry of term 3 reaches n3. n5 restarts, and asks for votes.");
     c.crash(1).partition(&[3, 4, 5]).restart(5).time_out(5).settle();
     c.time_out(5).settle_until(|c| c.leads(5));
+
     c.say(
         "(d) n5 has won: its last entry, of term 2, beats x, of term 1. Now it repairs the logs.",
     );

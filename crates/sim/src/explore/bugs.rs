@@ -97,6 +97,7 @@ pub fn print_table(max_states: u64, out: &mut impl Write) -> io::Result<bool> {
         "{:<4} {:<25} {:<19} {:>5} {:>9}  {:<21} without it",
         "row", "bug", "scenario", "steps", "states", "found by"
     )?;
+
     let mut good = true;
     let mut without_bugs = BTreeMap::new();
     for case in ALL {
@@ -104,17 +105,20 @@ pub fn print_table(max_states: u64, out: &mut impl Write) -> io::Result<bool> {
         let without = (without_bugs.entry(case.scenario))
             .or_insert_with(|| search::explore(&case.load_scenario(), max_states));
         good &= case.is_found(&outcome) && without.end == StopReason::Complete;
+
         let (steps, by) = match &outcome.end {
             StopReason::Violated(example) => {
                 (example.path.len(), example.violation.property.name())
             }
             StopReason::Complete | StopReason::StateLimit => (0, "NOT FOUND"),
         };
+
         let without = match &without.end {
             StopReason::Complete => format!("{} states, complete", without.states),
             StopReason::StateLimit => "TOO MANY STATES".to_owned(),
             StopReason::Violated(example) => format!("VIOLATED: {}", example.violation),
         };
+
         writeln!(
             out,
             "{:<4} {:<25} {:<19} {steps:>5} {:>9}  {by:<21} {without}",
@@ -124,5 +128,6 @@ pub fn print_table(max_states: u64, out: &mut impl Write) -> io::Result<bool> {
             outcome.states
         )?;
     }
+
     Ok(good)
 }

@@ -50,10 +50,12 @@ impl ExploreArgs {
         if self.bugs {
             return bugs::print_table(self.max_states, out);
         }
+
         #[cfg(feature = "planted-bugs")]
         if let Some(bug) = self.bug {
             return self.find(bug, out);
         }
+
         let is_chosen =
             |scenario: &Scenario| self.scenario.as_ref().is_none_or(|name| name == scenario.name);
         let mut passed = true;
@@ -66,6 +68,7 @@ impl ExploreArgs {
             states += outcome.states;
             steps += outcome.steps;
         }
+
         writeln!(out, "{states} states, {steps} steps in total")?;
         Ok(passed)
     }
@@ -79,12 +82,14 @@ impl ExploreArgs {
         let scenario = Scenario { nodes: self.nodes, ..scenario };
         writeln!(out, "{}: {}", scenario.name, scenario.about)?;
         writeln!(out, "  {} nodes, {}", scenario.nodes, scenario.describe())?;
+
         let outcome = explore(&scenario);
         let Outcome { states, steps, depth, nodes, .. } = outcome;
         writeln!(
             out,
             "  {states} states, {nodes} states of single nodes, {steps} steps, depth {depth}"
         )?;
+
         match &outcome.end {
             StopReason::Complete => writeln!(out, "  complete; all properties hold")?,
             StopReason::StateLimit => {
@@ -98,6 +103,7 @@ impl ExploreArgs {
                 }
             }
         }
+
         Ok(outcome)
     }
 

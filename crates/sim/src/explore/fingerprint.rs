@@ -155,6 +155,7 @@ impl<V> Table<V> {
                 wider.values[slot] = value;
             }
         }
+
         wider.len = self.len;
         *self = wider;
     }

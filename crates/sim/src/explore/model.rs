@@ -149,6 +149,7 @@ impl Model {
         if self.scenario.keeps_old_packets {
             return;
         }
+
         let id = id_of(position);
         let durable: Vec<Term> = state
             .nodes
@@ -156,6 +157,7 @@ impl Model {
             .take(self.setups.len())
             .map(|node| self.nodes.get(*node).disk.hard_state.term)
             .collect();
+
         let is_behind = |id: NodeId, term: Term| term < durable[position_of(id)];
         self.drop_where(state, |packet| {
             let Packet::Message { message, .. } = packet else { return false };
@@ -183,6 +185,7 @@ impl Model {
                 steps.push(Step::Deliver { position });
             }
         }
+
         for position in 0..self.setups.len() {
             let node = self.node(state, position);
             if node.is_running() {
@@ -201,6 +204,7 @@ impl Model {
                         steps.push(step);
                     }
                 };
+
                 add_if(left.resigns.get(id) > 0, Step::Resign(id));
                 add_if(left.heartbeats.get(id) > 0, Step::Heartbeat(id));
                 add_if(left.commands > 0, Step::Propose(id));
@@ -225,6 +229,7 @@ impl Model {
         if state.left.reports.get(id) == 0 {
             return;
         }
+
         for peer in (0..self.setups.len()).map(id_of).filter(|peer| *peer != id) {
             let now = self.node(state, position_of(peer)).incarnation.0;
             let incarnations = (now - 1).max(1)..=now;
@@ -250,6 +255,7 @@ impl Model {
         if matches!(step, Step::Deliver { .. }) && reacted.has_no_effect {
             return Ok(None);
         }
+
         next.nodes[position] = reacted.node;
         self.record(&mut next, position, &reacted.reaction)?;
         for number in &reacted.packets {
@@ -258,6 +264,7 @@ impl Model {
                 next.add_packet(*number);
             }
         }
+
         self.drop_old_packets(&mut next, position);
         Ok(Some(next))
     }
@@ -290,21 +297,26 @@ impl Model {
             (_, Step::Crash(..)) => recording.step(None, None, "fault", &step.to_string()),
             _ => recording.step(None, Some(id), "step", &step.to_string()),
         }
+
         let reaction = self.node(state, position).react(&self.setups[position], &event, false);
         let Ok(Reaction { node, packets, .. }) = reaction else { return };
         recording.set_node(id, node.view());
+
         let Some(reached) = reached else {
             return packets.iter().for_each(|it| recording.send(id, it.to(), &it.to_string()));
         };
+
         // The model merges equal packets, drops useless ones, and may keep a delivered one.
         let mut before = state.packets.clone();
         if let Step::Deliver { position } = step {
             before.remove(position);
         }
+
         let packet = |number: &u32| self.packets.get(*number);
         for dropped in before.iter().filter(|it| !reached.packets.contains(it)).map(packet) {
             recording.end(dropped.from(), dropped.to(), &dropped.to_string());
         }
+
         for sent in reached.packets.iter().filter(|it| !before.contains(it)).map(packet) {
             recording.send(sent.from(), sent.to(), &sent.to_string());
         }
@@ -355,6 +367,7 @@ impl Model {
     fn node_event(&self, state: &State, step: Step) -> (usize, NodeEvent) {
         let left = &state.left;
         let core_event = |id, event| (position_of(id), NodeEvent::CoreEvent(Time(0), event));
+
         match step {
             Step::Deliver { position } => {
                 let packet = self.packet(state, position).clone();
@@ -403,9 +416,11 @@ impl Model {
             }
             _ => fingerprint::compute(&(number, 1_u8, self.node_event(state, step).1)),
         };
+
         if let Some(known) = self.reactions.find(key) {
             return self.reactions.get(known).clone();
         }
+
         let (_, event) = self.node_event(state, step);
         let before = self.nodes.get(number).clone();
         let result = before.react(&self.setups[position], &event, false).map(|reaction| {
@@ -419,6 +434,7 @@ impl Model {
             let has_no_effect = node == number && reaction.is_silent();
             Rc::new(StoredReaction { node, packets, has_no_effect, reaction })
         });
+
         self.reactions.number(key, || result.clone());
         result
     }
@@ -455,9 +471,11 @@ fn steps_of_work(left: &Budget, id: NodeId, node: &Node, steps: &mut Vec<Step>) 
     if node.takes_snapshot {
         steps.push(Step::TakeSnapshot(id));
     }
+
     for (at, is_read) in node.fetches().enumerate() {
         steps.push(if is_read { Step::DeliverFetched(id, at) } else { Step::ReadDisk(id, at) });
     }
+
     if left.crashes.get(id) > 0 {
         steps.extend((0..=node.writes.len()).map(|done| Step::Crash(id, done)));
     }

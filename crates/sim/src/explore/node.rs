@@ -176,6 +176,7 @@ impl Node {
             log: Vec::new(),
             fingerprint: 0,
         };
+
         node.refresh();
         Ok(node)
     }
@@ -229,9 +230,11 @@ impl Node {
             transcript: Vec::new(),
             with_transcript,
         };
+
         handler.handle_event(event)?;
         handler.finish_fast_work()?;
         handler.node.refresh();
+
         let EventHandler { node, packets, applied, replies, transcript, .. } = handler;
         Ok(Reaction { node: Rc::new(node), packets, applied, replies, transcript })
     }
@@ -317,11 +320,13 @@ impl EventHandler<'_> {
         if self.node.stopped {
             return Ok(());
         }
+
         self.note(|| event.to_string());
         let raft = &mut self.node.raft;
         let mut effects = Effects::new();
         let stepped = catch_panic(|| raft.step(now, event, &mut effects));
         stepped.map_err(|what| Violation::new(Property::NoPanic, what))?;
+
         self.node.raft.normalize();
         for effect in effects.drain() {
             self.note(|| format!("    {effect}"));
@@ -456,15 +461,18 @@ impl EventHandler<'_> {
     fn crash(&mut self, done: usize) -> Result<(), Violation> {
         let node = &mut self.node;
         (0..done).for_each(|_| node.write_oldest());
+
         node.writes.clear();
         node.batches.clear();
         node.fetches.clear();
         node.takes_snapshot = false;
         node.received_snapshots.clear();
         node.outgoing_snapshots.clear();
+
         node.log = node.disk.log.clone();
         node.incarnation = Incarnation(node.incarnation.0 + 1);
         node.raft = node.disk.start(self.setup, node.incarnation)?;
+
         let found = node.disk.to_string();
         self.note(|| format!("crashes, and starts again with {found}"));
         Ok(())
@@ -554,6 +562,7 @@ impl Disk {
         if self.applied < self.base.position.index {
             self.applied = self.snapshot.meta.position.index;
         }
+
         let config = Config { incarnation, ..setup.config.clone() };
         let saved = PersistentState {
             hard_state: self.hard_state,
@@ -562,6 +571,7 @@ impl Disk {
             committed: self.applied,
             snapshot: self.snapshot.meta.position.index,
         };
+
         let raft = Raft::restore(config, saved, Time(0));
         let mut raft = raft.map_err(|error| rejected(&error))?;
         raft.normalize();

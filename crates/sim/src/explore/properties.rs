@@ -129,12 +129,14 @@ impl History {
         for hard_state in reaction.packets.iter().filter_map(hard_state_in_packet) {
             self.votes.report(id, hard_state).map_err(breaks(Property::OneVotePerTerm))?;
         }
+
         let known = self.committed.last();
         let committed = node.log.iter().take(node.commit.0 as usize).skip(known.0 as usize);
         for entry in reaction.applied.iter().chain(committed) {
             let reported = self.committed.report(id, entry, node.term);
             reported.map_err(breaks(Property::StateMachineSafety))?;
         }
+
         if node.role == RoleName::Leader {
             let reported = self.leaders.report(node.term, id);
             reported.map_err(breaks(Property::ElectionSafety))?;
@@ -143,6 +145,7 @@ impl History {
                 check_on_majority(nodes, node, entry.position())?;
             }
         }
+
         for (ticket, reply) in &reaction.replies {
             self.record_reply(*ticket, reply)?;
         }
@@ -170,6 +173,7 @@ impl History {
                 return Err(Violation::new(Property::StateMachineSafety, what));
             }
         }
+
         for (position, node) in nodes.iter().enumerate() {
             if node.role == RoleName::Leader {
                 let holds = |entry: &Entry| entry_at(&node.log, entry.index) == Some(entry);
@@ -177,6 +181,7 @@ impl History {
                 checked.map_err(breaks(Property::LeaderCompleteness))?;
             }
         }
+
         check_matching_logs(nodes, position)
     }
 
@@ -240,6 +245,7 @@ fn check_matching_logs(nodes: &[Rc<Node>], position: usize) -> Result<(), Violat
             (own.disk.log.as_slice(), other.log.as_slice()),
             (own.disk.log.as_slice(), other.disk.log.as_slice()),
         ];
+
         for (one, two) in pairs {
             let same = |(a, b): &(&Entry, &Entry)| a.position() == b.position();
             let Some(last) = one.iter().zip(two).rposition(|pair| same(&pair)) else { continue };

@@ -137,6 +137,7 @@ impl Scenario {
                 line.push_str(what);
             }
         };
+
         add(self.pre_vote, ", pre-votes");
         add(self.silence == Time(0), ", sticky leaders");
         add(self.limits.message_entries == 1, ", one entry per message");
@@ -146,6 +147,7 @@ impl Scenario {
         if let Some((one, other)) = self.cut {
             add(true, &format!(", no link between n{one} and n{other}"));
         }
+
         add(self.repeats, ", repeated messages");
         add(!self.repeats, ", no repeated messages");
         line
@@ -286,6 +288,7 @@ impl fmt::Display for Bounds {
             ..
         } = &self.budget;
         write!(f, "terms to {}", self.last_term)?;
+
         let per_node = [
             ("elections", elections),
             ("resignations", resigns),
@@ -302,10 +305,12 @@ impl fmt::Display for Bounds {
         for (name, counts) in per_node.iter().filter(|(_, counts)| **counts != PerNode::default()) {
             write!(f, ", {name} {counts}")?;
         }
+
         let counts = [("commands", commands), ("changes", changes)];
         for (name, count) in counts.iter().filter(|(_, count)| **count > 0) {
             write!(f, ", {name} {count}")?;
         }
+
         Ok(())
     }
 }
@@ -343,6 +348,7 @@ pub enum OpeningStep {
 pub fn play_opening(model: &mut Model, scenario: &Scenario) -> Result<State, Violation> {
     let mut state = model.initial_state()?;
     let budget = std::mem::replace(&mut state.left, unlimited());
+
     for chosen in &scenario.opening {
         let step = match *chosen {
             OpeningStep::Campaign(node) => Some(Step::Campaign(NodeId(node))),
@@ -361,6 +367,7 @@ pub fn play_opening(model: &mut Model, scenario: &Scenario) -> Result<State, Vio
         if let Some(step) = step {
             apply(model, &mut state, step)?;
         }
+
         match *chosen {
             OpeningStep::Deliver(from, to) => {
                 deliver_between(model, &mut state, NodeId(from), NodeId(to))?
@@ -376,6 +383,7 @@ pub fn play_opening(model: &mut Model, scenario: &Scenario) -> Result<State, Vio
             _ => {}
         }
     }
+
     state.left = budget;
     model.end_opening(&mut state);
     Ok(state)
@@ -418,6 +426,7 @@ fn deliver_between(
     let first = |model: &Model, state: &State| {
         (0..state.packet_count()).find(|position| fits(model.packet(state, *position)))
     };
+
     let count =
         (0..state.packet_count()).filter(|position| fits(model.packet(state, *position))).count();
     for _ in 0..count {
@@ -453,6 +462,7 @@ fn slow_work(nodes: &Nodes) -> Option<Step> {
         if node.takes_snapshot {
             return Some(Step::TakeSnapshot(id));
         }
+
         let is_read = node.fetches().next()?;
         Some(if is_read { Step::DeliverFetched(id, 0) } else { Step::ReadDisk(id, 0) })
     })

@@ -62,6 +62,7 @@ fn pre_votes() -> Scenario {
         ..Budget::default()
     };
     let about = "two elections at once, with pre-votes; a voter campaigns and gives up again";
+
     // Node 3 is a candidate of the first term. Node 1 leads that term with the vote of node 2.
     let opening = [
         [Campaign(3), Campaign(1), Deliver(3, 2), Deliver(1, 2)],
@@ -87,6 +88,7 @@ fn hard_states() -> Scenario {
 fn figure_8() -> Scenario {
     let budget = Budget { elections: PerNode::new([1, 1]), ..Budget::default() };
     let about = "leaders in turn, each with an entry that the others lack";
+
     // Node 1 leads term 1 and node 2 leads term 2. Their entries reach no other node. Then node 1
     // learns of term 2.
     let opening = [
@@ -94,6 +96,7 @@ fn figure_8() -> Scenario {
         [Campaign(2), DropAll, Campaign(2), Deliver(2, 3)],
         [Deliver(3, 2), DropAll, Heartbeat(1), Deliver(1, 3)],
     ];
+
     Scenario::new("figure-8", about, terms_to(4, budget))
         .with_old_packets()
         .with_message_entries(1)
@@ -137,6 +140,7 @@ fn replaced_writes() -> Scenario {
     };
     let about = "entries are replaced while they are being written to a slow disk";
     let bounds = Bounds { slow_disks: PerNode::new([1, 0, 1]), ..terms_to(2, budget) };
+
     // Node 1 leads with the vote of node 2. Its first entry is being written on its own disk and
     // on that of node 3. `DropAll` is repeated only because both rows need the same length.
     let opening = [
@@ -184,6 +188,7 @@ fn fetches() -> Scenario {
     let budget = Budget { elections: PerNode::new([1, 1]), ..Budget::default() };
     let about = "old entries are being read from the disk while the leader changes";
     let bounds = Bounds { slow_fetches: PerNode::new([1]), ..terms_to(3, budget) };
+
     // Node 3 lacks two entries of node 1. The first one is committed and no longer in memory.
     let opening = [
         [Campaign(1), DeliverAll, Propose(1), DeliverAll, Propose(1), Deliver(1, 2)],
@@ -253,6 +258,7 @@ fn follower_reads() -> Scenario {
         reads: PerNode::new([1, 0, 2]),
         ..Budget::default()
     };
+
     let about = "reads at a follower and at its leader, which is deposed after a wrong report";
     Scenario::new("follower-reads", about, terms_to(2, budget))
         .with_pre_vote()

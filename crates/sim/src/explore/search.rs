@@ -69,6 +69,7 @@ fn search_all(scenario: &Scenario, max_states: u64) -> Outcome {
         origins: Vec::new(),
         steps: 0,
     };
+
     let (depth, end) = search.run(scenario, max_states);
     Outcome {
         states: search.seen.len() as u64,
@@ -101,8 +102,10 @@ impl Search {
                 );
             }
         };
+
         self.seen.insert(first.fingerprint(), ());
         self.origins.push(Origin { before: 0, step: 0 });
+
         // The frontier: the states at the current depth, each with its number.
         let mut level = vec![(0, first.clone())];
         let mut depth = 0;
@@ -128,13 +131,16 @@ impl Search {
                         }
                     }
                 }
+
                 if self.seen.len() as u64 > max_states {
                     return (depth, StopReason::StateLimit);
                 }
             }
+
             if next.is_empty() {
                 return (depth, StopReason::Complete);
             }
+
             depth += 1;
             level = next;
         }
@@ -155,6 +161,7 @@ impl Search {
             choices.push(step);
             number = before;
         }
+
         let mut state = first.clone();
         let mut steps = Vec::new();
         let mut path = Vec::new();
@@ -163,9 +170,11 @@ impl Search {
         for (position, node) in self.model.nodes(first).iter().enumerate() {
             recording.set_node(id_of(position), node.view());
         }
+
         for packet in (0..first.packet_count()).map(|it| self.model.packet(first, it)) {
             recording.send(packet.from(), packet.to(), &packet.to_string());
         }
+
         for choice in choices.into_iter().rev() {
             self.model.steps(&state, &mut steps);
             let step = steps[choice as usize];
@@ -175,6 +184,7 @@ impl Search {
             let Some(reached) = reached else { break };
             state = reached;
         }
+
         Counterexample::new(violation, path, recording)
     }
 }

@@ -50,17 +50,20 @@ impl Plan {
         let mut number = 0;
         let mut rates = FaultRates::storm(rng);
         let mut period_ends_at = rng.between(PERIOD_US.0, PERIOD_US.1);
+
         loop {
             at += rng.between(1, 2 * rates.interval_us);
             if at > length_us {
                 break;
             }
+
             let mut kind = rates.pick(rng);
             if at > period_ends_at {
                 rates = if rng.one_in(3) { FaultRates::storm(rng) } else { FaultRates::lull(rng) };
                 period_ends_at = at + rng.between(PERIOD_US.0, PERIOD_US.1);
                 kind = FaultKind::Heal;
             }
+
             number += 1;
             let source = Source::Drawn(kind);
             faults.push(PlannedFault { at: Time(at), number, source, seed: rng.bits() });
@@ -71,6 +74,7 @@ impl Plan {
                 faults.push(PlannedFault { at, number, source, seed: rng.bits() });
             }
         }
+
         faults.retain(|planned| planned.at.0 <= length_us);
         faults.sort_unstable();
         Plan { faults, scripted: Vec::new() }
@@ -96,6 +100,7 @@ impl Plan {
             plan.faults.push(PlannedFault { at, number, source, seed: rng.bits() });
             plan.scripted.push(fault);
         }
+
         plan
     }
 
@@ -147,6 +152,7 @@ impl PlannedFault {
         let node = self.choose(nodes, 1)?;
         let other = self.choose(nodes, 2)?;
         let rng = &mut Random::new(self.seed);
+
         Some(match kind {
             FaultKind::Kill => Fault::Kill(node),
             FaultKind::KillAll => Fault::KillAll,

@@ -148,6 +148,7 @@ impl Disks {
                 return;
             }
         }
+
         self.planned = Some(at);
     }
 
@@ -280,6 +281,7 @@ impl Disks {
         let Ok(bytes) = self.files.contents(&name) else { return false };
         let used = written_length(&bytes);
         let at = rng.below(used as u64);
+
         let clamp = |end: u64| bytes.len().min(end as usize);
         let (at, changed) = match corruption {
             Corruption::Bits(max_bytes) => {
@@ -291,6 +293,7 @@ impl Disks {
                 (at, vec![0; clamp(at + size) - at as usize])
             }
         };
+
         self.damage(name, at, &changed)
     }
 

@@ -131,6 +131,7 @@ impl LogStore for ObservedLog {
                 });
             }
         }
+
         let seen: Arc<[LogWrite]> = group.into();
         self.observations.add(Observation::Writing(Arc::clone(&seen)));
         self.inner.write(group)?;

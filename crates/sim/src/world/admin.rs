@@ -71,6 +71,7 @@ impl World {
         if membership.is_joint() && membership.leave == LeaveMode::Explicit {
             return self.change(leader, Change::LeaveJoint, &[]);
         }
+
         match fault {
             Fault::Transfer(to) => {
                 self.transfer(leader, *to);
@@ -148,6 +149,7 @@ impl World {
     fn remove_unused_nodes(&mut self) -> Result<(), Failure> {
         let now = self.now;
         self.admin.requested.retain(|(at, _)| now.0 < at.0 + REQUEST_LIFETIME_US);
+
         let memberships = self.active_memberships();
         let is_member =
             |id: &NodeId| memberships.iter().any(|other| other.members.contains_key(id));
@@ -163,8 +165,10 @@ impl World {
             })
             .map(|(id, _)| *id)
             .collect();
+
         unused.into_iter().try_for_each(|id| {
             self.trace_node(id, "operator", "stopped: it is not a member");
+
             self.remove_node(id)
         })
     }
@@ -190,6 +194,7 @@ impl World {
             }
             self.admin.requested.push_back((self.now, next));
         }
+
         for &id in to_start {
             self.add_node(id, self.admin.bootstrap.clone());
             self.counts.add(Counter::NodeJoined);
@@ -234,6 +239,7 @@ impl World {
             (AdminRequest::Change(_), false) => Counter::ChangeFailed,
         });
         self.record_maintenance_response(response);
+
         if self.is_wiped(id) {
             Ok(())
         } else {

@@ -83,6 +83,7 @@ impl World {
         if !continues {
             return Ok(());
         }
+
         self.check_deadlines()?;
         let running: Vec<NodeId> = self.running();
         let revision = self.checks.known().seen_revision.max(1);
@@ -92,6 +93,7 @@ impl World {
         };
         let think_us = rng.between(1, self.setup.think_us);
         self.queue.push(Time(self.now.0 + think_us), WorldEvent::ClientRequest { client });
+
         let request = generator.next(revision);
         match rng.pick(&running) {
             Some(&node) => self.send_request(client, node, request),
@@ -112,9 +114,11 @@ impl World {
             Request::Write(operation) => tag_of(operation),
             _ => None,
         };
+
         self.observe(&Fact::Invoked { op, tag })?;
         self.counts.add(Counter::Operation);
         self.trace_request(node, "request", &TracedRequest { op, client, what: &request });
+
         let now = self.now;
         let timeout_us = self.setup.request_timeout_us;
         if let Some(target) = self.nodes.get_mut(&node)
@@ -136,6 +140,7 @@ impl World {
         };
         self.trace_request(node, "response", &TracedRequest { op, client, what: &outcome });
         self.observe(&Fact::Completed { op, request: &request, outcome: &outcome })?;
+
         self.record_lease_response(since, &outcome)?;
         self.count_outcome(node, &request, &outcome);
         self.record_final_response(client, node, &outcome);
@@ -212,6 +217,7 @@ impl World {
         let leads = self.nodes.get(&node).is_some_and(|node| {
             node.last_status.as_deref().is_some_and(|status| status.role == RoleName::Leader)
         });
+
         match outcome {
             Outcome::Written(_, Err(KvError::Auth(_)))
                 if matches!(request, Request::WriteAs(..)) =>
@@ -301,10 +307,13 @@ impl World {
             self.queue.push(node.paused_until, WorldEvent::Background { node: id, process_run });
             return Ok(());
         }
+
         let at = Time(self.now.0 + self.delays.between(50_000, BACKGROUND_US));
         self.queue.push(at, WorldEvent::Background { node: id, process_run });
+
         self.end_space_limit(id);
         self.notify_watches(id);
+
         self.run_background(id)
     }
 
@@ -327,11 +336,13 @@ impl World {
         let now = node.clock.local_time(self.now);
         let free_bytes = node.disks.free_bytes();
         let Some(process) = &mut node.process else { return Ok(()) };
+
         for operation in process.run_background(now, free_bytes) {
             if matches!(operation, Operation::LeaseTime(_)) {
                 self.propose_lease_time(BACKGROUND_CLIENT, id, operation);
                 continue;
             }
+
             self.counts.add(match operation {
                 Operation::Alarm(AlarmRequest { action: AlarmAction::Raise, .. }) => {
                     Counter::AlarmRaised
@@ -363,6 +374,7 @@ impl World {
                 self.send_request(OPERATOR_CLIENT, leader, write)?;
             }
         }
+
         Ok(())
     }
 

@@ -138,6 +138,7 @@ impl World {
             | Fault::RemoveLeader
             | Fault::ReplaceSeveral => self.apply_admin_fault(planned, fault)?,
         }
+
         Ok(())
     }
 
@@ -185,6 +186,7 @@ impl World {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.disk_failure.is_none()) else {
             return Ok(());
         };
+
         let clock_time = node.clock.local_time(now);
         let Some(process) = &mut node.process else { return Ok(()) };
         let may_write =
@@ -192,6 +194,7 @@ impl World {
         if !may_write || self.delays.one_in(2) {
             return Ok(());
         }
+
         node.disk_failure = Some(DiskFailure::PowerLoss);
         node.disks.fail_after(DiskFailure::PowerLoss, self.delays.between(1, 3));
         let result = process.run(Worker::Log, clock_time);
@@ -355,6 +358,7 @@ impl World {
         if now.leads && !was(|before| before.leads) {
             self.fire_trigger(Trigger::Elected, status.id);
         }
+
         if before.is_some_and(|before| before.membership_index != now.membership_index) {
             if status.membership.is_joint() {
                 self.fire_trigger(Trigger::Joint, status.id);
@@ -370,6 +374,7 @@ impl World {
         let Some(process) = self.nodes.get(&id).and_then(|node| node.process.as_ref()) else {
             return;
         };
+
         let awaits = |trigger| self.armed_faults.is_awaited(trigger);
         let is_installing = awaits(Trigger::Installing) && process.is_installing();
         let is_replacing = awaits(Trigger::Replacing) && self.is_replacing(id, process);
@@ -396,10 +401,12 @@ impl World {
         if self.phase != Phase::Chaos || !self.is_up(id) {
             return Ok(());
         }
+
         self.counts.add(Counter::TriggeredFault);
         let what =
             format_args!("{}: {:?} at {:?}", planned.number, triggered.effect, triggered.trigger);
         self.trace.record(self.now, Some(id), "triggered", &what);
+
         let until = Time(self.now.0 + triggered.duration_us);
         match triggered.effect {
             FaultEffect::Kill => return self.kill(planned, id, CrashKind::Process, Counter::Kill),
@@ -515,8 +522,10 @@ impl World {
     ) -> Result<(), Failure> {
         let Some((leader, membership)) = self.leader() else { return Ok(()) };
         self.counts.add(Counter::LeaderDeposed);
+
         // A node that is already cut off would not learn of the next leader.
         self.heal_network();
+
         // The name seeds the stream, so renaming it would change the history of every seed.
         let mut rng = planned.rng().fork("coup");
         let variant = DeposeVariant::draw(&mut rng);
@@ -524,9 +533,12 @@ impl World {
             self.apply_admin_fault(planned, &Fault::Remove)?;
             self.arm(planned, change_at_election(duration_us, &mut rng));
         }
+
         let mut others = self.other_nodes(leader);
         rng.shuffle(&mut others);
+
         let voters = membership.voters.len();
+
         // The new leader's side must keep a quorum.
         let limit = (voters as u64).div_ceil(2);
         let followers =
@@ -536,6 +548,7 @@ impl World {
         let follower = old_side.first().copied();
         old_side.push(leader);
         let until = Time(self.now.0 + duration_us);
+
         // These variants need entries that only the old leader has.
         if cuts || matches!(variant, DeposeVariant::Changes | DeposeVariant::LeadsAgain) {
             self.network.partition(&[old_side.clone(), others.clone()]);
@@ -543,6 +556,7 @@ impl World {
         } else {
             self.clog(&others, &old_side, until);
         }
+
         match variant {
             DeposeVariant::Reads => self.schedule_reads(leader, duration_us, &mut rng),
             DeposeVariant::Renewals => self.renew_at_paused_leader(leader, &mut rng)?,
@@ -556,6 +570,7 @@ impl World {
             }
             DeposeVariant::Plain | DeposeVariant::Changes => {}
         }
+
         others.into_iter().try_for_each(|to| self.report_false_peer_gone(to, leader))
     }
 
@@ -591,11 +606,13 @@ impl World {
             at.0 += rng.below(TRANSFER_BACK_US);
             self.queue.push(at, WorldEvent::TransferBack { node: leader });
         }
+
         if let Some(id) = absent {
             self.isolate(id);
             let at = Time(until.0 + rng.below(TRANSFER_BACK_US));
             self.queue.push(at, WorldEvent::HealNodes { nodes: vec![id] });
         }
+
         if let Some(node) = self.nodes.get_mut(&leader) {
             node.slow_reads_until = Time(until.0 + rng.between(SLOW_READS_US.0, SLOW_READS_US.1));
             self.counts.add(Counter::SlowReads);

@@ -65,6 +65,7 @@ impl World {
         let memberships = self.active_memberships();
         let sound = self.nodes.iter().filter(|(_, node)| node.disk_state == DiskState::Sound);
         self.healed = sound.map(|(id, _)| *id).collect();
+
         let lost: Vec<NodeId> =
             self.node_ids().into_iter().filter(|id| !self.healed.contains(id)).collect();
         for id in lost {
@@ -74,6 +75,7 @@ impl World {
             self.cut_some_links(&mut rng);
             return Ok(());
         }
+
         let mut nodes: Vec<NodeId> = self.healed.iter().copied().collect();
         rng.shuffle(&mut nodes);
         for id in nodes {
@@ -85,9 +87,11 @@ impl World {
                 self.leave_faulty(id, &mut rng)?;
             }
         }
+
         if self.node_ids().len() > self.healed.len() {
             self.counts.add(Counter::MajorityHealed);
         }
+
         Ok(())
     }
 
@@ -117,6 +121,7 @@ impl World {
             _ => PermanentFault::ReceivesNothing,
         };
         self.trace_node(id, "stays", &fault);
+
         let others: Vec<NodeId> = self.nodes.keys().copied().filter(|other| *other != id).collect();
         for other in others {
             if matches!(fault, PermanentFault::CutOff | PermanentFault::ReceivesNothing) {
@@ -126,6 +131,7 @@ impl World {
                 self.network.cut(id, other);
             }
         }
+
         match fault {
             PermanentFault::Dead => {
                 self.counts.add(Counter::LeftDead);
@@ -176,19 +182,23 @@ impl World {
         if !self.setup.pre_vote || !cuts {
             return;
         }
+
         let memberships = self.active_memberships();
         let mut voters: Vec<NodeId> = self.committed_membership.1.voters.iter().copied().collect();
         rng.shuffle(&mut voters);
+
         let mut links = pairs(&voters);
         if rng.one_in(4) {
             links.truncate(1);
         }
+
         links.iter().for_each(|link| self.cut_both_ways(*link));
         if memberships.iter().all(|membership| self.has_majorities(membership)) {
             self.trace_cluster("stays", &format_args!("cut: the links {links:?}"));
             self.counts.add_many(Counter::LinkLeftDown, links.len() as u64);
             return;
         }
+
         for (one, other) in links {
             self.network.heal_link(one, other);
             self.network.heal_link(other, one);

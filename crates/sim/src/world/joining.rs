@@ -65,7 +65,9 @@ impl World {
         if self.phase != Phase::Chaos {
             return;
         }
+
         applicant.attempts += 1;
+
         let goes_on = if applicant.has_directory {
             self.ask_to_join(&mut applicant)
         } else {
@@ -85,6 +87,7 @@ impl World {
             let status = self.reachable_status(machine, *id, &mut applicant.rng)?;
             Some(NodeReport::Running(view(status)))
         };
+
         let mut probes: Vec<Probe> =
             self.committed_membership.1.members.keys().map(probe).collect();
         let node = EmptyNode {
@@ -95,6 +98,7 @@ impl World {
             peer_urls: vec![applicant.id.to_string()],
         };
         probes.push(Some(NodeReport::Empty(node.clone())));
+
         match find_cluster(&node, true, &probes) {
             Discovery::NotFound | Discovery::Ambiguous => true,
             Discovery::Mistake(mistake) => panic!("all nodes have the same settings: {mistake:?}"),
@@ -128,6 +132,7 @@ impl World {
         let id = applicant.id;
         let Some(node) = self.nodes.get(&id).filter(|node| !node.is_wiped) else { return false };
         let (Some(process), Some(own)) = (&node.process, &node.last_status) else { return true };
+
         let request = JoinRequest {
             lineage: lineage(),
             token: TOKEN.to_owned(),
@@ -140,6 +145,7 @@ impl World {
             wants_vote: own.applied >= applicant.commit,
             is_relocated: false,
         };
+
         // This may be a deposed leader.
         let mut statuses =
             self.nodes.keys().filter_map(|to| self.reachable_status(id, *to, &mut applicant.rng));
@@ -156,6 +162,7 @@ impl World {
                 is_unnamed,
                 max_learners: 1,
             };
+
             match decide(&request, request.name.clone().into(), cluster) {
                 Decision::Respond(response) => response,
                 Decision::Change(steps) => {
@@ -165,12 +172,14 @@ impl World {
             }
         });
         self.trace_node(id, "joins", &response);
+
         let counter = match applicant.joiner.on_response(self.now, response) {
             JoinAction::Wait | JoinAction::Run => return true,
             JoinAction::Done if applicant.former.is_some() => Counter::WipedRejoined,
             JoinAction::Done => Counter::JoinedByItself,
             JoinAction::Fail(_) => Counter::JoinRejected,
         };
+
         self.counts.add(counter);
         false
     }

@@ -95,12 +95,15 @@ impl World {
             let member = log.membership().members.get(&id);
             is_committed && member.is_some_and(|member| member.storage_id.is_some())
         });
+
         let none_is_lost = self.nodes.values().all(|node| node.disk_state != DiskState::Lost);
         if !is_recorded || !none_is_lost || self.setup.nodes.len() < 2 || !self.can_lose(id) {
             return Ok(());
         }
+
         self.crash(id, CrashKind::PowerLoss)?;
         let rng = planned.rng().fork("wiped");
+
         // With this planted bug, no peer notices that the disk is empty. The node is therefore not
         // marked as wiped: it participates as before, and the checks must detect the data loss.
         let has_bug = self.has_bug_keeps_no_records();
@@ -109,6 +112,7 @@ impl World {
             node.is_wiped = !has_bug;
             self.counts.add(Counter::DiskWiped);
         }
+
         let mut rng = planned.rng().fork("joins");
         match self.nodes.get_mut(&id).filter(|_| !has_bug) {
             Some(node) if rng.one_in(self.setup.rejoin_one_in) => {
@@ -120,6 +124,7 @@ impl World {
             Some(_) => self.mark_lost(id),
             None => {}
         }
+
         Ok(())
     }
 
@@ -147,12 +152,14 @@ impl World {
             self.counts.add(Counter::LostReplaced);
             return self.remove_node(id);
         }
+
         self.schedule_replacement(id);
         let Some((leader, membership)) = self.leader() else { return Ok(()) };
         if membership.is_joint() || !membership.members.contains_key(&id) {
             self.leave_joint(leader, &membership);
             return Ok(());
         }
+
         let (new, to_start) = match replacement {
             Some(new) => (new, Vec::new()),
             None => {
@@ -160,9 +167,11 @@ impl World {
                 (new, vec![new])
             }
         };
+
         if let Some(node) = self.nodes.get_mut(&id) {
             node.replacement = Some(new);
         }
+
         let add = if membership.is_learner(id) {
             Step::AddLearner { id: new, context: Bytes::new() }
         } else {

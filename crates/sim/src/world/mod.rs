@@ -74,6 +74,7 @@ pub fn run_up_to(lines: u64, seed: u64, options: &Options, trace: Trace) -> Repo
     let _planted = options.mutation.map(|mutation| balsa_raft_core::plant(mutation.name()));
     let mut world = World::new(seed, options, trace);
     world.max_lines = lines;
+
     let mut run = || catch_panic(|| world.run());
     #[cfg(feature = "planted-bugs")]
     let mut run = || {
@@ -83,11 +84,13 @@ pub fn run_up_to(lines: u64, seed: u64, options: &Options, trace: Trace) -> Repo
             run()
         }
     };
+
     let failure = match run() {
         Ok(Ok(())) => None,
         Ok(Err(failure)) => Some(failure),
         Err(message) => Some(Failure::Panicked(message)),
     };
+
     let trace_hash = world.trace.hash();
     let lines = world.trace.lines();
     let ended = world.now;
@@ -243,17 +246,20 @@ impl World {
         if let Some(numbers) = &options.faults {
             plan = plan.only(numbers);
         }
+
         if let Some(gap) = options.gap {
             plan = plan.with_max_gap(gap);
             let last = plan.faults().last().map_or(0, |planned| planned.at.0);
             let gap_us = u64::try_from(gap.as_micros()).unwrap_or(u64::MAX);
             setup.chaos_us = setup.chaos_us.min(last.saturating_add(gap_us));
         }
+
         // The names seed the streams, so renaming them would change the history of every seed.
         let variant = match options.variant {
             0 => rng.clone(),
             number => rng.fork("shaken").fork_number(number),
         };
+
         World {
             network: Network::new(setup.network.clone(), variant.fork("network")),
             clients: Clients::new(&rng.fork("clients"), setup.clients, setup.mix),
@@ -295,12 +301,14 @@ impl World {
             if self.trace.lines() > self.max_lines {
                 return Ok(());
             }
+
             self.now = at;
             let handled = self.handle(event);
             self.record_nodes();
             handled?;
             self.check_event_rate()?;
         }
+
         self.check_end()
     }
 
@@ -312,14 +320,17 @@ impl World {
         for id in initial_members {
             self.add_node(id, bootstrap.clone());
         }
+
         for client in 0..self.setup.clients {
             let at = self.delays.between(1_000, 500_000);
             self.queue.push(Time(at), WorldEvent::ClientRequest { client });
         }
+
         self.queue.push(Time(1_000_000), WorldEvent::LeaseRequest);
         if self.setup.has_users {
             self.queue.push(Time(1_000_000), WorldEvent::UserRequests);
         }
+
         self.begin_watches();
         self.schedule_fault(0);
         self.queue.push(Time(self.setup.chaos_us), WorldEvent::EndChaos);

@@ -174,7 +174,9 @@ impl World {
             idle_scheduled: false,
             hub_scheduled: false,
         };
+
         self.nodes.insert(id, node);
+
         let at = Time(self.now.0 + self.delays.between(1, 20_000));
         self.queue.push(at, WorldEvent::Boot { node: id });
     }
@@ -187,10 +189,12 @@ impl World {
             self.restart_later(id);
             return Ok(());
         }
+
         self.end_space_limit(id);
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.may_start()) else {
             return Ok(());
         };
+
         node.process_run += 1;
         let before = node.incarnation;
         node.incarnation = Incarnation(self.rng.fork_number(id.0 << 32 | node.process_run).bits());
@@ -204,12 +208,14 @@ impl World {
             watch_limits: self.setup.watch_limits,
             auto_compaction: self.setup.auto_compaction,
         };
+
         let clock_time = node.clock.local_time(self.now);
         let BootOutcome { recovered_log, observations, process } =
             Process::boot(&config, &mut node.disks, clock_time);
         if node.is_wiped {
             self.wiped_incarnations.insert(node.incarnation);
         }
+
         if let Some(found) = recovered_log.as_ref().filter(|_| !self.is_wiped(id)) {
             self.observe(&Fact::Booted { node: id, found })?;
             self.counts.add_many(Counter::CutOffGroup, u64::from(found.cut_off_bytes > 0));
@@ -221,6 +227,7 @@ impl World {
                 &format_args!("run {process_run}, {hard_state}, log up to {last}"),
             );
         }
+
         self.record_observations(id, observations)?;
         let Some(node) = self.nodes.get_mut(&id) else { return Ok(()) };
         let process = match process {
@@ -245,6 +252,7 @@ impl World {
                 return Err(Failure::RefusedToStart(what));
             }
         };
+
         node.process = Some(process);
         node.recheck_disk();
         node.scheduled = Default::default();
@@ -255,10 +263,12 @@ impl World {
         node.last_status = None;
         node.idle_scheduled = false;
         node.hub_scheduled = false;
+
         if process_run > 1 {
             self.counts.add(Counter::Restart);
             self.schedule_gone_reports(id, before, None);
         }
+
         self.connect(id);
         self.queue.push(self.now, WorldEvent::Background { node: id, process_run });
         self.update_status(id)?;
@@ -272,15 +282,18 @@ impl World {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.is_up()) else {
             return Ok(());
         };
+
         let was_joint = node.last_status.take().is_some_and(|status| status.membership.is_joint());
         self.counts.add_many(Counter::CrashWhileJoint, u64::from(was_joint));
         let was_installing = node.process.as_ref().is_some_and(Process::is_installing);
         self.counts.add_many(Counter::CrashWhileInstalling, u64::from(was_installing));
+
         self.trace.record(self.now, Some(id), "crash", &crash_kind);
         node.process = None;
         node.disk_failure = None;
         node.fails_next_group = false;
         node.is_machine_on = crash_kind == CrashKind::Process;
+
         match crash_kind {
             CrashKind::Process => node.disks.kill(),
             CrashKind::PowerLoss => {
@@ -291,15 +304,18 @@ impl World {
                 self.counts.add_many(Counter::WritesTorn, after.1 - torn);
             }
         }
+
         let incarnation = node.incarnation;
         self.fail_pending(id)?;
         self.close_watches(id);
         for peer in self.peers_of(id) {
             self.schedule_unreachable(peer, id);
         }
+
         if crash_kind == CrashKind::Process {
             self.schedule_gone_reports(id, incarnation, None);
         }
+
         self.boot_later(id);
         Ok(())
     }
@@ -333,10 +349,12 @@ impl World {
             self.count_disk_failure(disk_failure);
             return self.crash(id, crash_kind);
         }
+
         match disk_failure {
             Some(DiskFailure::PowerLoss) => node.disks.lose_power(),
             Some(DiskFailure::DiskError | DiskFailure::ReadError) | None => node.disks.kill(),
         }
+
         self.count_disk_failure(disk_failure);
         self.boot_later(id);
         Ok(())

@@ -24,6 +24,7 @@ impl World {
         if seen.is_empty() || self.is_wiped(id) {
             return Ok(());
         }
+
         for observation in seen {
             self.count_observation(id, &observation);
             let known = self.checks.known().committed.last();
@@ -98,6 +99,7 @@ impl World {
             last = end.index;
             last_in_group = end.index;
         }
+
         counts.into_iter().for_each(|kind| self.counts.add(kind));
     }
 
@@ -118,6 +120,7 @@ impl World {
         if entry.index <= self.checks.known().committed.last() {
             return;
         }
+
         match entry.kind {
             EntryKind::MEMBERSHIP => {
                 if let Ok(next) = Membership::decode(entry.format, &entry.payload) {
@@ -140,6 +143,7 @@ impl World {
         if next.is_joint() {
             counts.push(Counter::JointMembership);
         }
+
         let was_learner = |id: &NodeId| before.is_learner(*id);
         if next.learners().any(|id| !before.members.contains_key(&id)) {
             counts.push(Counter::LearnerAdded);
@@ -147,6 +151,7 @@ impl World {
         if next.voters.iter().any(was_learner) {
             counts.push(Counter::LearnerPromoted);
         }
+
         let removed = next.removed.difference(&before.removed).count() > 0;
         if removed {
             counts.push(Counter::MemberRemoved);
@@ -154,6 +159,7 @@ impl World {
         if removed && before.is_joint() {
             counts.push(Counter::MemberReplaced);
         }
+
         counts.into_iter().for_each(|kind| self.counts.add(kind));
     }
 }

@@ -105,6 +105,7 @@ impl Setup {
             16..=17 => 6,
             _ => 7,
         };
+
         let heartbeat_ms = rng.between(15, 100);
         let election_ms = heartbeat_ms * rng.between(4, 12);
         let apply_ms = rng.fork("apply").between(100, 3_000);
@@ -112,6 +113,7 @@ impl Setup {
         let limits = if is_minimal { options::min_limits() } else { limits(rng) };
         let driver_limits =
             if is_minimal { options::min_driver_limits() } else { driver_limits(rng) };
+
         let catches_up_under_load = !is_minimal && rng.fork("catch up").one_in(3);
         let drawn_clients = rng.between(3, 10);
         let clients = options.clients.unwrap_or(drawn_clients);
@@ -119,6 +121,7 @@ impl Setup {
         let drawn_chaos_us = rng.between(6_000_000, 30_000_000);
         let election_timeout = Duration::from_millis(election_ms);
         let chaos_us = |chaos: Duration| u64::try_from(chaos.as_micros()).unwrap_or(u64::MAX);
+
         let voters = options.nodes.unwrap_or(drawn_size);
         let drawn_learners = if rng.one_in(4) { rng.between(1, 2) } else { 0 };
         let learners = options.learners.unwrap_or(drawn_learners);
@@ -163,6 +166,7 @@ impl Setup {
         } else if catches_up_under_load {
             setup.catch_up_under_load();
         }
+
         setup
     }
 

@@ -27,6 +27,7 @@ impl World {
             return Ok(());
         };
         let Some(process) = &mut node.process else { return Ok(()) };
+
         let apply_stalled_until =
             if worker == Worker::Apply { node.apply_stalled_until } else { Time(0) };
         let waits_until = node.paused_until.max(apply_stalled_until);
@@ -35,14 +36,17 @@ impl World {
             self.queue.push(waits_until, WorldEvent::RunWorker { node: id, process_run, worker });
             return Ok(());
         }
+
         node.scheduled[worker as usize] = false;
         if worker == Worker::Log && std::mem::take(&mut node.fails_next_group) {
             node.disks.fail_after(DiskFailure::PowerLoss, 1);
         }
+
         let slow_reads_us = node.slow_reads_until.0.saturating_sub(self.now.0).max(chunk_us);
         let duration_us =
             node.timing.duration_us(worker, node.slow_until > self.now, slow_reads_us);
         let clock_time = node.clock.local_time(self.now);
+
         // If the disk may fail this operation, the run takes no simulated time, so that the error
         // is handled while the fault that caused it is still active.
         let result = if duration_us == 0 || node.disks.may_fail() {
@@ -55,6 +59,7 @@ impl World {
             }
             process.begin(worker, clock_time)
         };
+
         self.trace.record_value(self.now, id, "run", &worker, || worker_name(worker).to_owned());
         // Only a run of the Raft worker changes the core's status.
         self.handle_result(id, result, worker == Worker::Raft)
@@ -74,14 +79,17 @@ impl World {
         if !node.is_up() {
             return Ok(());
         }
+
         if node.paused_until > self.now {
             self.queue
                 .push(node.paused_until, WorldEvent::WorkerDone { node: id, process_run, worker });
             return Ok(());
         }
+
         if worker == Worker::Log {
             self.report_syncs(id)?;
         }
+
         let Some(process) = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()) else {
             return Ok(());
         };
@@ -91,6 +99,7 @@ impl World {
                 .is_some_and(|disk| process.driver.is_replacement_waiting(disk.log.last().index));
             self.counts.add_many(Counter::PersistedReplaced, u64::from(is_replaced));
         }
+
         process.driver.end(worker);
         self.trace.record_value(self.now, id, "done", &worker, || worker_name(worker).to_owned());
         self.handle_output(id)
@@ -112,6 +121,7 @@ impl World {
             return Ok(());
         };
         node.idle_scheduled = false;
+
         match &mut node.process {
             Some(process) if node.paused_until <= now && process.driver.has_idle_work() => {
                 let result = process.idle();
@@ -134,11 +144,13 @@ impl World {
             Some(process) => process.take_observations(),
             None => Vec::new(),
         };
+
         if let Some(unreported_syncs) = &mut node.unreported_syncs {
             let is_sync =
                 |observation: &mut Observation| matches!(observation, Observation::Synced(_));
             unreported_syncs.extend(seen.extract_if(.., is_sync));
         }
+
         self.record_observations(id, seen)?;
         let node = &self.nodes[&id];
         let has_failed = node.disks.has_failed();
@@ -177,6 +189,7 @@ impl World {
             self.schedule_all(id);
             return Ok(());
         }
+
         let output = process.take_output(clock_time);
         for (to, frame) in output.frames {
             self.send(id, to, &frame)?;
@@ -190,10 +203,12 @@ impl World {
         for response in output.admin {
             self.handle_admin_response(id, &response)?;
         }
+
         self.counts.add_many(Counter::StaleFetch, output.stale_fetches);
         for failure in output.failures {
             self.handle_retryable(id, &failure)?;
         }
+
         match output.stop {
             None => {
                 self.schedule_all(id);
@@ -215,6 +230,7 @@ impl World {
         if !is_past_corruption && !node.disks.may_fail() {
             return Err(Failure::Stopped(format!("{id}: {failure}")));
         }
+
         let has_failed = node.disks.has_failed();
         let disk_failure = node
             .disk_failure
@@ -225,6 +241,7 @@ impl World {
         } else if is_past_corruption || node.disks.is_corrupt() {
             self.counts.add(Counter::CorruptionRead);
         }
+
         Ok(())
     }
 
@@ -237,6 +254,7 @@ impl World {
             before.as_ref().map(|status| (status.role, status.hard_state, status.leader));
         let trigger_status = before.as_ref().map(|status| TriggerStatus::new(status));
         let membership_index = before.as_ref().map(|status| status.membership_index);
+
         let (status, changed) = match before {
             Some(mut status) => {
                 let changed = process.driver.refresh(&mut status);
@@ -244,6 +262,7 @@ impl World {
             }
             None => (Box::new(process.status()), true),
         };
+
         if changed {
             if !self.is_wiped(id) {
                 self.observe(&Fact::Status { status: &status })?;
@@ -258,9 +277,11 @@ impl World {
                 self.count_role(id, leadership.map(|(role, ..)| role), role);
             }
         }
+
         if changed {
             self.fire_status_triggers(trigger_status.as_ref(), &status);
         }
+
         if let Some(node) = self.nodes.get_mut(&id) {
             if membership_index != Some(status.membership_index) {
                 node.record_storage_ids(&status.membership);
@@ -269,6 +290,7 @@ impl World {
             }
             node.last_status = Some(status);
         }
+
         Ok(())
     }
 
@@ -326,6 +348,7 @@ impl World {
             ..
         } = node;
         let Some(process) = process else { return };
+
         let process_run = *process_run;
         let clock_time = clock.local_time(now);
         for worker in Worker::ALL {
@@ -336,16 +359,19 @@ impl World {
                 self.queue.push(at, WorldEvent::RunWorker { node: id, process_run, worker });
             }
         }
+
         if !*idle_scheduled && process.driver.has_idle_work() {
             *idle_scheduled = true;
             let at = Time(now.0 + timing.idle_us());
             self.queue.push(at, WorldEvent::LogIdle { node: id, process_run });
         }
+
         if !*hub_scheduled && process.watches.has_work() {
             *hub_scheduled = true;
             let at = Time(now.0 + self.watches.thread_delay_us());
             self.queue.push(at, WorldEvent::RunWatchHub { node: id, process_run });
         }
+
         let wakeup = clock.true_time(process.driver.next_wakeup());
         // If the wakeup time has passed, a run was scheduled above.
         if wakeup > now && wakeup < *wakeup_at {

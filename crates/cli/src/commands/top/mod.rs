@@ -50,11 +50,13 @@ pub async fn run(globals: &GlobalFlags, args: &TopArgs) -> Result<(), Failure> {
         Format::Protobuf => return Err(unsupported("protobuf")),
         Format::Simple | Format::Table | Format::Json => {}
     }
+
     let interval = args.interval.max(MIN_INTERVAL);
     let depth = args.depth.clamp(1, MAX_DEPTH);
     if args.once || format == Format::Json || !io::stdout().is_terminal() {
         return print_once(&settings, interval, depth).await;
     }
+
     show(&settings, interval, depth).await
 }
 
@@ -82,6 +84,7 @@ async fn print_once(settings: &Settings, interval: Duration, depth: u32) -> Resu
     let deadline = Instant::now() + settings.command_timeout;
     let mut rates = Rates::default();
     rates.update(fetch_sample(&mut servers, depth).await?.members);
+
     let sample = loop {
         sleep(interval).await;
         let sample = fetch_sample(&mut servers, depth).await?;
@@ -90,10 +93,12 @@ async fn print_once(settings: &Settings, interval: Duration, depth: u32) -> Resu
             break sample;
         }
     };
+
     let cluster = rates.update(sample.members);
     if settings.output.format == Format::Json {
         return terminal::print(format!("{}\n", to_json(&cluster, &sample.prefixes)).as_bytes());
     }
+
     let width = crossterm::terminal::size().ok().filter(|_| io::stdout().is_terminal());
     let width = width.map_or(TEXT_WIDTH, |(width, _)| width);
     let cluster = Some(cluster);
@@ -138,6 +143,7 @@ async fn poll(
                 let _ = samples.send(sample).await;
             }
         }
+
         tokio::select! {
             () = sleep_until(next) => {}
             _ = depth.changed() => {}
@@ -172,6 +178,7 @@ impl Screen {
         let mut view = View { is_live: true, ..View::default() };
         let mut sampled_at = Instant::now();
         let mut last_failure = None::<Failure>;
+
         loop {
             view.depth = *depth.borrow();
             let age = sampled_at.elapsed();
@@ -180,6 +187,7 @@ impl Screen {
                 let why = last_failure.as_ref().map_or("the servers are slow", reason);
                 format!("no response for {}: {why}", view::seconds(age))
             });
+
             self.0
                 .draw(|frame| frame.render_widget(&view, frame.area()))
                 .map_err(|e| failed(&e))?;
@@ -292,6 +300,7 @@ fn member_to_json(member: &MemberView) -> Value {
         "name": member.name,
         "alarms": member.alarms,
     });
+
     let status = match &member.status {
         Ok(status) => json!({
             "role": view::role(status.role),
@@ -310,6 +319,7 @@ fn member_to_json(member: &MemberView) -> Value {
         }),
         Err(failure) => json!({ "failure": failure }),
     };
+
     if let (Value::Object(json), Value::Object(status)) = (&mut json, status) {
         json.extend(status);
     }

@@ -89,6 +89,7 @@ impl Rates {
         let Some(now) = status else {
             return MemberView { id, name, alarms, status: Err(failure) };
         };
+
         let view = StatusView {
             role: now.role(),
             clients: now.clients.clone(),
@@ -101,6 +102,7 @@ impl Rates {
             free_disk_bytes: now.free_disk_bytes,
             recent: self.earlier.get(&id).and_then(|earlier| recent(earlier, &now)),
         };
+
         self.earlier.insert(id, now);
         MemberView { id, name, alarms, status: Ok(view) }
     }
@@ -114,6 +116,7 @@ fn recent(earlier: &MemberStatus, now: &MemberStatus) -> Option<Activity> {
     let writes = new_durations(earlier.writes.as_ref(), now.writes.as_ref());
     let reads = new_durations(earlier.reads.as_ref(), now.reads.as_ref());
     let syncs = new_durations(earlier.log_syncs.as_ref(), now.log_syncs.as_ref());
+
     Some(Activity {
         writes: rate(writes.values().sum()),
         reads: rate(reads.values().sum()),
@@ -151,6 +154,7 @@ fn quantiles(buckets: &BTreeMap<u64, u64>) -> Option<Quantiles> {
         };
         buckets.iter().find(holds).map(|(up_to_us, _)| *up_to_us)
     };
+
     if all == 0 {
         return None;
     }

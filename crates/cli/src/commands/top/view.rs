@@ -90,6 +90,7 @@ impl Order {
                 Order::Reads => status.recent.as_ref().map(|recent| recent.reads),
             }
         };
+
         let value = |member| value(member).unwrap_or(-1.0);
         let by_value = value(other).total_cmp(&value(one));
         by_value.then_with(|| (&one.name, one.id).cmp(&(&other.name, other.id)))
@@ -128,6 +129,7 @@ impl Widget for &View {
         let [head, rest] =
             Layout::vertical([Constraint::Length(1), Constraint::Min(0)]).areas(area);
         self.head().render(head, buffer);
+
         let Some(cluster) = &self.cluster else { return };
         let problems = problems(cluster);
         let foot = self.foot();
@@ -140,10 +142,12 @@ impl Widget for &View {
             Constraint::Length(foot.len() as u16),
         ])
         .areas(rest);
+
         self.members(cluster, members.width).render(members, buffer);
         lines(problems, notes, buffer);
         clients_table(&clients).render(clients_area, buffer);
         lines(foot, foot_area, buffer);
+
         if let Some(response) = &self.prefixes {
             let parts = [Constraint::Fill(1), Constraint::Fill(1)];
             let [left, right] = if area.width >= WIDE {
@@ -166,16 +170,19 @@ impl View {
             let highest = space.max(writes).min(TEXT_PREFIXES) + 3;
             if width >= WIDE { highest } else { 2 * highest }
         });
+
         let members = self.cluster.as_ref().map_or(0, |cluster| {
             cluster.members.len()
                 + problems(cluster).len()
                 + 3
                 + clients_height(&busiest_clients(cluster))
         });
+
         let height = (1 + members + lists + self.foot().len()) as u16;
         let area = Rect::new(0, 0, width, height);
         let mut buffer = Buffer::empty(area);
         self.render(area, &mut buffer);
+
         let line = |y: u16| {
             let mut line = String::new();
             let mut x = 0;
@@ -186,6 +193,7 @@ impl View {
             }
             line.trim_end().to_owned() + "\n"
         };
+
         (0..height).map(line).collect()
     }
 
@@ -196,6 +204,7 @@ impl View {
                 let all = cluster.members.len();
                 let responding = cluster.responding().count();
                 spans.push(format!("cluster {:x}  ", cluster.id).into());
+
                 let text = format!("{responding} of {all} members up  ");
                 spans.push(if responding < all { text.red() } else { text.into() });
                 match cluster.leader() {
@@ -206,6 +215,7 @@ impl View {
                     }
                     None => spans.push("no leader  ".red()),
                 }
+
                 if let Some(revisions) = cluster.revisions() {
                     spans.push(format!("{} revisions/s  ", number(revisions)).into());
                 }
@@ -213,16 +223,19 @@ impl View {
             None if self.failure.is_none() => spans.push("waiting for a response".into()),
             None => {}
         }
+
         // The failure goes first, so that it is never cut off.
         if let Some(failure) = &self.failure {
             spans.insert(1, format!("{failure}  ").red().bold());
         }
+
         Line::from(spans)
     }
 
     fn members(&self, cluster: &Cluster, width: u16) -> Table<'static> {
         let mut members: Vec<&MemberView> = cluster.members.iter().collect();
         members.sort_by(|one, other| self.order.compare(one, other));
+
         let mut used = NAME_WIDTH;
         let columns: Vec<&Column> = COLUMNS
             .iter()
@@ -231,6 +244,7 @@ impl View {
                 used <= width
             })
             .collect();
+
         let row = |member: &MemberView| {
             let mut cells = vec![Cell::from(name(member))];
             match &member.status {
@@ -242,6 +256,7 @@ impl View {
             let leads = member.status.as_ref().is_ok_and(|status| status.role == Role::Leader);
             Row::new(cells).style(if leads { Style::new().bold() } else { Style::new() })
         };
+
         let titles = columns.iter().map(|column| right(column.title.to_owned()));
         let titles = [Cell::from("MEMBER")].into_iter().chain(titles);
         let widths = [NAME_WIDTH].into_iter().chain(columns.iter().map(|column| column.width));
@@ -289,6 +304,7 @@ fn busiest_clients(cluster: &Cluster) -> Vec<(&MemberView, &ClientLoad)> {
         |load| load.watches,
         |load| load.memory_bytes,
     ];
+
     let responding = cluster.responding();
     let mut rest: Vec<_> = responding
         .flat_map(|(member, status)| status.clients.iter().map(move |load| (member, load)))
@@ -298,6 +314,7 @@ fn busiest_clients(cluster: &Cluster) -> Vec<(&MemberView, &ClientLoad)> {
         rest.sort_by_key(|(_, load)| measure(load));
         busiest.extend(rest.pop_if(|(_, load)| measure(load) > 0));
     }
+
     busiest.truncate(CLIENTS);
     busiest.sort_by_key(|(_, load)| Reverse(load.requests_per_second));
     busiest
@@ -319,6 +336,7 @@ fn clients_table(clients: &[(&MemberView, &ClientLoad)]) -> Table<'static> {
         ];
         Row::new(names.map(Cell::from).into_iter().chain(amounts.map(right)))
     };
+
     let amounts =
         ["REQ/s", "IN/s", "OUT/s", "WATCHES", "MEMORY"].map(|title| right(title.to_owned()));
     let titles =

@@ -31,6 +31,7 @@ impl Compactor {
                 shared.rocks.compact_range_opt(None::<&[u8]>, Some(end), &options);
             }
         };
+
         let thread = thread::Builder::new().name("balsa-purge".to_owned()).spawn(run);
         let thread =
             thread.map_err(|error| directory::failed("start a thread for", &path, error))?;

@@ -193,6 +193,7 @@ impl RocksLog {
     ) -> Result<RocksLog, StorageError> {
         let path = directory.path()?.join(DATABASE);
         let progress = ProgressFile::open(&*directory.files, directory.id.storage_id)?;
+
         // RocksDB flushes what it replays, so a group that a killed process had not synced yet is
         // durable from here on.
         let rocks = recovery::open(&path, write_buffer_bytes, AccessMode::Write)?;
@@ -210,6 +211,7 @@ impl RocksLog {
             failed: false,
             directory,
         };
+
         store.note_progress()?;
         Ok(store)
     }
@@ -231,16 +233,20 @@ impl RocksLog {
         let number = self.head.group.number + 1;
         let mut group =
             GroupBuilder { number, batch: WriteBatch::default(), written: BTreeMap::new() };
+
         for write in writes {
             self.apply(write, &mut group)?;
         }
+
         let GroupBuilder { mut batch, written, .. } = group;
         let previous = self.head.group.checksum;
         self.head.group = Group { number, previous, checksum: 0 };
         self.head.end = self.log.last();
         self.head.group.checksum = self.head.group_checksum(written.into_iter());
+
         batch.put(rows::group_key(number), self.head.group.encode());
         batch.put(HEAD, self.head.encode());
+
         // Hide the entries that this write removes before writing. Publish the new entries only
         // once they are durable.
         self.shared.shrink(range_of(&self.log));
@@ -250,6 +256,7 @@ impl RocksLog {
         if writes.iter().any(|write| matches!(write, LogWrite::Purge(_) | LogWrite::Reset(_))) {
             self.compactor.wake();
         }
+
         self.note_progress()
     }
 
@@ -285,6 +292,7 @@ impl RocksLog {
                 group.batch.delete_range(rows::group_key(0), rows::group_key(group.number));
             }
         }
+
         Ok(())
     }
 
@@ -296,6 +304,7 @@ impl RocksLog {
         if first <= last {
             group.remove_entries(first, last.next());
         }
+
         for entry in entries {
             if entry.payload.len() > MAX_ENTRY_BYTES {
                 return Err(self.invalid_input(format!(
@@ -304,12 +313,14 @@ impl RocksLog {
                     entry.payload.len()
                 )));
             }
+
             self.log.append(entry).map_err(|broken| StorageError::BrokenLog {
                 file: self.path().display().to_string(),
                 broken,
             })?;
             group.put_entry(entry);
         }
+
         Ok(())
     }
 
@@ -415,9 +426,11 @@ fn create(
         base: bootstrap.clone(),
     };
     head.group.checksum = head.group_checksum(std::iter::empty());
+
     let mut batch = WriteBatch::default();
     batch.put(rows::group_key(0), head.group.encode());
     batch.put(HEAD, head.encode());
+
     write_synced(&rocks, &path, batch)?;
     directory::sync(directory.path()?)
 }
@@ -428,6 +441,7 @@ fn remove_empty_database(path: &Path, write_buffer_bytes: usize) -> Result<(), S
     if !path.try_exists().map_err(failed)? {
         return Ok(());
     }
+
     // If this file is missing, the database was never fully created.
     if path.join("CURRENT").try_exists().map_err(failed)? {
         let rocks = recovery::open(path, write_buffer_bytes, AccessMode::ReadOnly)?;
@@ -435,6 +449,7 @@ fn remove_empty_database(path: &Path, write_buffer_bytes: usize) -> Result<(), S
             return Err(corrupt(path, "it holds a log, but the identity file is missing"));
         }
     }
+
     std::fs::remove_dir_all(path).map_err(failed)
 }
 

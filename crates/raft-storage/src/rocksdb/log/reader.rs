@@ -79,6 +79,7 @@ impl SharedLog {
         let bounds = scan(&rows::entry_key(first), &rows::entry_key(last.next()));
         let mut bytes = 0;
         let mut entries: Vec<Entry> = Vec::new();
+
         for (row, index) in self.rocks.iterator_opt(IteratorMode::Start, bounds).zip(first.0..) {
             let (key, row) = row.map_err(|error| failed("read", &self.directory, &error))?;
             let row =
@@ -89,6 +90,7 @@ impl SharedLog {
             }
             entries.push(row.entry);
         }
+
         Ok(entries)
     }
 }
@@ -115,10 +117,12 @@ impl LogReader for RocksLogReader {
             if !before.range.holds(first) || last < first {
                 return Err(StorageError::missing_entry(first));
             }
+
             let entries = shared.read_rows(first, last.min(before.range.last), max_bytes)?;
             if !entries.is_empty() {
                 return Ok(entries);
             }
+
             // If the range did not change, the entry was not purged or replaced: it is lost.
             if shared.readable().changes == before.changes {
                 return Err(corrupt(&shared.directory, &format!("its entry {first} is missing")));

@@ -63,6 +63,7 @@ pub(super) fn recover(
     let mut head = Head::decode(&head).map_err(|what| corrupt(directory, what))?;
     let oldest = check_groups(rocks, directory, &mut head)?;
     let log = check_entries(rocks, directory, &head, oldest)?;
+
     if progress.synced > head.group.number {
         return Err(corrupt(directory, "its last groups are missing, although they were synced"));
     }
@@ -113,9 +114,11 @@ fn check_groups(
             let what = format!("its group {} does not follow the previous group", group.number);
             return Err(corrupt(directory, &what));
         }
+
         oldest.get_or_insert(group.number);
         before = Some(group);
     }
+
     let last = before
         .filter(|last| (last.number, last.checksum) == (head.group.number, head.group.checksum));
     let last = last.ok_or_else(|| corrupt(directory, "its head does not match its last group"))?;
@@ -143,27 +146,33 @@ fn check_entries(
             let what = format!("expected entry {next}, found entry {index}");
             return Err(corrupt(directory, &what));
         }
+
         if row.group < group || row.group > head.group.number {
             let found = row.group;
             let last = head.group.number;
             let what = format!("entry {index} is in group {found}, expected {group} to {last}");
             return Err(corrupt(directory, &what));
         }
+
         group = row.group;
         if group == head.group.number {
             last_group.push((index, row.checksum));
         }
+
         log.append(&row.entry).map_err(|broken| StorageError::BrokenLog {
             file: directory.display().to_string(),
             broken,
         })?;
     }
+
     if log.last() != head.end {
         let what = format!("it ends at {}, expected {}", log.last(), head.end);
         return Err(corrupt(directory, &what));
     }
+
     if head.group_checksum(last_group.into_iter()) != head.group.checksum {
         return Err(corrupt(directory, "its last group does not match its checksum"));
     }
+
     Ok(log)
 }

@@ -61,13 +61,17 @@ pub fn log_store_with_seeds(seeds: u64, make: &mut dyn FnMut(u64) -> Box<dyn Log
     a_new_store_is_empty(&mut *make(1));
     reads_respect_their_limits(&mut *make(2));
     invalid_writes_are_rejected(make);
+
     for seed in 0..5 * seeds {
         random_runs_match_the_model(seed, &mut *make(seed));
     }
+
     reads_work_during_writes(35 * seeds, &mut *make(3));
+
     for seed in 0..seeds {
         a_crash_at_any_operation_loses_nothing(seed, make);
     }
+
     for seed in 0..(2 * seeds).div_ceil(3) {
         a_crash_during_recovery_loses_nothing(seed, make);
         after_an_error_all_writes_are_rejected_until_a_restart(seed, make);
@@ -90,18 +94,21 @@ fn reads_respect_their_limits(fixture: &mut dyn LogFixture) {
     for index in 1..=50 {
         store.write(&[LogWrite::Append(vec![command(1, index, 100)])]).expect("write to log");
     }
+
     let reader = store.reader();
     let read = |first, last, bytes| {
         let read = reader.read(Index(first), Index(last), bytes).expect("read entries");
         assert!(read.iter().zip(first..).all(|(entry, index)| entry.index.0 == index));
         read.len() as u64
     };
+
     let size = 100 + Entry::OVERHEAD;
     assert_eq!(read(7, 7, u64::MAX), 1, "no more than requested");
     assert_eq!(read(7, 50, 0), 1, "at least one");
     assert_eq!(read(7, 50, size * 3), 3, "as many as fit");
     assert_eq!(read(7, 50, size * 4 - 1), 3, "and not one more");
     assert!(read(40, 99, u64::MAX) <= 11, "not beyond the end");
+
     for (first, last) in [(0, 5), (51, 60), (9, 8)] {
         let read = reader.read(Index(first), Index(last), u64::MAX);
         assert!(matches!(read, Err(StorageError::Missing { .. })), "{first} to {last}");
@@ -118,12 +125,14 @@ fn invalid_writes_are_rejected(make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>)
         LogWrite::Append(vec![command(0, 4, 0)]),
         LogWrite::Purge(beyond),
     ];
+
     for write in invalid {
         let mut fixture = make(4);
         let mut store = fixture.open(&bootstrap()).expect("open new store");
         let good: Vec<_> = (1..=3).map(|index| command(1, index, 0)).collect();
         store.write(&[LogWrite::Append(good)]).expect("write to log");
         assert!(store.write(std::slice::from_ref(&write)).is_err(), "{write:?} was accepted");
+
         drop(store);
         fixture.restart();
         let store = fixture.open(&bootstrap()).expect("reopen store");
@@ -139,6 +148,7 @@ fn random_runs_match_the_model(seed: u64, fixture: &mut dyn LogFixture) {
         let mut store = opened.unwrap_or_else(|error| panic!("seed {seed}, run {run}: {error}"));
         let difference = model.difference(&*store);
         assert_eq!(difference, None, "seed {seed}: found in run {run}");
+
         for group in 0..random.below(25) {
             store.write(&random_group(&mut model, &mut random)).expect("write to log");
             if random.one_in(4) {
@@ -154,6 +164,7 @@ fn random_runs_match_the_model(seed: u64, fixture: &mut dyn LogFixture) {
                 assert_eq!(difference, None, "seed {seed}: read in run {run}, group {group}");
             }
         }
+
         drop(store);
         if random.one_in(2) {
             fixture.restart();
@@ -164,6 +175,7 @@ fn random_runs_match_the_model(seed: u64, fixture: &mut dyn LogFixture) {
 fn reads_work_during_writes(groups: u64, fixture: &mut dyn LogFixture) {
     let mut store = fixture.open(&bootstrap()).expect("open store");
     let done = Arc::new(AtomicBool::new(false));
+
     let threads: Vec<_> = (0..2)
         .map(|seed| {
             let reader = store.reader();
@@ -171,16 +183,19 @@ fn reads_work_during_writes(groups: u64, fixture: &mut dyn LogFixture) {
             std::thread::spawn(move || read_until(seed, &*reader, &done))
         })
         .collect();
+
     let mut model = Model::new(bootstrap());
     let mut random = Random::new(77);
     for _ in 0..groups {
         store.write(&random_group(&mut model, &mut random)).expect("write to log");
         store.idle().expect("idle the log");
     }
+
     done.store(true, Ordering::Release);
     for thread in threads {
         thread.join().expect("a reader thread panicked");
     }
+
     assert_eq!(model.difference_in_entries(&*store), None, "after all writes");
 }
 
@@ -258,6 +273,7 @@ impl Script {
         let Ok(mut store) = fixture.open(&bootstrap()) else {
             return Some(vec![self.initial.clone()]);
         };
+
         for group in &self.groups {
             if store.write(&group.writes).is_err() {
                 return Some(group.states.clone());
@@ -283,6 +299,7 @@ fn a_crash_at_any_operation_loses_nothing(
         }
         let Some(allowed) = script.run(&mut *fixture) else { return };
         fixture.restart();
+
         let context = format!("seed {seed}, crash at operation {operation}");
         let store = fixture.open(&bootstrap());
         let store = store.unwrap_or_else(|error| panic!("{context}: {error}"));
@@ -306,9 +323,11 @@ fn a_crash_during_recovery_loses_nothing(
             let Some(allowed) = script.run(&mut *fixture) else { return };
             fixture.restart();
             fixture.crash_at(second);
+
             let context = format!("seed {seed}, crash at operation {operation}, again at {second}");
             let opened_before_crash = fixture.open(&bootstrap()).is_ok();
             fixture.restart();
+
             let store = fixture.open(&bootstrap());
             let store = store.unwrap_or_else(|error| panic!("{context}: {error}"));
             let mut model = find_model(&allowed, &*store, &context);
@@ -334,12 +353,14 @@ fn after_an_error_all_writes_are_rejected_until_a_restart(
         if !fixture.fail_at(operation) {
             return;
         }
+
         let failed = script.groups.iter().find(|group| store.write(&group.writes).is_err());
         let Some(failed) = failed else { return };
         assert!(store.write(&[hard_state(900)]).is_err(), "{context}: a later write was accepted");
         assert!(store.idle().is_err(), "{context}: `idle` succeeded after an error");
         drop(store);
         fixture.restart();
+
         let store = fixture.open(&bootstrap());
         let store = store.unwrap_or_else(|error| panic!("{context}: {error}"));
         find_model(&failed.states, &*store, &context);
@@ -470,6 +491,7 @@ impl Model {
         if found.hard_state != self.hard_state {
             return Some(format!("hard state {}, not {}", found.hard_state, self.hard_state));
         }
+
         let log = &found.log;
         if (log.base(), log.last()) != (self.base.position, self.last()) {
             return Some(format!(
@@ -480,10 +502,12 @@ impl Model {
                 self.last()
             ));
         }
+
         let held = self.base.position.index..=self.last().index;
         if !held.contains(&found.committed) {
             return Some(format!("committed up to {}, of {held:?}", found.committed));
         }
+
         let bytes: u64 = self.entries.values().map(Entry::size).sum();
         let whole_log_fits = |bytes| log.before_last_bytes(bytes) == self.base.position.index;
         // Each entry may have been a separate write.
@@ -491,6 +515,7 @@ impl Model {
         if !whole_log_fits(max_bytes) || (bytes > 0 && whole_log_fits(bytes - 1)) {
             return Some(format!("a log size outside {bytes} to {max_bytes} bytes"));
         }
+
         for index in self.base.position.index.0..=self.last().index.0 {
             let found = log.meta_at(Index(index));
             let wanted = self.meta_at(index);
@@ -498,6 +523,7 @@ impl Model {
                 return Some(format!("{found:?} at {index}, not {wanted:?}"));
             }
         }
+
         self.difference_in_entries(store)
     }
 
@@ -510,6 +536,7 @@ impl Model {
                 return Some(format!("{} entries from {outside} on, not none", read.len()));
             }
         }
+
         let mut next = self.first();
         while next <= self.last().index.0 {
             match reader.read(Index(next), self.last().index, u64::MAX) {
@@ -548,11 +575,13 @@ fn random_entry(position: Position, random: &mut Random) -> Entry {
         let format = Membership::FORMAT;
         return Entry { term, index, kind, format, payload: membership.encode(), request: None };
     }
+
     if random.one_in(15) {
         let kind = EntryKind::NOOP;
         let payload = Bytes::new();
         return Entry { term, index, kind, format: 0, payload, request: None };
     }
+
     let length = match random.below(20) {
         0 => random.below(6_000),
         1..4 => random.below(700),
@@ -561,6 +590,7 @@ fn random_entry(position: Position, random: &mut Random) -> Entry {
     let payload: Bytes = (0..length).map(|_| random.below(256) as u8).collect();
     let kind = EntryKind::COMMAND;
     let format = random.below(3) as u8;
+
     let request = random.one_in(3).then(|| RequestId {
         node: NodeId(1 + random.below(4)),
         incarnation: Incarnation(random.bits()),

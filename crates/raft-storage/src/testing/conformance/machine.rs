@@ -74,6 +74,7 @@ fn digests<F: MachineFixture>(fixture: &mut F, log: &[Entry]) -> Vec<Vec<u8>> {
     let mut machine = fixture.open(&bootstrap()).expect("open store");
     assert_eq!(machine.applied(), bootstrap(), "a new machine");
     assert!(!machine.install_unfinished(), "nothing was installed in a new machine");
+
     let mut applied = bootstrap();
     let mut digests = vec![fixture.digest(&machine)];
     for entry in log {
@@ -114,6 +115,7 @@ fn a_crash_leaves_an_earlier_state<F: MachineFixture>(
     digests: &[Vec<u8>],
 ) {
     let mut random = Random::new(seed);
+
     // After a restart, the number of applied entries must be in `least..=most`.
     let mut least = Index::ZERO;
     let mut most = 0;
@@ -124,6 +126,7 @@ fn a_crash_leaves_an_earlier_state<F: MachineFixture>(
         assert!(found as u64 >= least.0, "{context}: {found} found, {least} was durable");
         assert!(found <= most, "{context}: {found} found, {most} were applied");
         assert_eq!(fixture.digest(&machine), digests[found], "{context}: at {found}");
+
         for _ in 0..4 {
             apply_next(&mut machine, log, &mut random);
             if random.one_in(3) {
@@ -132,6 +135,7 @@ fn a_crash_leaves_an_earlier_state<F: MachineFixture>(
                 assert_eq!(durable, machine.applied().position.index, "{context}: flushed");
             }
         }
+
         least = machine.durable().expect("read durable index");
         most = applied_count(&machine);
         assert!(least.0 as usize <= most, "{context}: more is durable than applied");
@@ -150,15 +154,19 @@ fn another_node_can_install_a_snapshot<F: MachineFixture>(
     let context = format!("seed {seed}, a snapshot");
     let mut random = Random::new(seed);
     let mut machine = here.open(&bootstrap()).expect("open store");
+
     (0..4).for_each(|_| apply_next(&mut machine, log, &mut random));
+
     let prepared = machine.applied();
     let job = machine.prepare_snapshot().expect("prepare snapshot");
     (0..2).for_each(|_| apply_next(&mut machine, log, &mut random));
+
     let snapshots = here.snapshots();
     let mut sink = snapshots.create().expect("create snapshot");
     let covered = job.run(&mut *sink).expect("run snapshot job");
     assert_eq!(covered, prepared, "{context} covers what was applied when it was prepared");
     sink.finish(covered.clone()).expect("finish snapshot");
+
     // `SnapshotJob::run` also makes the machine's own state durable.
     let durable = machine.durable().expect("read durable index");
     assert!(durable >= covered.position.index, "{context}: the machine's own state is durable too");
@@ -169,6 +177,7 @@ fn another_node_can_install_a_snapshot<F: MachineFixture>(
         .expect("install snapshot");
     drop(other);
     there.restart();
+
     let mut other = there.open(&bootstrap()).expect("open store");
     assert!(
         other.install_unfinished(),
@@ -176,14 +185,17 @@ fn another_node_can_install_a_snapshot<F: MachineFixture>(
     );
     assert_eq!(other.applied(), covered, "{context}, installed");
     assert_eq!(there.digest(&other), digests[applied_count(&other)], "{context}, installed");
+
     other.finish_install().expect("finish install");
     drop(other);
     there.restart();
+
     let mut other = there.open(&bootstrap()).expect("open store");
     assert!(
         !other.install_unfinished(),
         "{context}: the installation is no longer marked as unfinished"
     );
+
     while applied_count(&other) < log.len() {
         apply_next(&mut other, log, &mut random);
     }

@@ -69,12 +69,14 @@ fn a_finished_snapshot_is_the_newest(fixture: &mut dyn SnapshotFixture) {
         create_local(&*store, index).expect("create local snapshot");
         check_newest(&*store, index, "finished");
     }
+
     let mut unfinished = store.create().expect("create snapshot");
     unfinished.begin_file("x").expect("begin file");
     unfinished.write(b"y").expect("write file");
     drop(unfinished);
     create_local(&*store, 20).expect("create local snapshot");
     check_newest(&*store, 30, "after a snapshot of an older state was finished later");
+
     drop(store);
     fixture.restart();
     check_newest(&*fixture.open().expect("open store"), 30, "after a restart");
@@ -86,13 +88,16 @@ fn an_open_snapshot_can_be_read_after_newer_ones_are_made(fixture: &mut dyn Snap
     let mut source = store.open_newest().expect("open newest snapshot");
     let first =
         source.next_chunk(1).expect("read chunk").expect("a snapshot has at least one chunk");
+
     for index in 2..=5 {
         create_local(&*store, index).expect("create local snapshot");
     }
+
     let mut read = first.bytes.to_vec();
     while let Some(chunk) = source.next_chunk(7).expect("read replaced snapshot") {
         read.extend_from_slice(&chunk.bytes);
     }
+
     let wanted: Vec<u8> = contents(1).into_iter().flat_map(|(_, bytes)| bytes).collect();
     assert_eq!(read, wanted, "while four newer ones were made");
 }
@@ -102,18 +107,22 @@ fn a_received_snapshot_is_the_newest_only_after_its_promotion(fixture: &mut dyn 
     create_local(&*store, 1).expect("create local snapshot");
     send(&*store, transfer(1), 8).expect("receive snapshot");
     check_newest(&*store, 1, "a received snapshot is not yet the newest");
+
     let mut source = store.open_received(SENDER, transfer(1)).expect("open received snapshot");
     check_source(&mut *source, 8, 100, "received");
     drop(source);
     send(&*store, transfer(2), 9).expect("receive snapshot");
+
     let first = store.open_received(SENDER, transfer(1));
     assert!(first.is_err(), "a sender's next transfer replaces the previous one");
     store.discard(SENDER, transfer(2)).expect("discard snapshot");
     store.discard(SENDER, transfer(2)).expect("discard is idempotent");
     assert!(store.promote(SENDER, transfer(2)).is_err(), "a discarded snapshot was promoted");
+
     send(&*store, transfer(3), 10).expect("receive snapshot");
     store.promote(SENDER, transfer(3)).expect("promote snapshot");
     check_newest(&*store, 10, "promoted");
+
     drop(store);
     fixture.restart();
     check_newest(&*fixture.open().expect("open store"), 10, "promoted, after a restart");
@@ -122,7 +131,9 @@ fn a_received_snapshot_is_the_newest_only_after_its_promotion(fixture: &mut dyn 
 fn an_incomplete_or_damaged_stream_is_rejected(fixture: &mut dyn SnapshotFixture) {
     let store = fixture.open().expect("open store");
     create_local(&*store, 3).expect("create local snapshot");
+
     let whole = chunks(&mut *store.open_newest().expect("open newest snapshot"), 50);
+
     let rejected = |stream: &[Chunk], what: &str| {
         let mut sink =
             store.receive(SENDER, transfer(1), meta(3)).expect("start receiving snapshot");
@@ -131,6 +142,7 @@ fn an_incomplete_or_damaged_stream_is_rejected(fixture: &mut dyn SnapshotFixture
         assert!(store.open_received(SENDER, transfer(1)).is_err(), "{what} can be opened");
     };
     rejected(&[], "nothing");
+
     for at in 0..whole.len() {
         rejected(&whole[..at], "a stream without its end");
         let mut stream = whole.clone();
@@ -140,12 +152,15 @@ fn an_incomplete_or_damaged_stream_is_rejected(fixture: &mut dyn SnapshotFixture
         if missing.offset > 0 || !missing.ends_file {
             rejected(&stream, "a stream with a chunk left out");
         }
+
         stream.insert(at, missing.clone());
         stream.insert(at, missing.clone());
         rejected(&stream, "a stream with a chunk twice");
+
         stream[at].bytes = [&missing.bytes[..], b"x"].concat().into();
         stream.remove(at + 1);
         rejected(&stream, "a chunk with corrupt bytes");
+
         stream[at] = Chunk { checksum: missing.checksum ^ 1, ..missing };
         rejected(&stream, "a chunk with a wrong checksum");
     }
@@ -153,6 +168,7 @@ fn an_incomplete_or_damaged_stream_is_rejected(fixture: &mut dyn SnapshotFixture
 
 fn invalid_file_names_are_rejected(fixture: &mut dyn SnapshotFixture) {
     let store = fixture.open().expect("open store");
+
     for name in ["", ".", "..", "a/b", "/a", "a\0"] {
         let mut sink = store.create().expect("create snapshot");
         assert!(sink.begin_file(name).is_err(), "{name:?} was accepted");
@@ -161,6 +177,7 @@ fn invalid_file_names_are_rejected(fixture: &mut dyn SnapshotFixture) {
         let chunk = Chunk::new(name, 0, Bytes::new(), true, true);
         assert!(sink.write(&chunk).is_err(), "{name:?} was received");
     }
+
     let mut sink = store.create().expect("create snapshot");
     sink.begin_file("a").expect("begin file");
     assert!(sink.begin_file("a").is_err(), "a name was accepted twice");
@@ -178,18 +195,22 @@ fn a_crash_at_any_operation_leaves_a_complete_snapshot(
         if !fixture.crash_at(operation) {
             return;
         }
+
         let mut done = 0;
         let ended_before_crash = run(&mut *fixture, &mut done).is_ok();
         fixture.restart();
+
         let store = fixture.open().unwrap_or_else(|error| panic!("{context}: {error}"));
         let newest = store.newest().map_or(0, |meta| meta.position.index.0);
         assert!(
             newest == done || newest == done + 1,
             "{context}: found {newest}, but {done} was acknowledged"
         );
+
         if newest > 0 {
             check_newest(&*store, newest, &context);
         }
+
         create_local(&*store, 50)
             .unwrap_or_else(|error| panic!("{context}: a later write failed: {error}"));
         check_newest(&*store, 50, &context);
@@ -258,6 +279,7 @@ fn send(store: &dyn SnapshotStore, id: TransferId, index: u64) -> Result<(), Sto
         let rest = Bytes::copy_from_slice(two);
         sink.write(&Chunk::new(name, one.len() as u64, rest, true, ends))?;
     }
+
     sink.finish()
 }
 
@@ -283,14 +305,17 @@ fn check_source(source: &mut dyn SnapshotSource, index: u64, max_bytes: usize, c
         if chunk.offset == 0 {
             read.push((chunk.file.clone(), Vec::new()));
         }
+
         let (name, bytes) = read.last_mut().expect("the first chunk begins a file");
         assert_eq!((&chunk.file, chunk.offset), (&*name, bytes.len() as u64), "{context}");
         bytes.extend_from_slice(&chunk.bytes);
     }
+
     read.sort();
     let mut wanted = contents(index);
     wanted.sort();
     assert_eq!(read, wanted, "{context}");
+
     let ends = chunks.iter().map(|chunk| chunk.ends_snapshot);
     let only_last = (1..=chunks.len()).map(|at| at == chunks.len());
     assert!(ends.eq(only_last), "{context}: only the last chunk ends the stream");

@@ -69,6 +69,7 @@ fn random_runs_match_the_model(seed: u64, fixture: &mut dyn StateFixture) {
         assert!(found < states.len(), "seed {seed}: a state that was never committed");
         states.truncate(found + 1);
         check(&*view, &states[found], &mut random, &format!("seed {seed}, found in run {run}"));
+
         let mut flushed = found;
         for _ in 0..random.below(40) {
             let before = (store.view(), states.len() - 1);
@@ -83,14 +84,17 @@ fn random_runs_match_the_model(seed: u64, fixture: &mut dyn StateFixture) {
                     "seed {seed}: flushed commits are durable"
                 );
             }
+
             let context = format!("seed {seed}, run {run}");
             check(&*store.view(), &states[states.len() - 1], &mut random, &context);
             check(&*before.0, &states[before.1], &mut random, &format!("{context}, an older view"));
         }
+
         let durable = number(store.durable_get(Keyspace(0), COUNTER).expect("read state"));
         assert!(durable as usize >= flushed, "seed {seed}: less is durable than was flushed");
         drop((store, view));
         fixture.restart();
+
         let store = fixture.open(&KEYSPACES).expect("open store");
         let found = counter(&*store.view());
         assert!(found >= durable, "seed {seed}: {found} found, {durable} was durable");
@@ -104,9 +108,11 @@ fn space_is_reclaimed_during_a_checkpoint(seed: u64, fixture: &mut dyn StateFixt
     let store = fixture.open(&KEYSPACES).expect("open store");
     let snapshots = fixture.snapshots();
     (0..20).for_each(|_| commit(&*store, &mut states, &mut random));
+
     let before = (store.checkpoint().expect("prepare checkpoint"), states.len() - 1);
     (0..20).for_each(|_| commit(&*store, &mut states, &mut random));
     let mut between = None;
+
     // `reclaim` calls this before each step, to ask whether the disk has room.
     let mut has_room = |_| {
         commit(&*store, &mut states, &mut random);
@@ -120,6 +126,7 @@ fn space_is_reclaimed_during_a_checkpoint(seed: u64, fixture: &mut dyn StateFixt
         store.reclaim(&mut has_room).expect("reclaim disk space"),
         "{context}: reclaim runs to completion"
     );
+
     let last = states.len() - 1;
     check(&*store.view(), &states[last], &mut random, &context);
     for (checkpoint, commits) in [Some(before), between].into_iter().flatten() {
@@ -144,9 +151,11 @@ fn another_store_can_install_a_checkpoint(
     let mut states = vec![empty()];
     let store = fixture.open(&KEYSPACES).expect("open store");
     (0..20).for_each(|_| commit(&*store, &mut states, &mut random));
+
     let checkpoint = store.checkpoint().expect("prepare checkpoint");
     let pinned = states[states.len() - 1].clone();
     (0..20).for_each(|_| commit(&*store, &mut states, &mut random));
+
     let snapshots = fixture.snapshots();
     let mut sink = snapshots.create().expect("create snapshot");
     let view = checkpoint.write(&mut *sink).expect("write checkpoint");
@@ -158,6 +167,7 @@ fn another_store_can_install_a_checkpoint(
     let there = other.open(&KEYSPACES).expect("open store");
     let mut replaced = vec![empty()];
     commit(&*there, &mut replaced, &mut random);
+
     let before = there.view();
     there
         .install(&mut *snapshots.open_newest().expect("open newest snapshot"))
@@ -173,8 +183,10 @@ fn another_store_can_install_a_checkpoint(
     check(&*there.view(), &pinned, &mut random, &format!("{context}, installed, after a crash"));
     there.finish_install().expect("finish install");
     assert!(!there.install_unfinished(), "{context}: the mark is removed");
+
     drop(there);
     other.restart();
+
     let there = other.open(&KEYSPACES).expect("open store");
     assert!(!there.install_unfinished(), "{context}: the removal of the mark is durable");
     check(&*there.view(), &pinned, &mut random, &format!("{context}, at the end"));
@@ -190,6 +202,7 @@ fn commit(store: &dyn StateStore, states: &mut Vec<Maps>, random: &mut Random) {
     let count = (states.len() as u64).to_be_bytes();
     let mut batch =
         vec![Mutation::Put(Keyspace(0), Bytes::from(COUNTER), Bytes::copy_from_slice(&count))];
+
     for _ in 0..random.below(8) {
         let keyspace = Keyspace(random.below(KEYSPACES.len() as u64) as u8);
         let key = Bytes::from(random_key(random));
@@ -199,6 +212,7 @@ fn commit(store: &dyn StateStore, states: &mut Vec<Maps>, random: &mut Random) {
             Mutation::Put(keyspace, key, Bytes::from(vec![7; random.below(30) as usize]))
         });
     }
+
     for mutation in &batch {
         match mutation {
             Mutation::Put(keyspace, key, value) => {
@@ -209,6 +223,7 @@ fn commit(store: &dyn StateStore, states: &mut Vec<Maps>, random: &mut Random) {
             }
         }
     }
+
     store.commit(batch).expect("commit batch");
     states.push(state);
 }
@@ -224,18 +239,21 @@ fn check(view: &dyn StateView, state: &Maps, random: &mut Random, context: &str)
         let key = random_key(random);
         let found = view.get(keyspace, &key).expect("read state").map(|value| value.to_vec());
         assert_eq!(found, map.get(&key).cloned(), "{context}: {key:?}");
+
         let all: Vec<_> = map.iter().collect();
         assert_eq!(
             scan(view, keyspace, b"", None, Order::Ascending),
             owned(&all),
             "{context}: all"
         );
+
         let start = random_key(random);
         let end = random_key(random);
         let mut part: Vec<_> =
             all.into_iter().filter(|(key, _)| **key >= start && **key < end).collect();
         let found = scan(view, keyspace, &start, Some(&end), Order::Ascending);
         assert_eq!(found, owned(&part), "{context}: from {start:?} to {end:?}");
+
         part.reverse();
         let found = scan(view, keyspace, &start, Some(&end), Order::Descending);
         assert_eq!(found, owned(&part), "{context}: from {end:?} down to {start:?}");
