@@ -226,7 +226,7 @@ fn log_start(
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         format_version = balsa_raft_net::FORMAT_VERSION,
-        max_format_version = settings.max_format_version,
+        max_format_version = settings.allowed_format_version(),
         memory_limit_bytes = memory_limit.bytes(),
         name = settings.name,
         member = format!("{:x}", node.member),

@@ -282,11 +282,11 @@ impl<S> Builder<S> {
         self
     }
 
-    /// Caps the format version that the cluster uses, so that its members can be downgraded. The
-    /// default and the maximum is [`FORMAT_VERSION`](balsa_raft_net::FORMAT_VERSION). This has no effect
-    /// on a version that is already in use.
+    /// Keeps the cluster from using commands above this version, so
+    /// that its members can be rolled back. By default there is no limit. One member with the limit
+    /// is enough, and it has no effect on a version that is already in use.
     pub fn max_format_version(mut self, version: u32) -> Self {
-        self.settings.max_format_version = version.clamp(1, balsa_raft_net::FORMAT_VERSION);
+        self.settings.max_format_version = version.max(1);
         self
     }
 

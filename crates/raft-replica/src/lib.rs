@@ -124,7 +124,7 @@ pub use directory::DataDir;
 pub use error::{NodeError, StartError};
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
-pub use replica::{MemberRecords, NodeObserver, NotReady, Replica, ReplicaHandle};
+pub use replica::{FormatVersions, MemberRecords, NodeObserver, NotReady, Replica, ReplicaHandle};
 pub use runtime::NodeRuntime;
 // For the API server, which has a runtime of its own.
 #[doc(hidden)]

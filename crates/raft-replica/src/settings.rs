@@ -1,5 +1,6 @@
 //! The settings of a node, and their validation. The [`Builder`](crate::Builder) sets them.
 
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -7,7 +8,9 @@ use std::time::Duration;
 use balsa_raft_core::{Config, Limits, NodeId, SnapshotMeta};
 use balsa_raft_driver::DriverLimits;
 use balsa_raft_net::grpc::{GrpcTransport, Options};
-use balsa_raft_net::{Application, FORMAT_VERSION, PeerAddress, PeerClient, Transport};
+use balsa_raft_net::{
+    Application, FORMAT_VERSION, PROTOCOL_VERSION, PeerAddress, PeerClient, Transport,
+};
 use balsa_raft_storage::{LogFactory, SnapshotStore};
 use tokio_util::sync::CancellationToken;
 
@@ -40,7 +43,10 @@ pub struct Settings {
     pub disk_reserve: DiskReserve,
     /// The clocks, the random numbers and the threads.
     pub environment: Environment,
-    /// The newest format version that the cluster may use with this node.
+    /// The application's format versions: from the oldest that another member may have, to this
+    /// node's own. By default they are the library's.
+    pub known_versions: RangeInclusive<u32>,
+    /// The operator's limit on the format version.
     pub max_format_version: u32,
     pub(crate) leader_priority: u32,
     pub(crate) application: Application,
@@ -167,7 +173,8 @@ impl Default for Settings {
             advertised: Vec::new(),
             default_listen: Vec::new(),
             listens_at_own_urls: false,
-            max_format_version: FORMAT_VERSION,
+            known_versions: PROTOCOL_VERSION..=FORMAT_VERSION,
+            max_format_version: u32::MAX,
             leader_priority: 0,
             election_timeout: config.election_timeout,
             heartbeat_interval: config.heartbeat_interval,
@@ -195,6 +202,11 @@ impl Default for Settings {
 }
 
 impl Settings {
+    /// The newest format version that the cluster may use with this node.
+    pub fn allowed_format_version(&self) -> u32 {
+        self.max_format_version.min(*self.known_versions.end())
+    }
+
     /// Checks the settings for joining and relocating. A node that joins by itself is its only
     /// initial member.
     pub(crate) fn prepare_joining(&mut self) -> Result<(), StartError> {

@@ -1,31 +1,11 @@
-//! Format versions: which commands a cluster may use while its members run different releases.
-//!
-//! ```text
-//!   member   5        4        5      each member reports its own in the handshake
-//!   cluster  ╰─────── 4 ───────╯      the lowest; newer commands are rejected
-//!   data              3               the newest of all commands that were applied
-//! ```
-//!
-//! An upgrade writes nothing. The data's version rises only when a newer command is first used, so
-//! until then each member can be downgraded (docs/upgrades.md, ADR 22).
+//! The store's part in the engine's [format versions](FormatVersions): the version of its data, and
+//! of each command (docs/upgrades.md).
 
 use balsa_kv_statemachine::{FIRST_FORMAT, Operation};
-use balsa_raft_net::{FORMAT_VERSION, PROTOCOL_VERSION};
+pub use balsa_raft_replica::FormatVersions;
 
 use super::{Client, Cluster};
 use crate::error::Error;
-
-/// The format versions that a node knows of.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FormatVersions {
-    /// The newest version that this member knows.
-    pub member: u32,
-    /// The newest version that may be used: the one that all members know and allow, or that of the
-    /// data.
-    pub cluster: u32,
-    /// The newest version that was used. A release must know it to run as a member.
-    pub data: u32,
-}
 
 impl Cluster<'_> {
     /// The format versions of this member, of the cluster and of the data.
@@ -35,12 +15,7 @@ impl Cluster<'_> {
     /// If the disk cannot be read.
     pub fn format_versions(self) -> Result<FormatVersions, Error> {
         let data = self.client.inner.reader.view().format_version()?;
-        let handle = &self.client.inner.replica;
-        // A member that is not connected may come back as the oldest release that can connect.
-        let version_of = |id| handle.welcome(id).map_or(PROTOCOL_VERSION, |it| it.format_version);
-        let members = self.client.inner.replica.status().membership.members.into_keys();
-        let cluster = members.map(version_of).fold(version_of(handle.member), u32::min).max(data);
-        Ok(FormatVersions { member: FORMAT_VERSION, cluster, data })
+        Ok(self.client.inner.replica.format_versions(data))
     }
 }
 

@@ -1,6 +1,7 @@
 //! Writes, reads and membership changes, with retries: the part of a client that does not depend on
 //! the replicated state.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,6 +37,8 @@ pub struct ReplicaHandle<R> {
     pub member: NodeId,
     /// This node's reply to handshakes.
     pub(crate) welcome: Welcome,
+    /// See [`Settings::known_versions`](crate::Settings::known_versions).
+    pub(crate) known_versions: RangeInclusive<u32>,
     /// The application, the id and the epoch of the cluster.
     pub lineage: Lineage,
     /// The cluster token.

@@ -7,6 +7,7 @@ mod changes;
 mod handle;
 mod observer;
 mod readiness;
+mod versions;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +24,7 @@ pub use handle::{MemberRecords, ReplicaHandle};
 pub use observer::NodeObserver;
 pub use readiness::NotReady;
 pub(crate) use readiness::Readiness;
+pub use versions::FormatVersions;
 
 /// How long a graceful stop waits for the leader transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);

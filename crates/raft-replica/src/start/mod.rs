@@ -332,10 +332,11 @@ impl Opened {
             timeout: settings.request_timeout,
             member: identity.node,
             welcome: Welcome {
-                format_version: settings.max_format_version,
+                format_version: settings.allowed_format_version(),
                 leader_priority: settings.leader_priority,
                 ..identity.welcome()
             },
+            known_versions: settings.known_versions.clone(),
             lineage: identity.lineage,
             token: record.token.clone(),
             policy: settings.policy,
