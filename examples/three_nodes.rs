@@ -29,8 +29,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let leader = leader(&writer.client()).await?;
     let position = nodes.iter().position(|(_, node)| node.client().header().member.0 == leader);
     let (name, node) = nodes.remove(position.ok_or("the leader is unknown")?);
-    let ending = node.stop().await?;
-    println!("{name} was the leader, and ended: {ending}");
+    node.stop().await?;
+    println!("{name} was the leader, and ended: stopped");
 
     let (writer_name, writer) = &nodes[0];
     let (reader_name, reader) = &nodes[1];
@@ -39,8 +39,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     println!("written on {writer_name}, read on {reader_name}: {found}");
 
     for (name, node) in nodes {
-        let ending = node.stop().await?;
-        println!("{name} ended: {ending}");
+        node.stop().await?;
+        println!("{name} ended: stopped");
     }
     Ok(())
 }

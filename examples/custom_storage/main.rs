@@ -24,9 +24,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
             println!("  visit {}", reply?);
         }
 
-        let ending = replica.stop().await;
+        replica.stop().await?;
         replica.close().await;
-        println!("run {run} ended: {ending}");
+        println!("run {run} ended: stopped");
     }
     Ok(())
 }

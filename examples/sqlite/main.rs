@@ -13,7 +13,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use balsa_raft_replica::{Batch, BoxError, ReplicatedNode, Row, SnapshotWriter, StateMachine};
-use rusqlite::ErrorCode::{ConstraintViolation, IndeterminateReason, TooBig, TypeMismatch};
+use rusqlite::ErrorCode::{ConstraintViolation, TooBig, TypeMismatch, Unknown};
 use rusqlite::{Connection, MAIN_DB, OpenFlags};
 
 /// Words with which a write could differ between nodes, stop them, end the batch's transaction or
@@ -67,7 +67,7 @@ impl StateMachine for Database {
             Ok(changed) => Ok(Ok(changed)),
             // Every node rejects an invalid statement alike. A local failure stops this node.
             Err(error) => match error.sqlite_error_code() {
-                None | Some(IndeterminateReason | ConstraintViolation | TypeMismatch | TooBig) => {
+                None | Some(Unknown | ConstraintViolation | TypeMismatch | TooBig) => {
                     Ok(Err(error.to_string()))
                 }
                 Some(_) => Err(error.into()),
@@ -121,7 +121,7 @@ async fn main() -> Result<(), BoxError> {
     let handle = node.clone();
     tokio::select! {
         failed = line_server::serve(client_address, move |line| respond(handle.clone(), line)) => failed,
-        ending = node.wait() => Err(ending.to_string().into()),
+        result = node.wait() => Ok(result?),
     }
 }
 
