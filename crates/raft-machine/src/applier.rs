@@ -12,12 +12,14 @@ use balsa_raft_storage::{
 use bytes::{Buf, Bytes};
 
 use crate::decode;
+use crate::replicated::UnreadableSnapshot;
 use crate::reply_table::{Outcome, ReplyTable};
-use crate::session::{BARE_FORMAT, FORMAT, Proposal};
+use crate::session::{FORMAT, Header, Proposal, decode_commands};
 use crate::state_machine::{Batch, BoxError, Row, SnapshotWriter, StateMachine};
+use crate::version::{DataVersion, Program};
 
 const STATE_FILE: &str = "replicated-state";
-/// Snapshots of version 0.1 lack this file.
+/// This file comes first, so that the version is checked before the state is replaced.
 const TABLE_FILE: &str = "replicated-rows";
 /// How many bytes of a snapshot are read or written at a time.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -25,6 +27,7 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// A [`StateMachine`] with its reply table, as the [`RawStateMachine`] that a driver runs.
 pub struct Applier<S> {
     state: S,
+    program: Program,
     table: ReplyTable,
     /// The applied index at the last flush.
     flushed: Index,
@@ -37,7 +40,8 @@ impl<S: StateMachine> Applier<S> {
     ///
     /// # Errors
     ///
-    /// If the machine fails, or does not return the rows that it was given.
+    /// If the machine fails, or does not return the rows that it was given; or if this program
+    /// cannot apply its data.
     pub fn open(
         state: S,
         bootstrap: SnapshotMeta,
@@ -47,11 +51,22 @@ impl<S: StateMachine> Applier<S> {
         let stored = (!rows.is_empty()).then(|| ReplyTable::from_rows(rows).map_err(invalid_rows));
         let stored = stored.transpose()?.filter(|it| it.applied.position.index > Index::ZERO);
         let table = stored.unwrap_or_else(|| ReplyTable::new(bootstrap));
+
+        let program = Program::new::<S>().map_err(rejected("the state machine"))?;
+        if let Some(data) = table.data_version() {
+            program.check_reads(data).map_err(rejected("the state machine"))?;
+        }
+
         // No mark is stored. A state that is exactly the newest snapshot counts as just installed,
         // and recovery then checks whether the log still has to be reset.
         let install_unfinished = newest_snapshot == Some(table.applied.position);
-        let mut applier =
-            Applier { state, flushed: table.applied.position.index, table, install_unfinished };
+        let mut applier = Applier {
+            state,
+            program,
+            flushed: table.applied.position.index,
+            table,
+            install_unfinished,
+        };
         applier.store_all_rows()?;
         Ok(applier)
     }
@@ -66,9 +81,48 @@ impl<S: StateMachine> Applier<S> {
         self.table.applied.position.index
     }
 
+    /// The highest [version](StateMachine::command_version) that a write has
+    /// [raised](crate::PendingWrite::raise_version) the data to; 0 before the first.
+    pub fn data_version(&self) -> u32 {
+        self.table.data_version().map_or(0, |data| data.version)
+    }
+
     /// The size of the reply table, as it counts toward its limit.
     pub fn table_bytes(&self) -> u64 {
         self.table.bytes()
+    }
+
+    /// Decodes the write in an entry. The node must not skip one that other replicas apply. `raised`
+    /// is the version that the earlier entries of the batch have raised the data to.
+    fn decode_write(
+        &self,
+        entry: &Entry,
+        raised: &mut Option<DataVersion>,
+    ) -> Result<Proposal<S::Command>, String> {
+        let unknown = |error| {
+            format!(
+                "its command cannot be decoded ({error}): a later version of this program wrote \
+                 it; upgrade this node"
+            )
+        };
+        let (mut header, commands) =
+            Header::decode(entry.format, &entry.payload).map_err(unknown)?;
+
+        if let Some(proposed) = header.data_version.take() {
+            let current = raised.as_ref().or(self.table.data_version());
+            // A node can write before it has received any data. If the data does not suit its
+            // program, that node ends, and its write must not end the others.
+            if current.is_some_and(|it| proposed.writer.check_compatible(&it.writer).is_err()) {
+                return Ok(Proposal { header, commands: None });
+            }
+            if current.is_none_or(|it| proposed.version > it.version) {
+                self.program.check_reads(&proposed)?;
+                *raised = Some(*proposed);
+            }
+        }
+
+        let commands = decode_commands::<S>(commands).map_err(unknown)?;
+        Ok(Proposal { header, commands: Some(commands) })
     }
 
     /// Makes the machine's rows equal to the reply table, and verifies them. A machine that kept its data
@@ -94,7 +148,7 @@ impl<S: StateMachine> RawStateMachine for Applier<S> {
     type Reply = Outcome<S::Reply>;
 
     fn command_formats(&self) -> RangeInclusive<u8> {
-        BARE_FORMAT..=FORMAT
+        FORMAT..=FORMAT
     }
 
     fn applied(&self) -> SnapshotMeta {
@@ -113,7 +167,18 @@ impl<S: StateMachine> RawStateMachine for Applier<S> {
         outcomes: &mut Vec<Option<Self::Reply>>,
     ) -> Result<(), StorageError> {
         // All commands are decoded first, so that a batch with an unknown command changes nothing.
-        let proposals = entries.iter().map(proposal_in::<S>).collect::<Result<_, _>>()?;
+        let mut proposals = Vec::with_capacity(entries.len());
+        let mut raised = None;
+        for entry in entries {
+            let is_write = entry.kind == EntryKind::COMMAND;
+            let proposal = is_write.then(|| self.decode_write(entry, &mut raised)).transpose();
+            let place = || format!("log entry {}", entry.position());
+            proposals.push(proposal.map_err(|why| rejected(&place())(why))?);
+        }
+        if let Some(version) = raised {
+            self.table.set_data_version(version);
+        }
+
         let expected = outcomes.len() + entries.len();
         let batch = Batch { table: &mut self.table, entries, proposals, outcomes };
         if let Err(error) = self.state.apply_batch(batch) {
@@ -141,18 +206,26 @@ impl<S: StateMachine> RawStateMachine for Applier<S> {
     }
 
     fn install(&mut self, source: &mut dyn SnapshotSource) -> Result<(), StorageError> {
-        let applied = source.meta().clone();
-        let mut stream = StateStream { source, chunk: Bytes::new(), rows: Vec::new() };
-        let mut restore = || {
-            self.state.restore_snapshot(&mut stream)?;
-            io::copy(&mut stream, &mut io::sink())?;
-            if stream.rows.is_empty() {
-                Ok(ReplyTable::new(applied.clone()))
+        let place = format!("the snapshot at {}", source.meta().position);
+        let restore_failed = |error: BoxError| {
+            if error.is::<UnreadableSnapshot>() {
+                rejected(&place)(error)
             } else {
-                ReplyTable::from_rows(decode::<Vec<Row>>(&stream.rows)?)
+                failed("restore a snapshot into")(error)
             }
         };
-        self.table = restore().map_err(failed("restore a snapshot into"))?;
+
+        let mut stream = StateStream { source, chunk: Bytes::new(), rows: Vec::new() };
+        stream.fill().map_err(|error| restore_failed(error.into()))?;
+        let table = decode::<Vec<Row>>(&stream.rows).and_then(ReplyTable::from_rows);
+        let table = table.map_err(rejected(&place))?;
+        if let Some(data) = table.data_version() {
+            self.program.check_reads(data).map_err(rejected(&place))?;
+        }
+
+        self.state.restore_snapshot(&mut stream).map_err(restore_failed)?;
+        io::copy(&mut stream, &mut io::sink()).map_err(|error| restore_failed(error.into()))?;
+        self.table = table;
         self.install_unfinished = true;
         // After a crash before this, the machine has the snapshot's rows, or older ones or none. In
         // the last two cases the next start restores the snapshot again.
@@ -170,26 +243,13 @@ impl<S: StateMachine> RawStateMachine for Applier<S> {
     }
 }
 
-/// The proposal in an entry, if it has one. The node must not skip one that it cannot decode.
-fn proposal_in<S: StateMachine>(
-    entry: &Entry,
-) -> Result<Option<Proposal<S::Command>>, StorageError> {
-    if entry.kind != EntryKind::COMMAND {
-        return Ok(None);
-    }
-    Proposal::decode(entry.format, &entry.payload).map(Some).map_err(|error| {
-        StorageError::Rejected {
-            directory: format!("log entry {}", entry.position()),
-            why: format!(
-                "its command cannot be decoded ({error}): a later version of this program wrote \
-                 it; upgrade this node"
-            ),
-        }
-    })
-}
-
 fn failed(operation: &'static str) -> impl Fn(BoxError) -> StorageError {
     move |error| StorageError::io(operation, "the state machine", io::Error::other(error))
+}
+
+/// An error for data that this program cannot use, although the disk is sound.
+fn rejected<E: ToString>(place: &str) -> impl Fn(E) -> StorageError {
+    move |why| StorageError::Rejected { directory: place.to_owned(), why: why.to_string() }
 }
 
 fn invalid_rows(error: BoxError) -> StorageError {
@@ -241,11 +301,12 @@ struct StateStream<'a> {
     rows: Vec<u8>,
 }
 
-impl Read for StateStream<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+impl StateStream<'_> {
+    /// Reads on until there are bytes of the machine's file, or the snapshot ends.
+    fn fill(&mut self) -> io::Result<()> {
         while self.chunk.is_empty() {
             let Some(chunk) = self.source.next_chunk(CHUNK_BYTES).map_err(io::Error::other)? else {
-                return Ok(0);
+                break;
             };
             match chunk.file.as_str() {
                 STATE_FILE => self.chunk = chunk.bytes,
@@ -256,6 +317,13 @@ impl Read for StateStream<'_> {
                 }
             }
         }
+        Ok(())
+    }
+}
+
+impl Read for StateStream<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.fill()?;
         (&mut self.chunk).reader().read(buffer)
     }
 }

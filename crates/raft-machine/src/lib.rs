@@ -30,7 +30,7 @@
 //! }
 //!
 //! let mut session = Session::new(1, 1 << 20);
-//! let payload = session.begin(Commands::encode([5_u64])?, None).payload(Index(0));
+//! let payload = session.begin(Commands::encode::<Counter>([5])?, None).payload(Index(0));
 //! let entry = |index| Entry {
 //!     term: Term(1),
 //!     index: Index(index),
@@ -49,26 +49,28 @@
 //! ```
 
 mod applier;
+mod codec;
 #[cfg(feature = "planted-bugs")]
 mod planted;
 mod replicated;
 mod reply_table;
+mod schema;
 mod session;
 mod state_machine;
+mod version;
 
 pub use applier::Applier;
+pub use codec::{Codec, MessagePack, Postcard};
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
 pub use replicated::Replicated;
 pub use reply_table::Outcome;
+pub use schema::Schema;
 pub use session::{Commands, FORMAT, PendingWrite, Resolution, Session, UnresolvedWrite};
 pub use state_machine::{Batch, BoxError, Row, RowChanges, SnapshotWriter, StateMachine};
+pub use version::Program;
 
-/// Decodes a value that must fill all of `bytes`.
+/// Decodes one of the library's own values, which must fill all of `bytes`.
 fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
-    match postcard::take_from_bytes(bytes)? {
-        (value, []) => Ok(value),
-        // A later version wrote more fields.
-        (_, rest) => Err(format!("{} bytes are left over", rest.len()).into()),
-    }
+    Postcard.decode(bytes)
 }

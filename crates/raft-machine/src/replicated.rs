@@ -1,10 +1,14 @@
 //! The short form of a [`StateMachine`], for a state in memory.
 
+use std::error::Error;
+use std::fmt;
 use std::io::Read;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::codec::{Codec, MessagePack, Postcard};
+use crate::schema::Schema;
 use crate::state_machine::{Batch, BoxError, Row, SnapshotWriter, StateMachine};
 
 /// A replicated state that fits in memory. Every type that implements this is a [`StateMachine`].
@@ -35,8 +39,8 @@ use crate::state_machine::{Batch, BoxError, Row, SnapshotWriter, StateMachine};
 /// The log and snapshots are on disk, so nothing is lost in a crash. For each snapshot the state is
 /// cloned, which blocks writes, and then encoded on another thread.
 ///
-/// The [rules for versions](StateMachine#versions) apply. To change the type of the state, implement
-/// [`Replicated::restore`] so that it also reads the previous version's snapshots.
+/// The [rules for versions](StateMachine#versions) apply. Snapshots have the names of fields, so a
+/// new version can add a field with `#[serde(default)]`, which older versions ignore.
 pub trait Replicated: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// A change of the state.
     type Command: Serialize + DeserializeOwned + Send + 'static;
@@ -44,6 +48,10 @@ pub trait Replicated: Clone + Serialize + DeserializeOwned + Send + Sync + 'stat
     /// The result of a command, for the caller who wrote it. Every node computes and encodes it,
     /// to respond to a retry, so keep it small.
     type Reply: Serialize + DeserializeOwned + Send + 'static;
+
+    /// The [version](StateMachine#versions) of this program, from 1. Raise it in each release that
+    /// changes the commands, the replies or the state.
+    const VERSION: u32 = 1;
 
     /// Applies a command.
     ///
@@ -61,14 +69,36 @@ pub trait Replicated: Clone + Serialize + DeserializeOwned + Send + Sync + 'stat
         false
     }
 
-    /// Encodes the state for a snapshot.
+    /// The [version](StateMachine#versions) that has introduced a command; 1 by default. A `match`
+    /// without a wildcard makes the compiler ask for the version of each new variant.
+    fn command_version(command: &Self::Command) -> u32 {
+        let _ = command;
+        1
+    }
+
+    /// The encoding of commands and replies; [`Postcard`] by default. It cannot change once a
+    /// cluster has data.
+    fn codec() -> impl Codec {
+        Postcard
+    }
+
+    /// The types that are compared between [versions](StateMachine#versions); by default the
+    /// commands, the replies and the state. Return [`Schema::new`] alone if your own
+    /// [`Replicated::snapshot`] and [`Replicated::restore`] convert between versions.
+    fn schema() -> Schema {
+        Schema::new::<Self>().with_state::<Self>()
+    }
+
+    /// Encodes the state for a snapshot, by default in [`MessagePack`].
     ///
     /// # Errors
     ///
     /// If the encoding does not support a type in the state. Then there is no snapshot, and the log
     /// grows.
     fn snapshot(&self) -> Result<Vec<u8>, BoxError> {
-        Ok(postcard::to_stdvec(self)?)
+        let mut bytes = Vec::new();
+        MessagePack.encode(self, &mut bytes)?;
+        Ok(bytes)
     }
 
     /// Decodes the state of a snapshot.
@@ -81,7 +111,7 @@ pub trait Replicated: Clone + Serialize + DeserializeOwned + Send + Sync + 'stat
     ///
     /// If the snapshot cannot be decoded. A new snapshot is then discarded; otherwise the node stops.
     fn restore(snapshot: &[u8]) -> Result<Self, BoxError> {
-        crate::decode(snapshot)
+        MessagePack.decode(snapshot)
     }
 }
 
@@ -90,6 +120,7 @@ impl<S: Replicated> StateMachine for S {
     type Reply = <S as Replicated>::Reply;
 
     const IN_MEMORY: bool = true;
+    const VERSION: u32 = <S as Replicated>::VERSION;
 
     fn rows(&self) -> Result<Vec<Row>, BoxError> {
         Ok(Vec::new())
@@ -101,6 +132,18 @@ impl<S: Replicated> StateMachine for S {
 
     fn frees_space(command: &Self::Command) -> bool {
         <S as Replicated>::frees_space(command)
+    }
+
+    fn command_version(command: &Self::Command) -> u32 {
+        <S as Replicated>::command_version(command)
+    }
+
+    fn codec() -> impl Codec {
+        <S as Replicated>::codec()
+    }
+
+    fn schema() -> Schema {
+        <S as Replicated>::schema()
     }
 
     fn prepare_snapshot(&self) -> Result<SnapshotWriter, BoxError> {
@@ -116,12 +159,24 @@ impl<S: Replicated> StateMachine for S {
     fn restore_snapshot(&mut self, snapshot: &mut dyn Read) -> Result<(), BoxError> {
         let mut bytes = Vec::new();
         snapshot.read_to_end(&mut bytes)?;
-        *self = S::restore(&bytes).map_err(|error| {
-            format!(
-                "it cannot be decoded ({error}): upgrade this node, or let `Replicated::restore` \
-                 read the snapshots of other versions"
-            )
-        })?;
+        *self = S::restore(&bytes).map_err(UnreadableSnapshot)?;
         Ok(())
     }
 }
+
+/// A snapshot is intact, but [`Replicated::restore`] has failed.
+#[derive(Debug)]
+pub(crate) struct UnreadableSnapshot(BoxError);
+
+impl fmt::Display for UnreadableSnapshot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "this program cannot decode it ({}): give each new field of the state \
+             `#[serde(default)]`, or let `Replicated::restore` read the snapshots of other versions",
+            self.0
+        )
+    }
+}
+
+impl Error for UnreadableSnapshot {}

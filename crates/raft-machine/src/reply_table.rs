@@ -1,4 +1,5 @@
-//! The library's part of the replicated state: the applied position, and the reply table.
+//! The library's part of the replicated state: the applied position, the version of the data, and
+//! the reply table.
 //!
 //! The table has one record for each recent write, under the index of its entry. It has two parts,
 //! each with a size limit, and only log entries decide what leaves them:
@@ -14,7 +15,8 @@
 //! remembers the index of its last evicted record, and rejects every write that was first sent
 //! before that index.
 //!
-//! As rows, key 0 holds the [`Summary`], and every other key the record with that index.
+//! As rows, key 0 holds the [`Summary`], the highest key the [`DataVersion`], and every other key
+//! the record with that index.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,11 +25,15 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::codec::Codec;
 use crate::decode;
 use crate::session::{Header, Proposal, WriteId};
 use crate::state_machine::{BoxError, Row};
+use crate::version::DataVersion;
 
 const SUMMARY_KEY: u64 = 0;
+/// This has a row of its own because it is large, and the summary changes with every batch.
+const DATA_VERSION_KEY: u64 = i64::MAX as u64;
 /// The version of the rows. It also fixes [`RECORD_OVERHEAD_BYTES`].
 const VERSION: u8 = 1;
 /// What a record counts toward the limit in addition to its row: about its share of the maps.
@@ -44,12 +50,15 @@ pub enum Outcome<R> {
     ReplyUnavailable,
     /// The entry was skipped, since the table has no room for its idempotency key.
     TooManyKeys,
-    /// The entry was skipped, since the write is too old to tell whether it is a duplicate.
+    /// The entry was skipped, since the write is too old to tell whether it is a duplicate. The
+    /// same happens to the write of an incompatible program, whose node has ended by then.
     Expired,
 }
 
 pub(crate) struct ReplyTable {
     pub applied: SnapshotMeta,
+    /// `None` before the first write.
+    data_version: Option<DataVersion>,
     /// Indexed by [`part_of`].
     parts: [Part; 2],
     by_key: BTreeMap<Vec<u8>, u64>,
@@ -127,6 +136,7 @@ impl ReplyTable {
     pub fn new(applied: SnapshotMeta) -> ReplyTable {
         ReplyTable {
             applied,
+            data_version: None,
             parts: Default::default(),
             by_key: BTreeMap::new(),
             key_replies: BTreeSet::new(),
@@ -138,6 +148,7 @@ impl ReplyTable {
 
     pub fn from_rows(mut rows: Vec<Row>) -> Result<ReplyTable, BoxError> {
         rows.sort_unstable_by_key(|(key, _)| *key);
+        let data_version = rows.pop_if(|(key, _)| *key == DATA_VERSION_KEY);
         let mut rows = rows.into_iter();
         let Some((SUMMARY_KEY, first)) = rows.next() else { return Err("row 0 is missing".into()) };
         let Some((&VERSION, summary)) = first.split_first() else {
@@ -155,6 +166,7 @@ impl ReplyTable {
             .evicted_through
             .map(|evicted_through| Part { evicted_through, ..Part::default() });
         table.expired_through = summary.expired_through;
+        table.data_version = data_version.map(|(_, row)| decode(&row)).transpose()?;
 
         for (index, row) in rows {
             let (id, replies) = postcard::take_from_bytes(&row)?;
@@ -170,6 +182,7 @@ impl ReplyTable {
         let mut rows: Vec<_> =
             records.map(|(index, record)| (*index, record.row.clone())).collect();
         rows.push((SUMMARY_KEY, self.summary().into()));
+        rows.extend(self.data_version.iter().map(|it| (DATA_VERSION_KEY, version_row(it).into())));
         rows.sort_by_key(|(key, _)| *key);
         rows
     }
@@ -177,6 +190,17 @@ impl ReplyTable {
     /// The size of the reply table, as it counts toward the limits.
     pub fn bytes(&self) -> u64 {
         self.parts.iter().map(|part| part.bytes).sum()
+    }
+
+    pub fn data_version(&self) -> Option<&DataVersion> {
+        self.data_version.as_ref()
+    }
+
+    pub fn set_data_version(&mut self, version: DataVersion) {
+        if let Some(changes) = &mut self.changes {
+            changes.insert(DATA_VERSION_KEY, Some(version_row(&version)));
+        }
+        self.data_version = Some(version);
     }
 
     /// Records changes from now on, for a machine that currently stores these rows.
@@ -203,12 +227,14 @@ impl ReplyTable {
     pub fn apply<C, R: Serialize + DeserializeOwned>(
         &mut self,
         Proposal { header, commands }: Proposal<C>,
+        codec: &impl Codec,
         mut apply: impl FnMut(C) -> Result<R, BoxError>,
     ) -> Result<Outcome<R>, BoxError> {
-        if let Some(outcome) = header.as_ref().and_then(|it| self.find(&it.id, it.sent_at)) {
+        let Some(commands) = commands else { return Ok(Outcome::Expired) };
+        if let Some(outcome) = self.find(&header.id, header.sent_at, codec) {
             return Ok(outcome);
         }
-        if header.as_ref().is_some_and(|header| !self.admit(header)) {
+        if !self.admit(&header) {
             return Ok(Outcome::TooManyKeys);
         }
 
@@ -217,20 +243,23 @@ impl ReplyTable {
             replies.push(apply(command)?);
         }
 
-        if let Some(header) = header {
-            let part = part_of(&header.id);
-            self.record(header.id, &replies);
-            if part == KEYS {
-                self.shrink_keys(header.table_bytes);
-            } else {
-                self.shrink_sessions(header.table_bytes);
-            }
+        let part = part_of(&header.id);
+        self.record(header.id, &replies, codec);
+        if part == KEYS {
+            self.shrink_keys(header.table_bytes);
+        } else {
+            self.shrink_sessions(header.table_bytes);
         }
         Ok(Outcome::Applied(replies))
     }
 
     /// The outcome of a write that must not be applied.
-    fn find<R: DeserializeOwned>(&self, id: &WriteId, sent_at: u64) -> Option<Outcome<R>> {
+    fn find<R: DeserializeOwned>(
+        &self,
+        id: &WriteId,
+        sent_at: u64,
+        codec: &impl Codec,
+    ) -> Option<Outcome<R>> {
         let (index, is_finished) = match id {
             WriteId::Key(key) => (self.by_key.get(key), false),
             WriteId::Session { session, number, .. } => match self.sessions.get(session) {
@@ -240,7 +269,8 @@ impl ReplyTable {
         };
         let part = &self.parts[part_of(id)];
         if let Some(index) = index {
-            let replies = decode(part.records[index].replies());
+            let replies = Some(part.records[index].replies()).filter(|bytes| !bytes.is_empty());
+            let replies = replies.and_then(|bytes| codec.decode(bytes).ok());
             return Some(replies.map_or(Outcome::ReplyUnavailable, Outcome::Duplicate));
         }
         let may_be_evicted = sent_at < part.evicted_through;
@@ -266,7 +296,7 @@ impl ReplyTable {
         }
     }
 
-    fn record<R: Serialize>(&mut self, mut id: WriteId, replies: &[R]) {
+    fn record<R: Serialize>(&mut self, mut id: WriteId, replies: &[R], codec: &impl Codec) {
         let mut finished = Vec::new();
         if let WriteId::Session { session, finished_below, .. } = &mut id
             && let Some(known) = self.sessions.get(session)
@@ -277,7 +307,7 @@ impl ReplyTable {
 
         let mut row = postcard::to_stdvec(&id).expect("an id is encodable");
         let id_bytes = row.len();
-        if postcard::to_io(replies, &mut row).is_err() {
+        if codec.encode(replies, &mut row).is_err() {
             row.truncate(id_bytes);
         }
 
@@ -389,4 +419,8 @@ impl ReplyTable {
         };
         postcard::to_extend(&summary, vec![VERSION]).expect("a summary is encodable")
     }
+}
+
+fn version_row(version: &DataVersion) -> Vec<u8> {
+    postcard::to_stdvec(version).expect("a version is encodable")
 }

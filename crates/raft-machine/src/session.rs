@@ -1,57 +1,73 @@
 //! The writer's side of exactly-once writes: write ids, and the payload of an entry.
 //!
 //! A payload is a [`Header`] in postcard, followed by commands. Each command is its length as 4
-//! bytes, little-endian, and its postcard encoding.
+//! bytes, little-endian, and its encoding in the machine's [`Codec`].
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 
 use balsa_raft_core::{Index, Random, planted};
 use bytes::Bytes;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::decode;
-use crate::state_machine::BoxError;
+use crate::codec::Codec;
+use crate::state_machine::{BoxError, StateMachine};
+use crate::version::{DataVersion, Program};
 
 /// The format of entries with a [`PendingWrite::payload`].
 pub const FORMAT: u8 = 101;
-/// The format of entries with one command and no header, which version 0.1 wrote.
-pub(crate) const BARE_FORMAT: u8 = 100;
 
 /// Encoded commands, which are applied together and in order.
 #[derive(Clone, Debug, Default)]
-pub struct Commands(Vec<u8>);
+pub struct Commands {
+    bytes: Vec<u8>,
+    version: u32,
+}
 
 impl Commands {
     /// Encodes commands, and checks that each can be decoded: one that cannot would stop every node.
     ///
     /// # Errors
     ///
-    /// If postcard cannot represent a command, such as one with `#[serde(untagged)]`.
-    pub fn encode<C: Serialize + DeserializeOwned>(
-        commands: impl IntoIterator<Item = C>,
+    /// If the machine's codec cannot represent a command.
+    pub fn encode<S: StateMachine>(
+        commands: impl IntoIterator<Item = S::Command>,
     ) -> Result<Commands, BoxError> {
+        let codec = S::codec();
         let mut bytes = Vec::with_capacity(64);
+        let mut version = 1;
         for command in commands {
+            version = S::command_version(&command).max(version);
+
             bytes.extend([0; 4]);
             let start = bytes.len();
-            bytes = postcard::to_extend(&command, bytes)?;
-            decode::<C>(&bytes[start..])?;
+            codec.encode(&command, &mut bytes)?;
+            codec.decode::<S::Command>(&bytes[start..])?;
             let length = u32::try_from(bytes.len() - start)?;
             bytes[start - 4..start].copy_from_slice(&length.to_le_bytes());
         }
-        Ok(Commands(bytes))
+        Ok(Commands { bytes, version })
+    }
+
+    /// No commands, for a write that only [raises the version](PendingWrite::raise_version).
+    pub fn empty(version: u32) -> Commands {
+        Commands { bytes: Vec::new(), version }
     }
 
     /// Adds other commands after these.
     pub fn append(&mut self, other: &Commands) {
-        self.0.extend_from_slice(&other.0);
+        self.bytes.extend_from_slice(&other.bytes);
+        self.version = self.version.max(other.version);
     }
 
     /// The encoded size, which includes 4 bytes for each command.
     pub fn size_bytes(&self) -> usize {
-        self.0.len()
+        self.bytes.len()
+    }
+
+    /// The highest [version](StateMachine::command_version) of the commands.
+    pub fn version(&self) -> u32 {
+        self.version
     }
 }
 
@@ -82,7 +98,13 @@ impl Session {
         let finished_below = self.pending.first().copied().unwrap_or(number);
         let id =
             key.map_or(WriteId::Session { session: self.id, number, finished_below }, WriteId::Key);
-        let header = Header { id, sent_at: 0, table_bytes: self.table_bytes, expired_through: 0 };
+        let header = Header {
+            id,
+            sent_at: 0,
+            table_bytes: self.table_bytes,
+            expired_through: 0,
+            data_version: None,
+        };
         PendingWrite { number, header, commands, is_in_doubt: false }
     }
 
@@ -149,7 +171,7 @@ impl PendingWrite {
         }
         let buffer = Vec::with_capacity(64 + self.commands.size_bytes());
         let mut payload = postcard::to_extend(&self.header, buffer).expect("a header is encodable");
-        payload.extend_from_slice(&self.commands.0);
+        payload.extend_from_slice(&self.commands.bytes);
         payload.into()
     }
 
@@ -157,6 +179,13 @@ impl PendingWrite {
     /// their window, and may be evicted. Replicas have no clock, so only a writer can tell.
     pub fn expire_keys_through(&mut self, index: Index) {
         self.header.expired_through = index.0;
+    }
+
+    /// Makes this write raise the data to the version of its commands. Call it unless the local state
+    /// has [that version](crate::Applier::data_version) already, and only if all members know it.
+    pub fn raise_version(&mut self, writer: &Program) {
+        let version = self.commands.version;
+        self.header.data_version = Some(Box::new(DataVersion { version, writer: writer.clone() }));
     }
 
     /// Records that the outcome of an attempt is unknown.
@@ -230,32 +259,40 @@ pub(crate) struct Header {
     pub table_bytes: u64,
     /// The keys of the entries up to this index have outlived their window.
     pub expired_through: u64,
+    /// Set if the write may be the first of its version.
+    pub data_version: Option<Box<DataVersion>>,
+}
+
+impl Header {
+    /// Splits a payload into its header and its encoded commands.
+    pub fn decode(format: u8, payload: &[u8]) -> Result<(Header, &[u8]), BoxError> {
+        if format != FORMAT {
+            return Err(format!("unknown format {format}").into());
+        }
+        Ok(postcard::take_from_bytes(payload)?)
+    }
 }
 
 /// A decoded payload.
 pub(crate) struct Proposal<C> {
-    /// `None` in [`BARE_FORMAT`].
-    pub header: Option<Header>,
-    pub commands: Vec<C>,
+    pub header: Header,
+    /// `None` if an incompatible program has written them.
+    pub commands: Option<Vec<C>>,
 }
 
-impl<C: DeserializeOwned> Proposal<C> {
-    pub fn decode(format: u8, payload: &[u8]) -> Result<Proposal<C>, BoxError> {
-        match format {
-            FORMAT => {}
-            BARE_FORMAT => return Ok(Proposal { header: None, commands: vec![decode(payload)?] }),
-            _ => return Err(format!("unknown format {format}").into()),
-        }
-        let (header, mut rest) = postcard::take_from_bytes(payload)?;
-        let mut commands = Vec::new();
-        while !rest.is_empty() {
-            let split = rest.split_first_chunk().and_then(|(length, rest)| {
-                rest.split_at_checked(u32::from_le_bytes(*length) as usize)
-            });
-            let (command, after) = split.ok_or("a command is truncated")?;
-            commands.push(decode(command)?);
-            rest = after;
-        }
-        Ok(Proposal { header: Some(header), commands })
+/// Decodes the commands of a payload.
+pub(crate) fn decode_commands<S: StateMachine>(
+    mut bytes: &[u8],
+) -> Result<Vec<S::Command>, BoxError> {
+    let codec = S::codec();
+    let mut commands = Vec::new();
+    while !bytes.is_empty() {
+        let split = bytes
+            .split_first_chunk()
+            .and_then(|(length, rest)| rest.split_at_checked(u32::from_le_bytes(*length) as usize));
+        let (command, rest) = split.ok_or("a command is truncated")?;
+        commands.push(codec.decode(command)?);
+        bytes = rest;
     }
+    Ok(commands)
 }

@@ -7,7 +7,9 @@ use balsa_raft_core::{Entry, Index};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::codec::{Codec, Postcard};
 use crate::reply_table::{Outcome, ReplyTable};
+use crate::schema::Schema;
 use crate::session::Proposal;
 
 /// Any error of a state machine.
@@ -84,13 +86,20 @@ pub type SnapshotWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), BoxError>
 ///
 /// # Versions
 ///
-/// Commands and replies are encoded with [postcard](https://docs.rs/postcard), which does not write
-/// field names. Old commands stay in the log, where later versions of the program read them, so
-/// change the types only by appending enum variants. A node that finds an unknown command stops and
-/// asks to be upgraded. Upgrade all nodes before any of them writes a new command.
+/// A cluster is upgraded one node at a time, so two releases of a program must work together. For
+/// a new command, append a variant, raise [`VERSION`](StateMachine::VERSION), and return the new
+/// version from [`command_version`](StateMachine::command_version).
 ///
-/// The effect of a command and the initial state must never change, since nodes replay old entries
-/// at different times. Add a new command instead.
+/// A node rejects such a command until all members have its version. Its first use raises the
+/// version of the data. Until then any node can be rolled back, and afterwards an older program
+/// refuses to start. So does a program whose types do not match the cluster's [`Schema`].
+///
+/// Two rules cannot be checked:
+///
+/// - The effect of a command and the initial state must never change, since nodes replay old
+///   entries at different times. Add a new command instead.
+/// - Only new commands may put something new into the state, so that older programs can restore
+///   its snapshots until then. Migrate a database in a command, not when you open it.
 pub trait StateMachine: Send + Sync + Sized + 'static {
     /// A change of the state.
     type Command: Serialize + DeserializeOwned + Send + 'static;
@@ -102,6 +111,10 @@ pub trait StateMachine: Send + Sync + Sized + 'static {
     /// Whether the state is empty at every start. Then it need not store rows: the node restores the
     /// newest snapshot and replays the log after it.
     const IN_MEMORY: bool = false;
+
+    /// The [version](StateMachine#versions) of this program, from 1. Raise it in each release that
+    /// changes the commands, the replies or the state.
+    const VERSION: u32 = 1;
 
     /// All rows that [`StateMachine::apply_batch`] has stored, in any order; none in a new state.
     /// This tells the node what has survived a restart.
@@ -130,6 +143,25 @@ pub trait StateMachine: Send + Sync + Sized + 'static {
     fn frees_space(command: &Self::Command) -> bool {
         let _ = command;
         false
+    }
+
+    /// The [version](StateMachine#versions) that has introduced a command; 1 by default. A `match`
+    /// without a wildcard makes the compiler ask for the version of each new variant.
+    fn command_version(command: &Self::Command) -> u32 {
+        let _ = command;
+        1
+    }
+
+    /// The encoding of commands and replies; [`Postcard`] by default. It cannot change once a
+    /// cluster has data.
+    fn codec() -> impl Codec {
+        Postcard
+    }
+
+    /// The types that are compared between [versions](StateMachine#versions); by default the
+    /// commands and the replies. Return [`Schema::default`] to vouch for a change yourself.
+    fn schema() -> Schema {
+        Schema::new::<Self>()
     }
 
     /// Captures the current state, and returns a function that writes it to a stream. This method
@@ -192,9 +224,10 @@ impl<S: StateMachine> Batch<'_, S> {
         self,
         mut apply: impl FnMut(S::Command) -> Result<S::Reply, BoxError>,
     ) -> Result<RowChanges, BoxError> {
+        let codec = S::codec();
         for (entry, proposal) in self.entries.iter().zip(self.proposals) {
             balsa_raft_storage::advance(&mut self.table.applied, entry);
-            let outcome = proposal.map(|proposal| self.table.apply(proposal, &mut apply));
+            let outcome = proposal.map(|proposal| self.table.apply(proposal, &codec, &mut apply));
             self.outcomes.push(outcome.transpose()?);
         }
         Ok(RowChanges(self.table.take_changes().into_iter()))

@@ -282,7 +282,7 @@ impl<S> Builder<S> {
         self
     }
 
-    /// Keeps the cluster from using commands above this version, so
+    /// Keeps the cluster from using commands above this [version](crate::StateMachine#versions), so
     /// that its members can be rolled back. By default there is no limit. One member with the limit
     /// is enough, and it has no effect on a version that is already in use.
     pub fn max_format_version(mut self, version: u32) -> Self {

@@ -43,6 +43,8 @@
 //! | read, or wait for a change | [`read`](ReplicatedNode::read), [`read_local`](ReplicatedNode::read_local), [`wait_for`](ReplicatedNode::wait_for) |
 //! | wait for the cluster after a start | [`wait_until_ready`](ReplicatedNode::wait_until_ready), [`check_ready`](ReplicatedNode::check_ready) |
 //! | delete data while a disk is nearly full | [`Replicated::frees_space`], [`space`] |
+//! | upgrade the program, or roll it back | [versions](StateMachine#versions), [`format_versions`](ReplicatedNode::format_versions), [`Builder::max_format_version`] |
+//! | choose the encoding of commands | [`Replicated::codec`], [`Codec`] |
 //! | run a task on one node | [`while_leader`](ReplicatedNode::while_leader) |
 //! | test with crashes and partitions | `testing::TestCluster`, with the feature `testing` |
 //! | simulate nodes deterministically | [`environment::SimulatedProcess`] |
@@ -116,8 +118,8 @@ mod workers;
 pub use application::testing;
 pub use application::{ErrorSource, ReplicatedNode, ReplicationError};
 pub use balsa_raft_machine::{
-    Batch, BoxError, Outcome, Replicated, Resolution, Row, RowChanges, SnapshotWriter,
-    StateMachine, UnresolvedWrite,
+    Batch, BoxError, Codec, MessagePack, Outcome, Postcard, Replicated, Resolution, Row,
+    RowChanges, Schema, SnapshotWriter, StateMachine, UnresolvedWrite,
 };
 pub use builder::Builder;
 pub use directory::DataDir;

@@ -356,7 +356,7 @@ impl World<'_> {
     }
 
     fn begin(&mut self, number: usize, command: u64, has_key: bool) -> Call {
-        let commands = Commands::encode([command]).expect("a number is encodable");
+        let commands = Commands::encode::<Tally>([command]).expect("a number is encodable");
         let key = has_key.then(|| command.to_le_bytes().to_vec());
         let node = &mut self.nodes[number];
         let mut write = node.session.begin(commands, key);

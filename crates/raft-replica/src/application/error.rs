@@ -51,6 +51,17 @@ pub enum ReplicationError {
          `Builder::reply_table_bytes` or shorten `Builder::key_window`"
     )]
     TooManyKeys,
+    /// A command is newer than the [cluster's version](super::ReplicatedNode::format_versions).
+    #[error(
+        "not done: the command needs version {needed}, but the cluster has version {cluster}; all \
+         members must be upgraded and connected, without a lower `Builder::max_format_version`"
+    )]
+    NeedsUpgrade {
+        /// The [version of the command](crate::StateMachine::command_version).
+        needed: u32,
+        /// The version of the cluster.
+        cluster: u32,
+    },
 
     /// The encoded commands are too large.
     #[error(
@@ -115,6 +126,7 @@ impl ReplicationError {
                 | ReplicationError::Stopped
                 | ReplicationError::DiskFull { .. }
                 | ReplicationError::TooManyKeys
+                | ReplicationError::NeedsUpgrade { .. }
         )
     }
 

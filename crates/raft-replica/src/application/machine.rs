@@ -2,6 +2,7 @@
 
 use std::ops::RangeInclusive;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -37,6 +38,8 @@ pub struct SharedState<S> {
     membership: Mutex<Membership>,
     /// The index of the last applied entry. The channel closes with the state machine.
     pub applied: watch::Receiver<Index>,
+    /// A copy of [`Applier::data_version`], which every write reads.
+    data_version: AtomicU32,
     key_window: Mutex<KeyWindow>,
     environment: Environment,
 }
@@ -54,6 +57,7 @@ impl<S: StateMachine> Machine<S> {
         let (sender, applied) = watch::channel(applier.applied_index());
         let shared = Arc::new(SharedState {
             membership: Mutex::new(applier.applied().membership),
+            data_version: AtomicU32::new(applier.data_version()),
             applier: StateLock::new(Some(applier)),
             applied,
             key_window: Mutex::new(key_window),
@@ -89,6 +93,7 @@ impl<S: StateMachine> Machine<S> {
             if changes_membership {
                 *lock(&self.shared.membership) = applier.applied().membership;
             }
+            self.shared.data_version.store(applier.data_version(), Ordering::Release);
             Ok((applier.applied_index(), applier.table_bytes()))
         })?;
 
@@ -178,6 +183,11 @@ impl<S> SharedState<S> {
     /// Reads the state between two batches; `None` if it is closed.
     pub async fn read<T>(&self, read: impl FnOnce(&Applier<S>) -> T) -> Option<T> {
         self.applier.read(|applier| applier.as_ref().map(read)).await
+    }
+
+    /// The version of the local state; 0 before the cluster's first write.
+    pub fn data_version(&self) -> u32 {
+        self.data_version.load(Ordering::Acquire)
     }
 
     /// The last entry whose idempotency key has outlived its window.

@@ -16,6 +16,7 @@ mod state_lock;
 mod telemetry;
 #[cfg(feature = "testing")]
 pub mod testing;
+mod versions;
 mod waiters;
 mod writes;
 
@@ -24,7 +25,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use balsa_raft_core::{Index, NodeId, RoleName, Term};
-use balsa_raft_machine::{Commands, Outcome, Resolution, StateMachine, UnresolvedWrite};
+use balsa_raft_machine::{Commands, Outcome, Program, Resolution, StateMachine, UnresolvedWrite};
 use balsa_raft_net::{ChangeFailure, MemberChange, MemberStatus};
 use tokio::time::Instant;
 use tracing::{Instrument, debug_span};
@@ -59,6 +60,7 @@ pub struct ReplicatedNode<S: StateMachine>(Arc<Inner<S>>);
 struct Inner<S: StateMachine> {
     running: Replica<Outcome<S::Reply>>,
     state: Arc<SharedState<S>>,
+    program: Program,
     writes: Mutex<Writes<S::Reply>>,
     waiters: Waiters,
     shortages: Arc<Shortages>,
@@ -229,8 +231,8 @@ impl<S: StateMachine> ReplicatedNode<S> {
                 admission = Admission::IfSpace;
             }
         });
-        let encoded =
-            Commands::encode(commands).map_err(|error| ReplicationError::Encoding(error.into()))?;
+        let encoded = Commands::encode::<S>(commands)
+            .map_err(|error| ReplicationError::Encoding(error.into()))?;
 
         let limit = self.0.max_command_bytes;
         if encoded.size_bytes() > limit {

@@ -2,15 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use balsa_raft_machine::{Applier, BoxError, Session, StateMachine};
+use balsa_raft_machine::{Applier, BoxError, Program, Session, StateMachine};
 
 use super::machine::Machine;
 use super::space::{Shortages, announce_shortages};
 use super::telemetry::Metrics;
+use super::versions::FIRST_VERSION;
 use super::waiters::Waiters;
 use super::writes::Writes;
 use super::{Inner, ReplicatedNode};
@@ -86,7 +88,10 @@ impl<S: StateMachine> Builder<S> {
         self,
         open: impl FnOnce(&Path) -> Result<S, BoxError> + Send + 'static,
     ) -> Result<ReplicatedNode<S>, StartError> {
+        let program = Program::new::<S>().map_err(StartError::StateMachine)?;
+
         let mut settings = self.settings;
+        settings.known_versions = FIRST_VERSION..=S::VERSION;
         if settings.initial_members.is_empty() && !settings.advertised.is_empty() {
             let name = settings.name.clone();
             let peer_urls = settings.advertised.clone();
@@ -106,6 +111,7 @@ impl<S: StateMachine> Builder<S> {
         let open = move || {
             let directory = chosen_dir.map_or_else(|| state_dir::<S>(&data_dir), Ok)?;
             let state = open(&directory).map_err(StartError::StateMachine)?;
+            check_snapshots(&state).map_err(StartError::StateMachine)?;
             Ok::<_, StartError>(Applier::open(state, bootstrap, snapshot)?)
         };
         let applier = opened.runtime.blocking(open).await?;
@@ -142,6 +148,7 @@ impl<S: StateMachine> Builder<S> {
         Ok(ReplicatedNode(Arc::new(Inner {
             running,
             state,
+            program,
             writes,
             waiters,
             shortages,
@@ -149,6 +156,17 @@ impl<S: StateMachine> Builder<S> {
             max_command_bytes,
         })))
     }
+}
+
+/// Tries a snapshot of the initial state of a machine in memory. If that fails, none would ever
+/// succeed, and the log would grow until the disk is full.
+fn check_snapshots<S: StateMachine>(state: &S) -> Result<(), BoxError> {
+    if !S::IN_MEMORY {
+        return Ok(());
+    }
+    let written = state.prepare_snapshot().and_then(|write| write(&mut io::sink()));
+    written
+        .map_err(|error| format!("its snapshots cannot be written and read back: {error}").into())
 }
 
 /// The directory for the files of a state machine. It is created only for one that has files.

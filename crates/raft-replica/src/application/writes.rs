@@ -100,14 +100,22 @@ impl<S: StateMachine> Inner<S> {
         key: Option<Vec<u8>>,
         admission: Admission,
     ) -> Result<Vec<S::Reply>, ReplicationError> {
+        let start = Instant::now();
+        if self.needs_version_check(&commands) {
+            Box::pin(self.check_version(commands.version())).await?;
+        }
+        let raises_version = commands.version() > self.state.data_version();
+
         let has_key = key.is_some();
         let mut write = lock(&self.writes).session.begin(commands, key);
         if has_key {
             write.expire_keys_through(self.state.keys_expired_through());
         }
+        if raises_version {
+            write.raise_version(&self.program);
+        }
         let mut guard = WriteGuard { writes: &self.writes, write };
 
-        let start = Instant::now();
         let mut result = self.send_until_known(&mut guard.write, admission, start).await;
         if let Err(ReplicationError::OutcomeUnknown(unresolved)) = &mut result {
             *unresolved = lock(&self.writes).session.abandon(&guard.write, count);
@@ -209,13 +217,16 @@ impl<S: StateMachine> Inner<S> {
     }
 
     /// Adds a command to a group. `None` if the caller should send it by itself: there is nothing to
-    /// share an entry with, or its [`Trace`] needs an entry of its own.
+    /// share an entry with, its [`Trace`] needs an entry of its own, or its version may be rejected.
     fn join_group(
         self: &Arc<Self>,
         command: &Commands,
         admission: Admission,
     ) -> Option<oneshot::Receiver<Result<S::Reply, ReplicationError>>> {
-        if command.size_bytes() > GROUP_BYTES / 2 || Trace::current().is_some() {
+        if command.size_bytes() > GROUP_BYTES / 2
+            || Trace::current().is_some()
+            || self.needs_version_check(command)
+        {
             return None;
         }
         // A runtime with a single thread runs tasks only while its owner blocks on it.

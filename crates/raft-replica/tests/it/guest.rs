@@ -122,6 +122,10 @@ async fn a_snapshot_that_fails_has_its_cause_in_the_error() {
         fn snapshot(&self) -> Result<Vec<u8>, BoxError> {
             if self.0 { Err("as the test wants".into()) } else { Ok(vec![0]) }
         }
+
+        fn restore(_: &[u8]) -> Result<Fragile, BoxError> {
+            Ok(Fragile(false))
+        }
     }
 
     let builder = ReplicatedNode::<Fragile>::builder().in_memory().request_timeout(STEP_TIMEOUT);

@@ -15,3 +15,4 @@ mod support;
 mod test_cluster;
 mod threads;
 mod unknown_outcomes;
+mod upgrades;

@@ -1,12 +1,10 @@
-//! Tests of the reply table, and of what other versions write to the log and to snapshots.
+//! Tests of the reply table, and of what other versions write to the log.
 
-use std::sync::Arc;
+mod schemas;
 
-use balsa_raft_core::{Entry, EntryKind, Index, Position, SnapshotMeta, Term};
+use balsa_raft_core::{Entry, EntryKind, Index, SnapshotMeta, Term};
 use balsa_raft_machine::{Applier, Commands, FORMAT, Outcome, Replicated, Resolution, Session};
-use balsa_raft_storage::memory::MemoryFiles;
-use balsa_raft_storage::snapshots::FileSnapshots;
-use balsa_raft_storage::{RawStateMachine, SnapshotStore, StorageError};
+use balsa_raft_storage::{RawStateMachine, StorageError};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -44,18 +42,18 @@ fn apply(
 #[test]
 fn golden_bytes() {
     let mut session = Session::new(9, 100);
-    let commands = || Commands::encode([5_u8]).expect("encode");
+    let commands = || Commands::encode::<Total>([5_u8]).expect("encode");
     let plain = session.begin(commands(), None).payload(Index(7));
-    assert_eq!(plain[..], [0, 9, 0, 0, 7, 100, 0, 1, 0, 0, 0, 5]);
+    assert_eq!(plain[..], [0, 9, 0, 0, 7, 100, 0, 0, 1, 0, 0, 0, 5]);
     let keyed = session.begin(commands(), Some(b"k".to_vec())).payload(Index(7));
-    assert_eq!(keyed[..], [1, 1, b'k', 7, 100, 0, 1, 0, 0, 0, 5]);
+    assert_eq!(keyed[..], [1, 1, b'k', 7, 100, 0, 0, 1, 0, 0, 0, 5]);
 }
 
 #[test]
 fn an_unknown_command_changes_nothing_and_says_to_upgrade() {
-    let longer = [0, 9, 0, 0, 0, 100, 0, 2, 0, 0, 0, 5, 5];
+    let longer = [0, 9, 0, 0, 0, 100, 0, 0, 2, 0, 0, 0, 5, 5];
     for (format, payload) in
-        [(FORMAT, &longer[..]), (FORMAT, &longer[..8]), (FORMAT, &[2]), (FORMAT + 1, &[])]
+        [(FORMAT, &longer[..]), (FORMAT, &longer[..10]), (FORMAT, &[2]), (FORMAT + 1, &[])]
     {
         let mut applier = open();
         let error = apply(&mut applier, format, payload).expect_err("unknown");
@@ -65,24 +63,12 @@ fn an_unknown_command_changes_nothing_and_says_to_upgrade() {
 }
 
 #[test]
-fn the_snapshots_and_entries_of_version_0_1_are_read() {
-    let snapshots = FileSnapshots::open(Arc::new(MemoryFiles::new())).expect("open snapshots");
-    let mut sink = snapshots.create().expect("create a snapshot");
-    sink.begin_file("replicated-state").and_then(|()| sink.write(&[40])).expect("write");
-    let meta = SnapshotMeta { position: Position::new(1, 3), ..SnapshotMeta::default() };
-    sink.finish(meta).expect("finish the snapshot");
-    let mut applier = open();
-    applier.install(snapshots.open_newest().expect("open the snapshot").as_mut()).expect("install");
-    assert_eq!(apply(&mut applier, 100, &[2]).expect("apply"), Outcome::Applied(vec![42]));
-}
-
-#[test]
 fn finished_writes_leave_the_table_and_a_late_copy_is_skipped() {
     let mut applier = open();
     let mut session = Session::new(1, u64::MAX);
     let mut payloads = Vec::new();
     for _ in 0..100 {
-        let mut write = session.begin(Commands::encode([1_u8]).expect("encode"), None);
+        let mut write = session.begin(Commands::encode::<Total>([1_u8]).expect("encode"), None);
         payloads.push(write.payload(applier.applied_index()));
         apply(&mut applier, FORMAT, &payloads[payloads.len() - 1]).expect("apply");
         session.finish(&write);
@@ -97,7 +83,7 @@ fn writes_without_a_key_do_not_evict_keys() {
     let mut applier = open();
     let mut session = Session::new(1, 1000);
     let mut write = |key: Option<Vec<u8>>| {
-        let mut write = session.begin(Commands::encode([1_u8]).expect("encode"), key);
+        let mut write = session.begin(Commands::encode::<Total>([1_u8]).expect("encode"), key);
         let payload = write.payload(applier.applied_index());
         apply(&mut applier, FORMAT, &payload).expect("apply")
     };
@@ -112,7 +98,8 @@ fn a_resolution_finds_the_write_or_cancels_it() {
     for arrives_first in [true, false] {
         let mut applier = open();
         let mut session = Session::new(1, u64::MAX);
-        let mut write = session.begin(Commands::encode([1_u8, 2, 4]).expect("encode"), None);
+        let mut write =
+            session.begin(Commands::encode::<Total>([1_u8, 2, 4]).expect("encode"), None);
         let delayed = write.payload(Index::ZERO);
         let unresolved = session.abandon(&write, 3).expect("the write has no key");
         if arrives_first {
@@ -148,7 +135,7 @@ fn a_full_table_drops_large_replies_then_rejects_keys_until_some_expire() {
     let mut applier = open();
     let mut session = Session::new(1, 1000);
     let mut write = |key: u8, commands: usize, expired_through: u64| {
-        let commands = Commands::encode(vec![0_u8; commands]).expect("encode");
+        let commands = Commands::encode::<Total>(vec![0_u8; commands]).expect("encode");
         let mut write = session.begin(commands, Some(vec![key]));
         write.expire_keys_through(Index(expired_through));
         let payload = write.payload(applier.applied_index());
