@@ -7,8 +7,11 @@
 //! ```
 //!
 //! The requests are `push KEY JOB`, which is safe to repeat on any node; `take SECONDS`, which
-//! waits for a job and reserves it for that long; `finish ID`; `count`; `members`; and
-//! `remove NAME`.
+//! waits for a job and reserves it for that long; `finish ID`; `cancel ID`; `count`; `versions`;
+//! `members`; and `remove NAME`.
+//!
+//! This is version 2 of the queue, which has added `cancel`. With `QUEUE_MAX_VERSION=1` in its
+//! environment, a node keeps the cluster at version 1 (docs/tutorials/upgrade.md).
 
 #[path = "../line_server.rs"]
 mod line_server;
@@ -26,11 +29,12 @@ async fn main() -> Result<(), BoxError> {
     let [_, name, client_address, peer_address, join @ ..] = &args[..] else {
         return Err("usage: job_queue NAME CLIENT_ADDRESS PEER_ADDRESS [MEMBER_TO_JOIN]...".into());
     };
-    let node = replication::start(name, peer_address, join).await?;
+    let max_version = std::env::var("QUEUE_MAX_VERSION").map_or(Ok(u32::MAX), |it| it.parse())?;
+    let node = replication::start(name, peer_address, join, max_version).await?;
     let handle = node.clone();
     tokio::select! {
         failed = line_server::serve(client_address, move |line| respond(handle.clone(), line)) => failed,
-        _ = node.while_leader(|_term| tick(&node)) => Err(node.wait().await.to_string().into()),
+        _ = node.while_leader(|_term| tick(&node)) => Ok(node.wait().await?),
     }
 }
 
@@ -47,6 +51,7 @@ async fn respond(node: ReplicatedNode<Queue>, line: String) -> Result<String, Bo
     let job = match line.splitn(3, ' ').collect::<Vec<_>>()[..] {
         ["push", key, job] => node.write_with_key(key, Command::Push(job.to_owned())).await?,
         ["finish", id] => node.write(Command::Finish(id.parse()?)).await?,
+        ["cancel", id] => node.write(Command::Cancel(id.parse()?)).await?,
         ["take", seconds] => loop {
             let take = Command::Take(seconds.parse()?);
             node.wait_for(|queue| queue.waiting.keys().next().copied()).await?;
@@ -56,10 +61,14 @@ async fn respond(node: ReplicatedNode<Queue>, line: String) -> Result<String, Bo
             }
         },
         ["count"] => {
-            let (waiting, taken, done) =
-                node.read(|it| (it.waiting.len(), it.taken.len(), it.done)).await?;
-            return Ok(format!("{waiting} waiting, {taken} taken, {done} done"));
+            let describe = |Queue { waiting, taken, done, cancelled, .. }: &Queue| {
+                let waiting = waiting.len();
+                let taken = taken.len();
+                format!("{waiting} waiting, {taken} taken, {done} done, {cancelled} cancelled")
+            };
+            return Ok(node.read(describe).await?);
         }
+        ["versions"] => return Ok(format!("{:?}", node.format_versions())),
         _ => return line_server::administer(&node, &line).await,
     };
     let (id, job) = job.ok_or("no such job")?;

@@ -11,6 +11,9 @@ pub struct Queue {
     /// The jobs that workers have taken, each with its remaining ticks.
     pub taken: BTreeMap<u64, (String, u32)>,
     pub done: u64,
+    /// Since version 2. The snapshots of version 1 lack it.
+    #[serde(default)]
+    pub cancelled: u64,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -21,6 +24,8 @@ pub enum Command {
     Finish(u64),
     /// A second has passed. Replicas must not read their own clocks.
     Tick,
+    /// Since version 2. Drops a job that is still waiting.
+    Cancel(u64),
 }
 
 /// The job that a command affected, with its id.
@@ -54,6 +59,11 @@ impl Queue {
                     *ticks > 0
                 });
                 None
+            }
+            Command::Cancel(id) => {
+                let job = self.waiting.remove(&id)?;
+                self.cancelled += 1;
+                Some((id, job))
             }
         }
     }

@@ -2,14 +2,23 @@
 
 use balsa_raft_replica::{Replicated, ReplicatedNode, StartError};
 
-use crate::queue::{Command, Job, Queue};
+use super::queue::{Command, Job, Queue};
 
 impl Replicated for Queue {
     type Command = Command;
     type Reply = Job;
 
+    const VERSION: u32 = 2;
+
     fn apply(&mut self, command: Command) -> Job {
         self.execute(command)
+    }
+
+    fn command_version(command: &Command) -> u32 {
+        match command {
+            Command::Push(_) | Command::Take(_) | Command::Finish(_) | Command::Tick => 1,
+            Command::Cancel(_) => 2,
+        }
     }
 }
 
@@ -17,7 +26,8 @@ pub async fn start(
     name: &str,
     address: &str,
     join: &[String],
+    max_version: u32,
 ) -> Result<ReplicatedNode<Queue>, StartError> {
     let node = ReplicatedNode::builder().name(name).data_dir(format!("{name}.queue"));
-    node.address(address).join(join).start().await
+    node.address(address).join(join).max_format_version(max_version).start().await
 }

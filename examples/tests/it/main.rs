@@ -4,3 +4,4 @@ mod conformance;
 mod custom_log;
 mod run;
 mod services;
+mod upgrade;

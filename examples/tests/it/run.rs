@@ -18,6 +18,22 @@ fn the_embedding_tutorial_works() {
 }
 
 #[test]
+fn the_upgrade_tutorial_quotes_the_job_queue() {
+    let page = include_str!("../../../docs/tutorials/upgrade.md");
+    let sources =
+        [include_str!("../../job_queue/queue.rs"), include_str!("../../job_queue/replication.rs")];
+
+    let excerpts = blocks(page, "rust,ignore");
+    assert!(!excerpts.is_empty());
+    for excerpt in excerpts {
+        assert!(
+            sources.iter().any(|source| source.contains(excerpt)),
+            "not in the code:\n{excerpt}"
+        );
+    }
+}
+
+#[test]
 fn three_nodes_run_in_one_process() {
     let lines = run(env!("CARGO_BIN_EXE_three_nodes"));
     let count = |text: &str| lines.iter().filter(|line| line.contains(text)).count();

@@ -38,7 +38,10 @@ fn the_job_queue_keeps_each_job_once_while_its_members_change() {
         assert!(taken.insert(job), "a finished job was handed out again");
     }
     assert!(taken.contains("1 abandoned"), "{taken:?}");
-    assert_eq!(cluster.ask("b", "count"), format!("0 waiting, 0 taken, {} done", pushed + 1));
+    assert_eq!(
+        cluster.ask("b", "count"),
+        format!("0 waiting, 0 taken, {} done, 0 cancelled", pushed + 1)
+    );
 }
 
 #[test]

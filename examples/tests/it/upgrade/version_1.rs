@@ -1,0 +1,70 @@
+//! The job queue as its version 1 was released. Never change this file.
+
+use std::collections::BTreeMap;
+
+use balsa_raft_replica::Replicated;
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Queue {
+    last_id: u64,
+    pub waiting: BTreeMap<u64, String>,
+    /// The jobs that workers have taken, each with its remaining ticks.
+    pub taken: BTreeMap<u64, (String, u32)>,
+    pub done: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+pub enum Command {
+    Push(String),
+    /// Takes a job for this many ticks, after which another worker gets it.
+    Take(u32),
+    Finish(u64),
+    /// A second has passed. Replicas must not read their own clocks.
+    Tick,
+}
+
+/// The job that a command affected, with its id.
+pub type Job = Option<(u64, String)>;
+
+impl Queue {
+    pub fn execute(&mut self, command: Command) -> Job {
+        match command {
+            Command::Push(job) => {
+                self.last_id += 1;
+                self.waiting.insert(self.last_id, job.clone());
+                Some((self.last_id, job))
+            }
+            Command::Take(ticks) => {
+                let (id, job) = self.waiting.pop_first()?;
+                self.taken.insert(id, (job.clone(), ticks.max(1)));
+                Some((id, job))
+            }
+            Command::Finish(id) => {
+                let job = self.taken.remove(&id).map(|(job, _)| job);
+                let job = job.or_else(|| self.waiting.remove(&id))?;
+                self.done += 1;
+                Some((id, job))
+            }
+            Command::Tick => {
+                self.taken.retain(|id, (job, ticks)| {
+                    *ticks -= 1;
+                    if *ticks == 0 {
+                        self.waiting.insert(*id, job.clone());
+                    }
+                    *ticks > 0
+                });
+                None
+            }
+        }
+    }
+}
+
+impl Replicated for Queue {
+    type Command = Command;
+    type Reply = Job;
+
+    fn apply(&mut self, command: Command) -> Job {
+        self.execute(command)
+    }
+}
