@@ -4,17 +4,18 @@
 use balsa_kv_service::Header;
 use balsa_kv_statemachine::watch::{Event, EventKind};
 use balsa_kv_statemachine::{
-    Alarm, DeleteRangeResponse, KeyValue, PutResponse, RangeResponse, ResponseOp, TxnResponse,
+    Alarm, DeleteRangeResponse, KeyValue, PutResponse, RangeResponse, ResponseOp, Revision,
+    TxnResponse,
 };
 use balsa_proto::{etcdserverpb as wire, mvccpb};
 use balsa_raft_net::MemberStatus;
 use wire::response_op::Response;
 
-pub fn header(header: Header, revision: i64) -> wire::ResponseHeader {
+pub fn header(header: Header, revision: Revision) -> wire::ResponseHeader {
     wire::ResponseHeader {
         cluster_id: header.cluster,
         member_id: header.member.0,
-        revision,
+        revision: revision.0,
         raft_term: header.term.0,
     }
 }
@@ -76,7 +77,7 @@ pub fn member(member: MemberStatus) -> wire::Member {
 
 /// The response to one operation of a transaction. Its header has only a revision.
 fn response_op(response: ResponseOp) -> wire::ResponseOp {
-    let at = |revision| wire::ResponseHeader { revision, ..Default::default() };
+    let at = |Revision(revision)| wire::ResponseHeader { revision, ..Default::default() };
 
     let response = match response {
         ResponseOp::Range(response) => {
@@ -113,27 +114,35 @@ pub fn event(event: Event) -> mvccpb::Event {
 
 pub fn key_value(kv: KeyValue) -> mvccpb::KeyValue {
     let KeyValue { key, create_revision, mod_revision, version, value, lease } = kv;
-    mvccpb::KeyValue { key, create_revision, mod_revision, version, value, lease }
+    mvccpb::KeyValue {
+        key,
+        create_revision: create_revision.0,
+        mod_revision: mod_revision.0,
+        version,
+        value,
+        lease: lease.0,
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use balsa_kv_statemachine::LeaseId;
     use balsa_raft_core::{NodeId, Term};
 
     use super::*;
 
     fn own_header() -> wire::ResponseHeader {
-        header(Header { cluster: 1, member: NodeId(2), term: Term(3) }, 4)
+        header(Header { cluster: 1, member: NodeId(2), term: Term(3) }, Revision(4))
     }
 
     fn kv() -> KeyValue {
         KeyValue {
             key: "k".into(),
-            create_revision: 1,
-            mod_revision: 2,
+            create_revision: Revision(1),
+            mod_revision: Revision(2),
             version: 3,
             value: "v".into(),
-            lease: 4,
+            lease: LeaseId(4),
         }
     }
 
@@ -146,7 +155,8 @@ mod tests {
 
     #[test]
     fn all_fields_of_keys_are_converted() {
-        let response = RangeResponse { revision: 4, kvs: vec![kv()], more: true, count: 9 };
+        let response =
+            RangeResponse { revision: Revision(4), kvs: vec![kv()], more: true, count: 9 };
         let response = range_response(response, own_header());
         let expected = mvccpb::KeyValue {
             key: "k".into(),
@@ -162,10 +172,11 @@ mod tests {
 
     #[test]
     fn operations_have_a_header_with_only_the_revision() {
-        let inner = TxnResponse { revision: 0, succeeded: true, responses: Vec::new() };
-        let put = PutResponse { revision: 4, prev_kv: Some(kv()) };
+        let inner =
+            TxnResponse { revision: Revision::NONE, succeeded: true, responses: Vec::new() };
+        let put = PutResponse { revision: Revision(4), prev_kv: Some(kv()) };
         let responses = vec![ResponseOp::Put(put), ResponseOp::Txn(inner)];
-        let response = TxnResponse { revision: 4, succeeded: true, responses };
+        let response = TxnResponse { revision: Revision(4), succeeded: true, responses };
         let response = txn_response(response, own_header());
         assert_eq!(response.header, Some(own_header()));
         let [put, inner] = response.responses.as_slice() else { panic!("two operations") };

@@ -15,10 +15,10 @@ use balsa_kv_statemachine::auth::{AuthError, Caller};
 use balsa_kv_statemachine::{
     Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, CompactResponse, Compare,
     CompareOperand, CompareResult, DeleteRangeRequest, DeleteRangeResponse, GrantLeaseRequest,
-    GrantLeaseResponse, KeyRange, KeyValue, KvError, LeaseTimeEvent, LeaseTimeRequest, Operation,
-    PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, Response, ResponseOp,
-    SortOrder, SortTarget, TxnRequest, TxnResponse, check_delete_range, check_grant, check_put,
-    check_txn,
+    GrantLeaseResponse, KeyRange, KeyValue, KvError, LeaseId, LeaseTimeEvent, LeaseTimeRequest,
+    Operation, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, Response,
+    ResponseOp, Revision, SortOrder, SortTarget, TxnRequest, TxnResponse, check_delete_range,
+    check_grant, check_put, check_txn,
 };
 use balsa_raft_core::{Index, Membership, NodeId, Position};
 use bytes::Bytes;
@@ -37,7 +37,7 @@ pub struct Model {
     alarms: BTreeMap<Alarm, AlarmSource>,
     /// Nodes that were removed from the cluster.
     removed: BTreeSet<NodeId>,
-    leases: BTreeMap<i64, Lease>,
+    leases: BTreeMap<LeaseId, Lease>,
     /// The tick count of the replicated clock for long leases.
     ticks: u64,
     users: Users,
@@ -142,18 +142,23 @@ impl Model {
 
     /// The response to a read executed when `latest` was the latest revision.
     pub fn read_at(&self, request: &RangeRequest, latest: i64) -> RangeResponse {
-        let revision = if request.revision > 0 { request.revision } else { latest };
+        let revision = if request.revision > 0 { request.revision.0 } else { latest };
 
         let mut kvs = self.keys(&request.range, revision);
         let count = kvs.len() as i64;
 
         if request.count_only {
-            return RangeResponse { revision: latest, kvs: Vec::new(), more: false, count };
+            return RangeResponse {
+                revision: Revision(latest),
+                kvs: Vec::new(),
+                more: false,
+                count,
+            };
         }
 
         let limit = if request.limit > 0 { request.limit as usize } else { usize::MAX };
-        let modified = (request.min_mod_revision, request.max_mod_revision);
-        let created = (request.min_create_revision, request.max_create_revision);
+        let modified = (request.min_mod_revision.0, request.max_mod_revision.0);
+        let created = (request.min_create_revision.0, request.max_create_revision.0);
         // Without a sort order or filters, etcd reads `limit + 1` keys and sorts only those.
         if request.sort_order == SortOrder::None && [modified, created] == [(0, 0); 2] {
             kvs.truncate(limit.saturating_add(1));
@@ -161,8 +166,8 @@ impl Model {
 
         let is_within =
             |revision, (min, max)| (min == 0 || min <= revision) && (max == 0 || revision <= max);
-        kvs.retain(|kv| is_within(kv.mod_revision, modified));
-        kvs.retain(|kv| is_within(kv.create_revision, created));
+        kvs.retain(|kv| is_within(kv.mod_revision.0, modified));
+        kvs.retain(|kv| is_within(kv.create_revision.0, created));
 
         let compare = |a: &KeyValue, b: &KeyValue| match request.sort_target {
             SortTarget::Key => a.key.cmp(&b.key),
@@ -184,12 +189,12 @@ impl Model {
             // As in etcd, the lease is omitted too, unless the values were needed for sorting.
             let has_lease = request.sort_target == SortTarget::Value;
             kvs.iter_mut().for_each(|kv| {
-                let lease = if has_lease { kv.lease } else { 0 };
+                let lease = if has_lease { kv.lease } else { LeaseId::NONE };
                 *kv = KeyValue { value: Bytes::new(), lease, ..std::mem::take(kv) };
             });
         }
 
-        RangeResponse { revision: latest, kvs, more, count }
+        RangeResponse { revision: Revision(latest), kvs, more, count }
     }
 
     /// Applies a new membership. Alarms that nodes raised for themselves are cleared when those
@@ -202,12 +207,12 @@ impl Model {
     }
 
     /// The leases, by id.
-    pub fn leases(&self) -> &BTreeMap<i64, Lease> {
+    pub fn leases(&self) -> &BTreeMap<LeaseId, Lease> {
         &self.leases
     }
 
     /// The keys of a lease, in order.
-    pub fn lease_keys(&self, lease: i64) -> Vec<Bytes> {
+    pub fn lease_keys(&self, lease: LeaseId) -> Vec<Bytes> {
         let everything = self.keys(&KeyRange::from_key("\0"), self.revision);
         everything.into_iter().filter(|kv| kv.lease == lease).map(|kv| kv.key).collect()
     }
@@ -254,7 +259,7 @@ impl Model {
                 check_txn(txn, u64::MAX)?;
                 self.check_steps(txn)?;
                 let done = self.do_steps(txn);
-                Response::Txn(TxnResponse { revision: self.revision_so_far(), ..done })
+                Response::Txn(TxnResponse { revision: Revision(self.revision_so_far()), ..done })
             }
             Operation::Compact(request) if request.revision <= self.compact_revision => {
                 return Err(KvError::Compacted);
@@ -263,8 +268,8 @@ impl Model {
                 return Err(KvError::FutureRevision);
             }
             Operation::Compact(request) => {
-                self.compact_revision = request.revision;
-                Response::Compact(CompactResponse { revision: self.revision })
+                self.compact_revision = request.revision.0;
+                Response::Compact(CompactResponse { revision: Revision(self.revision) })
             }
             Operation::BumpRevision { to } if *to > balsa_kv_statemachine::limits::MAX_REVISION => {
                 return Err(KvError::FutureRevision);
@@ -274,7 +279,7 @@ impl Model {
                     self.revision = *to;
                     self.compact_revision = *to;
                 }
-                Response::Compact(CompactResponse { revision: self.revision })
+                Response::Compact(CompactResponse { revision: Revision(self.revision) })
             }
             Operation::SetMemberAttributes { .. } => Response::MemberAttributes,
             Operation::Alarm(request) => Response::Alarm(self.change_alarm(*request)?),
@@ -282,7 +287,7 @@ impl Model {
             Operation::RevokeLease { lease } => {
                 self.leases.remove(lease).ok_or(KvError::LeaseNotFound)?;
                 self.delete_keys_of(*lease);
-                Response::RevokeLease { revision: self.revision_so_far() }
+                Response::RevokeLease { revision: Revision(self.revision_so_far()) }
             }
             Operation::RenewLease { lease, granted_at } => {
                 let found =
@@ -357,7 +362,7 @@ impl Model {
         }
         let ttl_seconds = ttl_seconds.max(1);
         self.leases.insert(lease, Lease { ttl_seconds, granted_at: at, renewed_at: at });
-        Ok(GrantLeaseResponse { revision: self.revision, lease, ttl_seconds })
+        Ok(GrantLeaseResponse { revision: Revision(self.revision), lease, ttl_seconds })
     }
 
     fn pass_time(&mut self, request: LeaseTimeRequest) -> bool {
@@ -378,7 +383,7 @@ impl Model {
         }
     }
 
-    fn delete_keys_of(&mut self, lease: i64) {
+    fn delete_keys_of(&mut self, lease: LeaseId) {
         self.lease_keys(lease).into_iter().for_each(|key| self.change(key, None));
     }
 
@@ -396,7 +401,7 @@ impl Model {
     /// Checks a put against the state before the operation.
     fn check_key(&self, put: &PutRequest) -> Result<(), KvError> {
         let needs_key = put.ignore_value || put.ignore_lease;
-        if put.lease != 0 && !self.leases.contains_key(&put.lease) {
+        if put.lease != LeaseId::NONE && !self.leases.contains_key(&put.lease) {
             Err(KvError::LeaseNotFound)
         } else if needs_key && self.get(&put.key, self.revision).is_none() {
             Err(KvError::KeyNotFound)
@@ -411,8 +416,10 @@ impl Model {
 
         let written = KeyValue {
             key: put.key.clone(),
-            create_revision: before.as_ref().map_or(revision, |before| before.create_revision),
-            mod_revision: revision,
+            create_revision: before
+                .as_ref()
+                .map_or(Revision(revision), |before| before.create_revision),
+            mod_revision: Revision(revision),
             version: before.as_ref().map_or(1, |before| before.version + 1),
             value: match &before {
                 Some(before) if put.ignore_value => before.value.clone(),
@@ -425,14 +432,14 @@ impl Model {
         };
 
         self.change(put.key.clone(), Some(written));
-        PutResponse { revision, prev_kv: before.filter(|_| put.prev_kv) }
+        PutResponse { revision: Revision(revision), prev_kv: before.filter(|_| put.prev_kv) }
     }
 
     fn delete(&mut self, delete: &DeleteRangeRequest) -> DeleteRangeResponse {
         let found = self.keys(&delete.range, self.revision + 1);
         found.iter().for_each(|kv| self.change(kv.key.clone(), None));
         DeleteRangeResponse {
-            revision: self.revision_so_far(),
+            revision: Revision(self.revision_so_far()),
             deleted: found.len() as i64,
             prev_kvs: if delete.prev_kv { found } else { Vec::new() },
         }
@@ -487,7 +494,7 @@ impl Model {
         };
 
         let responses = steps.iter().map(do_step).collect();
-        TxnResponse { revision: 0, succeeded, responses }
+        TxnResponse { revision: Revision::NONE, succeeded, responses }
     }
 }
 

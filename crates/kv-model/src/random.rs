@@ -4,9 +4,9 @@ use balsa_kv_statemachine::auth::{Access, AuthChange, Caller, Permission, ROOT};
 use balsa_kv_statemachine::limits::MAX_INLINE_BYTES;
 use balsa_kv_statemachine::{
     Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, CompactRequest, Compare,
-    CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest, KeyRange, LeaseTimeEvent,
-    LeaseTimeRequest, Operation, PutRequest, RangeRequest, RequestOp, SortOrder, SortTarget,
-    TxnRequest,
+    CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest, KeyRange, LeaseId,
+    LeaseTimeEvent, LeaseTimeRequest, Operation, PutRequest, RangeRequest, RequestOp, Revision,
+    SortOrder, SortTarget, TxnRequest,
 };
 use balsa_raft_core::{Index, NodeId, Random, Term};
 use bytes::Bytes;
@@ -100,8 +100,8 @@ fn lease_operation(rng: &mut Random) -> Operation {
     }
 }
 
-fn lease(rng: &mut Random) -> i64 {
-    if rng.one_in(50) { 0 } else { 1 + rng.below(3) as i64 }
+fn lease(rng: &mut Random) -> LeaseId {
+    if rng.one_in(50) { LeaseId::NONE } else { LeaseId(1 + rng.below(3) as i64) }
 }
 
 /// One of 14 keys, including edge cases such as `\0` and `\xff`.
@@ -148,7 +148,7 @@ pub fn put(rng: &mut Random) -> PutRequest {
     PutRequest {
         key: if rng.one_in(50) { Bytes::new() } else { key(rng) },
         value: if ignore_value && !rng.one_in(10) { Bytes::new() } else { value(rng) },
-        lease: if rng.one_in(6) { lease(rng) } else { 0 },
+        lease: if rng.one_in(6) { lease(rng) } else { LeaseId::NONE },
         prev_kv: rng.one_in(2),
         ignore_value,
         ignore_lease: rng.one_in(8),
@@ -164,12 +164,13 @@ pub fn delete_range(rng: &mut Random) -> DeleteRangeRequest {
 pub fn range(rng: &mut Random, revision: i64) -> RangeRequest {
     let mut filter =
         |latest: i64| if rng.one_in(6) { rng.below(latest as u64 + 2) as i64 } else { 0 };
-    let filters = [filter(revision), filter(revision), filter(revision), filter(revision)];
+    let filters =
+        [filter(revision), filter(revision), filter(revision), filter(revision)].map(Revision);
 
     RangeRequest {
         range: key_range(rng),
         limit: rng.below(6) as i64 - 1,
-        revision: if rng.one_in(2) { 0 } else { around(rng, revision) },
+        revision: if rng.one_in(2) { Revision::NONE } else { around(rng, revision) },
         sort_order: [SortOrder::None, SortOrder::Ascend, SortOrder::Descend][rng.below(3) as usize],
         sort_target: [
             SortTarget::Key,
@@ -215,18 +216,18 @@ fn compare(rng: &mut Random, revision: i64) -> Compare {
             1 => CompareOperand::CreateRevision(around(rng, revision)),
             2 => CompareOperand::ModRevision(around(rng, revision)),
             3 => CompareOperand::Value(value(rng)),
-            _ => CompareOperand::Lease(rng.below(3) as i64),
+            _ => CompareOperand::Lease(LeaseId(rng.below(3) as i64)),
         },
     }
 }
 
 /// A revision that usually exists.
-fn around(rng: &mut Random, revision: i64) -> i64 {
-    match rng.below(12) {
+fn around(rng: &mut Random, revision: i64) -> Revision {
+    Revision(match rng.below(12) {
         0 => 0,
         1 => revision + 1,
         2 => -1,
         3..6 => revision,
         _ => rng.below(revision as u64 + 1) as i64,
-    }
+    })
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use balsa_kv_statemachine::auth::{Access, AuthChange, AuthError, Caller, Permission, ROOT};
-use balsa_kv_statemachine::{KeyRange, Operation, RequestOp, TxnRequest};
+use balsa_kv_statemachine::{KeyRange, LeaseId, Operation, RequestOp, TxnRequest};
 use bytes::Bytes;
 
 use super::{Model, is_inside};
@@ -219,8 +219,8 @@ impl Model {
         }
     }
 
-    fn may_use(&self, user: &str, lease: i64) -> bool {
+    fn may_use(&self, user: &str, lease: LeaseId) -> bool {
         let may_write = |key| self.users.may(user, Access::Write, &KeyRange::single(key));
-        lease == 0 || self.lease_keys(lease).into_iter().all(may_write)
+        lease == LeaseId::NONE || self.lease_keys(lease).into_iter().all(may_write)
     }
 }

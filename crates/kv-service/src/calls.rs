@@ -12,6 +12,7 @@
 
 use std::time::Duration;
 
+use balsa_kv_statemachine::LeaseId;
 use balsa_proto::balsa::kv::v1 as wire;
 use balsa_raft_core::{Index, NodeId};
 use balsa_raft_net::{ApplicationCall, HandshakeError, Lineage, Peer, PeerClient, PeerError};
@@ -48,7 +49,7 @@ pub enum PeerResponse {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseRequest {
     /// The lease.
-    pub lease: i64,
+    pub lease: LeaseId,
     /// Whether to renew the lease, or only return its remaining TTL.
     pub renews: bool,
 }
@@ -234,11 +235,11 @@ fn decode<T: Message + Default>(response: Bytes) -> Result<T, PeerError> {
 }
 
 fn lease_to_wire(request: &LeaseRequest) -> wire::leases_request::Lease {
-    wire::leases_request::Lease { id: request.lease, renew: request.renews }
+    wire::leases_request::Lease { id: request.lease.0, renew: request.renews }
 }
 
 fn lease_from_wire(request: &wire::leases_request::Lease) -> LeaseRequest {
-    LeaseRequest { lease: request.id, renews: request.renew }
+    LeaseRequest { lease: LeaseId(request.id), renews: request.renew }
 }
 
 fn lease_reply_to_wire(reply: &LeaseReply) -> wire::leases_reply::Lease {
@@ -272,7 +273,7 @@ mod tests {
     #[test]
     fn lease_requests_and_replies_survive_encoding() {
         for renews in [false, true] {
-            let request = LeaseRequest { lease: -7, renews };
+            let request = LeaseRequest { lease: LeaseId(-7), renews };
             assert_eq!(lease_from_wire(&lease_to_wire(&request)), request);
         }
         let remaining = Duration::from_millis(1500);
@@ -312,7 +313,7 @@ mod tests {
             let header = [0x08, 4, 0x11, 1, 2, 3, 4, 5, 6, 7, 8];
             PeerRequest::decode(method, [&header, fields].concat().into())
         };
-        let renewal = LeaseRequest { lease: 7, renews: true };
+        let renewal = LeaseRequest { lease: LeaseId(7), renews: true };
         assert_eq!(
             decode("Leases", &[0x1a, 4, 0x08, 7, 0x10, 1]),
             Ok(PeerRequest::Leases(vec![renewal]))

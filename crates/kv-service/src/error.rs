@@ -5,7 +5,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use balsa_kv_statemachine::auth::AuthError;
-use balsa_kv_statemachine::{KvError, ReadError};
+use balsa_kv_statemachine::{KvError, ReadError, Revision};
 use balsa_raft_driver::request::{IndeterminateReason, RejectReason, RequestError};
 use balsa_raft_net::ChangeRejection;
 use balsa_raft_replica::CallError;
@@ -29,7 +29,7 @@ pub enum Error {
     )]
     ResponseTooLarge {
         /// The revision of the store after the write.
-        revision: i64,
+        revision: Revision,
     },
     /// The response to a read does not fit in this member's memory for responses.
     #[error(

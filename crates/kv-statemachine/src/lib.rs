@@ -44,7 +44,8 @@
 //! use balsa_kv_statemachine::raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta, Term};
 //! use balsa_kv_statemachine::raft_storage::RawStateMachine;
 //! use balsa_kv_statemachine::raft_storage::memory::{MemoryDisk, MemoryState};
-//! use balsa_kv_statemachine::{KeyRange, KvStateMachine, Operation, PutRequest, RangeRequest, codec};
+//! use balsa_kv_statemachine::{KeyRange, KvStateMachine, Operation, PutRequest, RangeRequest};
+//! use balsa_kv_statemachine::{Revision, codec};
 //!
 //! let store = Arc::new(MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES)?);
 //! let bootstrap = SnapshotMeta::bootstrap(Membership::from_voters([NodeId(1)]));
@@ -65,7 +66,8 @@
 //! assert_eq!(view.revision(), 3);
 //! let latest = RangeRequest::new(KeyRange::single("colour"));
 //! assert_eq!(view.range(&latest)?.kvs[0].value, "blue");
-//! assert_eq!(view.range(&RangeRequest { revision: 2, ..latest })?.kvs[0].value, "green");
+//! let older = RangeRequest { revision: Revision(2), ..latest };
+//! assert_eq!(view.range(&older)?.kvs[0].value, "green");
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
@@ -117,6 +119,7 @@ pub use types::check::{
     MAX_TXN_DEPTH, check_delete_range, check_grant, check_put, check_range, check_txn,
 };
 pub use types::error::{KvError, ReadError};
+pub use types::ids::{LeaseId, Revision};
 pub use types::limits;
 pub use types::request::{
     CompactRequest, Compare, CompareOperand, CompareResult, DeleteRangeRequest, FIRST_FORMAT,

@@ -94,7 +94,7 @@ impl NodeBuilder {
         restore.finish()?;
 
         tracing::warn!(
-            revision = restored.revision,
+            revision = restored.revision.0,
             keys = restored.keys,
             leases = restored.leases,
             users = restored.users,

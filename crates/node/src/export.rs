@@ -12,7 +12,7 @@ use std::path::{self, Path, PathBuf};
 use aws_lc_rs::digest::{self, SHA256};
 use balsa_kv_service::MemoryLimit;
 use balsa_kv_statemachine::backup::{BackupError, Exporter};
-use balsa_kv_statemachine::{KvStateMachine, KvView};
+use balsa_kv_statemachine::{KvStateMachine, KvView, Revision};
 use balsa_raft_core::Index;
 use balsa_raft_net::Application;
 use balsa_raft_replica::directory::{DataDir, Owner, member_dir};
@@ -35,7 +35,7 @@ pub struct ExportReport {
     /// How many later entries of the log are left out.
     pub omitted_entries: u64,
     /// The latest revision.
-    pub revision: i64,
+    pub revision: Revision,
     /// The number of keys.
     pub keys: u64,
 }
@@ -117,7 +117,7 @@ pub fn export(
         index,
         unconfirmed_entries,
         omitted_entries,
-        revision: view.revision(),
+        revision: Revision(view.revision()),
         keys: view.key_count(),
     })
 }

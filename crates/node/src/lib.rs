@@ -132,7 +132,8 @@ pub mod kv {
     pub use balsa_kv_statemachine::{
         CompactResponse, Compare, CompareOperand, CompareResult, DeleteRangeRequest,
         DeleteRangeResponse, KeyRange, KeyValue, KvError, PutRequest, PutResponse, RangeRequest,
-        RangeResponse, RequestOp, ResponseOp, SortOrder, SortTarget, TxnRequest, TxnResponse,
+        RangeResponse, RequestOp, ResponseOp, Revision, SortOrder, SortTarget, TxnRequest,
+        TxnResponse,
     };
 }
 
@@ -140,5 +141,5 @@ pub mod kv {
 pub mod lease {
     pub use balsa_kv_service::server::LockKey;
     pub use balsa_kv_service::{ElectionObserver, LeaseGuard, LeaseTime, LockGuard};
-    pub use balsa_kv_statemachine::{GrantLeaseRequest, GrantLeaseResponse};
+    pub use balsa_kv_statemachine::{GrantLeaseRequest, GrantLeaseResponse, LeaseId};
 }

@@ -8,6 +8,7 @@ use std::io::{self, BufReader, Cursor, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::digest::{self, SHA256, SHA256_OUTPUT_LEN};
+use balsa_kv_statemachine::Revision;
 use balsa_kv_statemachine::backup::{BackupError, EtcdMember, ImportedStore, import};
 use balsa_raft_core::{HardState, NodeId};
 use balsa_raft_replica::StartError;
@@ -49,7 +50,7 @@ pub struct RestoreReport {
     /// The id of this member.
     pub member: NodeId,
     /// The latest revision.
-    pub revision: i64,
+    pub revision: Revision,
     /// The number of keys.
     pub keys: u64,
     /// The number of leases. Each restarts with its full TTL.
@@ -159,7 +160,7 @@ impl NodeBuilder {
         Ok(RestoreReport {
             cluster,
             member: owner.node,
-            revision: view.revision(),
+            revision: Revision(view.revision()),
             keys: view.key_count(),
             leases: view.lease_count(),
             users: view.auth().users().count() as u64,

@@ -9,8 +9,8 @@ use balsa_kv_statemachine::auth::Caller;
 use balsa_kv_statemachine::{
     Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, CompactRequest, Compare,
     CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest, KeyRange, KvError,
-    LeaseTimeEvent, LeaseTimeRequest, Operation, PutRequest, RangeRequest, RangeResponse,
-    RequestOp, Response, SortOrder, SortTarget, TxnRequest,
+    LeaseId, LeaseTimeEvent, LeaseTimeRequest, Operation, PutRequest, RangeRequest, RangeResponse,
+    RequestOp, Response, Revision, SortOrder, SortTarget, TxnRequest,
 };
 use balsa_raft_core::{Index, NodeId, Position, Random};
 use bytes::Bytes;
@@ -25,7 +25,7 @@ pub enum Request {
     /// A serializable read of the node's applied state.
     LocalRead(RangeRequest),
     /// A keep-alive for the lease with this id.
-    RenewLease(i64),
+    RenewLease(LeaseId),
     /// A write by an authenticated user. It has no tag.
     WriteAs(Caller, Operation),
     /// A local read by an authenticated user. Only its authorization is checked.
@@ -141,7 +141,7 @@ pub enum LeaseOutcome {
     /// The TTL was reset.
     Renewed {
         /// The lease.
-        lease: i64,
+        lease: LeaseId,
         /// The entry that granted it.
         granted_at: Index,
         /// The TTL in seconds.
@@ -232,7 +232,7 @@ impl Generator {
             50..65 => Request::Write(Operation::Txn(self.txn(revision))),
             65..68 => {
                 let revision = (revision - self.rng.between(0, 20) as i64).max(1);
-                Request::Write(Operation::Compact(CompactRequest { revision }))
+                Request::Write(Operation::Compact(CompactRequest { revision: Revision(revision) }))
             }
             68..76 => Request::LocalRead(self.read(revision)),
             76 => Request::Write(Operation::Alarm(self.alarm())),
@@ -243,7 +243,7 @@ impl Generator {
     /// Generates the next request of the lease-holding client. Its keys are disjoint from those of
     /// other clients and sort before them.
     pub fn next_for_leases(&mut self) -> Request {
-        let lease = 1 + self.rng.below(LEASES) as i64;
+        let lease = LeaseId(1 + self.rng.below(LEASES) as i64);
         Request::Write(match self.rng.below(20) {
             0..4 => {
                 let ttl_seconds = self.rng.between(1, MAX_TTL_SECONDS) as i64;
@@ -263,7 +263,7 @@ impl Generator {
     pub fn retry(&mut self, request: &Request) -> Option<Request> {
         match request {
             Request::Read(_) | Request::LocalRead(_) => Some(request.clone()),
-            Request::Write(Operation::Put(put)) if put.lease == 0 => {
+            Request::Write(Operation::Put(put)) if put.lease == LeaseId::NONE => {
                 Some(Request::Write(Operation::Put(self.put(put.key.clone()))))
             }
             Request::Write(_)
@@ -292,7 +292,7 @@ impl Generator {
         let tag = self.tag();
         let operand = match self.rng.below(3) {
             0 => CompareOperand::Version(self.rng.below(2) as i64),
-            1 => CompareOperand::ModRevision(revision - self.rng.below(10) as i64),
+            1 => CompareOperand::ModRevision(Revision(revision - self.rng.below(10) as i64)),
             // A value that this client wrote earlier.
             _ => CompareOperand::Value(Bytes::from(
                 self.tag.saturating_sub(3 * MAX_CLIENTS).to_string(),
@@ -338,7 +338,8 @@ impl Generator {
         };
         let older = self.rng.one_in(5);
         let read_revision = if older { (revision - self.rng.below(15) as i64).max(1) } else { 0 };
-        let request = RangeRequest { revision: read_revision, ..RangeRequest::new(range) };
+        let request =
+            RangeRequest { revision: Revision(read_revision), ..RangeRequest::new(range) };
         if request.range.is_single() || self.rng.one_in(2) {
             return request;
         }
@@ -367,10 +368,10 @@ impl Generator {
             sort_target: targets[rng.below(5) as usize],
             keys_only: rng.one_in(5),
             count_only: rng.one_in(8),
-            min_mod_revision: bounds[0],
-            max_mod_revision: bounds[1],
-            min_create_revision: bounds[2],
-            max_create_revision: bounds[3],
+            min_mod_revision: Revision(bounds[0]),
+            max_mod_revision: Revision(bounds[1]),
+            min_create_revision: Revision(bounds[2]),
+            max_create_revision: Revision(bounds[3]),
             ..request
         }
     }
@@ -505,6 +506,6 @@ mod tests {
         assert_eq!(tag_of(&Operation::DeleteRange(all)), Some(Tag(6)));
         let txn = TxnRequest { success: vec![RequestOp::Put(put)], ..TxnRequest::default() };
         assert_eq!(tag_of(&Operation::Txn(txn)), Some(Tag(7)));
-        assert_eq!(tag_of(&Operation::Compact(CompactRequest { revision: 3 })), None);
+        assert_eq!(tag_of(&Operation::Compact(CompactRequest { revision: Revision(3) })), None);
     }
 }

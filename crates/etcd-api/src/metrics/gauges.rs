@@ -65,7 +65,7 @@ pub fn set_status(registry: &Registry, status: &NodeStatus) {
     flag("balsa_ready", help, status.is_ready);
     if status.is_ready {
         let help = "The latest revision applied on this member. Absent until it is ready.";
-        set("etcd_debugging_mvcc_current_revision", help, status.revision as f64);
+        set("etcd_debugging_mvcc_current_revision", help, status.revision.0 as f64);
     }
 
     number("etcd_debugging_mvcc_keys_total", "The number of keys.", status.keys);
@@ -100,7 +100,7 @@ pub fn set_activity(registry: &Registry, activity: &NodeActivity) {
     let help = "Old versions removed by compactions.";
     count("etcd_debugging_mvcc_db_compaction_keys_total", help, applied.removed_versions);
     let help = "The revision of the last compaction; -1 if there was none.";
-    set("etcd_debugging_mvcc_compact_revision", help, activity.compact_revision as f64);
+    set("etcd_debugging_mvcc_compact_revision", help, activity.compact_revision.0 as f64);
 
     let help = "Linearizable reads that got no read index.";
     count("etcd_server_read_indexes_failed_total", help, activity.failed_read_indexes);

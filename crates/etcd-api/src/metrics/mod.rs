@@ -577,8 +577,8 @@ fn key(name: &'static str, labels: &[(&'static str, String)]) -> Key {
 #[cfg(test)]
 mod tests {
     use balsa_kv_service::{Header, LeaseCounts};
-    use balsa_kv_statemachine::AlarmKind;
     use balsa_kv_statemachine::watch::WatchCounts;
+    use balsa_kv_statemachine::{AlarmKind, Revision};
     use balsa_raft_core::{Index, Round, Term};
 
     use super::*;
@@ -594,7 +594,7 @@ mod tests {
             commit: Index(40),
             applied: Index(39),
             is_ready: true,
-            revision: 5,
+            revision: Revision(5),
             db_bytes: 600,
             db_bytes_in_use: 500,
             lacks_space_for_snapshot: false,

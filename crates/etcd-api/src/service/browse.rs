@@ -97,5 +97,5 @@ fn page_size(limit: u32) -> usize {
 
 fn version(info: VersionInfo) -> wire::Version {
     let VersionInfo { mod_revision, version, lease, value_bytes } = info;
-    wire::Version { mod_revision, version, lease, value_bytes }
+    wire::Version { mod_revision, version, lease: lease.0, value_bytes }
 }

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use balsa_kv_service::{Consistency, Error};
+use balsa_kv_statemachine::Revision;
 use balsa_proto::etcdserverpb::{self as wire, cluster_server::Cluster};
 use balsa_raft_core::NodeId;
 use balsa_raft_net::MemberStatus;
@@ -59,7 +60,7 @@ impl Cluster for ClusterHandler {
         let (member, members) = added.map_err(status::from_error)?;
 
         Ok(Response::new(wire::MemberAddResponse {
-            header: Some(context.header(0)),
+            header: Some(context.header(Revision::NONE)),
             member: Some(convert::member(member)),
             members: members.into_iter().map(convert::member).collect(),
         }))
@@ -105,7 +106,7 @@ impl ClusterHandler {
     ) -> Result<HeaderAndMembers, Status> {
         let members = outcome.map_err(status::from_error)?;
         let members = members.into_iter().map(convert::member).collect();
-        Ok((Some(self.context.header(0)), members))
+        Ok((Some(self.context.header(Revision::NONE)), members))
     }
 }
 

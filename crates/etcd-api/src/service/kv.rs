@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use balsa_kv_statemachine::codec::requests;
-use balsa_kv_statemachine::{KeyRange, RequestOp, TxnRequest};
+use balsa_kv_statemachine::{KeyRange, RequestOp, Revision, TxnRequest};
 use balsa_proto::etcdserverpb::{self as wire, kv_server::Kv};
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
@@ -112,9 +112,9 @@ impl Kv for KvHandler {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let wire::CompactionRequest { revision, physical } = request.into_inner();
         let result = if physical {
-            context.client.compact_physical(revision).await
+            context.client.compact_physical(Revision(revision)).await
         } else {
-            context.client.compact(revision).await
+            context.client.compact(Revision(revision)).await
         };
 
         let result = result.map_err(|error| context.write_error(error))?;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use balsa_budget::Permit;
 use balsa_kv_service::server::RenewalBatch;
+use balsa_kv_statemachine::LeaseId;
 use balsa_kv_statemachine::codec::requests;
 use balsa_proto::etcdserverpb::{self as wire, lease_server::Lease};
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
@@ -46,7 +47,7 @@ impl Lease for LeaseHandler {
 
         Ok(Response::new(wire::LeaseGrantResponse {
             header: Some(context.header(granted.revision)),
-            id: granted.lease,
+            id: granted.lease.0,
             ttl: granted.ttl_seconds,
             error: String::new(),
         }))
@@ -57,7 +58,7 @@ impl Lease for LeaseHandler {
         request: Request<wire::LeaseRevokeRequest>,
     ) -> Result<Response<wire::LeaseRevokeResponse>, Status> {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
-        let revoked = context.client.revoke_lease(request.get_ref().id).await;
+        let revoked = context.client.revoke_lease(LeaseId(request.get_ref().id)).await;
         let revision = revoked.map_err(|error| context.write_error(error))?;
         Ok(Response::new(wire::LeaseRevokeResponse { header: Some(context.header(revision)) }))
     }
@@ -93,7 +94,7 @@ impl Lease for LeaseHandler {
         let wire::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
 
         let client = &context.client;
-        let time = client.lease_time(id).await.map_err(status::from_error)?;
+        let time = client.lease_time(LeaseId(id)).await.map_err(status::from_error)?;
         let mut found = time.map(|time| (time, Vec::new()));
 
         if let Some((time, _)) = found
@@ -101,7 +102,7 @@ impl Lease for LeaseHandler {
         {
             // The TTL comes from the leader, but the keys come from this node, which may lag.
             client.ready().await.map_err(status::from_error)?;
-            let served = client.serve_lease_keys(id).await.map_err(status::from_error)?;
+            let served = client.serve_lease_keys(LeaseId(id)).await.map_err(status::from_error)?;
             found = context.hold(served).map(|keys| (time, keys));
         }
 
@@ -128,7 +129,7 @@ impl Lease for LeaseHandler {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let client = &context.client;
         let leases = context.hold(client.serve_leases().await.map_err(status::from_error)?);
-        let leases = leases.into_iter().map(|id| wire::LeaseStatus { id }).collect();
+        let leases = leases.into_iter().map(|id| wire::LeaseStatus { id: id.0 }).collect();
         let header = Some(context.header(client.revision()));
         Ok(Response::new(wire::LeaseLeasesResponse { header, leases }))
     }
@@ -171,9 +172,12 @@ impl KeepAlive {
                     requests.message().now_or_never()
                 };
                 *outcome = match request {
-                    Some(Ok(Some(request))) => {
-                        renewals.add(request.id).await.map_err(status::from_error).err().map(Err)
-                    }
+                    Some(Ok(Some(request))) => renewals
+                        .add(LeaseId(request.id))
+                        .await
+                        .map_err(status::from_error)
+                        .err()
+                        .map(Err),
                     Some(ended) => Some(ended.map(drop)),
                     None => break,
                 };
@@ -188,7 +192,7 @@ impl KeepAlive {
             let header = Some(context.header(context.client.revision()));
             let renewed = renewals.send().await.map_err(status::from_error)?.into_iter();
 
-            let ttls = renewed.map(|(id, time)| (id, time.map_or(0, |time| seconds(time.ttl))));
+            let ttls = renewed.map(|(id, time)| (id.0, time.map_or(0, |time| seconds(time.ttl))));
             Ok(Some(
                 ttls.map(|(id, ttl)| wire::LeaseKeepAliveResponse { header, id, ttl }).collect(),
             ))

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use balsa_kv_service::ElectionObserver;
 use balsa_kv_service::server::{Backend, LockKey, keys_below};
-use balsa_kv_statemachine::{DeleteRangeRequest, GrantLeaseRequest, KeyRange};
+use balsa_kv_statemachine::{DeleteRangeRequest, GrantLeaseRequest, KeyRange, LeaseId, Revision};
 use balsa_proto::v3electionpb::{self as wire, election_server::Election};
 use balsa_proto::v3lockpb::{
     LockRequest, LockResponse, UnlockRequest, UnlockResponse, lock_server::Lock,
@@ -35,11 +35,11 @@ impl LockHandler {
 }
 
 /// The client's lease, or a new one.
-async fn lease_or_new(client: &Backend, lease: i64) -> Result<i64, Status> {
-    if lease != 0 {
+async fn lease_or_new(client: &Backend, lease: LeaseId) -> Result<LeaseId, Status> {
+    if lease != LeaseId::NONE {
         return Ok(lease);
     }
-    let request = GrantLeaseRequest { lease: 0, ttl_seconds: TTL_SECONDS };
+    let request = GrantLeaseRequest { lease: LeaseId::NONE, ttl_seconds: TTL_SECONDS };
     let granted = client.grant_lease_with(request).await;
     Ok(granted.map_err(from_lock_error)?.lease)
 }
@@ -50,7 +50,7 @@ impl Lock for LockHandler {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let end = context.end_of_stream(request.metadata());
         let LockRequest { name, lease } = request.into_inner();
-        let lease = lease_or_new(&context.client, lease).await?;
+        let lease = lease_or_new(&context.client, LeaseId(lease)).await?;
 
         let client = &context.client;
         let (lock_key, revision) = tokio::select! {
@@ -79,10 +79,10 @@ impl Lock for LockHandler {
 }
 
 /// Extracts the lock key and its lease from a client's leader key.
-fn lock_key_of(leader: Option<wire::LeaderKey>) -> Result<(LockKey, i64), Status> {
+fn lock_key_of(leader: Option<wire::LeaderKey>) -> Result<(LockKey, LeaseId), Status> {
     let leader = leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))?;
     let wire::LeaderKey { key, rev, lease, .. } = leader;
-    Ok((LockKey { key, create_revision: rev, revision: 0 }, lease))
+    Ok((LockKey { key, create_revision: Revision(rev), revision: Revision::NONE }, LeaseId(lease)))
 }
 
 #[tonic::async_trait]
@@ -96,7 +96,7 @@ impl Election for LockHandler {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let end = context.end_of_stream(request.metadata());
         let wire::CampaignRequest { name, lease, value } = request.into_inner();
-        let lease = lease_or_new(&context.client, lease).await?;
+        let lease = lease_or_new(&context.client, LeaseId(lease)).await?;
 
         let (lock_key, _) = tokio::select! {
             acquired = context.client.acquire_lock(&name, lease, value) => {
@@ -107,7 +107,7 @@ impl Election for LockHandler {
 
         let header = Some(context.header(lock_key.revision));
         let LockKey { key, create_revision: rev, .. } = lock_key;
-        let leader = Some(wire::LeaderKey { name, key, rev, lease });
+        let leader = Some(wire::LeaderKey { name, key, rev: rev.0, lease: lease.0 });
         Ok(Response::new(wire::CampaignResponse { header, leader }))
     }
 

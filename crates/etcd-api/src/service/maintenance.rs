@@ -5,10 +5,10 @@ use std::time::Instant;
 
 use balsa_kv_service::server::Backend;
 use balsa_kv_service::{Consistency, Error, NodeStatus};
-use balsa_kv_statemachine::Alarm;
 use balsa_kv_statemachine::auth::RequiredPermission;
 use balsa_kv_statemachine::backup::STORAGE_VERSION;
 use balsa_kv_statemachine::codec::requests;
+use balsa_kv_statemachine::{Alarm, Revision};
 use balsa_proto::etcdserverpb::{self as wire, maintenance_server::Maintenance};
 use balsa_raft_core::NodeId;
 use futures_util::stream;
@@ -107,7 +107,7 @@ impl Maintenance for MaintenanceHandler {
         let hash = context
             .client
             .maintenance()
-            .hash_kv(request.get_ref().revision)
+            .hash_kv(Revision(request.get_ref().revision))
             .await
             .map_err(status::from_error)?;
         context.metrics.operations().history_hashes.record(start.elapsed());
@@ -115,8 +115,8 @@ impl Maintenance for MaintenanceHandler {
         Ok(Response::new(wire::HashKvResponse {
             header: Some(context.header(hash.revision)),
             hash: hash.hash,
-            compact_revision: hash.compact_revision,
-            hash_revision: hash.hash_revision,
+            compact_revision: hash.compact_revision.0,
+            hash_revision: hash.hash_revision.0,
         }))
     }
 
@@ -246,7 +246,7 @@ mod tests {
             leader: None,
             commit: Index(4),
             applied: Index(4),
-            revision: 5,
+            revision: Revision(5),
             db_bytes: 6,
             db_bytes_in_use: 2,
             lacks_space_for_snapshot: false,

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use balsa_kv_service::server::{Backend, Identity, MeteredResponse};
 use balsa_kv_service::{Consistency, Error, Header};
-use balsa_kv_statemachine::KeyRange;
+use balsa_kv_statemachine::{KeyRange, Revision};
 use balsa_proto::etcdserverpb::ResponseHeader;
 use balsa_raft_core::RoleName;
 use balsa_raft_replica::Leadership;
@@ -181,7 +181,7 @@ impl Context {
     }
 
     /// The header of a response at a revision.
-    pub fn header(&self, revision: i64) -> ResponseHeader {
+    pub fn header(&self, revision: Revision) -> ResponseHeader {
         let term = self.leadership.borrow().term;
         convert::header(Header { term, ..self.identity }, revision)
     }

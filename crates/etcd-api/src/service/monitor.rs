@@ -325,7 +325,7 @@ fn member_status(status: &NodeStatus, metrics: &Metrics) -> wire::MemberStatus {
         leader: status.leader.map_or(0, |leader| leader.0),
         commit_index: status.commit.0,
         applied_index: status.applied.0,
-        revision: status.revision,
+        revision: status.revision.0,
         keys: status.keys,
         state_bytes: status.db_bytes,
         state_bytes_in_use: status.db_bytes_in_use,

@@ -11,7 +11,9 @@
 
 use balsa_kv_service::{Consistency, Error};
 use balsa_kv_statemachine::codec::requests;
-use balsa_kv_statemachine::{RangeRequest, RangeResponse, SortOrder, SortTarget, check_range};
+use balsa_kv_statemachine::{
+    RangeRequest, RangeResponse, Revision, SortOrder, SortTarget, check_range,
+};
 use balsa_proto::etcdserverpb as wire;
 use futures_util::{Stream, stream};
 use tonic::Status;
@@ -73,7 +75,7 @@ struct RangeChunks {
     /// How many keys were sent.
     sent: i64,
     /// The revision of the store at the first chunk; 0 before it.
-    start_revision: i64,
+    start_revision: Revision,
     /// The number of keys in the whole range.
     count: i64,
 }
@@ -89,7 +91,15 @@ impl RangeChunks {
         if request.sort_target == SortTarget::Key {
             request.limit = FIRST_KEYS.min(left);
         }
-        RangeChunks { context, consistency, request, left, sent: 0, start_revision: 0, count: 0 }
+        RangeChunks {
+            context,
+            consistency,
+            request,
+            left,
+            sent: 0,
+            start_revision: Revision::NONE,
+            count: 0,
+        }
     }
 
     fn has_begun(&self) -> bool {
@@ -183,7 +193,7 @@ mod tests {
             sort_target: SortTarget::Value,
             ..RangeRequest::default()
         };
-        let filtered = RangeRequest { max_mod_revision: 1, ..RangeRequest::default() };
+        let filtered = RangeRequest { max_mod_revision: Revision(1), ..RangeRequest::default() };
         for request in [descending, by_value, filtered] {
             let rejected = check(&request).expect_err("it is not supported");
             assert_eq!(rejected.code(), tonic::Code::Unimplemented);

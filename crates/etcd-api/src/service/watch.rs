@@ -9,6 +9,7 @@ use std::time::Duration;
 use balsa_budget::Permit;
 use balsa_kv_service::Error;
 use balsa_kv_service::server::{NodeWatchStream, StreamItem};
+use balsa_kv_statemachine::Revision;
 use balsa_kv_statemachine::auth::AuthError;
 use balsa_kv_statemachine::codec::requests;
 use balsa_kv_statemachine::watch::WatchUpdate;
@@ -209,7 +210,7 @@ impl WatchResponseStream {
             Ok(id) => {
                 // A client that reconnects resumes after this revision.
                 let start = self.watches.watchers.start_revision(id).filter(|_| starts_now);
-                let revision = start.map_or(latest, |start| start - 1);
+                let revision = start.map_or(latest, |start| Revision(start - 1));
                 if is_fragmented {
                     self.fragmented.insert(id);
                 }
@@ -230,7 +231,7 @@ impl WatchResponseStream {
         self.at(watch_id, self.context.client.revision())
     }
 
-    fn at(&self, watch_id: i64, revision: i64) -> wire::WatchResponse {
+    fn at(&self, watch_id: i64, revision: Revision) -> wire::WatchResponse {
         let header = Some(self.context.header(revision));
         wire::WatchResponse { header, watch_id, ..Default::default() }
     }
@@ -239,7 +240,8 @@ impl WatchResponseStream {
         match update {
             WatchUpdate::Events { watcher, revision, events } => {
                 let events = events.into_iter().map(convert::event).collect();
-                let response = wire::WatchResponse { events, ..self.at(watcher, revision) };
+                let response =
+                    wire::WatchResponse { events, ..self.at(watcher, Revision(revision)) };
                 if self.fragmented.contains(&watcher) {
                     self.responses.extend(fragments(response, self.context.message_bytes))
                 } else {
@@ -247,13 +249,14 @@ impl WatchResponseStream {
                 }
             }
             WatchUpdate::Progress { watcher, revision } => {
-                self.responses.push_back(self.at(watcher.unwrap_or(NO_WATCHER), revision));
+                self.responses
+                    .push_back(self.at(watcher.unwrap_or(NO_WATCHER), Revision(revision)));
             }
             WatchUpdate::TooLarge { watcher } => self.end_watcher(watcher, Error::EventsTooLarge),
             WatchUpdate::Compacted { watcher, compact_revision } => {
                 self.fragmented.remove(&watcher);
                 // As in etcd, the header has no revision.
-                let response = self.at(watcher, 0);
+                let response = self.at(watcher, Revision::NONE);
                 self.responses.push_back(wire::WatchResponse {
                     canceled: true,
                     compact_revision,

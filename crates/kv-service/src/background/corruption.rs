@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use balsa_kv_statemachine::{Alarm, AlarmKind, HashKv, KvView, ReadError};
+use balsa_kv_statemachine::{Alarm, AlarmKind, HashKv, KvView, ReadError, Revision};
 use balsa_raft_core::{Membership, NodeId};
 use balsa_raft_net::PeerError;
 use balsa_raft_replica::environment::Executor;
@@ -125,7 +125,7 @@ pub struct InconsistencyError {
     /// This member.
     pub member: NodeId,
     /// The revision at which the members were compared.
-    pub revision: i64,
+    pub revision: Revision,
 }
 
 /// Compares a member's data with that of the others at startup. Returns `Some` if its data is
@@ -168,7 +168,7 @@ async fn compare_at_start(
 
     let corrupt = corrupt(&hashes);
     if corrupt.contains(&member) || corrupt.contains(&UNKNOWN) {
-        return Ok(Some(InconsistencyError { member, revision }));
+        return Ok(Some(InconsistencyError { member, revision: Revision(revision) }));
     }
 
     let members = hashes.len();
@@ -203,7 +203,7 @@ pub async fn hash(node: &Inner, request: HashRequest) -> Result<DataHash, Error>
     // hashes what it has, and the hash differs.
     let revision = request.revision.min(view.revision());
     let HashKv { hash, compact_revision, .. } = node.hash_view(view, revision).await?;
-    Ok(DataHash { hash, compact_revision })
+    Ok(DataHash { hash, compact_revision: compact_revision.0 })
 }
 
 /// The hashes of all members. `None` if a member has no hash that is comparable with the others.
@@ -237,7 +237,7 @@ async fn hashes(member: NodeId, own: HashKv, mut others: HashResponses) -> Hashe
     // An error means that the node is stopping.
     while let Some(Ok((member, response))) = others.join_next().await {
         let hash = match response {
-            Ok(found) if found.compact_revision == own.compact_revision => Ok(found.hash),
+            Ok(found) if found.compact_revision == own.compact_revision.0 => Ok(found.hash),
             Ok(_) => Err("its compact revision differs".to_owned()),
             Err(error) => Err(error.to_string()),
         };

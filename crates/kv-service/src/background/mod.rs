@@ -51,10 +51,10 @@ pub async fn compact_automatically(client: Client, reader: KvReader, setting: Au
             match client.compact(revision).await {
                 // A client may have compacted more in the meantime.
                 Ok(_) | Err(Error::Request(KvError::Compacted)) => {
-                    tracing::info!(revision, "history compacted automatically");
+                    tracing::info!(revision = revision.0, "history compacted automatically");
                 }
                 Err(error) => {
-                    tracing::warn!(revision, %error, "automatic compaction failed, will retry");
+                    tracing::warn!(revision = revision.0, %error, "automatic compaction failed, will retry");
                 }
             }
         }

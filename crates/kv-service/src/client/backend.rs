@@ -11,7 +11,8 @@ use std::time::Duration;
 use balsa_kv_statemachine::auth::{Caller, RequiredPermission};
 use balsa_kv_statemachine::{
     DeleteRangeRequest, DeleteRangeResponse, FinishedCompaction, KeyRange, KeyValue, KvView,
-    PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
+    LeaseId, PutRequest, PutResponse, RangeRequest, RangeResponse, Revision, TxnRequest,
+    TxnResponse,
 };
 use balsa_raft_core::NodeId;
 use balsa_raft_net::{Page, PeerError};
@@ -152,7 +153,7 @@ impl Backend {
     /// # Errors
     ///
     /// Those of [`Client::leases`].
-    pub async fn serve_leases(&self) -> Result<MeteredResponse<Vec<i64>>, Error> {
+    pub async fn serve_leases(&self) -> Result<MeteredResponse<Vec<LeaseId>>, Error> {
         self.client.serve_leases().await
     }
 
@@ -163,7 +164,7 @@ impl Backend {
     /// Those of [`Client::lease_keys`].
     pub async fn serve_lease_keys(
         &self,
-        lease: i64,
+        lease: LeaseId,
     ) -> Result<MeteredResponse<Option<Vec<Bytes>>>, Error> {
         self.client.serve_lease_keys(lease).await
     }
@@ -181,9 +182,9 @@ impl Backend {
     pub async fn set_value(
         &self,
         lock_key: &LockKey,
-        lease: i64,
+        lease: LeaseId,
         value: Bytes,
-    ) -> Result<i64, Error> {
+    ) -> Result<Revision, Error> {
         self.client.set_value(lock_key, lease, value).await
     }
 
@@ -195,7 +196,7 @@ impl Backend {
     pub async fn elected(
         &self,
         keys: &KeyRange,
-    ) -> Result<MeteredResponse<(i64, Option<KeyValue>)>, Error> {
+    ) -> Result<MeteredResponse<(Revision, Option<KeyValue>)>, Error> {
         self.client.elected(keys).await
     }
 

@@ -10,7 +10,8 @@ use balsa_budget::Meter;
 use balsa_kv_statemachine::auth::{Access, RequiredPermission};
 use balsa_kv_statemachine::limits::READ_ROW_OVERHEAD;
 use balsa_kv_statemachine::{
-    GrantLeaseRequest, GrantLeaseResponse, KvError, KvView, Operation, Response, check_grant,
+    GrantLeaseRequest, GrantLeaseResponse, KvError, KvView, LeaseId, Operation, Response, Revision,
+    check_grant,
 };
 use balsa_raft_replica::environment::watch;
 use bytes::Bytes;
@@ -59,10 +60,10 @@ impl Client {
     pub async fn grant_lease(&self, ttl: Duration) -> Result<GrantLeaseResponse, Error> {
         let seconds = ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0);
         let ttl_seconds = i64::try_from(seconds).unwrap_or(i64::MAX);
-        self.grant_lease_with(GrantLeaseRequest { lease: 0, ttl_seconds }).await
+        self.grant_lease_with(GrantLeaseRequest { lease: LeaseId::NONE, ttl_seconds }).await
     }
 
-    /// Grants a lease with this id, or a new one if it is 0.
+    /// Grants a lease with this id, or a new one for [`LeaseId::NONE`].
     ///
     /// # Errors
     ///
@@ -72,9 +73,9 @@ impl Client {
         request: GrantLeaseRequest,
     ) -> Result<GrantLeaseResponse, Error> {
         let GrantLeaseRequest { mut lease, ttl_seconds } = request;
-        while lease == 0 {
+        while lease == LeaseId::NONE {
             let random = u64::from_le_bytes(self.inner.random_bytes()?);
-            lease = (random >> 1).cast_signed();
+            lease = LeaseId((random >> 1).cast_signed());
         }
 
         // As in etcd. A client must be able to renew its lease after an election.
@@ -95,7 +96,7 @@ impl Client {
     ///
     /// [`KvError::LeaseNotFound`]. After [`Error::TimedOut`] or [`Error::Stopped`] it may still
     /// take effect; see [`Error::is_outcome_unknown`].
-    pub async fn revoke_lease(&self, lease: i64) -> Result<i64, Error> {
+    pub async fn revoke_lease(&self, lease: LeaseId) -> Result<Revision, Error> {
         match self.write(Operation::RevokeLease { lease }).await? {
             Response::RevokeLease { revision } => Ok(revision),
             _ => unreachable!("the response to a revocation is a revoke response"),
@@ -108,7 +109,7 @@ impl Client {
     ///
     /// [`Error::TimedOut`] if no leader confirms the renewal, or [`Error::Stopped`]. The lease must
     /// then count as not renewed.
-    pub async fn renew_lease(&self, lease: i64) -> Result<Option<Duration>, Error> {
+    pub async fn renew_lease(&self, lease: LeaseId) -> Result<Option<Duration>, Error> {
         self.authorize(&[RequiredPermission::LeaseKeys(Access::Write, lease)], "").await?;
         Ok(self.lease_request(LeaseRequest { lease, renews: true }).await?.map(|time| time.ttl))
     }
@@ -118,7 +119,7 @@ impl Client {
     /// # Errors
     ///
     /// [`Error::TimedOut`] without a quorum, or [`Error::Stopped`].
-    pub async fn lease_time(&self, lease: i64) -> Result<Option<LeaseTime>, Error> {
+    pub async fn lease_time(&self, lease: LeaseId) -> Result<Option<LeaseTime>, Error> {
         self.authorize(&[], "").await?;
         self.lease_request(LeaseRequest { lease, renews: false }).await
     }
@@ -128,7 +129,7 @@ impl Client {
     /// # Errors
     ///
     /// [`Error::ReadTooLarge`], [`Error::TimedOut`] without a quorum, or [`Error::Stopped`].
-    pub async fn lease_keys(&self, lease: i64) -> Result<Option<Vec<Bytes>>, Error> {
+    pub async fn lease_keys(&self, lease: LeaseId) -> Result<Option<Vec<Bytes>>, Error> {
         self.inner.replica.read_index().await?;
         Ok(self.serve_lease_keys(lease).await?.response)
     }
@@ -138,15 +139,15 @@ impl Client {
     /// # Errors
     ///
     /// [`Error::ReadTooLarge`] or [`Error::Stopped`].
-    pub async fn leases(&self) -> Result<Vec<i64>, Error> {
+    pub async fn leases(&self) -> Result<Vec<LeaseId>, Error> {
         Ok(self.serve_leases().await?.response)
     }
 
     /// See [`Backend::serve_leases`](super::Backend::serve_leases).
-    pub(crate) async fn serve_leases(&self) -> Result<MeteredResponse<Vec<i64>>, Error> {
+    pub(crate) async fn serve_leases(&self) -> Result<MeteredResponse<Vec<LeaseId>>, Error> {
         let read = |view: &KvView, meter: &mut Meter| {
             view.leases()
-                .map(|lease| counted(lease?.id, 2 * size_of::<i64>() as u64, meter))
+                .map(|lease| counted(lease?.id, 2 * size_of::<LeaseId>() as u64, meter))
                 .collect()
         };
         self.read_authorized(vec![RequiredPermission::AllLeaseKeys], read).await
@@ -155,7 +156,7 @@ impl Client {
     /// See [`Backend::serve_lease_keys`](super::Backend::serve_lease_keys).
     pub(crate) async fn serve_lease_keys(
         &self,
-        lease: i64,
+        lease: LeaseId,
     ) -> Result<MeteredResponse<Option<Vec<Bytes>>>, Error> {
         let read = move |view: &KvView, meter: &mut Meter| {
             let keys = view.lease_keys(lease).map(|key| {
@@ -206,7 +207,7 @@ fn counted<T>(item: T, bytes: u64, meter: &mut Meter) -> Result<T, Error> {
 /// # }
 /// ```
 pub struct LeaseGuard {
-    id: i64,
+    id: LeaseId,
     client: Option<Client>,
     lost: watch::Receiver<bool>,
     _renewing: AbortOnDropHandle<()>,
@@ -250,7 +251,7 @@ impl Client {
 
 impl LeaseGuard {
     /// The id, for [`PutRequest::lease`](balsa_kv_statemachine::PutRequest::lease).
-    pub fn id(&self) -> i64 {
+    pub fn id(&self) -> LeaseId {
         self.id
     }
 
@@ -296,7 +297,7 @@ impl Drop for LeaseGuard {
 
 /// Renews a lease three times per TTL, and returns when it may have ended. `renewed` is when the
 /// last successful renewal was requested.
-async fn renew_until_lost(client: &Client, lease: i64, ttl: Duration, mut renewed: Instant) {
+async fn renew_until_lost(client: &Client, lease: LeaseId, ttl: Duration, mut renewed: Instant) {
     loop {
         let left = ttl.saturating_sub(renewed.elapsed());
         tokio::time::sleep((ttl / 3).min(left / 2)).await;

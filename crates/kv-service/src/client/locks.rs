@@ -24,8 +24,8 @@ use std::time::Duration;
 use balsa_kv_statemachine::watch::{EventKind, WatchRequest};
 use balsa_kv_statemachine::{
     Compare, CompareOperand, CompareResult, DeleteRangeRequest, KeyRange, KeyValue, KvError,
-    Operation, PutRequest, RangeRequest, RequestOp, Response, ResponseOp, SortOrder, SortTarget,
-    TxnRequest, TxnResponse, check_txn,
+    LeaseId, Operation, PutRequest, RangeRequest, RequestOp, Response, ResponseOp, Revision,
+    SortOrder, SortTarget, TxnRequest, TxnResponse, check_txn,
 };
 use balsa_raft_replica::Trace;
 use bytes::Bytes;
@@ -60,7 +60,7 @@ impl LockGuard {
     }
 
     /// The revision in which the key was created.
-    pub fn create_revision(&self) -> i64 {
+    pub fn create_revision(&self) -> Revision {
         self.lock_key.create_revision
     }
 
@@ -95,9 +95,9 @@ pub struct LockKey {
     /// The key: the name of the lock, then the lease's id.
     pub key: Bytes,
     /// The revision that created the key, which decides its place in the queue.
-    pub create_revision: i64,
+    pub create_revision: Revision,
     /// The revision of the store when the key was created or found.
-    pub revision: i64,
+    pub revision: Revision,
 }
 
 /// Deletes a key that a call has created, so that a client that stops waiting for a lock leaves no
@@ -186,9 +186,9 @@ impl Client {
     pub async fn acquire_lock(
         &self,
         name: &Bytes,
-        lease: i64,
+        lease: LeaseId,
         value: Bytes,
-    ) -> Result<(LockKey, i64), Error> {
+    ) -> Result<(LockKey, Revision), Error> {
         let put = PutRequest { lease, ..PutRequest::new(key_of(name, lease), value) };
         let mut is_retry = false;
 
@@ -230,7 +230,7 @@ impl Client {
         let key = put.key.clone();
         let read =
             RangeRequest { keys_only: true, ..RangeRequest::new(KeyRange::single(key.clone())) };
-        let create = only_if(created_in(&key, 0), RequestOp::Put(put));
+        let create = only_if(created_in(&key, Revision::NONE), RequestOp::Put(put));
         let request = TxnRequest { failure: vec![RequestOp::Range(read)], ..create };
 
         check_txn(&request, u64::MAX)?;
@@ -255,7 +255,7 @@ impl Client {
     }
 
     /// Waits until all keys under a name that are older than a revision are deleted.
-    async fn wait_for_older(&self, name: &Bytes, create_revision: i64) -> Result<(), Error> {
+    async fn wait_for_older(&self, name: &Bytes, create_revision: Revision) -> Result<(), Error> {
         loop {
             // Watch only the newest of them, so that each deletion wakes one client.
             let request = RangeRequest {
@@ -287,9 +287,9 @@ impl Client {
     pub(crate) async fn set_value(
         &self,
         lock_key: &LockKey,
-        lease: i64,
+        lease: LeaseId,
         value: Bytes,
-    ) -> Result<i64, Error> {
+    ) -> Result<Revision, Error> {
         let put = PutRequest { lease, ..PutRequest::new(lock_key.key.clone(), value) };
         let response = self.if_not_deleted(lock_key, RequestOp::Put(put)).await?;
         if response.succeeded { Ok(response.revision) } else { Err(Error::NotElected) }
@@ -309,7 +309,7 @@ impl Client {
     pub(crate) async fn elected(
         &self,
         keys: &KeyRange,
-    ) -> Result<MeteredResponse<(i64, Option<KeyValue>)>, Error> {
+    ) -> Result<MeteredResponse<(Revision, Option<KeyValue>)>, Error> {
         let request = RangeRequest {
             limit: 1,
             sort_order: SortOrder::Ascend,
@@ -327,7 +327,7 @@ impl Backend {
     /// # Errors
     ///
     /// Those of [`Client::delete`].
-    pub async fn resign(&self, lock_key: &LockKey) -> Result<i64, Error> {
+    pub async fn resign(&self, lock_key: &LockKey) -> Result<Revision, Error> {
         Ok(self.if_not_deleted(lock_key, delete(&lock_key.key)).await?.revision)
     }
 }
@@ -362,7 +362,7 @@ impl ElectionObserver {
     /// # Errors
     ///
     /// Those of [`ElectionObserver::next`].
-    pub async fn next_with_revision(&mut self) -> Result<(i64, KeyValue), Error> {
+    pub async fn next_with_revision(&mut self) -> Result<(Revision, KeyValue), Error> {
         loop {
             let Some(watch) = &mut self.watch else {
                 let (revision, elected) = self.client.elected(&self.keys).await?.response;
@@ -396,7 +396,7 @@ impl ElectionObserver {
 
     /// Waits for the first key that is created from this revision on. `None` if that change is
     /// compacted.
-    async fn first_created(&self, start_revision: i64) -> Result<Option<KeyValue>, Error> {
+    async fn first_created(&self, start_revision: Revision) -> Result<Option<KeyValue>, Error> {
         let request = WatchRequest { start_revision, no_delete: true, ..self.keys.clone().into() };
         match self.client.watch(request)?.next().await {
             Some(Ok(event)) => Ok(Some(event.kv)),
@@ -413,13 +413,13 @@ pub fn keys_below(name: &Bytes) -> KeyRange {
 
 /// The key for a lease under a name. The id is in hexadecimal, with a minus sign if it is negative,
 /// as in Go.
-fn key_of(name: &Bytes, lease: i64) -> Bytes {
-    let sign = if lease < 0 { "-" } else { "" };
-    let id = format!("/{sign}{:x}", lease.unsigned_abs());
+fn key_of(name: &Bytes, lease: LeaseId) -> Bytes {
+    let sign = if lease.0 < 0 { "-" } else { "" };
+    let id = format!("/{sign}{:x}", lease.0.unsigned_abs());
     [name.as_ref(), id.as_bytes()].concat().into()
 }
 
-fn created_in(key: &Bytes, revision: i64) -> Compare {
+fn created_in(key: &Bytes, revision: Revision) -> Compare {
     equals(key, CompareOperand::CreateRevision(revision))
 }
 

@@ -43,8 +43,8 @@ use balsa_kv_statemachine::watch::WatchCounts;
 use balsa_kv_statemachine::{
     Activity, Alarm, AlarmAction, AlarmRequest, AlarmSource, CompactRequest, CompactResponse,
     DeleteRangeRequest, DeleteRangeResponse, KeyRange, KvError, KvReader, KvView, Operation,
-    PutRequest, PutResponse, Reply, Response, TxnRequest, TxnResponse, check_delete_range,
-    check_put, check_txn, codec, cost_bytes,
+    PutRequest, PutResponse, Reply, Response, Revision, TxnRequest, TxnResponse,
+    check_delete_range, check_put, check_txn, codec, cost_bytes,
 };
 use balsa_raft_core::{Index, NodeId, RoleName, Term};
 use balsa_raft_net::Page;
@@ -142,7 +142,7 @@ pub struct NodeStatus {
     /// The applied index.
     pub applied: Index,
     /// The latest revision of the store.
-    pub revision: i64,
+    pub revision: Revision,
     /// The size of the state on disk, in bytes.
     pub db_bytes: u64,
     /// How much of that is in use, in bytes (an estimate).
@@ -176,7 +176,7 @@ pub struct NodeActivity {
     /// The commands that it has applied.
     pub applied: Activity,
     /// The revision of the last compaction; -1 if there was none.
-    pub compact_revision: i64,
+    pub compact_revision: Revision,
     /// Linearizable reads that got no read index.
     pub failed_read_indexes: u64,
     /// Linearizable reads that waited more than 500 ms for one.
@@ -465,7 +465,7 @@ impl Client {
     /// [`KvError::Compacted`] at or below the last compaction, or [`KvError::FutureRevision`].
     /// After [`Error::TimedOut`] or [`Error::Stopped`] it may still take effect; see
     /// [`Error::is_outcome_unknown`].
-    pub async fn compact(&self, revision: i64) -> Result<CompactResponse, Error> {
+    pub async fn compact(&self, revision: Revision) -> Result<CompactResponse, Error> {
         let operation = Operation::Compact(CompactRequest { revision });
         let Response::Compact(response) = self.write(operation).await? else {
             unreachable!("the response to a compaction is a compact response")
@@ -480,7 +480,7 @@ impl Client {
     /// # Errors
     ///
     /// Those of [`Client::compact`].
-    pub async fn compact_physical(&self, revision: i64) -> Result<CompactResponse, Error> {
+    pub async fn compact_physical(&self, revision: Revision) -> Result<CompactResponse, Error> {
         let response = self.compact(revision).await?;
 
         while !self.inner.reader.view().is_compaction_finished() {
@@ -738,8 +738,8 @@ impl Client {
     }
 
     /// The latest revision that this node has applied.
-    pub fn revision(&self) -> i64 {
-        self.inner.reader.view().revision()
+    pub fn revision(&self) -> Revision {
+        Revision(self.inner.reader.view().revision())
     }
 
     /// Whether the leader is known.
@@ -770,7 +770,7 @@ impl Maintenance<'_> {
             is_ready,
             commit: status.commit,
             applied: status.applied,
-            revision: view.revision(),
+            revision: Revision(view.revision()),
             db_bytes,
             db_bytes_in_use: in_use.clamp(1, db_bytes),
             lacks_space_for_snapshot: space.lacks_space_for_snapshot,
@@ -790,7 +790,7 @@ impl Maintenance<'_> {
         let Inner { reader, read_indexes, defragmenting, .. } = &*self.client.inner;
         NodeActivity {
             applied: reader.activity(),
-            compact_revision: reader.view().compact_revision(),
+            compact_revision: Revision(reader.view().compact_revision()),
             failed_read_indexes: read_indexes.failed.load(Ordering::Relaxed),
             slow_read_indexes: read_indexes.slow.load(Ordering::Relaxed),
             is_defragmenting: defragmenting.try_lock().is_err(),

@@ -21,7 +21,8 @@ use std::time::Duration;
 use balsa_budget::{Meter, Permit};
 use balsa_kv_statemachine::auth::{Access, RequiredPermission};
 use balsa_kv_statemachine::{
-    HashKv, KeyRange, KeyValue, KvView, RangeRequest, RangeResponse, StateHash, check_range,
+    HashKv, KeyRange, KeyValue, KvView, RangeRequest, RangeResponse, Revision, StateHash,
+    check_range,
 };
 use balsa_raft_core::Index;
 use balsa_raft_replica::environment::Executor;
@@ -251,14 +252,14 @@ impl Client {
 }
 
 impl Maintenance<'_> {
-    /// The etcd hash of all versions up to a revision; 0 means the latest revision.
+    /// The etcd hash of all versions up to a revision; [`Revision::NONE`] means the latest.
     ///
     /// # Errors
     ///
     /// [`Error::Request`] if the revision is compacted or in the future, or [`Error::Stopped`].
-    pub async fn hash_kv(self, revision: i64) -> Result<HashKv, Error> {
+    pub async fn hash_kv(self, revision: Revision) -> Result<HashKv, Error> {
         self.client.authorize_root("").await?;
-        self.client.inner.hash_view(self.client.inner.reader.view(), revision).await
+        self.client.inner.hash_view(self.client.inner.reader.view(), revision.0).await
     }
 
     /// A hash of the whole store, with the index of the last entry that it includes.
@@ -277,9 +278,11 @@ impl Maintenance<'_> {
     /// # Errors
     ///
     /// [`Error::Storage`] or [`Error::Stopped`].
-    pub async fn hash(self) -> Result<(i64, u32), Error> {
+    pub async fn hash(self) -> Result<(Revision, u32), Error> {
         self.client.authorize_root("").await?;
-        self.client.read_latest(|view| Ok((view.revision(), view.state_hash()?.0 as u32))).await
+        self.client
+            .read_latest(|view| Ok((Revision(view.revision()), view.state_hash()?.0 as u32)))
+            .await
     }
 }
 

@@ -20,7 +20,7 @@ use balsa_kv_statemachine::auth::{Access, Caller, RequiredPermission};
 use balsa_kv_statemachine::background::leases::{
     LeaseCall, LeaseKeeper, LeaseResponse, LeaseTiming,
 };
-use balsa_kv_statemachine::{Lease, LeaseTimeEvent, LeaseTimeRequest, Operation, codec};
+use balsa_kv_statemachine::{Lease, LeaseId, LeaseTimeEvent, LeaseTimeRequest, Operation, codec};
 use balsa_raft_core::{Position, RoleName, Term, Time};
 use balsa_raft_replica::environment::Environment;
 use tokio::sync::{Mutex, mpsc, oneshot};
@@ -152,7 +152,7 @@ impl RenewalBatch {
     /// # Errors
     ///
     /// If the client may not renew this lease.
-    pub async fn add(&mut self, lease: i64) -> Result<(), Error> {
+    pub async fn add(&mut self, lease: LeaseId) -> Result<(), Error> {
         self.client.authorize(&[RequiredPermission::LeaseKeys(Access::Write, lease)], "").await?;
         self.pending.push((LeaseRequest { lease, renews: true }, Instant::now()));
         Ok(())
@@ -166,7 +166,7 @@ impl RenewalBatch {
     ///
     /// [`Error::TimedOut`] if a renewal has been pending for the timeout of a request, or
     /// [`Error::Stopped`].
-    pub async fn send(&mut self) -> Result<Vec<(i64, Option<LeaseTime>)>, Error> {
+    pub async fn send(&mut self) -> Result<Vec<(LeaseId, Option<LeaseTime>)>, Error> {
         let inner = &self.client.inner;
         let sent = Instant::now();
         if self.pending.first().is_some_and(|(_, arrived)| sent - *arrived >= inner.limits.timeout)
@@ -289,7 +289,7 @@ impl Inner {
                 Ok(LeaseResponse::Propose(lease)) => long.push(lease),
                 Ok(LeaseResponse::Retry) => {}
                 Err(error) => {
-                    tracing::warn!(%error, lease = request.lease, "cannot read the lease")
+                    tracing::warn!(%error, lease = request.lease.0, "cannot read the lease")
                 }
             }
             LeaseReply::Retry

@@ -42,6 +42,7 @@ use super::unapplied::{LeaseLookup, UnappliedLog};
 use crate::read::view::KvView;
 use crate::state::leases;
 use crate::types::alarm::AlarmKind;
+use crate::types::ids::LeaseId;
 use crate::types::request::{LeaseTimeEvent, LeaseTimeRequest, Operation};
 use crate::types::response::Lease;
 
@@ -116,9 +117,9 @@ struct LeaderState {
     /// until the first entry of the term is applied.
     seen: Option<Index>,
     /// The deadline of each lease. May include leases that are already deleted.
-    deadlines: BTreeMap<i64, Deadline>,
+    deadlines: BTreeMap<LeaseId, Deadline>,
     /// The leases, ordered by deadline.
-    order: BTreeSet<(Time, i64)>,
+    order: BTreeSet<(Time, LeaseId)>,
     /// The number of long leases with a deadline.
     long_leases: usize,
     /// The replicated clock when this node last saw it change.
@@ -229,7 +230,7 @@ impl LeaseKeeper {
         &mut self,
         now: Time,
         leads: Option<Term>,
-        renews: impl IntoIterator<Item = i64>,
+        renews: impl IntoIterator<Item = LeaseId>,
     ) -> Option<LeaseCall> {
         let leading = self.lead(leads)?;
         for id in renews {
@@ -275,7 +276,7 @@ impl LeaseKeeper {
         view: &KvView,
         leads: Option<Term>,
         call: LeaseCall,
-        id: i64,
+        id: LeaseId,
     ) -> Result<LeaseResponse, StorageError> {
         let response = self.time_to_live(now, view, leads, call, id)?;
         let LeaseResponse::Remaining { lease, .. } = response else { return Ok(response) };
@@ -321,7 +322,7 @@ impl LeaseKeeper {
         view: &KvView,
         leads: Option<Term>,
         call: LeaseCall,
-        id: i64,
+        id: LeaseId,
     ) -> Result<LeaseResponse, StorageError> {
         if leads != Some(call.term) || now.since(call.arrived) > self.timing.election_timeout {
             return Ok(LeaseResponse::Retry);
@@ -455,7 +456,7 @@ impl LeaderState {
         self.deadlines.insert(id, deadline);
     }
 
-    fn remove(&mut self, id: i64) {
+    fn remove(&mut self, id: LeaseId) {
         if let Some(deadline) = self.deadlines.remove(&id) {
             self.order.remove(&(deadline.at, id));
             self.long_leases -= usize::from(self.timing.is_long(&deadline.lease));
@@ -470,8 +471,8 @@ impl LeaderState {
             return Ok(());
         }
         let existing = view.leases().map(|lease| Ok(lease?.id));
-        let existing: BTreeSet<i64> = existing.collect::<Result<_, StorageError>>()?;
-        let deleted: Vec<i64> =
+        let existing: BTreeSet<LeaseId> = existing.collect::<Result<_, StorageError>>()?;
+        let deleted: Vec<LeaseId> =
             self.deadlines.keys().copied().filter(|id| !existing.contains(id)).collect();
         deleted.into_iter().for_each(|id| self.remove(id));
         Ok(())

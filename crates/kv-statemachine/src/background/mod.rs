@@ -31,6 +31,7 @@ use balsa_raft_core::{NodeId, Position, Time};
 use crate::read::view::KvView;
 use crate::state::alarms::Alarms;
 use crate::types::alarm::{Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource};
+use crate::types::ids::Revision;
 use crate::types::request::CompactRequest;
 
 /// The retention policy for auto-compaction.
@@ -89,7 +90,7 @@ impl Compactor {
         let revision = self.due(now, view.revision(), view.compact_revision());
         let revision = revision.filter(|_| is_leader)?;
         self.proposed = Some((now, revision));
-        Some(CompactRequest { revision })
+        Some(CompactRequest { revision: Revision(revision) })
     }
 
     /// Returns the revision to compact to, given the store's latest and compact revisions.

@@ -10,6 +10,7 @@ use crate::codec;
 use crate::read::view::KvView;
 use crate::types::auth::Caller;
 use crate::types::check::check_grant;
+use crate::types::ids::LeaseId;
 use crate::types::request::{GrantLeaseRequest, LeaseTimeEvent, LeaseTimeRequest, Operation};
 use crate::types::response::Lease;
 
@@ -19,9 +20,9 @@ pub(super) struct UnappliedLog {
     /// All entries up to this one are applied or recorded here.
     pub through: Index,
     /// By lease id and entry.
-    commands: BTreeMap<(i64, Index), LeaseCommand>,
+    commands: BTreeMap<(LeaseId, Index), LeaseCommand>,
     /// The lease id of each of those entries.
-    leases: BTreeMap<Index, i64>,
+    leases: BTreeMap<Index, LeaseId>,
     /// The last entry that may decide differently than the state whether a grant succeeds: an
     /// alarm, a change of users, or one that cannot be decoded.
     last_barrier: Index,
@@ -87,7 +88,7 @@ impl UnappliedLog {
     }
 
     /// Looks up a lease. `view` must be the state that [`UnappliedLog::advance`] was last called for.
-    pub fn find(&self, view: &KvView, id: i64) -> Result<LeaseLookup, StorageError> {
+    pub fn find(&self, view: &KvView, id: LeaseId) -> Result<LeaseLookup, StorageError> {
         let mut found = view.lease(id)?;
 
         for (&(_, index), command) in self.commands.range((id, Index::ZERO)..=(id, self.through)) {

@@ -22,6 +22,7 @@ use crate::state::auth::AuthState;
 use crate::state::leases;
 use crate::state::meta;
 use crate::types::error::ExecError;
+use crate::types::ids::LeaseId;
 use crate::types::limits::MAX_REVISION;
 use crate::types::request::FORMAT_WITH_AUTH;
 
@@ -195,7 +196,7 @@ impl Importer<'_> {
 
         for row in view.scan(LATEST, &[], None, Order::Ascending) {
             let (key, version) = read_latest(row)?;
-            if version.lease == 0 {
+            if version.lease == LeaseId::NONE {
                 continue;
             }
 
@@ -203,7 +204,7 @@ impl Importer<'_> {
             if leases::find(overlay, version.lease)?.is_some() {
                 leases::move_key(overlay, &key, None, Some(&version))?;
             } else {
-                overlay.put(LATEST, key, Version { lease: 0, ..version }.encode());
+                overlay.put(LATEST, key, Version { lease: LeaseId::NONE, ..version }.encode());
                 missing += 1;
             }
 

@@ -8,6 +8,7 @@ use prost::Message;
 use super::auth::{permission_message, read_permission};
 use crate::mvcc::rows::{Change, Value, Version};
 use crate::types::auth::{AuthStatus, User};
+use crate::types::ids::LeaseId;
 use crate::types::permissions::{Access, Permission, Role};
 use crate::types::request::GrantLeaseRequest;
 use crate::types::response::{KeyValue, Lease};
@@ -46,7 +47,14 @@ pub fn key_value_length(kv: KeyValue) -> usize {
 
 fn message(kv: KeyValue) -> mvccpb::KeyValue {
     let KeyValue { key, create_revision, mod_revision, version, value, lease } = kv;
-    mvccpb::KeyValue { key, create_revision, mod_revision, version, value, lease }
+    mvccpb::KeyValue {
+        key,
+        create_revision: create_revision.0,
+        mod_revision: mod_revision.0,
+        version,
+        value,
+        lease: lease.0,
+    }
 }
 
 /// The value of a deletion's row.
@@ -73,7 +81,13 @@ pub fn read_key_row(row_key: &[u8], row: Bytes) -> Option<(Change, Bytes, Option
     is_valid.then_some((
         at,
         key,
-        Some(Version { create, written: at, version, lease, value: Value::Inline(value) }),
+        Some(Version {
+            create,
+            written: at,
+            version,
+            lease: LeaseId(lease),
+            value: Value::Inline(value),
+        }),
     ))
 }
 
@@ -88,13 +102,13 @@ struct LeaseRow {
 
 /// The key and the value of a lease's row.
 pub fn lease(lease: &Lease) -> (Bytes, Bytes) {
-    let row = LeaseRow { id: lease.id, ttl: lease.ttl_seconds };
-    (lease.id.to_be_bytes().to_vec().into(), row.encode_to_vec().into())
+    let row = LeaseRow { id: lease.id.0, ttl: lease.ttl_seconds };
+    (lease.id.0.to_be_bytes().to_vec().into(), row.encode_to_vec().into())
 }
 
 pub fn read_lease(row: &[u8]) -> Option<GrantLeaseRequest> {
     let LeaseRow { id, ttl } = Message::decode(row).ok()?;
-    Some(GrantLeaseRequest { lease: id, ttl_seconds: ttl })
+    Some(GrantLeaseRequest { lease: LeaseId(id), ttl_seconds: ttl })
 }
 
 /// Decodes the status from the `authEnabled` and `authRevision` rows.

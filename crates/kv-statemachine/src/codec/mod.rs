@@ -22,6 +22,7 @@ use crate::mvcc::rows::Version;
 use crate::types::alarm::{Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource};
 use crate::types::auth::Caller;
 use crate::types::error::KvError;
+use crate::types::ids::{LeaseId, Revision};
 use crate::types::request::{
     CompactRequest, Compare, CompareOperand, DeleteRangeRequest, LeaseTimeEvent, LeaseTimeRequest,
     MemberAttributes, Operation, PutRequest, RangeRequest, RequestOp, TxnRequest,
@@ -41,7 +42,7 @@ pub(crate) fn listed_bytes(key: &Bytes, version: &Version) -> u64 {
         mod_revision: version.written.main,
         version: version.version,
         value: Bytes::new(),
-        lease: version.lease,
+        lease: version.lease.0,
     };
 
     let value_bytes = match version.value_bytes() {
@@ -119,7 +120,7 @@ fn operation_message(operation: &Operation) -> wire::command::Operation {
         Operation::DeleteRange(request) => Wire::DeleteRange(delete_range_message(request)),
         Operation::Txn(request) => Wire::Txn(txn_message(request)),
         Operation::Compact(request) => {
-            Wire::Compact(etcd::CompactionRequest { revision: request.revision, physical: false })
+            Wire::Compact(etcd::CompactionRequest { revision: request.revision.0, physical: false })
         }
         Operation::BumpRevision { to } => Wire::BumpRevision(*to),
         Operation::SetMemberAttributes { member, attributes } => {
@@ -131,14 +132,14 @@ fn operation_message(operation: &Operation) -> wire::command::Operation {
         }
         Operation::Alarm(request) => Wire::Alarm(alarm_message(request)),
         Operation::GrantLease(request) => Wire::GrantLease(etcd::LeaseGrantRequest {
-            id: request.lease,
+            id: request.lease.0,
             ttl: request.ttl_seconds,
         }),
         Operation::RevokeLease { lease } => {
-            Wire::RevokeLease(etcd::LeaseRevokeRequest { id: *lease })
+            Wire::RevokeLease(etcd::LeaseRevokeRequest { id: lease.0 })
         }
         Operation::RenewLease { lease, granted_at } => {
-            Wire::RenewLease(wire::RenewLeaseRequest { lease: *lease, granted: granted_at.0 })
+            Wire::RenewLease(wire::RenewLeaseRequest { lease: lease.0, granted: granted_at.0 })
         }
         Operation::LeaseTime(request) => Wire::LeaseTime(lease_time_message(request)),
         Operation::Auth(change) => Wire::Auth(auth::change_message(change)),
@@ -159,7 +160,7 @@ fn lease_time_message(request: &LeaseTimeRequest) -> wire::LeaseTimeRequest {
     use wire::lease_time_request::{Event, Expired};
     let event = match request.event {
         LeaseTimeEvent::Expired { lease, renewed_at } => {
-            Event::Expired(Expired { lease, renewed: renewed_at.0 })
+            Event::Expired(Expired { lease: lease.0, renewed: renewed_at.0 })
         }
         LeaseTimeEvent::Ticked { ticks } => Event::Ticks(ticks),
     };
@@ -170,7 +171,7 @@ fn put_message(request: &PutRequest) -> etcd::PutRequest {
     etcd::PutRequest {
         key: request.key.clone(),
         value: request.value.clone(),
-        lease: request.lease,
+        lease: request.lease.0,
         prev_kv: request.prev_kv,
         ignore_value: request.ignore_value,
         ignore_lease: request.ignore_lease,
@@ -211,16 +212,16 @@ fn range_message(request: &RangeRequest) -> etcd::RangeRequest {
         key: request.range.key.clone(),
         range_end: request.range.range_end.clone(),
         limit: request.limit,
-        revision: request.revision,
+        revision: request.revision.0,
         sort_order: request.sort_order as i32,
         sort_target: request.sort_target as i32,
         serializable: false,
         keys_only: request.keys_only,
         count_only: request.count_only,
-        min_mod_revision: request.min_mod_revision,
-        max_mod_revision: request.max_mod_revision,
-        min_create_revision: request.min_create_revision,
-        max_create_revision: request.max_create_revision,
+        min_mod_revision: request.min_mod_revision.0,
+        max_mod_revision: request.max_mod_revision.0,
+        min_create_revision: request.min_create_revision.0,
+        max_create_revision: request.max_create_revision.0,
     }
 }
 
@@ -230,11 +231,11 @@ fn compare_message(compare: &Compare) -> etcd::Compare {
     let (target, operand) = match &compare.operand {
         CompareOperand::Version(n) => (CompareTarget::Version, TargetUnion::Version(*n)),
         CompareOperand::CreateRevision(n) => {
-            (CompareTarget::Create, TargetUnion::CreateRevision(*n))
+            (CompareTarget::Create, TargetUnion::CreateRevision(n.0))
         }
-        CompareOperand::ModRevision(n) => (CompareTarget::Mod, TargetUnion::ModRevision(*n)),
+        CompareOperand::ModRevision(n) => (CompareTarget::Mod, TargetUnion::ModRevision(n.0)),
         CompareOperand::Value(value) => (CompareTarget::Value, TargetUnion::Value(value.clone())),
-        CompareOperand::Lease(n) => (CompareTarget::Lease, TargetUnion::Lease(*n)),
+        CompareOperand::Lease(n) => (CompareTarget::Lease, TargetUnion::Lease(n.0)),
     };
 
     etcd::Compare {
@@ -252,7 +253,9 @@ fn read_operation(operation: wire::command::Operation) -> Result<Operation, KvEr
         Wire::Put(request) => Operation::Put(requests::put(request)),
         Wire::DeleteRange(request) => Operation::DeleteRange(requests::delete_range(request)),
         Wire::Txn(request) => Operation::Txn(requests::logged_txn(request)?),
-        Wire::Compact(request) => Operation::Compact(CompactRequest { revision: request.revision }),
+        Wire::Compact(request) => {
+            Operation::Compact(CompactRequest { revision: Revision(request.revision) })
+        }
         Wire::BumpRevision(to) => Operation::BumpRevision { to },
         Wire::SetMemberAttributes(request) => Operation::SetMemberAttributes {
             member: NodeId(request.member),
@@ -260,10 +263,11 @@ fn read_operation(operation: wire::command::Operation) -> Result<Operation, KvEr
         },
         Wire::Alarm(request) => Operation::Alarm(read_alarm(&request)),
         Wire::GrantLease(request) => Operation::GrantLease(requests::grant_lease(&request)),
-        Wire::RevokeLease(request) => Operation::RevokeLease { lease: request.id },
-        Wire::RenewLease(request) => {
-            Operation::RenewLease { lease: request.lease, granted_at: Index(request.granted) }
-        }
+        Wire::RevokeLease(request) => Operation::RevokeLease { lease: LeaseId(request.id) },
+        Wire::RenewLease(request) => Operation::RenewLease {
+            lease: LeaseId(request.lease),
+            granted_at: Index(request.granted),
+        },
         Wire::LeaseTime(request) => Operation::LeaseTime(read_lease_time(request)?),
         Wire::Auth(change) => Operation::Auth(auth::read_change(change)?),
         Wire::Login(token_hash) => Operation::Login { token_hash },
@@ -273,9 +277,10 @@ fn read_operation(operation: wire::command::Operation) -> Result<Operation, KvEr
 fn read_lease_time(request: wire::LeaseTimeRequest) -> Result<LeaseTimeRequest, KvError> {
     use wire::lease_time_request::Event;
     let event = match request.event.ok_or(KvError::BadCommand)? {
-        Event::Expired(expired) => {
-            LeaseTimeEvent::Expired { lease: expired.lease, renewed_at: Index(expired.renewed) }
-        }
+        Event::Expired(expired) => LeaseTimeEvent::Expired {
+            lease: LeaseId(expired.lease),
+            renewed_at: Index(expired.renewed),
+        },
         Event::Ticks(ticks) => LeaseTimeEvent::Ticked { ticks },
     };
     Ok(LeaseTimeRequest { term: Term(request.term), event })

@@ -18,6 +18,7 @@ use wire::watch_create_request::FilterType;
 use crate::types::alarm::{Alarm, AlarmKind};
 use crate::types::check::check_step;
 use crate::types::error::KvError;
+use crate::types::ids::{LeaseId, Revision};
 use crate::types::request::{
     Compare, CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest, KeyRange,
     PutRequest, RangeRequest, RequestOp, SortOrder, SortTarget, TxnRequest,
@@ -44,22 +45,22 @@ pub fn range(request: wire::RangeRequest) -> Result<RangeRequest, KvError> {
     Ok(RangeRequest {
         range: KeyRange { key: request.key, range_end: request.range_end },
         limit: request.limit,
-        revision: request.revision,
+        revision: Revision(request.revision),
         sort_order: SortOrder::from_number(request.sort_order).ok_or(unknown)?,
         sort_target: SortTarget::from_number(request.sort_target).ok_or(unknown)?,
         keys_only: request.keys_only,
         count_only: request.count_only,
-        min_mod_revision: request.min_mod_revision,
-        max_mod_revision: request.max_mod_revision,
-        min_create_revision: request.min_create_revision,
-        max_create_revision: request.max_create_revision,
+        min_mod_revision: Revision(request.min_mod_revision),
+        max_mod_revision: Revision(request.max_mod_revision),
+        min_create_revision: Revision(request.min_create_revision),
+        max_create_revision: Revision(request.max_create_revision),
     })
 }
 
 /// Decodes a put.
 pub fn put(request: wire::PutRequest) -> PutRequest {
     let wire::PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = request;
-    PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease }
+    PutRequest { key, value, lease: LeaseId(lease), prev_kv, ignore_value, ignore_lease }
 }
 
 /// Decodes a deletion.
@@ -78,7 +79,7 @@ pub fn watch(request: wire::WatchCreateRequest) -> WatchRequest {
     let key = if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key };
     WatchRequest {
         range: KeyRange { key, range_end: request.range_end },
-        start_revision: request.start_revision,
+        start_revision: Revision(request.start_revision),
         no_put,
         no_delete,
         prev_kv: request.prev_kv,
@@ -88,7 +89,7 @@ pub fn watch(request: wire::WatchCreateRequest) -> WatchRequest {
 
 /// Decodes a lease grant.
 pub fn grant_lease(request: &wire::LeaseGrantRequest) -> GrantLeaseRequest {
-    GrantLeaseRequest { lease: request.id, ttl_seconds: request.ttl }
+    GrantLeaseRequest { lease: LeaseId(request.id), ttl_seconds: request.ttl }
 }
 
 /// Decodes and validates a client's transaction. `max_ops` has the same meaning as in
@@ -187,15 +188,17 @@ fn operand(target: CompareTarget, union: Option<TargetUnion>) -> CompareOperand 
         (CompareTarget::Version, Some(TargetUnion::Version(n))) => CompareOperand::Version(n),
         (CompareTarget::Version, _) => CompareOperand::Version(0),
         (CompareTarget::Create, Some(TargetUnion::CreateRevision(n))) => {
-            CompareOperand::CreateRevision(n)
+            CompareOperand::CreateRevision(Revision(n))
         }
-        (CompareTarget::Create, _) => CompareOperand::CreateRevision(0),
-        (CompareTarget::Mod, Some(TargetUnion::ModRevision(n))) => CompareOperand::ModRevision(n),
-        (CompareTarget::Mod, _) => CompareOperand::ModRevision(0),
+        (CompareTarget::Create, _) => CompareOperand::CreateRevision(Revision::NONE),
+        (CompareTarget::Mod, Some(TargetUnion::ModRevision(n))) => {
+            CompareOperand::ModRevision(Revision(n))
+        }
+        (CompareTarget::Mod, _) => CompareOperand::ModRevision(Revision::NONE),
         (CompareTarget::Value, Some(TargetUnion::Value(value))) => CompareOperand::Value(value),
         (CompareTarget::Value, _) => CompareOperand::Value(Bytes::new()),
-        (CompareTarget::Lease, Some(TargetUnion::Lease(n))) => CompareOperand::Lease(n),
-        (CompareTarget::Lease, _) => CompareOperand::Lease(0),
+        (CompareTarget::Lease, Some(TargetUnion::Lease(n))) => CompareOperand::Lease(LeaseId(n)),
+        (CompareTarget::Lease, _) => CompareOperand::Lease(LeaseId::NONE),
     }
 }
 
@@ -252,15 +255,15 @@ mod tests {
         let expected = RangeRequest {
             range: KeyRange::between("a", "b"),
             limit: 1,
-            revision: 2,
+            revision: Revision(2),
             sort_order: SortOrder::Descend,
             sort_target: SortTarget::Value,
             keys_only: true,
             count_only: true,
-            min_mod_revision: 3,
-            max_mod_revision: 4,
-            min_create_revision: 5,
-            max_create_revision: 6,
+            min_mod_revision: Revision(3),
+            max_mod_revision: Revision(4),
+            min_create_revision: Revision(5),
+            max_create_revision: Revision(6),
         };
         assert_eq!(range(all), Ok(expected));
     }
@@ -323,10 +326,10 @@ mod tests {
             Some(Compare { range: KeyRange::single("k"), result: CompareResult::Equal, operand })
         };
         assert_eq!(comparison(0, 0), expected(CompareOperand::Version(7)));
-        assert_eq!(comparison(1, 0), expected(CompareOperand::CreateRevision(0)));
-        assert_eq!(comparison(2, 0), expected(CompareOperand::ModRevision(0)));
+        assert_eq!(comparison(1, 0), expected(CompareOperand::CreateRevision(Revision::NONE)));
+        assert_eq!(comparison(2, 0), expected(CompareOperand::ModRevision(Revision::NONE)));
         assert_eq!(comparison(3, 0), expected(CompareOperand::Value(Bytes::new())));
-        assert_eq!(comparison(4, 0), expected(CompareOperand::Lease(0)));
+        assert_eq!(comparison(4, 0), expected(CompareOperand::Lease(LeaseId::NONE)));
     }
 
     #[test]

@@ -9,6 +9,7 @@ use crate::mvcc::rows::{LEASES, corrupt, latest};
 use crate::state::leases::{find, keys_between, lease_row, renewed_row};
 use crate::types::check::check_grant;
 use crate::types::error::{ExecError, KvError};
+use crate::types::ids::{LeaseId, Revision};
 use crate::types::request::{GrantLeaseRequest, LeaseTimeEvent, LeaseTimeRequest};
 use crate::types::response::{GrantLeaseResponse, Lease, Response};
 
@@ -36,7 +37,11 @@ pub(crate) fn grant(
     writer.leases.granted += 1;
 
     let revision = writer.revision;
-    Ok(Response::GrantLease(GrantLeaseResponse { revision, lease: id, ttl_seconds }))
+    Ok(Response::GrantLease(GrantLeaseResponse {
+        revision: Revision(revision),
+        lease: id,
+        ttl_seconds,
+    }))
 }
 
 /// Renews a long lease, provided that it was granted by the entry at `granted_at`. `at` is the
@@ -47,7 +52,7 @@ pub(crate) fn grant(
 /// [`KvError::LeaseNotFound`].
 pub(crate) fn renew(
     writer: &mut Writer,
-    id: i64,
+    id: LeaseId,
     granted_at: Index,
     at: Index,
 ) -> Result<Response, ExecError> {
@@ -62,7 +67,7 @@ pub(crate) fn renew(
 fn start(writer: &mut Writer, lease: Lease, at: Index) {
     let lease = Lease { renewed_at: at, tick: writer.leases.ticks, ..lease };
     lease.write(&mut writer.overlay);
-    let id = Bytes::copy_from_slice(&lease.id.to_be_bytes());
+    let id = Bytes::copy_from_slice(&lease.id.0.to_be_bytes());
     writer.overlay.put(LEASES, renewed_row(at), id);
     writer.leases.newest = at;
 }
@@ -72,10 +77,10 @@ fn start(writer: &mut Writer, lease: Lease, at: Index) {
 /// # Errors
 ///
 /// [`KvError::LeaseNotFound`].
-pub(crate) fn revoke(writer: &mut Writer, id: i64) -> Result<Response, ExecError> {
+pub(crate) fn revoke(writer: &mut Writer, id: LeaseId) -> Result<Response, ExecError> {
     let lease = find(&writer.overlay, id)?.ok_or(KvError::LeaseNotFound)?;
     delete(writer, lease)?;
-    Ok(Response::RevokeLease { revision: writer.seen_revision() })
+    Ok(Response::RevokeLease { revision: Revision(writer.seen_revision()) })
 }
 
 /// Deletes a lease and all its keys in one revision. No budget applies, because a lease never has

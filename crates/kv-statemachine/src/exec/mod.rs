@@ -26,6 +26,7 @@ use crate::types::alarm::{Alarm, AlarmAction, AlarmRequest, AlarmSource};
 use crate::types::auth::{AuthError, AuthEvent, Caller, reject_if};
 use crate::types::check::{check_delete_range, check_put, check_txn};
 use crate::types::error::{ExecError, KvError};
+use crate::types::ids::Revision;
 use crate::types::permissions::needs;
 use crate::types::request::{MemberAttributes, Operation};
 use crate::types::response::{CompactResponse, Response};
@@ -86,12 +87,12 @@ impl Executor<'_> {
                 txn::txn(writer, &request, reads)
             }
             Operation::Compact(request) => {
-                compact(writer, request.revision)?;
-                Ok(Response::Compact(CompactResponse { revision: writer.revision }))
+                compact(writer, request.revision.0)?;
+                Ok(Response::Compact(CompactResponse { revision: Revision(writer.revision) }))
             }
             Operation::BumpRevision { to } => {
                 bump_revision(writer, to)?;
-                Ok(Response::Compact(CompactResponse { revision: writer.revision }))
+                Ok(Response::Compact(CompactResponse { revision: Revision(writer.revision) }))
             }
             Operation::SetMemberAttributes { member, attributes } => {
                 self.set_member(writer, member, &attributes)?;

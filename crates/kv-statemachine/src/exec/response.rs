@@ -21,6 +21,7 @@ use crate::mvcc::range::range;
 use crate::mvcc::rows::{Change, ENDED, Version, changes, corrupt};
 use crate::mvcc::snapshot::{ReadBudget, Snapshot, read_within};
 use crate::types::error::{ExecError, KvError};
+use crate::types::ids::Revision;
 use crate::types::limits::READ_ROW_OVERHEAD;
 use crate::types::request::{
     DeleteRangeRequest, Operation, PutRequest, RangeRequest, RequestOp, TxnRequest,
@@ -129,7 +130,7 @@ pub(crate) fn read_deferred(
     let mut reader = DeferredReader {
         // The revisions were checked when the command was applied.
         after: Snapshot { compact_revision: -1, pages: None, ..after },
-        revision: outline.revision().expect("the response to a write has a revision"),
+        revision: outline.revision().expect("the response to a write has a revision").0,
         past_changes: 0,
         all_changes: 0,
         memory,
@@ -200,11 +201,11 @@ impl DeferredReader<'_> {
             (self.revision, Some(Change { main: self.revision, sub: self.past_changes - 1 }))
         };
 
-        let revision = if request.revision > 0 { request.revision } else { seen };
+        let revision = if request.revision > 0 { request.revision } else { Revision(seen) };
         let request = RangeRequest { revision, ..request.clone() };
 
         let response = range(Snapshot { cut, ..self.after }, &request, self.memory)?;
-        Ok(RangeResponse { revision: seen, ..response })
+        Ok(RangeResponse { revision: Revision(seen), ..response })
     }
 
     fn put(

@@ -23,6 +23,7 @@ use crate::mvcc::rows::Version;
 use crate::mvcc::snapshot::{ReadBudget, Snapshot, read_within};
 use crate::state::leases::{self, LeaseGrowth};
 use crate::types::error::{ExecError, KvError, ReadError};
+use crate::types::ids::{LeaseId, Revision};
 use crate::types::limits::{
     CHANGED_ROW_OVERHEAD, MAX_RESPONSE_BYTES, MAX_REWRITTEN_BYTES, MAX_TOUCHED_BYTES,
     READ_ROW_OVERHEAD,
@@ -101,7 +102,7 @@ fn do_delete(
     }
 
     writer.activity.deletes += 1;
-    Ok(DeleteRangeResponse { revision: writer.seen_revision(), deleted, prev_kvs })
+    Ok(DeleteRangeResponse { revision: Revision(writer.seen_revision()), deleted, prev_kvs })
 }
 
 /// Executes a transaction.
@@ -114,7 +115,7 @@ pub(crate) fn txn(
     let taken = evaluate_and_check(writer.snapshot(), request, budget)?;
     let mut response = do_steps(writer, request, &taken, &mut reads)?;
     writer.activity.txns += u64::from(response.responses.len() > 1);
-    response.revision = writer.seen_revision();
+    response.revision = Revision(writer.seen_revision());
     Ok(reads.finish(Response::Txn(response)))
 }
 
@@ -187,7 +188,7 @@ pub(crate) fn read_txn(
     let response = read_within(snapshot, &mut budget, READ_ROW_OVERHEAD, |snapshot| {
         read_steps(snapshot, request, &taken, memory)
     })?;
-    Ok(TxnResponse { revision: snapshot.revision, ..response })
+    Ok(TxnResponse { revision: Revision(snapshot.revision), ..response })
 }
 
 /// Like [`do_steps`], for a read-only transaction.
@@ -216,7 +217,7 @@ fn read_steps(
             return Err(KvError::TooLarge.into());
         }
     }
-    Ok(TxnResponse { revision: 0, succeeded: taken.succeeded, responses })
+    Ok(TxnResponse { revision: Revision::NONE, succeeded: taken.succeeded, responses })
 }
 
 /// Which branch a transaction takes.
@@ -316,8 +317,8 @@ fn holds(before: Snapshot<'_>, compare: &Compare) -> Result<bool, ExecError> {
 fn matches(before: Snapshot<'_>, compare: &Compare, version: &Version) -> Result<bool, ExecError> {
     let order = match &compare.operand {
         CompareOperand::Version(operand) => version.version.cmp(operand),
-        CompareOperand::CreateRevision(operand) => version.create.cmp(operand),
-        CompareOperand::ModRevision(operand) => version.written.main.cmp(operand),
+        CompareOperand::CreateRevision(operand) => version.create.cmp(&operand.0),
+        CompareOperand::ModRevision(operand) => version.written.main.cmp(&operand.0),
         CompareOperand::Value(operand) => version.value(before.view)?.cmp(operand),
         CompareOperand::Lease(operand) => version.lease.cmp(operand),
     };
@@ -337,7 +338,7 @@ fn check_step(
     puts: &mut PutTotals,
 ) -> Result<(), ExecError> {
     match step {
-        RequestOp::Range(range) => Ok(before.check_txn_revision(range.revision)?),
+        RequestOp::Range(range) => Ok(before.check_txn_revision(range.revision.0)?),
         RequestOp::Put(put) => check_put_against_state(before, put, puts),
         RequestOp::DeleteRange(delete) => check_delete(before, delete),
         RequestOp::Txn(_) => unreachable!("nested transactions are flattened"),
@@ -366,12 +367,12 @@ fn check_put_against_state(
     request: &PutRequest,
     puts: &mut PutTotals,
 ) -> Result<(), ExecError> {
-    if request.lease != 0 && leases::find(before.view, request.lease)?.is_none() {
+    if request.lease != LeaseId::NONE && leases::find(before.view, request.lease)?.is_none() {
         return Err(KvError::LeaseNotFound.into());
     }
 
     let needs_key = request.ignore_value || request.ignore_lease;
-    if !needs_key && request.lease == 0 {
+    if !needs_key && request.lease == LeaseId::NONE {
         return Ok(());
     }
 
@@ -413,7 +414,7 @@ fn do_steps(
             }
         });
     }
-    Ok(TxnResponse { revision: 0, succeeded: taken.succeeded, responses })
+    Ok(TxnResponse { revision: Revision::NONE, succeeded: taken.succeeded, responses })
 }
 
 /// Writes the key. A key that must exist is known to have existed before the transaction, but an
@@ -446,5 +447,5 @@ fn do_put(
         .filter(|_| prev_kv)
         .and_then(|old| reads.previous(&writer.overlay, &request.key, &old))
         .transpose()?;
-    Ok(PutResponse { revision: writer.seen_revision(), prev_kv })
+    Ok(PutResponse { revision: Revision(writer.seen_revision()), prev_kv })
 }

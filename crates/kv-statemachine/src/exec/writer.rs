@@ -35,6 +35,7 @@ use crate::state::alarms::Alarms;
 use crate::state::auth::AuthState;
 use crate::state::leases::{self, LeaseTotals};
 use crate::state::meta::{self, AppliedState, RemovalProgress};
+use crate::types::ids::LeaseId;
 use crate::types::limits::{CHANGED_ROW_OVERHEAD, COMMIT_BYTES};
 
 /// Writes the changes of one batch of commands. Holds the state after the commands applied so far,
@@ -157,7 +158,7 @@ impl Writer {
     }
 
     /// Writes a key.
-    pub fn put(&mut self, key: &Bytes, value: Bytes, lease: i64) -> Result<(), StorageError> {
+    pub fn put(&mut self, key: &Bytes, value: Bytes, lease: LeaseId) -> Result<(), StorageError> {
         self.commit_if_full()?;
 
         self.activity.puts += 1;

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use super::rows::{Value, Version};
 use super::snapshot::Snapshot;
 use crate::types::error::{ExecError, KvError};
+use crate::types::ids::{LeaseId, Revision};
 use crate::types::request::{RangeRequest, SortOrder, SortTarget};
 use crate::types::response::RangeResponse;
 
@@ -66,7 +67,7 @@ pub(crate) fn range(
         version.to_kv(snapshot.view, &key)
     };
     let kvs = kept.into_iter().map(to_kv).collect::<Result<_, _>>()?;
-    Ok(RangeResponse { revision: snapshot.revision, kvs, more, count })
+    Ok(RangeResponse { revision: Revision(snapshot.revision), kvs, more, count })
 }
 
 /// Executes the most common request: one key with its value.
@@ -76,14 +77,19 @@ fn get(
     memory: &mut Meter,
 ) -> Result<RangeResponse, ExecError> {
     let key = &request.range.key;
-    let kvs = match snapshot.get(key, snapshot.resolve(request.revision)?)? {
+    let kvs = match snapshot.get(key, snapshot.resolve(request.revision.0)?)? {
         Some(version) if memory.add(version.memory_bytes(key)) => {
             vec![version.to_kv(snapshot.view, key)?]
         }
         Some(_) => return Err(KvError::TooLarge.into()),
         None => Vec::new(),
     };
-    Ok(RangeResponse { revision: snapshot.revision, count: kvs.len() as i64, kvs, more: false })
+    Ok(RangeResponse {
+        revision: Revision(snapshot.revision),
+        count: kvs.len() as i64,
+        kvs,
+        more: false,
+    })
 }
 
 /// Visits the keys that pass the filters, as far as the response may need them. Returns the number
@@ -93,7 +99,7 @@ pub(crate) fn visit_range(
     request: &RangeRequest,
     mut visit: impl FnMut(Bytes, Version) -> Result<(), ExecError>,
 ) -> Result<i64, ExecError> {
-    let revision = snapshot.resolve(request.revision)?;
+    let revision = snapshot.resolve(request.revision.0)?;
 
     let count = || Ok(snapshot.count(&request.range, revision)? as i64);
     if request.count_only {
@@ -133,7 +139,7 @@ pub(crate) fn select(version: Version, request: &RangeRequest) -> Option<Version
     }
     if request.keys_only && request.sort_target != SortTarget::Value {
         // etcd 3.7 omits the lease too, because it serves such requests from its key index.
-        return Some(Version { lease: 0, ..version.without_value() });
+        return Some(Version { lease: LeaseId::NONE, ..version.without_value() });
     }
     Some(version)
 }
@@ -174,8 +180,9 @@ fn has_filters(request: &RangeRequest) -> bool {
 }
 
 fn passes(version: &Version, request: &RangeRequest) -> bool {
-    let within =
-        |value: i64, min: i64, max: i64| (min == 0 || value >= min) && (max == 0 || value <= max);
+    let within = |value: i64, min: Revision, max: Revision| {
+        (min == 0 || min <= value) && (max == 0 || max >= value)
+    };
     within(version.written.main, request.min_mod_revision, request.max_mod_revision)
         && within(version.create, request.min_create_revision, request.max_create_revision)
 }

@@ -3,6 +3,7 @@
 use balsa_raft_storage::{Keyspace, Order, StateView, StorageError};
 use bytes::Bytes;
 
+use crate::types::ids::{LeaseId, Revision};
 use crate::types::limits::{MAX_INLINE_BYTES, READ_ROW_OVERHEAD};
 use crate::types::response::KeyValue;
 
@@ -37,8 +38,8 @@ pub(crate) struct Version {
     pub written: Change,
     /// The number of writes since the key was created, including the first.
     pub version: i64,
-    /// The lease id, or 0 for none.
-    pub lease: i64,
+    /// The lease id, or [`LeaseId::NONE`].
+    pub lease: LeaseId,
     pub value: Value,
 }
 
@@ -106,7 +107,7 @@ impl Version {
         create: 0,
         written: Change { main: 0, sub: 0 },
         version: 0,
-        lease: 0,
+        lease: LeaseId::NONE,
         value: Value::Inline(Bytes::new()),
     };
 
@@ -147,8 +148,8 @@ impl Version {
     pub fn to_kv(&self, view: &dyn StateView, key: &Bytes) -> Result<KeyValue, StorageError> {
         Ok(KeyValue {
             key: key.clone(),
-            create_revision: self.create,
-            mod_revision: self.written.main,
+            create_revision: Revision(self.create),
+            mod_revision: Revision(self.written.main),
             version: self.version,
             value: self.value(view)?,
             lease: self.lease,
@@ -167,7 +168,7 @@ impl Version {
         put_varint(&mut out, self.written.main as u64);
         put_varint(&mut out, u64::from(self.written.sub));
         put_varint(&mut out, self.version as u64);
-        put_varint(&mut out, self.lease as u64);
+        put_varint(&mut out, self.lease.0 as u64);
         put_varint(&mut out, separate.into());
         out.extend_from_slice(inline);
         out.into()
@@ -180,7 +181,7 @@ impl Version {
             let main = take_varint(rest)? as i64;
             let sub = u32::try_from(take_varint(rest)?).ok()?;
             let version = take_varint(rest)? as i64;
-            let lease = take_varint(rest)? as i64;
+            let lease = LeaseId(take_varint(rest)? as i64);
             let value = match u32::try_from(take_varint(rest)?).ok()? {
                 0 => Value::Inline(row.slice_ref(rest)),
                 bytes => rest.is_empty().then_some(Value::Separate { bytes })?,
@@ -471,7 +472,7 @@ mod tests {
     fn version() -> Version {
         let written = Change { main: 300, sub: 2 };
         let value = Value::Inline(Bytes::from_static(b"v"));
-        Version { create: 2, written, version: 5, lease: -1, value }
+        Version { create: 2, written, version: 5, lease: LeaseId(-1), value }
     }
 
     #[test]

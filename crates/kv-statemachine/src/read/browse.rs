@@ -27,6 +27,7 @@ use crate::mvcc::snapshot::{BudgetedView, ExaminedKeys, Snapshot};
 use crate::read::view::KvView;
 use crate::types::auth::Caller;
 use crate::types::error::{KvError, ReadError};
+use crate::types::ids::LeaseId;
 use crate::types::limits::READ_ROW_OVERHEAD;
 use crate::types::request::KeyRange;
 
@@ -63,8 +64,8 @@ pub struct VersionInfo {
     pub mod_revision: i64,
     /// The number of puts since the key was created; 0 for a deletion.
     pub version: i64,
-    /// The lease id, or 0 for none.
-    pub lease: i64,
+    /// The lease id, or [`LeaseId::NONE`].
+    pub lease: LeaseId,
     /// The length of the value.
     pub value_bytes: u64,
 }

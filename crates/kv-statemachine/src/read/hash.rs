@@ -8,6 +8,7 @@ use crate::codec::backup as codec;
 use crate::mvcc::rows::{Change, ENDED, LATEST, LEASES, Version, changes, ended_version, latest};
 use crate::mvcc::snapshot::Snapshot;
 use crate::types::error::{KvError, ReadError};
+use crate::types::ids::Revision;
 use crate::types::request::KeyRange;
 use crate::types::response::{HashKv, StateHash};
 
@@ -82,10 +83,10 @@ pub(crate) fn hash_kv(snapshot: Snapshot<'_>, revision: i64) -> Result<HashKv, R
     }
 
     Ok(HashKv {
-        revision: snapshot.revision,
+        revision: Revision(snapshot.revision),
         hash,
-        compact_revision: snapshot.compact_revision,
-        hash_revision: if revision == 0 { last_revision } else { revision },
+        compact_revision: Revision(snapshot.compact_revision),
+        hash_revision: Revision(if revision == 0 { last_revision } else { revision }),
     })
 }
 

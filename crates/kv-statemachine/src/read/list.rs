@@ -18,6 +18,7 @@ use crate::codec::listed_bytes;
 use crate::mvcc::range::{select, visit_range};
 use crate::mvcc::rows::Version;
 use crate::types::error::{KvError, ReadError};
+use crate::types::ids::Revision;
 use crate::types::request::{RangeRequest, SortOrder, SortTarget};
 use crate::types::response::{KeyValue, RangeResponse};
 
@@ -70,7 +71,7 @@ impl KvView {
         }
 
         let snapshot = self.snapshot();
-        let revision = snapshot.resolve(request.revision)?;
+        let revision = snapshot.resolve(request.revision.0)?;
 
         let mut first = ListPart::new(part_bytes);
         let mut rest: Option<ListCursor> = None;
@@ -87,7 +88,7 @@ impl KvView {
             }
 
             let rest = rest.get_or_insert_with(|| {
-                let mut request = RangeRequest { revision, ..request.clone() };
+                let mut request = RangeRequest { revision: Revision(revision), ..request.clone() };
                 request.range.key = key.clone();
                 ListCursor { request, keys: 0, encoded_bytes: 0 }
             });
@@ -99,7 +100,7 @@ impl KvView {
         let more = request.limit > 0 && visited > request.limit;
         let kvs = first.read_values(self)?;
 
-        Ok((RangeResponse { revision: snapshot.revision, kvs, more, count }, rest))
+        Ok((RangeResponse { revision: Revision(snapshot.revision), kvs, more, count }, rest))
     }
 
     /// Reads the next part of a list. Also returns what remains after it.
@@ -116,7 +117,7 @@ impl KvView {
     ) -> Result<(Vec<KeyValue>, Option<ListCursor>), ReadError> {
         let request = &cursor.request;
         let snapshot = self.snapshot();
-        let revision = snapshot.resolve(request.revision)?;
+        let revision = snapshot.resolve(request.revision.0)?;
 
         let mut part = ListPart::new(part_bytes);
         let mut rest = cursor.clone();

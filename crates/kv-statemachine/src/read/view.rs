@@ -25,6 +25,7 @@ use crate::state::leases::{self, LeaseTotals};
 use crate::state::meta::{self, AppliedState};
 use crate::types::auth::Caller;
 use crate::types::error::ReadError;
+use crate::types::ids::LeaseId;
 use crate::types::limits::{CHANGED_ROW_OVERHEAD, READ_ROW_OVERHEAD, UNMEASURED_BYTES};
 use crate::types::permissions::RequiredPermission;
 use crate::types::request::{
@@ -283,12 +284,15 @@ impl KvView {
     /// # Errors
     ///
     /// If the disk fails.
-    pub fn lease(&self, id: i64) -> Result<Option<Lease>, StorageError> {
+    pub fn lease(&self, id: LeaseId) -> Result<Option<Lease>, StorageError> {
         leases::find(self.view.as_ref(), id)
     }
 
     /// The keys of a lease, in order. Empty if the lease does not exist.
-    pub fn lease_keys(&self, id: i64) -> impl Iterator<Item = Result<Bytes, StorageError>> + '_ {
+    pub fn lease_keys(
+        &self,
+        id: LeaseId,
+    ) -> impl Iterator<Item = Result<Bytes, StorageError>> + '_ {
         leases::keys(self.view.as_ref(), id)
     }
 

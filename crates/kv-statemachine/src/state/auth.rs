@@ -24,6 +24,7 @@ use crate::mvcc::rows::{META, corrupt};
 use crate::state::leases;
 use crate::types::auth::{AuthChange, AuthError, AuthStatus, Caller, ROOT, User, reject_if};
 use crate::types::error::{ExecError, KvError};
+use crate::types::ids::LeaseId;
 use crate::types::limits::MAX_LEASE_LOOKUPS;
 use crate::types::permissions::{Access, Interval, KeySet, Permission, RequiredPermission, Role};
 use crate::types::request::KeyRange;
@@ -317,7 +318,7 @@ impl UserKeys<'_> {
         &mut self,
         view: &dyn StateView,
         access: Access,
-        id: i64,
+        id: LeaseId,
     ) -> Result<bool, ExecError> {
         if leases::find(view, id)?.is_none_or(|lease| lease.bytes == 0) {
             return Ok(true);

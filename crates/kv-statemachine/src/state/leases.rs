@@ -37,6 +37,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use crate::mvcc::overlay::Overlay;
 use crate::mvcc::rows::{LEASES, Version, corrupt};
 use crate::types::error::{ExecError, KvError};
+use crate::types::ids::LeaseId;
 use crate::types::limits::{CHANGED_ROW_OVERHEAD, MAX_TOUCHED_BYTES};
 use crate::types::request::PutRequest;
 use crate::types::response::Lease;
@@ -68,7 +69,7 @@ impl Lease {
     fn decode(key: &[u8], row: &[u8]) -> Result<Lease, StorageError> {
         let read = |mut row: &[u8]| {
             let lease = Lease {
-                id: i64::from_be_bytes(key.strip_prefix(LEASE)?.try_into().ok()?),
+                id: LeaseId(i64::from_be_bytes(key.strip_prefix(LEASE)?.try_into().ok()?)),
                 ttl_seconds: row.try_get_i64().ok()?,
                 granted_at: Index(row.try_get_u64().ok()?),
                 renewed_at: Index(row.try_get_u64().ok()?),
@@ -121,8 +122,8 @@ fn row_key(kind: &[u8], number: u64, key: &[u8]) -> Bytes {
     Bytes::from([kind, &number.to_be_bytes(), key].concat())
 }
 
-pub(crate) fn lease_row(id: i64) -> Bytes {
-    row_key(LEASE, id.cast_unsigned(), &[])
+pub(crate) fn lease_row(id: LeaseId) -> Bytes {
+    row_key(LEASE, id.0.cast_unsigned(), &[])
 }
 
 pub(crate) fn renewed_row(renewed_at: Index) -> Bytes {
@@ -130,7 +131,7 @@ pub(crate) fn renewed_row(renewed_at: Index) -> Bytes {
 }
 
 /// Looks up a lease.
-pub(crate) fn find(view: &dyn StateView, id: i64) -> Result<Option<Lease>, StorageError> {
+pub(crate) fn find(view: &dyn StateView, id: LeaseId) -> Result<Option<Lease>, StorageError> {
     let key = lease_row(id);
     view.get(LEASES, &key)?.map(|row| Lease::decode(&key, &row)).transpose()
 }
@@ -152,7 +153,7 @@ pub(crate) fn renewed_after(
 ) -> impl Iterator<Item = Result<Lease, StorageError>> + '_ {
     view.scan(LEASES, &renewed_row(index.next()), Some(b"s"), Order::Ascending).map(move |row| {
         let (key, row) = row?;
-        let id = row.as_ref().try_get_i64().map_err(|_| corrupt("leases", &key))?;
+        let id = row.as_ref().try_get_i64().map(LeaseId).map_err(|_| corrupt("leases", &key))?;
         find(view, id)?.ok_or_else(|| corrupt("leases", &key))
     })
 }
@@ -160,7 +161,7 @@ pub(crate) fn renewed_after(
 /// The keys of a lease, in order.
 pub(crate) fn keys(
     view: &dyn StateView,
-    id: i64,
+    id: LeaseId,
 ) -> impl Iterator<Item = Result<Bytes, StorageError>> + '_ {
     keys_between(view, id, &[], None)
 }
@@ -168,11 +169,11 @@ pub(crate) fn keys(
 /// The keys of a lease in `[start, end)`.
 pub(crate) fn keys_between<'a>(
     view: &'a dyn StateView,
-    id: i64,
+    id: LeaseId,
     start: &[u8],
     end: Option<&[u8]>,
 ) -> impl Iterator<Item = Result<Bytes, StorageError>> + use<'a> {
-    let id = id.cast_unsigned();
+    let id = id.0.cast_unsigned();
     let end = match (end, id.checked_add(1)) {
         (Some(end), _) => row_key(KEY, id, end),
         (None, Some(next)) => row_key(KEY, next, &[]),
@@ -201,13 +202,15 @@ pub(crate) fn move_key(
     before: Option<&Version>,
     after: Option<&Version>,
 ) -> Result<(), StorageError> {
-    let lease = |version: Option<&Version>| version.map_or(0, |version| version.lease);
+    let lease = |version: Option<&Version>| version.map_or(LeaseId::NONE, |version| version.lease);
 
     let from = lease(before);
     let to = lease(after);
 
-    for (id, sign) in [(from, -1), (to, 1)].into_iter().filter(|(id, _)| *id != 0 && from != to) {
-        let row = row_key(KEY, id.cast_unsigned(), key);
+    for (id, sign) in
+        [(from, -1), (to, 1)].into_iter().filter(|(id, _)| *id != LeaseId::NONE && from != to)
+    {
+        let row = row_key(KEY, id.0.cast_unsigned(), key);
         if sign < 0 {
             overlay.delete(LEASES, row)
         } else {
@@ -230,7 +233,7 @@ fn key_bytes(key: &Bytes) -> u64 {
 
 /// How many bytes the puts of one command add to each lease.
 #[derive(Default)]
-pub(crate) struct LeaseGrowth(BTreeMap<i64, u64>);
+pub(crate) struct LeaseGrowth(BTreeMap<LeaseId, u64>);
 
 impl LeaseGrowth {
     /// Adds a put, and checks that one revision can still delete all keys of its lease. `previous`
@@ -245,7 +248,9 @@ impl LeaseGrowth {
         put: &PutRequest,
         previous: Option<&Version>,
     ) -> Result<(), ExecError> {
-        if put.lease == 0 || previous.is_some_and(|previous| previous.lease == put.lease) {
+        if put.lease == LeaseId::NONE
+            || previous.is_some_and(|previous| previous.lease == put.lease)
+        {
             return Ok(());
         }
 

@@ -4,6 +4,7 @@
 use std::ops::Range;
 
 use crate::types::error::KvError;
+use crate::types::ids::LeaseId;
 use crate::types::limits::MAX_LEASE_TTL_SECONDS;
 use crate::types::request::{
     DeleteRangeRequest, GrantLeaseRequest, KeyRange, PutRequest, RangeRequest, RequestOp,
@@ -33,7 +34,7 @@ pub fn check_put(request: &PutRequest) -> Result<(), KvError> {
     if request.ignore_value && !request.value.is_empty() {
         return Err(KvError::ValueProvided);
     }
-    if request.ignore_lease && request.lease != 0 {
+    if request.ignore_lease && request.lease != LeaseId::NONE {
         return Err(KvError::LeaseProvided);
     }
     Ok(())
@@ -47,7 +48,7 @@ pub fn check_put(request: &PutRequest) -> Result<(), KvError> {
 /// node picks an id first). [`KvError::LeaseTtlTooLarge`].
 pub fn check_grant(request: &GrantLeaseRequest) -> Result<(), KvError> {
     match request {
-        GrantLeaseRequest { lease: 0, .. } => Err(KvError::LeaseNotFound),
+        GrantLeaseRequest { lease: LeaseId::NONE, .. } => Err(KvError::LeaseNotFound),
         request if request.ttl_seconds > MAX_LEASE_TTL_SECONDS => Err(KvError::LeaseTtlTooLarge),
         _ => Ok(()),
     }

@@ -7,6 +7,7 @@ pub(crate) mod alarm;
 pub(crate) mod auth;
 pub(crate) mod check;
 pub(crate) mod error;
+pub(crate) mod ids;
 pub mod limits;
 pub(crate) mod permissions;
 pub(crate) mod request;

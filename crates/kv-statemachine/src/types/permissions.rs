@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
+use crate::types::ids::LeaseId;
 use crate::types::request::{
     DeleteRangeRequest, KeyRange, Operation, PutRequest, RequestOp, TxnRequest,
 };
@@ -80,7 +81,7 @@ pub enum RequiredPermission {
     /// Access to the whole range, whether or not its keys exist.
     Keys(Access, KeyRange),
     /// Access to all keys attached to this lease.
-    LeaseKeys(Access, i64),
+    LeaseKeys(Access, LeaseId),
     /// Read access to all keys attached to any lease. This is expensive to check.
     AllLeaseKeys,
 }
@@ -130,7 +131,8 @@ fn add_needs_of_txn(txn: &TxnRequest, needs: &mut Vec<RequiredPermission>) {
 fn needs_of_put(put: &PutRequest) -> impl Iterator<Item = RequiredPermission> {
     let key =
         RequiredPermission::Keys(write_access(put.prev_kv), KeyRange::single(put.key.clone()));
-    let lease = (put.lease != 0).then_some(RequiredPermission::LeaseKeys(Access::Write, put.lease));
+    let lease = (put.lease != LeaseId::NONE)
+        .then_some(RequiredPermission::LeaseKeys(Access::Write, put.lease));
     [key].into_iter().chain(lease)
 }
 

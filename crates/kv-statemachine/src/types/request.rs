@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use crate::types::alarm::AlarmRequest;
 use crate::types::auth::AuthChange;
+use crate::types::ids::{LeaseId, Revision};
 
 /// The format version of a new store, and the oldest one that this release reads.
 pub const FIRST_FORMAT: u32 = 3;
@@ -49,13 +50,13 @@ pub enum Operation {
     /// Delete a lease and its keys.
     RevokeLease {
         /// The lease.
-        lease: i64,
+        lease: LeaseId,
     },
     /// Restart a lease's TTL. Only long leases are renewed through the log; see `state/leases.rs`.
     /// Does not increment the revision.
     RenewLease {
         /// The lease.
-        lease: i64,
+        lease: LeaseId,
         /// The index of the entry that granted it.
         granted_at: Index,
     },
@@ -195,8 +196,8 @@ pub struct RangeRequest {
     pub range: KeyRange,
     /// The maximum number of keys to return; 0 or less means no limit.
     pub limit: i64,
-    /// The revision to read at; 0 or less means the latest.
-    pub revision: i64,
+    /// The revision to read at; [`Revision::NONE`] means the latest.
+    pub revision: Revision,
     /// The sort order.
     pub sort_order: SortOrder,
     /// The field to sort by.
@@ -206,13 +207,13 @@ pub struct RangeRequest {
     /// Return only the number of keys.
     pub count_only: bool,
     /// Omit keys with a lower mod revision; 0 means no bound.
-    pub min_mod_revision: i64,
+    pub min_mod_revision: Revision,
     /// Omit keys with a higher mod revision; 0 means no bound.
-    pub max_mod_revision: i64,
+    pub max_mod_revision: Revision,
     /// Omit keys with a lower create revision; 0 means no bound.
-    pub min_create_revision: i64,
+    pub min_create_revision: Revision,
     /// Omit keys with a higher create revision; 0 means no bound.
-    pub max_create_revision: i64,
+    pub max_create_revision: Revision,
 }
 
 impl RangeRequest {
@@ -284,8 +285,8 @@ pub struct PutRequest {
     pub key: Bytes,
     /// The new value.
     pub value: Bytes,
-    /// The lease to attach the key to, or 0 for none.
-    pub lease: i64,
+    /// The lease to attach the key to, or [`LeaseId::NONE`].
+    pub lease: LeaseId,
     /// Return the previous version.
     pub prev_kv: bool,
     /// Keep the value. The key must exist.
@@ -402,13 +403,13 @@ pub enum CompareOperand {
     /// The key's version.
     Version(i64),
     /// The key's create revision.
-    CreateRevision(i64),
+    CreateRevision(Revision),
     /// The key's mod revision.
-    ModRevision(i64),
+    ModRevision(Revision),
     /// The key's value.
     Value(Bytes),
     /// The key's lease.
-    Lease(i64),
+    Lease(LeaseId),
 }
 
 /// One step of a transaction.
@@ -429,7 +430,7 @@ pub enum RequestOp {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct GrantLeaseRequest {
     /// The lease id. Must be nonzero and not in use.
-    pub lease: i64,
+    pub lease: LeaseId,
     /// The TTL in seconds. Values below 1 are raised to 1.
     pub ttl_seconds: i64,
 }
@@ -450,7 +451,7 @@ pub enum LeaseTimeEvent {
     /// A lease's TTL has elapsed. The lease and its keys are deleted.
     Expired {
         /// The lease.
-        lease: i64,
+        lease: LeaseId,
         /// The index of the grant or renewal from which the TTL was measured. The event is ignored
         /// if a later entry has renewed the lease or granted its id again.
         renewed_at: Index,
@@ -466,5 +467,5 @@ pub enum LeaseTimeEvent {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct CompactRequest {
     /// The lowest revision that stays readable.
-    pub revision: i64,
+    pub revision: Revision,
 }

@@ -7,6 +7,7 @@ use balsa_raft_core::Index;
 use bytes::Bytes;
 
 use crate::types::alarm::Alarm;
+use crate::types::ids::{LeaseId, Revision};
 use crate::types::limits::READ_ROW_OVERHEAD;
 
 /// The response to a command that was applied.
@@ -32,7 +33,7 @@ pub enum Response {
     /// A lease was revoked.
     RevokeLease {
         /// The revision after the revocation.
-        revision: i64,
+        revision: Revision,
     },
     /// A lease was renewed through the log.
     RenewLease,
@@ -59,7 +60,7 @@ impl Response {
     }
 
     /// The revision for the response header, if there is one.
-    pub fn revision(&self) -> Option<i64> {
+    pub fn revision(&self) -> Option<Revision> {
         match self {
             Response::Put(response) => Some(response.revision),
             Response::DeleteRange(response) => Some(response.revision),
@@ -84,15 +85,15 @@ pub struct KeyValue {
     /// The key.
     pub key: Bytes,
     /// The revision at which the key was last created.
-    pub create_revision: i64,
+    pub create_revision: Revision,
     /// The revision at which the key was last written.
-    pub mod_revision: i64,
+    pub mod_revision: Revision,
     /// The number of writes since the key was last created, including the first.
     pub version: i64,
     /// The value.
     pub value: Bytes,
-    /// The lease that the key is attached to, or 0 for none.
-    pub lease: i64,
+    /// The lease that the key is attached to, or [`LeaseId::NONE`].
+    pub lease: LeaseId,
 }
 
 impl KeyValue {
@@ -113,7 +114,7 @@ impl fmt::Display for KeyValue {
             self.mod_revision,
             self.version
         )?;
-        if self.lease != 0 {
+        if self.lease != LeaseId::NONE {
             write!(f, " lease={:x}", self.lease)?;
         }
         Ok(())
@@ -124,7 +125,7 @@ impl fmt::Display for KeyValue {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct RangeResponse {
     /// The latest revision at the time of the read, whichever revision was requested.
-    pub revision: i64,
+    pub revision: Revision,
     /// The keys.
     pub kvs: Vec<KeyValue>,
     /// Whether there are more keys than the limit.
@@ -137,7 +138,7 @@ pub struct RangeResponse {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct PutResponse {
     /// The revision of the write.
-    pub revision: i64,
+    pub revision: Revision,
     /// The previous version, if it was requested and existed.
     pub prev_kv: Option<KeyValue>,
 }
@@ -146,7 +147,7 @@ pub struct PutResponse {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct DeleteRangeResponse {
     /// The revision of the write, or the latest one if there was nothing to delete.
-    pub revision: i64,
+    pub revision: Revision,
     /// How many keys were deleted.
     pub deleted: i64,
     /// The deleted versions, if they were requested.
@@ -157,7 +158,7 @@ pub struct DeleteRangeResponse {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct TxnResponse {
     /// The revision after the transaction; 0 in a nested one, as in etcd.
-    pub revision: i64,
+    pub revision: Revision,
     /// Whether the comparisons held.
     pub succeeded: bool,
     /// One response for each step of the branch taken, in order.
@@ -181,14 +182,14 @@ pub enum ResponseOp {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct CompactResponse {
     /// The latest revision.
-    pub revision: i64,
+    pub revision: Revision,
 }
 
 /// A live lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Lease {
     /// The lease id.
-    pub id: i64,
+    pub id: LeaseId,
     /// The granted TTL, in seconds.
     pub ttl_seconds: i64,
     /// The index of the entry that granted the lease.
@@ -214,9 +215,9 @@ impl Lease {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct GrantLeaseResponse {
     /// The latest revision.
-    pub revision: i64,
+    pub revision: Revision,
     /// The id of the lease.
-    pub lease: i64,
+    pub lease: LeaseId,
     /// The granted TTL, in seconds.
     pub ttl_seconds: i64,
 }
@@ -226,13 +227,13 @@ pub struct GrantLeaseResponse {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct HashKv {
     /// The latest revision when it was computed.
-    pub revision: i64,
+    pub revision: Revision,
     /// The hash.
     pub hash: u32,
     /// The revision of the last compaction; -1 if there was none.
-    pub compact_revision: i64,
+    pub compact_revision: Revision,
     /// The revision up to which versions were hashed.
-    pub hash_revision: i64,
+    pub hash_revision: Revision,
 }
 
 /// A hash of the logical state. It is equal on all replicas that have applied the same entries,

@@ -1,5 +1,6 @@
 //! Watch requests, events and updates.
 
+use crate::types::ids::Revision;
 use crate::types::request::KeyRange;
 use crate::types::response::KeyValue;
 
@@ -8,8 +9,8 @@ use crate::types::response::KeyValue;
 pub struct WatchRequest {
     /// The keys to watch. They do not have to exist.
     pub range: KeyRange,
-    /// The first revision to report, or 0 for the next one. May be in the future.
-    pub start_revision: i64,
+    /// The first revision to report, or [`Revision::NONE`] for the next one. May be in the future.
+    pub start_revision: Revision,
     /// Filter out puts.
     pub no_put: bool,
     /// Filter out deletes.

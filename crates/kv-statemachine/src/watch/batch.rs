@@ -11,6 +11,7 @@ use super::index::IntervalTree;
 use super::queue::{UpdateQueue, Watcher, wake};
 use super::{Event, EventKind};
 use crate::mvcc::rows::{Change, ChangeRow, ENDED, Version, changes, written_version};
+use crate::types::ids::Revision;
 use crate::types::response::KeyValue;
 
 /// After this many bytes, a batch ends with the current revision. The key and the values of an
@@ -267,7 +268,8 @@ fn read_event(
     let prev_kv = previous.map(|version| version.to_kv(view, key)).transpose()?;
 
     if kind.is_deletion() {
-        let kv = KeyValue { key: key.clone(), mod_revision: at.main, ..KeyValue::default() };
+        let kv =
+            KeyValue { key: key.clone(), mod_revision: Revision(at.main), ..KeyValue::default() };
         return Ok(Event { kind: EventKind::Delete, kv, prev_kv });
     }
 

@@ -108,7 +108,7 @@ impl WatchStream {
 
     fn start(&self, id: i64, request: WatchRequest, memory: Permit) -> Arc<Watcher> {
         let (mut inbox, latest, compact_revision) = self.hub.count_watcher();
-        let first = if request.start_revision == 0 { latest + 1 } else { request.start_revision };
+        let first = if request.start_revision == 0 { latest + 1 } else { request.start_revision.0 };
         let watcher = Arc::new(Watcher {
             id,
             number: self.hub.counts.next_number(),
@@ -194,7 +194,7 @@ impl WatchStream {
             let reached = watcher.next() - 1;
             planted!(ProgressGoesBack, let reached = 0);
 
-            if !is_behind && watcher.request.start_revision.max(reached) <= revision {
+            if !is_behind && watcher.request.start_revision.0.max(reached) <= revision {
                 let update = WatchUpdate::Progress { watcher: Some(*id), revision };
                 self.queue.push(&mut queued, Some(watcher), update);
             }
@@ -280,5 +280,5 @@ impl Drop for WatchStream {
 /// The first revision that a progress notification may report to a new watcher. With an earlier
 /// one, a client that resumes from it would receive changes from before its start.
 fn first_progress(watcher: &Watcher) -> i64 {
-    watcher.request.start_revision.max(watcher.first - 1)
+    watcher.request.start_revision.0.max(watcher.first - 1)
 }

@@ -7,9 +7,9 @@ use balsa_kv_model::{Change, Model};
 use balsa_kv_statemachine::auth::{Access, AuthChange, Caller, ROOT, RequiredPermission};
 use balsa_kv_statemachine::limits::{APPLY_READ_BYTES, COMMIT_BYTES};
 use balsa_kv_statemachine::{
-    DeleteRangeRequest, HashKv, KeyRange, KeyValue, KvError, KvView, Operation, PutRequest,
-    RangeRequest, RangeResponse, ReadError, Reply, RequestOp, Response, TxnRequest, check_txn,
-    codec,
+    DeleteRangeRequest, HashKv, KeyRange, KeyValue, KvError, KvView, LeaseId, Operation,
+    PutRequest, RangeRequest, RangeResponse, ReadError, Reply, RequestOp, Response, Revision,
+    TxnRequest, check_txn, codec,
 };
 use balsa_raft_core::{EntryKind, NodeId, Position, Random, Term};
 use balsa_raft_storage::RawStateMachine;
@@ -107,8 +107,8 @@ fn run_sequence(seed: u64, steps: u64) {
         let view = node.view();
         assert_eq!(view.revision(), model.revision(), "{at}");
         assert_eq!(view.compact_revision(), model.compact_revision(), "{at}");
-        let ids: Vec<i64> = model.leases().keys().copied().collect();
-        let found: Vec<i64> =
+        let ids: Vec<LeaseId> = model.leases().keys().copied().collect();
+        let found: Vec<LeaseId> =
             view.leases().map(|lease| lease.expect("access in-memory store").id).collect();
         assert_eq!((found, view.lease_count()), (ids.clone(), ids.len() as u64), "{at}");
         for id in ids {
@@ -286,7 +286,9 @@ fn check_puts(txn: &TxnRequest) -> Result<(), KvError> {
         RequestOp::Put(put) if put.ignore_value && !put.value.is_empty() => {
             Err(KvError::ValueProvided)
         }
-        RequestOp::Put(put) if put.ignore_lease && put.lease != 0 => Err(KvError::LeaseProvided),
+        RequestOp::Put(put) if put.ignore_lease && put.lease != LeaseId::NONE => {
+            Err(KvError::LeaseProvided)
+        }
         RequestOp::Txn(txn) => check_puts(txn),
         _ => Ok(()),
     })
@@ -365,10 +367,10 @@ fn hash_kv(model: &Model, revision: i64) -> Result<HashKv, KvError> {
         bytes.extend(protobuf(change.written.as_ref().unwrap_or(&without_value)));
     }
     Ok(HashKv {
-        revision: model.revision(),
+        revision: Revision(model.revision()),
         hash: crc32c::crc32c(&bytes),
-        compact_revision: compacted,
-        hash_revision: last_revision,
+        compact_revision: Revision(compacted),
+        hash_revision: Revision(last_revision),
     })
 }
 
@@ -393,15 +395,15 @@ fn protobuf(kv: &KeyValue) -> Vec<u8> {
         }
     };
     text(&mut out, 0x0a, &kv.key);
-    let numbers = [(0x10, kv.create_revision), (0x18, kv.mod_revision), (0x20, kv.version)];
+    let numbers = [(0x10, kv.create_revision.0), (0x18, kv.mod_revision.0), (0x20, kv.version)];
     for (tag, value) in numbers.into_iter().filter(|(_, value)| *value != 0) {
         out.push(tag);
         number(&mut out, value);
     }
     text(&mut out, 0x2a, &kv.value);
-    if kv.lease != 0 {
+    if kv.lease != LeaseId::NONE {
         out.push(0x30);
-        number(&mut out, kv.lease);
+        number(&mut out, kv.lease.0);
     }
     out
 }

@@ -71,7 +71,7 @@ fn compare_with_restored_stores(seeds: u64) {
                         view.lease_keys(it.id).map(Result::unwrap).collect::<Vec<_>>(),
                     )
                 });
-                let hash = view.hash_kv(request.revision).ok();
+                let hash = view.hash_kv(request.revision.0).ok();
                 (view.range(&request).ok(), hash, leases.collect::<Vec<_>>())
             });
             assert_eq!(found, expected, "{at}: {request:?}");

@@ -8,7 +8,7 @@ use balsa_kv_statemachine::auth::{Access, AuthChange, Caller, Permission, ROOT};
 use balsa_kv_statemachine::browse::{Child, Cursor, Query, VersionInfo};
 use balsa_kv_statemachine::{
     CompactRequest, DeleteRangeRequest, KeyRange, KeyValue, KvView, Operation, PutRequest,
-    RangeRequest,
+    RangeRequest, Revision,
 };
 use balsa_raft_core::{Position, Random, Term};
 use bytes::Bytes;
@@ -52,7 +52,7 @@ fn random_store(rng: &mut Random) -> (KvView, Model) {
         let operation = changes.next().unwrap_or_else(|| match rng.below(200) {
             _ if step == 400 => Operation::Auth(AuthChange::SetEnabled(true)),
             0 => Operation::Compact(CompactRequest {
-                revision: model.revision() - rng.below(9) as i64,
+                revision: Revision(model.revision() - rng.below(9) as i64),
             }),
             1..20 => Operation::DeleteRange(DeleteRangeRequest {
                 range: KeyRange::prefix(word(rng)),
@@ -75,7 +75,7 @@ fn random_store(rng: &mut Random) -> (KvView, Model) {
 
 fn info(kv: &KeyValue) -> VersionInfo {
     let KeyValue { mod_revision, version, lease, .. } = *kv;
-    VersionInfo { mod_revision, version, lease, value_bytes: kv.value.len() as u64 }
+    VersionInfo { mod_revision: mod_revision.0, version, lease, value_bytes: kv.value.len() as u64 }
 }
 
 /// Runs a check with random callers, prefixes and cursors, and the keys that they should see.
@@ -270,8 +270,11 @@ fn a_level_at_a_past_revision_counts_the_later_changes_that_it_reads() {
     assert!((1..=4).contains(&level.children.len()) && level.next.is_some(), "{level:?}");
 
     let range = KeyRange::prefix("a/0/");
-    let count =
-        RangeRequest { count_only: true, revision: cursor.revision, ..RangeRequest::new(range) };
+    let count = RangeRequest {
+        count_only: true,
+        revision: Revision(cursor.revision),
+        ..RangeRequest::new(range)
+    };
     let before = node.store.reads();
     node.view().range(&count).expect("count");
     let rows = node.store.reads() - before;

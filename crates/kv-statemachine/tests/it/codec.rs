@@ -4,8 +4,8 @@ use balsa_kv_statemachine::auth::{AuthChange, Caller};
 use balsa_kv_statemachine::codec::{FORMAT, decode, encode, encode_as, requests};
 use balsa_kv_statemachine::{
     CompactRequest, Compare, CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest,
-    KeyRange, KvError, LeaseTimeEvent, LeaseTimeRequest, MemberAttributes, Operation, PutRequest,
-    RangeRequest, RequestOp, TxnRequest,
+    KeyRange, KvError, LeaseId, LeaseTimeEvent, LeaseTimeRequest, MemberAttributes, Operation,
+    PutRequest, RangeRequest, RequestOp, Revision, TxnRequest,
 };
 use balsa_proto::balsa::kv::v1 as wire;
 use balsa_proto::etcdserverpb as etcd;
@@ -25,7 +25,7 @@ fn entry(format: u8, payload: Bytes) -> Entry {
 #[test]
 fn commands_round_trip() {
     let mut commands = vec![
-        Operation::Compact(CompactRequest { revision: -3 }),
+        Operation::Compact(CompactRequest { revision: Revision(-3) }),
         Operation::BumpRevision { to: 0 },
         Operation::SetMemberAttributes {
             member: NodeId(u64::MAX),
@@ -140,10 +140,16 @@ fn golden_bytes_of_leases() {
     let time = |event| Operation::LeaseTime(LeaseTimeRequest { term: Term(3), event });
     let index = Index(300);
     let commands = [
-        (Operation::GrantLease(GrantLeaseRequest { lease: 7, ttl_seconds: 60 }), "4204083c1007"),
-        (Operation::RevokeLease { lease: 7 }, "4a020807"),
-        (Operation::RenewLease { lease: 7, granted_at: index }, "5205080710ac02"),
-        (time(LeaseTimeEvent::Expired { lease: 7, renewed_at: index }), "5a0908031205080710ac02"),
+        (
+            Operation::GrantLease(GrantLeaseRequest { lease: LeaseId(7), ttl_seconds: 60 }),
+            "4204083c1007",
+        ),
+        (Operation::RevokeLease { lease: LeaseId(7) }, "4a020807"),
+        (Operation::RenewLease { lease: LeaseId(7), granted_at: index }, "5205080710ac02"),
+        (
+            time(LeaseTimeEvent::Expired { lease: LeaseId(7), renewed_at: index }),
+            "5a0908031205080710ac02",
+        ),
         (time(LeaseTimeEvent::Ticked { ticks: 2 }), "5a0408031802"),
     ];
     for (command, expected) in commands {

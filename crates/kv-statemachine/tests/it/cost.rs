@@ -2,7 +2,7 @@
 
 use balsa_kv_statemachine::{
     CompactRequest, DeleteRangeRequest, KeyRange, KvView, Operation, PutRequest, RangeRequest,
-    RangeResponse, RequestOp, SortOrder, SortTarget, TxnRequest,
+    RangeResponse, RequestOp, Revision, SortOrder, SortTarget, TxnRequest,
 };
 use bytes::Bytes;
 
@@ -87,8 +87,10 @@ fn counts_do_not_read_all_keys_or_the_history() {
         assert!(cost <= 2 * 256, "counting {expected} keys took {cost} rows");
     }
     // Counting at the previous revision also reads the changes since then.
-    let earlier =
-        RangeRequest { revision: node.view().revision() - 1, ..count(KeyRange::prefix("k")) };
+    let earlier = RangeRequest {
+        revision: Revision(node.view().revision() - 1),
+        ..count(KeyRange::prefix("k"))
+    };
     let (response, cost) = cost_of(&node, &earlier);
     assert_eq!(response.count, 20_001);
     assert!(cost <= 2 * 256 + 1, "counting at the revision before took {cost} rows");
@@ -97,7 +99,7 @@ fn counts_do_not_read_all_keys_or_the_history() {
     let range = KeyRange::prefix("k1");
     node.run(Operation::DeleteRange(DeleteRangeRequest { range, prev_kv: false }));
     let few = count(KeyRange::between("k05000", "k05100"));
-    let earlier = RangeRequest { revision: node.view().revision() - 1, ..few };
+    let earlier = RangeRequest { revision: Revision(node.view().revision() - 1), ..few };
     let (response, cost) = cost_of(&node, &earlier);
     assert_eq!(response.count, 100);
     assert!(cost <= 1000, "counting 100 keys before 10,000 others were deleted took {cost} rows");
@@ -112,8 +114,10 @@ fn reads_at_old_revisions_do_not_read_whole_histories() {
         (1..=20 * versions)
             .map(|n| Operation::Put(PutRequest::new(format!("{:02}", n % 20), format!("{n}")))),
     );
-    let request =
-        RangeRequest { revision: 20_000, ..RangeRequest::new(KeyRange::between("00", "20")) };
+    let request = RangeRequest {
+        revision: Revision(20_000),
+        ..RangeRequest::new(KeyRange::between("00", "20"))
+    };
     let (response, cost) = cost_of(&node, &request);
     assert_eq!(response.kvs.len(), 20);
     assert!(response.kvs.iter().all(|kv| kv.mod_revision > 19_980));
@@ -151,10 +155,10 @@ fn small_reads_read_little() {
                 for (min_mod_revision, count_only) in [(0, false), (latest, false), (0, true)] {
                     let request = RangeRequest {
                         limit,
-                        revision,
+                        revision: Revision(revision),
                         sort_order,
                         sort_target,
-                        min_mod_revision,
+                        min_mod_revision: Revision(min_mod_revision),
                         count_only,
                         ..RangeRequest::new(range.clone())
                     };
@@ -189,8 +193,11 @@ fn counting_at_an_old_revision_reads_no_values() {
     for _ in 0..30 {
         node.run(Operation::Put(PutRequest::new("big", vec![0; 1 << 20])));
     }
-    let count =
-        RangeRequest { revision, count_only: true, ..RangeRequest::new(KeyRange::prefix("a")) };
+    let count = RangeRequest {
+        revision: Revision(revision),
+        count_only: true,
+        ..RangeRequest::new(KeyRange::prefix("a"))
+    };
     let txn = TxnRequest {
         success: vec![RequestOp::Range(count), RequestOp::Put(PutRequest::new("x", "1"))],
         ..TxnRequest::default()
@@ -213,7 +220,7 @@ fn constant_compactions_do_not_stop_the_removal() {
     for n in 0..800 {
         node.run(Operation::Put(PutRequest::new("x", format!("{n}"))));
         let revision = node.view().revision();
-        node.run(Operation::Compact(CompactRequest { revision }));
+        node.run(Operation::Compact(CompactRequest { revision: Revision(revision) }));
         rows.push(node.rows().len());
     }
     assert!(rows[799] <= rows[10] + 10, "{} rows, then {}", rows[10], rows[799]);
@@ -252,9 +259,14 @@ fn a_cancelled_read_ends_at_the_next_row_even_if_it_skips_all_rows() {
     node.run_all((0..500).map(|n| Operation::Put(PutRequest::new(format!("k{n}"), "v"))));
     let all = RangeRequest::new(KeyRange::prefix("k"));
     let reads: [&dyn Fn(&KvView) -> bool; 5] = [
-        &|view| view.range(&RangeRequest { min_mod_revision: 1000, ..all.clone() }).is_ok(),
-        &|view| view.range(&RangeRequest { revision: 1, ..all.clone() }).is_ok(),
-        &|view| view.range(&RangeRequest { revision: 1, count_only: true, ..all.clone() }).is_ok(),
+        &|view| {
+            view.range(&RangeRequest { min_mod_revision: Revision(1000), ..all.clone() }).is_ok()
+        },
+        &|view| view.range(&RangeRequest { revision: Revision(1), ..all.clone() }).is_ok(),
+        &|view| {
+            view.range(&RangeRequest { revision: Revision(1), count_only: true, ..all.clone() })
+                .is_ok()
+        },
         &|view| view.hash_kv(0).is_ok(),
         &|view| view.state_hash().is_ok(),
     ];

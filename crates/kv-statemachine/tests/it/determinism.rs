@@ -1,6 +1,6 @@
 //! Replicas that apply the same log are identical.
 
-use balsa_kv_statemachine::KvView;
+use balsa_kv_statemachine::{KvView, LeaseId, Revision};
 use balsa_raft_core::{Entry, EntryKind, Random};
 use balsa_raft_storage::{RawStateMachine, StateStore};
 use bytes::Bytes;
@@ -198,18 +198,21 @@ fn every_part_of_the_state_changes_the_hash() {
         vec![put("a", "1"), delete("a")],
         vec![put("a", "1"), delete("a"), put("a", "1")],
         vec![put("a", "1"), put("a", "1"), put("a", "1")],
-        vec![put("a", "1"), compact(1)],
-        vec![put("a", "1"), compact(2)],
+        vec![put("a", "1"), compact(Revision(1))],
+        vec![put("a", "1"), compact(Revision(2))],
         vec![put("a", "1"), name("x")],
         vec![put("a", "1"), name("y")],
         vec![put("a", "1"), alarm(1, AlarmSource::Member)],
         vec![put("a", "1"), alarm(1, AlarmSource::Operator)],
         vec![put("a", "1"), alarm(2, AlarmSource::Member)],
-        vec![put("a", "1"), grant(1, 5)],
-        vec![put("a", "1"), grant(2, 5)],
-        vec![put("a", "1"), grant(1, 6)],
-        vec![grant(1, 5), put("a", "1")],
-        vec![grant(1, 5), Operation::Put(PutRequest { lease: 1, ..PutRequest::new("a", "1") })],
+        vec![put("a", "1"), grant(LeaseId(1), 5)],
+        vec![put("a", "1"), grant(LeaseId(2), 5)],
+        vec![put("a", "1"), grant(LeaseId(1), 6)],
+        vec![grant(LeaseId(1), 5), put("a", "1")],
+        vec![
+            grant(LeaseId(1), 5),
+            Operation::Put(PutRequest { lease: LeaseId(1), ..PutRequest::new("a", "1") }),
+        ],
         vec![put("a", "1"), tick],
     ];
     let mut hashes: Vec<_> = logs

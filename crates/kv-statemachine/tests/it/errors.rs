@@ -4,8 +4,9 @@ use allocation_counter::measure;
 use balsa_kv_statemachine::auth::needs_of_txn;
 use balsa_kv_statemachine::{
     CompactRequest, Compare, CompareOperand, CompareResult, DeleteRangeRequest, KeyRange, KvError,
-    MAX_TXN_DEPTH, MemberAttributes, Operation, PutRequest, RangeRequest, ReadError, RequestOp,
-    SortOrder, SortTarget, TxnRequest, check_delete_range, check_put, check_range, check_txn,
+    LeaseId, MAX_TXN_DEPTH, MemberAttributes, Operation, PutRequest, RangeRequest, ReadError,
+    RequestOp, Revision, SortOrder, SortTarget, TxnRequest, check_delete_range, check_put,
+    check_range, check_txn,
 };
 use balsa_raft_core::{EntryKind, Membership, NodeId};
 use balsa_raft_storage::{Keyspace, Mutation, StateStore};
@@ -53,7 +54,7 @@ fn empty_keys_are_rejected() {
 fn an_ignored_value_or_lease_must_not_be_given() {
     let request = PutRequest { ignore_value: true, ..PutRequest::new("k", "v") };
     assert_eq!(check_put(&request), Err(KvError::ValueProvided));
-    let request = PutRequest { ignore_lease: true, lease: 1, ..PutRequest::new("k", "v") };
+    let request = PutRequest { ignore_lease: true, lease: LeaseId(1), ..PutRequest::new("k", "v") };
     assert_eq!(check_put(&request), Err(KvError::LeaseProvided));
 }
 
@@ -76,7 +77,7 @@ fn an_ignored_value_or_lease_must_exist() {
 #[test]
 fn unknown_leases_are_rejected() {
     let mut node = Node::new();
-    let request = PutRequest { lease: 5, ..PutRequest::new("k", "v") };
+    let request = PutRequest { lease: LeaseId(5), ..PutRequest::new("k", "v") };
     let outcome = node.run(Operation::Put(request.clone())).outcome;
     assert_eq!(outcome, Err(KvError::LeaseNotFound));
     let outcome = node.run(Operation::Txn(then(vec![put("a"), RequestOp::Put(request)]))).outcome;
@@ -275,9 +276,9 @@ fn a_lost_version_changes_the_hash() {
 fn a_hash_at_a_negative_revision_reads_no_history() {
     let mut node = Node::new();
     node.run_all((0..2).map(|_| Operation::Put(PutRequest::new("a", "1"))));
-    node.run(Operation::Compact(CompactRequest { revision: 3 }));
+    node.run(Operation::Compact(CompactRequest { revision: Revision(3) }));
     node.finish_compaction();
     node.run_all((0..70).map(|_| Operation::Put(PutRequest::new("a", "1"))));
     let hash = node.view().hash_kv(-1).expect("compute hash");
-    assert_eq!((hash.hash, hash.hash_revision), (crc32c::crc32c(b"key"), -1));
+    assert_eq!((hash.hash, hash.hash_revision), (crc32c::crc32c(b"key"), Revision(-1)));
 }

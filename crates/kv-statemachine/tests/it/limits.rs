@@ -8,8 +8,9 @@ use balsa_kv_statemachine::limits::{
 };
 use balsa_kv_statemachine::{
     CompactRequest, Compare, CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest,
-    KeyRange, KvError, LeaseTimeEvent, LeaseTimeRequest, Operation, PutRequest, RangeRequest,
-    Reply, RequestOp, Response, ResponseOp, SortOrder, SortTarget, TxnRequest, check_txn,
+    KeyRange, KvError, LeaseId, LeaseTimeEvent, LeaseTimeRequest, Operation, PutRequest,
+    RangeRequest, Reply, RequestOp, Response, ResponseOp, Revision, SortOrder, SortTarget,
+    TxnRequest, check_txn,
 };
 use balsa_raft_core::{Entry, Index, Term};
 use balsa_raft_storage::{Keyspace, Mutation, RawStateMachine, StateStore};
@@ -160,7 +161,7 @@ fn only_requests_that_need_large_values_read_them() {
     for request in [
         RangeRequest { keys_only: true, ..all() },
         RangeRequest { count_only: true, ..all() },
-        RangeRequest { min_mod_revision: 101, ..all() },
+        RangeRequest { min_mod_revision: Revision(101), ..all() },
         RangeRequest { limit: 1, sort_target: SortTarget::Mod, ..all() },
     ] {
         assert!(
@@ -177,7 +178,7 @@ fn only_requests_that_need_large_values_read_them() {
     }
     let values = |node: &Node| node.rows().iter().filter(|(space, ..)| *space == "values").count();
     assert_eq!(values(&node), 100);
-    node.run(Operation::Compact(CompactRequest { revision: node.view().revision() }));
+    node.run(Operation::Compact(CompactRequest { revision: Revision(node.view().revision()) }));
     node.finish_compaction();
     assert_eq!(values(&node), 0);
 }
@@ -201,17 +202,22 @@ fn large_commands_and_their_rollback_are_committed_in_parts() {
     let mut node = Node::recover(&[]);
     node.machine.set_commit_bytes(PART_BYTES);
     for lease in 1..=4 {
-        node.run(Operation::GrantLease(GrantLeaseRequest { lease, ttl_seconds: 10 }));
+        node.run(Operation::GrantLease(GrantLeaseRequest {
+            lease: LeaseId(lease),
+            ttl_seconds: 10,
+        }));
         let long = |n| [format!("{lease}{}", key(n)).into_bytes(), vec![b'k'; KEY_BYTES]].concat();
-        let put = |n| Operation::Put(PutRequest { lease, ..PutRequest::new(long(n), "") });
+        let put = |n| {
+            Operation::Put(PutRequest { lease: LeaseId(lease), ..PutRequest::new(long(n), "") })
+        };
         node.run_all((0..KEYS).map(put));
     }
 
-    let renewed_at = node.view().lease(2).unwrap().expect("the lease exists").renewed_at;
-    let event = LeaseTimeEvent::Expired { lease: 2, renewed_at };
+    let renewed_at = node.view().lease(LeaseId(2)).unwrap().expect("the lease exists").renewed_at;
+    let event = LeaseTimeEvent::Expired { lease: LeaseId(2), renewed_at };
     let before = node.store.commits().len();
     node.run_all([
-        Operation::RevokeLease { lease: 1 },
+        Operation::RevokeLease { lease: LeaseId(1) },
         Operation::LeaseTime(LeaseTimeRequest { term: Term(1), event }),
         Operation::Txn(nested([RequestOp::DeleteRange(delete(KeyRange::prefix("3")))])),
         Operation::DeleteRange(delete(KeyRange::prefix("4"))),
@@ -228,7 +234,7 @@ fn large_commands_and_their_rollback_are_committed_in_parts() {
     assert!(rollback.iter().all(|batch| bytes(batch) < COMMIT_BYTES + 5 * KEY_BYTES));
 
     let crashed_again = Node::recover(&commits[..=interrupted.len()]);
-    assert_eq!(crashed_again.view().lease_keys(4).count(), KEYS);
+    assert_eq!(crashed_again.view().lease_keys(LeaseId(4)).count(), KEYS);
     assert_eq!(crashed_again.view().key_count(), KEYS as u64);
 }
 
@@ -317,8 +323,8 @@ fn filtered_ranges_count_all_keys_that_they_read() {
     let all = || RangeRequest::new(KeyRange::prefix("k"));
     let latest = node.view().revision();
     for (form, range) in [
-        ("filtered", RangeRequest { min_mod_revision: latest, ..all() }),
-        ("at an old revision", RangeRequest { revision: 1, ..all() }),
+        ("filtered", RangeRequest { min_mod_revision: Revision(latest), ..all() }),
+        ("at an old revision", RangeRequest { revision: Revision(1), ..all() }),
         ("keys only", RangeRequest { keys_only: true, ..all() }),
     ] {
         let mut success = vec![RequestOp::Range(range); RANGES];
@@ -348,7 +354,9 @@ fn large_responses_are_left_to_the_client() {
     let mut operations = vec![create_or_list; 10];
     operations.push(Operation::Put(put(0)));
     operations.push(Operation::DeleteRange(deletion(KeyRange::prefix("k"), true)));
-    operations.push(Operation::Compact(CompactRequest { revision: node.view().revision() + 3 }));
+    operations.push(Operation::Compact(CompactRequest {
+        revision: Revision(node.view().revision() + 3),
+    }));
     let entries: Vec<Entry> = (node.index().next().0..)
         .zip(&operations)
         .map(|(index, operation)| Entry { index: Index(index), ..node.entry(operation.clone()) })
@@ -399,9 +407,10 @@ fn a_deferred_response_survives_a_compaction_in_its_batch() {
     node.machine.set_read_bytes(0);
     node.run_all(["old", "new"].map(|value| Operation::Put(PutRequest::new("k", value))));
 
-    let read_old = RangeRequest { revision: 2, ..RangeRequest::new(KeyRange::single("k")) };
+    let read_old =
+        RangeRequest { revision: Revision(2), ..RangeRequest::new(KeyRange::single("k")) };
     let first = node.entry(Operation::Txn(nested([RequestOp::Range(read_old)])));
-    let compact = node.entry(Operation::Compact(CompactRequest { revision: 3 }));
+    let compact = node.entry(Operation::Compact(CompactRequest { revision: Revision(3) }));
     let second = Entry { index: first.index.next(), ..compact };
     let reply = node.apply(&[first, second]).unwrap().remove(0).expect("a command has a reply");
 
@@ -445,7 +454,7 @@ fn txn(success: Vec<RequestOp>, failure: Vec<RequestOp>) -> Operation {
     let compare = Compare {
         range: KeyRange::single("k"),
         result: CompareResult::Equal,
-        operand: CompareOperand::ModRevision(7),
+        operand: CompareOperand::ModRevision(Revision(7)),
     };
     Operation::Txn(TxnRequest { compare: vec![compare], success, failure })
 }
@@ -565,7 +574,7 @@ fn long_keys_are_removed_in_bounded_steps() {
         node.run_all((0..100).map(|n| Operation::Put(PutRequest::new(long(n), "v"))));
     }
     let revision = node.view().revision();
-    let compact = Operation::Compact(CompactRequest { revision });
+    let compact = Operation::Compact(CompactRequest { revision: Revision(revision) });
     let first = measure(|| drop(node.run(compact)));
     assert!(!node.view().is_compaction_finished(), "the first step must not remove everything");
     let mut most = first.bytes_max;

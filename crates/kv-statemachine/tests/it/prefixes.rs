@@ -1,7 +1,8 @@
 //! Space and writes by prefix, read from the store.
 
 use balsa_kv_statemachine::{
-    CompactRequest, DeleteRangeRequest, KeyRange, Operation, PrefixCounter, PrefixUsage, PutRequest,
+    CompactRequest, DeleteRangeRequest, KeyRange, Operation, PrefixCounter, PrefixUsage,
+    PutRequest, Revision,
 };
 use bytes::Bytes;
 
@@ -30,7 +31,7 @@ fn the_newest_changes_are_counted() {
     let writes = node.view().recent_writes().unwrap();
     assert_eq!(writes.summary.list(1), [usage("a/", 3, 9), usage("b/", 1, 1)]);
     assert_eq!((writes.first_revision, writes.last_revision), (2, 9));
-    node.run(Operation::Compact(CompactRequest { revision: 8 }));
+    node.run(Operation::Compact(CompactRequest { revision: Revision(8) }));
     node.finish_compaction();
     let writes = node.view().recent_writes().unwrap();
     assert_eq!(writes.summary.list(1), [usage("a/", 3, 3), usage("b/", 1, 1)]);

@@ -2,7 +2,9 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use balsa_kv_statemachine::{KeyRange, Operation, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use balsa_kv_statemachine::{
+    KeyRange, Operation, PutRequest, RangeRequest, RequestOp, Revision, TxnRequest,
+};
 use bytes::Bytes;
 
 use crate::support::Node;
@@ -55,7 +57,7 @@ fn a_view_does_not_change() {
     let hash = view.state_hash().unwrap();
     node.run(Operation::Put(PutRequest::new("a", "2")));
     node.run(Operation::Put(PutRequest::new("b", "2")));
-    node.run(Operation::Compact(balsa_kv_statemachine::CompactRequest { revision: 4 }));
+    node.run(Operation::Compact(balsa_kv_statemachine::CompactRequest { revision: Revision(4) }));
     node.finish_compaction();
     assert_eq!((view.revision(), view.compact_revision(), view.key_count()), (2, -1, 1));
     let response = view.range(&RangeRequest::new(KeyRange::prefix(""))).unwrap();

@@ -36,9 +36,9 @@ use std::path::Path;
 use balsa_kv_statemachine::{
     Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, CompactRequest, Compare,
     CompareOperand, CompareResult, DeleteRangeRequest, DeleteRangeResponse, GrantLeaseRequest,
-    GrantLeaseResponse, KeyRange, KeyValue, Lease, LeaseTimeEvent, LeaseTimeRequest, Operation,
-    PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, Response, ResponseOp,
-    SortOrder, SortTarget, TxnRequest, TxnResponse,
+    GrantLeaseResponse, KeyRange, KeyValue, Lease, LeaseId, LeaseTimeEvent, LeaseTimeRequest,
+    Operation, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, Response,
+    ResponseOp, Revision, SortOrder, SortTarget, TxnRequest, TxnResponse,
 };
 use balsa_raft_core::{Index, NodeId, Term};
 use bytes::Bytes;
@@ -93,7 +93,7 @@ impl goldenscript::Runner for Session {
                 }
             }
             ("compact", [revision]) => {
-                let request = CompactRequest { revision: revision.parse()? };
+                let request = CompactRequest { revision: Revision(revision.parse()?) };
                 self.write(&mut out, Operation::Compact(request))?;
             }
             ("hash", words) => {
@@ -117,11 +117,11 @@ impl goldenscript::Runner for Session {
             ("remove_member", [member]) => self.node.remove_member(NodeId(member.parse()?)),
             ("grant", [lease, ttl]) => {
                 let request =
-                    GrantLeaseRequest { lease: number(lease)?, ttl_seconds: number(ttl)? };
+                    GrantLeaseRequest { lease: LeaseId(number(lease)?), ttl_seconds: number(ttl)? };
                 self.write(&mut out, Operation::GrantLease(request))?;
             }
             ("revoke", [lease]) => {
-                self.write(&mut out, Operation::RevokeLease { lease: number(lease)? })?;
+                self.write(&mut out, Operation::RevokeLease { lease: LeaseId(number(lease)?) })?;
             }
             ("renew" | "expire" | "tick", words) => {
                 let operation = self.parse_lease_operation(&command.name, words)?;
@@ -176,15 +176,15 @@ impl Session {
                 _ => return Err(format!("unknown option {option}").into()),
             }
         }
-        let found = self.node.view().lease(lease_or_tick)?;
+        let found = self.node.view().lease(LeaseId(lease_or_tick))?;
         let event = match name {
             "renew" => {
                 let granted_at = index.or(found.map(|lease| lease.granted_at)).unwrap_or_default();
-                return Ok(Operation::RenewLease { lease: lease_or_tick, granted_at });
+                return Ok(Operation::RenewLease { lease: LeaseId(lease_or_tick), granted_at });
             }
             "expire" => {
                 let renewed_at = index.or(found.map(|lease| lease.renewed_at)).unwrap_or_default();
-                LeaseTimeEvent::Expired { lease: lease_or_tick, renewed_at }
+                LeaseTimeEvent::Expired { lease: LeaseId(lease_or_tick), renewed_at }
             }
             _ => LeaseTimeEvent::Ticked { ticks: lease_or_tick.unsigned_abs() },
         };
@@ -270,7 +270,7 @@ fn parse_put(words: &[&str]) -> Parsed<PutRequest> {
             None if *option == "prev" => request.prev_kv = true,
             None if *option == "ignore_value" => request.ignore_value = true,
             None if *option == "ignore_lease" => request.ignore_lease = true,
-            Some(("lease", lease)) => request.lease = number(lease)?,
+            Some(("lease", lease)) => request.lease = LeaseId(number(lease)?),
             _ => return Err(format!("put has no option {option}")),
         }
     }
@@ -308,12 +308,12 @@ fn parse_range(words: &[&str]) -> Parsed<RangeRequest> {
         match option.split_once('=') {
             None if *option == "keys" => request.keys_only = true,
             None if *option == "count" => request.count_only = true,
-            Some(("rev", value)) => request.revision = number(value)?,
+            Some(("rev", value)) => request.revision = Revision(number(value)?),
             Some(("limit", value)) => request.limit = number(value)?,
-            Some(("min_mod", value)) => request.min_mod_revision = number(value)?,
-            Some(("max_mod", value)) => request.max_mod_revision = number(value)?,
-            Some(("min_create", value)) => request.min_create_revision = number(value)?,
-            Some(("max_create", value)) => request.max_create_revision = number(value)?,
+            Some(("min_mod", value)) => request.min_mod_revision = Revision(number(value)?),
+            Some(("max_mod", value)) => request.max_mod_revision = Revision(number(value)?),
+            Some(("min_create", value)) => request.min_create_revision = Revision(number(value)?),
+            Some(("max_create", value)) => request.max_create_revision = Revision(number(value)?),
             Some(("order", "asc")) => request.sort_order = SortOrder::Ascend,
             Some(("order", "desc")) => request.sort_order = SortOrder::Descend,
             Some(("by", "key")) => request.sort_target = SortTarget::Key,
@@ -406,10 +406,10 @@ fn parse_condition(word: &str) -> Parsed<Compare> {
         },
         operand: match target {
             "version" => CompareOperand::Version(number(operand)?),
-            "create" => CompareOperand::CreateRevision(number(operand)?),
-            "mod" => CompareOperand::ModRevision(number(operand)?),
+            "create" => CompareOperand::CreateRevision(Revision(number(operand)?)),
+            "mod" => CompareOperand::ModRevision(Revision(number(operand)?)),
             "value" => CompareOperand::Value(text(operand)),
-            "lease" => CompareOperand::Lease(number(operand)?),
+            "lease" => CompareOperand::Lease(LeaseId(number(operand)?)),
             _ => return Err(unknown()),
         },
     })

@@ -11,7 +11,7 @@ use balsa_kv_statemachine::watch::{
 };
 use balsa_kv_statemachine::{
     CompactRequest, DeleteRangeRequest, KeyRange, KeyValue, KvError, Operation, PutRequest,
-    RangeRequest,
+    RangeRequest, Revision,
 };
 use balsa_raft_core::{Entry, Index, Random};
 use bytes::Bytes;
@@ -73,7 +73,7 @@ fn delete(key: &'static str) -> Operation {
 }
 
 fn compact(revision: i64) -> Operation {
-    Operation::Compact(CompactRequest { revision })
+    Operation::Compact(CompactRequest { revision: Revision(revision) })
 }
 
 fn stream(node: &Node) -> WatchStream {
@@ -89,8 +89,8 @@ fn a_watch_returns_the_changes_of_its_keys() {
     node.run_all([put("a", "1"), put("b", "2")]);
     new.add(0, KeyRange::single("a").into()).unwrap();
     let all = WatchRequest::new(KeyRange::prefix(""));
-    old.add(0, WatchRequest { start_revision: 2, prev_kv: true, ..all.clone() }).unwrap();
-    filtered.add(0, WatchRequest { start_revision: 1, no_put: true, ..all }).unwrap();
+    old.add(0, WatchRequest { start_revision: Revision(2), prev_kv: true, ..all.clone() }).unwrap();
+    filtered.add(0, WatchRequest { start_revision: Revision(1), no_put: true, ..all }).unwrap();
     node.run_all([put("a", "3"), put("aa", "4"), delete("a")]);
     assert_eq!(
         events(&node, &mut new),
@@ -113,7 +113,7 @@ fn a_watch_returns_the_changes_of_its_keys() {
 fn a_watch_may_start_in_the_future() {
     let mut node = Node::new();
     let mut stream = stream(&node);
-    let request = WatchRequest { start_revision: 4, ..KeyRange::single("a").into() };
+    let request = WatchRequest { start_revision: Revision(4), ..KeyRange::single("a").into() };
     stream.add(0, request).unwrap();
     stream.request_progress();
     node.run_all([put("a", "1"), put("a", "2")]);
@@ -137,7 +137,9 @@ fn a_stream_that_waits_for_progress_is_not_woken_before_its_watcher_starts() {
 
     let mut node = Node::new();
     let mut stream = stream(&node);
-    stream.add(0, WatchRequest { start_revision: 5, ..KeyRange::single("a").into() }).unwrap();
+    stream
+        .add(0, WatchRequest { start_revision: Revision(5), ..KeyRange::single("a").into() })
+        .unwrap();
     stream.request_progress();
     let wakeups = Arc::new(Wakeups::default());
     let waker = Waker::from(Arc::clone(&wakeups));
@@ -194,12 +196,12 @@ fn a_watch_of_compacted_changes_ends() {
     let mut stream = stream(&node);
     node.run_all([put("a", "1"), put("a", "2"), put("a", "3"), compact(3)]);
     let from = |start_revision| WatchRequest { start_revision, ..KeyRange::single("a").into() };
-    assert_eq!(stream.add(7, from(2)), Ok(7));
+    assert_eq!(stream.add(7, from(Revision(2))), Ok(7));
     let ended = WatchUpdate::Compacted { watcher: 7, compact_revision: 3 };
     assert_eq!(updates(&node, &mut stream), [ended]);
     assert!(!stream.remove(7), "the watcher has ended");
-    assert_eq!(stream.add(7, from(-1)), Err(KvError::Compacted));
-    assert_eq!(stream.add(7, from(3)), Ok(7));
+    assert_eq!(stream.add(7, from(Revision(-1))), Err(KvError::Compacted));
+    assert_eq!(stream.add(7, from(Revision(3))), Ok(7));
     assert_eq!(events(&node, &mut stream).len(), 2);
 }
 
@@ -232,7 +234,7 @@ fn there_is_no_progress_without_a_watcher() {
     let mut node = Node::new();
     let mut stream = stream(&node);
     node.run(put("a", "1"));
-    let request = WatchRequest { start_revision: 9, ..KeyRange::single("a").into() };
+    let request = WatchRequest { start_revision: Revision(9), ..KeyRange::single("a").into() };
     let id = stream.add(0, request).unwrap();
     stream.request_progress();
     assert_eq!(updates(&node, &mut stream), [], "the watcher starts in the future");
@@ -321,7 +323,9 @@ fn the_hub_does_not_read_many_long_keys_for_a_joining_watcher() {
     let key = Bytes::from(vec![b'k'; 1 << 20]);
     node.run_all((0..40).map(|_| Operation::Put(PutRequest::new(key.clone(), "v"))));
     let mut stream = stream(&node);
-    stream.add(0, WatchRequest { start_revision: 2, ..KeyRange::single("a").into() }).unwrap();
+    stream
+        .add(0, WatchRequest { start_revision: Revision(2), ..KeyRange::single("a").into() })
+        .unwrap();
 
     let before = node.store.reads();
     distribute(&node);
@@ -358,8 +362,10 @@ fn many_watchers_catch_up_while_others_write() {
     fill_and_delete(&mut node, 100);
     let mut stream = stream(&node);
     for id in 1..=WATCHERS {
-        let request =
-            WatchRequest { start_revision: 2, ..KeyRange::single(format!("w/{id}")).into() };
+        let request = WatchRequest {
+            start_revision: Revision(2),
+            ..KeyRange::single(format!("w/{id}")).into()
+        };
         stream.add(id, request).unwrap();
     }
     // A write comes between each read of the history and its delivery.
@@ -441,8 +447,8 @@ impl Returned {
             assert!(kv.mod_revision > self.through, "{kv} is not after revision {}", self.through);
             if kv.mod_revision != at {
                 assert!(kv.mod_revision > at, "{kv} comes too late");
-                assert_eq!(self.keys, history.at(kv.mod_revision - 1, &self.range));
-                at = kv.mod_revision;
+                assert_eq!(self.keys, history.at(kv.mod_revision.0 - 1, &self.range));
+                at = kv.mod_revision.0;
             }
             let before = match kind {
                 EventKind::Put => {
@@ -531,7 +537,11 @@ fn run_random(seed: u64) {
                 let range = random::key_range(&mut rng);
                 let start_revision = rng.below(view.revision() as u64 + 2) as i64;
                 let prev_kv = rng.one_in(2);
-                let request = WatchRequest { start_revision, prev_kv, ..range.clone().into() };
+                let request = WatchRequest {
+                    start_revision: Revision(start_revision),
+                    prev_kv,
+                    ..range.clone().into()
+                };
                 let Ok(id) = stream.add(0, request) else { continue };
                 let start = if start_revision == 0 { view.revision() + 1 } else { start_revision };
                 let keys = history.at((start - 1).min(view.revision()), &range);

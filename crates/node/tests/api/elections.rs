@@ -43,8 +43,8 @@ async fn an_observer_gets_the_revision_in_which_the_leader_was_found() {
             response.kv.expect("response has a key").mod_revision,
         )
     };
-    assert_eq!(next().await, (written.revision, leader.rev));
+    assert_eq!(next().await, (written.revision.0, leader.rev));
     let request = wire::ProclaimRequest { leader: Some(leader), value: "2".into() };
     client.proclaim(request).await.expect("proclaim");
-    assert_eq!(next().await, (written.revision + 1, written.revision + 1));
+    assert_eq!(next().await, (written.revision.0 + 1, written.revision.0 + 1));
 }

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use balsa_node::kv::{KvError, PutRequest};
+use balsa_node::lease::LeaseId;
 use balsa_node::{Client, Error, Node};
 use balsa_testkit::wait::until;
 use tempfile::TempDir;
@@ -21,7 +22,7 @@ async fn node_with_short_leases(directory: &TempDir) -> Node {
     builder.start().await.expect("start node")
 }
 
-async fn attach(client: &Client, key: &'static str, lease: i64) {
+async fn attach(client: &Client, key: &'static str, lease: LeaseId) {
     let put = PutRequest { lease, ..PutRequest::new(key, "v") };
     client.put_with(put).await.expect("put with lease");
 }
@@ -98,7 +99,7 @@ async fn a_member_that_is_behind_shows_all_keys_of_a_lease() {
     let stall = store.stall();
     attach(&leader, "a", id).await;
 
-    let request = LeaseTimeToLiveRequest { id, keys: true };
+    let request = LeaseTimeToLiveRequest { id: id.0, keys: true };
     let call = tokio::spawn(async move { behind.lease_time_to_live(request).await });
     // A call that did not wait for the state would complete before these do.
     for _ in 0..20 {

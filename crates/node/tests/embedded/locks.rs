@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use balsa_node::kv::{KeyRange, RangeRequest};
+use balsa_node::lease::LeaseId;
 use balsa_node::{Bytes, Client, Consistency, Error};
 use balsa_testkit::wait::until;
 use tokio::time::timeout;
 
 use super::support::Cluster;
 
-async fn lock(client: Client, lease: i64) -> Result<Bytes, Error> {
+async fn lock(client: Client, lease: LeaseId) -> Result<Bytes, Error> {
     Ok(client.acquire_lock(&"job".into(), lease, Bytes::new()).await?.0.key)
 }
 

@@ -8,7 +8,7 @@ use balsa_node::auth::{Access, AuthError};
 use balsa_node::config::{AuthSettings, AutoCompaction, MemoryLimit};
 use balsa_node::kv::{
     Compare, CompareOperand, CompareResult, KeyRange, KvError, PutRequest, RangeRequest, RequestOp,
-    ResponseOp, TxnRequest,
+    ResponseOp, Revision, TxnRequest,
 };
 use balsa_node::service::server::Backend;
 use balsa_node::{Client, Consistency, Error, Node};
@@ -93,7 +93,7 @@ async fn invalid_requests_get_the_errors_of_etcd() {
     assert_eq!(client.put("", "1").await, Err(Error::Request(KvError::EmptyKey)));
     let huge = client.put("a", vec![0; 2 << 20]).await.unwrap_err();
     assert_eq!(huge.to_string(), "request is too large");
-    let future = RangeRequest { revision: 99, ..keys(KeyRange::single("a")) };
+    let future = RangeRequest { revision: Revision(99), ..keys(KeyRange::single("a")) };
     let rejected = client.range(future, Consistency::Serializable).await;
     assert_eq!(rejected, Err(Error::Request(KvError::FutureRevision)));
     let many = TxnRequest {
@@ -138,7 +138,7 @@ async fn transactions_compactions_and_hashes_work() {
     client.compact_physical(revision).await.unwrap();
     let rejected = client.compact(revision).await;
     assert_eq!(rejected, Err(Error::Request(KvError::Compacted)));
-    let hash = client.maintenance().hash_kv(0).await.unwrap();
+    let hash = client.maintenance().hash_kv(Revision::NONE).await.unwrap();
     assert_eq!((hash.compact_revision, hash.hash_revision), (revision, revision));
 }
 

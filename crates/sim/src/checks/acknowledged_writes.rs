@@ -86,8 +86,9 @@ fn check_acknowledged(
 #[cfg(test)]
 mod tests {
     use balsa_kv_statemachine::{
-        CompactRequest, CompactResponse, KeyRange, KeyValue, PutRequest, PutResponse, RangeRequest,
-        RangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse, codec,
+        CompactRequest, CompactResponse, KeyRange, KeyValue, LeaseId, PutRequest, PutResponse,
+        RangeRequest, RangeResponse, RequestOp, ResponseOp, Revision, TxnRequest, TxnResponse,
+        codec,
     };
     use balsa_raft_core::{Entry, NodeId};
     use bytes::Bytes;
@@ -106,7 +107,7 @@ mod tests {
     }
 
     fn result(index: u64, revision: i64) -> Outcome {
-        let put = PutResponse { revision, prev_kv: None };
+        let put = PutResponse { revision: Revision(revision), prev_kv: None };
         Outcome::Written(Position::new(1, index), Ok(Response::Put(put)))
     }
 
@@ -130,12 +131,12 @@ mod tests {
     #[test]
     fn a_rejected_compaction_must_be_reported_with_its_error() {
         let mut history = History::new(AcknowledgedWrites::default());
-        let compact = Operation::Compact(CompactRequest { revision: 9 });
+        let compact = Operation::Compact(CompactRequest { revision: Revision(9) });
         let entries = [entry_of(1, compact.clone())];
         history.accepts(&Fact::Applying { node: NodeId(1), entries: &entries });
         let request = Request::Write(compact);
         let result = |result| Outcome::Written(Position::new(1, 1), result);
-        let done = Response::Compact(CompactResponse { revision: 1 });
+        let done = Response::Compact(CompactResponse { revision: Revision(1) });
         history.rejects(&completed(&request, &result(Ok(done))));
         history.rejects(&completed(&request, &result(Err(KvError::Compacted))));
         history.accepts(&completed(&request, &result(Err(KvError::FutureRevision))));
@@ -151,20 +152,20 @@ mod tests {
         history.accepts(&Fact::Applying { node: NodeId(1), entries: &entries });
         let request = Request::Write(txn);
         let result = |kvs: Vec<KeyValue>| {
-            let found = RangeResponse { revision: 2, kvs, more: false, count: 1 };
-            let put = PutResponse { revision: 2, prev_kv: None };
+            let found = RangeResponse { revision: Revision(2), kvs, more: false, count: 1 };
+            let put = PutResponse { revision: Revision(2), prev_kv: None };
             let responses = vec![ResponseOp::Put(put), ResponseOp::Range(found)];
-            let done = TxnResponse { revision: 2, succeeded: true, responses };
+            let done = TxnResponse { revision: Revision(2), succeeded: true, responses };
             Outcome::Written(Position::new(1, 1), Ok(Response::Txn(done)))
         };
         history.rejects(&completed(&request, &result(vec![])));
         let kv = KeyValue {
             key: "k".into(),
-            create_revision: 2,
-            mod_revision: 2,
+            create_revision: Revision(2),
+            mod_revision: Revision(2),
             version: 1,
             value: "7".into(),
-            lease: 0,
+            lease: LeaseId::NONE,
         };
         history.accepts(&completed(&request, &result(vec![kv])));
     }

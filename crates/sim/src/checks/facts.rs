@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use balsa_kv_model::{Model, Users};
 use balsa_kv_statemachine::watch::{Event, WatchRequest};
-use balsa_kv_statemachine::{KvError, Response, StateHash, codec};
+use balsa_kv_statemachine::{KvError, LeaseId, Response, StateHash, codec};
 use balsa_raft_core::testing::CommittedLog;
 use balsa_raft_core::{
     Entry, EntryKind, HardState, Index, LogSummary, Membership, Message, NodeId, SnapshotMeta,
@@ -111,7 +111,7 @@ pub enum Fact<'a> {
     /// A client was promised that a lease exists until a time.
     LeasePromised {
         /// The lease.
-        lease: i64,
+        lease: LeaseId,
         /// The entry that granted it.
         granted_at: Index,
         /// The time, already reduced by the maximum clock error.
@@ -120,7 +120,7 @@ pub enum Fact<'a> {
     /// A lease was revoked.
     LeaseRevoked {
         /// The lease.
-        lease: i64,
+        lease: LeaseId,
         /// The entry that revoked it.
         index: Index,
         /// When the first node applied the entry.
@@ -129,7 +129,7 @@ pub enum Fact<'a> {
     /// A leader confirmed a renewal.
     LeaseRenewed {
         /// The lease.
-        lease: i64,
+        lease: LeaseId,
         /// The entry that granted it.
         granted_at: Index,
         /// When the client sent the request.
@@ -140,7 +140,7 @@ pub enum Fact<'a> {
         /// The entry that granted or last renewed the lease, which started its TTL.
         renewed_at: Index,
         /// The lease.
-        lease: i64,
+        lease: LeaseId,
         /// The entry that expired it.
         index: Index,
         /// When the first node applied the entry.

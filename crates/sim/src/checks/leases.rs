@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use balsa_kv_statemachine::LeaseId;
 use balsa_raft_core::{Index, Time};
 
 use super::{Fact, Invariant, KnownState};
@@ -11,11 +12,11 @@ use super::{Fact, Invariant, KnownState};
 #[derive(Debug, Default)]
 pub struct LeasePromises {
     /// By lease id: the entry that granted the lease, and the time until which it must exist.
-    promised: BTreeMap<i64, (Index, Time)>,
+    promised: BTreeMap<LeaseId, (Index, Time)>,
     /// By lease id: the last lease that expired.
-    expired: BTreeMap<i64, LeaseExpiry>,
+    expired: BTreeMap<LeaseId, LeaseExpiry>,
     /// By lease id: the entry of the last revocation, and when it was first applied.
-    revoked: BTreeMap<i64, (Index, Time)>,
+    revoked: BTreeMap<LeaseId, (Index, Time)>,
 }
 
 /// A lease that expired.
@@ -89,14 +90,14 @@ mod tests {
     use crate::checks::testing::History;
 
     fn promised(granted_at: u64, until: u64) -> Fact<'static> {
-        Fact::LeasePromised { lease: 1, granted_at: Index(granted_at), until: Time(until) }
+        Fact::LeasePromised { lease: LeaseId(1), granted_at: Index(granted_at), until: Time(until) }
     }
 
     /// The lease that the previous entry granted has expired.
     fn expired(index: u64, at: u64) -> Fact<'static> {
         let renewed_at = Index(index - 1);
         let index = Index(index);
-        Fact::LeaseExpired { lease: 1, renewed_at, index, at: Time(at) }
+        Fact::LeaseExpired { lease: LeaseId(1), renewed_at, index, at: Time(at) }
     }
 
     #[test]
@@ -121,12 +122,12 @@ mod tests {
     #[test]
     fn a_revoked_lease_must_not_be_renewed() {
         let renewed = |granted_at, sent| Fact::LeaseRenewed {
-            lease: 1,
+            lease: LeaseId(1),
             granted_at: Index(granted_at),
             sent: Time(sent),
         };
         let mut history = History::new(LeasePromises::default());
-        history.accepts(&Fact::LeaseRevoked { lease: 1, index: Index(5), at: Time(100) });
+        history.accepts(&Fact::LeaseRevoked { lease: LeaseId(1), index: Index(5), at: Time(100) });
         history.rejects(&renewed(4, 101));
         // A renewal that is concurrent with the revocation, and one of a later lease.
         history.accepts(&renewed(4, 99));

@@ -8,8 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use balsa_kv_statemachine::{
-    DeleteRangeRequest, KeyValue, KvError, Operation as Write, RangeRequest, RangeResponse,
-    RequestOp, Response, ResponseOp, TxnRequest, TxnResponse,
+    DeleteRangeRequest, KeyValue, KvError, LeaseId, Operation as Write, RangeRequest,
+    RangeResponse, RequestOp, Response, ResponseOp, TxnRequest, TxnResponse,
 };
 use bytes::Bytes;
 
@@ -53,7 +53,7 @@ fn check_found(
     range: &RangeRequest,
     found: &RangeResponse,
 ) -> Result<(), String> {
-    let expected = known.model.read_at(range, found.revision);
+    let expected = known.model.read_at(range, found.revision.0);
     if *found == expected {
         return Ok(());
     }
@@ -180,7 +180,7 @@ fn written(operation: &Write, outcome: &Outcome) -> Vec<(Bytes, Action<u64>)> {
         (_, Outcome::Written(_, Err(_))) => Vec::new(),
         // An expiring lease deletes its keys without a client request, so this check skips keys
         // with leases. Clients read those keys only as part of a range.
-        (Write::Put(put), _) if put.lease != 0 => Vec::new(),
+        (Write::Put(put), _) if put.lease != LeaseId::NONE => Vec::new(),
         (Write::Put(put), _) => step(&RequestOp::Put(put.clone()), None),
         (Write::DeleteRange(delete), Outcome::Written(_, Ok(Response::DeleteRange(done))))
             if deletes_range(delete) =>
@@ -246,7 +246,8 @@ fn number(value: &Bytes) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use balsa_kv_statemachine::{
-        KeyRange, KeyValue, Operation, PutRequest, PutResponse, RangeRequest, RangeResponse, codec,
+        KeyRange, KeyValue, Operation, PutRequest, PutResponse, RangeRequest, RangeResponse,
+        Revision, codec,
     };
     use balsa_raft_core::{Entry, NodeId, Position};
     use bytes::Bytes;
@@ -273,13 +274,18 @@ mod tests {
     fn response(revision: i64, version: i64, more: bool, count: i64) -> Outcome {
         let kv = KeyValue {
             key: Bytes::from_static(b"k"),
-            create_revision: 2,
-            mod_revision: version + 1,
+            create_revision: Revision(2),
+            mod_revision: Revision(version + 1),
             version,
             value: Bytes::from(version.to_string()),
-            lease: 0,
+            lease: LeaseId::NONE,
         };
-        Outcome::Read(Ok(RangeResponse { revision, kvs: vec![kv], more, count }))
+        Outcome::Read(Ok(RangeResponse {
+            revision: Revision(revision),
+            kvs: vec![kv],
+            more,
+            count,
+        }))
     }
 
     fn completed<'a>(op: u64, request: &'a Request, outcome: &'a Outcome) -> Fact<'a> {
@@ -339,21 +345,21 @@ mod tests {
     /// Writes a value: the tag of the write, which may be padded with dots.
     fn put(history: &mut History<LinearizableKeys>, op: u64, value: &'static str) {
         let request = Request::Write(Write::Put(PutRequest::new("k", value)));
-        let response = Response::Put(PutResponse { revision: 2, prev_kv: None });
+        let response = Response::Put(PutResponse { revision: Revision(2), prev_kv: None });
         complete(history, op, &request, &Outcome::Written(Position::new(1, 1), Ok(response)));
     }
 
     fn read(history: &mut History<LinearizableKeys>, op: u64, value: &'static str) {
         let kv = KeyValue {
             key: "k".into(),
-            create_revision: 2,
-            mod_revision: 2,
+            create_revision: Revision(2),
+            mod_revision: Revision(2),
             version: 1,
             value: value.into(),
-            lease: 0,
+            lease: LeaseId::NONE,
         };
         let request = Request::Read(RangeRequest::new(KeyRange::single("k")));
-        let found = RangeResponse { revision: 2, kvs: vec![kv], more: false, count: 1 };
+        let found = RangeResponse { revision: Revision(2), kvs: vec![kv], more: false, count: 1 };
         complete(history, op, &request, &Outcome::Read(Ok(found)));
     }
 

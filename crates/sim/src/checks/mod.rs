@@ -228,8 +228,8 @@ fn leader_in(fact: &Fact<'_>) -> Option<(Term, NodeId)> {
 /// The revision in an outcome.
 fn revision_of(outcome: &Outcome) -> Option<i64> {
     match outcome {
-        Outcome::Written(_, Ok(response)) => response.revision(),
-        Outcome::Read(Ok(found)) => Some(found.revision),
+        Outcome::Written(_, Ok(response)) => response.revision().map(|revision| revision.0),
+        Outcome::Read(Ok(found)) => Some(found.revision.0),
         Outcome::Written(_, Err(_))
         | Outcome::Read(Err(_))
         | Outcome::NotWritten

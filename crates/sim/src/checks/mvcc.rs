@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 
 use balsa_kv_statemachine::{
-    KeyValue, Operation, RangeRequest, RangeResponse, RequestOp, Response, ResponseOp, SortOrder,
-    SortTarget, TxnRequest, TxnResponse,
+    KeyValue, Operation, RangeRequest, RangeResponse, RequestOp, Response, ResponseOp, Revision,
+    SortOrder, SortTarget, TxnRequest, TxnResponse,
 };
 use bytes::Bytes;
 
@@ -19,7 +19,7 @@ use crate::workload::{Outcome, Request, Tag, tag_of};
 #[derive(Debug, Default)]
 pub struct Mvcc {
     /// All versions, by key and revision.
-    versions: BTreeMap<(Bytes, i64), KeyValue>,
+    versions: BTreeMap<(Bytes, Revision), KeyValue>,
     /// The tag of the write that created each revision.
     writers: BTreeMap<i64, Tag>,
 }
@@ -74,17 +74,20 @@ impl Mvcc {
                 found.count
             ));
         }
-        found.kvs.iter().try_for_each(|kv| self.check_version(kv, read_revision, !range.keys_only))
+        found
+            .kvs
+            .iter()
+            .try_for_each(|kv| self.check_version(kv, read_revision.0, !range.keys_only))
     }
 
     /// Checks the previous versions in the response to a write.
     fn check_write(&mut self, operation: &Operation, response: &Response) -> Result<(), String> {
         match (operation, response) {
             (Operation::Put(_), Response::Put(done)) => {
-                self.check_versions(&done.prev_kv, done.revision)
+                self.check_versions(&done.prev_kv, done.revision.0)
             }
             (Operation::DeleteRange(_), Response::DeleteRange(done)) => {
-                self.check_versions(&done.prev_kvs, done.revision)
+                self.check_versions(&done.prev_kvs, done.revision.0)
             }
             (Operation::Txn(txn), Response::Txn(done)) => self.check_txn(txn, done),
             (
@@ -109,10 +112,10 @@ impl Mvcc {
         steps.iter().zip(&done.responses).try_for_each(|step| match step {
             (RequestOp::Range(range), ResponseOp::Range(found)) => self.check_read(range, found),
             (RequestOp::Put(_), ResponseOp::Put(done)) => {
-                self.check_versions(&done.prev_kv, done.revision)
+                self.check_versions(&done.prev_kv, done.revision.0)
             }
             (RequestOp::DeleteRange(_), ResponseOp::DeleteRange(done)) => {
-                self.check_versions(&done.prev_kvs, done.revision)
+                self.check_versions(&done.prev_kvs, done.revision.0)
             }
             (RequestOp::Txn(txn), ResponseOp::Txn(done)) => self.check_txn(txn, done),
             (step, response) => Err(format!("{step:?} got the response {response:?}")),
@@ -191,7 +194,7 @@ fn new_revision(response: &Response) -> Option<i64> {
         | Response::Auth
         | Response::Login(_) => false,
     };
-    response.revision().filter(|_| is_new)
+    response.revision().filter(|_| is_new).map(|revision| revision.0)
 }
 
 /// Whether a version can exist at this revision.
@@ -200,7 +203,7 @@ fn is_possible(kv: &KeyValue, revision: i64) -> Result<(), &'static str> {
     if created < 2 || modified > revision {
         return Err("its revisions are below the first one or above that of the read");
     }
-    if version < 1 || version > modified - created + 1 {
+    if version < 1 || version > modified.0 - created.0 + 1 {
         return Err("its version is higher than the number of revisions since the key was created");
     }
     if (version == 1) != (created == modified) {
@@ -211,7 +214,7 @@ fn is_possible(kv: &KeyValue, revision: i64) -> Result<(), &'static str> {
 
 #[cfg(test)]
 mod tests {
-    use balsa_kv_statemachine::{KeyRange, PutRequest, PutResponse};
+    use balsa_kv_statemachine::{KeyRange, LeaseId, PutRequest, PutResponse};
     use balsa_raft_core::Position;
 
     use super::*;
@@ -221,19 +224,21 @@ mod tests {
     fn kv(key: &'static str, created: i64, modified: i64, version: i64) -> KeyValue {
         KeyValue {
             key: Bytes::from_static(key.as_bytes()),
-            create_revision: created,
-            mod_revision: modified,
+            create_revision: Revision(created),
+            mod_revision: Revision(modified),
             version,
             value: Bytes::from_static(b"7"),
-            lease: 0,
+            lease: LeaseId::NONE,
         }
     }
 
     fn read(read_revision: i64, revision: i64, kvs: Vec<KeyValue>) -> (Request, Outcome) {
-        let range =
-            RangeRequest { revision: read_revision, ..RangeRequest::new(KeyRange::from_key("\0")) };
+        let range = RangeRequest {
+            revision: Revision(read_revision),
+            ..RangeRequest::new(KeyRange::from_key("\0"))
+        };
         let count = kvs.len() as i64;
-        let found = RangeResponse { revision, kvs, more: false, count };
+        let found = RangeResponse { revision: Revision(revision), kvs, more: false, count };
         (Request::Read(range), Outcome::Read(Ok(found)))
     }
 
@@ -288,7 +293,8 @@ mod tests {
         let mut history = History::new(Mvcc::default());
         let put = PutRequest { prev_kv: true, ..PutRequest::new("a", "8") };
         let wrote = |prev_kv: KeyValue| {
-            let response = Response::Put(PutResponse { revision: 6, prev_kv: Some(prev_kv) });
+            let response =
+                Response::Put(PutResponse { revision: Revision(6), prev_kv: Some(prev_kv) });
             (
                 Request::Write(Operation::Put(put.clone())),
                 Outcome::Written(Position::new(1, 1), Ok(response)),
@@ -314,20 +320,20 @@ mod tests {
         let inner = TxnRequest { success: vec![step], ..TxnRequest::default() };
         let txn = TxnRequest { success: vec![RequestOp::Txn(inner)], ..TxnRequest::default() };
         let with_responses = |responses: Vec<ResponseOp>| {
-            let inner = TxnResponse { revision: 0, succeeded: true, responses };
+            let inner = TxnResponse { revision: Revision::NONE, succeeded: true, responses };
             let responses = vec![ResponseOp::Txn(inner)];
-            let done = TxnResponse { revision: 5, succeeded: true, responses };
+            let done = TxnResponse { revision: Revision(5), succeeded: true, responses };
             let outcome = Outcome::Written(Position::new(1, 1), Ok(Response::Txn(done)));
             (Request::Write(Operation::Txn(txn.clone())), outcome)
         };
         let found = |version: KeyValue| {
             let kvs = vec![version];
-            ResponseOp::Range(RangeResponse { revision: 5, kvs, more: false, count: 1 })
+            ResponseOp::Range(RangeResponse { revision: Revision(5), kvs, more: false, count: 1 })
         };
         check(&mut history, &with_responses(vec![found(kv("a", 2, 4, 2))]), true);
         check(&mut history, &with_responses(vec![found(kv("a", 2, 4, 3))]), false);
         check(&mut history, &with_responses(vec![]), false);
-        let wrote = ResponseOp::Put(PutResponse { revision: 5, prev_kv: None });
+        let wrote = ResponseOp::Put(PutResponse { revision: Revision(5), prev_kv: None });
         check(&mut history, &with_responses(vec![wrote]), false);
     }
 
@@ -352,8 +358,8 @@ mod tests {
             let response = Response::Put(PutResponse { revision, prev_kv: None });
             (Request::Write(operation), Outcome::Written(Position::new(1, 1), Ok(response)))
         };
-        check(&mut history, &put(1, 5), true);
-        check(&mut history, &put(2, 6), true);
-        check(&mut history, &put(3, 5), false);
+        check(&mut history, &put(1, Revision(5)), true);
+        check(&mut history, &put(2, Revision(6)), true);
+        check(&mut history, &put(3, Revision(5)), false);
     }
 }

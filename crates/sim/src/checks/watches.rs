@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use balsa_kv_model::{Change, Model};
-use balsa_kv_statemachine::KeyValue;
 use balsa_kv_statemachine::watch::{Event, EventKind, WatchRequest};
+use balsa_kv_statemachine::{KeyValue, Revision};
 
 use super::{Fact, Invariant, KnownState};
 
@@ -34,7 +34,7 @@ pub struct WatchedEvents {
 impl Invariant for WatchedEvents {
     fn check(&mut self, known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
         let Fact::Watched { watch, request, revision, events } = *fact else { return Ok(()) };
-        let next = self.next.entry(watch).or_insert(request.start_revision);
+        let next = self.next.entry(watch).or_insert(request.start_revision.0);
         if let Some(event) = events.iter().find(|event| event.kv.mod_revision < *next) {
             return Err(format!(
                 "watch {watch} returned [{}] again, after all events before revision {next}",
@@ -76,7 +76,10 @@ fn is_event_of(known: &KnownState, request: &WatchRequest, change: &Change, even
         None => {
             let key = change.key.clone();
             let mod_revision = change.revision;
-            (EventKind::Delete, KeyValue { key, mod_revision, ..KeyValue::default() })
+            (
+                EventKind::Delete,
+                KeyValue { key, mod_revision: Revision(mod_revision), ..KeyValue::default() },
+            )
         }
     };
     let previous = known.model.get(&change.key, change.revision - 1).filter(|_| request.prev_kv);
@@ -158,8 +161,11 @@ mod tests {
     fn events(known: &KnownState, revisions: &[i64]) -> Vec<Event> {
         let event = |revision: &i64| {
             let written = known.model.get(&Bytes::from_static(b"a"), *revision).cloned();
-            let deleted =
-                KeyValue { key: "a".into(), mod_revision: *revision, ..KeyValue::default() };
+            let deleted = KeyValue {
+                key: "a".into(),
+                mod_revision: Revision(*revision),
+                ..KeyValue::default()
+            };
             match written {
                 Some(kv) => Event { kind: EventKind::Put, kv, prev_kv: None },
                 None => Event { kind: EventKind::Delete, kv: deleted, prev_kv: None },
@@ -169,7 +175,7 @@ mod tests {
     }
 
     fn request() -> WatchRequest {
-        WatchRequest { start_revision: 2, ..KeyRange::single("a").into() }
+        WatchRequest { start_revision: Revision(2), ..KeyRange::single("a").into() }
     }
 
     #[test]
@@ -200,13 +206,13 @@ mod tests {
     #[test]
     fn an_event_has_prev_kv_unless_it_is_compacted() {
         let mut history = history(WatchedEvents::default());
-        let request = &WatchRequest { start_revision: 4, prev_kv: true, ..request() };
+        let request = &WatchRequest { start_revision: Revision(4), prev_kv: true, ..request() };
         let without = events(&history.known, &[4]);
         let prev_kv = history.known.model.get(&Bytes::from_static(b"a"), 2).cloned();
         let with = [Event { prev_kv, ..without[0].clone() }];
         history.rejects(&Fact::Watched { watch: 1, request, revision: 4, events: &without });
         history.accepts(&Fact::Watched { watch: 1, request, revision: 4, events: &with });
-        let compact = Operation::Compact(CompactRequest { revision: 4 });
+        let compact = Operation::Compact(CompactRequest { revision: Revision(4) });
         history.known.model.apply(&compact, Position::new(1, 5)).expect("apply to the model");
         history.accepts(&Fact::Watched { watch: 2, request, revision: 4, events: &without });
     }
@@ -233,7 +239,7 @@ mod tests {
             is_up_to_date,
         };
         history.rejects(&ended(2, 4, false));
-        let compact = Operation::Compact(CompactRequest { revision: 4 });
+        let compact = Operation::Compact(CompactRequest { revision: Revision(4) });
         history.known.model.apply(&compact, Position::new(1, 5)).expect("apply to the model");
         history.accepts(&ended(2, 4, false));
         history.rejects(&ended(4, 4, false));

@@ -26,7 +26,7 @@ use balsa_kv_statemachine::background::leases::{
 use balsa_kv_statemachine::background::{AutoCompaction, Compactor, SpaceAlarm};
 use balsa_kv_statemachine::watch::WatchConfig;
 use balsa_kv_statemachine::{
-    KvReader, KvView, Lease, Operation, RangeRequest, ReadError, Reply, codec,
+    KvReader, KvView, Lease, LeaseId, Operation, RangeRequest, ReadError, Reply, codec,
 };
 use balsa_raft_core::{
     IgnoreReason, NodeId, RoleName, SnapshotMeta, Status, StopReason, Term, Time,
@@ -111,7 +111,7 @@ enum Call {
     Write(OpId),
     Read(OpId, RangeRequest),
     /// The read of the log that confirms a lease renewal.
-    Renew(OpId, i64, LeaseCall),
+    Renew(OpId, LeaseId, LeaseCall),
     /// The command that renews a lease with a long TTL, and when it was proposed. Other leases are
     /// renewed without the log.
     RenewByLog(OpId, Lease, LeaseCall, Time),
@@ -243,7 +243,7 @@ impl Process {
 
     /// Renews a lease after the log was read. Returns `None` if the renewal must go through the
     /// log.
-    fn renew(&mut self, now: Time, op: OpId, lease: i64, call: LeaseCall) -> Option<Outcome> {
+    fn renew(&mut self, now: Time, op: OpId, lease: LeaseId, call: LeaseCall) -> Option<Outcome> {
         let view = self.view();
         let term = self.leading_term();
         Some(Outcome::Lease(match self.leases.renew(now, &view, term, call, lease) {

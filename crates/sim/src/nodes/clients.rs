@@ -8,7 +8,7 @@ use std::rc::Rc;
 use balsa_kv_service::{Consistency, Error};
 use balsa_kv_statemachine::auth::{Access, AuthChange};
 use balsa_kv_statemachine::watch::{EventKind, WatchRequest};
-use balsa_kv_statemachine::{DeleteRangeRequest, KeyRange, KvError, RangeRequest};
+use balsa_kv_statemachine::{DeleteRangeRequest, KeyRange, KvError, RangeRequest, Revision};
 use bytes::Bytes;
 
 use super::history::Change;
@@ -58,8 +58,8 @@ pub(super) async fn put(world: &World, node: &Node, key: Bytes) -> Result<(), Er
     world.trace(node.machine, "request", format!("put {key:?} = {number}"));
 
     let revision = node.call(node.client.put(key.clone(), value.clone())).await?.revision;
-    call.end(revision, Action::Write(Some(number)));
-    world.check(node, |history| history.change(revision, 0, Change { key, value: Some(value) }));
+    call.end(revision.0, Action::Write(Some(number)));
+    world.check(node, |history| history.change(revision.0, 0, Change { key, value: Some(value) }));
     world.acknowledged_by(node);
     Ok(())
 }
@@ -70,10 +70,10 @@ async fn delete(world: &World, node: &Node, key: Bytes) -> Result<(), Error> {
 
     let request = DeleteRangeRequest { range: KeyRange::single(key.clone()), prev_kv: false };
     let response = node.call(node.client.delete_range(request)).await?;
-    call.end(response.revision, Action::Write(None));
+    call.end(response.revision.0, Action::Write(None));
     if response.deleted > 0 {
         let change = Change { key, value: None };
-        world.check(node, |history| history.change(response.revision, 0, change));
+        world.check(node, |history| history.change(response.revision.0, 0, change));
     }
     Ok(())
 }
@@ -93,18 +93,18 @@ pub(super) async fn get(
     let value = response.kvs.pop().map(|kv| kv.value);
     if consistency == Consistency::Linearizable {
         let number = value.as_ref().and_then(|value| str::from_utf8(value).ok()?.parse().ok());
-        call.end(response.revision, Action::Read(number));
+        call.end(response.revision.0, Action::Read(number));
     } else {
         world.count("serializable reads");
         world.trace(node.machine, "response", format!("revision {}", response.revision));
     }
-    world.history(node.history).read(response.revision, Change { key, value });
+    world.history(node.history).read(response.revision.0, Change { key, value });
     Ok(())
 }
 
 async fn compact(world: &World, node: &Node) -> Result<(), Error> {
     let revision = node.reader.view().revision() - world.below(20).cast_signed();
-    node.call(node.client.compact(revision.max(1))).await?;
+    node.call(node.client.compact(Revision(revision.max(1)))).await?;
     world.count("compactions");
     Ok(())
 }
@@ -189,7 +189,8 @@ pub(super) async fn watch_cluster(world: Rc<World>) {
 
 /// Watches all keys from the revision `next` on, and advances it to where a watch may resume.
 async fn watch(world: &World, node: &Node, next: &mut i64, max_pause_ms: u64) -> Error {
-    let request = WatchRequest { start_revision: *next, ..KeyRange::from_key("\0").into() };
+    let request =
+        WatchRequest { start_revision: Revision(*next), ..KeyRange::from_key("\0").into() };
     let mut watch = match node.client.watch(request) {
         Ok(watch) => watch,
         Err(error) => return error,
@@ -202,7 +203,7 @@ async fn watch(world: &World, node: &Node, next: &mut i64, max_pause_ms: u64) ->
             Ok(event) => event,
             Err(error) => return error,
         };
-        let revision = event.kv.mod_revision;
+        let Revision(revision) = event.kv.mod_revision;
         let (expected, position) = match last {
             Some((previous, position)) if previous == revision => (previous, position + 1),
             Some((previous, _)) => (previous + 1, 0),

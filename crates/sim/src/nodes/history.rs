@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use balsa_kv_statemachine::LeaseId;
 use balsa_raft_core::{Index, NodeId, Position, Term};
 use bytes::Bytes;
 
@@ -62,9 +63,9 @@ pub struct History {
     reads: Vec<(i64, Change)>,
     operations: Vec<Operation<Bytes, u64>>,
     /// Until when each lease must exist. A lease is removed before it is revoked.
-    leases: BTreeMap<i64, Duration>,
+    leases: BTreeMap<LeaseId, Duration>,
     /// The lease of the client that has acquired the lock last, until it begins to release it.
-    holder: Option<i64>,
+    holder: Option<LeaseId>,
 }
 
 impl fmt::Display for HistoryId {
@@ -162,12 +163,12 @@ impl History {
     }
 
     /// Records that a lease was granted or renewed until this time.
-    pub fn extend_lease(&mut self, lease: i64, until: Duration) {
+    pub fn extend_lease(&mut self, lease: LeaseId, until: Duration) {
         self.leases.insert(lease, until);
     }
 
     /// Records that a client no longer relies on a lease.
-    pub fn give_up_lease(&mut self, lease: i64) {
+    pub fn give_up_lease(&mut self, lease: LeaseId) {
         self.leases.remove(&lease);
     }
 
@@ -176,7 +177,7 @@ impl History {
     /// # Errors
     ///
     /// If the lease must still exist.
-    pub fn lease_ended(&self, lease: i64, now: Duration) -> Result<(), Violation> {
+    pub fn lease_ended(&self, lease: LeaseId, now: Duration) -> Result<(), Violation> {
         require(!self.is_valid(lease, now), property::LEASES_SURVIVE, || {
             format!("lease {lease:x} has ended, but it was renewed until {:?}", self.leases[&lease])
         })
@@ -187,7 +188,7 @@ impl History {
     /// # Errors
     ///
     /// If another client may still rely on holding it.
-    pub fn acquire(&mut self, lease: i64, now: Duration) -> Result<(), Violation> {
+    pub fn acquire(&mut self, lease: LeaseId, now: Duration) -> Result<(), Violation> {
         // The response may be so late that the lease has expired, and the lock has moved on.
         if !self.is_valid(lease, now) {
             return Ok(());
@@ -228,7 +229,7 @@ impl History {
         })
     }
 
-    fn is_valid(&self, lease: i64, now: Duration) -> bool {
+    fn is_valid(&self, lease: LeaseId, now: Duration) -> bool {
         self.leases.get(&lease).is_some_and(|until| now < *until)
     }
 }
@@ -285,14 +286,14 @@ mod tests {
     #[test]
     fn a_lease_and_its_lock_end_only_after_the_renewed_time() {
         let mut history = History::default();
-        history.extend_lease(1, 2 * SECOND);
-        history.extend_lease(2, 9 * SECOND);
-        history.acquire(1, SECOND).unwrap();
-        history.lease_ended(1, 2 * SECOND).unwrap();
-        history.acquire(2, 2 * SECOND).unwrap();
+        history.extend_lease(LeaseId(1), 2 * SECOND);
+        history.extend_lease(LeaseId(2), 9 * SECOND);
+        history.acquire(LeaseId(1), SECOND).unwrap();
+        history.lease_ended(LeaseId(1), 2 * SECOND).unwrap();
+        history.acquire(LeaseId(2), 2 * SECOND).unwrap();
 
-        history.extend_lease(3, 9 * SECOND);
-        assert_eq!(violated(history.lease_ended(2, 3 * SECOND)), property::LEASES_SURVIVE);
-        assert_eq!(violated(history.acquire(3, 3 * SECOND)), property::ONE_HOLDER);
+        history.extend_lease(LeaseId(3), 9 * SECOND);
+        assert_eq!(violated(history.lease_ended(LeaseId(2), 3 * SECOND)), property::LEASES_SURVIVE);
+        assert_eq!(violated(history.acquire(LeaseId(3), 3 * SECOND)), property::ONE_HOLDER);
     }
 }

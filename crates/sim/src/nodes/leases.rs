@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use balsa_kv_service::Error;
-use balsa_kv_statemachine::PutRequest;
+use balsa_kv_statemachine::{LeaseId, PutRequest};
 use bytes::Bytes;
 use tokio::time::timeout;
 
@@ -21,9 +21,9 @@ const LOCK: &str = "lock";
 const LEASE_KEYS: &str = "lease/";
 
 /// The lease that a key was written for.
-pub(super) fn lease_of_key(key: &[u8]) -> Option<i64> {
+pub(super) fn lease_of_key(key: &[u8]) -> Option<LeaseId> {
     let id = str::from_utf8(key).ok()?.strip_prefix(LEASE_KEYS)?;
-    i64::from_str_radix(id, 16).ok()
+    i64::from_str_radix(id, 16).map(LeaseId).ok()
 }
 
 /// Acquires the lock again and again, until the clients are stopped.
@@ -46,7 +46,7 @@ async fn lock_in_process(world: &World, node: &Node, ttl: Duration) -> Result<()
     let acquiring = timeout(world.duration(100, 5000), node.client.lock(LOCK, ttl));
     let lock = acquiring.await.map_err(|_| Error::TimedOut)??;
     let id = str::from_utf8(&lock.key()[LOCK.len() + 1..]).expect("a lock's key is text");
-    let lease = i64::from_str_radix(id, 16).expect("a lock's key ends with its lease");
+    let lease = i64::from_str_radix(id, 16).map(LeaseId).expect("a lock's key ends with its lease");
 
     let session = Session { world, history: node.history, lease };
     world.history(node.history).extend_lease(lease, Duration::MAX);
@@ -90,7 +90,7 @@ async fn lock_remotely(world: &World, node: &Node, ttl: Duration) -> Result<(), 
 struct Session<'a> {
     world: &'a World,
     history: HistoryId,
-    lease: i64,
+    lease: LeaseId,
 }
 
 impl Session<'_> {

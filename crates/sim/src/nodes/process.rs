@@ -10,7 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use balsa_kv_service::{AuthSettings, Client, Error, KvService, KvSettings};
 use balsa_kv_statemachine::backup::import;
-use balsa_kv_statemachine::{KvReader, KvStateMachine};
+use balsa_kv_statemachine::{KvReader, KvStateMachine, LeaseId};
 use balsa_raft_core::{HardState, NodeId, Random, Status};
 use balsa_raft_net::MemberStatus;
 use balsa_raft_replica::directory::{DataDir, Owner, Restore};
@@ -154,7 +154,7 @@ impl Node {
     }
 
     /// The call behind the API's `Lock`.
-    pub async fn acquire_lock(&self, name: &Bytes, lease: i64) -> Result<(), Error> {
+    pub async fn acquire_lock(&self, name: &Bytes, lease: LeaseId) -> Result<(), Error> {
         self.client.acquire_lock(name, lease, Bytes::new()).await.map(drop)
     }
 

@@ -6,7 +6,7 @@
 
 use balsa_kv_statemachine::background::leases::LeaseTiming;
 use balsa_kv_statemachine::{
-    GrantLeaseResponse, LeaseTimeEvent, LeaseTimeRequest, Operation, Response, codec,
+    GrantLeaseResponse, LeaseId, LeaseTimeEvent, LeaseTimeRequest, Operation, Response, codec,
 };
 use balsa_raft_core::{Entry, Index, NodeId, Random, RoleName, Time};
 
@@ -113,7 +113,11 @@ impl World {
         self.leases.silent_until = until;
         self.counts.add(Counter::LeaseRenewedPaused);
         for lease in 1..=LEASES {
-            self.send_after_pause(LEASE_CLIENT, leader, Request::RenewLease(lease as i64))?;
+            self.send_after_pause(
+                LEASE_CLIENT,
+                leader,
+                Request::RenewLease(LeaseId(lease as i64)),
+            )?;
         }
         Ok(())
     }
@@ -248,7 +252,7 @@ mod tests {
             let mut world = World::with_real_lease_timing(seed);
             world.run_until(Time(MINUTE_US / 6));
             let (mut leader, _) = world.leader().expect("a leader should be elected");
-            let request = GrantLeaseRequest { lease: 1, ttl_seconds: 3600 };
+            let request = GrantLeaseRequest { lease: LeaseId(1), ttl_seconds: 3600 };
             let grant = Request::Write(Operation::GrantLease(request));
             world.send_request(LEASE_CLIENT, leader, grant).expect("run should not fail");
             let granted = world.now;

@@ -14,7 +14,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use balsa_kv_statemachine::{KeyRange, Operation, RangeRequest};
+use balsa_kv_statemachine::{KeyRange, Operation, RangeRequest, Revision};
 use balsa_raft_core::{Change, Index, LeaveMode, NodeId, RoleName, Status, Step, Term, Time};
 use balsa_raft_driver::request::{Completion, IndeterminateReason, RequestError};
 use bytes::Bytes;
@@ -277,7 +277,10 @@ impl World {
         let oldest = model.compact_revision().max(1);
         let mut reads = Vec::new();
         for revision in oldest..=model.revision() {
-            let read = RangeRequest { revision, ..RangeRequest::new(KeyRange::from_key("\0")) };
+            let read = RangeRequest {
+                revision: Revision(revision),
+                ..RangeRequest::new(KeyRange::from_key("\0"))
+            };
             let found = view.range(&read).map_err(|error| {
                 Failure::Stopped(format!("{id} cannot read its store: {error}"))
             })?;

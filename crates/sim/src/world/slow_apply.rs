@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use balsa_kv_statemachine::{GrantLeaseRequest, Operation};
+use balsa_kv_statemachine::{GrantLeaseRequest, LeaseId, Operation};
 use balsa_raft_core::{Random, Time};
 
 use super::World;
@@ -21,7 +21,7 @@ use crate::workload::{LEASES, LeaseOutcome, Outcome, Request};
 
 /// The id of the client, and of its lease.
 const CLIENT: u64 = 994;
-const LEASE: i64 = LEASES as i64 + 1;
+const LEASE: LeaseId = LeaseId(LEASES as i64 + 1);
 
 /// The renewals of a long lease stay in memory until they are applied, and need this much room.
 const LONG_LEASE_LOG_BYTES: u64 = 16 << 10;
@@ -93,7 +93,7 @@ impl World {
         if let SlowApply::Renewing(renewing) = &mut self.slow_apply
             && !std::mem::replace(&mut renewing.has_written, true)
         {
-            let unrelated = Operation::RevokeLease { lease: LEASE + 1 };
+            let unrelated = Operation::RevokeLease { lease: LeaseId(LEASE.0 + 1) };
             self.send_request(CLIENT, leader, Request::Write(unrelated))?;
         }
         if age > ttl / 3 {

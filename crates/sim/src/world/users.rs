@@ -6,7 +6,7 @@
 
 use balsa_kv_statemachine::auth::{Access, AuthChange, Caller, Permission, ROOT};
 use balsa_kv_statemachine::{
-    DeleteRangeRequest, KeyRange, Operation, PutRequest, RequestOp, TxnRequest,
+    DeleteRangeRequest, KeyRange, LeaseId, Operation, PutRequest, RequestOp, TxnRequest,
 };
 use balsa_raft_core::{Random, Time};
 use bytes::Bytes;
@@ -92,7 +92,7 @@ fn request(rng: &mut Random, auth_revision: u64) -> Request {
     } else {
         Caller::User { name: "ann".to_owned(), auth_revision }
     };
-    let lease = 1 + rng.below(LEASES) as i64;
+    let lease = LeaseId(1 + rng.below(LEASES) as i64);
     let put = PutRequest { prev_kv: rng.one_in(4), ..PutRequest::new(range(rng).key, "") };
     let txn = |step| TxnRequest { success: vec![step], ..TxnRequest::default() };
     let operation = match rng.below(20) {

@@ -14,10 +14,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use balsa_kv_statemachine::KeyRange;
 use balsa_kv_statemachine::watch::{
     HistoryBatch, HistoryReader, WatchRequest, WatchStream, WatchUpdate,
 };
+use balsa_kv_statemachine::{KeyRange, Revision};
 use balsa_raft_core::{NodeId, Random, Time};
 use bytes::Bytes;
 
@@ -233,7 +233,7 @@ impl World {
         let client = &mut self.watches.clients[number];
         let request = draw_request(&mut client.rng, keys, seen);
         let next = request.start_revision;
-        client.watches.insert(watch, Watch { request, next, requested: next });
+        client.watches.insert(watch, Watch { request, next: next.0, requested: next.0 });
         self.counts.add(Counter::WatchOpened);
         self.start_watch(number, watch);
     }
@@ -249,14 +249,14 @@ impl World {
         let process = self.nodes.get(&connection.node).and_then(|node| node.process.as_ref());
         let revision = process.map_or(0, |process| process.view().revision());
         *requested = *next;
-        let continued = WatchRequest { start_revision: *next, ..request.clone() };
+        let continued = WatchRequest { start_revision: Revision(*next), ..request.clone() };
         let watcher = connection.stream.add(0, continued).expect("watch request is valid");
         connection.watchers.insert(watcher, watch);
         connection.is_up_to_date = false;
         if *next == 0 {
             // The response tells the client the revision after which the watch begins.
             *next = revision + 1;
-            request.start_revision = *next;
+            request.start_revision = Revision(*next);
         }
         let node = connection.node;
         let from = *next;
@@ -298,7 +298,7 @@ fn draw_request(rng: &mut Random, keys: u64, seen: i64) -> WatchRequest {
     let filtered = rng.below(10);
     WatchRequest {
         range,
-        start_revision,
+        start_revision: Revision(start_revision),
         no_put: filtered == 0,
         no_delete: filtered == 1,
         prev_kv: rng.one_in(2),

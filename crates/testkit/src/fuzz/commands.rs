@@ -6,8 +6,9 @@ use std::sync::Arc;
 use balsa_kv_statemachine::auth::{Access, AuthChange, Caller, Permission, ROOT};
 use balsa_kv_statemachine::backup::{self, Exporter, ImportedStore};
 use balsa_kv_statemachine::{
-    CompactRequest, GrantLeaseRequest, KeyRange, KvStateMachine, LeaseTimeEvent, LeaseTimeRequest,
-    Operation, PutRequest, RangeRequest, Reply, RequestOp, TxnRequest, codec,
+    CompactRequest, GrantLeaseRequest, KeyRange, KvStateMachine, LeaseId, LeaseTimeEvent,
+    LeaseTimeRequest, Operation, PutRequest, RangeRequest, Reply, RequestOp, Revision, TxnRequest,
+    codec,
 };
 use balsa_raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta, Term};
 use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
@@ -56,27 +57,27 @@ pub fn commands(bytes: &[u8]) {
 fn payload(input: &mut Input<'_>) -> Bytes {
     let mut number = || input.number().cast_signed();
     let operation = match number() {
-        1 => Operation::Compact(CompactRequest { revision: number() }),
+        1 => Operation::Compact(CompactRequest { revision: Revision(number()) }),
         2 => {
             let range = RangeRequest {
                 limit: number(),
-                revision: number(),
-                min_mod_revision: number(),
-                max_mod_revision: number(),
-                min_create_revision: number(),
-                max_create_revision: number(),
+                revision: Revision(number()),
+                min_mod_revision: Revision(number()),
+                max_mod_revision: Revision(number()),
+                min_create_revision: Revision(number()),
+                max_create_revision: Revision(number()),
                 ..RangeRequest::new(KeyRange::from_key(&b"\0"[..]))
             };
-            let put = PutRequest { lease: number(), ..PutRequest::new("c", "4") };
+            let put = PutRequest { lease: LeaseId(number()), ..PutRequest::new("c", "4") };
             let success = vec![RequestOp::Range(range), RequestOp::Put(put)];
             Operation::Txn(TxnRequest { success, ..TxnRequest::default() })
         }
         3 => {
-            let lease = number();
+            let lease = LeaseId(number());
             let ttl_seconds = number();
             Operation::GrantLease(GrantLeaseRequest { lease, ttl_seconds })
         }
-        4 => Operation::RevokeLease { lease: number() },
+        4 => Operation::RevokeLease { lease: LeaseId(number()) },
         5 => {
             let event = LeaseTimeEvent::Ticked { ticks: number().cast_unsigned() };
             Operation::LeaseTime(LeaseTimeRequest { term: Term(1), event })
@@ -110,11 +111,12 @@ pub fn snapshot_installations(bytes: &[u8]) {
     // Each of these calls may return an error, because the state may be inconsistent.
     let view = replica.reader().view();
     let _ = view.range(&RangeRequest::new(KeyRange::from_key(&b"\0"[..])));
-    let _ = view.range(&RangeRequest { revision: 2, ..RangeRequest::new(KeyRange::single("a")) });
+    let _ = view
+        .range(&RangeRequest { revision: Revision(2), ..RangeRequest::new(KeyRange::single("a")) });
     let _ = (view.hash_kv(0), view.state_hash(), view.member_attributes(), view.membership());
-    let _ = (view.leases().count(), view.lease_keys(1).count());
+    let _ = (view.leases().count(), view.lease_keys(LeaseId(1)).count());
     let put = Operation::Put(PutRequest::new("a", "again"));
-    for operation in [put, Operation::RevokeLease { lease: 1 }] {
+    for operation in [put, Operation::RevokeLease { lease: LeaseId(1) }] {
         if replica.applied().position.index < Index::LAST {
             let entry = next_entry(&replica, codec::encode(&operation));
             let _ = replica.apply(&[entry], &|_| true, &mut Vec::new());
@@ -148,14 +150,14 @@ pub fn backups(bytes: &[u8]) {
     let _ = backup::EtcdMember::read(Cursor::new(&file), [Ok(input.rest())]);
     let imported = memory::bounded(file.len(), INSTALL_MEMORY_PER_BYTE, || import(&file));
     let Ok(ImportedStore { mut machine, .. }) = imported else { return };
-    let revision = machine.reader().view().revision();
+    let revision = Revision(machine.reader().view().revision());
     for operation in [
         Operation::Put(PutRequest::new("a", "again")),
-        Operation::RevokeLease { lease: 1 },
+        Operation::RevokeLease { lease: LeaseId(1) },
         Operation::Compact(CompactRequest { revision }),
     ] {
         let view = machine.reader().view();
-        let revision = view.compact_revision().max(2).min(view.revision());
+        let revision = Revision(view.compact_revision().max(2).min(view.revision()));
         let all = RangeRequest { revision, limit: 1, ..RangeRequest::new(KeyRange::prefix("")) };
         view.range(&all).expect("the state is consistent");
         let entry = next_entry(&machine, codec::encode_as(&Caller::Node, &operation));
@@ -191,11 +193,11 @@ fn replica() -> KvStateMachine {
     let store = MemoryState::open(&disk, &KvStateMachine::KEYSPACES).expect("open state store");
     let mut machine =
         KvStateMachine::open(Arc::new(store), bootstrap()).expect("open state machine");
-    let lease = GrantLeaseRequest { lease: 1, ttl_seconds: 1 };
+    let lease = GrantLeaseRequest { lease: LeaseId(1), ttl_seconds: 1 };
     let entry = next_entry(&machine, codec::encode(&Operation::GrantLease(lease)));
     apply(&mut machine, &entry).expect("the command is valid");
     for (key, value, lease) in [("a", "1", 0), ("b", "2", 1), ("a", "3", 1)] {
-        let put = PutRequest { lease, ..PutRequest::new(key, value) };
+        let put = PutRequest { lease: LeaseId(lease), ..PutRequest::new(key, value) };
         let entry = next_entry(&machine, codec::encode(&Operation::Put(put)));
         apply(&mut machine, &entry).expect("the command is valid");
     }
