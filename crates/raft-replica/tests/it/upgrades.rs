@@ -95,7 +95,7 @@ async fn a_new_field_passes_through_snapshots_in_both_directions() {
 
     cluster.crash(2).await;
     cluster.node_as::<Second>(0).write(SecondCommand::Deposit(1)).await.expect("write");
-    purge_logs(&cluster, &[0, 1]).await;
+    purge_logs::<Second>(&cluster, &[0, 1]).await;
     cluster.restart(2).await;
     assert_eq!(cluster.node(2).read(|it| it.balance).await, Ok(71));
 
@@ -145,12 +145,9 @@ async fn a_program_that_is_too_old_ends_before_it_applies_anything_newer() {
     cluster.crash(2).await;
     assert_contains(&rejection::<First>(&mut cluster, 2).await, TOO_OLD);
 
-    // It meets the version in the leader's snapshot.
-    node.write(SecondCommand::Refund(5)).await.expect("write");
-    purge_logs(&cluster, &[0, 1]).await;
-    assert_contains(&rejection::<First>(&mut cluster, 2).await, TOO_OLD);
-
     // Nothing is lost.
+    node.write(SecondCommand::Refund(5)).await.expect("write");
+    purge_logs::<Second>(&cluster, &[0, 1]).await;
     cluster.restart_as::<Second>(2, Builder::start).await.expect("upgrade again");
     assert_eq!(cluster.node_as::<Second>(2).read(|it| it.balance).await, Ok(75));
 
@@ -201,17 +198,25 @@ async fn a_release_with_a_mistake_does_not_start() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_without_data_cannot_misread_the_log_either() {
+async fn a_node_without_data_misreads_neither_the_log_nor_a_snapshot() {
     account!(Inserted {}, InsertedCommand [Deposit, Refund, Withdraw]);
 
-    let mut cluster = TestCluster::<First>::start(3).await;
-    cluster.crash(2).await;
-    let commands = [FirstCommand::Deposit(100), FirstCommand::Withdraw(30)];
-    cluster.node(0).write_batch(commands).await.expect("write");
+    for source in ["log entry", "the snapshot"] {
+        let mut cluster = empty_cluster().await;
+        // Every node has joined before one misses the first write.
+        assert_eq!(cluster.check_replicas(|it| it.balance).await, Ok(0));
+        cluster.crash(2).await;
+        let commands = [FirstCommand::Deposit(100), FirstCommand::Withdraw(30)];
+        cluster.node(0).write_batch(commands).await.expect("write");
+        if source == "the snapshot" {
+            purge_logs::<First>(&cluster, &[0, 1]).await;
+        }
 
-    let error = rejection::<Inserted>(&mut cluster, 2).await;
-    assert_contains(&error, "`Command::Withdraw` has moved from position 1 to 2");
-    assert_eq!(cluster.check_replicas(|it| it.balance).await, Ok(70));
+        let error = rejection::<Inserted>(&mut cluster, 2).await;
+        assert_contains(&error, source);
+        assert_contains(&error, "`Command::Withdraw` has moved from position 1 to 2");
+        assert_eq!(cluster.check_replicas(|it| it.balance).await, Ok(70));
+    }
 }
 
 /// Keeps the last document, and returns the previous one.
@@ -287,9 +292,13 @@ impl Codec for Json {
     }
 }
 
-async fn cluster_with_balance_of_70() -> TestCluster<First> {
+async fn empty_cluster() -> TestCluster<First> {
     let keep_no_log = |node: Builder<First>| node.catch_up_log_bytes(0);
-    let cluster = TestCluster::start_with(3, |_| Ok(First::default()), keep_no_log).await;
+    TestCluster::start_with(3, |_| Ok(First::default()), keep_no_log).await
+}
+
+async fn cluster_with_balance_of_70() -> TestCluster<First> {
+    let cluster = empty_cluster().await;
     let commands = [FirstCommand::Deposit(100), FirstCommand::Withdraw(30)];
     cluster.node(0).write_batch(commands).await.expect("write");
     assert_eq!(cluster.check_replicas(|it| it.balance).await, Ok(70));
@@ -302,10 +311,10 @@ async fn upgrade(cluster: &mut TestCluster<First>, number: usize) {
     cluster.node_as::<Second>(number).read(|_| ()).await.expect("catch up");
 }
 
-/// Waits until these upgraded nodes have purged all writes so far from their logs.
-async fn purge_logs(cluster: &TestCluster<First>, numbers: &[usize]) {
+/// Waits until these nodes, which run `S`, have purged all writes so far from their logs.
+async fn purge_logs<S: Replicated>(cluster: &TestCluster<First>, numbers: &[usize]) {
     for &number in numbers {
-        let node = cluster.node_as::<Second>(number);
+        let node = cluster.node_as::<S>(number);
         node.read(|_| ()).await.expect("read");
         let index = node.take_snapshot().await.expect("take a snapshot");
         until("a purge", async || node.replica().status().base.index >= index).await;
