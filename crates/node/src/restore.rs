@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 use aws_lc_rs::digest::{self, SHA256, SHA256_OUTPUT_LEN};
 use balsa_kv_statemachine::Revision;
 use balsa_kv_statemachine::backup::{BackupError, EtcdMember, ImportedStore, import};
-use balsa_raft_core::{HardState, NodeId};
+use balsa_raft_core::NodeId;
 use balsa_raft_replica::StartError;
 use balsa_raft_replica::directory::{self, Owner};
 use balsa_raft_replica::identity::ClusterRecord;
 use balsa_raft_replica::membership::restored_cluster_id;
-use balsa_raft_storage::{LogWrite, RawStateMachine, StorageError};
+use balsa_raft_storage::{RawStateMachine, StorageError};
 use bytes::Bytes;
 
 use crate::builder::{NodeBuilder, NodeSettingNames, StoreUse, open_store};
@@ -152,10 +152,7 @@ impl NodeBuilder {
 
         ClusterRecord::new(settings).save(data_dir)?;
         let log_store = settings.log_store.clone();
-        let (mut log, _) = data_dir.open_log(log_store, &Owner { cluster, ..owner }, seed)?;
-
-        let hard_state = HardState { term: covered.position.term, vote: None };
-        log.write(&[LogWrite::HardState(hard_state), LogWrite::Reset(covered)])?;
+        data_dir.create_log_after(covered, log_store, &Owner { cluster, ..owner }, seed)?;
 
         Ok(RestoreReport {
             cluster,

@@ -4,6 +4,7 @@
 
 use std::io::{self, BufWriter, Read, Write};
 use std::ops::RangeInclusive;
+use std::path::PathBuf;
 
 use balsa_raft_core::{Entry, EntryKind, Index, Position, SnapshotMeta, planted};
 use balsa_raft_storage::{
@@ -14,7 +15,7 @@ use bytes::{Buf, Bytes};
 use crate::decode;
 use crate::replicated::UnreadableSnapshot;
 use crate::reply_table::{Outcome, ReplyTable};
-use crate::session::{FORMAT, Header, Proposal, decode_commands};
+use crate::session::{FORMAT, Header, MARK_FORMAT, Proposal, decode_commands};
 use crate::state_machine::{Batch, BoxError, Row, SnapshotWriter, StateMachine};
 use crate::version::{DataVersion, Program};
 
@@ -148,7 +149,7 @@ impl<S: StateMachine> RawStateMachine for Applier<S> {
     type Reply = Outcome<S::Reply>;
 
     fn command_formats(&self) -> RangeInclusive<u8> {
-        FORMAT..=FORMAT
+        FORMAT..=MARK_FORMAT
     }
 
     fn applied(&self) -> SnapshotMeta {
@@ -170,7 +171,7 @@ impl<S: StateMachine> RawStateMachine for Applier<S> {
         let mut proposals = Vec::with_capacity(entries.len());
         let mut raised = None;
         for entry in entries {
-            let is_write = entry.kind == EntryKind::COMMAND;
+            let is_write = entry.kind == EntryKind::COMMAND && entry.format != MARK_FORMAT;
             let proposal = is_write.then(|| self.decode_write(entry, &mut raised)).transpose();
             let place = || format!("log entry {}", entry.position());
             proposals.push(proposal.map_err(|why| rejected(&place())(why))?);
@@ -217,11 +218,9 @@ impl<S: StateMachine> RawStateMachine for Applier<S> {
 
         let mut stream = StateStream { source, chunk: Bytes::new(), rows: Vec::new() };
         stream.fill().map_err(|error| restore_failed(error.into()))?;
-        let table = decode::<Vec<Row>>(&stream.rows).and_then(ReplyTable::from_rows);
-        let table = table.map_err(rejected(&place))?;
-        if let Some(data) = table.data_version() {
-            self.program.check_reads(data).map_err(rejected(&place))?;
-        }
+        let mut table = read_table(&self.program, &stream.rows).map_err(rejected(&place))?;
+        // The first snapshot of a cluster has rows from before the cluster existed.
+        table.applied = stream.source.meta().clone();
 
         self.state.restore_snapshot(&mut stream).map_err(restore_failed)?;
         io::copy(&mut stream, &mut io::sink()).map_err(|error| restore_failed(error.into()))?;
@@ -241,6 +240,54 @@ impl<S: StateMachine> RawStateMachine for Applier<S> {
         self.install_unfinished = false;
         Ok(())
     }
+}
+
+/// Checks that a program can use a snapshot, without installing it. As a sink, it keeps only the
+/// reply table, and fails at the end if the data has a version or a schema that the program lacks.
+#[derive(Debug)]
+pub struct SnapshotCheck {
+    program: Program,
+    is_in_table: bool,
+    rows: Vec<u8>,
+}
+
+impl SnapshotCheck {
+    /// A check for this program.
+    pub fn new(program: Program) -> SnapshotCheck {
+        SnapshotCheck { program, is_in_table: false, rows: Vec::new() }
+    }
+}
+
+impl SnapshotSink for SnapshotCheck {
+    fn begin_file(&mut self, name: &str) -> Result<(), StorageError> {
+        self.is_in_table = name == TABLE_FILE;
+        Ok(())
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
+        if self.is_in_table {
+            self.rows.extend_from_slice(bytes);
+        }
+        Ok(())
+    }
+
+    fn directory(&self) -> Option<PathBuf> {
+        None
+    }
+
+    fn finish(self: Box<Self>, meta: SnapshotMeta) -> Result<(), StorageError> {
+        let place = format!("the snapshot at {}", meta.position);
+        read_table(&self.program, &self.rows).map(drop).map_err(rejected(&place))
+    }
+}
+
+/// Decodes the reply table of a snapshot, unless the program cannot use the snapshot's data.
+fn read_table(program: &Program, file: &[u8]) -> Result<ReplyTable, BoxError> {
+    let table = ReplyTable::from_rows(decode::<Vec<Row>>(file)?)?;
+    if let Some(data) = table.data_version() {
+        program.check_reads(data)?;
+    }
+    Ok(table)
 }
 
 fn failed(operation: &'static str) -> impl Fn(BoxError) -> StorageError {

@@ -49,6 +49,7 @@
 //! ```
 
 mod applier;
+mod canonical;
 mod codec;
 #[cfg(feature = "planted-bugs")]
 mod planted;
@@ -59,14 +60,16 @@ mod session;
 mod state_machine;
 mod version;
 
-pub use applier::Applier;
+pub use applier::{Applier, SnapshotCheck};
 pub use codec::{Codec, MessagePack, Postcard};
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
 pub use replicated::Replicated;
 pub use reply_table::Outcome;
 pub use schema::Schema;
-pub use session::{Commands, FORMAT, PendingWrite, Resolution, Session, UnresolvedWrite};
+pub use session::{
+    Commands, FORMAT, MARK_FORMAT, PendingWrite, Resolution, Session, UnresolvedWrite,
+};
 pub use state_machine::{Batch, BoxError, Row, RowChanges, SnapshotWriter, StateMachine};
 pub use version::Program;
 

@@ -156,6 +156,11 @@ impl<S: Replicated> StateMachine for S {
         }))
     }
 
+    fn prepare_digest(&self) -> Result<Option<SnapshotWriter>, BoxError> {
+        let state = self.clone();
+        Ok(Some(Box::new(move |out| Ok(out.write_all(&crate::canonical::encode(&state)?)?))))
+    }
+
     fn restore_snapshot(&mut self, snapshot: &mut dyn Read) -> Result<(), BoxError> {
         let mut bytes = Vec::new();
         snapshot.read_to_end(&mut bytes)?;

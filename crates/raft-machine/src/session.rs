@@ -16,6 +16,9 @@ use crate::version::{DataVersion, Program};
 
 /// The format of entries with a [`PendingWrite::payload`].
 pub const FORMAT: u8 = 101;
+/// The format of entries that only mark a place in the log, at which replicas are compared. They
+/// count as writes without commands.
+pub const MARK_FORMAT: u8 = 102;
 
 /// Encoded commands, which are applied together and in order.
 #[derive(Clone, Debug, Default)]

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 
-use balsa_raft_core::{Entry, Index};
+use balsa_raft_core::{Entry, EntryKind, Index};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::codec::{Codec, Postcard};
 use crate::reply_table::{Outcome, ReplyTable};
 use crate::schema::Schema;
-use crate::session::Proposal;
+use crate::session::{MARK_FORMAT, Proposal};
 
 /// Any error of a state machine.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -96,8 +96,8 @@ pub type SnapshotWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), BoxError>
 ///
 /// Two rules cannot be checked:
 ///
-/// - The effect of a command and the initial state must never change, since nodes replay old
-///   entries at different times. Add a new command instead.
+/// - The effect of a command must never change, since nodes replay old entries at different
+///   times. Add a new command instead.
 /// - Only new commands may put something new into the state, so that older programs can restore
 ///   its snapshots until then. Migrate a database in a command, not when you open it.
 pub trait StateMachine: Send + Sync + Sized + 'static {
@@ -185,6 +185,21 @@ pub trait StateMachine: Send + Sync + Sized + 'static {
     /// If the snapshot cannot be read or stored. The node stops.
     fn restore_snapshot(&mut self, snapshot: &mut dyn Read) -> Result<(), BoxError>;
 
+    /// Like [`StateMachine::prepare_snapshot`], but the stream is only hashed, to compare replicas.
+    /// Equal states must give equal bytes, however they were built: write the records in the order
+    /// of their keys, and leave out the library's rows. The function may run at the same time as
+    /// others of its kind, and as that of a snapshot.
+    ///
+    /// The default returns `None`. Then running replicas cannot be compared, and the initial members
+    /// of a cluster compare the bytes of their snapshots.
+    ///
+    /// # Errors
+    ///
+    /// If this or the function fails, the comparison does.
+    fn prepare_digest(&self) -> Result<Option<SnapshotWriter>, BoxError> {
+        Ok(None)
+    }
+
     /// Syncs all applied batches to disk. It is called after a snapshot, after every 256 MiB of log,
     /// and when the node stops. The default does nothing, which loses no write: if a power failure
     /// leaves the state older than the newest snapshot, the next start restores that snapshot.
@@ -228,7 +243,9 @@ impl<S: StateMachine> Batch<'_, S> {
         for (entry, proposal) in self.entries.iter().zip(self.proposals) {
             balsa_raft_storage::advance(&mut self.table.applied, entry);
             let outcome = proposal.map(|proposal| self.table.apply(proposal, &codec, &mut apply));
-            self.outcomes.push(outcome.transpose()?);
+            let is_mark = entry.kind == EntryKind::COMMAND && entry.format == MARK_FORMAT;
+            let outcome = outcome.transpose()?;
+            self.outcomes.push(outcome.or(is_mark.then(|| Outcome::Applied(Vec::new()))));
         }
         Ok(RowChanges(self.table.take_changes().into_iter()))
     }

@@ -26,13 +26,13 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use balsa_raft_core::{NodeId, SnapshotMeta};
+use balsa_raft_core::{HardState, NodeId, SnapshotMeta};
 use balsa_raft_storage::files::{Files, Lock, OsFiles, ReadOnlyFiles, read_file, replace_file};
 use balsa_raft_storage::memory::MemoryFiles;
 use balsa_raft_storage::segments::SegmentLogFactory;
 use balsa_raft_storage::snapshots::FileSnapshots;
 use balsa_raft_storage::{
-    DirectoryId, LogDirectory, LogFactory, LogStore, SnapshotStore, StorageError,
+    DirectoryId, LogDirectory, LogFactory, LogStore, LogWrite, SnapshotStore, StorageError,
     built_in_log_store,
 };
 
@@ -52,6 +52,8 @@ pub(crate) const CLEARING: &str = "clearing";
 const RESTORING: &str = "restoring";
 /// The same for a restore that [converts](Restore::convert) the files of another program.
 const CONVERTING: &str = "converting";
+/// This directory exists while the initial state of a state machine is written as a snapshot.
+const IMPORTING: &str = "importing";
 /// This file exists from the end of a [`Restore`] until the first start.
 const RESTORED: &str = "restored";
 /// The root of a file system has this directory.
@@ -182,6 +184,25 @@ impl DataDir {
 
         let storage_id = directory.id.storage_id;
         Ok((factory.open(directory)?, storage_id))
+    }
+
+    /// Creates a log that begins after a snapshot, for a member of a new cluster. The other
+    /// arguments are those of [`DataDir::open_log`]. This is not atomic, so do it in a [`Restore`].
+    ///
+    /// # Errors
+    ///
+    /// Those of [`DataDir::open_log`].
+    pub fn create_log_after(
+        &self,
+        covered: SnapshotMeta,
+        chosen: Option<Arc<dyn LogFactory>>,
+        owner: &Owner,
+        seed: u64,
+    ) -> Result<(), StorageError> {
+        let (mut log, _) = self.open_log(chosen, owner, seed)?;
+        let hard_state = HardState { term: covered.position.term, vote: None };
+        log.write(&[LogWrite::HardState(hard_state), LogWrite::Reset(covered)])?;
+        Ok(())
     }
 
     /// Opens the snapshots. A new snapshot must leave half of the reserve free, for the log.
@@ -345,6 +366,26 @@ impl DataDir {
         StorageError::Rejected { directory: self.files.describe(""), why: why.to_owned() }
     }
 
+    /// Locks the directory `member` against restores, and creates it if necessary.
+    fn lock_member(&self) -> Result<Box<dyn Lock>, StorageError> {
+        self.member_files()?;
+        self.files.lock(MEMBER).map_err(|error| match error.kind() {
+            ErrorKind::WouldBlock => self.rejected("another restore or start is using it"),
+            _ => self.failed("lock", MEMBER)(error),
+        })
+    }
+
+    /// Fails with `why` if one of these directories has files.
+    fn check_unused(&self, paths: &[String], why: &str) -> Result<(), StorageError> {
+        for path in paths {
+            if self.exists(path)? && self.has_files(path)? {
+                let directory = self.files.describe(path);
+                return Err(StorageError::Rejected { directory, why: why.to_owned() });
+            }
+        }
+        Ok(())
+    }
+
     fn exists(&self, path: &str) -> Result<bool, StorageError> {
         self.files.exists(path).map_err(self.failed("look into", path))
     }
@@ -384,6 +425,79 @@ impl DataDir {
 
     fn failed(&self, operation: &'static str, path: &str) -> impl Fn(io::Error) -> StorageError {
         move |error| StorageError::io(operation, self.files.describe(path), error)
+    }
+}
+
+/// Where the state with which a new cluster begins comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// The state machine has it. Its files may be the only copy, and are never deleted.
+    StateMachine,
+    /// A backup, which replaces the state machine's files.
+    Backup,
+}
+
+impl Origin {
+    fn marker(self) -> &'static str {
+        match self {
+            Origin::StateMachine => IMPORTING,
+            Origin::Backup => RESTORING,
+        }
+    }
+
+    /// The parts that an attempt writes, and that are deleted if it does not finish.
+    fn parts(self) -> &'static [&'static str] {
+        match self {
+            Origin::StateMachine => &[LOG, SNAPSHOTS],
+            Origin::Backup => &PARTS,
+        }
+    }
+}
+
+/// Writing an initial state during a start. Unlike a [`Restore`], the next start undoes an attempt
+/// that has not finished, since it may join a cluster instead of trying again.
+impl DataDir {
+    /// Locks a directory that has no data yet.
+    pub(crate) fn lock_for(&self, origin: Origin) -> Result<Box<dyn Lock>, StorageError> {
+        let lock = self.lock_member()?;
+        if self.identify()?.is_some() {
+            return Err(self.rejected("another process is using it"));
+        }
+
+        // What a crash has left of a new log holds no data.
+        let parts = origin.parts().iter().filter(|part| **part != LOG);
+        let paths: Vec<String> = parts.map(|part| member(part)).collect();
+        let why = "it is not empty, but the member has no log: put the log back, or start with a \
+                   new directory";
+        self.check_unused(&paths, why)?;
+        Ok(lock)
+    }
+
+    pub(crate) fn begin_initial_state(&self, origin: Origin) -> Result<(), StorageError> {
+        self.part(origin.marker()).map(drop)
+    }
+
+    pub(crate) fn finish_initial_state(&self, origin: Origin) -> Result<(), StorageError> {
+        self.remove_note(origin.marker())
+    }
+
+    /// Deletes what an unfinished attempt has written, if there was one.
+    pub(crate) fn discard_initial_state(&self, origin: Origin) -> Result<(), StorageError> {
+        if !self.has(origin.marker())? {
+            return Ok(());
+        }
+
+        let _lock = self.lock_member()?;
+        // Another process may have finished the attempt meanwhile.
+        if !self.has(origin.marker())? {
+            return Ok(());
+        }
+        for part in origin.parts() {
+            if self.has(part)? {
+                self.empty(&member(part))?;
+            }
+        }
+        self.remove_note(origin.marker())
     }
 }
 
@@ -439,26 +553,14 @@ impl Restore<'_> {
         marker: &'static str,
         unused: &[String],
     ) -> Result<Restore<'a>, StorageError> {
-        data_dir.member_files()?;
-        let lock = data_dir.files.lock(MEMBER).map_err(|error| match error.kind() {
-            ErrorKind::WouldBlock => data_dir.rejected("another restore is using it"),
-            _ => data_dir.failed("lock", MEMBER)(error),
-        })?;
-
+        let lock = data_dir.lock_member()?;
         if data_dir.has(marker)? {
             data_dir.empty(&member(marker))?;
             data_dir.clear()?;
         } else {
             // This fails if the other kind of restore is unfinished.
             data_dir.identify()?;
-            for path in unused {
-                if data_dir.exists(path)? && data_dir.has_files(path)? {
-                    return Err(StorageError::Rejected {
-                        directory: data_dir.files.describe(path),
-                        why: "it is not empty; restore into a new directory".to_owned(),
-                    });
-                }
-            }
+            data_dir.check_unused(unused, "it is not empty; restore into a new directory")?;
         }
         let temporary = DataDir { files: data_dir.part(marker)? };
         Ok(Restore { data_dir, marker, temporary, _lock: lock })

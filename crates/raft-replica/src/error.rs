@@ -25,6 +25,14 @@ pub enum StartError {
     /// The function that opens the state machine has failed.
     #[error("cannot open the state machine: {0}")]
     StateMachine(#[source] balsa_raft_machine::BoxError),
+    /// The file of [`Builder::restore`](crate::Builder::restore) cannot be restored.
+    #[error("cannot restore {}: {source}", path.display())]
+    Backup {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with it.
+        source: balsa_raft_machine::BoxError,
+    },
     /// The replica cannot start from the data on the disk.
     #[error(transparent)]
     Open(#[from] OpenError),

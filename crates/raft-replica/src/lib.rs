@@ -46,6 +46,9 @@
 //! | upgrade the program, or roll it back | [versions](StateMachine#versions), [`format_versions`](ReplicatedNode::format_versions), [`Builder::max_format_version`] |
 //! | choose the encoding of commands | [`Replicated::codec`], [`Codec`] |
 //! | run a task on one node | [`while_leader`](ReplicatedNode::while_leader) |
+//! | begin with existing data | [`Builder::start_with`] |
+//! | back up and restore | [`backup`](ReplicatedNode::backup), [`backup_to_file`](ReplicatedNode::backup_to_file), [`Builder::restore`] |
+//! | check that the replicas are equal | [`compare_replicas`](ReplicatedNode::compare_replicas) |
 //! | test with crashes and partitions | `testing::TestCluster`, with the feature `testing` |
 //! | simulate nodes deterministically | [`environment::SimulatedProcess`] |
 //!
@@ -71,6 +74,26 @@
 //! bootstrap a second cluster. With [`Builder::bootstrap_member`], all nodes can use the same
 //! settings from the start. The peer port has no authentication without [`Builder::peer_tls`].
 //!
+//! # Backups
+//!
+//! Any node writes a backup while the cluster runs. A restore makes a new cluster from it:
+//!
+//! ```no_run
+//! # use balsa_raft_replica::{BoxError, ReplicatedNode, StateMachine};
+//! # async fn run<Counter: StateMachine + Default>(node: ReplicatedNode<Counter>) -> Result<(), BoxError> {
+//! node.backup_to_file("counter.backup").await?;
+//!
+//! // On the first new machine. The others join it.
+//! let restored = ReplicatedNode::<Counter>::builder()
+//!     .name("a")
+//!     .initial_members([("a", "10.0.1.1:2380")])
+//!     .restore("counter.backup")
+//!     .start()
+//!     .await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
 //! # Metrics and traces
 //!
 //! Install a recorder for the [`metrics`] crate before the node starts. Every metric has the label
@@ -85,6 +108,7 @@
 //! | `raft_log_write_duration_seconds`, `raft_apply_duration_seconds` | time for one log write with its fsync; for one batch |
 //! | `raft_snapshots_taken_total`, `raft_snapshots_installed_total` | own and received snapshots |
 //! | `raft_snapshots_failed_total` | snapshots that could not be written; the log grows until one succeeds |
+//! | `raft_replicas_diverged` | 1 from a [comparison](ReplicatedNode::compare_replicas) by this node that finds a difference, until one finds all replicas equal |
 //! | `raft_reply_table_bytes` | see [`Builder::reply_table_bytes`] |
 //!
 //! The node logs through [`tracing`]. At the level `debug` it has the spans `write` and `read`, as
@@ -116,7 +140,7 @@ mod workers;
 
 #[cfg(feature = "testing")]
 pub use application::testing;
-pub use application::{ErrorSource, ReplicatedNode, ReplicationError};
+pub use application::{BackupError, CompareError, ErrorSource, ReplicatedNode, ReplicationError};
 pub use balsa_raft_machine::{
     Batch, BoxError, Codec, MessagePack, Outcome, Postcard, Replicated, Resolution, Row,
     RowChanges, Schema, SnapshotWriter, StateMachine, UnresolvedWrite,

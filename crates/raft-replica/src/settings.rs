@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use balsa_raft_core::{Config, Limits, NodeId, SnapshotMeta};
+use balsa_raft_core::{Config, Incarnation, Limits, NodeId, SnapshotMeta};
 use balsa_raft_driver::DriverLimits;
 use balsa_raft_net::grpc::{GrpcTransport, Options};
 use balsa_raft_net::{
@@ -19,6 +19,7 @@ use crate::environment::{Environment, Executor};
 use crate::error::StartError;
 use crate::membership::{self, ChangePolicy, InitialMember};
 use crate::space::DiskReserve;
+use crate::start::InitialState;
 use crate::workers::{NoopObserver, Observer, Threads};
 
 /// The token of a cluster that was given none, as in etcd.
@@ -36,6 +37,10 @@ pub struct Settings {
     pub log_store: Option<Arc<dyn LogFactory>>,
     /// Where the state machine keeps its files, if the data directory is simulated.
     pub(crate) state_dir: Option<PathBuf>,
+    /// The backup with which a new cluster begins.
+    pub(crate) backup: Option<PathBuf>,
+    /// Writes the snapshot with which a new cluster begins. Without it, the log begins at index 0.
+    pub(crate) initial_state: Option<Arc<dyn InitialState>>,
     pub(crate) start_mode: StartMode,
     /// The election timeout.
     pub election_timeout: Duration,
@@ -160,7 +165,7 @@ impl SettingNames {
 
 impl Default for Settings {
     fn default() -> Settings {
-        let config = Config::new(NodeId(1), balsa_raft_core::Incarnation(0));
+        let config = Config::new(NodeId(1), Incarnation(0));
         Settings {
             name: "default".to_owned(),
             data_dir: DataDir::from("default.balsa"),
@@ -194,6 +199,8 @@ impl Default for Settings {
             threads: Threads::default(),
             log_store: None,
             state_dir: None,
+            backup: None,
+            initial_state: None,
             snapshot_store: None,
             transport: TransportSettings::default(),
             observer: Arc::new(NoopObserver),
@@ -249,6 +256,16 @@ impl Settings {
     /// The URLs for joining, without those that this node advertises itself.
     pub(crate) fn other_join_urls(&self) -> Vec<String> {
         self.join_urls().iter().filter(|url| !self.advertised.contains(url)).cloned().collect()
+    }
+
+    /// The configuration of the protocol.
+    pub(crate) fn raft_config(&self, node: NodeId, incarnation: Incarnation) -> Config {
+        let mut config = Config::new(node, incarnation);
+        config.election_timeout = self.election_timeout;
+        config.heartbeat_interval = self.heartbeat_interval;
+        config.pre_vote = self.pre_vote;
+        config.limits = self.raft_limits.clone();
+        config
     }
 
     /// Calls other nodes through the node's transport.

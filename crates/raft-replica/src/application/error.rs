@@ -92,6 +92,9 @@ pub enum ReplicationError {
     /// A member cannot be added, because it could not reach this node.
     #[error("not done: this node does not listen for peers; start it with `Builder::address`")]
     NoPeerAddress,
+    /// The other members could not reach a member at this address, for the given reason.
+    #[error("not done: {0}")]
+    InvalidAddress(String),
     /// [`take_snapshot`](super::ReplicatedNode::take_snapshot) has failed. The node keeps running.
     #[error("cannot take a snapshot: {0}")]
     Snapshot(#[source] ErrorSource),

@@ -7,10 +7,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use balsa_raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta};
-use balsa_raft_machine::{Applier, Outcome, StateMachine};
+use balsa_raft_machine::{Applier, MARK_FORMAT, Outcome, StateMachine};
 use balsa_raft_net::MemberStatus;
 use balsa_raft_storage::{RawStateMachine, SnapshotJob, SnapshotSource, StorageError};
 
+use super::compare::Digests;
 use super::key_window::KeyWindow;
 use super::state_lock::StateLock;
 use super::telemetry::Metrics;
@@ -25,6 +26,7 @@ const NOT_CLOSED: &str = "a machine that has failed is not used again";
 pub struct Machine<S> {
     shared: Arc<SharedState<S>>,
     applied: watch::Sender<Index>,
+    digests: Arc<Digests>,
     metrics: Arc<Metrics>,
 }
 
@@ -49,6 +51,7 @@ impl<S: StateMachine> Machine<S> {
         applier: Applier<S>,
         key_window: Duration,
         environment: Environment,
+        digests: Arc<Digests>,
         metrics: Arc<Metrics>,
     ) -> (Machine<S>, Arc<SharedState<S>>) {
         let mut key_window = KeyWindow::new(key_window);
@@ -63,11 +66,28 @@ impl<S: StateMachine> Machine<S> {
             key_window: Mutex::new(key_window),
             environment,
         });
-        (Machine { shared: Arc::clone(&shared), applied: sender, metrics }, shared)
+        (Machine { shared: Arc::clone(&shared), applied: sender, digests, metrics }, shared)
     }
 
     fn read<T>(&self, read: impl FnOnce(&Applier<S>) -> T) -> T {
         self.shared.applier.read_blocking(|applier| read(applier.as_ref().expect(NOT_CLOSED)))
+    }
+
+    fn apply_batch(
+        &self,
+        entries: &[Entry],
+        is_awaited: &dyn Fn(&Entry) -> bool,
+        outcomes: &mut Vec<Option<Outcome<S::Reply>>>,
+    ) -> Result<(), StorageError> {
+        let changes_membership = entries.iter().any(|entry| entry.kind == EntryKind::MEMBERSHIP);
+        self.change(changes_membership, |applier| {
+            let apply = AssertUnwindSafe(|| applier.apply(entries, is_awaited, outcomes));
+            catch_unwind(apply).unwrap_or_else(|panic| {
+                let message = panic_message(panic.as_ref());
+                let index = applier.applied_index();
+                resume_unwind(Box::new(format!("{message} (while applying log entry {index})")))
+            })
+        })
     }
 
     /// Changes the state. After an error or a panic it may be incomplete, so it is closed.
@@ -130,16 +150,17 @@ impl<S: StateMachine> RawStateMachine for Machine<S> {
         let first = first.map(|it| it.index.0);
         let last = last.map(|it| it.index.0);
         let _span = tracing::debug_span!("apply", first, last).entered();
-        let changes_membership = entries.iter().any(|entry| entry.kind == EntryKind::MEMBERSHIP);
 
-        self.change(changes_membership, |applier| {
-            let apply = AssertUnwindSafe(|| applier.apply(entries, is_awaited, outcomes));
-            catch_unwind(apply).unwrap_or_else(|panic| {
-                let message = panic_message(panic.as_ref());
-                let index = applier.applied_index();
-                resume_unwind(Box::new(format!("{message} (while applying log entry {index})")))
-            })
-        })
+        // A comparison needs the state right after its mark.
+        let is_mark =
+            |entry: &Entry| entry.kind == EntryKind::COMMAND && entry.format == MARK_FORMAT;
+        for batch in entries.split_inclusive(is_mark) {
+            self.apply_batch(batch, is_awaited, outcomes)?;
+            if let Some(mark) = batch.last().filter(|last| is_mark(last)) {
+                self.read(|applier| self.digests.reach_mark(mark, applier.state()));
+            }
+        }
+        Ok(())
     }
 
     fn flush(&mut self) -> Result<(), StorageError> {

@@ -7,7 +7,11 @@
 //!          └──────────────────────── read ─────────────────────────────────────────────┘
 //! ```
 
+mod backup;
+mod checks;
+mod compare;
 mod error;
+mod initial_state;
 mod key_window;
 mod machine;
 mod space;
@@ -21,12 +25,13 @@ mod waiters;
 mod writes;
 
 use std::fmt::{self, Display};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use balsa_raft_core::{Index, NodeId, RoleName, Term};
 use balsa_raft_machine::{Commands, Outcome, Program, Resolution, StateMachine, UnresolvedWrite};
 use balsa_raft_net::{ChangeFailure, MemberChange, MemberStatus};
+use balsa_raft_storage::SnapshotStore;
 use tokio::time::Instant;
 use tracing::{Instrument, debug_span};
 
@@ -36,6 +41,9 @@ use crate::membership;
 use crate::replica::{MemberRecords as _, NotReady, Replica, ReplicaHandle};
 use crate::workers::Leadership;
 
+pub use backup::BackupError;
+pub use compare::CompareError;
+use compare::Digests;
 pub use error::{ErrorSource, ReplicationError};
 use machine::SharedState;
 use space::Shortages;
@@ -65,7 +73,11 @@ struct Inner<S: StateMachine> {
     waiters: Waiters,
     shortages: Arc<Shortages>,
     metrics: Arc<Metrics>,
+    digests: Arc<Digests>,
+    snapshots: Weak<dyn SnapshotStore>,
     max_command_bytes: usize,
+    /// Whether the members accept only TLS.
+    requires_tls: bool,
 }
 
 impl<S: StateMachine> Clone for ReplicatedNode<S> {
@@ -467,6 +479,12 @@ impl<S: StateMachine> ReplicatedNode<S> {
             // The new member could not join, and without it there would be no quorum.
             return Err(ReplicationError::NoPeerAddress);
         }
+        if let MemberChange::Add { peer_urls, .. } | MemberChange::Update { peer_urls, .. } =
+            &change
+        {
+            let check = |url: &String| checks::check_peer_url(url, self.0.requires_tls);
+            peer_urls.iter().try_for_each(check).map_err(ReplicationError::InvalidAddress)?;
+        }
 
         match self.0.with_timeout(self.0.running.handle.change(change)).await {
             Some(Ok(changed)) => Ok(changed.member),
@@ -485,9 +503,17 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// [`ReplicationError::Snapshot`] if it cannot be written, and [`ReplicationError::Stopped`].
     pub async fn take_snapshot(&self) -> Result<Index, ReplicationError> {
+        self.wait_for_snapshot(|replica| replica.reclaim_space(true)).await
+    }
+
+    /// Calls `request`, and waits for a snapshot that includes the current state.
+    async fn wait_for_snapshot(
+        &self,
+        request: impl FnOnce(&ReplicaHandle<Outcome<S::Reply>>),
+    ) -> Result<Index, ReplicationError> {
         let wanted = self.applied_index();
         let mut last = self.replica().workers.snapshots();
-        self.replica().reclaim_space(true);
+        request(self.replica());
         loop {
             tokio::select! {
                 biased;

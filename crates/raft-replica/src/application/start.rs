@@ -2,25 +2,30 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use balsa_raft_machine::{Applier, BoxError, Program, Session, StateMachine};
+use balsa_raft_machine::{BoxError, Program, Session, StateMachine};
+use balsa_raft_net::async_trait::async_trait;
+use balsa_raft_net::{ApplicationService, PeerError};
+use bytes::Bytes;
 
+use super::compare::{self, Digests};
+use super::initial_state::LazyState;
 use super::machine::Machine;
 use super::space::{Shortages, announce_shortages};
 use super::telemetry::Metrics;
 use super::versions::FIRST_VERSION;
 use super::waiters::Waiters;
 use super::writes::Writes;
-use super::{Inner, ReplicatedNode};
+use super::{Inner, ReplicatedNode, checks};
 use crate::builder::Builder;
-use crate::directory::{self, DataDir};
+use crate::directory::DataDir;
 use crate::error::StartError;
 use crate::membership::InitialMember;
 use crate::runtime::NodeRuntime;
+use crate::settings::Settings;
 use crate::start;
 
 /// Settings for a [`ReplicatedNode`], and starting it.
@@ -29,6 +34,9 @@ impl<S: StateMachine> Builder<S> {
     /// listens there, unless [`Builder::listen_peer`] sets another address. With an empty data
     /// directory, and neither [`Builder::join`] nor [`Builder::initial_members`], it bootstraps a
     /// cluster that others can join.
+    ///
+    /// A node that is the only voter may get an address, or a new one, at any start. With
+    /// [`Builder::peer_tls`], all addresses begin with `https://`.
     pub fn address(self, address: impl Display) -> Self {
         self.advertise_peer([address.to_string()])
     }
@@ -79,7 +87,13 @@ impl<S: StateMachine> Builder<S> {
 
     /// Like [`Builder::start`], with the state machine that `open` returns. `open` may block. It
     /// gets a directory for the machine's files, inside the data directory, which is locked against
-    /// other processes by then. In a new cluster it must return the same state on every node.
+    /// other processes by then.
+    ///
+    /// If this node bootstraps a cluster, that state is the cluster's initial state, and may hold
+    /// existing data. It is stored as the first snapshot, which replaces the state of every node that
+    /// joins. Several [initial members](Builder::initial_members) must begin with
+    /// [equal](StateMachine::prepare_digest) states: a node that finds a difference fails with
+    /// [`StartError::NotAdmitted`], or ends if it has started already.
     ///
     /// # Errors
     ///
@@ -92,38 +106,38 @@ impl<S: StateMachine> Builder<S> {
 
         let mut settings = self.settings;
         settings.known_versions = FIRST_VERSION..=S::VERSION;
-        if settings.initial_members.is_empty() && !settings.advertised.is_empty() {
-            let name = settings.name.clone();
-            let peer_urls = settings.advertised.clone();
-            settings.initial_members.push(InitialMember { name, peer_urls });
-        }
+        checks::check_settings(&settings)?;
+        complete_own_address(&mut settings);
         settings.listens_at_own_urls = true;
         let metrics = Arc::new(Metrics::register(&settings.name, settings.observer));
         settings.observer = Arc::clone(&metrics) as _;
         let session = Session::new(settings.random()?, settings.reply_table_bytes);
+        let lazy_state = Arc::new(LazyState::new(&settings, program.clone(), Box::new(open)));
+        settings.initial_state = Some(Arc::clone(&lazy_state) as _);
         let runtime = NodeRuntime::new(&settings.environment)?;
         let opened = start::open(settings, runtime).await?;
 
         let bootstrap = opened.bootstrap();
         let snapshot = opened.newest_snapshot();
-        let data_dir = opened.settings.data_dir.clone();
-        let chosen_dir = opened.settings.state_dir.clone();
-        let open = move || {
-            let directory = chosen_dir.map_or_else(|| state_dir::<S>(&data_dir), Ok)?;
-            let state = open(&directory).map_err(StartError::StateMachine)?;
-            check_snapshots(&state).map_err(StartError::StateMachine)?;
-            Ok::<_, StartError>(Applier::open(state, bootstrap, snapshot)?)
-        };
-        let applier = opened.runtime.blocking(open).await?;
+        let snapshots = opened.snapshots();
+        let applier = opened.runtime.blocking(move || lazy_state.take(bootstrap, snapshot)).await?;
+        let digests = Arc::new(Digests::new(&opened.runtime));
         let environment = opened.settings.environment.clone();
-        let (machine, state) =
-            Machine::new(applier, opened.settings.key_window, environment, Arc::clone(&metrics));
+        let (machine, state) = Machine::new(
+            applier,
+            opened.settings.key_window,
+            environment,
+            Arc::clone(&digests),
+            Arc::clone(&metrics),
+        );
         let started = opened.run(machine, Arc::clone(&state) as _, || Ok(BTreeMap::new())).await?;
         let settings = started.settings();
         let node = &started.node.handle;
         let report = &started.report;
         let name = settings.name.clone();
         let max_command_bytes = settings.max_command_bytes;
+        let requires_tls = checks::requires_tls(settings);
+        let advertised = settings.advertised.clone();
         tracing::info!(
             name,
             member = format!("{:x}", node.member),
@@ -133,8 +147,11 @@ impl<S: StateMachine> Builder<S> {
             "node opened"
         );
         let shortages = Arc::new(Shortages::new(settings.environment.clone()));
-        let running = started.listen(Some(Arc::clone(&shortages) as _)).await?;
+        let calls =
+            MemberCalls { shortages: Arc::clone(&shortages), digests: Arc::clone(&digests) };
+        let running = started.listen(Some(Arc::new(calls))).await?;
         running.handle.runtime.spawn(announce_shortages(Arc::clone(&running.handle)));
+        start::wait_until_address_is_recorded(&running.handle, &advertised).await;
         if let Err(error) = running.wait_until_recovered().await {
             // The threads have the files open until they end.
             let _ = running.stop_without_transfer().await;
@@ -153,28 +170,42 @@ impl<S: StateMachine> Builder<S> {
             waiters,
             shortages,
             metrics,
+            digests,
+            snapshots,
             max_command_bytes,
+            requires_tls,
         })))
     }
 }
 
-/// Tries a snapshot of the initial state of a machine in memory. If that fails, none would ever
-/// succeed, and the log would grow until the disk is full.
-fn check_snapshots<S: StateMachine>(state: &S) -> Result<(), BoxError> {
-    if !S::IN_MEMORY {
-        return Ok(());
+/// A node's address and a list of members with only that node say the same.
+fn complete_own_address(settings: &mut Settings) {
+    match &settings.initial_members[..] {
+        [] if !settings.advertised.is_empty() => {
+            let name = settings.name.clone();
+            let peer_urls = settings.advertised.clone();
+            settings.initial_members.push(InitialMember { name, peer_urls });
+        }
+        [own] if settings.advertised.is_empty() && own.name == settings.name => {
+            settings.advertised = own.peer_urls.clone();
+        }
+        _ => {}
     }
-    let written = state.prepare_snapshot().and_then(|write| write(&mut io::sink()));
-    written
-        .map_err(|error| format!("its snapshots cannot be written and read back: {error}").into())
 }
 
-/// The directory for the files of a state machine. It is created only for one that has files.
-fn state_dir<S: StateMachine>(data_dir: &DataDir) -> Result<PathBuf, StartError> {
-    if S::IN_MEMORY {
-        return Ok(directory::state_dir(&data_dir.path().unwrap_or_default()));
+/// Serves the calls of other members.
+struct MemberCalls {
+    shortages: Arc<Shortages>,
+    digests: Arc<Digests>,
+}
+
+#[async_trait]
+impl ApplicationService for MemberCalls {
+    async fn call(&self, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
+        if compare::METHODS.contains(&method) {
+            self.digests.call(method, &request)
+        } else {
+            self.shortages.call(method, request).await
+        }
     }
-    data_dir.state_files()?.real_path("").ok_or_else(|| {
-        StartError::Config("a state machine with files needs a data directory on disk".to_owned())
-    })
 }

@@ -13,9 +13,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
-use balsa_raft_core::{Index, NodeId, SnapshotMeta};
+use balsa_raft_core::{Index, NodeId, SnapshotMeta, Status};
 use balsa_raft_net::{
     Application, ClusterView, HandshakeError, Identity, MemberRecord, NodeReport, Peer,
     PeerAddress, PeerClient, PeerError,
@@ -25,7 +26,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::directory::Owner;
 use crate::environment::Executor;
-use crate::error::StartError;
+use crate::error::{NodeError, StartError};
 use crate::membership::{InitialMember, peers_of};
 use crate::runtime::NodeRuntime;
 use crate::settings::{SettingNames, Settings};
@@ -251,6 +252,8 @@ pub struct Bootstrap {
     own: InitialMember,
     /// The ids of the new cluster and of this node in it.
     owner: Owner,
+    /// Whether the cluster id includes a digest of the [initial state](super::initial_state).
+    has_initial_state: bool,
     names: &'static SettingNames,
     recheck_interval: Duration,
 }
@@ -263,12 +266,14 @@ impl Bootstrap {
             initial_members: settings.initial_members.clone(),
             own,
             owner,
+            has_initial_state: settings.initial_state.is_some(),
             names: settings.names,
             recheck_interval: settings.election_timeout.saturating_mul(RECHECK_TIMEOUTS),
         }
     }
 
-    /// Logs an error while another cluster is running, until this one has committed an entry.
+    /// Logs an error while another cluster is running, until this one has formed. Stops the node if
+    /// another initial member has another initial state.
     pub async fn watch_for_other_cluster<R: Send + 'static>(
         self,
         runtime: Executor,
@@ -276,12 +281,25 @@ impl Bootstrap {
     ) {
         loop {
             tokio::time::sleep(self.recheck_interval).await;
-            if replica.status().commit > Index::ZERO {
+            if self.has_formed(&replica.status()) {
                 return;
             }
-            if let Err(error) = self.check_no_running_cluster(&runtime).await {
-                tracing::error!(%error, "this member cannot bootstrap its cluster");
+            match self.check_no_running_cluster(&runtime).await {
+                Ok(()) => {}
+                Err(error) if error.needs_operator() => {
+                    return replica.stop_because(NodeError::Conflict(Arc::new(error)));
+                }
+                Err(error) => tracing::error!(%error, "this member cannot bootstrap its cluster"),
             }
+        }
+    }
+
+    fn has_formed(&self, status: &Status) -> bool {
+        // An initial state counts as committed. The first leader records the directories.
+        if self.has_initial_state {
+            status.membership.members.values().any(|member| member.storage_id.is_some())
+        } else {
+            status.commit > Index::ZERO
         }
     }
 
@@ -292,7 +310,16 @@ impl Bootstrap {
         while let Some(response) = responses.join_next().await {
             let Ok((Ok(reported), address)) = response else { continue };
             check_application(*application, &reported)?;
-            if is_replaced_in_place(&reported, own, owner) {
+            if self.has_initial_state && has_other_state(&reported, owner) {
+                return Err(StartError::NotAdmitted(format!(
+                    "the initial member at {} has begun with another state or backup than this \
+                     node. Empty the data directories of the nodes with the wrong state, and give \
+                     all the same one; or start a single node with it, and let the others join. \
+                     If the states are equal but their snapshots are not, implement \
+                     `StateMachine::prepare_digest`",
+                    address.url()
+                )));
+            } else if is_replaced_in_place(&reported, own, owner) {
                 tracing::warn!(
                     other_cluster = format!("{:x}", reported.lineage.cluster),
                     other_token = reported.token,
@@ -316,6 +343,15 @@ impl Bootstrap {
         }
         Ok(())
     }
+}
+
+/// Whether the cluster in `reported` was bootstrapped with the same members, so that only its initial
+/// state can have given it another id.
+fn has_other_state(reported: &ClusterView, owner: &Owner) -> bool {
+    let initial = &owner.bootstrap.membership.members;
+    reported.lineage.cluster != owner.cluster
+        && initial.len() > 1
+        && initial.keys().all(|id| reported.membership.members.contains_key(id))
 }
 
 /// Whether an operator is replacing the cluster in `reported` with a new one at the same addresses:

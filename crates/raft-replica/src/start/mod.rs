@@ -8,9 +8,11 @@
 //!   Started::listen   open the peer port
 //! ```
 
+mod address;
 mod checks;
 mod force_new_cluster;
 mod initial_members;
+mod initial_state;
 mod join;
 mod port;
 mod sole_voter;
@@ -18,15 +20,15 @@ mod survey;
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
-use balsa_raft_core::{Config, Incarnation, Index, NodeId, Position, SnapshotMeta};
+use balsa_raft_core::{Incarnation, Index, NodeId, Position, SnapshotMeta};
 use balsa_raft_driver::recovery::{Stores, install_newest_snapshot};
 use balsa_raft_driver::{DriverConfig, RecoveryReport};
 use balsa_raft_net::{ApplicationService, Identity, Lineage, Peer, PeerService, Welcome};
 use balsa_raft_storage::{LogStore, RawStateMachine, SnapshotStore, SpaceNeeds, StorageError};
 
-use crate::directory::Owner;
+use crate::directory::{Origin, Owner};
 use crate::environment::Executor;
 use crate::error::StartError;
 use crate::identity::{self, ClusterRecord};
@@ -38,7 +40,10 @@ use crate::runtime::NodeRuntime;
 use crate::settings::{DEFAULT_PEER_URL, Settings, StartMode};
 use crate::space::{self, Disk, SpaceMonitor, StateMeter};
 use crate::workers::WorkerSet;
+pub(crate) use address::wait_until_address_is_recorded;
 use checks::{check_directory, check_not_dismissed, dismiss};
+pub(crate) use initial_state::InitialState;
+use initial_state::PreparedState;
 use join::{Admission, JoinTask};
 use port::PeerPort;
 use sole_voter::SoleVoterCheck;
@@ -98,6 +103,15 @@ pub(crate) async fn open(
 ) -> Result<Opened, StartError> {
     space::free_space_for_start(&settings.data_dir, settings.disk_reserve);
     settings.data_dir.sync_notes()?;
+    if let Some(state) = &settings.initial_state {
+        let data_dir = settings.data_dir.clone();
+        // Without its backup, an unfinished restore stays, and fails the start.
+        let origins = [Origin::StateMachine, state.origin()];
+        let discard =
+            move || origins.into_iter().try_for_each(|it| data_dir.discard_initial_state(it));
+        runtime.blocking(discard).await?;
+    }
+
     loop {
         (settings, runtime) = match Box::pin(try_open(settings, runtime)).await? {
             ControlFlow::Break(opened) => return Ok(opened),
@@ -123,7 +137,13 @@ async fn try_open(
     let incarnation = Incarnation(settings.random()?);
     let seed = settings.random()?;
     let is_new = settings.needs_initial_members()?;
-    let (owner, record, others) = find_owner(&runtime.handle(), &settings, &own, is_new).await?;
+    let (mut owner, record, others) =
+        find_owner(&runtime.handle(), &settings, &own, is_new).await?;
+    let initial_state = if is_new {
+        PreparedState::new(&runtime, &settings, &mut owner, &record).await?
+    } else {
+        None
+    };
     let lineage = record.lineage(owner.cluster);
     let mut identity = Identity { lineage, node: owner.node, incarnation, storage_id: 0 };
     // Fail on an address that is in use before the directory is created.
@@ -137,7 +157,11 @@ async fn try_open(
         bootstrap_check.and(peer_check)?;
     }
 
-    if is_new {
+    if let Some(state) = initial_state {
+        let owner = owner.clone();
+        let record = record.clone();
+        runtime.blocking(move || state.write(&owner, &record, seed)).await?;
+    } else if is_new {
         identity::begin_member(&settings.data_dir, &record)?;
     }
     let (log, storage_id) = {
@@ -179,7 +203,9 @@ async fn try_open(
     }
 
     let port = PeerPort::bind(&runtime.handle(), &settings).await?;
-    let applies = !settings.join_urls().is_empty() || !settings.relocated.is_empty();
+    let applies = !settings.join_urls().is_empty()
+        || !settings.relocated.is_empty()
+        || address::must_move(&settings, first_membership, owner.node, will_force)?;
     let mut applicant =
         applies.then(|| JoinTask::new(&settings, &identity, &record, &recovered.log));
     let starts_over = match &mut applicant {
@@ -239,6 +265,11 @@ impl Opened {
     /// is set and has not taken effect yet, or a crash has interrupted it.
     pub fn will_force_new_cluster(&self) -> bool {
         self.record.will_force(&self.settings)
+    }
+
+    /// The snapshots. The reference is weak, so that a node that has ended releases them.
+    pub(crate) fn snapshots(&self) -> Weak<dyn SnapshotStore> {
+        Arc::downgrade(&self.snapshots)
     }
 
     /// Where the newest snapshot ends.
@@ -474,11 +505,7 @@ fn members_found<S: RawStateMachine>(stores: &Stores<S>) -> SnapshotMeta {
 }
 
 fn driver_config(settings: &Settings, identity: &Identity) -> DriverConfig {
-    let mut raft = Config::new(identity.node, identity.incarnation);
-    raft.election_timeout = settings.election_timeout;
-    raft.heartbeat_interval = settings.heartbeat_interval;
-    raft.pre_vote = settings.pre_vote;
-    raft.limits = settings.raft_limits.clone();
+    let raft = settings.raft_config(identity.node, identity.incarnation);
     let limits = settings.driver_limits.clone();
     DriverConfig { storage_id: Some(identity.storage_id), limits, ..DriverConfig::new(raft) }
 }

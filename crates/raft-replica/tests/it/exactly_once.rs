@@ -1,11 +1,10 @@
 //! Tests of writes, waiting and leader tasks, in a [`TestCluster`].
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::future::poll_fn;
 use std::io::Read;
 use std::pin::pin;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -16,12 +15,12 @@ use balsa_raft_replica::{
 };
 use balsa_testkit::election::LONG_TIMEOUT;
 use balsa_testkit::wait::{STEP_TIMEOUT, until};
-use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::support::metrics::Values;
 use crate::support::{in_time, stable_cluster};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -250,35 +249,6 @@ async fn a_machine_that_stores_no_rows_cannot_start() {
         ReplicatedNode::builder().data_dir(directory.path()).start_with(|_| Ok(Forgetful));
     let error = started.await.err().expect("the start fails").to_string();
     assert!(error.contains("`StateMachine::rows` must return"), "{error}");
-}
-
-/// Keeps the counters and gauges by their names.
-#[derive(Default)]
-struct Values(Mutex<BTreeMap<String, Arc<AtomicU64>>>);
-
-impl Values {
-    fn get(&self, name: &str) -> Arc<AtomicU64> {
-        Arc::clone(self.0.lock().expect("lock").entry(name.to_owned()).or_default())
-    }
-}
-
-impl Recorder for Values {
-    fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-    fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-    fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-
-    fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
-        Counter::from_arc(self.get(key.name()))
-    }
-
-    fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
-        Gauge::from_arc(self.get(key.name()))
-    }
-
-    fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {
-        self.get(key.name());
-        Histogram::noop()
-    }
 }
 
 #[tokio::test]

@@ -1,14 +1,18 @@
 //! Tests of a replica on its threads, with disks that fail, hang and lose power. Every client must
 //! get a correct response.
 
+mod backup;
 mod calls;
+mod compare;
 mod endings;
 mod exactly_once;
 mod guest;
+mod initial_state;
 mod offline;
 mod raft_runs;
 mod readiness;
 mod replicated;
+mod settings;
 mod space;
 mod stop;
 mod support;

@@ -61,6 +61,19 @@ async fn a_stop_ends_the_wait_for_readiness() {
 
 #[tokio::test]
 async fn a_failed_replay_fails_the_start_and_releases_the_directory() {
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    #[serde(rename = "Counter")]
+    struct Broken(u64);
+
+    impl Replicated for Broken {
+        type Command = u64;
+        type Reply = <Counter as Replicated>::Reply;
+
+        fn apply(&mut self, _: u64) -> Self::Reply {
+            panic!("this release has a bug");
+        }
+    }
+
     let directory = tempfile::tempdir().expect("create temp dir");
     let builder = || {
         ReplicatedNode::<Counter>::builder()
@@ -71,7 +84,7 @@ async fn a_failed_replay_fails_the_start_and_releases_the_directory() {
     node.write(1).await.expect("write");
     node.stop().await.expect("stop the node");
 
-    let error = builder().start_with(|_| Ok(Counter(u64::MAX))).await.err();
+    let error = ReplicatedNode::<Broken>::builder().data_dir(directory.path()).start().await.err();
     assert!(matches!(error, Some(StartError::Ended(NodeError::Panicked(_)))), "{error:?}");
 
     let node = builder().start().await.expect("start node again");

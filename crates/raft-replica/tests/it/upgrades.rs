@@ -13,13 +13,13 @@ use serde_json::{Value, json};
 macro_rules! account {
     ($name:ident { $($field:tt)* }, $command:ident [$($variant:ident),*] $(, $item:item)*) => {
         #[derive(Clone, Default, Serialize, Deserialize)]
-        struct $name {
+        pub struct $name {
             balance: i64,
             $($field)*
         }
 
         #[derive(Serialize, Deserialize)]
-        enum $command {
+        pub enum $command {
             $($variant(i64)),*
         }
 

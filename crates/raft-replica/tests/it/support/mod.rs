@@ -3,6 +3,8 @@
 pub mod faulty_log;
 pub mod faulty_machine;
 pub mod file_counter;
+pub mod hosts;
+pub mod metrics;
 
 use std::sync::Arc;
 use std::task::{Context, Waker};

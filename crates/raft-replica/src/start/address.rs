@@ -1,0 +1,79 @@
+//! What a [`ReplicatedNode`](crate::ReplicatedNode) does if its address is not the one that its
+//! membership records, and neither joining nor relocating is set. Other members dial the recorded one.
+
+use balsa_raft_core::{Membership, NodeId};
+
+use super::sole_voter::is_sole_voter;
+use crate::error::StartError;
+use crate::membership::{self, rules};
+use crate::replica::{RETRY_BACKOFF, ReplicaHandle};
+use crate::settings::{DEFAULT_PEER_URL, Settings};
+
+/// Whether the node must record a new address. A sole voter may, as when a single node grows into a
+/// cluster. Fails if the settings would have no effect.
+pub fn must_move(
+    settings: &Settings,
+    membership: &Membership,
+    member: NodeId,
+    will_force: bool,
+) -> Result<bool, StartError> {
+    let recorded = membership::members(membership).remove(&member);
+    let Some(recorded) = recorded.filter(|_| settings.listens_at_own_urls) else {
+        return Ok(false);
+    };
+    let fail = |why: String| Err(StartError::Config(why));
+
+    let has_no_address = membership.members.len() == 1 && recorded.peer_urls == [DEFAULT_PEER_URL];
+    if has_no_address && settings.initial_members.len() > 1 {
+        return fail(format!(
+            "{} holds a cluster of one node, which `Builder::initial_members` cannot grow: start \
+             this node with `Builder::address`, and the others with `Builder::join`",
+            settings.data_dir.display()
+        ));
+    }
+    if has_no_address
+        && settings.advertised.is_empty()
+        && !settings.transport.grpc.listen.is_empty()
+    {
+        return fail("`Builder::listen_peer` needs `Builder::address`".to_owned());
+    }
+
+    if !is_outdated(membership, member, &settings.advertised) {
+        return Ok(false);
+    }
+    if will_force || is_sole_voter(membership, member) {
+        return Ok(true);
+    }
+    // A list of members may name the same address in another way.
+    if settings.initial_members.len() > 1 {
+        return Ok(false);
+    }
+    fail(format!(
+        "the other members know this node at {}, not at {}: to move it, also set `Builder::join`",
+        recorded.peer_urls.join(","),
+        settings.advertised.join(",")
+    ))
+}
+
+/// Waits until a sole voter has recorded its address, or has ended. A node that joined before would
+/// be told the old one.
+pub async fn wait_until_address_is_recorded<R: Send + 'static>(
+    node: &ReplicaHandle<R>,
+    advertised: &[String],
+) {
+    while !node.has_ended() {
+        let membership = node.status().membership;
+        if !is_sole_voter(&membership, node.member)
+            || !is_outdated(&membership, node.member, advertised)
+        {
+            return;
+        }
+        node.sleep(RETRY_BACKOFF).await;
+    }
+}
+
+fn is_outdated(membership: &Membership, member: NodeId, advertised: &[String]) -> bool {
+    let recorded = membership::members(membership).remove(&member);
+    let advertised = rules::checked_urls(advertised).ok();
+    recorded.zip(advertised).is_some_and(|(recorded, urls)| recorded.peer_urls != urls)
+}
