@@ -98,6 +98,46 @@ fn change_members_of_database(blobs: u64, memory_limit_mib: Option<u64>) {
 }
 
 #[test]
+fn an_existing_database_grows_to_three_nodes_and_is_restored_into_a_new_cluster() {
+    const WITHDRAW: &str = "key first update accounts set balance = balance - 1";
+    const TOTAL: &str = "select sum(balance) from accounts";
+    let directory = TempDir::new().expect("create temp dir");
+    let existing = directory.path().join("existing.db");
+    let database = rusqlite::Connection::open(&existing).expect("create a database");
+    let fill = "create table accounts (name text primary key, balance integer, photo blob);
+                insert into accounts values ('ann', 600, x'00ff'), ('bob', 400, null)";
+    database.execute_batch(fill).expect("fill the database");
+
+    let program = env!("CARGO_BIN_EXE_sqlite");
+    let old = Cluster::start_with(program, None, &format!("--import '{}'", existing.display()));
+    assert_eq!(old.ask("c", TOTAL), "Integer(1000)");
+    assert_eq!(old.ask("b", WITHDRAW), "2");
+    old.ask("b", "compare");
+    let backup = old.directory.path().join(old.ask("c", "backup"));
+    old.ask("a", "delete from accounts");
+
+    let mut new = Cluster::start_with(program, None, &format!("--restore '{}'", backup.display()));
+    assert_eq!(new.ask("c", WITHDRAW), "2");
+    assert_eq!(new.ask("b", TOTAL), "Integer(998)", "the key is restored too");
+
+    // The first node restarts with its option.
+    new.ask("a", "key second insert into accounts values ('cy', 2, null)");
+    new.process("a").kill().expect("kill a");
+    new.process("a").start().expect("restart a");
+    assert_eq!(new.ask("a", TOTAL), "Integer(1000)");
+    new.ask("a", "compare");
+
+    let tampered =
+        rusqlite::Connection::open(new.directory.path().join("b.sqlite/member/state/main.db"));
+    let tamper = "update accounts set photo = x'00fe' where name = 'ann'";
+    tampered.and_then(|database| database.execute(tamper, [])).expect("change b's database");
+    until_blocking("the difference to be found", || {
+        let response = Client::new(new.address("a")).ask("compare", STEP_TIMEOUT);
+        response.is_some_and(|line| line.starts_with("error replicas differ"))
+    });
+}
+
+#[test]
 fn a_counter_is_exact_through_kills_and_pauses() {
     count_through_faults(200, 2, 8);
 }
@@ -197,22 +237,31 @@ struct Node {
 impl Cluster {
     /// Starts `a`, and lets `b` and `c` join it.
     fn start(program: &'static str, memory_limit_mib: Option<u64>) -> Cluster {
+        Cluster::start_with(program, memory_limit_mib, "")
+    }
+
+    /// Like [`Cluster::start`], with these options for `a`.
+    fn start_with(program: &'static str, memory_limit_mib: Option<u64>, options: &str) -> Cluster {
         let directory = TempDir::new().expect("create temp dir");
         let mut cluster = Cluster { nodes: BTreeMap::new(), program, memory_limit_mib, directory };
-        cluster.launch("a", None);
-        cluster.launch("b", Some("a"));
-        cluster.launch("c", Some("a"));
+        cluster.launch_with("a", options);
+        cluster.launch("b", "a");
+        cluster.launch("c", "a");
         cluster.wait_for_voters("a", "a b c");
         cluster
     }
 
-    fn launch(&mut self, name: &str, join: Option<&str>) {
+    /// Starts a node that joins another.
+    fn launch(&mut self, name: &str, join: &str) {
+        self.launch_with(name, &self.nodes[join].peer.to_string());
+    }
+
+    fn launch_with(&mut self, name: &str, last_args: &str) {
         let client = self.nodes.get(name).map_or_else(ports::address, |node| node.client);
         let peer = self.nodes.get(name).map_or_else(ports::address, |node| node.peer);
-        let join = join.map(|other| self.nodes[other].peer.to_string()).unwrap_or_default();
         let directory = self.directory.path();
         let mut script = format!(
-            "cd '{}' && exec '{}' {name} {client} {peer} {join}",
+            "cd '{}' && exec '{}' {name} {client} {peer} {last_args}",
             directory.display(),
             self.program
         );
@@ -247,11 +296,11 @@ impl Cluster {
                 std::fs::remove_dir_all(name).expect("wipe b");
             }
         }
-        self.launch("b", Some("c"));
+        self.launch("b", "c");
         self.wait_for_voters("b", "a b c");
         check(self, "b");
 
-        self.launch("d", Some("b"));
+        self.launch("d", "b");
         self.wait_for_voters("d", "a b c d");
         check(self, "d");
 
