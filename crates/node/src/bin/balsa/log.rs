@@ -122,7 +122,8 @@ impl LogLayer {
     }
 
     fn level_of(&self, target: &str) -> LevelFilter {
-        if target.starts_with(OWN_CRATES) {
+        let rest = target.strip_prefix(OWN_CRATES);
+        if rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(['_', ':'])) {
             self.level
         } else {
             // `min` picks the stricter filter.
