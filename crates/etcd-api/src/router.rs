@@ -158,8 +158,9 @@ struct ServiceRouter {
 }
 
 impl ServiceRouter {
-    /// The service must reject messages above [`AdmissionChecks::message_bytes`]. Admission reserves no
-    /// memory for those, while tonic allocates whatever a message within its own limit announces.
+    /// The service must reject messages above [`AdmissionChecks::message_bytes`]. Admission
+    /// reserves no memory for those, while tonic allocates whatever a message within its own limit
+    /// announces.
     fn add<S: GrpcService>(self, inner: S) -> ServiceRouter {
         let path = format!("/{}/{{*method}}", S::NAME);
         let admission = Admission { inner, checks: Arc::clone(&self.checks) };

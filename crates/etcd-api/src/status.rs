@@ -16,7 +16,8 @@ pub fn from_error(error: Error) -> Status {
     Status::new(code(&error), message(&error))
 }
 
-/// The status for an error in the `Lock` and `Election` services. The code is nearly always `Unknown`, as in etcd, whose server runs these requests through an internal client that loses
+/// The status for an error in the `Lock` and `Election` services. The code is nearly always
+/// `Unknown`, as in etcd, whose server runs these requests through an internal client that loses
 /// the codes.
 pub fn from_lock_error(error: Error) -> Status {
     if error == Error::Stopped { from_error(error) } else { Status::unknown(message(&error)) }

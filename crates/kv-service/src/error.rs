@@ -11,8 +11,9 @@ use balsa_raft_net::ChangeRejection;
 use balsa_raft_replica::CallError;
 use balsa_raft_storage::StorageError;
 
-/// Why a request failed. [`Error::is_outcome_unknown`] tells whether a write may have happened. Where etcd has a message for the error, this is that message without the
-/// prefix `etcdserver: `. The gRPC API adds the prefix, and its clients match on the result.
+/// Why a request failed. [`Error::is_outcome_unknown`] tells whether a write may have happened.
+/// Where etcd has a message for the error, this is that message without the prefix `etcdserver: `.
+/// The gRPC API adds the prefix, and its clients match on the result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {

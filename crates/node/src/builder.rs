@@ -430,9 +430,9 @@ impl NodeBuilder {
     /// # Errors
     ///
     /// [`NodeStartError::EtcdData`] if the directory holds etcd's data, and
-    /// [`NodeStartError::Inconsistent`] if the initial corruption check fails. [`NodeStartError::Replica`]
-    /// has all other causes: an invalid setting, a data directory that is locked or corrupt, a peer
-    /// port that is in use, or a cluster that rejects this node.
+    /// [`NodeStartError::Inconsistent`] if the initial corruption check fails.
+    /// [`NodeStartError::Replica`] has all other causes: an invalid setting, a data directory that
+    /// is locked or corrupt, a peer port that is in use, or a cluster that rejects this node.
     pub async fn start(self) -> Result<Node, NodeStartError> {
         let Node(service) = self.launch().await?;
         Ok(Node(service.recovered().await?))

@@ -41,8 +41,8 @@ impl<'a> Cluster<'a> {
         Ok(members(&inner.reader.view(), &inner.replica.status().membership)?)
     }
 
-    /// Adds a voter with these peer URLs, such as `http://10.0.0.4:2380`. Start the new member after
-    /// this. Returns the new member and all members.
+    /// Adds a voter with these peer URLs, such as `http://10.0.0.4:2380`. Start the new member
+    /// after this. Returns the new member and all members.
     ///
     /// # Errors
     ///

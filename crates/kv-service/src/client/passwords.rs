@@ -14,8 +14,8 @@
 //! After a password is rotated, some clients keep trying the old one. They must not hold up the
 //! clients behind the same address that have the new one, so a wrong password is recognized twice:
 //!
-//! - It adds to the backoff only once. For that, [`LoginFailures`] keeps its bcrypt hash, from which the
-//!   password is as hard to recover as from a stored hash.
+//! - It adds to the backoff only once. For that, [`LoginFailures`] keeps its bcrypt hash, from
+//!   which the password is as hard to recover as from a stored hash.
 //! - The retries that queue up during its check fail without another check. That needs a fast hash,
 //!   which an [`AddressQueue`] keeps only while logins of the address are in progress.
 //!

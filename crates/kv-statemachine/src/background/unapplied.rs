@@ -87,7 +87,8 @@ impl UnappliedLog {
         self.leases.insert(entry.index, lease);
     }
 
-    /// Looks up a lease. `view` must be the state that [`UnappliedLog::advance`] was last called for.
+    /// Looks up a lease. `view` must be the state that [`UnappliedLog::advance`] was last called
+    /// for.
     pub fn find(&self, view: &KvView, id: LeaseId) -> Result<LeaseLookup, StorageError> {
         let mut found = view.lease(id)?;
 

@@ -1,8 +1,8 @@
 //! Measures the steps of one write on all nodes, and draws them.
 //!
-//! With `BALSA_LOG=balsa::worker_runs=trace`, the nodes log each run of a worker. The test sends one write at a
-//! time, and waits until all nodes have applied it. Then it draws the runs of a typical write
-//! on a common time axis. The picture in `ARCHITECTURE.md` is from this test.
+//! With `BALSA_LOG=balsa::worker_runs=trace`, the nodes log each run of a worker. The test sends
+//! one write at a time, and waits until all nodes have applied it. Then it draws the runs of a
+//! typical write on a common time axis. The picture in `ARCHITECTURE.md` is from this test.
 
 mod picture;
 mod trace;
