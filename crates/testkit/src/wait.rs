@@ -74,7 +74,8 @@ pub(crate) async fn try_until<O: Outcome>(
     timeout: Duration,
     mut check: impl AsyncFnMut() -> O,
 ) -> Result<O::Value, String> {
-    let start = Instant::now();
+    // On a paused clock, the checks then come at the same times in every run.
+    let start = tokio::time::Instant::now();
     loop {
         match check().await.into_result() {
             Err(_) if start.elapsed() < timeout => {}

@@ -1,17 +1,18 @@
 //! Tests of a `ReplicatedNode` on a small disk, with the default limits.
+//!
+//! Writes, snapshots, purges and the checks of the disk all change or read the free space. So the
+//! nodes run in simulated processes, where they do that in the same order in every run.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, UNIX_EPOCH};
 
+use balsa_raft_net::local::LocalNetwork;
 use balsa_raft_replica::directory::DataDir;
-use balsa_raft_replica::space::DiskReserve;
-use balsa_raft_replica::{Replicated, ReplicatedNode, ReplicationError};
+use balsa_raft_replica::environment::SimulatedProcess;
+use balsa_raft_replica::{Builder, Replicated, ReplicatedNode, ReplicationError};
 use balsa_raft_storage::files::Files;
 use balsa_raft_storage::testing::{Outage, SimFiles};
-use balsa_testkit::election::LONG_TIMEOUT;
-use balsa_testkit::wait::{STEP_TIMEOUT, until, until_blocking};
+use balsa_testkit::wait::until;
 use serde::{Deserialize, Serialize};
-
-use crate::support::stable_cluster;
 
 const DISK_BYTES: u64 = 64 << 20;
 const TEXT_BYTES: usize = 256 << 10;
@@ -55,7 +56,7 @@ impl Replicated for Archive {
 
 type Node = ReplicatedNode<Archive>;
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_small_state_takes_far_more_writes_than_the_disk_holds() {
     let mut disk = small_disk();
     let node = start(&disk).await;
@@ -63,8 +64,6 @@ async fn a_small_state_takes_far_more_writes_than_the_disk_holds() {
     let mut most_used = 0;
     for _ in 0..writes {
         node.write(Command::Skip(text())).await.expect("write");
-        // The test must not depend on how fast snapshots are.
-        until("the snapshot", async || !node.replica().status().takes_snapshot).await;
         most_used = most_used.max(disk.used_bytes());
     }
     assert!(most_used < DISK_BYTES / 4, "the node has used {most_used} bytes");
@@ -73,7 +72,7 @@ async fn a_small_state_takes_far_more_writes_than_the_disk_holds() {
     assert_eq!(node.write(Command::Skip(text())).await, Ok(writes + 1));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_state_that_fills_the_disk_restarts_and_can_be_cleared() {
     let mut disk = small_disk();
     let node = start(&disk).await;
@@ -99,7 +98,7 @@ async fn a_state_that_fills_the_disk_restarts_and_can_be_cleared() {
     until_accepted(&node).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_command_that_frees_space_ends_a_shortage() {
     let mut disk = small_disk();
     let node = start(&disk).await;
@@ -125,7 +124,7 @@ async fn a_command_that_frees_space_ends_a_shortage() {
     until_accepted(&node).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_outlasts_another_program_that_fills_its_disk() {
     let disk = small_disk();
     let node = start(&disk).await;
@@ -145,7 +144,7 @@ async fn a_node_outlasts_another_program_that_fills_its_disk() {
     until("a new ballast", async || has_ballast(&disk)).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_starts_on_a_disk_without_a_free_byte() {
     let mut disk = small_disk();
     let node = start(&disk).await;
@@ -163,39 +162,40 @@ async fn a_node_starts_on_a_disk_without_a_free_byte() {
     until_accepted(&node).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn the_full_disk_of_a_follower_stops_all_writes_until_it_has_space_or_is_gone() {
     let disk = small_disk();
-    let started = AtomicUsize::new(0);
-    let data_dir = DataDir::new(disk.clone());
-    let mut cluster = stable_cluster::<Archive>(move |builder| {
-        let is_last = started.fetch_add(1, Ordering::Relaxed) == 2;
-        if is_last {
-            builder.data_dir(data_dir.clone()).disk_reserve(DiskReserve::Auto)
-        } else {
-            builder
-        }
-    })
-    .await;
-    let leader = cluster.node(0).clone();
-    let member = cluster.node(2).id();
-    cluster.node(2).write(Command::Keep(text())).await.expect("write");
+    let urls = ["http://a:2380", "http://b:2380", "http://c:2380"];
+    let network = LocalNetwork::default();
+    let member = |url: &str| {
+        let builder = Node::builder().name(url).initial_members(urls.map(|url| (url, url)));
+        builder.transport(network.transport(url))
+    };
+
+    // The first two elect a leader before the one with the small disk starts.
+    let first = start_in(&process(1), member(urls[0]).in_memory()).await;
+    let second = start_in(&process(2), member(urls[1]).in_memory()).await;
+    until_accepted(&first).await;
+    let third = process(3);
+    let follower = start_in(&third, member(urls[2]).data_dir(DataDir::new(disk.clone()))).await;
+    follower.write(Command::Keep(text())).await.expect("write");
 
     fill_leaving(&disk, 2 << 20);
-    for number in 0..3 {
-        until_rejected(cluster.node(number)).await;
+    for node in [&first, &second, &follower] {
+        until_rejected(node).await;
+        let rejected = node.write(Command::Keep(text())).await;
+        assert_eq!(rejected, Err(ReplicationError::DiskFull { member: follower.id() }));
     }
-    let rejected = leader.write(Command::Keep(text())).await;
-    assert_eq!(rejected, Err(ReplicationError::DiskFull { member }));
-    leader.write(Command::Clear).await.expect("clear on a full disk");
+    first.write(Command::Clear).await.expect("clear on a full disk");
 
     remove_filler(&disk);
-    until_accepted(&leader).await;
+    until_accepted(&first).await;
 
     fill_leaving(&disk, 2 << 20);
-    until_rejected(&leader).await;
-    cluster.crash(2).await;
-    until_accepted(&leader).await;
+    until_rejected(&first).await;
+    third.crash();
+    network.kill(urls[2]);
+    until_accepted(&first).await;
 }
 
 fn small_disk() -> SimFiles {
@@ -204,9 +204,22 @@ fn small_disk() -> SimFiles {
     disk
 }
 
+/// A process whose workers take a millisecond for a run, so that time passes during writes.
+fn process(seed: u64) -> SimulatedProcess {
+    let process = SimulatedProcess::new(seed, UNIX_EPOCH);
+    process.delay_workers(|_| Duration::from_millis(1));
+    process
+}
+
+async fn start_in(process: &SimulatedProcess, builder: Builder<Archive>) -> Node {
+    let started = process.spawn(builder.environment(process.environment()).start());
+    started.await.expect("the start has panicked").expect("start the node")
+}
+
 async fn start(disk: &SimFiles) -> Node {
-    let builder = Node::builder().election_timeout(LONG_TIMEOUT).request_timeout(STEP_TIMEOUT);
-    builder.data_dir(DataDir::new(disk.clone())).start().await.expect("start the node")
+    // Each process on a disk needs its own seed.
+    let process = process(disk.counters().operations);
+    start_in(&process, Node::builder().data_dir(DataDir::new(disk.clone()))).await
 }
 
 /// Restarts a node, which must not have failed.
@@ -227,10 +240,7 @@ fn has_ballast(disk: &SimFiles) -> bool {
 
 fn fill_leaving(disk: &SimFiles, free_bytes: u64) {
     let filler = disk.create(FILLER).expect("create the filler");
-    until_blocking("the disk to be filled", || {
-        let length = DISK_BYTES - disk.used_bytes() - free_bytes;
-        filler.preallocate(length).is_ok()
-    });
+    filler.preallocate(DISK_BYTES - disk.used_bytes() - free_bytes).expect("fill the disk");
 }
 
 fn remove_filler(disk: &SimFiles) {
