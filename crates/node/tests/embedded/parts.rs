@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use balsa_kv_statemachine::KvStateMachine;
-use balsa_node::cluster::{AlarmKind, NodeId};
+use balsa_node::cluster::{Alarm, AlarmKind, NodeId};
 #[cfg(feature = "rocksdb")]
 use balsa_node::config::RocksLogFactory;
 use balsa_node::config::{CorruptionChecks, LocalNetwork, SegmentLogFactory};
-use balsa_node::{Client, Consistency, Node};
+use balsa_node::{Client, Consistency, Node, NodeStartError};
 use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
 use balsa_raft_storage::{Keyspace, LogFactory, Mutation, Order, StateStore};
 use balsa_testkit::ports;
@@ -91,13 +91,17 @@ async fn run_suite(network: Option<LocalNetwork>, log: Arc<dyn LogFactory>) {
     let alarms = async || first.client().maintenance().alarms(Consistency::Linearizable).await;
     assert_eq!(until("the alarms", alarms).await, []);
     second.corrupt();
-    let alarm = until("an alarm", async || {
+    let expected = Alarm { kind: AlarmKind::CORRUPT, member: second.id() };
+    let raised = until("an alarm for the corrupt member", async || {
         // A member reads a view from its last write. Writes fail once the alarm is raised.
         let _ = first.client().put("other", "").await;
-        alarms().await.ok()?.pop()
+        alarms().await.ok().filter(|raised| raised.contains(&expected))
     })
     .await;
-    assert_eq!((alarm.kind, alarm.member), (AlarmKind::CORRUPT, second.id()));
+
+    // A check that has reached only two members may also have raised one that names neither.
+    let names_healthy = |alarm: &Alarm| [first.id(), third.id()].contains(&alarm.member);
+    assert!(!raised.iter().any(names_healthy), "{raised:?}");
 }
 
 /// Whether a member that is a follower keeps a lock for three times its TTL. Only the leader can
@@ -144,8 +148,14 @@ struct Parts {
 }
 
 impl Parts {
-    /// Starts a node with an empty directory. All nodes are given the same addresses to join.
+    /// Starts a node with an empty directory. After a stall of all nodes, the leader may not have
+    /// noticed that the member to replace is gone, and the first attempt fails.
     async fn start(&self, number: usize) -> Member {
+        until("the node to start", async || self.try_start(number).await).await
+    }
+
+    /// All nodes are given the same addresses to join.
+    async fn try_start(&self, number: usize) -> Result<Member, NodeStartError> {
         let name = format!("n{number}");
         let address = self.addresses[number];
         let state = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES);
@@ -168,7 +178,7 @@ impl Parts {
             Some(network) => builder.transport(network.transport(&url(address))),
             None => builder.listen_peer(address),
         };
-        Member { node: builder.start().await.expect("start the node"), state }
+        Ok(Member { node: builder.start().await?, state })
     }
 }
 

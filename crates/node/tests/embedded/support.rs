@@ -37,9 +37,12 @@ pub async fn until_equal(nodes: &[&Node]) {
     until("equal state hashes", async || {
         let mut hashes = Vec::new();
         for node in nodes {
-            hashes.push(node.client().maintenance().state_hash().await.expect("hash state"));
+            // This fails while a node is not ready, or during an election.
+            hashes.push(node.client().maintenance().state_hash().await);
         }
-        hashes.windows(2).all(|pair| pair[0] == pair[1])
+
+        let are_equal = hashes.iter().all(|hash| hash.is_ok() && *hash == hashes[0]);
+        if are_equal { Ok(()) } else { Err(hashes) }
     })
     .await;
 }
