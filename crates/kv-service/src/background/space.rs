@@ -59,18 +59,19 @@ pub async fn keep_alarm(client: Client) {
             begin_flush(inner).await;
         }
 
+        // A proposal may hang while apply is stalled, and the limits must stay current meanwhile.
+        // Look at it first: if it finished after the alarms were read, it would be made twice.
+        let is_offered = std::mem::replace(&mut offers, report.snapshot_offers) != offers;
+        proposal.take_if(|proposal| proposal.is_finished() || is_offered);
+
         let alarms = inner.reader.alarms();
         let is_low = if alarm.is_raised(&alarms) {
             report.level != SpaceLevel::Enough || is_near_quota(inner, state_bytes)
         } else {
             report.level == SpaceLevel::Short || state_bytes >= quota
         };
-        let is_offered = std::mem::replace(&mut offers, report.snapshot_offers) != offers;
 
         let request = alarm.run(&alarms, is_low, is_offered, inner.replica.status().last);
-
-        // A proposal may hang while apply is stalled, and the limits must stay current meanwhile.
-        proposal.take_if(|proposal| proposal.is_finished() || is_offered);
         if let Some(request) = request.filter(|_| proposal.is_none()) {
             let proposer = Arc::clone(inner);
             let change = async move {
