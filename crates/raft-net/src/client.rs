@@ -43,9 +43,6 @@ pub struct ApplicationCall {
 }
 
 impl PeerClient {
-    /// How long a node may take to describe itself or a member, which needs no other node.
-    pub const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-
     /// A client that uses this transport.
     pub fn new(transport: Arc<dyn Transport>) -> PeerClient {
         PeerClient { transport }
@@ -199,7 +196,8 @@ impl PeerClient {
         peer: NodeId,
         request: Bytes,
     ) -> Result<MemberRecord, PeerError> {
-        let reply = self.send(Target::Address(address), INQUIRE, request, Self::QUERY_TIMEOUT);
+        let timeout = self.transport.handshake_timeout();
+        let reply = self.send(Target::Address(address), INQUIRE, request, timeout);
         let reply: wire::InquireReply = decode(reply.await?)?;
         if reply.sender != peer.0 {
             let error = HandshakeError::Receiver { expected: peer.0, found: reply.sender };

@@ -27,6 +27,9 @@ use crate::frame::Frame;
 use crate::handshake::{HandshakeError, Identity, Welcome};
 use crate::service::PeerService;
 
+/// The default of [`Transport::handshake_timeout`].
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Connects one process of a node with its peers.
 ///
 /// The node runs the async methods on its own tokio runtime, on which a transport may spawn tasks.
@@ -89,6 +92,12 @@ pub trait Transport: Send + Sync {
 
     /// A peer's reply to the handshake; `None` while there is no connection to it.
     fn welcome(&self, peer: NodeId) -> Option<Welcome>;
+
+    /// How long a peer may take for a handshake, or for another response that needs no third node.
+    /// 2 s by default.
+    fn handshake_timeout(&self) -> Duration {
+        HANDSHAKE_TIMEOUT
+    }
 
     /// Checks immediately whether a peer's process still exists, whatever the state of the
     /// connection. If not, [`TransportEvent::PeerGone`] follows. Without this, followers notice a

@@ -60,7 +60,7 @@ use crate::service::PeerService;
 use crate::socket::{BoundSocket, ListenAddress};
 use crate::tls::Tls;
 use crate::transport::{
-    EventSink, ListenError, Peer, PeerError, Target, Transport, TransportStats,
+    EventSink, HANDSHAKE_TIMEOUT, ListenError, Peer, PeerError, Target, Transport, TransportStats,
 };
 
 pub use dial::connect_as_client;
@@ -127,7 +127,7 @@ impl Default for Options {
             window_bytes: 8 << 20,
             local_address: None,
             connect_timeout: Duration::from_secs(1),
-            handshake_timeout: Duration::from_secs(2),
+            handshake_timeout: HANDSHAKE_TIMEOUT,
             backoff_min: Duration::from_millis(20),
             backoff_max: Duration::from_secs(1),
             keepalive_interval: Duration::from_secs(5),
@@ -343,6 +343,10 @@ impl Transport for GrpcTransport {
 
     fn welcome(&self, peer: NodeId) -> Option<Welcome> {
         self.link(peer)?.welcome()
+    }
+
+    fn handshake_timeout(&self) -> Duration {
+        self.options.handshake_timeout
     }
 
     fn probe(&self, peer: NodeId) {

@@ -22,7 +22,7 @@ use balsa_raft_net::{
     PeerAddress, PeerClient, PeerError,
 };
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use crate::directory::Owner;
 use crate::environment::Executor;
@@ -305,8 +305,8 @@ impl Bootstrap {
 
     async fn check_no_running_cluster(&self, runtime: &Executor) -> Result<(), StartError> {
         let Bootstrap { application, peers, initial_members, own, owner, names, .. } = self;
-        let mut responses =
-            query_initial_members(runtime, peers, initial_members, own, PeerClient::QUERY_TIMEOUT);
+        let limit = peers.transport().handshake_timeout();
+        let mut responses = query_initial_members(runtime, peers, initial_members, own, limit);
         while let Some(response) = responses.join_next().await {
             let Ok((Ok(reported), address)) = response else { continue };
             check_application(*application, &reported)?;
@@ -432,9 +432,6 @@ pub async fn is_dir_abandoned(
     true
 }
 
-/// How long to wait for a peer's response about this node.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-
 /// Rejects a start with an empty data directory if a peer has seen this node before (docs/rules.md,
 /// rule 13) or knows that it was removed. Unreachable peers would reject it later.
 pub async fn check_unknown_to_peers(
@@ -480,8 +477,8 @@ async fn query_peers(
     for peer in others.into_iter().filter(|peer| peer.id != node) {
         let peers = settings.peer_client();
         let request = async move {
-            let response = timeout(RESPONSE_TIMEOUT, peers.inquire(&peer, lineage.cluster, node));
-            Some((peer.id, response.await.ok()?.ok()?))
+            let record = peers.inquire(&peer, lineage.cluster, node).await.ok()?;
+            Some((peer.id, record))
         };
         runtime.handle().spawn_in(&mut responses, request);
     }

@@ -293,7 +293,7 @@ impl JoinTask {
     /// Sends the request to all known addresses, and returns the leader's response. `None` if no
     /// member of the cluster responds.
     async fn ask(&mut self, runtime: &Executor) -> Option<JoinStatus> {
-        let limit = PeerClient::QUERY_TIMEOUT + self.election_timeout;
+        let limit = self.peers.transport().handshake_timeout() + self.election_timeout;
         let mut responses = JoinSet::new();
         for address in self.urls.iter().filter_map(|url| url.parse::<PeerAddress>().ok()) {
             let peers = self.peers.clone();

@@ -30,7 +30,7 @@ impl Survey {
         for address in urls.iter().filter_map(|url| url.parse::<PeerAddress>().ok()) {
             let peers = peers.clone();
             let probe = async move {
-                let response = peers.report(&address, PeerClient::QUERY_TIMEOUT).await;
+                let response = peers.report(&address, peers.transport().handshake_timeout()).await;
                 let result = format!("{}: {}", address.url(), describe(&response));
                 (response.ok(), result)
             };
