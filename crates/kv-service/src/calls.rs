@@ -97,6 +97,8 @@ pub struct DataHash {
 pub struct PeerCaller {
     pub client: PeerClient,
     pub lineage: Lineage,
+    /// This member.
+    pub member: NodeId,
 }
 
 impl PeerCaller {
@@ -168,7 +170,13 @@ impl PeerCaller {
         request: &impl Message,
         timeout: Duration,
     ) -> ApplicationCall {
-        ApplicationCall { lineage: self.lineage, method, request: encode(request), timeout }
+        ApplicationCall {
+            lineage: self.lineage,
+            sender: self.member,
+            method,
+            request: encode(request),
+            timeout,
+        }
     }
 }
 
@@ -304,22 +312,5 @@ mod tests {
         assert_eq!(hash_from(NodeId(1), response.clone()), Ok(hash));
         let error = hash_from(NodeId(3), response).expect_err("the sender differs");
         assert!(error.to_string().contains("confused with each other"), "{error}");
-    }
-
-    /// Members of format version 4 send these bytes: the transport's header, then the request.
-    #[test]
-    fn requests_of_earlier_releases_are_decoded() {
-        let decode = |method, fields: &[u8]| {
-            let header = [0x08, 4, 0x11, 1, 2, 3, 4, 5, 6, 7, 8];
-            PeerRequest::decode(method, [&header, fields].concat().into())
-        };
-        let renewal = LeaseRequest { lease: LeaseId(7), renews: true };
-        assert_eq!(
-            decode("Leases", &[0x1a, 4, 0x08, 7, 0x10, 1]),
-            Ok(PeerRequest::Leases(vec![renewal]))
-        );
-        let hash = HashRequest { revision: 70, applied: Index(93) };
-        assert_eq!(decode("Hash", &[0x18, 70, 0x20, 93]), Ok(PeerRequest::Hash(hash)));
-        assert_eq!(decode("Status", &[]), Ok(PeerRequest::Status));
     }
 }

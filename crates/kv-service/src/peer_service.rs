@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
+use balsa_raft_core::NodeId;
 use balsa_raft_net::async_trait::async_trait;
 use balsa_raft_net::{ApplicationService, Page, PeerError};
 use bytes::Bytes;
@@ -22,7 +23,7 @@ impl PeerService {
 
 #[async_trait]
 impl ApplicationService for PeerService {
-    async fn call(&self, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
+    async fn call(&self, _: NodeId, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
         let request = PeerRequest::decode(method, request)?;
         let client = self.0.upgrade().map(Client::for_node);
         let client = client.ok_or_else(|| unavailable("it has stopped"))?;

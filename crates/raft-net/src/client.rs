@@ -34,9 +34,11 @@ pub struct PeerClient {
 pub struct ApplicationCall {
     /// The caller's lineage.
     pub lineage: Lineage,
+    /// The calling member.
+    pub sender: NodeId,
     /// The name of the method: letters and digits.
     pub method: &'static str,
-    /// An encoded protobuf message that does not use the field numbers 1 and 2.
+    /// The request, in any encoding.
     pub request: Bytes,
     /// How long to wait for the response.
     pub timeout: Duration,
@@ -246,11 +248,12 @@ impl fmt::Debug for PeerClient {
 
 impl ApplicationCall {
     fn encode(&self) -> Bytes {
-        let lineage = Some(calls::lineage_to_wire(&self.lineage));
-        let header = wire::CallHeader { protocol_version: PROTOCOL_VERSION, lineage };
-        let mut bytes = header.encode_to_vec();
-        bytes.extend_from_slice(&self.request);
-        bytes.into()
+        encode(&wire::ApplicationRequest {
+            protocol_version: PROTOCOL_VERSION,
+            lineage: Some(calls::lineage_to_wire(&self.lineage)),
+            sender: self.sender.0,
+            body: self.request.clone(),
+        })
     }
 }
 

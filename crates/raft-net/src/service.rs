@@ -9,9 +9,8 @@
 //! | any other | belongs to the [`ApplicationService`] | the lineage |
 //!
 //! Every caller needs a compatible protocol version. Requests and responses are the protobuf
-//! messages of `balsa.raft.v1.Peer`. A request to the application is a `CallHeader` followed by the
-//! application's own fields. Concatenated messages decode as one, so each side reads its fields and
-//! skips the others.
+//! messages of `balsa.raft.v1.Peer`. The application chooses its own encoding: its request is the
+//! body of an `ApplicationRequest`, and its response is passed on as it is.
 
 use std::fmt;
 use std::sync::Arc;
@@ -72,14 +71,14 @@ pub trait MemberService: Send + Sync {
 /// it may ask the leader for something that only the leader tracks.
 #[async_trait]
 pub trait ApplicationService: Send + Sync {
-    /// Handles a call from a member of this cluster, and returns the encoded response. The request
-    /// is a protobuf message, whose fields 1 and 2 must be ignored.
+    /// Handles a call from a node of this cluster, and returns the encoded response. The `sender`
+    /// need not be in this node's membership, which may be behind.
     ///
     /// # Errors
     ///
     /// [`PeerError::UnknownMethod`], [`PeerError::InvalidRequest`] or [`PeerError::Failed`], which
     /// the caller gets.
-    async fn call(&self, method: &str, request: Bytes) -> Result<Bytes, PeerError>;
+    async fn call(&self, sender: NodeId, method: &str, request: Bytes) -> Result<Bytes, PeerError>;
 
     /// The page at this path, for a transport that speaks HTTP. It must not block. Anyone who can
     /// connect may get it, without a check of the cluster or the protocol version.
@@ -218,9 +217,9 @@ impl RunningNode {
 
     async fn call_application(&self, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
         let application = self.application.as_ref().ok_or(PeerError::UnknownMethod)?;
-        let header: wire::CallHeader = decode(request.clone())?;
-        self.check_lineage(header.lineage.as_ref())?;
-        application.call(method, request).await
+        let request: wire::ApplicationRequest = decode(request)?;
+        self.check_lineage(request.lineage.as_ref())?;
+        application.call(NodeId(request.sender), method, request.body).await
     }
 
     fn check_lineage(&self, caller: Option<&wire::Lineage>) -> Result<(), PeerError> {

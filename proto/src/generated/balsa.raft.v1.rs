@@ -503,13 +503,18 @@ pub mod join_reply {
         }
     }
 }
-/// The start of each request to a method of the application, whose own fields begin at 3.
+/// A request to a method of the application.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CallHeader {
+pub struct ApplicationRequest {
     #[prost(uint32, tag = "1")]
     pub protocol_version: u32,
     #[prost(message, optional, tag = "2")]
     pub lineage: ::core::option::Option<Lineage>,
+    #[prost(fixed64, tag = "3")]
+    pub sender: u64,
+    /// In the application's own encoding.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub body: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Frame {
@@ -981,7 +986,7 @@ pub mod peer_client {
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
     /// Served on the peer port. The replicated application may add unary methods to this service. Their
-    /// requests begin with the fields of `CallHeader`; the transport does not interpret the rest.
+    /// request is an `ApplicationRequest`; the transport does not interpret their responses.
     #[derive(Debug, Clone)]
     pub struct PeerClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -1235,7 +1240,7 @@ pub mod peer_server {
         ) -> std::result::Result<tonic::Response<super::JoinReply>, tonic::Status>;
     }
     /// Served on the peer port. The replicated application may add unary methods to this service. Their
-    /// requests begin with the fields of `CallHeader`; the transport does not interpret the rest.
+    /// request is an `ApplicationRequest`; the transport does not interpret their responses.
     #[derive(Debug)]
     pub struct PeerServer<T> {
         inner: Arc<T>,

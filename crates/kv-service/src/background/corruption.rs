@@ -139,7 +139,11 @@ pub fn find_inconsistency(
     view: KvView,
 ) -> impl Future<Output = Result<Option<InconsistencyError>, StartError>> + Send {
     // The log is not `Sync`, so a future that borrowed all of `opened` could not be spawned.
-    let client = PeerCaller { client: opened.settings.peer_client(), lineage: opened.lineage() };
+    let client = PeerCaller {
+        client: opened.settings.peer_client(),
+        lineage: opened.lineage(),
+        member: opened.owner.node,
+    };
     compare_at_start(&opened.runtime, client, opened.owner.node, view)
 }
 

@@ -384,7 +384,11 @@ impl Inner {
 
     /// Calls the other members.
     pub fn peers(&self) -> PeerCaller {
-        PeerCaller { client: self.replica.peers.clone(), lineage: self.replica.lineage }
+        PeerCaller {
+            client: self.replica.peers.clone(),
+            lineage: self.replica.lineage,
+            member: self.replica.member,
+        }
     }
 }
 

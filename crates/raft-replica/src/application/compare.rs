@@ -34,10 +34,8 @@ use crate::workers::lock;
 
 const EXPECT_MARK: &str = "ExpectMark";
 const GET_DIGEST: &str = "GetDigest";
-/// The methods that [`Digests::call`] serves.
+/// The methods that [`Digests::call`] serves. Their request is a [`Mark`].
 pub const METHODS: [&str; 2] = [EXPECT_MARK, GET_DIGEST];
-/// A request is a protobuf message with the mark in field 3, as 16 bytes. This is how it begins.
-const MARK_FIELD: [u8; 2] = [(3 << 3) | 2, 16];
 
 /// The pause between two `GetDigest` calls doubles from the first of these to the second.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -268,13 +266,14 @@ impl<R: Send + 'static> Replica<R> {
     }
 
     async fn call(&self, method: &'static str) -> Result<Progress, PeerError> {
-        let request = Bytes::from([&MARK_FIELD[..], &self.mark.encode()].concat());
+        let request = Bytes::copy_from_slice(&self.mark.encode());
         if self.peer.id == self.node.member {
             return Progress::decode(self.own_digests.call(method, &request)?);
         }
 
         let lineage = self.node.lineage;
-        let call = ApplicationCall { lineage, method, request, timeout: self.timeout() };
+        let sender = self.node.member;
+        let call = ApplicationCall { lineage, sender, method, request, timeout: self.timeout() };
         Progress::decode(self.node.peers.call_at(&self.peer.addresses, call).await?)
     }
 
@@ -310,9 +309,7 @@ impl Digests {
 
     /// Serves one of the [`METHODS`].
     pub fn call(&self, method: &str, request: &[u8]) -> Result<Bytes, PeerError> {
-        // The fields of the call's header come first.
-        let field = request.last_chunk::<18>().and_then(|field| field.strip_prefix(&MARK_FIELD));
-        let Some(mark) = field.and_then(Mark::decode) else {
+        let Some(mark) = Mark::decode(request) else {
             return Err(PeerError::InvalidRequest("the request has no mark".to_owned()));
         };
 

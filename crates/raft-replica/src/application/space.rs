@@ -20,10 +20,8 @@ use crate::replica::ReplicaHandle;
 use crate::space::{SpaceLevel, SpaceReport};
 use crate::workers::lock;
 
-/// The method that announces a shortage.
+/// The method that announces a shortage. Its request is empty.
 const METHOD: &str = "ShortOfSpace";
-/// The request is a protobuf message with the sender's id in field 3, a `fixed64`. This is its tag.
-const MEMBER_TAG: u8 = (3 << 3) | 1;
 
 /// The interval between announcements.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -59,26 +57,25 @@ impl Shortages {
 
 #[async_trait]
 impl ApplicationService for Shortages {
-    async fn call(&self, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
+    async fn call(&self, sender: NodeId, method: &str, _: Bytes) -> Result<Bytes, PeerError> {
         if method != METHOD {
             return Err(PeerError::UnknownMethod);
         }
-        // The fields of the call's header come first.
-        let Some([MEMBER_TAG, id @ ..]) = request.last_chunk::<9>() else {
-            return Err(PeerError::InvalidRequest("the request names no member".to_owned()));
-        };
 
-        let member = NodeId(u64::from_le_bytes(*id));
-        *lock(&self.last) = Some((member, self.environment.now() + LIFETIME));
+        *lock(&self.last) = Some((sender, self.environment.now() + LIFETIME));
         Ok(Bytes::new())
     }
 }
 
 /// Announces this node's shortages to the other members, until the node has ended.
 pub async fn announce_shortages<R: Send + 'static>(node: Arc<ReplicaHandle<R>>) {
-    let request = Bytes::from([&[MEMBER_TAG][..], &node.member.0.to_le_bytes()].concat());
-    let call =
-        ApplicationCall { lineage: node.lineage, method: METHOD, request, timeout: LIFETIME };
+    let call = ApplicationCall {
+        lineage: node.lineage,
+        sender: node.member,
+        method: METHOD,
+        request: Bytes::new(),
+        timeout: LIFETIME,
+    };
     let is_at_risk = |report: &SpaceReport| {
         report.level != SpaceLevel::Enough && !report.lacks_space_for_snapshot
     };

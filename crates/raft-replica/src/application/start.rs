@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use balsa_raft_core::NodeId;
 use balsa_raft_machine::{BoxError, Program, Session, StateMachine};
 use balsa_raft_net::async_trait::async_trait;
 use balsa_raft_net::{ApplicationService, PeerError};
@@ -201,11 +202,11 @@ struct MemberCalls {
 
 #[async_trait]
 impl ApplicationService for MemberCalls {
-    async fn call(&self, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
+    async fn call(&self, sender: NodeId, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
         if compare::METHODS.contains(&method) {
             self.digests.call(method, &request)
         } else {
-            self.shortages.call(method, request).await
+            self.shortages.call(sender, method, request).await
         }
     }
 }

@@ -13,7 +13,6 @@ use balsa_raft_net::{
 use balsa_testkit::ports;
 use balsa_testkit::wait::{STEP_TIMEOUT, until_blocking};
 use bytes::Bytes;
-use prost::Message as _;
 use tokio::runtime::Runtime;
 
 use super::support::{
@@ -21,6 +20,8 @@ use super::support::{
 };
 
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The sender of all application calls.
+const CALLER: NodeId = NodeId(3);
 
 fn member() -> MemberStatus {
     MemberStatus {
@@ -48,18 +49,12 @@ fn view() -> ClusterView {
 /// An application whose method `Echo` returns the request, and whose method `Fail` fails.
 struct TestApplication;
 
-/// The request and the response of `Echo`.
-#[derive(Clone, PartialEq, prost::Message)]
-struct Text {
-    #[prost(string, tag = "3")]
-    text: String,
-}
-
 #[async_trait]
 impl ApplicationService for TestApplication {
-    async fn call(&self, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
+    async fn call(&self, sender: NodeId, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
+        assert_eq!(sender, CALLER);
         match method {
-            "Echo" => Ok(Text::decode(request).expect("decode the request").encode_to_vec().into()),
+            "Echo" => Ok(request),
             "Fail" => Err(PeerError::Failed("out of order".to_owned())),
             "Hang" => std::future::pending().await,
             _ => Err(PeerError::UnknownMethod),
@@ -68,9 +63,9 @@ impl ApplicationService for TestApplication {
 }
 
 fn call_to(method: &'static str) -> ApplicationCall {
-    let request = Text { text: "hello".to_owned() }.encode_to_vec().into();
+    let request = Bytes::from_static(b"\xffnot protobuf");
     let timeout = if method == "Hang" { Duration::from_millis(20) } else { STEP_TIMEOUT };
-    ApplicationCall { lineage: lineage(CLUSTER), method, request, timeout }
+    ApplicationCall { lineage: lineage(CLUSTER), sender: CALLER, method, request, timeout }
 }
 
 /// Node 1, with [`TestApplication`].
