@@ -193,8 +193,9 @@ impl File for OsFile {
 }
 
 /// The kernel releases the lock when the file is closed, even if the process is killed.
-struct OsLock {
-    file: fs::File,
+/// A locked file, whether the lock is exclusive or shared.
+pub(super) struct OsLock {
+    pub(super) file: fs::File,
 }
 
 impl Lock for OsLock {}

@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::os::{OsFile, OsFiles};
+use super::os::{OsFile, OsFiles, OsLock};
 use super::{File, Files, Lock};
 
 /// A real directory in which every change fails. It may be on a read-only file system.
@@ -56,15 +56,14 @@ impl Files for ReadOnlyFiles {
 
     fn lock(&self, name: &str) -> io::Result<Box<dyn Lock>> {
         let file = match fs::File::open(self.0.path(name)) {
-            Ok(file) => Some(file),
+            Ok(file) => file,
             // A writer would have created it.
-            Err(error) if error.kind() == ErrorKind::NotFound => None,
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Box::new(NoLock)),
             Err(error) => return Err(error),
         };
-        if let Some(file) = &file {
-            file.try_lock_shared()?;
-        }
-        Ok(Box::new(SharedLock { file }))
+
+        file.try_lock_shared()?;
+        Ok(Box::new(OsLock { file }))
     }
 
     /// Always `None`, since a caller could change or hard-link the files through their paths.
@@ -97,20 +96,10 @@ impl Files for ReadOnlyFiles {
     }
 }
 
-struct SharedLock {
-    file: Option<fs::File>,
-}
+/// Stands for the lock of a directory that no writer has ever used.
+struct NoLock;
 
-impl Lock for SharedLock {}
-
-impl Drop for SharedLock {
-    fn drop(&mut self) {
-        // Closing is not enough while a child that another thread has forked shares the descriptor.
-        if let Some(file) = &self.file {
-            let _ = file.unlock();
-        }
-    }
-}
+impl Lock for NoLock {}
 
 fn read_only<T>() -> io::Result<T> {
     Err(ErrorKind::ReadOnlyFilesystem.into())
