@@ -87,6 +87,16 @@ impl Raft {
         self.log.summary().bytes_after(self.snapshots.newest)
     }
 
+    /// The last membership in the log. Unlike [`Raft::status`], this copies nothing.
+    pub fn membership(&self) -> &Membership {
+        self.log.summary().membership()
+    }
+
+    /// Whether this node knows that [`Raft::membership`] is committed.
+    pub fn is_membership_committed(&self) -> bool {
+        self.commit >= self.log.summary().membership_index()
+    }
+
     /// The status of this node.
     pub fn status(&self) -> Status {
         let summary = self.log.summary();

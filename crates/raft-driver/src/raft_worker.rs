@@ -126,9 +126,9 @@ impl RaftWorker {
         self.raft.status()
     }
 
-    /// See [`Raft::log_bytes_after_snapshot`].
-    pub fn log_bytes_after_snapshot(&self) -> u64 {
-        self.raft.log_bytes_after_snapshot()
+    /// The core, for reading a part of its state.
+    pub fn core(&self) -> &Raft {
+        &self.raft
     }
 
     /// See [`Raft::term_at`].

@@ -4,6 +4,10 @@
 //! another cluster could count, and a member whose disk was wiped could vote twice in one term. So
 //! both sides first identify themselves, and close the connection if the other side is not the
 //! expected one.
+//!
+//! The [`Lineage`] separates most histories. But two restores of one backup have the same lineage
+//! and the same member ids, and so have two bootstraps with the same settings. They differ only in
+//! the storage ids that their leaders record, so a node also says what it knows of those.
 
 use balsa_raft_core::{Incarnation, NodeId};
 
@@ -42,6 +46,17 @@ pub struct Hello {
     pub receiver: NodeId,
     /// The lane that it opens: which kinds of frames it will send on this connection.
     pub lane: Lane,
+    /// What its membership records about the two nodes.
+    pub records: StorageRecords,
+}
+
+/// What the membership of a connecting node records about data directories.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StorageRecords {
+    /// The receiver's [`Peer::storage_id`](crate::Peer::storage_id).
+    pub receiver: Option<u64>,
+    /// Whether there is one for the connecting node itself.
+    pub has_sender: bool,
 }
 
 /// The response to [`Hello`].
@@ -118,11 +133,12 @@ pub enum HandshakeError {
         /// The member that the other side looked for, or that it is.
         found: u64,
     },
-    /// The member has another data directory than before. Its votes and entries are lost, so it
+    /// The peer has another data directory than before. Its votes and entries are lost, so it
     /// must not take part (docs/rules.md, rule 13).
     #[error(
-        "the member has the data directory {found:016x}, but {expected:016x} is recorded for it: \
-         restore its old directory, or remove the member and add it again"
+        "the peer has the data directory {found:016x}, but {expected:016x} is recorded for it: \
+         put its old directory back, or remove the member and add it again. If the cluster was \
+         restored without this node, empty this node's directory instead"
     )]
     Storage {
         /// The recorded storage id.
@@ -130,6 +146,24 @@ pub enum HandshakeError {
         /// The one it has now.
         found: u64,
     },
+    /// The peer has recorded another data directory for this node.
+    #[error(
+        "this node has the data directory {found:016x}, but the peer has recorded {expected:016x} \
+         for it: one of the two has lost its directory, or was left out of a restore"
+    )]
+    OwnStorage {
+        /// The recorded storage id.
+        expected: u64,
+        /// The one that this node has now.
+        found: u64,
+    },
+    /// The connecting node is not in the other one's membership, and has no record of its data
+    /// directory. A node that was added later has that record once it has caught up.
+    #[error(
+        "neither node has recorded the other's data directory: unless one is catching up, they are \
+         from two restores of one backup. Keep one side, and empty the directories of the other"
+    )]
+    UnrelatedLogs,
     /// The removal of the member is committed. Its id is never used again.
     #[error(
         "member {member:x} was removed from the cluster permanently: stop it; to rejoin, add it \
@@ -142,15 +176,15 @@ pub enum HandshakeError {
 }
 
 impl HandshakeError {
-    /// Whether only the address is wrong. This may be transient: a new member can have the address
-    /// of a removed one, and some nodes may not know that yet.
-    pub fn is_wrong_address(&self) -> bool {
-        matches!(self, HandshakeError::Receiver { .. })
+    /// Whether the cause may be only that a node lacks entries. For example, a new member can have
+    /// the address of a removed one, and some nodes may not know that yet.
+    pub fn may_be_transient(&self) -> bool {
+        matches!(self, HandshakeError::Receiver { .. } | HandshakeError::UnrelatedLogs)
     }
 
     /// The same reason, as the other side sees it.
     pub fn reversed(self) -> HandshakeError {
-        use HandshakeError::{Application, Cluster, Epoch, ProtocolVersion};
+        use HandshakeError::{Application, Cluster, Epoch, OwnStorage, ProtocolVersion, Storage};
         match self {
             ProtocolVersion { expected, found } => {
                 ProtocolVersion { expected: found, found: expected }
@@ -158,8 +192,10 @@ impl HandshakeError {
             Application { expected, found } => Application { expected: found, found: expected },
             Cluster { expected, found } => Cluster { expected: found, found: expected },
             Epoch { expected, found } => Epoch { expected: found, found: expected },
+            Storage { expected, found } => OwnStorage { expected, found },
+            OwnStorage { expected, found } => Storage { expected, found },
             HandshakeError::Receiver { .. }
-            | HandshakeError::Storage { .. }
+            | HandshakeError::UnrelatedLogs
             | HandshakeError::Removed { .. } => self,
         }
     }
@@ -172,8 +208,8 @@ impl HandshakeError {
 
 impl Identity {
     /// The first message on a lane to a peer.
-    pub fn hello(&self, receiver: NodeId, lane: Lane) -> Hello {
-        Hello { protocol_version: PROTOCOL_VERSION, sender: *self, receiver, lane }
+    pub fn hello(&self, receiver: NodeId, lane: Lane, records: StorageRecords) -> Hello {
+        Hello { protocol_version: PROTOCOL_VERSION, sender: *self, receiver, lane, records }
     }
 
     /// The response to a [`Hello`].
@@ -197,6 +233,11 @@ impl Identity {
             let found = hello.receiver.0;
             return Err(HandshakeError::Receiver { expected, found });
         }
+
+        // The sender would notice this in the reply. But this node may have no other way to find
+        // out: all the members that it knows may be gone.
+        check_storage_id(hello.records.receiver, self.storage_id)
+            .map_err(HandshakeError::reversed)?;
         check_storage_id(recorded, hello.sender.storage_id)
     }
 
@@ -254,7 +295,11 @@ mod tests {
     fn expected_nodes_are_accepted() {
         let one = identity(1);
         let two = identity(2);
-        let hello = one.hello(NodeId(2), Lane::Bulk);
+        let hello = one.hello(
+            NodeId(2),
+            Lane::Bulk,
+            StorageRecords { receiver: Some(202), has_sender: true },
+        );
         assert_eq!(two.check_hello(&hello, None), Ok(()));
         assert_eq!(two.check_hello(&hello, Some(201)), Ok(()));
         assert_eq!(one.check_welcome(&two.welcome(), NodeId(2), None), Ok(()));
@@ -271,7 +316,11 @@ mod tests {
     fn other_nodes_are_rejected_with_the_reason() {
         let one = identity(1);
         let two = identity(2);
-        let hello = one.hello(NodeId(2), Lane::Bulk);
+        let hello = one.hello(
+            NodeId(2),
+            Lane::Bulk,
+            StorageRecords { receiver: Some(202), has_sender: true },
+        );
 
         let older = Hello { protocol_version: 1, ..hello };
         let rejected = two.check_hello(&older, None).unwrap_err();
@@ -294,6 +343,11 @@ mod tests {
         assert_eq!(rejected, HandshakeError::Storage { expected: 0xbeef, found: 201 });
         assert!(rejected.to_string().contains("00000000000000c9"));
         assert!(rejected.to_string().contains("000000000000beef"));
+
+        let wiped = Identity { storage_id: 0xbeef, ..two };
+        let rejected = wiped.check_hello(&hello, None).unwrap_err();
+        assert_eq!(rejected, HandshakeError::OwnStorage { expected: 202, found: 0xbeef });
+        assert_eq!(rejected.reversed(), HandshakeError::Storage { expected: 202, found: 0xbeef });
     }
 
     #[test]

@@ -78,7 +78,9 @@ pub use frame::{
     ForwardOutcome, ForwardRejection, Frame, FrameBody, Lane, Progress, SnapshotChunk,
     SnapshotHeader, SnapshotProgress, TraceContext, TracedWrite,
 };
-pub use handshake::{FORMAT_VERSION, HandshakeError, Hello, Identity, PROTOCOL_VERSION, Welcome};
+pub use handshake::{
+    FORMAT_VERSION, HandshakeError, Hello, Identity, PROTOCOL_VERSION, StorageRecords, Welcome,
+};
 pub use lineage::{Application, Epoch, Lineage};
 pub use members::{
     ChangeFailure, ChangeOutcome, ChangeRejection, ClusterView, CommittedChange, EmptyNode,

@@ -15,6 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io::ErrorKind;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 use crate::address::PeerAddress;
 use crate::client::no_address;
 use crate::frame::{Frame, Lane};
-use crate::handshake::{HandshakeError, Identity, Welcome};
+use crate::handshake::{HandshakeError, Identity, StorageRecords, Welcome};
 use crate::service::PeerService;
 use crate::transport::{
     EventSink, ListenError, Peer, PeerError, Target, Transport, TransportEvent,
@@ -72,6 +73,7 @@ impl LocalNetwork {
             host: canonical(url),
             node: OnceLock::new(),
             links: Mutex::default(),
+            is_recorded: AtomicBool::new(false),
             ended: CancellationToken::new(),
         });
         self.hosts().processes.push(Arc::clone(&process));
@@ -215,6 +217,10 @@ impl Transport for LocalTransport {
 
     fn set_peers(&self, peers: Vec<Peer>) {
         let own = self.0.node().identity.node;
+        if let Some(peer) = peers.iter().find(|peer| peer.id == own) {
+            self.0.is_recorded.store(peer.storage_id.is_some(), Ordering::Relaxed);
+        }
+
         let mut links = lock(&self.0.links);
         for link in links.values_mut() {
             link.is_wanted = false;
@@ -273,6 +279,8 @@ struct Process {
     host: String,
     node: OnceLock<LocalNode>,
     links: Mutex<BTreeMap<NodeId, Link>>,
+    /// Whether the membership has a storage id for this node.
+    is_recorded: AtomicBool,
     ended: CancellationToken,
 }
 
@@ -445,7 +453,12 @@ impl Process {
     ) -> Result<(Arc<Process>, Welcome), PeerError> {
         let own = self.node().identity;
         let (remote, service) = self.network.dial(&self.host, host).await?;
-        let reply = match service.accept(&own.hello(peer, Lane::Urgent)) {
+        let records = StorageRecords {
+            receiver: self.with_link(peer, |link| link.storage_id),
+            has_sender: self.is_recorded.load(Ordering::Relaxed),
+        };
+
+        let reply = match service.accept(&own.hello(peer, Lane::Urgent, records)) {
             Ok(welcome) => {
                 remote.with_link(own.node, |link| link.reported_host = Some(self.host.clone()));
                 remote.report_process(own.node, Some(own));
@@ -550,7 +563,12 @@ impl Process {
         let before =
             self.with_link(peer, |link| link.rejections[usize::from(by_peer)].replace(error));
         if before != Some(error) {
-            tracing::error!(peer = format!("{peer:x}"), by_peer, %error, "handshake rejected");
+            let label = format!("{peer:x}");
+            if error.may_be_transient() {
+                tracing::info!(peer = label, by_peer, %error, "handshake rejected");
+            } else {
+                tracing::error!(peer = label, by_peer, %error, "handshake rejected");
+            }
             self.emit(TransportEvent::Rejected { peer, by_peer, error });
         }
     }

@@ -60,6 +60,10 @@ pub trait MemberService: Send + Sync {
     /// What this node knows of a member, or of a former one.
     fn record(&self, member: NodeId) -> MemberRecord;
 
+    /// Whether a node is not in the membership, which is committed and has this node's storage id.
+    /// Within this history, only an entry after that record can have added such a node.
+    fn is_newer_than_own_record(&self, node: NodeId) -> bool;
+
     /// Makes a change within the timeout, if this node is the leader.
     async fn change(&self, change: MemberChange, timeout: Duration) -> ChangeOutcome;
 
@@ -119,8 +123,24 @@ impl PeerService {
         let sender = hello.sender.node;
         let record = node.members.record(sender);
         node.welcome.sender.check_hello(hello, record.storage_id).map_err(rejected)?;
+
+        // Suppose that a backup was restored twice, and this node is left over from the first time.
+        // The members of both restores differ in their storage ids, which was checked above. But
+        // this node knows nothing of a member that the second restore has added. If that member
+        // led, its entries would pass for this node's own wherever index and term agree.
+        let knows_this_node = hello.records.receiver.is_some();
         if record.is_removed {
-            return Err(rejected(HandshakeError::Removed { member: sender.0 }));
+            // Nor must this node dismiss a member of the second restore, for an id that the first
+            // one has removed.
+            let may_be_unrelated = !knows_this_node && hello.records.has_sender;
+            return Err(rejected(if may_be_unrelated {
+                HandshakeError::UnrelatedLogs
+            } else {
+                HandshakeError::Removed { member: sender.0 }
+            }));
+        }
+        if !knows_this_node && node.members.is_newer_than_own_record(sender) {
+            return Err(rejected(HandshakeError::UnrelatedLogs));
         }
         Ok(node.welcome)
     }

@@ -43,15 +43,16 @@ pub enum StartError {
     /// acknowledged entries (docs/rules.md, rule 13).
     #[error(
         "member {member:x} was in the cluster before with the data directory {recorded:016x}, \
-         and {directory} is empty: restore the old directory, or remove the member and add it \
-         again (reported by member {responder:x})"
+         as member {responder:x} reports, and {directory} is a new one: restore the old directory, \
+         or remove the member and add it again. To begin a new cluster, as from a backup, first \
+         stop all members of the old one and empty their directories"
     )]
     DataDirectoryLost {
         /// This member.
         member: NodeId,
         /// The id of its old data directory.
         recorded: u64,
-        /// The empty directory.
+        /// The new directory.
         directory: String,
         /// The member that reported this.
         responder: NodeId,

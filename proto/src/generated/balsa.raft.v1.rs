@@ -61,6 +61,12 @@ pub struct Hello {
     pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(message, optional, tag = "9")]
     pub lineage: ::core::option::Option<Lineage>,
+    /// The storage id that the sender's membership has for the receiver.
+    #[prost(fixed64, optional, tag = "14")]
+    pub receiver_storage_id: ::core::option::Option<u64>,
+    /// Whether that membership has one for the sender.
+    #[prost(bool, tag = "15")]
+    pub is_sender_recorded: bool,
 }
 /// The node that accepted the connection.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -122,6 +128,8 @@ pub mod rejection {
         Removed = 5,
         Application = 6,
         Epoch = 7,
+        OwnStorage = 8,
+        UnrelatedLogs = 9,
     }
     impl Reason {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -138,6 +146,8 @@ pub mod rejection {
                 Self::Removed => "REASON_REMOVED",
                 Self::Application => "REASON_APPLICATION",
                 Self::Epoch => "REASON_EPOCH",
+                Self::OwnStorage => "REASON_OWN_STORAGE",
+                Self::UnrelatedLogs => "REASON_UNRELATED_LOGS",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -151,6 +161,8 @@ pub mod rejection {
                 "REASON_REMOVED" => Some(Self::Removed),
                 "REASON_APPLICATION" => Some(Self::Application),
                 "REASON_EPOCH" => Some(Self::Epoch),
+                "REASON_OWN_STORAGE" => Some(Self::OwnStorage),
+                "REASON_UNRELATED_LOGS" => Some(Self::UnrelatedLogs),
                 _ => None,
             }
         }

@@ -141,7 +141,7 @@ async fn record_peer_request() -> Vec<u8> {
             incarnation: 4,
             storage_id: 5,
             lane: wire::Lane::Bulk.into(),
-            addresses: Vec::new(),
+            ..wire::Hello::default()
         };
         let request = wire::RequestId { node: 2, incarnation: 4, counter: 1 };
         let forward =

@@ -51,7 +51,7 @@ async fn another_protocol_version_is_rejected_by_both_sides() {
         incarnation: 1,
         storage_id: 1,
         lane: wire::Lane::Urgent.into(),
-        addresses: Vec::new(),
+        ..wire::Hello::default()
     };
     for _ in 0..REJECTIONS {
         let rejection = send_hello(&cluster.peer_url(leader), hello.clone()).await;

@@ -8,7 +8,9 @@ use wire::members_reply::Report;
 
 use super::{DecodeError, byte, membership, node, required};
 use crate::frame::Lane;
-use crate::handshake::{HandshakeError, Hello, Identity, PROTOCOL_VERSION, Welcome, check_version};
+use crate::handshake::{
+    HandshakeError, Hello, Identity, PROTOCOL_VERSION, StorageRecords, Welcome, check_version,
+};
 use crate::lineage::{Application, Epoch, Lineage};
 use crate::members::{
     ChangeFailure, ChangeOutcome, ChangeRejection, ClusterView, CommittedChange, EmptyNode,
@@ -45,6 +47,8 @@ pub(crate) fn hello_to_wire(hello: &Hello) -> wire::Hello {
         storage_id: hello.sender.storage_id,
         lane: lane.into(),
         addresses: Vec::new(),
+        receiver_storage_id: hello.records.receiver,
+        is_sender_recorded: hello.records.has_sender,
     }
 }
 
@@ -69,6 +73,10 @@ pub(crate) fn hello_from_wire(hello: Option<wire::Hello>) -> Result<Hello, Decod
         },
         receiver: node(hello.receiver)?,
         lane,
+        records: StorageRecords {
+            receiver: hello.receiver_storage_id,
+            has_sender: hello.is_sender_recorded,
+        },
     })
 }
 
@@ -120,6 +128,8 @@ pub(crate) fn rejection_to_wire(error: &HandshakeError) -> wire::Rejection {
         }
         HandshakeError::Receiver { expected, found } => (Reason::Receiver, expected, found),
         HandshakeError::Storage { expected, found } => (Reason::Storage, expected, found),
+        HandshakeError::OwnStorage { expected, found } => (Reason::OwnStorage, expected, found),
+        HandshakeError::UnrelatedLogs => (Reason::UnrelatedLogs, 0, 0),
         HandshakeError::Removed { member } => (Reason::Removed, 0, member),
     };
     wire::Rejection { reason: reason.into(), expected, found, ..wire::Rejection::default() }
@@ -149,6 +159,8 @@ pub(crate) fn rejection_from_wire(
         },
         Reason::Receiver => HandshakeError::Receiver { expected, found },
         Reason::Storage => HandshakeError::Storage { expected, found },
+        Reason::OwnStorage => HandshakeError::OwnStorage { expected, found },
+        Reason::UnrelatedLogs => HandshakeError::UnrelatedLogs,
         Reason::Removed => HandshakeError::Removed { member: found },
     };
     Ok(error.reversed())

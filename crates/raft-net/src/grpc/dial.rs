@@ -31,7 +31,7 @@ use crate::address::{Address, PeerAddress};
 use crate::client::no_address;
 use crate::codec;
 use crate::frame::Lane;
-use crate::handshake::{HandshakeError, Identity, PROTOCOL_VERSION, Welcome};
+use crate::handshake::{HandshakeError, Identity, PROTOCOL_VERSION, StorageRecords, Welcome};
 use crate::socket::{Socket, host_of_unix_socket};
 use crate::tls::ClientStream;
 use crate::transport::PeerError;
@@ -59,8 +59,8 @@ pub struct Dialer<'a> {
     pub options: &'a Options,
     /// The peer.
     pub peer: NodeId,
-    /// The id of its data directory, as recorded in the membership.
-    pub recorded_storage_id: Option<u64>,
+    /// What the membership records about the data directories of both nodes.
+    pub records: StorageRecords,
     /// This node's addresses, for the handshake.
     pub addresses: Vec<String>,
 }
@@ -100,7 +100,8 @@ impl Dialer<'_> {
         let channel = open_channel(address, self.options).await?;
         let mut client = peer_client(channel.clone(), self.options);
         let (start, started) = oneshot::channel();
-        let mut hello = codec::calls::hello_to_wire(&self.identity.hello(self.peer, lane));
+        let mut hello =
+            codec::calls::hello_to_wire(&self.identity.hello(self.peer, lane, self.records));
         hello.addresses.clone_from(&self.addresses);
         let outgoing = OutboundStream {
             hello: Some(hello),
@@ -123,7 +124,7 @@ impl Dialer<'_> {
             }
             wire::lane_reply::Message::Welcome(welcome) => {
                 let welcome = codec::calls::welcome_from_wire(&welcome)?;
-                match self.identity.check_welcome(&welcome, self.peer, self.recorded_storage_id) {
+                match self.identity.check_welcome(&welcome, self.peer, self.records.receiver) {
                     Ok(()) => Ok(LaneSession { welcome, replies, start, client, channel }),
                     Err(error) => Err(PeerError::Rejected { by_peer: false, error }),
                 }

@@ -284,7 +284,7 @@ impl Outage {
     fn should_log(&mut self, error: &PeerError, now: Instant) -> bool {
         let since = *self.since.get_or_insert(now);
         let log_after = match error {
-            PeerError::Rejected { error, .. } if error.is_wrong_address() => {
+            PeerError::Rejected { error, .. } if error.may_be_transient() => {
                 Outage::LOG_OTHER_MEMBER_AFTER
             }
             _ => Outage::LOG_AFTER,

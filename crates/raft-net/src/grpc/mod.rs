@@ -39,6 +39,7 @@ mod shared;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 use std::{fmt, io};
@@ -446,6 +447,7 @@ impl Links {
         let own = self.shared.identity.node;
         if let Some(peer) = peers.iter().find(|peer| peer.id == own) {
             self.shared.reported_addresses.set_own(&peer.addresses);
+            self.shared.is_recorded.store(peer.storage_id.is_some(), Ordering::Relaxed);
         }
         let mut links = self.shared.links();
         let mut leaving: BTreeMap<_, _> = links.clone();

@@ -1,6 +1,7 @@
 //! The state that all tasks of one transport share.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use balsa_raft_core::{Incarnation, NodeId};
@@ -12,7 +13,7 @@ use super::dial::Dialer;
 use super::link::Link;
 use super::processes::{CloseOutcome, PeerProcesses};
 use crate::address::PeerAddress;
-use crate::handshake::{HandshakeError, Identity};
+use crate::handshake::{HandshakeError, Identity, StorageRecords};
 use crate::members::member_label;
 use crate::transport::{EventSink, TransportEvent};
 
@@ -34,6 +35,8 @@ pub struct Shared {
     pub counters: Arc<Counters>,
     /// The addresses that nodes report themselves.
     pub reported_addresses: ReportedAddresses,
+    /// Whether the membership has a storage id for this node.
+    pub is_recorded: AtomicBool,
     events: EventSink,
     links: Mutex<BTreeMap<NodeId, Arc<Link>>>,
     /// The last reported rejection for each peer, separately for those by the peer (`true`) and
@@ -54,6 +57,7 @@ impl Shared {
             processes: PeerProcesses::default(),
             counters,
             reported_addresses: ReportedAddresses::default(),
+            is_recorded: AtomicBool::new(false),
             events,
             links: Mutex::default(),
             rejections: Mutex::default(),
@@ -75,23 +79,16 @@ impl Shared {
         self.link(peer).map_or_else(|| member_label(peer, ""), |link| link.label().to_owned())
     }
 
-    /// The id of a peer's data directory, as recorded in the membership.
-    pub fn recorded_storage_id(&self, peer: NodeId) -> Option<u64> {
-        self.link(peer).and_then(|link| link.recorded_storage_id())
-    }
-
     /// Prepares a connection to a peer.
     pub fn call(&self, peer: NodeId) -> Dialer<'_> {
         let identity = &self.identity;
         let options = &self.options;
         let addresses = self.reported_addresses.own();
-        Dialer {
-            identity,
-            options,
-            peer,
-            recorded_storage_id: self.recorded_storage_id(peer),
-            addresses,
-        }
+        let records = StorageRecords {
+            receiver: self.link(peer).and_then(|link| link.recorded_storage_id()),
+            has_sender: self.is_recorded.load(Ordering::Relaxed),
+        };
+        Dialer { identity, options, peer, records, addresses }
     }
 
     /// Passes an event to the node.
@@ -119,7 +116,7 @@ impl Shared {
         if rejections.insert((peer, by_peer), error) != Some(error) {
             drop(rejections);
             let label = self.label(peer);
-            if error.is_wrong_address() {
+            if error.may_be_transient() {
                 // The lane's task logs a warning if this persists.
                 tracing::info!(peer = label, by_peer, %error, "handshake rejected");
             } else {

@@ -201,6 +201,11 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         }
     }
 
+    /// The id of a member's data directory in this node's membership.
+    pub(crate) fn recorded_storage_id(&self, member: NodeId) -> Option<u64> {
+        self.workers.with_core(|core| core.membership().members.get(&member)?.storage_id)
+    }
+
     /// Records this node's name in the membership, if it was added by its address alone.
     pub(crate) async fn publish_name(self: Arc<Self>, name: String) {
         while !self.workers.has_ended() && self.has_peer_port {
@@ -330,9 +335,18 @@ impl<R: Send + 'static> MemberService for NodeMemberService<R> {
         let Some(node) = self.0.upgrade() else {
             return MemberRecord { storage_id: None, is_removed: false };
         };
-        let members = node.workers.status().membership.members;
-        let storage_id = members.get(&member).and_then(|member| member.storage_id);
+        let storage_id = node.recorded_storage_id(member);
         MemberRecord { storage_id, is_removed: node.records.is_removed(member) }
+    }
+
+    fn is_newer_than_own_record(&self, other: NodeId) -> bool {
+        let Some(node) = self.0.upgrade() else { return false };
+        node.workers.with_core(|core| {
+            let members = &core.membership().members;
+            let is_recorded = members.get(&node.member).is_some_and(|own| own.storage_id.is_some());
+            // A leader need not have a record that is not committed, and must reach this node.
+            is_recorded && core.is_membership_committed() && !members.contains_key(&other)
+        })
     }
 
     async fn join(&self, request: JoinRequest) -> JoinStatus {

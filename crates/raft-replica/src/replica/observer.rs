@@ -35,6 +35,8 @@ pub struct NodeObserver {
     /// The last epoch that a peer has reported and that supersedes this node's, or else
     /// [`Epoch::FIRST`].
     pub(crate) later_epoch: watch::Sender<Epoch>,
+    /// The last peer that has recorded another data directory for this node, and that storage id.
+    pub(crate) other_directory: watch::Sender<Option<(NodeId, u64)>>,
 }
 
 /// The transport, once the node has connected it.
@@ -60,6 +62,7 @@ impl NodeObserver {
             relocated: settings.relocated.clone(),
             data_dir: settings.data_dir.clone(),
             later_epoch: watch::Sender::new(Epoch::FIRST),
+            other_directory: watch::Sender::new(None),
         }
     }
 
@@ -162,6 +165,13 @@ impl Observer for NodeObserver {
                 ..
             } if found.supersedes(*expected) => {
                 self.later_epoch.send_replace(*found);
+            }
+            Notice::PeerRejected {
+                peer,
+                error: HandshakeError::OwnStorage { expected, .. },
+                ..
+            } => {
+                self.other_directory.send_replace(Some((*peer, *expected)));
             }
             Notice::PeerRejected { .. } | Notice::RoundBegun(_) | Notice::RoundTrip { .. } => {}
             Notice::SnapshotTaken(meta) => {

@@ -30,7 +30,7 @@ mod snapshots;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use balsa_raft_core::Position;
+use balsa_raft_core::{Position, Raft};
 use tokio::time::{Instant, sleep};
 
 use crate::environment::watch;
@@ -185,7 +185,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     /// Checks the disk now. Once the node has ended, this returns the last result.
     pub async fn check_space(&self) -> SpaceReport {
         let monitor = Arc::clone(&self.space);
-        let log_bytes = self.workers.log_bytes_after_snapshot();
+        let log_bytes = self.workers.with_core(Raft::log_bytes_after_snapshot);
         // An error means that the node has ended.
         let _ = self.runtime.spawn_blocking(move || monitor.check(log_bytes)).await;
         self.space()

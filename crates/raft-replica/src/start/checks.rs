@@ -1,15 +1,20 @@
 //! The checks of an existing data directory, before its node asks a leader for anything. They catch
 //! a member that was dismissed, a restore with the wrong members, and a copy of a running member.
+//! A directory that has taken the place of another one may be found out only later.
+
+use std::sync::Arc;
 
 use balsa_raft_core::{Index, Membership, NodeId, StopReason};
 use balsa_raft_net::{ClusterView, Identity, Peer};
 use balsa_raft_storage::RecoveredLog;
 
 use super::sole_voter::SoleVoterCheck;
-use crate::environment::Executor;
-use crate::error::StartError;
+use crate::directory::DataDir;
+use crate::environment::{Executor, watch};
+use crate::error::{NodeError, StartError};
 use crate::identity::{self, ClusterRecord};
 use crate::membership::{self, InitialMember};
+use crate::replica::ReplicaHandle;
 use crate::settings::Settings;
 
 /// Runs all checks. The peer port must not be bound.
@@ -57,6 +62,33 @@ pub async fn check_directory(
         settings.data_dir.use_restored()?;
     }
     Ok(())
+}
+
+/// Stops this node once a peer has recorded another data directory for its member. The start has
+/// asked only the initial members, and only if the directory was empty.
+///
+/// A node whose own log records its directory keeps running. Its cluster has accepted it, so the
+/// peer belongs to another history, such as an earlier restore of the same backup.
+pub async fn stop_if_directory_is_lost<R: Send + 'static>(
+    node: Arc<ReplicaHandle<R>>,
+    mut other_directory: watch::Receiver<Option<(NodeId, u64)>>,
+    data_dir: DataDir,
+) {
+    loop {
+        let reported = *other_directory.borrow_and_update();
+        if let Some((responder, recorded)) = reported
+            && node.recorded_storage_id(node.member) != Some(node.welcome.sender.storage_id)
+        {
+            let member = node.member;
+            let directory = data_dir.display().to_string();
+            let error = StartError::DataDirectoryLost { member, recorded, directory, responder };
+            return node.workers.stop_because(NodeError::Conflict(Arc::new(error)));
+        }
+
+        if other_directory.changed().await.is_err() {
+            return;
+        }
+    }
 }
 
 /// Fails if an earlier run has learned that the member must not run again.

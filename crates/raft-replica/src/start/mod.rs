@@ -41,7 +41,7 @@ use crate::settings::{DEFAULT_PEER_URL, Settings, StartMode};
 use crate::space::{self, Disk, SpaceMonitor, StateMeter};
 use crate::workers::WorkerSet;
 pub(crate) use address::wait_until_address_is_recorded;
-use checks::{check_directory, check_not_dismissed, dismiss};
+use checks::{check_directory, check_not_dismissed, dismiss, stop_if_directory_is_lost};
 pub(crate) use initial_state::InitialState;
 use initial_state::PreparedState;
 use join::{Admission, JoinTask};
@@ -388,6 +388,11 @@ impl Opened {
             Arc::clone(&handle),
             observer.later_epoch.subscribe(),
             record.outlived,
+            settings.data_dir.clone(),
+        ));
+        handle.runtime.spawn(stop_if_directory_is_lost(
+            Arc::clone(&handle),
+            observer.other_directory.subscribe(),
             settings.data_dir.clone(),
         ));
         handle.runtime.spawn(Arc::clone(&handle).monitor_space());

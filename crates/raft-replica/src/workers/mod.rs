@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use balsa_raft_core::{Change, Index, NodeId, Position, Rejection, Status};
+use balsa_raft_core::{Change, Index, NodeId, Position, Raft, Rejection, Status};
 use balsa_raft_driver::recovery::Stores;
 use balsa_raft_driver::request::{
     Completion, IndeterminateReason, LogTail, RejectReason, RequestBody, RequestError,
@@ -292,9 +292,9 @@ impl<R: Send + 'static> WorkerHandle<R> {
         self.shared.status()
     }
 
-    /// The size of the log after the newest snapshot, in bytes.
-    pub(crate) fn log_bytes_after_snapshot(&self) -> u64 {
-        self.shared.log_bytes_after_snapshot()
+    /// Reads a part of the protocol's state. The Raft worker waits meanwhile.
+    pub(crate) fn with_core<T>(&self, read: impl FnOnce(&Raft) -> T) -> T {
+        self.shared.with_core(read)
     }
 
     /// The number of calls in flight.

@@ -241,9 +241,9 @@ impl<R> Shared<R> {
         lock(&self.raft).worker.status()
     }
 
-    /// The size of the log after the newest snapshot, in bytes.
-    pub fn log_bytes_after_snapshot(&self) -> u64 {
-        lock(&self.raft).worker.log_bytes_after_snapshot()
+    /// Reads the core between two runs of the Raft worker.
+    pub fn with_core<T>(&self, read: impl FnOnce(&balsa_raft_core::Raft) -> T) -> T {
+        read(lock(&self.raft).worker.core())
     }
 
     /// The number of requests in flight.

@@ -21,13 +21,15 @@ use super::property;
 use crate::checks::Violation;
 use crate::linearizability::{self, Operation};
 
-/// What members compare before they accept each other.
+/// Identifies a history. Members with different ones must not accept each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HistoryId {
     /// The cluster id.
     pub cluster: u64,
     /// The epoch.
     pub epoch: u64,
+    /// Tells the restores of one backup apart; 0 without a restore. Nodes do not know it.
+    pub restore: u64,
 }
 
 /// The change of one key.
@@ -70,7 +72,11 @@ pub struct History {
 
 impl fmt::Display for HistoryId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cluster {:x} in epoch {:x}", self.cluster, self.epoch)
+        write!(f, "cluster {:x} in epoch {:x}", self.cluster, self.epoch)?;
+        if self.restore > 0 {
+            write!(f, " of restore {}", self.restore)?;
+        }
+        Ok(())
     }
 }
 

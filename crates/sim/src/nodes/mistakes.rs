@@ -2,8 +2,8 @@
 //!
 //! The operator stays within what nodes can detect (docs/adr/0033-identity.md), and destroys a quorum
 //! only to force or restore afterwards. So it makes a new mistake only when the last one is
-//! repaired. Faults continue meanwhile, except around a rollback and a clone, which only a healthy
-//! cluster is sure to notice.
+//! repaired. Faults continue meanwhile, except around a rollback, a clone and a repeated restore,
+//! which only a healthy cluster is sure to notice.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::history::{HistoryId, Origin};
 use super::machine::{Machine, Settings, Standing};
 use super::operator::{Operator, Style, url};
-use super::process::{Backup, restore};
+use super::process::Backup;
 use super::property;
 
 /// How long a node in a healthy cluster may take to notice a mistake.
@@ -38,7 +38,7 @@ pub(super) enum Mistake {
     SetPriority,
     /// Forces a new cluster, whether the other members are destroyed, stopped or running.
     Force,
-    /// Restores a backup, and sometimes forgets a machine.
+    /// Restores a backup, which it may have restored before, and sometimes forgets a machine.
     Restore,
     /// Gives a node or the cluster the address of the second cluster.
     Misdirect,
@@ -77,8 +77,8 @@ pub(super) struct CarelessOperator<'a> {
     foreign: &'a Machine,
     copies: BTreeMap<NodeId, DirectoryCopy>,
     backup: Option<Backup>,
-    /// The revision of the last restored backup. A second restore of the same data gets the same
-    /// cluster id, and no node could tell the two apart.
+    /// The highest revision of a restored backup. Another restore of the same data gets the same
+    /// cluster id.
     restored: i64,
     has_acted: bool,
 }
@@ -295,35 +295,46 @@ impl<'a> CarelessOperator<'a> {
     }
 
     async fn restore(&mut self, target: &Machine) {
-        let Operator { world, cluster, .. } = *self.operator;
+        let operator = self.operator;
+        let world = operator.world;
         if self.backup.is_none() {
             self.take_backup(target).await;
         }
         let Some(backup) = self.backup.take() else { return };
-        if backup.origin.revision <= self.restored {
-            return;
+
+        let is_new = backup.origin.revision > self.restored;
+        self.restored = self.restored.max(backup.max_revision);
+        if is_new {
+            operator.restore(&backup, world.percent(30).then_some(target.id));
+        }
+        if !is_new || world.percent(40) {
+            self.restore_again(&backup, target).await;
+        }
+    }
+
+    /// Restores a backup of the running cluster's origin, and forgets a machine that has the same
+    /// cluster id as the others.
+    async fn restore_again(&mut self, backup: &Backup, forgotten: &Machine) {
+        let operator = self.operator;
+        let Operator { world, cluster, .. } = *operator;
+        // Only the recorded storage ids tell the two restores apart.
+        operator.recover().await;
+        // A copy may be from an epoch that seems to supersede the restored one.
+        self.copies.clear();
+
+        world.count("repeated restores");
+        operator.restore(backup, Some(forgotten.id));
+        cluster.iter().for_each(|machine| machine.standing.set(Standing::Damaged));
+        if world.percent(50) {
+            forgotten.restart(world, Outage::PowerLoss, world.duration(0, 4000));
         }
 
-        world.count("restores");
-        self.restored = backup.max_revision;
-        world.origin.set(Some(backup.origin));
-        let members = self.operator.members();
-        let forgotten = world.percent(30).then_some(target.id);
-        for machine in cluster {
-            machine.standing.set(Standing::Damaged);
-            if Some(machine.id) == forgotten {
-                continue;
-            }
-
-            machine.wipe(world);
-            restore(world, machine, &members, &backup);
-            machine.standing.set(Standing::New);
-            if self.operator.style == Style::InitialMembers {
-                let mut settings = machine.settings.borrow_mut();
-                settings.initial_members.clone_from(&members);
-                settings.join_existing = false;
-            }
-            self.start_soon(machine);
+        let has_complaint = || cluster.iter().any(|machine| machine.complaint().is_some());
+        if world.wait_for(DETECTION_TIMEOUT, has_complaint).await {
+            world.trace(forgotten.id, "operator", "restores all machines".to_owned());
+            operator.restore(backup, None);
+        } else {
+            operator.replace(forgotten);
         }
     }
 

@@ -5,19 +5,16 @@
 //! node fails the run.
 
 use std::collections::BTreeSet;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use balsa_kv_service::{Consistency, Error};
 use balsa_raft_core::NodeId;
-use balsa_raft_driver::queues::Notice;
-use balsa_raft_net::{HandshakeError, MemberStatus};
-use balsa_raft_replica::Observer;
+use balsa_raft_net::MemberStatus;
 use balsa_raft_storage::testing::Outage;
 use tokio::time::{sleep, timeout};
 
 use super::machine::{ComplaintKind, Machine, Settings, Standing};
-use super::process::Node;
+use super::process::{Backup, Node, restore};
 use super::world::World;
 use super::{faults, property};
 
@@ -58,29 +55,6 @@ impl Style {
 /// The peer URL with this number.
 pub(super) fn url(number: u64) -> String {
     format!("http://10.0.{}.{}:2380", number / 256, number % 256)
-}
-
-/// The members of which a node has logged that they have another data directory than the recorded
-/// one, and must be replaced. A wiped initial member exits only if a peer tells it so at its start.
-/// Otherwise it keeps running without a leader, and this error is all that the operator gets.
-#[derive(Debug, Default)]
-pub(super) struct DisownedMembers(Mutex<BTreeSet<NodeId>>);
-
-impl DisownedMembers {
-    /// Whether the error was logged for this member since the last call.
-    fn take(&self, member: NodeId) -> bool {
-        self.0.lock().expect("no panic under this lock").remove(&member)
-    }
-}
-
-impl Observer for DisownedMembers {
-    fn notice(&self, notice: &Notice) {
-        if let Notice::PeerRejected { peer, by_peer: false, error } = notice
-            && matches!(error, HandshakeError::Storage { .. })
-        {
-            self.0.lock().expect("no panic under this lock").insert(*peer);
-        }
-    }
 }
 
 /// The operator of a cluster.
@@ -209,6 +183,33 @@ impl Operator<'_> {
         }
     }
 
+    /// Restores a backup on all machines but the `forgotten` one, and starts their nodes.
+    pub fn restore(&self, backup: &Backup, forgotten: Option<NodeId>) {
+        let world = self.world;
+        world.count("restores");
+        world.origin.set(Some(backup.origin));
+
+        let members = self.members();
+        let number = world.tick();
+        for machine in self.cluster {
+            machine.standing.set(Standing::Damaged);
+            if Some(machine.id) == forgotten {
+                continue;
+            }
+
+            machine.wipe(world);
+            let cluster = restore(world, machine, &members, backup);
+            world.restores.borrow_mut().insert(cluster, number);
+            machine.standing.set(Standing::New);
+            if self.style == Style::InitialMembers {
+                let mut settings = machine.settings.borrow_mut();
+                settings.initial_members.clone_from(&members);
+                settings.join_existing = false;
+            }
+            machine.restart(world, Outage::Kill, world.duration(0, 300));
+        }
+    }
+
     fn join_urls(&self) -> Vec<String> {
         match self.style {
             Style::InitialMembers => Vec::new(),
@@ -245,18 +246,13 @@ impl Operator<'_> {
         let histories = machine.history.get().zip(world.current.get());
         let is_abandoned =
             world.origin.get().is_none() && histories.is_some_and(|(own, current)| own != current);
-        let is_disowned = machine.node().is_some_and(|node| {
-            machine.standing.get() == Standing::Damaged
-                && !node.is_ready.get()
-                && world.disowned.take(node.member)
-        });
 
         if is_forcing && complaint == Some(ComplaintKind::NotForced) {
             world.count("needless forces rejected");
             world.trace(machine.id, "operator", "starts the node without the force".to_owned());
             world.origin.set(None);
             machine.restart(world, Outage::Kill, Duration::ZERO);
-        } else if complaint.is_some() || is_abandoned || is_disowned {
+        } else if complaint.is_some() || is_abandoned {
             self.replace(machine);
         }
     }

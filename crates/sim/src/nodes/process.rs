@@ -17,7 +17,7 @@ use balsa_raft_replica::directory::{DataDir, Owner, Restore};
 use balsa_raft_replica::environment::SimulatedProcess;
 use balsa_raft_replica::identity::ClusterRecord;
 use balsa_raft_replica::membership::restored_cluster_id;
-use balsa_raft_replica::{BoxError, Builder, Observer, StartError};
+use balsa_raft_replica::{BoxError, Builder, StartError};
 use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
 use balsa_raft_storage::{LogWrite, RawStateMachine, StateStore, StorageError};
 use bytes::Bytes;
@@ -87,7 +87,6 @@ impl Process {
         let builder = builder(machine, &machine.settings.borrow())
             .environment(self.simulated.environment())
             .transport(world.network.transport(&self.url))
-            .observer(Arc::clone(&world.disowned) as Arc<dyn Observer>)
             .cancel_start_with(self.stopping.clone());
         let start = async move {
             let opened = builder.open().await?;
@@ -106,10 +105,14 @@ impl Process {
         let header = client.header();
         let record = ClusterRecord::read(&DataDir::new(machine.disk.borrow().clone()))?;
         let epoch = record.expect("a node that has started has a record").epoch.0;
+        let restore = match machine.history.get() {
+            Some(known) if known.cluster == header.cluster => known.restore,
+            _ => world.restores.borrow().get(&header.cluster).copied().unwrap_or_default(),
+        };
         let node = Node {
             machine: machine.id,
             member: header.member,
-            history: HistoryId { cluster: header.cluster, epoch },
+            history: HistoryId { cluster: header.cluster, epoch, restore },
             client,
             reader,
             is_ready: Cell::new(false),
@@ -177,12 +180,13 @@ impl Node {
 }
 
 /// Restores a backup into the empty directory of a machine, for a cluster with these members.
+/// Returns the id of that cluster.
 pub(super) fn restore(
     world: &World,
     machine: &Machine,
     members: &[(String, String)],
     backup: &Backup,
-) {
+) -> u64 {
     let settings = Settings {
         name: machine.name(),
         url: machine.url(),
@@ -190,14 +194,14 @@ pub(super) fn restore(
         ..Settings::default()
     };
     let builder = builder(machine, &settings);
-    write_restored(builder.settings(), backup, world.bits()).expect("restore a backup");
+    write_restored(builder.settings(), backup, world.bits()).expect("restore a backup")
 }
 
 fn write_restored(
     settings: &balsa_raft_replica::Settings,
     backup: &Backup,
     seed: u64,
-) -> Result<(), BoxError> {
+) -> Result<u64, BoxError> {
     let data_dir = &settings.data_dir;
     let owner = settings.bootstrap_owner()?;
     let restore = Restore::begin(data_dir)?;
@@ -213,7 +217,8 @@ fn write_restored(
     let (mut log, _) = data_dir.open_log(None, &Owner { cluster, ..owner }, seed)?;
     let hard_state = HardState { term: covered.position.term, vote: None };
     log.write(&[LogWrite::HardState(hard_state), LogWrite::Reset(covered)])?;
-    Ok(restore.finish()?)
+    restore.finish()?;
+    Ok(cluster)
 }
 
 fn builder(machine: &Machine, settings: &Settings) -> Builder {

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use super::history::Origin;
 use super::machine::{Machine, Settings, Standing};
 use super::operator::{Operator, Style, url};
-use super::process::Node;
+use super::process::{Backup, Node, restore};
 use super::world::World;
 use super::{Options, clients, faults, simulate};
 use crate::trace::Trace;
@@ -22,6 +22,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// Long enough for elections, and for a leader to regard a silent member as gone.
 const A_WHILE: Duration = Duration::from_secs(10);
 
+const LOST_DIRECTORY: &str = "was in the cluster before";
 const FORCED_ELSEWHERE: &str = "a new cluster was forced from another member";
 
 #[test]
@@ -174,6 +175,76 @@ fn a_clone_never_takes_the_place_of_its_original() {
         it.crash(&[4]);
         it.start(&[3]);
         it.wait_for_voters(3).await;
+    });
+}
+
+#[test]
+fn a_wiped_member_that_reaches_none_of_its_initial_members_reports_the_loss() {
+    scenario(listed(3), async |it| {
+        it.start(&[1, 2, 3]);
+        it.wait_for_voters(3).await;
+
+        it.machine(1).wipe(it.world);
+        for number in [2, 3] {
+            it.world.network.cut(&url(1), &url(number));
+        }
+        it.assert_reports(1, &[LOST_DIRECTORY, "remove the member and add it again"]).await;
+        it.put(2).await;
+    });
+}
+
+#[test]
+fn one_member_cannot_be_restored_into_an_earlier_restore_of_its_backup() {
+    scenario(listed(3), async |it| {
+        let backup = it.restore_new_cluster().await;
+        it.machine(1).wipe(it.world);
+        restore(it.world, it.machine(1), &it.operator(3).members(), &backup);
+
+        it.assert_reports(1, &[LOST_DIRECTORY, "stop all members of the old one"]).await;
+        it.put(2).await;
+    });
+}
+
+/// The new leader and the member that is left over have no record of each other.
+#[test]
+fn a_member_of_an_earlier_restore_rejects_a_leader_that_the_later_one_has_added() {
+    scenario(joining(3, 4), async |it| {
+        let backup = it.restore_new_cluster().await;
+        it.crash(&[3]);
+        it.operator(3).restore(&backup, Some(it.machine(3).id));
+        it.put(1).await;
+
+        it.settings(4).priority = 1;
+        it.start(&[4]);
+        let leader = it.ready(4).await;
+        it.until("the new member to lead", || leader.leader() == Some(leader.member)).await;
+
+        it.start(&[3]);
+        sleep(A_WHILE).await;
+        assert!(it.machine(3).ready_node().is_none());
+        it.put(1).await;
+    });
+}
+
+#[test]
+fn a_member_of_an_earlier_restore_dismisses_no_member_of_the_later_one() {
+    scenario(joining(3, 3), async |it| {
+        // The first restore removes the id that the second one gives to n1 again.
+        let backup = it.restore_new_cluster().await;
+        it.operator(3).replace(it.machine(1));
+        it.wait_for_voters(3).await;
+
+        it.crash(&[3]);
+        it.operator(3).restore(&backup, Some(it.machine(3).id));
+        let is_recorded =
+            |node: Rc<Node>| node.status().membership.members[&node.member].storage_id.is_some();
+        for number in [1, 2] {
+            it.until("a storage id", || it.machine(number).node().is_some_and(is_recorded)).await;
+        }
+
+        it.start(&[3]);
+        sleep(A_WHILE).await;
+        it.put(1).await;
     });
 }
 
@@ -382,6 +453,20 @@ impl Scene<'_> {
         self.settings(number).force = true;
         self.start(&[number]);
         self.ready(number).await;
+    }
+
+    /// Starts three voters, and replaces their cluster by a restore of its backup, which it returns.
+    async fn restore_new_cluster(&self) -> Backup {
+        self.start(&[1, 2, 3]);
+        self.put(1).await;
+        let backup = self.ready(1).await.backup().await.expect("take a backup");
+
+        self.operator(3).restore(&backup, None);
+        self.wait_for_voters(3).await;
+        self.put(1).await;
+        // Each member records what is committed once it is idle.
+        sleep(A_WHILE).await;
+        backup
     }
 
     async fn until(&self, what: &str, holds: impl Fn() -> bool) {

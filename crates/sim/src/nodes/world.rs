@@ -15,7 +15,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::history::{History, HistoryId, Origin};
 use super::machine::{Machine, Settings};
-use super::operator::DisownedMembers;
 use super::process::Node;
 use super::recorder::{Detail, Events};
 use super::{Counts, property};
@@ -34,7 +33,8 @@ pub(super) struct World {
     pub current: Cell<Option<HistoryId>>,
     /// Set from when the operator begins a new history until a node is ready in it.
     pub origin: Cell<Option<Origin>>,
-    pub disowned: Arc<DisownedMembers>,
+    /// The last restore that has resulted in each cluster id.
+    pub restores: RefCell<BTreeMap<u64, u64>>,
     pub counts: RefCell<Counts>,
     pub violation: OnceCell<Violation>,
     /// Cancelled at the first violation.
@@ -81,7 +81,7 @@ impl World {
             machines: settings.into_iter().zip(1..).map(machine).collect(),
             current: Cell::new(None),
             origin: Cell::new(None),
-            disowned: Arc::default(),
+            restores: RefCell::default(),
             counts: RefCell::default(),
             violation: OnceCell::new(),
             failed: CancellationToken::new(),

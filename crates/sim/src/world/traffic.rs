@@ -304,7 +304,7 @@ impl World {
         };
         // The checks do not depend on the transport's lane.
         let lane = balsa_raft_net::Lane::Bulk;
-        let hello = client_identity.hello(to, lane);
+        let hello = client_identity.hello(to, lane, balsa_raft_net::StorageRecords::default());
         let accepted = server_identity
             .check_hello(&hello, self.recorded_storage_id(server, from))
             .and_then(|()| {

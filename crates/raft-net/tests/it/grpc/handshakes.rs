@@ -77,9 +77,11 @@ fn a_member_that_lost_its_data_directory_is_rejected_when_it_dials() {
     two.set_peers(vec![Peer { storage_id: Some(0xf01d), ..one.as_peer() }]);
     one.knows(&[&two]);
     let error = HandshakeError::Storage { expected: 0xf01d, found: 0x5001 };
-    // Node 2 rejects in both directions.
-    assert_eq!(rejection(&two), (NodeId(1), false, error));
-    assert_eq!(rejection(&one), (NodeId(2), true, error));
+    // Both nodes dial, and either may be first.
+    assert_eq!(rejection(&two).2, error);
+    let expected =
+        TransportEvent::Rejected { peer: NodeId(2), by_peer: true, error: error.reversed() };
+    one.wait_for("a rejection by the peer", |event| (event == expected).then_some(()));
 }
 
 #[test]
@@ -87,7 +89,11 @@ fn a_member_that_lost_its_data_directory_is_rejected_when_it_is_dialled() {
     let (one, two) = two_nodes(identity(1, 101), identity(2, 102));
     one.set_peers(vec![Peer { storage_id: Some(0xf01d), ..two.as_peer() }]);
     let error = HandshakeError::Storage { expected: 0xf01d, found: 0x5002 };
-    assert_eq!(rejection(&one), (NodeId(2), false, error));
+    assert_eq!(rejection(&one), (NodeId(2), true, error));
+    // Node 2 knows no peer, so this is its only way to find out.
+    let own = HandshakeError::OwnStorage { expected: 0xf01d, found: 0x5002 };
+    assert_eq!(rejection(&two), (NodeId(1), false, own));
+
     one.set_peers(vec![Peer { storage_id: Some(0x5002), ..two.as_peer() }]);
     one.wait_until_connected_to(&two);
 }
@@ -100,8 +106,31 @@ fn a_connection_is_closed_when_another_storage_id_is_recorded_for_the_peer() {
     until_blocking("the lanes to be open", || one.counts_of(&two).streams_open == STREAMS_ONE_WAY);
     one.set_peers(vec![Peer { storage_id: Some(0xf01d), ..two.as_peer() }]);
     let error = HandshakeError::Storage { expected: 0xf01d, found: 0x5002 };
-    assert_eq!(rejection(&one), (NodeId(2), false, error));
+    assert_eq!(rejection(&one), (NodeId(2), true, error));
     until_blocking("the lanes to be closed", || one.counts_of(&two).streams_open == 0);
+}
+
+#[test]
+fn a_node_that_is_not_a_member_must_know_the_data_directory() {
+    let (one, two) = two_nodes(identity(1, 101), identity(2, 102));
+    two.members.strangers.lock().unwrap().push(one.id());
+    one.knows(&[&two]);
+    assert_eq!(rejection(&one), (NodeId(2), true, HandshakeError::UnrelatedLogs));
+
+    one.set_peers(vec![Peer { storage_id: Some(0x5002), ..two.as_peer() }]);
+    one.wait_until_connected_to(&two);
+}
+
+#[test]
+fn a_recorded_member_is_dismissed_only_by_a_node_whose_data_directory_it_knows() {
+    let (one, two) = two_nodes(identity(1, 101), identity(2, 102));
+    two.members.removed.lock().unwrap().push(one.id());
+    let own = Peer { storage_id: Some(0x5001), ..one.as_peer() };
+    one.set_peers(vec![own.clone(), two.as_peer()]);
+    assert_eq!(rejection(&one), (NodeId(2), true, HandshakeError::UnrelatedLogs));
+
+    one.set_peers(vec![own, Peer { storage_id: Some(0x5002), ..two.as_peer() }]);
+    assert_eq!(rejection(&one), (NodeId(2), true, HandshakeError::Removed { member: 1 }));
 }
 
 #[test]

@@ -41,7 +41,7 @@ pub fn hello(sender: u64, receiver: u64) -> wire::Hello {
         incarnation: 900,
         storage_id: 0x5000 + sender,
         lane: wire::Lane::Bulk.into(),
-        addresses: Vec::new(),
+        ..wire::Hello::default()
     }
 }
 

@@ -82,6 +82,8 @@ pub fn test_options() -> Options {
 pub struct TestMembers {
     pub view: Mutex<Option<ClusterView>>,
     pub removed: Mutex<Vec<NodeId>>,
+    /// The nodes that must have a record of this one's data directory.
+    pub strangers: Mutex<Vec<NodeId>>,
     /// The changes that were requested, with their timeouts.
     pub received: Mutex<Vec<(MemberChange, Duration)>>,
     peers: Mutex<Vec<Peer>>,
@@ -97,6 +99,10 @@ impl MemberService for TestMembers {
         let peers = self.peers.lock().unwrap();
         let storage_id = peers.iter().find(|peer| peer.id == member).and_then(|it| it.storage_id);
         MemberRecord { storage_id, is_removed: self.removed.lock().unwrap().contains(&member) }
+    }
+
+    fn is_newer_than_own_record(&self, node: NodeId) -> bool {
+        self.strangers.lock().unwrap().contains(&node)
     }
 
     async fn join(&self, _: JoinRequest) -> JoinStatus {
