@@ -11,7 +11,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use balsa_kv_service::{AuthSettings, Client, Error, KvService, KvSettings};
 use balsa_kv_statemachine::backup::import;
 use balsa_kv_statemachine::{KvReader, KvStateMachine, LeaseId};
-use balsa_raft_core::{HardState, NodeId, Random, Status};
+use balsa_raft_core::{NodeId, Random, Status};
 use balsa_raft_net::MemberStatus;
 use balsa_raft_replica::directory::{DataDir, Owner, Restore};
 use balsa_raft_replica::environment::SimulatedProcess;
@@ -19,7 +19,7 @@ use balsa_raft_replica::identity::ClusterRecord;
 use balsa_raft_replica::membership::restored_cluster_id;
 use balsa_raft_replica::{BoxError, Builder, StartError};
 use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
-use balsa_raft_storage::{LogWrite, RawStateMachine, StateStore, StorageError};
+use balsa_raft_storage::{RawStateMachine, StateStore, StorageError};
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 
@@ -214,9 +214,7 @@ fn write_restored(
 
     let cluster = restored_cluster_id(owner.cluster, state.reader().view().state_hash()?.0);
     ClusterRecord::new(settings).save(data_dir)?;
-    let (mut log, _) = data_dir.open_log(None, &Owner { cluster, ..owner }, seed)?;
-    let hard_state = HardState { term: covered.position.term, vote: None };
-    log.write(&[LogWrite::HardState(hard_state), LogWrite::Reset(covered)])?;
+    data_dir.create_log_after(covered, None, &Owner { cluster, ..owner }, seed)?;
     restore.finish()?;
     Ok(cluster)
 }
