@@ -66,9 +66,11 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         if leader == self.member {
             return self.change_as_leader(change, left).await;
         }
+
         let membership = self.workers.status().membership;
         let addresses = peers(&membership).into_iter().find(|peer| peer.id == leader);
         let addresses = addresses.map(|peer| peer.addresses).unwrap_or_default();
+
         let client = self.peers.clone();
         let lineage = self.lineage;
         let change = change.clone();
@@ -81,6 +83,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         let start = Instant::now();
         // If another change is in progress, the caller retries.
         let Ok(_lock) = self.change_lock.try_lock() else { return Err(ChangeFailure::NotMade) };
+
         // Wait until all committed entries are applied here. They record which members have started
         // and which were removed.
         self.workers.read_index(timeout).await.map_err(|_| ChangeFailure::NotMade)?;
@@ -88,6 +91,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         if status.role != RoleName::Leader {
             return Err(ChangeFailure::NotMade);
         }
+
         let (member, step) = self.check(change, &status)?;
         let left = timeout.saturating_sub(start.elapsed());
         if *change == MemberChange::Remove(self.member) && status.membership.voters.len() > 1 {
@@ -103,6 +107,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
                 Err(error) => tracing::warn!(%error, "leader transfer failed"),
             }
         }
+
         tracing::info!(member = format!("{member:x}"), %change, "proposing membership change");
         let adds_second_voter =
             matches!(step, Step::AddVoter { .. }) && status.membership.voters.len() == 1;
@@ -120,6 +125,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         if let Err(error) = proposed {
             convert_change_error(error)?;
         }
+
         let members = self.records.members(&self.workers.status().membership);
         Ok(CommittedChange { member, members: members.map_err(|_| ChangeFailure::Unknown)? })
     }
@@ -133,10 +139,12 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             Ok(urls) if is_valid => request.peer_urls = urls,
             _ => return JoinStatus::Invalid,
         }
+
         if self.workers.leadership().borrow().role != RoleName::Leader {
             return JoinStatus::NotLeader;
         }
         let Ok(_lock) = self.change_lock.try_lock() else { return JoinStatus::Busy };
+
         let own =
             InitialMember { name: request.name.clone(), peer_urls: request.peer_urls.clone() };
         loop {
@@ -146,6 +154,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             let (true, Ok(members)) = (is_current, self.records.members(&status.membership)) else {
                 return JoinStatus::Busy;
             };
+
             let max_learners = self.policy.max_learners;
             let recorded = membership::members(&status.membership).remove(&request.member);
             let is_unnamed = recorded.is_some_and(|member| member.name.is_empty());
@@ -160,6 +169,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
                 Decision::Respond(status) => return status,
                 Decision::Change(steps) => steps,
             };
+
             for step in &steps {
                 let (change, member) = match step {
                     Step::AddLearner { id, .. } => ("add as learner", id),
@@ -178,6 +188,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
                     "proposing change for a joining node"
                 );
             }
+
             let change = Change::Steps { steps, leave: LeaveMode::Auto };
             if self.workers.change_membership(change, self.timeout).await.is_err() {
                 return JoinStatus::Busy;
@@ -217,6 +228,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             if members.iter().any(|(id, other)| *id != self.member && other.name == name) {
                 return tracing::warn!(name, "another member has this node's name");
             }
+
             let storage_id = membership.members.get(&self.member).and_then(|own| own.storage_id);
             let leader = peers(&membership).into_iter().find(|peer| Some(peer.id) == leader);
             if let (Some(storage_id), Some(leader)) = (storage_id, leader) {
@@ -237,6 +249,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
                     let _ = self.peers.join(address, request.clone(), timeout).await;
                 }
             }
+
             self.sleep(self.election_timeout / 4).await;
         }
     }
@@ -248,6 +261,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             self.sleep(self.election_timeout).await;
             let priority = |member| Some(self.welcome(member)?.leader_priority);
             let Some(to) = priorities.check(&self.workers.status(), priority) else { continue };
+
             let next = format!("{to:x}");
             match self.workers.transfer_leadership(Some(to), self.timeout).await {
                 Ok(_) => tracing::info!(next, "leadership transferred to a higher priority"),
@@ -275,6 +289,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     ) -> Result<(NodeId, Step), ChangeFailure> {
         let members = self.records.members(&status.membership);
         let members = members.map_err(|_| ChangeFailure::NotMade)?;
+
         let is_connected = |id: NodeId| self.welcome(id).is_some();
         let matched: BTreeMap<_, _> =
             status.peers.iter().map(|peer| (peer.id, peer.matched)).collect();
@@ -286,6 +301,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             matched,
             is_connected: &is_connected,
         };
+
         let now =
             self.runtime.environment().system_time().duration_since(UNIX_EPOCH).unwrap_or_default();
         let checked = rules::check(change, &cluster, self.policy, now.as_secs());
@@ -304,6 +320,7 @@ fn convert_change_error(error: CallError) -> Result<(), ChangeFailure> {
         RequestError::NotDone(RejectReason::Rejected(Rejection::InvalidChange(why))) => why,
         RequestError::NotDone(_) => return Err(ChangeFailure::NotMade),
     };
+
     Err(match rejection {
         // The member already has these URLs.
         InvalidChange::Empty => return Ok(()),

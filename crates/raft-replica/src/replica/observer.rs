@@ -93,6 +93,7 @@ impl NodeObserver {
                 name.clone_from(&peer.name);
             }
             peer.name.clone_from(name);
+
             let relocated = self.relocated.iter().filter(|member| member.name == peer.name);
             let mut addresses: Vec<PeerAddress> =
                 relocated.flat_map(|it| &it.peer_urls).filter_map(|url| url.parse().ok()).collect();
@@ -101,6 +102,7 @@ impl NodeObserver {
             addresses.append(&mut peer.addresses);
             peer.addresses = addresses;
         }
+
         self.add_unassigned_addresses(&mut peers);
         peers
     }
@@ -216,6 +218,7 @@ impl Observer for NodeObserver {
         {
             tracing::error!(%error, "cannot record that this member must not start again");
         }
+
         self.space.close();
         self.user_observer.ended(error);
     }

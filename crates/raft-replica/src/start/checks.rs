@@ -31,6 +31,7 @@ pub async fn check_directory(
     if log_end > Index::ZERO {
         check_not_dismissed(settings)?;
     }
+
     let is_restored = settings.data_dir.is_just_restored()?;
     if is_restored {
         check_restored_members(settings, membership, identity.node)?;
@@ -139,6 +140,7 @@ async fn check_is_no_copy(
     urls.dedup();
     let addresses = urls.iter().filter_map(|url| url.parse().ok()).collect();
     let own = Peer { id: identity.node, name: String::new(), addresses, storage_id: None };
+
     let peers = settings.peer_client();
     let responds = runtime
         .spawn(async move { peers.inquire(&own, identity.lineage.cluster, own.id).await.is_ok() });
@@ -173,6 +175,7 @@ fn check_restored_members(
     if given.len() == 1 || is_same {
         return Ok(());
     }
+
     let describe = |initial_member: &InitialMember| {
         format!("{}={}", initial_member.name, initial_member.peer_urls.join(","))
     };

@@ -63,6 +63,7 @@ pub async fn begin(
                  Acknowledged writes that are not in this member's log are lost; everything in its \
                  log is kept, acknowledged or not"
             );
+
             let epoch = record.epoch.next(settings.random()?);
             balsa_raft_core::planted!(ForceKeepsEpoch, let epoch = record.epoch);
             record.epoch = epoch;
@@ -124,6 +125,7 @@ pub async fn stop_if_left_behind<R: Send + 'static>(
                 *epoch
             }
         };
+
         if !has_had_leader || !has_quorum(&node).await {
             return node.workers.stop_because(NodeError::Dismissed(StopReason::Superseded));
         }

@@ -54,6 +54,7 @@ pub async fn wait_for_own_id(
             found => break found?,
         }
     };
+
     // If the others are waiting for this node to bootstrap with them, no leader can send it the
     // membership.
     let initial = settings.bootstrap_owner()?;
@@ -92,10 +93,12 @@ async fn find_own_id(
             Err(error) => failures.push(error.to_string()),
         }
     }
+
     if let Some(why) = mismatch {
         *may_be_slow = false;
         return Err(StartError::Join(format!("error validating peerURLs: {why}")));
     }
+
     failures.sort();
     Err(StartError::Join(format!(
         "cannot fetch cluster info from peer urls: could not retrieve cluster information from \
@@ -185,6 +188,7 @@ fn find_own_by(
             given.len()
         ));
     }
+
     for member in &reported.members {
         if !given
             .iter()
@@ -198,6 +202,7 @@ fn find_own_by(
         }
     }
     let is_own = |urls: &[String]| resolved.are_same(urls, &own.peer_urls);
+
     let found = reported.members.iter().find(|member| is_own(&member.peer_urls));
     let node = found.ok_or_else(|| {
         format!("no member of the cluster is at {}: add it first", own.peer_urls.join(","))
@@ -224,6 +229,7 @@ pub async fn check_bootstrap(
     if settings.joins() {
         return Ok(());
     }
+
     let advertised = &settings.advertised;
     let urls = || advertised.iter().chain(&own.peer_urls).cloned().collect();
     if !advertised.is_empty()
@@ -241,6 +247,7 @@ pub async fn check_bootstrap(
             advertised.join(",")
         )));
     }
+
     Bootstrap::new(settings, own.clone(), owner.clone()).check_no_running_cluster(runtime).await
 }
 
@@ -414,6 +421,7 @@ pub async fn is_dir_abandoned(
     {
         return false;
     }
+
     // The responder may be lagging and report an earlier member at this URL. The directory may then
     // hold the vote of a new member that is still waiting for its first entries. So it is cleared
     // only if a peer knows that its member was removed.

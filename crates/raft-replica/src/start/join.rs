@@ -58,6 +58,7 @@ pub async fn find_owner(
             settings.wait(runtime, poll_interval(settings.election_timeout)).await?;
             continue;
         }
+
         match find_cluster(&node, may_bootstrap, &survey.probes) {
             Discovery::Join { cluster, member } => break Ok(join(cluster, member)),
             Discovery::Bootstrap(voters) => {
@@ -170,6 +171,7 @@ impl JoinTask {
             |it: &InitialMember| it.name == settings.name && sorted(&it.peer_urls) == peer_urls;
         let is_relocated = settings.relocated.iter().any(is_own);
         let is_at_recorded_address = recorded.as_ref() == Some(&peer_urls);
+
         let may_run_unconfirmed = is_at_recorded_address
             || is_relocated
             || is_sole_voter(log.membership(), identity.node)
@@ -238,6 +240,7 @@ impl JoinTask {
                     settings.wait(runtime, poll_interval(self.election_timeout)).await?
                 }
             }
+
             if self.is_dispensable && response.is_none() {
                 return Ok(Admission::StartOver);
             }
@@ -262,6 +265,7 @@ impl JoinTask {
             // timeout (Raft thesis, section 4.2.1).
             let is_current = node.workers.read_index(self.election_timeout).await.is_ok();
             self.request.wants_vote = self.joins && is_current;
+
             let role = node.workers.leadership().borrow().role;
             let response = match role {
                 // A leader knows its own address, and is never silent.
@@ -323,6 +327,7 @@ impl JoinTask {
                     continue;
                 }
             };
+
             members.iter().for_each(|member| self.learn_urls(member));
             match status {
                 JoinStatus::NotLeader => best = best.or(Some(status)),
@@ -331,6 +336,7 @@ impl JoinTask {
                 _ => return Some(status),
             }
         }
+
         self.errors = Vec::from_iter(errors).join("; ");
         best
     }

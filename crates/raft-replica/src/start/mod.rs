@@ -133,6 +133,7 @@ async fn try_open(
     if has_own_urls && settings.listens_at_own_urls {
         settings.listen_by_default(&own.peer_urls)?;
     }
+
     // The incarnation identifies this run of the process.
     let incarnation = Incarnation(settings.random()?);
     let seed = settings.random()?;
@@ -146,6 +147,7 @@ async fn try_open(
     };
     let lineage = record.lineage(owner.cluster);
     let mut identity = Identity { lineage, node: owner.node, incarnation, storage_id: 0 };
+
     // Fail on an address that is in use before the directory is created.
     PeerPort::bind(&runtime.handle(), &settings).await?.close().await?;
     if is_new {
@@ -171,6 +173,7 @@ async fn try_open(
         runtime.blocking(move || data_dir.open_log(store, &owner, seed)).await?
     };
     identity::forget_newcomer_id(&settings.data_dir)?;
+
     let recovered = &log.recovered().clone();
     let is_unused = recovered.log.last().index == Index::ZERO;
     let first_membership = recovered.log.membership();
@@ -196,6 +199,7 @@ async fn try_open(
             membership::members(first_membership).into_iter().map(named).collect();
         own = settings.own_initial_member()?;
     }
+
     identity.storage_id = storage_id;
     let will_force = record.will_force(&settings);
     if !is_new {
@@ -219,6 +223,7 @@ async fn try_open(
         None if is_new || !is_unused => false,
         None => initial_members::is_dir_abandoned(&runtime, &settings, &own, &identity).await,
     };
+
     if starts_over {
         // The directory has no entries, and belongs to a removed member or to a cluster that never
         // formed. Clear it, and start over as a new member.
@@ -327,6 +332,7 @@ impl Opened {
         let mut config = driver_config(&settings, &identity);
         config.force_new_cluster = record.will_force(&settings);
         space::fit_log_to_disk(&settings.data_dir, &mut config.raft.limits);
+
         let applied = stores.machine.applied().position.index;
         let mut names = member_names()?;
         names.insert(identity.node, settings.name.clone());
@@ -334,6 +340,7 @@ impl Opened {
         let space =
             Arc::new(runtime.blocking::<_, StartError>(|| Ok(SpaceMonitor::open(disk))).await?);
         let observer = Arc::new(NodeObserver::new(names, &settings, Arc::clone(&space)));
+
         let threads = settings.threads.clone();
         let replica_observer = Arc::clone(&observer);
         let environment = settings.environment.clone();
@@ -342,6 +349,7 @@ impl Opened {
         let (replica, found) = runtime.blocking(start).await?;
         let readiness =
             Readiness::new(replica.handle().status().commit, settings.cancelled.clone());
+
         let membership = replica.handle().status().membership;
         let members = membership::members(&membership);
         let peer_urls = members.get(&identity.node).map(|own| own.peer_urls.join(","));
@@ -357,6 +365,7 @@ impl Opened {
             runtime.end().await;
             return Err(error);
         }
+
         let handle = Arc::new(ReplicaHandle {
             workers: replica.handle(),
             runtime: runtime.handle(),
@@ -384,6 +393,7 @@ impl Opened {
             replica.connect(Arc::clone(&transport));
             observer.connect(transport, &replica.handle().status().membership);
         }
+
         handle.runtime.spawn(force_new_cluster::stop_if_left_behind(
             Arc::clone(&handle),
             observer.later_epoch.subscribe(),
@@ -396,6 +406,7 @@ impl Opened {
             settings.data_dir.clone(),
         ));
         handle.runtime.spawn(Arc::clone(&handle).monitor_space());
+
         let node = Replica { workers: replica, handle, observer, runtime };
         node.track_readiness();
         Ok(Started { node, report, settings, port, own, owner, applicant: self.applicant, record })
@@ -434,6 +445,7 @@ impl<R: Send + 'static> Started<R> {
                 {
                     runtime.spawn(check.while_running(Arc::clone(&node.handle)));
                 }
+
                 let bootstrap = initial_members::Bootstrap::new(&settings, own, owner);
                 match applicant {
                     Some(applicant) => runtime.spawn(applicant.finish(Arc::clone(&node.handle))),
@@ -444,6 +456,7 @@ impl<R: Send + 'static> Started<R> {
             }
             Ok(())
         };
+
         match listening.await {
             Ok(()) => Ok(node),
             Err(error) => {

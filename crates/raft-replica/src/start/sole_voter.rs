@@ -95,6 +95,7 @@ impl SoleVoterCheck {
         let mut log = WaitLog::default();
         let result = loop {
             let others = self.survey(runtime).await;
+
             match self.judge(&own, log_end, &others, any_view) {
                 Some(Verdict::Dismissed(reason)) => break Err(dismiss(settings, reason)),
                 Some(Verdict::Undecided(error)) => {
