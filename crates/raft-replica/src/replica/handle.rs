@@ -1,6 +1,7 @@
 //! Writes, reads and membership changes, with retries: the part of a client that does not depend on
 //! the replicated state.
 
+use std::fmt;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,13 +58,21 @@ pub struct ReplicaHandle<R> {
     pub(crate) space: Arc<SpaceMonitor>,
 }
 
+impl<R> fmt::Debug for ReplicaHandle<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReplicaHandle")
+            .field("identity", &self.welcome.sender)
+            .finish_non_exhaustive()
+    }
+}
+
 /// Reads what a node's state records about the members of its cluster.
 pub trait MemberRecords: Send + Sync {
     /// The members of a membership, with the names and URLs that they have published.
     ///
     /// # Errors
     ///
-    /// If the disk cannot be read.
+    /// [`StorageError::Io`] or [`StorageError::Corrupt`] if the state cannot be read.
     fn members(&self, membership: &Membership) -> Result<Vec<MemberStatus>, StorageError>;
 
     /// Whether this id belongs to a removed member, as of the locally applied entries.
@@ -75,7 +84,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     ///
     /// # Errors
     ///
-    /// See [`CallError`].
+    /// [`CallError::TooMany`] if too many calls are pending until the timeout. [`CallError::Request`]
+    /// otherwise, which says whether the write may have been applied.
     pub async fn write(
         &self,
         format: u8,
@@ -93,7 +103,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     ///
     /// # Errors
     ///
-    /// See [`CallError`].
+    /// [`CallError::TooMany`] if too many calls are pending until the timeout. [`CallError::Request`]
+    /// if there is no leader or no quorum, or the node stops.
     pub async fn read_index(&self) -> Result<(), CallError> {
         let attempt = |timeout| self.workers.read_index(timeout);
         self.retry(attempt).await?;

@@ -9,6 +9,7 @@ mod observer;
 mod readiness;
 mod versions;
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,6 +40,12 @@ pub struct Replica<R> {
     pub observer: Arc<NodeObserver>,
     /// The threads of the transport and of background tasks.
     pub runtime: NodeRuntime,
+}
+
+impl<R> fmt::Debug for Replica<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Replica").field("handle", &self.handle).finish_non_exhaustive()
+    }
 }
 
 impl<R: Send + 'static> Replica<R> {

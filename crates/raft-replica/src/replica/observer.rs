@@ -1,6 +1,7 @@
 //! The observer of every node: it logs events and updates the transport's list of peers.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -78,7 +79,11 @@ impl NodeObserver {
             if names.values().any(|known| known == name) {
                 tracing::info!(name, ?peer_urls, "using the new address of a member")
             } else {
-                tracing::warn!(name, "{} names no member", self.setting_names.relocate)
+                tracing::warn!(
+                    name,
+                    "{} names no member that this node knows yet",
+                    self.setting_names.relocate
+                )
             }
         }
     }
@@ -132,6 +137,12 @@ impl NodeObserver {
 
     fn labels(&self, ids: impl Iterator<Item = NodeId>) -> String {
         ids.map(|id| self.label(id)).collect::<Vec<_>>().join(", ")
+    }
+}
+
+impl fmt::Debug for NodeObserver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NodeObserver").field("data_dir", &self.data_dir).finish_non_exhaustive()
     }
 }
 

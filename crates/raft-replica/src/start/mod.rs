@@ -19,6 +19,7 @@ mod sole_voter;
 mod survey;
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::ops::ControlFlow;
 use std::sync::{Arc, Weak};
 
@@ -308,7 +309,8 @@ impl Opened {
     ///
     /// # Errors
     ///
-    /// See [`StartError`].
+    /// [`StartError::Storage`] or [`StartError::Open`] if the replica cannot start from its data,
+    /// and [`StartError::NotForced`] if a force is rejected.
     pub async fn run<S: RawStateMachine>(
         self,
         machine: S,
@@ -413,6 +415,12 @@ impl Opened {
     }
 }
 
+impl fmt::Debug for Opened {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Opened").field("identity", &self.identity).finish_non_exhaustive()
+    }
+}
+
 impl<R: Send + 'static> Started<R> {
     /// The settings.
     pub fn settings(&self) -> &Settings {
@@ -424,7 +432,8 @@ impl<R: Send + 'static> Started<R> {
     ///
     /// # Errors
     ///
-    /// See [`StartError`]. The node is shut down on error.
+    /// [`StartError::Listen`], or [`StartError::Storage`] if a force cannot be recorded. The node
+    /// is then shut down.
     pub async fn listen(
         self,
         application: Option<Arc<dyn ApplicationService>>,
@@ -466,6 +475,15 @@ impl<R: Send + 'static> Started<R> {
                 Err(error)
             }
         }
+    }
+}
+
+impl<R> fmt::Debug for Started<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Started")
+            .field("node", &self.node)
+            .field("report", &self.report)
+            .finish_non_exhaustive()
     }
 }
 
