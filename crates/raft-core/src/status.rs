@@ -143,8 +143,10 @@ impl Raft {
             transferring,
             peers,
         } = status;
+
         let mut changed = set(id, self.config.id);
         changed |= set(role, self.role_name());
+
         changed |= set(hard_state, self.hard_state);
         changed |= set(leader, self.known_leader());
         changed |= set(commit, self.commit);
@@ -156,10 +158,12 @@ impl Raft {
         changed |= set(takes_snapshot, self.snapshots.is_pending());
         changed |= set(membership_index, summary.membership_index());
         changed |= set(transferring, self.transfer.as_ref().map(|transfer| transfer.to));
+
         if set(membership_version, self.log.membership_version()) {
             membership.clone_from(summary.membership());
             changed = true;
         }
+
         if !self.peer_statuses().eq(peers.iter().cloned()) {
             peers.clear();
             peers.extend(self.peer_statuses());
@@ -173,6 +177,7 @@ impl Raft {
             Role::Leader(leader) => Some(leader.peers.iter()),
             Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => None,
         };
+
         let timeouts = |time: Duration| time.div_duration_f32(self.config.election_timeout) as u32;
         peers.into_iter().flatten().map(move |(id, peer)| PeerStatus {
             id: *id,

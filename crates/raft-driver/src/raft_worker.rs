@@ -90,6 +90,7 @@ impl RaftWorker {
         if let Some(id) = storage_id {
             storage_ids.learn(config.id, id, &membership);
         }
+
         RaftWorker {
             raft,
             effects: Effects::new(),
@@ -148,25 +149,30 @@ impl RaftWorker {
     /// If another worker violates the core's contract; see [`Raft::step`].
     pub fn run<R>(&mut self, now: Time, inbox: &mut RaftInbox, out: &mut Output<R>) {
         inbox.responded.drain(..).for_each(|ticket| self.requests.remove_deadline(ticket));
+
         while let Some(event) = inbox.completions.pop_front() {
             if let Event::Applied(index) = event {
                 self.applied = self.applied.max(index);
             }
             self.step(now, event, out);
         }
+
         let mut forwarded = Vec::new();
         while let Some(event) = inbox.peers.pop_front() {
             self.on_transport(now, event, &mut forwarded, out);
         }
+
         let proposals = self.check_forwarded(now, forwarded, out);
         self.handle_requests(now, inbox, proposals, out);
         self.expire(now, out);
         self.record_storage_ids(now, out);
+
         self.core_wakeup = self.raft.next_wakeup();
         if self.core_wakeup <= now {
             self.step(now, Event::Wakeup, out);
             self.core_wakeup = self.raft.next_wakeup();
         }
+
         self.respond_to_committed(out);
     }
 
@@ -177,6 +183,7 @@ impl RaftWorker {
         for Request { call, .. } in inbox.requests.drain(..) {
             out.outgoing.responses.push(Response { call, result: Err(stopping) });
         }
+
         for request in self.requests.take_all() {
             let (waiter, error) = match request {
                 PendingRequest::Read(waiter) | PendingRequest::ReadLog(waiter, _) => {
@@ -331,6 +338,7 @@ impl RaftWorker {
                 out.outgoing.responses.push(client.respond(Err(RequestError::NotDone(why))));
                 continue;
             }
+
             self.requests.set_deadline(ticket, deadline);
             match body {
                 RequestBody::Write { format, payload } => {
@@ -374,6 +382,7 @@ impl RaftWorker {
                 }
             }
         }
+
         self.propose(now, proposals, out);
     }
 
@@ -436,6 +445,7 @@ impl RaftWorker {
                     panic!("only requests of this node's clients have deadlines");
                 }
             };
+
             out.outgoing.responses.push(client.respond(Err(error)));
         }
     }
@@ -589,6 +599,7 @@ impl RaftWorker {
                 reason => RequestError::NotDone(RejectReason::Rejected(reason)),
             }),
         };
+
         self.requests.remove_deadline(client.ticket);
         out.outgoing.responses.push(client.respond(result));
     }

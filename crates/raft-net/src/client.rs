@@ -87,6 +87,7 @@ impl PeerClient {
         let request =
             wire::InquireRequest { protocol_version: PROTOCOL_VERSION, cluster, member: member.0 };
         let mut failure: Option<PeerError> = None;
+
         for address in &peer.addresses {
             let error = match self.inquire_at(address, peer.id, encode(&request)).await {
                 Ok(record) => return Ok(record),
@@ -97,6 +98,7 @@ impl PeerClient {
                 None => error,
             });
         }
+
         Err(failure.unwrap_or_else(no_address))
     }
 

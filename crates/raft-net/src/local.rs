@@ -225,13 +225,16 @@ impl Transport for LocalTransport {
         for link in links.values_mut() {
             link.is_wanted = false;
         }
+
         for peer in peers.into_iter().filter(|peer| peer.id != own) {
             let link = links.entry(peer.id).or_default();
             link.hosts = peer.addresses.iter().map(PeerAddress::url).collect();
             link.storage_id = peer.storage_id;
             self.0.keep_connected(peer.id, link);
         }
+
         drop(links);
+
         self.0.network.0.changed.notify_waiters();
     }
 
@@ -355,6 +358,7 @@ impl Process {
         drop(hosts);
         drop(replaced);
         self.network.0.changed.notify_waiters();
+
         Ok(())
     }
 
@@ -417,8 +421,10 @@ impl Process {
             if self.with_link(peer, |link| std::mem::take(&mut link.has_lost_frames)) {
                 self.emit(TransportEvent::PeerUnreachable(peer));
             }
+
             // The next attempt follows in either case.
             let _ = timeout(REDIAL_INTERVAL, changed).await;
+
             let goes_on = |link: &mut Link| {
                 link.has_task = link.is_wanted;
                 link.has_task
@@ -443,6 +449,7 @@ impl Process {
                 Err(error) => failures.push(error),
             }
         }
+
         Err(failures.into_iter().reduce(PeerError::or).unwrap_or_else(no_address))
     }
 
@@ -489,6 +496,7 @@ impl Process {
             link.connection = Some(connection);
             std::mem::take(&mut link.has_lost_frames)
         });
+
         self.report_process(peer, Some(welcome.sender));
         if has_lost_frames {
             self.emit(TransportEvent::PeerUnreachable(peer));
@@ -501,6 +509,7 @@ impl Process {
             () = self.carry(&remote, bulk.1) => {}
             () = self.carry(&remote, snapshot.1) => {}
         }
+
         self.with_link(peer, |link| link.connection = None);
     }
 
@@ -519,6 +528,7 @@ impl Process {
             let recorded = lock(&judge.links).get(&node).and_then(|link| link.storage_id);
             recorded.is_some_and(|recorded| recorded != storage_id)
         };
+
         loop {
             let changed = self.network.0.changed.notified();
             if remote.ended.is_cancelled()

@@ -163,6 +163,7 @@ impl PeerService {
             }
             State::Waiting(_) => return Err(PeerError::NotStarted),
         };
+
         match method {
             MEMBERS => Ok(encode(&node.describe()?)),
             INQUIRE => Ok(encode(&node.inquire(decode(request)?)?)),

@@ -110,12 +110,14 @@ pub fn run(seed: u64, counts: &mut Counts) -> Result<(), String> {
         world.inject_fault()?;
         world.tick(true)?;
     }
+
     while world.nodes.iter().any(|node| !node.calls.is_empty()) || !world.has_converged() {
         if world.now > end {
             return Err("the cluster does not recover".to_owned());
         }
         world.tick(false)?;
     }
+
     world.check_replies()
 }
 
@@ -150,12 +152,14 @@ impl StateMachine for Tally {
             self.data.commands.push(command);
             Ok(self.data.commands.len() - 1)
         })?;
+
         for (key, value) in changes {
             match value {
                 Some(value) => self.data.rows.insert(key, value),
                 None => self.data.rows.remove(&key),
             };
         }
+
         if is_synced {
             self.disk.lock().expect("a run has one thread").clone_from(&self.data);
         }
@@ -242,12 +246,14 @@ impl World<'_> {
             differs_at: None,
             counts,
         };
+
         for number in 0..NODES {
             let snapshots = SimFiles::new(world.rng.bits());
             let disks = Disks { log: MemoryLogDisk::new(), snapshots, state: Arc::default() };
             let node = world.start(number, disks)?;
             world.nodes.push(node);
         }
+
         Ok(world)
     }
 
@@ -261,6 +267,7 @@ impl World<'_> {
         let mut config = Config::new(id(number), incarnation);
         config.limits.snapshot_entries = self.rng.between(3, 30);
         config.limits.trailing_bytes = 0;
+
         let table_bytes = if self.has_small_table { self.rng.between(0, 2000) } else { u64::MAX };
         let open = || {
             let bootstrap = SnapshotMeta::bootstrap(Membership::from_voters((0..NODES).map(id)));
@@ -273,6 +280,7 @@ impl World<'_> {
                 Stores { log, machine: Applier::open(tally, bootstrap, newest)?, snapshots };
             Ok::<_, BoxError>(Driver::open(&DriverConfig::new(config), stores, self.now)?.0)
         };
+
         Ok(Node {
             driver: open().map_err(|error| format!("node {number} cannot start: {error}"))?,
             disks,
@@ -289,6 +297,7 @@ impl World<'_> {
         let other = self.rng.between(1, 2) as usize;
         let until = self.now.after(Duration::from_millis(self.rng.below(3000)));
         let link = self.links.entry((node, (node + other) % NODES)).or_default();
+
         match self.rng.below(400) {
             0 => self.crash(node)?,
             1 => self.nodes[node].paused_until = until,
@@ -305,10 +314,12 @@ impl World<'_> {
         let mut disks = self.nodes[number].disks.clone();
         disks.log.restart();
         disks.snapshots = disks.snapshots.restart(Outage::PowerLoss);
+
         // A state in memory loses everything.
         if self.rng.one_in(3) {
             disks.state = Arc::default();
         }
+
         let new = self.start(number, disks)?;
         let old = std::mem::replace(&mut self.nodes[number], new);
         for peer in (0..NODES).filter(|peer| *peer != number) {
@@ -316,6 +327,7 @@ impl World<'_> {
             let gone = TransportEvent::PeerGone { peer: id(number), incarnation: old.incarnation };
             self.links.entry((number, peer)).or_default().frames.push_back(gone);
         }
+
         // A key is only remembered for as long as it is in the table.
         for call in old.calls.into_values() {
             if call.has_key && !self.has_small_table {
@@ -325,6 +337,7 @@ impl World<'_> {
                 self.send(elsewhere, call);
             }
         }
+
         Ok(())
     }
 
@@ -333,25 +346,30 @@ impl World<'_> {
         for (&(_, to), link) in self.links.iter_mut().filter(|it| it.1.stalls_until <= self.now) {
             link.frames.drain(..).for_each(|event| self.nodes[to].driver.deliver(event));
         }
+
         for number in 0..NODES {
             if self.nodes[number].paused_until > self.now {
                 continue;
             }
+
             if has_load && self.nodes[number].calls.len() < CLIENTS && self.rng.one_in(8) {
                 let command = self.next_id();
                 let has_key = self.rng.one_in(3);
                 let call = self.begin(number, command, has_key);
                 self.send(number, call);
             }
+
             let mut workers = Worker::ALL;
             self.rng.shuffle(&mut workers);
             for worker in workers {
                 let result = self.nodes[number].driver.run(worker, self.now);
                 result.map_err(|error| format!("node {number} has failed: {error}"))?;
             }
+
             self.route(number)?;
             self.check_replica(number)?;
         }
+
         Ok(())
     }
 
@@ -381,6 +399,7 @@ impl World<'_> {
         let node = &mut self.nodes[number];
         let outgoing = node.driver.take_outgoing();
         let incarnation = node.incarnation;
+
         for (to, frame) in outgoing.frames {
             let link = self.links.entry((number, to.0 as usize - 1)).or_default();
             if link.drops_until > self.now {
@@ -393,6 +412,7 @@ impl World<'_> {
                 })
             }
         }
+
         let is_install = |notice: &&Notice| matches!(notice, Notice::SnapshotInstalled(_));
         self.counts.installs += outgoing.notices.iter().filter(is_install).count() as u64;
         outgoing.responses.into_iter().try_for_each(|response| self.on_response(number, response))
@@ -405,6 +425,7 @@ impl World<'_> {
     ) -> Result<(), String> {
         let mut call =
             self.nodes[number].calls.remove(&response.call).expect("the call is pending");
+
         // Once the faults have ended, every write must get its outcome.
         let may_give_up = self.now < Time(0).after(CHAOS);
         let is_finished = match response.result {
@@ -458,6 +479,7 @@ impl World<'_> {
             }
             Ok(other) => return Err(format!("unexpected response {other:?}")),
         };
+
         if is_finished {
             self.nodes[number].session.finish(&call.write)
         } else {
@@ -482,6 +504,7 @@ impl World<'_> {
         if let Some(command) = tally.applied_twice {
             return Err(format!("{APPLIED_TWICE}: command {command} on node {number}"));
         }
+
         if std::mem::replace(&mut node.checked, index) != index {
             let mut hasher = DefaultHasher::new();
             tally.data.hash(&mut hasher);
@@ -491,6 +514,7 @@ impl World<'_> {
                 self.differs_at.get_or_insert(index);
             }
         }
+
         Ok(())
     }
 

@@ -298,12 +298,14 @@ impl Generator {
                 self.tag.saturating_sub(3 * MAX_CLIENTS).to_string(),
             )),
         };
+
         let results = [
             CompareResult::Equal,
             CompareResult::NotEqual,
             CompareResult::Less,
             CompareResult::Greater,
         ];
+
         let result = results[self.rng.below(4) as usize];
         let compare = Compare { range: KeyRange::single(other.clone()), result, operand };
         let mut success = vec![RequestOp::Put(tag.put(key.clone(), length))];
@@ -323,6 +325,7 @@ impl Generator {
             };
             success.push(last);
         }
+
         let failure = vec![
             RequestOp::Range(RangeRequest::new(KeyRange::single(key))),
             RequestOp::DeleteRange(tag.delete(&other)),
@@ -336,6 +339,7 @@ impl Generator {
             1 => KeyRange::between(self.key(), "k~"),
             _ => KeyRange::from_key("\0"),
         };
+
         let older = self.rng.one_in(5);
         let read_revision = if older { (revision - self.rng.below(15) as i64).max(1) } else { 0 };
         let request =
@@ -343,6 +347,7 @@ impl Generator {
         if request.range.is_single() || self.rng.one_in(2) {
             return request;
         }
+
         self.with_options(request, revision)
     }
 
@@ -357,10 +362,12 @@ impl Generator {
             SortTarget::Mod,
             SortTarget::Value,
         ];
+
         let mut bound = || match rng.below(6) {
             0 => (revision - rng.below(40) as i64).max(1),
             _ => 0,
         };
+
         let bounds = [bound(), bound(), bound(), bound()];
         RangeRequest {
             limit: rng.below(6) as i64,

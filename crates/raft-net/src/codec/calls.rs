@@ -38,6 +38,7 @@ pub(crate) fn hello_to_wire(hello: &Hello) -> wire::Hello {
         Lane::Bulk => wire::Lane::Bulk,
         Lane::Snapshot => wire::Lane::Snapshot,
     };
+
     wire::Hello {
         protocol_version: hello.protocol_version,
         lineage: Some(lineage_to_wire(&hello.sender.lineage)),
@@ -63,6 +64,7 @@ pub(crate) fn hello_from_wire(hello: Option<wire::Hello>) -> Result<Hello, Decod
         wire::Lane::Unspecified if check_version(hello.protocol_version).is_err() => Lane::Bulk,
         wire::Lane::Unspecified => return Err(DecodeError::Missing("the connection's lane")),
     };
+
     Ok(Hello {
         protocol_version: hello.protocol_version,
         sender: Identity {
@@ -112,6 +114,7 @@ pub(crate) fn welcome_from_wire(welcome: &wire::Welcome) -> Result<Welcome, Deco
 
 pub(crate) fn rejection_to_wire(error: &HandshakeError) -> wire::Rejection {
     use wire::rejection::Reason;
+
     let (reason, expected, found) = match *error {
         HandshakeError::ProtocolVersion { expected, found } => {
             (Reason::ProtocolVersion, u64::from(expected), u64::from(found))
@@ -132,6 +135,7 @@ pub(crate) fn rejection_to_wire(error: &HandshakeError) -> wire::Rejection {
         HandshakeError::UnrelatedLogs => (Reason::UnrelatedLogs, 0, 0),
         HandshakeError::Removed { member } => (Reason::Removed, 0, member),
     };
+
     wire::Rejection { reason: reason.into(), expected, found, ..wire::Rejection::default() }
 }
 
@@ -140,12 +144,15 @@ pub(crate) fn rejection_from_wire(
     rejection: &wire::Rejection,
 ) -> Result<HandshakeError, DecodeError> {
     use wire::rejection::Reason;
+
     let expected = rejection.expected;
     let found = rejection.found;
+
     let version = |value: u64| {
         u32::try_from(value)
             .map_err(|_| DecodeError::OutOfRange { what: "a protocol version", value })
     };
+
     let error = match rejection.reason() {
         Reason::Unspecified => return Err(DecodeError::Missing("the reason of a rejection")),
         Reason::ProtocolVersion => {
@@ -178,6 +185,7 @@ pub(crate) fn report_to_wire(report: NodeReport) -> wire::MembersReply {
         NodeReport::Waiting(view) => Report::Waiting(view_to_wire(view)),
         NodeReport::Running(view) => Report::Running(view_to_wire(view)),
     };
+
     wire::MembersReply { report: Some(report) }
 }
 

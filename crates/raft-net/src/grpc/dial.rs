@@ -103,6 +103,7 @@ impl Dialer<'_> {
         let mut hello =
             codec::calls::hello_to_wire(&self.identity.hello(self.peer, lane, self.records));
         hello.addresses.clone_from(&self.addresses);
+
         let outgoing = OutboundStream {
             hello: Some(hello),
             started: Some(started),
@@ -110,12 +111,14 @@ impl Dialer<'_> {
             queue: Arc::clone(queue),
             counters: Arc::clone(counters),
         };
+
         let handshake = async {
             let mut replies = client.open_lane(outgoing).await.map_err(from_status)?.into_inner();
             let first = replies.message().await.map_err(from_status)?;
             let first = first.and_then(|reply| reply.message);
             Ok((codec::required(first, "the response to the hello message")?, replies))
         };
+
         let (first, replies) = self.with_timeout(handshake).await?;
         match first {
             wire::lane_reply::Message::Rejection(rejection) => {
@@ -176,6 +179,7 @@ impl Dialer<'_> {
             cluster: self.identity.lineage.cluster,
             member: member.0,
         };
+
         let reply = async { Ok(client.inquire(request).await.map_err(from_status)?.into_inner()) };
         let reply = self.with_timeout(reply).await?;
         if reply.sender != self.peer.0 {
@@ -282,9 +286,11 @@ impl Connector {
                 (Either::Right(UnixStream::connect(path).await?), host_of_unix_socket(path))
             }
         };
+
         if !self.address.is_tls() {
             return Ok(TokioIo::new(Either::Left(socket)));
         }
+
         let no_tls = "the address needs TLS, and this node has no certificate for peers";
         let tls = tls.ok_or_else(|| io::Error::other(no_tls))?;
         let stream = timeout(handshake_timeout, tls.connect(socket, host, "h2")).await??;
@@ -312,6 +318,7 @@ pub(super) fn why_unreachable(error: &(dyn Error + 'static)) -> PeerError {
     while let Some(source) = deepest.source() {
         deepest = source;
     }
+
     match deepest.downcast_ref::<io::Error>() {
         // `NotFound` is the error of a path without a socket.
         Some(error)
@@ -344,10 +351,12 @@ impl Stream for OutboundStream {
         context: &mut Context<'_>,
     ) -> Poll<Option<wire::LaneRequest>> {
         use wire::lane_request::Message;
+
         if let Some(hello) = self.hello.take() {
             let message = Some(Message::Hello(hello));
             return Poll::Ready(Some(wire::LaneRequest { message }));
         }
+
         if let Some(started) = &mut self.started {
             match Pin::new(started).poll(context) {
                 Poll::Pending => return Poll::Pending,
@@ -355,6 +364,7 @@ impl Stream for OutboundStream {
                 Poll::Ready(Ok(())) => self.started = None,
             }
         }
+
         self.queue.poll_pop(self.connection, context).map(|frame| {
             let frame = frame?;
             self.counters.frames_sent.increment();

@@ -76,17 +76,21 @@ impl LaneTask {
         let mut redial_requests = self.redial_requests.clone();
         let mut last_request = None;
         let mut outage = Outage::default();
+
         loop {
             if self.lane == Lane::Snapshot {
                 self.queue.wait_until_filled().await;
             }
+
             self.wait(backoff.next(), &mut redial_requests, &mut last_request).await;
             if self.queue.is_closed() {
                 return;
             }
+
             // This attempt satisfies all redial requests so far.
             redial_requests.mark_unchanged();
             let outdated = self.next_change();
+
             match self.dial().await {
                 Ok(session) => {
                     outage = Outage::default();
@@ -126,6 +130,7 @@ impl LaneTask {
         if delay.is_zero() {
             return;
         }
+
         tokio::select! {
             () = sleep(delay) => {}
             _ = redial_requests.changed() => {
@@ -144,6 +149,7 @@ impl LaneTask {
         let call = self.shared.call(self.peer);
         let addresses =
             self.shared.reported_addresses.with_reported(self.peer, &self.addresses.borrow());
+
         let result = call.open_lane(&addresses, self.lane, &self.queue, &self.counters).await;
         match &result {
             Ok(session) => {
@@ -164,6 +170,7 @@ impl LaneTask {
                 }
             }
         }
+
         result
     }
 
@@ -179,6 +186,7 @@ impl LaneTask {
                 None => pending().await,
             }
         };
+
         async move {
             tokio::select! {
                 Ok(()) = addresses.changed() => {}
@@ -193,6 +201,7 @@ impl LaneTask {
         // This fails only if the connection broke. Then the replies end too.
         let _ = session.start.send(());
         self.set_channel(Some((session.channel.clone(), session.welcome)));
+
         let why = tokio::select! {
             reply = session.replies.message() => match reply {
                 Ok(_) => "closed by the peer".to_owned(),
@@ -220,6 +229,7 @@ impl LaneTask {
                 match never {}
             }
         };
+
         self.set_channel(None);
         // The old connection gets no more frames from here on.
         self.queue.next_connection();
@@ -289,6 +299,7 @@ impl Outage {
             }
             _ => Outage::LOG_AFTER,
         };
+
         let is_due = now.duration_since(since) >= log_after
             && self.logged_at.is_none_or(|at| now.duration_since(at) >= Outage::LOG_INTERVAL);
         if is_due {
@@ -393,14 +404,17 @@ impl LaneQueue {
             state.overflowing = true;
             return PushOutcome::Dropped { first };
         }
+
         state.overflowing = false;
         state.bytes += bytes;
         state.frames.push_back((frame, bytes));
+
         let reader = state.reader.take();
         drop(state);
         if let Some(reader) = reader {
             reader.wake();
         }
+
         PushOutcome::Queued
     }
 
@@ -428,6 +442,7 @@ impl LaneQueue {
         if state.connection != connection {
             return Poll::Ready(None);
         }
+
         match state.frames.pop_front() {
             Some((frame, bytes)) => {
                 state.bytes -= bytes;

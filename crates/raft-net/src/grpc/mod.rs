@@ -230,6 +230,7 @@ impl GrpcTransport {
             Address::Unix(path) => return Ok(ListenAddress::Unix(path.into())),
             Address::Tcp { host, .. } => host.trim_matches(['[', ']']),
         };
+
         let Some(found) = self.resolve(url).await.unwrap_or_default().first().copied() else {
             let error = io::Error::other("cannot resolve the host: set a listen address");
             return Err(ListenError { address: url.url(), error });
@@ -240,6 +241,7 @@ impl GrpcTransport {
             let url = url.url();
             tracing::warn!(url, %found, "listening on loopback, which other machines cannot reach");
         }
+
         Ok(ListenAddress::Tcp(found))
     }
 }
@@ -296,6 +298,7 @@ impl Transport for GrpcTransport {
         drop(bound);
         stop.cancel();
         tasks.close();
+
         match links {
             // The addresses are about to be bound again.
             None => tasks.wait().await,
@@ -404,16 +407,19 @@ impl Links {
         if addresses.is_empty() || peer == self.shared.identity.node {
             return None;
         }
+
         let mut links = self.shared.links();
         if let Some(link) = links.get(&peer) {
             return Some(Arc::clone(link));
         }
+
         let non_member = Peer { id: peer, name: String::new(), addresses, storage_id: None };
         let stop = self.stop.child_token();
         let link = Link::open(&self.shared, &non_member, stop, &self.tasks, &self.runtime);
         link.set_leaving(true);
         links.insert(peer, Arc::clone(&link));
         drop(links);
+
         self.remove_when_idle(&link, peer);
         Some(link)
     }
@@ -422,6 +428,7 @@ impl Links {
         let shared = Arc::clone(&self.shared);
         let link = Arc::clone(link);
         let stop = self.stop.clone();
+
         self.tasks.spawn_on(
             async move {
                 let idle = tokio::select! {
@@ -449,6 +456,7 @@ impl Links {
             self.shared.reported_addresses.set_own(&peer.addresses);
             self.shared.is_recorded.store(peer.storage_id.is_some(), Ordering::Relaxed);
         }
+
         let mut links = self.shared.links();
         let mut leaving: BTreeMap<_, _> = links.clone();
         for peer in peers.iter().filter(|peer| peer.id != own) {
@@ -466,12 +474,15 @@ impl Links {
                 }
             }
         }
+
         drop(links);
+
         for peer in peers {
             if let Some(storage_id) = peer.storage_id {
                 self.shared.processes.require_storage_id(peer.id, storage_id);
             }
         }
+
         for (peer, link) in leaving {
             if link.set_leaving(true) {
                 self.remove_when_idle(&link, peer);

@@ -113,6 +113,7 @@ impl Shared {
         if !known && rejections.len() >= MAX_PEERS {
             return;
         }
+
         if rejections.insert((peer, by_peer), error) != Some(error) {
             drop(rejections);
             let label = self.label(peer);
@@ -122,6 +123,7 @@ impl Shared {
             } else {
                 tracing::error!(peer = label, by_peer, %error, "handshake rejected");
             }
+
             self.emit(TransportEvent::Rejected { peer, by_peer, error });
         }
     }
@@ -141,6 +143,7 @@ impl Shared {
                 storage_id: peer.storage_id,
             });
         }
+
         self.rejections().retain(|(rejected, _), _| *rejected != peer.node);
         self.counters.peer(peer.node).streams_open.increment();
         OpenStream {

@@ -160,12 +160,14 @@ impl File for OsFile {
         if length <= old {
             return Ok(());
         }
+
         let flags = rustix::fs::FallocateFlags::empty();
         let allocate = || rustix::fs::fallocate(&self.file, flags, 0, length);
         let allocated = match allocate() {
             Err(rustix::io::Errno::NOSPC) if free_all() => allocate(),
             other => other,
         };
+
         match allocated {
             Ok(()) => Ok(()),
             // The file system does not support `fallocate`. Only set the length, so a later write
@@ -314,6 +316,7 @@ fn free_gradually(file: fs::File, handle: Option<Arc<dyn File>>) {
     if bytes <= STEP_BYTES || full {
         return;
     }
+
     if !waiting.has_thread {
         let thread = thread::Builder::new().name("balsa-free".to_owned()).spawn(free_waiting);
         waiting.has_thread = thread.is_ok();
@@ -358,6 +361,7 @@ impl RemovedFile {
                 thread::sleep(STEP_DELAY);
             }
         }
+
         drop(self.file);
         // The rest was freed at once. Sleep for as long as small steps would have taken.
         thread::sleep(STEP_DELAY * u32::try_from(left / STEP_BYTES).unwrap_or(u32::MAX));

@@ -315,6 +315,7 @@ impl KnownState {
             | Fact::AdminResponded { .. }
             | Fact::Ended => {}
         }
+
         Ok(())
     }
 
@@ -328,15 +329,18 @@ impl KnownState {
         if self.committed.report(node, entry, term) != Ok(true) {
             return;
         }
+
         if entry.kind == EntryKind::MEMBERSHIP
             && let Ok(membership) = Membership::decode(entry.format, &entry.payload)
         {
             self.model.change_members(&membership);
             self.memberships.insert(entry.index, membership);
         }
+
         if entry.kind != EntryKind::COMMAND {
             return;
         }
+
         if let Ok(Ok((caller, operation))) = codec::decode(entry) {
             let outcome = self.model.apply_as(&caller, &operation, entry.position());
             if outcome == Ok(Response::Auth) {

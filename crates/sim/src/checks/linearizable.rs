@@ -33,6 +33,7 @@ pub fn linearizable(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
             ));
         }
     }
+
     match (request, outcome) {
         (Request::Read(range) | Request::LocalRead(range), Outcome::Read(Ok(found))) => {
             check_found(known, range, found)
@@ -57,11 +58,13 @@ fn check_found(
     if *found == expected {
         return Ok(());
     }
+
     let describe = |response: &RangeResponse| {
         let kvs: Vec<String> = response.kvs.iter().map(|kv| format!("[{kv}]")).collect();
         let more = if response.more { " and more" } else { "" };
         format!("{}{more} (count {})", kvs.join(" "), response.count)
     };
+
     Err(format!(
         "a read at revision {} served at {} found {}, not {}",
         range.revision,
@@ -138,12 +141,14 @@ impl LinearizableKeys {
                 return;
             }
         };
+
         if let (Request::Write(Write::DeleteRange(delete)), None) = (request, end)
             && deletes_range(delete)
         {
             self.indeterminate_range_deletes.push((delete.range.key.clone(), start));
             return;
         }
+
         let actions = match (request, outcome) {
             (Request::Read(range), Outcome::Read(Ok(found))) if range.revision == 0 => {
                 if !range.range.range_end.is_empty() {
@@ -154,6 +159,7 @@ impl LinearizableKeys {
             (Request::Write(operation), outcome) => written(operation, outcome),
             _ => return,
         };
+
         let operation = |(key, action)| Operation { key, start, end, action };
         self.history.extend(actions.into_iter().map(operation));
     }

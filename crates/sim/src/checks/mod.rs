@@ -171,6 +171,7 @@ impl Default for Checks {
             (property::LINEARIZABLE, Box::new(linearizable::linearizable)),
             (property::LINEARIZABLE_KEYS, Box::new(linearizable::LinearizableKeys::default())),
         ];
+
         Checks { known: KnownState::default(), invariants }
     }
 }

@@ -55,6 +55,7 @@ impl Mvcc {
         if read_revision > found.revision {
             return Err(format!("a read at {read_revision} was served at {}", found.revision));
         }
+
         let has_neighbours = |wrong: fn(&Bytes, &Bytes) -> bool| {
             found.kvs.windows(2).any(|two| wrong(&two[0].key, &two[1].key))
         };
@@ -63,9 +64,11 @@ impl Mvcc {
             (SortTarget::Key, SortOrder::Descend) => has_neighbours(|a, b| a <= b),
             _ => false,
         };
+
         if is_out_of_order {
             return Err(format!("a read at {read_revision} found keys out of order, or one twice"));
         }
+
         let number = found.kvs.len() as i64;
         let limit = range.limit;
         if number > found.count || (limit > 0 && number > limit) {
@@ -109,6 +112,7 @@ impl Mvcc {
         if steps.len() != done.responses.len() {
             return Err(format!("{} ops have {} responses", steps.len(), done.responses.len()));
         }
+
         steps.iter().zip(&done.responses).try_for_each(|step| match step {
             (RequestOp::Range(range), ResponseOp::Range(found)) => self.check_read(range, found),
             (RequestOp::Put(_), ResponseOp::Put(done)) => {
@@ -148,12 +152,14 @@ impl Mvcc {
             None => return Ok(()),
             Some(first) => first,
         };
+
         let is_same = if has_value {
             first == kv
         } else {
             // The lease may be missing too.
             *kv == KeyValue { value: Bytes::new(), lease: kv.lease, ..first.clone() }
         };
+
         if is_same {
             return Ok(());
         }
@@ -179,6 +185,7 @@ fn new_revision(response: &Response) -> Option<i64> {
             ResponseOp::Txn(done) => done.responses.iter().any(changes),
         }
     }
+
     let is_new = match response {
         Response::Put(_) => true,
         Response::DeleteRange(done) => done.deleted > 0,

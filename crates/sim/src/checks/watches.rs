@@ -41,6 +41,7 @@ impl Invariant for WatchedEvents {
                 event.kv
             ));
         }
+
         let mut expected = changes(&known.model, request, *next..=revision);
         for event in events {
             match expected.next() {
@@ -59,11 +60,13 @@ impl Invariant for WatchedEvents {
                 }
             }
         }
+
         if let Some(change) = expected.next() {
             return Err(format!(
                 "watch {watch} returned the events up to revision {revision} without {change:?}"
             ));
         }
+
         *next = revision + 1;
         Ok(())
     }
@@ -82,6 +85,7 @@ fn is_event_of(known: &KnownState, request: &WatchRequest, change: &Change, even
             )
         }
     };
+
     let previous = known.model.get(&change.key, change.revision - 1).filter(|_| request.prev_kv);
     let may_lack_previous = change.revision <= known.model.compact_revision();
     let has_previous = event.prev_kv.as_ref() == previous;
@@ -98,6 +102,7 @@ pub fn progress_after_events(known: &KnownState, fact: &Fact<'_>) -> Result<(), 
             "watch {watch} was notified of revision {revision}, but the latest one is {latest}"
         ));
     }
+
     match changes(&known.model, request, next..=revision).next() {
         Some(change) => Err(format!(
             "watch {watch} was notified that nothing else happened up to revision {revision}, but \
@@ -113,6 +118,7 @@ pub fn ended_by_compaction(known: &KnownState, fact: &Fact<'_>) -> Result<(), St
     let Fact::WatchCompacted { watch, next, compact_revision, is_up_to_date } = *fact else {
         return Ok(());
     };
+
     let compacted = known.model.compact_revision();
     if next >= compact_revision || compact_revision > compacted {
         return Err(format!(
@@ -120,6 +126,7 @@ pub fn ended_by_compaction(known: &KnownState, fact: &Fact<'_>) -> Result<(), St
              but the last compaction is at {compacted}"
         ));
     }
+
     if is_up_to_date {
         return Err(format!(
             "watch {watch} had returned everything, but was ended before revision {next} by the \

@@ -193,6 +193,7 @@ impl Process {
                     self.immediate_outcomes.push((op, rejected));
                     return;
                 };
+
                 #[cfg(feature = "planted-bugs")]
                 if balsa_raft_core::is_planted(balsa_kv_statemachine::Bug::RenewsUnconfirmed.name())
                 {
@@ -203,6 +204,7 @@ impl Process {
                     self.immediate_outcomes.extend(outcome.map(|outcome| (op, outcome)));
                     return;
                 }
+
                 (
                     Call::Renew(op, *lease, call),
                     RequestBody::ReadLog { after: call.known },
@@ -210,6 +212,7 @@ impl Process {
                 )
             }
         };
+
         if !self.call(call, body, deadline) {
             self.immediate_outcomes.push((op, rejected));
         }
@@ -256,6 +259,7 @@ impl Process {
                     &self.caller,
                     &Operation::RenewLease { lease: id, granted_at },
                 );
+
                 let body = RequestBody::Commit { format: codec::FORMAT, payloads: vec![payload] };
                 let deadline = now.after(self.lease_timeout);
                 if self.call(Call::RenewByLog(op, lease, call, now), body, deadline) {
@@ -280,6 +284,7 @@ impl Process {
         let is_offered = std::mem::take(&mut self.is_offered_snapshot);
         let alarm = self.space_alarm.run(view.alarms(), is_low, is_offered, status.last);
         let compaction = compaction.map(Operation::Compact);
+
         // After a disk error, the next run retries.
         let leases = self.leases.run(now, &view, self.leading_term()).unwrap_or_default();
         compaction.into_iter().chain(alarm.map(Operation::Alarm)).chain(leases).collect()
@@ -335,6 +340,7 @@ impl Process {
             outcomes: std::mem::take(&mut self.immediate_outcomes),
             ..Output::default()
         };
+
         #[cfg(feature = "planted-bugs")]
         if balsa_raft_core::is_planted(crate::mutation::NodeBug::ReadyAfterReplay.name())
             && self.status().applied >= self.status().commit
@@ -375,6 +381,7 @@ impl Process {
                 None => {}
             }
         }
+
         for notice in outgoing.notices {
             match notice {
                 Notice::SnapshotOffered { .. } => self.is_offered_snapshot = true,
@@ -389,6 +396,7 @@ impl Process {
                 _ => {}
             }
         }
+
         output
     }
 
@@ -448,20 +456,24 @@ fn open(
     let durable = DurableIndex::default();
     let mut machine = disks.open_machine(&config.bootstrap)?;
     machine.set_commit_bytes(config.commit_bytes);
+
     // Simulated responses are all small. One node defers them anyway, so that both ways are checked.
     if config.driver.raft.id.0 == 2 {
         machine.set_read_bytes(0);
     }
+
     let machine = ObservedMachine::new(machine, observations.clone(), durable.clone())?;
     let reader = machine.reader();
     let log = ObservedLog::new(Box::new(log), observations.clone(), durable, snapshots.clone());
     let mut driver_config = config.driver.clone();
     driver_config.storage_id = Some(storage_id);
+
     let stores = Stores { log: Box::new(log), machine, snapshots };
     let (driver, _) = Driver::open(&driver_config, stores, now)?;
     let leases = LeaseKeeper::new(config.lease_timing);
     let limits = config.watch_limits.unwrap_or_default();
     reader.watch_hub().configure(limits);
+
     Ok(Process {
         driver,
         watches: WatchThread::new(reader.clone()),

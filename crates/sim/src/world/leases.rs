@@ -59,17 +59,20 @@ impl World {
         if self.phase != Phase::Chaos {
             return Ok(());
         }
+
         let think_us = self.leases.rng.between(1, self.setup.lease_think_us);
         self.queue.push(Time(self.now.0 + think_us), WorldEvent::LeaseRequest);
         if self.now < self.leases.silent_until {
             return Ok(());
         }
+
         let request = self.leases.generator.next_for_leases();
         let running = self.running();
         let leads = |id: &NodeId| {
             let status = self.nodes.get(id).and_then(|node| node.last_status.as_deref());
             status.is_some_and(|status| status.role == RoleName::Leader)
         };
+
         let leaders: Vec<NodeId> = running.iter().copied().filter(leads).collect();
         let to_leader = !leaders.is_empty() && !self.leases.rng.one_in(5);
         let nodes = if to_leader { leaders } else { running };
@@ -153,6 +156,7 @@ impl World {
             }
             _ => return Ok(()),
         };
+
         let ttl_us = ttl_seconds.unsigned_abs() * 1_000_000;
         let min_us = ttl_us.saturating_sub(self.setup.lease_tolerance_us(ttl_us));
         let until = Time(self.leases.time_at(from).0 + min_us);
@@ -174,6 +178,7 @@ impl World {
                 continue;
             };
             let Ok(Ok((_, operation))) = codec::decode(entry) else { continue };
+
             match operation {
                 Operation::RevokeLease { lease } => {
                     self.observe(&Fact::LeaseRevoked { lease, index, at: self.now })?;

@@ -63,6 +63,7 @@ impl World {
         self.trace_cluster("phase", "chaos is over, and the cluster has to recover");
         self.network.set_profile(Profile::calm());
         self.heal_network();
+
         for node in self.nodes.values_mut() {
             node.paused_until = self.now;
             node.slow_until = self.now;
@@ -71,10 +72,12 @@ impl World {
             node.full_until = node.full_until.min(self.now);
             node.disks.end_space_limit();
         }
+
         self.choose_healed()?;
         for id in self.healed.clone() {
             self.queue.push(self.now, WorldEvent::Boot { node: id });
         }
+
         self.pause_member_for_catch_up();
         self.queue.push(Time(self.now.0 + CHECK_US), WorldEvent::CheckRecovery);
         Ok(())
@@ -89,14 +92,17 @@ impl World {
             self.queue.push(Time(self.now.0 + CHECK_US), WorldEvent::CheckRecovery);
             return Ok(());
         }
+
         let leader = self.healed_leader().map(|status| (status.id, status.membership.clone()));
         if let Some((leader, membership)) = leader {
             self.leave_joint(leader, &membership);
             self.clear_alarms(leader, &membership)?;
         }
+
         if self.is_catching_up() {
             self.update_catch_up();
         }
+
         let missing = self.missing();
         // The final requests and the maintenance span several checks, each of which makes what
         // progress it can.
@@ -117,6 +123,7 @@ impl World {
             let missing = if missing.is_empty() { self.missing_at_end() } else { missing };
             return Err(Failure::Stuck { missing: missing.join("; ") });
         }
+
         self.queue.push(Time(self.now.0 + CHECK_US), WorldEvent::CheckRecovery);
         Ok(())
     }
@@ -135,6 +142,7 @@ impl World {
         let Some(leader) = self.healed_leader() else {
             return vec!["there is no leader".to_owned()];
         };
+
         let membership = &leader.membership;
         let last = leader.last.index;
         let mut missing = Vec::new();
@@ -147,14 +155,17 @@ impl World {
         if self.clients.any_waits_for(|node| self.healed.contains(&node)) {
             missing.push("client requests are still in flight".to_owned());
         }
+
         let process = self.nodes.get(&leader.id).and_then(|node| node.process.as_ref());
         let leases = process.map_or(0, |process| process.view().lease_count());
         if leases > 0 {
             missing.push(format!("{leases} leases that are not renewed still exist"));
         }
+
         for alarm in self.remaining_alarms(leader.id) {
             missing.push(format!("the alarm {alarm:?} is still raised"));
         }
+
         for id in self.healed_members_reaching(leader.id, membership) {
             let status = self.nodes.get(&id).and_then(|node| node.last_status.as_deref());
             match status {
@@ -166,6 +177,7 @@ impl World {
                 None => missing.push(format!("{id} is not running")),
             }
         }
+
         missing
     }
 
@@ -179,14 +191,17 @@ impl World {
         for &id in &to_write {
             self.send_final_write(leader, id)?;
         }
+
         if !to_write.is_empty() {
             return Ok(false);
         }
+
         let to_read: Vec<NodeId> = members.difference(&self.recovery.read).copied().collect();
         for &id in &to_read {
             let read = RangeRequest::new(KeyRange::from_key("\0"));
             self.send_request(FINAL_CLIENT, id, Request::Read(read))?;
         }
+
         Ok(to_read.is_empty())
     }
 
@@ -212,6 +227,7 @@ impl World {
         else {
             return false;
         };
+
         let now = self.now;
         match self.recovery.leadership {
             Some((same, since)) if same == leadership => {
@@ -272,6 +288,7 @@ impl World {
         let Some(process) = self.nodes.get(&id).and_then(|node| node.process.as_ref()) else {
             return Ok(());
         };
+
         let view = process.view();
         let model = &self.checks.known().model;
         let oldest = model.compact_revision().max(1);
@@ -286,6 +303,7 @@ impl World {
             })?;
             reads.push((Request::Read(read), Outcome::Read(Ok(found))));
         }
+
         let hash = view
             .state_hash()
             .map_err(|error| Failure::Stopped(format!("{id} cannot read its store: {error}")))?;
@@ -294,6 +312,7 @@ impl World {
             let op = OpId(0);
             self.observe(&Fact::Completed { op, request: &request, outcome: &outcome })?;
         }
+
         self.counts.add(Counter::HashCompared);
         self.observe(&Fact::Hashed { node: id, index, hash })
     }
@@ -359,12 +378,14 @@ impl World {
             let status = self.nodes.get(id).and_then(|node| node.last_status.as_deref());
             status.map_or(Index::ZERO, |status| status.applied)
         });
+
         let min_applied = applied.min().unwrap_or(Index::ZERO);
         let catch_up = &mut self.recovery.catch_up;
         catch_up.committed.push_back((now, commit));
         while catch_up.committed.get(1).is_some_and(|(at, _)| at.0 + LAG_US <= now.0) {
             catch_up.committed.pop_front();
         }
+
         let earlier = catch_up.committed.front().filter(|(at, _)| at.0 + LAG_US <= now.0);
         catch_up.is_over = earlier.is_some_and(|(_, committed)| min_applied >= *committed);
     }
@@ -406,9 +427,11 @@ impl World {
         if pending.is_some_and(|(_, until)| *until > self.now) {
             return Ok(false);
         }
+
         let Some(request) = self.next_maintenance_request(&leader) else {
             return self.write_until_logs_are_purged(&leader);
         };
+
         // Enough time for a transfer to succeed or to time out.
         let transfer_time = self.setup.election_timeout * 4;
         let transfer_us = u64::try_from(transfer_time.as_micros()).unwrap_or(u64::MAX);
@@ -430,6 +453,7 @@ impl World {
             let change = Change::Steps { steps: vec![step], leave: LeaveMode::Auto };
             return Some(AdminRequest::Change(change));
         }
+
         let transfer_target =
             self.transfer_target(leader).filter(|_| !self.recovery.maintenance.transferred);
         transfer_target.map(|transfer_target| AdminRequest::Transfer(Some(transfer_target)))
@@ -471,6 +495,7 @@ impl World {
         if maintenance.pending.take_if(|(request, _)| *request == response.request).is_none() {
             return;
         }
+
         match (&response.request, &response.result) {
             (AdminRequest::Change(_), Ok(_)) => {
                 if let Some((_, acknowledged)) = &mut maintenance.learner {
@@ -503,6 +528,7 @@ impl World {
         if last >= target && self.long_logs().is_empty() {
             return Ok(true);
         }
+
         let healed = self.healed_members_reaching(leader.id, &leader.membership);
         // The log grows while a snapshot is being taken, and is purged afterwards.
         let takes_snapshot = |id: &NodeId| {
@@ -511,6 +537,7 @@ impl World {
         if last >= target && healed.iter().any(takes_snapshot) {
             return Ok(false);
         }
+
         for id in healed {
             self.send_final_write(leader.id, id)?;
         }
@@ -531,6 +558,7 @@ impl World {
         let statuses = healed.iter().filter_map(|id| self.nodes.get(id)?.last_status.as_deref());
         let length = |status: &Status| status.last.index.0 - status.base.index.0;
         let long = statuses.filter(|status| length(status) > bound);
+
         let describe = |status: &Status| {
             let id = status.id;
             let length = length(status);

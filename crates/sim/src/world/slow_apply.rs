@@ -55,16 +55,19 @@ impl World {
             Some(final_stage) => final_stage == FinalStage::StalledApply,
             None => rng.one_in(4),
         };
+
         if !stalls || !matches!(self.slow_apply, SlowApply::NotBegun) {
             return Ok(false);
         }
         let Some(leader) = leader else { return Ok(false) };
+
         // A leader whose apply is stalled hands over, and the lease must outlast that.
         let seconds = rng.between(0, 3) + (3 * self.setup.election_timeout).as_secs() + 1;
         let is_long = Duration::from_secs(seconds) > self.setup.lease_timing.long_ttl;
         if is_long && self.setup.limits.pending_bytes < LONG_LEASE_LOG_BYTES {
             return Ok(false);
         }
+
         self.slow_apply = SlowApply::Granting { ttl: Duration::from_secs(seconds), rng };
         let grant = GrantLeaseRequest { lease: LEASE, ttl_seconds: seconds as i64 };
         self.send_request(CLIENT, leader, Request::Write(Operation::GrantLease(grant)))?;
@@ -78,17 +81,20 @@ impl World {
         else {
             return Ok(matches!(self.slow_apply, SlowApply::Granting { .. }));
         };
+
         let has_crashed = process_runs != self.process_runs();
         if has_crashed || self.now > until {
             self.counts.add_many(Counter::LeaseHeldThroughStall, u64::from(!has_crashed));
             self.slow_apply = SlowApply::Over;
             return Ok(false);
         }
+
         let age = self.now.since(confirmed_at);
         if age > ttl {
             let what = format!("no renewal of lease {LEASE} was confirmed since {confirmed_at}");
             return Err(Failure::LeaseLost(what));
         }
+
         let Some(leader) = self.healed_leader().map(|status| status.id) else { return Ok(true) };
         if let SlowApply::Renewing(renewing) = &mut self.slow_apply
             && !std::mem::replace(&mut renewing.has_written, true)
@@ -96,9 +102,11 @@ impl World {
             let unrelated = Operation::RevokeLease { lease: LeaseId(LEASE.0 + 1) };
             self.send_request(CLIENT, leader, Request::Write(unrelated))?;
         }
+
         if age > ttl / 3 {
             self.send_request(CLIENT, leader, Request::RenewLease(LEASE))?;
         }
+
         Ok(true)
     }
 
@@ -115,6 +123,7 @@ impl World {
                 let stalls_all = rng.one_in(2);
                 let resumes = self.now.after(ttl * rng.between(2, 3) as u32);
                 self.stall_apply(stalls_all, resumes);
+
                 let until = resumes.after(ttl);
                 let process_runs = self.process_runs();
                 self.slow_apply = SlowApply::Renewing(RenewalProbe {

@@ -26,6 +26,7 @@ impl World {
         {
             self.observe(&Fact::Sent { message })?;
         }
+
         match &frame.body {
             FrameBody::Raft(Message { body: Body::TimeoutNow, .. }) => {
                 let node = if self.delays.between(0, 1) == 0 { from } else { to };
@@ -34,9 +35,11 @@ impl World {
             FrameBody::SnapshotHeader(_) => self.fire_trigger(Trigger::SendingSnapshot, from),
             _ => {}
         }
+
         let bytes = codec::encode(frame);
         let text = || format!("to {to}: {frame}");
         self.trace.record_value(self.now, from, "send", &(to, &bytes), text);
+
         let lane = lane_of(&frame.body);
         match self.network.send(self.now, from, to, lane) {
             Delivery::Lost { cut } => self.handle_lost(from, to, lane, cut),
@@ -48,6 +51,7 @@ impl World {
                     self.counts
                         .add_many(Counter::ForwardDuplicated, u64::from(duplicate_at.is_some()));
                 }
+
                 // A duplicate of a forwarded write may reach only the receiver's current process,
                 // because the connection does not outlive that process.
                 let present_run =
@@ -59,6 +63,7 @@ impl World {
                         Some(bit) => (with_flipped_bit(&bytes, bit), true),
                         None => (bytes.clone(), false),
                     };
+
                     let arrival = WorldEvent::FrameArrives {
                         from,
                         sender_incarnation,
@@ -71,6 +76,7 @@ impl World {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -101,6 +107,7 @@ impl World {
             self.schedule_unreachable(from, to);
             return Ok(());
         }
+
         let frame = match codec::decode(bytes) {
             Ok(frame) => frame,
             Err(error) => {
@@ -108,13 +115,16 @@ impl World {
                 return Err(Failure::Panicked(what));
             }
         };
+
         let text = || format!("from {from}: {frame}");
         self.trace.record_value(self.now, to, "receive", &from, text);
         self.count_arrival(to, &frame);
+
         let event = TransportEvent::Frame { from, incarnation: sender_incarnation, frame };
         if !self.deliver(to, event) {
             self.schedule_unreachable(from, to);
         }
+
         Ok(())
     }
 
@@ -266,9 +276,11 @@ impl World {
             // may still arrive, unless either process ran on a wiped disk.
             return Ok(!has_wiped_end);
         }
+
         if !self.handshake(from, to) {
             return Ok(false);
         }
+
         if has_wiped_end {
             let (unwiped, wiped) = if self.is_wiped(to) { (from, to) } else { (to, from) };
             if !self.is_member_for(unwiped, wiped) {
@@ -282,6 +294,7 @@ impl World {
                 format!("{from} and {to} exchange messages, but one of them runs on a wiped disk");
             return Err(Failure::Accepted(what));
         }
+
         Ok(true)
     }
 
@@ -302,6 +315,7 @@ impl World {
         else {
             return false;
         };
+
         // The checks do not depend on the transport's lane.
         let lane = balsa_raft_net::Lane::Bulk;
         let hello = client_identity.hello(to, lane, balsa_raft_net::StorageRecords::default());
@@ -313,6 +327,7 @@ impl World {
                 }
                 Ok(())
             });
+
         let rejected = match accepted {
             Err(error) => Some((true, error)),
             Ok(()) => {
@@ -325,7 +340,9 @@ impl World {
                 checked.err().map(|error| (false, error))
             }
         };
+
         let Some((by_peer, error)) = rejected else { return true };
+
         if self.failed_handshakes.insert((from, client_identity.incarnation, to)) {
             self.trace_node(from, "rejected", &format_args!("by {to}: {error}"));
             match error {
@@ -334,6 +351,7 @@ impl World {
             }
             self.deliver(from, TransportEvent::Rejected { peer: to, by_peer, error });
         }
+
         false
     }
 

@@ -26,13 +26,16 @@ impl World {
         if self.phase != Phase::Chaos {
             return Ok(());
         }
+
         let rng = &mut self.users;
         let users = self.checks.known().model.users();
         self.queue.push(Time(self.now.0 + rng.between(1, THINK_US)), WorldEvent::UserRequests);
+
         let changes = if users.is_enabled() { changes(rng) } else { first_changes() };
         let mut requests: Vec<Request> =
             changes.into_iter().map(|change| Request::Write(Operation::Auth(change))).collect();
         requests.extend((0..3).map(|_| request(rng, users.revision())));
+
         for request in requests {
             let running = self.running();
             if let Some(&node) = self.users.pick(&running) {
@@ -92,6 +95,7 @@ fn request(rng: &mut Random, auth_revision: u64) -> Request {
     } else {
         Caller::User { name: "ann".to_owned(), auth_revision }
     };
+
     let lease = LeaseId(1 + rng.below(LEASES) as i64);
     let put = PutRequest { prev_kv: rng.one_in(4), ..PutRequest::new(range(rng).key, "") };
     let txn = |step| TxnRequest { success: vec![step], ..TxnRequest::default() };
@@ -106,6 +110,7 @@ fn request(rng: &mut Random, auth_revision: u64) -> Request {
         }
         _ => Operation::Txn(txn(RequestOp::Txn(txn(RequestOp::Put(put))))),
     };
+
     Request::WriteAs(caller, operation)
 }
 

@@ -113,6 +113,7 @@ impl Watches {
             connection: None,
             reads_slowly_until: Time(0),
         };
+
         Watches {
             delays: rng.fork("delays"),
             late_one_in,
@@ -153,6 +154,7 @@ impl World {
         if client.connection.is_none() {
             return self.connect_anywhere(number);
         }
+
         match client.rng.below(20) {
             0 => client.connection = None,
             1 | 2 => self.connect_anywhere(number),
@@ -195,6 +197,7 @@ impl World {
             return;
         };
         let Some(process) = &node.process else { return };
+
         self.watches.connected += 1;
         client.connection = Some(Connection {
             number: self.watches.connected,
@@ -207,6 +210,7 @@ impl World {
             awaits_progress: false,
             is_up_to_date: false,
         });
+
         let watches: Vec<u64> = client.watches.keys().copied().collect();
         self.counts.add_many(Counter::WatchResumed, watches.len() as u64);
         watches.into_iter().for_each(|watch| self.start_watch(number, watch));
@@ -246,18 +250,22 @@ impl World {
         else {
             return;
         };
+
         let process = self.nodes.get(&connection.node).and_then(|node| node.process.as_ref());
         let revision = process.map_or(0, |process| process.view().revision());
         *requested = *next;
+
         let continued = WatchRequest { start_revision: Revision(*next), ..request.clone() };
         let watcher = connection.stream.add(0, continued).expect("watch request is valid");
         connection.watchers.insert(watcher, watch);
         connection.is_up_to_date = false;
+
         if *next == 0 {
             // The response tells the client the revision after which the watch begins.
             *next = revision + 1;
             request.start_revision = Revision(*next);
         }
+
         let node = connection.node;
         let from = *next;
         let text = || format!("watch {watch} of client {number} starts at revision {from}");
@@ -290,11 +298,13 @@ fn draw_request(rng: &mut Random, keys: u64, seen: i64) -> WatchRequest {
         4 => KeyRange::between(key, "k~"),
         _ => KeyRange::prefix(""),
     };
+
     let start_revision = match rng.below(8) {
         0..4 => 0,
         4 => seen + rng.between(1, REVISIONS) as i64,
         _ => (seen - rng.below(REVISIONS) as i64).max(1),
     };
+
     let filtered = rng.below(10);
     WatchRequest {
         range,
@@ -339,6 +349,7 @@ impl World {
             self.queue.push(node.paused_until, WorldEvent::RunWatchHub { node: id, process_run });
             return Ok(());
         }
+
         node.hub_scheduled = false;
         let Some(process) = &mut node.process else { return Ok(()) };
         process.watches.run().map_err(|error| cannot_read(id, &error))?;
@@ -360,16 +371,20 @@ impl World {
                 self.queue.push(node.paused_until, event);
                 return Ok(());
             }
+
             open.is_scheduled = false;
             open.woken.take();
+
             let waker = Waker::from(Arc::clone(&open.woken));
             let Poll::Ready((update, _)) = open.stream.poll(&mut Context::from_waker(&waker))
             else {
                 self.read_history_for(number);
                 return Ok(());
             };
+
             self.deliver_update(number, &update)?;
             let client = &mut self.watches.clients[number];
+
             // A wrong progress notification does harm only if the client resumes from it.
             let is_progress = matches!(update, WatchUpdate::Progress { .. });
             let updates_per_loss = if is_progress { 10 } else { 100 };
@@ -400,11 +415,13 @@ impl World {
             }
             WatchUpdate::TooLarge { .. } => unreachable!("the memory is unlimited"),
         };
+
         // With small limits, a watcher may fall behind even if its client reads quickly.
         let is_up_to_date = connection.is_up_to_date && self.setup.watch_limits.is_none();
         if let WatchUpdate::Compacted { watcher, .. } = update {
             connection.watchers.remove(watcher);
         }
+
         for watch in watches {
             let client = &mut self.watches.clients[number];
             let known = client.watches.get_mut(&watch).expect("the client has the watch");
@@ -428,6 +445,7 @@ impl World {
                 }
                 WatchUpdate::TooLarge { .. } => unreachable!("the memory is unlimited"),
             };
+
             self.counts.add_many(counter, times);
             let text = || format!("watch {watch}: {times} × {}", counter.label());
             self.trace.record_value(self.now, node, "watch", &(watch, known.next, times), text);
@@ -436,6 +454,7 @@ impl World {
                 client.watches.remove(&watch);
             }
         }
+
         Ok(())
     }
 
@@ -455,6 +474,7 @@ impl World {
             self.counts.add(Counter::WatchHistory);
             return;
         }
+
         let is_reading = self.watches.reads.contains_key(&connection.number);
         let process = self.nodes.get(&node).and_then(|node| node.process.as_ref());
         let has_all = process.is_some_and(|process| !process.watches.has_work());
@@ -468,6 +488,7 @@ impl World {
         let Some(node) = self.nodes.get(&id).filter(|node| node.process_run == process_run) else {
             return Ok(());
         };
+
         let (at, step) = match step {
             step if node.paused_until > self.now => (node.paused_until, step),
             ReadStep::Waiting(reader) => {
@@ -481,6 +502,7 @@ impl World {
                 return Ok(());
             }
         };
+
         self.watches.reads.insert(connection, Read { client, node: id, process_run, step });
         self.queue.push(at, WorldEvent::ReadHistory { connection });
         Ok(())
@@ -526,6 +548,7 @@ impl World {
                     missing.push(format!("watch {watch} has not returned revision {revision}"));
                 }
             }
+
             // As in etcd, there is no notification before the requested revision exists.
             let starts_later = watches.values().any(|watch| watch.requested > latest);
             let awaits_progress = connection.as_ref().is_some_and(|it| it.awaits_progress);
@@ -533,7 +556,9 @@ impl World {
                 missing.push(format!("client {number} is waiting for a progress notification"));
             }
         }
+
         missing.extend(self.leaked_watchers());
+
         missing
     }
 
