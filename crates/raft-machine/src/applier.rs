@@ -2,6 +2,7 @@
 //!
 //! A snapshot has two files: the machine's own stream, and the rows of the [`ReplyTable`].
 
+use std::fmt;
 use std::io::{self, BufWriter, Read, Write};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -33,6 +34,14 @@ pub struct Applier<S> {
     /// The applied index at the last flush.
     flushed: Index,
     install_unfinished: bool,
+}
+
+impl<S> fmt::Debug for Applier<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Applier")
+            .field("applied", &self.table.applied.position)
+            .finish_non_exhaustive()
+    }
 }
 
 impl<S: StateMachine> Applier<S> {

@@ -48,6 +48,8 @@
 //! # Ok::<(), balsa_raft_machine::BoxError>(())
 //! ```
 
+#![deny(missing_debug_implementations)]
+
 mod applier;
 mod canonical;
 mod codec;

@@ -1,6 +1,7 @@
 //! The trait that applications implement.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::io::{Read, Write};
 
 use balsa_raft_core::{Entry, EntryKind, Index};
@@ -222,6 +223,12 @@ pub struct Batch<'a, S: StateMachine> {
     pub(crate) outcomes: &'a mut Vec<Option<Outcome<S::Reply>>>,
 }
 
+impl<S: StateMachine> fmt::Debug for Batch<'_, S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Batch").field("last_index", &self.last_index()).finish_non_exhaustive()
+    }
+}
+
 impl<S: StateMachine> Batch<'_, S> {
     /// The log index that the state has reached after this batch. Nodes split the log into
     /// different batches, so it must not influence a command.
@@ -253,6 +260,7 @@ impl<S: StateMachine> Batch<'_, S> {
 
 /// The rows to write after a [`Batch`]. Each item is a key with its new value, or with `None` to
 /// delete the row if it exists.
+#[derive(Debug)]
 #[must_use = "store the rows in the transaction of the batch"]
 pub struct RowChanges(<BTreeMap<u64, Option<Vec<u8>>> as IntoIterator>::IntoIter);
 

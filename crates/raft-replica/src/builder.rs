@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use balsa_raft_core::{Limits, SnapshotMeta};
+use balsa_raft_core::Limits;
 use balsa_raft_driver::DriverLimits;
 use balsa_raft_net::listener::Encryption;
 use balsa_raft_net::socket::ListenAddress;
@@ -42,6 +42,12 @@ pub struct Builder<S = ()> {
     machine: PhantomData<fn() -> S>,
 }
 
+impl<S> fmt::Debug for Builder<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Builder").field("settings", &self.settings).finish_non_exhaustive()
+    }
+}
+
 impl<S> Default for Builder<S> {
     fn default() -> Builder<S> {
         Builder { settings: Settings::default(), machine: PhantomData }
@@ -59,7 +65,8 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// See [`StartError`].
+    /// [`StartError::Config`] for invalid settings, [`StartError::Storage`] if the data directory
+    /// cannot be used, and an error that [needs an operator](StartError::needs_operator) if a peer objects.
     pub async fn open(self) -> Result<Opened, StartError> {
         let runtime = NodeRuntime::new(&self.settings.environment)?;
         start::open(self.settings, runtime).await
@@ -408,12 +415,6 @@ impl<S> Builder<S> {
     pub fn observer(mut self, observer: Arc<dyn Observer>) -> Self {
         self.settings.observer = observer;
         self
-    }
-
-    /// The initial position and membership for the log and the state of a new cluster. Call it
-    /// after the initial members and the cluster token are set.
-    pub fn bootstrap(&self) -> SnapshotMeta {
-        self.settings.bootstrap()
     }
 }
 

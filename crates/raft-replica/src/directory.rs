@@ -524,6 +524,12 @@ pub struct Restore<'a> {
     _lock: Box<dyn Lock>,
 }
 
+impl fmt::Debug for Restore<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Restore").field("data_dir", &self.data_dir).finish_non_exhaustive()
+    }
+}
+
 impl Restore<'_> {
     /// Starts a restore. The directory `member` must have no files, or only those of an unfinished
     /// restore.

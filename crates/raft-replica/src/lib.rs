@@ -121,6 +121,8 @@
 //! entries and has no exactly-once writes. It ends in a [`Replica`], which owns the threads, and
 //! its [`ReplicaHandle`], through which all requests pass. A [`ReplicatedNode`] wraps these two.
 
+#![deny(missing_debug_implementations)]
+
 mod application;
 mod builder;
 pub mod directory;

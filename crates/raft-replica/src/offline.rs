@@ -10,6 +10,7 @@
 //! The newest snapshot and the log determine the state, so the member's own state is not opened. It
 //! may be unflushed, damaged, or beyond the index that is wanted.
 
+use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::slice;
 use std::sync::Arc;
@@ -38,6 +39,12 @@ pub struct StoppedMember {
     log_store: Arc<dyn LogFactory>,
     log_directory: LogDirectory,
     snapshot: Option<Box<dyn SnapshotSource>>,
+}
+
+impl fmt::Debug for StoppedMember {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StoppedMember").field("data_dir", &self.data_dir).finish_non_exhaustive()
+    }
 }
 
 /// Why a state could not be rebuilt.
@@ -85,7 +92,8 @@ impl StoppedMember {
     ///
     /// # Errors
     ///
-    /// The same, and [`StorageError::Rejected`] if the member has another log store.
+    /// Those of [`StoppedMember::open`], and [`StorageError::Rejected`] if the member has another
+    /// log store.
     pub fn open_with(
         data_dir: impl Into<DataDir>,
         log_store: Arc<dyn LogFactory>,
@@ -194,7 +202,8 @@ impl StoppedMember {
     ///
     /// # Errors
     ///
-    /// See [`ReplayError`].
+    /// [`ReplayError::OutOfRange`] if the directory does not have that state, and
+    /// [`ReplayError::Storage`] if it cannot be read or the state machine fails.
     pub fn replay<S: RawStateMachine>(
         mut self,
         last: Index,

@@ -1,5 +1,6 @@
 //! The tokio runtimes of a node.
 
+use std::fmt;
 use std::io;
 use std::sync::Arc;
 use std::thread;
@@ -88,6 +89,12 @@ pub struct NodeRuntime {
     bulk_threads: Executor,
     /// What the executors run on. Dropping it cancels their tasks.
     owned: Owned,
+}
+
+impl fmt::Debug for NodeRuntime {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NodeRuntime").finish_non_exhaustive()
+    }
 }
 
 enum Owned {

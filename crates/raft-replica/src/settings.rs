@@ -1,5 +1,6 @@
 //! The settings of a node, and their validation. The [`Builder`](crate::Builder) sets them.
 
+use std::fmt;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -80,6 +81,16 @@ pub struct Settings {
     pub(crate) transport: TransportSettings,
     pub(crate) observer: Arc<dyn Observer>,
     pub(crate) names: &'static SettingNames,
+}
+
+impl fmt::Debug for Settings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Settings")
+            .field("name", &self.name)
+            .field("data_dir", &self.data_dir)
+            .field("start_mode", &self.start_mode)
+            .finish_non_exhaustive()
+    }
 }
 
 /// How a node with an empty data directory finds its cluster. A node with data knows its cluster.

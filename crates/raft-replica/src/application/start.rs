@@ -78,7 +78,9 @@ impl<S: StateMachine> Builder<S> {
     ///
     /// # Errors
     ///
-    /// See [`StartError`].
+    /// [`StartError::Config`] for settings that cannot work, [`StartError::Listen`] if the address is
+    /// taken, and [`StartError::Storage`] or [`StartError::Open`] if the data directory cannot be
+    /// used. [`StartError::needs_operator`] tells whether it is safe to try again.
     pub async fn start(self) -> Result<ReplicatedNode<S>, StartError>
     where
         S: Default,
@@ -98,7 +100,7 @@ impl<S: StateMachine> Builder<S> {
     ///
     /// # Errors
     ///
-    /// See [`StartError`].
+    /// Those of [`Builder::start`], and [`StartError::StateMachine`] if `open` fails.
     pub async fn start_with(
         self,
         open: impl FnOnce(&Path) -> Result<S, BoxError> + Send + 'static,

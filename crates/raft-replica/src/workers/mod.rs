@@ -18,6 +18,7 @@ mod observer;
 mod shared;
 mod traces;
 
+use std::fmt;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
@@ -52,6 +53,12 @@ pub type Guard = Arc<dyn Send + Sync>;
 pub struct WorkerSet<R> {
     shared: Arc<Shared<R>>,
     ending: watch::Receiver<Option<Result<(), NodeError>>>,
+}
+
+impl<R> fmt::Debug for WorkerSet<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("WorkerSet").field("ending", &*self.ending.borrow()).finish_non_exhaustive()
+    }
 }
 
 impl<R: Send + 'static> WorkerSet<R> {
@@ -178,6 +185,14 @@ pub struct WorkerHandle<R> {
     shared: Arc<Shared<R>>,
 }
 
+impl<R> fmt::Debug for WorkerHandle<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("WorkerHandle")
+            .field("leadership", &*self.shared.leadership.borrow())
+            .finish_non_exhaustive()
+    }
+}
+
 impl<R> Clone for WorkerHandle<R> {
     fn clone(&self) -> WorkerHandle<R> {
         WorkerHandle { shared: Arc::clone(&self.shared) }
@@ -191,7 +206,8 @@ impl<R: Send + 'static> WorkerHandle<R> {
     ///
     /// # Errors
     ///
-    /// See [`CallError`]. After [`RequestError::NotDone`] the command may be sent again.
+    /// [`CallError::TooMany`] or [`RequestError::NotDone`], after which the command may be sent
+    /// again; [`RequestError::Unknown`] if it may have been applied.
     pub async fn write(
         &self,
         format: u8,
@@ -219,7 +235,7 @@ impl<R: Send + 'static> WorkerHandle<R> {
     ///
     /// # Errors
     ///
-    /// See [`CallError`].
+    /// [`CallError::TooMany`], or [`CallError::Request`] without a leader or a quorum.
     pub async fn read_index(&self, timeout: Duration) -> Result<Index, CallError> {
         match self.call(RequestBody::Read, timeout).await? {
             Completion::Readable(index) => Ok(index),
@@ -252,7 +268,7 @@ impl<R: Send + 'static> WorkerHandle<R> {
     ///
     /// # Errors
     ///
-    /// See [`CallError`].
+    /// [`CallError::Request`] if this node does not lead, has no quorum, or rejects the change.
     pub async fn change_membership(
         &self,
         change: Change,
