@@ -96,12 +96,6 @@ pub struct TestCluster<S: StateMachine> {
     directory: TempDir,
 }
 
-impl<S: StateMachine> fmt::Debug for TestCluster<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TestCluster").field("nodes", &self.hosts.len()).finish_non_exhaustive()
-    }
-}
-
 struct Host {
     disk: SimFiles,
     /// `None` while the node is down.
