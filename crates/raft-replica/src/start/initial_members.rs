@@ -293,6 +293,8 @@ impl Bootstrap {
             }
             match self.check_no_running_cluster(&runtime).await {
                 Ok(()) => {}
+                // The check may take seconds. A majority with the same state keeps running.
+                Err(_) if self.has_formed(&replica.status()) => return,
                 Err(error) if error.needs_operator() => {
                     return replica.stop_because(NodeError::Conflict(Arc::new(error)));
                 }

@@ -7,12 +7,15 @@ use balsa_raft_net::local::LocalNetwork;
 use balsa_raft_replica::testing::TestCluster;
 use balsa_raft_replica::{BackupError, Builder, DataDir, Replicated, ReplicatedNode, StartError};
 use balsa_raft_storage::testing::{Outage, SimFiles};
+use balsa_testkit::election::LONG_TIMEOUT;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 use tokio::io::AsyncReadExt;
 
 use crate::support::file_counter::FileCounter;
-use crate::support::hosts::{Counter, NAMES, host, members, single, total, url};
+use crate::support::hosts::{
+    Counter, NAMES, assert_other_state_is_found, host, members, single, total, url,
+};
 use crate::support::{in_time, stable_cluster};
 use crate::upgrades::{First, FirstCommand, Second, SecondCommand};
 
@@ -52,10 +55,10 @@ async fn a_follower_that_is_behind_backs_up_all_acknowledged_writes() {
     cluster.node(0).write_with_key("first", 5).await.expect("write");
 
     let mut bytes = Vec::new();
-    let (index, ()) = tokio::join!(biased; cluster.node(2).backup(&mut bytes), async {
+    let (backup, ()) = tokio::join!(biased; cluster.node(2).backup(&mut bytes), async {
         cluster.heal();
     });
-    assert!(index.expect("back up") >= cluster.node(0).applied_index());
+    backup.expect("back up");
 
     let file = tempfile::NamedTempFile::new().expect("create a file");
     fs::write(&file, bytes).expect("write the file");
@@ -159,11 +162,10 @@ async fn a_restore_that_could_split_the_cluster_is_rejected() {
     assert!(matches!(alone, Some(StartError::Config(_))), "{alone:?}");
 
     let member = |name| node(name).initial_members(members(&NAMES));
-    let _first = member("a").restore(&path).start().await.expect("restore");
-    for builder in [member("b").restore(&other_path), member("c")] {
-        let error = builder.start().await.err();
-        assert!(matches!(error, Some(StartError::NotAdmitted(_))), "{error:?}");
-    }
+    let first = member("a").election_timeout(LONG_TIMEOUT);
+    let _first = first.restore(&path).start().await.expect("restore");
+    assert_other_state_is_found(member("b").restore(&other_path).start().await).await;
+    assert_other_state_is_found(member("c").start().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

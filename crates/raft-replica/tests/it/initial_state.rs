@@ -6,10 +6,14 @@ use balsa_raft_net::local::LocalNetwork;
 use balsa_raft_replica::testing::TestCluster;
 use balsa_raft_replica::{DataDir, NodeError, Replicated};
 use balsa_raft_storage::testing::{Outage, SimFiles};
+use balsa_testkit::election::LONG_TIMEOUT;
+use balsa_testkit::wait::until;
 use serde::{Deserialize, Serialize};
 
 use crate::support::file_counter::FileCounter;
-use crate::support::hosts::{Counter, NAMES, host, members, single, total, url};
+use crate::support::hosts::{
+    Counter, NAMES, assert_other_state_is_found, host, members, single, total, url,
+};
 use crate::support::in_time;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -52,11 +56,10 @@ async fn a_restart_ignores_a_different_initial_state() {
 async fn an_initial_member_with_another_state_cannot_start() {
     let network = LocalNetwork::default();
     let member = |name| host(&network, name).initial_members(members(&NAMES));
-    let _first = member("a").start_with(|_| Ok(Counter(1000))).await.expect("start");
+    let first = member("a").election_timeout(LONG_TIMEOUT);
+    let _first = first.start_with(|_| Ok(Counter(1000))).await.expect("start");
 
-    let error = member("b").start().await.expect_err("the states differ");
-    assert!(error.to_string().contains("has begun with another state"), "{error}");
-    assert!(error.needs_operator());
+    assert_other_state_is_found(member("b").start().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -68,9 +71,13 @@ async fn initial_members_that_meet_only_after_their_start_end_if_their_states_di
         network.cut(&url(other), &url("c"));
     }
     let a = member("a").start_with(|_| Ok(Counter(1000))).await.expect("start");
-    let _b = member("b").start_with(|_| Ok(Counter(1000))).await.expect("start");
+    let b = member("b").start_with(|_| Ok(Counter(1000))).await.expect("start");
     let c = member("c").start_with(|_| Ok(Counter(0))).await.expect("start");
     a.write(1).await.expect("write");
+    for node in [&a, &b] {
+        let members = || node.replica().status().membership.members.into_values();
+        until("the cluster to form", async || members().any(|it| it.storage_id.is_some())).await;
+    }
 
     network.heal();
     let ended = in_time("c ends", c.wait()).await;

@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use balsa_raft_net::local::LocalNetwork;
-use balsa_raft_replica::{Builder, Replicated, ReplicatedNode, StateMachine};
+use balsa_raft_replica::{Builder, Replicated, ReplicatedNode, StartError, StateMachine};
 use balsa_testkit::wait::STEP_TIMEOUT;
 use serde::{Deserialize, Serialize};
+
+use super::in_time;
 
 pub const NAMES: [&str; 3] = ["a", "b", "c"];
 
@@ -48,4 +50,14 @@ pub fn host<S: StateMachine>(network: &LocalNetwork, name: &str) -> Builder<S> {
 /// Reads a counter linearizably.
 pub async fn total(node: &ReplicatedNode<Counter>) -> u64 {
     node.read(|counter| counter.0).await.expect("read")
+}
+
+/// Asserts that a node finds an initial member with another state. If that member responds late,
+/// the node has started by then.
+pub async fn assert_other_state_is_found(started: Result<ReplicatedNode<Counter>, StartError>) {
+    let error = match started {
+        Ok(node) => in_time("it ends", node.wait()).await.expect_err("a conflict").to_string(),
+        Err(error) => error.to_string(),
+    };
+    assert!(error.contains("has begun with another state"), "{error}");
 }
