@@ -42,8 +42,9 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     ///
     /// # Errors
     ///
-    /// [`ChangeFailure::Rejected`] if the leader does not allow the change, [`ChangeFailure::NotMade`]
-    /// if no leader has taken it in time, and [`ChangeFailure::Unknown`] if it may have been made.
+    /// [`ChangeFailure::Rejected`] if the leader does not allow the change,
+    /// [`ChangeFailure::NotMade`] if no leader has taken it in time, and [`ChangeFailure::Unknown`]
+    /// if it may have been made.
     pub async fn change(&self, change: MemberChange) -> ChangeOutcome {
         let start = Instant::now();
         loop {

@@ -84,8 +84,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     ///
     /// # Errors
     ///
-    /// [`CallError::TooMany`] if too many calls are pending until the timeout. [`CallError::Request`]
-    /// otherwise, which says whether the write may have been applied.
+    /// [`CallError::TooMany`] if too many calls are pending until the timeout.
+    /// [`CallError::Request`] otherwise, which says whether the write may have been applied.
     pub async fn write(
         &self,
         format: u8,
@@ -103,8 +103,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     ///
     /// # Errors
     ///
-    /// [`CallError::TooMany`] if too many calls are pending until the timeout. [`CallError::Request`]
-    /// if there is no leader or no quorum, or the node stops.
+    /// [`CallError::TooMany`] if too many calls are pending until the timeout.
+    /// [`CallError::Request`] if there is no leader or no quorum, or the node stops.
     pub async fn read_index(&self) -> Result<(), CallError> {
         let attempt = |timeout| self.workers.read_index(timeout);
         self.retry(attempt).await?;
@@ -177,8 +177,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     ///
     /// # Errors
     ///
-    /// [`CallError::Request`] if this node does not lead, or has no quorum. Some of the commands may
-    /// be committed in spite of any error.
+    /// [`CallError::Request`] if this node does not lead, or has no quorum. Some of the commands
+    /// may be committed in spite of any error.
     pub async fn commit(
         &self,
         format: u8,

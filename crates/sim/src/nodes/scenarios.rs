@@ -455,7 +455,8 @@ impl Scene<'_> {
         self.ready(number).await;
     }
 
-    /// Starts three voters, and replaces their cluster by a restore of its backup, which it returns.
+    /// Starts three voters, and replaces their cluster by a restore of its backup, which it
+    /// returns.
     async fn restore_new_cluster(&self) -> Backup {
         self.start(&[1, 2, 3]);
         self.put(1).await;
