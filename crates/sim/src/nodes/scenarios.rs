@@ -233,6 +233,8 @@ fn a_member_of_an_earlier_restore_dismisses_no_member_of_the_later_one() {
         let backup = it.restore_new_cluster().await;
         it.operator(3).replace(it.machine(1));
         it.wait_for_voters(3).await;
+        // After its restart, n3 must know that this membership is committed.
+        sleep(A_WHILE).await;
 
         it.crash(&[3]);
         it.operator(3).restore(&backup, Some(it.machine(3).id));
