@@ -3,7 +3,9 @@
 mod schemas;
 
 use balsa_raft_core::{Entry, EntryKind, Index, SnapshotMeta, Term};
-use balsa_raft_machine::{Applier, Commands, FORMAT, Outcome, Replicated, Resolution, Session};
+use balsa_raft_machine::{
+    Applier, Commands, FORMAT, MARK_FORMAT, Outcome, Replicated, Resolution, Session,
+};
 use balsa_raft_storage::{RawStateMachine, StorageError};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -53,7 +55,7 @@ fn golden_bytes() {
 fn an_unknown_command_changes_nothing_and_says_to_upgrade() {
     let longer = [0, 9, 0, 0, 0, 100, 0, 0, 2, 0, 0, 0, 5, 5];
     for (format, payload) in
-        [(FORMAT, &longer[..]), (FORMAT, &longer[..10]), (FORMAT, &[2]), (FORMAT + 1, &[])]
+        [(FORMAT, &longer[..]), (FORMAT, &longer[..10]), (FORMAT, &[2]), (MARK_FORMAT + 1, &[])]
     {
         let mut applier = open();
         let error = apply(&mut applier, format, payload).expect_err("unknown");
