@@ -94,6 +94,8 @@ async fn a_state_with_files_is_restored_with_later_terms() {
         cluster.restart(0).await;
         cluster.node(0).write(2).await.expect("write");
     }
+    let term = |node: &ReplicatedNode<_>| node.replica().status().last.term;
+    let old_term = term(cluster.node(0));
     // The second backup replaces the first, although the state is the same.
     for _ in 0..2 {
         cluster.node(0).backup_to_file(&path).await.expect("back up");
@@ -106,9 +108,7 @@ async fn a_state_with_files_is_restored_with_later_terms() {
     restored.restart(0).await;
     assert_eq!(restored.check_replicas(FileCounter::total).await, Ok(6));
     assert_eq!(restored.node(0).members().len(), 4);
-
-    let term = |node: &ReplicatedNode<_>| node.replica().status().last.term;
-    assert!(term(restored.node(0)) > term(cluster.node(0)), "a term may be a fencing token");
+    assert!(term(restored.node(0)) > old_term, "a term may be a fencing token");
 }
 
 #[tokio::test(flavor = "multi_thread")]
