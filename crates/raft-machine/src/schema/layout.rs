@@ -18,6 +18,8 @@ pub struct Layout {
 pub struct Type {
     pub kind: Kind,
     pub parts: Vec<Part>,
+    /// For a struct: how many of the parts are only second names of a field, if that is known.
+    pub aliases: Option<usize>,
 }
 
 /// A type of serde's data model.
@@ -106,6 +108,10 @@ impl Layout {
             };
             if old.kind != new.kind {
                 return Err(format!("`{path}` has changed from {} to {}", old.kind, new.kind));
+            }
+            // An alias looks like the old field, but this layout may write only the other name.
+            if old.aliases.zip(new.aliases).is_some_and(|(old, new)| new > old) {
+                return Err(format!("a field of `{path}` has a new alias"));
             }
 
             let mut added: BTreeSet<usize> = (0..new.parts.len()).collect();

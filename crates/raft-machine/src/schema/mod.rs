@@ -20,7 +20,7 @@ use trace::trace;
 /// | a new field | no: add a variant instead | yes, with `#[serde(default)]` |
 /// | another order | no | yes |
 /// | a removal, or another type | no | no |
-/// | another name for a field or variant | with `#[serde(rename = "old")]` | the same |
+/// | another name for a field or variant | with `#[serde(rename = "old")]`, not `alias` | the same |
 /// | another name for a type | yes | yes |
 ///
 /// The structure is found at startup, by deserializing the types from made-up values. That does

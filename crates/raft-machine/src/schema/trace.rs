@@ -150,7 +150,7 @@ impl<'a> Probe<'a> {
     fn report(&mut self, visitor: Option<&'static str>, kind: Kind, part_names: &[&str]) {
         if self.route.is_some_and(<[usize]>::is_empty) {
             let parts = part_names.iter().map(|name| Part::new(name)).collect();
-            self.tracer.found = Some((visitor, Type { kind, parts }));
+            self.tracer.found = Some((visitor, Type { kind, parts, aliases: None }));
         }
     }
 
@@ -195,7 +195,13 @@ impl<'a> Probe<'a> {
     ) -> Result<V::Value, Error> {
         self.report(identity, Kind::Struct, fields);
         let Some(field) = next_part(self.route) else {
-            return visitor.visit_seq(self.parts(fields.len()));
+            let mut parts = self.parts(fields.len());
+            let sample = visitor.visit_seq(&mut parts)?;
+            // Serde lists aliases among the fields, but reads no value for them.
+            if let (Some(_), Some((_, found))) = (parts.route, &mut parts.tracer.found) {
+                found.aliases = Some(parts.remaining.len());
+            }
+            return Ok(sample);
         };
 
         // The field on the route comes first, so that it is reached even if another has no sample.

@@ -88,6 +88,20 @@ fn a_state_can_get_fields_and_variants_anywhere() {
     assert_rejected(change_state::<Old, (u64, Level)>(), "from a struct to a tuple of 2");
 }
 
+/// The new program reads both names, but writes only the one that the old program ignores.
+#[test]
+fn a_field_of_the_state_cannot_be_renamed_with_an_alias() {
+    data! {
+        struct Old { owner: Option<String> }
+        struct Aliased { #[serde(alias = "owner")] holder: Option<String> }
+        struct Extended { #[serde(alias = "owner")] holder: Option<String>, note: Option<String> }
+    }
+
+    assert_rejected(change_state::<Old, Aliased>(), "a field of `State.0[]` has a new alias");
+    assert_rejected(change_state::<Old, Extended>(), "a field of `State.0[]` has a new alias");
+    assert_eq!(change_state::<Aliased, Extended>(), Ok(()));
+}
+
 #[test]
 fn a_change_is_found_behind_recursive_generic_and_validating_types() {
     data! {
