@@ -99,15 +99,30 @@ impl<S: StateMachine> fmt::Debug for ReplicatedNode<S> {
 impl<S: StateMachine> Inner<S> {
     /// Gives up on a call after the request timeout. The workers have the same timeout, but the apply
     /// worker cannot act on it in the middle of a slow command.
-    async fn with_timeout<T>(&self, call: impl Future<Output = T>) -> Option<T> {
+    fn with_timeout<T>(&self, call: impl Future<Output = T>) -> impl Future<Output = Option<T>> {
+        self.with_time_left(self.running.handle.timeout, call)
+    }
+
+    /// Like [`Inner::with_timeout`], for a call that has used up a part of its time.
+    async fn with_time_left<T>(&self, left: Duration, call: impl Future<Output = T>) -> Option<T> {
         let node = &self.running.handle;
         // The timer is created only if the call has to wait.
-        let timeout = async { node.sleep(node.timeout.saturating_add(TIMEOUT_GRACE)).await };
+        let timeout = async { node.sleep(left.saturating_add(TIMEOUT_GRACE)).await };
         tokio::select! {
             biased;
             output = call => Some(output),
             () = timeout => None,
         }
+    }
+
+    /// Waits until the local state has all acknowledged writes.
+    async fn read_index(&self) -> Result<(), ReplicationError> {
+        let node = &self.running.handle;
+        // A read has no outcome to be in doubt about.
+        let result = node.read_index().await;
+        result.map_err(
+            |error| if node.has_ended() { ReplicationError::Stopped } else { error.into() },
+        )
     }
 }
 
@@ -212,7 +227,8 @@ impl<S: StateMachine> ReplicatedNode<S> {
     /// # Errors
     ///
     /// [`ReplicationError::OutcomeUnknown`] again if there is still no quorum, or this node has
-    /// stopped. [`ReplicationError::Expired`] if the reply table has overflowed since the write.
+    /// stopped. [`ReplicationError::Expired`] if the reply table has overflowed since the write, and
+    /// [`ReplicationError::ReplyUnavailable`] if it was applied but its reply cannot be decoded.
     pub async fn resolve(
         &self,
         write: &UnresolvedWrite,
@@ -270,12 +286,8 @@ impl<S: StateMachine> ReplicatedNode<S> {
     pub async fn read<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, ReplicationError> {
         let start = Instant::now();
         let call = async {
-            match self.replica().read_index().instrument(debug_span!("read")).await {
-                Ok(()) => self.0.metrics.read_seconds.record(start.elapsed()),
-                // A read has no outcome to be in doubt about.
-                Err(_) if self.replica().has_ended() => return Err(ReplicationError::Stopped),
-                Err(error) => return Err(error.into()),
-            }
+            self.0.read_index().instrument(debug_span!("read")).await?;
+            self.0.metrics.read_seconds.record(start.elapsed());
             self.read_state(read).await
         };
         self.0.with_timeout(call).await.unwrap_or(Err(ReplicationError::TimedOut))

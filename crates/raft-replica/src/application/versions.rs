@@ -41,7 +41,7 @@ impl<S: StateMachine> Inner<S> {
     /// Checks that all members can apply commands of this version.
     pub async fn check_version(&self, needed: u32) -> Result<(), ReplicationError> {
         // A node that is behind may not know of a member, or that the version is already in use.
-        let read = self.with_timeout(self.running.handle.read_index()).await;
+        let read = self.with_timeout(self.read_index()).await;
         read.ok_or(ReplicationError::TimedOut)??;
 
         let cluster = self.format_versions().cluster;

@@ -152,8 +152,11 @@ impl<S: StateMachine> Inner<S> {
         admission: Admission,
         start: Instant,
     ) -> Result<Vec<S::Reply>, ReplicationError> {
-        let attempts = self.send_repeatedly(write, admission, start);
-        self.with_timeout(attempts).await.unwrap_or(Err(ReplicationError::OutcomeUnknown(None)))
+        // The check of the version may have taken a part of the time.
+        let left = self.running.handle.timeout.saturating_sub(start.elapsed());
+        let attempts = self.send_repeatedly(write, admission, start, left);
+        let result = self.with_time_left(left, attempts).await;
+        result.unwrap_or(Err(ReplicationError::OutcomeUnknown(None)))
     }
 
     async fn send_repeatedly(
@@ -161,11 +164,11 @@ impl<S: StateMachine> Inner<S> {
         write: &mut PendingWrite,
         admission: Admission,
         start: Instant,
+        mut left: Duration,
     ) -> Result<Vec<S::Reply>, ReplicationError> {
         let node = &self.running.handle;
         // A write may be lost without a leader change. The wait doubles, since it may also be slow.
         let mut patience = node.election_timeout * 2;
-        let mut left = node.timeout;
         loop {
             // Each attempt checks, since any number of writes may be waiting for their turn. A write
             // that may have been applied must still find out.
