@@ -92,9 +92,16 @@ impl<S: StateMachine> Applier<S> {
     }
 
     /// The highest [version](StateMachine::command_version) that a write has
-    /// [raised](crate::PendingWrite::raise_version) the data to; 0 before the first.
+    /// [raised](crate::PendingWrite::raise_version) the data to, or else the
+    /// [initial](Applier::set_initial_version) one; 0 if there is neither.
     pub fn data_version(&self) -> u32 {
         self.table.data_version().map_or(0, |data| data.version)
+    }
+
+    /// Records that this program has created the state, in `version`. Call it before the first
+    /// snapshot of a cluster: an initial state may hold what an older program would drop.
+    pub fn set_initial_version(&mut self, version: u32) {
+        self.table.set_data_version(DataVersion { version, writer: self.program.clone() });
     }
 
     /// The size of the reply table, as it counts toward its limit.

@@ -57,7 +57,7 @@ pub enum Outcome<R> {
 
 pub(crate) struct ReplyTable {
     pub applied: SnapshotMeta,
-    /// `None` before the first write.
+    /// `None` until the node has data.
     data_version: Option<DataVersion>,
     /// Indexed by [`part_of`].
     parts: [Part; 2],

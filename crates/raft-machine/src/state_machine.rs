@@ -95,6 +95,8 @@ pub type SnapshotWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), BoxError>
 /// version of the data. Until then any node can be rolled back, and afterwards an older program
 /// refuses to start. So does a program whose types do not match the cluster's [`Schema`].
 ///
+/// A new cluster begins with the version of the program that has created it.
+///
 /// Two rules cannot be checked:
 ///
 /// - The effect of a command must never change, since nodes replay old entries at different

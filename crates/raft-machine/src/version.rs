@@ -1,6 +1,6 @@
 //! The version of the replicated data, and which programs may apply it (ADR 43).
 //!
-//! The first write of a cluster, and the first one with a command of a higher version, carry a
+//! The first snapshot of a cluster, and the first write with a command of a higher version, carry a
 //! [`DataVersion`]. It becomes part of the replicated state. So a program meets it before any data
 //! that it could misread, wherever that comes from: its own rows, a snapshot, or the log.
 
@@ -78,8 +78,8 @@ fn name_of<C: Codec>(_: &C) -> &'static str {
 /// The version that the data has reached.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DataVersion {
-    /// The highest version of any command so far.
+    /// The highest version of the initial state and of all commands so far.
     pub version: u32,
-    /// The program that wrote the first such command. Its own version may be higher.
+    /// The program that first used that version. Its own version may be higher.
     pub writer: Program,
 }

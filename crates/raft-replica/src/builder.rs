@@ -291,7 +291,8 @@ impl<S> Builder<S> {
 
     /// Keeps the cluster from using commands above this [version](crate::StateMachine#versions), so
     /// that its members can be rolled back. By default there is no limit. One member with the limit
-    /// is enough, and it has no effect on a version that is already in use.
+    /// is enough, and it has no effect on a version that is already in use. A new cluster begins with
+    /// the version that its first nodes allow, so they need the same limit.
     pub fn max_format_version(mut self, version: u32) -> Self {
         self.settings.max_format_version = version.max(1);
         self

@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 
 use balsa_raft_core::{Index, Membership, Position, SnapshotMeta};
-use balsa_raft_machine::{Applier, BoxError, Program, SnapshotCheck, StateMachine};
+use balsa_raft_machine::{
+    Applier, BoxError, Codec, Postcard, Program, SnapshotCheck, StateMachine,
+};
 use balsa_raft_net::Application;
 use balsa_raft_storage::{RawStateMachine, SnapshotSink, SnapshotStore};
 
@@ -25,6 +27,8 @@ pub struct LazyState<S> {
     applier: Mutex<Option<Applier<S>>>,
     application: Application,
     program: Program,
+    /// The version of an imported state.
+    version: u32,
     data_dir: DataDir,
     state_dir: Option<PathBuf>,
     backup: Option<PathBuf>,
@@ -39,6 +43,7 @@ impl<S: StateMachine> LazyState<S> {
             applier: Mutex::new(None),
             application: settings.application,
             program,
+            version: settings.allowed_format_version(),
             data_dir: settings.data_dir.clone(),
             state_dir: settings.state_dir.clone(),
             backup: settings.backup.clone(),
@@ -98,6 +103,22 @@ impl<S: StateMachine> LazyState<S> {
         })
     }
 
+    /// The digest of an imported state. It covers the version and the program, since each initial
+    /// member records its own in its first snapshot.
+    fn digest_of(&self, state: &S) -> Result<u128, BoxError> {
+        let mut record = Vec::new();
+        Postcard.encode(&(self.version, &self.program), &mut record)?;
+        let write_state = match state.prepare_digest()? {
+            Some(write) => write,
+            None => state.prepare_snapshot()?,
+        };
+
+        digest(Box::new(move |out| {
+            out.write_all(&record)?;
+            write_state(out)
+        }))
+    }
+
     fn import(
         &self,
         snapshots: &dyn SnapshotStore,
@@ -106,6 +127,7 @@ impl<S: StateMachine> LazyState<S> {
         let bootstrap = SnapshotMeta::bootstrap(membership.clone());
         let covered = SnapshotMeta { position: Position::new(1, 1), membership };
         self.with_new(bootstrap, |applier| {
+            applier.set_initial_version(self.version);
             let mut sink = snapshots.create()?;
             applier.prepare_snapshot()?.run(sink.as_mut())?;
             Ok(sink.finish(covered.clone())?)
@@ -171,12 +193,7 @@ impl<S: StateMachine> InitialState for LazyState<S> {
         }
 
         self.with_new(bootstrap.clone(), |applier| {
-            let state = applier.state();
-            let compute = || match state.prepare_digest()? {
-                Some(write) => digest(write),
-                None => digest(state.prepare_snapshot()?),
-            };
-            compute().map_err(StartError::StateMachine)
+            self.digest_of(applier.state()).map_err(StartError::StateMachine)
         })
     }
 

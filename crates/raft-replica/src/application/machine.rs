@@ -206,7 +206,7 @@ impl<S> SharedState<S> {
         self.applier.read(|applier| applier.as_ref().map(read)).await
     }
 
-    /// The version of the local state; 0 before the cluster's first write.
+    /// The version of the local state; 0 until a node that joins has received data.
     pub fn data_version(&self) -> u32 {
         self.data_version.load(Ordering::Acquire)
     }

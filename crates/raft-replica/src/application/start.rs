@@ -95,8 +95,9 @@ impl<S: StateMachine> Builder<S> {
     /// If this node bootstraps a cluster, that state is the cluster's initial state, and may hold
     /// existing data. It is stored as the first snapshot, which replaces the state of every node that
     /// joins. Several [initial members](Builder::initial_members) must begin with
-    /// [equal](StateMachine::prepare_digest) states: a node that finds a difference fails with
-    /// [`StartError::NotAdmitted`], or ends if it has started already.
+    /// [equal](StateMachine::prepare_digest) states and the same [version](StateMachine#versions): a
+    /// node that finds a difference fails with [`StartError::NotAdmitted`], or ends if it has started
+    /// already.
     ///
     /// # Errors
     ///

@@ -321,10 +321,10 @@ impl Bootstrap {
             check_application(*application, &reported)?;
             if self.has_initial_state && has_other_state(&reported, owner) {
                 return Err(StartError::NotAdmitted(format!(
-                    "the initial member at {} has begun with another state or backup than this \
-                     node. Empty the data directories of the nodes with the wrong state, and give \
-                     all the same one; or start a single node with it, and let the others join. \
-                     If the states are equal but their snapshots are not, implement \
+                    "the initial member at {} has begun with another state, backup or version of \
+                     the program than this node. Empty the data directories of the nodes with the \
+                     wrong one, and give all the same; or start a single node with it, and let the \
+                     others join. If the states are equal but their snapshots are not, implement \
                      `StateMachine::prepare_digest`",
                     address.url()
                 )));

@@ -1,13 +1,18 @@
 //! Tests of clusters whose members run different versions of a program, and of its mistakes.
 
+use balsa_raft_net::local::LocalNetwork;
 use balsa_raft_replica::testing::TestCluster;
 use balsa_raft_replica::{
-    BoxError, Builder, Codec, FormatVersions, Replicated, ReplicatedNode, ReplicationError,
+    BoxError, Builder, Codec, DataDir, FormatVersions, Replicated, ReplicatedNode,
+    ReplicationError, StartError,
 };
 use balsa_testkit::wait::{STEP_TIMEOUT, until};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+
+use crate::support::hosts::{NAMES, host, members, single, url};
+use crate::support::in_time;
 
 /// Defines a release of a bank account. Its commands add their amounts, except `Withdraw`.
 macro_rules! account {
@@ -198,25 +203,69 @@ async fn a_release_with_a_mistake_does_not_start() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_without_data_misreads_neither_the_log_nor_a_snapshot() {
+async fn a_node_that_joins_with_a_mistake_ends_before_it_misreads_the_data() {
     account!(Inserted {}, InsertedCommand [Deposit, Refund, Withdraw]);
 
-    for source in ["log entry", "the snapshot"] {
-        let mut cluster = empty_cluster().await;
-        // Every node has joined before one misses the first write.
-        assert_eq!(cluster.check_replicas(|it| it.balance).await, Ok(0));
-        cluster.crash(2).await;
-        let commands = [FirstCommand::Deposit(100), FirstCommand::Withdraw(30)];
-        cluster.node(0).write_batch(commands).await.expect("write");
-        if source == "the snapshot" {
-            purge_logs::<First>(&cluster, &[0, 1]).await;
-        }
+    let network = LocalNetwork::default();
+    let first = host::<First>(&network, "a").start().await.expect("start");
+    let commands = [FirstCommand::Deposit(100), FirstCommand::Withdraw(30)];
+    first.write_batch(commands).await.expect("write");
 
-        let error = rejection::<Inserted>(&mut cluster, 2).await;
-        assert_contains(&error, source);
-        assert_contains(&error, "`Command::Withdraw` has moved from position 1 to 2");
-        assert_eq!(cluster.check_replicas(|it| it.balance).await, Ok(70));
-    }
+    let error = rejection_of(host::<Inserted>(&network, "b").join([url("a")])).await;
+    assert_contains(&error, "the snapshot");
+    assert_contains(&error, "`Command::Withdraw` has moved from position 1 to 2");
+    assert_eq!(first.read(|it| it.balance).await, Ok(70));
+}
+
+/// The older program would drop the owner, which no command has written.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_imported_state_has_the_version_of_its_program() {
+    let network = LocalNetwork::default();
+    let imported = Second { balance: 70, owner: "Ada".to_owned() };
+    let first = host(&network, "a").start_with(|_| Ok(imported)).await.expect("start");
+    first.write(SecondCommand::Deposit(1)).await.expect("write");
+
+    let error = rejection_of(host::<First>(&network, "b").join([url("a")])).await;
+    assert_contains(&error, TOO_OLD);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_cluster_with_a_limit_admits_an_older_program() {
+    let network = LocalNetwork::default();
+    let first = host::<Second>(&network, "a").max_format_version(1).start().await.expect("start");
+    first.write(SecondCommand::Deposit(70)).await.expect("write");
+
+    let older = host::<First>(&network, "b").join([url("a")]).start().await.expect("join");
+    assert_eq!(older.read(|it| it.balance).await, Ok(70));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_imported_state_is_protected_before_the_first_write() {
+    account!(Renamed { #[serde(default)] holder: String }, Unchanged [Deposit, Withdraw, Refund],
+        const VERSION: u32 = 3;
+    );
+
+    let directory = DataDir::in_memory();
+    let imported = Second { balance: 70, owner: "Ada".to_owned() };
+    let node = single().data_dir(directory.clone()).start_with(|_| Ok(imported));
+    node.await.expect("start").stop().await.expect("stop");
+
+    let error = rejection_of(single::<Renamed>().data_dir(directory)).await;
+    assert_contains(&error, "`State.owner` was removed or renamed");
+}
+
+/// Each of them would record its own program in its first snapshot.
+#[tokio::test(flavor = "multi_thread")]
+async fn initial_members_with_equal_states_need_the_same_program_too() {
+    account!(Inserted {}, InsertedCommand [Deposit, Refund, Withdraw]);
+
+    let network = LocalNetwork::default();
+    let first = host::<First>(&network, "a").initial_members(members(&NAMES));
+    let _first = first.start().await.expect("start");
+
+    let second = host::<Inserted>(&network, "b").initial_members(members(&NAMES));
+    let error = second.start().await.err();
+    assert!(matches!(error, Some(StartError::NotAdmitted(_))), "{error:?}");
 }
 
 /// Keeps the last document, and returns the previous one.
@@ -292,13 +341,9 @@ impl Codec for Json {
     }
 }
 
-async fn empty_cluster() -> TestCluster<First> {
-    let keep_no_log = |node: Builder<First>| node.catch_up_log_bytes(0);
-    TestCluster::start_with(3, |_| Ok(First::default()), keep_no_log).await
-}
-
 async fn cluster_with_balance_of_70() -> TestCluster<First> {
-    let cluster = empty_cluster().await;
+    let keep_no_log = |node: Builder<First>| node.catch_up_log_bytes(0);
+    let cluster = TestCluster::start_with(3, |_| Ok(First::default()), keep_no_log).await;
     let commands = [FirstCommand::Deposit(100), FirstCommand::Withdraw(30)];
     cluster.node(0).write_batch(commands).await.expect("write");
     assert_eq!(cluster.check_replicas(|it| it.balance).await, Ok(70));
@@ -336,6 +381,17 @@ where
     let ended = tokio::time::timeout(STEP_TIMEOUT, node.wait()).await.expect("the node ends");
     cluster.crash(number).await;
     ended.expect_err("the node has failed").to_string()
+}
+
+/// Like [`rejection`], for a node outside of a [`TestCluster`].
+async fn rejection_of<S: Replicated + Default>(builder: Builder<S>) -> String {
+    let node = match builder.start().await {
+        Ok(node) => node,
+        Err(error) => return error.to_string(),
+    };
+
+    assert!(node.read(|_| ()).await.is_err(), "the node must not serve a read");
+    in_time("the node ends", node.wait()).await.expect_err("the node has failed").to_string()
 }
 
 #[track_caller]
