@@ -455,7 +455,7 @@ impl RaftWorker {
         if self.role != RoleName::Leader || self.is_stopping {
             return;
         }
-        if let Some(change) = self.storage_ids.take_change(now) {
+        if let Some(change) = self.storage_ids.take_change(now, self.raft.commit_index()) {
             let ticket = self.requests.next_ticket();
             self.requests.add(ticket, PendingRequest::StorageIds);
             self.step(now, Event::ChangeMembership { ticket, change }, out);
@@ -776,8 +776,10 @@ struct StorageIds {
     unrecorded: Vec<Step>,
     /// A change was proposed, and the core has not replied yet.
     is_proposed: bool,
-    /// No change is proposed before this time. Set after a rejection.
+    /// After a rejection, the next change waits for this time or for a later commit.
     retry_at: Time,
+    /// The commit index when the last change was proposed.
+    proposed_at: Index,
 }
 
 impl StorageIds {
@@ -805,11 +807,18 @@ impl StorageIds {
 
     /// Returns the change that a leader must propose now, if any. The caller proposes it
     /// immediately.
-    fn take_change(&mut self, now: Time) -> Option<Change> {
-        if self.unrecorded.is_empty() || self.is_proposed || now < self.retry_at {
+    ///
+    /// A new leader's first attempt is rejected until it has committed an entry. The second must
+    /// follow that commit at once: until the ids are recorded, a member with acknowledged writes
+    /// cannot tell its peers from wiped ones that have bootstrapped again.
+    fn take_change(&mut self, now: Time, commit: Index) -> Option<Change> {
+        let is_due = now >= self.retry_at || commit > self.proposed_at;
+        if self.unrecorded.is_empty() || self.is_proposed || !is_due {
             return None;
         }
+
         self.is_proposed = true;
+        self.proposed_at = commit;
         Some(Change::Steps { steps: self.unrecorded.clone(), leave: LeaveMode::Auto })
     }
 

@@ -335,18 +335,15 @@ fn a_leadership_transfer_that_times_out_is_unknown() {
 /// A leader records the id of each member's data directory in the membership. It must not change
 /// the membership before it has committed an entry of its term.
 #[test]
-fn storage_ids_are_proposed_again_some_time_after_a_rejection() {
+fn storage_ids_are_proposed_with_the_first_commit_of_a_term() {
     let (mut worker, now) = elected();
     let incarnation = Incarnation(1);
     let connected = TransportEvent::PeerConnected { peer: PEER, incarnation, storage_id: 22 };
     assert_eq!(receive_at(&mut worker, now, connected).writes, []);
     let accepted = message(PEER, Body::AppendAccepted { matched: Index(1) });
-    assert_eq!(receive_at(&mut worker, now, accepted).writes, []);
+    assert_eq!(receive_at(&mut worker, now, accepted).writes.len(), 1);
     assert_eq!(worker.status().commit, Index(1));
-    let acknowledged = message(PEER, heartbeat_ack(Round(0)));
-    receive_at(&mut worker, now.after(Duration::from_millis(500)), acknowledged);
-    let later = now.after(Duration::from_millis(1000));
-    assert_eq!(run(&mut worker, later, RaftInbox::default()).writes.len(), 1);
+    assert_eq!(worker.status().membership.members[&PEER].storage_id, Some(22));
 }
 
 #[test]
