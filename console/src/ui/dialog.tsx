@@ -154,7 +154,7 @@ function reasonOf(error: Error): string {
   if (error.message === "no leader") return "The cluster has no leader, so nothing was done.";
   const isUnknown = error.kind === "unreachable" || error.kind === "no-quorum";
   return isUnknown && !/unhealthy cluster/.test(error.message)
-    ? `${reason} The operation may still have taken effect; check before you repeat it.`
+    ? `${reason} The operation may have taken effect, or may still do so.`
     : `Rejected: ${error.message}.`;
 }
 

@@ -461,7 +461,7 @@ impl NodeBuilder {
             etcd_files::create_guard(&data_dir)?;
             let store = match store {
                 Some(store) => store,
-                None => open_store(&data_dir, &owner, seed, memory, in_memory, StoreUse::Node)?,
+                None => open_store(&data_dir, &owner, seed, memory, in_memory, StorePurpose::Node)?,
             };
             let machine = KvStateMachine::open(Arc::clone(&store), bootstrap)?;
             Ok::<_, StorageError>((store, machine))
@@ -504,7 +504,7 @@ impl NodeBuilder {
 
 /// What a store is opened for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StoreUse {
+pub(crate) enum StorePurpose {
     /// A running node, whose checks of the disk space allow compactions.
     Node,
     /// A restore or an export. Compactions are always allowed.
@@ -519,7 +519,7 @@ pub(crate) fn open_store(
     seed: u64,
     memory: MemoryLimit,
     in_memory: bool,
-    used_by: StoreUse,
+    used_by: StorePurpose,
 ) -> Result<Arc<dyn StateStore>, StorageError> {
     #[cfg(feature = "rocksdb")]
     if !in_memory && let Some(path) = data_dir.path() {
@@ -534,7 +534,7 @@ fn open_rocksdb(
     owner: &Owner,
     seed: u64,
     memory: MemoryLimit,
-    used_by: StoreUse,
+    used_by: StorePurpose,
 ) -> Result<Arc<dyn StateStore>, StorageError> {
     use balsa_raft_replica::directory::state_dir;
     use balsa_raft_storage::files::scaled;
@@ -557,7 +557,7 @@ fn open_rocksdb(
     config.options.bloom_filter_keyspaces = vec!["latest".to_owned(), "values".to_owned()];
     config.options.scanned_keyspaces = vec!["latest".to_owned()];
     config.options.appended_keyspaces = vec!["values".to_owned()];
-    config.options.compactions_wait_for_space = used_by == StoreUse::Node;
+    config.options.compactions_wait_for_space = used_by == StorePurpose::Node;
 
     Ok(Arc::new(RocksState::open(&state_dir(data_dir), &KvStateMachine::KEYSPACES, config)?))
 }

@@ -19,7 +19,7 @@ use balsa_raft_replica::directory::{DataDir, Owner, member_dir};
 use balsa_raft_replica::offline::{ReplayError, StoppedMember};
 use balsa_raft_storage::StorageError;
 
-use crate::builder::{APPLICATION, StoreUse, open_store};
+use crate::builder::{APPLICATION, StorePurpose, open_store};
 
 /// The temporary store sizes its cache and its buffers for at most this much memory.
 const MEMORY_BYTES: u64 = 512 * 1024 * 1024;
@@ -99,7 +99,7 @@ pub fn export(
     let machine = member.replay(index, |bootstrap| {
         let owner = Owner { node, cluster, bootstrap };
         let directory = DataDir::from(&temporary.0);
-        let store = open_store(&directory, &owner, 0, memory, false, StoreUse::Temporary)?;
+        let store = open_store(&directory, &owner, 0, memory, false, StorePurpose::Temporary)?;
         KvStateMachine::open(store, owner.bootstrap)
     })?;
 

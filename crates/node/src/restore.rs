@@ -18,7 +18,7 @@ use balsa_raft_replica::membership::restored_cluster_id;
 use balsa_raft_storage::{RawStateMachine, StorageError};
 use bytes::Bytes;
 
-use crate::builder::{NodeBuilder, NodeSettingNames, StoreUse, open_store};
+use crate::builder::{NodeBuilder, NodeSettingNames, StorePurpose, open_store};
 use crate::etcd_files::{ETCD_DATABASE, ETCD_WAL, create_guard, wal_files};
 
 /// What to restore from.
@@ -133,7 +133,7 @@ impl NodeBuilder {
             seed,
             self.kv.memory_limit,
             self.in_memory,
-            StoreUse::Temporary,
+            StorePurpose::Temporary,
         )?;
 
         let membership = owner.bootstrap.membership.clone();
@@ -167,13 +167,16 @@ impl NodeBuilder {
 }
 
 /// An open backup.
-trait Database: Read + Seek {}
+trait BackupReader: Read + Seek {}
 
-impl<T: Read + Seek> Database for T {}
+impl<T: Read + Seek> BackupReader for T {}
 
 impl RestoreSource {
     /// Opens the database, and checks that it is complete.
-    fn open(&self, names: &NodeSettingNames) -> Result<(PathBuf, Box<dyn Database>), RestoreError> {
+    fn open(
+        &self,
+        names: &NodeSettingNames,
+    ) -> Result<(PathBuf, Box<dyn BackupReader>), RestoreError> {
         let path = match self {
             RestoreSource::Bytes(bytes) => {
                 let path = PathBuf::from("the backup");

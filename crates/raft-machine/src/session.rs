@@ -117,9 +117,14 @@ impl Session {
         self.pending.remove(&write.number);
     }
 
-    /// Ends a write of `count` commands that is in doubt, so that it can be resolved later. Returns
-    /// `None` for a write with a key, which is resolved by repeating it.
-    pub fn abandon(&mut self, write: &PendingWrite, count: usize) -> Option<UnresolvedWrite> {
+    /// Ends a write of `count` commands that is in doubt, so that it can be resolved later in the
+    /// cluster with this id. Returns `None` for a write with a key, which is resolved by repeating it.
+    pub fn abandon(
+        &mut self,
+        write: &PendingWrite,
+        count: usize,
+        cluster: u64,
+    ) -> Option<UnresolvedWrite> {
         self.finish(write);
         let WriteId::Session { session, number, finished_below } = write.header.id else {
             return None;
@@ -130,7 +135,14 @@ impl Session {
             self.id = Random::new(self.id).bits();
         }
         let sent_at = write.header.sent_at;
-        Some(UnresolvedWrite { session, number, finished_below, sent_at, commands: 0..count })
+        Some(UnresolvedWrite {
+            cluster,
+            session,
+            number,
+            finished_below,
+            sent_at,
+            commands: 0..count,
+        })
     }
 
     /// Begins to resolve a write that any session has abandoned. Pass the replies to
@@ -207,6 +219,7 @@ impl PendingWrite {
 /// serialized and passed to another process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnresolvedWrite {
+    cluster: u64,
     session: u64,
     number: u64,
     finished_below: u64,
@@ -216,6 +229,11 @@ pub struct UnresolvedWrite {
 }
 
 impl UnresolvedWrite {
+    /// The id of the cluster that the write was sent to. No other knows its outcome.
+    pub fn cluster(&self) -> u64 {
+        self.cluster
+    }
+
     /// The same write, for the caller of one of its commands.
     pub fn for_command(&self, position: usize) -> UnresolvedWrite {
         let position = self.commands.start + position;

@@ -163,7 +163,7 @@ impl SettingNames {
         name: "`Builder::name`",
         cluster_token: "`Builder::cluster_token`",
         initial_members: "`Builder::initial_members`",
-        advertise_peer: "`Builder::advertise_peer`",
+        advertise_peer: "`Builder::address`",
         join: "`Builder::join`",
         relocate: "`Builder::relocate`",
         join_existing: "`Builder::join_existing`",

@@ -489,7 +489,7 @@ impl World<'_> {
     }
 
     fn resolve_elsewhere(&mut self, number: usize, call: Call) {
-        let unresolved = self.nodes[number].session.abandon(&call.write, 1);
+        let unresolved = self.nodes[number].session.abandon(&call.write, 1, 0);
         let unresolved = unresolved.expect("the write has no key");
 
         let elsewhere = self.rng.below(NODES as u64) as usize;

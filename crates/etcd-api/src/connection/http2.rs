@@ -34,7 +34,7 @@ use tonic::Status;
 use super::authority::AuthorityFilter;
 use super::socket::{ReadCredit, STREAM_CREDIT};
 use super::window::{MAX_WINDOW, Registration, StreamRegistry, WindowController};
-use super::{ConnectionHandler, Endpoint, rejection};
+use super::{ConnectionHandler, ConnectionService, rejection};
 use crate::call::{CALL_BYTES, Call, Chunk, StallDetector};
 use crate::clients::{ClientConnection, lock};
 use crate::options::Options;
@@ -59,7 +59,7 @@ pub async fn serve(
     handler: &ConnectionHandler,
     stream: impl AsyncRead + AsyncWrite + Unpin,
     credit: ReadCredit,
-    endpoint: Endpoint,
+    endpoint: ConnectionService,
 ) -> Result<(), h2::Error> {
     // One connection can get half of the pool. The client should queue the calls that can never
     // fit in that, since they would be rejected.
@@ -141,7 +141,7 @@ fn take_turn(
     credit: &ReadCredit,
     slots: &mut Permit,
     receiving: &Arc<StreamRegistry>,
-    endpoint: &Arc<Endpoint>,
+    endpoint: &Arc<ConnectionService>,
     context: &mut Context<'_>,
 ) -> Poll<Result<(), h2::Error>> {
     credit.store(TURN_BYTES, Ordering::Relaxed);
@@ -203,7 +203,7 @@ async fn until_silent(mut pings: PingPong, connection: &ClientConnection, option
 }
 
 async fn serve_stream(
-    endpoint: Arc<Endpoint>,
+    endpoint: Arc<ConnectionService>,
     receiving: Arc<StreamRegistry>,
     call: Arc<Call>,
     request: Request<RecvStream>,

@@ -80,7 +80,7 @@ pub struct ConnectionHandler {
 
 /// Passes the requests of one connection to the router.
 #[derive(Clone)]
-struct Endpoint {
+struct ConnectionService {
     router: Router,
     connection: Arc<ClientConnection>,
     remote: RemoteInfo,
@@ -166,7 +166,7 @@ impl ConnectionHandler {
         &self,
         mut stream: Connection,
         connection: &Arc<ClientConnection>,
-    ) -> Option<(Socket<Connection>, Endpoint, bool)> {
+    ) -> Option<(Socket<Connection>, ConnectionService, bool)> {
         if !has_data(&mut stream).await || enable_keepalive(&stream).is_err() {
             return None;
         }
@@ -198,14 +198,15 @@ impl ConnectionHandler {
         }
 
         let connection = Arc::clone(connection);
-        let endpoint = Endpoint { router: self.router.clone(), connection, remote, is_tls };
+        let endpoint =
+            ConnectionService { router: self.router.clone(), connection, remote, is_tls };
         Some((socket, endpoint, is_http2))
     }
 
     async fn serve_http1(
         &self,
         stream: Box<ClientStream<Socket<Connection>>>,
-        endpoint: Endpoint,
+        endpoint: ConnectionService,
     ) -> hyper::Result<()> {
         let has_served = AtomicBool::new(false);
 
@@ -245,7 +246,7 @@ impl ConnectionHandler {
     }
 }
 
-impl Endpoint {
+impl ConnectionService {
     async fn respond(&self, mut request: Request<Body>, call: &Arc<Call>) -> Response<Body> {
         let extensions = request.extensions_mut();
         extensions.insert(Arc::clone(call));

@@ -307,7 +307,7 @@ pub(crate) fn distribute_changes(
     runtime: &Executor,
     threads: &Executor,
 ) {
-    let end = DistributionGuard { reader: reader.clone(), stopping: stopping.clone() };
+    let end = WatchShutdownGuard { reader: reader.clone(), stopping: stopping.clone() };
     runtime.spawn(async move {
         // If the runtime ends first, this task is dropped, and `end` with it.
         let end = end;
@@ -352,12 +352,12 @@ pub(crate) fn distribute_changes(
 }
 
 /// Ends all watches and their thread when it is dropped.
-struct DistributionGuard {
+struct WatchShutdownGuard {
     reader: KvReader,
     stopping: CancellationToken,
 }
 
-impl Drop for DistributionGuard {
+impl Drop for WatchShutdownGuard {
     fn drop(&mut self) {
         self.stopping.cancel();
         self.reader.watch_hub().wake();

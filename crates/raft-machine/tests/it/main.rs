@@ -103,7 +103,7 @@ fn a_resolution_finds_the_write_or_cancels_it() {
         let mut write =
             session.begin(Commands::encode::<Total>([1_u8, 2, 4]).expect("encode"), None);
         let delayed = write.payload(Index::ZERO);
-        let unresolved = session.abandon(&write, 3).expect("the write has no key");
+        let unresolved = session.abandon(&write, 3, 0).expect("the write has no key");
         if arrives_first {
             apply(&mut applier, FORMAT, &delayed).expect("apply");
         }

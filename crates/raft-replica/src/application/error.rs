@@ -83,6 +83,9 @@ pub enum ReplicationError {
     /// A command does not survive a round trip through its encoding.
     #[error("not done: the command cannot be encoded and decoded: {0}")]
     Encoding(#[source] ErrorSource),
+    /// The write to [resolve](super::ReplicatedNode::resolve) was sent to another cluster.
+    #[error("not done: the write was sent to another cluster; resolve it there")]
+    OtherCluster,
     /// The leader has rejected the request.
     #[error("not done: {0}")]
     Rejected(RejectReason),
@@ -105,7 +108,10 @@ pub enum ReplicationError {
     /// Pass the value to [`resolve`](super::ReplicatedNode::resolve). There is none for a write with
     /// an idempotency key, or for a membership change: those are safe to repeat. Nor is there one if
     /// the runtime on which the write began has shut down.
-    #[error("the outcome is unknown: the request timed out, or the node stopped")]
+    #[error(
+        "the outcome is unknown: the request timed out, or the node stopped; repeat a write only \
+         with its idempotency key, or after `resolve`"
+    )]
     OutcomeUnknown(Option<UnresolvedWrite>),
     /// The write may have been applied, but the [reply table](crate::Builder::reply_table_bytes) no
     /// longer goes back that far. No copy of it will be applied from now on, so a

@@ -41,7 +41,8 @@
 //! # ) -> Result<(), BoxError> {
 //! let mut cluster = TestCluster::<Old>::start(3).await;
 //!
-//! // Upgrade one node.
+//! // Upgrade one node. It must read a snapshot of the old version.
+//! cluster.snapshot().await;
 //! cluster.stop(0).await;
 //! cluster.restart_as::<New>(0, Builder::start).await?;
 //! cluster.check_versions(old_total, new_total).await?;
@@ -81,8 +82,8 @@ type Open<S> = Arc<dyn Fn(&Path) -> Result<S, BoxError> + Send + Sync>;
 type Configure<S> = Box<dyn Fn(Builder<S>) -> Builder<S> + Send + Sync>;
 
 /// Real nodes, numbered from 0. They keep their logs and snapshots on simulated disks, have an
-/// election timeout of 300 ms, and exchange messages by function calls. A state machine with files
-/// gets a real, temporary directory.
+/// election timeout of 300 ms, a request timeout of 30 s, and exchange messages by function calls.
+/// A state machine with files gets a real, temporary directory.
 ///
 /// The methods panic if a node does not exist, is not in the state that they need, or fails.
 pub struct TestCluster<S: StateMachine> {
@@ -198,7 +199,8 @@ impl<S: StateMachine> TestCluster<S> {
         host.disk = host.disk.restart(Outage::Kill);
     }
 
-    /// Starts a node that is down from its files.
+    /// Starts a node that is down from its files, as an `S`, even if it last ran
+    /// [another version](TestCluster::restart_as).
     pub async fn restart(&mut self, number: usize) {
         let open = Arc::clone(&self.open);
         let start = |builder: Builder<S>| builder.start_with(move |path| open(path));
@@ -239,15 +241,29 @@ impl<S: StateMachine> TestCluster<S> {
     /// Starts a new node that [joins](Builder::join) the cluster, waits until it is a voter, and
     /// returns its number.
     pub async fn join(&mut self) -> usize {
+        let open = Arc::clone(&self.open);
+        let start = |builder: Builder<S>| builder.start_with(move |path| open(path));
+        self.join_as(start).await
+    }
+
+    /// Like [`TestCluster::join`], for [another version](TestCluster::restart_as) of the program.
+    pub async fn join_as<T: StateMachine>(
+        &mut self,
+        start: impl AsyncFnOnce(Builder<T>) -> Result<ReplicatedNode<T>, StartError>,
+    ) -> usize {
         let number = self.hosts.len();
         self.hosts.push(Host::new(number));
-        self.restart(number).await;
+        if let Err(error) = self.restart_as(number, start).await {
+            panic!("node {number} cannot start: {error}");
+        }
 
-        let node = self.node(number);
+        let node = self.node_as::<T>(number);
         tokio::select! {
             biased;
             voter = node.wait_until_voter() => {
-                voter.unwrap_or_else(|error| panic!("node {number}: {error}"));
+                if voter.is_err() {
+                    panic!("node {number} has ended: {:?}", node.wait().await);
+                }
             }
             () = node.replica().sleep(TIMEOUT) => panic!("node {number} was not promoted"),
         }

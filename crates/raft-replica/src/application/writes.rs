@@ -118,7 +118,8 @@ impl<S: StateMachine> Inner<S> {
 
         let mut result = self.send_until_known(&mut guard.write, admission, start).await;
         if let Err(ReplicationError::OutcomeUnknown(unresolved)) = &mut result {
-            *unresolved = lock(&self.writes).session.abandon(&guard.write, count);
+            let cluster = self.running.handle.lineage.cluster;
+            *unresolved = lock(&self.writes).session.abandon(&guard.write, count, cluster);
         }
 
         self.metrics.write_seconds.record(start.elapsed());
@@ -134,6 +135,10 @@ impl<S: StateMachine> Inner<S> {
         &self,
         unresolved: &UnresolvedWrite,
     ) -> Result<Resolution<S::Reply>, ReplicationError> {
+        if unresolved.cluster() != self.running.handle.lineage.cluster {
+            return Err(ReplicationError::OtherCluster);
+        }
+
         let write = lock(&self.writes).session.begin_resolution(unresolved);
         let mut guard = WriteGuard { writes: &self.writes, write };
 

@@ -1,8 +1,8 @@
 //! The interface through which a replica reports events for logs and metrics.
 //!
 //! An [`Observer`] is called for each notice and after each run of a worker. For debugging there
-//! are also trace events with the target [`TRACE_TARGET`]: `turn` for each run that had work,
-//! `asked` for each request, and `answered` for each batch of responses. They show how a request
+//! are also trace events with the target [`TRACE_TARGET`]: `run` for each run that had work,
+//! `request` for each request, and `responses` for each batch of responses. They show how a request
 //! passes through the threads of several nodes. Their field `at_us` is the Unix time in
 //! microseconds (for a run, its end), so events of several processes on one machine can be
 //! compared. Without a subscriber they cost almost nothing.
@@ -68,8 +68,8 @@ pub(super) fn trace_run<R>(worker: Worker, took: Duration, out: &Output<R>) {
             frames = out.outgoing.frames.len(),
             apply = out.apply.len(),
             completions = out.completions.len(),
-            answers = out.outgoing.responses.len(),
-            "turn"
+            responses = out.outgoing.responses.len(),
+            "run"
         );
     }
 }
@@ -77,14 +77,14 @@ pub(super) fn trace_run<R>(worker: Worker, took: Duration, out: &Output<R>) {
 /// Traces the arrival of a request.
 pub(super) fn trace_request() {
     if enabled!(target: TRACE_TARGET, Level::TRACE) {
-        trace!(target: TRACE_TARGET, at_us = now_us(), "asked");
+        trace!(target: TRACE_TARGET, at_us = now_us(), "request");
     }
 }
 
 /// Traces a batch of responses that is about to be sent.
 pub(super) fn trace_responses(requests: usize) {
     if enabled!(target: TRACE_TARGET, Level::TRACE) {
-        trace!(target: TRACE_TARGET, at_us = now_us(), requests, "answered");
+        trace!(target: TRACE_TARGET, at_us = now_us(), requests, "responses");
     }
 }
 

@@ -73,6 +73,8 @@ async fn a_lost_write_is_resolved_as_not_applied_once_there_is_a_quorum() {
     .await;
     let still_unknown = ReplicationError::OutcomeUnknown(Some(write.clone()));
     assert_eq!(follower.resolve(&write).await, Err(still_unknown));
+    let stranger = ReplicatedNode::<Echo>::builder().in_memory().start().await.expect("start");
+    assert_eq!(stranger.resolve(&write).await, Err(ReplicationError::OtherCluster));
 
     let resolution = until("the resolution", async || cluster.node(2).resolve(&write).await).await;
     assert_eq!(resolution, Resolution::NotApplied);

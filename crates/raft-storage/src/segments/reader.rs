@@ -143,7 +143,7 @@ pub(super) struct Location {
 
 /// Consecutive entries that begin at a location.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Span {
+pub(super) struct EntrySpan {
     pub(super) first: Index,
     pub(super) location: Location,
 }
@@ -151,7 +151,7 @@ pub(super) struct Span {
 /// A span with its last entry and its segment.
 #[derive(Clone)]
 pub(super) struct LocatedSpan {
-    pub(super) span: Span,
+    pub(super) span: EntrySpan,
     pub(super) last: Index,
     pub(super) segment: SegmentFile,
 }
@@ -162,7 +162,7 @@ pub(super) struct LogIndex {
     /// The index before the first entry that can be read.
     pub(super) base: Index,
     pub(super) last: Index,
-    spans: VecDeque<Span>,
+    spans: VecDeque<EntrySpan>,
     segments: BTreeMap<u64, SegmentFile>,
 }
 
@@ -189,7 +189,7 @@ impl LogIndex {
         });
 
         if !continues || !near {
-            self.spans.push_back(Span { first, location });
+            self.spans.push_back(EntrySpan { first, location });
         }
         self.last = last;
     }

@@ -78,7 +78,7 @@ impl Log {
 fn parse_run(node: usize, line: &str) -> Option<Run> {
     let event: Value = serde_json::from_str(line).expect("parse log line as JSON");
     // The log calls a run of a worker a turn.
-    if event["msg"] != "turn" {
+    if event["msg"] != "run" {
         return None;
     }
     let number = |name: &str| event[name].as_u64().unwrap_or_else(|| panic!("{name} in {line}"));
@@ -92,6 +92,6 @@ fn parse_run(node: usize, line: &str) -> Option<Run> {
         frames: number("frames"),
         apply: number("apply"),
         completions: number("completions"),
-        responses: number("answers"),
+        responses: number("responses"),
     })
 }
