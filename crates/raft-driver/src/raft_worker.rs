@@ -883,24 +883,24 @@ mod tests {
     fn unrecorded_storage_ids_are_proposed_again_only_after_a_reply() {
         let mut membership = Membership::from_voters([NodeId(1), NodeId(2)]);
         let mut ids = StorageIds::default();
-        assert_eq!(ids.take_change(Time(0)), None);
+        assert_eq!(ids.take_change(Time(0), Index(0)), None);
         ids.learn(NodeId(2), 22, &membership);
         ids.learn(NodeId(2), 23, &membership);
         ids.learn(NodeId(9), 99, &membership);
         let step = Step::SetStorage { id: NodeId(2), storage_id: 22 };
         let change = Change::Steps { steps: vec![step], leave: LeaveMode::Auto };
         assert_eq!(
-            ids.take_change(Time(0)),
+            ids.take_change(Time(0), Index(0)),
             Some(change.clone()),
             "the first id, and none of a non-member"
         );
-        assert_eq!(ids.take_change(Time(0)), None, "a reply is pending");
+        assert_eq!(ids.take_change(Time(0), Index(0)), None, "a reply is pending");
         ids.on_reply(Time(5));
-        assert_eq!(ids.take_change(Time(4)), None);
-        assert_eq!(ids.take_change(Time(5)), Some(change.clone()));
+        assert_eq!(ids.take_change(Time(4), Index(0)), None);
+        assert_eq!(ids.take_change(Time(5), Index(0)), Some(change.clone()));
         ids.on_reply(Time(6));
         membership = membership.changed(&change).expect("apply membership change");
         ids.update_unrecorded(&membership);
-        assert_eq!(ids.take_change(Time(6)), None);
+        assert_eq!(ids.take_change(Time(6), Index(0)), None);
     }
 }

@@ -23,7 +23,7 @@ async fn a_custom_log_is_recorded_exported_and_restored() {
     node.client().put("colour", "green").await.expect("put");
     node.stop().await.expect("stop the node");
 
-    let error = plain("old").start().await.err().expect("the store is not built in");
+    let error = plain("old").start().await.expect_err("the store is not built in");
     assert!(error.to_string().contains("its log store is \"one-file\""), "{error}");
 
     let member = StoppedMember::open_with(home.path().join("old"), Arc::new(FileLogFactory));
@@ -35,6 +35,6 @@ async fn a_custom_log_is_recorded_exported_and_restored() {
     node.stop().await.expect("stop the node");
 
     fs::remove_file(home.path().join("new/member/log/log")).expect("delete the log");
-    let error = custom("new").start().await.err().expect("the log is lost");
+    let error = custom("new").start().await.expect_err("the log is lost");
     assert!(error.to_string().contains("it is missing"), "{error}");
 }

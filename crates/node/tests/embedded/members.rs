@@ -111,7 +111,7 @@ async fn a_new_member_gets_a_snapshot_and_replaces_the_first_one() {
     let new_member =
         || builder(&directory, "n2", second).initial_member("n1", [url(first)]).join_existing();
 
-    let early = new_member().start().await.err().expect("join fails before the member is added");
+    let early = new_member().start().await.expect_err("join fails before the member is added");
     assert!(
         matches!(early, NodeStartError::Replica(balsa_node::replica::StartError::Join(_))),
         "{early}"
@@ -192,7 +192,7 @@ async fn a_member_cannot_join_if_no_other_member_responds() {
     let new_member =
         builder(&directory, "n2", ports::address()).initial_member("n1", [url(ports::address())]);
     let error =
-        new_member.join_existing().start().await.err().expect("join fails if no member responds");
+        new_member.join_existing().start().await.expect_err("join fails if no member responds");
     let text = error.to_string();
     assert!(text.contains("could not retrieve cluster information"), "{text}");
     assert!(text.contains("connection refused"), "{text}");

@@ -163,7 +163,7 @@ async fn a_directory_in_use_and_invalid_settings_are_rejected() {
     let directory = TempDir::new().unwrap();
     let _node = start(&directory).await;
     let builder = node_in(directory.path().join("data")).state_in_memory();
-    let error = builder.start().await.err().expect("the directory is in use").to_string();
+    let error = builder.start().await.expect_err("the directory is in use").to_string();
     assert!(error.contains("another process uses it"), "{error}");
 
     let other = || node_in(directory.path().join("other")).state_in_memory();
@@ -180,7 +180,7 @@ async fn a_directory_in_use_and_invalid_settings_are_rejected() {
             "needs a peer listen address",
         ),
     ] {
-        let error = builder.start().await.err().expect(why).to_string();
+        let error = builder.start().await.expect_err(why).to_string();
         assert!(error.contains(why), "{error}");
     }
 }
@@ -281,7 +281,7 @@ async fn errors_name_the_library_and_not_the_flags_of_the_binary() {
     std::fs::write(directory.path().join("member/snap/db"), "").expect("create etcd's database");
     let builder = || node_in(directory.path());
 
-    let error = builder().start().await.err().expect("etcd's data prevents a start").to_string();
+    let error = builder().start().await.expect_err("etcd's data prevents a start").to_string();
     assert!(error.contains("`NodeBuilder::restore`"), "{error}");
     assert!(error.ends_with("with `Builder::data_dir`"), "{error}");
 

@@ -1,7 +1,5 @@
 //! Tests of the Raft worker: peer frames, client requests and shutdown.
 
-use std::time::Duration;
-
 use balsa_raft_core::{
     Body, Config, Event, Health, IgnoreReason, Incarnation, Index, Membership, Message, NodeId,
     PersistentState, Raft, Rejection, RequestId, Round, SnapshotMeta, StopReason, Term, Ticket,

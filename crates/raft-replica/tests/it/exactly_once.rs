@@ -247,7 +247,7 @@ async fn a_machine_that_stores_no_rows_cannot_start() {
     let directory = tempfile::tempdir().expect("create temp dir");
     let started =
         ReplicatedNode::builder().data_dir(directory.path()).start_with(|_| Ok(Forgetful));
-    let error = started.await.err().expect("the start fails").to_string();
+    let error = started.await.expect_err("the start fails").to_string();
     assert!(error.contains("`StateMachine::rows` must return"), "{error}");
 }
 

@@ -185,7 +185,7 @@ fn an_error_names_file_byte_entry_and_advice() {
     // The header, then the hard state's frame, then entries 1 to 10.
     let offset = 2 * SECTOR + 60;
     files.damage(name, offset, b"bad").unwrap();
-    let error = open(&files, 2).err().expect("a corrupt log is rejected").to_string();
+    let error = open(&files, 2).expect_err("a corrupt log is rejected").to_string();
     for part in [name.as_str(), "at byte 1024", "(entry 1)", "remove this member"] {
         assert!(error.contains(part), "{part:?} is missing in: {error}");
     }

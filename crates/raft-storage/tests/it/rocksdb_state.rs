@@ -417,7 +417,7 @@ fn a_wrong_directory_is_rejected() {
     let root = directory.path().join("state");
     let store = open(directory.path());
     let rejected = |keyspaces: &[&str], config, what: &str| {
-        let error = RocksState::open(&root, keyspaces, config).err().expect("opening must fail");
+        let error = RocksState::open(&root, keyspaces, config).expect_err("opening must fail");
         assert!(matches!(error, StorageError::Rejected { .. }), "{error}");
         assert!(error.to_string().contains(what), "{error}");
         assert!(error.to_string().contains("state"), "{error}");
