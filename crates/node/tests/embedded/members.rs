@@ -94,7 +94,8 @@ async fn only_the_directory_of_a_removed_member_is_cleared() {
             builder(&directory, "n2", second).initial_member("n1", [url(first)]).join_existing();
         let two = two.start().await.expect("start node");
         assert_eq!(own_id(&two), expected);
-        two.stop().await.expect("stop the node");
+        // The cluster may have rejected the unknown member by now.
+        let _ = two.stop().await;
     }
 }
 

@@ -19,7 +19,7 @@ async fn a_disk_survives_a_power_loss_and_a_copy_stays_as_it_was() {
 
     let disk = disk.restart(Outage::PowerLoss);
     crashed.client().put("colour", "blue").await.expect_err("the old process has no disk");
-    crashed.stop().await.expect("stop the node");
+    crashed.stop().await.expect_err("the node has failed");
 
     let storage_id = |disk: &SimFiles| {
         let member = StoppedMember::open(DataDir::new(disk.clone()));

@@ -224,8 +224,7 @@ async fn start(disk: &SimFiles) -> Node {
 
 /// Restarts a node, which must not have failed.
 async fn restart(node: Node, disk: &mut SimFiles) -> Node {
-    let ending = node.stop().await;
-    ending.expect("stop the node");
+    node.stop().await.expect("stop the node");
     *disk = disk.restart(Outage::Kill);
     start(disk).await
 }
