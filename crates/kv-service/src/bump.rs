@@ -22,7 +22,7 @@ use balsa_kv_statemachine::auth::Caller;
 use balsa_kv_statemachine::limits::MAX_REVISION;
 use balsa_kv_statemachine::{FORMAT_WITH_BUMP, KvReader, Operation, Reply, codec};
 use balsa_raft_replica::directory::DataDir;
-use balsa_raft_replica::{Opened, ReplicaHandle, StartError};
+use balsa_raft_replica::{OpenedNode, ReplicaHandle, StartError};
 
 use crate::error::Error;
 
@@ -43,7 +43,7 @@ enum BumpStep {
 
 impl PendingBump {
     /// Records a bump by `amount` if this start forces a new cluster, or finds an unfinished one.
-    pub fn prepare(opened: &Opened, amount: u64) -> Result<Option<PendingBump>, StartError> {
+    pub fn prepare(opened: &OpenedNode, amount: u64) -> Result<Option<PendingBump>, StartError> {
         let settings = &opened.settings;
         let data_dir = opened.settings.data_dir.clone();
         let step = match read_step(&data_dir)? {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use balsa_kv_statemachine::background::AutoCompaction;
 use balsa_kv_statemachine::{FinishedCompaction, KvStateMachine, MemberAttributes, Reply};
-use balsa_raft_replica::{NodeError, Opened, Replica, StartError, StartReport, Started};
+use balsa_raft_replica::{NodeError, OpenedNode, Replica, StartError, StartReport, StartedNode};
 use balsa_raft_storage::StateStore;
 
 use crate::background::corruption::CorruptionChecks;
@@ -62,7 +62,7 @@ impl KvService {
     /// node, or a bump of the revision fails. The [`StartError`] says which, and the node is shut
     /// down.
     pub async fn start(
-        mut opened: Opened,
+        mut opened: OpenedNode,
         mut machine: KvStateMachine,
         store: Arc<dyn StateStore>,
         settings: KvSettings,
@@ -213,7 +213,7 @@ async fn abandon(node: Replica<Reply>, error: StartError) -> StartError {
 }
 
 fn log_start(
-    started: &Started<Reply>,
+    started: &StartedNode<Reply>,
     client_urls: &[String],
     revision: i64,
     keys: u64,

@@ -38,7 +38,8 @@
 //! use balsa_raft_core::bytes::Bytes;
 //! use balsa_raft_core::{
 //!     Config, Effect, Effects, Entry, EntryKind, Event, HardState, Incarnation, Membership,
-//!     Message, NodeId, Proposal, Raft, Reply, RoleName, PersistentState, SnapshotMeta, Ticket, Time, WriteOp,
+//!     Message, NodeId, Proposal, Raft, Reply, RoleName, PersistentState, SnapshotMeta, Ticket,
+//!     Time, WriteOp,
 //! };
 //!
 //! struct Node {

@@ -22,7 +22,7 @@ use crate::membership::{self, ChangePolicy, InitialMember};
 use crate::runtime::NodeRuntime;
 use crate::settings::{SettingNames, Settings, StartMode};
 use crate::space::DiskReserve;
-use crate::start::{self, Opened};
+use crate::start::{self, OpenedNode};
 use crate::workers::{Observer, Threads};
 
 /// Configures a node. Every setting has a default, which is etcd's where etcd has one: a single
@@ -61,13 +61,13 @@ impl Builder {
     }
 
     /// Identifies the data directory, checks this node's identity with its peers, and opens the log
-    /// and the snapshots. The caller then opens its state machine and passes it to [`Opened::run`].
+    /// and the snapshots. The caller then opens its state machine and passes it to [`OpenedNode::run`].
     ///
     /// # Errors
     ///
     /// [`StartError::Config`] for invalid settings, [`StartError::Storage`] if the data directory
     /// cannot be used, and an error that [needs an operator](StartError::needs_operator) if a peer objects.
-    pub async fn open(self) -> Result<Opened, StartError> {
+    pub async fn open(self) -> Result<OpenedNode, StartError> {
         let runtime = NodeRuntime::new(&self.settings.environment)?;
         start::open(self.settings, runtime).await
     }

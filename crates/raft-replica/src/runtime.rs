@@ -50,7 +50,9 @@ impl OwnedRuntime {
         };
         match thread::Builder::new().name("balsa-retire".to_owned()).spawn(wait) {
             // The thread sends nothing; the channel closes when it ends.
-            Ok(_) => drop(ended.await),
+            Ok(_) => {
+                let _ = ended.await;
+            }
             Err(error) => tracing::warn!(%error, "cannot spawn a thread to wait for the runtime"),
         }
     }

@@ -27,7 +27,7 @@ use balsa_raft_core::{Membership, NodeId};
 use balsa_raft_net::PeerError;
 use balsa_raft_replica::environment::Executor;
 use balsa_raft_replica::membership::peers;
-use balsa_raft_replica::{NodeRuntime, Opened, StartError};
+use balsa_raft_replica::{NodeRuntime, OpenedNode, StartError};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -135,7 +135,7 @@ pub struct InconsistencyError {
 ///
 /// If the state cannot be read.
 pub fn find_inconsistency(
-    opened: &Opened,
+    opened: &OpenedNode,
     view: KvView,
 ) -> impl Future<Output = Result<Option<InconsistencyError>, StartError>> + Send {
     // The log is not `Sync`, so a future that borrowed all of `opened` could not be spawned.

@@ -56,7 +56,8 @@ pub enum CompareError {
         /// The members with each of the states, the largest group first.
         groups: Vec<Vec<NodeId>>,
     },
-    /// Some members were not compared, such as one that is down or runs another version. The others are equal.
+    /// Some members were not compared, such as one that is down or runs another version. The
+    /// others are equal.
     #[error("some replicas were not compared: {skipped:x?}")]
     Incomplete {
         /// The reason for each of them.
@@ -88,7 +89,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
         let node = &self.0.running.handle;
         let nonce = node.runtime.environment().random().map_err(|_| ReplicationError::Stopped)?;
         let mark = Mark { sender: node.member, nonce };
-        let replica = |peer| Replica {
+        let participant = |peer| Participant {
             node: Arc::clone(node),
             own_digests: Arc::clone(&self.0.digests),
             peer,
@@ -98,8 +99,8 @@ impl<S: StateMachine> ReplicatedNode<S> {
         let mut skipped = BTreeMap::new();
 
         let mut calls = JoinSet::new();
-        for replica in peers.iter().cloned().map(replica) {
-            let expect = async move { (replica.peer.id, replica.call(EXPECT_MARK).await) };
+        for participant in peers.iter().cloned().map(participant) {
+            let expect = async move { (participant.peer.id, participant.call(EXPECT_MARK).await) };
             node.runtime.spawn_in(&mut calls, expect);
         }
         while let Some(joined) = calls.join_next().await {
@@ -114,8 +115,8 @@ impl<S: StateMachine> ReplicatedNode<S> {
         written.ok_or(ReplicationError::TimedOut)?.map_err(ReplicationError::from)?;
 
         let mut polls = JoinSet::new();
-        for replica in peers.into_iter().map(replica) {
-            let poll = async move { (replica.peer.id, replica.wait_for_digest().await) };
+        for participant in peers.into_iter().map(participant) {
+            let poll = async move { (participant.peer.id, participant.wait_for_digest().await) };
             node.runtime.spawn_in(&mut polls, poll);
         }
         let mut digests = BTreeMap::new();
@@ -124,8 +125,12 @@ impl<S: StateMachine> ReplicatedNode<S> {
                 (member, Ok(Digest { version, .. })) if version != S::VERSION => {
                     skipped.insert(member, format!("it runs version {version} of the program"));
                 }
-                (member, Ok(digest)) => drop(digests.insert(member, digest)),
-                (member, Err(error)) => drop(skipped.insert(member, error.to_string())),
+                (member, Ok(digest)) => {
+                    digests.insert(member, digest);
+                }
+                (member, Err(error)) => {
+                    skipped.insert(member, error.to_string());
+                }
             }
         }
 
@@ -241,14 +246,14 @@ impl Progress {
 }
 
 /// One member in one comparison, as the caller's node sees it.
-struct Replica<R> {
+struct Participant<R> {
     node: Arc<ReplicaHandle<R>>,
     own_digests: Arc<Digests>,
     peer: Peer,
     mark: Mark,
 }
 
-impl<R: Send + 'static> Replica<R> {
+impl<R: Send + 'static> Participant<R> {
     /// Hashing may take any time, but the member must reach the mark soon.
     async fn wait_for_digest(&self) -> Result<Digest, PeerError> {
         let start = Instant::now();

@@ -50,7 +50,7 @@ use port::PeerPort;
 use sole_voter::SoleVoterCheck;
 
 /// A node whose log and snapshots are open. Its state is not open yet.
-pub struct Opened {
+pub struct OpenedNode {
     /// The settings.
     pub settings: Settings,
     /// The node's threads for tasks and for blocking work.
@@ -71,7 +71,7 @@ pub struct Opened {
 }
 
 /// A node whose replica runs, and whose peer port is not open yet.
-pub struct Started<R> {
+pub struct StartedNode<R> {
     /// The node.
     pub node: Replica<R>,
     /// What the node found when it started.
@@ -101,7 +101,7 @@ pub struct StartReport {
 pub(crate) async fn open(
     mut settings: Settings,
     mut runtime: NodeRuntime,
-) -> Result<Opened, StartError> {
+) -> Result<OpenedNode, StartError> {
     space::free_space_for_start(&settings.data_dir, settings.disk_reserve);
     settings.data_dir.sync_notes()?;
     if let Some(state) = &settings.initial_state {
@@ -125,7 +125,7 @@ pub(crate) async fn open(
 async fn try_open(
     mut settings: Settings,
     runtime: NodeRuntime,
-) -> Result<ControlFlow<Opened, (Settings, NodeRuntime)>, StartError> {
+) -> Result<ControlFlow<OpenedNode, (Settings, NodeRuntime)>, StartError> {
     settings.prepare_joining()?;
     settings.check_initial_members()?;
     let has_own_urls = !settings.initial_members.is_empty();
@@ -245,7 +245,7 @@ async fn try_open(
             runtime.blocking(move || data_dir.open_snapshots(reserve)).await?
         }
     };
-    Ok(ControlFlow::Break(Opened {
+    Ok(ControlFlow::Break(OpenedNode {
         settings,
         runtime,
         owner,
@@ -261,7 +261,7 @@ async fn try_open(
     }))
 }
 
-impl Opened {
+impl OpenedNode {
     /// The history that the node's log belongs to, before any force.
     pub fn lineage(&self) -> Lineage {
         self.identity.lineage
@@ -316,8 +316,8 @@ impl Opened {
         machine: S,
         records: Arc<dyn MemberRecords>,
         member_names: impl FnOnce() -> Result<BTreeMap<NodeId, String>, StorageError>,
-    ) -> Result<Started<S::Reply>, StartError> {
-        let Opened { settings, runtime, owner, own, mut identity, mut record, port, .. } = self;
+    ) -> Result<StartedNode<S::Reply>, StartError> {
+        let OpenedNode { settings, runtime, owner, own, mut identity, mut record, port, .. } = self;
         let mut stores = Stores { log: self.log, machine, snapshots: self.snapshots };
         let install =
             move || install_newest_snapshot(&mut stores).map(|installed| (stores, installed));
@@ -411,17 +411,26 @@ impl Opened {
 
         let node = Replica { workers: replica, handle, observer, runtime };
         node.track_readiness();
-        Ok(Started { node, report, settings, port, own, owner, applicant: self.applicant, record })
+        Ok(StartedNode {
+            node,
+            report,
+            settings,
+            port,
+            own,
+            owner,
+            applicant: self.applicant,
+            record,
+        })
     }
 }
 
-impl fmt::Debug for Opened {
+impl fmt::Debug for OpenedNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Opened").field("identity", &self.identity).finish_non_exhaustive()
+        f.debug_struct("OpenedNode").field("identity", &self.identity).finish_non_exhaustive()
     }
 }
 
-impl<R: Send + 'static> Started<R> {
+impl<R: Send + 'static> StartedNode<R> {
     /// The settings.
     pub fn settings(&self) -> &Settings {
         &self.settings
@@ -438,7 +447,7 @@ impl<R: Send + 'static> Started<R> {
         self,
         application: Option<Arc<dyn ApplicationService>>,
     ) -> Result<Replica<R>, StartError> {
-        let Started { node, settings, port, own, owner, applicant, record, .. } = self;
+        let StartedNode { node, settings, port, own, owner, applicant, record, .. } = self;
         let listening = async {
             force_new_cluster::finish(&settings, &record)?;
             if node.handle.has_peer_port {
@@ -478,9 +487,9 @@ impl<R: Send + 'static> Started<R> {
     }
 }
 
-impl<R> fmt::Debug for Started<R> {
+impl<R> fmt::Debug for StartedNode<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Started")
+        f.debug_struct("StartedNode")
             .field("node", &self.node)
             .field("report", &self.report)
             .finish_non_exhaustive()

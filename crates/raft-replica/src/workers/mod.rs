@@ -43,7 +43,7 @@ pub use traces::{Span, Trace};
 
 use crate::environment::{Environment, Thread, watch};
 use crate::error::NodeError;
-use shared::{Clock, Shared, Started, WorkerThread};
+use shared::{Clock, Shared, WorkerThread, WorkerThreadHandle};
 
 /// A value that the replica keeps until it has completed a request, even if the caller has given
 /// up. With a permit in it, a caller's limit also covers the requests that it has cancelled.
@@ -435,7 +435,7 @@ struct Supervisor<R> {
 
 impl<R: Send + 'static> Supervisor<R> {
     /// Joins all threads, completes the remaining calls, and publishes why the replica ended.
-    async fn run(self, mut threads: Vec<(bool, Started<R>)>) {
+    async fn run(self, mut threads: Vec<(bool, WorkerThreadHandle<R>)>) {
         let shared = &self.shared;
         let has_crashed = || matches!(shared.stop_reason.get(), Some(NodeError::Crashed));
         let mut failure = None;

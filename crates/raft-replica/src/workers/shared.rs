@@ -539,7 +539,7 @@ impl ApplySchedule {
 
 /// A running thread. It returns its workers when it exits, so that the calls waiting on them can be
 /// completed.
-pub type Started<R> = Thread<(WorkerThread<R>, Result<(), FatalError>)>;
+pub type WorkerThreadHandle<R> = Thread<(WorkerThread<R>, Result<(), FatalError>)>;
 
 impl<R: Send + 'static> WorkerThread<R> {
     /// Starts a thread for these workers, which it takes out of `workers`.
@@ -551,7 +551,7 @@ impl<R: Send + 'static> WorkerThread<R> {
         shared: &Arc<Shared<R>>,
         names: &[Worker],
         workers: &mut Vec<(Worker, Box<dyn AnyWorker<R>>)>,
-    ) -> io::Result<Started<R>> {
+    ) -> io::Result<WorkerThreadHandle<R>> {
         let mut thread = WorkerThread {
             shared: Arc::clone(shared),
             runs_raft: names.contains(&Worker::Raft),

@@ -227,7 +227,9 @@ impl Tracer {
             let open = |name| OpenSpan::new(name, trace.context, *start);
             match entry {
                 Some(entry) => self.became_entry(open("proposal").of_entry(entry), now, spans),
-                None => drop(forwarding.insert(waiter.ticket, open("forward"))),
+                None => {
+                    forwarding.insert(waiter.ticket, open("forward"));
+                }
             }
         }
         forwarding
