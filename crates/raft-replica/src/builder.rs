@@ -61,7 +61,8 @@ impl Builder {
     }
 
     /// Identifies the data directory, checks this node's identity with its peers, and opens the log
-    /// and the snapshots. The caller then opens its state machine and passes it to [`OpenedNode::run`].
+    /// and the snapshots. The caller then opens its state machine and passes it to
+    /// [`OpenedNode::run`].
     ///
     /// # Errors
     ///

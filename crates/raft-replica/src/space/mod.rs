@@ -6,7 +6,7 @@
 //! - The [*reserve*](DiskReserve) is for its own log entries, and for writes that are under way.
 //! - The *headroom* is what the state writes before it frees anything: a snapshot next to the
 //!   previous one, or a compaction of its files. By default it is the size of the newest snapshot
-//!   and of the log after it; see [`OpenedNode::measure_state_with`](crate::OpenedNode::measure_state_with).
+//!   and of the log after it; see [`measure_state_with`](crate::OpenedNode::measure_state_with).
 //!
 //! ```text
 //!   free space

@@ -1,11 +1,11 @@
 //! Starts a node in three steps, between which the application does its part.
 //!
 //! ```text
-//!   Builder::open     identify the data directory, ask the peers, open the log and the snapshots
-//!                       the application opens its state machine
-//!   Opened::run       start the replica and dial the peers
-//!                       the application builds what serves the calls of other members
-//!   Started::listen   open the peer port
+//!   Builder::open         identify the data directory, ask the peers, open log and snapshots
+//!                           the application opens its state machine
+//!   OpenedNode::run       start the replica and dial the peers
+//!                           the application builds what serves the calls of other members
+//!   StartedNode::listen   open the peer port
 //! ```
 
 mod address;
