@@ -34,7 +34,7 @@
 //! use balsa_raft_driver::raft_storage::memory::{MemoryFiles, MemoryLog, MemoryLogDisk};
 //! use balsa_raft_driver::raft_storage::snapshots::FileSnapshots;
 //! use balsa_raft_driver::recovery::Stores;
-//! use balsa_raft_driver::request::{CallId, Done, RequestBody};
+//! use balsa_raft_driver::request::{CallId, Completion, RequestBody};
 //! use balsa_raft_driver::{Driver, DriverConfig, Worker};
 //!
 //! fn replicate<S: RawStateMachine>(
