@@ -32,7 +32,7 @@ use crate::state_machine::{BoxError, Row};
 use crate::version::DataVersion;
 
 const SUMMARY_KEY: u64 = 0;
-/// This has a row of its own because it is large, and the summary changes with every batch.
+/// This has a separate row because it is large, and the summary changes with every batch.
 const DATA_VERSION_KEY: u64 = i64::MAX as u64;
 /// The version of the rows. It also fixes [`RECORD_OVERHEAD_BYTES`].
 const VERSION: u8 = 1;

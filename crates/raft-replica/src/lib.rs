@@ -154,7 +154,7 @@ pub use error::{NodeError, StartError};
 pub use planted::Bug;
 pub use replica::{FormatVersions, MemberRecords, NodeObserver, NotReady, Replica, ReplicaHandle};
 pub use runtime::NodeRuntime;
-// For the API server, which has a runtime of its own.
+// For the API server, which has a dedicated runtime.
 #[doc(hidden)]
 pub use runtime::OwnedRuntime;
 pub use settings::{SettingNames, Settings, StartMode};

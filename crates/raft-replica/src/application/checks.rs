@@ -75,7 +75,7 @@ fn check_addresses(settings: &Settings) -> Result<(), String> {
         return Err("`Builder::name` must not be empty".to_owned());
     }
     if has_address && !knows_members && settings.backup.is_some() {
-        let why = "with `Builder::restore`, each node would become a cluster of its own: name the \
+        let why = "with `Builder::restore`, each node would become a separate cluster: name the \
                    members of the new cluster with `Builder::initial_members`, or use \
                    `Builder::join` and `Builder::bootstrap_member`";
         return Err(why.to_owned());

@@ -236,7 +236,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
         self.0.resolve(write).instrument(debug_span!("resolve")).await
     }
 
-    /// Replicates commands as a log entry of their own.
+    /// Replicates commands as a separate log entry.
     async fn write_entry(
         &self,
         key: Option<Vec<u8>>,

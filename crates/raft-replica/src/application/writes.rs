@@ -225,7 +225,7 @@ impl<S: StateMachine> Inner<S> {
     }
 
     /// Adds a command to a group. `None` if the caller should send it by itself: there is nothing to
-    /// share an entry with, its [`Trace`] needs an entry of its own, or its version may be rejected.
+    /// share an entry with, its [`Trace`] needs a separate entry, or its version may be rejected.
     fn join_group(
         self: &Arc<Self>,
         command: &Commands,

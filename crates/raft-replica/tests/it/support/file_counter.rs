@@ -1,4 +1,4 @@
-//! A state machine with a file of its own.
+//! A state machine that keeps its state in a file.
 
 use std::collections::BTreeMap;
 use std::fs;
