@@ -97,6 +97,14 @@ func TestTheReportNamesTheWatcherThatMissedAWrite(t *testing.T) {
 	}
 }
 
+func TestTheReportCountsCancelledWatchers(t *testing.T) {
+	var result report
+	result.addWatchers([]*watcher{{kind: pods}, {kind: pods, err: errors.New("compacted")}}, nil)
+	if result.CancelledWatchers != 1 {
+		t.Errorf("got %d cancelled watchers, want 1", result.CancelledWatchers)
+	}
+}
+
 func TestValuesCompressAsConfigured(t *testing.T) {
 	const size = 100_001
 	for _, compressibility := range []float64{0, 0.3, 0.5, 1} {
@@ -124,17 +132,20 @@ func TestQuantilesUseTheNearestRank(t *testing.T) {
 
 func TestInvalidFlagsAreNamed(t *testing.T) {
 	for args, want := range map[string]string{
-		"":                      "",
-		"--compressibility 1.5": "--compressibility is 1.5, but must be from 0 to 1",
-		"--compressibility NaN": "--compressibility is NaN",
-		"--rate -1":             "--rate is -1",
-		"--duration 0":          "--duration is 0s",
-		"--pods 95":             "at least --writers (96)",
-		"--endpoints ,":         "--endpoints is empty",
-		"--cert a":              "--cert and --key",
-		"--pids a":              "not a process id",
-		"--pids 0":              "running processes",
-		"fill":                  "unexpected argument",
+		"":                               "",
+		"--compressibility 1.5":          "--compressibility is 1.5, but must be from 0 to 1",
+		"--compressibility NaN":          "--compressibility is NaN",
+		"--rate -1":                      "--rate is -1",
+		"--duration 0":                   "--duration is 0s",
+		"--pods 95":                      "at least --writers (96)",
+		"--endpoints ,":                  "--endpoints is empty",
+		"--cert a":                       "--cert and --key",
+		"--pids a":                       "not a process id",
+		"--pids 0":                       "running processes",
+		"--operation list":               "",
+		"--operation lost":               "must be one of compact, ",
+		"--operation compact-under-load": "needs a --rate",
+		"fill":                           "unexpected argument",
 	} {
 		_, err := parseFlags(strings.Fields(args))
 		expectError(t, err, want)

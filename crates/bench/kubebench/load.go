@@ -59,6 +59,14 @@ func (f *failures) add(err error) {
 	}
 }
 
+// problems describes the failures for a report. It may be called once all requests have returned.
+func (f *failures) problems() []string {
+	if f.first == nil {
+		return []string{}
+	}
+	return []string{fmt.Sprintf("%d requests failed, the first: %v", f.count.Load(), f.first)}
+}
+
 // connect opens one client per endpoint, and checks that each member serves reads.
 func connect(cfg config) ([]apiServer, error) {
 	options := clientv3.Config{DialTimeout: connectTimeout, Logger: zap.NewNop()}
@@ -93,10 +101,7 @@ func run(cfg config, servers []apiServer) (report, error) {
 	if err := l.prepare(); err != nil {
 		return report{}, err
 	}
-	writers := make([]*writer, cfg.writers)
-	for id := range writers {
-		writers[id] = newWriter(l, id)
-	}
+	writers := newWriters(l)
 	if err := l.fill(writers); err != nil {
 		return report{}, err
 	}
@@ -116,10 +121,8 @@ func run(cfg config, servers []apiServer) (report, error) {
 	result.CPUMicrosPerWrite = float64(cpu.Microseconds()) / float64(max(result.Write.Count, 1))
 	result.PeakMemoryMB = float64(peakBytes) / 1e6
 
-	if result.FailedRequests = l.failures.count.Load(); result.FailedRequests > 0 {
-		problem := fmt.Sprintf("%d requests failed, the first: %v", result.FailedRequests, l.failures.first)
-		result.Problems = append(result.Problems, problem)
-	}
+	result.FailedRequests = l.failures.count.Load()
+	result.Problems = append(result.Problems, l.failures.problems()...)
 	result.addWatchers(watchers.all, writers)
 	return result, nil
 }

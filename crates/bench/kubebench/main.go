@@ -15,6 +15,9 @@
 // All keys are under /kubebench/. They are deleted at the start of a run and left in place at the
 // end. Compaction discards the history of all keys, so do not run this against a production cluster.
 //
+// With --operation, it times a single operation instead, such as a list of all pods or a
+// compaction; see operations.go.
+//
 // The exit code is 0 on success, 1 if a request or the verification failed, and 2 if the load could
 // not run.
 package main
@@ -61,6 +64,8 @@ type config struct {
 	listPages         int
 	pids              []int
 	json              bool
+	operation         string
+	keys, pageSize    int
 }
 
 func main() {
@@ -75,7 +80,17 @@ func main() {
 	if err != nil {
 		exit(2, err)
 	}
-	result, err := run(cfg, servers)
+	if cfg.operation == "" {
+		result, err := run(cfg, servers)
+		finish(cfg, result, result.Problems, err)
+	} else {
+		result, err := runOperation(cfg, servers)
+		finish(cfg, result, result.Problems, err)
+	}
+}
+
+// finish prints the result or the error, and exits with an error code unless the run succeeded.
+func finish(cfg config, result fmt.Stringer, problems []string, err error) {
 	if err != nil {
 		exit(1, err)
 	}
@@ -87,7 +102,7 @@ func main() {
 	if err != nil {
 		exit(2, fmt.Errorf("cannot write the output: %w", err))
 	}
-	if len(result.Problems) > 0 {
+	if len(problems) > 0 {
 		os.Exit(1)
 	}
 }
@@ -112,6 +127,9 @@ func parseFlags(args []string) (config, error) {
 	flags.IntVar(&cfg.listPages, "list-pages", 20, "the maximum number of pages in a list; 0 disables lists")
 	pids := flags.String("pids", "", "report the CPU time and memory of these local processes, separated by commas (Linux only)")
 	flags.BoolVar(&cfg.json, "json", false, "print the result as JSON")
+	flags.StringVar(&cfg.operation, "operation", "", "time one operation instead of running the load: "+operationNames())
+	flags.IntVar(&cfg.keys, "keys", 500_000, "the number of keys of put-keys, get-keys and delete-keys")
+	flags.IntVar(&cfg.pageSize, "page-size", podsPerPage, "the number of pods in a page of the operation list")
 
 	// The flag package prints the usage after every error, which would bury the error.
 	var help strings.Builder
@@ -145,6 +163,12 @@ func (cfg config) validate() error {
 	if (cfg.cert == "") != (cfg.key == "") {
 		return errors.New("--cert and --key must be used together")
 	}
+	if cfg.operation != "" && operations[cfg.operation] == nil {
+		return fmt.Errorf("--operation is %q, but must be one of %s", cfg.operation, operationNames())
+	}
+	if cfg.operation == "compact-under-load" && cfg.rate == 0 {
+		return errors.New("compact-under-load needs a --rate")
+	}
 	if _, err := cpuTime(cfg.pids); err != nil {
 		return fmt.Errorf("--pids must name running processes: %w", err)
 	}
@@ -158,6 +182,8 @@ func (cfg config) validate() error {
 		inRange("duration", cfg.duration, time.Millisecond, maxDuration),
 		inRange("compact-interval", cfg.compactInterval, 0, maxDuration),
 		inRange("list-pages", cfg.listPages, 0, maxObjects),
+		inRange("keys", cfg.keys, 1, maxObjects),
+		inRange("page-size", cfg.pageSize, 1, maxObjects),
 	} {
 		if err != nil {
 			return err

@@ -38,6 +38,9 @@ type report struct {
 	Watchers       int     `json:"watchers"`
 	Events         int     `json:"events"`
 	FailedRequests int64   `json:"failed_requests"`
+	// CancelledWatchers counts the watches that ended before the last write, mostly because they
+	// fell behind a compaction.
+	CancelledWatchers int `json:"cancelled_watchers"`
 	// Problems is empty if no request failed and every watcher received every write.
 	Problems []string `json:"problems"`
 }
@@ -61,6 +64,9 @@ func (r *report) addWatchers(watchers []*watcher, writers []*writer) {
 	for _, w := range watchers {
 		r.Events += len(w.received)
 		lags = append(lags, w.lags...)
+		if w.err != nil {
+			r.CancelledWatchers++
+		}
 		if err := w.verify(acknowledged[w.kind], r.FailedRequests > 0); err != nil {
 			r.Problems = append(r.Problems, fmt.Sprintf("the watcher of %s on %s %v", w.kind, w.endpoint, err))
 		}

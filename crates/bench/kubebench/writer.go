@@ -65,6 +65,14 @@ type writer struct {
 	latencies []time.Duration
 }
 
+func newWriters(l *load) []*writer {
+	writers := make([]*writer, l.writers)
+	for id := range writers {
+		writers[id] = newWriter(l, id)
+	}
+	return writers
+}
+
 func newWriter(l *load, id int) *writer {
 	return &writer{
 		load:      l,

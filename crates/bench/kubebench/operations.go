@@ -1,0 +1,310 @@
+// Single operations, which --operation runs and times instead of the load.
+//
+// An operation leaves its keys in place, so that the next one can use them: "fill" creates the pods
+// that "list" reads. Each read checks the number of keys, so that a member gains nothing by
+// returning too few.
+
+package main
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+const (
+	operationTimeout = 10 * time.Minute
+	// compact-under-load waits for its compaction for at most this many times --duration. A member
+	// that the compaction overloads may need many minutes, and its latency is known by then.
+	compactionDurations = 3
+
+	// A batch stays within etcd's default limits: 128 operations and 1.5 MiB per request.
+	maxBatchPuts  = 128
+	maxBatchBytes = 1_000_000
+
+	smallKeyPrefix  = keyPrefix + "keys/"
+	smallValueBytes = 100
+)
+
+// operations maps the values of --operation to their functions.
+var operations = map[string]func(*operation, context.Context) error{
+	"fill":               (*operation).createPods,
+	"put-pods":           (*operation).putPods,
+	"list":               (*operation).listPods,
+	"replay":             (*operation).replayPods,
+	"put-keys":           (*operation).putKeys,
+	"get-keys":           (*operation).getKeys,
+	"delete-keys":        (*operation).deleteKeys,
+	"hash":               (*operation).hash,
+	"start-backup":       (*operation).startBackup,
+	"compact":            (*operation).compact,
+	"compact-under-load": (*operation).compactUnderLoad,
+}
+
+// operation is the state of a single operation. It uses the first endpoint, except for the fills.
+type operation struct {
+	*load
+	server apiServer
+	report operationReport
+}
+
+// operationReport is the result of an operation. `kvbench compare` parses its JSON form.
+type operationReport struct {
+	Seconds float64 `json:"seconds"`
+	// Only compact-under-load has these: the latency of writes before and during the compaction.
+	WriteBefore latency `json:"write_before,omitzero"`
+	WriteDuring latency `json:"write_during,omitzero"`
+	// Problems is empty if no request failed and the operation ended.
+	Problems []string `json:"problems"`
+}
+
+// String formats the report for people.
+func (r operationReport) String() string {
+	var out strings.Builder
+	fmt.Fprintf(&out, "%.3f s\n", r.Seconds)
+	if r.WriteBefore.Count > 0 {
+		fmt.Fprintf(&out, "p99 of writes: %.1f ms before the compaction, %.1f ms during it\n", r.WriteBefore.P99Ms, r.WriteDuring.P99Ms)
+	}
+	for _, problem := range r.Problems {
+		fmt.Fprintf(&out, "FAILED: %s\n", problem)
+	}
+	return out.String()
+}
+
+// runOperation runs and times cfg.operation. The time does not include connecting.
+func runOperation(cfg config, servers []apiServer) (operationReport, error) {
+	l := &load{config: cfg, servers: servers, epoch: time.Now()}
+	o := &operation{load: l, server: servers[0]}
+	ctx, cancel := context.WithTimeout(context.Background(), operationTimeout)
+	defer cancel()
+
+	start := time.Now()
+	if err := operations[cfg.operation](o, ctx); err != nil {
+		return operationReport{}, fmt.Errorf("%s failed: %w", cfg.operation, err)
+	}
+	// An operation that has a preparatory phase sets its own time.
+	if o.report.Seconds == 0 {
+		o.report.Seconds = time.Since(start).Seconds()
+	}
+
+	o.report.Problems = append(l.failures.problems(), o.report.Problems...)
+	return o.report, nil
+}
+
+func operationNames() string {
+	return strings.Join(slices.Sorted(maps.Keys(operations)), ", ")
+}
+
+// createPods creates each pod in its own transaction, as the API server does.
+func (o *operation) createPods(context.Context) error {
+	return o.fill(newWriters(o.load))
+}
+
+// putPods creates or overwrites all pods in batches, which fills a large store faster.
+func (o *operation) putPods(ctx context.Context) error {
+	largestPod := o.podBytes * 3 / 2
+	return o.putInBatches(ctx, o.pods, largestPod, func(w *writer, number int) clientv3.Op {
+		return clientv3.OpPut(podKey(number), w.podValue())
+	})
+}
+
+// listPods reads all pods in pages, at one revision.
+func (o *operation) listPods(ctx context.Context) error {
+	from := pods.prefix()
+	end := clientv3.GetPrefixRangeEnd(from)
+	var revision int64
+	var count int
+	for {
+		page, err := o.server.Get(ctx, from, clientv3.WithRange(end), clientv3.WithLimit(int64(o.pageSize)), clientv3.WithRev(revision))
+		if err != nil {
+			return err
+		}
+
+		count += len(page.Kvs)
+		if !page.More || len(page.Kvs) == 0 {
+			return expectCount(count, o.pods, "pods")
+		}
+
+		from = string(page.Kvs[len(page.Kvs)-1].Key) + "\x00"
+		if revision == 0 {
+			revision = page.Header.Revision
+		}
+	}
+}
+
+// replayPods watches the pods from the first revision, until it has an event for each.
+func (o *operation) replayPods(ctx context.Context) error {
+	var count int
+	for response := range o.server.Watch(ctx, pods.prefix(), clientv3.WithPrefix(), clientv3.WithRev(1)) {
+		if err := response.Err(); err != nil {
+			return err
+		}
+		count += len(response.Events)
+		if count >= o.pods {
+			break
+		}
+	}
+	return expectCount(count, o.pods, "pods")
+}
+
+// putKeys writes numbered keys with small values, in batches.
+func (o *operation) putKeys(ctx context.Context) error {
+	value := strings.Repeat("v", smallValueBytes)
+	return o.putInBatches(ctx, o.keys, smallValueBytes, func(_ *writer, number int) clientv3.Op {
+		return clientv3.OpPut(fmt.Sprintf("%s%08d", smallKeyPrefix, number), value)
+	})
+}
+
+// getKeys reads all numbered keys with one request.
+func (o *operation) getKeys(ctx context.Context) error {
+	response, err := o.server.Get(ctx, smallKeyPrefix, clientv3.WithPrefix())
+	if err != nil {
+		return err
+	}
+	return expectCount(len(response.Kvs), o.keys, "keys")
+}
+
+// deleteKeys deletes all numbered keys with one request.
+func (o *operation) deleteKeys(ctx context.Context) error {
+	response, err := o.server.Delete(ctx, smallKeyPrefix, clientv3.WithPrefix())
+	if err != nil {
+		return err
+	}
+	return expectCount(int(response.Deleted), o.keys, "keys")
+}
+
+// hash hashes the whole history.
+func (o *operation) hash(ctx context.Context) error {
+	_, err := o.server.HashKV(ctx, o.server.endpoint, 0)
+	return err
+}
+
+// startBackup requests a backup, and abandons it after its first byte.
+func (o *operation) startBackup(ctx context.Context) error {
+	response, err := o.server.SnapshotWithVersion(ctx)
+	if err != nil {
+		return err
+	}
+	defer response.Snapshot.Close()
+
+	_, err = io.ReadFull(response.Snapshot, make([]byte, 1))
+	return err
+}
+
+// compact discards the whole history, and waits until the member has removed it.
+func (o *operation) compact(ctx context.Context) error {
+	// A compaction keeps the deletions of its own revision, so it needs a later one.
+	response, err := o.server.Put(ctx, keyPrefix+"compaction", "")
+	if err != nil {
+		return err
+	}
+	_, err = o.server.Compact(ctx, response.Header.Revision, clientv3.WithCompactPhysical())
+	return err
+}
+
+// compactUnderLoad updates pods at a fixed rate: first for the configured duration, and then for as
+// long as a compaction takes. It reports the time of the compaction.
+func (o *operation) compactUnderLoad(ctx context.Context) error {
+	w := newWriter(o.load, 0)
+	before, cancel := context.WithTimeout(ctx, o.duration)
+	defer cancel()
+	o.report.WriteBefore = summarize(o.updatePods(before, w))
+
+	limit := compactionDurations * o.duration
+	during, stop := context.WithTimeout(ctx, limit)
+	var updating sync.WaitGroup
+	updating.Go(func() { o.report.WriteDuring = summarize(o.updatePods(during, w)) })
+
+	start := time.Now()
+	err := o.compact(during)
+	o.report.Seconds = time.Since(start).Seconds()
+	deadline, _ := during.Deadline()
+	isLate := !time.Now().Before(deadline)
+	stop()
+	updating.Wait()
+
+	if err != nil && isLate {
+		problem := fmt.Sprintf("the compaction had not ended after %v, so its time is a lower bound", limit)
+		o.report.Problems = append(o.report.Problems, problem)
+		return nil
+	}
+	return err
+}
+
+// updatePods overwrites random pods at the configured rate until ctx is done, and returns the
+// latencies. A write does not wait for earlier ones, and its latency counts from when it was due.
+// A write that fails counts too: otherwise, timeouts would improve the p99.
+func (o *operation) updatePods(ctx context.Context, w *writer) []time.Duration {
+	var inFlight sync.WaitGroup
+	var mutex sync.Mutex
+	var latencies []time.Duration
+	put := func(key, value string, due time.Time) {
+		request, cancel := requestContext()
+		defer cancel()
+		if _, err := o.server.Put(request, key, value); err != nil {
+			o.failures.add(fmt.Errorf("write of %s: %w", key, err))
+		}
+
+		mutex.Lock()
+		defer mutex.Unlock()
+		latencies = append(latencies, time.Since(due))
+	}
+
+	interval := time.Second / time.Duration(o.rate)
+	for due := time.Now(); ; due = due.Add(interval) {
+		key := podKey(w.random.IntN(o.pods))
+		value := w.podValue()
+		inFlight.Go(func() { put(key, value, due) })
+		if !sleep(ctx, time.Until(due.Add(interval))) {
+			break
+		}
+	}
+
+	inFlight.Wait()
+	return latencies
+}
+
+// putInBatches sends count puts with values of at most valueBytes, in transactions that are as
+// large as possible. Each writer has one in flight. It stops at the first failure.
+func (o *operation) putInBatches(ctx context.Context, count, valueBytes int, put func(w *writer, number int) clientv3.Op) error {
+	batchPuts := min(max(maxBatchBytes/valueBytes, 1), maxBatchPuts)
+	var batches atomic.Int64
+	var group sync.WaitGroup
+	for _, w := range newWriters(o.load) {
+		group.Go(func() {
+			for o.failures.count.Load() == 0 {
+				first := int(batches.Add(1)-1) * batchPuts
+				if first >= count {
+					return
+				}
+
+				var batch []clientv3.Op
+				for number := first; number < min(first+batchPuts, count); number++ {
+					batch = append(batch, put(w, number))
+				}
+				if _, err := w.server.Txn(ctx).Then(batch...).Commit(); err != nil {
+					o.failures.add(err)
+				}
+			}
+		})
+	}
+
+	group.Wait()
+	return o.failures.first
+}
+
+// expectCount compares a number of keys with the flag that tells how many the store has.
+func expectCount(got, want int, flag string) error {
+	if got != want {
+		return fmt.Errorf("got %d keys, but --%s is %d", got, flag, want)
+	}
+	return nil
+}
