@@ -50,12 +50,17 @@ SHORT_SEEDS ?= 100
 QUICK_NODE_SEEDS ?= 40
 NODE_SEEDS ?= 2000
 
-# What `make bench` runs: the number of rounds, the loads (see `kvbench compare --help`), the
-# program that it compares with etcd, and where it writes the charts.
+# What `make bench` runs: the number of rounds, the loads (see `kvbench compare --help`), a factor
+# for their sizes, and the program that it compares with etcd.
 ROUNDS ?= 3
-LOADS ?= kubernetes,small
+LOADS ?= kubernetes,small,everyday,large
+SCALE ?= 1
 BALSA ?= $(TARGET_DIR)/release/balsa
-CHARTS ?= $(TARGET_DIR)/charts
+# Where it writes the page and the charts, and how the page describes the program. Cargo names a
+# binary's directory after its profile.
+REPORT ?= $(if $(filter 1,$(SCALE)),docs,$(TARGET_DIR)/bench)
+UNCOMMITTED = $(if $(shell git status --porcelain -- crates proto Cargo.*), with changes)
+BUILD_NAME ?= commit $(shell git rev-parse --short HEAD)$(UNCOMMITTED), profile $(notdir $(abspath $(dir $(BALSA))))
 
 # What `make compat` runs: these suites, or all, against one program or both; without TLS, with
 # TLS, with mutual TLS and with authentication.
@@ -187,10 +192,10 @@ fuzz: ## Fuzz each target for FUZZ_SECONDS (60), with cargo-fuzz and a nightly t
 			-- -max_total_time=$(FUZZ_SECONDS) -max_len=4096 -print_final_stats=1; \
 	done
 
-bench: build $(addprefix $(TARGET_DIR)/etcd/,etcd benchmark kubebench) ## Compare balsa with etcd under real clients and draw charts; needs a quiet machine and 4 to 5 minutes for each of ROUNDS (3); LOADS=small runs one group
-	$(TARGET_DIR)/release/kvbench compare --balsa $(BALSA) --etcd $(TARGET_DIR)/etcd/etcd \
-		--kubebench $(TARGET_DIR)/etcd/kubebench --benchmark $(TARGET_DIR)/etcd/benchmark \
-		--loads $(LOADS) --rounds $(ROUNDS) --charts $(CHARTS)
+bench: build $(addprefix $(TARGET_DIR)/etcd/,etcd benchmark kubebench) ## Compare balsa with etcd under real clients, and update docs/performance.md; needs a quiet machine and 15 minutes for each of ROUNDS (3); LOADS=small runs one group
+	$(TARGET_DIR)/release/kvbench compare --balsa $(BALSA) --build "$(BUILD_NAME)" \
+		--etcd $(TARGET_DIR)/etcd/etcd --clients $(TARGET_DIR)/etcd \
+		--loads $(LOADS) --rounds $(ROUNDS) --scale $(SCALE) --report $(REPORT)
 
 $(TARGET_DIR)/etcd/etcd:
 	scripts/etcd "$(abspath $(@D))"
@@ -200,7 +205,7 @@ $(TARGET_DIR)/etcd/benchmark: crates/bench/benchmark/go.mod
 	directory=$$(scripts/etcd "$(abspath $(@D))"); go=$$(scripts/go "$$directory"); \
 		cd $(<D); CGO_ENABLED=0 "$$go" build -mod=readonly -o "$$directory/benchmark" go.etcd.io/etcd/v3/tools/benchmark
 
-# The Kubernetes load, which runs against any endpoint.
+# The Kubernetes load and single operations, which run against any endpoint.
 $(TARGET_DIR)/etcd/kubebench: $(wildcard crates/bench/kubebench/*)
 	directory=$$(scripts/etcd "$(abspath $(@D))"); go=$$(scripts/go "$$directory"); \
 		cd $(<D); CGO_ENABLED=0 "$$go" build -mod=readonly -o "$$directory/kubebench" .

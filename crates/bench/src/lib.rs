@@ -5,7 +5,8 @@
 //! - [`engine`]: the throughput of the Raft engine alone.
 //!
 //! The `kvbench` binary runs loads and comparisons. The directory `kubebench` holds the Kubernetes
-//! load, a Go program that also runs on its own against any endpoint.
+//! load and single operations such as lists: a Go program that also runs on its own against any
+//! endpoint.
 
 pub mod compare;
 pub mod engine;

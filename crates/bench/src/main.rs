@@ -3,13 +3,12 @@
 //! Exit codes: 0 if the load ran and no call failed; 1 if calls failed or a bound was missed; 2 if
 //! the load could not run.
 
-use std::fs;
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use balsa_bench::compare::{self, Comparison, Results, Selection, Server};
+use balsa_bench::compare::{self, Comparison, Selection};
 use balsa_bench::engine::{self, Mode};
 use balsa_bench::load::{self, Limit, LoadError, Measurement, Operation, Order, Plan};
 use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum};
@@ -94,34 +93,26 @@ struct CompareArgs {
     /// The path of the etcd binary
     #[arg(long, value_name = "PATH")]
     etcd: PathBuf,
-    /// The path of kubebench, which generates the Kubernetes loads
-    #[arg(long, value_name = "PATH")]
-    kubebench: PathBuf,
-    /// The path of etcd's benchmark tool, which generates the small requests
-    #[arg(long, value_name = "PATH")]
-    benchmark: PathBuf,
-    /// The loads to run, separated by commas
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "kubernetes,small")]
+    /// The directory with the clients: kubebench, benchmark, etcdctl and etcdutl
+    #[arg(long, value_name = "DIR")]
+    clients: PathBuf,
+    /// The groups or single loads to run, separated by commas
+    #[arg(long, value_enum, value_delimiter = ',')]
+    #[arg(default_value = "kubernetes,small,everyday,large")]
     loads: Vec<Selection>,
-    /// The number of nodes per cluster
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9))]
-    nodes: u8,
     /// The number of rounds; each runs every load once on Balsa and once on etcd
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=100))]
     rounds: u8,
-    /// The duration of each Kubernetes load in seconds; the first compaction runs after 10
-    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, default_value = "12")]
-    duration: Duration,
-    /// The number of 8 KB pods; loads with other sizes store the same number of bytes
-    #[arg(long, default_value_t = 20_000)]
-    #[arg(value_parser = clap::value_parser!(u64).range(100..=500_000))]
-    pods: u64,
-    /// The number of requests in each load of small requests
-    #[arg(long, default_value_t = 20_000, value_parser = clap::value_parser!(u64).range(1000..))]
-    requests: u64,
-    /// Write bar charts to this directory, as kubernetes.svg and small-requests.svg
+    /// A factor from 0.01 to 10 for the numbers of keys and requests, and for durations
+    #[arg(long, default_value_t = 1.0, value_parser = parse_scale)]
+    scale: f64,
+    /// How the balsa binary was built, for the report: its commit and profile
+    #[arg(long, value_name = "TEXT", default_value = "unknown build")]
+    build: String,
+    /// Update performance.md, performance.jsonl and images/ in this directory; loads that do not
+    /// run keep their results
     #[arg(long, value_name = "DIR")]
-    charts: Option<PathBuf>,
+    report: Option<PathBuf>,
     /// The directory for the nodes' temporary data; must be on a disk, not on tmpfs
     #[arg(long, default_value_os_t = std::env::temp_dir())]
     data_dir: PathBuf,
@@ -227,48 +218,27 @@ impl EngineArgs {
 
 impl CompareArgs {
     async fn run(self) -> ExitCode {
-        // Find out now, not after minutes of measuring, if the directory cannot be created.
-        if let Some(directory) = &self.charts
-            && let Err(error) = fs::create_dir_all(directory)
-        {
-            return fail(&format!("cannot create {}: {error}", directory.display()));
-        }
-
         let comparison = Comparison {
-            balsa: Server { name: "Balsa", path: self.balsa },
-            etcd: Server { name: "etcd", path: self.etcd },
-            kubebench: self.kubebench,
-            benchmark: self.benchmark,
+            balsa: self.balsa,
+            etcd: self.etcd,
+            clients: self.clients,
             loads: self.loads,
-            nodes: self.nodes.into(),
             rounds: self.rounds,
-            duration: self.duration,
-            pods: self.pods,
-            requests: self.requests,
+            scale: self.scale,
+            build: self.build,
             directory: self.data_dir,
+            report: self.report,
         };
 
-        let results = match compare::run(&comparison, |line| eprintln!("{line}")).await {
-            Ok(results) => results,
+        let outcome = match compare::run(&comparison, |line| eprintln!("{line}")).await {
+            Ok(outcome) => outcome,
             Err(error) => return fail(&error.to_string()),
         };
 
-        let code = finish(&results.to_string(), !self.check || results.failures().is_empty());
-        match self.charts.map(|directory| write_charts(&results, &directory)) {
-            Some(Err(message)) => fail(&message),
-            _ => code,
-        }
+        let is_success = !self.check || outcome.results.failures().is_empty();
+        let code = finish(&compare::summary(&outcome.results), is_success);
+        if outcome.errors.is_empty() { code } else { fail(&outcome.errors.join("\n")) }
     }
-}
-
-fn write_charts(results: &Results, directory: &Path) -> Result<(), String> {
-    for chart in compare::charts(results) {
-        let path = directory.join(chart.file);
-        fs::write(&path, chart.svg)
-            .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
-        eprintln!("wrote {}", path.display());
-    }
-    Ok(())
 }
 
 /// The load runs on a single thread. If the nodes are on the same machine, a second thread would
@@ -284,6 +254,11 @@ fn parse_seconds(text: &str) -> Result<Duration, String> {
         Ok(_) => Err("must be greater than 0".into()),
         Err(error) => Err(error.to_string()),
     }
+}
+
+fn parse_scale(text: &str) -> Result<f64, String> {
+    let scale: f64 = text.parse().map_err(|error| format!("{error}"))?;
+    if (0.01..=10.0).contains(&scale) { Ok(scale) } else { Err("must be from 0.01 to 10".into()) }
 }
 
 fn report(outcome: Result<Measurement, LoadError>) -> ExitCode {
@@ -342,14 +317,17 @@ mod tests {
     #[test]
     fn a_comparison_runs_all_loads_unless_some_are_selected() {
         let loads = |flags: &str| {
-            let line = format!("compare --balsa a --etcd b --kubebench c --benchmark d {flags}");
+            let line = format!("compare --balsa a --etcd b --clients c {flags}");
             let Command::Compare(args) = parse(&line).expect("parse arguments").command else {
                 panic!("expected a comparison")
             };
             args.loads
         };
-        assert_eq!(loads(""), [Selection::Kubernetes, Selection::Small]);
-        assert_eq!(loads("--loads 2kb,fixed-rate"), [Selection::Pods2Kb, Selection::FixedRate]);
+        assert_eq!(
+            loads(""),
+            [Selection::Kubernetes, Selection::Small, Selection::Everyday, Selection::Large]
+        );
+        assert_eq!(loads("--loads 1gb,fixed-rate"), [Selection::Gigabyte, Selection::FixedRate]);
     }
 
     #[test]
@@ -359,5 +337,6 @@ mod tests {
         assert!(parse("put --duration 0").expect_err("zero duration").contains("than 0"));
         assert!(parse("put --duration -1").is_err());
         assert!(parse("compare --balsa a").expect_err("no etcd").contains("--etcd"));
+        assert!(parse("compare --scale NaN").expect_err("no number").contains("from 0.01 to 10"));
     }
 }

@@ -8,8 +8,8 @@
 //! `prefers-color-scheme` query would not do: in some browsers it follows the operating system
 //! instead of the theme of the page that embeds the image.
 
-use super::loads::Load;
-use super::results::{BALSA, Metric, Results, Section, figure};
+use super::loads::Group;
+use super::results::{BALSA, Metric, Record, Row, figure};
 
 /// The colors of Balsa's and etcd's bars.
 const BAR_COLORS: [&str; 2] = ["#d9730d", "#8c96a3"];
@@ -23,55 +23,56 @@ const HEADER_HEIGHT: f64 = 78.0;
 const FOOTER_HEIGHT: f64 = 30.0;
 const ROW_HEIGHT: f64 = 50.0;
 const BAR_HEIGHT: f64 = 14.0;
-/// The width of the column with the loads' names.
-const NAME_WIDTH: f64 = 122.0;
+/// The average width of a character, which determines the width of the column of names.
+const CHARACTER_WIDTH: f64 = 7.2;
 /// The space to the right of the longest bar, for its value and the ratio.
-const VALUE_WIDTH: f64 = 94.0;
+const VALUE_WIDTH: f64 = 106.0;
 
-/// An SVG image.
-#[derive(Debug)]
-pub struct Chart {
-    /// The file name, such as `kubernetes.svg`.
-    pub file: &'static str,
-    /// The file's contents.
-    pub svg: String,
-}
+/// Draws the chart of a group from its records. The legend and the footer describe the first.
+///
+/// # Panics
+///
+/// If there is no record.
+pub fn draw(group: Group, records: &[&Record]) -> String {
+    let metrics = group.chart_metrics();
+    let all_rows = records.iter().flat_map(|record| &record.rows);
+    let rows: Vec<&Row> = all_rows.filter(|row| metrics.contains(&row.metric)).collect();
+    let lines: Vec<&[&Row]> = rows.chunk_by(|a, b| a.name == b.name).collect();
 
-/// Draws one chart for the Kubernetes loads and one for the small requests, if they ran.
-pub fn charts(results: &Results) -> Vec<Chart> {
-    let chart = |section: &Section| Chart { file: section.chart_file, svg: draw(results, section) };
-    results.sections().iter().map(chart).collect()
-}
-
-fn draw(results: &Results, section: &Section) -> String {
-    let row_top = |row: usize| HEADER_HEIGHT + row as f64 * ROW_HEIGHT;
-    let bottom = row_top(section.loads.len());
+    let line_top = |line: usize| HEADER_HEIGHT + line as f64 * ROW_HEIGHT;
+    let bottom = line_top(lines.len());
     let height = bottom + FOOTER_HEIGHT;
-    let column_width = (WIDTH - 2.0 * MARGIN - NAME_WIDTH) / section.metrics.len() as f64;
 
+    let name_parts = rows.iter().flat_map(|row| split_name(&row.name));
+    let longest_name = name_parts.map(str::len).max().unwrap_or_default();
+    let name_width = longest_name as f64 * CHARACTER_WIDTH + 2.0 * MARGIN;
+    let column_width = (WIDTH - 2.0 * MARGIN - name_width) / metrics.len() as f64;
+
+    let setup = &records[0].setup;
     let mut elements = vec![
         format!(
             r#"<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}" viewBox="0 0 {WIDTH} {height}" role="img" font-family="{FONTS}" font-size="12" fill="{TEXT_COLOR}">"#
         ),
-        format!("<title>{}</title>", escape(section.title)),
-        text(MARGIN, 22.0, r#"font-size="17" font-weight="600""#, section.title),
+        format!("<title>{}</title>", escape(group.title())),
+        text(MARGIN, 22.0, r#"font-size="17" font-weight="600""#, group.title()),
     ];
-    elements.extend(legend(&results.servers));
+    elements.extend(legend(&setup.servers));
 
-    for (row, load) in section.loads.iter().enumerate() {
-        elements.extend(row_heading(*load, row_top(row)));
+    for (line, cells) in lines.iter().enumerate() {
+        elements.extend(row_heading(&cells[0].name, line_top(line)));
     }
 
-    for (column, metric) in section.metrics.iter().enumerate() {
-        let left = MARGIN + NAME_WIDTH + column as f64 * column_width;
+    for (column, metric) in metrics.iter().enumerate() {
+        let left = MARGIN + name_width + column as f64 * column_width;
         elements.extend(column_heading(*metric, left));
-        for (row, load) in section.loads.iter().enumerate() {
-            let values = results.medians(*load, *metric);
-            elements.extend(bars(values, left, row_top(row), column_width - VALUE_WIDTH));
+        for (line, cells) in lines.iter().enumerate() {
+            if let Some(row) = cells.iter().find(|row| row.metric == *metric) {
+                elements.extend(bars(row, left, line_top(line), column_width - VALUE_WIDTH));
+            }
         }
     }
 
-    let footer = format!("{}. Each pair of bars has its own scale.", results.setup);
+    let footer = format!("Medians; {}. Each pair of bars has its own scale.", setup.machine);
     elements.extend([rule(bottom), text(MARGIN, bottom + 20.0, r#"font-size="11""#, &footer)]);
     elements.join("\n") + "\n</svg>\n"
 }
@@ -84,17 +85,22 @@ fn legend(servers: &[String; 2]) -> Vec<String> {
     servers.iter().enumerate().flat_map(entry).collect()
 }
 
-fn row_heading(load: Load, top: f64) -> [String; 3] {
-    let [what, how] = load.name();
+/// The two lines of a row's name: what is sent, and how. The second may be empty.
+fn split_name(name: &str) -> [&str; 2] {
+    name.split_once(", ").map_or([name, ""], Into::into)
+}
+
+fn row_heading(name: &str, top: f64) -> [String; 3] {
+    let [what, how] = split_name(name);
     [
         rule(top),
-        text(MARGIN, top + 21.0, r#"font-size="13" font-weight="600""#, &what),
-        text(MARGIN, top + 37.0, "", &how),
+        text(MARGIN, top + 21.0, r#"font-size="13" font-weight="600""#, what),
+        text(MARGIN, top + 37.0, "", how),
     ]
 }
 
 fn column_heading(metric: Metric, left: f64) -> [String; 2] {
-    let hint = if metric == Metric::Rate { "higher is better" } else { "lower is better" };
+    let hint = if metric.is_higher_better() { "higher is better" } else { "lower is better" };
     [
         text(left, HEADER_HEIGHT - 23.0, r#"font-size="13" font-weight="600""#, metric.name()),
         text(left, HEADER_HEIGHT - 8.0, r#"font-size="11""#, hint),
@@ -102,8 +108,11 @@ fn column_heading(metric: Metric, left: f64) -> [String; 2] {
 }
 
 /// The two bars of one cell, with their labels. The larger value gets a bar of `max_width`.
-fn bars(values: [f64; 2], left: f64, top: f64, max_width: f64) -> Vec<String> {
+fn bars(row: &Row, left: f64, top: f64, max_width: f64) -> Vec<String> {
+    let values = row.values();
     let [balsa, etcd] = values;
+    let ratio = row.ratio().map(|ratio| format!(" ({:.2}×)", ratio.median)).unwrap_or_default();
+
     let mut elements = Vec::new();
     for (side, value) in values.into_iter().enumerate() {
         let y = top + 10.0 + side as f64 * (BAR_HEIGHT + 2.0);
@@ -112,7 +121,7 @@ fn bars(values: [f64; 2], left: f64, top: f64, max_width: f64) -> Vec<String> {
         let (style, label) = match side {
             BALSA => (
                 format!(r#"fill="{}" font-weight="600""#, BAR_COLORS[BALSA]),
-                format!("{} ({:.2}×)", figure(value), balsa / etcd),
+                figure(value) + &ratio,
             ),
             _ => (String::new(), figure(value)),
         };
@@ -148,11 +157,12 @@ fn escape(content: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::compare::results::{ETCD, Sample};
+    use crate::compare::loads::Load;
 
     #[test]
     fn bars_are_proportional_to_their_values() {
-        let cell = bars([25.0, 100.0], 0.0, 0.0, 80.0);
+        let row = Row::example("put", Metric::Rate, &[[25.0, 100.0]]);
+        let cell = bars(&row, 0.0, 0.0, 80.0);
         assert!(
             cell[0].contains(r#"width="20.0""#) && cell[2].contains(r#"width="80.0""#),
             "{cell:?}"
@@ -161,12 +171,14 @@ mod tests {
     }
 
     #[test]
-    fn only_loads_that_ran_are_drawn_and_text_is_escaped() {
-        let mut results = Results::new(["a<b".into(), "c&d".into()], String::new());
-        results.add(Load::TYPICAL, BALSA, Sample::example(2.0, 1.0));
-        results.add(Load::TYPICAL, ETCD, Sample::example(1.0, 2.0));
-        let [Chart { file, svg }] = &charts(&results)[..] else { panic!("expected one chart") };
-        assert_eq!(*file, "kubernetes.svg");
+    fn only_the_groups_metrics_are_drawn_and_text_is_escaped() {
+        let rows = vec![
+            Row::example("a<b, c&d", Metric::Time, &[[1.0, 2.0]]),
+            Row::example("idle", Metric::IdleCpu, &[[1.0, 2.0]]),
+        ];
+        let svg = draw(Group::Everyday, &[&Record::example(Load::Gigabyte, rows)]);
+
         assert!(svg.contains(">a&lt;b<") && svg.contains(">c&amp;d<"), "{svg}");
+        assert!(!svg.contains("idle"), "{svg}");
     }
 }

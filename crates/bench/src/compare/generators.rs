@@ -1,139 +1,172 @@
-//! Runs the two load generators, `kubebench` and etcd's `benchmark`, and parses their reports.
+//! Runs the client programs against a cluster, and parses their reports.
+//!
+//! Every function blocks until its program exits.
 
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use balsa_testkit::process::{Process, Spec};
-use serde_json::Value;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 
-use super::loads::{CLIENTS, KEY_BYTES, KEYS, TYPICAL_POD_KB, VALUE_BYTES};
-use super::results::Sample;
-use super::{CompareError, Comparison};
-use crate::load::{Operation, total_cpu};
+use super::CompareError;
+use crate::load::total_cpu;
 
-/// How long a generator may run in addition to the comparison's duration.
-const TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a program may run.
+const TIMEOUT: Duration = Duration::from_secs(900);
 
-/// The number of `kubebench` writers. Each needs at least one pod.
-const WRITERS: u64 = 96;
-
-/// The cluster that a generator runs against.
+/// The cluster that programs run against.
 #[derive(Debug)]
 pub struct Target {
-    /// The members, as `host:port`.
+    /// The members that the clients connect to, as `host:port`.
     pub endpoints: Vec<String>,
-    /// The members' processes.
+    /// The processes of all members.
     pub pids: Vec<u32>,
-    /// A new file for the generator's output.
-    pub log: PathBuf,
+    /// The directory with the client programs.
+    pub clients: PathBuf,
+    /// A temporary directory for their output and for backups.
+    pub directory: PathBuf,
 }
 
-/// Runs `kubebench` at `rate` writes per second, or in a closed loop if `rate` is 0. Blocks until
-/// it exits.
-pub fn kubebench(
-    comparison: &Comparison,
-    target: &Target,
-    pod_kb: u64,
-    rate: u64,
-) -> Result<Sample, CompareError> {
-    let pids: Vec<String> = target.pids.iter().map(u32::to_string).collect();
-    let args = [
-        format!("--pids={}", pids.join(",")),
-        format!("--writers={WRITERS}"),
-        format!("--pods={}", (comparison.pods * TYPICAL_POD_KB / pod_kb).max(WRITERS)),
-        format!("--pod-bytes={}", pod_kb * 1024),
-        format!("--rate={rate}"),
-        format!("--duration={}ms", comparison.duration.as_millis()),
-        // With the default of 10 s, a run would end before the first compaction.
-        "--compact-interval=5s".into(),
-        "--json".into(),
-    ];
-    run(&comparison.kubebench, &args, target, TIMEOUT + comparison.duration, parse_kubebench)
+/// What a program reported, and what its run cost.
+#[derive(Debug)]
+pub struct Run<T> {
+    pub report: T,
+    /// The time from the program's start to its exit.
+    pub elapsed: Duration,
+    /// The CPU time that all members used meanwhile.
+    pub cpu: Duration,
 }
 
-/// Runs etcd's `benchmark`, and blocks until it exits. Its gets all read the same key.
-pub fn benchmark(
-    comparison: &Comparison,
-    target: &Target,
-    operation: Operation,
-    connections: usize,
-) -> Result<Sample, CompareError> {
-    let args = benchmark_args(operation, connections, comparison.requests);
-    let cpu_before = total_cpu(&target.pids)?;
-    let sample = run(&comparison.benchmark, &args, target, TIMEOUT, parse_benchmark)?;
-    let cpu = total_cpu(&target.pids)?.saturating_sub(cpu_before);
-    Ok(Sample { cpu_us: cpu.as_secs_f64() * 1e6 / comparison.requests as f64, ..sample })
+/// The report of `kubebench` on the Kubernetes load.
+#[derive(Debug, Deserialize)]
+pub struct KubernetesReport {
+    pub writes_per_second: f64,
+    /// `kubebench` omits the field if it is 0.
+    #[serde(default)]
+    pub cpu_us_per_write: f64,
+    pub write: Latency,
+    pub watch_lag: Latency,
+    pub peak_memory_mb: f64,
+    pub cancelled_watchers: u32,
+    pub problems: Vec<String>,
 }
 
-/// Runs a generator and parses its output. The exit code is ignored, because a generator whose
-/// requests failed still prints a report that lists them.
-fn run(
-    program: &Path,
-    args: &[String],
-    target: &Target,
-    timeout: Duration,
-    parse: fn(&str) -> Option<Sample>,
-) -> Result<Sample, CompareError> {
-    let name = program.display().to_string();
-    let endpoints = format!("--endpoints={}", target.endpoints.join(","));
-    let mut process = Process::new(Spec {
-        name: name.clone(),
-        program: program.to_owned(),
-        args: [&endpoints].into_iter().chain(args).map(OsString::from).collect(),
-        env: vec![],
-        log: target.log.clone(),
-    });
-    process.start()?;
-    process.wait(timeout)?;
-
-    let output = fs::read(&target.log).unwrap_or_default();
-    parse(&String::from_utf8_lossy(&output))
-        .ok_or_else(|| CompareError::NoReport { program: name, log: process.log_end() })
+/// The report of `kubebench` on a single operation.
+#[derive(Debug, Deserialize)]
+pub struct OperationReport {
+    pub seconds: f64,
+    /// The writes before the compaction of `compact-under-load`.
+    #[serde(default)]
+    pub write_before: Latency,
+    /// The writes during that compaction.
+    #[serde(default)]
+    pub write_during: Latency,
+    pub problems: Vec<String>,
 }
 
-fn benchmark_args(operation: Operation, connections: usize, requests: u64) -> Vec<String> {
-    let mut args =
-        vec![format!("--conns={connections}"), format!("--clients={CLIENTS}"), "--precise".into()];
-    match operation {
-        Operation::Put => args.extend([
-            "put".into(),
-            format!("--key-size={KEY_BYTES}"),
-            format!("--val-size={VALUE_BYTES}"),
-            format!("--key-space-size={KEYS}"),
-        ]),
-        Operation::Get { serializable } => args.extend([
-            "range".into(),
-            // The first key of the fill.
-            "0".repeat(KEY_BYTES),
-            format!("--consistency={}", if serializable { "s" } else { "l" }),
-        ]),
+/// The latency of a kind of request, in a report of `kubebench`.
+#[derive(Debug, Default, Deserialize)]
+pub struct Latency {
+    pub p99_ms: f64,
+}
+
+/// The report of etcd's `benchmark`.
+#[derive(Debug)]
+pub struct BenchmarkReport {
+    pub requests_per_second: f64,
+    pub p99_ms: f64,
+    pub problems: Vec<String>,
+}
+
+impl Target {
+    /// Runs the Kubernetes load of `kubebench`. Spaces separate the flags.
+    pub fn kubernetes(&self, flags: &str) -> Result<KubernetesReport, CompareError> {
+        let pids: Vec<String> = self.pids.iter().map(u32::to_string).collect();
+        let flags = format!("--json --pids={} {flags}", pids.join(","));
+        Ok(self.run_generator("kubebench", &flags, parse_kubebench)?.report)
     }
 
-    args.push(format!("--total={requests}"));
-    args
+    /// Runs a single operation of `kubebench`. Spaces separate the flags.
+    pub fn operation(&self, name: &str, flags: &str) -> Result<Run<OperationReport>, CompareError> {
+        let flags = format!("--json --operation={name} {flags}");
+        self.run_generator("kubebench", &flags, parse_kubebench)
+    }
+
+    /// Runs etcd's `benchmark`. Spaces separate the arguments.
+    pub fn benchmark(&self, args: &str) -> Result<Run<BenchmarkReport>, CompareError> {
+        self.run_generator("benchmark", &format!("--precise {args}"), parse_benchmark)
+    }
+
+    /// Runs a program that must succeed. Its report is its output.
+    pub fn command(
+        &self,
+        program: &Path,
+        args: Vec<OsString>,
+    ) -> Result<Run<String>, CompareError> {
+        self.run(program, args, |output, is_success| is_success.then(|| output.to_owned()))
+    }
+
+    /// The flag with which every client finds the members.
+    pub fn endpoints_flag(&self) -> OsString {
+        format!("--endpoints={}", self.endpoints.join(",")).into()
+    }
+
+    /// The exit code is ignored, because a generator whose requests failed still prints a report
+    /// that lists them.
+    fn run_generator<T>(
+        &self,
+        name: &str,
+        args: &str,
+        parse: fn(&str) -> Option<T>,
+    ) -> Result<Run<T>, CompareError> {
+        let mut all_args = vec![self.endpoints_flag()];
+        all_args.extend(args.split_whitespace().map(OsString::from));
+        self.run(&self.clients.join(name), all_args, |output, _| parse(output))
+    }
+
+    /// `parse` gets the program's output, and whether its exit code was 0.
+    fn run<T>(
+        &self,
+        program: &Path,
+        args: Vec<OsString>,
+        parse: impl FnOnce(&str, bool) -> Option<T>,
+    ) -> Result<Run<T>, CompareError> {
+        let name = program.display().to_string();
+        let log = self.directory.join("client.log");
+        // A process appends to its log, which still has the report of the previous program.
+        fs::write(&log, "").map_err(|error| CompareError::file(&log, &error))?;
+        let mut process = Process::new(Spec {
+            name: name.clone(),
+            program: program.to_owned(),
+            args,
+            env: vec![],
+            log: log.clone(),
+        });
+
+        let cpu_before = total_cpu(&self.pids)?;
+        let start = Instant::now();
+        process.start()?;
+        let status = process.wait(TIMEOUT)?;
+        let elapsed = start.elapsed();
+        let cpu = total_cpu(&self.pids)?.saturating_sub(cpu_before);
+
+        let output = fs::read(&log).map_err(|error| CompareError::file(&log, &error))?;
+        match parse(&String::from_utf8_lossy(&output), status.success()) {
+            Some(report) => Ok(Run { report, elapsed, cpu }),
+            None => Err(CompareError::ClientFailed { program: name, log: process.log_end() }),
+        }
+    }
 }
 
-fn parse_kubebench(output: &str) -> Option<Sample> {
+fn parse_kubebench<T: DeserializeOwned>(output: &str) -> Option<T> {
     // gRPC may log to stderr, which goes to the same file.
-    let report: Value =
-        serde_json::from_str(output.lines().rfind(|line| line.starts_with('{'))?).ok()?;
-    let problems = report["problems"].as_array()?.iter().filter_map(Value::as_str);
-
-    Some(Sample {
-        rate: report["writes_per_second"].as_f64()?,
-        // The field is omitted if it is 0.
-        cpu_us: report["cpu_us_per_write"].as_f64().unwrap_or_default(),
-        p99_ms: report["write"]["p99_ms"].as_f64()?,
-        watch_lag_p99_ms: Some(report["watch_lag"]["p99_ms"].as_f64()?),
-        peak_memory_mb: Some(report["peak_memory_mb"].as_f64()?),
-        problems: problems.map(str::to_owned).collect(),
-    })
+    serde_json::from_str(output.lines().rfind(|line| line.starts_with('{'))?).ok()
 }
 
-/// Parses a report of `benchmark`, which does not include the CPU time.
-fn parse_benchmark(output: &str) -> Option<Sample> {
+fn parse_benchmark(output: &str) -> Option<BenchmarkReport> {
     let number = |name: &str| {
         let rest = output.lines().find_map(|line| line.trim_start().strip_prefix(name))?;
         rest.split_whitespace().next()?.parse::<f64>().ok()
@@ -142,12 +175,10 @@ fn parse_benchmark(output: &str) -> Option<Sample> {
     let (_, errors) = output.split_once("Error distribution:").unwrap_or_default();
     let errors = errors.lines().filter_map(|line| line.trim().strip_prefix('[')?.split_once("]\t"));
 
-    Some(Sample {
-        rate: number("Requests/sec:")?,
-        cpu_us: 0.0,
-        p99_ms: number("99% in")? * 1000.0,
-        watch_lag_p99_ms: None,
-        peak_memory_mb: None,
+    Some(BenchmarkReport {
+        requests_per_second: number("Requests/sec:")?,
+        // With too few requests for a p99, the slowest one stands in.
+        p99_ms: number("99% in").or_else(|| number("Slowest:"))? * 1000.0,
         problems: errors
             .map(|(count, error)| format!("{count} requests failed: {error}"))
             .collect(),
@@ -183,54 +214,50 @@ Latency distribution:
 ";
 
     #[test]
-    fn a_benchmark_report_becomes_a_sample() {
-        let sample = parse_benchmark(REPORT).expect("parse report");
-        assert_eq!((sample.rate, sample.p99_ms, sample.problems.len()), (15_000.0, 10.0, 0));
+    fn a_benchmark_report_is_parsed() {
+        let report = parse_benchmark(REPORT).expect("parse report");
+        assert_eq!((report.requests_per_second, report.p99_ms), (15_000.0, 10.0));
+        assert!(report.problems.is_empty());
 
         let errors = "\nError distribution:\n  [20]\ttoo many requests\n";
-        let sample = parse_benchmark(&format!("{REPORT}{errors}")).expect("parse report");
-        assert_eq!(sample.problems, ["20 requests failed: too many requests"]);
+        let report = parse_benchmark(&format!("{REPORT}{errors}")).expect("parse report");
+        assert_eq!(report.problems, ["20 requests failed: too many requests"]);
     }
 
     #[test]
-    fn a_kubebench_report_becomes_a_sample() {
+    fn a_kubebench_report_is_parsed() {
         let output = concat!(
             "a log line\n",
             r#"{"writes_per_second":1,"cpu_us_per_write":2.5,"write":{"p99_ms":3},"#,
-            r#""watch_lag":{"p99_ms":4},"peak_memory_mb":5,"problems":["missed revision 7"]}"#,
+            r#""watch_lag":{"p99_ms":4},"peak_memory_mb":5,"cancelled_watchers":6,"#,
+            r#""problems":["missed revision 7"]}"#,
         );
-        let expected = Sample {
-            rate: 1.0,
-            cpu_us: 2.5,
-            p99_ms: 3.0,
-            watch_lag_p99_ms: Some(4.0),
-            peak_memory_mb: Some(5.0),
-            problems: vec!["missed revision 7".into()],
-        };
-        assert_eq!(parse_kubebench(output), Some(expected));
-        assert_eq!(parse_kubebench("{}"), None);
+        let report: KubernetesReport = parse_kubebench(output).expect("parse report");
+        assert_eq!((report.write.p99_ms, report.watch_lag.p99_ms), (3.0, 4.0));
+        assert_eq!((report.cpu_us_per_write, report.cancelled_watchers), (2.5, 6));
+        assert_eq!(report.problems, ["missed revision 7"]);
+
+        assert!(parse_kubebench::<KubernetesReport>("{}").is_none());
     }
 
     #[test]
-    fn benchmark_gets_the_load_as_arguments() {
-        assert_eq!(
-            benchmark_args(Operation::Put, 20, 1000).join(" "),
-            "--conns=20 --clients=200 --precise put --key-size=8 --val-size=256 \
-             --key-space-size=10000 --total=1000"
-        );
-        let get = benchmark_args(Operation::Get { serializable: true }, 1, 1000).join(" ");
-        assert!(get.ends_with("range 00000000 --consistency=s --total=1000"), "{get}");
-    }
-
-    #[test]
-    fn a_generator_without_a_report_is_named_in_the_error() {
+    fn a_client_that_fails_is_named_in_the_error() {
         let directory = tempfile::tempdir().expect("create temp dir");
-        let endpoints = vec!["a:1".into(), "b:2".into()];
-        let target = Target { endpoints, pids: vec![], log: directory.path().join("log") };
-        let error = run(Path::new("echo"), &[], &target, TIMEOUT, parse_benchmark)
-            .expect_err("echo prints no report")
-            .to_string();
-        assert!(error.starts_with("echo printed no complete report"), "{error}");
+        let target = Target {
+            endpoints: vec!["a:1".into(), "b:2".into()],
+            pids: vec![],
+            clients: PathBuf::new(),
+            directory: directory.path().to_owned(),
+        };
+
+        // Its report must not count for the next program.
+        target.command(Path::new("echo"), vec![REPORT.into()]).expect("run echo");
+
+        let error = target.run_generator("echo", "", parse_benchmark).expect_err("no report");
+        let error = error.to_string();
+        assert!(error.starts_with("echo failed"), "{error}");
         assert!(error.contains("--endpoints=a:1,b:2"), "the output is shown: {error}");
+
+        target.command(Path::new("false"), vec![]).expect_err("the exit code is 1");
     }
 }

@@ -1,151 +1,216 @@
-//! The loads of a comparison, and the bounds that Balsa must meet under each.
+//! The loads of a comparison, their groups, and the bounds that Balsa must meet under each.
 
 use std::fmt;
 
 use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
 
-use super::results::Metric;
-use crate::load::Operation;
+use super::results::{BALSA, Metric, Row};
 
-/// The mean size of a typical pod, in units of 1,024 bytes.
-pub const TYPICAL_POD_KB: u64 = 8;
-
-/// The number of concurrent clients that send small requests.
-pub const CLIENTS: usize = 200;
-/// The number of keys that small requests write.
-pub const KEYS: u64 = 10_000;
-/// The key size of small requests.
-pub const KEY_BYTES: usize = 8;
-/// The value size of small requests.
-pub const VALUE_BYTES: usize = 256;
+/// The row of `HashKV`, which has a bound of its own.
+pub const HASH_ROW: &str = "1 GB, HashKV";
+/// The row of a large backup's first byte, which has a bound of its own.
+pub const FIRST_BYTE_ROW: &str = "8 GB, first byte of a backup";
 
 /// A name for one or more loads on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Selection {
-    /// All four Kubernetes loads
+    /// The next three loads
     Kubernetes,
     /// Kubernetes with 8 KB pods, as fast as possible
     #[value(name = "8kb")]
     Pods8Kb,
-    /// The same at a third of etcd's maximum rate; includes 8kb, which measures that maximum
+    /// The same at 500 writes per second
     FixedRate,
-    /// Kubernetes with 2 KB pods, as fast as possible
-    #[value(name = "2kb")]
-    Pods2Kb,
     /// Kubernetes with 100 KB pods, as fast as possible
     #[value(name = "100kb")]
     Pods100Kb,
-    /// Gets and puts of 256 bytes by 200 clients, on 1, 20 and 200 connections
+    /// Gets and puts of 256 bytes at the leader, at one follower and at all members
     Small,
+    /// The next four loads
+    Everyday,
+    /// The CPU time and memory of an idle cluster
+    Idle,
+    /// Transactions, locks, large values, lease renewals and many watchers
+    Mixed,
+    /// Filling, listing, watching, hashing, backing up and restoring 1 GB
+    #[value(name = "1gb")]
+    Gigabyte,
+    /// Writing, reading, deleting and compacting 500,000 small keys
+    ManyKeys,
+    /// Writes during a compaction of 8 GB, and the start of a backup; needs 24 GB of disk space
+    Large,
 }
 
-/// One row of the results.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// What runs on one fresh cluster. Loads run, and are reported, in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Load {
-    /// `kubebench` in a closed loop.
-    Kubernetes { pod_kb: u64 },
-    /// `kubebench` with typical pods, at a third of the rate that etcd reaches in a closed loop.
+    Pods8Kb,
     FixedRate,
-    /// etcd's `benchmark`.
-    Small { operation: Operation, connections: usize },
+    Pods100Kb,
+    Small,
+    Idle,
+    Mixed,
+    Gigabyte,
+    ManyKeys,
+    Large,
 }
 
-/// A limit for the ratio of Balsa's value of a metric to etcd's.
+/// The loads that share a table and a chart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Group {
+    Kubernetes,
+    Small,
+    Everyday,
+    Large,
+}
+
+/// A limit for a row of the results.
 #[derive(Clone, Copy, Debug)]
 pub enum Bound {
-    AtLeast(f64),
-    Above(f64),
-    AtMost(f64),
+    /// The lowest median of the ratios of Balsa's value to etcd's.
+    MinRatio(f64),
+    /// The highest median of those ratios.
+    MaxRatio(f64),
+    /// The highest value for Balsa, whatever etcd's is.
+    MaxValue(f64),
 }
 
-/// The selected loads in the order in which they run. The loads in one group share a cluster.
-pub fn by_cluster(selections: &[Selection]) -> Vec<Vec<Load>> {
-    use Selection::{FixedRate, Kubernetes, Pods2Kb, Pods8Kb, Pods100Kb, Small};
-    let operations = [
-        Operation::Get { serializable: true },
-        Operation::Get { serializable: false },
-        Operation::Put,
-    ];
+/// The selected loads, each once, in the order in which they run.
+pub fn selected(selections: &[Selection]) -> Vec<Load> {
+    let mut loads: Vec<Load> = selections.iter().flat_map(|name| name.loads()).copied().collect();
+    loads.sort();
+    loads.dedup();
+    loads
+}
 
-    let small = |operation| [1, 20, 200].map(|connections| Load::Small { operation, connections });
-    let groups: [(&[Selection], Vec<Load>); 5] = [
-        (&[Kubernetes, Pods8Kb, FixedRate], vec![Load::TYPICAL]),
-        (&[Kubernetes, FixedRate], vec![Load::FixedRate]),
-        (&[Kubernetes, Pods2Kb], vec![Load::Kubernetes { pod_kb: 2 }]),
-        (&[Kubernetes, Pods100Kb], vec![Load::Kubernetes { pod_kb: 100 }]),
-        (&[Small], operations.into_iter().flat_map(small).collect()),
-    ];
-
-    let is_selected = |names: &[Selection]| names.iter().any(|name| selections.contains(name));
-    groups.into_iter().filter(|(names, _)| is_selected(names)).map(|(_, loads)| loads).collect()
+impl Selection {
+    fn loads(self) -> &'static [Load] {
+        match self {
+            Self::Kubernetes => &[Load::Pods8Kb, Load::FixedRate, Load::Pods100Kb],
+            Self::Pods8Kb => &[Load::Pods8Kb],
+            Self::FixedRate => &[Load::FixedRate],
+            Self::Pods100Kb => &[Load::Pods100Kb],
+            Self::Small => &[Load::Small],
+            Self::Everyday => &[Load::Idle, Load::Mixed, Load::Gigabyte, Load::ManyKeys],
+            Self::Idle => &[Load::Idle],
+            Self::Mixed => &[Load::Mixed],
+            Self::Gigabyte => &[Load::Gigabyte],
+            Self::ManyKeys => &[Load::ManyKeys],
+            Self::Large => &[Load::Large],
+        }
+    }
 }
 
 impl Load {
-    /// Typical pods, as fast as possible.
-    pub const TYPICAL: Self = Self::Kubernetes { pod_kb: TYPICAL_POD_KB };
-
-    pub fn is_kubernetes(self) -> bool {
-        !matches!(self, Self::Small { .. })
-    }
-
-    /// The ratios that `--check` requires.
-    pub fn bounds(self) -> &'static [(Metric, Bound)] {
+    pub fn group(self) -> Group {
         match self {
-            Self::TYPICAL => {
-                &[(Metric::Rate, Bound::AtLeast(1.7)), (Metric::Cpu, Bound::AtMost(0.5))]
-            }
-            Self::FixedRate => &[
-                (Metric::Cpu, Bound::AtMost(0.7)),
-                (Metric::P99, Bound::AtMost(0.5)),
-                (Metric::WatchLag, Bound::AtMost(0.5)),
-            ],
-            Self::Kubernetes { .. } => &[(Metric::Rate, Bound::Above(1.0))],
-            Self::Small { .. } => &[(Metric::Rate, Bound::AtLeast(1.3))],
+            Self::Pods8Kb | Self::FixedRate | Self::Pods100Kb => Group::Kubernetes,
+            Self::Small => Group::Small,
+            Self::Idle | Self::Mixed | Self::Gigabyte | Self::ManyKeys => Group::Everyday,
+            Self::Large => Group::Large,
         }
     }
 
-    /// The two parts of the load's name: what is sent, and how.
-    pub fn name(self) -> [String; 2] {
-        match self {
-            Self::Kubernetes { pod_kb } => [format!("{pod_kb} KB pods"), "maximum rate".into()],
-            Self::FixedRate => [format!("{TYPICAL_POD_KB} KB pods"), "fixed rate".into()],
-            Self::Small { operation, connections } => {
-                let request = match operation {
-                    Operation::Put => "put",
-                    Operation::Get { serializable: false } => "linearizable get",
-                    Operation::Get { serializable: true } => "serializable get",
-                };
-                let plural = if connections == 1 { "" } else { "s" };
-                [request.into(), format!("{connections} connection{plural}")]
-            }
-        }
+    /// The size of the load's cluster.
+    pub fn members(self) -> usize {
+        if matches!(self, Self::Gigabyte | Self::ManyKeys | Self::Large) { 1 } else { 3 }
+    }
+
+    /// The disk space that the load may need at a scale of 1, including logs and backups.
+    pub fn disk_gb(self) -> f64 {
+        if self == Self::Large { 24.0 } else { 8.0 }
+    }
+
+    /// What `--check` requires of one of the load's rows.
+    pub fn bound(self, row: &Row) -> Option<Bound> {
+        let bound = match (self, row.metric) {
+            (_, Metric::CancelledWatchers) => Bound::MaxValue(0.0),
+            (Self::Pods8Kb, Metric::Rate) => Bound::MinRatio(1.7),
+            (Self::Pods8Kb, Metric::CpuPerRequest) => Bound::MaxRatio(0.5),
+            (Self::FixedRate, Metric::CpuPerRequest) => Bound::MaxRatio(0.7),
+            (Self::FixedRate, Metric::P99 | Metric::WatchLag) => Bound::MaxRatio(0.5),
+            (Self::Pods100Kb, Metric::Rate) => Bound::MinRatio(1.0),
+            (Self::Pods100Kb, Metric::WatchLag) => Bound::MaxRatio(1.0),
+            (Self::Small, Metric::Rate) => Bound::MinRatio(1.3),
+            (Self::Gigabyte, Metric::Time) if row.name == HASH_ROW => Bound::MaxRatio(3.0),
+            (Self::Mixed | Self::Gigabyte | Self::ManyKeys, Metric::Time) => Bound::MaxRatio(1.0),
+            (Self::Large, Metric::Slowdown) => Bound::MaxValue(2.0),
+            (Self::Large, Metric::Time) if row.name == FIRST_BYTE_ROW => Bound::MaxValue(3.0),
+            _ => return None,
+        };
+        Some(bound)
     }
 }
 
+/// The name that selects the load on the command line.
 impl fmt::Display for Load {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&self.name().join(", "))
+        let selection = Selection::value_variants().iter().find(|name| name.loads() == [*self]);
+        let value = selection.and_then(Selection::to_possible_value);
+        formatter.write_str(value.expect("each load has its own selection").get_name())
+    }
+}
+
+impl Group {
+    pub const ALL: [Self; 4] = [Self::Kubernetes, Self::Small, Self::Everyday, Self::Large];
+
+    pub fn title(self) -> &'static str {
+        match self {
+            Self::Kubernetes => "The load of Kubernetes",
+            Self::Small => "Small requests",
+            Self::Everyday => "Everyday operations",
+            Self::Large => "A large store",
+        }
+    }
+
+    /// The size of the clusters, and the members that the clients connect to.
+    pub fn endpoints(self) -> &'static str {
+        match self {
+            Self::Kubernetes => "three members, each with one API server",
+            Self::Small => "three members; each row names those that the clients connect to",
+            Self::Everyday => {
+                "one member for 1 GB and for 500,000 keys; otherwise three, with clients at all"
+            }
+            Self::Large => "one member",
+        }
+    }
+
+    pub fn chart_file(self) -> &'static str {
+        match self {
+            Self::Kubernetes => "kubernetes.svg",
+            Self::Small => "small-requests.svg",
+            Self::Everyday => "everyday.svg",
+            Self::Large => "large-store.svg",
+        }
+    }
+
+    /// The columns of the chart. The table has all metrics.
+    pub fn chart_metrics(self) -> &'static [Metric] {
+        use Metric::{CpuPerRequest, CpuTime, P99, PeakMemory, Rate, Time, WatchLag};
+        match self {
+            Self::Kubernetes => &[Rate, CpuPerRequest, P99, WatchLag, PeakMemory],
+            Self::Small => &[Rate, CpuPerRequest, P99],
+            Self::Everyday => &[Time, CpuTime],
+            Self::Large => &[P99, Time],
+        }
     }
 }
 
 impl Bound {
-    /// Whether a ratio is within the bound. An infinite or undefined ratio is not.
-    pub fn allows(self, ratio: f64) -> bool {
-        ratio.is_finite()
-            && match self {
-                Self::AtLeast(min) => ratio >= min,
-                Self::Above(limit) => ratio > limit,
-                Self::AtMost(max) => ratio <= max,
-            }
-    }
-}
+    /// Describes how the row misses the bound, if it does. A row without a ratio misses every bound
+    /// on the ratio.
+    pub fn violation(self, row: &Row) -> Option<String> {
+        let ratio = row.ratio().map_or(f64::NAN, |ratio| ratio.median);
+        let value = row.values()[BALSA];
 
-impl fmt::Display for Bound {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::AtLeast(min) => write!(formatter, "at least {min}"),
-            Self::Above(limit) => write!(formatter, "above {limit}"),
-            Self::AtMost(max) => write!(formatter, "at most {max}"),
+            Self::MinRatio(min) if ratio >= min => None,
+            Self::MaxRatio(max) if ratio <= max => None,
+            Self::MaxValue(max) if value <= max => None,
+            Self::MinRatio(min) => Some(format!("ratio is {ratio:.3}, but must be at least {min}")),
+            Self::MaxRatio(max) => Some(format!("ratio is {ratio:.3}, but must be at most {max}")),
+            Self::MaxValue(max) => Some(format!("is {value:.2}, but must be at most {max}")),
         }
     }
 }
@@ -155,22 +220,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bound_allows_only_ratios_within_it() {
-        assert!(Bound::AtLeast(1.5).allows(1.5) && !Bound::AtLeast(1.5).allows(1.49));
-        assert!(Bound::Above(1.0).allows(1.01) && !Bound::Above(1.0).allows(1.0));
-        assert!(Bound::AtMost(0.6).allows(0.6) && !Bound::AtMost(0.6).allows(0.61));
-        assert!(!Bound::AtMost(0.6).allows(f64::NAN));
-        assert!(!Bound::AtLeast(0.6).allows(f64::INFINITY));
+    fn a_bound_allows_only_rows_within_it() {
+        let allows = |bound: Bound, round: [f64; 2]| {
+            bound.violation(&Row::example("put", Metric::Time, &[round])).is_none()
+        };
+
+        assert!(allows(Bound::MinRatio(1.5), [3.0, 2.0]));
+        assert!(!allows(Bound::MinRatio(1.5), [2.9, 2.0]));
+        assert!(allows(Bound::MaxRatio(0.5), [1.0, 2.0]));
+        assert!(!allows(Bound::MaxRatio(0.5), [1.1, 2.0]));
+        assert!(allows(Bound::MaxValue(3.0), [3.0, 0.1]));
+        assert!(!allows(Bound::MaxValue(3.0), [3.1, 9.0]));
+        assert!(!allows(Bound::MinRatio(1.5), [1.0, 0.0]), "there is no ratio");
     }
 
     #[test]
-    fn the_fixed_rate_runs_after_the_load_that_determines_it() {
-        assert_eq!(by_cluster(&[Selection::FixedRate]), [[Load::TYPICAL], [Load::FixedRate]]);
+    fn each_load_runs_once_and_in_a_fixed_order() {
+        let loads = selected(&[Selection::Small, Selection::FixedRate, Selection::Kubernetes]);
+        assert_eq!(loads, [Load::Pods8Kb, Load::FixedRate, Load::Pods100Kb, Load::Small]);
     }
 
     #[test]
-    fn each_load_runs_once_and_only_small_requests_share_a_cluster() {
-        let groups = by_cluster(&[Selection::Small, Selection::Pods2Kb, Selection::Kubernetes]);
-        assert_eq!(groups.iter().map(Vec::len).collect::<Vec<_>>(), [1, 1, 1, 1, 9]);
+    fn each_load_has_a_name_on_the_command_line() {
+        let loads = selected(Selection::value_variants());
+        let names: Vec<String> = loads.iter().map(Load::to_string).collect();
+        assert_eq!(names.join(" "), "8kb fixed-rate 100kb small idle mixed 1gb many-keys large");
     }
 }

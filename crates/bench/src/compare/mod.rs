@@ -1,83 +1,82 @@
 //! Compares Balsa with etcd under the loads of real clients.
 //!
 //! Every figure comes from a program that uses etcd's Go client: `kubebench`, in this crate's
-//! directory, or etcd's `benchmark`. This module only starts clusters and collects the reports.
-//! CPU time and memory are read from `/proc`, so a comparison needs Linux.
+//! directory, or etcd's `benchmark` and `etcdctl`. Both servers get the same commands, except that
+//! each restores a backup with its own tool. CPU time and memory are read from `/proc`, so a
+//! comparison needs Linux.
 //!
 //! ```text
-//! round 1:  etcd, Balsa (8 KB pods)   etcd, Balsa (fixed rate)   ...   etcd, Balsa (small)
-//! round 2:  Balsa, etcd (8 KB pods)   Balsa, etcd (fixed rate)   ...   Balsa, etcd (small)
+//! round 1:  etcd, Balsa (8 KB pods)   etcd, Balsa (fixed rate)   ...   etcd, Balsa (8 GB)
+//! round 2:  Balsa, etcd (8 KB pods)   Balsa, etcd (fixed rate)   ...   Balsa, etcd (8 GB)
 //! ```
 //!
 //! The two servers run a load back to back, and swap places in each round, so that a machine whose
-//! speed drifts affects both equally. The [`Results`] are the medians over all rounds.
+//! speed drifts affects both equally. For the same reason, ratios are computed within each round.
 //!
-//! Each Kubernetes load gets a fresh cluster. Otherwise it would inherit the memory and the pending
-//! background work of the previous load, in which the faster server wrote more. The small requests
-//! share one cluster, and run the reads before the writes for the same reason.
+//! Each load gets a fresh cluster. Otherwise it would inherit the memory and the pending background
+//! work of the previous load, in which the faster server wrote more.
+//!
+//! `loads` names the loads, `steps` defines what they do, and `generators` runs the clients.
+//! `results` computes medians and ratios, which `report` and `chart` turn into a page.
 
 mod chart;
 mod generators;
 mod loads;
+mod report;
 mod results;
+mod steps;
 
+use std::fmt::Display;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
-use balsa_testkit::process::{Cluster, Options, ProcessError};
+use balsa_testkit::process::ProcessError;
 use thiserror::Error;
 
-use crate::load::{self, Limit, LoadError, Operation, Order, Plan};
+use crate::load::LoadError;
 
-pub use chart::{Chart, charts};
-use generators::Target;
+use loads::Load;
 pub use loads::Selection;
-use loads::{KEY_BYTES, KEYS, Load, VALUE_BYTES};
+use report::Report;
+pub use report::summary;
 pub use results::Results;
-use results::{BALSA, ETCD, Metric, Sample};
+use results::{BALSA, ETCD, SERVER_NAMES, Sample, Setup};
 
-/// The timeout for starting a cluster and for finding its leader.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The storage quota. Between compactions, large pods can exceed the default of 2 GiB.
-const QUOTA_BYTES: u64 = 8 << 30;
-
-/// One of the servers to compare.
-#[derive(Clone, Debug)]
-pub struct Server {
-    /// Its name in the table.
-    pub name: &'static str,
-    /// The path of its binary.
-    pub path: PathBuf,
-}
+/// The programs in [`Comparison::clients`].
+const CLIENT_PROGRAMS: [&str; 4] = ["kubebench", "benchmark", "etcdctl", "etcdutl"];
 
 /// The options of a comparison.
 #[derive(Clone, Debug)]
 pub struct Comparison {
-    /// The server that must meet the bounds.
-    pub balsa: Server,
-    /// The baseline.
-    pub etcd: Server,
-    /// The path of `kubebench`.
-    pub kubebench: PathBuf,
-    /// The path of etcd's `benchmark`.
-    pub benchmark: PathBuf,
+    /// The path of the server that must meet the bounds.
+    pub balsa: PathBuf,
+    /// The path of the baseline.
+    pub etcd: PathBuf,
+    /// The directory with `kubebench`, `benchmark`, `etcdctl` and `etcdutl`.
+    pub clients: PathBuf,
     /// The loads to run.
     pub loads: Vec<Selection>,
-    /// The number of nodes per cluster.
-    pub nodes: usize,
     /// The number of rounds. Each runs every load once per server.
     pub rounds: u8,
-    /// The duration of each Kubernetes load, without its fill.
-    pub duration: Duration,
-    /// The number of 8 KB pods. Loads with other sizes store the same number of bytes.
-    pub pods: u64,
-    /// The number of requests in each load of small requests, at least 1,000.
-    pub requests: u64,
+    /// A factor for the numbers of keys and requests, and for durations. The names of the rows
+    /// describe a scale of 1.
+    pub scale: f64,
+    /// How Balsa was built: its commit and profile.
+    pub build: String,
     /// The parent of the temporary data directories.
     pub directory: PathBuf,
+    /// The directory whose `performance.md` and charts are updated after each load.
+    pub report: Option<PathBuf>,
+}
+
+/// What a comparison measured, and what it could not.
+#[derive(Debug, Default)]
+pub struct Outcome {
+    /// The results of the loads that finished on both servers.
+    pub results: Results,
+    /// A message for each load that did not finish in a round, or whose results were not saved.
+    pub errors: Vec<String>,
 }
 
 /// Why a comparison failed.
@@ -102,13 +101,34 @@ pub enum CompareError {
         /// The OS error.
         reason: String,
     },
+    /// The data would not fit on the disk.
+    #[error(
+        "the loads need {needed_gb:.1} GB in {directory}, but {free_gb:.1} GB are free; \
+         use --data-dir, or leave out the load `large`"
+    )]
+    NoSpace {
+        /// The parent of the data directories.
+        directory: String,
+        /// The space that the largest selected load needs.
+        needed_gb: f64,
+        /// The available space.
+        free_gb: f64,
+    },
+    /// A file is missing, malformed or not writable.
+    #[error("cannot use {path}: {reason}")]
+    File {
+        /// The file's path.
+        path: String,
+        /// What is wrong.
+        reason: String,
+    },
     /// A node process failed.
     #[error(transparent)]
     Process(#[from] ProcessError),
-    /// A load generator failed to run its load.
-    #[error("{program} printed no complete report; its output ends with:\n{log}")]
-    NoReport {
-        /// The generator's path.
+    /// A client failed, or printed no complete report.
+    #[error("{program} failed; its output ends with:\n{log}")]
+    ClientFailed {
+        /// The client's path.
         program: String,
         /// The last lines of its output.
         log: String,
@@ -118,138 +138,112 @@ pub enum CompareError {
     Load(#[from] LoadError),
 }
 
-/// Runs the comparison. `progress` is called with a line after each run of a load.
+/// Runs the comparison. `progress` is called with the figures after each run of a load.
 ///
 /// # Errors
 ///
-/// [`CompareError`]. Failed requests and missed watch events are not errors: they are listed in
-/// [`Results::failures`].
+/// [`CompareError`], if the comparison cannot start. A load that fails later does not stop the
+/// others, and is listed in [`Outcome::errors`]. Failed requests and missed watch events are listed
+/// in [`Results::failures`].
 pub async fn run(
     comparison: &Comparison,
     mut progress: impl FnMut(&str),
-) -> Result<Results, CompareError> {
+) -> Result<Outcome, CompareError> {
+    // Find out now what is missing, not after minutes of measuring.
+    let loads = loads::selected(&comparison.loads);
     check_is_on_disk(&comparison.directory)?;
-    let Comparison { balsa, etcd, rounds, .. } = comparison;
-    let summary = match rounds {
-        1 => "one round".to_owned(),
-        _ => format!("median of {rounds} rounds"),
-    };
+    let disk_gb = loads.iter().map(|load| load.disk_gb()).fold(0.0, f64::max);
+    check_free_space(&comparison.directory, disk_gb * comparison.scale)?;
+    check_clients(&comparison.clients)?;
+    let setup = comparison.setup()?;
+    let mut report = comparison.report.as_deref().map(Report::open).transpose()?;
 
-    let mut results = Results::new(
-        [
-            format!("{} {}", balsa.name, version(balsa)?),
-            format!("{} {}", etcd.name, version(etcd)?),
-        ],
-        format!("{}-member clusters, {summary}; {}", comparison.nodes, machine()),
-    );
-
-    for round in 1..=*rounds {
-        let mut order = [(ETCD, etcd), (BALSA, balsa)];
-        order.rotate_left(usize::from(round - 1) % 2);
-        for loads in loads::by_cluster(&comparison.loads) {
-            let fixed_rate = fixed_rate(&results);
-            for (side, server) in order {
-                let samples = run_on_fresh_cluster(comparison, server, &loads, fixed_rate).await?;
-                for (load, sample) in loads.iter().zip(samples) {
-                    progress(&format!(
-                        "round {round} of {rounds}, {}, {load}: {sample}",
-                        server.name
-                    ));
-                    results.add(*load, side, sample);
+    let mut outcome = Outcome::default();
+    for round in 1..=comparison.rounds {
+        for &load in &loads {
+            match run_on_both(comparison, load, round, &mut progress).await {
+                Ok(samples) => outcome.results.add_round(load, &setup, samples),
+                Err(message) => {
+                    progress(&message);
+                    outcome.errors.push(message);
+                    continue;
                 }
+            }
+
+            if let Some(report) = &mut report
+                && let Err(error) = report.update(&outcome.results)
+            {
+                outcome.errors.push(error.to_string());
             }
         }
     }
 
-    Ok(results)
+    Ok(outcome)
 }
 
-/// The writes per second of [`Load::FixedRate`]: a third of etcd's median maximum so far.
-fn fixed_rate(results: &Results) -> u64 {
-    let maximum = results.median(Load::TYPICAL, Metric::Rate, ETCD).unwrap_or_default();
-    // A rate of 0 would select a closed loop.
-    ((maximum / 3.0) as u64).max(1)
-}
-
-/// Runs the loads in order, and returns a sample for each. The cluster is then killed and deleted.
-async fn run_on_fresh_cluster(
-    comparison: &Comparison,
-    server: &Server,
-    loads: &[Load],
-    fixed_rate: u64,
-) -> Result<Vec<Sample>, CompareError> {
-    let mut cluster = Cluster::new(&Options {
-        program: server.path.clone(),
-        nodes: comparison.nodes,
-        directory: comparison.directory.clone(),
-        args: vec![format!("--quota-backend-bytes={QUOTA_BYTES}")],
-        env: vec![],
-    })?;
-
-    cluster.spawn()?;
-    cluster.ready(START_TIMEOUT).await?;
-    if loads.iter().any(|load| !load.is_kubernetes()) {
-        load::run(&fill(cluster.endpoints())).await?;
+impl Comparison {
+    /// The path of the server at index `side`.
+    fn program(&self, side: usize) -> &Path {
+        if side == BALSA { &self.balsa } else { &self.etcd }
     }
 
-    let mut samples = Vec::new();
-    for (number, load) in loads.iter().enumerate() {
-        // A single connection goes to the first endpoint, and lists go to the last. With the leader
-        // first, the results do not depend on which member won the election.
-        let mut endpoints = cluster.endpoints();
-        endpoints.swap(0, cluster.leader(START_TIMEOUT).await?);
+    fn setup(&self) -> Result<Setup, CompareError> {
+        let server = |side: usize| {
+            let name = SERVER_NAMES[side];
+            version(name, self.program(side)).map(|version| format!("{name} {version}"))
+        };
 
-        let log = cluster.directory().join(format!("load-{number}.log"));
-        let target = Target { endpoints, pids: cluster.pids(), log };
-        samples.push(match *load {
-            Load::Kubernetes { pod_kb } => generators::kubebench(comparison, &target, pod_kb, 0)?,
-            Load::FixedRate => {
-                generators::kubebench(comparison, &target, loads::TYPICAL_POD_KB, fixed_rate)?
-            }
-            Load::Small { operation, connections } => {
-                generators::benchmark(comparison, &target, operation, connections)?
-            }
-        });
+        Ok(Setup {
+            servers: [server(BALSA)?, server(ETCD)?],
+            build: self.build.clone(),
+            machine: machine(),
+            scale: self.scale,
+        })
+    }
+}
+
+impl CompareError {
+    fn file(path: &Path, reason: &dyn Display) -> Self {
+        Self::File { path: path.display().to_string(), reason: reason.to_string() }
+    }
+}
+
+/// Runs a load on both servers, in the order of this round. An error names the run that failed.
+async fn run_on_both(
+    comparison: &Comparison,
+    load: Load,
+    round: u8,
+    progress: &mut impl FnMut(&str),
+) -> Result<[Sample; 2], String> {
+    let order = if round.is_multiple_of(2) { [BALSA, ETCD] } else { [ETCD, BALSA] };
+
+    let mut samples = <[Sample; 2]>::default();
+    for side in order {
+        let run = format!("round {round} of {}, {load}, {}", comparison.rounds, SERVER_NAMES[side]);
+        let sample = steps::run(comparison, side, load).await;
+        samples[side] = sample.map_err(|error| format!("{run}: {error}"))?;
+        progress(&format!("{run}:{}", samples[side]));
     }
 
     Ok(samples)
 }
 
-/// An unmeasured load that writes each key once, so that reads hit. It also warms up the nodes.
-fn fill(endpoints: Vec<String>) -> Plan {
-    Plan {
-        operation: Operation::Put,
-        endpoints,
-        clients: loads::CLIENTS,
-        clients_per_connection: 20,
-        limit: Limit::Calls(KEYS),
-        keys: KEYS,
-        order: Order::Sequential,
-        key_size: KEY_BYTES,
-        value_size: VALUE_BYTES,
-        call_timeout: Duration::from_secs(10),
-        pids: vec![],
-    }
-}
-
 /// A server's version: the last word of the `--version` line that starts with the server's name.
 /// Other lines may show other versions.
-fn version(server: &Server) -> Result<String, CompareError> {
-    let failed = |reason: String| CompareError::NoVersion {
-        server: server.path.display().to_string(),
-        reason,
-    };
+fn version(name: &str, program: &Path) -> Result<String, CompareError> {
+    let failed =
+        |reason: String| CompareError::NoVersion { server: program.display().to_string(), reason };
 
-    let output = Command::new(&server.path).arg("--version").output();
+    let output = Command::new(program).arg("--version").output();
     let output = output.map_err(|error| failed(error.to_string()))?;
     if !output.status.success() {
         return Err(failed(output.status.to_string()));
     }
 
     let text = String::from_utf8_lossy(&output.stdout);
-    let line = text.lines().find(|line| line.starts_with(server.name));
+    let line = text.lines().find(|line| line.starts_with(name));
     let word = line.and_then(|line| line.split_whitespace().last());
-    word.map(str::to_owned).ok_or_else(|| failed(format!("no line begins with {}", server.name)))
+    word.map(str::to_owned).ok_or_else(|| failed(format!("no line begins with {name}")))
 }
 
 fn check_is_on_disk(directory: &Path) -> Result<(), CompareError> {
@@ -269,13 +263,49 @@ fn check_is_on_disk(directory: &Path) -> Result<(), CompareError> {
     Ok(())
 }
 
+fn check_free_space(directory: &Path, needed_gb: f64) -> Result<(), CompareError> {
+    let space = rustix::fs::statvfs(directory);
+    let space = space.map_err(|errno| CompareError::file(directory, &errno))?;
+
+    let free_gb = space.f_bavail as f64 * space.f_frsize as f64 / 1e9;
+    if free_gb < needed_gb {
+        let directory = directory.display().to_string();
+        return Err(CompareError::NoSpace { directory, needed_gb, free_gb });
+    }
+    Ok(())
+}
+
+fn check_clients(directory: &Path) -> Result<(), CompareError> {
+    for name in CLIENT_PROGRAMS {
+        let path = directory.join(name);
+        if !path.is_file() {
+            return Err(CompareError::file(&path, &"it is missing; `make bench` builds it"));
+        }
+    }
+    Ok(())
+}
+
 /// Describes the machine, to put the results in context.
 fn machine() -> String {
-    let cpus = std::thread::available_parallelism().map_or(0, usize::from);
+    let cores = std::thread::available_parallelism().map_or(0, usize::from);
+    let model = proc_field("/proc/cpuinfo", "model name");
+    let model = model.unwrap_or_else(|| std::env::consts::ARCH.to_owned());
+
+    let memory = proc_field("/proc/meminfo", "MemTotal");
+    let kib = memory.and_then(|text| text.trim_end_matches(" kB").parse::<f64>().ok());
+    let memory_gib = kib.unwrap_or_default() / f64::from(1 << 20);
+
     let system = rustix::system::uname();
     let name = system.sysname().to_string_lossy();
     let release = system.release().to_string_lossy();
-    format!("{cpus} CPUs, {name} {release}, {}", std::env::consts::ARCH)
+    format!("{model}, {cores} cores, {memory_gib:.0} GiB of memory, {name} {release}")
+}
+
+/// The value of the first line of the form `name: value` in a file of `/proc`.
+fn proc_field(path: &str, name: &str) -> Option<String> {
+    let text = fs::read_to_string(path).ok()?;
+    let (_, value) = text.lines().find(|line| line.starts_with(name))?.split_once(':')?;
+    Some(value.trim().to_owned())
 }
 
 #[cfg(test)]
@@ -285,8 +315,7 @@ mod tests {
     #[test]
     fn a_binary_without_a_version_is_named_in_the_error() {
         let error = |path: &str| {
-            let server = Server { name: "Balsa", path: path.into() };
-            version(&server).expect_err("the program has no version").to_string()
+            version("Balsa", Path::new(path)).expect_err("the program has no version").to_string()
         };
         assert!(error("/nowhere/balsa").starts_with("/nowhere/balsa --version failed"));
         assert!(error("false").contains("exit status: 1"));
@@ -303,15 +332,10 @@ mod tests {
     }
 
     #[test]
-    fn the_fill_is_a_valid_plan() {
-        assert_eq!(fill(vec!["127.0.0.1:2379".to_owned()]).check(), Ok(()));
-    }
+    fn a_disk_that_is_too_small_is_rejected() {
+        check_free_space(Path::new("."), 0.0).expect("no space is needed");
 
-    #[test]
-    fn the_fixed_rate_is_a_third_of_etcds_maximum() {
-        let mut results = Results::example();
-        results.add(Load::TYPICAL, BALSA, Sample::example(9000.0, 1.0));
-        results.add(Load::TYPICAL, ETCD, Sample::example(3000.0, 1.0));
-        assert_eq!(fixed_rate(&results), 1000);
+        let error = check_free_space(Path::new("."), 1e12).expect_err("no disk is that large");
+        assert!(error.to_string().contains("GB are free"), "{error}");
     }
 }

@@ -1,261 +1,372 @@
-//! The samples of a comparison, their medians and ratios, and the Markdown tables.
+//! The figures of a comparison, and their medians and ratios.
+//!
+//! One run of a load on one server yields a [`Sample`]. The two samples of a round add one pair of
+//! values to each [`Row`] of the load's [`Record`]:
+//!
+//! ```text
+//!                               round 1   round 2   round 3      reported
+//! 1 GB, backup: time   Balsa      4.0       6.0       4.5        4.5
+//!                      etcd       5.0       8.0       9.0        8.0
+//!                      ratio      0.80      0.75      0.50       0.75, from 0.50 to 0.80
+//! ```
+//!
+//! The median of the ratios differs from the ratio of the medians. It is the better figure, because
+//! the machine's speed changes less within a round than between rounds.
 
 use std::fmt;
 
-use super::loads::Load;
+use serde::{Deserialize, Serialize};
+
+use super::loads::{Group, Load};
 
 /// The index of Balsa in an array with one element per server.
 pub const BALSA: usize = 0;
 /// The index of etcd.
 pub const ETCD: usize = 1;
+/// The servers' names, with which a line of their `--version` begins.
+pub const SERVER_NAMES: [&str; 2] = ["Balsa", "etcd"];
 
-/// The results of both servers under each load. `Display` prints them as Markdown.
-#[derive(Debug)]
+/// The results of both servers under each load that ran.
+#[derive(Debug, Default)]
 pub struct Results {
-    /// The servers' names and versions.
-    pub(super) servers: [String; 2],
-    /// A description of the cluster and the machine.
-    pub(super) setup: String,
-    rows: Vec<Row>,
+    /// At most one for each load, in the order of the loads.
+    records: Vec<Record>,
 }
 
-/// The result of running one load once on one server.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Sample {
-    /// Successful requests per second. Kubernetes loads count only their writes as requests.
-    pub rate: f64,
-    /// The CPU time of all members per request.
-    pub cpu_us: f64,
-    pub p99_ms: f64,
-    pub watch_lag_p99_ms: Option<f64>,
-    /// The peak anonymous memory of the largest member.
-    pub peak_memory_mb: Option<f64>,
-    /// Failed requests and missed watch events.
+/// All rounds of one load in one comparison.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Record {
+    pub load: Load,
+    pub setup: Setup,
+    pub rounds: usize,
+    pub rows: Vec<Row>,
+    /// Failed requests and missed watch events, each with its server and round.
     pub problems: Vec<String>,
 }
 
-/// One of the figures in a [`Sample`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// What was compared, and where.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Setup {
+    /// The servers' names and versions.
+    pub servers: [String; 2],
+    /// Balsa's commit and profile.
+    pub build: String,
+    pub machine: String,
+    pub scale: f64,
+}
+
+/// One metric of one step of a load.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Row {
+    /// The step's name, such as `1 GB, backup`.
+    pub name: String,
+    pub metric: Metric,
+    /// Both servers' values in each round. There is at least one round.
+    pub rounds: Vec<[f64; 2]>,
+}
+
+/// The ratios of Balsa's value to etcd's, over the rounds.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Ratio {
+    pub median: f64,
+    pub min: f64,
+    pub max: f64,
+}
+
+/// The result of running one load once on one server.
+#[derive(Debug, Default)]
+pub struct Sample {
+    figures: Vec<Figure>,
+    problems: Vec<String>,
+}
+
+/// What a row measures. CPU time is that of all members, and memory that of the largest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Metric {
+    /// Successful requests per second. Kubernetes loads count only their writes as requests.
     Rate,
-    Cpu,
+    CpuPerRequest,
     P99,
     WatchLag,
-    Memory,
+    CancelledWatchers,
+    /// Anonymous memory, which excludes the page cache.
+    PeakMemory,
+    Time,
+    CpuTime,
+    IdleCpu,
+    ResidentMemory,
+    /// The p99 during a compaction, divided by the p99 before it.
+    Slowdown,
 }
 
-/// The loads of one generator, which share a table and a chart.
 #[derive(Debug)]
-pub struct Section {
-    pub title: &'static str,
-    pub chart_file: &'static str,
-    pub metrics: &'static [Metric],
-    pub loads: Vec<Load>,
-}
-
-/// Each server's samples for one load.
-#[derive(Debug)]
-struct Row {
-    load: Load,
-    samples: [Vec<Sample>; 2],
+struct Figure {
+    name: String,
+    metric: Metric,
+    value: f64,
 }
 
 impl Results {
     /// Describes each missed bound, and each problem in a run of either server. A problem in any
     /// round counts, because it makes the figures unreliable.
     pub fn failures(&self) -> Vec<String> {
-        let mut failures = Vec::new();
-        for Row { load, samples } in &self.rows {
-            for (metric, bound) in load.bounds() {
-                let [balsa, etcd] = self.medians(*load, *metric);
-                let name = metric.name();
-                let ratio = balsa / etcd;
-                if !bound.allows(ratio) {
-                    failures
-                        .push(format!("{load}: {name} ratio is {ratio:.3}, but must be {bound}"));
+        let problems = self.records.iter().flat_map(|record| record.problems.iter().cloned());
+        self.missed_bounds().into_iter().chain(problems).collect()
+    }
+
+    pub(super) fn missed_bounds(&self) -> Vec<String> {
+        let mut missed = Vec::new();
+        for record in &self.records {
+            for row in &record.rows {
+                let bound = record.load.bound(row);
+                if let Some(violation) = bound.and_then(|bound| bound.violation(row)) {
+                    missed.push(format!("{}: {} {violation}", row.name, row.metric.name()));
                 }
             }
-
-            for (server, samples) in self.servers.iter().zip(samples) {
-                let problems = samples.iter().flat_map(|sample| &sample.problems);
-                failures.extend(problems.map(|problem| format!("{load}: {server}: {problem}")));
-            }
         }
-        failures
+        missed
     }
 
-    pub(super) fn new(servers: [String; 2], setup: String) -> Self {
-        Self { servers, setup, rows: Vec::new() }
+    pub(super) fn records(&self) -> &[Record] {
+        &self.records
     }
 
-    /// Adds a sample for the server at index `side`.
-    pub(super) fn add(&mut self, load: Load, side: usize, sample: Sample) {
-        let index = self.rows.iter().position(|row| row.load == load).unwrap_or_else(|| {
-            self.rows.push(Row { load, samples: Default::default() });
-            self.rows.len() - 1
-        });
-        self.rows[index].samples[side].push(sample);
+    pub(super) fn group(&self, group: Group) -> Vec<&Record> {
+        self.records.iter().filter(|record| record.load.group() == group).collect()
     }
 
-    /// One server's median over all rounds, if the metric was measured.
-    pub(super) fn median(&self, load: Load, metric: Metric, side: usize) -> Option<f64> {
-        let samples = &self.rows.iter().find(|row| row.load == load)?.samples[side];
-        let mut values: Vec<f64> =
-            samples.iter().filter_map(|sample| metric.value(sample)).collect();
-        values.sort_by(f64::total_cmp);
-        let last = values.len().checked_sub(1)?;
-        Some(values[last / 2].midpoint(values[last.div_ceil(2)]))
+    /// Adds a record, in place of an earlier one of the same load.
+    pub(super) fn insert(&mut self, record: Record) {
+        self.records.retain(|other| other.load != record.load);
+        self.records.push(record);
+        self.records.sort_by_key(|record| record.load);
     }
 
-    /// Both servers' medians. A missing one is NaN, which meets no bound.
-    pub(super) fn medians(&self, load: Load, metric: Metric) -> [f64; 2] {
-        [BALSA, ETCD].map(|side| self.median(load, metric, side).unwrap_or(f64::NAN))
-    }
+    /// Adds both servers' samples of a round. All samples of a load have the same figures.
+    pub(super) fn add_round(&mut self, load: Load, setup: &Setup, samples: [Sample; 2]) {
+        let earlier = self.records.iter().find(|record| record.load == load).cloned();
+        let mut record = earlier.unwrap_or_else(|| Record::new(load, setup, &samples[BALSA]));
+        record.rounds += 1;
 
-    /// The sections in which at least one load ran.
-    pub(super) fn sections(&self) -> Vec<Section> {
-        use Metric::{Cpu, Memory, P99, Rate, WatchLag};
-        let loads = self.rows.iter().map(|row| row.load);
-        let (kubernetes, small) = loads.partition(|load| load.is_kubernetes());
-        let sections = [
-            Section {
-                title: "Kubernetes load",
-                chart_file: "kubernetes.svg",
-                metrics: &[Rate, Cpu, P99, WatchLag, Memory],
-                loads: kubernetes,
-            },
-            Section {
-                title: "Small requests (256 bytes, 200 clients)",
-                chart_file: "small-requests.svg",
-                metrics: &[Rate, Cpu, P99],
-                loads: small,
-            },
-        ];
-        sections.into_iter().filter(|section| !section.loads.is_empty()).collect()
+        for (index, row) in record.rows.iter_mut().enumerate() {
+            row.rounds.push(samples.each_ref().map(|sample| sample.figures[index].value));
+        }
+
+        let round = record.rounds;
+        for (server, sample) in SERVER_NAMES.iter().zip(&samples) {
+            let describe = |problem| format!("{server}, round {round}: {problem}");
+            record.problems.extend(sample.problems.iter().map(describe));
+        }
+
+        self.insert(record);
     }
 }
 
-impl fmt::Display for Results {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [balsa, etcd] = &self.servers;
-        writeln!(formatter, "Each cell shows {balsa} / {etcd} (ratio). {}.\n", self.setup)?;
-        for Section { title, metrics, loads, .. } in self.sections() {
-            write!(formatter, "| {title} |")?;
-            for metric in metrics {
-                write!(formatter, " {} |", metric.name())?;
-            }
+impl Record {
+    /// A record without rounds, with a row for each figure of the sample.
+    fn new(load: Load, setup: &Setup, sample: &Sample) -> Self {
+        let row = |figure: &Figure| Row {
+            name: figure.name.clone(),
+            metric: figure.metric,
+            rounds: Vec::new(),
+        };
 
-            writeln!(formatter, "\n|---|{}", "--:|".repeat(metrics.len()))?;
-            for load in loads {
-                write!(formatter, "| {load} |")?;
-                for metric in metrics {
-                    let [balsa, etcd] = self.medians(load, *metric);
-                    let ratio = balsa / etcd;
-                    write!(formatter, " {} / {} ({ratio:.2}×) |", figure(balsa), figure(etcd))?;
-                }
-                writeln!(formatter)?;
-            }
-            writeln!(formatter)?;
-        }
-
-        match self.failures().as_slice() {
-            [] => write!(formatter, "All bounds are met."),
-            failures => write!(formatter, "FAILED:\n\n- {}", failures.join("\n- ")),
-        }
+        let rows = sample.figures.iter().map(row).collect();
+        Self { load, setup: setup.clone(), rounds: 0, rows, problems: Vec::new() }
     }
 }
 
+impl Row {
+    /// Each server's median over the rounds. A count of failures is summed instead, because its
+    /// median would hide the failures of a minority of the rounds.
+    pub fn values(&self) -> [f64; 2] {
+        [BALSA, ETCD].map(|side| {
+            let values = self.rounds.iter().map(|round| round[side]);
+            if self.metric.is_count() { values.sum() } else { median(&sorted(values)) }
+        })
+    }
+
+    /// The ratios of the rounds. A count has none, nor has a row in which etcd had a value of 0.
+    pub fn ratio(&self) -> Option<Ratio> {
+        if self.metric.is_count() || self.rounds.iter().any(|round| round[ETCD] == 0.0) {
+            return None;
+        }
+
+        let ratios = sorted(self.rounds.iter().map(|[balsa, etcd]| balsa / etcd));
+        Some(Ratio { median: median(&ratios), min: *ratios.first()?, max: *ratios.last()? })
+    }
+
+    /// Whether etcd is better, by the median ratio as the table rounds it, or else by the values.
+    pub fn is_won_by_etcd(&self) -> bool {
+        let in_percent = |ratio: Ratio| [(ratio.median * 100.0).round(), 100.0];
+        let [balsa, etcd] = self.ratio().map_or_else(|| self.values(), in_percent);
+        if self.metric.is_higher_better() { balsa < etcd } else { balsa > etcd }
+    }
+}
+
+impl Sample {
+    /// Adds the figures and the problems of one step.
+    pub fn add(&mut self, name: &str, figures: &[(Metric, f64)], problems: &[String]) {
+        for &(metric, value) in figures {
+            // More digits would only be noise in the stored results.
+            let value = (value * 1e4).round() / 1e4;
+            self.figures.push(Figure { name: name.to_owned(), metric, value });
+        }
+
+        self.problems.extend(problems.iter().map(|problem| format!("{name}: {problem}")));
+    }
+}
+
+/// Prints each step and each problem on a new, indented line.
 impl fmt::Display for Sample {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [rate, cpu, p99] = [self.rate, self.cpu_us, self.p99_ms].map(figure);
-        write!(formatter, "{rate} requests/s, {cpu} µs of CPU each, p99 {p99} ms")?;
-        self.problems.iter().try_for_each(|problem| write!(formatter, "; FAILED: {problem}"))
+        for step in self.figures.chunk_by(|a, b| a.name == b.name) {
+            write!(formatter, "\n  {}", step[0].name)?;
+            for Figure { metric, value, .. } in step {
+                write!(formatter, "; {} {}", metric.name(), metric.format(*value))?;
+            }
+        }
+
+        self.problems.iter().try_for_each(|problem| write!(formatter, "\n  FAILED: {problem}"))
     }
 }
 
 impl Metric {
-    /// The column heading, with the unit.
+    /// The heading, with the unit.
     pub fn name(self) -> &'static str {
         match self {
             Self::Rate => "Requests/s",
-            Self::Cpu => "CPU per request (µs)",
+            Self::CpuPerRequest => "CPU per request (µs)",
             Self::P99 => "p99 latency (ms)",
             Self::WatchLag => "p99 watch lag (ms)",
-            Self::Memory => "Peak memory (MB)",
+            Self::CancelledWatchers => "Cancelled watchers (total)",
+            Self::PeakMemory => "Peak memory (MB)",
+            Self::Time => "Time (s)",
+            Self::CpuTime => "CPU time (s)",
+            Self::IdleCpu => "CPU per second (ms)",
+            Self::ResidentMemory => "Resident memory (MB)",
+            Self::Slowdown => "p99 relative to that before",
         }
     }
 
-    fn value(self, sample: &Sample) -> Option<f64> {
-        match self {
-            Self::Rate => Some(sample.rate),
-            Self::Cpu => Some(sample.cpu_us),
-            Self::P99 => Some(sample.p99_ms),
-            Self::WatchLag => sample.watch_lag_p99_ms,
-            Self::Memory => sample.peak_memory_mb,
-        }
+    pub fn is_higher_better(self) -> bool {
+        self == Self::Rate
+    }
+
+    pub fn format(self, value: f64) -> String {
+        if self.is_count() { format!("{value:.0}") } else { figure(value) }
+    }
+
+    fn is_count(self) -> bool {
+        self == Self::CancelledWatchers
     }
 }
 
-/// Formats a value with one decimal below 100, and with a thousands separator from 1,000.
+/// Formats a value with fewer decimals as it grows, and with a thousands separator from 1,000.
 pub fn figure(value: f64) -> String {
     match value.round() as u64 {
-        0..100 => format!("{value:.1}"),
+        0 if value < 0.1 => format!("{value:.3}"),
+        0..10 => format!("{value:.2}"),
+        10..100 => format!("{value:.1}"),
         whole @ 100..1000 => whole.to_string(),
         whole => format!("{},{:03}", whole / 1000, whole % 1000),
     }
+}
+
+fn sorted(values: impl Iterator<Item = f64>) -> Vec<f64> {
+    let mut values: Vec<f64> = values.collect();
+    values.sort_by(f64::total_cmp);
+    values
+}
+
+/// The median of sorted values, or NaN if there are none.
+fn median(sorted: &[f64]) -> f64 {
+    let Some(last) = sorted.len().checked_sub(1) else { return f64::NAN };
+    sorted[last / 2].midpoint(sorted[last.div_ceil(2)])
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    impl Results {
-        pub(in crate::compare) fn example() -> Self {
-            Self::new(["Balsa 1".into(), "etcd 2".into()], "2 CPUs".into())
+    impl Setup {
+        fn example() -> Self {
+            Self {
+                servers: ["Balsa 1".into(), "etcd 2".into()],
+                build: "commit abc".into(),
+                machine: "2 cores".into(),
+                scale: 1.0,
+            }
         }
     }
 
-    impl Sample {
-        pub(in crate::compare) fn example(rate: f64, cpu_us: f64) -> Self {
-            let watch_lag_p99_ms = Some(2.0);
-            let peak_memory_mb = Some(300.0);
-            Self { rate, cpu_us, p99_ms: 1.0, watch_lag_p99_ms, peak_memory_mb, problems: vec![] }
+    impl Record {
+        pub(in crate::compare) fn example(load: Load, rows: Vec<Row>) -> Self {
+            let rounds = rows[0].rounds.len();
+            Self { load, setup: Setup::example(), rounds, rows, problems: vec![] }
+        }
+    }
+
+    impl Row {
+        pub(in crate::compare) fn example(name: &str, metric: Metric, rounds: &[[f64; 2]]) -> Self {
+            Self { name: name.into(), metric, rounds: rounds.to_vec() }
         }
     }
 
     #[test]
-    fn the_table_shows_medians_and_their_ratio() {
-        let mut results = Results::example();
-        for rate in [90_000.0, 10.0, 4000.0] {
-            results.add(Load::TYPICAL, BALSA, Sample::example(rate, 50.0));
-        }
-        for rate in [1000.0, 3000.0] {
-            results.add(Load::TYPICAL, ETCD, Sample::example(rate, 200.0));
-        }
-        let text = results.to_string();
-        let row = "| 8 KB pods, maximum rate | 4,000 / 2,000 (2.00×) | 50.0 / 200 (0.25×) |";
-        assert!(text.contains(row) && text.ends_with("All bounds are met."), "{text}");
-        assert!(!text.contains("Small requests"), "{text}");
+    fn ratios_are_computed_within_each_round() {
+        let row = Row::example("backup", Metric::Time, &[[4.0, 5.0], [6.0, 8.0], [4.5, 9.0]]);
+        assert_eq!(row.values(), [4.5, 8.0]);
+        assert_eq!(row.ratio(), Some(Ratio { median: 0.75, min: 0.5, max: 0.8 }));
+
+        let row = Row::example("backup", Metric::Time, &[[1.0, 1.0], [4.0, 2.0]]);
+        assert_eq!(row.ratio(), Some(Ratio { median: 1.5, min: 1.0, max: 2.0 }));
+    }
+
+    #[test]
+    fn the_winner_depends_on_the_metric() {
+        let etcd_wins = |metric, round| Row::example("put", metric, &[round]).is_won_by_etcd();
+
+        assert!(etcd_wins(Metric::Time, [2.0, 1.0]) && !etcd_wins(Metric::Time, [1.0, 2.0]));
+        assert!(etcd_wins(Metric::Rate, [1.0, 2.0]) && !etcd_wins(Metric::Rate, [2.0, 1.0]));
+        assert!(!etcd_wins(Metric::Time, [1.004, 1.0]), "the table shows a ratio of 1.00");
+        assert!(etcd_wins(Metric::CpuTime, [0.1, 0.0]), "a row without a ratio can be lost");
+    }
+
+    #[test]
+    fn a_watcher_that_is_cancelled_in_one_round_counts() {
+        let rounds = [[0.0, 0.0], [2.0, 0.0], [0.0, 0.0]];
+        let row = Row::example("pods", Metric::CancelledWatchers, &rounds);
+
+        assert_eq!((row.values(), row.ratio()), ([2.0, 0.0], None));
+        assert!(row.is_won_by_etcd());
     }
 
     #[test]
     fn missed_bounds_and_problems_are_failures() {
-        let mut results = Results::example();
-        let problems = vec!["missed revision 7".into()];
-        results.add(Load::TYPICAL, BALSA, Sample { problems, ..Sample::example(160.0, 1.0) });
-        results.add(Load::TYPICAL, ETCD, Sample::example(100.0, 2.0));
+        let sample = |rate: f64, problems: &[String]| {
+            let mut sample = Sample::default();
+            sample.add("put", &[(Metric::Rate, rate), (Metric::P99, 1.0)], problems);
+            sample
+        };
+
+        let mut results = Results::default();
+        let setup = Setup::example();
+        results.add_round(Load::Small, &setup, [sample(140.0, &[]), sample(100.0, &[])]);
+        assert_eq!(results.failures(), Vec::<String>::new());
+
+        let problems = ["2 requests failed".to_owned()];
+        results.add_round(Load::Small, &setup, [sample(100.0, &[]), sample(100.0, &problems)]);
         let expected = [
-            "8 KB pods, maximum rate: Requests/s ratio is 1.600, but must be at least 1.7",
-            "8 KB pods, maximum rate: Balsa 1: missed revision 7",
+            "put: Requests/s ratio is 1.200, but must be at least 1.3",
+            "etcd, round 2: put: 2 requests failed",
         ];
         assert_eq!(results.failures(), expected);
-        assert!(results.to_string().ends_with(expected[1]), "{results}");
     }
 
     #[test]
-    fn a_missing_sample_meets_no_bound() {
-        let mut results = Results::example();
-        results.add(Load::TYPICAL, BALSA, Sample::example(100.0, 1.0));
-        assert_eq!(results.failures().len(), 2, "{results}");
+    fn small_figures_have_more_decimals() {
+        let figures = [0.0123, 0.28, 9.1, 21.24, 761.4, 12_034.0].map(figure);
+        assert_eq!(figures, ["0.012", "0.28", "9.10", "21.2", "761", "12,034"]);
     }
 }

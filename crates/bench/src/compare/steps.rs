@@ -1,0 +1,428 @@
+//! What each load does: a sequence of steps on a fresh cluster, each of which adds its figures to
+//! a [`Sample`].
+//!
+//! The steps of a load share the cluster, so their order matters. Reads come before the writes
+//! whose background work would disturb them. All sizes in this file are for a scale of 1.
+
+use std::ffi::OsString;
+use std::hint::black_box;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use balsa_testkit::process::{Cluster, Options, memory};
+
+use super::generators::Target;
+use super::loads::{FIRST_BYTE_ROW, HASH_ROW, Load};
+use super::results::{ETCD, Metric, Sample};
+use super::{CompareError, Comparison};
+use crate::load::{self, Limit, Operation, Order, Plan, total_cpu};
+
+/// The timeout for starting a cluster and for finding its leader.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The storage quota, which no load reaches at any scale.
+const QUOTA_BYTES: u64 = 200 << 30;
+
+/// The writes per second of the loads with a fixed rate. Most Kubernetes clusters stay below it.
+const FIXED_RATE: u64 = 500;
+
+/// The least number of keys or requests at any scale. Each writer of `kubebench` needs a pod.
+const MIN_COUNT: u64 = 100;
+
+/// The number of concurrent clients that send small requests.
+const SMALL_CLIENTS: usize = 200;
+/// The number of keys that small requests write.
+const SMALL_KEYS: u64 = 10_000;
+/// The key size of small requests.
+const SMALL_KEY_BYTES: usize = 8;
+/// The value size of small requests.
+const SMALL_VALUE_BYTES: usize = 256;
+
+/// A member has finished its background work if it uses less CPU time than this in a second.
+const QUIET_CPU: Duration = Duration::from_millis(100);
+/// How many seconds to wait for that.
+const MAX_SETTLE_SECONDS: u32 = 60;
+
+/// Runs a load on the server at index `side`. The cluster is then killed and deleted.
+pub async fn run(comparison: &Comparison, side: usize, load: Load) -> Result<Sample, CompareError> {
+    let mut runner = Runner::start(comparison, side, load.members()).await?;
+
+    let outcome = match load {
+        Load::Pods8Kb => runner.kubernetes(8, None),
+        Load::FixedRate => runner.kubernetes(8, Some(FIXED_RATE)),
+        Load::Pods100Kb => runner.kubernetes(100, None),
+        Load::Small => runner.small_requests().await,
+        Load::Idle => runner.idle(),
+        Load::Mixed => runner.mixed(),
+        Load::Gigabyte => runner.gigabyte(),
+        Load::ManyKeys => runner.many_keys(),
+        Load::Large => runner.large_store(),
+    };
+
+    // The log of a member that crashed explains more than the error of its client.
+    runner.check_members()?;
+    outcome.map(|()| runner.sample)
+}
+
+/// A running cluster, and the figures of the steps so far.
+struct Runner<'a> {
+    comparison: &'a Comparison,
+    side: usize,
+    cluster: Cluster,
+    target: Target,
+    sample: Sample,
+}
+
+impl<'a> Runner<'a> {
+    async fn start(
+        comparison: &'a Comparison,
+        side: usize,
+        members: usize,
+    ) -> Result<Self, CompareError> {
+        let mut cluster = Cluster::new(&Options {
+            program: comparison.program(side).to_owned(),
+            nodes: members,
+            directory: comparison.directory.clone(),
+            args: vec![format!("--quota-backend-bytes={QUOTA_BYTES}")],
+            env: vec![],
+        })?;
+        cluster.spawn()?;
+        cluster.ready(START_TIMEOUT).await?;
+
+        let target = Target {
+            endpoints: leader_first(&mut cluster).await?,
+            pids: cluster.pids(),
+            clients: comparison.clients.clone(),
+            directory: cluster.directory().to_owned(),
+        };
+        Ok(Self { comparison, side, cluster, target, sample: Sample::default() })
+    }
+
+    /// The load of Kubernetes, at `rate` writes per second or else in a closed loop.
+    fn kubernetes(&mut self, pod_kb: u64, rate: Option<u64>) -> Result<(), CompareError> {
+        // Pods of every size add up to 160 MB. The first compaction runs after two intervals, so
+        // with the default interval of 10 s there would be none.
+        let report = self.target.kubernetes(&format!(
+            "--pods={} --pod-bytes={} --rate={} --duration={}ms --compact-interval=5s",
+            self.count(160_000 / pod_kb),
+            pod_kb * 1024,
+            rate.unwrap_or(0),
+            self.seconds(12).as_millis(),
+        ))?;
+
+        let mut figures = vec![
+            (Metric::CpuPerRequest, report.cpu_us_per_write),
+            (Metric::P99, report.write.p99_ms),
+            (Metric::WatchLag, report.watch_lag.p99_ms),
+            (Metric::CancelledWatchers, f64::from(report.cancelled_watchers)),
+            (Metric::PeakMemory, report.peak_memory_mb),
+        ];
+        if rate.is_none() {
+            figures.insert(0, (Metric::Rate, report.writes_per_second));
+        }
+
+        let pace = rate.map_or_else(|| "maximum rate".into(), |rate| format!("{rate} writes/s"));
+        self.sample.add(&format!("{pod_kb} KB pods, {pace}"), &figures, &report.problems);
+        Ok(())
+    }
+
+    /// Gets and puts with the clients at different members. All gets read the fill's first key.
+    async fn small_requests(&mut self) -> Result<(), CompareError> {
+        load::run(&small_fill(self.cluster.endpoints())).await?;
+
+        let key = "0".repeat(SMALL_KEY_BYTES);
+        let put = format!(
+            "put --key-size={SMALL_KEY_BYTES} --val-size={SMALL_VALUE_BYTES} \
+             --key-space-size={SMALL_KEYS}"
+        );
+        let requests = [
+            ("serializable get", format!("range {key} --consistency=s"), self.count(40_000)),
+            ("linearizable get", format!("range {key} --consistency=l"), self.count(40_000)),
+            ("put", put, self.count(20_000)),
+        ];
+        let placements = [("the leader", 0..1), ("one follower", 1..2), ("all members", 0..3)];
+
+        for (request, args, total) in requests {
+            for (placement, members) in placements.clone() {
+                self.target.endpoints = leader_first(&mut self.cluster).await?[members].to_vec();
+                let args = format!("--conns=20 --clients={SMALL_CLIENTS} {args} --total={total}");
+                let run = self.target.benchmark(&args)?;
+
+                let name = format!("{request}, at {placement}");
+                let figures = [
+                    (Metric::Rate, run.report.requests_per_second),
+                    (Metric::CpuPerRequest, run.cpu.as_secs_f64() * 1e6 / total as f64),
+                    (Metric::P99, run.report.p99_ms),
+                ];
+                self.sample.add(&name, &figures, &run.report.problems);
+            }
+        }
+
+        Ok(())
+    }
+
+    /// A cluster without requests, after two seconds in which it finishes starting.
+    fn idle(&mut self) -> Result<(), CompareError> {
+        thread::sleep(self.seconds(2));
+
+        let start = Instant::now();
+        let cpu = self.cpu_during(self.seconds(15))?;
+        let cpu_ms_per_second = cpu.as_secs_f64() * 1000.0 / start.elapsed().as_secs_f64();
+
+        // `memory` panics for a process that has exited.
+        self.check_members()?;
+        let bytes = self.target.pids.iter().map(|pid| memory(*pid)).max().unwrap_or_default();
+
+        let figures =
+            [(Metric::IdleCpu, cpu_ms_per_second), (Metric::ResidentMemory, bytes as f64 / 1e6)];
+        self.sample.add("idle", &figures, &[]);
+        Ok(())
+    }
+
+    /// The other loads of etcd's `benchmark`. The last flag of each gets the number of requests.
+    fn mixed(&mut self) -> Result<(), CompareError> {
+        let steps = [
+            (
+                "optimistic transactions",
+                "--conns=10 --clients=100 stm --keys=10000 --keys-per-txn=4 --isolation=ss --total",
+                8000,
+            ),
+            (
+                "contended lock",
+                "--conns=10 --clients=20 stm --keys=10 --stm-locker=lock-client --total",
+                500,
+            ),
+            (
+                "transactions of 100 puts",
+                "--conns=10 --clients=100 txn-put --txn-ops=100 --key-space-size=100000 \
+                 --val-size=256 --total",
+                1500,
+            ),
+            (
+                "puts of 1 MB",
+                "--conns=4 --clients=8 put --val-size=1000000 --key-space-size=50 --total",
+                200,
+            ),
+            ("lease renewals", "--conns=10 --clients=100 lease-keepalive --total", 20_000),
+            (
+                "1,000 watchers of one key",
+                "--conns=10 --clients=10 watch --streams=50 --watch-per-stream=20 \
+                 --watched-key-total=1 --put-total",
+                400,
+            ),
+        ];
+
+        for (name, args, total) in steps {
+            self.time_benchmark(name, &format!("{args}={}", self.count(total)))?;
+        }
+        Ok(())
+    }
+
+    /// The operations that read a whole store, on 60,000 pods of 16 KB.
+    fn gigabyte(&mut self) -> Result<(), CompareError> {
+        let pods = format!("--pods={} --pod-bytes=16000 --writers=32", self.count(60_000));
+        let small_pages = format!("{pods} --page-size=500");
+        let large_pages = format!("{pods} --page-size=10000");
+
+        self.time_operation("1 GB, fill", "fill", &pods)?;
+        self.time_operation("1 GB, list in pages of 500", "list", &small_pages)?;
+        self.time_operation("1 GB, list in pages of 10,000", "list", &large_pages)?;
+        with_busy_cores(|| {
+            self.time_operation("1 GB, list while all cores are busy", "list", &small_pages)
+        })?;
+        self.time_operation("1 GB, watch from the start", "replay", &pods)?;
+        self.time_operation(HASH_ROW, "hash", "")?;
+
+        self.back_up_and_restore()
+    }
+
+    fn back_up_and_restore(&mut self) -> Result<(), CompareError> {
+        let backup = OsString::from(self.target.directory.join("backup.db"));
+        let restored = OsString::from(self.target.directory.join("restored"));
+
+        let etcdctl = self.comparison.clients.join("etcdctl");
+        let args =
+            vec![self.target.endpoints_flag(), "snapshot".into(), "save".into(), backup.clone()];
+        let run = self.target.command(&etcdctl, args)?;
+        self.add_times("1 GB, backup", run.elapsed.as_secs_f64(), run.cpu, &[]);
+
+        let mut program = self.comparison.balsa.clone();
+        let mut args = vec!["restore".into(), backup, "--data-dir".into(), restored];
+        if self.side == ETCD {
+            program = self.comparison.clients.join("etcdutl");
+            args.insert(0, "snapshot".into());
+        }
+
+        // The member takes no part in a restore, so its CPU time says nothing.
+        let run = self.target.command(&program, args)?;
+        self.sample.add("1 GB, restore", &[(Metric::Time, run.elapsed.as_secs_f64())], &[]);
+        Ok(())
+    }
+
+    /// The operations whose cost depends on the number of keys, with values of 100 bytes.
+    fn many_keys(&mut self) -> Result<(), CompareError> {
+        let keys = format!("--keys={} --writers=8", self.count(500_000));
+        let ranges = format!(
+            "--conns=10 --clients=50 range /kubebench/keys/00000100 /kubebench/keys/00000200 \
+             --total={}",
+            self.count(10_000)
+        );
+
+        self.time_operation("500,000 keys, fill", "put-keys", &keys)?;
+        self.time_operation("500,000 keys, read at once", "get-keys", &keys)?;
+        self.time_benchmark("500,000 keys, ranges of 100", &ranges)?;
+        self.time_operation("500,000 keys, delete", "delete-keys", &keys)?;
+        self.time_operation("500,000 keys, compact", "compact", "")
+    }
+
+    /// A store of 250,000 pods of 16 KB with two versions each. A compaction removes the older.
+    fn large_store(&mut self) -> Result<(), CompareError> {
+        let pods = format!("--pods={} --pod-bytes=16000 --writers=8", self.count(250_000));
+        for _version in 0..2 {
+            self.target.operation("put-pods", &pods)?;
+        }
+        self.settle()?;
+
+        // The backup comes first, while the store has its full size.
+        let backup = self.target.operation("start-backup", "")?.report;
+        self.sample.add(FIRST_BYTE_ROW, &[(Metric::Time, backup.seconds)], &backup.problems);
+        self.settle()?;
+
+        let duration_ms = self.seconds(15).as_millis();
+        let flags = format!("{pods} --rate={FIXED_RATE} --duration={duration_ms}ms");
+        let report = self.target.operation("compact-under-load", &flags)?.report;
+
+        let before = report.write_before.p99_ms;
+        let during = report.write_during.p99_ms;
+        let figures = [(Metric::P99, during), (Metric::Slowdown, during / before)];
+        self.sample.add("8 GB, writes before a compaction", &[(Metric::P99, before)], &[]);
+        self.sample.add("8 GB, writes during a compaction", &figures, &report.problems);
+        self.sample.add("8 GB, compaction of half", &[(Metric::Time, report.seconds)], &[]);
+        Ok(())
+    }
+
+    fn time_operation(
+        &mut self,
+        name: &str,
+        operation: &str,
+        flags: &str,
+    ) -> Result<(), CompareError> {
+        let run = self.target.operation(operation, flags)?;
+        self.add_times(name, run.report.seconds, run.cpu, &run.report.problems);
+        Ok(())
+    }
+
+    fn time_benchmark(&mut self, name: &str, args: &str) -> Result<(), CompareError> {
+        let run = self.target.benchmark(args)?;
+        self.add_times(name, run.elapsed.as_secs_f64(), run.cpu, &run.report.problems);
+        Ok(())
+    }
+
+    fn add_times(&mut self, name: &str, seconds: f64, cpu: Duration, problems: &[String]) {
+        let figures = [(Metric::Time, seconds), (Metric::CpuTime, cpu.as_secs_f64())];
+        self.sample.add(name, &figures, problems);
+    }
+
+    /// Waits until the background work of the previous step has ended. That work would raise the
+    /// latency before a compaction, and so make the compaction look harmless.
+    fn settle(&mut self) -> Result<(), CompareError> {
+        for _ in 0..MAX_SETTLE_SECONDS {
+            if self.cpu_during(Duration::from_secs(1))? < QUIET_CPU {
+                return Ok(());
+            }
+        }
+
+        let problem = format!("the member was still busy after {MAX_SETTLE_SECONDS} s of rest");
+        self.sample.add("8 GB", &[], &[problem]);
+        Ok(())
+    }
+
+    /// Sleeps, and returns the CPU time that the members used meanwhile.
+    fn cpu_during(&self, duration: Duration) -> Result<Duration, CompareError> {
+        let before = total_cpu(&self.target.pids)?;
+        thread::sleep(duration);
+        Ok(total_cpu(&self.target.pids)?.saturating_sub(before))
+    }
+
+    fn check_members(&mut self) -> Result<(), CompareError> {
+        for member in 0..self.cluster.size() {
+            self.cluster.process(member).check()?;
+        }
+        Ok(())
+    }
+
+    /// A number of keys or requests, at the comparison's scale.
+    fn count(&self, count: u64) -> u64 {
+        ((count as f64 * self.comparison.scale) as u64).max(MIN_COUNT)
+    }
+
+    /// A duration, at the comparison's scale.
+    fn seconds(&self, seconds: u64) -> Duration {
+        Duration::from_secs(seconds).mul_f64(self.comparison.scale)
+    }
+}
+
+/// The members' endpoints. With the leader first, the results do not depend on which member won the
+/// election: `kubebench`, for example, sends its lists to the last endpoint.
+async fn leader_first(cluster: &mut Cluster) -> Result<Vec<String>, CompareError> {
+    let mut endpoints = cluster.endpoints();
+    endpoints.swap(0, cluster.leader(START_TIMEOUT).await?);
+    Ok(endpoints)
+}
+
+/// An unmeasured load that writes each key once, so that reads hit. It also warms up the nodes.
+fn small_fill(endpoints: Vec<String>) -> Plan {
+    Plan {
+        operation: Operation::Put,
+        endpoints,
+        clients: SMALL_CLIENTS,
+        clients_per_connection: 20,
+        limit: Limit::Calls(SMALL_KEYS),
+        keys: SMALL_KEYS,
+        order: Order::Sequential,
+        key_size: SMALL_KEY_BYTES,
+        value_size: SMALL_VALUE_BYTES,
+        call_timeout: Duration::from_secs(10),
+        pids: vec![],
+    }
+}
+
+/// Does the work while one thread per core spins at the normal priority, as other programs on a
+/// busy machine would.
+fn with_busy_cores<T>(work: impl FnOnce() -> T) -> T {
+    /// Stops the threads on drop. Otherwise a panic would wait for them forever.
+    struct StopGuard<'a>(&'a AtomicBool);
+
+    impl Drop for StopGuard<'_> {
+        fn drop(&mut self) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+
+    let cores = thread::available_parallelism().map_or(1, usize::from);
+    let is_done = AtomicBool::new(false);
+
+    thread::scope(|scope| {
+        let _guard = StopGuard(&is_done);
+        for _ in 0..cores {
+            // Not `spin_loop`, at which a hypervisor may deschedule the core.
+            scope.spawn(|| {
+                while !is_done.load(Ordering::Relaxed) {
+                    black_box(());
+                }
+            });
+        }
+        work()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_fill_is_a_valid_plan() {
+        assert_eq!(small_fill(vec!["127.0.0.1:2379".to_owned()]).check(), Ok(()));
+    }
+}
