@@ -2,7 +2,7 @@
 //!
 //! With `BALSA_LOG=balsa::worker_runs=trace`, the nodes log each run of a worker. The test sends
 //! one write at a time, and waits until all nodes have applied it. Then it draws the runs of a
-//! typical write on a common time axis. The picture in `ARCHITECTURE.md` is from this test.
+//! typical write on a common time axis.
 
 mod picture;
 mod trace;
