@@ -2,7 +2,7 @@
 //!
 //! ```toml
 //! [dependencies.balsa-node]
-//! git = "https://github.com/balsa-kv/balsa"
+//! path = "../balsa/crates/node" # not on crates.io yet
 //! default-features = false
 //! ```
 //!
