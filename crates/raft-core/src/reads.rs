@@ -17,7 +17,8 @@
 //! - A round goes only to the voters that confirmed the previous one. If they do not respond soon,
 //!   it goes to all peers, as does the first round after each periodic heartbeat.
 //! - A round for several reads is followed by a short batching delay, so that the next one serves
-//!   more reads. A single client never waits for it.
+//!   more reads. It ends once as many reads wait as before, so a few clients rarely wait for it, and
+//!   a single client never does.
 //! - A follower that asks for a read index evidently follows this leader. If the two form a
 //!   majority, as in a three-node cluster, that request needs no round. In larger clusters it waits
 //!   for a round like any other read, and does not count as a response to that round.
@@ -34,15 +35,34 @@ use crate::types::{Index, NodeId, RequestId, Ticket, Time};
 const ROUND_TIMEOUT_DIVISOR: u32 = 20;
 
 /// The batching delay after a round grows by this much for each read served, up to a limit.
-const DELAY_PER_READ: Duration = Duration::from_micros(20);
-const MAX_BATCHING_DELAY: Duration = Duration::from_millis(1);
+const DELAY_PER_READ: Duration = Duration::from_micros(80);
+const MAX_BATCHING_DELAY: Duration = Duration::from_millis(2);
 
-/// The batching delay after serving this many reads together.
-fn batching_delay(reads: usize) -> Duration {
-    match u32::try_from(reads) {
-        Ok(0 | 1) => Duration::ZERO,
-        Ok(reads) => DELAY_PER_READ.saturating_mul(reads).min(MAX_BATCHING_DELAY),
-        Err(_) => MAX_BATCHING_DELAY,
+/// The wait for more reads between two rounds.
+///
+/// Clients that get a response often send their next read at once. Without a delay, they would
+/// spread over many small rounds, and each round costs more than a dozen reads.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+struct BatchingDelay {
+    until: Time,
+    /// The delay ends early once this many reads wait: all clients may be back then.
+    expected: usize,
+}
+
+impl BatchingDelay {
+    /// The delay after serving `served` reads together, while `waiting` others have arrived.
+    fn new(now: Time, served: usize, waiting: usize) -> BatchingDelay {
+        let delay = match u32::try_from(served) {
+            Ok(0 | 1) => Duration::ZERO,
+            Ok(reads) => DELAY_PER_READ.saturating_mul(reads).min(MAX_BATCHING_DELAY),
+            Err(_) => MAX_BATCHING_DELAY,
+        };
+        BatchingDelay { until: now.after(delay), expected: served + waiting }
+    }
+
+    /// When the next round may begin, if this many reads wait for it.
+    fn end(&self, waiting: usize) -> Time {
+        if waiting >= self.expected { Time(0) } else { self.until }
     }
 }
 
@@ -78,8 +98,7 @@ pub(crate) struct ReadRounds {
     quorum: Vec<NodeId>,
     /// When the in-flight round goes to all peers, unless it is confirmed first.
     retry_at: Time,
-    /// The next round does not begin before this time.
-    next_round_at: Time,
+    delay: BatchingDelay,
 }
 
 impl ReadRounds {
@@ -96,7 +115,7 @@ impl ReadRounds {
 
     /// For model checkers ([`Raft::normalize`]): sets all times to 0.
     pub(crate) fn reset_times(&mut self) {
-        self.next_round_at = Time(0);
+        self.delay = BatchingDelay::default();
         if self.retry_at != Time::NEVER {
             self.retry_at = Time(0);
         }
@@ -180,7 +199,8 @@ impl Raft {
         let Role::Leader(leader) = &mut self.role else { return };
         let reads = &mut leader.reads;
         planted!(ReadJoinsRound, reads.join_round_in_flight());
-        if !reads.in_flight.is_empty() || reads.waiting.is_empty() || now < reads.next_round_at {
+        let is_delayed = now < reads.delay.end(reads.waiting.len());
+        if !reads.in_flight.is_empty() || reads.waiting.is_empty() || is_delayed {
             return;
         }
 
@@ -205,7 +225,7 @@ impl Raft {
         if !reads.in_flight.is_empty() {
             reads.retry_at
         } else if !reads.waiting.is_empty() && self.has_committed_in_term() {
-            reads.next_round_at
+            reads.delay.end(reads.waiting.len())
         } else {
             Time::NEVER
         }
@@ -251,7 +271,7 @@ impl Raft {
             responded.map(|(id, _)| *id).filter(|id| voters.is_voter(*id)).collect();
 
         let reads = std::mem::take(&mut leader.reads.in_flight);
-        leader.reads.next_round_at = self.now.after(batching_delay(reads.len()));
+        leader.reads.delay = BatchingDelay::new(self.now, reads.len(), leader.reads.waiting.len());
         for read in reads {
             match read.origin {
                 ReadOrigin::Local(ticket) => {
@@ -282,8 +302,7 @@ pub(crate) struct FollowerReads {
     requested: Option<ReadBatch>,
     /// The next batch.
     waiting: Vec<Ticket>,
-    /// The next batch is not sent before this time.
-    next_batch_at: Time,
+    delay: BatchingDelay,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -296,7 +315,7 @@ struct ReadBatch {
 impl FollowerReads {
     /// For model checkers ([`Raft::normalize`]): sets all times to 0.
     pub(crate) fn reset_time(&mut self) {
-        self.next_batch_at = Time(0);
+        self.delay = BatchingDelay::default();
         if let Some(batch) = &mut self.requested {
             batch.sent_at = Time(0);
         }
@@ -305,7 +324,7 @@ impl FollowerReads {
     /// When the next batch is to be sent.
     pub(crate) fn wakeup(&self) -> Time {
         let is_batch_ready = self.requested.is_none() && !self.waiting.is_empty();
-        if is_batch_ready { self.next_batch_at } else { Time::NEVER }
+        if is_batch_ready { self.delay.end(self.waiting.len()) } else { Time::NEVER }
     }
 
     /// Removes and returns all reads.
@@ -380,9 +399,10 @@ impl Raft {
             return;
         };
 
-        let next_batch_at = self.now.after(batching_delay(batch.tickets.len()));
+        let now = self.now;
         if let Some(follower) = self.follower() {
-            follower.reads.next_batch_at = next_batch_at;
+            let reads = &mut follower.reads;
+            reads.delay = BatchingDelay::new(now, batch.tickets.len(), reads.waiting.len());
         }
 
         for ticket in batch.tickets {

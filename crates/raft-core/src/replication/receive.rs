@@ -38,15 +38,25 @@ impl Raft {
         }
         planted!(EarlyAcknowledgement if self.ack_early(from, &entries, end, commit, fx), return);
 
+        let is_empty = entries.is_empty();
         if let Err(reason) = self.append_new(entries, fx) {
             fx.push(reason.into_effect(from));
             return;
         }
 
         let Some(follower) = self.follower() else { return };
+        let is_repeated = is_empty && end <= follower.verified;
         follower.verified = follower.verified.max(end);
         let verified = follower.verified;
+
+        let old_commit = self.commit;
         self.follow_commit(commit, verified);
+
+        // An append that only brings the commit index needs no response: it would repeat an earlier
+        // one. If that was lost, the leader asks again with an append that brings nothing at all.
+        if is_repeated && self.commit > old_commit {
+            return;
+        }
 
         // `send_durable` holds the response until all writes so far are durable, so the leader
         // never counts an entry that this node could lose.
