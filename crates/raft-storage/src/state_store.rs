@@ -33,6 +33,20 @@ pub trait StateView: Send + Sync {
     /// [`StorageError::Io`] if an I/O operation fails.
     fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
+    /// The values of many keys, in the order of `keys`. A store may read them faster than one by
+    /// one, especially if they are sorted.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Io`] if an I/O operation fails.
+    fn get_many(
+        &self,
+        keyspace: Keyspace,
+        keys: &[&[u8]],
+    ) -> Result<Vec<Option<Bytes>>, StorageError> {
+        keys.iter().map(|key| self.get(keyspace, key)).collect()
+    }
+
     /// Iterates over the keys from `start` (inclusive) to `end` (exclusive), or to the end of the
     /// keyspace if `end` is `None`.
     fn scan<'a>(
@@ -74,6 +88,16 @@ pub trait StateStore: Send + Sync {
     ///
     /// [`StorageError::Io`] if an I/O operation fails. The error is fatal.
     fn commit(&self, batch: Vec<Mutation>) -> Result<(), StorageError>;
+
+    /// Like [`StateStore::commit`], when another commit follows at once. The store may leave its
+    /// housekeeping to that one.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`StateStore::commit`].
+    fn commit_part(&self, batch: Vec<Mutation>) -> Result<(), StorageError> {
+        self.commit(batch)
+    }
 
     /// Makes all commits so far durable, atomically across keyspaces.
     ///

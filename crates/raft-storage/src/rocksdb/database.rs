@@ -144,6 +144,12 @@ impl Database {
         }
     }
 
+    /// Whether reading many rows of a column family leaves them in the block cache.
+    fn caches_bulk_reads(&self, family: Family) -> bool {
+        let Family::Keyspace(keyspace) = family else { return true };
+        !self.names.get(usize::from(keyspace.0)).is_some_and(|name| self.setup.is_appended(name))
+    }
+
     /// The column family and the key of the row that has the value of a key.
     fn locate<'k>(
         &self,
@@ -314,6 +320,12 @@ pub(super) fn check_families(directory: &Path, names: &[String]) -> Result<(), S
     })
 }
 
+/// How much a scan of large rows reads from a file at a time, in bytes.
+const READAHEAD_BYTES: usize = 256 << 10;
+
+/// How many keys RocksDB's `MultiGet` looks up together.
+const MULTI_GET_KEYS: usize = 32;
+
 /// A key that is greater than almost all others.
 const LAST_KEY: [u8; 64] = [0xff; 64];
 
@@ -352,12 +364,17 @@ impl RocksView {
         }
 
         let database = self.database();
+        let mut options = ReadOptions::default();
+        if !database.caches_bulk_reads(family) {
+            options.fill_cache(false);
+            options.set_readahead_size(READAHEAD_BYTES);
+        }
+
         let family = match database.handle(family) {
             Ok(family) => family,
             Err(error) => return Box::new(std::iter::once(Err(error))),
         };
 
-        let mut options = ReadOptions::default();
         options.set_iterate_lower_bound(start);
         if let Some(end) = end {
             options.set_iterate_upper_bound(end);
@@ -386,6 +403,37 @@ impl StateView for RocksView {
         let found = self.snapshot.borrow_dependent().get_pinned_cf(family, key);
         let found = found.map_err(|error| failed("read", database.directory(), &error))?;
         Ok(found.map(|value| Bytes::copy_from_slice(&value)))
+    }
+
+    fn get_many(
+        &self,
+        keyspace: Keyspace,
+        keys: &[&[u8]],
+    ) -> Result<Vec<Option<Bytes>>, StorageError> {
+        if keys.len() <= 1 || keys.iter().any(|key| long_keys::is_long(key)) {
+            return keys.iter().map(|key| self.get(keyspace, key)).collect();
+        }
+
+        let database = self.database();
+        let family = database.family(keyspace)?;
+        let mut options = ReadOptions::default();
+        options.set_snapshot(self.snapshot.borrow_dependent());
+        options.fill_cache(database.caches_bulk_reads(Family::Keyspace(keyspace)));
+
+        let mut values = Vec::with_capacity(keys.len());
+        for batch in keys.chunks(MULTI_GET_KEYS) {
+            // A read that caches no data caches no index or filter either, and would load them
+            // again for each key. So one key of each batch is read in the ordinary way.
+            values.push(self.get(keyspace, batch[0])?);
+
+            let others = batch[1..].iter().copied();
+            for found in database.rocks().batched_multi_get_cf_opt(family, others, false, &options)
+            {
+                let found = found.map_err(|error| failed("read", database.directory(), &error))?;
+                values.push(found.map(|value| Bytes::copy_from_slice(&value)));
+            }
+        }
+        Ok(values)
     }
 
     fn scan<'a>(

@@ -68,7 +68,7 @@ use crate::state_store::{Checkpoint, Keyspace, Mutation, SpaceNeeds, StateStore,
 
 pub(crate) use self::install::read_snapshot;
 pub use self::log::{RocksLog, RocksLogConfig, RocksLogFactory};
-pub use self::options::{RocksOptions, lower_compaction_priority};
+pub use self::options::RocksOptions;
 
 /// The name prefixes of database and checkpoint directories.
 const DATABASE: &str = "db-";
@@ -233,6 +233,19 @@ impl RocksState {
         done
     }
 
+    /// Writes a batch to the memtables, and counts its tombstones.
+    fn write(&self, writer: &mut Writer, batch: Vec<Mutation>) -> Result<(), StorageError> {
+        let is_tombstone = |mutation: &&Mutation| matches!(mutation, Mutation::Delete(Keyspace(at), _) if self.scanned.contains(at));
+        writer.tombstones += batch.iter().filter(is_tombstone).count();
+
+        writer.bytes_since_pin = writer.bytes_since_pin.saturating_add(memtable_bytes_of(&batch));
+        if writer.bytes_since_pin > self.setup.bytes_before_flush() {
+            writer.capture_pin();
+        }
+
+        self.database().commit(batch)
+    }
+
     fn next_number(&self) -> u64 {
         self.next_dir.fetch_add(1, Ordering::Relaxed)
     }
@@ -264,26 +277,24 @@ impl StateStore for RocksState {
 
     fn commit(&self, batch: Vec<Mutation>) -> Result<(), StorageError> {
         self.guarded(|writer| {
-            writer.bytes_since_pin =
-                writer.bytes_since_pin.saturating_add(memtable_bytes_of(&batch));
-            let is_tombstone = |mutation: &&Mutation| {
-                matches!(mutation, Mutation::Delete(Keyspace(at), _) if self.scanned.contains(at))
-            };
-            writer.tombstones += batch.iter().filter(is_tombstone).count();
-
-            let has_many_tombstones = writer.tombstones >= MAX_TOMBSTONES;
-            if has_many_tombstones || writer.bytes_since_pin > self.setup.bytes_before_flush() {
-                writer.capture_pin();
+            self.write(writer, batch)?;
+            if writer.tombstones < MAX_TOMBSTONES {
+                return Ok(());
             }
 
-            self.database().commit(batch)?;
-            if has_many_tombstones && self.database().can_flush_without_stall()? {
+            writer.capture_pin();
+            if self.database().can_flush_without_stall()? {
                 writer.tombstones = 0;
-                return self.database().flush(false);
+                self.database().flush(false)?;
             }
-
             Ok(())
         })
+    }
+
+    /// Does not flush for tombstones. A large delete would otherwise cause dozens of compactions,
+    /// each of which rewrites keys that are about to be deleted.
+    fn commit_part(&self, batch: Vec<Mutation>) -> Result<(), StorageError> {
+        self.guarded(|writer| self.write(writer, batch))
     }
 
     fn flush(&self) -> Result<(), StorageError> {

@@ -1,7 +1,7 @@
 //! RocksDB options.
 
 use rocksdb::{
-    BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, Env, LogLevel, Options,
+    BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, LogLevel, Options,
 };
 
 use super::long_keys::SEGMENT_BYTES;
@@ -28,7 +28,9 @@ pub struct RocksOptions {
     /// flushed and compacted away soon, at the price of more writes. Unknown names are ignored.
     pub scanned_keyspaces: Vec<String>,
     /// The keyspaces whose rows are large, appended in key order, and never overwritten. They are
-    /// rewritten less often, at the price of more disk space. Unknown names are ignored.
+    /// rewritten less often, at the price of more disk space. Scans and
+    /// [`get_many`](crate::StateView::get_many) do not fill the block cache with them. Unknown names
+    /// are ignored.
     pub appended_keyspaces: Vec<String>,
     /// Whether automatic compactions are disabled until
     /// [`keep_compactions_within`](crate::StateStore::keep_compactions_within) reports enough
@@ -51,31 +53,6 @@ impl Default for RocksOptions {
     }
 }
 
-/// Starts RocksDB's compaction thread with a lower CPU priority, so that it yields to commits and
-/// reads. All databases of a process share that thread, so this is for a program's `main`, before
-/// it opens one. It has no effect on other systems than Linux.
-///
-/// # Errors
-///
-/// If the priority cannot be changed, or no thread can be started.
-pub fn lower_compaction_priority() -> std::io::Result<()> {
-    /// RocksDB's own setting is 19, at which a busy machine starves compactions until writes stall.
-    const NICENESS: i32 = 10;
-
-    // A new thread inherits the priority of the thread that starts it.
-    let start_pool = || {
-        rustix::process::nice(NICENESS)?;
-        Env::new().map_err(std::io::Error::other)?.set_low_priority_background_threads(1);
-        Ok(())
-    };
-
-    if cfg!(target_os = "linux") {
-        std::thread::Builder::new().spawn(start_pool)?.join().expect("it does not panic")
-    } else {
-        Ok(())
-    }
-}
-
 /// Bloom filter bits per key. Ten bits give a false positive rate of 1%.
 const FILTER_BITS: f64 = 10.0;
 
@@ -93,6 +70,10 @@ const APPENDED: &str = "bottommost_file_compaction_delay=86400;max_bytes_for_lev
 /// Counts the index of a file towards its size. A compaction builds that index in memory, and keys
 /// that compress well could otherwise make it a hundred times as large as the file.
 const BOUNDED_INDEX: &str = "target_file_size_is_upper_bound=true";
+
+/// While flushes lag, RocksDB limits commits to this many bytes per second, and to less if that does
+/// not help. At its default of 16 MB/s, one large commit sleeps for longer than a flush takes.
+const SLOWDOWN: &str = "delayed_write_rate=268435456";
 
 /// The size of a partition of a file's index, in bytes. It holds 16 of the longest keys.
 const INDEX_PARTITION_BYTES: usize = 16 << 10;
@@ -154,6 +135,11 @@ impl StoreOptions {
         self.options.scanned_keyspaces.iter().any(|scanned| scanned == name)
     }
 
+    /// See [`RocksOptions::appended_keyspaces`].
+    pub(super) fn is_appended(&self, name: &str) -> bool {
+        self.options.appended_keyspaces.iter().any(|appended| appended == name)
+    }
+
     /// The size of a memtable, in bytes.
     pub(super) fn memtable_size(&self) -> u64 {
         self.options.write_buffer_bytes as u64
@@ -187,7 +173,8 @@ impl StoreOptions {
 
     /// The options of a database.
     pub(super) fn database(&self) -> Result<Options, StorageError> {
-        let mut options = base_options()?;
+        let mut options =
+            base_options()?.get_options_from_string(SLOWDOWN).expect("the option is valid");
         options.set_atomic_flush(true);
         options.set_enable_pipelined_write(false);
         options.set_unordered_write(false);
@@ -216,7 +203,7 @@ impl StoreOptions {
         }
 
         let mut options = self.family(&table, self.is_scanned(name));
-        if self.options.appended_keyspaces.iter().any(|appended| appended == name) {
+        if self.is_appended(name) {
             return options.get_options_from_string(APPENDED).expect("the options are valid");
         }
 

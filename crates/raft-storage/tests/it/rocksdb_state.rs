@@ -67,6 +67,26 @@ fn the_state_store_passes_all_checks_long() {
 }
 
 #[test]
+fn many_values_are_read_from_files_and_memtables_as_of_the_view() {
+    let directory = temp_dir();
+    let store = open(directory.path());
+    (1..=60).for_each(|number| put(&store, number));
+    store.flush().unwrap();
+    (61..=70).for_each(|number| put(&store, number));
+
+    let view = store.view();
+    put(&store, 71);
+
+    let keys: Vec<_> = (0..=71_u64).rev().map(u64::to_be_bytes).collect();
+    let keys: Vec<&[u8]> = keys.iter().map(|key| key.as_slice()).collect();
+    let values = view.get_many(Keyspace(1), &keys).unwrap();
+
+    let found: Vec<_> = values.iter().map(|value| value.as_ref().map(|value| value[0])).collect();
+    let expected = (0..=71).rev().map(|number| (1..=70).contains(&number).then_some(number));
+    assert_eq!(found, expected.collect::<Vec<_>>());
+}
+
+#[test]
 fn unflushed_commits_are_not_durable_and_are_lost_in_a_crash() {
     let directory = temp_dir();
     let store = open(directory.path());

@@ -93,10 +93,6 @@ pub fn run(settings: Settings) -> ExitCode {
 
 async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
     raise_file_limit();
-    #[cfg(feature = "rocksdb")]
-    if let Err(error) = balsa_raft_storage::rocksdb::lower_compaction_priority() {
-        tracing::warn!(%error, "failed to lower the priority of RocksDB's compactions");
-    }
 
     choose_data_dir(&mut settings)?;
     // No signal is handled yet, so one ends the process at once. The next start begins again.

@@ -240,6 +240,14 @@ fn check(view: &dyn StateView, state: &Maps, random: &mut Random, context: &str)
         let found = view.get(keyspace, &key).expect("read state").map(|value| value.to_vec());
         assert_eq!(found, map.get(&key).cloned(), "{context}: {key:?}");
 
+        // Out of order, repeated, and missing.
+        let keys = map.keys().rev().chain(map.keys().take(40)).chain([&key]);
+        let keys: Vec<&[u8]> = keys.map(Vec::as_slice).collect();
+        let found = view.get_many(keyspace, &keys).expect("read state");
+        let found: Vec<_> = found.iter().map(Option::as_deref).collect();
+        let expected: Vec<_> = keys.iter().map(|key| map.get(*key).map(Vec::as_slice)).collect();
+        assert_eq!(found, expected, "{context}: many keys");
+
         let all: Vec<_> = map.iter().collect();
         assert_eq!(
             scan(view, keyspace, b"", None, Order::Ascending),
