@@ -56,6 +56,12 @@ pub fn convert<T>(bytes: u64, conversion: impl FnOnce() -> T) -> T {
     }
 }
 
+/// Like [`convert`], for encoding a message of this many bytes as protobuf. That is about ten times
+/// as fast as JSON, so a part of a list or a batch of events needs no thread switch.
+pub fn encode_protobuf<T>(bytes: usize, encoding: impl FnOnce() -> T) -> T {
+    convert(bytes as u64 / 8, encoding)
+}
+
 /// A call, from its head until its response is sent.
 #[derive(Debug)]
 pub struct Call {

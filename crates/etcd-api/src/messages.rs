@@ -26,7 +26,7 @@ use tokio::time::{Sleep, sleep};
 use tonic::codegen::BoxStream;
 use tonic::{Response, Status};
 
-use crate::call::{BLOCKING_BYTES, Call, StallDetector, convert};
+use crate::call::{BLOCKING_BYTES, Call, StallDetector, encode_protobuf};
 use crate::clients::lock;
 use crate::metrics::ClientBytes;
 use crate::{offload, status};
@@ -478,7 +478,7 @@ fn trailers(status: Status) -> Result<Frame<Bytes>, Status> {
 fn encode(message: impl Message, out: &mut BytesMut) -> Result<(), Status> {
     let bytes = message.encoded_len();
     let length = i32::try_from(bytes).map_err(|_| status::too_large_for_grpc())?;
-    convert(bytes as u64, move || {
+    encode_protobuf(bytes, move || {
         out.reserve(PREFIX_BYTES + bytes);
         out.put_u8(0);
         out.put_i32(length);

@@ -110,6 +110,7 @@ pub use machine::reply::Reply;
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
 pub use read::browse;
+pub use read::hash::HashPart;
 pub use read::list::ListCursor;
 pub use read::prefixes::{PrefixCounter, PrefixSummary, PrefixUsage, RecentWrites};
 pub use read::view::KvView;

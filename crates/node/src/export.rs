@@ -154,7 +154,7 @@ fn output_dir(data_dir: &DataDir, file: &Path) -> io::Result<PathBuf> {
 fn write_backup(view: KvView, path: &Path) -> Result<(), BackupError> {
     let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
     let mut out = BufWriter::new(HashedFile { file, hash: digest::Context::new(&SHA256) });
-    Exporter::measure(view, &|| false)?.write(&mut out)?;
+    Exporter::measure(view)?.write(&mut out)?;
 
     let HashedFile { mut file, hash } = out.into_inner().map_err(io::Error::from)?;
     file.write_all(hash.finish().as_ref())?;

@@ -5,7 +5,9 @@
 
 use std::fs::{File, TryLockError};
 use std::io::{self, BufReader, Cursor, Read, Seek, SeekFrom};
+use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
+use std::thread;
 
 use aws_lc_rs::digest::{self, SHA256, SHA256_OUTPUT_LEN};
 use balsa_kv_statemachine::Revision;
@@ -109,7 +111,16 @@ impl NodeBuilder {
         let (path, file) = source.open(self.names)?;
         let restore = directory::Restore::begin(&settings.data_dir)?;
         create_guard(&settings.data_dir)?;
-        let restored = self.import(&restore, owner, &path, file, revision_bump)?;
+
+        // The SHA-256 takes half as long as the import, so it is checked meanwhile.
+        let restored = thread::scope(|scope| {
+            let checked = scope.spawn(|| source.check_hash());
+            let restored = self.import(&restore, owner, &path, file, revision_bump);
+            let checked = checked.join().unwrap_or_else(|panic| resume_unwind(panic));
+            checked.map_err(|error| unusable(&path, error))?;
+            restored
+        })?;
+
         restore.finish()?;
         Ok(restored)
     }
@@ -143,12 +154,17 @@ impl NodeBuilder {
                 error => unusable(path, error),
             })?;
 
-        let mut sink = data_dir.open_snapshots(settings.disk_reserve)?.create()?;
-        let covered = machine.prepare_snapshot()?.run(sink.as_mut())?;
-        sink.finish(covered.clone())?;
-
         let view = machine.reader().view();
-        let cluster = restored_cluster_id(owner.cluster, view.state_hash()?.0);
+        let (covered, hash) = thread::scope(|scope| -> Result<_, StorageError> {
+            let hash = scope.spawn(|| view.state_hash());
+
+            let mut sink = data_dir.open_snapshots(settings.disk_reserve)?.create()?;
+            let covered = machine.prepare_snapshot()?.run(sink.as_mut())?;
+            sink.finish(covered.clone())?;
+
+            Ok((covered, hash.join().unwrap_or_else(|panic| resume_unwind(panic))?))
+        })?;
+        let cluster = restored_cluster_id(owner.cluster, hash.0);
 
         ClusterRecord::new(settings).save(data_dir)?;
         let log_store = settings.log_store.clone();
@@ -172,7 +188,7 @@ trait BackupReader: Read + Seek {}
 impl<T: Read + Seek> BackupReader for T {}
 
 impl RestoreSource {
-    /// Opens the database, and checks that it is complete.
+    /// Opens the database, and checks that it is complete. Its SHA-256 is not compared yet.
     fn open(
         &self,
         names: &NodeSettingNames,
@@ -181,7 +197,7 @@ impl RestoreSource {
             RestoreSource::Bytes(bytes) => {
                 let path = PathBuf::from("the backup");
                 let mut database = Cursor::new(bytes.clone());
-                return match check_hash(&mut database, names) {
+                return match check_length(&mut database, names) {
                     Ok(()) => Ok((path, Box::new(database))),
                     Err(problem) => Err(unusable(&path, problem)),
                 };
@@ -202,7 +218,7 @@ impl RestoreSource {
         let file = open_unused(&path).map_err(|why| unusable(&path, why))?;
         let problem = match self {
             RestoreSource::File(_) | RestoreSource::Bytes(_) => {
-                check_hash(&file, names).err().map(|error| error.to_string())
+                check_length(&file, names).err().map(|error| error.to_string())
             }
             RestoreSource::UncheckedFile(_) => None,
             RestoreSource::EtcdDataDir { data_dir, wal_dir } => {
@@ -219,10 +235,19 @@ impl RestoreSource {
             None => Ok((path, Box::new(file))),
         }
     }
+
+    /// Checks the SHA-256, if the source must have one.
+    fn check_hash(&self) -> io::Result<()> {
+        match self {
+            RestoreSource::File(path) => check_hash(File::open(path)?),
+            RestoreSource::Bytes(bytes) => check_hash(Cursor::new(bytes)),
+            RestoreSource::UncheckedFile(_) | RestoreSource::EtcdDataDir { .. } => Ok(()),
+        }
+    }
 }
 
-/// Checks the SHA-256 at the end of a file.
-fn check_hash(mut file: impl Read + Seek, names: &NodeSettingNames) -> io::Result<()> {
+/// Checks that a file has room for a SHA-256 after its last page.
+fn check_length(mut file: impl Seek, names: &NodeSettingNames) -> io::Result<()> {
     let length = file.seek(SeekFrom::End(0))?;
     file.rewind()?;
 
@@ -234,10 +259,17 @@ fn check_hash(mut file: impl Read + Seek, names: &NodeSettingNames) -> io::Resul
             names.unchecked_file
         )));
     }
+    Ok(())
+}
+
+/// Checks the SHA-256 at the end of a file.
+fn check_hash(mut file: impl Read + Seek) -> io::Result<()> {
+    let length = file.seek(SeekFrom::End(0))?;
+    file.rewind()?;
 
     let mut hash = digest::Context::new(&SHA256);
     let mut buffer = vec![0; 32 * 1024];
-    let mut left = length - SHA256_OUTPUT_LEN as u64;
+    let mut left = length.saturating_sub(SHA256_OUTPUT_LEN as u64);
     while left > 0 {
         let bytes = left.min(buffer.len() as u64) as usize;
         let chunk = &mut buffer[..bytes];

@@ -62,8 +62,8 @@ impl<S: RawStateMachine> ApplyWorker<S> {
         self.has_background_work && !self.failed && !self.has_work(inbox)
     }
 
-    /// Lets the state machine do some background work. Call this when input has briefly stopped,
-    /// since it delays new entries.
+    /// Lets the state machine do some background work. Call this when the inbox is empty, since it
+    /// delays new entries.
     ///
     /// # Errors
     ///

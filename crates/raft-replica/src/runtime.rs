@@ -72,23 +72,18 @@ const CORES_PER_NET_THREAD: usize = 4;
 /// The number of threads for slow reads. Large reads may use only some of them, so that small reads
 /// find a free thread. The application may occupy one permanently.
 const READ_THREADS: usize = 24;
-/// How much nicer the bulk threads are than the process. When they compete with another thread for
-/// a core, they get a tenth of its time.
-const BULK_NICENESS: i32 = 10;
 
-/// A node's threads other than its workers: one pool for the transport and background tasks, one
-/// for slow reads, and one with a lower priority for bulk work.
+/// A node's threads other than its workers: one pool for the transport and background tasks, and
+/// one for slow reads.
 ///
 /// The transport resolves peer host names on its pool. If the DNS server does not respond, each
 /// lookup blocks a thread for ten seconds or more, so reads have a separate pool.
 ///
-/// In a simulation, all three are one group of tasks on the simulation's runtime.
+/// In a simulation, both are one group of tasks on the simulation's runtime.
 pub struct NodeRuntime {
     net: Executor,
     /// Only its blocking threads are used.
     read_threads: Executor,
-    /// Likewise. It is a separate pool because a thread cannot raise its priority again.
-    bulk_threads: Executor,
     /// What the executors run on. Dropping it cancels their tasks.
     owned: Owned,
 }
@@ -100,7 +95,7 @@ impl fmt::Debug for NodeRuntime {
 }
 
 enum Owned {
-    Runtimes(Box<[OwnedRuntime; 3]>),
+    Runtimes(Box<[OwnedRuntime; 2]>),
     Tasks(CancelOnDrop),
 }
 
@@ -117,8 +112,7 @@ impl NodeRuntime {
         if let Some((group, executor)) = environment.task_group() {
             return Ok(NodeRuntime {
                 net: executor.clone(),
-                read_threads: executor.clone(),
-                bulk_threads: executor,
+                read_threads: executor,
                 owned: Owned::Tasks(CancelOnDrop(group)),
             });
         }
@@ -131,16 +125,15 @@ impl NodeRuntime {
         let mut pool = Builder::new_current_thread();
         pool.max_blocking_threads(READ_THREADS);
         let read_threads = pool.thread_name("balsa-read").build();
-        let bulk_threads = pool.thread_name("balsa-bulk").on_thread_start(lower_priority).build();
 
         let own = |runtime: io::Result<Runtime>| {
             let failed = |error| StartError::System { what: "cannot start threads", error };
             runtime.map(OwnedRuntime::new).map_err(failed)
         };
-        let runtimes = Box::new([own(net)?, own(read_threads)?, own(bulk_threads)?]);
-        let [net, read_threads, bulk_threads] =
+        let runtimes = Box::new([own(net)?, own(read_threads)?]);
+        let [net, read_threads] =
             runtimes.each_ref().map(|runtime| Executor::from(runtime.handle().clone()));
-        Ok(NodeRuntime { net, read_threads, bulk_threads, owned: Owned::Runtimes(runtimes) })
+        Ok(NodeRuntime { net, read_threads, owned: Owned::Runtimes(runtimes) })
     }
 
     /// The runtime for tasks.
@@ -153,18 +146,12 @@ impl NodeRuntime {
         self.read_threads.clone()
     }
 
-    /// The threads for work that should yield the CPU to requests, such as backups and large reads.
-    /// Use `spawn_blocking` only.
-    pub fn bulk_threads(&self) -> Executor {
-        self.bulk_threads.clone()
-    }
-
     /// Cancels all tasks and waits for the threads.
     pub async fn end(self) {
         match self.owned {
             Owned::Runtimes(runtimes) => {
-                let [net, read_threads, bulk_threads] = *runtimes;
-                tokio::join!(net.end(), read_threads.end(), bulk_threads.end());
+                let [net, read_threads] = *runtimes;
+                tokio::join!(net.end(), read_threads.end());
             }
             Owned::Tasks(tasks) => tasks.0.end().await,
         }
@@ -191,16 +178,6 @@ impl NodeRuntime {
     }
 }
 
-/// Lowers the priority of the calling thread. On other systems than Linux, that would affect the
-/// whole process.
-fn lower_priority() {
-    if cfg!(target_os = "linux")
-        && let Err(error) = rustix::process::nice(BULK_NICENESS)
-    {
-        tracing::debug!(%error, "cannot lower the priority of a bulk thread");
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::{Arc, Barrier};
@@ -221,18 +198,6 @@ mod tests {
         let read = runtime.read_threads().spawn_blocking(move || end.wait());
         let read = timeout(Duration::from_secs(120), read).await;
         read.expect("a thread is free").expect("the read does not panic");
-        runtime.end().await;
-    }
-
-    #[tokio::test]
-    #[cfg(target_os = "linux")]
-    async fn only_bulk_threads_have_a_lower_priority() {
-        let niceness = || rustix::process::getpriority_process(None).unwrap();
-        let runtime = NodeRuntime::new(&Environment::default()).unwrap();
-        let usual = niceness();
-        let bulk = runtime.bulk_threads().spawn_blocking(niceness).await.unwrap();
-        let read = runtime.read_threads().spawn_blocking(niceness).await.unwrap();
-        assert_eq!((bulk, read, niceness()), ((usual + BULK_NICENESS).min(19), usual, usual));
         runtime.end().await;
     }
 }

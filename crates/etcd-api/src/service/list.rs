@@ -81,7 +81,7 @@ impl ResponseTail {
 /// Encodes a part. The first one begins with the `length` of the whole message.
 fn encode(length: Option<i32>, part: RangeResponse) -> Bytes {
     let bytes = part.encoded_len();
-    call::convert(bytes as u64, move || {
+    call::encode_protobuf(bytes, move || {
         let mut out = BytesMut::with_capacity(PREFIX_BYTES + bytes);
         if let Some(length) = length {
             out.put_u8(0);

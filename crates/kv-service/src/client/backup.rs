@@ -1,7 +1,7 @@
 //! Streams a backup of a running node: a file in etcd's database format, followed by its SHA-256.
 
 use std::fmt;
-use std::io::{self, BufWriter, Write};
+use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,15 +17,15 @@ use tokio::time::timeout;
 use super::Maintenance;
 use crate::error::Error;
 
-/// The maximum number of concurrent backups. Each occupies a bulk thread, and pins old data on
+/// The maximum number of concurrent backups. Each occupies a thread for reads, and pins old data on
 /// disk.
 pub(crate) const MAX_CONCURRENT_BACKUPS: usize = 2;
 /// A backup is aborted if its reader takes no chunk for this long.
 const READER_TIMEOUT: Duration = Duration::from_secs(60);
-/// The size of a chunk, as in etcd.
-const CHUNK_BYTES: usize = 32 * 1024;
+/// The size of a chunk. etcd's have 32 KiB, and a client takes longer for four of those.
+const CHUNK_BYTES: usize = 128 * 1024;
 /// The writing thread hands over this many bytes at once, since each handover wakes two threads.
-const BATCH_BYTES: usize = 16 * CHUNK_BYTES;
+const BATCH_BYTES: usize = 4 * CHUNK_BYTES;
 /// How many batches are buffered ahead of the reader.
 const QUEUE_LENGTH: usize = 4;
 const HASH_BYTES: u64 = SHA256_OUTPUT_LEN as u64;
@@ -76,7 +76,7 @@ impl Backup {
 
 impl Maintenance<'_> {
     /// Starts a backup of the keys with their history, the leases, the users and the roles. Returns
-    /// once the backup's size is known, which takes one pass over all keys. Reads and writes
+    /// once the backup's size is known, which takes one scan of the changes, without values. Reads and writes
     /// continue.
     ///
     /// The backup includes all writes that were acknowledged before the call. If this member cannot
@@ -105,7 +105,8 @@ impl Maintenance<'_> {
         let queue_length = if is_simulated { Semaphore::MAX_PERMITS } else { QUEUE_LENGTH };
         let (written, mut unsent) = mpsc::channel(queue_length);
 
-        self.client.inner.bulk_threads.spawn_blocking(move || {
+        let view = self.client.inner.yielding(view);
+        self.client.inner.read_threads.spawn_blocking(move || {
             write_backup(view, measured, &written);
             drop(permit);
         });
@@ -140,7 +141,8 @@ fn write_backup(
     };
 
     let revision = view.revision();
-    let export = match Exporter::measure(view, &|| chunks.is_closed()) {
+    let reader = chunks.clone();
+    let export = match Exporter::measure(view.cancellable(move || reader.is_closed())) {
         Ok(export) => export,
         Err(error) => {
             let _ = measured.send(Err(failed(error)));
@@ -152,10 +154,10 @@ fn write_backup(
     // If the caller is gone, the first chunk fails.
     let _ = measured.send(Ok(bytes));
 
-    let sender = ChunkSender { chunks, hash: digest::Context::new(&SHA256) };
-    let mut out = BufWriter::with_capacity(BATCH_BYTES, sender);
+    let batch = Vec::with_capacity(BATCH_BYTES);
+    let mut out = ChunkSender { chunks, batch, hash: digest::Context::new(&SHA256) };
     let written = export.write(&mut out).and_then(|()| Ok(out.flush()?));
-    let hash = out.into_parts().0.hash.finish();
+    let hash = out.hash.finish();
     let last = written.map(|()| Bytes::copy_from_slice(hash.as_ref())).map_err(failed);
 
     match (last.is_ok(), send(chunks, last)) {
@@ -187,19 +189,28 @@ async fn forward(from: &mut mpsc::Receiver<Chunk>, to: &mpsc::Sender<Chunk>, lim
 /// Hashes what is written, and sends it in batches.
 struct ChunkSender<'a> {
     chunks: &'a mpsc::Sender<Chunk>,
+    batch: Vec<u8>,
     hash: digest::Context,
 }
 
 impl Write for ChunkSender<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let chunk = &bytes[..bytes.len().min(BATCH_BYTES)];
-        self.hash.update(chunk);
-        send(self.chunks, Ok(Bytes::copy_from_slice(chunk)))?;
-        Ok(chunk.len())
+        let taken = bytes.len().min(BATCH_BYTES - self.batch.len());
+        self.hash.update(&bytes[..taken]);
+        self.batch.extend_from_slice(&bytes[..taken]);
+
+        if self.batch.len() == BATCH_BYTES {
+            self.flush()?;
+        }
+        Ok(taken)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+        if self.batch.is_empty() {
+            return Ok(());
+        }
+        let batch = std::mem::replace(&mut self.batch, Vec::with_capacity(BATCH_BYTES));
+        send(self.chunks, Ok(batch.into()))
     }
 }
 

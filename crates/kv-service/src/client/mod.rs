@@ -55,6 +55,7 @@ use bytes::Bytes;
 use tokio::sync::{Mutex, Semaphore};
 use tokio_util::sync::CancellationToken;
 
+use self::reads::{QUICK_READ_BYTES, is_few_gets};
 use crate::calls::PeerCaller;
 use crate::error::Error;
 use crate::memory::{Accounts, MemoryLimit, Pools, SMALL_BYTES};
@@ -292,7 +293,6 @@ impl Client {
             read_indexes: reads::ReadIndexCounters::default(),
             runtime: node.runtime.handle(),
             read_threads: node.runtime.read_threads(),
-            bulk_threads: node.runtime.bulk_threads(),
             stopping: CancellationToken::new(),
         }));
         (client, lease_queue)
@@ -367,7 +367,6 @@ pub(crate) struct Inner {
     pub runtime: Executor,
     /// The threads for slow reads.
     read_threads: Executor,
-    bulk_threads: Executor,
     /// Cancelled when the node stops. Then all watches end.
     pub stopping: CancellationToken,
 }
@@ -543,9 +542,20 @@ impl Client {
         request: TxnRequest,
         consistency: Consistency,
     ) -> Result<MeteredResponse<TxnResponse>, Error> {
-        self.view(consistency).await?;
-
+        let view = self.view(consistency).await?;
         let needs = needs_of_txn(&request);
+
+        if is_few_gets(&request) {
+            self.authorize_on(&view, &needs)?;
+            let read = |meter: &mut Meter| {
+                view.if_small(QUICK_READ_BYTES, |view| view.txn_within(&request, meter))
+            };
+            if let Some(served) = self.read_inline(read) {
+                return served;
+            }
+        }
+        drop(view);
+
         let request_bytes = self.inner.limits.request_bytes;
         let identity = Arc::clone(&self.identity);
         let read = move |view: &KvView, meter: &mut Meter| {

@@ -10,19 +10,21 @@
 //!                       release everything, wait for twice as much, and start again
 //! ```
 //!
-//! Small reads therefore never queue behind large ones, whose threads also have a lower priority.
-//! The latest version of a single key is read on the caller's own task. A read on a thread ends at
-//! the next row once its caller is gone.
+//! Small reads therefore never queue behind large ones. A few single keys are read on the caller's
+//! own task. A read on a thread ends at the next row once its caller is gone.
+//!
+//! Long reads run at the normal priority, since a lower one would also yield to other programs. They
+//! give way to this member's writes instead; see [`Inner::yielding`].
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use balsa_budget::{Meter, Permit};
 use balsa_kv_statemachine::auth::{Access, RequiredPermission};
 use balsa_kv_statemachine::{
-    HashKv, KeyRange, KeyValue, KvView, RangeRequest, RangeResponse, Revision, StateHash,
-    check_range,
+    HashKv, HashPart, KeyRange, KeyValue, KvView, RangeRequest, RangeResponse, ReadError,
+    RequestOp, Revision, StateHash, TxnRequest, check_range,
 };
 use balsa_raft_core::Index;
 use balsa_raft_replica::environment::Executor;
@@ -35,7 +37,16 @@ use crate::error::Error;
 use crate::memory::SMALL_BYTES;
 
 /// A quick read is aborted after this many bytes of rows.
-const QUICK_READ_BYTES: u64 = 512 << 10;
+pub(super) const QUICK_READ_BYTES: u64 = 512 << 10;
+
+/// A transaction that looks up at most this many single keys is read on the caller's task.
+const INLINE_KEYS: usize = 16;
+
+/// A hash decompresses every value, so it takes several threads to be as fast as a client expects.
+const MAX_HASH_THREADS: usize = 4;
+
+/// While writes are in flight, a long read offers its core to other threads at this interval.
+const YIELD_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A response, with what a server needs to know about it.
 #[derive(Debug)]
@@ -44,7 +55,7 @@ pub struct MeteredResponse<T> {
     pub response: T,
     /// Covers the response and its copies. Keep it until the response is sent.
     pub memory: Permit,
-    /// How long reading or applying took, without the time in queues. Zero for a single key.
+    /// How long reading or applying took, without the time in queues. Zero for a few single keys.
     pub took: Duration,
 }
 
@@ -108,20 +119,32 @@ impl Client {
 
         // Even a scan that finds few keys may skip many tombstones, so it must not run on a thread
         // that serves connections.
-        if request.range.is_single() && request.revision <= 0 {
+        if request.range.is_single() {
             let view = self.inner.reader.view();
             self.authorize_on(&view, &needs)?;
-            let mut meter = self.meter(self.accounts.responses.empty_permit());
-            let response = view.range_within(&request, &mut meter);
-            if meter.is_covered() {
-                let response = response?;
-                let memory = meter.finish();
-                return Ok(MeteredResponse { response, memory, took: Duration::ZERO });
+            if let Some(served) = self.read_inline(|meter| Some(view.range_within(&request, meter)))
+            {
+                return served;
             }
         }
 
         let read = move |view: &KvView, meter: &mut Meter| Ok(view.range_within(&request, meter)?);
         Box::pin(self.read_authorized(needs.into(), read)).await
+    }
+
+    /// Reads on the caller's task. Returns `None` if `read` does, or if the response would have to
+    /// wait for memory.
+    pub(super) fn read_inline<T>(
+        &self,
+        read: impl FnOnce(&mut Meter) -> Option<Result<T, ReadError>>,
+    ) -> Option<Result<MeteredResponse<T>, Error>> {
+        let mut meter = self.meter(self.accounts.responses.empty_permit());
+        let result = read(&mut meter).filter(|_| meter.is_covered())?;
+
+        let memory = meter.finish();
+        let served =
+            result.map(|response| MeteredResponse { response, memory, took: Duration::ZERO });
+        Some(served.map_err(Error::from))
     }
 
     /// See [`Backend::read_latest`](super::Backend::read_latest).
@@ -130,7 +153,7 @@ impl Client {
         read: impl FnOnce(&KvView) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
         let thread = self.accounts.long_reads.acquire(1).await;
-        let (view, _caller) = while_caller_waits(self.inner.reader.view());
+        let (view, _caller) = while_caller_waits(self.inner.yielding(self.inner.reader.view()));
         let read = move || {
             let _thread = thread;
             read(&view)
@@ -201,13 +224,10 @@ impl Client {
             let accounts = &self.accounts;
             let mut meter = self.meter(accounts.responses.acquire(bytes).await);
 
-            let (threads, pool) = if is_quick {
-                (&accounts.quick_reads, &self.inner.read_threads)
-            } else {
-                (&accounts.long_reads, &self.inner.bulk_threads)
-            };
+            let threads = if is_quick { &accounts.quick_reads } else { &accounts.long_reads };
             let thread = threads.acquire(1).await;
             let view = view.cloned().unwrap_or_else(|| self.inner.reader.view());
+            let view = if is_quick { view } else { self.inner.yielding(view) };
             let (view, _caller) = while_caller_waits(view);
 
             let attempt = move || {
@@ -220,7 +240,7 @@ impl Client {
                 };
                 (read, result, meter, start.elapsed())
             };
-            let (returned, result, meter, took) = run_on(pool, attempt).await?;
+            let (returned, result, meter, took) = self.on_read_thread(attempt).await?;
             read = returned;
 
             let largest = || accounts.responses.largest();
@@ -242,7 +262,7 @@ impl Client {
         Meter::new(permit, self.copies).with_free(SMALL_BYTES)
     }
 
-    /// Runs blocking work at the normal priority.
+    /// Runs blocking work on a thread for reads.
     pub(super) async fn on_read_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -287,24 +307,63 @@ impl Maintenance<'_> {
 }
 
 impl Inner {
+    /// The same state for a long read, which yields its core now and then while this member has
+    /// writes or linearizable reads in flight. Their threads then need not wait for the end of its
+    /// time slice. This costs nothing if no other thread is ready to run.
+    pub(super) fn yielding(&self, view: KvView) -> KvView {
+        let environment = self.environment().clone();
+        let replica = Arc::clone(&self.replica);
+        let next_yield = Mutex::new(environment.now() + YIELD_INTERVAL);
+
+        view.with_hook(move || {
+            let mut next_yield = next_yield.lock().unwrap_or_else(PoisonError::into_inner);
+            if environment.now() < *next_yield {
+                return;
+            }
+            if replica.pending_calls() > 0 {
+                environment.yield_core();
+            }
+            *next_yield = environment.now() + YIELD_INTERVAL;
+        })
+    }
+
     /// Hashes a view. This may take minutes, so it is cancelled if the caller is gone or the node
     /// stops.
     pub async fn hash_view(&self, view: KvView, revision: i64) -> Result<HashKv, Error> {
-        let turn = self.hashing.clone().lock_owned().await;
+        let turn = Arc::new(self.hashing.clone().lock_owned().await);
         let (view, _caller) = while_caller_waits(view);
         let stopping = self.stopping.clone();
         let view = view.cancellable(move || stopping.is_cancelled());
 
-        let hash = move || {
-            let _turn = turn;
-            view.hash_kv(revision)
+        let parts = self.environment().cores().min(MAX_HASH_THREADS) as u8;
+        let start = |part| {
+            let view = self.yielding(view.clone());
+            let turn = Arc::clone(&turn);
+            run_on(&self.read_threads, move || {
+                let _turn = turn;
+                view.hash_part(revision, part, parts)
+            })
         };
+        let threads: Vec<_> = (0..parts).map(start).collect();
 
-        match run_on(&self.bulk_threads, hash).await? {
-            Err(_) if self.stopping.is_cancelled() => Err(Error::Stopped),
-            hash => Ok(hash?),
+        let mut hashes = Vec::new();
+        for thread in threads {
+            match thread.await? {
+                Err(_) if self.stopping.is_cancelled() => return Err(Error::Stopped),
+                hash => hashes.push(hash?),
+            }
         }
+        Ok(hashes.into_iter().reduce(HashPart::join).expect("there is a core").finish())
     }
+}
+
+/// Whether a transaction only looks up a few single keys.
+pub(super) fn is_few_gets(txn: &TxnRequest) -> bool {
+    let is_get =
+        |step: &RequestOp| matches!(step, RequestOp::Range(read) if read.range.is_single());
+    txn.compare.len() + txn.success.len() + txn.failure.len() <= INLINE_KEYS
+        && txn.compare.iter().all(|compare| compare.range.is_single())
+        && txn.success.iter().chain(&txn.failure).all(is_get)
 }
 
 /// Returns a view whose reads fail once the guard is dropped. A future that keeps the guard while a
@@ -315,12 +374,13 @@ fn while_caller_waits(view: KvView) -> (KvView, Arc<()>) {
     (view.cancellable(move || caller.strong_count() == 0), guard)
 }
 
-/// Runs blocking work. If the caller is gone before it has begun, it is cancelled.
-async fn run_on<T: Send + 'static>(
+/// Starts blocking work. If the future is dropped before the work has begun, it is cancelled.
+fn run_on<T: Send + 'static>(
     pool: &Executor,
     work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, Error> {
-    AbortOnDropHandle::new(pool.spawn_blocking(work)).await.map_err(|_cancelled| Error::Stopped)
+) -> impl Future<Output = Result<T, Error>> {
+    let thread = AbortOnDropHandle::new(pool.spawn_blocking(work));
+    async move { thread.await.map_err(|_cancelled| Error::Stopped) }
 }
 
 #[cfg(test)]

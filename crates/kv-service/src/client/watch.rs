@@ -14,7 +14,7 @@ use std::vec;
 use balsa_budget::Permit;
 use balsa_kv_statemachine::auth::{Access, AuthError, AuthStatus, RequiredPermission};
 use balsa_kv_statemachine::watch::{
-    Event, HistoryReader, WatchMemory, WatchRequest, WatchStream, WatchUpdate,
+    Event, HistoryReader, WatchConfig, WatchMemory, WatchRequest, WatchStream, WatchUpdate,
 };
 use balsa_kv_statemachine::{KvError, KvReader};
 use balsa_raft_replica::environment::{Executor, Parker};
@@ -27,10 +27,12 @@ use super::Client;
 use crate::error::Error;
 
 /// If the watch thread finds at least this many new revisions at once, the store is busy.
-const BUSY_REVISIONS: i64 = 8;
+const BUSY_REVISIONS: u64 = 8;
 /// While the store is busy, the thread waits this long to batch more events into one read and one
 /// message.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
+/// See [`WatchConfig::inline_events`].
+const INLINE_EVENTS: usize = 4;
 
 /// The changes of some keys, as a [`Stream`] of [`Event`]s. [`Client::watch`] returns it.
 ///
@@ -266,10 +268,20 @@ impl NodeWatchStream {
             return Poll::Ready(Err(Error::Stopped));
         }
         loop {
-            if let Poll::Ready(update) = self.watchers.poll(context) {
-                return Poll::Ready(Ok(update));
-            }
+            let update = self.watchers.poll(context);
 
+            // The next batch is read while this update is being sent.
+            let has_read = self.poll_history(context)?.is_ready();
+            if update.is_ready() || !has_read {
+                return update.map(Ok);
+            }
+        }
+    }
+
+    /// Keeps a reader of older changes running while one is needed. Ready if one has finished.
+    fn poll_history(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Error>> {
+        let mut result = Poll::Pending;
+        loop {
             if self.reading.is_none()
                 && let Some(history) = self.watchers.history()
             {
@@ -278,10 +290,11 @@ impl NodeWatchStream {
                 self.reading = Some(AbortOnDropHandle::new(reading));
             }
 
-            let Some(reading) = &mut self.reading else { return Poll::Pending };
-            let read = ready!(Pin::new(reading).poll(context)).unwrap_or(Err(Error::Stopped));
+            let Some(reading) = &mut self.reading else { return result };
+            let Poll::Ready(read) = Pin::new(reading).poll(context) else { return result };
             self.reading = None;
-            read?;
+            read.unwrap_or(Err(Error::Stopped))?;
+            result = Poll::Ready(Ok(()));
         }
     }
 }
@@ -307,6 +320,9 @@ pub(crate) fn distribute_changes(
     runtime: &Executor,
     threads: &Executor,
 ) {
+    let config = WatchConfig { inline_events: INLINE_EVENTS, ..WatchConfig::default() };
+    reader.watch_hub().configure(config);
+
     let end = WatchShutdownGuard { reader: reader.clone(), stopping: stopping.clone() };
     runtime.spawn(async move {
         // If the runtime ends first, this task is dropped, and `end` with it.
@@ -326,13 +342,10 @@ pub(crate) fn distribute_changes(
         let hub = reader.watch_hub();
         hub.set_wake(move || own.unpark());
 
-        let mut revision = reader.view().revision();
-
         while !stopping.is_cancelled() {
             let view = reader.view();
+            let is_busy = hub.backlog(&view) >= BUSY_REVISIONS;
             let distributed = hub.distribute(&view);
-            let is_busy = view.revision() - revision >= BUSY_REVISIONS;
-            revision = view.revision();
 
             // Drop the view before waiting, since it pins old data on disk.
             drop(view);

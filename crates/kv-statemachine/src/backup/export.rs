@@ -1,9 +1,10 @@
 //! Exports a view of the store as a backup.
 
+use std::cmp::Ordering;
 use std::fmt;
-use std::io::{self, Write};
+use std::io::Write;
 
-use balsa_raft_storage::{Order, StorageError};
+use balsa_raft_storage::StorageError;
 use bytes::Bytes;
 
 use super::bolt::{BoltWriter, Meta};
@@ -12,19 +13,17 @@ use super::{
     LEASES, META, ROLES, SCHEDULED_COMPACTION, STORAGE_VERSION, USERS, VERSION,
 };
 use crate::codec::backup as codec;
-use crate::mvcc::rows::{
-    Change, ChangeRow, VALUES, Value, Version, changes, corrupt, written_version,
-};
+use crate::mvcc::bulk::{History, HistoryItem, ValueScan};
+use crate::mvcc::rows::{Change, ChangeRow, Value, Version, changes, corrupt, written_version};
 use crate::read::view::KvView;
 
 type Row = Result<(Bytes, Bytes), BackupError>;
-/// Encodes a version of a key as the value of its row.
-type VersionEncoder<'a> = &'a mut dyn FnMut(&Bytes, Version) -> Result<Bytes, BackupError>;
 
 /// A backup of one view, with a known size.
 ///
-/// The first pages of a database record its size, so the keys are read twice: once to measure the
-/// backup and once to write it, with the values. This needs no temporary file and little memory.
+/// The first pages of a database record its size, so the changes are read twice: once to measure
+/// the backup, and once to write it with their versions and values. This needs no temporary file
+/// and little memory.
 pub struct Exporter {
     view: KvView,
     meta: Meta,
@@ -40,13 +39,13 @@ impl fmt::Debug for Exporter {
 }
 
 impl Exporter {
-    /// Measures the backup of a view. `is_cancelled` is polled for each version.
+    /// Measures the backup of a view, with one scan of its changes. It reads no values.
     ///
     /// # Errors
     ///
-    /// If the disk fails or the export is cancelled.
-    pub fn measure(view: KvView, is_cancelled: &dyn Fn() -> bool) -> Result<Exporter, BackupError> {
-        // Only lengths matter, so no value is read or copied: slices of one buffer stand in.
+    /// If the disk fails or the view is [cancelled](KvView::cancellable).
+    pub fn measure(view: KvView) -> Result<Exporter, BackupError> {
+        // Only lengths matter, so slices of one buffer stand in for values and rows.
         let mut buffer = Bytes::new();
         let mut placeholder = |length: usize| {
             if buffer.len() < length {
@@ -55,16 +54,16 @@ impl Exporter {
             buffer.slice(..length)
         };
 
-        let mut encode = |key: &Bytes, version: Version| {
-            if is_cancelled() {
-                return Err(io::Error::other("cancelled").into());
-            }
-            let value = Value::Inline(placeholder(version.value_bytes()));
-            let kv = Version { value, ..version }.to_kv(&*view.view, key)?;
-            Ok(placeholder(codec::key_value_length(kv)))
-        };
+        let rows = view.view.as_ref();
+        let keys = changes(rows, Change::first_of(0), view.revision()).map(|change| {
+            key_row(&view, outline(&view, change?)?, |key, version| {
+                let value = Value::Inline(placeholder(version.value_bytes()));
+                let kv = Version { value, ..version }.to_kv(rows, key)?;
+                Ok(placeholder(codec::key_value_length(kv)))
+            })
+        });
 
-        let meta = write_buckets(&view, &mut encode, None)?;
+        let meta = write_buckets(&view, keys.filter_map(Result::transpose), None)?;
         Ok(Exporter { view, meta })
     }
 
@@ -81,33 +80,30 @@ impl Exporter {
     pub fn write(&self, out: &mut dyn Write) -> Result<(), BackupError> {
         self.meta.write(out)?;
 
-        let rows = &*self.view.view;
-        // Separate values are ordered by their change, like the backup. One scan with readahead is
-        // several times faster than a lookup for each.
-        let mut values = rows.scan(VALUES, &[], None, Order::Ascending);
+        let view = &self.view;
+        let rows = view.view.as_ref();
+        let revisions = 0..=view.revision();
+        let mut values = ValueScan::new(rows, &revisions);
 
-        let mut encode = |key: &Bytes, mut version: Version| {
-            if let Value::Separate { .. } = version.value {
-                let id = version.written.encode();
-                let row = values.find(|row| !matches!(row, Ok((at, _)) if at[..] < id[..]));
-                let is_it = |(at, value): &(Bytes, Bytes)| {
-                    at[..] == id[..] && value.len() == version.value_bytes()
-                };
-                let row = row.transpose()?.filter(is_it).ok_or_else(|| corrupt("values", &id))?;
-                version.value = Value::Inline(row.1);
-            }
-            Ok(codec::key_value(version.to_kv(rows, key)?))
-        };
+        let keys = History::new(rows, &revisions).map(|item| {
+            key_row(view, item?, |key, mut version| {
+                values.load(&mut version)?;
+                Ok(codec::key_value(version.to_kv(rows, key)?))
+            })
+        });
 
-        let meta = write_buckets(&self.view, &mut encode, Some(out))?;
-        assert_eq!(meta, self.meta, "a view does not change");
+        let meta = write_buckets(view, keys.filter_map(Result::transpose), Some(out))?;
+        if meta != self.meta {
+            return Err(corrupt("changes", b"whose size differs from its version's").into());
+        }
         Ok(())
     }
 }
 
+/// Writes all buckets. `keys` are the rows of the changes.
 fn write_buckets(
     view: &KvView,
-    encode: VersionEncoder,
+    keys: impl Iterator<Item = Row>,
     out: Option<&mut dyn Write>,
 ) -> Result<Meta, BackupError> {
     let auth = view.auth();
@@ -126,15 +122,12 @@ fn write_buckets(
 
     writer.bucket("cluster", [])?;
 
-    let changes_from =
-        |first| changes(view.view.as_ref(), Change::first_of(first), view.revision());
-    let rows = changes_from(0).filter_map(|change| key_row(view, encode, change).transpose());
-
     // A bumped revision has no change. `etcdutl` takes the revision from the last row, so this
     // adds a row without a key, as `etcdutl` does for a bump.
-    let is_bumped = view.revision() > 1 && changes_from(view.revision()).next().is_none();
+    let mut last = changes(view.view.as_ref(), Change::first_of(view.revision()), view.revision());
+    let is_bumped = view.revision() > 1 && last.next().transpose()?.is_none();
     let keyless = (codec::change(Change::first_of(view.revision()), false), Bytes::new());
-    writer.bucket(KEYS, rows.chain(is_bumped.then_some(Ok(keyless))))?;
+    writer.bucket(KEYS, keys.chain(is_bumped.then_some(Ok(keyless))))?;
 
     writer.bucket(LEASES, view.leases().map(|lease| Ok(codec::lease(&lease?))))?;
     writer.bucket("members", [])?;
@@ -154,23 +147,42 @@ fn write_buckets(
     Ok(writer.finish()?)
 }
 
+/// As much of a change's version as its size in the backup depends on. The version is looked up only
+/// if it may be compacted.
+fn outline(view: &KvView, change: ChangeRow) -> Result<HistoryItem, StorageError> {
+    let may_be_compacted = match change.at.main.cmp(&view.compact_revision()) {
+        Ordering::Less => !view.is_compaction_finished(),
+        // The removal keeps a version that was both written and ended at the compact revision.
+        Ordering::Equal => true,
+        Ordering::Greater => false,
+    };
+
+    let version = change.outline().filter(|_| !may_be_compacted);
+    if version.is_some() || change.kind.is_deletion() {
+        return Ok(HistoryItem { change, version, end: None });
+    }
+
+    let (version, end) = written_version(view.view.as_ref(), &change.key, change.at)?;
+    Ok(HistoryItem { change, version: Some(version), end })
+}
+
 /// Returns the row of a change, or `None` if the change is compacted and awaiting removal. As in
-/// etcd, deletions at the compact revision are kept, because a watch may start there.
+/// etcd, deletions at the compact revision are kept, because a watch may start there. `encode`
+/// returns the value of a put's row.
 fn key_row(
     view: &KvView,
-    encode: VersionEncoder,
-    change: Result<ChangeRow, StorageError>,
+    item: HistoryItem,
+    encode: impl FnOnce(&Bytes, Version) -> Result<Bytes, StorageError>,
 ) -> Result<Option<(Bytes, Bytes)>, BackupError> {
-    let ChangeRow { at, kind, key, .. } = change?;
-    let rows = view.view.as_ref();
+    let ChangeRow { at, kind, key, .. } = item.change;
     let compacted = view.compact_revision();
 
     if kind.is_deletion() {
         return Ok((at.main >= compacted).then(|| (codec::change(at, true), codec::deletion(&key))));
     }
 
-    let (version, end) = written_version(rows, &key, at)?;
-    if end.is_some_and(|end| end <= compacted) {
+    let version = item.version.ok_or_else(|| corrupt("ended", &at.encode()))?;
+    if item.end.is_some_and(|end| end <= compacted) {
         return Ok(None);
     }
     Ok(Some((codec::change(at, false), encode(&key, version)?)))

@@ -4,7 +4,7 @@ use std::io::{Read, Seek};
 use std::sync::Arc;
 
 use balsa_raft_core::{Index, Membership, Position, SnapshotMeta};
-use balsa_raft_storage::{Order, RawStateMachine, StateStore, StorageError};
+use balsa_raft_storage::{Order, RawStateMachine, StateStore, StateView, StorageError};
 use bytes::Bytes;
 
 use super::bolt::BoltReader;
@@ -16,8 +16,11 @@ use crate::codec::backup as codec;
 use crate::exec::leases::grant;
 use crate::exec::writer::{Writer, write_change, write_version};
 use crate::machine::KvStateMachine;
-use crate::mvcc::overlay::RowCache;
-use crate::mvcc::rows::{Change, ChangeKind, LATEST, Version, latest, read_latest};
+use crate::mvcc::overlay::{Overlay, RowCache};
+use crate::mvcc::rows::{
+    CHANGES, Change, ChangeKind, ChangeRow, LATEST, Version, VersionHeader, corrupt, latest,
+    read_latest,
+};
 use crate::state::auth::AuthState;
 use crate::state::leases;
 use crate::state::meta;
@@ -165,11 +168,11 @@ impl Importer<'_> {
             (None, None) => return Ok(()),
         };
 
-        match version {
-            Some(version) => write_version(&mut self.writer.overlay, &key, &version),
+        match &version {
+            Some(version) => write_version(&mut self.writer.overlay, &key, version),
             None => self.writer.overlay.delete(LATEST, key.clone()),
         }
-        write_change(&mut self.writer.overlay, at, kind, key, old.as_ref());
+        write_change(&mut self.writer.overlay, at, kind, key, version.as_ref(), old.as_ref());
         Ok(())
     }
 
@@ -204,7 +207,7 @@ impl Importer<'_> {
             if leases::find(overlay, version.lease)?.is_some() {
                 leases::move_key(overlay, &key, None, Some(&version))?;
             } else {
-                overlay.put(LATEST, key, Version { lease: LeaseId::NONE, ..version }.encode());
+                detach(overlay, key, version)?;
                 missing += 1;
             }
 
@@ -242,6 +245,19 @@ impl Importer<'_> {
         }
         Ok(())
     }
+}
+
+/// Removes the lease from the latest version of a key, and from the change that wrote it.
+fn detach(overlay: &mut Overlay, key: Bytes, version: Version) -> Result<(), StorageError> {
+    let version = Version { lease: LeaseId::NONE, ..version };
+    overlay.put(LATEST, key, version.encode());
+
+    let id = Bytes::copy_from_slice(&version.written.encode());
+    let row = overlay.get(CHANGES, &id)?.ok_or_else(|| corrupt("changes", &id))?;
+    let header = Some(VersionHeader::from(&version));
+    let change = ChangeRow { header, ..ChangeRow::decode(&id, &row)? };
+    overlay.put(CHANGES, id, change.encode());
+    Ok(())
 }
 
 pub(super) fn bad_row(bucket: &str, key: &[u8]) -> BackupError {

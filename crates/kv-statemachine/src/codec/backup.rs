@@ -4,6 +4,7 @@
 use balsa_proto::{authpb, mvccpb};
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
+use prost::encoding::{WireType, encode_key, encode_varint};
 
 use super::auth::{permission_message, read_permission};
 use crate::mvcc::rows::{Change, Value, Version};
@@ -38,6 +39,23 @@ pub fn read_change(mut key: &[u8]) -> Option<(Change, bool)> {
 /// The value of a put's row.
 pub fn key_value(kv: KeyValue) -> Bytes {
     message(kv).encode_to_vec().into()
+}
+
+/// The same bytes as [`key_value`], without a copy of the value: what precedes it, the value, and
+/// what follows it.
+pub fn key_value_parts(mut kv: KeyValue) -> [Bytes; 3] {
+    /// The number of the field `value`. Only `lease` has a higher one.
+    const VALUE_FIELD: u32 = 5;
+
+    let value = std::mem::take(&mut kv.value);
+    let lease = std::mem::replace(&mut kv.lease, LeaseId::NONE);
+
+    let mut before = message(kv).encode_to_vec();
+    if !value.is_empty() {
+        encode_key(VALUE_FIELD, WireType::LengthDelimited, &mut before);
+        encode_varint(value.len() as u64, &mut before);
+    }
+    [before.into(), value, key_value(KeyValue { lease, ..KeyValue::default() })]
 }
 
 /// The length of [`key_value`].

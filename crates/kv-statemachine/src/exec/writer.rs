@@ -28,7 +28,7 @@ use crate::mvcc::counts::KeyCounts;
 use crate::mvcc::overlay::{Overlay, RowCache};
 use crate::mvcc::rows::{
     CHANGES, Change, ChangeKind, ChangeRow, ENDED, LATEST, MARK_INTERVAL, MARKS, VALUES, Value,
-    Version, corrupt, latest, mark_key,
+    Version, VersionHeader, corrupt, latest, mark_key,
 };
 use crate::mvcc::snapshot::Snapshot;
 use crate::state::alarms::Alarms;
@@ -119,18 +119,27 @@ impl Writer {
 
     /// Commits the rows written so far. `inspect` sees the batch first.
     pub fn commit(&mut self, inspect: impl FnOnce(&[Mutation])) -> Result<(), StorageError> {
+        self.write_totals();
+        self.overlay.commit(self.store.as_ref(), inspect)
+    }
+
+    /// Writes the rows that every commit must have up to date.
+    fn write_totals(&mut self) {
         self.applied().write(&mut self.overlay);
         if self.leases != self.committed_leases {
             meta::write_leases(&mut self.overlay, &self.leases);
             self.committed_leases = self.leases;
         }
-        self.overlay.commit(self.store.as_ref(), inspect)
     }
 
     /// Commits if the writer is full. Whatever the current command has written so far must be
     /// something that [`roll_back`] can undo.
     pub fn commit_if_full(&mut self) -> Result<(), StorageError> {
-        if self.is_full() { self.commit(|_| {}) } else { Ok(()) }
+        if !self.is_full() {
+            return Ok(());
+        }
+        self.write_totals();
+        self.overlay.commit_part(self.store.as_ref())
     }
 
     /// The readable state, with the changes of the current command so far.
@@ -179,7 +188,7 @@ impl Writer {
         self.counts.separate_values += u64::from(version.is_large());
         leases::move_key(&mut self.overlay, key, previous.as_ref(), Some(&version))?;
 
-        self.record(at, kind, key.clone(), previous.as_ref());
+        self.record(at, kind, key.clone(), Some(&version), previous.as_ref());
         if kind == ChangeKind::Created {
             self.counts.created(&self.overlay, key)?;
         }
@@ -216,7 +225,7 @@ impl Writer {
             self.overlay.delete(LATEST, key.clone());
             leases::move_key(&mut self.overlay, &key, Some(&old), None)?;
             self.counts.deleted(&key);
-            self.record(at, ChangeKind::Deleted { previous: old.written }, key, Some(&old));
+            self.record(at, ChangeKind::Deleted { previous: old.written }, key, None, Some(&old));
         }
         Ok(())
     }
@@ -225,9 +234,16 @@ impl Writer {
         Change { main: self.revision + 1, sub: self.changes }
     }
 
-    fn record(&mut self, at: Change, kind: ChangeKind, key: Bytes, ended: Option<&Version>) {
+    fn record(
+        &mut self,
+        at: Change,
+        kind: ChangeKind,
+        key: Bytes,
+        written: Option<&Version>,
+        ended: Option<&Version>,
+    ) {
         self.counts.separate_values -= u64::from(ended.is_some_and(Version::is_large));
-        write_change(&mut self.overlay, at, kind, key, ended);
+        write_change(&mut self.overlay, at, kind, key, written, ended);
         self.changes = self.changes.checked_add(1).expect("the sub-revision fits in a u32");
     }
 }
@@ -313,12 +329,14 @@ pub(crate) fn write_version(overlay: &mut Overlay, key: &Bytes, version: &Versio
     overlay.put(LATEST, key.clone(), row);
 }
 
-/// Writes the history of a change. `ended` is the version that the change replaced or deleted.
+/// Writes the history of a change. `written` is the version that it wrote, and `ended` the one that
+/// it replaced or deleted.
 pub(crate) fn write_change(
     overlay: &mut Overlay,
     at: Change,
     kind: ChangeKind,
     key: Bytes,
+    written: Option<&Version>,
     ended: Option<&Version>,
 ) {
     let id = Bytes::copy_from_slice(&at.encode());
@@ -334,5 +352,6 @@ pub(crate) fn write_change(
         overlay.put(ENDED, id.clone(), ended.encode());
     }
     let ends_value = ended.is_some_and(Version::is_large);
-    overlay.put(CHANGES, id, ChangeRow { at, kind, is_marked, ends_value, key }.encode());
+    let header = written.map(VersionHeader::from);
+    overlay.put(CHANGES, id, ChangeRow { at, kind, is_marked, ends_value, header, key }.encode());
 }

@@ -34,8 +34,9 @@ use crate::state::meta::{self, AppliedState};
 use crate::types::limits::{APPLY_READ_BYTES, COMMIT_BYTES};
 
 /// The default number of changes that each batch examines for a pending compaction.
-const REMOVAL_PACE: u32 = 256;
-/// An idle run examines this many times as many changes as a batch.
+const REMOVAL_PACE: u32 = 16;
+/// An idle run examines this many times as many changes as a batch. That takes less than a
+/// millisecond by default, which is the longest that a write waits for it.
 const IDLE_FACTOR: usize = 16;
 
 /// The replicated key-value store on a [`StateStore`].
@@ -122,8 +123,8 @@ impl KvStateMachine {
     }
 
     /// Sets how many changes each batch of entries examines to remove compacted history. The
-    /// minimum is 1 and the default is 256. A batch always examines at least two changes per entry,
-    /// so that removal outpaces writes. Replicas may use different values.
+    /// minimum is 1 and the default is 16. A batch always examines at least two changes per entry or
+    /// put, so that removal outpaces writes. Replicas may use different values.
     pub fn set_removal_pace(&mut self, changes: u32) {
         self.removal_pace = changes.max(1) as usize;
     }
@@ -167,7 +168,8 @@ impl KvStateMachine {
         // The view after this commit must still have that history.
         let has_compacted = writer.compact_revision != self.current.compact_revision();
         let keeps_history = has_compacted && replies.iter().flatten().any(Reply::is_deferred);
-        let max_examined = if keeps_history { 0 } else { self.removal_pace.max(2 * replies.len()) };
+        let written = replies.len().max(writer.activity.puts as usize);
+        let max_examined = if keeps_history { 0 } else { self.removal_pace.max(2 * written) };
 
         self.commit(writer, max_examined)?;
         for reply in replies.iter_mut().flatten().filter(|reply| reply.is_deferred()) {
@@ -188,7 +190,9 @@ impl KvStateMachine {
         if max_examined > 0 && self.may_remove(writer.compact_revision) {
             remove_compacted(&mut writer, max_examined)?;
         }
-        writer.commit(|batch| self.reader.watch_hub().offer(batch))?;
+
+        let mut changes = Vec::new();
+        writer.commit(|batch| changes = self.reader.watch_hub().offer(batch))?;
 
         let applied = writer.applied();
         let Writer { overlay, counts, alarms, leases, auth, activity, .. } = writer;
@@ -199,7 +203,7 @@ impl KvStateMachine {
 
         let pages = Arc::clone(&self.current.pages);
         self.current = KvView { view, counts, applied, alarms, leases, auth, pages };
-        self.reader.publish(self.current.clone());
+        self.reader.publish(&self.current, changes);
 
         while let Some(&(revision, start)) = self.compactions.front()
             && !applied.progress.is_pending(revision)
@@ -326,7 +330,7 @@ impl RawStateMachine for KvStateMachine {
         self.store.install(snapshot)?;
         self.compactions.clear();
         (self.applied, self.current) = load(self.store.as_ref())?;
-        self.reader.publish(self.current.clone());
+        self.reader.publish(&self.current, Vec::new());
         Ok(())
     }
 

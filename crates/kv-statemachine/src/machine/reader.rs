@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use crate::exec::measure::may_be_expensive;
 use crate::machine::activity::{Activity, FinishedCompaction};
+use crate::mvcc::rows::ChangeRow;
 use crate::read::view::{KvView, LatestView};
 use crate::state::alarms::Alarms;
 use crate::types::auth::{AuthEvent, AuthStatus};
@@ -108,11 +109,11 @@ impl KvReader {
         &self.0.watch_hub
     }
 
-    pub(crate) fn publish(&self, view: KvView) {
-        let revision = view.revision();
+    /// Makes a view the latest one. `changes` are those from [`WatchHub::offer`].
+    pub(crate) fn publish(&self, view: &KvView, changes: Vec<ChangeRow>) {
         let has_auth_changed = view.auth.status() != self.auth_status();
-        self.0.latest.set(view);
-        self.0.watch_hub.committed(revision);
+        self.0.latest.set(view.clone());
+        self.0.watch_hub.committed(view, changes);
         if has_auth_changed {
             self.report(AuthEvent::Changed);
         }

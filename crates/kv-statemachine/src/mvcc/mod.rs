@@ -26,7 +26,7 @@
 //! |---|---|---|
 //! | `meta` | a name | see [`meta`](crate::state::meta) |
 //! | `latest` | the raw key | a version: *create, mod, sub, version, lease*, and *0* with the value or else the value's *length* |
-//! | `changes` | revision u64, sub u32 | kind u8, *previous mod, previous sub* unless it created, key |
+//! | `changes` | revision u64, sub u32 | kind u8, *previous mod, previous sub* unless it created; *create, version, lease, length* unless it deleted; key |
 //! | `ended` | revision u64, sub u32 | the version that this change ended |
 //! | `marks` | escaped key, revision u64, sub u32 | nothing |
 //! | `values` | revision u64, sub u32 | the value that this change wrote, if it exceeds 256 bytes |
@@ -53,6 +53,7 @@
 //! `changes` also lists everything that happened since a revision, which is used for counts at
 //! older revisions, compactions, hashes and watches.
 
+pub(crate) mod bulk;
 pub(crate) mod counts;
 pub(crate) mod overlay;
 pub(crate) mod pages;

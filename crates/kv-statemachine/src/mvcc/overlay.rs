@@ -19,8 +19,8 @@ pub(crate) struct Overlay {
     /// A cache of recently written rows of the [`LATEST`] keyspace, which holds the current version
     /// of each key. The base contains these rows too.
     recent: RowCache,
-    /// The new values by keyspace and key; `None` is a tombstone.
-    changed: [BTreeMap<Bytes, Option<Bytes>>; KEYSPACE_COUNT],
+    /// By keyspace.
+    changed: [ChangedRows; KEYSPACE_COUNT],
     /// See [`Overlay::memory_bytes`].
     memory_bytes: usize,
 }
@@ -56,26 +56,34 @@ impl Overlay {
         store: &dyn StateStore,
         inspect: impl FnOnce(&[Mutation]),
     ) -> Result<(), StorageError> {
-        let changed = std::mem::take(&mut self.changed);
+        let batch = self.take_batch();
+        inspect(&batch);
+        store.commit(batch)?;
+        self.base = store.view();
+        Ok(())
+    }
+
+    /// Like [`Overlay::commit`], in the middle of a command.
+    pub fn commit_part(&mut self, store: &dyn StateStore) -> Result<(), StorageError> {
+        store.commit_part(self.take_batch())?;
+        self.base = store.view();
+        Ok(())
+    }
+
+    /// Takes the changes out, and updates the row cache with them.
+    fn take_batch(&mut self) -> Vec<Mutation> {
+        let changed = std::mem::take(&mut self.changed).map(ChangedRows::into_sorted);
         self.memory_bytes = 0;
+        self.recent.update(&changed[usize::from(LATEST.0)]);
 
-        for (key, row) in &changed[usize::from(LATEST.0)] {
-            self.recent.set(key, row.as_ref());
-        }
-
-        let mut batch = Vec::with_capacity(changed.iter().map(BTreeMap::len).sum());
-        let spaces = (0..).map(Keyspace).zip(changed);
-        for (space, changed) in spaces.filter(|(_, changed)| !changed.is_empty()) {
+        let mut batch = Vec::with_capacity(changed.iter().map(Vec::len).sum());
+        for (space, changed) in (0..).map(Keyspace).zip(changed) {
             batch.extend(changed.into_iter().map(|(key, value)| match value {
                 Some(value) => Mutation::Put(space, key, value),
                 None => Mutation::Delete(space, key),
             }));
         }
-
-        inspect(&batch);
-        store.commit(batch)?;
-        self.base = store.view();
-        Ok(())
+        batch
     }
 
     /// Returns the state and the row cache as of the last commit.
@@ -109,11 +117,9 @@ impl StateView for Overlay {
         }
 
         let base = self.base.scan(space, start, end, order);
-        let end = end.map_or(Bound::Unbounded, Bound::Excluded);
-        let changed =
-            self.changed[usize::from(space.0)].range::<[u8], _>((Bound::Included(start), end));
+        let changed = self.changed[usize::from(space.0)].range(start, end);
         let changed: ChangeScan<'a> = match order {
-            Order::Ascending => Box::new(changed),
+            Order::Ascending => changed,
             Order::Descending => Box::new(changed.rev()),
         };
 
@@ -121,8 +127,77 @@ impl StateView for Overlay {
     }
 }
 
-/// A scan over changes. `None` is a tombstone.
-type ChangeScan<'a> = Box<dyn Iterator<Item = (&'a Bytes, &'a Option<Bytes>)> + 'a>;
+/// A key and its new value; `None` is a tombstone.
+type ChangedRow = (Bytes, Option<Bytes>);
+
+/// The changed rows of one keyspace.
+///
+/// History is appended, and a range is deleted in ascending order. Such rows only have to be pushed
+/// onto a list, which is several times faster than finding their place in a tree.
+enum ChangedRows {
+    /// Each key was greater than all before it.
+    Appended(Vec<ChangedRow>),
+    Tree(BTreeMap<Bytes, Option<Bytes>>),
+}
+
+impl Default for ChangedRows {
+    fn default() -> ChangedRows {
+        ChangedRows::Appended(Vec::new())
+    }
+}
+
+impl ChangedRows {
+    fn insert(&mut self, key: Bytes, value: Option<Bytes>) {
+        match self {
+            ChangedRows::Appended(rows) if rows.last().is_none_or(|(last, _)| *last < key) => {
+                rows.push((key, value));
+            }
+            ChangedRows::Appended(rows) => {
+                let mut tree = BTreeMap::from_iter(std::mem::take(rows));
+                tree.insert(key, value);
+                *self = ChangedRows::Tree(tree);
+            }
+            ChangedRows::Tree(tree) => {
+                tree.insert(key, value);
+            }
+        }
+    }
+
+    fn get(&self, key: &[u8]) -> Option<&Option<Bytes>> {
+        match self {
+            ChangedRows::Appended(rows) => {
+                let position = rows.binary_search_by(|(other, _)| other[..].cmp(key)).ok()?;
+                Some(&rows[position].1)
+            }
+            ChangedRows::Tree(tree) => tree.get(key),
+        }
+    }
+
+    /// The rows from `start` to `end`, which must be greater.
+    fn range(&self, start: &[u8], end: Option<&[u8]>) -> ChangeScan<'_> {
+        match self {
+            ChangedRows::Appended(rows) => {
+                let position = |bound: &[u8]| rows.partition_point(|(key, _)| key[..] < *bound);
+                let rows = &rows[position(start)..end.map_or(rows.len(), position)];
+                Box::new(rows.iter().map(|(key, value)| (key, value)))
+            }
+            ChangedRows::Tree(tree) => {
+                let end = end.map_or(Bound::Unbounded, Bound::Excluded);
+                Box::new(tree.range::<[u8], _>((Bound::Included(start), end)))
+            }
+        }
+    }
+
+    fn into_sorted(self) -> Vec<ChangedRow> {
+        match self {
+            ChangedRows::Appended(rows) => rows,
+            ChangedRows::Tree(tree) => tree.into_iter().collect(),
+        }
+    }
+}
+
+/// A scan over changed rows.
+type ChangeScan<'a> = Box<dyn DoubleEndedIterator<Item = (&'a Bytes, &'a Option<Bytes>)> + 'a>;
 
 /// Merges two scans. If both contain a key, the change wins.
 struct MergedScan<'a> {
@@ -163,6 +238,9 @@ impl Iterator for MergedScan<'_> {
 /// The size of each of the two generations, in bytes.
 const GENERATION_BYTES: usize = 8 * 1024 * 1024;
 
+/// A commit that deletes this many rows empties the cache, instead of searching it for each of them.
+const BULK_DELETE_ROWS: usize = 2048;
+
 /// The approximate per-row memory overhead on top of the key and value, in bytes.
 const ROW_OVERHEAD: usize = 128;
 
@@ -188,8 +266,21 @@ impl RowCache {
         (**found == *key).then_some(row)
     }
 
+    /// Applies the changes of a commit.
+    fn update(&mut self, changed: &[ChangedRow]) {
+        let deleted = changed.iter().filter(|(_, row)| row.is_none()).count();
+        if deleted >= BULK_DELETE_ROWS {
+            *self = RowCache { generation_bytes: self.generation_bytes, ..RowCache::default() };
+            return;
+        }
+
+        for (key, row) in changed {
+            self.set(key, row.as_ref());
+        }
+    }
+
     /// Sets the current row of a key, or deletes it.
-    pub fn set(&mut self, key: &[u8], row: Option<&Bytes>) {
+    fn set(&mut self, key: &[u8], row: Option<&Bytes>) {
         let hash = hash(key);
         let row = row.filter(|row| size(key, row) <= self.generation_bytes / 16);
         let added = row.map_or(0, |row| size(key, row));
@@ -264,6 +355,17 @@ mod tests {
         recent.set(b"a", None);
         assert_eq!(recent.get(b"a"), None);
         assert_eq!(recent.get(b"b"), Some(&row(3)));
+    }
+
+    #[test]
+    fn a_bulk_delete_leaves_no_stale_row() {
+        let mut recent = recent(10_000);
+        recent.set(b"a", Some(&row(1)));
+
+        let deleted = (0..BULK_DELETE_ROWS).map(|number| (number.to_string().into(), None));
+        let changed: Vec<ChangedRow> = deleted.chain([("a".into(), Some(row(2)))]).collect();
+        recent.update(&changed);
+        assert_ne!(recent.get(b"a"), Some(&row(1)));
     }
 
     #[test]

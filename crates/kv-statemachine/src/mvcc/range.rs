@@ -3,6 +3,7 @@
 use balsa_budget::Meter;
 use bytes::Bytes;
 
+use super::bulk::key_values;
 use super::rows::{Value, Version};
 use super::snapshot::Snapshot;
 use crate::types::error::{ExecError, KvError};
@@ -61,12 +62,11 @@ pub(crate) fn range(
 
     keep_first(&mut kept, memory);
 
-    // Values are read last, and only those of the response. Collecting reuses the allocation.
-    let to_kv = |(key, version): (Bytes, Version)| {
-        let version = if request.keys_only { version.without_value() } else { version };
-        version.to_kv(snapshot.view, &key)
-    };
-    let kvs = kept.into_iter().map(to_kv).collect::<Result<_, _>>()?;
+    // Values are read last, and only those of the response.
+    if request.keys_only {
+        kept.iter_mut().for_each(|(_, version)| version.value = Value::Inline(Bytes::new()));
+    }
+    let kvs = key_values(snapshot.view, kept)?;
     Ok(RangeResponse { revision: Revision(snapshot.revision), kvs, more, count })
 }
 

@@ -70,7 +70,28 @@ pub(crate) struct ChangeRow {
     pub is_marked: bool,
     /// Whether the version that it ended has a row in `values`.
     pub ends_value: bool,
+    /// What a put wrote. Without it, the version must be looked up.
+    pub header: Option<VersionHeader>,
     pub key: Bytes,
+}
+
+/// A version without its value, as the change that wrote it records it. So the size of a backup,
+/// and the event for a large value, take no lookup of the version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct VersionHeader {
+    create: i64,
+    version: i64,
+    lease: LeaseId,
+    value_bytes: u32,
+}
+
+impl From<&Version> for VersionHeader {
+    fn from(written: &Version) -> VersionHeader {
+        let Version { create, version, lease, .. } = *written;
+        let value_bytes = written.value_bytes().try_into();
+        let value_bytes = value_bytes.expect("a value is smaller than a command");
+        VersionHeader { create, version, lease, value_bytes }
+    }
 }
 
 /// A read at an old revision seeks to the key's next mark after that revision, and follows the
@@ -200,6 +221,8 @@ const DELETED: u8 = 2;
 const MARKED: u8 = 0x10;
 /// Set in the kind byte for [`ChangeRow::ends_value`].
 const ENDS_VALUE: u8 = 0x20;
+/// Set in the kind byte if the row has a [`VersionHeader`].
+const HAS_HEADER: u8 = 0x40;
 
 impl ChangeRow {
     /// How many rows this one counts as where the number of changes to read is limited. A key may
@@ -208,21 +231,36 @@ impl ChangeRow {
         1 + self.key.len() / 1024
     }
 
+    /// The version that a put wrote, with the length of its value. The value can be read only if
+    /// it [is large](Version::is_large).
+    pub fn outline(&self) -> Option<Version> {
+        let VersionHeader { create, version, lease, value_bytes } = self.header?;
+        let value = Value::Separate { bytes: value_bytes };
+        Some(Version { create, written: self.at, version, lease, value })
+    }
+
     pub fn encode(&self) -> Bytes {
-        let mut out = Vec::with_capacity(12 + self.key.len());
+        let mut out = Vec::with_capacity(32 + self.key.len());
 
         let kind = match self.kind {
             ChangeKind::Created => CREATED,
             ChangeKind::Updated { .. } => UPDATED,
             ChangeKind::Deleted { .. } => DELETED,
         };
-        out.push(
-            kind | (u8::from(self.is_marked) * MARKED) | (u8::from(self.ends_value) * ENDS_VALUE),
-        );
+        let flags = (u8::from(self.is_marked) * MARKED)
+            | (u8::from(self.ends_value) * ENDS_VALUE)
+            | (u8::from(self.header.is_some()) * HAS_HEADER);
+        out.push(kind | flags);
 
         if let Some(previous) = self.kind.previous() {
             put_varint(&mut out, previous.main as u64);
             put_varint(&mut out, u64::from(previous.sub));
+        }
+        if let Some(header) = self.header {
+            put_varint(&mut out, header.create as u64);
+            put_varint(&mut out, header.version as u64);
+            put_varint(&mut out, header.lease.0 as u64);
+            put_varint(&mut out, header.value_bytes.into());
         }
         out.extend_from_slice(&self.key);
         out.into()
@@ -239,17 +277,27 @@ impl ChangeRow {
                 Some(Change { main, sub })
             };
 
-            let kind = match *tag & !(MARKED | ENDS_VALUE) {
+            let kind = match *tag & !(MARKED | ENDS_VALUE | HAS_HEADER) {
                 CREATED => ChangeKind::Created,
                 UPDATED => ChangeKind::Updated { previous: previous()? },
                 DELETED => ChangeKind::Deleted { previous: previous()? },
                 _ => return None,
             };
 
+            let mut header = None;
+            if tag & HAS_HEADER != 0 {
+                header = Some(VersionHeader {
+                    create: take_varint(rest)? as i64,
+                    version: take_varint(rest)? as i64,
+                    lease: LeaseId(take_varint(rest)? as i64),
+                    value_bytes: take_varint(rest)?.try_into().ok()?,
+                });
+            }
+
             let at = Change::decode(key)?;
             let is_marked = tag & MARKED != 0;
             let ends_value = tag & ENDS_VALUE != 0;
-            Some(ChangeRow { at, kind, is_marked, ends_value, key: row.slice_ref(rest) })
+            Some(ChangeRow { at, kind, is_marked, ends_value, header, key: row.slice_ref(rest) })
         };
 
         read(&mut row.as_ref()).ok_or_else(|| corrupt("changes", key))
@@ -494,6 +542,7 @@ mod tests {
                 kind,
                 is_marked,
                 ends_value: !is_marked,
+                header: (!kind.is_deletion()).then(|| VersionHeader::from(&version)),
                 key: Bytes::from_static(b"\0k"),
             };
             assert_eq!(ChangeRow::decode(&at.encode(), &row.encode()).unwrap(), row);
@@ -523,6 +572,16 @@ mod tests {
             mark_key(b"a\0", version.written).escape_ascii().to_string(),
             "a\\x00\\xff\\x00\\x01\\x00\\x00\\x00\\x00\\x00\\x00\\x01,\\x00\\x00\\x00\\x02"
         );
+
+        let change = ChangeRow {
+            at: version.written,
+            kind: ChangeKind::Updated { previous: Change { main: 7, sub: 1 } },
+            is_marked: true,
+            ends_value: false,
+            header: Some(VersionHeader::from(&Version { lease: LeaseId(3), ..version })),
+            key: Bytes::from_static(b"k"),
+        };
+        assert_eq!(change.encode()[..], *b"\x51\x07\x01\x02\x05\x03\x01k");
     }
 
     /// Escaped keys sort like the originals and all versions of a key are adjacent, whatever bytes

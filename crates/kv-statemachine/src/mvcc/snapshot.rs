@@ -473,6 +473,18 @@ impl<V: Deref<Target: StateView> + Send + Sync> StateView for BudgetedView<V> {
         Ok(value)
     }
 
+    fn get_many(
+        &self,
+        space: Keyspace,
+        keys: &[&[u8]],
+    ) -> Result<Vec<Option<Bytes>>, StorageError> {
+        let values = self.view.get_many(space, keys)?;
+        for (key, value) in keys.iter().zip(&values) {
+            self.count(space, key, value.as_deref().unwrap_or_default())?;
+        }
+        Ok(values)
+    }
+
     fn scan<'a>(
         &'a self,
         space: Keyspace,

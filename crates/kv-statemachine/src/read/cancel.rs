@@ -11,9 +11,17 @@ use crate::read::view::KvView;
 
 impl KvView {
     /// The same state, but every read fails with a [`StorageError`] once `is_cancelled` returns
-    /// true. It is called for each row.
+    /// true. It is called for each row, or batch of rows.
     pub fn cancellable(self, is_cancelled: impl Fn() -> bool + Send + Sync + 'static) -> KvView {
         KvView { view: Arc::new(CancellableView { view: self.view, is_cancelled }), ..self }
+    }
+
+    /// The same state, but `hook` is called for each row, or batch of rows, that is read.
+    pub fn with_hook(self, hook: impl Fn() + Send + Sync + 'static) -> KvView {
+        self.cancellable(move || {
+            hook();
+            false
+        })
     }
 }
 
@@ -35,6 +43,15 @@ impl<F: Fn() -> bool + Send + Sync> StateView for CancellableView<F> {
     fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.check()?;
         self.view.get(space, key)
+    }
+
+    fn get_many(
+        &self,
+        space: Keyspace,
+        keys: &[&[u8]],
+    ) -> Result<Vec<Option<Bytes>>, StorageError> {
+        self.check()?;
+        self.view.get_many(space, keys)
     }
 
     fn scan<'a>(

@@ -1,18 +1,47 @@
 //! Hashes of the state, for checking that replicas are identical.
 
-use balsa_raft_storage::{Order, StateView, StorageError};
+use balsa_raft_storage::{Order, Scan, StateView, StorageError};
 use bytes::Bytes;
 use twox_hash::XxHash3_128;
 
 use crate::codec::backup as codec;
-use crate::mvcc::rows::{Change, ENDED, LATEST, LEASES, Version, changes, ended_version, latest};
+use crate::mvcc::bulk::{History, HistoryItem, VALUE_BATCH_BYTES, ValueScan, load_values};
+use crate::mvcc::rows::{Change, ENDED, LATEST, LEASES, Version, changes};
 use crate::mvcc::snapshot::Snapshot;
 use crate::types::error::{KvError, ReadError};
 use crate::types::ids::Revision;
 use crate::types::request::KeyRange;
 use crate::types::response::{HashKv, StateHash};
 
-/// Computes etcd's hash of all versions up to a revision (0 for the latest), over the bytes that
+/// The hash of some consecutive revisions; see [`KvView::hash_part`](crate::KvView::hash_part).
+#[derive(Clone, Debug)]
+pub struct HashPart {
+    result: HashKv,
+    /// How many bytes were hashed.
+    bytes: usize,
+}
+
+impl HashPart {
+    /// Joins this part with the one that follows it.
+    #[must_use]
+    pub fn join(mut self, next: HashPart) -> HashPart {
+        self.result.hash = crc32c::crc32c_combine(self.result.hash, next.result.hash, next.bytes);
+        self.bytes += next.bytes;
+        self
+    }
+
+    /// The hash, once all parts are joined.
+    pub fn finish(self) -> HashKv {
+        self.result
+    }
+
+    fn add(&mut self, bytes: &[u8]) {
+        self.result.hash = crc32c::crc32c_append(self.result.hash, bytes);
+        self.bytes += bytes.len();
+    }
+}
+
+/// Computes one of several `parts` of etcd's hash of all versions up to a revision (0 for the latest), over the bytes that
 /// etcd would have on disk:
 ///
 /// ```text
@@ -28,7 +57,12 @@ use crate::types::response::{HashKv, StateHash};
 ///
 /// etcd caches the hashes from just before its last ten compactions until it restarts. This
 /// function always recomputes the hash.
-pub(crate) fn hash_kv(snapshot: Snapshot<'_>, revision: i64) -> Result<HashKv, ReadError> {
+pub(crate) fn hash_part(
+    snapshot: Snapshot<'_>,
+    revision: i64,
+    part: u8,
+    parts: u8,
+) -> Result<HashPart, ReadError> {
     if revision > 0 && revision < snapshot.compact_revision {
         return Err(KvError::Compacted.into());
     }
@@ -41,32 +75,38 @@ pub(crate) fn hash_kv(snapshot: Snapshot<'_>, revision: i64) -> Result<HashKv, R
     let everything = KeyRange::from_key(Bytes::from_static(b"\0"));
     let none_alive = last_revision == 0 || snapshot.count(&everything, last_revision)? == 0;
 
-    let mut hash = crc32c::crc32c(b"key");
+    let result = HashKv {
+        revision: Revision(snapshot.revision),
+        hash: 0,
+        compact_revision: Revision(snapshot.compact_revision),
+        hash_revision: Revision(if revision == 0 { last_revision } else { revision }),
+    };
+    let mut hash = HashPart { result, bytes: 0 };
+    if part == 0 {
+        hash.add(b"key");
+    }
 
-    for row in changes(snapshot.view, Change::first_of(0), last_revision) {
-        let row = row?;
-        let compacted = row.at.main <= snapshot.compact_revision;
+    // The parts have equal numbers of revisions, from the oldest stored change on.
+    let Some(oldest) = changes(snapshot.view, Change::first_of(0), last_revision).next() else {
+        return Ok(hash);
+    };
+    let oldest = oldest?.at.main;
+    let length = (last_revision - oldest) / i64::from(parts) + 1;
+    let first = oldest + i64::from(part) * length;
+    let revisions = first..=last_revision.min(first + length - 1);
+    let mut values = ValueScan::new(snapshot.view, &revisions);
 
-        if row.kind.is_deletion() {
-            if !compacted {
-                hash = crc32c::crc32c_append(hash, &codec::change(row.at, true));
-                hash = crc32c::crc32c_append(hash, &codec::deletion(&row.key));
-            }
-            continue;
+    for item in History::new(snapshot.view, &revisions) {
+        let HistoryItem { change, version, end } = item?;
+        let compacted = change.at.main <= snapshot.compact_revision;
+
+        if change.kind.is_deletion() && !compacted {
+            hash.add(&codec::change(change.at, true));
+            hash.add(&codec::deletion(&change.key));
         }
 
-        let newest = latest(snapshot.view, &row.key)?;
-        let (version, end) = match newest {
-            Some(version) if version.written == row.at => (version, None),
-            newest => {
-                let newest = newest.map(|version| version.written);
-                let ended = ended_version(snapshot.view, &row.key, newest, row.at)?;
-                // As in etcd, a lost version is skipped, so the hash differs from the other
-                // members' hashes.
-                let Some((version, end)) = ended else { continue };
-                (version, Some(end))
-            }
-        };
+        // As in etcd, a lost version is skipped, so the hash differs from the other members' hashes.
+        let Some(mut version) = version else { continue };
 
         let alive_at = |revision| end.is_none_or(|end| revision < end);
         let is_included = !compacted
@@ -74,20 +114,15 @@ pub(crate) fn hash_kv(snapshot: Snapshot<'_>, revision: i64) -> Result<HashKv, R
             || (none_alive && alive_at(snapshot.compact_revision));
 
         if is_included {
-            hash = crc32c::crc32c_append(hash, &codec::change(row.at, false));
-            hash = crc32c::crc32c_append(
-                hash,
-                &codec::key_value(version.to_kv(snapshot.view, &row.key)?),
-            );
+            values.load(&mut version)?;
+            hash.add(&codec::change(change.at, false));
+            for part in codec::key_value_parts(version.to_kv(snapshot.view, &change.key)?) {
+                hash.add(&part);
+            }
         }
     }
 
-    Ok(HashKv {
-        revision: Revision(snapshot.revision),
-        hash,
-        compact_revision: Revision(snapshot.compact_revision),
-        hash_revision: Revision(if revision == 0 { last_revision } else { revision }),
-    })
+    Ok(hash)
 }
 
 /// A hash of the logical state: the revisions, the rows in `extra`, the leases, all versions that
@@ -103,9 +138,7 @@ pub(crate) fn state_hash(
         let (key, row) = row?;
         hash.row(&key, &row);
     }
-    for row in snapshot.view.scan(LATEST, &[], None, Order::Ascending) {
-        hash.version(snapshot.view, row?)?;
-    }
+    hash.versions(snapshot.view, snapshot.view.scan(LATEST, &[], None, Order::Ascending))?;
     for row in snapshot.view.scan(LEASES, &[], None, Order::Ascending) {
         let (key, row) = row?;
         hash.row(&key, &row);
@@ -113,9 +146,7 @@ pub(crate) fn state_hash(
 
     let compacted = snapshot.compact_revision.max(0);
     let ended = Change::first_of(compacted + 1).encode();
-    for row in snapshot.view.scan(ENDED, &ended, None, Order::Ascending) {
-        hash.version(snapshot.view, row?)?;
-    }
+    hash.versions(snapshot.view, snapshot.view.scan(ENDED, &ended, None, Order::Ascending))?;
 
     for row in changes(snapshot.view, Change::first_of(compacted), snapshot.revision) {
         let row = row?;
@@ -130,18 +161,31 @@ pub(crate) fn state_hash(
 struct RowHasher(XxHash3_128);
 
 impl RowHasher {
-    /// Adds a row of `latest` or `ended`, and its separate value.
-    fn version(
-        &mut self,
-        view: &dyn StateView,
-        (key, row): (Bytes, Bytes),
-    ) -> Result<(), StorageError> {
-        self.row(&key, &row);
-        let version = Version::decode("latest or ended", &row)?;
-        if version.is_large() {
-            self.row(&[], &version.value(view)?);
+    /// Adds rows of `latest` or `ended`, each followed by its separate value.
+    fn versions(&mut self, view: &dyn StateView, mut rows: Scan<'_>) -> Result<(), StorageError> {
+        loop {
+            let mut batch = Vec::new();
+            let mut bytes = 0;
+            while bytes < VALUE_BATCH_BYTES
+                && let Some((key, row)) = rows.next().transpose()?
+            {
+                let version = Version::decode("latest or ended", &row)?;
+                bytes += version.memory_bytes(&key) as usize;
+                batch.push((key, row, version));
+            }
+
+            load_values(view, batch.iter_mut().map(|(.., version)| version))?;
+            for (key, row, version) in batch {
+                self.row(&key, &row);
+                if version.is_large() {
+                    self.row(&[], &version.value(view)?);
+                }
+            }
+
+            if bytes < VALUE_BATCH_BYTES {
+                return Ok(());
+            }
         }
-        Ok(())
     }
 
     fn row(&mut self, key: &[u8], value: &[u8]) {

@@ -15,6 +15,7 @@ use bytes::Bytes;
 
 use super::view::KvView;
 use crate::codec::listed_bytes;
+use crate::mvcc::bulk::key_values;
 use crate::mvcc::range::{select, visit_range};
 use crate::mvcc::rows::Version;
 use crate::types::error::{KvError, ReadError};
@@ -171,7 +172,6 @@ impl ListPart {
     }
 
     fn read_values(self, view: &KvView) -> Result<Vec<KeyValue>, ReadError> {
-        let read = |(key, version): (Bytes, Version)| version.to_kv(view.view.as_ref(), &key);
-        Ok(self.versions.into_iter().map(read).collect::<Result<_, _>>()?)
+        Ok(key_values(view.view.as_ref(), self.versions)?)
     }
 }

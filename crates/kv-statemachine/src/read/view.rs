@@ -18,7 +18,7 @@ use crate::mvcc::pages::PageCounts;
 use crate::mvcc::range::range;
 use crate::mvcc::rows::{LATEST, VALUES};
 use crate::mvcc::snapshot::{BudgetedView, ReadBudget, Snapshot};
-use crate::read::hash;
+use crate::read::hash::{self, HashPart};
 use crate::state::alarms::Alarms;
 use crate::state::auth::AuthState;
 use crate::state::leases::{self, LeaseTotals};
@@ -270,13 +270,28 @@ impl KvView {
     }
 
     /// Computes etcd's hash of all versions up to a revision (0 for the latest). Reads every
-    /// version once, with a few lookups each.
+    /// version once.
     ///
     /// # Errors
     ///
     /// Those of [`KvView::range`].
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, ReadError> {
-        hash::hash_kv(self.snapshot(), revision)
+        Ok(self.hash_part(revision, 0, 1)?.finish())
+    }
+
+    /// Like [`KvView::hash_kv`], for one of several parts of the history, so that threads can share
+    /// the work. The parts are numbered from 0, and must be [joined](HashPart::join) in that order.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`KvView::range`].
+    ///
+    /// # Panics
+    ///
+    /// Unless `part` is less than `parts`.
+    pub fn hash_part(&self, revision: i64, part: u8, parts: u8) -> Result<HashPart, ReadError> {
+        assert!(part < parts, "there is no part {part} of {parts}");
+        hash::hash_part(self.snapshot(), revision, part, parts)
     }
 
     /// Looks up a lease.

@@ -73,7 +73,7 @@ pub const MAX_REMOVED_BYTES: usize = COMMIT_BYTES;
 pub const MAX_ALARMS: usize = 1000;
 
 /// How many bytes of events one watch stream may queue. A single revision may exceed this.
-pub const MAX_WATCH_QUEUE_BYTES: usize = 4 << 20;
+pub const MAX_WATCH_QUEUE_BYTES: usize = 16 << 20;
 
 /// After this many lookups to authorize its leases, a transaction may not refer to another lease
 /// that has keys. The first lease is always checked, however many permissions the user has.

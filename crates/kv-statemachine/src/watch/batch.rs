@@ -1,7 +1,8 @@
 //! Reads consecutive revisions, and collects the events of each watcher that they concern. The hub
 //! and the history readers both do this.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use balsa_budget::{Meter, Permit};
@@ -10,16 +11,14 @@ use balsa_raft_storage::{StateView, StorageError};
 use super::index::IntervalTree;
 use super::queue::{UpdateQueue, Watcher, wake};
 use super::{Event, EventKind};
-use crate::mvcc::rows::{Change, ChangeRow, ENDED, Version, changes, written_version};
+use crate::mvcc::bulk::{VALUE_BATCH_BYTES, load_values};
+use crate::mvcc::rows::{Change, ChangeRow, ENDED, Version, written_version};
 use crate::types::ids::Revision;
 use crate::types::response::KeyValue;
 
 /// After this many bytes, a batch ends with the current revision. The key and the values of an
 /// event count once, however many watchers receive it.
 const BATCH_BYTES: usize = 1 << 20;
-
-/// An empty queue accepts this many times its limit, since one revision may have many events.
-const EMPTY_QUEUE_FACTOR: usize = 4;
 
 /// Watchers by the changes that they want.
 ///
@@ -96,14 +95,39 @@ impl WatcherIndex {
         watchers
     }
 
+    /// Whether finding the watchers of a change visits at most `limit` of them. Finding that out
+    /// visits no more either.
+    pub fn visits_at_most(&self, change: &ChangeRow, limit: usize) -> bool {
+        if self.parked.first_key_value().is_some_and(|((due, _), _)| *due <= change.at.main) {
+            return false;
+        }
+
+        let mut visited = 0;
+        let searched = self.visit(change, |_| {
+            visited += 1;
+            if visited > limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
+        searched.is_continue()
+    }
+
     /// The watchers in the trees whose keys and filters match a change.
     fn search(&self, change: &ChangeRow) -> Vec<Arc<Watcher>> {
-        let other_filter = if change.kind.is_deletion() { NO_PUT } else { NO_DELETE };
         let mut found = Vec::new();
-        for tree in [&self.trees[0], &self.trees[other_filter]] {
-            tree.containing(&change.key, &mut |watcher| found.push(Arc::clone(watcher)));
-        }
+        let _never_stops = self.visit(change, |watcher| {
+            found.push(Arc::clone(watcher));
+            ControlFlow::Continue(())
+        });
         found
+    }
+
+    fn visit(
+        &self,
+        change: &ChangeRow,
+        mut visit: impl FnMut(&Arc<Watcher>) -> ControlFlow<()>,
+    ) -> ControlFlow<()> {
+        let other_filter = if change.kind.is_deletion() { NO_PUT } else { NO_DELETE };
+        self.trees[0].containing(&change.key, &mut visit)?;
+        self.trees[other_filter].containing(&change.key, &mut visit)
     }
 }
 
@@ -131,6 +155,8 @@ pub(super) struct EventBatch {
     pub skipped: Vec<(Arc<Watcher>, Option<u64>)>,
     /// By the number of the stream, which keeps the order deterministic.
     streams: BTreeMap<u64, StreamEvents>,
+    /// The numbers of the skipped watchers.
+    skipped_numbers: BTreeSet<u64>,
 }
 
 struct StreamEvents {
@@ -144,20 +170,26 @@ struct StreamEvents {
 }
 
 impl EventBatch {
-    /// Reads a batch. `memory` returns the permit that a stream's events start with.
+    /// Reads a batch from `changes`, which are those of the plan's revisions. `memory` returns the
+    /// permit that a stream's events start with.
     pub fn read(
         plan: &BatchPlan<'_>,
+        changes: impl Iterator<Item = Result<ChangeRow, StorageError>>,
         watchers: &mut WatcherIndex,
         mut memory: impl FnMut(&UpdateQueue) -> Permit,
     ) -> Result<EventBatch, StorageError> {
-        let mut batch =
-            EventBatch { through: plan.last, skipped: Vec::new(), streams: BTreeMap::new() };
+        let mut batch = EventBatch {
+            through: plan.last,
+            skipped: Vec::new(),
+            streams: BTreeMap::new(),
+            skipped_numbers: BTreeSet::new(),
+        };
         let mut bytes = 0;
         let mut revision = plan.first;
+        let mut pending = Vec::new();
+        let mut pending_bytes = 0;
 
-        for (examined, change) in
-            changes(plan.view, Change::first_of(plan.first), plan.last).enumerate()
-        {
+        for (examined, change) in changes.enumerate() {
             let change = change?;
 
             if change.at.main > revision && (examined >= plan.changes || bytes >= BATCH_BYTES) {
@@ -172,24 +204,55 @@ impl EventBatch {
                 continue;
             }
 
-            let with_previous = concerned.iter().any(|watcher| watcher.request.prev_kv);
-            let written = plan.known.get(&change.at);
-            let event = read_event(plan.view, &change, written, with_previous)?;
-            bytes += event.bytes() + concerned.len() * size_of::<Event>();
+            let event = PendingEvent::read(plan, change, concerned)?;
+            bytes += event.bytes();
+            pending_bytes += event.bytes();
+            pending.push(event);
 
-            for watcher in &concerned {
+            // One revision may be of any size, and its events must be charged as they are read.
+            if pending_bytes >= VALUE_BATCH_BYTES {
+                batch.add(plan, std::mem::take(&mut pending), watchers, &mut memory)?;
+                pending_bytes = 0;
+            }
+        }
+
+        batch.add(plan, pending, watchers, &mut memory)?;
+        Ok(batch)
+    }
+
+    /// Reads the values of events, and adds the events to the streams of their watchers.
+    fn add(
+        &mut self,
+        plan: &BatchPlan<'_>,
+        mut events: Vec<PendingEvent>,
+        watchers: &mut WatcherIndex,
+        memory: &mut impl FnMut(&UpdateQueue) -> Permit,
+    ) -> Result<(), StorageError> {
+        let versions =
+            events.iter_mut().flat_map(|event| [&mut event.written, &mut event.previous]);
+        load_values(plan.view, versions.flatten())?;
+
+        for pending in events {
+            let event = pending.to_event(plan.view)?;
+
+            for watcher in pending.watchers {
+                if self.skipped_numbers.contains(&watcher.number) {
+                    continue;
+                }
+
                 let queue = &watcher.queue;
                 let new = || StreamEvents::new(queue, memory(queue));
-                let stream = batch.streams.entry(queue.number).or_insert_with(new);
+                let stream = self.streams.entry(queue.number).or_insert_with(new);
                 let prev_kv = event.prev_kv.clone().filter(|_| watcher.request.prev_kv);
                 let event = Event { kind: event.kind, kv: event.kv.clone(), prev_kv };
-                if let Err(refused) = stream.add(watcher, event, plan.queue_bytes) {
-                    watchers.remove(watcher);
-                    batch.skipped.push((Arc::clone(watcher), refused));
+                if let Err(refused) = stream.add(&watcher, event, plan.queue_bytes) {
+                    watchers.remove(&watcher);
+                    self.skipped_numbers.insert(watcher.number);
+                    self.skipped.push((watcher, refused));
                 }
             }
         }
-        Ok(batch)
+        Ok(())
     }
 
     /// Queues the events, and wakes their streams.
@@ -237,10 +300,7 @@ impl StreamEvents {
         let is_alone = self.watchers.len() == 1;
 
         let has_memory = self.meter.add(bytes as u64);
-        let has_room = match self.queued {
-            0 => is_alone || self.bytes <= EMPTY_QUEUE_FACTOR * limit,
-            queued => queued + self.bytes <= limit,
-        };
+        let has_room = self.queued + self.bytes <= limit || (self.queued == 0 && is_alone);
         if has_memory && has_room {
             return Ok(());
         }
@@ -253,31 +313,56 @@ impl StreamEvents {
     }
 }
 
-fn read_event(
-    view: &dyn StateView,
-    change: &ChangeRow,
-    written: Option<&Version>,
-    with_previous: bool,
-) -> Result<Event, StorageError> {
-    let ChangeRow { at, kind, key, .. } = change;
-    let previous = match kind.previous().filter(|_| with_previous) {
-        Some(_) => view.get(ENDED, &at.encode())?,
-        None => None,
-    };
-    let previous = previous.map(|row| Version::decode("ended", &row)).transpose()?;
-    let prev_kv = previous.map(|version| version.to_kv(view, key)).transpose()?;
+/// An event whose large values have not been read yet.
+struct PendingEvent {
+    change: ChangeRow,
+    /// `None` for a deletion.
+    written: Option<Version>,
+    /// The version that the change ended, if a watcher wants it.
+    previous: Option<Version>,
+    watchers: Vec<Arc<Watcher>>,
+}
 
-    if kind.is_deletion() {
-        let kv =
-            KeyValue { key: key.clone(), mod_revision: Revision(at.main), ..KeyValue::default() };
-        return Ok(Event { kind: EventKind::Delete, kv, prev_kv });
+impl PendingEvent {
+    fn read(
+        plan: &BatchPlan<'_>,
+        change: ChangeRow,
+        watchers: Vec<Arc<Watcher>>,
+    ) -> Result<PendingEvent, StorageError> {
+        let mut previous = None;
+        if change.kind.previous().is_some() && watchers.iter().any(|it| it.request.prev_kv) {
+            let row = plan.view.get(ENDED, &change.at.encode())?;
+            previous = row.map(|row| Version::decode("ended", &row)).transpose()?;
+        }
+
+        let known = plan.known.get(&change.at).cloned();
+        let mut written = known.or_else(|| change.outline().filter(Version::is_large));
+        if written.is_none() && !change.kind.is_deletion() {
+            written = Some(written_version(plan.view, &change.key, change.at)?.0);
+        }
+
+        Ok(PendingEvent { change, written, previous, watchers })
     }
 
-    let kv = match written {
-        Some(version) => version.to_kv(view, key)?,
-        None => written_version(view, key, *at)?.0.to_kv(view, key)?,
-    };
-    Ok(Event { kind: EventKind::Put, kv, prev_kv })
+    /// What the event adds to a batch.
+    fn bytes(&self) -> usize {
+        let key_bytes = self.change.key.len();
+        let written = key_bytes + self.written.as_ref().map_or(0, Version::value_bytes);
+        let previous = self.previous.as_ref().map_or(0, |it| key_bytes + it.value_bytes());
+        written + previous + (1 + self.watchers.len()) * size_of::<Event>()
+    }
+
+    fn to_event(&self, view: &dyn StateView) -> Result<Event, StorageError> {
+        let ChangeRow { at, key, .. } = &self.change;
+        let prev_kv = self.previous.as_ref().map(|version| version.to_kv(view, key)).transpose()?;
+
+        let Some(written) = &self.written else {
+            let mod_revision = Revision(at.main);
+            let kv = KeyValue { key: key.clone(), mod_revision, ..KeyValue::default() };
+            return Ok(Event { kind: EventKind::Delete, kv, prev_kv });
+        };
+        Ok(Event { kind: EventKind::Put, kv: written.to_kv(view, key)?, prev_kv })
+    }
 }
 
 #[cfg(test)]
@@ -306,7 +391,7 @@ mod tests {
     fn put_at(revision: i64) -> ChangeRow {
         let at = Change::first_of(revision);
         let kind = ChangeKind::Created;
-        ChangeRow { at, kind, is_marked: false, ends_value: false, key: "k".into() }
+        ChangeRow { at, kind, is_marked: false, ends_value: false, header: None, key: "k".into() }
     }
 
     fn numbers(watchers: &[Arc<Watcher>]) -> Vec<u64> {

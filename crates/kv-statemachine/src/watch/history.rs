@@ -12,6 +12,10 @@ use super::WatchUpdate;
 use super::batch::{BatchPlan, EventBatch, WatcherIndex};
 use super::hub::WatchHub;
 use super::queue::{UpdateQueue, Watcher, lock, wake};
+use crate::mvcc::rows::{Change, changes};
+
+/// A [`HistoryReader`] gives its thread back after this many batches, so that others get their turn.
+const READ_AHEAD_BATCHES: usize = 16;
 
 /// The watchers that a stream's history readers have taken on. Their index is kept between batches.
 #[derive(Default)]
@@ -73,13 +77,27 @@ impl HistoryReader {
         }
     }
 
-    /// Reads the next batch of changes and delivers it; see [`HistoryReader::read`].
+    /// Reads and delivers batches of changes until the stream has enough to send for a while; see
+    /// [`HistoryReader::read`]. On a busy machine, handing each batch from thread to thread would
+    /// take longer than writers need to produce the next one.
+    ///
+    /// `memory` is for the first batch. The others are read only if there is memory for events.
     ///
     /// # Errors
     ///
     /// If the state cannot be read.
-    pub fn run(self, memory: Permit) -> Result<(), StorageError> {
-        self.read(memory)?.deliver();
+    pub fn run(mut self, mut memory: Permit) -> Result<(), StorageError> {
+        for _ in 0..READ_AHEAD_BATCHES {
+            let batch = self.read(memory)?;
+            let is_complete = batch.batch.as_ref().is_some_and(|batch| batch.skipped.is_empty());
+            self = batch.deliver_and_continue();
+
+            let has_room = self.queue.lock().bytes < self.hub.config().queue_bytes / 2;
+            if !is_complete || !has_room || self.backlog.watchers.is_empty() {
+                break;
+            }
+            memory = self.queue.memory.events.empty_permit();
+        }
         Ok(())
     }
 
@@ -116,7 +134,10 @@ impl HistoryReader {
                 queue_bytes: config.queue_bytes,
                 known: &BTreeMap::new(),
             };
-            EventBatch::read(&plan, &mut self.backlog.index, |_| std::mem::take(&mut memory))
+            let changes = changes(plan.view, Change::first_of(first), latest);
+            EventBatch::read(&plan, changes, &mut self.backlog.index, |_| {
+                std::mem::take(&mut memory)
+            })
         });
 
         // Once the stream is dropped, an error only means that the read was cancelled.
@@ -142,7 +163,11 @@ impl HistoryReader {
 impl HistoryBatch {
     /// Delivers the changes. The watchers that now have all changes that existed when the batch was
     /// read join the hub.
-    pub fn deliver(mut self) {
+    pub fn deliver(self) {
+        drop(self.deliver_and_continue());
+    }
+
+    fn deliver_and_continue(mut self) -> HistoryReader {
         let HistoryReader { hub, queue, backlog, .. } = &mut self.reader;
         if let Some(mut batch) = self.batch {
             batch.deliver();
@@ -168,6 +193,7 @@ impl HistoryBatch {
             hub.inbox().joining.append(&mut joining);
             hub.wake();
         }
+        self.reader
     }
 }
 

@@ -1,9 +1,13 @@
 //! The hub delivers new changes to all up-to-date watchers: those that have received all earlier
 //! changes.
 //!
-//! Only the thread that calls [`WatchHub::distribute`] touches the index of watchers. Streams leave
-//! their requests in an inbox, which is locked only briefly. So neither they nor the state machine
-//! ever wait while the hub reads a large revision.
+//! [`WatchHub::distribute`] holds the index of watchers while it runs. Streams leave their requests
+//! in an inbox, which is locked only briefly. So neither they nor the state machine ever wait while
+//! the hub reads a large revision.
+//!
+//! Waking a thread costs more than delivering a few events. So the state machine delivers a small
+//! commit itself if the index is free and nothing else is to be done; see
+//! [`WatchConfig::inline_events`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,7 +22,7 @@ use super::WatchConfig;
 use super::batch::{BatchPlan, EventBatch, WatcherIndex};
 use super::queue::{UpdateQueue, WatchCounters, WatchCounts, Watcher, lock, wake};
 use crate::mvcc::overlay::{Overlay, RowCache};
-use crate::mvcc::rows::{Change, ENDED, LATEST, VALUES, Version, changes};
+use crate::mvcc::rows::{CHANGES, Change, ChangeRow, ENDED, LATEST, VALUES, Version, changes};
 use crate::read::view::{KvView, LatestView};
 
 /// The value of [`WatchHub::read_through`] if there are no watchers.
@@ -53,12 +57,14 @@ impl fmt::Debug for WatchHub {
     }
 }
 
-/// What only [`WatchHub::distribute`] uses.
+/// What only the thread that delivers changes uses.
 #[derive(Default)]
 struct LiveWatchers {
     watchers: WatcherIndex,
     /// Ended watchers that may still be in the index. Each batch removes some of them.
     ended: Vec<Watchers>,
+    /// Why an inline delivery has failed. [`WatchHub::distribute`] reports it.
+    failure: Option<StorageError>,
 }
 
 /// Any number of watchers, handed over in constant time.
@@ -118,7 +124,11 @@ impl WatchHub {
     ///
     /// If the state cannot be read.
     pub fn distribute(&self, view: &KvView) -> Result<bool, StorageError> {
-        let LiveWatchers { watchers, ended } = &mut *lock(&self.up_to_date);
+        let LiveWatchers { watchers, ended, failure } = &mut *lock(&self.up_to_date);
+        if let Some(error) = failure.take() {
+            return Err(error);
+        }
+
         let (mut through, joining) = {
             let mut inbox = self.inbox();
             if view.revision() < inbox.through {
@@ -145,9 +155,18 @@ impl WatchHub {
         }
 
         if through < view.revision() {
-            through = self.deliver_next(view, through + 1, watchers)?;
+            let changes =
+                changes(view.view.as_ref(), Change::first_of(through + 1), view.revision());
+            through = self.deliver_next(view, through + 1, changes, watchers)?;
         }
 
+        self.advance(through);
+        Ok(through < view.revision() || !ended.is_empty())
+    }
+
+    /// Records that the up-to-date watchers have all changes up to `through`, and wakes the streams
+    /// that wait for that.
+    fn advance(&self, through: i64) {
         let mut inbox = self.inbox();
         inbox.through = inbox.through.max(through);
         self.publish(&inbox);
@@ -158,7 +177,6 @@ impl WatchHub {
         drop(inbox);
 
         waiting.values().for_each(|queue| wake(queue.lock()));
-        Ok(through < view.revision() || !ended.is_empty())
     }
 
     /// Delivers the changes up to `through` that joining watchers lack, and returns the watchers
@@ -185,7 +203,10 @@ impl WatchHub {
         let mut index = WatcherIndex::default();
         late.iter().for_each(|watcher| index.insert(watcher));
         while first <= through && !index.is_empty() {
-            first = self.deliver(&*view.view, first, through, &mut index, &BTreeMap::new())? + 1;
+            let known = BTreeMap::new();
+            let plan = self.plan(view.view.as_ref(), first, through, &known);
+            let changes = changes(plan.view, Change::first_of(first), through);
+            first = deliver(&plan, changes, &mut index)? + 1;
         }
         joining.extend(index.take());
         Ok(joining)
@@ -203,11 +224,13 @@ impl WatchHub {
         Ok(false)
     }
 
-    /// Delivers a batch of new changes from revision `first` on. Returns its last revision.
+    /// Delivers a batch of `changes`, which are the view's from revision `first` on. Returns its
+    /// last revision.
     fn deliver_next(
         &self,
         view: &KvView,
         first: i64,
+        changes: impl Iterator<Item = Result<ChangeRow, StorageError>>,
         watchers: &mut WatcherIndex,
     ) -> Result<i64, StorageError> {
         let (rows, _) = std::mem::take(&mut *lock(&self.offered));
@@ -237,24 +260,18 @@ impl WatchHub {
             }
         }
 
-        self.deliver(&cached, first, view.revision(), watchers, &known)
+        deliver(&self.plan(&cached, first, view.revision(), &known), changes, watchers)
     }
 
-    fn deliver(
+    fn plan<'a>(
         &self,
-        view: &dyn StateView,
+        view: &'a dyn StateView,
         first: i64,
         last: i64,
-        watchers: &mut WatcherIndex,
-        known: &BTreeMap<Change, Version>,
-    ) -> Result<i64, StorageError> {
+        known: &'a BTreeMap<Change, Version>,
+    ) -> BatchPlan<'a> {
         let &WatchConfig { live_changes: changes, queue_bytes, .. } = self.config();
-        let plan = BatchPlan { view, first, last, changes, queue_bytes, known };
-        let memory = |queue: &UpdateQueue| queue.memory.events.empty_permit();
-        let mut batch = EventBatch::read(&plan, watchers, memory)?;
-        batch.skipped.iter().for_each(|(watcher, _)| watcher.fall_behind(first));
-        batch.deliver();
-        Ok(batch.through)
+        BatchPlan { view, first, last, changes, queue_bytes, known }
     }
 
     /// The current counts.
@@ -267,9 +284,11 @@ impl WatchHub {
 
     /// Caches a commit's versions and values for the next [`WatchHub::distribute`], if there is
     /// room. This saves up to three lookups per event; anything else is read from the store.
-    pub(crate) fn offer(&self, batch: &[Mutation]) {
+    ///
+    /// Returns the commit's changes for [`WatchHub::committed`] if they are few, or else none.
+    pub(crate) fn offer(&self, batch: &[Mutation]) -> Vec<ChangeRow> {
         if self.read_through() == NO_WATCHERS {
-            return;
+            return Vec::new();
         }
 
         let (rows, bytes) = &mut *lock(&self.offered);
@@ -283,12 +302,39 @@ impl WatchHub {
                 rows.push(Mutation::Put(*space, key, row.clone()));
             }
         }
+
+        few_changes(batch, self.config().inline_events).unwrap_or_default()
     }
 
-    /// Called after each commit, with the latest revision.
-    pub(crate) fn committed(&self, revision: i64) {
-        if revision > self.read_through() {
+    /// Called after each commit, with the new state and what [`WatchHub::offer`] has returned.
+    pub(crate) fn committed(&self, view: &KvView, changes: Vec<ChangeRow>) {
+        if view.revision() > self.read_through() {
+            self.deliver_inline(view, changes);
+        }
+        if view.revision() > self.read_through() {
             self.wake();
+        }
+    }
+
+    /// Delivers the changes of the last commit, unless that might take long.
+    fn deliver_inline(&self, view: &KvView, changes: Vec<ChangeRow>) {
+        let Some(first) = changes.first().map(|change| change.at) else { return };
+        let Ok(mut live) = self.up_to_date.try_lock() else { return };
+
+        // A joining watcher is not in the index yet, and would fall behind again.
+        let is_next = {
+            let inbox = self.inbox();
+            inbox.joining.is_empty() && first == Change::first_of(inbox.through + 1)
+        };
+        let limit = self.config().inline_events / changes.len();
+        let is_cheap = |change| live.watchers.visits_at_most(change, limit);
+        if !is_next || live.failure.is_some() || !changes.iter().all(is_cheap) {
+            return;
+        }
+
+        match self.deliver_next(view, first.main, changes.into_iter().map(Ok), &mut live.watchers) {
+            Ok(through) => self.advance(through),
+            Err(error) => live.failure = Some(error),
         }
     }
 
@@ -303,6 +349,11 @@ impl WatchHub {
     /// compacted history stops waiting for the hub.
     pub fn end(&self) {
         self.has_ended.store(true, Ordering::SeqCst);
+    }
+
+    /// How many revisions of a view are left for [`WatchHub::distribute`].
+    pub fn backlog(&self, view: &KvView) -> u64 {
+        u64::try_from(view.revision() - self.read_through()).unwrap_or(0)
     }
 
     /// The revision up to which no up-to-date watcher still needs history.
@@ -360,4 +411,33 @@ impl WatchHub {
         let through = if inbox.watchers == 0 { NO_WATCHERS } else { inbox.through };
         self.read_through.store(through, Ordering::SeqCst);
     }
+}
+
+/// Delivers one batch. Returns its last revision.
+fn deliver(
+    plan: &BatchPlan<'_>,
+    changes: impl Iterator<Item = Result<ChangeRow, StorageError>>,
+    watchers: &mut WatcherIndex,
+) -> Result<i64, StorageError> {
+    let memory = |queue: &UpdateQueue| queue.memory.events.empty_permit();
+    let mut batch = EventBatch::read(plan, changes, watchers, memory)?;
+    batch.skipped.iter().for_each(|(watcher, _)| watcher.fall_behind(plan.first));
+    batch.deliver();
+    Ok(batch.through)
+}
+
+/// The changes that a commit writes, unless they are more than `limit` rows.
+fn few_changes(batch: &[Mutation], limit: usize) -> Option<Vec<ChangeRow>> {
+    let mut changes = Vec::new();
+    let mut rows = 0;
+    for mutation in batch {
+        let Mutation::Put(CHANGES, id, row) = mutation else { continue };
+        let change = ChangeRow::decode(id, row).ok()?;
+        rows += change.cost_rows();
+        if rows > limit {
+            return None;
+        }
+        changes.push(change);
+    }
+    Some(changes)
 }

@@ -6,6 +6,7 @@
 //! at most as many for each match.
 
 use std::cmp::Ordering;
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
@@ -66,9 +67,13 @@ impl<V> IntervalTree<V> {
         remove(&mut self.0, &(range.key.clone(), number));
     }
 
-    /// Visits the values whose ranges contain a key.
-    pub fn containing<'a>(&'a self, key: &[u8], visit: &mut impl FnMut(&'a V)) {
-        containing(&self.0, key, visit);
+    /// Visits the values whose ranges contain a key, until `visit` breaks.
+    pub fn containing(
+        &self,
+        key: &[u8],
+        visit: &mut impl FnMut(&V) -> ControlFlow<()>,
+    ) -> ControlFlow<()> {
+        containing(&self.0, key, visit)
     }
 
     /// Removes all values and returns them.
@@ -92,15 +97,21 @@ impl IntervalEnd {
     }
 }
 
-fn containing<'a, V>(link: &'a Link<V>, key: &[u8], visit: &mut impl FnMut(&'a V)) {
-    let Some(node) = link.as_ref().filter(|node| node.max_end.is_after(key)) else { return };
-    containing(&node.children[0], key, visit);
-    if node.place.0.as_ref() <= key {
-        if node.end.is_after(key) {
-            visit(&node.value);
+fn containing<V>(
+    link: &Link<V>,
+    key: &[u8],
+    visit: &mut impl FnMut(&V) -> ControlFlow<()>,
+) -> ControlFlow<()> {
+    if let Some(node) = link.as_ref().filter(|node| node.max_end.is_after(key)) {
+        containing(&node.children[0], key, visit)?;
+        if node.place.0.as_ref() <= key {
+            if node.end.is_after(key) {
+                visit(&node.value)?;
+            }
+            containing(&node.children[1], key, visit)?;
         }
-        containing(&node.children[1], key, visit);
     }
+    ControlFlow::Continue(())
 }
 
 fn insert<V>(link: &mut Link<V>, new: Box<Node<V>>) {
@@ -208,7 +219,10 @@ mod tests {
                 }
                 let key = random::key(&mut rng);
                 let mut found = Vec::new();
-                tree.containing(&key, &mut |number| found.push(*number));
+                let _ = tree.containing(&key, &mut |number| {
+                    found.push(*number);
+                    ControlFlow::Continue(())
+                });
                 found.sort_unstable();
                 let expected = all.iter().filter(|(_, range)| {
                     if range.is_single() { range.key == key } else { range.contains(&key) }
@@ -236,7 +250,10 @@ mod tests {
 
         for number in 0..1000 {
             let mut reached = 0;
-            tree.containing(format!("{number:03}/c").as_bytes(), &mut |()| reached += 1);
+            let _ = tree.containing(format!("{number:03}/c").as_bytes(), &mut |()| {
+                reached += 1;
+                ControlFlow::Continue(())
+            });
             assert!((1..=10).contains(&reached), "{reached} nodes for key {number}");
         }
     }

@@ -30,8 +30,8 @@
 //! its compaction are applied in one batch. A watcher that is behind ends with
 //! [`WatchUpdate::Compacted`] when changes that it needs are removed.
 //!
-//! This module has no threads and no clock. A node calls [`WatchHub::distribute`] on a thread after
-//! each commit; the simulator calls it in simulated time.
+//! This module has no threads and no clock. A node calls [`WatchHub::distribute`] on a thread when
+//! the hub wakes it; the simulator calls it in simulated time.
 
 mod batch;
 mod history;
@@ -57,9 +57,12 @@ pub struct WatchConfig {
     pub live_changes: usize,
     /// The same for a [`HistoryReader`]. The hub reads no more than this for joining watchers.
     pub history_changes: usize,
-    /// How many bytes of events one stream may queue. An empty queue accepts four times as much,
-    /// or any amount for a single watcher.
+    /// How many bytes of events one stream may queue. An empty queue accepts any amount for a single
+    /// watcher, since one revision may have many events.
     pub queue_bytes: usize,
+    /// The state machine itself delivers a commit that has at most this many changes and events.
+    /// With 0, the default, all changes wait for [`WatchHub::distribute`].
+    pub inline_events: usize,
 }
 
 impl Default for WatchConfig {
@@ -68,6 +71,7 @@ impl Default for WatchConfig {
             live_changes: 1000,
             history_changes: 10_000,
             queue_bytes: MAX_WATCH_QUEUE_BYTES,
+            inline_events: 0,
         }
     }
 }

@@ -3,13 +3,13 @@
 use std::io::Cursor;
 
 use balsa_kv_statemachine::backup::{Exporter, import};
-use balsa_kv_statemachine::{KvView, Operation};
+use balsa_kv_statemachine::{HashKv, HashPart, KvView, Operation, PutRequest};
 use balsa_raft_core::Random;
 
 use crate::support::{Node, membership, random};
 
 fn export(view: &KvView) -> Vec<u8> {
-    let export = Exporter::measure(view.clone(), &|| false).unwrap();
+    let export = Exporter::measure(view.clone()).unwrap();
     let mut file = Vec::new();
     export.write(&mut file).unwrap();
     assert_eq!(file.len() as u64, export.size_bytes());
@@ -21,6 +21,12 @@ fn restored(file: &[u8], revision_bump: u64) -> Node {
     let imported = import(Cursor::new(file), node.store.clone(), membership(), revision_bump);
     node.machine = imported.expect("the backup is valid").machine;
     node.restart().expect("open store")
+}
+
+fn hash_in_parts(view: &KvView, revision: i64, parts: u8) -> Option<HashKv> {
+    let hashes = (0..parts).map(|part| view.hash_part(revision, part, parts).ok());
+    let hashes: Vec<HashPart> = hashes.collect::<Option<_>>()?;
+    hashes.into_iter().reduce(HashPart::join).map(HashPart::finish)
 }
 
 /// Avoids alarms, which are not backed up, and commands that refer to log indexes.
@@ -72,6 +78,11 @@ fn compare_with_restored_stores(seeds: u64) {
                     )
                 });
                 let hash = view.hash_kv(request.revision.0).ok();
+                assert_eq!(
+                    hash_in_parts(&view, request.revision.0, 1 + step as u8 % 5),
+                    hash,
+                    "{at}"
+                );
                 (view.range(&request).ok(), hash, leases.collect::<Vec<_>>())
             });
             assert_eq!(found, expected, "{at}: {request:?}");
@@ -94,9 +105,21 @@ fn a_bumped_store_has_only_the_latest_versions() {
 }
 
 #[test]
+fn measuring_reads_one_row_for_each_change() {
+    let mut node = Node::new();
+    let put = |number: usize| PutRequest::new(format!("k{}", number % 10), vec![b'v'; number]);
+    node.run_all((0..500).map(put).map(Operation::Put));
+
+    let before = node.store.reads();
+    Exporter::measure(node.view()).unwrap();
+    let rows = node.store.reads() - before;
+    assert!(rows < 510, "{rows} rows");
+}
+
+#[test]
 fn measuring_can_be_cancelled() {
     let mut node = Node::new();
     let mut rng = Random::new(1);
     node.run_all((0..10).map(|_| Operation::Put(random::put(&mut rng))));
-    assert!(Exporter::measure(node.view(), &|| true).is_err());
+    assert!(Exporter::measure(node.view().cancellable(|| true)).is_err());
 }

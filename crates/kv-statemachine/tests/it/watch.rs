@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use balsa_budget::Permit;
 use balsa_kv_statemachine::watch::{
-    Event, EventKind, WatchMemory, WatchRequest, WatchStream, WatchUpdate,
+    Event, EventKind, WatchConfig, WatchMemory, WatchRequest, WatchStream, WatchUpdate,
 };
 use balsa_kv_statemachine::{
     CompactRequest, DeleteRangeRequest, KeyRange, KeyValue, KvError, Operation, PutRequest,
@@ -290,6 +290,57 @@ fn the_events_of_a_large_deletion_are_read_for_some_watchers_at_a_time() {
     assert_eq!(returned, (1..=WATCHERS).map(|id| (id, KEYS)).collect());
 }
 
+/// Lets the state machine deliver commits with up to four events.
+fn deliver_inline(node: &Node) {
+    let config = WatchConfig { inline_events: 4, ..WatchConfig::default() };
+    node.machine.reader().watch_hub().configure(config);
+}
+
+#[test]
+fn only_a_cheap_commit_is_delivered_without_the_hubs_thread() {
+    let mut node = Node::new();
+    deliver_inline(&node);
+    let mut stream = stream(&node);
+    stream.add(1, KeyRange::single("a").into()).unwrap();
+    for id in 2..=6 {
+        stream.add(id, KeyRange::single("popular").into()).unwrap();
+    }
+
+    node.run(put("a", "1"));
+    assert_eq!(poll(&mut stream), None, "the watchers have not joined yet");
+    assert_eq!(events(&node, &mut stream).len(), 1);
+
+    node.run(put("a", "2"));
+    assert!(matches!(poll(&mut stream), Some(WatchUpdate::Events { watcher: 1, .. })));
+
+    node.run_all((0..5).map(|_| put("a", "3")));
+    assert_eq!(poll(&mut stream), None, "too many changes");
+    assert_eq!(events(&node, &mut stream).len(), 5);
+
+    node.run(put("popular", "1"));
+    assert_eq!(poll(&mut stream), None, "too many watchers");
+    node.run(put("a", "4"));
+    assert_eq!(poll(&mut stream), None, "an earlier change comes first");
+    assert_eq!(events(&node, &mut stream).len(), 6);
+}
+
+#[test]
+fn a_history_reader_reads_ahead_until_the_queue_is_half_full() {
+    let mut node = Node::new();
+    let value = Bytes::from(vec![0; 100_000]);
+    let config = WatchConfig { live_changes: 1, ..WatchConfig::default() };
+    node.machine.reader().watch_hub().configure(config);
+    node.run_all((0..200).map(|_| put("a", value.clone())));
+
+    let mut stream = stream(&node);
+    let request = WatchRequest { start_revision: Revision(1), ..KeyRange::single("a").into() };
+    stream.add(0, request).unwrap();
+    stream.history().expect("the watcher is behind").run(Permit::default()).unwrap();
+
+    let queued = node.machine.reader().watch_hub().counts().queued_bytes as usize;
+    assert!((config.queue_bytes / 2..config.queue_bytes * 3 / 4).contains(&queued), "{queued}");
+}
+
 /// Puts keys under `big/`, and deletes them in one revision.
 fn fill_and_delete(node: &mut Node, keys: usize) {
     node.run_all((0..keys).map(|key| Operation::Put(PutRequest::new(format!("big/{key}"), "v"))));
@@ -395,8 +446,8 @@ fn a_slow_watcher_falls_behind_and_catches_up() {
     }
     assert_eq!(received, 200);
     let counts = node.machine.reader().watch_hub().counts();
-    // The limit of the queue is 4 MiB.
-    assert!(counts.queued_bytes < 5 << 20 && counts.behind == 1, "{counts:?}");
+    let limit = WatchConfig::default().queue_bytes as u64;
+    assert!(counts.queued_bytes <= limit && counts.behind == 1, "{counts:?}");
     let mut next = 2;
     for update in updates(&node, &mut slow) {
         let WatchUpdate::Events { events, .. } = update else { panic!("{update:?}") };
@@ -494,6 +545,9 @@ fn run_random(seed: u64) {
     let mut rng = Random::new(seed);
     // The reference applies entries one at a time, so that every revision can be read.
     let mut node = Node::new();
+    if seed % 2 == 1 {
+        deliver_inline(&node);
+    }
     let mut reference = Node::new();
     let mut history = History(vec![Keys::new(); 2]);
     let mut streams: Vec<(WatchStream, BTreeMap<i64, Returned>)> = Vec::new();

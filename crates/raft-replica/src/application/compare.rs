@@ -294,7 +294,7 @@ pub struct Digests {
     /// Held during a comparison by this node.
     turn: tokio::sync::Mutex<()>,
     tasks: Executor,
-    bulk_threads: Executor,
+    read_threads: Executor,
 }
 
 struct Request {
@@ -308,7 +308,7 @@ impl Digests {
             requests: Mutex::default(),
             turn: tokio::sync::Mutex::default(),
             tasks: runtime.handle(),
-            bulk_threads: runtime.bulk_threads(),
+            read_threads: runtime.read_threads(),
         }
     }
 
@@ -343,7 +343,7 @@ impl Digests {
         }
 
         let prepared = state.prepare_digest();
-        let hashing = self.bulk_threads.spawn_blocking(move || {
+        let hashing = self.read_threads.spawn_blocking(move || {
             let missing = "its state machine does not implement `StateMachine::prepare_digest`";
             digest(prepared?.ok_or(missing)?)
         });

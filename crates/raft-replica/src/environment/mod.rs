@@ -95,6 +95,13 @@ impl Environment {
         }
     }
 
+    /// Lets another thread have this core, if one is ready to run. Does nothing in a simulation.
+    pub fn yield_core(&self) {
+        if self.0.is_none() {
+            std::thread::yield_now();
+        }
+    }
+
     /// Whether everything runs on one thread, so that blocking work must not wait for a task.
     pub fn is_simulated(&self) -> bool {
         self.0.is_some()

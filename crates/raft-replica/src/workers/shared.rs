@@ -50,8 +50,13 @@ const MAX_RAFT_RUNS: usize = 4;
 /// The maximum timeout of a request. It keeps deadlines within the clock's range.
 const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// After this long without input, the log store and the state machine do background work.
+/// After this long without input, the log store does its background work, and the state machine no
+/// longer pauses between the steps of its own.
 const IDLE_AFTER: Duration = Duration::from_millis(50);
+
+/// The pause between two steps of the state machine's background work while entries keep arriving.
+/// New entries end it.
+const IDLE_STEP_PAUSE: Duration = Duration::from_millis(1);
 
 /// How long committed entries may wait for the apply worker while no caller waits for them.
 const APPLY_INTERVAL: Duration = Duration::from_millis(1);
@@ -621,22 +626,27 @@ impl<R> WorkerThread<R> {
         Ok(had_work)
     }
 
-    /// Sleeps until it is woken or a timer is due. If there was no work for [`IDLE_AFTER`], the
-    /// workers do their background work first.
+    /// Sleeps until it is woken or a timer is due. Does a step of background work first, if one is
+    /// due. So the state machine uses the gaps between writes, and a write waits for one step at most.
     async fn sleep(&mut self, parker: &Parker) -> Result<(), FatalError> {
         let raft_wakeup = if self.runs_raft { self.shared.raft_wakeup() } else { Time::NEVER };
         let wakeups = self.workers.iter().map(|(_, worker)| worker.next_wakeup());
         let mut timeout = self.shared.clock.until(wakeups.fold(raft_wakeup, Time::min));
         let now = self.shared.environment.now();
         let inboxes = &self.buffers.inboxes;
-        if self.workers.iter().any(|(_, worker)| worker.has_idle_work(inboxes)) {
-            let left = IDLE_AFTER.saturating_sub(now - self.last_work);
-            if left.is_zero() {
-                let mut idle = self.workers.iter_mut().filter(|(_, it)| it.has_idle_work(inboxes));
-                return idle.try_for_each(|(_, worker)| worker.idle(inboxes));
+
+        let until_quiet = IDLE_AFTER.saturating_sub(now - self.last_work);
+        for (name, worker) in &mut self.workers {
+            let is_apply = *name == Worker::Apply;
+            if worker.has_idle_work(inboxes) && (is_apply || until_quiet.is_zero()) {
+                worker.idle(inboxes)?;
             }
-            timeout = Some(timeout.map_or(left, |timeout| timeout.min(left)));
+            if worker.has_idle_work(inboxes) {
+                let pause = if is_apply { until_quiet.min(IDLE_STEP_PAUSE) } else { until_quiet };
+                timeout = Some(timeout.map_or(pause, |timeout| timeout.min(pause)));
+            }
         }
+
         if let Some(left) = self.apply_schedule.left(now) {
             self.shared.is_apply_scheduled.store(true, Ordering::SeqCst);
             parker.park(Some(timeout.map_or(left, |timeout| timeout.min(left)))).await;

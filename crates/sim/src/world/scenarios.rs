@@ -425,8 +425,12 @@ pub const LAGGING_WATCHERS: Scenario = Scenario {
         setup.mix.keys = 3;
         setup.watch_step_us = (5_000, 50_000);
         setup.late_thread_one_in = 3;
-        setup.watch_limits =
-            Some(WatchConfig { live_changes: 2, history_changes: 10, queue_bytes: 4_000 });
+        setup.watch_limits = Some(WatchConfig {
+            live_changes: 2,
+            history_changes: 10,
+            queue_bytes: 4_000,
+            inline_events: 0,
+        });
     },
     ..BASE
 };

@@ -268,6 +268,7 @@ fn watch_limits(rng: &mut Random, is_minimal: bool) -> Option<WatchConfig> {
         live_changes: up_to(20) as usize,
         history_changes: up_to(50) as usize,
         queue_bytes: up_to(4_000) as usize,
+        inline_events: up_to(8) as usize - 1,
     };
     (is_minimal || rng.one_in(2)).then_some(limits)
 }

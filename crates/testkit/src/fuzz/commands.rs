@@ -130,7 +130,7 @@ pub fn snapshot_installations(bytes: &[u8]) {
 pub fn backups(bytes: &[u8]) {
     let export = |machine: &KvStateMachine| {
         let mut file = Vec::new();
-        let export = Exporter::measure(machine.reader().view(), &|| false);
+        let export = Exporter::measure(machine.reader().view());
         export.and_then(|export| export.write(&mut file)).expect("the state is consistent");
         file
     };

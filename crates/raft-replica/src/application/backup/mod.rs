@@ -103,7 +103,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
         self.0
             .running
             .runtime
-            .bulk_threads()
+            .read_threads()
             .spawn_blocking(work)
             .await
             .map_err(|_| ReplicationError::Stopped)
