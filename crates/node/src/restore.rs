@@ -148,23 +148,18 @@ impl NodeBuilder {
         )?;
 
         let membership = owner.bootstrap.membership.clone();
-        let ImportedStore { mut machine, keys_of_missing_leases } =
+        let ImportedStore { mut machine, keys_of_missing_leases, state_hash } =
             import(file, store, membership, revision_bump).map_err(|error| match error {
                 BackupError::Storage(error) => error.into(),
                 error => unusable(path, error),
             })?;
 
+        let mut sink = data_dir.open_snapshots(settings.disk_reserve)?.create()?;
+        let covered = machine.prepare_snapshot()?.run(sink.as_mut())?;
+        sink.finish(covered.clone())?;
+
         let view = machine.reader().view();
-        let (covered, hash) = thread::scope(|scope| -> Result<_, StorageError> {
-            let hash = scope.spawn(|| view.state_hash());
-
-            let mut sink = data_dir.open_snapshots(settings.disk_reserve)?.create()?;
-            let covered = machine.prepare_snapshot()?.run(sink.as_mut())?;
-            sink.finish(covered.clone())?;
-
-            Ok((covered, hash.join().unwrap_or_else(|panic| resume_unwind(panic))?))
-        })?;
-        let cluster = restored_cluster_id(owner.cluster, hash.0);
+        let cluster = restored_cluster_id(owner.cluster, state_hash.0);
 
         ClusterRecord::new(settings).save(data_dir)?;
         let log_store = settings.log_store.clone();

@@ -7,15 +7,17 @@
 //!   ├ length of all ┼ header, keys ┤├ keys ┤├ keys ┤ … ├ keys, more, count ┤
 //! ```
 //!
-//! The connection asks for a part only when it has written the previous one.
+//! The connection asks for a part only when it has written the previous one. If there is memory to
+//! spare, that part has been read in the meantime.
 
-use balsa_kv_service::Consistency;
-use balsa_kv_service::server::ListReader;
-use balsa_kv_statemachine::RangeRequest;
+use balsa_kv_service::server::{ListReader, MeteredResponse};
+use balsa_kv_service::{Consistency, Error};
+use balsa_kv_statemachine::{KeyValue, RangeRequest};
 use balsa_proto::etcdserverpb::RangeResponse;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures_util::{StreamExt as _, stream};
 use prost::Message as _;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::{Response, Status};
 
 use super::CallContext;
@@ -45,6 +47,7 @@ pub async fn serve(
     let first = encode(Some(length), RangeResponse { more: false, count: 0, ..first });
 
     context.call.set_has_parts()?;
+    let rest = NextPart::new(rest);
     let others = stream::try_unfold(Some(ResponseTail { context, rest, end }), async |remaining| {
         match remaining {
             Some(remaining) => ResponseTail::next_part(remaining).await.map(Some),
@@ -58,7 +61,7 @@ pub async fn serve(
 /// What has not been sent of a response.
 struct ResponseTail {
     context: CallContext,
-    rest: ListReader,
+    rest: NextPart,
     /// The fields that follow the last key.
     end: RangeResponse,
 }
@@ -66,15 +69,41 @@ struct ResponseTail {
 impl ResponseTail {
     async fn next_part(self) -> Result<(Bytes, Option<ResponseTail>), Status> {
         let ResponseTail { context, rest, end } = self;
-        let (part, rest) = rest.read_part().await.map_err(status::from_error)?;
+        let (part, rest) = rest.read().await.map_err(status::from_error)?;
         context.call.hold(part.memory);
         let kvs = convert::key_values(part.response);
 
         let Some(rest) = rest else {
             return Ok((encode(None, RangeResponse { kvs, ..end }), None));
         };
+        let rest = NextPart::new(rest);
         let part = encode(None, RangeResponse { kvs, ..RangeResponse::default() });
         Ok((part, Some(ResponseTail { context, rest, end })))
+    }
+}
+
+/// The keys of a part, and the reader of those after it.
+type Part = (MeteredResponse<Vec<KeyValue>>, Option<ListReader>);
+
+enum NextPart {
+    Unread(Box<ListReader>),
+    Reading(AbortOnDropHandle<Result<Part, Error>>),
+}
+
+impl NextPart {
+    fn new(reader: ListReader) -> NextPart {
+        if reader.can_read_ahead() {
+            NextPart::Reading(AbortOnDropHandle::new(tokio::spawn(reader.read_part())))
+        } else {
+            NextPart::Unread(Box::new(reader))
+        }
+    }
+
+    async fn read(self) -> Result<Part, Error> {
+        match self {
+            NextPart::Unread(reader) => reader.read_part().await,
+            NextPart::Reading(task) => task.await.unwrap_or(Err(Error::Stopped)),
+        }
     }
 }
 

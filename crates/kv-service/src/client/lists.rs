@@ -1,6 +1,7 @@
 //! Lists that are read in parts, as fast as their client takes them.
 //!
-//! Between two parts, a list holds no thread and no memory. It holds a view of the state, so that a
+//! Between two parts, a list holds no thread, and no memory unless there is enough to
+//! [read ahead](ListReader::can_read_ahead). It holds a view of the state, so that a
 //! compaction cannot make it fail. A view pins old data on disk, so a stalled list loses it. If its
 //! client returns, the list continues at the same revision of the latest state.
 
@@ -22,6 +23,9 @@ use crate::error::Error;
 
 /// The size of a part, in bytes. Each part costs a seek and two thread switches.
 const PART_BYTES: u64 = 1 << 20;
+
+/// A list reads one part ahead only while its client could get the memory for this many.
+const READ_AHEAD_ROOM_PARTS: u64 = 8;
 
 /// A list loses its view if its client takes no part for this long.
 const VIEW_TIMEOUT: Duration = Duration::from_secs(60);
@@ -85,6 +89,13 @@ impl ListReader {
     /// See [`ListCursor::encoded_bytes`].
     pub fn encoded_bytes(&self) -> u64 {
         self.cursor.encoded_bytes()
+    }
+
+    /// Whether memory is so plentiful that the next part may be read while the previous one is still
+    /// being sent.
+    pub fn can_read_ahead(&self) -> bool {
+        let bytes = READ_AHEAD_ROOM_PARTS * PART_BYTES * self.client.copies;
+        self.client.accounts.responses.try_acquire(bytes).is_some()
     }
 
     /// Reads the next part, and returns what remains after it. This waits for memory, so drop the

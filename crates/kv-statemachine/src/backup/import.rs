@@ -21,6 +21,7 @@ use crate::mvcc::rows::{
     CHANGES, Change, ChangeKind, ChangeRow, LATEST, Version, VersionHeader, corrupt, latest,
     read_latest,
 };
+use crate::read::hash::{LargeValues, value_hash};
 use crate::state::auth::AuthState;
 use crate::state::leases;
 use crate::state::meta;
@@ -28,6 +29,7 @@ use crate::types::error::ExecError;
 use crate::types::ids::LeaseId;
 use crate::types::limits::MAX_REVISION;
 use crate::types::request::FORMAT_WITH_AUTH;
+use crate::types::response::StateHash;
 
 /// The storage versions whose layout is supported. etcd before 3.6 does not record a version.
 const KNOWN_VERSIONS: [&str; 2] = ["3.6.", "3.7."];
@@ -40,6 +42,8 @@ pub struct ImportedStore {
     /// The number of keys whose lease is missing from the backup. They are restored without a
     /// lease; etcd never expires such keys either.
     pub keys_of_missing_leases: u64,
+    /// The store's [`state_hash`](crate::KvView::state_hash).
+    pub state_hash: StateHash,
 }
 
 /// Restores a database into an empty store, for a new cluster with this membership. The result is
@@ -66,9 +70,10 @@ pub fn import(
     assert_eq!(empty.applied().index, Index::ZERO, "a backup is imported into an empty store");
 
     let writer = empty.writer(Arc::clone(&store), RowCache::default());
-    let mut import = Importer { store: store.as_ref(), writer };
-
     let compact_revision = read_compact_revision(&mut file)?;
+    let removed_through = if revision_bump > 0 { i64::MAX } else { compact_revision };
+    let mut import = Importer { store: store.as_ref(), writer, removed_through, value_sum: 0 };
+
     let revision = import.history(&mut file, compact_revision)?.max(compact_revision);
     import.leases(&mut file)?;
     let keys_of_missing_leases = import.attach_keys_to_leases()?;
@@ -94,7 +99,9 @@ pub fn import(
     // Until the removal of compacted history finishes, the store assumes that it has every change
     // since revision 0.
     while machine.idle()? {}
-    Ok(ImportedStore { machine, keys_of_missing_leases })
+
+    let state_hash = machine.reader().view().state_hash_with(LargeValues::Sum(import.value_sum))?;
+    Ok(ImportedStore { machine, keys_of_missing_leases, state_hash })
 }
 
 pub(super) fn check_layout(file: &mut BoltReader<impl Read + Seek>) -> Result<(), BackupError> {
@@ -124,6 +131,10 @@ fn read_compact_revision(file: &mut BoltReader<impl Read + Seek>) -> Result<i64,
 struct Importer<'a> {
     store: &'a dyn StateStore,
     writer: Writer,
+    /// The versions that end up to this revision are compacted.
+    removed_through: i64,
+    /// See [`LargeValues::Sum`].
+    value_sum: u128,
 }
 
 impl Importer<'_> {
@@ -167,6 +178,14 @@ impl Importer<'_> {
             }
             (None, None) => return Ok(()),
         };
+
+        let overlay = &self.writer.overlay;
+        if let Some(version) = &version {
+            self.value_sum = self.value_sum.wrapping_add(value_hash(overlay, version)?);
+        }
+        if let Some(old) = old.as_ref().filter(|_| at.main <= self.removed_through) {
+            self.value_sum = self.value_sum.wrapping_sub(value_hash(overlay, old)?);
+        }
 
         match &version {
             Some(version) => write_version(&mut self.writer.overlay, &key, version),

@@ -125,11 +125,30 @@ pub(crate) fn hash_part(
     Ok(hash)
 }
 
+/// Where [`state_hash`] gets the large values from. They enter it as the wrapping sum of their
+/// [hashes](value_hash), so an import can add them up as it writes them, and need not read them again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LargeValues {
+    Read,
+    Sum(u128),
+}
+
+/// The hash of a version's value if that is large, or else 0.
+pub(crate) fn value_hash(view: &dyn StateView, version: &Version) -> Result<u128, StorageError> {
+    if !version.is_large() {
+        return Ok(0);
+    }
+
+    let value = XxHash3_128::oneshot(&version.value(view)?);
+    Ok(XxHash3_128::oneshot(&[&version.written.encode()[..], &value.to_be_bytes()].concat()))
+}
+
 /// A hash of the logical state: the revisions, the rows in `extra`, the leases, all versions that
 /// are current at the last compaction or later, and the deletions since then.
 pub(crate) fn state_hash(
     snapshot: Snapshot<'_>,
     extra: impl Iterator<Item = Result<(Bytes, Bytes), StorageError>>,
+    values: LargeValues,
 ) -> Result<StateHash, StorageError> {
     let mut hash = RowHasher(XxHash3_128::new());
     hash.row(&snapshot.revision.to_be_bytes(), &snapshot.compact_revision.to_be_bytes());
@@ -138,7 +157,8 @@ pub(crate) fn state_hash(
         let (key, row) = row?;
         hash.row(&key, &row);
     }
-    hash.versions(snapshot.view, snapshot.view.scan(LATEST, &[], None, Order::Ascending))?;
+    let latest = snapshot.view.scan(LATEST, &[], None, Order::Ascending);
+    let mut value_sum = hash.versions(snapshot.view, latest, values)?;
     for row in snapshot.view.scan(LEASES, &[], None, Order::Ascending) {
         let (key, row) = row?;
         hash.row(&key, &row);
@@ -146,7 +166,13 @@ pub(crate) fn state_hash(
 
     let compacted = snapshot.compact_revision.max(0);
     let ended = Change::first_of(compacted + 1).encode();
-    hash.versions(snapshot.view, snapshot.view.scan(ENDED, &ended, None, Order::Ascending))?;
+    let ended = snapshot.view.scan(ENDED, &ended, None, Order::Ascending);
+    value_sum = value_sum.wrapping_add(hash.versions(snapshot.view, ended, values)?);
+
+    if let LargeValues::Sum(known) = values {
+        value_sum = known;
+    }
+    hash.row(&[], &value_sum.to_be_bytes());
 
     for row in changes(snapshot.view, Change::first_of(compacted), snapshot.revision) {
         let row = row?;
@@ -161,31 +187,32 @@ pub(crate) fn state_hash(
 struct RowHasher(XxHash3_128);
 
 impl RowHasher {
-    /// Adds rows of `latest` or `ended`, each followed by its separate value.
-    fn versions(&mut self, view: &dyn StateView, mut rows: Scan<'_>) -> Result<(), StorageError> {
-        loop {
-            let mut batch = Vec::new();
-            let mut bytes = 0;
-            while bytes < VALUE_BATCH_BYTES
-                && let Some((key, row)) = rows.next().transpose()?
-            {
-                let version = Version::decode("latest or ended", &row)?;
-                bytes += version.memory_bytes(&key) as usize;
-                batch.push((key, row, version));
-            }
+    /// Adds rows of `latest` or `ended`. Returns the sum of their large values, if those are read.
+    fn versions(
+        &mut self,
+        view: &dyn StateView,
+        rows: Scan<'_>,
+        values: LargeValues,
+    ) -> Result<u128, StorageError> {
+        let mut sum = 0_u128;
+        let mut unread = Vec::new();
+        let mut unread_bytes = 0;
 
-            load_values(view, batch.iter_mut().map(|(.., version)| version))?;
-            for (key, row, version) in batch {
-                self.row(&key, &row);
-                if version.is_large() {
-                    self.row(&[], &version.value(view)?);
-                }
-            }
+        for row in rows {
+            let (key, row) = row?;
+            self.row(&key, &row);
 
-            if bytes < VALUE_BATCH_BYTES {
-                return Ok(());
+            let version = Version::decode("latest or ended", &row)?;
+            if version.is_large() && values == LargeValues::Read {
+                unread_bytes += version.value_bytes();
+                unread.push(version);
+            }
+            if unread_bytes >= VALUE_BATCH_BYTES {
+                sum = sum.wrapping_add(sum_of_values(view, std::mem::take(&mut unread))?);
+                unread_bytes = 0;
             }
         }
+        Ok(sum.wrapping_add(sum_of_values(view, unread)?))
     }
 
     fn row(&mut self, key: &[u8], value: &[u8]) {
@@ -194,4 +221,11 @@ impl RowHasher {
         self.0.write(&(value.len() as u64).to_be_bytes());
         self.0.write(value);
     }
+}
+
+fn sum_of_values(view: &dyn StateView, mut versions: Vec<Version>) -> Result<u128, StorageError> {
+    load_values(view, &mut versions)?;
+    versions
+        .iter()
+        .try_fold(0_u128, |sum, version| Ok(sum.wrapping_add(value_hash(view, version)?)))
 }

@@ -18,7 +18,7 @@ use crate::mvcc::pages::PageCounts;
 use crate::mvcc::range::range;
 use crate::mvcc::rows::{LATEST, VALUES};
 use crate::mvcc::snapshot::{BudgetedView, ReadBudget, Snapshot};
-use crate::read::hash::{self, HashPart};
+use crate::read::hash::{self, HashPart, LargeValues};
 use crate::state::alarms::Alarms;
 use crate::state::auth::AuthState;
 use crate::state::leases::{self, LeaseTotals};
@@ -334,7 +334,11 @@ impl KvView {
     ///
     /// If the disk fails.
     pub fn state_hash(&self) -> Result<StateHash, StorageError> {
-        hash::state_hash(self.snapshot(), meta::replicated_rows(self.view.as_ref()))
+        self.state_hash_with(LargeValues::Read)
+    }
+
+    pub(crate) fn state_hash_with(&self, values: LargeValues) -> Result<StateHash, StorageError> {
+        hash::state_hash(self.snapshot(), meta::replicated_rows(self.view.as_ref()), values)
     }
 
     /// Member attributes, ordered by id. Members that have not set any are omitted.

@@ -19,7 +19,9 @@ fn export(view: &KvView) -> Vec<u8> {
 fn restored(file: &[u8], revision_bump: u64) -> Node {
     let mut node = Node::new();
     let imported = import(Cursor::new(file), node.store.clone(), membership(), revision_bump);
-    node.machine = imported.expect("the backup is valid").machine;
+    let imported = imported.expect("the backup is valid");
+    node.machine = imported.machine;
+    assert_eq!(imported.state_hash, node.view().state_hash().unwrap());
     node.restart().expect("open store")
 }
 
