@@ -103,6 +103,16 @@ impl<S> Builder<S> {
         self
     }
 
+    /// Takes over a data directory of the application with this name, whose commands and snapshots
+    /// this one must be able to read. From then on the directory belongs to this application.
+    ///
+    /// Members of the two applications still reject each other. So while a cluster is restarted
+    /// one member at a time, only the side with a majority serves.
+    pub fn former_application(mut self, name: &str) -> Self {
+        self.settings.former_application = Some(Application::new(name));
+        self
+    }
+
     /// The token that distinguishes clusters of the same application, such as staging and
     /// production. A node can [join](Builder::join) or move only with its cluster's token. It guards
     /// against mistakes, and is no secret.

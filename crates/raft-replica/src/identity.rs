@@ -105,6 +105,9 @@ impl ClusterRecord {
         if settings.data_dir.is_just_restored()? {
             record.token = record.presented_token(settings);
         }
+        if Some(record.application) == settings.former_application {
+            record.application = settings.application;
+        }
         if record.application != settings.application {
             return Err(StartError::Config(format!(
                 "{} holds the data of the application {:?}, but this is {:?}: use another data \

@@ -205,6 +205,10 @@ async fn try_open(
     let will_force = record.will_force(&settings);
     if !is_new {
         check_directory(&runtime.handle(), &settings, identity, &record, recovered).await?;
+        // Before this node writes anything that the former application could not read.
+        if settings.former_application.is_some() {
+            record.save(&settings.data_dir)?;
+        }
     }
 
     let port = PeerPort::bind(&runtime.handle(), &settings).await?;
