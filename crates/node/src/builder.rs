@@ -14,12 +14,13 @@ use balsa_kv_statemachine::KvStateMachine;
 use balsa_kv_statemachine::background::AutoCompaction;
 use balsa_raft_core::Limits;
 use balsa_raft_driver::DriverLimits;
-use balsa_raft_net::Transport;
 use balsa_raft_net::listener::Encryption;
 use balsa_raft_net::socket::ListenAddress;
 use balsa_raft_net::tls::Tls;
+use balsa_raft_net::{Application, Transport};
 use balsa_raft_replica::directory::{DataDir, Owner};
 use balsa_raft_replica::environment::Environment;
+use balsa_raft_replica::identity::ClusterRecord;
 use balsa_raft_replica::membership::ChangePolicy;
 use balsa_raft_replica::space::DiskReserve;
 use balsa_raft_replica::{Builder, Observer, StartMode, Threads};
@@ -32,6 +33,10 @@ use crate::node::Node;
 
 /// The name by which members and data directories of the store are recognized.
 pub(crate) const APPLICATION: &str = "balsa-kv";
+
+/// That name in a build without RocksDB, which cannot read the snapshots of the other build. With
+/// one name for both, a member would start, and fail only when it needs such a snapshot.
+pub(crate) const APPLICATION_WITHOUT_ROCKSDB: &str = "balsa-kv-without-rocksdb";
 
 /// Configures a [`Node`]. Every setting has etcd's default: a single node `default` of the cluster
 /// `etcd-cluster`. The stores, the transport and the observer can be replaced.
@@ -74,6 +79,19 @@ pub enum NodeStartError {
     )]
     EtcdData {
         /// The directory with etcd's data.
+        directory: String,
+        /// How the message refers to settings.
+        names: &'static NodeSettingNames,
+    },
+    /// A build with the feature `rocksdb` has used the directory, and this build lacks it.
+    #[error(
+        "{directory} belongs to a build with RocksDB, and this program was built without it: start \
+         that build, or name another directory with {}. A backup moves the data between the two \
+         (docs/install.md)",
+        .names.data_dir
+    )]
+    NeedsRocksDb {
+        /// The data directory.
         directory: String,
         /// How the message refers to settings.
         names: &'static NodeSettingNames,
@@ -134,8 +152,14 @@ impl Node {
 impl Default for NodeBuilder {
     fn default() -> NodeBuilder {
         let names = &NodeSettingNames::LIBRARY;
+        let replica = if cfg!(feature = "rocksdb") {
+            Builder::new().application(APPLICATION).former_application(APPLICATION_WITHOUT_ROCKSDB)
+        } else {
+            Builder::new().application(APPLICATION_WITHOUT_ROCKSDB)
+        };
+
         NodeBuilder {
-            replica: Builder::new().application(APPLICATION).setting_names(&names.replica),
+            replica: replica.setting_names(&names.replica),
             kv: KvSettings::default(),
             etcd_data_dir: None,
             in_memory: false,
@@ -429,7 +453,8 @@ impl NodeBuilder {
     ///
     /// # Errors
     ///
-    /// [`NodeStartError::EtcdData`] if the directory holds etcd's data, and
+    /// [`NodeStartError::EtcdData`] if the directory holds etcd's data,
+    /// [`NodeStartError::NeedsRocksDb`] if it belongs to the other build, and
     /// [`NodeStartError::Inconsistent`] if the initial corruption check fails.
     /// [`NodeStartError::Replica`] has all other causes: an invalid setting, a data directory that
     /// is locked or corrupt, a peer port that is in use, or a cluster that rejects this node.
@@ -447,6 +472,7 @@ impl NodeBuilder {
     /// Those of [`NodeBuilder::start`], except that [`Node::wait`] reports a failure of the replay.
     pub async fn launch(self) -> Result<Node, NodeStartError> {
         self.check_no_etcd_data()?;
+        self.check_build()?;
 
         let NodeBuilder { replica, kv, in_memory, store, .. } = self;
         let opened = replica.open().await?;
@@ -477,6 +503,22 @@ impl NodeBuilder {
         }
 
         Ok(Node(KvService::start(opened, machine, store, kv).await?))
+    }
+
+    /// Fails if only a build with RocksDB can use the directory. The replica would reject it too,
+    /// but could not say what to do.
+    fn check_build(&self) -> Result<(), NodeStartError> {
+        let data_dir = &self.replica.settings().data_dir;
+        if cfg!(feature = "rocksdb") || data_dir.identify()?.is_none() {
+            return Ok(());
+        }
+
+        let application = ClusterRecord::read(data_dir)?.map(|record| record.application);
+        if application == Some(Application::new(APPLICATION)) {
+            let directory = data_dir.display().to_string();
+            return Err(NodeStartError::NeedsRocksDb { directory, names: self.names });
+        }
+        Ok(())
     }
 
     /// Fails rather than start with an empty store where etcd keeps this member's data. Replacing a

@@ -19,7 +19,7 @@ use balsa_raft_replica::directory::{DataDir, Owner, member_dir};
 use balsa_raft_replica::offline::{ReplayError, StoppedMember};
 use balsa_raft_storage::StorageError;
 
-use crate::builder::{APPLICATION, StorePurpose, open_store};
+use crate::builder::{APPLICATION, APPLICATION_WITHOUT_ROCKSDB, StorePurpose, open_store};
 
 /// The temporary store sizes its cache and its buffers for at most this much memory.
 const MEMORY_BYTES: u64 = 512 * 1024 * 1024;
@@ -124,8 +124,9 @@ pub fn export(
 
 /// Rejects the directory of another application, whose log could pass for that of an empty store.
 fn check_application(member: &StoppedMember) -> Result<(), StorageError> {
+    let builds = [APPLICATION, APPLICATION_WITHOUT_ROCKSDB].map(Application::new);
     match member.cluster()?.map(|record| record.application) {
-        Some(other) if other != Application::new(APPLICATION) => Err(StorageError::Rejected {
+        Some(other) if !builds.contains(&other) => Err(StorageError::Rejected {
             directory: member.data_dir().display().to_string(),
             why: format!("it belongs to the application {other:?}; name a directory of the store"),
         }),

@@ -47,7 +47,8 @@
 //! | `rocksdb` | the state on disk, so that it can be larger than memory; needs a C++ compiler and libclang |
 //!
 //! Without `rocksdb` the state is in memory. The log and the snapshots are always on disk, so no
-//! acknowledged write is lost.
+//! acknowledged write is lost. A node with `rocksdb` takes over the data directory of one without
+//! it, but not the other way round, and the two cannot be members of one cluster.
 
 #![deny(missing_debug_implementations)]
 

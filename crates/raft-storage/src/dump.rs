@@ -11,8 +11,8 @@
 //! ```
 //!
 //! Records are sorted by keyspace and key, so equal states produce identical files. The RocksDB
-//! store reads this format too, and the in-memory store reads RocksDB snapshots, so the members of
-//! a cluster may use different stores.
+//! store reads this format too. The in-memory store reads RocksDB snapshots only with the feature
+//! `rocksdb`, so the members of a cluster may use different stores if all have that feature.
 
 use std::io;
 

@@ -62,13 +62,13 @@ async fn another_application_is_kept_out_of_the_cluster_and_its_directories() {
         .address(cluster.peer_url(1))
         .join([cluster.peer_url(0)]);
     let error = joining.start().await.map(drop).expect_err("the counter must not join");
-    assert!(error.to_string().contains(r#"runs the application "balsa-kv""#), "{error}");
+    assert!(error.to_string().contains(r#"runs the application "balsa-kv"#), "{error}");
     wait_for_voters(&mut cluster, 1).await;
 
     cluster.kill_node(0);
     let opening = ReplicatedNode::<Counter>::builder().data_dir(cluster.directory().join("n1"));
     let error = opening.start().await.map(drop).expect_err("the counter must not start");
-    assert!(error.to_string().contains(r#"data of the application "balsa-kv""#), "{error}");
+    assert!(error.to_string().contains(r#"data of the application "balsa-kv"#), "{error}");
     cluster.start_node(0).await;
 }
 

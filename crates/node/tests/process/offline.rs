@@ -56,7 +56,9 @@ async fn a_killed_member_is_read_without_a_change() {
     let shown = succeed(&home, "balsa inspect --data-dir n1 --write-out json");
     let shown: Value = serde_json::from_str(&shown).expect("parse the output");
     assert_eq!([&shown["cluster_id"], &shown["member_id"]], [&cluster_id, &id]);
-    assert_eq!([&shown["application"], &shown["epoch"]], ["balsa-kv", "0"]);
+    let has_rocksdb = succeed(&home, "balsa --version").contains("Build: full");
+    let application = if has_rocksdb { "balsa-kv" } else { "balsa-kv-without-rocksdb" };
+    assert_eq!([&shown["application"], &shown["epoch"]], [application, "0"]);
     assert_eq!([&shown["term"], &shown["last_term"], &shown["last_index"]], [term, term, last]);
     assert!((Some(earlier)..=Some(last)).contains(&shown["commit_index"].as_u64()), "{shown}");
     let urls = [cluster.peer_url(0)];

@@ -1,10 +1,11 @@
-//! How the build with RocksDB starts and stops, and how it shares a directory with the small build.
+//! How the build with RocksDB starts and stops, and what it shares with the small build.
 
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::PathBuf;
 use std::time::Instant;
 
 use balsa_testkit::binaries::balsa;
+use balsa_testkit::process::discovery::expect_rejection;
 use balsa_testkit::process::{NO_ELECTIONS, STEP_TIMEOUT};
 use rustix::process::Signal;
 
@@ -13,7 +14,7 @@ use super::clusters;
 /// This must work even after the log has been purged.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_state_moves_between_memory_and_disk() {
-    let small = PathBuf::from(env!("CARGO_BIN_EXE_balsa"));
+    let small = small_build();
     let full = balsa();
     let mut cluster = clusters::unstarted(1, &["--snapshot-count=20", NO_ELECTIONS]);
     let mut previous_hash = None;
@@ -40,6 +41,37 @@ async fn a_state_moves_between_memory_and_disk() {
     }
 }
 
+/// The directory is rejected even before it has a snapshot that the small build could not read.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_small_build_rejects_a_directory_that_the_full_build_has_taken_over() {
+    let mut cluster = clusters::unstarted(1, &[NO_ELECTIONS]);
+    for program in [small_build(), balsa()] {
+        cluster.process(0).spec_mut().program = program;
+        cluster.start_all().await;
+        cluster.kill_node(0);
+    }
+
+    cluster.process(0).spec_mut().program = small_build();
+    expect_rejection(&mut cluster, 0, "belongs to a build with RocksDB");
+
+    cluster.process(0).spec_mut().program = balsa();
+    cluster.start_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_member_of_the_other_build_does_not_start() {
+    for (running, new) in [(balsa(), small_build()), (small_build(), balsa())] {
+        let mut cluster = clusters::unstarted(2, &[NO_ELECTIONS]);
+        cluster.process(0).spec_mut().program = running;
+        cluster.process(1).spec_mut().program = new;
+        let url = cluster.peer_url(0);
+        cluster.add_flags(1, &format!("--join={url}"));
+
+        cluster.start_until_live(0).await;
+        expect_rejection(&mut cluster, 1, "balsa-kv-without-rocksdb");
+    }
+}
+
 /// A process would abort if it exited while one of its threads was closing the store. The signal is
 /// therefore sent at many points during and after startup.
 #[tokio::test]
@@ -63,4 +95,9 @@ async fn a_node_that_is_stopped_at_any_moment_is_not_aborted() {
         let is_expected = status.success() || status.signal() == Some(Signal::TERM.as_raw());
         assert!(is_expected, "stopped after {moment:?}: {status}");
     }
+}
+
+/// The binary of this test's own build, which `make test-full` compiles without RocksDB.
+fn small_build() -> PathBuf {
+    PathBuf::from(env!("CARGO_BIN_EXE_balsa"))
 }

@@ -231,7 +231,7 @@ fn read_checkpoint(
 ) -> Result<(), StorageError> {
     Err(invalid_snapshot(
         "it is a RocksDB checkpoint, but this binary was built without RocksDB: \
-         build it with the `rocksdb` feature, or keep the state in memory on all members",
+         build it with the `rocksdb` feature",
     ))
 }
 

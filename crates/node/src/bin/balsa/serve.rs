@@ -236,15 +236,21 @@ fn log_build(settings: &Settings) {
     }
 
     let build = help::BUILD;
-    if help::HAS_ROCKSDB && !settings.state_in_memory {
-        tracing::info!(build, "the state is kept on disk and may be larger than memory");
-    } else {
+    if !help::HAS_ROCKSDB {
+        tracing::warn!(
+            build,
+            "the state is kept in memory, because this build lacks RocksDB. It cannot be in a \
+             cluster with the production server, which can take over its data directory \
+             (docs/install.md). Acknowledged writes are still on disk"
+        );
+    } else if settings.state_in_memory {
         tracing::info!(
             build,
             "the state is kept in memory: it has to fit there, and each start rebuilds it from \
-             snapshot and log. Acknowledged writes are still on disk, and a full build \
-             can take over this data directory"
+             snapshot and log. Acknowledged writes are still on disk"
         );
+    } else {
+        tracing::info!(build, "the state is kept on disk and may be larger than memory");
     }
 }
 
