@@ -42,6 +42,12 @@ ifneq ($(shell command -v ccache),)
 export CXX := ccache g++
 endif
 
+# Where `make install` puts the server. It builds first, unless FROM names a directory with the
+# binaries, or it runs under sudo, where cargo is often missing and would leave files of root.
+PREFIX ?= /usr/local
+DESTDIR ?=
+FROM :=
+
 # What `make sim` runs: seeds of five simulated minutes, and short ones.
 FIRST_SEED ?= 1
 SEEDS ?= 200
@@ -83,9 +89,9 @@ STATEFUL := a_restart_keeps auth::restarts:: basics:: compaction:: crashes:: dur
 FUZZ_TARGETS ?= frames memberships log snapshots commands installations backups requests tokens
 FUZZ_SECONDS ?= 60
 
-.PHONY: help run test deps build dist test-all test-full test-long compat deploy-test check sim sim-nodes
+.PHONY: help run test deps build install dist test-all test-full test-long compat deploy-test check sim sim-nodes
 .PHONY: console test-console screenshots simulator proto proto-check $(LONG_PARTS:%=long-%)
-.PHONY: instructions fuzz bench fmt doc docs test-docs clean announce fmt-check clippy doc-check deny
+.PHONY: instructions fuzz bench fmt doc docs references test-docs clean announce fmt-check clippy doc-check deny
 
 help: ## List the commands
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "  make %-12s %s\n", $$1, $$2 }'
@@ -118,8 +124,12 @@ screenshots: build ## Take the screenshots of the documents again
 deps: ## Install the system packages for the full build with apt, or list them when not root
 	@scripts/deps
 
-build: deps announce console ## Build balsa, kvctl and kvbench for production: optimized, with the state on RocksDB
+build: deps announce ## Build balsa, kvctl and kvbench for production: optimized, with RocksDB and the web console
+	@scripts/console --required
 	cargo build $(FULL)
+
+install: $(if $(FROM)$(SUDO_USER),,build) ## Install the production server below PREFIX (/usr/local); see docs/install.md
+	@scripts/install "$(or $(FROM),$(TARGET_DIR)/release)" "$(PREFIX)" "$(DESTDIR)"
 
 dist: deps $(TARGET_DIR)/etcd/benchmark ## Build balsa and kvctl for a release, optimized by a profile of a load; 20 minutes after `make build`
 	@scripts/console --required
@@ -223,11 +233,18 @@ doc: ## Build the libraries' documentation
 
 docs: simulator ## Build the documentation site and check its links; needs mdBook, Python and Node.js
 	@scripts/console --required
-	$(BUILD_QUICK)
-	scripts/site $(TARGET_DIR)/debug $(SIM) $(TARGET_DIR)/site
+	scripts/site $(SIM) $(TARGET_DIR)/site
 
-test-docs: docs ## Build the site, and run the commands of the tutorials
+references: ## Generate docs/flags.md and docs/metrics.md again; needs Python
+	$(BUILD_QUICK)
+	scripts/references $(TARGET_DIR)/debug
+
+test-docs: docs ## Build the site, check the generated references, and run the commands of the tutorials
 	cargo build --locked --bins --examples
+	scripts/references --check $(TARGET_DIR)/debug
+	scripts/tutorial $(TARGET_DIR)/debug README.md 'balsa & mkdir target' \
+		'ln -s $(abspath $(TARGET_DIR))/debug target' 'until kvctl endpoint health; do sleep 1; done'
+	scripts/tutorial $(TARGET_DIR)/debug docs/install.md
 	scripts/tutorial $(TARGET_DIR)/debug docs/start.md
 	scripts/tutorial $(TARGET_DIR)/debug docs/tutorials/cluster.md
 	scripts/tutorial $(TARGET_DIR)/debug docs/tutorials/embedding.md embed \

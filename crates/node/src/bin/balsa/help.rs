@@ -3,7 +3,7 @@
 use std::env::consts::{ARCH, OS};
 use std::fmt::Write as _;
 
-use balsa_node::api::{API_VERSION, BALSA_VERSION};
+use balsa_node::api::{API_VERSION, BALSA_VERSION, has_console};
 use balsa_node::cluster::FORMAT_VERSION;
 
 use crate::flags::DevSettings;
@@ -17,9 +17,10 @@ pub const BUILD: &str = if HAS_ROCKSDB { "full" } else { "small, without RocksDB
 
 /// The text of `--version`. Scripts look for the first line.
 pub fn version() -> String {
+    let console = if has_console() { "included" } else { "missing" };
     format!(
         "etcd Version: {API_VERSION}\nBalsa Version: {BALSA_VERSION}\nBuild: {BUILD}\n\
-         Format Version: {FORMAT_VERSION}\nOS/Arch: {OS}/{ARCH}\n"
+         Web Console: {console}\nFormat Version: {FORMAT_VERSION}\nOS/Arch: {OS}/{ARCH}\n"
     )
 }
 
