@@ -382,7 +382,7 @@ async fn follow_node(client: Backend, ready: CancellationToken, health: HealthRe
 async fn run_metrics_upkeep(metrics: Arc<Metrics>) {
     loop {
         tokio::time::sleep(METRICS_UPKEEP_INTERVAL).await;
-        // This takes longer the more requests there were, so no connection must wait for it.
+        // This takes longer the more clients there are, so no connection must wait for it.
         let metrics = Arc::clone(&metrics);
         let _ = tokio::task::spawn_blocking(move || metrics.upkeep()).await;
     }

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-use ::metrics::{Counter, Histogram};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, Request, Response};
 use http_body::{Body, Frame, SizeHint};
@@ -17,7 +16,8 @@ use prost_types::{FileDescriptorSet, MethodDescriptorProto};
 use tonic::Code;
 use tower_service::Service;
 
-use super::{LatencyHistogram, Metrics, Registry};
+use super::registry::{Counter, Histogram, Registry};
+use super::{LatencyHistogram, Metrics};
 use crate::otlp::CallSpan;
 
 static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
@@ -355,11 +355,11 @@ mod tests {
         range.count_handled(Code::OutOfRange, Duration::from_millis(3));
         assert_eq!((methods.reads.read(), methods.writes.read()), (vec![(3071, 1)], vec![]));
         let text = registry.render();
-        let own = "grpc_type=\"unary\",grpc_service=\"etcdserverpb.KV\",grpc_method=\"Range\"";
+        let own = "grpc_method=\"Range\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"";
         for line in [
             format!("grpc_server_started_total{{{own}}} 1"),
-            format!("grpc_server_handled_total{{{own},grpc_code=\"OutOfRange\"}} 1"),
-            format!("grpc_server_handled_total{{{own},grpc_code=\"OK\"}} 0"),
+            format!("grpc_server_handled_total{{grpc_code=\"OutOfRange\",{own}}} 1"),
+            format!("grpc_server_handled_total{{grpc_code=\"OK\",{own}}} 0"),
             format!("grpc_server_handling_seconds_count{{{own}}} 1"),
         ] {
             assert!(text.lines().any(|found| found == line), "{line:?} is not in\n{text}");

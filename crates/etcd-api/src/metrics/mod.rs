@@ -5,6 +5,7 @@ mod gauges;
 mod grpc;
 mod operations;
 mod push;
+mod registry;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -13,7 +14,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use ::histogram::AtomicHistogram;
-use ::metrics::{Counter, Gauge, Histogram, Key, Label, Level, Metadata, Recorder};
 use balsa_kv_service::NodeStatus;
 use balsa_kv_service::server::Backend;
 use balsa_kv_statemachine::Alarm;
@@ -22,12 +22,10 @@ use balsa_raft_driver::Worker;
 use balsa_raft_driver::queues::Notice;
 use balsa_raft_net::tls::Tls;
 use balsa_raft_replica::{Observer, Span};
-use metrics_exporter_prometheus::{
-    Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder,
-};
 
 use crate::clients::ClientRegistry;
 use crate::otlp::Traces;
+use registry::{Counter, Histogram, Registry, doubling};
 
 pub use grpc::{CallCounter, MethodRegistry};
 pub use operations::{KvMethod, OperationMetrics};
@@ -204,9 +202,10 @@ impl Metrics {
                 "Ranges served by this node, excluding those in transactions.",
             ),
             lease_ttls: registry.histogram(
-                LEASE_TTLS,
+                "etcd_debugging_lease_ttl_total",
                 "TTLs of the leases that this node has granted to clients, in seconds.",
                 &[],
+                &doubling(1.0, 24),
             ),
             read_rounds: counter(
                 "balsa_read_index_rounds_total",
@@ -271,6 +270,12 @@ impl Metrics {
 
     /// Renders all metrics in the Prometheus text format, with the node's current status.
     pub fn render(&self, client: &Backend) -> String {
+        self.refresh(client);
+        self.registry.render()
+    }
+
+    /// Updates the metrics that are read from the node instead of being recorded.
+    fn refresh(&self, client: &Backend) {
         let broken = client.peer_connections_broken();
         gauges::set_peer_counters(&self.registry, &client.cluster().peer_counts(), broken);
 
@@ -306,13 +311,11 @@ impl Metrics {
         gauges::set_peers(&self.registry, own, &mut known, &connections);
 
         gauges::set_memory(&self.registry, client.memory_limit(), client.pools());
-        self.render_status(&client.maintenance().status())
+        self.set_status(&client.maintenance().status());
     }
 
-    /// Aggregates recorded values, so that memory does not grow while nobody scrapes the metrics.
-    /// Call it every few seconds.
+    /// Samples the activity of the clients. Call it every few seconds.
     pub(crate) fn upkeep(&self) {
-        self.registry.upkeep();
         self.clients.sample();
     }
 
@@ -358,7 +361,7 @@ impl Metrics {
 
     /// Counts a lease grant.
     pub(crate) fn count_lease(&self, ttl_seconds: i64) {
-        self.lease_ttls.record(ttl_seconds as f64);
+        self.lease_ttls.observe(ttl_seconds as f64);
     }
 
     /// Counts a connection that ended with an error.
@@ -395,14 +398,13 @@ impl Metrics {
         self.registry.counter("etcd_server_healthchecks_total", help, &labels).increment(1);
     }
 
-    fn render_status(&self, status: &NodeStatus) -> String {
+    fn set_status(&self, status: &NodeStatus) {
         gauges::set_status(&self.registry, status);
         let mut known = self.known_alarms.lock().unwrap_or_else(PoisonError::into_inner);
         gauges::set_alarms(&self.registry, &mut known, &status.alarms);
         gauges::set_process(&self.registry);
         gauges::set_clients(&self.registry, &self.clients);
         gauges::set_client_bytes(&self.registry, &self.client_bytes);
-        self.registry.render()
     }
 
     fn count_promotions(&self, membership: &Membership) {
@@ -469,111 +471,6 @@ impl Observer for Metrics {
     }
 }
 
-/// The bucket bounds for durations, in seconds: doubling from 1 ms to 8 s.
-const SECONDS: [f64; 14] = [
-    0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096,
-    8.192,
-];
-
-/// The name of the lease TTL histogram.
-const LEASE_TTLS: &str = "etcd_debugging_lease_ttl_total";
-
-/// Its number of buckets, as in etcd: powers of two, starting at one second.
-const LEASE_TTL_BUCKETS: i32 = 24;
-
-const METADATA: Metadata<'static> = Metadata::new("balsa", Level::INFO, None);
-
-/// Creates metrics and renders them as text.
-pub struct Registry {
-    recorder: PrometheusRecorder,
-    handle: PrometheusHandle,
-}
-
-impl Registry {
-    pub fn new() -> Registry {
-        let builder = PrometheusBuilder::new();
-        let seconds = Matcher::Suffix("_seconds".to_owned());
-        let lease_ttls = Matcher::Full(LEASE_TTLS.to_owned());
-
-        let powers: Vec<f64> = (0..LEASE_TTL_BUCKETS).map(|power| 2_f64.powi(power)).collect();
-        let compactions = Matcher::Full(operations::COMPACTION_MILLISECONDS.to_owned());
-        // As in etcd, these double from 100 ms to 14 minutes.
-        let milliseconds: Vec<f64> = powers[..14].iter().map(|power| 100.0 * power).collect();
-
-        let builder = builder
-            .set_buckets_for_metric(seconds, &SECONDS)
-            .and_then(|builder| builder.set_buckets_for_metric(compactions, &milliseconds))
-            .and_then(|builder| builder.set_buckets_for_metric(lease_ttls, &powers))
-            .expect("the bucket lists are not empty");
-
-        let recorder = builder.build_recorder();
-        let handle = recorder.handle();
-        Registry { recorder, handle }
-    }
-
-    /// A counter with these labels.
-    pub fn counter(
-        &self,
-        name: &'static str,
-        help: &'static str,
-        labels: &[(&'static str, String)],
-    ) -> Counter {
-        self.recorder.describe_counter(name.into(), None, help.into());
-        let counter = self.recorder.register_counter(&key(name, labels), &METADATA);
-        // Render the counter even before anything is counted.
-        counter.increment(0);
-        counter
-    }
-
-    /// A gauge with these labels.
-    pub fn gauge(
-        &self,
-        name: &'static str,
-        help: &'static str,
-        labels: &[(&'static str, String)],
-    ) -> Gauge {
-        self.recorder.describe_gauge(name.into(), None, help.into());
-        self.recorder.register_gauge(&key(name, labels), &METADATA)
-    }
-
-    /// A duration histogram with these labels. The name must end in `_seconds`.
-    pub fn seconds(
-        &self,
-        name: &'static str,
-        help: &'static str,
-        labels: &[(&'static str, String)],
-    ) -> Histogram {
-        self.histogram(name, help, labels)
-    }
-
-    /// A histogram with these labels. [`Registry::new`] sets its buckets.
-    pub fn histogram(
-        &self,
-        name: &'static str,
-        help: &'static str,
-        labels: &[(&'static str, String)],
-    ) -> Histogram {
-        self.recorder.describe_histogram(name.into(), None, help.into());
-        self.recorder.register_histogram(&key(name, labels), &METADATA)
-    }
-
-    /// All metrics as text.
-    pub fn render(&self) -> String {
-        self.handle.render()
-    }
-
-    /// Sorts recorded values into their buckets.
-    pub fn upkeep(&self) {
-        self.handle.run_upkeep();
-    }
-}
-
-fn key(name: &'static str, labels: &[(&'static str, String)]) -> Key {
-    let labels: Vec<Label> =
-        labels.iter().map(|(name, value)| Label::new(*name, value.clone())).collect();
-    Key::from_parts(name, labels)
-}
-
 #[cfg(test)]
 mod tests {
     use balsa_kv_service::{Header, LeaseCounts};
@@ -584,7 +481,14 @@ mod tests {
     use super::*;
 
     const ALARM_RAISED: &str =
-        "etcd_debugging_server_alarms{server_id=\"2b\",alarm_type=\"NOSPACE\"} 1";
+        "etcd_debugging_server_alarms{alarm_type=\"NOSPACE\",server_id=\"2b\"} 1";
+
+    impl Metrics {
+        fn render_status(&self, status: &NodeStatus) -> String {
+            self.set_status(status);
+            self.registry.render()
+        }
+    }
 
     fn status(leader: Option<NodeId>) -> NodeStatus {
         NodeStatus {

@@ -2,14 +2,9 @@
 
 use std::time::{Duration, SystemTime};
 
-use ::metrics::{Gauge, Histogram};
 use balsa_kv_service::server::Backend;
 
-use super::Registry;
-
-/// The name of the only histogram in milliseconds.
-pub const COMPACTION_MILLISECONDS: &str =
-    "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds";
+use super::registry::{Gauge, Histogram, Registry, doubling};
 
 /// A request of the KV service that reads or changes the state.
 #[derive(Clone, Copy, Debug)]
@@ -62,9 +57,11 @@ impl OperationMetrics {
                 "The time to send a backup to a client.",
             ),
             compactions: registry.histogram(
-                COMPACTION_MILLISECONDS,
+                "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
                 "The time to remove the history of a compaction, in milliseconds.",
                 &[],
+                // As in etcd, from 100 ms to 14 minutes.
+                &doubling(100.0, 14),
             ),
             last_compaction: registry.gauge(
                 "etcd_debugging_mvcc_db_compaction_last",
@@ -81,7 +78,7 @@ impl OperationMetrics {
         let durations = self.compactions.clone();
         let last = self.last_compaction.clone();
         client.observe_compactions(move |compaction| {
-            durations.record(compaction.took.as_secs_f64() * 1000.0);
+            durations.observe(compaction.took.as_secs_f64() * 1000.0);
             last.set(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() as f64);
         });
     }

@@ -1,9 +1,8 @@
 //! Pushes the metrics to a collector.
 //!
-//! They are converted from the text of `/metrics`, so both have the same names, labels and values.
+//! They come from the same registry as `/metrics`, so both have the same names, labels and values.
 //! A counter becomes a cumulative sum; gauges and histograms keep their type.
 
-use std::collections::BTreeMap;
 use std::error::Error as _;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -18,6 +17,7 @@ use opentelemetry_proto::tonic::metrics::v1::{
     ResourceMetrics, ScopeMetrics, Sum, number_data_point,
 };
 use opentelemetry_proto::tonic::resource::v1::Resource;
+use prometheus::proto::{Bucket, Metric as Series, MetricFamily, MetricType};
 use tokio::time::{MissedTickBehavior, timeout};
 use tonic::Status;
 
@@ -45,7 +45,9 @@ pub async fn push_metrics(
 
     loop {
         timer.tick().await;
-        let metrics = convert(&metrics.render(&client), start, nanos(SystemTime::now()));
+        let Some(families) = gather(Arc::clone(&metrics), client.clone()).await else { continue };
+        let period = Period { start, end: nanos(SystemTime::now()) };
+        let metrics = families.iter().filter_map(|family| convert(family, period)).collect();
 
         let metrics = ScopeMetrics { scope: Some(scope.clone()), metrics, ..Default::default() };
         let resource = Some(resource.clone());
@@ -69,107 +71,92 @@ pub async fn push_metrics(
     }
 }
 
-/// Converts the output of [`Metrics::render`]. Counting began at `start` and was read at `now`,
-/// both in nanoseconds since the Unix epoch.
-fn convert(text: &str, start: u64, now: u64) -> Vec<Metric> {
+/// Reads the metrics off the threads of connections, since it may wait for the disk.
+async fn gather(metrics: Arc<Metrics>, client: Backend) -> Option<Vec<MetricFamily>> {
+    let gather = move || {
+        metrics.refresh(&client);
+        metrics.registry.gather()
+    };
+    tokio::task::spawn_blocking(gather).await.ok()
+}
+
+/// When counting began, and when the values were read, in nanoseconds since the Unix epoch.
+#[derive(Clone, Copy)]
+struct Period {
+    start: u64,
+    end: u64,
+}
+
+/// Converts a metric with all its series. `None` for the types that the registry does not create.
+fn convert(family: &MetricFamily, period: Period) -> Option<Metric> {
     let aggregation_temporality = AggregationTemporality::Cumulative.into();
-    let mut metrics = Vec::<Metric>::new();
-    let mut helps = BTreeMap::new();
+    let series = family.get_metric().iter();
 
-    for line in text.lines() {
-        if let Some((name, help)) = line.strip_prefix("# HELP ").and_then(|it| it.split_once(' ')) {
-            helps.insert(name, help);
-        } else if let Some((name, kind)) =
-            line.strip_prefix("# TYPE ").and_then(|it| it.split_once(' '))
-        {
-            let data = match kind {
-                "counter" => {
-                    Data::Sum(Sum { aggregation_temporality, is_monotonic: true, ..Sum::default() })
-                }
-                "histogram" => {
-                    Data::Histogram(Histogram { aggregation_temporality, ..Histogram::default() })
-                }
-                _ => Data::Gauge(Gauge::default()),
-            };
+    let data = match family.get_field_type() {
+        MetricType::COUNTER => Data::Sum(Sum {
+            data_points: series
+                .map(|series| number_point(series, series.get_counter().get_value(), period))
+                .collect(),
+            aggregation_temporality,
+            is_monotonic: true,
+        }),
+        MetricType::GAUGE => Data::Gauge(Gauge {
+            data_points: series
+                .map(|series| number_point(series, series.get_gauge().get_value(), period))
+                .collect(),
+        }),
+        MetricType::HISTOGRAM => Data::Histogram(Histogram {
+            data_points: series.map(|series| histogram_point(series, period)).collect(),
+            aggregation_temporality,
+        }),
+        MetricType::SUMMARY | MetricType::UNTYPED => return None,
+    };
 
-            let description = helps.remove(name).unwrap_or("").to_owned();
-            let name = name.to_owned();
-            metrics.push(Metric { name, description, data: Some(data), ..Metric::default() });
-        } else if let Some(sample) = Sample::parse(line)
-            && let Some(Metric { data: Some(data), .. }) = metrics.last_mut()
-        {
-            sample.add_to(data, start, now);
-        }
-    }
-    metrics
+    Some(Metric {
+        name: family.name().to_owned(),
+        description: family.help().to_owned(),
+        data: Some(data),
+        ..Metric::default()
+    })
 }
 
-/// A line with a value: `name{label="text",…} 1.5`.
-struct Sample<'a> {
-    name: &'a str,
-    /// The labels except `le`.
-    attributes: Vec<KeyValue>,
-    /// The label `le`: the upper bound of a bucket.
-    bound: Option<f64>,
-    value: f64,
+fn number_point(series: &Series, value: f64, period: Period) -> NumberDataPoint {
+    NumberDataPoint {
+        attributes: attributes(series),
+        start_time_unix_nano: period.start,
+        time_unix_nano: period.end,
+        value: Some(number_data_point::Value::AsDouble(value)),
+        ..NumberDataPoint::default()
+    }
 }
 
-impl Sample<'_> {
-    fn parse(line: &str) -> Option<Sample<'_>> {
-        let (series, value) = line.rsplit_once(' ')?;
-        let (name, labels) = series.split_once('{').unwrap_or((series, ""));
+fn histogram_point(series: &Series, period: Period) -> HistogramDataPoint {
+    let histogram = series.get_histogram();
+    let buckets = histogram.get_bucket();
+    let count = histogram.get_sample_count();
 
-        let mut attributes = Vec::new();
-        let mut bound = None;
-
-        // None of our label values contains a quote.
-        for label in labels.trim_end_matches("\"}").split("\",") {
-            match label.split_once("=\"") {
-                Some(("le", value)) => bound = Some(value.parse().ok()?),
-                Some((key, value)) => attributes.push(attribute(key, value)),
-                None => {}
-            }
-        }
-        Some(Sample { name, attributes, bound, value: value.parse().ok()? })
+    // Prometheus buckets are cumulative, OTLP buckets are not. The last one has no bound.
+    let mut bucket_counts = Vec::new();
+    let mut below = 0;
+    for cumulative in buckets.iter().map(Bucket::cumulative_count).chain([count]) {
+        bucket_counts.push(cumulative.saturating_sub(below));
+        below = cumulative;
     }
 
-    /// The samples of a histogram come in this order: its buckets, its sum, its count.
-    fn add_to(self, data: &mut Data, start_time_unix_nano: u64, time_unix_nano: u64) {
-        let Sample { name, attributes, bound, value } = self;
-
-        match data {
-            Data::Gauge(Gauge { data_points }) | Data::Sum(Sum { data_points, .. }) => {
-                data_points.push(NumberDataPoint {
-                    attributes,
-                    start_time_unix_nano,
-                    time_unix_nano,
-                    value: Some(number_data_point::Value::AsDouble(value)),
-                    ..NumberDataPoint::default()
-                });
-            }
-            Data::Histogram(Histogram { data_points, .. }) => {
-                if data_points.last().is_none_or(|point| point.attributes != attributes) {
-                    data_points.push(HistogramDataPoint {
-                        attributes,
-                        start_time_unix_nano,
-                        time_unix_nano,
-                        ..HistogramDataPoint::default()
-                    });
-                }
-
-                let point = data_points.last_mut().expect("a data point was just pushed");
-                if let Some(bound) = bound {
-                    // Prometheus buckets are cumulative, OTLP buckets are not.
-                    point.bucket_counts.push((value as u64).saturating_sub(point.count));
-                    point.count = value as u64;
-                    point.explicit_bounds.extend(bound.is_finite().then_some(bound));
-                } else if name.ends_with("_sum") {
-                    point.sum = Some(value);
-                }
-            }
-            Data::ExponentialHistogram(_) | Data::Summary(_) => {}
-        }
+    HistogramDataPoint {
+        attributes: attributes(series),
+        start_time_unix_nano: period.start,
+        time_unix_nano: period.end,
+        count,
+        sum: Some(histogram.get_sample_sum()),
+        bucket_counts,
+        explicit_bounds: buckets.iter().map(Bucket::upper_bound).collect(),
+        ..HistogramDataPoint::default()
     }
+}
+
+fn attributes(series: &Series) -> Vec<KeyValue> {
+    series.get_label().iter().map(|label| attribute(label.name(), label.value())).collect()
 }
 
 fn attribute(key: &str, value: &str) -> KeyValue {
@@ -190,15 +177,16 @@ mod tests {
     #[test]
     fn each_kind_of_metric_is_converted() {
         let registry = Registry::new();
-        let labels = |second: &str| [("a", "x y".to_owned()), ("b", second.to_owned())];
+        let labels = |second: &str| [("a", "x\",y=\"z".to_owned()), ("b", second.to_owned())];
         registry.counter("calls_total", "Calls.", &labels("")).increment(7);
         registry.gauge("free_bytes", "Free space.", &[]).set(-1.5);
         let took = registry.seconds("took_seconds", "Durations.", &labels("1"));
-        [0.0005, 0.003, 0.004, 100.0].into_iter().for_each(|seconds| took.record(seconds));
-        registry.seconds("took_seconds", "Durations.", &labels("2")).record(0.5);
+        [0.0005, 0.003, 0.004, 100.0].into_iter().for_each(|seconds| took.observe(seconds));
+        registry.seconds("took_seconds", "Durations.", &labels("2")).observe(0.5);
 
-        let mut metrics = convert(&registry.render(), 10, 20);
-        metrics.sort_by(|one, other| one.name.cmp(&other.name));
+        let period = Period { start: 10, end: 20 };
+        let metrics: Vec<Metric> =
+            registry.gather().iter().filter_map(|family| convert(family, period)).collect();
         assert_eq!((&*metrics[1].name, &*metrics[1].description), ("free_bytes", "Free space."));
         let data: Vec<Data> = metrics.into_iter().filter_map(|metric| metric.data).collect();
         let [Data::Sum(calls), Data::Gauge(free), Data::Histogram(took)] = &data[..] else {
@@ -206,7 +194,7 @@ mod tests {
         };
         let number = |value| Some(number_data_point::Value::AsDouble(value));
         let [point] = &calls.data_points[..] else { panic!("one series: {calls:?}") };
-        assert_eq!(point.attributes, [attribute("a", "x y"), attribute("b", "")]);
+        assert_eq!(point.attributes, [attribute("a", "x\",y=\"z"), attribute("b", "")]);
         assert_eq!((point.start_time_unix_nano, point.time_unix_nano), (10, 20));
         assert_eq!((point.value, calls.is_monotonic), (number(7.0), true));
         assert_eq!(free.data_points[0].value, number(-1.5));

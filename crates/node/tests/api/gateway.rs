@@ -36,7 +36,7 @@ async fn keys_are_written_and_read_as_json() {
     assert_eq!((&response["kvs"], &response["count"]), (&json!([expected]), &json!("1")));
     let service = "grpc_service=\"etcdserverpb.KV\"";
     let line = format!(
-        "grpc_server_handled_total{{grpc_type=\"unary\",{service},grpc_method=\"Put\",grpc_code=\"OK\"}} 1"
+        "grpc_server_handled_total{{grpc_code=\"OK\",grpc_method=\"Put\",{service},grpc_type=\"unary\"}} 1"
     );
     assert_line(&served.metrics_text().await, &line);
 }
@@ -144,12 +144,12 @@ async fn the_call_of_a_client_that_disconnects_is_canceled() {
     stream.write_all(request.as_bytes()).await.expect("write to socket");
     let line = |name: &str, code: &str| {
         format!(
-            "grpc_server_{name}_total{{grpc_type=\"unary\",grpc_service=\"etcdserverpb.KV\",\
-             grpc_method=\"Put\"{code}}} 1"
+            "grpc_server_{name}_total{{{code}grpc_method=\"Put\",\
+             grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"}} 1"
         )
     };
     let started = line("started", "");
-    let canceled = line("handled", ",grpc_code=\"Canceled\"");
+    let canceled = line("handled", "grpc_code=\"Canceled\",");
     until("the call to begin", async || served.metrics_text().await.contains(&started)).await;
     drop(stream);
     until("the call to be canceled", async || served.metrics_text().await.contains(&canceled))

@@ -211,7 +211,7 @@ async fn alarms_are_activated_listed_and_deactivated() {
     let (head, _) = served.page("/health?exclude=NOSPACE").await;
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
     let (_, page) = served.page("/metrics").await;
-    let active = r#"etcd_debugging_server_alarms{server_id="7",alarm_type="NOSPACE"} 1"#;
+    let active = r#"etcd_debugging_server_alarms{alarm_type="NOSPACE",server_id="7"} 1"#;
     assert_line(&page, active);
 
     assert_eq!(ask(DEACTIVATE, 1, 7).await.expect("deactivate alarm"), [(7, 1)]);

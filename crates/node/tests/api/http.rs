@@ -94,13 +94,13 @@ async fn metrics_are_served_over_http_1_0_on_both_sockets() {
             "etcd_debugging_mvcc_keys_total 1",
             "etcd_mvcc_range_total 1",
             &format!(
-                "grpc_server_started_total{{grpc_type=\"unary\",{service},grpc_method=\"Range\"}} 2"
+                "grpc_server_started_total{{grpc_method=\"Range\",{service},grpc_type=\"unary\"}} 2"
             ),
             &format!(
-                "grpc_server_handled_total{{grpc_type=\"unary\",{service},grpc_method=\"Range\",grpc_code=\"OK\"}} 1"
+                "grpc_server_handled_total{{grpc_code=\"OK\",grpc_method=\"Range\",{service},grpc_type=\"unary\"}} 1"
             ),
             &format!(
-                "grpc_server_handled_total{{grpc_type=\"unary\",{service},grpc_method=\"Range\",grpc_code=\"InvalidArgument\"}} 1"
+                "grpc_server_handled_total{{grpc_code=\"InvalidArgument\",grpc_method=\"Range\",{service},grpc_type=\"unary\"}} 1"
             ),
         ] {
             assert_line(&text, line);

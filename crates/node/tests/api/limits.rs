@@ -231,13 +231,13 @@ async fn a_closed_connection_ends_although_a_pipelined_request_waits() {
 #[tokio::test]
 async fn the_call_of_a_client_that_disconnects_is_canceled() {
     let served = TestServer::without_leader().await;
-    let line = "grpc_server_handled_total{grpc_type=\"unary\",grpc_service=\"etcdserverpb.KV\",\
-                grpc_method=\"Put\",grpc_code=\"Canceled\"}";
+    let line = "grpc_server_handled_total{grpc_code=\"Canceled\",grpc_method=\"Put\",\
+                grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"}";
     assert_line(&served.metrics_text().await, &format!("{line} 0"));
     let mut kv = served.kv().await;
     let call = tokio::spawn(async move { kv.put(put("a", "1")).await });
-    let started = "grpc_server_started_total{grpc_type=\"unary\",\
-                   grpc_service=\"etcdserverpb.KV\",grpc_method=\"Put\"} 1";
+    let started = "grpc_server_started_total{grpc_method=\"Put\",\
+                   grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"} 1";
     until("the call to begin", async || served.metrics_text().await.contains(started)).await;
     call.abort();
     let canceled = format!("{line} 1");
@@ -302,8 +302,8 @@ async fn requests_beyond_the_limit_of_a_connection_wait() {
     // A put that waits for a leader takes the only stream.
     let mut writer = kv.clone();
     let write = tokio::spawn(async move { writer.put(put("a", "1")).await });
-    let started = "grpc_server_started_total{grpc_type=\"unary\",\
-                   grpc_service=\"etcdserverpb.KV\",grpc_method=\"Put\"} 1";
+    let started = "grpc_server_started_total{grpc_method=\"Put\",\
+                   grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"} 1";
     until("the call to begin", async || served.metrics_text().await.contains(started)).await;
 
     let request = stale.clone();

@@ -62,8 +62,8 @@ async fn an_in_flight_request_completes_before_shutdown() {
     let mut kv = served.kv().await;
     // There is no leader, so the call times out.
     let call = tokio::spawn(async move { kv.put(put("a", "1")).await });
-    let started = "grpc_server_started_total{grpc_type=\"unary\",\
-                   grpc_service=\"etcdserverpb.KV\",grpc_method=\"Put\"} 1";
+    let started = "grpc_server_started_total{grpc_method=\"Put\",\
+                   grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"} 1";
     until("the call to begin", async || served.metrics_text().await.contains(started)).await;
     served.server.shutdown().await;
     let response = call.await.expect("join task").expect_err("there is no leader");
