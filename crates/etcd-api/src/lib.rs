@@ -130,7 +130,7 @@ pub use balsa_raft_net::listener::Listener;
 pub use discovery::{DiscoveryError, DiscoveryService};
 pub use metrics::{Metrics, MetricsLevel};
 pub use options::{Listeners, Options};
-pub use otlp::{Collector, CollectorAddress, Traces, TracesError};
+pub use otlp::{Collector, CollectorAddress, ExportHeaders, Traces, TracesError};
 pub use slow::SlowThresholds;
 pub use startup_probes::StartupProbes;
 pub use version::{API_VERSION, BALSA_VERSION};

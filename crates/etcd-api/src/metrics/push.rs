@@ -19,10 +19,10 @@ use opentelemetry_proto::tonic::metrics::v1::{
 use opentelemetry_proto::tonic::resource::v1::Resource;
 use prometheus::proto::{Bucket, Metric as Series, MetricFamily, MetricType};
 use tokio::time::{MissedTickBehavior, timeout};
-use tonic::Status;
+use tonic::{Request, Status};
 
 use super::Metrics;
-use crate::otlp::{Collector, EXPORT_TIMEOUT, FailureLog};
+use crate::otlp::{Collector, FailureLog};
 
 /// Pushes all metrics every `interval`. Never returns.
 pub async fn push_metrics(
@@ -55,9 +55,12 @@ pub async fn push_metrics(
         let resource_metrics =
             vec![ResourceMetrics { resource, scope_metrics, ..Default::default() }];
 
-        let export = service.export(ExportMetricsServiceRequest { resource_metrics });
+        let mut request = Request::new(ExportMetricsServiceRequest { resource_metrics });
+        *request.metadata_mut() = collector.metadata();
+
+        let export = service.export(request);
         let late = |_| Err(Status::deadline_exceeded("timed out"));
-        let error = match timeout(EXPORT_TIMEOUT, export).await.unwrap_or_else(late) {
+        let error = match timeout(collector.timeout, export).await.unwrap_or_else(late) {
             Ok(response) => (response.into_inner().partial_success)
                 .filter(|partial| partial.rejected_data_points > 0)
                 .map(|partial| partial.error_message),

@@ -4,6 +4,7 @@
 //! children: `admission` until the first request to the replica, the [steps in the replicas](Span)
 //! of all members, and `respond` after the last request.
 
+use std::env;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
@@ -17,7 +18,7 @@ use opentelemetry::trace::{
     TraceState, TracerProvider as _,
 };
 use opentelemetry::{Context, KeyValue};
-use opentelemetry_otlp::WithTonicConfig as _;
+use opentelemetry_otlp::{WithExportConfig as _, WithTonicConfig as _};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::{OTelSdkError, OTelSdkResult};
 use opentelemetry_sdk::propagation::TraceContextPropagator;
@@ -29,11 +30,11 @@ use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Code;
 
-use super::{Collector, EXPORT_TIMEOUT, FailureLog};
+use super::{Collector, FailureLog};
 
-/// How many spans may be queued for the collector. Further spans are dropped.
+/// How many spans may be queued for the collector by default. Further spans are dropped.
 const QUEUE_SPANS: usize = 16_384;
-/// How long spans are batched before they are sent.
+/// How long spans are batched by default before they are sent.
 const SEND_INTERVAL: Duration = Duration::from_millis(500);
 /// How long shutdown waits for the last spans to be sent.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -56,8 +57,8 @@ pub struct TracesError(opentelemetry_otlp::ExporterBuildError);
 
 impl Traces {
     /// A call with a `traceparent` header follows that header's sampling decision. Of the others,
-    /// `per_million` are sampled. The connection to the collector runs on the current tokio
-    /// runtime.
+    /// `per_million` are sampled. With `None`, `OTEL_TRACES_SAMPLER` decides about all calls. The
+    /// connection to the collector runs on the current tokio runtime.
     ///
     /// # Errors
     ///
@@ -66,31 +67,44 @@ impl Traces {
     /// # Panics
     ///
     /// Outside a tokio runtime.
-    pub fn start(collector: &Collector, per_million: u32) -> Result<Arc<Traces>, TracesError> {
-        let builder = opentelemetry_otlp::SpanExporter::builder().with_tonic();
-        let otlp = builder.with_channel(collector.connect()).build();
+    pub fn start(collector: &Collector, per_million: Option<u32>) -> Result<Arc<Traces>, TracesError> {
+        let otlp = opentelemetry_otlp::SpanExporter::builder()
+            .with_tonic()
+            .with_channel(collector.connect())
+            .with_metadata(collector.metadata())
+            .with_timeout(collector.timeout)
+            .build();
 
         let sent = Arc::default();
         let exporter = Exporter {
             otlp: otlp.map_err(TracesError)?,
+            timeout: collector.timeout,
             runtime: Handle::current(),
             sent: Arc::clone(&sent),
             failures: FailureLog::new("traces", collector),
         };
 
-        let batches = BatchConfigBuilder::default()
-            .with_max_queue_size(QUEUE_SPANS)
-            .with_scheduled_delay(SEND_INTERVAL);
+        // The builder begins with the values of these variables.
+        let is_unset = |name| env::var_os(name).is_none_or(|value| value.is_empty());
+        let mut batches = BatchConfigBuilder::default();
+        if is_unset("OTEL_BSP_MAX_QUEUE_SIZE") {
+            batches = batches.with_max_queue_size(QUEUE_SPANS);
+        }
+        if is_unset("OTEL_BSP_SCHEDULE_DELAY") {
+            batches = batches.with_scheduled_delay(SEND_INTERVAL);
+        }
         let processor = BatchSpanProcessor::builder(exporter).with_batch_config(batches.build());
 
-        let share = Sampler::TraceIdRatioBased(f64::from(per_million) / 1e6);
-        let provider = SdkTracerProvider::builder()
+        let mut provider = SdkTracerProvider::builder()
             .with_span_processor(processor.build())
-            .with_sampler(Sampler::ParentBased(Box::new(share)))
-            .with_resource(collector.resource())
-            .build();
+            .with_resource(collector.resource());
+        if let Some(per_million) = per_million {
+            let share = Sampler::TraceIdRatioBased(f64::from(per_million) / 1e6);
+            provider = provider.with_sampler(Sampler::ParentBased(Box::new(share)));
+        }
+        let provider = provider.build();
 
-        tracing::info!(address = %collector.address.0, per_million, "distributed tracing enabled");
+        tracing::info!(address = %collector.url(), per_million, "distributed tracing enabled");
         let tracer = provider.tracer("balsa");
         let propagator = TraceContextPropagator::new();
         Ok(Arc::new(Traces { provider, tracer, propagator, ended: AtomicU64::new(0), sent }))
@@ -233,6 +247,7 @@ impl Extractor for HeaderExtractor<'_> {
 #[derive(Debug)]
 struct Exporter {
     otlp: opentelemetry_otlp::SpanExporter,
+    timeout: Duration,
     /// Runs the timer. Exports run on the library's thread, which has no timers.
     runtime: Handle,
     sent: Arc<AtomicU64>,
@@ -242,10 +257,11 @@ struct Exporter {
 impl SpanExporter for Exporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let spans = batch.len() as u64;
-        let timer = self.runtime.spawn(async { tokio::time::sleep(EXPORT_TIMEOUT).await });
+        let timeout = self.timeout;
+        let timer = self.runtime.spawn(async move { tokio::time::sleep(timeout).await });
         let result = tokio::select! {
             result = self.otlp.export(batch) => result,
-            _ = AbortOnDropHandle::new(timer) => Err(OTelSdkError::Timeout(EXPORT_TIMEOUT)),
+            _ = AbortOnDropHandle::new(timer) => Err(OTelSdkError::Timeout(timeout)),
         };
 
         if result.is_ok() {

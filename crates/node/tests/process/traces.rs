@@ -1,6 +1,9 @@
 //! Tests of OTLP traces and metrics, with an in-process collector.
 
 use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::net::{SocketAddr, TcpListener};
+use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Body;
@@ -8,12 +11,20 @@ use balsa_proto::etcdserverpb::kv_client::KvClient;
 use balsa_proto::etcdserverpb::{PutRequest, RangeRequest};
 use balsa_proto::v3lockpb::LockRequest;
 use balsa_proto::v3lockpb::lock_client::LockClient;
+use balsa_raft_net::listener::{Connection, ConnectionLimit, Encryption, Listener};
+use balsa_raft_net::tls::{Tls, TlsConfig};
 use balsa_testkit::ports;
+use balsa_testkit::process::certificates::Ca;
 use balsa_testkit::process::traces::{CLIENT_SPAN, Collector, Span, traced};
 use balsa_testkit::process::{Cluster, Load, STEP_TIMEOUT, connect};
+use balsa_testkit::wait::until;
 use futures_util::stream;
 use opentelemetry_proto::tonic::metrics::v1::{Metric, metric, number_data_point};
-use tokio_util::task::AbortOnDropHandle;
+use tokio::io::copy_bidirectional;
+use tokio::net::TcpStream;
+use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tonic::Request;
 use tonic::transport::Server;
 
@@ -114,7 +125,6 @@ async fn write_without_a_collector(writes: usize) {
 
 /// The collector sends its response headers, but no body. The export must time out.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "waits 15 s for the timeout; run by `make test-long`"]
 async fn an_export_whose_response_never_ends_times_out() {
     let address = ports::address();
     let endless = async || Body::from_stream(stream::pending::<std::io::Result<Vec<u8>>>());
@@ -122,11 +132,77 @@ async fn an_export_whose_response_never_ends_times_out() {
     let _server = AbortOnDropHandle::new(tokio::spawn(server.serve(address)));
     let flags = Collector::flags_for(address);
     let push = format!("--otlp-metrics-address={address}");
-    let mut cluster = Cluster::start(1, &[&flags[0], &flags[1], &push]).await;
+    let env = [("OTEL_EXPORTER_OTLP_TIMEOUT", "200".into())];
+    let mut cluster = Cluster::start_with_env(1, &[&flags[0], &flags[1], &push], &env).await;
     let mut client = KvClient::new(connect(&cluster.endpoints()[0]).await);
     client.put(traced(put(), 1, true)).await.expect("put");
     cluster.wait_for_log(0, &["traces are lost", "timed out"]).await;
     cluster.wait_for_log(0, &["metrics are lost", "timed out"]).await;
+}
+
+/// No flag is set. At first the node trusts another CA than that of the collector.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_standard_variables_export_both_signals_over_mutual_tls() {
+    let directory = tempfile::tempdir().expect("create a directory");
+    let file = |name: &str| directory.path().join(name);
+    let ca = Ca::new(directory.path(), "ca");
+    ca.issue("collector", &["127.0.0.1"]);
+    ca.issue("member", &[]);
+    Ca::new(directory.path(), "trusted");
+
+    let address = ports::address();
+    let collector = Collector::start(address);
+    let config = TlsConfig::mutual(file("collector.pem"), file("collector.key"), file("ca.pem"));
+    let proxy = start_tls_proxy(config, address);
+
+    let env: [(&str, OsString); 11] = [
+        ("OTEL_TRACES_EXPORTER", "otlp".into()),
+        ("OTEL_TRACES_SAMPLER", "always_on".into()),
+        ("OTEL_METRICS_EXPORTER", "otlp".into()),
+        ("OTEL_METRIC_EXPORT_INTERVAL", "1000".into()),
+        ("OTEL_RESOURCE_ATTRIBUTES", "service.instance.id=pod".into()),
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", format!("https://{proxy}").into()),
+        ("OTEL_EXPORTER_OTLP_CERTIFICATE", file("trusted.pem").into()),
+        ("OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE", file("member.pem").into()),
+        ("OTEL_EXPORTER_OTLP_CLIENT_KEY", file("member.key").into()),
+        ("OTEL_EXPORTER_OTLP_HEADERS", "authorization=Bearer%20common".into()),
+        ("OTEL_EXPORTER_OTLP_TRACES_HEADERS", "authorization=Bearer%20traces".into()),
+    ];
+    let mut cluster = Cluster::start_with_env(1, &[], &env).await;
+    cluster.connection(0).put(put(), STEP_TIMEOUT).await.expect("put");
+    cluster.wait_for_log(0, &["traces are lost"]).await;
+    cluster.wait_for_log(0, &["metrics are lost"]).await;
+    assert!(collector.received.borrow().authorizations.is_empty(), "the collector was trusted");
+
+    ca.write("trusted.pem", ca.pem());
+    cluster.wait_for_log(0, &["export of metrics recovered"]).await;
+    until("the span of a put", async || {
+        cluster.connection(0).put(put(), STEP_TIMEOUT).await.expect("put");
+        collector.received.borrow().spans.iter().any(|span| span.name == PUT)
+    })
+    .await;
+
+    let received = collector.received.borrow();
+    assert_eq!((&*received.spans[0].member, &*received.metrics[0].0), ("pod", "pod"));
+    assert!(received.authorizations.iter().eq(["Bearer common", "Bearer traces"]));
+}
+
+/// Terminates TLS in front of `target` until the test ends, and returns the proxy's address.
+fn start_tls_proxy(config: TlsConfig, target: SocketAddr) -> SocketAddr {
+    let address = ports::address();
+    let tls = Tls::load(config).expect("load the certificates");
+    let listener = Listener::from(TcpListener::bind(address).expect("bind"));
+    let listener = listener.with_tls(Some(&tls), Encryption::Required).expect("enable TLS");
+
+    let forward = move |mut client: Connection| async move {
+        if let Ok(mut server) = TcpStream::connect(target).await {
+            let _ = copy_bidirectional(&mut client, &mut server).await;
+        }
+    };
+    let limit = Arc::new(ConnectionLimit::new("member", 8));
+    let stop = CancellationToken::new();
+    listener.serve(&Handle::current(), &TaskTracker::new(), &stop, &limit, forward).expect("serve");
+    address
 }
 
 /// A spawned task writes the key of a lock. That task must continue the trace of the call.

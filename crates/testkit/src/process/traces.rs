@@ -1,5 +1,6 @@
 //! An in-process collector of OTLP traces and metrics.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use opentelemetry_proto::tonic::collector::metrics::v1 as metrics;
@@ -57,6 +58,8 @@ pub struct Received {
     pub spans: Vec<Span>,
     /// Each with the name of its member.
     pub metrics: Vec<(String, Metric)>,
+    /// The distinct values of the header `authorization`.
+    pub authorizations: BTreeSet<String>,
 }
 
 /// Receives OTLP over gRPC until it is dropped.
@@ -119,12 +122,21 @@ impl Drop for Collector {
 
 struct Receiver(watch::Sender<Received>);
 
+impl Receiver {
+    fn record_authorization<T>(&self, request: &Request<T>) {
+        let value = request.metadata().get("authorization");
+        let value = value.map(|value| value.to_str().expect("the header is text").to_owned());
+        self.0.send_modify(|received| received.authorizations.extend(value));
+    }
+}
+
 #[tonic::async_trait]
 impl TraceService for Receiver {
     async fn export(
         &self,
         request: Request<trace::ExportTraceServiceRequest>,
     ) -> Result<Response<trace::ExportTraceServiceResponse>, Status> {
+        self.record_authorization(&request);
         let id = |bytes: Vec<u8>| bytes.try_into().map_or(0, u64::from_be_bytes);
         for of_member in request.into_inner().resource_spans {
             let member = member(of_member.resource);
@@ -150,6 +162,7 @@ impl MetricsService for Receiver {
         &self,
         request: Request<metrics::ExportMetricsServiceRequest>,
     ) -> Result<Response<metrics::ExportMetricsServiceResponse>, Status> {
+        self.record_authorization(&request);
         for of_member in request.into_inner().resource_metrics {
             let member = member(of_member.resource);
             let metrics = of_member.scope_metrics.into_iter().flat_map(|scope| scope.metrics);

@@ -1,7 +1,7 @@
 //! The binary's flags, from the command line, the environment or a file.
 //!
 //! A command-line flag overrides the environment (`ETCD_NAME` for `--name`). A configuration file
-//! replaces both.
+//! replaces both. OpenTelemetry's variables (`OTEL_…`) apply in either case.
 //!
 //! Settings that etcd starts with are rejected only if going on would leave data or a port
 //! unprotected. All others are accepted, with a warning if they have no effect or are adjusted.
@@ -13,6 +13,7 @@ mod discovery;
 mod file;
 mod join;
 mod names;
+mod otlp;
 mod settings;
 pub mod table;
 mod tls;
@@ -53,6 +54,8 @@ pub fn read(
     }
 
     let mut warnings = line.warnings;
+    let (otel_variables, environment): (Vec<_>, Vec<_>) =
+        environment.into_iter().partition(|(name, _)| name.starts_with("OTEL_"));
     let from_environment = parse_environment(environment, &mut warnings);
 
     let mut given: BTreeMap<&'static str, String> = BTreeMap::new();
@@ -77,6 +80,7 @@ pub fn read(
         values = Values::new(file::read(Path::new(&path), &mut warnings)?);
     }
 
+    let values = values.with_variables(otel_variables);
     values.check(&mut warnings)?;
     let settings = Settings::new(&values, &mut warnings)?;
     if settings.revision_bump > 0 && !settings.force_new_cluster {

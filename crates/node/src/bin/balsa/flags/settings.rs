@@ -19,6 +19,7 @@ use super::args::FlagError;
 use super::default_route;
 use super::discovery::Discovery;
 use super::join::{JoinSettings, default_peer_urls};
+use super::otlp;
 use super::tls::{self, PortTls};
 use super::values::{Url, Values, parse_time};
 use crate::log_rotation::Rotation;
@@ -116,8 +117,9 @@ pub struct Settings {
     pub keepalive_min_time: Duration,
     /// Which metrics are kept.
     pub metrics_level: MetricsLevel,
-    /// The trace collector, and how many calls per million are sampled.
-    pub traces: Option<(Collector, u32)>,
+    /// The trace collector, and how many calls per million are sampled unless `OTEL_TRACES_SAMPLER`
+    /// decides.
+    pub traces: Option<(Collector, Option<u32>)>,
     /// The metrics collector, and the push interval.
     pub pushed_metrics: Option<(Collector, Duration)>,
     /// Whether the API is served as JSON over HTTP.
@@ -282,8 +284,8 @@ impl Settings {
                     warnings.push(format!("{error}; using basic"));
                     MetricsLevel::Basic
                 }),
-            traces: traces(values, warnings)?,
-            pushed_metrics: pushed_metrics(values)?,
+            traces: otlp::traces(values, warnings)?,
+            pushed_metrics: otlp::pushed_metrics(values, warnings)?,
             has_gateway: values.switch("enable-grpc-gateway")?,
             console: match (values.switch("enable-console")?, values.switch("console-read-only")?) {
                 (false, _) => None,
@@ -346,45 +348,6 @@ fn watch_progress_interval(values: &Values) -> Result<Duration, FlagError> {
     Ok(match values.time("watch-progress-notify-interval")? {
         Duration::ZERO => Duration::from_secs(10 * 60),
         interval => interval.max(Duration::from_millis(100)),
-    })
-}
-
-fn traces(
-    values: &Values,
-    warnings: &mut Vec<String>,
-) -> Result<Option<(Collector, u32)>, FlagError> {
-    if !values.switch("enable-distributed-tracing")? {
-        return Ok(None);
-    }
-    let per_million = values.number_up_to("distributed-tracing-sampling-rate", 1_000_000)?;
-    let collector = collector(values, "distributed-tracing-address")
-        .inspect_err(|error| warnings.push(format!("{error}; tracing is off")));
-    Ok(collector.ok().map(|collector| (collector, per_million)))
-}
-
-fn pushed_metrics(values: &Values) -> Result<Option<(Collector, Duration)>, FlagError> {
-    if values.text("otlp-metrics-address").is_empty() {
-        return Ok(None);
-    }
-    let name = "otlp-metrics-interval";
-    let interval = values.time(name)?;
-    if interval < Duration::from_secs(1) {
-        return Err(FlagError::invalid(name, values.text(name), "it must be at least 1s"));
-    }
-    Ok(Some((collector(values, "otlp-metrics-address")?, interval)))
-}
-
-/// The collector whose address is in this flag.
-fn collector(values: &Values, name: &'static str) -> Result<Collector, FlagError> {
-    let address = values.text(name);
-    let instance = match values.text("distributed-tracing-instance-id") {
-        "" => values.text("name"),
-        instance => instance,
-    };
-    Ok(Collector {
-        address: address.parse().map_err(|why: &str| FlagError::invalid(name, address, why))?,
-        service: values.text("distributed-tracing-service-name").to_owned(),
-        instance: instance.to_owned(),
     })
 }
 
@@ -900,7 +863,7 @@ mod tests {
                 ],
                 "at most 1000000",
             ),
-            (&[("otlp-metrics-address", "https://collector:4317")], "HOST:PORT"),
+            (&[("otlp-metrics-address", "https://collector:4317/v1")], "HOST:PORT"),
             (&[("otlp-metrics-address", "a:1"), ("otlp-metrics-interval", "0s")], "at least 1s"),
             (&[("feature-gates", "CompactHashCheck")], "must be true or false"),
             (&[("max-concurrent-streams", "4294967296")], "at most"),

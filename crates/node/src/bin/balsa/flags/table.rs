@@ -320,7 +320,7 @@ pub const FLAGS: &[Flag] = &[
         "distributed-tracing-address",
         Text,
         "localhost:4317",
-        "the collector's OTLP/gRPC endpoint, without TLS",
+        "the collector's OTLP/gRPC endpoint: HOST:PORT, or an https:// URL for TLS",
     ),
     implemented(
         "distributed-tracing-service-name",
@@ -499,7 +499,7 @@ pub const FLAGS: &[Flag] = &[
         "otlp-metrics-address",
         Text,
         "",
-        "HOST:PORT of an OpenTelemetry collector to push all metrics to, under the same names as traces",
+        "HOST:PORT or URL of an OpenTelemetry collector to push all metrics to",
     ),
     implemented("otlp-metrics-interval", Time, "60s", "interval between metrics pushes"),
     implemented(

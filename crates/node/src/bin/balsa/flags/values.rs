@@ -22,6 +22,8 @@ const ETCD_DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
 pub struct Values {
     flags: &'static [Flag],
     given: BTreeMap<&'static str, String>,
+    /// The environment variables that are not flags.
+    variables: BTreeMap<String, String>,
 }
 
 impl Values {
@@ -39,7 +41,34 @@ impl Values {
 
     /// The values of another command's flags.
     pub fn with_table(flags: &'static [Flag], given: BTreeMap<&'static str, String>) -> Values {
-        Values { flags, given }
+        Values { flags, given, variables: BTreeMap::new() }
+    }
+
+    /// Adds environment variables that are not flags. An empty one counts as not set.
+    pub fn with_variables(self, variables: Vec<(String, String)>) -> Values {
+        let variables = variables.into_iter().filter(|(_, value)| !value.is_empty()).collect();
+        Values { variables, ..self }
+    }
+
+    /// The value of such a variable.
+    pub fn variable(&self, name: &str) -> Option<&str> {
+        self.variables.get(name).map(String::as_str)
+    }
+
+    /// Whether a variable with a list of OpenTelemetry exporters has `otlp`.
+    pub fn selects_otlp(&self, variable: &str) -> bool {
+        let mut exporters = self.variable(variable).unwrap_or_default().split(',');
+        exporters.any(|exporter| exporter.trim().eq_ignore_ascii_case("otlp"))
+    }
+
+    /// Whether tracing is on.
+    pub fn has_tracing(&self) -> Result<bool, FlagError> {
+        let flag = "enable-distributed-tracing";
+        if self.is_given(flag) {
+            self.switch(flag)
+        } else {
+            Ok(self.selects_otlp("OTEL_TRACES_EXPORTER"))
+        }
     }
 
     /// Warns about flags without effect. Their values are not validated.
@@ -74,7 +103,7 @@ impl Values {
     fn lacks_tracing(&self, name: &str) -> Result<bool, FlagError> {
         let is_for_traces =
             matches!(name, "distributed-tracing-address" | "distributed-tracing-sampling-rate");
-        Ok(is_for_traces && !self.switch("enable-distributed-tracing")?)
+        Ok(is_for_traces && !self.has_tracing()?)
     }
 
     /// Whether `--feature-gates` switches an alpha feature on or off; `None` if it does neither.

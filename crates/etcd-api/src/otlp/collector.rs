@@ -1,0 +1,243 @@
+//! The settings of a collector, and the connection to it.
+
+use std::io;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use balsa_raft_net::socket::Socket;
+use balsa_raft_net::tls::{ClientStream, Tls, TlsConfig};
+use http::uri::{Authority, Uri};
+use http::{HeaderMap, HeaderName, HeaderValue};
+use hyper_util::rt::TokioIo;
+use opentelemetry::KeyValue;
+use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::resource::{EnvResourceDetector, TelemetryResourceDetector};
+use percent_encoding::percent_decode_str;
+use tokio::net::TcpStream;
+use tokio::sync::OnceCell;
+use tokio_util::either::Either;
+use tonic::codegen::BoxFuture;
+use tonic::metadata::MetadataMap;
+use tonic::transport::{Channel, Endpoint};
+use tower_service::Service;
+
+use crate::version::BALSA_VERSION;
+
+/// How long the collector may take to accept a connection, including the TLS handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// A connection with exports in flight is pinged after this idle time, and closed if the ping is
+/// not acknowledged.
+const PING_INTERVAL: Duration = Duration::from_secs(30);
+
+/// A collector, and how this member identifies itself to it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Collector {
+    /// The collector's OTLP/gRPC endpoint.
+    pub address: CollectorAddress,
+    /// `None` for a connection without TLS. The files are first read when there is something to
+    /// export, and again when they change.
+    pub tls: Option<TlsConfig>,
+    /// The headers of each export, such as an API key.
+    pub headers: ExportHeaders,
+    /// The timeout for a whole export, including retries.
+    pub timeout: Duration,
+    /// The attribute `service.name`, the same for all members. Without it, that of
+    /// `OTEL_RESOURCE_ATTRIBUTES` applies, or else `etcd`.
+    pub service: Option<String>,
+    /// The attribute `service.instance.id`, which differs between members. Without it, that of
+    /// `OTEL_RESOURCE_ATTRIBUTES` applies, or else `member`.
+    pub instance: Option<String>,
+    /// The name of this member.
+    pub member: String,
+}
+
+impl Collector {
+    /// OpenTelemetry's default for [`Collector::timeout`].
+    pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+
+    /// A channel that connects lazily, and reconnects after failures.
+    pub(crate) fn connect(&self) -> Channel {
+        let connector = Connector {
+            address: self.address.clone(),
+            config: self.tls.clone(),
+            tls: Arc::default(),
+        };
+
+        // The connector ignores this URL. The collector sees the origin.
+        Endpoint::from_static("http://collector")
+            .origin(self.url())
+            .http2_keep_alive_interval(PING_INTERVAL)
+            .connect_timeout(CONNECT_TIMEOUT)
+            .connect_with_connector_lazy(connector)
+    }
+
+    /// The address, with the scheme that is in effect.
+    pub(crate) fn url(&self) -> Uri {
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        let authority = self.address.authority.clone();
+        let url = Uri::builder().scheme(scheme).authority(authority).path_and_query("/").build();
+        url.expect("a scheme and a valid authority form a URL")
+    }
+
+    /// The headers, for gRPC.
+    pub(crate) fn metadata(&self) -> MetadataMap {
+        MetadataMap::from_headers(self.headers.0.clone())
+    }
+
+    /// This member's attributes, plus those in `OTEL_RESOURCE_ATTRIBUTES`.
+    pub(crate) fn resource(&self) -> Resource {
+        let service = |name: &str| KeyValue::new("service.name", name.to_owned());
+        let instance = |id: &str| KeyValue::new("service.instance.id", id.to_owned());
+
+        // Later attributes replace earlier ones.
+        Resource::builder_empty()
+            .with_attributes([service("etcd"), instance(&self.member)])
+            .with_attribute(KeyValue::new("service.version", BALSA_VERSION))
+            .with_detector(Box::new(TelemetryResourceDetector))
+            .with_detector(Box::new(EnvResourceDetector::new()))
+            .with_attributes(self.service.as_deref().map(service))
+            .with_attributes(self.instance.as_deref().map(instance))
+            .build()
+    }
+}
+
+/// The address of a collector: `HOST:PORT`, or an `http` or `https` URL without a path.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CollectorAddress {
+    authority: Authority,
+    port: u16,
+    uses_tls: Option<bool>,
+}
+
+impl CollectorAddress {
+    /// Whether the scheme asks for TLS; `None` if there is no scheme.
+    pub fn uses_tls(&self) -> Option<bool> {
+        self.uses_tls
+    }
+}
+
+impl FromStr for CollectorAddress {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<CollectorAddress, Self::Err> {
+        let invalid = "it must be HOST:PORT or a URL without a path, such as https://otel:4317";
+        let (uses_tls, default_port, rest) = match text.split_once("://") {
+            None => (None, None, text),
+            Some(("http", rest)) => (Some(false), Some(80), rest),
+            Some(("https", rest)) => (Some(true), Some(443), rest),
+            Some(_) => return Err(invalid),
+        };
+
+        let authority = Authority::from_str(rest.trim_end_matches('/')).map_err(|_| invalid)?;
+        if authority.host().is_empty() || text.contains('@') {
+            return Err(invalid);
+        }
+
+        let has_port = authority.host() != authority.as_str();
+        let port = if has_port { authority.port_u16() } else { default_port };
+        Ok(CollectorAddress { authority, port: port.ok_or(invalid)?, uses_tls })
+    }
+}
+
+/// Headers in the syntax of `OTEL_EXPORTER_OTLP_HEADERS`: `NAME=VALUE,NAME=VALUE`, with
+/// percent-encoded values. They are often secret, so `Debug` does not show the values.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ExportHeaders(HeaderMap);
+
+impl FromStr for ExportHeaders {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<ExportHeaders, Self::Err> {
+        let parse = |header: &str| {
+            let (name, value) = header.split_once('=')?;
+            let value: Vec<u8> = percent_decode_str(value.trim()).collect();
+            let mut value = HeaderValue::from_bytes(&value).ok()?;
+            value.set_sensitive(true);
+            Some((HeaderName::from_str(name.trim()).ok()?, value))
+        };
+
+        let headers = text.split(',').filter(|header| !header.trim().is_empty()).map(parse);
+        let headers: Option<HeaderMap> = headers.collect();
+        headers.map(ExportHeaders).ok_or("it must be a list of NAME=VALUE")
+    }
+}
+
+/// Opens connections for tonic. It uses the TLS of the other ports instead of tonic's, which would
+/// never see a renewed certificate.
+#[derive(Clone)]
+struct Connector {
+    address: CollectorAddress,
+    config: Option<TlsConfig>,
+    /// Empty until the files could be loaded. So a missing file fails exports, not the node.
+    tls: Arc<OnceCell<Tls>>,
+}
+
+type CollectorStream = TokioIo<Either<Socket, ClientStream>>;
+
+impl Connector {
+    async fn open(self) -> io::Result<CollectorStream> {
+        let host = self.address.authority.host().trim_matches(['[', ']']);
+        let stream = TcpStream::connect((host, self.address.port)).await?;
+        stream.set_nodelay(true)?;
+        let socket = Socket::Left(stream);
+
+        let Some(config) = self.config else { return Ok(TokioIo::new(Either::Left(socket))) };
+        let tls = self.tls.get_or_try_init(|| load(config)).await?;
+        Ok(TokioIo::new(Either::Right(tls.connect(socket, host, "h2").await?)))
+    }
+}
+
+impl Service<Uri> for Connector {
+    type Response = CollectorStream;
+    type Error = io::Error;
+    type Future = BoxFuture<CollectorStream, io::Error>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, _: Uri) -> Self::Future {
+        Box::pin(self.clone().open())
+    }
+}
+
+async fn load(config: TlsConfig) -> io::Result<Tls> {
+    tokio::task::spawn_blocking(move || Tls::load(config)).await?.map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_has_a_port_or_a_scheme() {
+        for (text, port, uses_tls) in [
+            ("localhost:4317", 4317, None),
+            ("[::1]:1", 1, None),
+            ("http://10.0.0.1:4317/", 4317, Some(false)),
+            ("http://a", 80, Some(false)),
+            ("https://[::1]", 443, Some(true)),
+        ] {
+            let address: CollectorAddress = text.parse().expect(text);
+            assert_eq!((address.port, address.uses_tls()), (port, uses_tls), "{text}");
+        }
+
+        for text in ["", "a", ":1", "a:99999", "https://a:99999", "ftp://a:1", "a:1/v1", "u@a:1"] {
+            assert!(text.parse::<CollectorAddress>().is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn headers_are_decoded_and_not_shown() {
+        let headers: ExportHeaders = "Authorization = Basic%20c2VjcmV0==, a=b,".parse().unwrap();
+        assert_eq!(headers.0["authorization"], "Basic c2VjcmV0==");
+        assert_eq!(headers.0["a"], "b");
+        assert!(!format!("{headers:?}").contains("c2VjcmV0"));
+
+        for text in ["a", "a b=c", "a=%0A"] {
+            assert!(text.parse::<ExportHeaders>().is_err(), "{text}");
+        }
+    }
+}
