@@ -12,6 +12,22 @@ tests:
         exp_samples: [{labels: '{job="balsa", instance="bad"}', value: 1}]
   - interval: 1m
     input_series:
+      - {series: 'up{job="balsa", instance="n1"}', values: 1x10 stale}
+      - {series: 'up{job="balsa-good", instance="n1"}', values: 1x10 stale}
+      - {series: 'up{job="balsa-good", instance="n2"}', values: 1x40}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaMembersAbsent", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{job="balsa"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="other", instance="n1"}', values: 1x40}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaMembersAbsent", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{}', value: 1}]
+  - interval: 1m
+    input_series:
       - {series: 'balsa_peer_dials_failed_total{job="balsa", instance="bad", To="a1"}', values: 0+60x40}
       - {series: 'balsa_peer_dials_failed_total{job="balsa", instance="good", To="a1"}', values: 0x17 60x22}
     promql_expr_test:
@@ -57,14 +73,28 @@ tests:
         exp_samples: [{labels: '{job="balsa", server_id="a1", alarm_type="NOSPACE"}', value: 1}]
   - interval: 1m
     input_series:
-      - {series: 'etcd_mvcc_db_total_size_in_bytes{job="balsa", instance="bad"}', values: 75x40}
-      - {series: 'etcd_mvcc_db_total_size_in_bytes{job="balsa", instance="good"}', values: 50x40}
-      - {series: 'etcd_server_quota_backend_bytes{job="balsa", instance="bad"}', values: 100x40}
-      - {series: 'etcd_server_quota_backend_bytes{job="balsa", instance="good"}', values: 100x40}
+      - {series: 'balsa_space_remaining_bytes{job="balsa", instance="bad", limit="disk"}', values: 140x40}
+      - {series: 'balsa_space_remaining_bytes{job="balsa", instance="dips", limit="disk"}', values: 300x15 100 300x23}
+      - {series: 'balsa_space_remaining_bytes{job="balsa", instance="good", limit="disk"}', values: 160x40}
+      - {series: 'balsa_space_limit_bytes{job="balsa", instance="bad", limit="disk"}', values: 1000x40}
+      - {series: 'balsa_space_limit_bytes{job="balsa", instance="dips", limit="disk"}', values: 1000x40}
+      - {series: 'balsa_space_limit_bytes{job="balsa", instance="good", limit="disk"}', values: 1000x40}
     promql_expr_test:
       - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaSpaceLow", alertstate="firing"})
         eval_time: 20m
-        exp_samples: [{labels: '{job="balsa", instance="bad"}', value: 1}]
+        exp_samples: [{labels: '{job="balsa", instance="bad", limit="disk"}', value: 1}, {labels: '{job="balsa", instance="dips", limit="disk"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'balsa_space_remaining_bytes{job="balsa", instance="bad", limit="disk"}', values: 400-5x40}
+      - {series: 'balsa_space_remaining_bytes{job="balsa", instance="slow", limit="disk"}', values: 320-1x40}
+      - {series: 'balsa_space_remaining_bytes{job="balsa", instance="roomy", limit="disk"}', values: 900-5x40}
+      - {series: 'balsa_space_limit_bytes{job="balsa", instance="bad", limit="disk"}', values: 1000x40}
+      - {series: 'balsa_space_limit_bytes{job="balsa", instance="slow", limit="disk"}', values: 1000x40}
+      - {series: 'balsa_space_limit_bytes{job="balsa", instance="roomy", limit="disk"}', values: 1000x40}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaSpaceRunningOut", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{job="balsa", instance="bad", limit="disk"}', value: 1}]
   - interval: 1m
     input_series:
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="balsa", instance="bad", le="0.128"}', values: 0+90x40}

@@ -9,6 +9,15 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is down."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/members.md#replace-a-member
+      # Service discovery drops the targets of deleted pods, so no `up` is left to be 0. The first
+      # part finds one cluster among several, for a day; the second finds that there is none at all.
+      - alert: BalsaMembersAbsent
+        expr: (group by (job) (max_over_time(up{job=~".*balsa.*"}[1d])) unless group by (job) (up{job=~".*balsa.*"})) or absent_over_time(up{job=~".*balsa.*"}[1d])
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus finds no member of {{ or $labels.job \"any Balsa cluster\" }}."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/monitoring.md#alerts-and-dashboards
       - alert: BalsaMemberUnreachable
         expr: rate(balsa_peer_dials_failed_total{job=~".*balsa.*"}[2m]) > 0
         for: 5m
@@ -44,13 +53,21 @@ groups:
         annotations:
           summary: "Member {{ $labels.server_id }} has the {{ $labels.alarm_type }} alarm. Puts are rejected."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/errors.md#membership-and-startup-errors
+      # The remaining space dips during compactions and before the log is purged, and the first
+      # dip to 0 rejects puts. So this looks at the lowest value, and does not wait.
       - alert: BalsaSpaceLow
-        expr: etcd_mvcc_db_total_size_in_bytes{job=~".*balsa.*"} / etcd_server_quota_backend_bytes > 0.7
-        for: 10m
+        expr: min_over_time(balsa_space_remaining_bytes{job=~".*balsa.*"}[10m]) / balsa_space_limit_bytes < 0.15
         labels: {severity: warning}
         annotations:
-          summary: "The state of {{ $labels.instance }} takes more than 70 % of its quota or disk."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/disk-space.md#a-full-disk
+          summary: "{{ $labels.instance }} will reject puts after another {{ $value | humanizePercentage }} of its {{ $labels.limit }} is used."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/disk-space.md#space-is-running-out
+      - alert: BalsaSpaceRunningOut
+        expr: predict_linear(balsa_space_remaining_bytes{job=~".*balsa.*"}[1h], 4 * 3600) < 0 and balsa_space_remaining_bytes / balsa_space_limit_bytes < 0.4
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "At this rate, {{ $labels.instance }} fills its {{ $labels.limit }} and rejects puts within four hours."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/disk-space.md#space-is-running-out
       - alert: BalsaDiskSlow
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*balsa.*"}[5m])) > 0.25
         for: 10m

@@ -77,6 +77,7 @@ pub use memory::MemoryLimit;
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
 pub use service::{KvService, KvSettings};
+pub use space::SpaceLimit;
 
 // The crates whose types appear in this crate's signatures.
 pub use {

@@ -33,6 +33,15 @@ pub fn space_needs(store: &dyn StateStore, reader: &KvReader) -> SpaceNeeds {
     SpaceNeeds { headroom_bytes, ..needs }
 }
 
+/// A limit at which puts are rejected, and how far a node is from it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SpaceLimit {
+    /// The quota, or the size of the file system, in bytes.
+    pub total_bytes: u64,
+    /// How much more of that may be used before puts are rejected, in bytes.
+    pub remaining_bytes: u64,
+}
+
 /// How much the clients of this node may still write.
 pub struct WriteLimits {
     /// The maximum size of the state, in bytes.
@@ -99,6 +108,21 @@ impl WriteLimits {
 }
 
 impl Inner {
+    /// The limit of the disk; `None` if the free space is unknown.
+    pub fn disk_limit(&self) -> Option<SpaceLimit> {
+        let report = self.replica.space();
+        let remaining_bytes = report.remaining_bytes()?;
+        Some(SpaceLimit { total_bytes: report.total_bytes, remaining_bytes })
+    }
+
+    /// The limit of the quota, if there is one. The write buffers count as if they did not
+    /// compress. Otherwise one flush could use up the rest of the quota without a warning.
+    pub fn quota_limit(&self) -> Option<SpaceLimit> {
+        let total_bytes = self.space.quota?;
+        let used_bytes = self.store.space_needs().flush_bytes + self.store.size_bytes();
+        Some(SpaceLimit { total_bytes, remaining_bytes: total_bytes.saturating_sub(used_bytes) })
+    }
+
     /// Checks that the disk has space for puts.
     ///
     /// # Errors

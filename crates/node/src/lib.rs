@@ -90,7 +90,7 @@ pub mod backup {
 pub mod cluster {
     pub use balsa_kv_service::{
         Cluster, FormatVersions, Header, InconsistencyError, LeaseCounts, Maintenance,
-        NodeActivity, NodeStatus,
+        NodeActivity, NodeStatus, SpaceLimit,
     };
     pub use balsa_kv_statemachine::watch::WatchCounts;
     pub use balsa_kv_statemachine::{Activity, Alarm, AlarmKind, HashKv, StateHash};

@@ -81,6 +81,16 @@ pub fn set_status(registry: &Registry, status: &NodeStatus) {
     let help = "Free bytes on the data disk; negative if unknown.";
     let free_bytes = status.free_bytes.map_or(-1.0, |bytes| bytes as f64);
     set("balsa_disk_free_bytes", help, free_bytes);
+
+    for (name, limit) in [("disk", status.disk_limit), ("quota", status.quota_limit)] {
+        let Some(limit) = limit else { continue };
+        let labels = [("limit", name.to_owned())];
+        let help = "The size of the data disk, or the quota, in bytes.";
+        registry.gauge("balsa_space_limit_bytes", help, &labels).set(limit.total_bytes as f64);
+        let help = "What remains of the disk or the quota until puts are rejected, in bytes.";
+        let remaining = registry.gauge("balsa_space_remaining_bytes", help, &labels);
+        remaining.set(limit.remaining_bytes as f64);
+    }
 }
 
 /// Sets the counters of what the node has done since it started.
@@ -241,8 +251,7 @@ pub fn set_client_bytes(registry: &Registry, bytes: &ClientBytes) {
 /// The maximum size of the state, in bytes: the quota, or else the available disk space. etcd's
 /// alerts compare the size and its growth with this value, so they fire before puts are rejected.
 fn max_state_bytes(status: &NodeStatus) -> u64 {
-    let usable = status.free_bytes.map(|free| free.saturating_sub(status.kept_free_bytes));
-    let disk = usable.map(|usable| status.db_bytes.saturating_add(usable));
+    let disk = status.disk_limit.map(|disk| status.db_bytes.saturating_add(disk.remaining_bytes));
     status.quota_bytes.or(disk).unwrap_or(u64::MAX)
 }
 

@@ -473,7 +473,7 @@ impl Observer for Metrics {
 
 #[cfg(test)]
 mod tests {
-    use balsa_kv_service::{Header, LeaseCounts};
+    use balsa_kv_service::{Header, LeaseCounts, SpaceLimit};
     use balsa_kv_statemachine::watch::WatchCounts;
     use balsa_kv_statemachine::{AlarmKind, Revision};
     use balsa_raft_core::{Index, Round, Term};
@@ -505,7 +505,8 @@ mod tests {
             keys: 7,
             quota_bytes: Some(9),
             free_bytes: Some(10),
-            kept_free_bytes: 4,
+            disk_limit: Some(SpaceLimit { total_bytes: 700, remaining_bytes: 6 }),
+            quota_limit: Some(SpaceLimit { total_bytes: 9, remaining_bytes: 0 }),
             alarms: vec![Alarm { kind: AlarmKind::NO_SPACE, member: NodeId(0x2b) }],
             waiting: 8,
             leases: LeaseCounts { existing: 3, granted: 5, renewed: 6, expired: 1 },
@@ -539,6 +540,9 @@ mod tests {
             "etcd_debugging_mvcc_keys_total 7",
             "etcd_server_quota_backend_bytes 9",
             "balsa_disk_free_bytes 10",
+            "balsa_space_limit_bytes{limit=\"disk\"} 700",
+            "balsa_space_remaining_bytes{limit=\"disk\"} 6",
+            "balsa_space_remaining_bytes{limit=\"quota\"} 0",
             "balsa_leases 3",
             "etcd_debugging_mvcc_watcher_total 4",
             "etcd_debugging_lease_granted_total 5",
@@ -600,17 +604,19 @@ mod tests {
     #[test]
     fn without_a_quota_the_disk_limits_the_state() {
         let metrics = Metrics::default();
-        let quota_metric = |quota_bytes, free_bytes| {
-            let status = NodeStatus { quota_bytes, free_bytes, ..status(None) };
+        let quota_metric = |quota_bytes, remaining: Option<u64>| {
+            let limit = |remaining_bytes| SpaceLimit { total_bytes: 700, remaining_bytes };
+            let disk_limit = remaining.map(limit);
+            let status = NodeStatus { quota_bytes, disk_limit, ..status(None) };
             let text = metrics.render_status(&status);
             let found = text.lines().find_map(|line| {
                 line.strip_prefix("etcd_server_quota_backend_bytes ").map(str::to_owned)
             });
             found.expect("the metric exists").parse::<f64>().expect("a number")
         };
-        assert_eq!(quota_metric(Some(9), Some(10)), 9.0);
-        assert_eq!(quota_metric(None, Some(10)), 606.0);
-        assert_eq!(quota_metric(None, Some(3)), 600.0, "puts are rejected");
+        assert_eq!(quota_metric(Some(9), Some(6)), 9.0);
+        assert_eq!(quota_metric(None, Some(6)), 606.0);
+        assert_eq!(quota_metric(None, Some(0)), 600.0, "puts are rejected");
         assert!(quota_metric(None, None) > 1e18, "without any limit the value is huge");
     }
 

@@ -59,7 +59,7 @@ use self::reads::{QUICK_READ_BYTES, is_few_gets};
 use crate::calls::PeerCaller;
 use crate::error::Error;
 use crate::memory::{Accounts, MemoryLimit, Pools, SMALL_BYTES};
-use crate::space::{QuotaGuard, WriteLimits};
+use crate::space::{QuotaGuard, SpaceLimit, WriteLimits};
 
 pub use auth::{Auditor, AuthSettings, Identity};
 pub use backend::Backend;
@@ -158,8 +158,10 @@ pub struct NodeStatus {
     pub quota_bytes: Option<u64>,
     /// The free space on the disk at the last check, in bytes; `None` if unknown.
     pub free_bytes: Option<u64>,
-    /// The free space below which puts are rejected, in bytes.
-    pub kept_free_bytes: u64,
+    /// How far the disk is from rejecting puts; `None` if unknown.
+    pub disk_limit: Option<SpaceLimit>,
+    /// How far the quota is from rejecting puts; `None` if there is no quota.
+    pub quota_limit: Option<SpaceLimit>,
     /// The raised alarms that this node knows of.
     pub alarms: Vec<Alarm>,
     /// The number of requests in flight.
@@ -791,7 +793,8 @@ impl Maintenance<'_> {
             keys: view.key_count(),
             quota_bytes: inner.space.quota,
             free_bytes: space.free_bytes,
-            kept_free_bytes: space.reserve_bytes.saturating_add(space.headroom_bytes),
+            disk_limit: inner.disk_limit(),
+            quota_limit: inner.quota_limit(),
             alarms: view.alarms().iter().map(|(alarm, _)| alarm).collect(),
             waiting: inner.replica.pending_calls(),
             leases: self.client.lease_counts(),

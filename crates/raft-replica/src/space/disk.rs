@@ -138,6 +138,7 @@ impl Disk {
             if margin < least_margin {
                 least_margin = margin;
                 report.free_bytes = Some(disk.free_bytes);
+                report.total_bytes = disk.total_bytes;
                 report.reserve_bytes = reserve;
                 report.headroom_bytes = headroom;
             }
@@ -262,6 +263,7 @@ mod tests {
             let report = disk.check(0);
             assert_eq!((report.level, files.used_bytes()), (level, ballast), "{report:?}");
             assert_eq!(report.spare_bytes, Some(free.saturating_sub(500)));
+            assert_eq!(report.remaining_bytes(), Some(free.saturating_sub(6000)));
         }
     }
 

@@ -91,6 +91,8 @@ pub struct SpaceReport {
     pub level: SpaceLevel,
     /// The free space on the file system that is nearest to a shortage; `None` if unknown.
     pub free_bytes: Option<u64>,
+    /// The size of that file system.
+    pub total_bytes: u64,
     /// The reserve on that file system.
     pub reserve_bytes: u64,
     /// The headroom on that file system.
@@ -110,6 +112,13 @@ impl SpaceReport {
     /// Whether the node should free all the space that it can.
     pub fn needs_space(&self) -> bool {
         self.level != SpaceLevel::Enough || self.lacks_space_for_snapshot
+    }
+
+    /// How much more of the disk may be used before the level is [`SpaceLevel::Short`]; `None` if
+    /// unknown. A write uses more than its own size, since the headroom grows with the state.
+    pub fn remaining_bytes(&self) -> Option<u64> {
+        let kept_free = self.reserve_bytes.saturating_add(self.headroom_bytes);
+        self.free_bytes.map(|free_bytes| free_bytes.saturating_sub(kept_free))
     }
 
     /// Whether the state may write this much.

@@ -86,6 +86,8 @@ async fn only_the_files_count_toward_the_quota() {
     assert_eq!(fill(&mut connection).await, NO_SPACE);
     let size = cluster.metric(0, STATE_SIZE_METRIC).await as usize;
     assert!(size.abs_diff(SMALL_QUOTA) <= 2 * VALUE_BYTES, "the state has {size} bytes");
+    let remaining = cluster.metric(0, r#"balsa_space_remaining_bytes{limit="quota"}"#).await;
+    assert!(remaining <= 2.0 * VALUE_BYTES as f64, "{remaining} bytes remain");
 }
 
 #[tokio::test(flavor = "multi_thread")]
