@@ -12,6 +12,14 @@ use crate::snapshot_store::{SnapshotSink, SnapshotSource};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Keyspace(pub u8);
 
+impl Keyspace {
+    /// The uncompressed size of a row whose key and value have this length together, for
+    /// [`StateStore::bytes_in_use`]. It includes the 8 bytes with which RocksDB versions a row.
+    pub fn row_bytes(length: usize) -> u64 {
+        length as u64 + 8
+    }
+}
+
 /// The order of a scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
@@ -183,14 +191,14 @@ pub trait StateStore: Send + Sync {
     }
 
     /// Estimates how much of [`StateStore::size_bytes`] is live data. [`StateStore::reclaim`] frees
-    /// the rest. `row_counts` improves the estimate for the keyspaces whose row count the caller
-    /// knows.
+    /// the rest. `live` has the sum of [`Keyspace::row_bytes`] over the rows that exist in each
+    /// keyspace. One that is missing from it counts as entirely live.
     ///
     /// # Errors
     ///
     /// [`StorageError::Io`] if an I/O operation fails.
-    fn bytes_in_use(&self, row_counts: &[(Keyspace, u64)]) -> Result<u64, StorageError> {
-        let _ = row_counts;
+    fn bytes_in_use(&self, live: &[(Keyspace, u64)]) -> Result<u64, StorageError> {
+        let _ = live;
         Ok(self.size_bytes())
     }
 }

@@ -112,7 +112,7 @@ pub async fn defragment_when_short(client: Client) {
 
         // The garbage is only an estimate, so it does not decide the first attempt during an outage.
         let is_outage = is_short || inner.reader.alarms().is_raised(AlarmKind::NO_SPACE);
-        let in_use = || inner.store.bytes_in_use(&view.row_counts()).unwrap_or(state_bytes);
+        let in_use = || inner.store.bytes_in_use(&view.keyspace_bytes()).unwrap_or(state_bytes);
         let is_worthwhile = (is_outage && retry_at.is_none()) || in_use() < state_bytes / 10 * 9;
         if !is_worthwhile {
             last = retry_at.map(|_| (compacted, Instant::now() + RETRY_AFTER_FAILURE));

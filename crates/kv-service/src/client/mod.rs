@@ -777,7 +777,7 @@ impl Maintenance<'_> {
         // A new state has no files yet, and etcdctl divides by this size.
         let db_bytes = inner.store.size_bytes().max(1);
         // A disk error is reported by the next write. Here the whole size is returned instead.
-        let in_use = inner.store.bytes_in_use(&view.row_counts()).unwrap_or(db_bytes);
+        let in_use = inner.store.bytes_in_use(&view.keyspace_bytes()).unwrap_or(db_bytes);
 
         NodeStatus {
             header: self.client.header_in(status.hard_state.term),

@@ -268,8 +268,9 @@ impl Importer<'_> {
 
 /// Removes the lease from the latest version of a key, and from the change that wrote it.
 fn detach(overlay: &mut Overlay, key: Bytes, version: Version) -> Result<(), StorageError> {
+    overlay.live.subtract(LATEST, key.len() + version.encode().len());
     let version = Version { lease: LeaseId::NONE, ..version };
-    overlay.put(LATEST, key, version.encode());
+    overlay.add(LATEST, key, version.encode());
 
     let id = Bytes::copy_from_slice(&version.written.encode());
     let row = overlay.get(CHANGES, &id)?.ok_or_else(|| corrupt("changes", &id))?;

@@ -1,10 +1,13 @@
 //! Executes compactions, and removes the compacted rows incrementally.
 
-use balsa_raft_storage::StorageError;
+use balsa_raft_storage::{Order, StateView, StorageError};
 use bytes::Bytes;
 
 use crate::exec::writer::Writer;
-use crate::mvcc::rows::{CHANGES, Change, ChangeRow, ENDED, MARKS, VALUES, changes, mark_key};
+use crate::mvcc::live::change_bytes;
+use crate::mvcc::rows::{
+    CHANGES, Change, ChangeRow, ENDED, MARKS, VALUES, Version, changes, corrupt, mark_key,
+};
 use crate::state::meta::RemovalProgress;
 use crate::types::error::KvError;
 use crate::types::limits::{MAX_REMOVED_BYTES, MAX_REVISION};
@@ -73,28 +76,33 @@ pub(crate) fn remove_compacted(
     }
 
     let (rows, is_end) = next_changes(writer, writer.progress.next, max_examined)?;
+    let mut ended = ended_versions(&writer.overlay, &rows)?.into_iter().peekable();
 
+    let overlay = &mut writer.overlay;
     for row in &rows {
-        let Some(previous) = row.kind.previous() else { continue };
         let id = |change: Change| Bytes::copy_from_slice(&change.encode());
 
-        if previous.main < target {
+        // A change that is examined again may have lost its version the first time.
+        let version = ended.next_if(|version| version.ended_by == row.at);
+        if let Some(version) = version.filter(|version| version.written.main < target) {
             writer.activity.removed_versions += 1;
-            writer.overlay.delete(CHANGES, id(previous));
-            writer.overlay.delete(ENDED, id(row.at));
+            overlay.live.subtract(CHANGES, change_bytes(&row.key));
+            overlay.delete(CHANGES, id(version.written));
+            overlay.remove(ENDED, id(row.at), version.row_bytes);
             if row.ends_value {
-                writer.overlay.delete(VALUES, id(previous));
+                overlay.remove(VALUES, id(version.written), version.value_bytes);
             }
 
             // Every deletion and every eighth change of a key has a mark, a row through which reads
             // at old revisions find the change.
             if row.is_marked {
-                writer.overlay.delete(MARKS, mark_key(&row.key, row.at));
+                overlay.remove(MARKS, mark_key(&row.key, row.at), 0);
             }
         }
 
         if row.kind.is_deletion() && row.at.main < target {
-            writer.overlay.delete(CHANGES, id(row.at));
+            overlay.live.subtract(CHANGES, change_bytes(&row.key));
+            overlay.delete(CHANGES, id(row.at));
         }
     }
 
@@ -105,6 +113,39 @@ pub(crate) fn remove_compacted(
         _ => writer.progress = RemovalProgress { through: target, next: Change::first_of(target) },
     }
     Ok(())
+}
+
+/// What the removal needs to know about a row of `ended`.
+struct EndedVersion {
+    ended_by: Change,
+    written: Change,
+    row_bytes: usize,
+    value_bytes: usize,
+}
+
+/// The versions that these consecutive changes have ended, in order. They are adjacent too.
+fn ended_versions(
+    view: &dyn StateView,
+    rows: &[ChangeRow],
+) -> Result<Vec<EndedVersion>, StorageError> {
+    let ends_version = |row: &&ChangeRow| row.kind.previous().is_some();
+    let first = rows.iter().find(ends_version);
+    let Some((first, last)) = first.zip(rows.iter().rfind(ends_version)) else {
+        return Ok(Vec::new());
+    };
+
+    let scan = view.scan(ENDED, &first.at.encode(), Some(&last.at.next().encode()), Order::Ascending);
+    let read = |row: Result<(Bytes, Bytes), StorageError>| {
+        let (id, row) = row?;
+        let version = Version::decode("ended", &row)?;
+        Ok(EndedVersion {
+            ended_by: Change::decode(&id).ok_or_else(|| corrupt("ended", &id))?,
+            written: version.written,
+            row_bytes: row.len(),
+            value_bytes: version.value_bytes(),
+        })
+    };
+    scan.map(read).collect()
 }
 
 /// Returns the next changes to examine, and whether they are the last.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::exec::writer::Writer;
 use crate::mvcc::rows::{LEASES, corrupt, latest};
-use crate::state::leases::{find, keys_between, lease_row, renewed_row};
+use crate::state::leases::{ROW_LENGTHS, find, keys_between, lease_row, renewed_row};
 use crate::types::check::check_grant;
 use crate::types::error::{ExecError, KvError};
 use crate::types::ids::{LeaseId, Revision};
@@ -33,6 +33,9 @@ pub(crate) fn grant(
     let lease = Lease { id, ttl_seconds, granted_at: at, renewed_at: at, tick: 0, bytes: 0 };
 
     start(writer, lease, at);
+    for length in ROW_LENGTHS {
+        writer.overlay.live.add(LEASES, length);
+    }
     writer.leases.count += 1;
     writer.leases.granted += 1;
 
@@ -104,6 +107,9 @@ fn delete(writer: &mut Writer, lease: Lease) -> Result<(), StorageError> {
     // A rollback restores only keys, so the lease itself must outlive all partial commits.
     writer.overlay.delete(LEASES, lease_row(lease.id));
     writer.overlay.delete(LEASES, renewed_row(lease.renewed_at));
+    for length in ROW_LENGTHS {
+        writer.overlay.live.subtract(LEASES, length);
+    }
 
     let count = writer.leases.count.checked_sub(1);
     writer.leases.count = count.ok_or_else(|| corrupt("leases", &lease_row(lease.id)))?;

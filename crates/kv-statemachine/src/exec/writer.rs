@@ -25,6 +25,7 @@ use bytes::Bytes;
 
 use crate::machine::activity::Activity;
 use crate::mvcc::counts::KeyCounts;
+use crate::mvcc::live::{LiveBytes, change_bytes};
 use crate::mvcc::overlay::{Overlay, RowCache};
 use crate::mvcc::rows::{
     CHANGES, Change, ChangeKind, ChangeRow, ENDED, LATEST, MARK_INTERVAL, MARKS, VALUES, Value,
@@ -54,6 +55,8 @@ pub(crate) struct Writer {
     pub compact_revision: i64,
     /// How much of the compacted history is removed.
     pub progress: RemovalProgress,
+    /// The size of the rows after the last finished command, which is what a rollback restores.
+    live: LiveBytes,
     /// The active alarms.
     pub alarms: Alarms,
     /// Totals of all leases.
@@ -80,14 +83,15 @@ impl Writer {
     /// Creates a writer on top of the latest state of `store`, whose rows the overlay reads.
     pub fn new(
         store: Arc<dyn StateStore>,
-        overlay: Overlay,
+        mut overlay: Overlay,
         applied: AppliedState,
         counts: KeyCounts,
         alarms: Alarms,
         leases: LeaseTotals,
         auth: AuthState,
     ) -> Writer {
-        let AppliedState { position, revision, compact_revision, progress } = applied;
+        let AppliedState { position, revision, compact_revision, progress, live } = applied;
+        overlay.live = live;
         Writer {
             store,
             commit_bytes: COMMIT_BYTES,
@@ -97,6 +101,7 @@ impl Writer {
             revision,
             compact_revision,
             progress,
+            live,
             alarms,
             leases,
             committed_leases: leases,
@@ -108,8 +113,8 @@ impl Writer {
 
     /// The `applied` row as of the last finished entry.
     pub fn applied(&self) -> AppliedState {
-        let Writer { position, revision, compact_revision, progress, .. } = *self;
-        AppliedState { position, revision, compact_revision, progress }
+        let Writer { position, revision, compact_revision, progress, live, .. } = *self;
+        AppliedState { position, revision, compact_revision, progress, live }
     }
 
     /// Whether it is time to commit.
@@ -119,6 +124,7 @@ impl Writer {
 
     /// Commits the rows written so far. `inspect` sees the batch first.
     pub fn commit(&mut self, inspect: impl FnOnce(&[Mutation])) -> Result<(), StorageError> {
+        self.live = self.overlay.live;
         self.write_totals();
         self.overlay.commit(self.store.as_ref(), inspect)
     }
@@ -164,6 +170,7 @@ impl Writer {
     pub fn finish(&mut self) {
         self.revision = self.seen_revision();
         self.changes = 0;
+        self.live = self.overlay.live;
     }
 
     /// Writes a key.
@@ -185,7 +192,6 @@ impl Writer {
         let version = Version { create, written: at, version, lease, value: Value::Inline(value) };
 
         write_version(&mut self.overlay, key, &version);
-        self.counts.separate_values += u64::from(version.is_large());
         leases::move_key(&mut self.overlay, key, previous.as_ref(), Some(&version))?;
 
         self.record(at, kind, key.clone(), Some(&version), previous.as_ref());
@@ -242,7 +248,6 @@ impl Writer {
         written: Option<&Version>,
         ended: Option<&Version>,
     ) {
-        self.counts.separate_values -= u64::from(ended.is_some_and(Version::is_large));
         write_change(&mut self.overlay, at, kind, key, written, ended);
         self.changes = self.changes.checked_add(1).expect("the sub-revision fits in a u32");
     }
@@ -320,13 +325,13 @@ fn undo(
 pub(crate) fn write_version(overlay: &mut Overlay, key: &Bytes, version: &Version) {
     let row = match &version.value {
         Value::Inline(value) if version.is_large() => {
-            overlay.put(VALUES, Bytes::copy_from_slice(&version.written.encode()), value.clone());
+            overlay.add(VALUES, Bytes::copy_from_slice(&version.written.encode()), value.clone());
             let bytes = u32::try_from(value.len()).expect("a value is smaller than a command");
             Version { value: Value::Separate { bytes }, ..*version }.encode()
         }
         _ => version.encode(),
     };
-    overlay.put(LATEST, key.clone(), row);
+    overlay.add(LATEST, key.clone(), row);
 }
 
 /// Writes the history of a change. `written` is the version that it wrote, and `ended` the one that
@@ -345,12 +350,17 @@ pub(crate) fn write_change(
     // and change, so it does not have to follow every change back from the latest one.
     let is_marked = ended.is_some_and(|old| kind.is_deletion() || old.version % MARK_INTERVAL == 0);
     if is_marked {
-        overlay.put(MARKS, mark_key(&key, at), Bytes::new());
+        overlay.add(MARKS, mark_key(&key, at), Bytes::new());
     }
 
     if let Some(ended) = ended {
-        overlay.put(ENDED, id.clone(), ended.encode());
+        // The version moves here from `latest`, where it has been overwritten or deleted.
+        let row = ended.encode();
+        overlay.live.subtract(LATEST, key.len() + row.len());
+        overlay.add(ENDED, id.clone(), row);
     }
+
+    overlay.live.add(CHANGES, change_bytes(&key));
     let ends_value = ended.is_some_and(Version::is_large);
     let header = written.map(VersionHeader::from);
     overlay.put(CHANGES, id, ChangeRow { at, kind, is_marked, ends_value, header, key }.encode());

@@ -26,6 +26,7 @@ use crate::machine::activity::FinishedCompaction;
 use crate::machine::reader::KvReader;
 use crate::machine::reply::Reply;
 use crate::mvcc::counts::KeyCounts;
+use crate::mvcc::live::LiveBytes;
 use crate::mvcc::overlay::{Overlay, RowCache};
 use crate::mvcc::rows::KEYSPACE_NAMES;
 use crate::read::view::KvView;
@@ -360,13 +361,18 @@ fn load(store: &dyn StateStore) -> Result<(SnapshotMeta, KvView), StorageError> 
     let view = store.view();
     meta::check_format(view.as_ref())?;
 
-    let (snapshot_meta, applied) = meta::read_applied(view.as_ref())?;
+    let (snapshot_meta, mut applied) = meta::read_applied(view.as_ref())?;
 
     let revision = applied.revision;
     planted!(KeepsInterruptedEntry, let revision = crate::limits::MAX_REVISION);
     roll_back(store, revision)?;
 
     let view = store.view();
+
+    // The state is empty, or has an older format, which lacks the totals.
+    if applied.live == LiveBytes::default() {
+        applied.live = LiveBytes::measure(view.as_ref())?;
+    }
 
     let counts = KeyCounts::build(view.as_ref())?;
     let alarms = meta::alarms(view.as_ref())?;

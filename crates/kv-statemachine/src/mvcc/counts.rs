@@ -26,14 +26,12 @@ use std::sync::Arc;
 use balsa_raft_storage::{Order, StateView, StorageError};
 use bytes::Bytes;
 
-use crate::mvcc::rows::{LATEST, Version};
+use crate::mvcc::rows::LATEST;
 
 /// Counts the live keys, which are those in the `latest` keyspace.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KeyCounts {
     tree: CountTree,
-    /// How many of them have a row in `values`.
-    pub separate_values: u64,
 }
 
 impl KeyCounts {
@@ -41,13 +39,9 @@ impl KeyCounts {
     pub fn build(view: &dyn StateView) -> Result<KeyCounts, StorageError> {
         let mut buckets = Vec::new();
         let mut keys_in_last = BUCKET_MAX;
-        let mut separate_values = 0;
 
         for row in view.scan(LATEST, &[], None, Order::Ascending) {
-            let (key, row) = row?;
-            separate_values +=
-                u64::from(Version::decode("latest", &row).is_ok_and(|it| it.is_large()));
-
+            let (key, _) = row?;
             if keys_in_last >= BUCKET_MAX / 2 {
                 buckets.push((key, 0));
                 keys_in_last = 0;
@@ -58,7 +52,7 @@ impl KeyCounts {
             }
         }
 
-        Ok(KeyCounts { tree: CountTree::build(buckets), separate_values })
+        Ok(KeyCounts { tree: CountTree::build(buckets) })
     }
 
     /// The total number of keys.

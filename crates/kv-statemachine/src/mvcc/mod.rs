@@ -55,6 +55,7 @@
 
 pub(crate) mod bulk;
 pub(crate) mod counts;
+pub(crate) mod live;
 pub(crate) mod overlay;
 pub(crate) mod pages;
 pub(crate) mod range;

@@ -10,6 +10,7 @@ use balsa_raft_storage::{Keyspace, Mutation, Order, Scan, StateStore, StateView,
 use bytes::Bytes;
 use twox_hash::XxHash3_128;
 
+use super::live::LiveBytes;
 use super::rows::{KEYSPACE_COUNT, LATEST};
 
 /// A view with uncommitted changes on top. It implements [`StateView`], so a command sees the
@@ -23,6 +24,8 @@ pub(crate) struct Overlay {
     changed: [ChangedRows; KEYSPACE_COUNT],
     /// See [`Overlay::memory_bytes`].
     memory_bytes: usize,
+    /// Whoever adds or removes a row outside `meta` updates this.
+    pub live: LiveBytes,
 }
 
 /// The memory that a changed row takes beyond its key and value, in bytes: its place in the map and
@@ -31,7 +34,8 @@ const CHANGE_OVERHEAD: usize = 256;
 
 impl Overlay {
     pub fn new(base: Arc<dyn StateView>, recent: RowCache) -> Overlay {
-        Overlay { base, recent, changed: Default::default(), memory_bytes: 0 }
+        let live = LiveBytes::default();
+        Overlay { base, recent, changed: Default::default(), memory_bytes: 0, live }
     }
 
     /// An upper bound on the memory that the changes take, in bytes.
@@ -42,6 +46,19 @@ impl Overlay {
     pub fn put(&mut self, space: Keyspace, key: Bytes, value: Bytes) {
         self.memory_bytes += CHANGE_OVERHEAD + key.len() + value.len();
         self.changed[usize::from(space.0)].insert(key, Some(value));
+    }
+
+    /// Puts a row, and counts it in [`Overlay::live`].
+    pub fn add(&mut self, space: Keyspace, key: Bytes, value: Bytes) {
+        self.live.add(space, key.len() + value.len());
+        self.put(space, key, value);
+    }
+
+    /// Deletes a row that exists with a value of this length, and subtracts it from
+    /// [`Overlay::live`].
+    pub fn remove(&mut self, space: Keyspace, key: Bytes, value_bytes: usize) {
+        self.live.subtract(space, key.len() + value_bytes);
+        self.delete(space, key);
     }
 
     pub fn delete(&mut self, space: Keyspace, key: Bytes) {

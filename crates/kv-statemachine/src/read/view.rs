@@ -16,7 +16,7 @@ use crate::mvcc::counts::KeyCounts;
 use crate::mvcc::overlay::{Overlay, RowCache};
 use crate::mvcc::pages::PageCounts;
 use crate::mvcc::range::range;
-use crate::mvcc::rows::{LATEST, VALUES};
+use crate::mvcc::rows::LATEST;
 use crate::mvcc::snapshot::{BudgetedView, ReadBudget, Snapshot};
 use crate::read::hash::{self, HashPart, LargeValues};
 use crate::state::alarms::Alarms;
@@ -117,10 +117,10 @@ impl KvView {
         self.counts.total()
     }
 
-    /// The numbers of rows that are known to be live, for
-    /// [`StateStore::bytes_in_use`]. This is cheap.
-    pub fn row_counts(&self) -> [(Keyspace, u64); 2] {
-        [(LATEST, self.key_count()), (VALUES, self.counts.separate_values)]
+    /// The size of the rows that exist in each keyspace, for [`StateStore::bytes_in_use`]. This is
+    /// cheap.
+    pub fn keyspace_bytes(&self) -> Vec<(Keyspace, u64)> {
+        self.applied.live.by_keyspace().collect()
     }
 
     /// How many bytes an operation's deletes write, since each deleted key gets rows of

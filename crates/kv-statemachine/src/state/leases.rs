@@ -118,6 +118,9 @@ const LEASE: &[u8] = b"l";
 const RENEWED: &[u8] = b"r";
 const KEY: &[u8] = b"k";
 
+/// The lengths of the two rows that each lease has, `l` and `r`, with their keys.
+pub(crate) const ROW_LENGTHS: [usize; 2] = [9 + 40, 9 + 8];
+
 fn row_key(kind: &[u8], number: u64, key: &[u8]) -> Bytes {
     Bytes::from([kind, &number.to_be_bytes(), key].concat())
 }
@@ -212,9 +215,9 @@ pub(crate) fn move_key(
     {
         let row = row_key(KEY, id.0.cast_unsigned(), key);
         if sign < 0 {
-            overlay.delete(LEASES, row)
+            overlay.remove(LEASES, row, 0)
         } else {
-            overlay.put(LEASES, row, Bytes::new())
+            overlay.add(LEASES, row, Bytes::new())
         }
 
         let corrupted = || corrupt("leases", &lease_row(id));

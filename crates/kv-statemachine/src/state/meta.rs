@@ -3,7 +3,7 @@
 //! | key | value |
 //! |---|---|
 //! | `version` | u32: the newest [format version](crate::Operation::format_version) of any applied command |
-//! | `applied` | applied term u64, applied index u64, revision u64, compact revision u64, compacted through u64, next change to compact: revision u64, sub u32 |
+//! | `applied` | applied term u64, applied index u64, revision u64, compact revision u64, compacted through u64, next change to compact: revision u64, sub u32; then the [live bytes](LiveBytes) of each other keyspace u64 |
 //! | `membership` | format u8, then the membership as of the applied index |
 //! | `member/` id u64 | name length u32, name, count u32, then each client URL: length u32, URL |
 //! | `leases` | number of leases u64, granted so far u64, ticks of the leases' replicated clock u64, index of the last entry that granted or renewed a lease u64 |
@@ -18,6 +18,7 @@ use balsa_raft_core::{Index, Membership, NodeId, Position, SnapshotMeta, Term};
 use balsa_raft_storage::{Order, Scan, StateStore, StateView, StorageError};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
+use crate::mvcc::live::LiveBytes;
 use crate::mvcc::overlay::Overlay;
 use crate::mvcc::rows::{Change, META, corrupt};
 use crate::state::alarms::Alarms;
@@ -49,13 +50,15 @@ pub(crate) struct AppliedState {
     /// The revision of the last compaction; -1 if there was none.
     pub compact_revision: i64,
     pub progress: RemovalProgress,
+    pub live: LiveBytes,
 }
 
 impl AppliedState {
     /// The row of a new store.
     pub fn new(position: Position) -> AppliedState {
         let progress = RemovalProgress::default();
-        AppliedState { position, revision: 1, compact_revision: -1, progress }
+        let live = LiveBytes::default();
+        AppliedState { position, revision: 1, compact_revision: -1, progress, live }
     }
 
     /// Reads the row. Returns `None` for a new store.
@@ -69,13 +72,14 @@ impl AppliedState {
     }
 
     pub fn write(&self, overlay: &mut Overlay) {
-        let mut row = BytesMut::with_capacity(52);
+        let mut row = BytesMut::with_capacity(52 + LiveBytes::LENGTH);
         row.put_u64(self.position.term.0);
         row.put_u64(self.position.index.0);
         row.put_i64(self.revision);
         row.put_i64(self.compact_revision);
         row.put_i64(self.progress.through);
         row.put_slice(&self.progress.next.encode());
+        self.live.encode(&mut row);
         overlay.put(META, Bytes::from_static(APPLIED_KEY), row.freeze());
     }
 
@@ -84,7 +88,10 @@ impl AppliedState {
             let position = Position::new(row.try_get_u64().ok()?, row.try_get_u64().ok()?);
             let revision = row.try_get_i64().ok()?;
             let compact_revision = row.try_get_i64().ok()?;
-            let progress = RemovalProgress::decode(row.try_get_i64().ok()?, row)?;
+            let through = row.try_get_i64().ok()?;
+            let (next, live) = row.split_at_checked(Change::LENGTH)?;
+            let progress = RemovalProgress::decode(through, next)?;
+            let live = LiveBytes::decode(live)?;
 
             // No real store reaches these limits, so the row is corrupt. Increments could overflow.
             let is_possible = position.term <= Term::LAST
@@ -92,7 +99,7 @@ impl AppliedState {
                 && (1..i64::MAX / 2).contains(&revision)
                 && (-1..=revision).contains(&compact_revision)
                 && progress.through >= -1;
-            is_possible.then_some(AppliedState { position, revision, compact_revision, progress })
+            is_possible.then_some(AppliedState { position, revision, compact_revision, progress, live })
         };
 
         read(row).ok_or_else(|| corrupt("meta", APPLIED_KEY))

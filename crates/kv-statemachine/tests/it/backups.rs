@@ -67,6 +67,7 @@ fn compare_with_restored_stores(seeds: u64) {
             if rng.one_in(20) {
                 let source = if rng.one_in(2) { &original } else { &copy };
                 copy = restored(&export(&source.view()), 0);
+                copy.assert_sizes_match_rows(&at);
             }
             let request = random::range(&mut rng, original.view().revision());
             let [found, expected] = [&copy, &original].map(|node| {

@@ -53,6 +53,7 @@ fn compare_replicas(seeds: u64) {
             replies.extend(batched.apply(batch).unwrap());
             let hash = batched.view().state_hash().unwrap();
             assert_eq!(hash, hashes[replies.len() - 1], "seed {seed} after {}", replies.len());
+            batched.assert_sizes_match_rows(&format!("seed {seed} after {}", replies.len()));
             match rng.below(6) {
                 0 => batched = batched.restart().unwrap(),
                 1 => batched.finish_compaction(),
@@ -79,6 +80,7 @@ fn compare_replicas(seeds: u64) {
         let hash = |view: &KvView| view.hash_kv(0).unwrap();
         assert_eq!(hash(&batched), hash(&single), "seed {seed}");
         assert_eq!(batched.key_count(), single.key_count(), "seed {seed}");
+        assert_eq!(batched.keyspace_bytes(), single.keyspace_bytes(), "seed {seed}");
     }
 }
 
@@ -120,6 +122,7 @@ fn crash_after_each_commit(seeds: u64) {
             let mut recovered = Node::recover(&commits[..kept]);
             let applied = recovered.index().0 as usize;
             assert_eq!(hash(&recovered), hashes[applied], "{at}");
+            recovered.assert_sizes_match_rows(&at);
             if recovered.store.commits().len() == kept {
                 continue;
             }

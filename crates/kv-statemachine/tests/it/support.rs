@@ -176,6 +176,22 @@ impl Node {
         rows
     }
 
+    /// Checks the totals that the state machine keeps against the rows that exist.
+    #[track_caller]
+    pub fn assert_sizes_match_rows(&self, at: &str) {
+        let rows = self.rows();
+        for (space, total) in self.view().keyspace_bytes() {
+            let name = KvStateMachine::KEYSPACES[usize::from(space.0)];
+            let rows = rows.iter().filter(|row| row.0 == name);
+            let lengths: Vec<_> = rows.map(|(_, key, value)| key.len() + value.len()).collect();
+            let sum: u64 = lengths.iter().map(|length| Keyspace::row_bytes(*length)).sum();
+
+            // The fields of a change count with a fixed length.
+            let tolerance = if name == "changes" { 16 * lengths.len() as u64 } else { 0 };
+            assert!(total.abs_diff(sum) <= tolerance, "{at}: {name} has {sum} bytes, not {total}");
+        }
+    }
+
     /// Removes some compacted history. Returns whether there is more.
     pub fn idle(&mut self) -> bool {
         self.machine.idle().expect("access in-memory store")

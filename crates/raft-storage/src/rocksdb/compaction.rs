@@ -15,7 +15,7 @@ use std::sync::PoisonError;
 
 use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile};
 
-use super::database::{Database, failed, invalid_input};
+use super::database::{Database, TAILS_FAMILY, failed, invalid_input};
 use crate::error::StorageError;
 use crate::state_store::Keyspace;
 
@@ -142,77 +142,73 @@ impl Database {
         self.rocks().live_files().map_err(failed)
     }
 
-    /// Estimates the size of the SST files and memtables without deleted values, in bytes.
-    pub(super) fn bytes_in_use(&self, row_counts: &[(Keyspace, u64)]) -> Result<u64, StorageError> {
-        let layout = || self.sum("rocksdb.current-super-version-number");
-        let before = layout()?;
-        let in_use = self.estimate_bytes_in_use(row_counts)?;
-        if layout()? == before {
-            return Ok(in_use);
-        }
-        // A flush may have finished during the estimate, which then missed the flushed rows.
-        self.estimate_bytes_in_use(row_counts)
-    }
-
-    fn estimate_bytes_in_use(&self, row_counts: &[(Keyspace, u64)]) -> Result<u64, StorageError> {
+    /// Estimates the size of the SST files without overwritten and deleted rows, in bytes. Assumes
+    /// that the live rows of a keyspace compress as well as its other rows.
+    pub(super) fn bytes_in_use(&self, live: &[(Keyspace, u64)]) -> Result<u64, StorageError> {
         let files = self.files()?;
         let mut in_use = 0;
-        for (number, name) in self.family_names().enumerate() {
-            let mut rows = RowCounts {
-                bytes: self.property(name, "rocksdb.cur-size-all-mem-tables")?,
-                entries: self.property(name, "rocksdb.num-entries-active-mem-table")?
-                    + self.property(name, "rocksdb.num-entries-imm-mem-tables")?,
-                tombstones: self.property(name, "rocksdb.num-deletes-active-mem-table")?
-                    + self.property(name, "rocksdb.num-deletes-imm-mem-tables")?,
-            };
+        // The live rows that a keyspace's own files cannot hold: mostly the tails of long keys.
+        let mut elsewhere = 0_u64;
 
-            for file in files.iter().filter(|file| file.column_family_name == name) {
-                // After startup, the entry count of some files is not known yet.
-                match file.num_entries {
-                    0 => in_use += file.size as u64,
-                    entries => rows.add(file.size as u64, entries, file.num_deletions),
-                }
+        for (number, name) in self.names.iter().enumerate() {
+            let stored = self.stored_size(name, &files)?;
+            let known = live.iter().find(|(keyspace, _)| usize::from(keyspace.0) == number);
+            let live_bytes = known.map_or(stored.raw_bytes, |(_, bytes)| *bytes);
+            in_use += stored.share_of(live_bytes);
+            elsewhere = elsewhere.saturating_add(live_bytes.saturating_sub(stored.raw_bytes));
+        }
+
+        Ok(in_use + self.stored_size(TAILS_FAMILY, &files)?.share_of(elsewhere))
+    }
+
+    /// The size of the files of a column family. This reads no file, unlike the table properties,
+    /// during which RocksDB would block commits.
+    fn stored_size(&self, name: &str, files: &[LiveFile]) -> Result<StoredSize, StorageError> {
+        let mut levels = BTreeMap::<i32, u64>::new();
+        for file in files.iter().filter(|file| file.column_family_name == name) {
+            *levels.entry(file.level).or_default() += file.size as u64;
+        }
+
+        // After a start, RocksDB learns the ratios of only 20 files at a time. The other levels are
+        // assumed to be like the known ones.
+        let mut known_bytes = 0.0;
+        let mut known_raw_bytes = 0.0;
+        for (level, bytes) in &levels {
+            if let Some(ratio) = self.compression_ratio(name, *level)? {
+                known_bytes += *bytes as f64;
+                known_raw_bytes += *bytes as f64 * ratio;
             }
-
-            let known = row_counts.iter().find(|(keyspace, _)| usize::from(keyspace.0) == number);
-            in_use += rows.bytes_in_use(known.map_or(0, |(_, count)| *count));
         }
 
-        Ok(in_use)
+        let file_bytes: u64 = levels.values().sum();
+        let ratio = if known_bytes > 0.0 { known_raw_bytes / known_bytes } else { 0.0 };
+        Ok(StoredSize { file_bytes, raw_bytes: (file_bytes as f64 * ratio) as u64 })
+    }
+
+    /// The uncompressed size of a level, divided by that of its files; `None` if unknown.
+    fn compression_ratio(&self, name: &str, level: i32) -> Result<Option<f64>, StorageError> {
+        let Some(family) = self.rocks().cf_handle(name) else { return Ok(None) };
+        let property = format!("rocksdb.compression-ratio-at-level{level}");
+        let text = self.rocks().property_value_cf(family, property.as_str());
+        let text = text.map_err(|error| failed("query", self.directory(), &error))?;
+        Ok(text.and_then(|text| text.parse::<f64>().ok()).filter(|ratio| *ratio > 0.0))
     }
 }
 
-/// The rows of one keyspace, some of which are tombstones.
-#[derive(Default)]
-struct RowCounts {
-    bytes: u64,
-    /// The number of rows, including tombstones.
-    entries: u64,
-    tombstones: u64,
+/// The size of some SST files, in bytes.
+struct StoredSize {
+    file_bytes: u64,
+    /// The uncompressed size of their rows, live or not; 0 if unknown.
+    raw_bytes: u64,
 }
 
-impl RowCounts {
-    fn add(&mut self, bytes: u64, entries: u64, tombstones: u64) {
-        self.bytes += bytes;
-        self.entries += entries;
-        self.tombstones += tombstones;
-    }
-
-    /// Estimates the live bytes. Assumes that each tombstone takes no space and makes one other row
-    /// obsolete, and that all other rows have the same size.
-    ///
-    /// A flush drops a row that was deleted in the same memtable but keeps the tombstone, which
-    /// then makes no other row obsolete. So the `live` rows, which are known to exist, always
-    /// count.
-    fn bytes_in_use(&self, live: u64) -> u64 {
-        let written = self.entries.saturating_sub(self.tombstones);
-        let left = written.saturating_sub(self.tombstones).max(live.min(written));
-        match written {
-            // Even an empty memtable has a size.
-            0 if self.entries == 0 => self.bytes,
-            0 => 0,
-            written => (u128::from(self.bytes) * u128::from(left) / u128::from(written)) as u64,
+impl StoredSize {
+    /// How much of the files is taken by rows of this uncompressed size.
+    fn share_of(&self, raw_bytes: u64) -> u64 {
+        if raw_bytes >= self.raw_bytes {
+            return self.file_bytes;
         }
+        (u128::from(self.file_bytes) * u128::from(raw_bytes) / u128::from(self.raw_bytes)) as u64
     }
 }
 
@@ -272,19 +268,5 @@ mod tests {
         assert_eq!(step(&[]), 0);
         assert_eq!(step(&[file(6, 100), file(6, 100)]), 50);
         assert_eq!(step(&[file(0, 60), file(4, 70), file(5, 30), file(6, 100)]), 210);
-    }
-
-    #[test]
-    fn deleted_rows_are_not_in_use() {
-        let in_use = |bytes, entries, tombstones, live| {
-            RowCounts { bytes, entries, tombstones }.bytes_in_use(live)
-        };
-        assert_eq!(in_use(1000, 10, 0, 0), 1000);
-        assert_eq!(in_use(1000, 10, 5, 0), 0);
-        assert_eq!(in_use(1000, 5, 1, 0), 750);
-        assert_eq!(in_use(1000, 3, 3, 0), 0, "the deleted rows are already gone");
-        assert_eq!(in_use(0, 0, 0, 0), 0);
-        assert_eq!(in_use(1000, 10, 5, 2), 400);
-        assert_eq!(in_use(1000, 10, 5, 7), 1000, "the caller's count may be stale");
     }
 }

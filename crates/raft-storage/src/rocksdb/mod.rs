@@ -402,12 +402,8 @@ impl StateStore for RocksState {
         self.database().flush(false).inspect_err(|_| writer.failed = true)
     }
 
-    fn bytes_in_use(&self, row_counts: &[(Keyspace, u64)]) -> Result<u64, StorageError> {
-        // The estimate covers the memtables too, whose tombstones make rows in files obsolete.
-        let in_use = u128::from(self.database().bytes_in_use(row_counts)?);
-        let files = u128::from(self.size_bytes());
-        let memtables = u128::from(self.database().memtable_bytes()?);
-        Ok((files * in_use / (files + memtables).max(1)) as u64)
+    fn bytes_in_use(&self, live: &[(Keyspace, u64)]) -> Result<u64, StorageError> {
+        self.database().bytes_in_use(live)
     }
 }
 

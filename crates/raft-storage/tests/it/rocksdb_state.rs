@@ -142,7 +142,7 @@ fn reclaim_frees_the_space_of_deleted_values() {
     let numbers = (1..2_000u64).map(|number| Bytes::copy_from_slice(&number.to_be_bytes()));
     assert_eq!(store.bytes_in_use(&[]).unwrap(), full);
     store.commit(numbers.map(|key| Mutation::Delete(Keyspace(1), key)).collect()).unwrap();
-    let in_use = store.bytes_in_use(&[]).unwrap();
+    let in_use = store.bytes_in_use(&[(Keyspace(1), 0)]).unwrap();
     assert!(in_use < full / 5, "{in_use} bytes of {full} are in use");
     assert!(!store.reclaim(&mut |_| false).unwrap(), "there is no room");
     let mut asked = Vec::new();
@@ -157,22 +157,47 @@ fn reclaim_frees_the_space_of_deleted_values() {
     assert_eq!(read(&*store.view()), 1_999);
 }
 
+/// Neither the number of rows nor their uncompressed size tells what is left after a compaction.
 #[test]
-fn tombstones_of_unflushed_rows_leave_the_other_rows_in_use() {
-    let directory = temp_dir();
-    let store = open(directory.path());
-    let key = |number: u8| Bytes::from(vec![number]);
+fn the_bytes_in_use_are_those_that_a_compaction_leaves() {
     // Each value fills an SST block, so that equal values do not compress either.
-    let put = |number| Mutation::Put(Keyspace(1), key(number), random_bytes(5_000));
-    store.commit((0..5).map(put).collect()).unwrap();
-    store.flush().unwrap();
-    let kept = store.size_bytes();
-    store.commit((5..10).map(put).collect()).unwrap();
-    let deletions = (5..10).map(|number| Mutation::Delete(Keyspace(1), key(number)));
-    store.commit(deletions.collect()).unwrap();
-    store.flush().unwrap();
-    let in_use = store.bytes_in_use(&[(Keyspace(1), 5)]).unwrap();
-    assert!(in_use.abs_diff(kept) < kept / 10, "{in_use} bytes are in use, not {kept}");
+    let large = random_bytes(50_000);
+    let small = random_bytes(5_000);
+    let compressible = Bytes::from([&small[..], &[0; 45_000]].concat());
+
+    // The length of the keys, and the values and numbers of the kept and the deleted rows.
+    for (key_bytes, kept, deleted) in [
+        (2, (&large, 10), (&small, 100)),
+        (2, (&small, 10), (&large, 10)),
+        (2, (&compressible, 20), (&compressible, 20)),
+        (1_100, (&large, 10), (&large, 10)),
+    ] {
+        let directory = temp_dir();
+        let store = open(directory.path());
+        let key = |group: u8, number: u8| {
+            Bytes::from([vec![group, number], vec![0; key_bytes - 2]].concat())
+        };
+        for (group, (value, count)) in [(0, kept), (1, deleted)] {
+            let put = |number| Mutation::Put(Keyspace(1), key(group, number), value.clone());
+            store.commit((0..count).map(put).collect()).unwrap();
+        }
+
+        // A view keeps background compactions from removing the rows too early.
+        let view = store.view();
+        let delete = |number| Mutation::Delete(Keyspace(1), key(1, number));
+        store.commit((0..deleted.1).map(delete).collect()).unwrap();
+        store.flush().unwrap();
+
+        let live = u64::from(kept.1) * Keyspace::row_bytes(key_bytes + kept.0.len());
+        let in_use = store.bytes_in_use(&[(Keyspace(1), live)]).unwrap();
+        let before = store.size_bytes();
+        drop(view);
+        assert!(store.reclaim(&mut |_| true).unwrap());
+
+        let left = store.size_bytes();
+        let sizes = format!("{in_use} of {before} bytes were in use, and {left} are left");
+        assert!(left < before / 4 * 3 && in_use.abs_diff(left) < left / 10, "{sizes}");
+    }
 }
 
 #[test]
