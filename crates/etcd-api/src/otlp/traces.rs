@@ -67,7 +67,10 @@ impl Traces {
     /// # Panics
     ///
     /// Outside a tokio runtime.
-    pub fn start(collector: &Collector, per_million: Option<u32>) -> Result<Arc<Traces>, TracesError> {
+    pub fn start(
+        collector: &Collector,
+        per_million: Option<u32>,
+    ) -> Result<Arc<Traces>, TracesError> {
         let otlp = opentelemetry_otlp::SpanExporter::builder()
             .with_tonic()
             .with_channel(collector.connect())

@@ -134,7 +134,8 @@ fn ended_versions(
         return Ok(Vec::new());
     };
 
-    let scan = view.scan(ENDED, &first.at.encode(), Some(&last.at.next().encode()), Order::Ascending);
+    let scan =
+        view.scan(ENDED, &first.at.encode(), Some(&last.at.next().encode()), Order::Ascending);
     let read = |row: Result<(Bytes, Bytes), StorageError>| {
         let (id, row) = row?;
         let version = Version::decode("ended", &row)?;

@@ -99,7 +99,13 @@ impl AppliedState {
                 && (1..i64::MAX / 2).contains(&revision)
                 && (-1..=revision).contains(&compact_revision)
                 && progress.through >= -1;
-            is_possible.then_some(AppliedState { position, revision, compact_revision, progress, live })
+            is_possible.then_some(AppliedState {
+                position,
+                revision,
+                compact_revision,
+                progress,
+                live,
+            })
         };
 
         read(row).ok_or_else(|| corrupt("meta", APPLIED_KEY))

@@ -48,7 +48,8 @@ pub fn pushed_metrics(
     warnings: &mut Vec<String>,
 ) -> Result<Option<(Collector, Duration)>, FlagError> {
     let signal = Signal { values, name: "METRICS", address_flag: "otlp-metrics-address" };
-    let is_on = values.is_given(signal.address_flag) || values.selects_otlp("OTEL_METRICS_EXPORTER");
+    let is_on =
+        values.is_given(signal.address_flag) || values.selects_otlp("OTEL_METRICS_EXPORTER");
     if !is_on || signal.is_disabled(warnings) {
         return Ok(None);
     }
@@ -284,7 +285,11 @@ mod tests {
             ("--distributed-tracing-address=a:1 …TRACES_CERTIFICATE=ca", [true, false]),
             ("--otlp-metrics-address=a:1 …METRICS_INSECURE=false", [false, true]),
         ] {
-            assert_eq!(collectors(line).map(|collector| collector.tls.is_some()), expected, "{line}");
+            assert_eq!(
+                collectors(line).map(|collector| collector.tls.is_some()),
+                expected,
+                "{line}"
+            );
         }
     }
 
