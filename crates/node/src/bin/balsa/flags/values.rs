@@ -221,7 +221,8 @@ impl Values {
 
     /// The same values, with these flags set too.
     pub fn with(&self, flags: Vec<(&'static str, String)>) -> Values {
-        Values::with_table(self.flags, self.given.clone().into_iter().chain(flags).collect())
+        let given = self.given.clone().into_iter().chain(flags).collect();
+        Values { flags: self.flags, given, variables: self.variables.clone() }
     }
 
     /// The value as comma-separated URLs.
