@@ -160,35 +160,36 @@ fn reclaim_frees_the_space_of_deleted_values() {
 /// Neither the number of rows nor their uncompressed size tells what is left after a compaction.
 #[test]
 fn the_bytes_in_use_are_those_that_a_compaction_leaves() {
-    // Each value fills an SST block, so that equal values do not compress either.
-    let large = random_bytes(50_000);
-    let small = random_bytes(5_000);
-    let compressible = Bytes::from([&small[..], &[0; 45_000]].concat());
-
-    // The length of the keys, and the values and numbers of the kept and the deleted rows.
+    // The length of the keys; then for the kept and for the deleted rows their number, and how many
+    // random bytes and zeros each value has.
     for (key_bytes, kept, deleted) in [
-        (2, (&large, 10), (&small, 100)),
-        (2, (&small, 10), (&large, 10)),
-        (2, (&compressible, 20), (&compressible, 20)),
-        (1_100, (&large, 10), (&large, 10)),
+        (2, (10, 50_000, 0), (100, 5_000, 0)),
+        (2, (10, 5_000, 0), (10, 50_000, 0)),
+        (2, (20, 10_000, 40_000), (20, 10_000, 40_000)),
+        (1_100, (10, 50_000, 0), (10, 50_000, 0)),
     ] {
         let directory = temp_dir();
         let store = open(directory.path());
         let key = |group: u8, number: u8| {
             Bytes::from([vec![group, number], vec![0; key_bytes - 2]].concat())
         };
-        for (group, (value, count)) in [(0, kept), (1, deleted)] {
-            let put = |number| Mutation::Put(Keyspace(1), key(group, number), value.clone());
+        let mut random = Random::new(1);
+        for (group, (count, random_bytes, zeros)) in [(0, kept), (1, deleted)] {
+            let put = |number| {
+                let mut value: Vec<u8> = (0..random_bytes).map(|_| random.bits() as u8).collect();
+                value.resize(random_bytes + zeros, 0);
+                Mutation::Put(Keyspace(1), key(group, number), value.into())
+            };
             store.commit((0..count).map(put).collect()).unwrap();
         }
 
         // A view keeps background compactions from removing the rows too early.
         let view = store.view();
         let delete = |number| Mutation::Delete(Keyspace(1), key(1, number));
-        store.commit((0..deleted.1).map(delete).collect()).unwrap();
+        store.commit((0..deleted.0).map(delete).collect()).unwrap();
         store.flush().unwrap();
 
-        let live = u64::from(kept.1) * Keyspace::row_bytes(key_bytes + kept.0.len());
+        let live = u64::from(kept.0) * Keyspace::row_bytes(key_bytes + kept.1 + kept.2);
         let in_use = store.bytes_in_use(&[(Keyspace(1), live)]).unwrap();
         let before = store.size_bytes();
         drop(view);
