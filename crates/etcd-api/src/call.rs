@@ -46,6 +46,9 @@ const JSON_COPIES: u64 = 5;
 /// Converting more than this many bytes must not block the other clients of a thread.
 pub const BLOCKING_BYTES: u64 = 256 << 10;
 
+/// Roughly how many bytes are encoded as protobuf in the time that one takes as JSON.
+const PROTOBUF_SPEEDUP: u64 = 8;
+
 /// Runs a conversion of a response of this many bytes. For a large one, other tasks first move to
 /// another thread, if the runtime can do that.
 pub fn convert<T>(bytes: u64, conversion: impl FnOnce() -> T) -> T {
@@ -56,10 +59,10 @@ pub fn convert<T>(bytes: u64, conversion: impl FnOnce() -> T) -> T {
     }
 }
 
-/// Like [`convert`], for encoding a message of this many bytes as protobuf. That is about ten times
-/// as fast as JSON, so a part of a list or a batch of events needs no thread switch.
+/// Like [`convert`], for encoding a message of this many bytes as protobuf. That is much faster
+/// than JSON, so a part of a list or a batch of events needs no thread switch.
 pub fn encode_protobuf<T>(bytes: usize, encoding: impl FnOnce() -> T) -> T {
-    convert(bytes as u64 / 8, encoding)
+    convert(bytes as u64 / PROTOBUF_SPEEDUP, encoding)
 }
 
 /// A call, from its head until its response is sent.

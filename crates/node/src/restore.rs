@@ -3,8 +3,9 @@
 //! A restore imports the file into a temporary store, and writes that as a Raft snapshot, with an
 //! empty log after it. A node reads its state from this snapshot at its first start.
 
-use std::fs::{File, TryLockError};
+use std::fs::{self, File, TryLockError};
 use std::io::{self, BufReader, Cursor, Read, Seek, SeekFrom};
+use std::os::unix::fs::FileExt as _;
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -14,7 +15,7 @@ use balsa_kv_statemachine::Revision;
 use balsa_kv_statemachine::backup::{BackupError, EtcdMember, ImportedStore, import};
 use balsa_raft_core::NodeId;
 use balsa_raft_replica::StartError;
-use balsa_raft_replica::directory::{self, Owner};
+use balsa_raft_replica::directory::{self, Owner, member_dir};
 use balsa_raft_replica::identity::ClusterRecord;
 use balsa_raft_replica::membership::restored_cluster_id;
 use balsa_raft_storage::{RawStateMachine, StorageError};
@@ -108,19 +109,31 @@ impl NodeBuilder {
     ) -> Result<RestoreReport, RestoreError> {
         let settings = self.replica.settings();
         let owner = settings.bootstrap_owner()?;
-        let (path, file) = source.open(self.names)?;
-        let restore = directory::Restore::begin(&settings.data_dir)?;
-        create_guard(&settings.data_dir)?;
+        let OpenBackup { path, file, checked } = source.open(self.names)?;
+
+        let data_dir = &settings.data_dir;
+        let created =
+            data_dir.path().and_then(|root| first_missing([root.clone(), member_dir(&root)]));
+        let restore = directory::Restore::begin(data_dir)?;
+        create_guard(data_dir)?;
 
         // The SHA-256 takes half as long as the import, so it is checked meanwhile.
-        let restored = thread::scope(|scope| {
-            let checked = scope.spawn(|| source.check_hash());
+        let (hash, restored) = thread::scope(|scope| {
+            let hash = scope.spawn(|| checked.as_ref().map_or(Ok(()), HashedBytes::check));
             let restored = self.import(&restore, owner, &path, file, revision_bump);
-            let checked = checked.join().unwrap_or_else(|panic| resume_unwind(panic));
-            checked.map_err(|error| unusable(&path, error))?;
-            restored
-        })?;
+            (hash.join().unwrap_or_else(|panic| resume_unwind(panic)), restored)
+        });
 
+        if let Err(error) = hash {
+            drop(restore);
+            if let Some(created) = created {
+                // If this fails, the unfinished restore still keeps a node from starting.
+                let _ = fs::remove_dir_all(created);
+            }
+            return Err(unusable(&path, error));
+        }
+
+        let restored = restored?;
         restore.finish()?;
         Ok(restored)
     }
@@ -177,25 +190,74 @@ impl NodeBuilder {
     }
 }
 
-/// An open backup.
+/// The first of these paths at which there is nothing, not even a link.
+fn first_missing(paths: [PathBuf; 2]) -> Option<PathBuf> {
+    let is_missing = |error: io::Error| error.kind() == io::ErrorKind::NotFound;
+    paths.into_iter().find(|path| fs::symlink_metadata(path).is_err_and(is_missing))
+}
+
 trait BackupReader: Read + Seek {}
 
 impl<T: Read + Seek> BackupReader for T {}
 
+struct OpenBackup {
+    path: PathBuf,
+    file: Box<dyn BackupReader>,
+    /// The same bytes, if their SHA-256 must be checked.
+    checked: Option<HashedBytes>,
+}
+
+/// A database that is followed by its SHA-256.
+enum HashedBytes {
+    File(File),
+    Memory(Bytes),
+}
+
+impl HashedBytes {
+    /// Compares the SHA-256. Does not move the position of the file, which the import reads too.
+    fn check(&self) -> io::Result<()> {
+        let length = match self {
+            HashedBytes::File(file) => file.metadata()?.len(),
+            HashedBytes::Memory(bytes) => bytes.len() as u64,
+        };
+        let end =
+            length.checked_sub(SHA256_OUTPUT_LEN as u64).ok_or(io::ErrorKind::UnexpectedEof)?;
+
+        let mut hash = digest::Context::new(&SHA256);
+        let mut buffer = vec![0; 128 << 10];
+        for offset in (0..end).step_by(buffer.len()) {
+            let bytes = (end - offset).min(buffer.len() as u64) as usize;
+            self.read_at(offset, &mut buffer[..bytes])?;
+            hash.update(&buffer[..bytes]);
+        }
+
+        let mut expected = [0; SHA256_OUTPUT_LEN];
+        self.read_at(end, &mut expected)?;
+        if hash.finish().as_ref() != expected {
+            let why = "it is damaged: its SHA-256 does not match. Use another snapshot";
+            return Err(io::Error::other(why));
+        }
+        Ok(())
+    }
+
+    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
+        match self {
+            HashedBytes::File(file) => file.read_exact_at(into, offset),
+            HashedBytes::Memory(bytes) => (&bytes[offset as usize..]).read_exact(into),
+        }
+    }
+}
+
 impl RestoreSource {
     /// Opens the database, and checks that it is complete. Its SHA-256 is not compared yet.
-    fn open(
-        &self,
-        names: &NodeSettingNames,
-    ) -> Result<(PathBuf, Box<dyn BackupReader>), RestoreError> {
+    fn open(&self, names: &NodeSettingNames) -> Result<OpenBackup, RestoreError> {
         let path = match self {
             RestoreSource::Bytes(bytes) => {
                 let path = PathBuf::from("the backup");
                 let mut database = Cursor::new(bytes.clone());
-                return match check_length(&mut database, names) {
-                    Ok(()) => Ok((path, Box::new(database))),
-                    Err(problem) => Err(unusable(&path, problem)),
-                };
+                check_length(&mut database, names).map_err(|error| unusable(&path, error))?;
+                let checked = Some(HashedBytes::Memory(bytes.clone()));
+                return Ok(OpenBackup { path, file: Box::new(database), checked });
             }
             RestoreSource::File(path) | RestoreSource::UncheckedFile(path) => path.clone(),
             RestoreSource::EtcdDataDir { data_dir, .. } => data_dir.join(ETCD_DATABASE),
@@ -225,19 +287,16 @@ impl RestoreSource {
             }
         };
 
-        match problem {
-            Some(problem) => Err(unusable(&path, problem)),
-            None => Ok((path, Box::new(file))),
+        if let Some(problem) = problem {
+            return Err(unusable(&path, problem));
         }
-    }
 
-    /// Checks the SHA-256, if the source must have one.
-    fn check_hash(&self) -> io::Result<()> {
-        match self {
-            RestoreSource::File(path) => check_hash(File::open(path)?),
-            RestoreSource::Bytes(bytes) => check_hash(Cursor::new(bytes)),
-            RestoreSource::UncheckedFile(_) | RestoreSource::EtcdDataDir { .. } => Ok(()),
+        let mut checked = None;
+        if matches!(self, RestoreSource::File(_)) {
+            let file = file.try_clone().map_err(|error| unusable(&path, error))?;
+            checked = Some(HashedBytes::File(file));
         }
+        Ok(OpenBackup { path, file: Box::new(file), checked })
     }
 }
 
@@ -253,31 +312,6 @@ fn check_length(mut file: impl Seek, names: &NodeSettingNames) -> io::Result<()>
              member/snap/db needs {}",
             names.unchecked_file
         )));
-    }
-    Ok(())
-}
-
-/// Checks the SHA-256 at the end of a file.
-fn check_hash(mut file: impl Read + Seek) -> io::Result<()> {
-    let length = file.seek(SeekFrom::End(0))?;
-    file.rewind()?;
-
-    let mut hash = digest::Context::new(&SHA256);
-    let mut buffer = vec![0; 32 * 1024];
-    let mut left = length.saturating_sub(SHA256_OUTPUT_LEN as u64);
-    while left > 0 {
-        let bytes = left.min(buffer.len() as u64) as usize;
-        let chunk = &mut buffer[..bytes];
-        file.read_exact(chunk)?;
-        hash.update(chunk);
-        left -= chunk.len() as u64;
-    }
-
-    let mut expected = [0; SHA256_OUTPUT_LEN];
-    file.read_exact(&mut expected)?;
-    if hash.finish().as_ref() != expected {
-        let why = "it is damaged: its SHA-256 does not match. Use another snapshot";
-        return Err(io::Error::other(why));
     }
     Ok(())
 }

@@ -45,7 +45,7 @@ const MAX_BATCHING_DELAY: Duration = Duration::from_millis(2);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct BatchingDelay {
     until: Time,
-    /// The delay ends early once this many reads wait: all clients may be back then.
+    /// The delay ends early once this many reads wait, since no further client may be sending any.
     expected: usize,
 }
 

@@ -47,7 +47,8 @@ pub async fn serve(
     let first = encode(Some(length), RangeResponse { more: false, count: 0, ..first });
 
     context.call.set_has_parts()?;
-    let rest = NextPart::new(rest);
+    // Nothing is read ahead for a client that may not read at all.
+    let rest = NextPart::Unread(Box::new(rest));
     let others = stream::try_unfold(Some(ResponseTail { context, rest, end }), async |remaining| {
         match remaining {
             Some(remaining) => ResponseTail::next_part(remaining).await.map(Some),

@@ -22,7 +22,7 @@ use crate::error::Error;
 pub(crate) const MAX_CONCURRENT_BACKUPS: usize = 2;
 /// A backup is aborted if its reader takes no chunk for this long.
 const READER_TIMEOUT: Duration = Duration::from_secs(60);
-/// The size of a chunk. etcd's have 32 KiB, and a client takes longer for four of those.
+/// The size of a chunk. It is four times etcd's, which saves CPU time in the client.
 const CHUNK_BYTES: usize = 128 * 1024;
 /// The writing thread hands over this many bytes at once, since each handover wakes two threads.
 const BATCH_BYTES: usize = 4 * CHUNK_BYTES;
@@ -64,7 +64,9 @@ impl Backup {
             self.batch = self.chunks.recv().await.ok_or(Error::Stopped)??;
         }
         let chunk = self.batch.split_to(self.batch.len().min(CHUNK_BYTES));
-        self.remaining_bytes -= chunk.len() as u64;
+        let remaining_bytes = self.remaining_bytes.checked_sub(chunk.len() as u64);
+        let too_long = || Error::internal(io::Error::other("the backup is longer than measured"));
+        self.remaining_bytes = remaining_bytes.ok_or_else(too_long)?;
         Ok(Some(chunk))
     }
 
@@ -76,7 +78,7 @@ impl Backup {
 
 impl Maintenance<'_> {
     /// Starts a backup of the keys with their history, the leases, the users and the roles. Returns
-    /// once the backup's size is known, which takes one scan of the changes, without values. Reads and writes
+    /// once the backup's size is known, which takes one scan of the changes. Reads and writes
     /// continue.
     ///
     /// The backup includes all writes that were acknowledged before the call. If this member cannot

@@ -55,7 +55,7 @@ use bytes::Bytes;
 use tokio::sync::{Mutex, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-use self::reads::{QUICK_READ_BYTES, is_few_gets};
+use self::reads::{QUICK_READ_BYTES, is_point_read};
 use crate::calls::PeerCaller;
 use crate::error::Error;
 use crate::memory::{Accounts, MemoryLimit, Pools, SMALL_BYTES};
@@ -547,7 +547,7 @@ impl Client {
         let view = self.view(consistency).await?;
         let needs = needs_of_txn(&request);
 
-        if is_few_gets(&request) {
+        if is_point_read(&request) {
             self.authorize_on(&view, &needs)?;
             let read = |meter: &mut Meter| {
                 view.if_small(QUICK_READ_BYTES, |view| view.txn_within(&request, meter))

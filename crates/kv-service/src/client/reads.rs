@@ -353,12 +353,16 @@ impl Inner {
                 hash => hashes.push(hash?),
             }
         }
-        Ok(hashes.into_iter().reduce(HashPart::join).expect("there is a core").finish())
+        Ok(hashes
+            .into_iter()
+            .reduce(HashPart::join)
+            .expect("a hash has at least one part")
+            .finish())
     }
 }
 
 /// Whether a transaction only looks up a few single keys.
-pub(super) fn is_few_gets(txn: &TxnRequest) -> bool {
+pub(super) fn is_point_read(txn: &TxnRequest) -> bool {
     let is_get =
         |step: &RequestOp| matches!(step, RequestOp::Range(read) if read.range.is_single());
     txn.compare.len() + txn.success.len() + txn.failure.len() <= INLINE_KEYS

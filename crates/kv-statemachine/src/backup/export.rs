@@ -56,7 +56,7 @@ impl Exporter {
 
         let rows = view.view.as_ref();
         let keys = changes(rows, Change::first_of(0), view.revision()).map(|change| {
-            key_row(&view, outline(&view, change?)?, |key, version| {
+            key_row(&view, sized_item(&view, change?)?, |key, version| {
                 let value = Value::Inline(placeholder(version.value_bytes()));
                 let kv = Version { value, ..version }.to_kv(rows, key)?;
                 Ok(placeholder(codec::key_value_length(kv)))
@@ -94,7 +94,13 @@ impl Exporter {
 
         let meta = write_buckets(view, keys.filter_map(Result::transpose), Some(out))?;
         if meta != self.meta {
-            return Err(corrupt("changes", b"whose size differs from its version's").into());
+            return Err(BackupError::Storage(StorageError::Corrupt {
+                file: "state keyspace changes".to_owned(),
+                offset: 0,
+                index: None,
+                what: "a change and its version disagree about the size of the value".to_owned(),
+                advice: StorageError::REPLACE_MEMBER,
+            }));
         }
         Ok(())
     }
@@ -149,7 +155,7 @@ fn write_buckets(
 
 /// As much of a change's version as its size in the backup depends on. The version is looked up only
 /// if it may be compacted.
-fn outline(view: &KvView, change: ChangeRow) -> Result<HistoryItem, StorageError> {
+fn sized_item(view: &KvView, change: ChangeRow) -> Result<HistoryItem, StorageError> {
     let may_be_compacted = match change.at.main.cmp(&view.compact_revision()) {
         Ordering::Less => !view.is_compaction_finished(),
         // The removal keeps a version that was both written and ended at the compact revision.
@@ -157,7 +163,7 @@ fn outline(view: &KvView, change: ChangeRow) -> Result<HistoryItem, StorageError
         Ordering::Greater => false,
     };
 
-    let version = change.outline().filter(|_| !may_be_compacted);
+    let version = change.written_version().filter(|_| !may_be_compacted);
     if version.is_some() || change.kind.is_deletion() {
         return Ok(HistoryItem { change, version, end: None });
     }

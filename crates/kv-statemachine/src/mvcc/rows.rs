@@ -233,7 +233,7 @@ impl ChangeRow {
 
     /// The version that a put wrote, with the length of its value. The value can be read only if
     /// it [is large](Version::is_large).
-    pub fn outline(&self) -> Option<Version> {
+    pub fn written_version(&self) -> Option<Version> {
         let VersionHeader { create, version, lease, value_bytes } = self.header?;
         let value = Value::Separate { bytes: value_bytes };
         Some(Version { create, written: self.at, version, lease, value })

@@ -126,7 +126,8 @@ pub(crate) fn hash_part(
 }
 
 /// Where [`state_hash`] gets the large values from. They enter it as the wrapping sum of their
-/// [hashes](value_hash), so an import can add them up as it writes them, and need not read them again.
+/// [hashes](value_hash), so an import can add them up as it writes them, without reading them
+/// again.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LargeValues {
     Read,

@@ -95,8 +95,8 @@ impl WatcherIndex {
         watchers
     }
 
-    /// Whether finding the watchers of a change visits at most `limit` of them. Finding that out
-    /// visits no more either.
+    /// Whether finding the watchers of a change visits at most `limit` of them. This check stops at
+    /// the limit too.
     pub fn visits_at_most(&self, change: &ChangeRow, limit: usize) -> bool {
         if self.parked.first_key_value().is_some_and(|((due, _), _)| *due <= change.at.main) {
             return false;
@@ -113,7 +113,7 @@ impl WatcherIndex {
     /// The watchers in the trees whose keys and filters match a change.
     fn search(&self, change: &ChangeRow) -> Vec<Arc<Watcher>> {
         let mut found = Vec::new();
-        let _never_stops = self.visit(change, |watcher| {
+        let _ = self.visit(change, |watcher| {
             found.push(Arc::clone(watcher));
             ControlFlow::Continue(())
         });
@@ -336,7 +336,7 @@ impl PendingEvent {
         }
 
         let known = plan.known.get(&change.at).cloned();
-        let mut written = known.or_else(|| change.outline().filter(Version::is_large));
+        let mut written = known.or_else(|| change.written_version().filter(Version::is_large));
         if written.is_none() && !change.kind.is_deletion() {
             written = Some(written_version(plan.view, &change.key, change.at)?.0);
         }

@@ -31,6 +31,9 @@ const NO_WATCHERS: i64 = i64::MAX;
 /// The maximum number of bytes that [`WatchHub::offer`] caches.
 const MAX_OFFERED_BYTES: usize = 4 << 20;
 
+/// An inline delivery reads at most this many bytes of previous values from the store.
+const MAX_INLINE_PREVIOUS_BYTES: usize = 32 << 10;
+
 /// Delivers new changes to the watchers of one store.
 pub struct WatchHub {
     latest: LatestView,
@@ -426,11 +429,18 @@ fn deliver(
     Ok(batch.through)
 }
 
-/// The changes that a commit writes, unless they are more than `limit` rows.
+/// The changes that a commit writes, unless they are more than `limit` rows or have large previous
+/// values.
 fn few_changes(batch: &[Mutation], limit: usize) -> Option<Vec<ChangeRow>> {
     let mut changes = Vec::new();
     let mut rows = 0;
+    let mut previous_bytes = 0;
+
     for mutation in batch {
+        if let Mutation::Put(ENDED, _, row) = mutation {
+            previous_bytes += Version::decode("ended", row).ok()?.value_bytes();
+        }
+
         let Mutation::Put(CHANGES, id, row) = mutation else { continue };
         let change = ChangeRow::decode(id, row).ok()?;
         rows += change.cost_rows();
@@ -439,5 +449,5 @@ fn few_changes(batch: &[Mutation], limit: usize) -> Option<Vec<ChangeRow>> {
         }
         changes.push(change);
     }
-    Some(changes)
+    (previous_bytes <= MAX_INLINE_PREVIOUS_BYTES).then_some(changes)
 }

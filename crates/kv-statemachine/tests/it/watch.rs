@@ -317,6 +317,12 @@ fn only_a_cheap_commit_is_delivered_without_the_hubs_thread() {
     assert_eq!(poll(&mut stream), None, "too many changes");
     assert_eq!(events(&node, &mut stream).len(), 5);
 
+    node.run(put("a", vec![0; 100_000]));
+    node.run(delete("a"));
+    let Some(WatchUpdate::Events { events: put_only, .. }) = poll(&mut stream) else { panic!() };
+    assert_eq!(put_only.len(), 1, "the previous value is too large");
+    assert_eq!(events(&node, &mut stream).len(), 1);
+
     node.run(put("popular", "1"));
     assert_eq!(poll(&mut stream), None, "too many watchers");
     node.run(put("a", "4"));

@@ -50,8 +50,8 @@ const MAX_RAFT_RUNS: usize = 4;
 /// The maximum timeout of a request. It keeps deadlines within the clock's range.
 const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// After this long without input, the log store does its background work, and the state machine no
-/// longer pauses between the steps of its own.
+/// After this long without input, the log store does its background work, and the state machine
+/// does its background work without pauses.
 const IDLE_AFTER: Duration = Duration::from_millis(50);
 
 /// The pause between two steps of the state machine's background work while entries keep arriving.
@@ -627,7 +627,8 @@ impl<R> WorkerThread<R> {
     }
 
     /// Sleeps until it is woken or a timer is due. Does a step of background work first, if one is
-    /// due. So the state machine uses the gaps between writes, and a write waits for one step at most.
+    /// due. So the state machine uses the gaps between writes, and a write waits for one step at
+    /// most.
     async fn sleep(&mut self, parker: &Parker) -> Result<(), FatalError> {
         let raft_wakeup = if self.runs_raft { self.shared.raft_wakeup() } else { Time::NEVER };
         let wakeups = self.workers.iter().map(|(_, worker)| worker.next_wakeup());

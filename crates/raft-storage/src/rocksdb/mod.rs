@@ -235,7 +235,10 @@ impl RocksState {
 
     /// Writes a batch to the memtables, and counts its tombstones.
     fn write(&self, writer: &mut Writer, batch: Vec<Mutation>) -> Result<(), StorageError> {
-        let is_tombstone = |mutation: &&Mutation| matches!(mutation, Mutation::Delete(Keyspace(at), _) if self.scanned.contains(at));
+        let is_tombstone = |mutation: &&Mutation| match mutation {
+            Mutation::Delete(keyspace, _) => self.scanned.contains(&keyspace.0),
+            Mutation::Put(..) => false,
+        };
         writer.tombstones += batch.iter().filter(is_tombstone).count();
 
         writer.bytes_since_pin = writer.bytes_since_pin.saturating_add(memtable_bytes_of(&batch));
