@@ -57,6 +57,7 @@ pub const GATEWAY_ROUTES: &[(&str, &str)] = &[
     ("/v3/lock/lock", "v3lockpb.Lock/Lock"),
     ("/v3/lock/unlock", "v3lockpb.Lock/Unlock"),
     ("/balsa/v1/monitor/members", "balsa.monitor.v1.Monitor/Members"),
+    ("/balsa/v1/monitor/timeline", "balsa.monitor.v1.Monitor/Timeline"),
     ("/balsa/v1/monitor/prefixes", "balsa.monitor.v1.Monitor/Prefixes"),
     ("/balsa/v1/monitor/list", "balsa.monitor.v1.Monitor/List"),
     ("/balsa/v1/monitor/search", "balsa.monitor.v1.Monitor/Search"),

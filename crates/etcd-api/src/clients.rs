@@ -11,6 +11,7 @@ use balsa_kv_service::server::Accounts;
 use tokio_util::sync::CancellationToken;
 
 use crate::slow::{SlowLog, SlowThresholds};
+use crate::timeline::Timeline;
 
 /// How many clients are listed for each kind of load.
 const BUSIEST: usize = 5;
@@ -109,8 +110,9 @@ pub struct ClientLoad {
     pub memory_bytes: u64,
 }
 
-impl Default for ClientRegistry {
-    fn default() -> ClientRegistry {
+impl ClientRegistry {
+    /// Slow requests are added to the `timeline`.
+    pub fn new(timeline: Arc<Timeline>) -> ClientRegistry {
         let open = BTreeMap::new();
         let closed = BTreeMap::new();
         let sampled_at = [Instant::now(); 2];
@@ -124,13 +126,11 @@ impl Default for ClientRegistry {
             large_windows: AtomicCount::default(),
             unsent_bytes: AtomicCount::default(),
             slow_applies: AtomicCount::default(),
-            slow_log: SlowLog::default(),
+            slow_log: SlowLog::new(timeline),
             table,
         }
     }
-}
 
-impl ClientRegistry {
     /// Adds a connection.
     pub fn open(
         self: &Arc<ClientRegistry>,
@@ -279,7 +279,7 @@ mod tests {
 
     #[test]
     fn the_busiest_clients_of_each_kind_are_listed_even_if_they_have_left() {
-        let clients = Arc::<ClientRegistry>::default();
+        let clients = Arc::new(ClientRegistry::new(Arc::default()));
         let pools = Pools::new(MemoryLimit::from_bytes(0));
         let open = |port| {
             let address = SocketAddr::from(([10, 0, 0, 1], port));

@@ -51,6 +51,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `startup_probes` | liveness probes before there is a node |
+//! | `recorder` | sampling the load, noticing events, and sharing both with the other members |
 //! | `router` | the service or handler for each path |
 //! | `connection` | client connections and their eviction, flow control, write coalescing, ping limits |
 //! | `admission` | the checks that run before a gRPC message is read |
@@ -68,6 +69,7 @@
 //! | `call` | the memory that one call holds; detecting stalled clients |
 //! | `clients` | the connections, their accounts and their load |
 //! | `slow` | the log of slow requests |
+//! | `timeline` | the recent load, events and slow requests of all members |
 //! | `go_grpc` | grpc-go's header checks and error messages |
 //! | `quote` | how much of a client's input errors and logs show |
 //! | `convert` | from the store's responses to etcd's messages |
@@ -95,11 +97,13 @@ mod otlp;
 mod pages;
 mod quote;
 mod readiness;
+mod recorder;
 mod router;
 mod service;
 mod slow;
 mod startup_probes;
 mod status;
+mod timeline;
 mod version;
 
 use std::fmt;
@@ -300,6 +304,8 @@ impl Server {
                 server.listen(listener, handler.clone()).map_err(ServeError::Socket)?;
             }
         }
+
+        server.spawn(recorder::start(client.clone(), Arc::clone(&metrics)));
 
         if let Some((collector, interval)) = options.pushed_metrics.clone() {
             server.spawn(metrics::push_metrics(collector, interval, Arc::clone(&metrics), client));

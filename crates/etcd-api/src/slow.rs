@@ -1,15 +1,17 @@
-//! Logs slow requests with etcd's two messages, and says who sent them.
+//! Logs slow requests with etcd's two messages, says who sent them, and adds them to the timeline.
 
 use std::net::SocketAddr;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use balsa_kv_service::server::SMALL_BYTES;
 use balsa_kv_statemachine::KeyRange;
+use balsa_proto::balsa::monitor::v1::SlowRequest;
 use bytes::Bytes;
 
 use crate::clients::lock;
 use crate::quote::{MAX_QUOTED_BYTES, escaped};
+use crate::timeline::Timeline;
 
 /// At most this many lines per message are logged in each interval, and one per client. So a single
 /// client cannot hide the others.
@@ -56,9 +58,13 @@ impl RequestSummary {
     }
 }
 
-/// The rate limits of both messages.
-#[derive(Debug, Default)]
-pub struct SlowLog([Mutex<LogWindow>; 2]);
+/// Where slow requests are recorded.
+#[derive(Debug)]
+pub struct SlowLog {
+    /// The rate limits of both messages.
+    windows: [Mutex<LogWindow>; 2],
+    timeline: Arc<Timeline>,
+}
 
 #[derive(Debug, Default)]
 struct LogWindow {
@@ -69,6 +75,10 @@ struct LogWindow {
 }
 
 impl SlowLog {
+    pub fn new(timeline: Arc<Timeline>) -> SlowLog {
+        SlowLog { windows: Default::default(), timeline }
+    }
+
     /// Logs a request that took `total`, if it was slow.
     pub fn record(
         &self,
@@ -83,7 +93,8 @@ impl SlowLog {
             ("request stats", total, thresholds.unary),
         ];
 
-        for ((message, took, expected), window) in checks.into_iter().zip(&self.0) {
+        let mut is_logged = false;
+        for ((message, took, expected), window) in checks.into_iter().zip(&self.windows) {
             let window = || lock(window);
             if took > expected
                 && let Some(suppressed) = window().admit(Instant::now(), remote)
@@ -97,7 +108,7 @@ impl SlowLog {
                 tracing::warn!(
                     ?took,
                     "expected-duration" = ?expected,
-                    remote = remote.map_or_else(|| "unix".to_owned(), |it| it.to_string()),
+                    remote = address(remote),
                     user = escaped(&summary.user),
                     method,
                     key,
@@ -107,9 +118,38 @@ impl SlowLog {
                     suppressed,
                     "{message}"
                 );
+                is_logged = true;
             }
         }
+
+        if is_logged {
+            self.timeline.record_slow_request(slow_request(remote, method, total, summary));
+        }
     }
+}
+
+fn slow_request(
+    remote: Option<SocketAddr>,
+    method: &str,
+    took: Duration,
+    summary: &RequestSummary,
+) -> SlowRequest {
+    let keys = summary.keys.as_ref();
+    SlowRequest {
+        took_us: u64::try_from(took.as_micros()).unwrap_or(u64::MAX),
+        method: method.to_owned(),
+        address: address(remote),
+        user: escaped(&summary.user),
+        key: keys.map(|keys| escaped(&keys.key)).unwrap_or_default(),
+        range_end: keys.map(|keys| escaped(&keys.range_end)).unwrap_or_default(),
+        request_bytes: summary.request_bytes,
+        response_bytes: summary.response_bytes,
+        ..SlowRequest::default()
+    }
+}
+
+fn address(remote: Option<SocketAddr>) -> String {
+    remote.map_or_else(|| "unix".to_owned(), |remote| remote.to_string())
 }
 
 impl LogWindow {

@@ -5,6 +5,7 @@
 //! | `Leases` | the leader | forwards renewals in batches, since only the leader tracks deadlines |
 //! | `Hash` | all other members | detects corruption |
 //! | `Status` | all other members | lets a monitor see the whole cluster through one member |
+//! | `Timeline` | all other members | shares the recent load and events, so that they outlive a member |
 //! | `Transfer` | the leader | lets an operator move the leadership through any member |
 //!
 //! They travel over the peer port as [application calls](ApplicationCall), which the transport does
@@ -22,6 +23,7 @@ use prost::Message;
 const LEASES: &str = "Leases";
 const HASH: &str = "Hash";
 const STATUS: &str = "Status";
+const TIMELINE: &str = "Timeline";
 const TRANSFER: &str = "Transfer";
 
 /// A request from another member.
@@ -30,6 +32,7 @@ pub enum PeerRequest {
     Leases(Vec<LeaseRequest>),
     Hash(HashRequest),
     Status,
+    Timeline(Bytes),
     Transfer { to: NodeId },
 }
 
@@ -42,6 +45,7 @@ pub enum PeerResponse {
         hash: DataHash,
     },
     Status(Bytes),
+    Timeline(Bytes),
     Transferred,
 }
 
@@ -149,6 +153,21 @@ impl PeerCaller {
         Ok(status)
     }
 
+    /// Sends an encoded report of the timeline to a member, and returns its reply.
+    ///
+    /// # Errors
+    ///
+    /// If there is no connection, the member rejects the report, or the call times out.
+    pub async fn report_timeline(
+        &self,
+        member: NodeId,
+        report: Bytes,
+        timeout: Duration,
+    ) -> Result<Bytes, PeerError> {
+        let call = ApplicationCall { request: report, ..self.prepare(TIMELINE, &(), timeout) };
+        self.client.call(member, call).await
+    }
+
     /// Asks the leader to transfer its leadership, and waits until it has.
     ///
     /// # Errors
@@ -200,6 +219,7 @@ impl PeerRequest {
                 Ok(PeerRequest::Hash(HashRequest { revision, applied: Index(applied) }))
             }
             STATUS => Ok(PeerRequest::Status),
+            TIMELINE => Ok(PeerRequest::Timeline(request)),
             TRANSFER => {
                 let wire::TransferRequest { to } = Message::decode(request).map_err(invalid)?;
                 Ok(PeerRequest::Transfer { to: NodeId(to) })
@@ -219,6 +239,7 @@ impl PeerResponse {
                 encode(&wire::HashReply { sender: sender.0, hash, compact_revision })
             }
             PeerResponse::Status(status) => encode(&wire::StatusReply { status }),
+            PeerResponse::Timeline(reply) => reply,
             PeerResponse::Transferred => Bytes::new(),
         }
     }

@@ -47,7 +47,7 @@
 //! | `memory` | the memory budget: how it is sized and divided |
 //! | `background` | automatic compaction, corruption checks, the alarm `NOSPACE` |
 //! | `space` | which puts and deletes fit on the disk and into the quota |
-//! | `calls`, `peer_service` | calls between members: lease renewals, hashes, status, leader transfers |
+//! | `calls`, `peer_service` | calls between members: lease renewals, hashes, status, timelines, leader transfers |
 //!
 //! What must be the same on all replicas is in [`balsa_kv_statemachine`]. This crate adds what is local
 //! to a member: clocks, threads, retries and limits.

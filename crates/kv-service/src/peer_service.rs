@@ -55,6 +55,11 @@ async fn handle(client: &Client, request: PeerRequest) -> Result<PeerResponse, P
             let encode = encode.ok_or_else(|| unavailable("it does not serve clients"))?;
             PeerResponse::Status(encode(&Backend::from(client.clone())))
         }
+        PeerRequest::Timeline(report) => {
+            let receive = client.inner.receive_timeline.get();
+            let receive = receive.ok_or_else(|| unavailable("it does not serve clients"))?;
+            PeerResponse::Timeline(receive(report)?)
+        }
     })
 }
 

@@ -73,6 +73,7 @@ const READS: &[&str] = &[
     "RoleList",
     "RoleGet",
     "Members",
+    "Timeline",
     "Prefixes",
     "List",
     "Search",

@@ -90,6 +90,7 @@ const RULES: &[(&str, &[&str], Rule)] = &[
     ("etcdserverpb.Auth", &["UserGrantRole", "UserRevokeRole", "RoleAdd", "RoleDelete"], Root),
     ("etcdserverpb.Auth", &["RoleGrantPermission", "RoleRevokePermission"], Root),
     ("balsa.monitor.v1.Monitor", &["Members"], User),
+    ("balsa.monitor.v1.Monitor", &["Timeline"], UserWith("a user; the role `root` for slow requests")),
     ("balsa.monitor.v1.Monitor", &["Prefixes", "TransferLeadership"], Root),
     ("balsa.monitor.v1.Monitor", &["List", "Search"], UserWith("read on a part of the prefix; the rest is omitted")),
     ("balsa.monitor.v1.Monitor", &["History"], UserWith("read on the key")),

@@ -362,7 +362,7 @@ mod tests {
     /// A client and its socket, with room for `capacity` bytes in each direction.
     fn connect(pools: &Pools, capacity: usize) -> (DuplexStream, Socket<DuplexStream>) {
         let (client, server) = duplex(capacity);
-        let clients = Arc::<ClientRegistry>::default();
+        let clients = Arc::new(ClientRegistry::new(Arc::default()));
         let connection = clients.open(None, pools.accounts(), SlowThresholds::default());
         (client, Socket::new(server, connection))
     }

@@ -280,7 +280,7 @@ mod tests {
             let pool = Pool::new(Limits { common, reserve: 0, share: u64::MAX, minimum: 0 });
             let memory = pool.account().empty_permit();
             let table = ConnectionTable::new(max_connections, memory, move || is_auth_enabled);
-            Port { table, clients: Arc::default(), pool }
+            Port { table, clients: Arc::new(ClientRegistry::new(Arc::default())), pool }
         }
 
         /// Opens a connection from 10.0.0.`host`, which stays until it is evicted.

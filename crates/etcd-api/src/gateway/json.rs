@@ -330,6 +330,12 @@ fn write_value(kind: &Kind, message: &mut Bytes, json: &mut String) -> Result<()
         Kind::Uint64 => push(json, format_args!("\"{}\"", decode_varint(message)?)),
         Kind::Int32 => push(json, format_args!("{}", decode_varint(message)? as i32)),
         Kind::Uint32 => push(json, format_args!("{}", decode_varint(message)? as u32)),
+        Kind::Float => {
+            let mut number = 0.0;
+            let context = DecodeContext::default();
+            prost::encoding::float::merge(WireType::ThirtyTwoBit, &mut number, message, context)?;
+            json.push_str(&serde_json::to_string(&number).expect("serialize a number to memory"));
+        }
         Kind::Enum(kind) => {
             let number = decode_varint(message)? as i32;
             match kind.get_value(number) {
@@ -356,6 +362,7 @@ fn push(json: &mut String, text: std::fmt::Arguments<'_>) {
 
 #[cfg(test)]
 mod tests {
+    use balsa_proto::balsa::monitor::v1::Load;
     use balsa_proto::{etcdserverpb as wire, mvccpb};
     use prost::Message;
     use prost_reflect::{DescriptorPool, SerializeOptions};
@@ -417,6 +424,14 @@ mod tests {
     }
 
     #[test]
+    fn a_float_is_written_as_a_number() {
+        let kind = pool().get_message_by_name("balsa.monitor.v1.Load").expect("look up a message");
+        let load = Load { reads_per_second: 0.1, ..Load::default() };
+        let json = from_message(&kind, load.encode_to_vec().into()).expect("the message is valid");
+        assert_eq!(json, r#"{"reads_per_second":0.1}"#);
+    }
+
+    #[test]
     fn all_fields_of_the_api_can_be_written() {
         for message in pool().all_messages() {
             let is_for_members = ["balsa.raft.", "balsa.kv."]
@@ -426,6 +441,7 @@ mod tests {
                 let is_known = match field.kind() {
                     Kind::Message(_) | Kind::Enum(_) | Kind::Bytes | Kind::String => true,
                     Kind::Int64 | Kind::Uint64 | Kind::Int32 | Kind::Uint32 | Kind::Bool => true,
+                    Kind::Float => true,
                     _ => is_for_members,
                 };
                 assert!(is_known && !field.is_map(), "{}", field.full_name());

@@ -25,6 +25,7 @@ use balsa_raft_replica::{Observer, Span};
 
 use crate::clients::ClientRegistry;
 use crate::otlp::Traces;
+use crate::timeline::Timeline;
 use registry::{Counter, Histogram, Registry, doubling};
 
 pub use grpc::{CallCounter, MethodRegistry};
@@ -97,6 +98,7 @@ pub struct Metrics {
     /// All alarms that were ever raised.
     known_alarms: Mutex<BTreeSet<Alarm>>,
     clients: Arc<ClientRegistry>,
+    timeline: Arc<Timeline>,
     /// The duration of each worker's runs.
     runs: [Histogram; Worker::ALL.len()],
     /// The runs of the log and apply workers again, under etcd's names for fsync and commit.
@@ -146,6 +148,7 @@ impl Metrics {
     pub fn new(level: MetricsLevel) -> Metrics {
         let extensive = level == MetricsLevel::Extensive;
         let registry = Registry::new();
+        let timeline = Arc::new(Timeline::default());
 
         gauges::set_versions(&registry);
         let counter = |name, help| registry.counter(name, help, &[]);
@@ -166,7 +169,8 @@ impl Metrics {
                 "Learners promoted while this member was the leader.",
             ),
             known_alarms: Mutex::default(),
-            clients: Arc::default(),
+            clients: Arc::new(ClientRegistry::new(Arc::clone(&timeline))),
+            timeline,
             runs,
             log_runs: registry.seconds(
                 "etcd_disk_wal_fsync_duration_seconds",
@@ -334,6 +338,11 @@ impl Metrics {
         &self.clients
     }
 
+    /// What the cluster has done recently.
+    pub(crate) fn timeline(&self) -> &Arc<Timeline> {
+        &self.timeline
+    }
+
     /// The client traffic counters.
     pub(crate) fn client_bytes(&self) -> Arc<ClientBytes> {
         Arc::clone(&self.client_bytes)
@@ -428,6 +437,8 @@ impl Metrics {
 impl Observer for Metrics {
     #[warn(clippy::wildcard_enum_match_arm)]
     fn notice(&self, notice: &Notice) {
+        self.timeline.notice(notice);
+
         match notice {
             Notice::RoleChanged { role, leader, .. } => {
                 self.is_leader.store(*role == RoleName::Leader, Ordering::Relaxed);

@@ -3,10 +3,12 @@
 //!
 //! ```text
 //!   client ─ Members ─▶ this member ══ Status, on the connections for Raft ══▶ the others
+//!          ─ Timeline ─▶ this member: what it has recorded, and what the others have sent it
 //!          ─ Prefixes ─▶ this member: reads its own state, once for all clients
 //! ```
 //!
-//! Nothing is computed unless a client asks, apart from the counters that the metrics keep anyway.
+//! Nothing is computed unless a client asks, apart from the counters that the metrics keep anyway,
+//! and the [timeline](crate::timeline) of their samples.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,6 +31,7 @@ use super::{Context, LearnerPolicy, browse};
 use crate::clients::ClientLoad;
 use crate::metrics::{LatencyHistogram, Metrics};
 use crate::status;
+use crate::timeline::Scope;
 use crate::version::BALSA_VERSION;
 
 /// How long another member may take to respond.
@@ -227,6 +230,19 @@ impl Monitor for MonitorHandler {
             user: client.user().unwrap_or_default().to_owned(),
             is_root,
         }))
+    }
+
+    async fn timeline(
+        &self,
+        request: Request<wire::TimelineRequest>,
+    ) -> Result<Response<wire::TimelineResponse>, Status> {
+        let context = self.context.admit(&request, LearnerPolicy::Serve)?;
+        context.client.authorize(&[], "").await.map_err(status::from_error)?;
+
+        // Slow requests name keys, users and addresses.
+        let scope = if context.client.is_root() { Scope::All } else { Scope::WithoutRequests };
+        let summary = context.metrics.timeline().summary(request.get_ref().seconds, scope);
+        Ok(Response::new(summary))
     }
 
     async fn prefixes(

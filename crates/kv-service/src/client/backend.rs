@@ -109,6 +109,32 @@ impl Backend {
     ) -> Result<Bytes, PeerError> {
         self.inner.peers().fetch_status(member, timeout).await
     }
+
+    /// Sets the function that replies to other members' [reports](Backend::report_timeline). It must
+    /// not block. Only the first call has an effect.
+    pub fn serve_timeline(
+        &self,
+        receive: impl Fn(Bytes) -> Result<Bytes, PeerError> + Send + Sync + 'static,
+    ) {
+        // An error means that it is set already.
+        let _ = self.inner.receive_timeline.set(Box::new(receive));
+    }
+
+    /// Tells another member what this one has done recently, and returns the reply. The server
+    /// chooses the encoding of both.
+    ///
+    /// # Errors
+    ///
+    /// If there is no connection to the member, it has no [server](Backend::serve_timeline), or
+    /// there is no reply within the timeout.
+    pub async fn report_timeline(
+        &self,
+        member: NodeId,
+        report: Bytes,
+        timeout: Duration,
+    ) -> Result<Bytes, PeerError> {
+        self.inner.peers().report_timeline(member, report, timeout).await
+    }
 }
 
 /// The calls that a [`Client`] is built on.

@@ -47,7 +47,7 @@ use balsa_kv_statemachine::{
     check_delete_range, check_put, check_txn, codec, cost_bytes,
 };
 use balsa_raft_core::{Index, NodeId, RoleName, Term};
-use balsa_raft_net::Page;
+use balsa_raft_net::{Page, PeerError};
 use balsa_raft_replica::environment::{Environment, Executor};
 use balsa_raft_replica::{NotReady, Replica, ReplicaHandle};
 use balsa_raft_storage::StateStore;
@@ -291,6 +291,7 @@ impl Client {
             defragmenting: Arc::default(),
             backups: Arc::new(Semaphore::new(backup::MAX_CONCURRENT_BACKUPS)),
             encode_status: OnceLock::new(),
+            receive_timeline: OnceLock::new(),
             peer_pages: OnceLock::new(),
             read_indexes: reads::ReadIndexCounters::default(),
             runtime: node.runtime.handle(),
@@ -362,6 +363,8 @@ pub(crate) struct Inner {
     backups: Arc<Semaphore>,
     /// Encodes the status of this node for other members. Set by [`Backend::report_status`].
     pub encode_status: OnceLock<EncodeStatus>,
+    /// Set by [`Backend::serve_timeline`].
+    pub receive_timeline: OnceLock<ReceiveTimeline>,
     /// Set by [`Backend::serve_peer_pages`].
     pub peer_pages: OnceLock<PeerPages>,
     read_indexes: reads::ReadIndexCounters,
@@ -394,6 +397,7 @@ impl Inner {
 }
 
 type EncodeStatus = Box<dyn Fn(&Backend) -> Bytes + Send + Sync>;
+type ReceiveTimeline = Box<dyn Fn(Bytes) -> Result<Bytes, PeerError> + Send + Sync>;
 type PeerPages = fn(&Backend, &str) -> Option<Page>;
 
 /// Writes.

@@ -1,9 +1,11 @@
-//! Tests that any member reports the status of all members, even while one is down.
+//! Tests that any member reports the status and the past of all members, even while one is down.
 
+use balsa_proto::balsa::monitor::v1::event::Kind;
 use balsa_proto::balsa::monitor::v1::member_status::Role;
 use balsa_proto::balsa::monitor::v1::monitor_client::MonitorClient;
 use balsa_proto::balsa::monitor::v1::{
-    MembersRequest, MembersResponse, PrefixesRequest, PrefixesResponse,
+    MembersRequest, MembersResponse, PrefixesRequest, PrefixesResponse, TimelineRequest,
+    TimelineResponse,
 };
 use balsa_proto::etcdserverpb::PutRequest;
 use balsa_testkit::client::Connection;
@@ -20,6 +22,12 @@ async fn prefixes(endpoint: &str) -> PrefixesResponse {
     let client = MonitorClient::connect(format!("http://{endpoint}")).await;
     let prefixes = client.expect("connect to node").prefixes(PrefixesRequest { depth: 1 }).await;
     prefixes.expect("call Prefixes").into_inner()
+}
+
+async fn timeline(endpoint: &str) -> TimelineResponse {
+    let client = MonitorClient::connect(format!("http://{endpoint}")).await;
+    let timeline = client.expect("connect to node").timeline(TimelineRequest::default()).await;
+    timeline.expect("call Timeline").into_inner()
 }
 
 async fn put(endpoint: &str, key: String) {
@@ -92,4 +100,53 @@ async fn any_member_describes_all_also_while_one_is_down() {
             assert_eq!(member.failure.is_empty(), member.id != down_id, "{member:?}");
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_timeline_of_a_killed_member_is_kept_and_returned_to_it() {
+    let mut cluster = Cluster::start_stable(3, &[]).await;
+    let leader = cluster.wait_leader().await;
+    let endpoints = cluster.endpoints();
+    let victim = cluster.others(leader)[0];
+    let victim_id = cluster.id(victim).await;
+
+    let has_writes =
+        |timeline: &TimelineResponse| timeline.load.iter().any(|it| it.writes_per_second > 0.0);
+    let reporters = |timeline: &TimelineResponse, kind: Kind, subject: u64| -> usize {
+        let events = timeline.events.iter().filter(|it| it.kind() == kind && it.subject == subject);
+        events.map(|it| it.reporters.len()).sum()
+    };
+
+    put(&endpoints[victim], "key".to_owned()).await;
+
+    // A member learns its own name when it first notes the membership.
+    until("the leader to have all names and the victim's write", async || {
+        let timeline = timeline(&endpoints[leader]).await;
+        timeline.names.len() == 3 && has_writes(&timeline)
+    })
+    .await;
+
+    let added =
+        cluster.connection(leader).add_member("http://127.0.0.1:1", true, STEP_TIMEOUT).await;
+    let learner = added.expect("add a learner");
+    let before = until("all members to record the learner", async || {
+        let timeline = timeline(&endpoints[leader]).await;
+        (reporters(&timeline, Kind::MemberAdded, learner) == 3).then_some(timeline)
+    })
+    .await;
+
+    cluster.kill_node(victim);
+    until("the lost connection to be recorded", async || {
+        let lost = |timeline: &TimelineResponse| reporters(timeline, Kind::Disconnected, victim_id);
+        let timeline = timeline(&endpoints[leader]).await;
+        lost(&timeline) > lost(&before)
+    })
+    .await;
+
+    cluster.start_node(victim).await;
+    until("the victim to get its records back", async || {
+        let timeline = timeline(&endpoints[victim]).await;
+        reporters(&timeline, Kind::MemberAdded, learner) == 3 && has_writes(&timeline)
+    })
+    .await;
 }

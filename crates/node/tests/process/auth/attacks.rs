@@ -123,6 +123,7 @@ async fn a_call_that_holds_its_message_back_is_checked_again() {
     for path in [
         "balsa/v1/monitor/prefixes",
         "balsa/v1/monitor/members",
+        "balsa/v1/monitor/timeline",
         "v3/cluster/member/list",
         "v3/maintenance/status",
         "v3/maintenance/hashkv",

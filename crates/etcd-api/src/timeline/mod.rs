@@ -1,0 +1,330 @@
+//! What the cluster has done recently: an hour of load, the latest events, and the slowest
+//! requests (docs/adr/0048-timeline.md).
+//!
+//! The member that failed is the one whose past matters most. So each member sends its records to
+//! the others, and a member that starts asks them for all that they have. The `recorder` does both.
+//!
+//! ```text
+//!   counters, every 2 s ─┐
+//!   elections, alarms, … ├─▶ own recording ══ new records ══▶ the other members
+//!   slow requests ───────┘         +
+//!                          others' recordings ◀══════════════ the other members
+//!                                  └─▶ summary: `Monitor.Timeline`
+//! ```
+//!
+//! Members need not agree on the time. A record's time counts from the start of its process, and a
+//! report says how long ago that was.
+
+mod summary;
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use balsa_proto::balsa::monitor::v1::{self as wire, Event, Load, SlowRequest, event::Kind};
+use balsa_raft_core::{NodeId, RoleName};
+use balsa_raft_driver::queues::Notice;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until};
+
+use crate::version::BALSA_VERSION;
+
+pub use summary::Scope;
+
+/// The interval that one sample of the load covers.
+pub const SAMPLE_MS: i64 = 2000;
+/// How long samples are kept.
+const RETENTION_MS: i64 = 3_600_000;
+/// How many events and slow requests are kept, of all members together.
+const MAX_EVENTS: usize = 300;
+const MAX_SLOW_REQUESTS: usize = 100;
+
+/// The records of this process, and those that it has received. Times are in milliseconds.
+#[derive(Debug)]
+pub struct Timeline {
+    start: Instant,
+    records: Mutex<Records>,
+    /// Notified when the other members should get the new records.
+    report_due: Notify,
+}
+
+#[derive(Debug)]
+struct Records {
+    /// By id. There is always one with `own_id`.
+    recordings: BTreeMap<u64, Recording>,
+    own_id: u64,
+    /// The time of the latest own record.
+    latest_ms: i64,
+    /// The last leader that this member knew.
+    leader: Option<NodeId>,
+}
+
+/// The records of one process, by their time since its start.
+#[derive(Debug, Default)]
+struct Recording {
+    member: u64,
+    name: String,
+    /// When that process started, counted from the start of this one.
+    start_ms: i64,
+    load: BTreeMap<i64, Load>,
+    events: BTreeMap<i64, Event>,
+    slow_requests: BTreeMap<i64, SlowRequest>,
+}
+
+impl Default for Timeline {
+    fn default() -> Timeline {
+        let id = getrandom::u64().expect("the system provides random numbers");
+        let timeline = Timeline {
+            start: Instant::now(),
+            records: Mutex::new(Records::new(id)),
+            report_due: Notify::new(),
+        };
+        timeline.record_event(event(Kind::Started, None, BALSA_VERSION));
+        timeline
+    }
+}
+
+/// Recording.
+impl Timeline {
+    /// Says which member this process is.
+    pub fn set_member(&self, member: NodeId, name: &str) {
+        let mut records = self.records();
+        let own = records.own();
+        own.member = member.0;
+        name.clone_into(&mut own.name);
+    }
+
+    /// Waits for the end of the current sample's interval.
+    pub async fn sample_due(&self) {
+        let end_ms = (self.now_ms() / SAMPLE_MS + 1) * SAMPLE_MS;
+        sleep_until(self.start + Duration::from_millis(end_ms.unsigned_abs())).await;
+    }
+
+    /// Records the load of the interval that has just ended.
+    pub fn record_load(&self, load: Load) {
+        self.records().record_load(self.now_ms(), load);
+        self.report_due.notify_one();
+    }
+
+    pub fn record_event(&self, event: Event) {
+        self.records().record_event(self.now_ms(), event);
+    }
+
+    pub fn record_slow_request(&self, request: SlowRequest) {
+        self.records().record_slow_request(self.now_ms(), request);
+    }
+
+    /// Records this member's elections, and why it stopped leading.
+    pub fn notice(&self, notice: &Notice) {
+        match *notice {
+            Notice::RoleChanged { role, term, leader } => {
+                let mut records = self.records();
+                if role == RoleName::Leader {
+                    let elected =
+                        Event { term: term.0, ..event(Kind::Elected, records.leader, "") };
+                    records.record_event(self.now_ms(), elected);
+                }
+                records.leader = leader.or(records.leader);
+            }
+            Notice::SteppedDown { reason, .. } => {
+                self.record_event(event(Kind::SteppedDown, None, &reason.to_string()));
+            }
+            _ => return,
+        }
+
+        // Nobody else records these, and this member may not last until its next sample.
+        self.report_due.notify_one();
+    }
+
+    fn now_ms(&self) -> i64 {
+        i64::try_from(self.start.elapsed().as_millis()).unwrap_or(i64::MAX)
+    }
+
+    fn records(&self) -> MutexGuard<'_, Records> {
+        self.records.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The exchange with other members.
+impl Timeline {
+    /// Waits for the next sample or change of leadership. Only one task may call this.
+    pub async fn report_due(&self) {
+        self.report_due.notified().await;
+    }
+
+    /// The time of the latest own record.
+    pub fn latest_ms(&self) -> i64 {
+        self.records().latest_ms
+    }
+
+    /// The own records that are later than `after_ms`.
+    pub fn report(&self, after_ms: i64) -> wire::TimelineReport {
+        self.records().report(self.now_ms(), after_ms)
+    }
+
+    /// Adds another member's records, and returns the reply. A repeated report adds nothing.
+    pub fn receive(&self, report: wire::TimelineReport) -> wire::TimelineReport {
+        self.records().receive(self.now_ms(), report)
+    }
+}
+
+/// An event, without the fields that the timeline fills in.
+pub fn event(kind: Kind, subject: Option<NodeId>, detail: &str) -> Event {
+    Event {
+        kind: kind.into(),
+        subject: subject.map_or(0, |member| member.0),
+        detail: detail.to_owned(),
+        ..Event::default()
+    }
+}
+
+impl Records {
+    fn new(own_id: u64) -> Records {
+        let recordings = BTreeMap::from([(own_id, Recording::default())]);
+        Records { recordings, own_id, latest_ms: 0, leader: None }
+    }
+
+    fn own(&mut self) -> &mut Recording {
+        self.recordings.entry(self.own_id).or_default()
+    }
+
+    /// The time for a new record. It is unique, so it also identifies the record.
+    fn next_time(&mut self, now_ms: i64) -> i64 {
+        self.latest_ms = now_ms.max(self.latest_ms + 1);
+        self.latest_ms
+    }
+
+    fn record_load(&mut self, now_ms: i64, load: Load) {
+        // An idle member keeps nothing, and so has nothing to report.
+        if load != Load::default() {
+            let time_ms = self.next_time(now_ms);
+            self.own().load.insert(time_ms, Load { time_ms, ..load });
+        }
+        self.trim(now_ms);
+    }
+
+    fn record_event(&mut self, now_ms: i64, event: Event) {
+        let time_ms = self.next_time(now_ms);
+        self.own().events.insert(time_ms, Event { time_ms, ..event });
+        self.trim(now_ms);
+    }
+
+    fn record_slow_request(&mut self, now_ms: i64, request: SlowRequest) {
+        let time_ms = self.next_time(now_ms);
+        self.own().slow_requests.insert(time_ms, SlowRequest { time_ms, ..request });
+        self.trim(now_ms);
+    }
+
+    fn report(&self, now_ms: i64, after_ms: i64) -> wire::TimelineReport {
+        let own = self.recordings[&self.own_id].to_wire(self.own_id, now_ms, after_ms);
+        wire::TimelineReport { own: Some(own), ..wire::TimelineReport::default() }
+    }
+
+    fn receive(&mut self, now_ms: i64, report: wire::TimelineReport) -> wire::TimelineReport {
+        let sender = report.own.as_ref().map(|own| own.id);
+        for received in report.own.into_iter().chain(report.relayed) {
+            if received.id == self.own_id {
+                continue;
+            }
+
+            // Clocks drift apart, so each report of a process sets its start again. What others
+            // relay about it may be older than that.
+            let is_new = !self.recordings.contains_key(&received.id);
+            let recording = self.recordings.entry(received.id).or_default();
+            if is_new || sender == Some(received.id) {
+                recording.start_ms = now_ms.saturating_sub(received.age_ms);
+                recording.member = received.member;
+                recording.name = received.name;
+            }
+
+            recording.load.extend(received.load.into_iter().map(|it| (it.time_ms, it)));
+            recording.events.extend(received.events.into_iter().map(|it| (it.time_ms, it)));
+            let slow_requests = received.slow_requests.into_iter();
+            recording.slow_requests.extend(slow_requests.map(|it| (it.time_ms, it)));
+        }
+        self.trim(now_ms);
+
+        if !report.wants_all {
+            return wire::TimelineReport::default();
+        }
+        let others = self.recordings.iter().filter(|(id, _)| **id != self.own_id);
+        let relayed = others.map(|(id, recording)| recording.to_wire(*id, now_ms, 0)).collect();
+        wire::TimelineReport { relayed, ..self.report(now_ms, 0) }
+    }
+
+    /// Removes what exceeds the limits.
+    fn trim(&mut self, now_ms: i64) {
+        let oldest_ms = now_ms - RETENTION_MS;
+        for recording in self.recordings.values_mut() {
+            while let Some(first) = recording.load.first_entry()
+                && recording.start_ms.saturating_add(*first.key()) < oldest_ms
+            {
+                first.remove();
+            }
+        }
+
+        self.keep_highest(MAX_EVENTS, |it| &mut it.events, |time_ms, _| time_ms);
+
+        // If the latest were kept, a steady flow of slightly slow requests would soon replace those
+        // of an outage.
+        let rank = |time_ms: i64, request: &SlowRequest| (time_ms >= oldest_ms, request.took_us);
+        self.keep_highest(MAX_SLOW_REQUESTS, |it| &mut it.slow_requests, rank);
+
+        self.recordings.retain(|id, recording| *id == self.own_id || !recording.is_empty());
+    }
+
+    /// Of the records that `select` returns for all recordings, keeps the `limit` with the highest
+    /// `rank`. That function also gets the record's time since the start of this process.
+    fn keep_highest<T, R: Ord>(
+        &mut self,
+        limit: usize,
+        select: fn(&mut Recording) -> &mut BTreeMap<i64, T>,
+        rank: impl Fn(i64, &T) -> R,
+    ) {
+        let count: usize = self.recordings.values_mut().map(|it| select(it).len()).sum();
+        if count <= limit {
+            return;
+        }
+
+        let mut ranked = Vec::with_capacity(count);
+        for (id, recording) in &mut self.recordings {
+            let start_ms = recording.start_ms;
+            for (time_ms, record) in select(recording).iter() {
+                ranked.push((rank(start_ms.saturating_add(*time_ms), record), *id, *time_ms));
+            }
+        }
+
+        let (lowest, ..) = ranked.select_nth_unstable(count - limit);
+        for (_, id, time_ms) in &*lowest {
+            if let Some(recording) = self.recordings.get_mut(id) {
+                select(recording).remove(time_ms);
+            }
+        }
+    }
+}
+
+impl Recording {
+    fn is_empty(&self) -> bool {
+        self.load.is_empty() && self.events.is_empty() && self.slow_requests.is_empty()
+    }
+
+    /// The records that are later than `after_ms`.
+    fn to_wire(&self, id: u64, now_ms: i64, after_ms: i64) -> wire::Recording {
+        fn later<T: Clone>(records: &BTreeMap<i64, T>, after_ms: i64) -> Vec<T> {
+            records.range(after_ms + 1..).map(|(_, record)| record.clone()).collect()
+        }
+
+        wire::Recording {
+            id,
+            member: self.member,
+            name: self.name.clone(),
+            age_ms: now_ms.saturating_sub(self.start_ms),
+            load: later(&self.load, after_ms),
+            events: later(&self.events, after_ms),
+            slow_requests: later(&self.slow_requests, after_ms),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
