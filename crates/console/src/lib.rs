@@ -62,7 +62,7 @@ pub fn is_built() -> bool {
     !BUNDLE.is_empty()
 }
 
-/// Responds to a request for [`PATH`] or a path below it.
+/// Responds to a request for [`PATH`] or a path below it. `/` is redirected there.
 pub fn respond(method: &Method, path: &str, mode: Mode) -> Response<Bytes> {
     let mut response = respond_from(BUNDLE, method, path, mode);
     let headers = SECURITY_HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value)));

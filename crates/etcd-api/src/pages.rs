@@ -17,7 +17,7 @@ use balsa_raft_core::RoleName;
 use balsa_raft_net::MemberStatus;
 use balsa_raft_net::Page;
 use bytes::Bytes;
-use http::{HeaderValue, Method, Response, StatusCode, Uri, header};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::Mutex;
@@ -127,6 +127,16 @@ pub fn console_router(mode: balsa_console::Mode, has_gateway: bool) -> Router {
 
     let paths = ["", "/", "/{*file}"].map(|rest| format!("{}{rest}", balsa_console::PATH));
     paths.iter().fold(Router::new(), |router, path| router.route(path, serve.clone()))
+}
+
+/// The redirect to the console, if a browser has sent this request for `/`. Other clients must get
+/// the same response as from etcd.
+pub fn redirect_browser<B>(request: &Request<B>) -> Option<Response<Body>> {
+    let accepted = request.headers().get(header::ACCEPT)?;
+    // Java's default is `text/html, image/gif, …`, so HTML alone is no sign of a browser.
+    let is_browser = accepted.as_bytes().starts_with(b"text/html,application/xhtml+xml");
+    let redirect = || balsa_console::respond(&Method::GET, "/", balsa_console::Mode::ReadOnly);
+    (is_browser && request.method() == Method::GET).then(|| redirect().map(Body::from))
 }
 
 /// The pages of the peer port. Clients such as Patroni read them to find the client URLs.

@@ -8,6 +8,7 @@ use std::task::{self, Poll};
 use axum::Router;
 use axum::body::Body;
 use axum::middleware::from_fn_with_state;
+use axum::routing::any;
 use balsa_kv_service::server::Backend;
 use balsa_proto::balsa::monitor::v1::monitor_server::MonitorServer;
 use balsa_proto::etcdserverpb::auth_server::AuthServer;
@@ -130,6 +131,14 @@ impl Routers {
 
         if let Some(mode) = options.console {
             http = http.merge(pages::console_router(mode, options.has_gateway));
+        }
+
+        if options.console.is_some() && options.has_gateway {
+            let others = Fallback::new(Arc::clone(metrics));
+            let root = async move |request: Request<Body>| {
+                pages::redirect_browser(&request).unwrap_or_else(|| others.respond(&request))
+            };
+            http = http.route("/", any(root));
         }
 
         let access = AccessPolicy {

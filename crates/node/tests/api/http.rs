@@ -113,6 +113,31 @@ async fn metrics_are_served_over_http_1_0_on_both_sockets() {
 }
 
 #[tokio::test]
+async fn only_a_browser_is_sent_from_the_root_to_the_console() {
+    const BROWSER: &str = "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8";
+    const JAVA: &str = "text/html, image/gif, image/jpeg, */*; q=0.2";
+    let root = async |served: &TestServer, method: &str, accept: &str| {
+        let request = format!("{method} / HTTP/1.0\r\naccept: {accept}\r\n\r\n");
+        send_http(served.address, &request).await.0
+    };
+
+    let served = TestServer::start().await;
+    let head = root(&served, "GET", BROWSER).await;
+    assert!(head.contains("302 Found") && head.contains("Location: console/"), "{head}");
+
+    let without_console = TestServer::with(Options { console: None, ..Options::default() }).await;
+    for (served, method, accept) in [
+        (&served, "GET", "*/*"),
+        (&served, "GET", JAVA),
+        (&served, "POST", BROWSER),
+        (&without_console, "GET", BROWSER),
+    ] {
+        let head = root(served, method, accept).await;
+        assert!(head.contains("404 Not Found"), "{method} with {accept}: {head}");
+    }
+}
+
+#[tokio::test]
 async fn other_paths_and_methods_are_rejected() {
     let served = TestServer::start().await;
     let (head, body) = served.page("/nowhere").await;
