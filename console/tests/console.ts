@@ -48,7 +48,7 @@ export class Console {
   async open(url: string, user?: string) {
     this.origin = new URL(url).origin;
     this.expectsRejections ||= user !== undefined;
-    await this.page.goto(url.includes("/console") ? url : `${url}/console`);
+    await this.page.goto(url);
     if (user) await this.submit("Sign in", { User: user, Password: "pw" });
     await expect(this.page.getByRole("heading", { level: 1 })).toBeVisible();
   }

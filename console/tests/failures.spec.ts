@@ -18,7 +18,9 @@ test("the page follows the loss of the leader, of the quorum and of the connecte
   await cluster.kill(leader);
   await expect(ui.card("Health")).toContainText("Degraded");
   await expect(ui.card("Health")).toContainText(`${leader} does not respond`);
-  await expect(ui.row("Leader")).toContainText(new RegExp(`${own}|${other}`));
+  await expect(ui.card("Members").locator(ui.row("Leader"))).toContainText(
+    new RegExp(`${own}|${other}`),
+  );
 
   await ui.go("/keys?key=key");
   await ui.edit();
@@ -98,6 +100,7 @@ test("an alarm is explained, and can be cleared", async ({ ui, start }) => {
   });
   await ui.open(cluster.url());
   await expect(ui.card("Health")).toContainText("n1 is out of space, so the cluster rejects puts");
+  await expect(ui.card("Events")).toContainText("NOSPACE was raised for n1");
   await ui.go("/members");
   await ui.edit();
   await ui.click("Clear NOSPACE");

@@ -20,8 +20,8 @@ const VIEWS = {
   overview: ["/", "/registry/pods/"],
 };
 
-/** With this variable, the charts first get that many samples. */
-const WARM_UP_SAMPLES = Number(process.env.CONSOLE_WARM_UP ?? 0);
+/** With this variable, the demo first runs for that many polls, to fill the charts. */
+const WARM_UP_POLLS = Number(process.env.CONSOLE_WARM_UP ?? 0);
 
 let sandbox: Sandbox;
 let url: string;
@@ -65,7 +65,7 @@ for (const [index, [look, colorScheme, width]] of LOOKS.entries()) {
     await page.emulateMedia({ colorScheme, reducedMotion: "reduce" });
     await page.setViewportSize({ width, height: 860 });
     await ui.open(url);
-    for (let n = 0; n < WARM_UP_SAMPLES; n++) await page.waitForResponse("**/monitor/members");
+    for (let n = 0; n < WARM_UP_POLLS; n++) await page.waitForResponse("**/monitor/members");
     const check = async (name: string) => {
       await ui.checkAccessibility();
       expect

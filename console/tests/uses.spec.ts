@@ -33,7 +33,7 @@ for (const [way, setup] of Object.entries(WAYS)) {
 
     test("the overview shows health, load, prefixes and clients", unary, async ({ ui }) => {
       await expect(ui.card("Health")).toContainText("3 of 3 voters respond");
-      await expect(ui.row("Leader")).toContainText(cluster.leader());
+      await expect(ui.card("Members").locator(ui.row("Leader"))).toContainText(cluster.leader());
       await expect(async () => {
         cluster.put({ "busy/a": "x".repeat(5000), "busy/b": "y" });
         await expect(ui.card("Requests per second")).toContainText(/Writes (0\.)?0*[1-9]/, {

@@ -1,13 +1,15 @@
-// A live chart of the cluster's samples.
+// A chart of the cluster's load, with a dashed line at each election.
 
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
 import uPlot from "uplot";
-import { type Sample, samples } from "../api/cluster";
+import { int } from "../api/cluster";
+import { type Load, elections, timeline } from "../api/timeline";
+import { clock } from "./format";
 
 export interface ChartProps {
   title: string;
   /** At most two. */
-  series: Record<string, (sample: Sample) => number | null>;
+  series: Record<string, (load: Load) => number | null>;
   format: (value: number) => string;
   /** The axis reaches at least this value. */
   least: number;
@@ -31,14 +33,30 @@ export function Chart({ title, series, format, least }: ChartProps) {
       ticks: { show: false },
       font: `11px ${color("--sans")()}`,
     };
-    const clock = (time: number) => new Date(time * 1000).toLocaleTimeString("en-GB");
+    const markElections = (chart: uPlot) => {
+      const { ctx, bbox } = chart;
+      const { min, max } = chart.scales.x;
+      ctx.save();
+      ctx.strokeStyle = color("--muted")();
+      ctx.lineWidth = devicePixelRatio;
+      ctx.setLineDash([4 * devicePixelRatio, 3 * devicePixelRatio]);
+      ctx.beginPath();
+      for (const time of elections.peek().map((ms) => ms / 1000)) {
+        if (!min || !max || time < min || time > max) continue;
+        const x = chart.valToPos(time, "x", true);
+        ctx.moveTo(x, bbox.top);
+        ctx.lineTo(x, bbox.top + bbox.height);
+      }
+      ctx.stroke();
+      ctx.restore();
+    };
     const options: uPlot.Options = {
       width: parent.clientWidth,
       height: HEIGHT,
       padding: [8, 26, 0, 0],
       legend: { show: false },
       cursor: { y: false, drag: { x: false }, points: { show: false } },
-      hooks: { setCursor: [({ cursor }) => setHovered(cursor.idx)] },
+      hooks: { setCursor: [({ cursor }) => setHovered(cursor.idx)], draw: [markElections] },
       scales: {
         x: {
           time: false,
@@ -53,9 +71,9 @@ export function Chart({ title, series, format, least }: ChartProps) {
           ...axis,
           size: 24,
           space: 90,
-          incrs: [5, 10, 15, 30, 60, 120],
+          incrs: [5, 10, 15, 30, 60, 120, 300, 600, 900, 1800],
           grid: { show: false },
-          values: (_, ticks) => ticks.map(clock),
+          values: (_, ticks) => ticks.map((seconds) => clock(1000 * seconds)),
         },
         {
           ...axis,
@@ -70,7 +88,7 @@ export function Chart({ title, series, format, least }: ChartProps) {
         ...Object.keys(series).map((_, at) => ({
           stroke: color(`--series-${at}`),
           width: 1.75,
-          points: { show: false },
+          points: { show: false, size: 4, fill: color(`--series-${at}`), filter: isolatedPoints },
         })),
       ],
     };
@@ -85,13 +103,13 @@ export function Chart({ title, series, format, least }: ChartProps) {
     };
   }, []);
 
-  const all = samples.value;
+  const all = timeline.value?.load ?? [];
   useLayoutEffect(() => {
     plot.current!.setData([
-      all.map((sample) => sample.time),
+      all.map((load) => int(load.time_ms) / 1000),
       ...Object.values(series).map((read) => all.map(read)),
     ]);
-  }, [all]);
+  }, [timeline.value]);
 
   const hasPoints =
     all.length > 1 && Object.values(series).some((read) => all.some((it) => read(it) !== null));
@@ -115,4 +133,11 @@ export function Chart({ title, series, format, least }: ChartProps) {
       {!hasPoints && <p class="muted">{all.length < 2 ? "Collecting data…" : "No activity"}</p>}
     </section>
   );
+}
+
+/** The values without neighbours. No line shows them, and a single slow request is worth seeing. */
+function isolatedPoints(chart: uPlot, series: number): number[] {
+  const values = Array.from(chart.data[series]);
+  const has = (at: number) => typeof values[at] === "number";
+  return [...values.keys()].filter((at) => has(at) && !has(at - 1) && !has(at + 1));
 }

@@ -36,5 +36,8 @@ export function duration(seconds: number): string {
   return `${Math.floor(seconds / length)} ${unit}`;
 }
 
+/** The time of day, in the browser's time zone. */
+export const clock = (unixMs: number) => new Date(unixMs).toLocaleTimeString("en-GB");
+
 export const sentence = (text: string) =>
   text.charAt(0).toUpperCase() + text.slice(1) + (/[.?!]$/.test(text) ? "" : ".");

@@ -1,14 +1,27 @@
-// The first page: the cluster's health, its load, and who causes the load.
+// The first page: the cluster's health, its recent load and events, and who causes the load.
 
 import { CircleCheck, Inbox, OctagonAlert, TriangleAlert } from "lucide-preact";
 import { fromBase64, label } from "../api/bytes";
 import { cluster, hexId, int, isRoot, nameOf, pollError, responder } from "../api/cluster";
+import { elections, loadTimeline, secondsSince, timeline } from "../api/timeline";
 import { call } from "../api/transport";
-import { Card, DocLink, Empty, Facts, Heading, Loaded, Loading, Table } from "../ui/basics";
+import {
+  Card,
+  Choice,
+  DocLink,
+  Empty,
+  Facts,
+  Failure,
+  Heading,
+  Loaded,
+  Loading,
+  Table,
+} from "../ui/basics";
 import { Chart } from "../ui/chart";
-import { compact, count, latency, plural, size } from "../ui/format";
+import { compact, count, duration, latency, plural, size } from "../ui/format";
 import { useQuery } from "../ui/query";
-import { link } from "../ui/route";
+import { go, link, route } from "../ui/route";
+import { Events, SlowRequests } from "./events";
 import { diagnose } from "./health";
 import { MemberTable } from "./members";
 
@@ -25,6 +38,7 @@ interface Prefixes {
 
 const ROWS = 6;
 const PREFIXES_POLL_MS = 3000;
+const TIMELINE_POLL_MS = 2000;
 
 export function Overview() {
   return (
@@ -38,32 +52,7 @@ export function Overview() {
       <Card title="Members" aside={<a href={link("members")}>Manage</a>}>
         <MemberTable />
       </Card>
-      <div class="columns">
-        <Chart
-          title="Requests per second"
-          format={compact}
-          least={4}
-          series={{ Reads: (it) => it.reads.rate, Writes: (it) => it.writes.rate }}
-        />
-        <Chart
-          title="Latency, p99"
-          format={latency}
-          least={1000}
-          series={{ Reads: (it) => it.reads.p99, Writes: (it) => it.writes.p99 }}
-        />
-        <Chart
-          title="Log fsync"
-          format={latency}
-          least={1000}
-          series={{ p50: (it) => it.syncs.p50, p99: (it) => it.syncs.p99 }}
-        />
-        <Chart
-          least={1000}
-          title="Client traffic per second"
-          format={size}
-          series={{ Sent: (it) => it.sent, Received: (it) => it.received }}
-        />
-      </div>
+      <Recent />
       {isRoot.value ? (
         <>
           <TopPrefixes />
@@ -71,8 +60,8 @@ export function Overview() {
         </>
       ) : (
         <p class="muted">
-          The largest prefixes and the busiest clients are shown only to users with the role{" "}
-          <code>root</code>.
+          Slow requests, the largest prefixes and the busiest clients are shown only to users with
+          the role <code>root</code>.
         </p>
       )}
     </>
@@ -83,6 +72,7 @@ function Health() {
   const { tone, title, summary, problems } = diagnose(cluster.value!);
   const Icon = { good: CircleCheck, warn: TriangleAlert, bad: OctagonAlert }[tone];
   const status = responder.value?.status;
+  const elected = elections.value.at(-1);
   return (
     <section class={`card health ${tone}`} aria-label="Health">
       <div class="verdict">
@@ -98,6 +88,7 @@ function Health() {
               Revision: count(int(status.revision)),
               Size: size(int(status.state_bytes)),
               Term: count(int(status.term)),
+              "Last election": elected && `${duration(secondsSince(elected))} ago`,
             }}
           />
         )}
@@ -109,6 +100,71 @@ function Health() {
         </div>
       ))}
     </section>
+  );
+}
+
+/** What the members have recorded, also before this page was opened. */
+function Recent() {
+  const minutes = Math.min(route.value.number("minutes") || 60, 60);
+  const load = (signal: AbortSignal) => loadTimeline(minutes, signal);
+  const { error } = useQuery(load, [minutes], TIMELINE_POLL_MS);
+
+  // If the member is gone, the frame says so, and the last response is still worth showing.
+  if (error && (!timeline.value || !pollError.value)) return <Failure error={error} />;
+  if (!timeline.value) return <Loading />;
+  return (
+    <>
+      <div class="heading">
+        <span class="muted">The load of all members. Dashed lines mark elections.</span>
+        <Choice
+          name="Time span"
+          options={[
+            ["5", "5 minutes"],
+            ["15", "15 minutes"],
+            ["60", "1 hour"],
+          ]}
+          value={String(minutes)}
+          onChange={(minutes) => go(route.value.with({ minutes }))}
+        />
+      </div>
+      <div class="columns">
+        <Chart
+          title="Requests per second"
+          format={compact}
+          least={4}
+          series={{
+            Reads: (it) => it.reads_per_second ?? 0,
+            Writes: (it) => it.writes_per_second ?? 0,
+          }}
+        />
+        <Chart
+          title="Latency, p99 of the slowest member"
+          format={latency}
+          least={1000}
+          series={{
+            Reads: (it) => it.read_p99_us ?? null,
+            Writes: (it) => it.write_p99_us ?? null,
+          }}
+        />
+        <Chart
+          title="Log fsync of the slowest member"
+          format={latency}
+          least={1000}
+          series={{ p50: (it) => it.sync_p50_us ?? null, p99: (it) => it.sync_p99_us ?? null }}
+        />
+        <Chart
+          least={1000}
+          title="Client traffic per second"
+          format={size}
+          series={{
+            Sent: (it) => it.sent_bytes_per_second ?? 0,
+            Received: (it) => it.received_bytes_per_second ?? 0,
+          }}
+        />
+      </div>
+      <Events events={timeline.value.events} />
+      {isRoot.value && <SlowRequests requests={timeline.value.slow_requests} />}
+    </>
   );
 }
 
