@@ -14,6 +14,8 @@ mod catch_up;
 #[cfg(target_os = "linux")]
 mod disks;
 #[cfg(target_os = "linux")]
+mod hard_links;
+#[cfg(target_os = "linux")]
 mod installations;
 #[cfg(target_os = "linux")]
 mod large_deletes;

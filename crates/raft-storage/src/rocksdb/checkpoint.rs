@@ -12,9 +12,14 @@
 //! The new memtables must not be flushed before the capture. These operations therefore capture
 //! first: a commit that might fill a memtable, a flush, a manual compaction, and the next pin.
 //! During a manual compaction, a state is captured as soon as it is pinned.
+//!
+//! Some file systems, such as SMB and many FUSE ones, have no hard links. Copying the files would
+//! make the capture slow, and a commit may be waiting for it. So there, the capture only reads the
+//! manifest and keeps RocksDB from deleting files. They are copied when the snapshot is written.
 
-use std::fs::File;
-use std::io::Read;
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -35,11 +40,22 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// not be flushed.
 const NEVER_FLUSH: u64 = u64::MAX;
 
+/// The file that names a database's manifest. Every database has it.
+pub(super) const CURRENT: &str = "CURRENT";
+
+/// How a checkpoint gets the SST files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CaptureMethod {
+    Link,
+    Copy,
+}
+
 /// The state as of a given commit, to be captured later.
 pub(super) struct PinnedState {
     database: Arc<Database>,
     /// The directory for the captured files.
     target: PathBuf,
+    method: CaptureMethod,
     /// The number of failed flushes and compactions when the state was pinned.
     errors_before: u64,
     capture_state: Mutex<Capture>,
@@ -47,7 +63,8 @@ pub(super) struct PinnedState {
 
 enum Capture {
     Pending,
-    Captured(Directory),
+    Linked(Directory),
+    Retained(RetainedFiles),
     Failed(StorageError),
     Taken,
 }
@@ -58,6 +75,7 @@ impl PinnedState {
     pub(super) fn new(
         database: Arc<Database>,
         target: PathBuf,
+        method: CaptureMethod,
         wait: bool,
     ) -> Result<PinnedState, StorageError> {
         let errors_before = database.background_errors()?;
@@ -65,6 +83,7 @@ impl PinnedState {
         Ok(PinnedState {
             database,
             target,
+            method,
             errors_before,
             capture_state: Mutex::new(Capture::Pending),
         })
@@ -77,8 +96,11 @@ impl PinnedState {
 
     /// Captures the state if necessary, and returns the directory with its files.
     pub(super) fn take(&self) -> Result<Directory, StorageError> {
-        match std::mem::replace(&mut *self.captured(), Capture::Taken) {
-            Capture::Captured(directory) => Ok(directory),
+        // The lock is released before files are copied, since commits take it too.
+        let capture = std::mem::replace(&mut *self.captured(), Capture::Taken);
+        match capture {
+            Capture::Linked(directory) => Ok(directory),
+            Capture::Retained(files) => files.copy_to(&self.target),
             Capture::Failed(error) => Err(error),
             Capture::Pending | Capture::Taken => {
                 let what = "a checkpoint can be written only once".to_owned();
@@ -91,15 +113,12 @@ impl PinnedState {
     fn captured(&self) -> MutexGuard<'_, Capture> {
         let mut capture_state = self.capture_state.lock().unwrap_or_else(PoisonError::into_inner);
         if matches!(*capture_state, Capture::Pending) {
-            *capture_state = match self.link_files() {
-                Ok(directory) => Capture::Captured(directory),
-                Err(error) => Capture::Failed(error),
-            };
+            *capture_state = self.capture_files().unwrap_or_else(Capture::Failed);
         }
         capture_state
     }
 
-    fn link_files(&self) -> Result<Directory, StorageError> {
+    fn capture_files(&self) -> Result<Capture, StorageError> {
         while self.database.immutable_memtables()? > 0 {
             if self.database.background_errors()? > self.errors_before {
                 let what =
@@ -109,6 +128,13 @@ impl PinnedState {
             std::thread::sleep(POLL_INTERVAL);
         }
 
+        match self.method {
+            CaptureMethod::Link => self.link_files().map(Capture::Linked),
+            CaptureMethod::Copy => RetainedFiles::new(&self.database).map(Capture::Retained),
+        }
+    }
+
+    fn link_files(&self) -> Result<Directory, StorageError> {
         let directory = Directory::temporary(self.target.clone());
         let failed =
             |error| database::failed("take a checkpoint of", self.database.directory(), &error);
@@ -119,6 +145,94 @@ impl PinnedState {
             .map_err(failed)?;
         Ok(directory)
     }
+}
+
+/// A manifest, and the SST files that it may name. RocksDB deletes no file until this is dropped.
+struct RetainedFiles {
+    guard: DeletionGuard,
+    manifest_name: String,
+    /// It may end within the record of a compaction, which RocksDB ignores as it does after a crash.
+    manifest: Vec<u8>,
+    /// Also has obsolete files, and those that a compaction is still writing.
+    tables: Vec<String>,
+}
+
+impl RetainedFiles {
+    fn new(database: &Arc<Database>) -> Result<RetainedFiles, StorageError> {
+        let guard = DeletionGuard::new(Arc::clone(database))?;
+
+        let path = database.directory().join(CURRENT);
+        let current = fs::read_to_string(&path).map_err(|error| failed("read", &path, error))?;
+        let manifest_name = current.trim_end().to_owned();
+        let path = database.directory().join(&manifest_name);
+        let manifest = fs::read(&path).map_err(|error| failed("read", &path, error))?;
+
+        // A file is complete before the manifest names it, so this later listing misses none.
+        let mut tables = directory::list(database.directory())?;
+        tables.retain(|name| name.ends_with(".sst"));
+        Ok(RetainedFiles { guard, manifest_name, manifest, tables })
+    }
+
+    /// Writes a database to a new directory. Its files are synced.
+    fn copy_to(self, target: &Path) -> Result<Directory, StorageError> {
+        let database = &self.guard.0;
+        fs::create_dir(target).map_err(|error| failed("create", target, error))?;
+        let directory = Directory::temporary(target.to_owned());
+
+        write_file(&target.join(&self.manifest_name), &self.manifest)?;
+        write_file(&target.join(CURRENT), format!("{}\n", self.manifest_name).as_bytes())?;
+        for name in &self.tables {
+            let from = database.directory().join(name);
+            match directory::copy(&from, &target.join(name)) {
+                // Its deletion had already begun. If it is needed after all, the copy fails to open.
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                copied => copied.map_err(|error| failed("copy", &from, error))?,
+            }
+        }
+
+        // Only RocksDB can tell which of the files the manifest names.
+        let copy = Directory::new(target.to_owned());
+        let live = Database::open_read_only(copy, &database.names, &database.setup)?
+            .rocks()
+            .live_files()
+            .map_err(|error| database::failed("query", target, &error))?;
+        let live: BTreeSet<_> = live.iter().map(|file| file.name.trim_start_matches('/')).collect();
+
+        for name in directory::list(target)? {
+            if name.ends_with(".sst") && !live.contains(name.as_str()) {
+                let path = target.join(name);
+                fs::remove_file(&path).map_err(|error| failed("remove", &path, error))?;
+            }
+        }
+        Ok(directory)
+    }
+}
+
+/// Keeps RocksDB from deleting files. RocksDB counts these, so several may exist at once.
+struct DeletionGuard(Arc<Database>);
+
+impl DeletionGuard {
+    fn new(database: Arc<Database>) -> Result<DeletionGuard, StorageError> {
+        let disabled = database.rocks().disable_file_deletions();
+        disabled.map_err(|error| database::failed("retain", database.directory(), &error))?;
+        Ok(DeletionGuard(database))
+    }
+}
+
+impl Drop for DeletionGuard {
+    fn drop(&mut self) {
+        // On failure, obsolete files are deleted at the next startup.
+        let _ = self.0.rocks().enable_file_deletions();
+    }
+}
+
+/// Creates a file and syncs it.
+fn write_file(path: &Path, bytes: &[u8]) -> Result<(), StorageError> {
+    let written = File::create_new(path).and_then(|mut file| {
+        file.write_all(bytes)?;
+        file.sync_all()
+    });
+    written.map_err(|error| failed("write", path, error))
 }
 
 /// How many bytes are written to the sink at a time.

@@ -67,7 +67,9 @@ pub(super) fn list(directory: &Path) -> Result<Vec<String>, StorageError> {
 /// Moves a file to another directory, or copies it if that is on another file system.
 pub(super) fn relocate(from: &Path, to: &Path) -> Result<(), StorageError> {
     match fs::rename(from, to) {
-        Err(error) if error.kind() == ErrorKind::CrossesDevices => copy(from, to),
+        Err(error) if error.kind() == ErrorKind::CrossesDevices => {
+            copy(from, to).map_err(|error| failed("copy", from, error))
+        }
         other => other.map_err(|error| failed("move", from, error)),
     }
 }
@@ -75,9 +77,23 @@ pub(super) fn relocate(from: &Path, to: &Path) -> Result<(), StorageError> {
 /// Hard-links a file, or copies it if the file system does not support links.
 pub(super) fn link(from: &Path, to: &Path) -> Result<(), StorageError> {
     match fs::hard_link(from, to) {
-        Err(error) if cannot_link(error.kind()) => copy(from, to),
+        Err(error) if cannot_link(error.kind()) => {
+            copy(from, to).map_err(|error| failed("copy", from, error))
+        }
         other => other.map_err(|error| failed("link", from, error)),
     }
+}
+
+/// Whether the file system of an existing file has hard links. Only an attempt can tell.
+pub(super) fn has_hard_links(file: &Path) -> bool {
+    let probe = file.with_extension("link");
+    // A crash may have left it behind.
+    let _ = fs::remove_file(&probe);
+    let linked = fs::hard_link(file, &probe);
+    let _ = fs::remove_file(&probe);
+
+    // Other errors, such as a full disk, say nothing about links.
+    !linked.is_err_and(|error| cannot_link(error.kind()))
 }
 
 /// Fsyncs a directory.
@@ -91,9 +107,13 @@ pub(super) fn failed(operation: &'static str, path: &Path, error: io::Error) -> 
     StorageError::io(operation, path.display().to_string(), error)
 }
 
-fn copy(from: &Path, to: &Path) -> Result<(), StorageError> {
-    let copied = fs::copy(from, to).and_then(|_| fs::File::open(to)?.sync_all());
-    copied.map_err(|error| failed("copy", from, error))
+/// Copies a file, and syncs the copy. Unlike [`fs::copy`], this sets no permissions, which file
+/// systems without hard links often reject too.
+pub(super) fn copy(from: &Path, to: &Path) -> io::Result<()> {
+    let mut source = fs::File::open(from)?;
+    let mut target = fs::File::create(to)?;
+    io::copy(&mut source, &mut target)?;
+    target.sync_all()
 }
 
 fn cannot_link(kind: ErrorKind) -> bool {

@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::checkpoint::CURRENT;
 use super::database::{Database, RocksView, check_families, invalid_input};
 use super::directory::{self, Directory, failed};
 use super::options::{RocksOptions, StoreOptions};
@@ -21,9 +22,6 @@ const BATCH_RECORDS: usize = 1024;
 
 /// The block cache size for a single scan of a whole database, in bytes.
 const CACHE_BYTES: usize = 8 * 1024 * 1024;
-
-/// The file that every database has.
-const CURRENT: &str = "CURRENT";
 
 /// Creates a database in a new directory from a snapshot's files. On return, everything is durable
 /// except the directory's name.

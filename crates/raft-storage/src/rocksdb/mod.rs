@@ -18,7 +18,8 @@
 //! directory is then removed when the last view is dropped.
 //!
 //! **Checkpoints** are hard links to the SST files, which are moved into the snapshot's directory.
-//! The `checkpoint` module explains how a checkpoint pins the state while commits continue.
+//! On a file system without hard links they are copies. The `checkpoint` module explains how a
+//! checkpoint pins the state while commits continue.
 //!
 //! **An install** creates a second database from the snapshot's files, opens it, and then replaces
 //! the `current` file. A crash leaves either the old database as the state, or the new one marked
@@ -54,7 +55,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use balsa_raft_core::{NodeId, Random};
 use bytes::Bytes;
 
-use self::checkpoint::{PinnedState, RocksCheckpoint};
+use self::checkpoint::{CaptureMethod, PinnedState, RocksCheckpoint};
 use self::compaction::compact;
 use self::database::{Database, RocksView, TAILS_FAMILY, corrupt};
 use self::directory::failed;
@@ -109,6 +110,7 @@ pub struct RocksState {
     /// The numbers of the [`RocksOptions::scanned_keyspaces`].
     scanned: Vec<u8>,
     setup: StoreOptions,
+    capture_method: CaptureMethod,
     current: Mutex<Arc<Database>>,
     writer: Mutex<Writer>,
     /// Held during a manual compaction.
@@ -178,6 +180,12 @@ impl RocksState {
         let database = Database::open(database_dir(directory, pointer.database), &names, &setup)?;
         let pin = Weak::new();
 
+        let capture_method = if directory::has_hard_links(&directory.join(POINTER)) {
+            CaptureMethod::Link
+        } else {
+            CaptureMethod::Copy
+        };
+
         Ok(RocksState {
             files,
             root: directory.to_owned(),
@@ -189,6 +197,7 @@ impl RocksState {
                 .map(|(at, _)| at)
                 .collect(),
             setup,
+            capture_method,
             current: Mutex::new(Arc::new(database)),
             writer: Mutex::new(Writer {
                 failed: false,
@@ -315,7 +324,9 @@ impl StateStore for RocksState {
         let mut writer = self.writer()?;
         writer.capture_pin();
         let target = self.root.join(format!("{CHECKPOINT}{:016x}", self.next_number()));
-        let pin = Arc::new(PinnedState::new(self.database(), target, writer.is_compacting)?);
+        let pin =
+            PinnedState::new(self.database(), target, self.capture_method, writer.is_compacting)?;
+        let pin = Arc::new(pin);
         if writer.is_compacting {
             pin.capture();
         }
@@ -387,8 +398,11 @@ impl StateStore for RocksState {
     fn space_needs(&self) -> SpaceNeeds {
         let flush_bytes = self.database().memtable_bytes().unwrap_or(0);
         let compaction_bytes = self.database().compaction_headroom().unwrap_or(0);
-        // A snapshot's files are hard links to the state's files.
-        SpaceNeeds { flush_bytes, headroom_bytes: flush_bytes + compaction_bytes }
+        let snapshot_bytes = match self.capture_method {
+            CaptureMethod::Link => 0,
+            CaptureMethod::Copy => self.size_bytes() + flush_bytes,
+        };
+        SpaceNeeds { flush_bytes, headroom_bytes: flush_bytes + compaction_bytes + snapshot_bytes }
     }
 
     fn keep_compactions_within(&self, free_bytes: u64) -> Result<(), StorageError> {
