@@ -14,7 +14,7 @@ use balsa_raft_net::tls::ClientStream;
 use balsa_testkit::binaries::balsa;
 use balsa_testkit::ports;
 use balsa_testkit::process::certificates::{Ca, SOURCE, expire, for_servers};
-use balsa_testkit::process::{Cluster, Load, STEP_TIMEOUT};
+use balsa_testkit::process::{Cluster, FAST_ELECTIONS, Load, STEP_TIMEOUT};
 use balsa_testkit::wait::until;
 use rcgen::{IsCa, date_time_ymd};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -382,6 +382,17 @@ async fn members_make_their_own_certificates() {
     let trusting = |node| format!("--cacert {node}/fixtures/client/cert.pem");
     assert!(gets_response(&cluster, &client_url(&cluster), "", &trusting("n1")));
     assert!(!gets_response(&cluster, &client_url(&cluster), "", &trusting("n2")));
+}
+
+/// Templates set these flags together. The second one cannot have an effect.
+#[tokio::test(flavor = "multi_thread")]
+async fn self_signed_peers_form_a_cluster_although_they_are_told_to_check_certificates() {
+    let flags = ["--auto-tls", "--peer-auto-tls", "--peer-client-cert-auth", FAST_ELECTIONS];
+    for program in servers() {
+        let mut cluster = Cluster::unstarted_on(&program, 2, &flags, &[]);
+        cluster.use_https();
+        cluster.start_all().await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

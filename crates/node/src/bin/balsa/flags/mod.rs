@@ -327,6 +327,12 @@ tls-max-version: 'TLS1.3'
                 "--peer-auto-tls",
                 "out of range; using 1",
             ),
+            (
+                "--peer-auto-tls --peer-client-cert-auth --peer-trusted-ca-file=a \
+                 --peer-crl-file=a --peer-cert-allowed-cn=a",
+                "--peer-auto-tls",
+                "anyone can connect to the peer port",
+            ),
         ] {
             let (settings, warnings) = served(line, &[]);
             assert_eq!(settings, served(same_as, &[]).0, "{line}");

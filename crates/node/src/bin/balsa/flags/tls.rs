@@ -111,7 +111,7 @@ impl PortFlags {
         let is_self_signed = cert.is_none() && values.switch(self.auto_tls)?;
         let client_cert = self.client_cert.map(|names| cert_files(values, names));
         let skips_address_check = self.skip_address_check.map(|name| values.switch(name));
-        let config = TlsConfig {
+        let mut config = TlsConfig {
             cert,
             client_cert: client_cert.transpose()?.flatten(),
             trusted_ca_file: path(values, self.trusted_ca),
@@ -133,14 +133,28 @@ impl PortFlags {
         };
         let a_cert = format!("--{} and --{}", self.cert[0], self.cert[1]);
 
-        // On a port with TLS, no flag that promises a protection is ignored.
-        if config.trusted_ca_file.is_none() {
-            let mut lists = [self.crl, self.allowed_cn, self.allowed_hostname].into_iter();
-            let cert_auth = values.switch(self.cert_auth)?.then_some(self.cert_auth);
-            if let Some(name) = cert_auth.or(lists.find(|name| !values.text(name).is_empty())) {
+        if is_self_signed && self.port == PEER.port {
+            // No CA has signed the certificates of the other members, so checking them would reject
+            // them all. etcd drops these settings too.
+            let ignored = self.protections(values)?;
+            if !ignored.is_empty() {
+                warnings.push(format!(
+                    "with --{}, anyone can connect to the peer port, and these flags have no \
+                     effect: --{}. To protect the port, set {a_cert}",
+                    self.auto_tls,
+                    ignored.join(", --")
+                ));
+            }
+            config.trusted_ca_file = None;
+            config.crl_file = None;
+            config.allowed_common_names.clear();
+            config.allowed_hostnames.clear();
+        } else if config.trusted_ca_file.is_none() {
+            // These flags could protect the port, and would only seem to.
+            if let Some(&name) = self.protections(values)?.last() {
                 return needs(name, format!("--{}", self.trusted_ca));
             }
-        } else if !has_tls || (is_self_signed && self.port == PEER.port) {
+        } else if !has_tls {
             return needs(self.trusted_ca, a_cert);
         }
 
@@ -177,9 +191,14 @@ impl PortFlags {
             return Ok(Vec::new());
         }
 
-        let protections = [self.trusted_ca, self.crl, self.allowed_cn, self.allowed_hostname];
+        Ok(self.cert.into_iter().filter(is_set).chain(self.protections(values)?).collect())
+    }
+
+    /// The flags that are set and restrict who may connect.
+    fn protections(&self, values: &Values) -> Result<Vec<&'static str>, FlagError> {
+        let names = [self.trusted_ca, self.crl, self.allowed_cn, self.allowed_hostname];
         let cert_auth = values.switch(self.cert_auth)?.then_some(self.cert_auth);
-        Ok(self.cert.into_iter().chain(protections).filter(is_set).chain(cert_auth).collect())
+        Ok(names.into_iter().filter(|name| !values.text(name).is_empty()).chain(cert_auth).collect())
     }
 }
 
@@ -324,8 +343,11 @@ mod tests {
                 "auto-tls=true client-crl-file=a listen-client-urls=https://a:1",
                 "it needs --trusted-ca-file",
             ),
-            ("peer-auto-tls=true peer-cert-allowed-cn=a", "it needs --peer-trusted-ca-file"),
-            ("peer-auto-tls=true peer-trusted-ca-file=a", "it needs --peer-cert-file"),
+            (
+                "peer-cert-file=a peer-key-file=a peer-auto-tls=true peer-cert-allowed-cn=a",
+                "it needs --peer-trusted-ca-file",
+            ),
+            ("peer-trusted-ca-file=a listen-peer-urls=https://a:1", "it needs --peer-cert-file"),
             (
                 "cert-file=a key-file=a client-cert-auth=true listen-client-urls=https://a:1",
                 "it needs --trusted-ca-file",
