@@ -15,7 +15,7 @@ use balsa_kv_statemachine::background::AutoCompaction;
 use balsa_raft_core::Limits;
 use balsa_raft_driver::DriverLimits;
 use balsa_raft_net::listener::Encryption;
-use balsa_raft_net::socket::ListenAddress;
+use balsa_raft_net::socket::{ListenAddress, PortSharing};
 use balsa_raft_net::tls::Tls;
 use balsa_raft_net::{Application, Transport};
 use balsa_raft_replica::directory::{DataDir, Owner};
@@ -256,6 +256,10 @@ impl NodeBuilder {
 
         /// Like [`NodeBuilder::listen_peer`], and sets whether that socket requires TLS.
         listen_peer_with(address: impl Into<ListenAddress>, encryption: Encryption);
+
+        /// Whether other sockets may listen on the peer ports, so that the listen addresses can
+        /// overlap; not by default.
+        peer_port_sharing(sharing: PortSharing);
 
         /// Requires TLS from members that connect to this node, and uses it for their `https` URLs.
         peer_tls(tls: Tls);

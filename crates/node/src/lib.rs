@@ -110,7 +110,7 @@ pub mod config {
     pub use balsa_raft_net::Transport;
     pub use balsa_raft_net::listener::Encryption;
     pub use balsa_raft_net::local::LocalNetwork;
-    pub use balsa_raft_net::socket::ListenAddress;
+    pub use balsa_raft_net::socket::{ListenAddress, PortSharing};
     pub use balsa_raft_net::tls::{CertFiles, Tls, TlsConfig, TlsError, TlsStatus, TlsVersion};
     pub use balsa_raft_replica::directory::DataDir;
     pub use balsa_raft_replica::environment::{Environment, SimulatedProcess};

@@ -467,6 +467,7 @@ mod tests {
     use tokio::sync::{mpsc, oneshot};
 
     use super::*;
+    use crate::socket::PortSharing;
 
     #[tokio::test]
     async fn a_connection_beyond_the_limit_waits_until_another_ends() {
@@ -529,7 +530,7 @@ mod tests {
     }
 
     fn listen(address: &ListenAddress) -> io::Result<Listener> {
-        address.bind()?.listen(1)
+        address.bind(PortSharing::Exclusive)?.listen(1)
     }
 
     #[tokio::test]
@@ -559,8 +560,8 @@ mod tests {
         let directory = tempfile::tempdir().expect("create a directory");
         let path = directory.path().join("a.sock");
         let address = ListenAddress::Unix(path.clone());
-        let socket = address.bind().expect("the path is free");
-        let taken = address.bind().expect_err("the path is bound");
+        let socket = address.bind(PortSharing::Exclusive).expect("the path is free");
+        let taken = address.bind(PortSharing::Exclusive).expect_err("the path is bound");
         assert_eq!(taken.kind(), ErrorKind::AddrInUse);
         let _listener = socket.listen(1).expect("the socket is listening");
         unix::UnixStream::connect(path).expect("the socket accepts connections");
@@ -569,7 +570,7 @@ mod tests {
     #[tokio::test]
     async fn port_0_binds_any_free_port() {
         let address = ListenAddress::Tcp(([127, 0, 0, 1], 0).into());
-        let socket = address.bind().expect("bind a free port");
+        let socket = address.bind(PortSharing::Exclusive).expect("bind a free port");
         let found = socket.address().expect("the address is known");
         assert_ne!(found, address);
         let listener = socket.listen(1).expect("the socket is listening");

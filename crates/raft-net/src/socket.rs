@@ -34,6 +34,17 @@ pub enum ListenAddress {
     Unix(PathBuf),
 }
 
+/// Whether other sockets may listen on the same TCP port.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum PortSharing {
+    /// Not on the same address, and not if either socket has the wildcard address.
+    #[default]
+    Exclusive,
+    /// If they allow it too (`SO_REUSEPORT`). A connection goes to the socket with the most
+    /// specific address, or to any of several with the same one.
+    Shared,
+}
+
 impl From<SocketAddr> for ListenAddress {
     fn from(address: SocketAddr) -> ListenAddress {
         ListenAddress::Tcp(address)
@@ -56,13 +67,16 @@ impl ListenAddress {
     ///
     /// [`io::ErrorKind::AddrInUse`] if the address is in use, or another error of the operating
     /// system.
-    pub fn bind(&self) -> io::Result<BoundSocket> {
+    pub fn bind(&self, sharing: PortSharing) -> io::Result<BoundSocket> {
         match self {
             ListenAddress::Tcp(address) => {
                 let (socket, ip) = tcp_socket(address.ip(), TcpSocket::new_v6)?;
                 let mut address = *address;
                 address.set_ip(ip);
                 socket.set_reuseaddr(true)?;
+                if sharing == PortSharing::Shared {
+                    socket.set_reuseport(true)?;
+                }
                 socket.bind(address)?;
                 Ok(BoundSocket(Either::Left(socket)))
             }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use balsa_raft_core::Limits;
 use balsa_raft_driver::DriverLimits;
 use balsa_raft_net::listener::Encryption;
-use balsa_raft_net::socket::ListenAddress;
+use balsa_raft_net::socket::{ListenAddress, PortSharing};
 use balsa_raft_net::tls::Tls;
 use balsa_raft_net::{Application, Transport};
 use balsa_raft_storage::{LogFactory, SnapshotStore};
@@ -268,6 +268,13 @@ impl<S> Builder<S> {
         encryption: Encryption,
     ) -> Self {
         self.settings.transport.grpc.listen.push((address.into(), Some(encryption)));
+        self
+    }
+
+    /// Whether other sockets may listen on the peer ports, so that the listen addresses can overlap.
+    /// By default they may not, which catches two nodes that were given the same port.
+    pub fn peer_port_sharing(mut self, sharing: PortSharing) -> Self {
+        self.settings.transport.grpc.port_sharing = sharing;
         self
     }
 

@@ -3,7 +3,7 @@
 
 use std::net::Ipv4Addr;
 
-use balsa_testkit::client::Connection;
+use balsa_testkit::client::{Connection, http_get};
 use balsa_testkit::process::certificates::Ca;
 use balsa_testkit::process::{Cluster, STEP_TIMEOUT, namespaces};
 
@@ -40,6 +40,34 @@ async fn the_ipv4_wildcard_address_accepts_both_families() {
             client.put(put(), STEP_TIMEOUT).await.expect("put");
             assert!(gets_response(&cluster, &format!("http://{host}:2380"), "", peer_options));
             std::net::TcpStream::connect(format!("{host}:2381")).expect("connect to metrics port");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn listen_addresses_may_overlap_if_ports_are_reused() {
+    if namespaces::rerun_in_network_namespace(
+        "addresses::listen_addresses_may_overlap_if_ports_are_reused",
+    ) {
+        return;
+    }
+    for program in servers() {
+        let mut cluster = Cluster::unstarted_on(&program, 1, &QUICK, &[]);
+        let client_port = port_of(&cluster.endpoints()[0]);
+        let ports = [("client", client_port), ("peer", 2380), ("metrics", 2381)];
+        for (kind, port) in ports {
+            let urls = format!("http://0.0.0.0:{port},http://127.0.0.1:{port}");
+            cluster.add_flags(0, &format!("--listen-{kind}-urls={urls}"));
+        }
+        cluster.add_flags(0, "--socket-reuse-port");
+        cluster.start_all().await;
+
+        for host in ["127.0.0.1", "127.0.0.2"] {
+            for ((_, port), path) in ports.into_iter().zip(["/health", "/version", "/livez"]) {
+                let address = format!("{host}:{port}");
+                let page = http_get(&address, path, STEP_TIMEOUT).await;
+                page.unwrap_or_else(|error| panic!("{program:?}, {address}: {error}"));
+            }
         }
     }
 }

@@ -58,7 +58,7 @@ use crate::frame::Frame;
 use crate::handshake::{Identity, Welcome};
 use crate::listener::{ConnectionLimit, Encryption, Listener};
 use crate::service::PeerService;
-use crate::socket::{BoundSocket, ListenAddress};
+use crate::socket::{BoundSocket, ListenAddress, PortSharing};
 use crate::tls::Tls;
 use crate::transport::{
     EventSink, HANDSHAKE_TIMEOUT, ListenError, Peer, PeerError, Target, Transport, TransportStats,
@@ -94,6 +94,8 @@ pub struct Options {
     /// The HTTP/2 stream window: the bytes in flight before the receiver has read them. It should
     /// match the bandwidth-delay product. At most 2^31 - 1.
     pub window_bytes: u32,
+    /// Whether other sockets may listen on the same ports.
+    pub port_sharing: PortSharing,
     /// The source address of outgoing TCP connections. With `None`, the system chooses it.
     pub local_address: Option<IpAddr>,
     /// The timeout of a TCP connect.
@@ -126,6 +128,7 @@ impl Default for Options {
             queue_bytes: 64 << 20,
             max_frame_bytes: crate::codec::MAX_FRAME_BYTES,
             window_bytes: 8 << 20,
+            port_sharing: PortSharing::default(),
             local_address: None,
             connect_timeout: Duration::from_secs(1),
             handshake_timeout: HANDSHAKE_TIMEOUT,
@@ -261,7 +264,7 @@ impl Transport for GrpcTransport {
         let mut bound = Vec::new();
         for (address, encryption) in addresses {
             let failed = |error| ListenError { address: address.to_string(), error };
-            let socket = address.bind().map_err(failed)?;
+            let socket = address.bind(self.options.port_sharing).map_err(failed)?;
             // The system chooses the port if it is 0.
             let actual = socket.address().map_err(failed)?;
             bound.push((actual, socket, encryption.unwrap_or(default)));

@@ -12,7 +12,7 @@ use std::{env, io};
 use balsa_node::api::{
     Listener, Listeners, Metrics, Options, ServeError, Server, StartupProbes, Traces, TracesError,
 };
-use balsa_node::config::{ClientLimits, Encryption, ListenAddress, Tls, TlsError};
+use balsa_node::config::{ClientLimits, Encryption, ListenAddress, PortSharing, Tls, TlsError};
 use balsa_node::replica::{self, DataDir, NodeError};
 use balsa_node::{Client, Node, NodeStartError};
 use balsa_raft_core::StopReason;
@@ -113,9 +113,10 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
     let client_tls = client_tls?;
     let peer_tls = peer_tls?;
 
-    let clients = bind("clients", &settings.listen_client, client_tls.as_ref())?;
-    let http = bind("clients", &settings.listen_http, client_tls.as_ref())?;
-    let bind_metrics = || bind("metrics", &settings.listen_metrics, client_tls.as_ref());
+    let sharing = settings.port_sharing;
+    let clients = bind("clients", &settings.listen_client, client_tls.as_ref(), sharing)?;
+    let http = bind("clients", &settings.listen_http, client_tls.as_ref(), sharing)?;
+    let bind_metrics = || bind("metrics", &settings.listen_metrics, client_tls.as_ref(), sharing);
 
     let probes =
         StartupProbes::serve(bind_metrics()?, &Handle::current()).map_err(ServeError::Socket)?;
@@ -296,6 +297,7 @@ async fn start(
         .cluster_token(&settings.token)
         .client_urls(&settings.client_urls)
         .advertise_peer(&settings.advertised)
+        .peer_port_sharing(settings.port_sharing)
         .join(&settings.joining.urls)
         .leader_priority(settings.joining.leader_priority)
         .cancel_start_with(cancel)
@@ -415,10 +417,11 @@ fn bind(
     whom: &'static str,
     sockets: &Sockets,
     tls: Option<&Tls>,
+    sharing: PortSharing,
 ) -> Result<Vec<Listener>, RunError> {
     let bind = |(address, encryption): &(ListenAddress, Encryption)| {
         let listener =
-            address.bind().and_then(|socket| socket.listen(BACKLOG)?.with_tls(tls, *encryption));
+            address.bind(sharing).and_then(|socket| socket.listen(BACKLOG)?.with_tls(tls, *encryption));
         listener.map_err(|error| RunError::Listen { whom, address: address.clone(), error })
     };
     sockets.iter().map(bind).collect()

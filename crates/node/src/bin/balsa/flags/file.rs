@@ -45,6 +45,9 @@ const AUTHENTICATION_WORDS: [&str; 6] = ["allowed", "auth", "ca", "cacert", "crl
 /// The section for a discovery service.
 const DISCOVERY_SECTION: &str = "discovery-config";
 
+/// The section whose keys are the flags that begin with `socket-`.
+const SOCKET_SECTION: &str = "socket-options";
+
 /// The flags in a file.
 type Flags = BTreeMap<&'static str, String>;
 
@@ -95,6 +98,12 @@ fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Flags, String> {
                     }
                     None if value.is_set() => unknown_tls.push((port, inner)),
                     None => {}
+                }
+            }
+        } else if key == SOCKET_SECTION {
+            for (inner, value) in value.entries(&key, warnings)? {
+                if !add(&format!("socket-{inner}"), &value, &mut flags)? && value.is_set() {
+                    warnings.push(format!("{key}: the key {inner} is not known and has no effect"));
                 }
             }
         } else if key == DISCOVERY_SECTION {

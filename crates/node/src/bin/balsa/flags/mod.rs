@@ -167,6 +167,15 @@ mod tests {
         assert!(missing.is_err_and(|error| error.to_string().contains("cannot read")));
     }
 
+    #[test]
+    fn a_file_has_a_section_for_socket_options() {
+        let directory = tempfile::tempdir().expect("create temp dir");
+        let path = directory.path().join("etcd.yaml");
+        std::fs::write(&path, "socket-options: {reuse-port: true}").expect("write the file");
+        let (settings, _) = served(&format!("--config-file {}", path.display()), &[]);
+        assert_eq!(settings.port_sharing, balsa_node::config::PortSharing::Shared);
+    }
+
     /// All keys of etcd's sample configuration, with their values.
     #[test]
     fn the_sample_configuration_of_etcd_is_accepted() {

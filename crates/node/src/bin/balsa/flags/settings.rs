@@ -10,7 +10,7 @@ use balsa_node::api::{Collector, ConsoleMode, Jwt, MetricsLevel, SlowThresholds}
 use balsa_node::cluster::{FORMAT_VERSION, InitialMember};
 use balsa_node::config::{
     AuthSettings, AutoCompaction, ChangePolicy, CorruptionChecks, DiskReserve, Encryption,
-    ListenAddress, MemoryLimit, built_in_log_store,
+    ListenAddress, MemoryLimit, PortSharing, built_in_log_store,
 };
 use balsa_node::replica::DataDir;
 use balsa_raft_driver::request::MAX_COMMAND_BYTES;
@@ -54,6 +54,8 @@ pub struct Settings {
     pub listen_http: Sockets,
     /// The listen addresses for metrics and health checks.
     pub listen_metrics: Sockets,
+    /// Whether other sockets may listen on the same ports.
+    pub port_sharing: PortSharing,
     /// TLS for clients, HTTP and metrics.
     pub client_tls: Option<PortTls>,
     /// TLS between the members.
@@ -231,6 +233,11 @@ impl Settings {
             listen_client: addresses(values, "listen-client-urls")?,
             listen_http: addresses(values, "listen-client-http-urls")?,
             listen_metrics: addresses(values, "listen-metrics-urls")?,
+            port_sharing: if values.switch("socket-reuse-port")? {
+                PortSharing::Shared
+            } else {
+                PortSharing::Exclusive
+            },
             client_tls: tls::CLIENT.read(values, warnings)?,
             peer_tls: tls::PEER.read(values, warnings)?,
             peer_local_address: peer_local_address(values, &advertised, warnings)?,

@@ -84,6 +84,12 @@ pub const FLAGS: &[Flag] = &[
         "URLs to serve HTTP on; if set, --listen-client-urls serve only gRPC",
     ),
     implemented("listen-metrics-urls", Text, "", "additional URLs for metrics and health checks"),
+    implemented(
+        "socket-reuse-port",
+        Bool,
+        "false",
+        "set SO_REUSEPORT, so that listen addresses may overlap",
+    ),
     implemented("snapshot-count", Number, "", "entries between snapshots; 0: the default"),
     implemented("heartbeat-interval", Number, "100", "ms between heartbeats"),
     implemented(
@@ -131,7 +137,6 @@ pub const FLAGS: &[Flag] = &[
     flag("backend-bbolt-freelist-type", Text, "", NoEffect),
     flag("backend-batch-interval", Time, "0s", NoEffect),
     flag("backend-batch-limit", Number, "0", NoEffect),
-    flag("socket-reuse-port", Bool, "false", NoEffect),
     flag("socket-reuse-address", Bool, "false", NoEffect),
     flag("raft-read-timeout", Time, "5s", NoEffect),
     flag("raft-write-timeout", Time, "5s", NoEffect),
