@@ -18,7 +18,7 @@ use axum::middleware::Next;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 
 use crate::quote::excerpt;
-use crate::{go_grpc, pages};
+use crate::{go_grpc, pages, redirect};
 
 /// The `Access-Control-Allow-Origin` value that allows every origin.
 const ALL: HeaderValue = HeaderValue::from_static("*");
@@ -70,8 +70,15 @@ pub async fn check(
         return pages::failure(StatusCode::FORBIDDEN, "the origin is not an allowed CORS origin");
     }
 
-    let mut response =
-        if is_preflight { Response::new(Body::empty()) } else { next.run(request).await };
+    let uri = request.uri();
+    let mut response = if is_preflight {
+        Response::new(Body::empty())
+    } else if let Some(redirect) = redirect::to_canonical(uri.path(), uri.query()) {
+        // Before the handler, since a route such as `/v3/*` matches these paths too.
+        redirect
+    } else {
+        next.run(request).await
+    };
 
     if let Some(origin) = origin {
         let headers = response.headers_mut();

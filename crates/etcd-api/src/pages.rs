@@ -24,7 +24,7 @@ use tokio::sync::Mutex;
 
 use crate::call::Call;
 use crate::metrics::Metrics;
-use crate::{status, version};
+use crate::{debug_vars, redirect, status, version};
 
 const PLAIN: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -100,6 +100,7 @@ pub enum Parameter {
 pub fn router(pages: PageState) -> Router {
     Router::new()
         .route("/version", any(version))
+        .route("/debug/vars", any(variables))
         .merge(status_pages(pages.clone()))
         .with_state(pages)
 }
@@ -155,7 +156,7 @@ pub fn peer_page(client: &Backend, path: &str) -> Option<Page> {
                 .status(StatusCode::INTERNAL_SERVER_ERROR)
                 .body(format!("{}\n", status::message(&error))),
         },
-        _ => return None,
+        _ => return redirect::to_canonical(path, None),
     };
     Some(page.expect("the headers are valid"))
 }
@@ -186,6 +187,14 @@ async fn version(method: Method) -> Response<Body> {
         return not_allowed();
     }
     page(StatusCode::OK, JSON, version::json())
+}
+
+async fn variables(State(pages): State<PageState>, method: Method) -> Response<Body> {
+    if method != Method::GET {
+        return not_allowed();
+    }
+    let kind = HeaderValue::from_static("application/json; charset=utf-8");
+    page(StatusCode::OK, kind, debug_vars::render(&pages.client.cluster().replica().status()))
 }
 
 async fn metrics(

@@ -38,7 +38,7 @@ use crate::service::{
     AuthHandler, ClusterHandler, Context, KvHandler, LeaseHandler, LockHandler, MaintenanceHandler,
     MonitorHandler, WatchHandler,
 };
-use crate::{gateway, pages, status};
+use crate::{gateway, pages, redirect, status};
 
 /// One router for each kind of listener.
 pub struct Routers {
@@ -234,7 +234,7 @@ fn with_reflection(services: ServiceRouter, max_request_bytes: usize) -> Service
 }
 
 /// Handles all unrouted paths: etcd methods that are not implemented yet, and unknown paths.
-/// Responds with a gRPC status to gRPC requests, and with HTTP 404 to others.
+/// Responds with a gRPC status to gRPC requests, and with a redirect or HTTP 404 to others.
 #[derive(Clone)]
 pub struct Fallback {
     metrics: Arc<Metrics>,
@@ -250,7 +250,9 @@ impl Fallback {
         if content.is_some_and(|content| content.as_bytes().starts_with(b"application/grpc")) {
             return self.rejection(request.uri().path()).into_http();
         }
-        pages::not_found()
+
+        let uri = request.uri();
+        redirect::to_canonical(uri.path(), uri.query()).unwrap_or_else(pages::not_found)
     }
 
     fn rejection(&self, path: &str) -> Status {

@@ -24,6 +24,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::METRICS_CONNECTIONS;
 use crate::pages::failure;
+use crate::redirect;
 
 /// How long a connection may stay open, so that idle ones do not lock the probes out.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(5);
@@ -74,6 +75,10 @@ impl StartupProbes {
 }
 
 fn respond(uri: &Uri) -> Response<Body> {
+    if let Some(redirect) = redirect::to_canonical(uri.path(), uri.query()) {
+        return redirect;
+    }
+
     let is_serializable =
         uri.query().unwrap_or_default().split('&').any(|pair| pair == "serializable=true");
     match uri.path() {

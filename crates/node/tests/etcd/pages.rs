@@ -5,8 +5,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use balsa_testkit::binaries::balsa;
+use balsa_testkit::client::http_get;
 use balsa_testkit::process::{Cluster, FAST_ELECTIONS, STEP_TIMEOUT};
 use futures_util::future::join_all;
+use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -14,7 +16,8 @@ use tokio::time::timeout;
 use crate::programs::{default_member, etcd, use_dirs};
 
 /// The headers that are compared if they are present.
-const HEADERS: [&str; 6] = [
+const HEADERS: [&str; 7] = [
+    "location",
     "x-etcd-cluster-id",
     "content-type",
     "allow",
@@ -47,6 +50,63 @@ async fn a_healthy_node_returns_the_same_pages_as_etcd() {
     compare(&requests, &pages);
 }
 
+#[tokio::test]
+async fn paths_that_are_not_canonical_are_redirected_as_by_etcd() {
+    let requests = [
+        "GET //health",
+        "GET //readyz//non_learner?verbose&a=//b",
+        "GET /livez//",
+        "GET /./metrics",
+        "GET /a/b/../../../version",
+        "GET /a/..",
+        "GET /health?a=//b",
+        "GET /..a",
+        "POST //v3/kv/range",
+        "POST /v3//kv/range",
+        "OPTIONS //v3/kv/range",
+    ]
+    .map(str::to_owned);
+
+    let mut pages = Vec::new();
+    for program in [etcd(), balsa()] {
+        let node = default_member(&program).await;
+        let mut found = ask_all(&node.endpoints()[0], &requests).await;
+
+        // A browser would take `/\example.com` for another server.
+        let escaped = ask(&node.endpoints()[0], "GET //\\example.com").await;
+        assert!(escaped.headers["location"].starts_with("/%"), "{escaped:?}");
+
+        // Go repeats the location in a line of HTML.
+        for page in found.iter_mut().filter(|page| page.headers.contains_key("location")) {
+            page.headers.retain(|name, _| !name.starts_with("content-"));
+            page.lines.clear();
+        }
+        pages.push(found);
+    }
+    compare(&requests, &pages);
+}
+
+#[tokio::test]
+async fn the_debug_variables_have_the_structure_of_etcds() {
+    let mut found = Vec::new();
+    for program in [etcd(), balsa()] {
+        let node = default_member(&program).await;
+        let page = http_get(&node.endpoints()[0], "/debug/vars", STEP_TIMEOUT).await;
+        let page: Value = serde_json::from_str(&page.expect("get the page")).expect("parse JSON");
+        assert!(page["file_descriptor_limit"].as_u64() > Some(0), "{page}");
+
+        let mut status = page["raft.status"].clone();
+        let own = status["id"].as_str().expect("the status has an id").to_owned();
+        let own = |name| format!("/progress/{own}/{name}");
+        for counter in ["/term", "/commit", "/applied", &own("match"), &own("next")] {
+            let value = status.pointer_mut(counter).map(Value::take);
+            assert!(value.is_some_and(|value| value.is_u64()), "{counter} in {page}");
+        }
+        found.push(status);
+    }
+    assert_eq!(found[0], found[1]);
+}
+
 /// Patroni finds the client URLs in `/members` of the peer port.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_peer_port_has_the_same_pages_as_etcd() {
@@ -72,7 +132,7 @@ async fn the_peer_port_has_the_same_pages_as_etcd() {
         let version = ask(&peer, "GET /version").await.lines.concat();
         assert!(version.starts_with(r#"{"etcdserver":"3.7."#), "{directory}: {version}");
 
-        let failures = ["POST /members", "PUT /version", "GET /nowhere"];
+        let failures = ["POST /members", "PUT /version", "GET /nowhere", "GET //members"];
         let failures = join_all(failures.map(|request| ask(&peer, request))).await;
         found.push((members, failures.iter().map(|page| page.status).collect::<Vec<_>>()));
         cluster.kill_node(0);
@@ -165,6 +225,7 @@ fn requests() -> Vec<String> {
     }
     paths.push("/nowhere".to_owned());
     let mut requests: Vec<String> = paths.iter().map(|path| format!("GET {path}")).collect();
+    requests.push("POST /debug/vars".to_owned());
     for page in ["/health", "/livez", "/readyz", "/livez/serializable_read", "/nowhere"] {
         for method in ["POST", "PUT", "HEAD", "DELETE", "OPTIONS", "NOPE"] {
             requests.push(format!("{method} {page}"));
