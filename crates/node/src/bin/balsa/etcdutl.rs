@@ -92,7 +92,7 @@ fn defrag(data_dir: &str) -> Result<String, FlagError> {
 fn status(file: &str, values: &Values) -> Result<String, FlagError> {
     let status = File::open(file).map_err(Into::into).and_then(BackupStatus::read);
     let BackupStatus { hash, revision, keys, bytes, version } =
-        status.map_err(|error| FlagError::Invalid(format!("{file}: {error}")))?;
+        status.map_err(|error| FlagError::Unavailable(format!("{file}: {error}")))?;
     let cells =
         [format!("{hash:x}"), revision.to_string(), keys.to_string(), size(bytes), version.clone()];
 

@@ -29,7 +29,7 @@ use std::process::ExitCode;
 
 use flags::{DevSettings, FlagError, Invocation};
 use restore::RestoreSettings;
-use serve::EXIT_FAILURE;
+use serve::{EXIT_FAILURE, EXIT_USAGE};
 
 /// This replaces `malloc` for RocksDB too. glibc and mimalloc keep freed memory with the thread
 /// that allocated it: under mixed loads a node took nearly twice as much as with jemalloc.
@@ -41,9 +41,6 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 #[cfg(not(feature = "rocksdb"))]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
-/// The exit code for an invalid command line.
-const EXIT_USAGE: u8 = 2;
 
 fn main() -> ExitCode {
     let mut line = std::env::args().skip(1).peekable();
@@ -136,7 +133,8 @@ fn run_etcdutl(line: impl Iterator<Item = String>) -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(FlagError::Usage(why)) => reject(&format!("{why}\n{}", etcdutl::USAGE), EXIT_USAGE),
-        Err(error) => reject_flags(&error),
+        // As in etcdutl, an invalid value is an ordinary failure.
+        Err(error) => reject(&error.to_string(), EXIT_FAILURE),
     }
 }
 
@@ -152,8 +150,8 @@ fn print_output(output: Result<String, FlagError>) -> ExitCode {
 
 fn reject_flags(error: &FlagError) -> ExitCode {
     match error {
-        FlagError::Usage(_) => reject(&error.to_string(), EXIT_USAGE),
-        FlagError::Invalid(_) => reject(&error.to_string(), EXIT_FAILURE),
+        FlagError::Usage(_) | FlagError::Invalid(_) => reject(&error.to_string(), EXIT_USAGE),
+        FlagError::Unavailable(_) => reject(&error.to_string(), EXIT_FAILURE),
     }
 }
 

@@ -68,9 +68,9 @@ pub fn export(line: impl IntoIterator<Item = String>) -> Result<String, FlagErro
         )),
         Err(error @ ExportError::Replay(ReplayError::Entry { index, .. })) => {
             let before = index.prev();
-            Err(FlagError::Invalid(format!("{error}\nTo stop before it, use --to-index {before}")))
+            Err(FlagError::Unavailable(format!("{error}\nTo stop before it, use --to-index {before}")))
         }
-        Err(error) => Err(FlagError::Invalid(error.to_string())),
+        Err(error) => Err(FlagError::Unavailable(error.to_string())),
     }
 }
 
@@ -82,7 +82,7 @@ fn open(values: &Values) -> Result<StoppedMember, FlagError> {
 }
 
 fn unreadable(error: StorageError) -> FlagError {
-    FlagError::Invalid(error.to_string())
+    FlagError::Unavailable(error.to_string())
 }
 
 type Fields = Vec<(&'static str, Value)>;

@@ -28,6 +28,8 @@ use crate::{discovery, help, ignored, log};
 pub const READY: &str = "ready to serve client requests";
 /// The exit code if the node fails to start, or stops unexpectedly.
 pub const EXIT_FAILURE: u8 = 1;
+/// The exit code for invalid flags. systemd does not restart the node after it.
+pub const EXIT_USAGE: u8 = 2;
 /// The exit code after a disk failure: `EX_IOERR`.
 const EXIT_DISK: u8 = 74;
 /// The exit code if the node must not be restarted before an operator has acted: `EX_CONFIG`.
@@ -85,6 +87,7 @@ pub fn run(settings: Settings) -> ExitCode {
             tracing::error!(%error, "the node failed to start");
             match error {
                 RunError::Start(NodeStartError::Replica(error)) => start_exit_code(&error),
+                RunError::Tls(TlsError::Config(_)) => ExitCode::from(EXIT_USAGE),
                 _ => ExitCode::from(EXIT_FAILURE),
             }
         }

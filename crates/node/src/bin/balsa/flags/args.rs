@@ -11,6 +11,10 @@ pub enum FlagError {
     /// A value is invalid.
     #[error("{0}")]
     Invalid(String),
+    /// The flags may be right, but a file or a host that they name cannot be used. Unlike the other
+    /// errors, this one may be gone at the next attempt.
+    #[error("{0}")]
+    Unavailable(String),
 }
 
 impl FlagError {

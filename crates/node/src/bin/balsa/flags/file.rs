@@ -55,7 +55,7 @@ type Flags = BTreeMap<&'static str, String>;
 pub fn read(path: &Path, warnings: &mut Vec<String>) -> Result<Flags, FlagError> {
     let at = path.display();
     let bytes = std::fs::read(path)
-        .map_err(|error| FlagError::Invalid(format!("cannot read {at}: {error}")))?;
+        .map_err(|error| FlagError::Unavailable(format!("cannot read {at}: {error}")))?;
     let mut file_warnings = Vec::new();
     let flags = decode(&bytes).and_then(|text| parse(&text, &mut file_warnings));
     warnings.extend(file_warnings.into_iter().map(|warning| format!("{at}: {warning}")));

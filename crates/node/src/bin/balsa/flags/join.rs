@@ -84,7 +84,7 @@ pub fn default_peer_urls(values: &Values) -> Result<Vec<(&'static str, String)>,
 
     let local_ip = || {
         seeds.iter().find_map(|seed| local_ip_towards(seed.host())).ok_or_else(|| {
-            FlagError::Invalid(format!("no host of --join is reachable yet: set --{ADVERTISE}"))
+            FlagError::Unavailable(format!("no host of --join is reachable yet: set --{ADVERTISE}"))
         })
     };
     if !values.is_given(LISTEN) {

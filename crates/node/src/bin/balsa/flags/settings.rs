@@ -622,7 +622,10 @@ fn jwt(values: &Values, warnings: &mut Vec<String>) -> Result<Option<Jwt>, FlagE
         }
     }
 
-    let read = |file| std::fs::read(file).map_err(|error| invalid(format!("{file}: {error}")));
+    let read = |file| {
+        std::fs::read(file)
+            .map_err(|error| FlagError::Unavailable(format!("--auth-token: {file}: {error}")))
+    };
     let private = private.map(read).transpose()?;
     let public = public.map(read).transpose()?;
 
