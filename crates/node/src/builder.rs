@@ -30,6 +30,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::etcd_files;
 use crate::node::Node;
+use crate::restore::InitialBackup;
 
 /// The name by which members and data directories of the store are recognized.
 pub(crate) const APPLICATION: &str = "balsa-kv";
@@ -49,6 +50,7 @@ pub struct NodeBuilder {
     etcd_data_dir: Option<DataDir>,
     pub(crate) in_memory: bool,
     store: Option<Arc<dyn StateStore>>,
+    backup: Option<PathBuf>,
     pub(crate) names: &'static NodeSettingNames,
 }
 
@@ -164,6 +166,7 @@ impl Default for NodeBuilder {
             etcd_data_dir: None,
             in_memory: false,
             store: None,
+            backup: None,
             names,
         }
     }
@@ -368,9 +371,21 @@ impl NodeBuilder {
         self
     }
 
-    /// When [`NodeBuilder::force_new_cluster`] takes effect, also adds this amount to the revision
-    /// and compacts all history, before any client is served. Use that if clients may have seen
-    /// later revisions than this member has. The default is 0, for no bump.
+    /// If this node bootstraps a cluster, that cluster begins with the data of this backup or etcd
+    /// snapshot. A node that has data or joins a cluster does not read the file, so the setting can
+    /// stay. After a crash during the restore, the next start repeats it.
+    ///
+    /// With [`NodeBuilder::bootstrap_member`], only that node needs the file. With
+    /// [`NodeBuilder::initial_members`], all need the same file and the same bump.
+    pub fn restore_from(mut self, backup: impl Into<PathBuf>) -> NodeBuilder {
+        self.backup = Some(backup.into());
+        self
+    }
+
+    /// When [`NodeBuilder::force_new_cluster`] or [`NodeBuilder::restore_from`] takes effect, also
+    /// adds this amount to the revision and compacts all history, before any client is served. Use
+    /// that if clients may have seen later revisions than this member has. The default is 0, for no
+    /// bump.
     pub fn bump_revision(mut self, amount: u64) -> NodeBuilder {
         self.kv.revision_bump = amount;
         self
@@ -445,7 +460,7 @@ impl NodeBuilder {
     /// If the directory cannot be read, or the node may not start with an empty one.
     pub fn needs_initial_members(&self) -> Result<bool, NodeStartError> {
         self.check_no_etcd_data()?;
-        Ok(self.replica.settings().needs_initial_members()?)
+        Ok(self.repeats_restore()? || self.replica.settings().needs_initial_members()?)
     }
 
     /// Starts the node. On return it has replayed its log. That needs no quorum, so there may be no
@@ -478,7 +493,18 @@ impl NodeBuilder {
         self.check_no_etcd_data()?;
         self.check_build()?;
 
-        let NodeBuilder { replica, kv, in_memory, store, .. } = self;
+        let NodeBuilder { mut replica, kv, in_memory, store, backup, names, .. } = self;
+        if let Some(path) = backup {
+            let backup = InitialBackup {
+                path,
+                revision_bump: kv.revision_bump,
+                memory_limit: kv.memory_limit,
+                in_memory,
+                seed: replica.settings().random()?,
+                names,
+            };
+            replica = replica.begin_with(Arc::new(backup));
+        }
         let opened = replica.open().await?;
 
         let data_dir = opened.settings.data_dir.clone();
@@ -513,7 +539,7 @@ impl NodeBuilder {
     /// but could not say what to do.
     fn check_build(&self) -> Result<(), NodeStartError> {
         let data_dir = &self.replica.settings().data_dir;
-        if cfg!(feature = "rocksdb") || data_dir.identify()?.is_none() {
+        if cfg!(feature = "rocksdb") || self.repeats_restore()? || data_dir.identify()?.is_none() {
             return Ok(());
         }
 
@@ -525,11 +551,16 @@ impl NodeBuilder {
         Ok(())
     }
 
+    /// Whether the start will discard an interrupted restore. Without a backup, it fails instead.
+    fn repeats_restore(&self) -> Result<bool, StorageError> {
+        Ok(self.backup.is_some() && self.replica.settings().data_dir.is_restoring()?)
+    }
+
     /// Fails rather than start with an empty store where etcd keeps this member's data. Replacing a
     /// cluster's members one by one in that way would lose all data.
     fn check_no_etcd_data(&self) -> Result<(), NodeStartError> {
         let settings = self.replica.settings();
-        let has_own_data = settings.data_dir.identify()?.is_some();
+        let has_own_data = !self.repeats_restore()? && settings.data_dir.identify()?.is_some();
         etcd_files::check_one_history(&settings.data_dir, has_own_data)?;
 
         if has_own_data {

@@ -2,6 +2,9 @@
 //!
 //! A restore imports the file into a temporary store, and writes that as a Raft snapshot, with an
 //! empty log after it. A node reads its state from this snapshot at its first start.
+//!
+//! [`NodeBuilder::restore`] does that before the start. An [`InitialBackup`] does it during the
+//! start, once the node knows that it bootstraps a cluster.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, BufReader, Cursor, Read, Seek, SeekFrom};
@@ -11,14 +14,14 @@ use std::path::{Path, PathBuf};
 use std::thread;
 
 use aws_lc_rs::digest::{self, SHA256, SHA256_OUTPUT_LEN};
+use balsa_kv_service::MemoryLimit;
 use balsa_kv_statemachine::Revision;
 use balsa_kv_statemachine::backup::{BackupError, EtcdMember, ImportedStore, import};
-use balsa_raft_core::NodeId;
-use balsa_raft_replica::StartError;
-use balsa_raft_replica::directory::{self, Owner, member_dir};
+use balsa_raft_core::{Membership, NodeId, SnapshotMeta};
+use balsa_raft_replica::directory::{self, DataDir, Origin, Owner, member_dir};
 use balsa_raft_replica::identity::ClusterRecord;
 use balsa_raft_replica::membership::restored_cluster_id;
-use balsa_raft_storage::{RawStateMachine, StorageError};
+use balsa_raft_storage::{RawStateMachine, SnapshotStore, StorageError};
 use bytes::Bytes;
 
 use crate::builder::{NodeBuilder, NodeSettingNames, StorePurpose, open_store};
@@ -187,6 +190,76 @@ impl NodeBuilder {
             users: view.auth().users().count() as u64,
             keys_of_missing_leases,
         })
+    }
+}
+
+/// The file of [`NodeBuilder::restore_from`], and the settings for importing it.
+pub(crate) struct InitialBackup {
+    pub path: PathBuf,
+    pub revision_bump: u64,
+    pub memory_limit: MemoryLimit,
+    pub in_memory: bool,
+    pub seed: u64,
+    pub names: &'static NodeSettingNames,
+}
+
+impl InitialBackup {
+    fn open(&self) -> Result<File, StartError> {
+        let file = open_unused(&self.path).map_err(|why| self.unusable(why))?;
+        check_length(&file, self.names).map_err(|error| self.unusable(error))?;
+        Ok(file)
+    }
+
+    fn unusable(&self, why: impl ToString) -> StartError {
+        StartError::Backup { path: self.path.clone(), source: why.to_string().into() }
+    }
+}
+
+impl InitialState for InitialBackup {
+    fn origin(&self) -> Origin {
+        Origin::Backup
+    }
+
+    fn verify(&self) -> Result<(), StartError> {
+        HashedBytes::File(self.open()?).check().map_err(|error| self.unusable(error))
+    }
+
+    /// Half of the file's SHA-256, combined with the bump.
+    fn digest(&self, _: &SnapshotMeta) -> Result<u128, StartError> {
+        let mut file = self.open()?;
+        let mut hash = [0; 16];
+        let read = file.seek(SeekFrom::End(-16)).and_then(|_| file.read_exact(&mut hash));
+        read.map_err(|error| self.unusable(error))?;
+        Ok(u128::from_be_bytes(hash) ^ u128::from(self.revision_bump))
+    }
+
+    fn write(
+        &self,
+        snapshots: &dyn SnapshotStore,
+        membership: Membership,
+        temporary: &DataDir,
+    ) -> Result<SnapshotMeta, StartError> {
+        // A snapshot does not record whose store it was taken from.
+        let owner = Owner { node: NodeId(1), cluster: 1, bootstrap: SnapshotMeta::default() };
+        let store = open_store(
+            temporary,
+            &owner,
+            self.seed,
+            self.memory_limit,
+            self.in_memory,
+            StorePurpose::Temporary,
+        )?;
+
+        let imported = import(self.open()?, store, membership, self.revision_bump);
+        let ImportedStore { mut machine, .. } = imported.map_err(|error| match error {
+            BackupError::Storage(error) => error.into(),
+            error => self.unusable(error),
+        })?;
+
+        let mut sink = snapshots.create()?;
+        let covered = machine.prepare_snapshot()?.run(sink.as_mut())?;
+        sink.finish(covered.clone())?;
+        Ok(covered)
     }
 }
 

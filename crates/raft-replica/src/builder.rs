@@ -72,6 +72,13 @@ impl Builder {
         let runtime = NodeRuntime::new(&self.settings.environment)?;
         start::open(self.settings, runtime).await
     }
+
+    /// The state with which the cluster begins, if this node bootstraps it. A node that has data or
+    /// joins a cluster ignores it.
+    pub fn begin_with(mut self, state: Arc<dyn start::InitialState>) -> Self {
+        self.settings.initial_state = Some(state);
+        self
+    }
 }
 
 impl<S> Builder<S> {

@@ -149,6 +149,15 @@ impl DataDir {
         Ok(self.identify()?.is_some() && !self.is_just_restored()?)
     }
 
+    /// Whether a restore into this directory has begun and not finished.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Io`] if the directory cannot be read.
+    pub fn is_restoring(&self) -> Result<bool, StorageError> {
+        self.has(RESTORING)
+    }
+
     /// Whether a [conversion](Restore::convert) into this directory has begun and not finished.
     ///
     /// # Errors
@@ -282,7 +291,7 @@ impl DataDir {
 
     /// Rejects a directory that would be mistaken for a new or a complete one.
     pub(crate) fn check_usable(&self) -> Result<(), StorageError> {
-        let why = if self.has(RESTORING)? {
+        let why = if self.is_restoring()? {
             "a restore into it has not finished: run the restore again, or delete the directory to \
              start with an empty state"
         } else if self.is_converting()? {
@@ -430,7 +439,7 @@ impl DataDir {
 
 /// Where the state with which a new cluster begins comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub enum Origin {
     /// The state machine has it. Its files may be the only copy, and are never deleted.
     StateMachine,
     /// A backup, which replaces the state machine's files.
@@ -473,8 +482,9 @@ impl DataDir {
         Ok(lock)
     }
 
-    pub(crate) fn begin_initial_state(&self, origin: Origin) -> Result<(), StorageError> {
-        self.part(origin.marker()).map(drop)
+    /// Returns a directory for temporary files, which lasts as long as the attempt.
+    pub(crate) fn begin_initial_state(&self, origin: Origin) -> Result<DataDir, StorageError> {
+        Ok(DataDir { files: self.part(origin.marker())? })
     }
 
     pub(crate) fn finish_initial_state(&self, origin: Origin) -> Result<(), StorageError> {

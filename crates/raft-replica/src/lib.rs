@@ -158,7 +158,7 @@ pub use runtime::NodeRuntime;
 #[doc(hidden)]
 pub use runtime::OwnedRuntime;
 pub use settings::{SettingNames, Settings, StartMode};
-pub use start::{OpenedNode, StartReport, StartedNode};
+pub use start::{InitialState, OpenedNode, StartReport, StartedNode};
 pub use workers::{
     CallError, Guard, Leadership, NoopObserver, Observer, Span, TRACE_TARGET, Threads, Trace,
 };

@@ -203,6 +203,58 @@ fn roll_back(cluster: &mut Cluster, node: usize, copy: &str) {
     copy_directory(cluster, copy, &format!("n{}", node + 1));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_in_the_flags_is_restored_only_if_no_member_has_data() {
+    let mut cluster = joining_nodes(3, 3);
+    let backup = backup_with("saved").await;
+    let path = cluster.directory().join("backup");
+    fs::write(&path, backup).expect("write the backup");
+    for node in 0..3 {
+        cluster.add_flags(node, "--restore-from=@/backup --bump-revision=1000 --mark-compacted");
+    }
+    // This is what a crash during the restore leaves behind.
+    fs::create_dir_all(cluster.directory().join("n1/member/restoring/member")).expect("create");
+
+    start(&mut cluster, &[0, 1, 2]);
+    wait_for_voters(&mut cluster, 3).await;
+    assert_eq!(get(&mut cluster, 2).await, "saved");
+    let header = cluster.status(2).await.expect("get the status").header.expect("has a header");
+    assert!(header.revision > 1000, "{header:?}");
+
+    // The bootstrap member is the only one that would restore.
+    put(&mut cluster, 2, "later").await;
+    cluster.kill().expect("kill all nodes");
+    wipe(&mut cluster, 0);
+    start(&mut cluster, &[0, 1, 2]);
+    wait_for_voters(&mut cluster, 3).await;
+    assert_eq!(get(&mut cluster, 0).await, "later");
+    assert_eq!(cluster.cluster_id(0).await, header.cluster_id);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn initial_members_restore_the_same_backup_and_reject_a_damaged_one() {
+    let mut cluster = Cluster::unstarted(2, &[FAST_ELECTIONS], &[]);
+    (0..2).for_each(|node| cluster.add_flags(node, "--restore-from=@/backup"));
+    let path = cluster.directory().join("backup");
+    let mut backup = backup_with("saved").await;
+
+    backup[0] ^= 1;
+    fs::write(&path, &backup).expect("write the backup");
+    assert_exits(&mut cluster, 0, 1, &["SHA-256 does not match"]);
+
+    backup[0] ^= 1;
+    fs::write(&path, &backup).expect("write the backup");
+    cluster.start_all().await;
+    assert_eq!(get(&mut cluster, 1).await, "saved");
+}
+
+/// A backup of another cluster, in which the key has this value.
+async fn backup_with(value: &'static str) -> Vec<u8> {
+    let mut cluster = Cluster::start(1, &[]).await;
+    put(&mut cluster, 0, value).await;
+    download_backup(&cluster).await
+}
+
 async fn put(cluster: &mut Cluster, node: usize, value: &'static str) {
     let put = PutRequest { key: "key".into(), value: value.into(), ..PutRequest::default() };
     let done = cluster.until("a put", STEP_TIMEOUT, async |cluster| {

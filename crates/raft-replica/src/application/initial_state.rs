@@ -201,6 +201,7 @@ impl<S: StateMachine> InitialState for LazyState<S> {
         &self,
         snapshots: &dyn SnapshotStore,
         membership: Membership,
+        _temporary: &DataDir,
     ) -> Result<SnapshotMeta, StartError> {
         match &self.backup {
             Some(path) => self.restore(path, snapshots, membership),

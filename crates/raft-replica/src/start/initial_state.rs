@@ -29,19 +29,34 @@ use crate::space::DiskReserve;
 
 /// The source of the state with which a new cluster begins. The methods may block.
 pub trait InitialState: Send + Sync {
+    /// The kind of source, which decides what is deleted after an interrupted attempt.
     fn origin(&self) -> Origin;
 
     /// Checks the source before the directory is touched.
+    ///
+    /// # Errors
+    ///
+    /// [`StartError::Backup`] if the source is missing or damaged.
     fn verify(&self) -> Result<(), StartError>;
 
     /// A number that is the same for equal states. `bootstrap` is the initial membership.
+    ///
+    /// # Errors
+    ///
+    /// [`StartError::Backup`] or [`StartError::StateMachine`] if the source cannot be read.
     fn digest(&self, bootstrap: &SnapshotMeta) -> Result<u128, StartError>;
 
-    /// Writes the state as a snapshot with this membership, and returns what it covers.
+    /// Writes the state as a snapshot with this membership, and returns what it covers. The node
+    /// deletes `temporary` afterwards.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`InitialState::digest`], and [`StartError::Storage`] if a write fails.
     fn write(
         &self,
         snapshots: &dyn SnapshotStore,
         membership: Membership,
+        temporary: &DataDir,
     ) -> Result<SnapshotMeta, StartError>;
 }
 
@@ -111,13 +126,17 @@ impl PreparedState {
     /// Writes the snapshot, and an empty log after it. This call blocks.
     pub fn write(self, owner: &Owner, record: &ClusterRecord, seed: u64) -> Result<(), StartError> {
         let origin = self.state.origin();
-        self.data_dir.begin_initial_state(origin)?;
+        if origin == Origin::Backup {
+            tracing::info!("restoring the backup");
+        }
+        let temporary = self.data_dir.begin_initial_state(origin)?;
 
         let snapshots = match self.snapshot_store {
             Some(snapshots) => snapshots,
             None => self.data_dir.open_snapshots(self.disk_reserve)?,
         };
-        let covered = self.state.write(&*snapshots, owner.bootstrap.membership.clone())?;
+        let membership = owner.bootstrap.membership.clone();
+        let covered = self.state.write(&*snapshots, membership, &temporary)?;
 
         identity::begin_member(&self.data_dir, record)?;
         self.data_dir.create_log_after(covered, self.log_store, owner, seed)?;

@@ -43,7 +43,7 @@ use crate::space::{self, Disk, SpaceMonitor, StateMeter};
 use crate::workers::WorkerSet;
 pub(crate) use address::wait_until_address_is_recorded;
 use checks::{check_directory, check_not_dismissed, dismiss, stop_if_directory_is_lost};
-pub(crate) use initial_state::InitialState;
+pub use initial_state::InitialState;
 use initial_state::PreparedState;
 use join::{Admission, JoinTask};
 use port::PeerPort;

@@ -112,6 +112,9 @@ fn needs_initial_members(settings: &Settings) -> Result<bool, NodeStartError> {
     if settings.force_new_cluster {
         builder = builder.force_new_cluster();
     }
+    if let Some(backup) = &settings.restore_from {
+        builder = builder.restore_from(backup);
+    }
     builder.needs_initial_members()
 }
 

@@ -316,6 +316,7 @@ async fn start(
         .catch_up_log_bytes(settings.catch_up_log_bytes)
         .disk_reserve(settings.disk_reserve)
         .max_format_version(settings.max_format_version)
+        .bump_revision(settings.revision_bump)
         .observer(metrics)
         .client_limits(ClientLimits {
             timeout: settings.request_timeout(),
@@ -356,7 +357,10 @@ async fn start(
         builder = builder.join_existing();
     }
     if settings.force_new_cluster {
-        builder = builder.force_new_cluster().bump_revision(settings.revision_bump);
+        builder = builder.force_new_cluster();
+    }
+    if let Some(backup) = &settings.restore_from {
+        builder = builder.restore_from(backup);
     }
 
     if let Some(entries) = settings.snapshot_count {

@@ -151,7 +151,9 @@ pub struct Settings {
     pub log_rotation: Option<Rotation>,
     /// Whether to form a new single-member cluster, after quorum is lost.
     pub force_new_cluster: bool,
-    /// What a forced new cluster adds to the revision.
+    /// The backup with which a new cluster begins.
+    pub restore_from: Option<PathBuf>,
+    /// What a forced or restored cluster adds to the revision.
     pub revision_bump: u64,
     /// The newest format version that the cluster may use.
     pub max_format_version: u32,
@@ -315,6 +317,7 @@ impl Settings {
             log_rotation: log_rotation(values)?,
             log_outputs: values.text("log-outputs").split(',').map(str::to_owned).collect(),
             force_new_cluster: values.switch("force-new-cluster")?,
+            restore_from: tls::path(values, "restore-from"),
             revision_bump: revision_bump(values)?,
             max_format_version: max_format_version(values)?,
             log_store: log_store(values)?,

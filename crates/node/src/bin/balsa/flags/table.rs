@@ -420,10 +420,16 @@ pub const FLAGS: &[Flag] = &[
         "form a new single-member cluster, after quorum is permanently lost",
     ),
     implemented(
+        "restore-from",
+        Text,
+        "",
+        "a backup with which a new cluster begins; ignored if the node has data or joins a cluster",
+    ),
+    implemented(
         "bump-revision",
         Number,
         "0",
-        "with --force-new-cluster: amount to add to the revision",
+        "with --force-new-cluster or --restore-from: amount to add to the revision",
     ),
     implemented("mark-compacted", Bool, "false", "compact all history; requires --bump-revision"),
     flag("unsafe-no-fsync", Bool, "false", NoEffect),
