@@ -4,12 +4,13 @@ image:
   repository: ghcr.io/balsa-kv/balsa
   # Defaults to the chart's version.
   tag: ""
+  pullPolicy: IfNotPresent
   pullSecrets: []
 
 # New pods join by themselves. To scale down, remove the last member with kvctl first.
 members: 3
 
-# Flags for balsa, without "--". Quote large numbers.
+# Flags for balsa, without "--".
 flags:
   auto-compaction-retention: 1h
   metrics: extensive
@@ -31,8 +32,8 @@ service:
   annotations: {}
 
 backup:
-  # A PersistentVolumeClaim for backups; without it, none are taken. All members read it during a
-  # restore, so it needs the access mode ReadWriteMany.
+  # A PersistentVolumeClaim for backups; without it, none are taken. All members mount it while
+  # `restore` is set, so it needs the access mode ReadWriteMany.
   claim: ""
   # Each schedule overwrites its own file, NAME.db. Set a schedule to null to disable it.
   schedules:
@@ -49,12 +50,61 @@ backup:
   resources:
     requests: {cpu: 50m, memory: 64Mi}
 
-# A file in backup.claim to restore a new installation from.
+# A file in backup.claim to restore a new installation from. It has no effect while any member has data.
 restore: ""
+
+# Restricts who may connect. Only members may use the peer port. It needs a network plugin that
+# enforces policies.
+networkPolicy:
+  enabled: false
+  # Who may use the client port, besides members and backups, as in a policy's `from`. By default,
+  # all pods of this namespace. Clients behind a load balancer need an ipBlock.
+  clients:
+    - podSelector: {}
+  # The same for the metrics port. By default, all pods.
+  metrics:
+    - namespaceSelector: {}
+  # What the pods may connect to besides each other, as in a policy's `egress`. By default,
+  # anything. They need at least DNS.
+  egress:
+    - {}
+
+# These two need the Prometheus Operator. Set the labels that your Prometheus selects them by.
+serviceMonitor:
+  enabled: false
+  labels: {}
+  interval: 30s
+prometheusRule:
+  enabled: false
+  labels: {}
+
+# For all objects and pods.
+commonLabels: {}
+
+# For all pods, and for all containers. Set a field to null to remove it, such as the three ids on
+# OpenShift.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+
+# Added to the members' env, envFrom, volumes and volumeMounts.
+extraEnv: []
+extraEnvFrom: []
+extraVolumes: []
+extraVolumeMounts: []
 
 # A member sizes its caches and queues from limits.memory, if that is set (docs/operations/limits.md).
 resources:
   requests: {cpu: 200m, memory: 512Mi}
+podLabels: {}
 podAnnotations: {}
 priorityClassName: ""
 nodeSelector: {}

@@ -1,12 +1,31 @@
-{{- define "balsa.labels" -}}
+{{/* Selects the members and the backup pods. */}}
+{{- define "balsa.selector" -}}
 app.kubernetes.io/name: balsa
-app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
 {{/* Backup pods must not match this. */}}
-{{- define "balsa.memberLabels" -}}
-{{ include "balsa.labels" . }}
+{{- define "balsa.memberSelector" -}}
+{{ include "balsa.selector" . }}
 app.kubernetes.io/component: member
+{{- end }}
+
+{{/*
+An object's labels. Takes a list of the root context and any further maps of labels. The user's
+labels cannot replace those that selectors rely on, and are in no selector, which is immutable.
+*/}}
+{{- define "balsa.labels" -}}
+{{- $root := first . }}
+{{- $labels := include "balsa.selector" $root | fromYaml }}
+{{- range append (rest .) $root.Values.commonLabels }}
+{{- $labels = merge $labels (. | default dict) }}
+{{- end }}
+{{- toYaml $labels }}
+{{- end }}
+
+{{/* The label `job` of the members' metrics. Alerts and dashboard need one for each cluster. */}}
+{{- define "balsa.job" -}}
+balsa/{{ .Release.Namespace }}/{{ .Release.Name }}
 {{- end }}
 
 {{- define "balsa.scheme" -}}
@@ -23,13 +42,7 @@ app.kubernetes.io/component: member
 automountServiceAccountToken: false
 # For a Service named etcd or kvctl, Kubernetes would set variables that the binaries read.
 enableServiceLinks: false
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 65532
-  runAsGroup: 65532
-  fsGroup: 65532
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile: {type: RuntimeDefault}
+securityContext: {{ toJson .Values.podSecurityContext }}
 imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
 nodeSelector: {{ toJson .Values.nodeSelector }}
 tolerations: {{ toJson .Values.tolerations }}
@@ -38,11 +51,9 @@ tolerations: {{ toJson .Values.tolerations }}
 {{/* What all containers have in common. */}}
 {{- define "balsa.container" -}}
 image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
-securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities: {drop: [ALL]}
+securityContext: {{ toJson .Values.securityContext }}
 {{- end }}
 
 {{- define "balsa.kvctlTls" -}}

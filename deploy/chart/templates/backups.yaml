@@ -1,13 +1,12 @@
 {{- $secret := .Values.backup.secret | default .Values.tls.secret }}
 {{- range $name, $schedule := .Values.backup.schedules }}
-{{- /* During a restore, a backup could replace the file after some members have read it. */}}
-{{- if and $schedule $.Values.backup.claim (not $.Values.restore) }}
+{{- if and $schedule $.Values.backup.claim }}
 ---
 apiVersion: batch/v1
 kind: CronJob
 metadata:
   name: {{ $.Release.Name }}-backup-{{ $name }}
-  labels: {{- include "balsa.labels" $ | nindent 4 }}
+  labels: {{- include "balsa.labels" (list $) | nindent 4 }}
 spec:
   schedule: {{ quote $schedule }}
   concurrencyPolicy: Forbid
@@ -17,7 +16,7 @@ spec:
       activeDeadlineSeconds: 3600
       template:
         metadata:
-          labels: {{- include "balsa.labels" $ | nindent 12 }}
+          labels: {{- include "balsa.labels" (list $) | nindent 12 }}
         spec:
           {{- include "balsa.pod" $ | nindent 10 }}
           restartPolicy: Never

@@ -3,11 +3,9 @@
 {{- $domain := include "balsa.domain" . }}
 {{- $url := printf "%s://$(POD).%s" $scheme $domain }}
 {{- $members := int .Values.members }}
-{{- $cluster := list }}
 {{- $peers := list }}
 {{- range until $members }}
 {{- $peers = append $peers (printf "%s://%s-%d.%s:2380" $scheme $name . $domain) }}
-{{- $cluster = append $cluster (printf "%s-%d=%s" $name . (last $peers)) }}
 {{- end }}
 
 {{- with lookup "v1" "ConfigMap" .Release.Namespace $name }}
@@ -28,7 +26,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ $name }}
-  labels: {{- include "balsa.labels" . | nindent 4 }}
+  labels: {{- include "balsa.labels" (list .) | nindent 4 }}
 data:
   ETCD_JOIN: {{ join "," $peers }}
   ETCD_BOOTSTRAP_MEMBER: {{ $name }}-0
@@ -39,17 +37,17 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ $name }}
-  labels: {{- include "balsa.labels" . | nindent 4 }}
+  labels: {{- include "balsa.labels" (list .) | nindent 4 }}
 spec:
   maxUnavailable: 1
   selector:
-    matchLabels: {{- include "balsa.memberLabels" . | nindent 6 }}
+    matchLabels: {{- include "balsa.memberSelector" . | nindent 6 }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
-  labels: {{- include "balsa.labels" . | nindent 4 }}
+  labels: {{- include "balsa.labels" (list .) | nindent 4 }}
 spec:
   replicas: {{ $members }}
   serviceName: {{ $name }}-members
@@ -59,10 +57,10 @@ spec:
   # DNS caches the old address for up to 30 seconds.
   minReadySeconds: 30
   selector:
-    matchLabels: {{- include "balsa.memberLabels" . | nindent 6 }}
+    matchLabels: {{- include "balsa.memberSelector" . | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "balsa.memberLabels" . | nindent 8 }}
+      labels: {{- include "balsa.labels" (list . (include "balsa.memberSelector" . | fromYaml) .Values.podLabels) | nindent 8 }}
       annotations: {{ toJson .Values.podAnnotations }}
     spec:
       {{- include "balsa.pod" . | nindent 6 }}
@@ -75,33 +73,12 @@ spec:
           whenUnsatisfiable: DoNotSchedule
           nodeTaintsPolicy: Honor
           labelSelector:
-            matchLabels: {{- include "balsa.memberLabels" . | nindent 14 }}
+            matchLabels: {{- include "balsa.memberSelector" . | nindent 14 }}
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
-            matchLabels: {{- include "balsa.memberLabels" . | nindent 14 }}
-      {{- if .Values.restore }}
-      initContainers:
-        - name: restore
-          {{- include "balsa.container" . | nindent 10 }}
-          args:
-            - restore
-            - /backups/{{ .Values.restore }}
-            - --data-dir=/var/lib/balsa/data
-            - --name=$(POD)
-            - --initial-advertise-peer-urls={{ $url }}:2380
-            - --initial-cluster={{ join "," $cluster }}
-            # Clients may have seen later revisions. This forces them to list everything again.
-            - --bump-revision=1000000000
-            - --mark-compacted
-          env:
-            - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-          resources: {{ toJson .Values.resources }}
-          volumeMounts:
-            - {name: data, mountPath: /var/lib/balsa}
-            - {name: backups, mountPath: /backups, readOnly: true}
-      {{- end }}
+            matchLabels: {{- include "balsa.memberSelector" . | nindent 14 }}
       containers:
         - name: balsa
           {{- include "balsa.container" . | nindent 10 }}
@@ -125,17 +102,35 @@ spec:
             # The certificate cannot list pod addresses, because they change.
             - --peer-skip-client-san-verification
             {{- end }}
+            {{- with .Values.restore }}
+            # Only the pod that bootstraps the cluster reads the file.
+            - {{ printf "--restore-from=/backups/%s" . | quote }}
+            # Clients may have seen later revisions. This forces them to list everything again.
+            - --bump-revision=1000000000
+            - --mark-compacted
+            {{- end }}
             {{- range $flag, $value := .Values.flags }}
+            {{- /* Helm reads the numbers in files and earlier releases as floats, and prints 1e+06. */}}
+            {{- if kindIs "float64" $value }}
+            - {{ printf "--%s=%.0f" $flag $value | quote }}
+            {{- else if not (kindIs "invalid" $value) }}
             - {{ printf "--%s=%v" $flag $value | quote }}
+            {{- end }}
             {{- end }}
           envFrom:
             - configMapRef: {name: {{ $name }}}
+            {{- range .Values.extraEnvFrom }}
+            - {{ toJson . }}
+            {{- end }}
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             # For `kubectl exec POD -- kvctl`.
             - {name: KVCTL_ENDPOINTS, value: "{{ $url }}:2379"}
             {{- if .Values.tls.secret }}
             {{- include "balsa.kvctlTls" . | nindent 12 }}
+            {{- end }}
+            {{- range .Values.extraEnv }}
+            - {{ toJson . }}
             {{- end }}
           ports:
             - {name: client, containerPort: 2379}
@@ -160,13 +155,22 @@ spec:
             {{- if .Values.tls.secret }}
             - {name: tls, mountPath: /tls, readOnly: true}
             {{- end }}
-      {{- if or .Values.tls.secret .Values.restore }}
+            {{- if .Values.restore }}
+            - {name: backups, mountPath: /backups, readOnly: true}
+            {{- end }}
+            {{- range .Values.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
+      {{- if or .Values.tls.secret .Values.restore .Values.extraVolumes }}
       volumes:
         {{- with .Values.tls.secret }}
         - {name: tls, secret: {secretName: {{ . }}, defaultMode: 0440}}
         {{- end }}
         {{- if .Values.restore }}
         - {name: backups, persistentVolumeClaim: {claimName: {{ .Values.backup.claim }}, readOnly: true}}
+        {{- end }}
+        {{- range .Values.extraVolumes }}
+        - {{ toJson . }}
         {{- end }}
       {{- end }}
   volumeClaimTemplates:

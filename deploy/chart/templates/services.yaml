@@ -6,11 +6,11 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ .Release.Name }}
-  labels: {{- include "balsa.labels" . | nindent 4 }}
+  labels: {{- include "balsa.labels" (list .) | nindent 4 }}
   annotations: {{ toJson .Values.service.annotations }}
 spec:
   type: {{ .Values.service.type }}
-  selector: {{- include "balsa.memberLabels" . | nindent 4 }}
+  selector: {{- include "balsa.memberSelector" . | nindent 4 }}
   ports:
     - {name: client, port: 2379}
 ---
@@ -19,11 +19,11 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ .Release.Name }}-members
-  labels: {{- include "balsa.memberLabels" . | nindent 4 }}
+  labels: {{- include "balsa.labels" (list . (include "balsa.memberSelector" . | fromYaml)) | nindent 4 }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
-  selector: {{- include "balsa.memberLabels" . | nindent 4 }}
+  selector: {{- include "balsa.memberSelector" . | nindent 4 }}
   ports:
     - {name: client, port: 2379}
     - {name: peer, port: 2380}

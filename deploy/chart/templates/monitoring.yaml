@@ -1,0 +1,33 @@
+{{- if .Values.serviceMonitor.enabled }}
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{- include "balsa.labels" (list . .Values.serviceMonitor.labels) | nindent 4 }}
+spec:
+  # The headless service, which also lists the members that are not ready.
+  selector:
+    matchLabels: {{- include "balsa.memberSelector" . | nindent 6 }}
+  endpoints:
+    - port: metrics
+      interval: {{ .Values.serviceMonitor.interval }}
+      relabelings:
+        - {action: replace, targetLabel: job, replacement: {{ include "balsa.job" . }}}
+        # A pod's address changes with each restart.
+        - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
+{{- end }}
+{{- if .Values.prometheusRule.enabled }}
+{{- $rules := .Files.Get "alerts.yaml" }}
+{{- /* Otherwise each release would alert about all clusters. */}}
+{{- if .Values.serviceMonitor.enabled }}
+{{- $rules = replace `job=~".*balsa.*"` (printf "job=%q" (include "balsa.job" .)) $rules }}
+{{- end }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{- include "balsa.labels" (list . .Values.prometheusRule.labels) | nindent 4 }}
+spec:
+  groups: {{- (fromYaml $rules).groups | required "alerts.yaml has no rules" | toYaml | nindent 4 }}
+{{- end }}

@@ -1,0 +1,36 @@
+{{- if .Values.networkPolicy.enabled }}
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{- include "balsa.labels" (list .) | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels: {{- include "balsa.selector" . | nindent 6 }}
+  policyTypes: [Ingress, Egress]
+  ingress:
+    - ports: [{port: 2380}]
+      from:
+        - podSelector:
+            matchLabels: {{- include "balsa.memberSelector" . | nindent 14 }}
+    - ports: [{port: 2379}]
+      from:
+        - podSelector:
+            matchLabels: {{- include "balsa.selector" . | nindent 14 }}
+        {{- range .Values.networkPolicy.clients }}
+        - {{ toJson . }}
+        {{- end }}
+    {{- /* A rule with an empty list would allow everyone. */}}
+    {{- with .Values.networkPolicy.metrics }}
+    - ports: [{port: 2381}]
+      from: {{ toJson . }}
+    {{- end }}
+  egress:
+    - ports: [{port: 2379}, {port: 2380}]
+      to:
+        - podSelector:
+            matchLabels: {{- include "balsa.memberSelector" . | nindent 14 }}
+    {{- range .Values.networkPolicy.egress }}
+    - {{ toJson . }}
+    {{- end }}
+{{- end }}
