@@ -21,6 +21,7 @@ use balsa_raft_core::{Membership, NodeId, SnapshotMeta};
 use balsa_raft_replica::directory::{self, DataDir, Origin, Owner, member_dir};
 use balsa_raft_replica::identity::ClusterRecord;
 use balsa_raft_replica::membership::restored_cluster_id;
+use balsa_raft_replica::{InitialState, StartError};
 use balsa_raft_storage::{RawStateMachine, SnapshotStore, StorageError};
 use bytes::Bytes;
 

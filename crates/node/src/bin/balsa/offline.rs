@@ -68,7 +68,9 @@ pub fn export(line: impl IntoIterator<Item = String>) -> Result<String, FlagErro
         )),
         Err(error @ ExportError::Replay(ReplayError::Entry { index, .. })) => {
             let before = index.prev();
-            Err(FlagError::Unavailable(format!("{error}\nTo stop before it, use --to-index {before}")))
+            Err(FlagError::Unavailable(format!(
+                "{error}\nTo stop before it, use --to-index {before}"
+            )))
         }
         Err(error) => Err(FlagError::Unavailable(error.to_string())),
     }

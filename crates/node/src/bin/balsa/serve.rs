@@ -427,8 +427,9 @@ fn bind(
     sharing: PortSharing,
 ) -> Result<Vec<Listener>, RunError> {
     let bind = |(address, encryption): &(ListenAddress, Encryption)| {
-        let listener =
-            address.bind(sharing).and_then(|socket| socket.listen(BACKLOG)?.with_tls(tls, *encryption));
+        let listener = address
+            .bind(sharing)
+            .and_then(|socket| socket.listen(BACKLOG)?.with_tls(tls, *encryption));
         listener.map_err(|error| RunError::Listen { whom, address: address.clone(), error })
     };
     sockets.iter().map(bind).collect()

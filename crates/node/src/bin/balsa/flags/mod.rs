@@ -83,7 +83,8 @@ pub fn read(
     let values = values.with_variables(otel_variables);
     values.check(&mut warnings)?;
     let settings = Settings::new(&values, &mut warnings)?;
-    if settings.revision_bump > 0 && !settings.force_new_cluster && settings.restore_from.is_none() {
+    if settings.revision_bump > 0 && !settings.force_new_cluster && settings.restore_from.is_none()
+    {
         let needed = "--force-new-cluster or --restore-from";
         warnings.push(format!("--bump-revision has no effect without {needed}"));
     }
@@ -141,7 +142,10 @@ mod tests {
     #[test]
     fn a_bump_needs_a_forced_start_and_a_compaction() {
         let (_, warnings) = served("--bump-revision 5 --mark-compacted", &[]);
-        assert_eq!(warnings, ["--bump-revision has no effect without --force-new-cluster or --restore-from"]);
+        assert_eq!(
+            warnings,
+            ["--bump-revision has no effect without --force-new-cluster or --restore-from"]
+        );
         let alone = task("--force-new-cluster --bump-revision 5", &[]);
         assert!(alone.is_err_and(|error| error.to_string().contains("need each other")));
     }

@@ -198,7 +198,11 @@ impl PortFlags {
     fn protections(&self, values: &Values) -> Result<Vec<&'static str>, FlagError> {
         let names = [self.trusted_ca, self.crl, self.allowed_cn, self.allowed_hostname];
         let cert_auth = values.switch(self.cert_auth)?.then_some(self.cert_auth);
-        Ok(names.into_iter().filter(|name| !values.text(name).is_empty()).chain(cert_auth).collect())
+        Ok(names
+            .into_iter()
+            .filter(|name| !values.text(name).is_empty())
+            .chain(cert_auth)
+            .collect())
     }
 }
 
