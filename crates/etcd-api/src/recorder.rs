@@ -246,7 +246,9 @@ impl Peer {
                 self.confirmed_ms = latest_ms;
                 self.has_sent_all = true;
             }
-            Err(error) => tracing::debug!(peer = %id, %error, "cannot report the timeline"),
+            Err(error) => {
+                tracing::debug!(peer = format!("{id:x}"), %error, "cannot report the timeline");
+            }
         }
     }
 }
