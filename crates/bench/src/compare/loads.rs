@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::results::{BALSA, Metric, Row};
 
-/// The row of `HashKV`, which has a bound of its own.
+/// The row of `HashKV`, which has a separate bound.
 pub const HASH_ROW: &str = "1 GB, HashKV";
-/// The row of a large backup's first byte, which has a bound of its own.
+/// The row of a large backup's first byte, which has a separate bound.
 pub const FIRST_BYTE_ROW: &str = "8 GB, first byte of a backup";
 
 /// A name for one or more loads on the command line.

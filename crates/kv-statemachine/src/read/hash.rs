@@ -41,8 +41,8 @@ impl HashPart {
     }
 }
 
-/// Computes one of several `parts` of etcd's hash of all versions up to a revision (0 for the latest), over the bytes that
-/// etcd would have on disk:
+/// Computes one of several `parts` of etcd's hash of all versions up to a revision (0 for the
+/// latest), over the bytes that etcd would have on disk:
 ///
 /// ```text
 ///   CRC-32C of "key", then for each change by revision and sub-revision:
