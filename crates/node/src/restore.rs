@@ -116,8 +116,8 @@ impl NodeBuilder {
         let OpenBackup { path, file, checked } = source.open(self.names)?;
 
         let data_dir = &settings.data_dir;
-        let created =
-            data_dir.path().and_then(|root| first_missing([root.clone(), member_dir(&root)]));
+        let new_root = data_dir.path().filter(|root| is_missing(root));
+        let new_member = data_dir.path().map(|root| member_dir(&root)).filter(|it| is_missing(it));
         let restore = directory::Restore::begin(data_dir)?;
         create_guard(data_dir)?;
 
@@ -130,9 +130,13 @@ impl NodeBuilder {
 
         if let Err(error) = hash {
             drop(restore);
-            if let Some(created) = created {
-                // If this fails, the unfinished restore still keeps a node from starting.
-                let _ = fs::remove_dir_all(created);
+            // If this fails, the unfinished restore still keeps a node from starting.
+            if let Some(member) = new_member {
+                let _ = fs::remove_dir_all(member);
+            }
+            // Only if it is empty: another program may have put files there meanwhile.
+            if let Some(root) = new_root {
+                let _ = fs::remove_dir(root);
             }
             return Err(unusable(&path, error));
         }
@@ -264,10 +268,9 @@ impl InitialState for InitialBackup {
     }
 }
 
-/// The first of these paths at which there is nothing, not even a link.
-fn first_missing(paths: [PathBuf; 2]) -> Option<PathBuf> {
-    let is_missing = |error: io::Error| error.kind() == io::ErrorKind::NotFound;
-    paths.into_iter().find(|path| fs::symlink_metadata(path).is_err_and(is_missing))
+/// Whether there is nothing at a path, not even a link.
+fn is_missing(path: &Path) -> bool {
+    fs::symlink_metadata(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
 trait BackupReader: Read + Seek {}
