@@ -24,7 +24,7 @@ pub(crate) struct Overlay {
     changed: [ChangedRows; KEYSPACE_COUNT],
     /// See [`Overlay::memory_bytes`].
     memory_bytes: usize,
-    /// Whoever adds or removes a row outside `meta` updates this.
+    /// Must be updated for each row outside `meta` that is added or removed.
     pub live: LiveBytes,
 }
 
