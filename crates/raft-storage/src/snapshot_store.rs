@@ -106,6 +106,15 @@ pub trait SnapshotSink: Send {
     /// [`StorageError::Io`] if an I/O operation fails.
     fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError>;
 
+    /// Announces that this many bytes will be copied to the sink's file system.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Io`] if they would leave too little space for the log.
+    fn check_space(&mut self, _bytes: u64) -> Result<(), StorageError> {
+        Ok(())
+    }
+
     /// An empty directory on the same file system. Files that the state machine puts there, such as
     /// a checkpoint's hard links, become part of the snapshot. Returns `None` if snapshots are not
     /// stored in real directories.

@@ -95,12 +95,15 @@ impl PinnedState {
     }
 
     /// Captures the state if necessary, and returns the directory with its files.
-    pub(super) fn take(&self) -> Result<Directory, StorageError> {
+    pub(super) fn take(&self, sink: &mut dyn SnapshotSink) -> Result<Directory, StorageError> {
         // The lock is released before files are copied, since commits take it too.
         let capture = std::mem::replace(&mut *self.captured(), Capture::Taken);
         match capture {
             Capture::Linked(directory) => Ok(directory),
-            Capture::Retained(files) => files.copy_to(&self.target),
+            Capture::Retained(files) => {
+                sink.check_space(files.table_bytes())?;
+                files.copy_to(&self.target)
+            }
             Capture::Failed(error) => Err(error),
             Capture::Pending | Capture::Taken => {
                 let what = "a checkpoint can be written only once".to_owned();
@@ -171,6 +174,13 @@ impl RetainedFiles {
         let mut tables = directory::list(database.directory())?;
         tables.retain(|name| name.ends_with(".sst"));
         Ok(RetainedFiles { guard, manifest_name, manifest, tables })
+    }
+
+    /// The size of the SST files that still exist.
+    fn table_bytes(&self) -> u64 {
+        let directory = self.guard.0.directory();
+        let files = self.tables.iter().filter_map(|name| fs::metadata(directory.join(name)).ok());
+        files.map(|file| file.len()).sum()
     }
 
     /// Writes a database to a new directory. Its files are synced.
@@ -250,7 +260,7 @@ impl Checkpoint for RocksCheckpoint {
         self: Box<Self>,
         sink: &mut dyn SnapshotSink,
     ) -> Result<Arc<dyn StateView>, StorageError> {
-        let captured = self.pin.take()?;
+        let captured = self.pin.take(sink)?;
         let files = files_of(captured.path())?;
 
         let written = match sink.directory() {

@@ -165,7 +165,9 @@ impl FileSink {
         let builder = SnapshotBuilder::new(registry.clone())?;
         Ok(FileSink { registry, builder, reserve, unchecked: 0 })
     }
+}
 
+impl SnapshotSink for FileSink {
     /// Fails before the snapshot fills the disk, where the next write of the log would end the node.
     fn check_space(&mut self, bytes: u64) -> Result<(), StorageError> {
         self.unchecked += bytes;
@@ -183,9 +185,7 @@ impl FileSink {
             _ => Ok(()),
         }
     }
-}
 
-impl SnapshotSink for FileSink {
     fn begin_file(&mut self, name: &str) -> Result<(), StorageError> {
         self.builder.begin(name)
     }
