@@ -320,6 +320,18 @@ impl Bootstrap {
             let Ok((Ok(reported), address)) = response else { continue };
             check_application(*application, &reported)?;
             if self.has_initial_state && has_other_state(&reported, owner) {
+                // The advice below would empty the directories of a cluster that is in use.
+                let member = reported.membership.members.get(&owner.node);
+                if member.is_some_and(|member| member.storage_id.is_some()) {
+                    return Err(StartError::Join(format!(
+                        "the cluster {:x} is running at {}, and this member has had data in it: \
+                         remove the member, add it again, and start it with {}. To replace that \
+                         cluster instead, stop all its members first",
+                        reported.lineage.cluster,
+                        address.url(),
+                        names.join_existing
+                    )));
+                }
                 return Err(StartError::NotAdmitted(format!(
                     "the initial member at {} has begun with another state, backup or version of \
                      the program than this node. Empty the data directories of the nodes with the \

@@ -144,6 +144,9 @@ async fn try_open(
     let initial_state = if is_new {
         PreparedState::new(&runtime, &settings, &mut owner, &record).await?
     } else {
+        if settings.initial_state.as_ref().is_some_and(|state| state.origin() == Origin::Backup) {
+            tracing::warn!("ignoring the backup: this node already has data");
+        }
         None
     };
     let lineage = record.lineage(owner.cluster);
