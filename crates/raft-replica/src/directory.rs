@@ -371,6 +371,15 @@ impl DataDir {
         self.exists(&member(name))
     }
 
+    /// Whether a running node has the directory open.
+    pub fn is_in_use(&self) -> bool {
+        PARTS.iter().any(|part| {
+            let lock = member(&format!("{part}/lock"));
+            self.exists(&lock).unwrap_or(false)
+                && self.files.lock(&lock).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+        })
+    }
+
     pub(crate) fn rejected(&self, why: &str) -> StorageError {
         StorageError::Rejected { directory: self.files.describe(""), why: why.to_owned() }
     }

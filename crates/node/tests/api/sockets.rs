@@ -71,6 +71,19 @@ fn members_reach_each_other_at_unix_sockets() {
     nodes.iter_mut().for_each(Balsa::ready);
 }
 
+#[test]
+fn a_successor_with_shared_ports_waits_for_the_data_directory() {
+    let home = tempfile::tempdir().expect("create temp dir");
+    let flags = format!("--socket-reuse-port --data-dir {}", home.path().join("data").display());
+    let mut first = Balsa::node(&flags);
+    first.ready();
+
+    let mut second = Balsa::node(&flags);
+    until_blocking("the wait in the log", || second.log().contains("waiting for it to exit"));
+    first.stop();
+    second.ready();
+}
+
 /// The two flags give the same address by different names: `127.0.0.1` and `localhost`.
 #[test]
 fn a_host_name_and_its_address_count_as_the_same_url() {

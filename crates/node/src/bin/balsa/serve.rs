@@ -36,6 +36,8 @@ const EXIT_DISK: u8 = 74;
 const EXIT_NEEDS_OPERATOR: u8 = 78;
 /// The shutdown timeout. A longer shutdown means that a disk is hanging.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a successor checks whether the data directory is free.
+const LOCK_POLL: Duration = Duration::from_millis(20);
 /// A signal within this time of the first one is treated as a duplicate.
 const SAME_REQUEST: Duration = Duration::from_secs(1);
 /// The logged reason for a stop at the end of standard input.
@@ -94,6 +96,16 @@ pub fn run(settings: Settings) -> ExitCode {
     }
 }
 
+async fn wait_until_unused(path: &Path) {
+    let data_dir = DataDir::from(path);
+    if data_dir.is_in_use() {
+        tracing::warn!("another process uses the data directory; waiting for it to exit");
+    }
+    while data_dir.is_in_use() {
+        tokio::time::sleep(LOCK_POLL).await;
+    }
+}
+
 async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
     raise_file_limit();
 
@@ -102,6 +114,15 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
     adopt_etcd_data(&settings)?;
 
     let mut stop = StopRequests::new(settings.stop_with_stdin).map_err(RunError::Signals)?;
+
+    // With shared ports, a successor may start before its predecessor stops, as with etcd. It must
+    // not take a share of the connections while it waits.
+    if settings.port_sharing == PortSharing::Shared {
+        tokio::select! {
+            () = wait_until_unused(&settings.data_dir) => {}
+            _ = stop.requested() => return Ok(ExitCode::SUCCESS),
+        }
+    }
 
     tokio::select! {
         found = discovery::find_initial_members(&mut settings) => found?,
