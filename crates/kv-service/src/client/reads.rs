@@ -55,7 +55,7 @@ pub struct MeteredResponse<T> {
     pub response: T,
     /// Covers the response and its copies. Keep it until the response is sent.
     pub memory: Permit,
-    /// How long reading or applying took, without the time in queues. Zero for a few single keys.
+    /// How long reading or applying took, without the time in queues.
     pub took: Duration,
 }
 
@@ -139,11 +139,12 @@ impl Client {
         read: impl FnOnce(&mut Meter) -> Option<Result<T, ReadError>>,
     ) -> Option<Result<MeteredResponse<T>, Error>> {
         let mut meter = self.meter(self.accounts.responses.empty_permit());
+        let start = Instant::now();
         let result = read(&mut meter).filter(|_| meter.is_covered())?;
+        let took = start.elapsed();
 
         let memory = meter.finish();
-        let served =
-            result.map(|response| MeteredResponse { response, memory, took: Duration::ZERO });
+        let served = result.map(|response| MeteredResponse { response, memory, took });
         Some(served.map_err(Error::from))
     }
 
