@@ -88,6 +88,15 @@ pub mod balsa {
         }
     }
 
+    /// A standby's commands, and the archive of a continuous backup.
+    pub mod standby {
+        /// Version 1.
+        #[allow(missing_docs, clippy::all)] // Generated.
+        pub mod v1 {
+            include!("generated/balsa.standby.v1.rs");
+        }
+    }
+
     /// The key-value store: its commands in the log, and the calls between its members.
     pub mod kv {
         /// Version 1.
@@ -97,6 +106,9 @@ pub mod balsa {
         }
     }
 }
+
+/// The gRPC metadata of a call that is meant for a standby, which sends other clients away.
+pub const STANDBY_METADATA: &str = "balsa-standby";
 
 /// The encoded `FileDescriptorSet` of all files, for gRPC reflection.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("generated/descriptors.bin");

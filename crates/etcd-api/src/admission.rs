@@ -31,9 +31,11 @@ use crate::call::{Call, convert};
 use crate::messages::{BodyReader, RequestReader, take_stream};
 use crate::metrics::{ClientBytes, Metrics};
 use crate::readiness::ReadinessGate;
+use crate::service::standby;
 use crate::{go_grpc, offload, status};
 
 /// What the admission checks of all services share.
+#[derive(Clone)]
 pub struct AdmissionChecks {
     pub gate: ReadinessGate,
     pub authenticator: Arc<Authenticator>,
@@ -100,13 +102,16 @@ impl AdmissionChecks {
         let call = Arc::clone(Call::from_extensions(request.extensions()));
         let uri = request.uri().clone();
 
-        if self.metrics.methods().is_short(uri.path()) {
+        let is_short = self.metrics.methods().is_short(uri.path());
+        if is_short {
             call.set_open_request(uri.clone())
         } else {
             call.set_long_lived()?
         }
 
         self.gate.admit(uri.path()).await?;
+        standby::admit(&self.gate.client, &request, is_short)?;
+
         let anonymous = if self.authenticator.ignores(&request) {
             None
         } else {

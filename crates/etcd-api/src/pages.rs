@@ -12,6 +12,7 @@ use axum::extract::{Extension, Path, Query, State};
 use axum::routing::any;
 use balsa_kv_service::server::Backend;
 use balsa_kv_service::{Consistency, Error};
+use balsa_kv_statemachine::standby::StandbyError;
 use balsa_kv_statemachine::{Alarm, AlarmKind, KeyRange, RangeRequest};
 use balsa_raft_core::RoleName;
 use balsa_raft_net::MemberStatus;
@@ -295,6 +296,10 @@ async fn check_health(
             return Err("RAFT NO LEADER".to_owned());
         }
         pages.check_ready()?;
+        // Liveness probes are serializable, and must pass.
+        if pages.client.maintenance().is_standby() {
+            return Err("STANDBY".to_owned());
+        }
     }
 
     let consistency =
@@ -319,7 +324,7 @@ enum HealthCheck {
     SerializableRead,
     /// The node can do a linearizable read.
     LinearizableRead,
-    /// The node is not a learner.
+    /// The node is not a learner, and its cluster is not a standby.
     NonLearner,
 }
 
@@ -482,6 +487,9 @@ impl HealthCheck {
                     == RoleName::Learner =>
             {
                 Err("not supported for learner".to_owned())
+            }
+            HealthCheck::NonLearner if pages.client.maintenance().is_standby() => {
+                Err(StandbyError::ReadOnly.to_string())
             }
             HealthCheck::NonLearner => Ok(()),
         }

@@ -11,6 +11,7 @@ use axum::middleware::from_fn_with_state;
 use axum::routing::any;
 use balsa_kv_service::server::Backend;
 use balsa_proto::balsa::monitor::v1::monitor_server::MonitorServer;
+use balsa_proto::balsa::standby::v1::standby_server::StandbyServer;
 use balsa_proto::etcdserverpb::auth_server::AuthServer;
 use balsa_proto::etcdserverpb::cluster_server::ClusterServer;
 use balsa_proto::etcdserverpb::kv_server::KvServer;
@@ -19,6 +20,7 @@ use balsa_proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use balsa_proto::etcdserverpb::watch_server::WatchServer;
 use balsa_proto::v3electionpb::election_server::ElectionServer;
 use balsa_proto::v3lockpb::lock_server::LockServer;
+use balsa_raft_net::codec::MAX_CONTENT_BYTES;
 use http::{Request, Response, header};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -36,7 +38,7 @@ use crate::pages::PageState;
 use crate::readiness::ReadinessGate;
 use crate::service::{
     AuthHandler, ClusterHandler, Context, KvHandler, LeaseHandler, LockHandler, MaintenanceHandler,
-    MonitorHandler, WatchHandler,
+    MonitorHandler, StandbyHandler, WatchHandler,
 };
 use crate::{gateway, pages, redirect, status};
 
@@ -80,7 +82,13 @@ impl Routers {
             message_bytes: options.message_bytes(),
             sending_timeout: options.sending_timeout,
         };
-        let services = ServiceRouter { router: Router::new(), checks: Arc::new(checks) };
+
+        // A replayed revision cannot be split, so it may be as large as a log entry.
+        let standby = StandbyServer::new(StandbyHandler::new(context.clone()))
+            .max_decoding_message_size(MAX_CONTENT_BYTES);
+        let for_standby = AdmissionChecks { message_bytes: MAX_CONTENT_BYTES, ..checks.clone() };
+        let services = ServiceRouter { router: Router::new(), checks: Arc::new(for_standby) };
+        let services = ServiceRouter { checks: Arc::new(checks), ..services.add(standby) };
 
         // Responses have no size limit except that of gRPC itself.
         let max_request_bytes = options.message_bytes();
@@ -222,6 +230,7 @@ fn with_reflection(services: ServiceRouter, max_request_bytes: usize) -> Service
             .with_service_name("v3lockpb.Lock")
             .with_service_name("v3electionpb.Election")
             .with_service_name("balsa.monitor.v1.Monitor")
+            .with_service_name("balsa.standby.v1.Standby")
             .with_service_name("grpc.health.v1.Health")
     };
 

@@ -173,7 +173,7 @@ fn kv_code(error: KvError) -> Code {
             Code::OutOfRange
         }
         KvError::LeaseNotFound | KvError::MemberNotFound => Code::NotFound,
-        KvError::LeaseExists => Code::FailedPrecondition,
+        KvError::LeaseExists | KvError::Standby(_) => Code::FailedPrecondition,
         KvError::NoSpace | KvError::TooManyWatchers => Code::ResourceExhausted,
         KvError::Corrupt => Code::DataLoss,
         KvError::Auth(error) => auth_code(error),

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use balsa_kv_statemachine::auth::{AuthError, Caller};
+use balsa_kv_statemachine::standby::StandbyError;
 use balsa_kv_statemachine::{
     Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, CompactResponse, Compare,
     CompareOperand, CompareResult, DeleteRangeRequest, DeleteRangeResponse, GrantLeaseRequest,
@@ -281,6 +282,7 @@ impl Model {
                 }
                 Response::Compact(CompactResponse { revision: Revision(self.revision) })
             }
+            Operation::Standby(_) => return Err(StandbyError::NotStandby.into()),
             Operation::SetMemberAttributes { .. } => Response::MemberAttributes,
             Operation::Alarm(request) => Response::Alarm(self.change_alarm(*request)?),
             Operation::GrantLease(request) => Response::GrantLease(self.grant(*request, at.index)?),
@@ -522,6 +524,7 @@ fn may_put(operation: &Operation) -> bool {
         Operation::DeleteRange(_)
         | Operation::Compact(_)
         | Operation::BumpRevision { .. }
+        | Operation::Standby(_)
         | Operation::SetMemberAttributes { .. }
         | Operation::Alarm(_)
         | Operation::RevokeLease { .. }

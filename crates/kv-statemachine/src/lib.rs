@@ -28,6 +28,8 @@
 //!
 //! **[Users and roles](auth)** are replicated. Every command is authorized against them.
 //!
+//! A **[standby]** replays the history of another cluster until it is promoted.
+//!
 //! A [`PrefixCounter`] shows operators which key prefixes use the most space or get the most
 //! writes.
 //!
@@ -81,7 +83,7 @@
 //!   machine/      KvStateMachine and KvReader: apply entries, commit, publish
 //!   watch/        the watch hub and watch streams
 //!   read/         KvView: ranges, hashes, usage by prefix, browsing
-//!   exec/         command execution: transactions, leases, compaction, cost estimates
+//!   exec/         command execution: transactions, leases, compaction, replay, cost estimates
 //!   state/        leases, users and roles, alarms, metadata
 //!   codec/        protobuf encoding; the only user of generated types
 //!   mvcc/         versioned keys on an ordered store
@@ -137,6 +139,26 @@ pub use types::response::{
 pub use {
     balsa_budget as budget, balsa_raft_core as raft_core, balsa_raft_storage as raft_storage, bytes,
 };
+
+pub mod standby {
+    //! A store that replays the history of another cluster, its *source*, with the same revisions.
+    //!
+    //! ```text
+    //!   import_standby ──▶ Replay, SetLeases, Compact ──▶ PrepareCutover ──▶ Promote
+    //!                                  │ a difference
+    //!                                  ▼
+    //!                              diverged: only ForcePromote is left
+    //! ```
+    //!
+    //! Only a [`StandbyCommand`] changes its keys and leases. It expires no lease, starts no
+    //! compaction, and keeps the users of the backup that it was restored from. After the promotion
+    //! it is an ordinary store, and each lease begins with its full TTL.
+
+    pub use crate::types::standby::{
+        ArchivePosition, Cutover, KeyChange, Replay, RevisionChanges, StandbyCommand, StandbyError,
+        StandbyState, StandbyStatus, Verification,
+    };
+}
 
 pub mod auth {
     //! Users, roles and permissions, as in etcd.

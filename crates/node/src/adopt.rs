@@ -35,7 +35,7 @@ use serde_json::Value;
 
 use crate::builder::NodeBuilder;
 use crate::etcd_files::{ADOPTED_DATABASE, ETCD_DATABASE, ETCD_WAL, create_guard, exists};
-use crate::restore::{RestoreError, RestoreReport, open_unused, read_complete_member};
+use crate::restore::{ClusterRole, RestoreError, RestoreReport, open_unused, read_complete_member};
 
 impl NodeBuilder {
     /// Converts etcd's data in the data directory, if it comes from `etcdutl snapshot restore` or
@@ -74,7 +74,8 @@ impl NodeBuilder {
 
         let restore = Restore::convert(data_dir)?;
         tracing::info!(from = %path.display(), "adopting etcd's data");
-        let restored = self.import(&restore, owner, &path, &database, 0)?;
+        let role = ClusterRole::Primary { revision_bump: 0 };
+        let restored = self.import(&restore, owner, &path, &database, role)?;
 
         let adopted = root.join(ADOPTED_DATABASE);
 

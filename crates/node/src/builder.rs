@@ -502,6 +502,7 @@ impl NodeBuilder {
                 in_memory,
                 seed: replica.settings().random()?,
                 names,
+                file: Default::default(),
             };
             replica = replica.begin_with(Arc::new(backup));
         }

@@ -138,6 +138,12 @@ pub mod kv {
     };
 }
 
+/// A cluster that replays the history of another one: [`NodeBuilder::restore_standby`] creates it,
+/// and [`Maintenance::execute_standby`](cluster::Maintenance::execute_standby) feeds it.
+pub mod standby {
+    pub use balsa_kv_statemachine::standby::*;
+}
+
 /// Leases, and the locks and elections that are built on them.
 pub mod lease {
     pub use balsa_kv_service::server::LockKey;

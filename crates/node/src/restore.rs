@@ -11,18 +11,21 @@ use std::io::{self, BufReader, Cursor, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt as _;
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 use std::thread;
 
 use aws_lc_rs::digest::{self, SHA256, SHA256_OUTPUT_LEN};
 use balsa_kv_service::MemoryLimit;
 use balsa_kv_statemachine::Revision;
-use balsa_kv_statemachine::backup::{BackupError, EtcdMember, ImportedStore, import};
+use balsa_kv_statemachine::backup::{
+    BackupError, EtcdMember, ImportedStore, import, import_standby,
+};
 use balsa_raft_core::{Membership, NodeId, SnapshotMeta};
 use balsa_raft_replica::directory::{self, DataDir, Origin, Owner, member_dir};
 use balsa_raft_replica::identity::ClusterRecord;
 use balsa_raft_replica::membership::restored_cluster_id;
 use balsa_raft_replica::{InitialState, StartError};
-use balsa_raft_storage::{RawStateMachine, SnapshotStore, StorageError};
+use balsa_raft_storage::{RawStateMachine, SnapshotStore, StateStore, StorageError};
 use bytes::Bytes;
 
 use crate::builder::{NodeBuilder, NodeSettingNames, StorePurpose, open_store};
@@ -111,9 +114,32 @@ impl NodeBuilder {
         source: &RestoreSource,
         revision_bump: u64,
     ) -> Result<RestoreReport, RestoreError> {
+        let backup = source.open(self.names)?;
+        self.restore_as(backup, ClusterRole::Primary { revision_bump })
+    }
+
+    /// Like [`NodeBuilder::restore`], but the new cluster is a [standby](crate::standby).
+    ///
+    /// # Errors
+    ///
+    /// Those of [`NodeBuilder::restore`]. The source must have a SHA-256, by which the standby
+    /// finds its place in an archive.
+    pub fn restore_standby(self, source: &RestoreSource) -> Result<RestoreReport, RestoreError> {
+        let backup = source.open(self.names)?;
+        let why = "a standby needs a snapshot with its SHA-256, from `kvctl backup download`";
+        let checked = backup.checked.as_ref().ok_or_else(|| unusable(&backup.path, why))?;
+        let (_, hash) = checked.trailer().map_err(|error| unusable(&backup.path, error))?;
+        self.restore_as(backup, ClusterRole::Standby { origin: Bytes::copy_from_slice(&hash) })
+    }
+
+    fn restore_as(
+        self,
+        backup: OpenBackup,
+        role: ClusterRole,
+    ) -> Result<RestoreReport, RestoreError> {
         let settings = self.replica.settings();
         let owner = settings.bootstrap_owner()?;
-        let OpenBackup { path, file, checked } = source.open(self.names)?;
+        let OpenBackup { path, file, checked } = backup;
 
         let data_dir = &settings.data_dir;
         let new_root = data_dir.path().filter(|root| is_missing(root));
@@ -124,7 +150,7 @@ impl NodeBuilder {
         // The SHA-256 takes half as long as the import, so it is checked meanwhile.
         let (hash, restored) = thread::scope(|scope| {
             let hash = scope.spawn(|| checked.as_ref().map_or(Ok(()), HashedBytes::check));
-            let restored = self.import(&restore, owner, &path, file, revision_bump);
+            let restored = self.import(&restore, owner, &path, file, role);
             (hash.join().unwrap_or_else(|panic| resume_unwind(panic)), restored)
         });
 
@@ -153,7 +179,7 @@ impl NodeBuilder {
         owner: Owner,
         path: &Path,
         file: impl Read + Seek,
-        revision_bump: u64,
+        role: ClusterRole,
     ) -> Result<RestoreReport, RestoreError> {
         let settings = self.replica.settings();
         let data_dir = &settings.data_dir;
@@ -169,16 +195,15 @@ impl NodeBuilder {
         )?;
 
         let membership = owner.bootstrap.membership.clone();
-        let ImportedStore { mut machine, keys_of_missing_leases, state_hash } =
-            import(file, store, membership, revision_bump).map_err(|error| match error {
-                BackupError::Storage(error) => error.into(),
-                error => unusable(path, error),
-            })?;
+        let snapshots = data_dir.open_snapshots(settings.disk_reserve)?;
+        let written = write_snapshot(file, store, membership, role, snapshots.as_ref());
+        let (imported, covered) = written.map_err(|error| match error {
+            BackupError::Storage(error) => error.into(),
+            error => unusable(path, error),
+        })?;
+        drop(snapshots);
 
-        let mut sink = data_dir.open_snapshots(settings.disk_reserve)?.create()?;
-        let covered = machine.prepare_snapshot()?.run(sink.as_mut())?;
-        sink.finish(covered.clone())?;
-
+        let ImportedStore { machine, keys_of_missing_leases, state_hash } = imported;
         let view = machine.reader().view();
         let cluster = restored_cluster_id(owner.cluster, state_hash.0);
 
@@ -198,6 +223,35 @@ impl NodeBuilder {
     }
 }
 
+/// What a restored cluster is for.
+pub(crate) enum ClusterRole {
+    /// It serves clients.
+    Primary { revision_bump: u64 },
+    /// It replays the history after the backup with this SHA-256.
+    Standby { origin: Bytes },
+}
+
+/// Imports a database into an empty store, and writes that as a Raft snapshot.
+fn write_snapshot(
+    database: impl Read + Seek,
+    store: Arc<dyn StateStore>,
+    membership: Membership,
+    role: ClusterRole,
+    snapshots: &dyn SnapshotStore,
+) -> Result<(ImportedStore, SnapshotMeta), BackupError> {
+    let mut imported = match role {
+        ClusterRole::Primary { revision_bump } => {
+            import(database, store, membership, revision_bump)
+        }
+        ClusterRole::Standby { origin } => import_standby(database, store, membership, origin),
+    }?;
+
+    let mut sink = snapshots.create()?;
+    let covered = imported.machine.prepare_snapshot()?.run(sink.as_mut())?;
+    sink.finish(covered.clone())?;
+    Ok((imported, covered))
+}
+
 /// The file of [`NodeBuilder::restore_from`], and the settings for importing it.
 pub(crate) struct InitialBackup {
     pub path: PathBuf,
@@ -206,13 +260,21 @@ pub(crate) struct InitialBackup {
     pub in_memory: bool,
     pub seed: u64,
     pub names: &'static NodeSettingNames,
+    /// Opened once, since a newer backup may be renamed into its place after it is verified.
+    pub file: OnceLock<File>,
 }
 
 impl InitialBackup {
     fn open(&self) -> Result<File, StartError> {
-        let file = open_unused(&self.path).map_err(|why| self.unusable(why))?;
-        check_length(&file, self.names).map_err(|error| self.unusable(error))?;
-        Ok(file)
+        let file = match self.file.get() {
+            Some(file) => file,
+            None => {
+                let file = open_unused(&self.path).map_err(|why| self.unusable(why))?;
+                self.file.get_or_init(|| file)
+            }
+        };
+        check_length(file, self.names).map_err(|error| self.unusable(error))?;
+        file.try_clone().map_err(|error| self.unusable(error))
     }
 
     fn unusable(&self, why: impl ToString) -> StartError {
@@ -255,15 +317,12 @@ impl InitialState for InitialBackup {
             StorePurpose::Temporary,
         )?;
 
-        let imported = import(self.open()?, store, membership, self.revision_bump);
-        let ImportedStore { mut machine, .. } = imported.map_err(|error| match error {
+        let role = ClusterRole::Primary { revision_bump: self.revision_bump };
+        let written = write_snapshot(self.open()?, store, membership, role, snapshots);
+        let (_, covered) = written.map_err(|error| match error {
             BackupError::Storage(error) => error.into(),
             error => self.unusable(error),
         })?;
-
-        let mut sink = snapshots.create()?;
-        let covered = machine.prepare_snapshot()?.run(sink.as_mut())?;
-        sink.finish(covered.clone())?;
         Ok(covered)
     }
 }
@@ -291,14 +350,23 @@ enum HashedBytes {
 }
 
 impl HashedBytes {
-    /// Compares the SHA-256. Does not move the position of the file, which the import reads too.
-    fn check(&self) -> io::Result<()> {
+    /// The length of the database, and the SHA-256 after it.
+    fn trailer(&self) -> io::Result<(u64, [u8; SHA256_OUTPUT_LEN])> {
         let length = match self {
             HashedBytes::File(file) => file.metadata()?.len(),
             HashedBytes::Memory(bytes) => bytes.len() as u64,
         };
         let end =
             length.checked_sub(SHA256_OUTPUT_LEN as u64).ok_or(io::ErrorKind::UnexpectedEof)?;
+
+        let mut hash = [0; SHA256_OUTPUT_LEN];
+        self.read_at(end, &mut hash)?;
+        Ok((end, hash))
+    }
+
+    /// Compares the SHA-256. Does not move the position of the file, which the import reads too.
+    fn check(&self) -> io::Result<()> {
+        let (end, expected) = self.trailer()?;
 
         let mut hash = digest::Context::new(&SHA256);
         let mut buffer = vec![0; 128 << 10];
@@ -308,8 +376,6 @@ impl HashedBytes {
             hash.update(&buffer[..bytes]);
         }
 
-        let mut expected = [0; SHA256_OUTPUT_LEN];
-        self.read_at(end, &mut expected)?;
         if hash.finish().as_ref() != expected {
             let why = "it is damaged: its SHA-256 does not match. Use another snapshot";
             return Err(io::Error::other(why));

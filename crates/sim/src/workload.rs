@@ -68,6 +68,7 @@ impl fmt::Display for Request {
                 write!(f, "compact at {}", compact.revision)
             }
             Request::Write(Operation::BumpRevision { to }) => write!(f, "bump revision to {to}"),
+            Request::Write(Operation::Standby(command)) => write!(f, "{command:?}"),
             Request::Write(Operation::SetMemberAttributes { member, .. }) => {
                 write!(f, "attributes of {member}")
             }
@@ -458,6 +459,7 @@ pub fn tag_of(operation: &Operation) -> Option<Tag> {
         }),
         Operation::Compact(_)
         | Operation::BumpRevision { .. }
+        | Operation::Standby(_)
         | Operation::SetMemberAttributes { .. }
         | Operation::Alarm(_)
         | Operation::GrantLease(_)

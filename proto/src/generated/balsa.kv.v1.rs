@@ -75,7 +75,7 @@ pub struct TransferRequest {
 pub struct Command {
     #[prost(
         oneof = "command::Operation",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 16"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 16, 17"
     )]
     pub operation: ::core::option::Option<command::Operation>,
     /// Who sent the command. Unset for an anonymous client.
@@ -114,6 +114,8 @@ pub mod command {
         /// Raises the revision to this one, and compacts all history. No effect if it is not higher.
         #[prost(int64, tag = "16")]
         BumpRevision(i64),
+        #[prost(message, tag = "17")]
+        Standby(super::super::super::standby::v1::StandbyCommand),
     }
     /// Who sent the command. Unset for an anonymous client.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]

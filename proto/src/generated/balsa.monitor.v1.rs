@@ -229,6 +229,12 @@ pub struct MembersResponse {
     /// Whether the caller has the role `root`, or authentication is disabled.
     #[prost(bool, tag = "5")]
     pub is_root: bool,
+    /// Unset unless the cluster is a standby. Its divergence names no key unless the caller is root.
+    #[prost(message, optional, tag = "6")]
+    pub standby: ::core::option::Option<super::super::standby::v1::StandbyState>,
+    /// How far the standby is behind its source, on the responder's clock. Unset before the first replay.
+    #[prost(uint64, optional, tag = "7")]
+    pub standby_lag_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Member {

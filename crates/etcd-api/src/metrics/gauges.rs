@@ -7,6 +7,7 @@ use std::time::Duration;
 use balsa_kv_service::server::Pools;
 use balsa_kv_service::{FormatVersions, LeaseCounts, MemoryLimit, NodeActivity, NodeStatus};
 use balsa_kv_statemachine::Alarm;
+use balsa_kv_statemachine::standby::StandbyState;
 use balsa_kv_statemachine::watch::WatchCounts;
 use balsa_raft_core::{NodeId, RoleName};
 use balsa_raft_net::PeerCounts;
@@ -15,6 +16,7 @@ use rustix::process::{Resource, getrlimit};
 
 use super::{ClientBytes, Registry};
 use crate::clients::ClientRegistry;
+use crate::service::standby::lag;
 
 /// Sets the version gauges, which never change.
 pub fn set_versions(registry: &Registry) {
@@ -91,6 +93,24 @@ pub fn set_status(registry: &Registry, status: &NodeStatus) {
         let remaining = registry.gauge("balsa_space_remaining_bytes", help, &labels);
         remaining.set(limit.remaining_bytes as f64);
     }
+}
+
+/// Sets the gauges of a standby. They are all 0 in any other cluster.
+pub fn set_standby(registry: &Registry, standby: Option<&StandbyState>) {
+    let set = |name, help, value: f64| registry.gauge(name, help, &[]).set(value);
+    set("balsa_standby", "1 while the cluster is a standby.", standby.is_some().into());
+
+    let help = "How far the standby is behind its source; infinite before the first replay.";
+    let seconds = |state| lag(state).map_or(f64::INFINITY, |lag| lag.as_secs_f64());
+    set("balsa_standby_lag_seconds", help, standby.map_or(0.0, seconds));
+
+    let help = "The last revision at which the standby's hash was equal to the source's.";
+    let verified = standby.and_then(|state| state.verified);
+    set("balsa_standby_verified_revision", help, verified.map_or(0.0, |it| it.revision.0 as f64));
+
+    let help = "1 once the standby differs from its source, and has stopped replaying.";
+    let has_diverged = standby.is_some_and(|state| state.divergence.is_some());
+    set("balsa_standby_diverged", help, has_diverged.into());
 }
 
 /// Sets the counters of what the node has done since it started.

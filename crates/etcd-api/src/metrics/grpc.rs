@@ -159,7 +159,8 @@ fn code_in(headers: &HeaderMap) -> Option<Code> {
 }
 
 /// The packages with client-facing services.
-const PACKAGES: [&str; 4] = ["etcdserverpb", "v3lockpb", "v3electionpb", "balsa.monitor.v1"];
+const PACKAGES: [&str; 5] =
+    ["etcdserverpb", "v3lockpb", "v3electionpb", "balsa.monitor.v1", "balsa.standby.v1"];
 
 /// The methods whose durations are always measured.
 const READS: [&str; 2] = ["/etcdserverpb.KV/Range", "/etcdserverpb.KV/RangeStream"];

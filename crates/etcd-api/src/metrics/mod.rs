@@ -308,6 +308,7 @@ impl Metrics {
             Err(error) => tracing::warn!(%error, "failed to read the format versions"),
         }
         gauges::set_activity(&self.registry, &client.maintenance().activity());
+        gauges::set_standby(&self.registry, client.maintenance().standby_status().standby.as_ref());
 
         let own = client.header().member;
         let connections = client.peer_connections();

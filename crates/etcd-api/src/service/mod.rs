@@ -10,6 +10,7 @@ mod locks;
 mod maintenance;
 mod monitor;
 mod range_stream;
+pub mod standby;
 mod watch;
 
 use std::ops::Deref;
@@ -40,6 +41,7 @@ pub use lease::LeaseHandler;
 pub use locks::LockHandler;
 pub use maintenance::MaintenanceHandler;
 pub use monitor::MonitorHandler;
+pub use standby::StandbyHandler;
 pub use watch::WatchHandler;
 
 /// The metadata key with which a client asks to fail fast while there is no leader.

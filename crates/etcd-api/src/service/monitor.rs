@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use balsa_kv_service::server::Backend;
 use balsa_kv_service::{Consistency, Error, NodeStatus};
 use balsa_kv_statemachine::auth::RequiredPermission;
+use balsa_kv_statemachine::codec::standby::state_message;
 use balsa_kv_statemachine::{Alarm, KvView, PrefixCounter, PrefixSummary, RecentWrites};
 use balsa_proto::balsa::monitor::v1::{self as wire, member_status::Role, monitor_server::Monitor};
 use balsa_raft_core::{NodeId, RoleName};
@@ -27,6 +28,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 
+use super::standby::lag;
 use super::{Context, LearnerPolicy, browse};
 use crate::clients::ClientLoad;
 use crate::metrics::{LatencyHistogram, Metrics};
@@ -214,8 +216,13 @@ impl Monitor for MonitorHandler {
         let members = members.into_iter().map(|member| self.member(member, &alarms));
         let mut members = join_all(members).await;
 
+        let mut standby = client.maintenance().standby_status().standby;
+
         let is_root = client.is_root();
         if !is_root {
+            if let Some(divergence) = standby.as_mut().and_then(|state| state.divergence.as_mut()) {
+                *divergence = "only the role root can see the reason".to_owned();
+            }
             for status in members.iter_mut().filter_map(|member| member.status.as_mut()) {
                 status.clients.clear();
                 status.keys = 0;
@@ -229,6 +236,8 @@ impl Monitor for MonitorHandler {
             responder: header.member.0,
             user: client.user().unwrap_or_default().to_owned(),
             is_root,
+            standby: standby.as_ref().map(state_message),
+            standby_lag_ms: standby.as_ref().and_then(lag).map(millis),
         }))
     }
 

@@ -16,6 +16,7 @@ use balsa_kv_statemachine::auth::{
     Access, AuthChange, AuthError, AuthEvent, AuthStatus, Caller, Permission, ROOT,
     RequiredPermission,
 };
+use balsa_kv_statemachine::standby::StandbyCommand;
 use balsa_kv_statemachine::{KeyRange, KvReader, KvView, Operation};
 use balsa_raft_replica::environment::Environment;
 use tokio::sync::{Notify, Semaphore};
@@ -371,6 +372,11 @@ fn detail(operation: &Operation) -> String {
         Operation::Auth(change) => change.to_string(),
         Operation::Compact(request) => format!("compact to revision {}", request.revision),
         Operation::GrantLease(request) => format!("grant lease {:x}", request.lease),
+        Operation::Standby(command) => match command.as_ref() {
+            StandbyCommand::Promote(revision) => format!("promote at revision {revision}"),
+            StandbyCommand::ForcePromote { .. } => "promote by force".to_owned(),
+            _ => String::new(),
+        },
         Operation::Alarm(request) => {
             format!(
                 "{:?} {} of member {:x}",

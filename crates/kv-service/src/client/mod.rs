@@ -27,6 +27,7 @@ mod members;
 mod passwords;
 mod reads;
 mod renewals;
+mod standby;
 mod tokens;
 mod versions;
 mod watch;
@@ -39,6 +40,7 @@ use std::time::Duration;
 use balsa_budget::{Meter, Permit};
 use balsa_kv_statemachine::auth::{Caller, needs_of_txn};
 use balsa_kv_statemachine::limits::{CHANGED_ROW_OVERHEAD, MAX_ALARMS};
+use balsa_kv_statemachine::standby::StandbyError;
 use balsa_kv_statemachine::watch::WatchCounts;
 use balsa_kv_statemachine::{
     Activity, Alarm, AlarmAction, AlarmRequest, AlarmSource, CompactRequest, CompactResponse,
@@ -595,7 +597,9 @@ impl Client {
 
         let rewritten_bytes = self.measure(operation).await?;
         let payload = codec::encode_as(&self.identity.caller, operation);
-        if payload.len() > self.inner.limits.request_bytes {
+        // A replayed revision cannot be split, and may be a deletion of many keys.
+        let is_standby_command = matches!(operation, Operation::Standby(_));
+        if payload.len() > self.inner.limits.request_bytes && !is_standby_command {
             return Err(Error::TooLarge);
         }
 
@@ -690,11 +694,14 @@ impl Client {
         Ok(Box::pin(self.scan(measure)).await?.response)
     }
 
-    /// Checks a write against format versions, alarms and the disk space for deletes.
+    /// Checks a write against format versions, alarms, a standby and the disk space for deletes.
     fn admit(&self, operation: &Operation, rewritten_bytes: u64) -> Result<(), Error> {
         self.check_format_version(operation)?;
         // The state machine checks the alarms too, but only after the write is in the log.
         self.inner.reader.alarms().permit(operation)?;
+        if !operation.is_allowed_on_standby() && self.inner.reader.is_standby() {
+            return Err(KvError::from(StandbyError::ReadOnly).into());
+        }
         // A rewritten value is stored again.
         let deleted = || self.inner.reader.view().deletion_bytes(operation) + rewritten_bytes;
         self.inner.space.admit_deletion(deleted)?;

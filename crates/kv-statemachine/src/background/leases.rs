@@ -195,8 +195,9 @@ impl LeaseKeeper {
         let Some(leading) = self.lead(leads) else { return Ok(Vec::new()) };
 
         let term = leading.term;
-        // Only this leader's own entries have its term.
-        if !leading.accept(view) || view.applied().term != term {
+        // Only this leader's own entries have its term. A standby's leases are renewed at its
+        // source, so their TTLs begin with the promotion.
+        if !leading.accept(view) || view.applied().term != term || view.standby().is_some() {
             return Ok(Vec::new());
         }
 
@@ -325,6 +326,11 @@ impl LeaseKeeper {
         id: LeaseId,
     ) -> Result<LeaseResponse, StorageError> {
         if leads != Some(call.term) || now.since(call.arrived) > self.timing.election_timeout {
+            return Ok(LeaseResponse::Retry);
+        }
+
+        // The client's member has applied the promotion, and this one may still lack the lease.
+        if view.standby().is_some() {
             return Ok(LeaseResponse::Retry);
         }
 

@@ -85,10 +85,11 @@ impl Compactor {
         }
     }
 
-    /// Returns the compaction to propose, if one is due and this node is the leader.
+    /// Returns the compaction to propose, if one is due and this node is the leader. A standby
+    /// replays the compactions of its source instead.
     pub fn run(&mut self, now: Time, view: &KvView, is_leader: bool) -> Option<CompactRequest> {
         let revision = self.due(now, view.revision(), view.compact_revision());
-        let revision = revision.filter(|_| is_leader)?;
+        let revision = revision.filter(|_| is_leader && view.standby().is_none())?;
         self.proposed = Some((now, revision));
         Some(CompactRequest { revision: Revision(revision) })
     }

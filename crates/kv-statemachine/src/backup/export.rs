@@ -16,6 +16,7 @@ use crate::codec::backup as codec;
 use crate::mvcc::bulk::{History, HistoryItem, ValueScan};
 use crate::mvcc::rows::{Change, ChangeRow, Value, Version, changes, corrupt, written_version};
 use crate::read::view::KvView;
+use crate::types::response::Lease;
 
 type Row = Result<(Bytes, Bytes), BackupError>;
 
@@ -135,7 +136,8 @@ fn write_buckets(
     let keyless = (codec::change(Change::first_of(view.revision()), false), Bytes::new());
     writer.bucket(KEYS, keys.chain(is_bumped.then_some(Ok(keyless))))?;
 
-    writer.bucket(LEASES, view.leases().map(|lease| Ok(codec::lease(&lease?))))?;
+    let lease_row = |lease: Lease| codec::lease(lease.id, lease.ttl_seconds);
+    writer.bucket(LEASES, view.leases().map(|lease| Ok(lease_row(lease?))))?;
     writer.bucket("members", [])?;
     writer.bucket("members_removed", [])?;
 

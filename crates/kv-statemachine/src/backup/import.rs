@@ -28,8 +28,9 @@ use crate::state::meta;
 use crate::types::error::ExecError;
 use crate::types::ids::LeaseId;
 use crate::types::limits::MAX_REVISION;
-use crate::types::request::FORMAT_WITH_AUTH;
+use crate::types::request::{FORMAT_WITH_AUTH, FORMAT_WITH_STANDBY};
 use crate::types::response::StateHash;
+use crate::types::standby::StandbyState;
 
 /// The storage versions whose layout is supported. etcd before 3.6 does not record a version.
 const KNOWN_VERSIONS: [&str; 2] = ["3.6.", "3.7."];
@@ -62,6 +63,32 @@ pub fn import(
     membership: Membership,
     revision_bump: u64,
 ) -> Result<ImportedStore, BackupError> {
+    import_as(database, store, membership, revision_bump, None)
+}
+
+/// Like [`import`], but the store becomes a [standby](crate::standby). `origin` is the SHA-256 of
+/// the database.
+///
+/// # Errors
+///
+/// Those of [`import`], and [`BackupError::Diverged`] if the lease of a key is missing.
+pub fn import_standby(
+    database: impl Read + Seek,
+    store: Arc<dyn StateStore>,
+    membership: Membership,
+    origin: Bytes,
+) -> Result<ImportedStore, BackupError> {
+    let standby = StandbyState { origin, ..StandbyState::default() };
+    import_as(database, store, membership, 0, Some(standby))
+}
+
+fn import_as(
+    database: impl Read + Seek,
+    store: Arc<dyn StateStore>,
+    membership: Membership,
+    revision_bump: u64,
+    standby: Option<StandbyState>,
+) -> Result<ImportedStore, BackupError> {
     let mut file = BoltReader::open(database)?;
     check_layout(&mut file)?;
 
@@ -77,6 +104,12 @@ pub fn import(
     let revision = import.history(&mut file, compact_revision)?.max(compact_revision);
     import.leases(&mut file)?;
     let keys_of_missing_leases = import.attach_keys_to_leases()?;
+    if standby.is_some() && keys_of_missing_leases > 0 {
+        return Err(BackupError::Diverged(format!(
+            "{keys_of_missing_leases} keys refer to leases that do not exist, so a standby's hash \
+             would differ. Delete or rewrite these keys, and wait for the next snapshot"
+        )));
+    }
     import.users(&mut file)?;
 
     let revision = revision.saturating_add_unsigned(revision_bump);
@@ -92,6 +125,10 @@ pub fn import(
     writer.position = Position::new(1, writer.leases.newest.next().0);
     writer.revision = revision;
     writer.compact_revision = compact_revision;
+    if standby.is_some() {
+        meta::raise_format(&mut writer.overlay, FORMAT_WITH_STANDBY)?;
+        meta::write_standby(&mut writer.overlay, standby.as_ref());
+    }
     writer.commit(|_| {})?;
 
     let mut machine = KvStateMachine::open(Arc::clone(&store), bootstrap)?;
@@ -117,7 +154,9 @@ pub(super) fn check_layout(file: &mut BoltReader<impl Read + Seek>) -> Result<()
 }
 
 /// Returns the revision of the last compaction, finished or not, or -1 if there was none.
-fn read_compact_revision(file: &mut BoltReader<impl Read + Seek>) -> Result<i64, BackupError> {
+pub(super) fn read_compact_revision(
+    file: &mut BoltReader<impl Read + Seek>,
+) -> Result<i64, BackupError> {
     let mut revision = -1;
     for name in [FINISHED_COMPACTION, SCHEDULED_COMPACTION] {
         let Some(row) = file.get(META, name)? else { continue };

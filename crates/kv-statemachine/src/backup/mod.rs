@@ -2,6 +2,8 @@
 //!
 //! ```text
 //!   KvView ── Exporter ──▶ a bbolt database ── import ──▶ a new KvStateMachine
+//!                                │  ▲
+//!                                └──┘ BackupReplay, with later revisions
 //! ```
 //!
 //! etcd calls such a file a snapshot. Balsa reserves that word for the Raft snapshots that members
@@ -28,6 +30,7 @@
 mod bolt;
 mod export;
 mod import;
+mod replay;
 mod status;
 mod wal;
 
@@ -36,7 +39,8 @@ use std::io;
 use balsa_raft_storage::StorageError;
 
 pub use export::Exporter;
-pub use import::{ImportedStore, import};
+pub use import::{ImportedStore, import, import_standby};
+pub use replay::BackupReplay;
 pub use status::BackupStatus;
 pub use wal::EtcdMember;
 
@@ -65,6 +69,9 @@ pub enum BackupError {
     /// The file is corrupt or is not a backup. Use another one.
     #[error("not a valid etcd or Balsa snapshot: {0}")]
     Invalid(String),
+    /// A replay on this backup would not reproduce its source.
+    #[error("{0}")]
+    Diverged(String),
     /// The file cannot be read or written.
     #[error(transparent)]
     Io(#[from] io::Error),

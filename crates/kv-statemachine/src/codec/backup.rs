@@ -12,7 +12,7 @@ use crate::types::auth::{AuthStatus, User};
 use crate::types::ids::LeaseId;
 use crate::types::permissions::{Access, Permission, Role};
 use crate::types::request::GrantLeaseRequest;
-use crate::types::response::{KeyValue, Lease};
+use crate::types::response::KeyValue;
 
 /// No real store counts this far. The limit keeps later increments from overflowing.
 const MAX_COUNT: i64 = 1 << 61;
@@ -119,9 +119,9 @@ struct LeaseRow {
 }
 
 /// The key and the value of a lease's row.
-pub fn lease(lease: &Lease) -> (Bytes, Bytes) {
-    let row = LeaseRow { id: lease.id.0, ttl: lease.ttl_seconds };
-    (lease.id.0.to_be_bytes().to_vec().into(), row.encode_to_vec().into())
+pub fn lease(id: LeaseId, ttl_seconds: i64) -> (Bytes, Bytes) {
+    let row = LeaseRow { id: id.0, ttl: ttl_seconds };
+    (id.0.to_be_bytes().to_vec().into(), row.encode_to_vec().into())
 }
 
 pub fn read_lease(row: &[u8]) -> Option<GrantLeaseRequest> {

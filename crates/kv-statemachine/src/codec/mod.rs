@@ -10,6 +10,7 @@
 pub mod auth;
 pub(crate) mod backup;
 pub mod requests;
+pub mod standby;
 
 use balsa_proto::balsa::kv::v1 as wire;
 use balsa_proto::etcdserverpb as etcd;
@@ -144,6 +145,7 @@ fn operation_message(operation: &Operation) -> wire::command::Operation {
         Operation::LeaseTime(request) => Wire::LeaseTime(lease_time_message(request)),
         Operation::Auth(change) => Wire::Auth(auth::change_message(change)),
         Operation::Login { token_hash } => Wire::Login(token_hash.clone()),
+        Operation::Standby(command) => Wire::Standby(standby::command_message(command)),
     }
 }
 
@@ -271,6 +273,9 @@ fn read_operation(operation: wire::command::Operation) -> Result<Operation, KvEr
         Wire::LeaseTime(request) => Operation::LeaseTime(read_lease_time(request)?),
         Wire::Auth(change) => Operation::Auth(auth::read_change(change)?),
         Wire::Login(token_hash) => Operation::Login { token_hash },
+        Wire::Standby(command) => {
+            Operation::Standby(Box::new(standby::read_command(command).ok_or(KvError::BadCommand)?))
+        }
     })
 }
 

@@ -39,6 +39,7 @@ pub(crate) fn may_be_expensive(
         | Operation::RevokeLease { .. }
         | Operation::RenewLease { .. }
         | Operation::LeaseTime(_)
+        | Operation::Standby(_)
         | Operation::Auth(_)
         | Operation::Login { .. } => false,
     }
@@ -86,6 +87,7 @@ pub(crate) fn measure(
         | Operation::RevokeLease { .. }
         | Operation::RenewLease { .. }
         | Operation::LeaseTime(_)
+        | Operation::Standby(_)
         | Operation::Auth(_)
         | Operation::Login { .. } => return Ok(0),
     };

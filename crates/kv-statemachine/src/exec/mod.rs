@@ -1,8 +1,8 @@
 //! Executes the commands in the log.
 //!
 //! [`Executor::execute`] authorizes a command, checks the alarms, and dispatches to [`txn`],
-//! [`leases`] or [`compaction`]. These write through a [`Writer`], which buffers rows until they
-//! are committed. [`measure`] estimates the cost of a write before it is proposed, and
+//! [`leases`], [`compaction`] or [`standby`]. These write through a [`Writer`], which buffers rows
+//! until they are committed. [`measure`] estimates the cost of a write before it is proposed, and
 //! [`response`] reads the keys that it returns.
 //!
 //! Every replica must reach the same result, so execution depends only on the command and the
@@ -12,6 +12,7 @@ pub(crate) mod compaction;
 pub(crate) mod leases;
 pub(crate) mod measure;
 pub(crate) mod response;
+pub(crate) mod standby;
 pub(crate) mod txn;
 pub(crate) mod writer;
 
@@ -30,6 +31,7 @@ use crate::types::ids::Revision;
 use crate::types::permissions::needs;
 use crate::types::request::{MemberAttributes, Operation};
 use crate::types::response::{CompactResponse, Response};
+use crate::types::standby::StandbyError;
 
 /// Executes the entry that is being applied.
 pub(crate) struct Executor<'a> {
@@ -71,6 +73,9 @@ impl Executor<'_> {
             writer.auth.authorize(&writer.overlay, caller, &needs(&operation))?;
         }
         writer.alarms.permit(&operation)?;
+        if writer.standby.is_some() && !operation.is_allowed_on_standby() {
+            return Err(StandbyError::ReadOnly.into());
+        }
 
         let at = self.applied.position;
         match operation {
@@ -92,6 +97,7 @@ impl Executor<'_> {
             }
             Operation::BumpRevision { to } => {
                 bump_revision(writer, to)?;
+                standby::mark_diverged(writer, "its revision was bumped");
                 Ok(Response::Compact(CompactResponse { revision: Revision(writer.revision) }))
             }
             Operation::SetMemberAttributes { member, attributes } => {
@@ -134,6 +140,7 @@ impl Executor<'_> {
                 (self.report)(AuthEvent::Login { index, caller, token_hash });
                 Ok(Response::Login(index))
             }
+            Operation::Standby(command) => standby::execute(writer, *command, at.index),
         }
     }
 

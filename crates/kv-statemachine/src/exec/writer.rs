@@ -38,6 +38,7 @@ use crate::state::leases::{self, LeaseTotals};
 use crate::state::meta::{self, AppliedState, RemovalProgress};
 use crate::types::ids::LeaseId;
 use crate::types::limits::{CHANGED_ROW_OVERHEAD, COMMIT_BYTES};
+use crate::types::standby::StandbyState;
 
 /// Writes the changes of one batch of commands. Holds the state after the commands applied so far,
 /// whether committed or not.
@@ -65,6 +66,8 @@ pub(crate) struct Writer {
     committed_leases: LeaseTotals,
     /// Users and roles.
     pub auth: AuthState,
+    /// `None` unless the store is a standby.
+    pub standby: Option<Arc<StandbyState>>,
     /// What this writer has done.
     pub activity: Activity,
     /// The number of changes made by the current command. They belong to the next revision.
@@ -106,6 +109,7 @@ impl Writer {
             leases,
             committed_leases: leases,
             auth,
+            standby: None,
             activity: Activity::default(),
             changes: 0,
         }
@@ -267,7 +271,7 @@ pub(crate) fn roll_back(store: &dyn StateStore, revision: i64) -> Result<(), Sto
         let (id, row) = row?;
         let change = ChangeRow::decode(&id, &row)?;
 
-        // A command makes one revision.
+        // Only one revision is unfinished at a time.
         if change.at.main != revision + 1 {
             return Err(corrupt("changes", &id));
         }

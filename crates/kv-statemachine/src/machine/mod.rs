@@ -196,14 +196,14 @@ impl KvStateMachine {
         writer.commit(|batch| changes = self.reader.watch_hub().offer(batch))?;
 
         let applied = writer.applied();
-        let Writer { overlay, counts, alarms, leases, auth, activity, .. } = writer;
+        let Writer { overlay, counts, alarms, leases, auth, standby, activity, .. } = writer;
 
         let (view, recent) = overlay.into_committed();
         self.recent = recent;
         self.reader.add_activity(activity);
 
         let pages = Arc::clone(&self.current.pages);
-        self.current = KvView { view, counts, applied, alarms, leases, auth, pages };
+        self.current = KvView { view, counts, applied, alarms, leases, auth, standby, pages };
         self.reader.publish(&self.current, changes);
 
         while let Some(&(revision, start)) = self.compactions.front()
@@ -378,6 +378,7 @@ fn load(store: &dyn StateStore) -> Result<(SnapshotMeta, KvView), StorageError> 
     let alarms = meta::alarms(view.as_ref())?;
     let leases = meta::leases(view.as_ref())?;
     let auth = AuthState::load(view.as_ref())?;
+    let standby = meta::standby(view.as_ref())?.map(Arc::new);
     let pages = Arc::default();
-    Ok((snapshot_meta, KvView { view, counts, applied, alarms, leases, auth, pages }))
+    Ok((snapshot_meta, KvView { view, counts, applied, alarms, leases, auth, standby, pages }))
 }

@@ -62,6 +62,11 @@ impl KvReader {
         self.0.latest.read().auth.status()
     }
 
+    /// Whether the store is a [standby](crate::standby). As cheap as [`KvReader::alarms`].
+    pub fn is_standby(&self) -> bool {
+        self.0.latest.read().standby.is_some()
+    }
+
     /// Registers a callback for logins and auth changes. It runs on the apply thread, so it must
     /// return quickly. Only the first registration takes effect.
     pub fn observe_auth(&self, observer: impl Fn(AuthEvent<'_>) + Send + Sync + 'static) {

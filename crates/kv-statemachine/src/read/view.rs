@@ -33,6 +33,7 @@ use crate::types::request::{
     RequestOp, TxnRequest,
 };
 use crate::types::response::{HashKv, Lease, RangeResponse, Response, StateHash, TxnResponse};
+use crate::types::standby::StandbyState;
 
 /// The store as of one commit, with consistent data, revision and counts. It does not change as
 /// more entries are applied. A long-lived view pins old data on disk.
@@ -44,6 +45,7 @@ pub struct KvView {
     pub(crate) alarms: Alarms,
     pub(crate) leases: LeaseTotals,
     pub(crate) auth: AuthState,
+    pub(crate) standby: Option<Arc<StandbyState>>,
     pub(crate) pages: Arc<PageCounts>,
 }
 
@@ -98,6 +100,11 @@ impl KvView {
         &self.auth
     }
 
+    /// The state as a [standby](crate::standby); `None` for an ordinary store. This is cheap.
+    pub fn standby(&self) -> Option<&StandbyState> {
+        self.standby.as_deref()
+    }
+
     /// Checks that a caller has the permissions that a request requires. No other method does so:
     /// authorize each read with this method, on the view that serves the read.
     ///
@@ -146,6 +153,7 @@ impl KvView {
             | Operation::GrantLease(_)
             | Operation::RenewLease { .. }
             | Operation::LeaseTime(_)
+            | Operation::Standby(_)
             | Operation::Auth(_)
             | Operation::Login { .. } => 0,
         }
@@ -327,8 +335,8 @@ impl KvView {
     }
 
     /// A hash of the logical state: revision, compact revision, all versions and deletions that are
-    /// not compacted, leases, users, roles, members' attributes, and alarms. It is equal on all
-    /// replicas at the same applied index. Reads everything once.
+    /// not compacted, leases, users, roles, members' attributes, alarms and the state as a standby.
+    /// It is equal on all replicas at the same applied index. Reads everything once.
     ///
     /// # Errors
     ///
@@ -373,7 +381,11 @@ impl KvView {
     pub(crate) fn writer(&self, store: Arc<dyn StateStore>, recent: RowCache) -> Writer {
         let overlay = Overlay::new(Arc::clone(&self.view), recent);
         let KvView { applied, counts, alarms, leases, auth, .. } = self;
-        Writer::new(store, overlay, *applied, counts.clone(), alarms.clone(), *leases, auth.clone())
+        let counts = counts.clone();
+        let mut writer =
+            Writer::new(store, overlay, *applied, counts, alarms.clone(), *leases, auth.clone());
+        writer.standby.clone_from(&self.standby);
+        writer
     }
 
     pub(super) fn snapshot(&self) -> Snapshot<'_> {

@@ -16,7 +16,8 @@ use balsa_raft_core::NodeId;
 
 use crate::types::alarm::{Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource};
 use crate::types::error::KvError;
-use crate::types::request::{LeaseTimeEvent, LeaseTimeRequest, Operation, PutRequest, RequestOp};
+use crate::types::request::{LeaseTimeEvent, LeaseTimeRequest, Operation, RequestOp};
+use crate::types::standby::StandbyCommand;
 
 /// The per-key overhead on top of the key and value sizes, in bytes.
 const PUT_OVERHEAD: u64 = 256;
@@ -113,12 +114,19 @@ impl FromIterator<(Alarm, AlarmSource)> for Alarms {
 /// included; see [`KvView::measure`](crate::KvView::measure).
 pub fn cost_bytes(operation: &Operation) -> u64 {
     match operation {
-        Operation::Put(put) => put_cost(put),
+        Operation::Put(put) => change_cost(&put.key, &put.value),
         Operation::Txn(txn) => txn.max_branch_cost(&|step| match step {
-            RequestOp::Put(put) => put_cost(put),
+            RequestOp::Put(put) => change_cost(&put.key, &put.value),
             _ => 0,
         }),
         Operation::GrantLease(_) => LEASE_BYTES,
+        Operation::Standby(command) => match command.as_ref() {
+            StandbyCommand::Replay(replay) => {
+                let changes = replay.revisions.iter().flat_map(|revision| &revision.changes);
+                changes.map(|change| change_cost(&change.key, &change.value)).sum()
+            }
+            _ => 0,
+        },
         Operation::DeleteRange(_)
         | Operation::Compact(_)
         | Operation::BumpRevision { .. }
@@ -132,14 +140,14 @@ pub fn cost_bytes(operation: &Operation) -> u64 {
     }
 }
 
-fn put_cost(put: &PutRequest) -> u64 {
-    PUT_OVERHEAD + put.key.len() as u64 + put.value.len() as u64
+fn change_cost(key: &[u8], value: &[u8]) -> u64 {
+    PUT_OVERHEAD + key.len() as u64 + value.len() as u64
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::request::TxnRequest;
+    use crate::types::request::{PutRequest, TxnRequest};
 
     const ALARM: Alarm = Alarm { kind: AlarmKind::NO_SPACE, member: NodeId(7) };
 

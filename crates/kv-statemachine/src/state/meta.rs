@@ -8,6 +8,7 @@
 //! | `member/` id u64 | name length u32, name, count u32, then each client URL: length u32, URL |
 //! | `leases` | number of leases u64, granted so far u64, ticks of the leases' replicated clock u64, index of the last entry that granted or renewed a lease u64 |
 //! | `alarm/` kind u32, member u64 | who raised it u8: 1 the member, 2 an operator |
+//! | `standby` | `balsa.standby.v1.StandbyState`, while the store is a standby |
 //! | `auth/` … | users and roles; see [`auth`] |
 //!
 //! All numbers are big-endian. Revisions are stored as two's complement, since the compact revision
@@ -18,6 +19,7 @@ use balsa_raft_core::{Index, Membership, NodeId, Position, SnapshotMeta, Term};
 use balsa_raft_storage::{Order, Scan, StateStore, StateView, StorageError};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
+use crate::codec::standby::{decode_row, encode_row};
 use crate::mvcc::live::LiveBytes;
 use crate::mvcc::overlay::Overlay;
 use crate::mvcc::rows::{Change, META, corrupt};
@@ -25,15 +27,17 @@ use crate::state::alarms::Alarms;
 use crate::state::auth;
 use crate::state::leases::LeaseTotals;
 use crate::types::alarm::{Alarm, AlarmKind, AlarmSource};
-use crate::types::request::{FIRST_FORMAT, FORMAT_WITH_BUMP, MemberAttributes};
+use crate::types::request::{FIRST_FORMAT, FORMAT_WITH_STANDBY, MemberAttributes};
+use crate::types::standby::StandbyState;
 
 /// The newest format version of a state that this release reads.
-const LAST_FORMAT: u32 = FORMAT_WITH_BUMP;
+const LAST_FORMAT: u32 = FORMAT_WITH_STANDBY;
 
 const FORMAT_KEY: &[u8] = b"version";
 const APPLIED_KEY: &[u8] = b"applied";
 const MEMBERSHIP_KEY: &[u8] = b"membership";
 const LEASES_KEY: &[u8] = b"leases";
+const STANDBY_KEY: &[u8] = b"standby";
 const MEMBER_PREFIX: &[u8] = b"member/";
 /// The first key after all keys with the prefix [`MEMBER_PREFIX`].
 const MEMBER_END: &[u8] = b"member0";
@@ -192,14 +196,33 @@ pub(crate) fn read_applied(
     Ok((SnapshotMeta { position: applied.position, membership }, applied))
 }
 
-/// The rows that only commands write: alarms, users, roles, member attributes and lease totals.
+/// The rows that only commands write: alarms, users, roles, member attributes, lease totals and the
+/// state as a standby.
 pub(crate) fn replicated_rows(
     view: &dyn StateView,
 ) -> impl Iterator<Item = Result<(Bytes, Bytes), StorageError>> {
     let alarms = view.scan(META, ALARM_PREFIX, Some(ALARM_END), Order::Ascending);
-    let leases = view.get(META, LEASES_KEY).transpose();
-    let leases = leases.map(|row| row.map(|row| (Bytes::from_static(LEASES_KEY), row)));
-    alarms.chain(auth::rows(view)).chain(leases).chain(member_rows(view))
+    let single = |key: &'static [u8]| {
+        let row = view.get(META, key).transpose();
+        row.map(|row| row.map(|row| (Bytes::from_static(key), row)))
+    };
+    let rows = alarms.chain(auth::rows(view)).chain(single(LEASES_KEY));
+    rows.chain(member_rows(view)).chain(single(STANDBY_KEY))
+}
+
+/// Reads the state as a standby. Returns `None` for an ordinary store.
+pub(crate) fn standby(view: &dyn StateView) -> Result<Option<StandbyState>, StorageError> {
+    let row = view.get(META, STANDBY_KEY)?;
+    row.map(|row| decode_row(&row).ok_or_else(|| corrupt("meta", STANDBY_KEY))).transpose()
+}
+
+/// Writes the state as a standby, or deletes its row.
+pub(crate) fn write_standby(overlay: &mut Overlay, state: Option<&StandbyState>) {
+    let key = Bytes::from_static(STANDBY_KEY);
+    match state {
+        Some(state) => overlay.put(META, key, encode_row(state)),
+        None => overlay.delete(META, key),
+    }
 }
 
 /// Reads the lease totals.

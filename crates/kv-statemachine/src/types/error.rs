@@ -3,6 +3,7 @@
 use balsa_raft_storage::StorageError;
 
 use crate::types::auth::AuthError;
+use crate::types::standby::StandbyError;
 
 /// Why a request was rejected. Every node rejects it the same way. Clients compare the
 /// messages, so they are etcd's, without the prefix `etcdserver: ` that the gRPC API adds. Each
@@ -80,6 +81,10 @@ pub enum KvError {
     /// The caller is not authorized, or an auth change is invalid. The status depends on the cause.
     #[error(transparent)]
     Auth(#[from] AuthError),
+    /// The request does not fit the cluster's state as a standby. etcd has no standbys. Failed
+    /// precondition.
+    #[error(transparent)]
+    Standby(#[from] StandbyError),
     /// A command that cannot be decoded. Invalid argument.
     #[error("the command in the log cannot be decoded: the node that proposed it has a bug")]
     BadCommand,
@@ -115,6 +120,12 @@ impl From<KvError> for ExecError {
 
 impl From<AuthError> for ExecError {
     fn from(error: AuthError) -> ExecError {
+        ExecError::Request(error.into())
+    }
+}
+
+impl From<StandbyError> for ExecError {
+    fn from(error: StandbyError) -> ExecError {
         ExecError::Request(error.into())
     }
 }

@@ -12,4 +12,5 @@ pub mod limits;
 pub(crate) mod permissions;
 pub(crate) mod request;
 pub(crate) mod response;
+pub(crate) mod standby;
 pub(crate) mod watch;

@@ -101,6 +101,7 @@ pub fn needs(operation: &Operation) -> Vec<RequiredPermission> {
         | Operation::SetMemberAttributes { .. }
         | Operation::Alarm(_)
         | Operation::LeaseTime(_)
+        | Operation::Standby(_)
         | Operation::Auth(_) => vec![RequiredPermission::Root],
     }
 }

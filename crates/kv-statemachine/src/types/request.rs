@@ -8,6 +8,7 @@ use bytes::Bytes;
 use crate::types::alarm::AlarmRequest;
 use crate::types::auth::AuthChange;
 use crate::types::ids::{LeaseId, Revision};
+use crate::types::standby::StandbyCommand;
 
 /// The format version of a new store, and the oldest one that this release reads.
 pub const FIRST_FORMAT: u32 = 3;
@@ -17,6 +18,9 @@ pub(crate) const FORMAT_WITH_AUTH: u32 = 4;
 
 /// The format version that added [`Operation::BumpRevision`].
 pub const FORMAT_WITH_BUMP: u32 = 7;
+
+/// The format version that added [`Operation::Standby`].
+pub(crate) const FORMAT_WITH_STANDBY: u32 = 7;
 
 /// A command in the log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -69,6 +73,8 @@ pub enum Operation {
         /// The hash of the token.
         token_hash: Bytes,
     },
+    /// Replay the history of another cluster, or stop doing so; see [`standby`](crate::standby).
+    Standby(Box<StandbyCommand>),
 }
 
 impl Operation {
@@ -78,6 +84,20 @@ impl Operation {
             Operation::Txn(txn) => txn.max_branch_cost(&|_| 1),
             _ => 1,
         }
+    }
+
+    /// Whether a [standby](crate::standby) accepts this command. Its keys, leases and users come only
+    /// from its source.
+    pub fn is_allowed_on_standby(&self) -> bool {
+        matches!(
+            self,
+            Operation::Standby(_)
+                | Operation::SetMemberAttributes { .. }
+                | Operation::Alarm(_)
+                | Operation::Login { .. }
+                // The node does not start without it. It ends the replay.
+                | Operation::BumpRevision { .. }
+        )
     }
 
     /// The format version that a member must support to apply this command (docs/upgrades.md). A
@@ -97,6 +117,7 @@ impl Operation {
             | Operation::LeaseTime(_) => FIRST_FORMAT,
             Operation::Auth(_) | Operation::Login { .. } => FORMAT_WITH_AUTH,
             Operation::BumpRevision { .. } => FORMAT_WITH_BUMP,
+            Operation::Standby(_) => FORMAT_WITH_STANDBY,
         }
     }
 }

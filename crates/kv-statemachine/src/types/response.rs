@@ -9,6 +9,7 @@ use bytes::Bytes;
 use crate::types::alarm::Alarm;
 use crate::types::ids::{LeaseId, Revision};
 use crate::types::limits::READ_ROW_OVERHEAD;
+use crate::types::standby::StandbyStatus;
 
 /// The response to a command that was applied.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -46,6 +47,8 @@ pub enum Response {
     Auth,
     /// A login was applied. Contains the index of its entry.
     Login(Index),
+    /// A command of a standby was applied.
+    Standby(Box<StandbyStatus>),
 }
 
 impl Response {
@@ -69,6 +72,7 @@ impl Response {
             Response::Compact(response) => Some(response.revision),
             Response::GrantLease(response) => Some(response.revision),
             Response::RevokeLease { revision } => Some(*revision),
+            Response::Standby(status) => Some(status.revision),
             Response::MemberAttributes
             | Response::Alarm(_)
             | Response::RenewLease

@@ -14,5 +14,6 @@ mod prefix_summaries;
 mod prefixes;
 mod readers;
 mod scripts;
+mod standby;
 mod support;
 mod watch;

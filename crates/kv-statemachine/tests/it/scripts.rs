@@ -207,6 +207,7 @@ impl Session {
             }
             Response::RevokeLease { revision } => writeln!(out, "ok revision={revision}")?,
             Response::Auth | Response::Login(_) => unreachable!("scripts have no users"),
+            Response::Standby(_) => unreachable!("scripts have no standbys"),
             Response::RenewLease => out.push_str("ok\n"),
             Response::LeaseTime { has_effect: true } => {
                 writeln!(out, "done, revision={}", self.node.view().revision())?;

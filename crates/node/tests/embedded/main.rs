@@ -10,6 +10,7 @@ mod members;
 mod parts;
 mod simulated;
 mod simulated_disks;
+mod simulated_standby;
 mod single;
 mod space;
 mod stalls;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use balsa_node::backup::{RestoreSource, StoppedMember};
 use balsa_node::config::{DataDir, SegmentLogFactory};
-use balsa_node::{Bytes, Node, NodeBuilder};
+use balsa_node::{Bytes, Client, Node, NodeBuilder};
 use balsa_raft_storage::testing::{Outage, SimFiles};
 
 use crate::support::node_in;
@@ -56,13 +56,17 @@ async fn a_restore_can_be_repeated_wherever_the_power_fails() {
 async fn backup_of_green() -> RestoreSource {
     let node = node_in(DataDir::in_memory()).start().await.expect("start the node");
     node.client().put("colour", "green").await.expect("put");
+    let backup = backup_of(&node.client()).await;
+    node.stop().await.expect("stop the node");
+    backup
+}
 
-    let mut backup = node.client().maintenance().backup().await.expect("start the backup");
+pub async fn backup_of(client: &Client) -> RestoreSource {
+    let mut backup = client.maintenance().backup().await.expect("start the backup");
     let mut bytes = Vec::new();
     while let Some(chunk) = backup.next().await.expect("read the backup") {
         bytes.extend(chunk);
     }
-    node.stop().await.expect("stop the node");
     RestoreSource::Bytes(bytes.into())
 }
 

@@ -199,6 +199,7 @@ fn written(operation: &Write, outcome: &Outcome) -> Vec<(Bytes, Action<u64>)> {
         (
             Write::Compact(_)
             | Write::BumpRevision { .. }
+            | Write::Standby(_)
             | Write::SetMemberAttributes { .. }
             | Write::Alarm(_)
             | Write::GrantLease(_)

@@ -199,7 +199,8 @@ fn new_revision(response: &Response) -> Option<i64> {
         | Response::GrantLease(_)
         | Response::RenewLease
         | Response::Auth
-        | Response::Login(_) => false,
+        | Response::Login(_)
+        | Response::Standby(_) => false,
     };
     response.revision().filter(|_| is_new).map(|revision| revision.0)
 }

@@ -39,6 +39,7 @@ pub const FLAGS: &[Flag] = &[
         "false",
         "compact all history; requires --bump-revision",
     ),
+    implemented("standby", Kind::Bool, "false", "create a standby; see `kvctl standby`"),
     implemented(
         "log-store",
         Kind::Text,
@@ -53,6 +54,7 @@ pub const FLAGS: &[Flag] = &[
 pub struct RestoreSettings {
     source: RestoreSource,
     revision_bump: u64,
+    is_standby: bool,
     name: String,
     data_dir: PathBuf,
     log_store: Option<&'static str>,
@@ -87,6 +89,11 @@ impl RestoreSettings {
         };
 
         let revision_bump = revision_bump(values)?;
+        let is_standby = values.switch("standby")?;
+        if is_standby && revision_bump > 0 {
+            return usage("a standby keeps the revisions of its source: omit --bump-revision");
+        }
+
         let name = values.text("name").to_owned();
         let data_dir = match values.text("data-dir") {
             "" => format!("{name}.balsa").into(),
@@ -112,6 +119,7 @@ impl RestoreSettings {
         Ok(RestoreSettings {
             source,
             revision_bump,
+            is_standby,
             name,
             data_dir,
             log_store,
@@ -131,6 +139,11 @@ impl RestoreSettings {
             node = node.initial_member(name, peer_urls);
         }
 
+        let restored = if self.is_standby {
+            node.restore_standby(&self.source)
+        } else {
+            node.restore(&self.source, self.revision_bump)
+        };
         let RestoreReport {
             cluster,
             member,
@@ -140,7 +153,7 @@ impl RestoreSettings {
             users,
             keys_of_missing_leases,
             ..
-        } = node.restore(&self.source, self.revision_bump)?;
+        } = restored?;
 
         if keys_of_missing_leases > 0 {
             eprintln!(
@@ -183,6 +196,7 @@ mod tests {
             ("db other", "\"other\" is not a valid flag"),
             ("db --bump-revision 5", "need each other"),
             ("db --mark-compacted", "need each other"),
+            ("db --standby --bump-revision 5 --mark-compacted", "keeps the revisions"),
             (
                 "db --name a --initial-cluster a=http://a:1 --initial-advertise-peer-urls http://b:1",
                 "other URLs for a",

@@ -1,0 +1,100 @@
+//! The service `balsa.standby.v1.Standby`, and keeping clients away from a standby
+//! (docs/operations/standby.md).
+//!
+//! Clients may list a standby beside its source, so it must send them away in a way that makes
+//! them try another endpoint:
+//!
+//! | A call | On a standby |
+//! |---|---|
+//! | `Maintenance.Status`, Balsa's own services, or any with the metadata `balsa-standby` | is served; writes fail |
+//! | any other short call | etcd's error for a learner, after which Go clients retry even a write |
+//! | any other stream | `Unavailable` |
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use balsa_kv_service::server::Backend;
+use balsa_kv_statemachine::KvError;
+use balsa_kv_statemachine::auth::RequiredPermission;
+use balsa_kv_statemachine::codec::standby::{read_command, state_message};
+use balsa_kv_statemachine::standby::{StandbyError, StandbyState, StandbyStatus};
+use balsa_proto::STANDBY_METADATA;
+use balsa_proto::balsa::standby::v1::{self as wire, standby_server::Standby};
+use tonic::{Request, Response, Status};
+
+use super::{Context, LearnerPolicy};
+use crate::status;
+
+/// Executes the commands of a standby.
+pub struct StandbyHandler {
+    context: Arc<Context>,
+}
+
+impl StandbyHandler {
+    pub fn new(context: Arc<Context>) -> StandbyHandler {
+        StandbyHandler { context }
+    }
+}
+
+#[tonic::async_trait]
+impl Standby for StandbyHandler {
+    async fn status(
+        &self,
+        request: Request<wire::StatusRequest>,
+    ) -> Result<Response<wire::StatusResponse>, Status> {
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
+        let client = &context.client;
+        client.authorize(&[RequiredPermission::Root], "").await.map_err(status::from_error)?;
+
+        client.ready().await.map_err(status::from_error)?;
+        Ok(response(&client.maintenance().standby_status()))
+    }
+
+    async fn execute(
+        &self,
+        request: Request<wire::StandbyCommand>,
+    ) -> Result<Response<wire::StatusResponse>, Status> {
+        let context = self.context.admit(&request, LearnerPolicy::Reject)?;
+        let command = read_command(request.into_inner());
+        let command = command.ok_or_else(|| Status::invalid_argument("unknown standby command"))?;
+
+        let after = context.client.maintenance().execute_standby(command).await;
+        Ok(response(&after.map_err(|error| context.write_error(error))?))
+    }
+}
+
+/// Rejects a call that a standby does not serve, or that only a standby serves. This comes before
+/// authentication, since a client has no token for the standby, and before the message is read,
+/// since that of a replay may be large.
+pub fn admit<B>(client: &Backend, call: &http::Request<B>, is_short: bool) -> Result<(), Status> {
+    let path = call.uri().path();
+    if !client.maintenance().is_standby() {
+        if path == "/balsa.standby.v1.Standby/Execute" {
+            return Err(status::from_error(KvError::from(StandbyError::NotStandby).into()));
+        }
+        return Ok(());
+    }
+
+    let is_served = path.starts_with("/balsa.")
+        || path == "/etcdserverpb.Maintenance/Status"
+        || call.headers().contains_key(STANDBY_METADATA);
+    if is_served {
+        Ok(())
+    } else if is_short {
+        Err(status::learner())
+    } else {
+        Err(Status::unavailable(format!("etcdserver: {}", StandbyError::ReadOnly)))
+    }
+}
+
+/// How far a standby is behind its source. `None` before the first replay.
+pub fn lag(state: &StandbyState) -> Option<Duration> {
+    let time_ms = state.position.map(|position| position.time_ms).filter(|time| *time > 0)?;
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    Some(now.saturating_sub(Duration::from_millis(time_ms)))
+}
+
+fn response(status: &StandbyStatus) -> Response<wire::StatusResponse> {
+    let standby = status.standby.as_ref().map(state_message);
+    Response::new(wire::StatusResponse { revision: status.revision.0, standby })
+}

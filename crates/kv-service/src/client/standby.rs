@@ -1,0 +1,34 @@
+//! The calls of a [standby](balsa_kv_statemachine::standby).
+
+use balsa_kv_statemachine::standby::{StandbyCommand, StandbyStatus};
+use balsa_kv_statemachine::{Operation, Response, Revision};
+
+use super::Maintenance;
+use crate::error::Error;
+
+impl Maintenance<'_> {
+    /// Whether the cluster is a standby. This is cheaper than [`Maintenance::standby_status`].
+    pub fn is_standby(self) -> bool {
+        self.client.inner.reader.is_standby()
+    }
+
+    /// The revision and the state as a standby, as far as this node has applied the log. After
+    /// [`Client::ready`](super::Client::ready), this is a linearizable read.
+    pub fn standby_status(self) -> StandbyStatus {
+        let view = self.client.inner.reader.view();
+        StandbyStatus { revision: Revision(view.revision()), standby: view.standby().cloned() }
+    }
+
+    /// Replicates a command of a standby, and returns the status after it.
+    ///
+    /// # Errors
+    ///
+    /// A [`StandbyError`](balsa_kv_statemachine::standby::StandbyError), or those of a put. The
+    /// command is safe to repeat after any error.
+    pub async fn execute_standby(self, command: StandbyCommand) -> Result<StandbyStatus, Error> {
+        match self.client.write(Operation::Standby(Box::new(command))).await? {
+            Response::Standby(status) => Ok(*status),
+            _ => unreachable!("the response to a standby's command is its status"),
+        }
+    }
+}

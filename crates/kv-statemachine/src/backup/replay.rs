@@ -1,0 +1,266 @@
+//! Turns a backup and the revisions after it into the backup of a later revision, without a store.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::io::{BufWriter, Read, Seek, SeekFrom, Write};
+
+use bytes::Bytes;
+use twox_hash::XxHash3_128;
+
+use super::bolt::{BoltReader, BoltWriter};
+use super::import::{bad_row, check_layout, read_compact_revision};
+use super::{
+    AUTH, BackupError, FINISHED_COMPACTION, KEYS, LEASES, META, ROLES, SCHEDULED_COMPACTION, USERS,
+    invalid,
+};
+use crate::codec::backup as codec;
+use crate::mvcc::rows::Change;
+use crate::types::ids::{LeaseId, Revision};
+use crate::types::limits::MAX_REVISION;
+use crate::types::request::GrantLeaseRequest;
+use crate::types::response::KeyValue;
+use crate::types::standby::{KeyChange, RevisionChanges, STAND_IN_TTL_SECONDS};
+
+type Rows = BTreeMap<Bytes, Bytes>;
+
+/// A backup that later revisions are replayed on, by the rules of a [standby](crate::standby).
+///
+/// All versions go to a scratch file, so memory depends only on the number of keys: about 150 bytes
+/// for each. The new backup has the latest version of each key, the leases, and the users of the
+/// original one.
+pub struct BackupReplay<S: Write> {
+    scratch: BufWriter<S>,
+    scratch_bytes: u64,
+    /// The keys that exist, by their hash.
+    keys: BTreeMap<u128, LatestVersion>,
+    leases: BTreeMap<LeaseId, LeaseUse>,
+    revision: i64,
+    /// The rows of the small buckets that the new backup inherits.
+    inherited: BTreeMap<&'static str, Rows>,
+}
+
+#[derive(Clone, Copy)]
+struct LatestVersion {
+    written: Change,
+    create: i64,
+    version: i64,
+    lease: LeaseId,
+    /// Where its row is in the scratch file.
+    offset: u64,
+    length: usize,
+}
+
+struct LeaseUse {
+    /// `None` if keys of the original backup refer to a lease that it lacks. They never expire.
+    ttl_seconds: Option<i64>,
+    keys: u64,
+}
+
+impl<S: Write> fmt::Debug for BackupReplay<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BackupReplay").field("revision", &self.revision).finish_non_exhaustive()
+    }
+}
+
+impl<S: Read + Write + Seek> BackupReplay<S> {
+    /// Reads a database. `scratch` is an empty file.
+    ///
+    /// # Errors
+    ///
+    /// [`BackupError::Invalid`] if the database is corrupt, or an I/O error of either file.
+    pub fn open(database: impl Read + Seek, scratch: S) -> Result<BackupReplay<S>, BackupError> {
+        let mut file = BoltReader::open(database)?;
+        check_layout(&mut file)?;
+
+        let mut replay = BackupReplay {
+            scratch: BufWriter::new(scratch),
+            scratch_bytes: 0,
+            keys: BTreeMap::new(),
+            leases: BTreeMap::new(),
+            revision: read_compact_revision(&mut file)?.max(1),
+            inherited: BTreeMap::new(),
+        };
+
+        file.for_each(KEYS, &mut |row_key, row| {
+            let change = codec::read_key_row(&row_key, row.clone());
+            let (at, key, version) = change.ok_or_else(|| bad_row(KEYS, &row_key))?;
+            replay.revision = replay.revision.max(at.main);
+
+            let mut change = KeyChange { key, ..KeyChange::default() };
+            if let Some(version) = version {
+                change.create_revision = Revision(version.create);
+                change.version = version.version;
+                change.lease = version.lease;
+            }
+            replay.record(at, &change, &row)
+        })?;
+
+        let mut leases = Vec::new();
+        file.for_each(LEASES, &mut |id, row| {
+            leases.push(codec::read_lease(&row).ok_or_else(|| bad_row(LEASES, &id))?);
+            Ok(())
+        })?;
+        replay.leases.values_mut().for_each(|lease| lease.ttl_seconds = None);
+        replay.set_leases(&leases);
+
+        for bucket in [AUTH, ROLES, USERS, META] {
+            let rows = replay.inherited.entry(bucket).or_default();
+            file.for_each(bucket, &mut |key, row| {
+                rows.insert(key, row);
+                Ok(())
+            })?;
+        }
+        Ok(replay)
+    }
+
+    /// The latest revision.
+    pub fn revision(&self) -> Revision {
+        Revision(self.revision)
+    }
+
+    /// The number of keys.
+    pub fn key_count(&self) -> u64 {
+        self.keys.len() as u64
+    }
+
+    /// The number of leases.
+    pub fn lease_count(&self) -> u64 {
+        self.leases.values().filter(|lease| lease.ttl_seconds.is_some()).count() as u64
+    }
+
+    /// Adds the next revision. One that the backup has already is skipped.
+    ///
+    /// # Errors
+    ///
+    /// [`BackupError::Diverged`] if it does not continue the history, or an I/O error. The replay
+    /// cannot be used after that.
+    pub fn apply(&mut self, revision: RevisionChanges) -> Result<(), BackupError> {
+        let RevisionChanges { revision, changes } = revision;
+        if revision.0 <= self.revision {
+            return Ok(());
+        }
+        if revision.0 > self.revision + 1 {
+            let missing = self.revision + 1;
+            return Err(BackupError::Diverged(format!("revision {missing} is missing")));
+        }
+
+        for (sub, change) in (0..).zip(changes) {
+            let previous = self.keys.get(&XxHash3_128::oneshot(&change.key));
+            let previous = previous.map(|previous| (previous.create, previous.version));
+            change.check_follows(previous, revision).map_err(BackupError::Diverged)?;
+
+            let KeyChange { key, create_revision, version, value, lease } = change.clone();
+            let mod_revision = revision;
+            let kv = KeyValue { key, create_revision, mod_revision, version, value, lease };
+            self.record(Change { main: revision.0, sub }, &change, &codec::key_value(kv))?;
+        }
+
+        self.revision = revision.0;
+        Ok(())
+    }
+
+    /// Adds leases, or sets their TTLs.
+    pub fn add_leases(&mut self, leases: &[GrantLeaseRequest]) {
+        for request in leases {
+            self.lease(request.lease).ttl_seconds = Some(request.ttl_seconds);
+        }
+    }
+
+    /// Like [`BackupReplay::add_leases`], and removes all other leases that have no keys.
+    pub fn set_leases(&mut self, leases: &[GrantLeaseRequest]) {
+        let listed: BTreeSet<LeaseId> = leases.iter().map(|request| request.lease).collect();
+        self.leases.retain(|id, lease| lease.keys > 0 || listed.contains(id));
+        self.add_leases(leases);
+    }
+
+    /// Writes the new database to an empty file, without a SHA-256. `revision_bump` is added to its
+    /// revision, and its history is compacted there.
+    ///
+    /// # Errors
+    ///
+    /// If the revision gets too high, or an I/O error.
+    pub fn write(
+        mut self,
+        out: &mut (impl Write + Seek),
+        revision_bump: u64,
+    ) -> Result<(), BackupError> {
+        let revision = self.revision.saturating_add_unsigned(revision_bump);
+        if revision > MAX_REVISION {
+            return Err(invalid(format!("the revision would exceed {MAX_REVISION}")));
+        }
+
+        let compacted = codec::change(Change::first_of(revision), false);
+        let meta = self.inherited.entry(META).or_default();
+        meta.insert(FINISHED_COMPACTION.into(), compacted.clone());
+        meta.insert(SCHEDULED_COMPACTION.into(), compacted.clone());
+
+        let mut versions: Vec<LatestVersion> = self.keys.into_values().collect();
+        versions.sort_unstable_by_key(|version| version.offset);
+        // `etcdutl` takes the revision from the last row; see the export.
+        let last = versions.last().map_or(1, |version| version.written.main);
+        let keyless = (last < revision).then(|| Ok((compacted, Bytes::new())));
+
+        let mut scratch = self.scratch.into_inner().map_err(|error| error.into_error())?;
+        let keys = versions.iter().map(|version| {
+            let mut row = vec![0; version.length];
+            scratch.seek(SeekFrom::Start(version.offset))?;
+            scratch.read_exact(&mut row)?;
+            Ok((codec::change(version.written, false), row.into()))
+        });
+        let leases = self.leases.iter();
+        let leases: Rows =
+            leases.filter_map(|(id, lease)| Some(codec::lease(*id, lease.ttl_seconds?))).collect();
+        let mut inherited = |bucket| self.inherited.remove(bucket).into_iter().flatten().map(Ok);
+
+        // The first pages depend on all others, so those of an empty database hold their place.
+        BoltWriter::new(None).finish()?.write(out)?;
+        let mut writer = BoltWriter::new(Some(out));
+        writer.bucket("alarm", [])?;
+        for bucket in [AUTH, ROLES, USERS] {
+            writer.bucket(bucket, inherited(bucket))?;
+        }
+        writer.bucket("cluster", [])?;
+        writer.bucket(KEYS, keys.chain(keyless))?;
+        writer.bucket(LEASES, leases.into_iter().map(Ok))?;
+        writer.bucket("members", [])?;
+        writer.bucket("members_removed", [])?;
+        writer.bucket(META, inherited(META))?;
+
+        let first_pages = writer.finish()?;
+        out.rewind()?;
+        first_pages.write(out)?;
+        Ok(out.flush()?)
+    }
+
+    /// Makes a change the latest one of its key. `row` is its value in the bucket of keys.
+    fn record(&mut self, at: Change, change: &KeyChange, row: &[u8]) -> Result<(), BackupError> {
+        let hash = XxHash3_128::oneshot(&change.key);
+        if let Some(old) = self.keys.remove(&hash).filter(|old| old.lease != LeaseId::NONE) {
+            self.lease(old.lease).keys -= 1;
+        }
+        if change.is_deletion() {
+            return Ok(());
+        }
+
+        if change.lease != LeaseId::NONE {
+            self.lease(change.lease).keys += 1;
+        }
+        let version = LatestVersion {
+            written: at,
+            create: change.create_revision.0,
+            version: change.version,
+            lease: change.lease,
+            offset: self.scratch_bytes,
+            length: row.len(),
+        };
+        self.keys.insert(hash, version);
+
+        self.scratch_bytes += row.len() as u64;
+        Ok(self.scratch.write_all(row)?)
+    }
+
+    fn lease(&mut self, id: LeaseId) -> &mut LeaseUse {
+        let stand_in = LeaseUse { ttl_seconds: Some(STAND_IN_TTL_SECONDS), keys: 0 };
+        self.leases.entry(id).or_insert(stand_in)
+    }
+}
