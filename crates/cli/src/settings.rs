@@ -467,7 +467,8 @@ impl ConfigFile {
 
         match std::fs::read_to_string(&path) {
             Ok(text) => ConfigFile::parse(&path, &text),
-            Err(error) if is_absent(&error) => Ok(ConfigFile::default()),
+            // This includes a home directory that belongs to another user.
+            Err(_) if !path.exists() => Ok(ConfigFile::default()),
             Err(error) => Err(unreadable(&path, &error)),
         }
     }
@@ -547,11 +548,6 @@ fn invalid_line(path: &Path, line: usize, what: &str) -> Failure {
 fn unreadable(path: &Path, error: &io::Error) -> Failure {
     Failure::new(ExitKind::BadArguments, format!("cannot read {}: {error}", path.display()))
         .with_hint(format_args!("--config or {CONFIG_VARIABLE} sets the file's path"))
-}
-
-/// Whether the file or its directory does not exist.
-fn is_absent(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
 
 /// Formats a scalar as it would be written on the command line.
