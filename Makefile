@@ -14,14 +14,14 @@ SHELL := /bin/bash -euo pipefail
 .DEFAULT_GOAL := help
 
 BINARIES := --locked --package balsa-node --package balsa-cli
-FULL := $(BINARIES) --package balsa-bench --release --features balsa-node/rocksdb
+FULL := $(BINARIES) --package balsa-bench --release --features balsa-node/rocksdb,balsa-cli/s3
 # Selecting binaries instead of packages gives the dependencies the features of `make test`.
 BUILD_QUICK := cargo build --locked --bin balsa --bin kvctl
 # The simulator. Its planted bugs are off until a test or a flag switches one on. Whole nodes are
 # simulated in the quick build instead, which has compiled their dependencies already.
 SIMULATOR := --locked --release --package balsa-sim --no-default-features --features planted-bugs
 # All code, for clippy and rustdoc.
-EVERYTHING := --locked --features balsa-node/rocksdb,balsa-sim/planted-bugs
+EVERYTHING := --locked --features balsa-node/rocksdb,balsa-cli/s3,balsa-sim/planted-bugs
 
 ifeq ($(CI),true)
 export CARGO_TARGET_DIR ?= $(HOME)/.cache/balsa-target
@@ -75,6 +75,9 @@ TARGET ?= balsa etcd
 SECURITY ?= plain tls mtls auth
 PROGRAM_balsa = $(TARGET_DIR)/release/balsa
 PROGRAM_etcd = $(TARGET_DIR)/etcd/etcd
+
+# Where the programs of `make move-test` find what they run.
+MOVE_FLAGS = --build "$(TARGET_DIR)/compat" --binaries "$(TARGET_DIR)/release" --etcd "$(TARGET_DIR)/etcd"
 
 # What `make test-long` or `make deploy-test` runs: these parts, or all.
 PARTS ?=
@@ -299,6 +302,8 @@ long-libraries: deps announce
 
 long-nodes long-stress long-timings: export PROCESS_TESTS_ON := $(abspath $(TARGET_DIR))/release/balsa
 
+# The tests of buckets need this kvctl, which the tests would otherwise build again without S3.
+long-nodes: export CARGO_BIN_EXE_kvctl := $(abspath $(TARGET_DIR))/release/kvctl
 long-nodes: build $(TARGET_DIR)/etcd/etcd
 	cargo test $(FULL) --test '*' $(ONE_AT_A_TIME) --ignored
 	PROCESS_TESTS_FLAGS=--log-store=rocksdb cargo test $(FULL) --test process $(ONE_AT_A_TIME) --ignored crashes:: durability::

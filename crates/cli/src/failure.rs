@@ -13,6 +13,10 @@ const NO_LEADER: &str = "etcdserver: no leader";
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 /// Returned for a request over the server's size limit.
 const TOO_LARGE: &str = "etcdserver: request is too large";
+/// Returned by a learner, and by a standby.
+const NOT_SERVED: &str = "etcdserver: rpc not supported for learner";
+/// Returned for a write while the alarm CORRUPT is raised.
+const CORRUPT: &str = "etcdserver: corrupt cluster";
 
 /// The exit codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -159,6 +163,12 @@ impl Failure {
                 TOO_LARGE => failure.with_hint(
                     "send smaller writes; for a deletion, compact first, or delete in batches and compact after each",
                 ),
+                NOT_SERVED => failure.with_hint(
+                    "the member is a learner, or its cluster is a standby: see `kvctl member list` and `kvctl standby status`",
+                ),
+                CORRUPT => failure.with_hint(
+                    "`kvctl alarm list` shows the member that is corrupt. If no member has that id, the cluster is fenced",
+                ),
                 _ => failure,
             };
         }
@@ -176,6 +186,15 @@ impl Failure {
         let code = status.code();
         let message = status.message();
         Failure::new(ExitKind::Error, format!("rpc error: code = {code:?} desc = {message}"))
+    }
+}
+
+impl From<balsa_standby::Error> for Failure {
+    fn from(error: balsa_standby::Error) -> Failure {
+        match error {
+            balsa_standby::Error::Call(status) => Failure::from(*status),
+            error => Failure::new(ExitKind::Error, error),
+        }
     }
 }
 

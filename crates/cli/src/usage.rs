@@ -26,6 +26,10 @@ pub fn describe(error: &clap::Error, raw: &[OsString]) -> String {
                 quote(flag_names(&argument).as_bytes())
             )
         }
+        ErrorKind::MissingRequiredArgument => match error.get(ContextKind::InvalidArg) {
+            Some(ContextValue::Strings(names)) => format!("missing {}", names.join(", ")),
+            _ => "an argument is missing".to_owned(),
+        },
         _ => {
             let rendered = error.to_string();
             let line = rendered.lines().next().unwrap_or_default();

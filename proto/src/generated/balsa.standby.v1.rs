@@ -30,10 +30,10 @@ pub struct StandbyState {
 /// How far a standby has replayed its archive.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ArchivePosition {
-    #[prost(fixed64, tag = "1")]
+    #[prost(uint64, tag = "1")]
     pub source_cluster: u64,
     /// The id of the archive's generation.
-    #[prost(fixed64, tag = "2")]
+    #[prost(uint64, tag = "2")]
     pub generation: u64,
     /// The segment at which replay resumes.
     #[prost(uint64, tag = "3")]

@@ -5,6 +5,7 @@
 //! are bytes, regardless of the locale.
 
 mod auth;
+mod backup;
 mod browse;
 
 use std::ffi::OsString;
@@ -18,6 +19,7 @@ use balsa_go_syntax::{
 use clap::{Parser, Subcommand};
 
 pub use auth::{AuthCommand, RoleCommand, UserCommand};
+pub use backup::{BackupCommand, CutoverArgs, RecordArgs, RestoreArgs, SourceArgs, StandbyCommand};
 pub use browse::{ConsoleArgs, FindArgs, HistoryArgs, LsArgs, ReadArgs};
 
 /// Reads and writes the keys of a Balsa or etcd cluster, and shows its state.
@@ -39,6 +41,7 @@ pub struct Args {
 
 /// Flags that every command takes. Absent ones are read from the environment.
 #[derive(Clone, Debug, Default, clap::Args)]
+#[command(next_help_heading = "Global options")]
 pub struct GlobalFlags {
     /// The configuration file (default: kvctl/config.yaml in $XDG_CONFIG_HOME or ~/.config).
     #[arg(long, global = true, value_name = "FILE", allow_hyphen_values = true)]
@@ -166,6 +169,22 @@ pub enum Command {
         #[command(subcommand)]
         command: Option<SnapshotCommand>,
     },
+    /// Records a continuous backup of a Balsa or etcd cluster, and restores any moment of it.
+    Backup {
+        /// The subcommand.
+        #[command(subcommand)]
+        command: Option<BackupCommand>,
+    },
+    /// Keeps the standby cluster at --endpoints up to date, and moves clients to it.
+    Standby {
+        /// The subcommand.
+        #[command(subcommand)]
+        command: Option<StandbyCommand>,
+    },
+    /// Makes the cluster reject all writes, so that a snapshot misses none.
+    Fence,
+    /// Lets a fenced cluster accept writes again.
+    Unfence,
     /// Queries each endpoint's health, status or hash.
     Endpoint(EndpointArgs),
     /// Lists and changes the members of the cluster.

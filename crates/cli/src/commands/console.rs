@@ -218,6 +218,7 @@ impl Proxy {
         if head.headers.contains_key("grpc-metadata-hasleader") {
             metadata.insert("hasleader", MetadataValue::from_static("true"));
         }
+        metadata.insert(balsa_proto::STANDBY_METADATA, MetadataValue::from_static("true"));
 
         let (first, rest) = call(servers, kind, &method, &message, &metadata).await?;
         if !method.is_server_streaming() {

@@ -4,6 +4,7 @@
 //! tools report the same error first.
 
 mod auth;
+mod backup;
 mod browse;
 mod check;
 mod console;
@@ -20,6 +21,7 @@ mod process;
 mod put;
 mod queue;
 mod snapshot;
+mod standby;
 mod top;
 mod txn;
 mod watch;
@@ -68,6 +70,14 @@ pub fn run(args: Args) -> Result<(), Failure> {
         Some(Command::Alarm(args)) => Box::pin(maintenance::run_alarm(globals, args)),
         Some(Command::Defrag(ref args)) => Box::pin(maintenance::run_defrag(globals, args)),
         Some(Command::Snapshot { command }) => Box::pin(snapshot::run(globals, command)),
+        Some(Command::Backup { command: None }) => return print_help(&["backup"], &[]),
+        Some(Command::Backup { command: Some(command) }) => Box::pin(backup::run(globals, command)),
+        Some(Command::Standby { command: None }) => return print_help(&["standby"], &[]),
+        Some(Command::Standby { command: Some(command) }) => {
+            Box::pin(standby::run(globals, command))
+        }
+        Some(Command::Fence) => Box::pin(standby::run_fence(globals)),
+        Some(Command::Unfence) => Box::pin(standby::run_unfence(globals)),
         Some(Command::Endpoint(args)) => Box::pin(endpoint::run(globals, args)),
         Some(Command::Member(args)) => Box::pin(member::run(globals, args)),
         Some(Command::Auth { command }) => Box::pin(auth::run_auth(globals, command)),

@@ -8,6 +8,7 @@
 //! Long-running commands fail over to another server: a [`watch`] resumes after the last revision
 //! it delivered, and a [`lease`] keep-alive continues for as long as the lease may be alive.
 
+mod connector;
 pub mod lease;
 mod target;
 pub mod watch;
@@ -18,6 +19,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use balsa_proto::STANDBY_METADATA;
 use balsa_proto::balsa::monitor::v1::monitor_client::MonitorClient;
 use balsa_proto::etcdserverpb::AuthenticateRequest;
 use balsa_proto::etcdserverpb::auth_client::AuthClient;
@@ -39,6 +41,8 @@ use crate::failure::{ExitKind, Failure, RetryPolicy};
 use crate::settings::Settings;
 use crate::terminal;
 
+pub use connector::ClusterConnector;
+
 /// The backoff before a request is retried.
 const RETRY_BACKOFF: Duration = Duration::from_millis(25);
 
@@ -57,6 +61,11 @@ const LOGIN_ERRORS: [&str; 3] = [
 
 /// How many times a request is retried with a new token. Every change to users invalidates a JWT.
 const MAX_LOGINS: usize = 10;
+
+/// The services that kvctl may use on a standby. Its keys and leases are stale, so calls for those
+/// are sent away like any client's.
+const ADMINISTRATION: [&str; 3] =
+    ["/etcdserverpb.Auth/", "/etcdserverpb.Cluster/", "/etcdserverpb.Maintenance/"];
 
 /// The capacity of a stream's queue of unsent requests.
 const STREAM_CAPACITY: usize = 100;
@@ -168,6 +177,9 @@ impl Service<Request<Body>> for Connection {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> ResponseFuture {
+        if ADMINISTRATION.iter().any(|service| request.uri().path().starts_with(service)) {
+            request.headers_mut().insert(STANDBY_METADATA, HeaderValue::from_static("true"));
+        }
         request.headers_mut().extend(self.metadata.clone());
         self.channel.call(request)
     }

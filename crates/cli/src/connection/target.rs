@@ -122,6 +122,11 @@ impl Target {
         }
     }
 
+    /// Whether anything accepts a connection within the dial timeout.
+    pub async fn is_listening(&self) -> bool {
+        timeout(self.dial_timeout, self.open_socket()).await.is_ok_and(|socket| socket.is_ok())
+    }
+
     /// Fetches a page from the server over HTTP.
     ///
     /// # Errors

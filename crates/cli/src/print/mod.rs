@@ -8,6 +8,7 @@ mod table;
 
 pub use simple::{permitted_keys, unhealthy};
 pub use size::format_size;
+pub use table::table;
 
 use std::time::Duration;
 

@@ -32,7 +32,8 @@ pub fn render(response: &Response) -> Option<String> {
     }
 }
 
-fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
+/// Draws a table. Every row has a cell for each heading.
+pub fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
     let widths: Vec<usize> = headings
         .iter()
         .enumerate()

@@ -3,6 +3,7 @@
 
 mod auth;
 mod configurations;
+mod continuous;
 mod discovery;
 mod etcdctl;
 mod gateway;

@@ -7,7 +7,8 @@ use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+pub use rustix::process::Signal;
+use rustix::process::{Pid, kill_process};
 use tempfile::NamedTempFile;
 
 use crate::binaries;
@@ -34,11 +35,22 @@ impl Running {
 
     /// Starts a client with arguments that may contain spaces.
     pub fn start_with(client: &Path, endpoints: &str, words: &[&str]) -> Running {
+        Running::start_with_env(client, endpoints, words, &[])
+    }
+
+    /// Like [`start_with`](Self::start_with), with more environment variables.
+    pub fn start_with_env(
+        client: &Path,
+        endpoints: &str,
+        words: &[&str],
+        variables: &[(&str, String)],
+    ) -> Running {
         let stdout = NamedTempFile::new().expect("create temp file");
         let stderr = NamedTempFile::new().expect("create temp file");
         let child = Command::new(client)
             .env_clear()
             .envs([("ETCDCTL_DIAL_TIMEOUT", "1h"), ("ETCDCTL_COMMAND_TIMEOUT", "1h")])
+            .envs(variables.iter().cloned())
             .args(["--endpoints", endpoints])
             .args(words)
             .stdin(Stdio::piped())
@@ -75,7 +87,7 @@ impl Running {
     /// Everything that the client printed instead.
     pub fn try_wait_for(&mut self, text: &str) -> Result<(), String> {
         until_blocking(&format!("{text:?} from {}", self.name), || {
-            self.output().contains(text) || self.child.try_wait().expect("poll client").is_some()
+            self.output().contains(text) || self.has_exited()
         });
 
         let output = self.output();
@@ -86,6 +98,18 @@ impl Running {
     pub fn write(&mut self, line: &str) {
         let stdin = self.child.stdin.as_mut().expect("piped stdin");
         stdin.write_all(format!("{line}\n").as_bytes()).expect("write to client");
+    }
+
+    /// Whether the client has exited.
+    pub fn has_exited(&mut self) -> bool {
+        self.child.try_wait().expect("poll client").is_some()
+    }
+
+    /// Kills the client, unless it has exited.
+    pub fn kill(&mut self) {
+        // An error means that the client has already exited.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
     }
 
     /// Waits for the client to exit.
@@ -109,9 +133,7 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // An error means that the client has already exited.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.kill();
     }
 }
 

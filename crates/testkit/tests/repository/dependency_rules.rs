@@ -253,17 +253,33 @@ const RULES: &[Rule] = &[
         ours: &["balsa-raft-core"],
         others: Others::Only(&["bytes"]),
     },
+    // The quick build must not compile an HTTP client.
+    Rule {
+        package: "balsa-standby",
+        features: DEFAULT_FEATURES,
+        ours: &[
+            "balsa-budget",
+            "balsa-kv-statemachine",
+            "balsa-proto",
+            "balsa-raft-core",
+            "balsa-raft-storage",
+        ],
+        others: Others::AllBut(&["librocksdb-sys", "object_store", "reqwest", "rocksdb"]),
+    },
     // The command-line client knows the protocol of the nodes, and shares their TLS (ADR 19).
     Rule {
         package: "balsa-cli",
         features: DEFAULT_FEATURES,
         ours: &[
+            "balsa-budget",
             "balsa-console",
             "balsa-go-syntax",
+            "balsa-kv-statemachine",
             "balsa-proto",
             "balsa-raft-core",
             "balsa-raft-net",
             "balsa-raft-storage",
+            "balsa-standby",
         ],
         others: WITHOUT_BUILD_TOOLS,
     },

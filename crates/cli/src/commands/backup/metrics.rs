@@ -1,0 +1,96 @@
+//! The recorder's metrics, in Prometheus' text format.
+
+use std::convert::Infallible;
+use std::future::{pending, ready};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use balsa_standby::{RecorderSettings, RecorderStatus, Timestamp};
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::http::{Response, header};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::failure::{ExitKind, Failure};
+
+/// Slow clients must not take the file descriptors that the recorder needs.
+const MAX_CONNECTIONS: usize = 16;
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The backoff after a connection could not be accepted.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// Responds to every request with the metrics. Returns only if it cannot listen.
+pub async fn serve(address: Option<SocketAddr>, render: &dyn Fn() -> String) -> Failure {
+    let Some(address) = address else { return pending().await };
+    let listener = match TcpListener::bind(address).await {
+        Ok(listener) => listener,
+        Err(error) => {
+            return Failure::new(ExitKind::Error, format!("cannot listen on {address}: {error}"));
+        }
+    };
+
+    let mut connections = JoinSet::new();
+    loop {
+        while connections.len() >= MAX_CONNECTIONS {
+            connections.join_next().await;
+        }
+        let Ok((socket, _)) = listener.accept().await else {
+            sleep(ACCEPT_BACKOFF).await;
+            continue;
+        };
+
+        let page = Bytes::from(render());
+        let respond = service_fn(move |_| {
+            let response =
+                Response::builder().header(header::CONTENT_TYPE, "text/plain; version=0.0.4");
+            let response = response.body(Full::new(page.clone())).expect("the header is valid");
+            ready(Ok::<_, Infallible>(response))
+        });
+        let connection =
+            http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(socket), respond);
+        connections.spawn(timeout(CONNECTION_TIMEOUT, connection));
+    }
+}
+
+/// The page.
+pub fn render(status: &RecorderStatus, settings: &RecorderSettings) -> String {
+    let seconds = |time: Timestamp| Duration::from_millis(time.0).as_secs_f64();
+    let metrics = [
+        (
+            "recorded_timestamp_seconds",
+            "The archive has all that the source had at this time; 0 until a segment is stored.",
+            seconds(status.recorded_at),
+        ),
+        ("recorded_revision", "The last stored revision.", status.revision as f64),
+        (
+            "snapshot_timestamp_seconds",
+            "When the newest snapshot of the current generation was taken; 0 if it has none.",
+            seconds(status.snapshot_at),
+        ),
+        (
+            "snapshot_interval_seconds",
+            "The configured time between snapshots.",
+            settings.snapshot_interval.as_secs_f64(),
+        ),
+        (
+            "generation",
+            "The current generation. Each begins after a gap.",
+            status.generation as f64,
+        ),
+        ("written_bytes_total", "Bytes stored in the archive.", status.written_bytes as f64),
+        ("errors_total", "Failed attempts to read the source or to store.", status.errors as f64),
+    ];
+
+    let lines = metrics.map(|(name, help, value)| {
+        let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
+        let name = format!("balsa_backup_{name}");
+        format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n")
+    });
+    lines.concat()
+}

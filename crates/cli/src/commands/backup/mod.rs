@@ -1,0 +1,150 @@
+//! `backup`: continuous backup into an archive, and restoring from it. [`balsa_standby`] does the work.
+
+mod metrics;
+
+use balsa_standby::{
+    Archive, Recorder, RecorderSettings, RestorableRange, RestorePoint, RestoreReport,
+    RestoreRequest, Timestamp,
+};
+use serde_json::json;
+
+use super::process::ShutdownSignals;
+use crate::args::{BackupCommand, GlobalFlags, RecordArgs, RestoreArgs};
+use crate::connection::ClusterConnector;
+use crate::failure::{ExitKind, Failure};
+use crate::print::{Format, format_size, table};
+use crate::settings::Settings;
+use crate::terminal::{self, Progress};
+
+/// Runs a subcommand.
+///
+/// # Errors
+/// The archive cannot be used, or lacks what was asked for.
+pub async fn run(globals: &GlobalFlags, command: BackupCommand) -> Result<(), Failure> {
+    match command {
+        BackupCommand::Record(args) => record(globals, &args).await,
+        BackupCommand::List(archive) => list(globals, &Archive::at(&archive.location)?).await,
+        BackupCommand::Verify(archive) => verify(&Archive::at(&archive.location)?).await,
+        BackupCommand::Restore(args) => restore(&args).await,
+        BackupCommand::Download { archive, file } => {
+            let archive = Archive::at(&archive.location)?;
+            let mut bar = Progress::new();
+            let snapshot = archive.download(&file, &mut |fraction| bar.show(fraction)).await?;
+            drop(bar);
+            terminal::print(format!("Snapshot {snapshot} saved at {}\n", file.display()).as_bytes())
+        }
+    }
+}
+
+/// Writes a line of a long-running command to stderr, with the time.
+pub fn log(message: &str) {
+    terminal::print_error(format_args!("{} {message}", Timestamp::now()));
+}
+
+async fn record(globals: &GlobalFlags, args: &RecordArgs) -> Result<(), Failure> {
+    let archive = Archive::at(&args.archive.location)?;
+    let source = ClusterConnector::new(Settings::resolve(globals)?)?;
+    let settings = RecorderSettings {
+        snapshot_interval: args.snapshot_interval,
+        retention: args.retention,
+        max_backlog: args.max_backlog,
+        poll_interval: args.poll_interval,
+    };
+
+    let recorder = Recorder::new(&source, archive, settings, &log);
+    let render = || metrics::render(&recorder.status(), &settings);
+    let mut signals = ShutdownSignals::receive()?;
+
+    tokio::select! {
+        biased;
+        _ = signals.next() => Ok(()),
+        failure = metrics::serve(args.listen_metrics, &render) => Err(failure),
+        failed = recorder.run() => match failed? {},
+    }
+}
+
+async fn list(globals: &GlobalFlags, archive: &Archive) -> Result<(), Failure> {
+    let format = Settings::resolve(globals)?.output.format;
+    let ranges = archive.list().await?;
+
+    if format == Format::Json {
+        let object = |range: &RestorableRange| {
+            json!({
+                "snapshot": range.snapshot,
+                "generation": range.generation,
+                "bytes": range.bytes,
+                "from_revision": range.from_revision,
+                "to_revision": range.to_revision,
+                "from_time": range.from_time.to_string(),
+                "to_time": range.to_time.to_string(),
+            })
+        };
+        let objects: serde_json::Value = ranges.iter().map(object).collect();
+        return terminal::print(format!("{objects}\n").as_bytes());
+    }
+
+    let row = |range: &RestorableRange| {
+        vec![
+            range.snapshot.to_string(),
+            range.generation.to_string(),
+            format_size(range.bytes),
+            format!("{} to {}", range.from_revision, range.to_revision),
+            range.from_time.to_string(),
+            range.to_time.to_string(),
+        ]
+    };
+    let headings = ["SNAPSHOT", "GENERATION", "SIZE", "REVISIONS", "FROM", "TO"];
+    terminal::print(table(&headings, &ranges.iter().map(row).collect::<Vec<_>>()).as_bytes())?;
+
+    for pair in ranges.windows(2).filter(|pair| pair[0].generation != pair[1].generation) {
+        let RestorableRange { generation, reason, .. } = &pair[1];
+        terminal::print_note(format_args!("generation {generation} has a gap before it: {reason}"));
+    }
+    Ok(())
+}
+
+async fn verify(archive: &Archive) -> Result<(), Failure> {
+    let report = archive.verify().await?;
+    for problem in &report.problems {
+        terminal::print_error(format_args!("Error: {problem}"));
+    }
+
+    let nothing = || Failure::new(ExitKind::Error, "the archive has no intact snapshot");
+    let text = format!(
+        "Intact snapshots: {}, segments: {}. The latest revision that can be restored is {}\n",
+        report.snapshots,
+        report.segments,
+        report.last_revision.ok_or_else(nothing)?
+    );
+    terminal::print(text.as_bytes())?;
+    if report.problems.is_empty() { Ok(()) } else { Err(Failure::reported()) }
+}
+
+async fn restore(args: &RestoreArgs) -> Result<(), Failure> {
+    let archive = Archive::at(&args.archive.location)?;
+    let point = args.revision.map(RestorePoint::Revision).or(args.time.map(RestorePoint::Time));
+    let request = RestoreRequest {
+        point: point.unwrap_or(RestorePoint::Latest),
+        snapshot: args.snapshot,
+        revision_bump: args.bump_revision,
+    };
+
+    let mut bar = Progress::new();
+    let restored = archive.restore(&request, &args.file, &mut |fraction| bar.show(fraction)).await;
+    drop(bar);
+
+    let hint =
+        "`kvctl backup list` shows what can be restored, with --revision, --time or --snapshot";
+    let RestoreReport { snapshot, revision, new_revision, time, keys, leases, gap, .. } =
+        restored.map_err(|error| Failure::from(error).with_hint(hint))?;
+
+    if let Some(reason) = gap {
+        terminal::print_note(format_args!("later writes have no snapshot yet, because {reason}"));
+    }
+    let text = format!(
+        "Restored revision {revision} of {time} to {}\n\
+         keys: {keys}, leases: {leases}, users from snapshot {snapshot}, new revision: {new_revision}\n",
+        args.file.display()
+    );
+    terminal::print(text.as_bytes())
+}

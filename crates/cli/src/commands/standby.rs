@@ -1,0 +1,150 @@
+//! `fence`, `unfence` and `standby`: moving clients from one cluster to another. [`balsa_standby`]
+//! does the work.
+
+use std::time::Duration;
+
+use balsa_go_syntax::format_duration;
+use balsa_proto::balsa::standby::v1::StatusResponse;
+use balsa_standby::{Archive, Cutover, Standby, Timestamp, fence, lag, unfence};
+use serde_json::json;
+
+use super::backup::log;
+use super::process::{self, ShutdownSignals};
+use crate::args::{CutoverArgs, GlobalFlags, SourceArgs, StandbyCommand};
+use crate::connection::ClusterConnector;
+use crate::failure::Failure;
+use crate::print::Format;
+use crate::settings::{Settings, TlsFlags, split_endpoints};
+use crate::terminal;
+
+/// Fences the cluster.
+///
+/// # Errors
+/// An endpoint does not respond.
+pub async fn run_fence(globals: &GlobalFlags) -> Result<(), Failure> {
+    let revision = fence(&ClusterConnector::new(Settings::resolve(globals)?)?).await?;
+    print_line(&format!("Fenced at revision {revision}"))
+}
+
+/// Clears the cluster's fences.
+///
+/// # Errors
+/// No endpoint responds.
+pub async fn run_unfence(globals: &GlobalFlags) -> Result<(), Failure> {
+    let cleared = unfence(&ClusterConnector::new(Settings::resolve(globals)?)?).await?;
+    print_line(if cleared > 0 { "Unfenced" } else { "The cluster was not fenced" })
+}
+
+/// Runs a subcommand of `standby`.
+///
+/// # Errors
+/// A cluster does not respond, or is not in the state that the command needs.
+pub async fn run(globals: &GlobalFlags, command: StandbyCommand) -> Result<(), Failure> {
+    let settings = Settings::resolve(globals)?;
+    let connector = ClusterConnector::new(settings.clone())?;
+    let standby = Standby::new(&connector, &log);
+
+    match command {
+        StandbyCommand::Follow(archive) => {
+            let archive = Archive::at(&archive.location)?;
+            let mut signals = ShutdownSignals::receive()?;
+            tokio::select! {
+                followed = standby.follow(&archive) => Ok(followed?),
+                _ = signals.next() => Ok(()),
+            }
+        }
+        StandbyCommand::Status => print_status(&standby.status().await?, settings.output.format),
+        StandbyCommand::Verify(args) => {
+            let revision = standby.verify(&source(&settings, &args)?, args.timeout).await?;
+            print_line(&format!("The standby is equal to its source at revision {revision}"))
+        }
+        StandbyCommand::Cutover(args) => {
+            let source = source(&settings, &args.source)?;
+            cut_over(&Cutover::new(&source, standby, args.source.timeout), &args).await
+        }
+        StandbyCommand::Abort(args) => {
+            Cutover::new(&source(&settings, &args)?, standby, args.timeout).abort().await?;
+            print_line("The source is unfenced, and the standby goes on following it")
+        }
+        StandbyCommand::Promote { source: args, .. } => {
+            let source = source(&settings, &args)?;
+            let revision = Cutover::new(&source, standby, args.timeout).force().await?;
+            print_line(&format!("Promoted. Any write after revision {revision} is lost"))
+        }
+    }
+}
+
+async fn cut_over(cutover: &Cutover<'_>, args: &CutoverArgs) -> Result<(), Failure> {
+    if args.dry_run {
+        let members = cutover.check().await?.join(", ");
+        return print_line(&format!("A cutover is possible. --stop-source must close {members}"));
+    }
+
+    let missing = || super::bad_arguments("a cutover needs --stop-source");
+    let command =
+        args.stop_source.as_deref().filter(|it| !it.trim().is_empty()).ok_or_else(missing)?;
+    let stop_source = async || {
+        let mut child = process::start(&["sh".into(), "-c".into(), command.into()], &[])?;
+        let status = child.wait().await.map_err(|error| error.to_string())?;
+        process::check(status).map_err(|failure| failure.message().to_owned())
+    };
+
+    let mut signals = ShutdownSignals::receive()?;
+    let interrupted = async {
+        signals.next().await;
+    };
+    print_line(&format!("Promoted at revision {}", cutover.run(stop_source, interrupted).await?))
+}
+
+fn source(settings: &Settings, args: &SourceArgs) -> Result<ClusterConnector, Failure> {
+    let tls = TlsFlags {
+        cacert: args.source_cacert.clone().unwrap_or_default(),
+        cert: args.source_cert.clone().unwrap_or_default(),
+        key: args.source_key.clone().unwrap_or_default(),
+        ..TlsFlags::default()
+    };
+    ClusterConnector::new(Settings {
+        endpoints: split_endpoints(&args.source_endpoints),
+        tls: tls.load()?.or_else(|| settings.tls.clone()),
+        ..settings.clone()
+    })
+}
+
+fn print_status(status: &StatusResponse, format: Format) -> Result<(), Failure> {
+    let revision = status.revision;
+    let state = status.standby.clone().unwrap_or_default();
+    let lag = lag(&state);
+    let divergence = Some(state.divergence).filter(|reason| !reason.is_empty());
+    let cutover = state.cutover.map(|cutover| cutover.revision);
+
+    if format == Format::Json {
+        let object = json!({
+            "is_standby": status.standby.is_some(),
+            "revision": revision,
+            "lag_ms": lag.as_ref().map(Duration::as_millis),
+            "verified_revision": state.verified.map(|verified| verified.revision),
+            "divergence": divergence,
+            "cutover_revision": cutover,
+        });
+        return print_line(&object.to_string());
+    }
+    if status.standby.is_none() {
+        return print_line(&format!("The cluster is not a standby. Its revision is {revision}"));
+    }
+
+    let verified = state.verified.map_or("never".to_owned(), |verified| {
+        format!("revision {}, at {}", verified.revision, Timestamp(verified.time_ms))
+    });
+    let mut lines = vec![
+        format!("Revision: {revision}"),
+        format!("Lag: {}", lag.map_or("nothing is replayed yet".to_owned(), format_duration)),
+        format!("Verified: {verified}"),
+    ];
+    lines.extend(cutover.map(|revision| format!("Cutover: unfinished, at revision {revision}")));
+    lines.extend(divergence.map(|reason| format!("Diverged: {reason}")));
+    print_line(&lines.join("\n"))
+}
+
+fn print_line(line: &str) -> Result<(), Failure> {
+    terminal::print(format!("{line}\n").as_bytes())
+}

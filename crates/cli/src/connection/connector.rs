@@ -1,0 +1,62 @@
+//! Gives [`balsa_standby`] connections with kvctl's TLS settings and login.
+
+use balsa_standby::{Connector, async_trait};
+use tokio::time::timeout;
+
+use super::Connection;
+use super::target::Target;
+use crate::failure::Failure;
+use crate::settings::Settings;
+
+/// The cluster at the endpoints of some settings.
+pub struct ClusterConnector {
+    settings: Settings,
+}
+
+impl ClusterConnector {
+    /// Checks the endpoints.
+    ///
+    /// # Errors
+    /// There are none, or one is malformed.
+    pub fn new(settings: Settings) -> Result<ClusterConnector, Failure> {
+        super::Servers::new(&settings, &settings.endpoints)?;
+        Ok(ClusterConnector { settings })
+    }
+}
+
+#[async_trait]
+impl Connector for ClusterConnector {
+    fn endpoints(&self) -> &[String] {
+        &self.settings.endpoints
+    }
+
+    async fn connect(&self, endpoint: &str) -> Result<balsa_standby::Connection, String> {
+        // A member may advertise a URL without TLS, which must not get the password.
+        let Settings { endpoints, tls, user, token, .. } = &self.settings;
+        let is_insecure = |endpoint: &str| endpoint.starts_with("http://");
+        let uses_tls =
+            |it: &String| it.starts_with("https://") || (tls.is_some() && !is_insecure(it));
+        if is_insecure(endpoint)
+            && (user.is_some() || token.is_some())
+            && endpoints.iter().all(uses_tls)
+        {
+            return Err("it has no TLS".to_owned());
+        }
+
+        let describe = |failure: Failure| failure.message().to_owned();
+        let channel = Target::new(endpoint, &self.settings).map_err(describe)?.connect().await?;
+
+        let login = Connection::new(&self.settings, channel, false);
+        let login = timeout(self.settings.command_timeout, login).await;
+        let connection = login.map_err(|_| "the login has timed out")?.map_err(describe)?;
+        Ok(balsa_standby::Connection::new(connection.channel, connection.metadata))
+    }
+
+    async fn is_listening(&self, endpoint: &str) -> bool {
+        match Target::new(endpoint, &self.settings) {
+            Ok(target) => target.is_listening().await,
+            // Nothing shows that this member is down.
+            Err(_) => true,
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! What an archive can restore: quickly from its names, or thoroughly from all of its bytes.
+
+use balsa_proto::balsa::standby::v1::{Segment, SnapshotManifest};
+
+use super::{Archive, Next, SegmentReader};
+use crate::error::Error;
+use crate::time::Timestamp;
+
+/// The revisions that can be restored from one snapshot.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RestorableRange {
+    /// The number of the snapshot.
+    pub snapshot: u64,
+    /// The number of its generation.
+    pub generation: u64,
+    /// Why the generation before it ended; empty if there is none.
+    pub reason: String,
+    /// The size of the snapshot.
+    pub bytes: u64,
+    /// The first revision.
+    pub from_revision: i64,
+    /// The last revision.
+    pub to_revision: i64,
+    /// When the snapshot was taken.
+    pub from_time: Timestamp,
+    /// The last time that can be restored.
+    pub to_time: Timestamp,
+}
+
+/// The result of [`Archive::verify`].
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct VerifyReport {
+    /// The number of intact snapshots.
+    pub snapshots: u64,
+    /// The number of intact segments.
+    pub segments: u64,
+    /// The last revision that can be restored from the newest intact snapshot.
+    pub last_revision: Option<i64>,
+    /// An [`Error::Broken`] for each damaged snapshot, and for the first broken segment after each
+    /// snapshot.
+    pub problems: Vec<Error>,
+}
+
+impl Archive {
+    /// Lists the snapshots, oldest first, with what can be restored from each. This reads only a few
+    /// segments, so it notices missing ones but may overlook damaged ones.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Storage`], or [`Error::Rejected`] if there is no archive.
+    pub async fn list(&self) -> Result<Vec<RestorableRange>, Error> {
+        self.check_format().await?;
+        let snapshots = self.snapshots().await?.complete;
+        let numbers = self.segment_numbers(0).await?;
+
+        let mut ranges = Vec::new();
+        for snapshot in snapshots {
+            let generation = snapshot.generation.clone().unwrap_or_default();
+            let last = self.last_segment(&snapshot, &numbers).await?.unwrap_or_default();
+            ranges.push(RestorableRange {
+                snapshot: snapshot.segment,
+                generation: generation.number,
+                reason: generation.reason,
+                bytes: snapshot.bytes,
+                from_revision: snapshot.revision,
+                to_revision: last.last_revision.max(snapshot.revision),
+                from_time: Timestamp(snapshot.time_ms),
+                to_time: Timestamp(last.time_ms.max(snapshot.time_ms)),
+            });
+        }
+        Ok(ranges)
+    }
+
+    /// Reads every snapshot, and every segment that a restore may need.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Archive::list`]. Damage is not an error, but a part of the report.
+    pub async fn verify(&self) -> Result<VerifyReport, Error> {
+        self.check_format().await?;
+        let snapshots = self.snapshots().await?;
+
+        let mut report = VerifyReport::default();
+        report.problems.extend(snapshots.damaged.into_iter().map(|(_, why)| Error::broken(why)));
+
+        let mut intact = Vec::new();
+        for snapshot in snapshots.complete {
+            match self.read_snapshot(&snapshot, |_| Ok(())).await {
+                Ok(()) => intact.push(snapshot),
+                Err(problem @ Error::Broken { .. }) => report.problems.push(problem),
+                Err(error) => return Err(error),
+            }
+        }
+
+        report.snapshots = intact.len() as u64;
+        for (index, snapshot) in intact.iter().enumerate() {
+            let last = intact.get(index + 1).map_or(u64::MAX, |next| next.segment);
+            self.verify_segments(snapshot, last, &mut report).await?;
+        }
+        Ok(report)
+    }
+
+    /// Reads the segments after a snapshot, up to the number `last`.
+    async fn verify_segments(
+        &self,
+        snapshot: &SnapshotManifest,
+        last: u64,
+        report: &mut VerifyReport,
+    ) -> Result<(), Error> {
+        let mut reader = self.segments_after(snapshot, snapshot.revision).await?;
+        report.last_revision = Some(snapshot.revision);
+
+        while reader.position() <= last {
+            match reader.next().await {
+                Ok(Next::Segment(segment)) => {
+                    report.segments += 1;
+                    report.last_revision = report.last_revision.max(Some(segment.last_revision));
+                }
+                Ok(Next::End | Next::NewGeneration(_)) => break,
+                Err(problem @ Error::Broken { .. }) => {
+                    report.problems.push(problem);
+                    break;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// A reader of the segments after a snapshot whose revision is `revision`.
+    pub(crate) async fn segments_after(
+        &self,
+        snapshot: &SnapshotManifest,
+        revision: i64,
+    ) -> Result<SegmentReader, Error> {
+        let generation = snapshot.generation.as_ref().map_or(0, |generation| generation.id);
+        SegmentReader::open(self, generation, snapshot.segment + 1, revision).await
+    }
+
+    /// Bisects the segments that follow a snapshot without a hole, for the last one of its generation.
+    async fn last_segment(
+        &self,
+        snapshot: &SnapshotManifest,
+        numbers: &[u64],
+    ) -> Result<Option<Segment>, Error> {
+        let mut low = snapshot.segment + 1;
+        let after = &numbers[numbers.partition_point(|number| *number < low)..];
+        let consecutive = after.iter().zip(low..).take_while(|(found, number)| *found == number);
+        let mut end = low + consecutive.count() as u64;
+
+        let mut last = None;
+        while low < end {
+            let middle = low + (end - low) / 2;
+            match self.read_segment(middle).await {
+                Ok(Some(segment)) if segment.generation == snapshot.generation => {
+                    last = Some(segment);
+                    low = middle + 1;
+                }
+                Ok(_) | Err(Error::Broken { .. }) => end = middle,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(last)
+    }
+}

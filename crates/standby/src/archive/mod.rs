@@ -1,0 +1,345 @@
+//! The archive: immutable objects in a directory or a bucket.
+//!
+//! ```text
+//!   balsa-archive                    says what this is, and its format
+//!   segments/NUMBER                  about a second of whole revisions
+//!   snapshots/SEGMENT                a manifest: the snapshot is complete, and SEGMENT precedes it
+//!   parts/SEGMENT-ID-NUMBER          8 MiB of a snapshot in etcd's format
+//! ```
+//!
+//! `proto/balsa/standby/v1/archive.proto` has their contents. Segments have consecutive numbers
+//! throughout the archive. An object is written only if its name is free, so two recorders cannot
+//! both continue the sequence.
+//!
+//! A *generation* is a run of segments without a gap in the history. A revision can be restored if
+//! its generation has a snapshot before it.
+
+mod directory;
+mod inspect;
+mod reader;
+#[cfg(feature = "s3")]
+mod s3;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::{fmt, io};
+
+use async_trait::async_trait;
+use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN, digest};
+use balsa_proto::balsa::standby::v1::{Segment, SnapshotManifest};
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use prost::Message;
+
+use crate::error::Error;
+
+pub use inspect::{RestorableRange, VerifyReport};
+pub(crate) use reader::{Next, SegmentReader};
+
+const MARKER: &str = "balsa-archive";
+const MARKER_TEXT: &[u8] = b"A continuous backup, format 1. `kvctl backup list` describes it.\n";
+
+const SEGMENTS: &str = "segments";
+const SNAPSHOTS: &str = "snapshots";
+const PARTS: &str = "parts";
+
+/// How many objects are deleted at a time.
+const CONCURRENT_DELETES: usize = 16;
+
+/// Where an archive's objects are kept. A name is `FILE` or `FOLDER/FILE`. It is displayed as its
+/// location.
+#[async_trait]
+pub trait Storage: fmt::Debug + fmt::Display + Send + Sync {
+    /// Creates the archive's folders, if the storage has such a thing.
+    async fn create_folders(&self, folders: &[&str]) -> io::Result<()>;
+
+    /// Writes an object atomically and durably, unless it exists. Returns whether it was written.
+    async fn create(&self, name: &str, contents: Bytes) -> io::Result<bool>;
+
+    /// Reads an object. Returns `None` if it does not exist.
+    async fn get(&self, name: &str) -> io::Result<Option<Bytes>>;
+
+    /// The files in a folder whose names sort after `after`, in any order and without the folder.
+    async fn list(&self, folder: &str, after: &str) -> io::Result<Vec<String>>;
+
+    /// Deletes an object if it exists.
+    async fn delete(&self, name: &str) -> io::Result<()>;
+}
+
+/// A continuous backup. Clones share the storage.
+#[derive(Clone, Debug)]
+pub struct Archive {
+    storage: Arc<dyn Storage>,
+}
+
+/// The manifests of an archive.
+pub(crate) struct Snapshots {
+    /// Oldest first.
+    pub complete: Vec<SnapshotManifest>,
+    /// The numbers of the manifests that cannot be read, each with a description.
+    pub damaged: Vec<(u64, String)>,
+}
+
+impl Archive {
+    /// The archive at `s3://BUCKET/PREFIX`, or in a directory. A bucket's endpoint and credentials
+    /// come from the `AWS_*` variables of the environment. This does no I/O.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Rejected`] for any other URL, or for a bucket without the feature `s3`.
+    pub fn at(location: &str) -> Result<Archive, Error> {
+        match location.split_once("://") {
+            None => Ok(Archive::in_directory(location)),
+            #[cfg(feature = "s3")]
+            Some(("s3", path)) => Ok(Archive::new(Arc::new(s3::Bucket::from_environment(path)?))),
+            #[cfg(not(feature = "s3"))]
+            Some(("s3", _)) => Err(Error::Rejected(
+                "this build has no support for buckets: use that of `make build`".to_owned(),
+            )),
+            Some(_) => Err(Error::Rejected(format!(
+                "{location} is not an archive: name a directory, or s3://BUCKET/PREFIX"
+            ))),
+        }
+    }
+
+    /// The archive in a directory. Only their owner can read its files.
+    pub fn in_directory(path: impl Into<PathBuf>) -> Archive {
+        Archive::new(Arc::new(directory::Directory { root: path.into() }))
+    }
+
+    /// The archive in any storage.
+    pub fn new(storage: Arc<dyn Storage>) -> Archive {
+        Archive { storage }
+    }
+
+    /// Creates the archive unless it exists, and checks that the storage refuses to overwrite.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Storage`], or [`Error::Rejected`] if the storage or the format is not supported.
+    pub async fn initialize(&self) -> Result<(), Error> {
+        let folders = self.storage.create_folders(&[SEGMENTS, SNAPSHOTS, PARTS]).await;
+        folders.map_err(failed("create", &format!("the folders of {}", self.storage)))?;
+
+        let create = || self.storage.create(MARKER, Bytes::from_static(MARKER_TEXT));
+        if self.get(MARKER).await?.is_none() {
+            create().await.map_err(failed("write", MARKER))?;
+        }
+        self.check_format().await?;
+
+        if create().await.map_err(failed("write", MARKER))? {
+            let why = "this storage ignores `If-None-Match`, so a second recorder would overwrite \
+                       the archive. Use another server, or a directory";
+            return Err(Error::Rejected(why.to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Fails unless there is an archive that this version reads.
+    pub(crate) async fn check_format(&self) -> Result<(), Error> {
+        let why = match self.get(MARKER).await? {
+            Some(text) if text == MARKER_TEXT => return Ok(()),
+            Some(_) => "is an archive in another format: use the version of kvctl that wrote it",
+            None => "is not an archive: check the location, or start `kvctl backup record`",
+        };
+        Err(Error::Rejected(format!("{} {why}", self.storage)))
+    }
+
+    /// Writes a segment that [`seal`] has encoded. This and the other writes are safe to repeat.
+    pub(crate) async fn write_segment(&self, number: u64, sealed: Bytes) -> Result<(), Error> {
+        self.create(&numbered(SEGMENTS, number), sealed).await
+    }
+
+    /// Returns `None` if the segment does not exist.
+    pub(crate) async fn read_segment(&self, number: u64) -> Result<Option<Segment>, Error> {
+        let name = numbered(SEGMENTS, number);
+        let Some(segment) = self.read::<Segment>(&name).await? else { return Ok(None) };
+        if segment.number != number || segment.generation.is_none() {
+            return Err(Error::broken(format!("{name} is a copy of segment {}", segment.number)));
+        }
+        Ok(Some(segment))
+    }
+
+    /// The numbers of the segments from `first` on, in order.
+    pub(crate) async fn segment_numbers(&self, first: u64) -> Result<Vec<u64>, Error> {
+        self.numbers(SEGMENTS, first).await
+    }
+
+    pub(crate) async fn write_part(
+        &self,
+        snapshot: &SnapshotManifest,
+        number: u64,
+        contents: Bytes,
+    ) -> Result<(), Error> {
+        self.create(&part_name(snapshot, number), contents).await
+    }
+
+    pub(crate) async fn write_manifest(&self, snapshot: &SnapshotManifest) -> Result<(), Error> {
+        self.create(&numbered(SNAPSHOTS, snapshot.segment), seal(snapshot)).await
+    }
+
+    /// Reads all manifests.
+    pub(crate) async fn snapshots(&self) -> Result<Snapshots, Error> {
+        let mut snapshots = Snapshots { complete: Vec::new(), damaged: Vec::new() };
+        for number in self.numbers(SNAPSHOTS, 0).await? {
+            // It is missing if it has just expired.
+            match self.read(&numbered(SNAPSHOTS, number)).await {
+                Ok(manifest) => snapshots.complete.extend(manifest),
+                Err(Error::Broken { problem, .. }) => snapshots.damaged.push((number, problem)),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(snapshots)
+    }
+
+    /// Passes the parts of a snapshot to `receive`, and then checks its SHA-256.
+    pub(crate) async fn read_snapshot(
+        &self,
+        snapshot: &SnapshotManifest,
+        mut receive: impl FnMut(&[u8]) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let mut hash = SnapshotHash::new();
+        for number in 0..snapshot.parts {
+            let name = part_name(snapshot, number);
+            let part = self.get(&name).await?;
+            let part = part.ok_or_else(|| Error::broken(format!("{name} is missing")))?;
+            hash.update(&part);
+            receive(&part)?;
+        }
+
+        if hash.finish().is_none_or(|hash| hash != snapshot.sha256) {
+            let parts = part_prefix(snapshot);
+            return Err(Error::broken(format!(
+                "snapshot {} is damaged: {PARTS}/{parts}* do not match their SHA-256",
+                snapshot.segment
+            )));
+        }
+        Ok(())
+    }
+
+    /// Deletes the snapshots and the segments before segment `first`.
+    pub(crate) async fn delete_before(&self, first: u64) -> Result<(), Error> {
+        // No manifest must outlive what it needs.
+        for folder in [SNAPSHOTS, SEGMENTS] {
+            let numbers = self.numbers(folder, 0).await?.into_iter();
+            let expired = numbers.take_while(|number| *number < first);
+            self.delete(expired.map(|number| numbered(folder, number))).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the parts of expired and interrupted snapshots. Those after the newest snapshot
+    /// stay, since they may be in progress.
+    pub(crate) async fn delete_unused_parts(&self) -> Result<(), Error> {
+        let Snapshots { complete, damaged } = self.snapshots().await?;
+        let Some(newest) = complete.last() else { return Ok(()) };
+
+        let mut used: Vec<String> = complete.iter().map(part_prefix).collect();
+        used.extend(damaged.iter().map(|(number, _)| padded(*number)));
+        let end = padded(newest.segment + 1);
+        let is_unused = |file: &String| *file < end && !used.iter().any(|it| file.starts_with(it));
+
+        let files = self.storage.list(PARTS, "").await.map_err(failed("list", PARTS))?;
+        self.delete(files.into_iter().filter(is_unused).map(|file| format!("{PARTS}/{file}"))).await
+    }
+
+    /// Deletes the parts of a snapshot that has no manifest.
+    pub(crate) async fn delete_parts(&self, snapshot: &SnapshotManifest) -> Result<(), Error> {
+        self.delete((0..snapshot.parts).map(|number| part_name(snapshot, number))).await
+    }
+
+    async fn create(&self, name: &str, contents: Bytes) -> Result<(), Error> {
+        if self.storage.create(name, contents.clone()).await.map_err(failed("write", name))? {
+            return Ok(());
+        }
+        match self.get(name).await? {
+            // An earlier attempt has succeeded after all.
+            Some(existing) if existing == contents => Ok(()),
+            Some(_) => Err(Error::SecondRecorder(name.to_owned())),
+            None => Err(failed("write", name)(io::Error::other("another write is in progress"))),
+        }
+    }
+
+    async fn get(&self, name: &str) -> Result<Option<Bytes>, Error> {
+        self.storage.get(name).await.map_err(failed("read", name))
+    }
+
+    /// Reads what [`seal`] has encoded.
+    async fn read<M: Message + Default>(&self, name: &str) -> Result<Option<M>, Error> {
+        let Some(mut contents) = self.get(name).await? else { return Ok(None) };
+        let hash = contents.split_off(contents.len().saturating_sub(SHA256_OUTPUT_LEN));
+
+        let is_intact = digest(&SHA256, &contents).as_ref() == hash;
+        let message = is_intact.then(|| M::decode(contents).ok()).flatten();
+        let damaged = || Error::broken(format!("{name} is damaged: its SHA-256 does not match"));
+        message.map(Some).ok_or_else(damaged)
+    }
+
+    async fn numbers(&self, folder: &str, first: u64) -> Result<Vec<u64>, Error> {
+        let after = first.checked_sub(1).map(padded).unwrap_or_default();
+        let files = self.storage.list(folder, &after).await.map_err(failed("list", folder))?;
+        let mut numbers: Vec<u64> = files.iter().filter_map(|file| file.parse().ok()).collect();
+        numbers.sort_unstable();
+        Ok(numbers)
+    }
+
+    async fn delete(&self, names: impl Iterator<Item = String>) -> Result<(), Error> {
+        let delete =
+            async |name: String| self.storage.delete(&name).await.map_err(failed("delete", &name));
+        stream::iter(names).map(delete).buffer_unordered(CONCURRENT_DELETES).try_collect().await
+    }
+}
+
+/// Encodes a message, and appends the SHA-256 of that.
+pub(crate) fn seal(message: &impl Message) -> Bytes {
+    let mut sealed = Vec::with_capacity(message.encoded_len() + SHA256_OUTPUT_LEN);
+    message.encode(&mut sealed).expect("a vector grows as needed");
+    let hash = digest(&SHA256, &sealed);
+    sealed.extend_from_slice(hash.as_ref());
+    sealed.into()
+}
+
+/// Checks a snapshot against the SHA-256 at its end.
+pub(crate) struct SnapshotHash {
+    context: Context,
+    /// The last bytes so far, which may turn out to be the SHA-256.
+    held_back: Vec<u8>,
+}
+
+impl SnapshotHash {
+    pub fn new() -> SnapshotHash {
+        SnapshotHash { context: Context::new(&SHA256), held_back: Vec::new() }
+    }
+
+    pub fn update(&mut self, bytes: &[u8]) {
+        self.held_back.extend_from_slice(bytes);
+        let hashed = self.held_back.len().saturating_sub(SHA256_OUTPUT_LEN);
+        self.context.update(self.held_back.drain(..hashed).as_slice());
+    }
+
+    /// Returns the SHA-256 if it is correct.
+    pub fn finish(self) -> Option<Bytes> {
+        (self.context.finish().as_ref() == self.held_back).then(|| self.held_back.into())
+    }
+}
+
+fn failed(action: &'static str, name: &str) -> impl FnOnce(io::Error) -> Error {
+    move |source| Error::Storage { action, name: name.to_owned(), source }
+}
+
+/// Pads a number, so that names sort as their numbers do.
+fn padded(number: u64) -> String {
+    format!("{number:012}")
+}
+
+fn numbered(folder: &str, number: u64) -> String {
+    format!("{folder}/{}", padded(number))
+}
+
+fn part_prefix(snapshot: &SnapshotManifest) -> String {
+    format!("{}-{:016x}-", padded(snapshot.segment), snapshot.id)
+}
+
+fn part_name(snapshot: &SnapshotManifest, number: u64) -> String {
+    format!("{PARTS}/{}{number:06}", part_prefix(snapshot))
+}

@@ -1,0 +1,328 @@
+//! Connections to a source or a standby, and the calls that several modules need.
+
+use std::fmt;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use balsa_proto::STANDBY_METADATA;
+use balsa_proto::balsa::standby::v1::standby_client::StandbyClient;
+use balsa_proto::balsa::standby::v1::standby_command::Command;
+use balsa_proto::balsa::standby::v1::{self as standby, LeaseGrant, StandbyCommand};
+use balsa_proto::etcdserverpb::auth_client::AuthClient;
+use balsa_proto::etcdserverpb::cluster_client::ClusterClient;
+use balsa_proto::etcdserverpb::kv_client::KvClient;
+use balsa_proto::etcdserverpb::lease_client::LeaseClient;
+use balsa_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use balsa_proto::etcdserverpb::watch_client::WatchClient;
+use balsa_proto::etcdserverpb::{
+    AuthStatusRequest, HashKvRequest, HashKvResponse, LeaseLeasesRequest, LeaseTimeToLiveRequest,
+    Member, MemberListRequest, RangeRequest, ResponseHeader, StatusRequest,
+};
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use tokio::time::timeout;
+use tonic::codegen::http::{HeaderMap, HeaderValue};
+use tonic::metadata::MetadataMap;
+use tonic::service::Interceptor;
+use tonic::service::interceptor::InterceptedService;
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
+
+use crate::error::Error;
+
+/// The timeout of an ordinary call. It exceeds that of the servers, whose errors say more.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout of a call that reads the whole store.
+pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
+/// How many TTLs of leases are looked up at a time.
+const CONCURRENT_LOOKUPS: usize = 64;
+
+/// The smallest key. As the end of a range, it stands for all keys.
+pub(crate) const FIRST_KEY: Bytes = Bytes::from_static(b"\0");
+
+/// Opens connections to the members of one cluster. The caller provides TLS and logins this way.
+#[async_trait]
+pub trait Connector: Sync {
+    /// The endpoints that the operator has named.
+    fn endpoints(&self) -> &[String];
+
+    /// Connects to one of these endpoints or to a member's client URL, and logs in as a user with
+    /// the role `root` if that is needed. The login must carry [`STANDBY_METADATA`].
+    ///
+    /// # Errors
+    ///
+    /// The reason, after one attempt with a timeout.
+    async fn connect(&self, endpoint: &str) -> Result<Connection, String>;
+
+    /// Whether anything accepts connections at an endpoint. A hung server, or one that rejects the
+    /// TLS handshake, counts.
+    async fn is_listening(&self, endpoint: &str) -> bool;
+}
+
+/// A connection to one member.
+#[derive(Clone)]
+pub struct Connection {
+    channel: Channel,
+    metadata: HeaderMap,
+}
+
+impl fmt::Debug for Connection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The metadata has the token.
+        f.debug_struct("Connection").finish_non_exhaustive()
+    }
+}
+
+/// Whether authentication is enabled, and the revision of the users and roles.
+pub(crate) type AuthStatus = (bool, u64);
+
+type Transport = InterceptedService<Channel, AddMetadata>;
+
+#[derive(Clone)]
+pub(crate) struct AddMetadata(HeaderMap);
+
+impl Interceptor for AddMetadata {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        let mut headers = std::mem::take(request.metadata_mut()).into_headers();
+        headers.extend(self.0.clone());
+        *request.metadata_mut() = MetadataMap::from_headers(headers);
+        Ok(request)
+    }
+}
+
+impl Connection {
+    /// Wraps a channel. `metadata`, such as a token, is added to every call. The channel must not
+    /// switch to another member.
+    pub fn new(channel: Channel, metadata: HeaderMap) -> Connection {
+        Connection { channel, metadata }
+    }
+
+    fn transport(&self) -> Transport {
+        InterceptedService::new(self.channel.clone(), AddMetadata(self.metadata.clone()))
+    }
+
+    pub(crate) fn maintenance(&self) -> MaintenanceClient<Transport> {
+        MaintenanceClient::new(self.transport())
+    }
+
+    /// Fragments would cost etcd much CPU time, so responses may have any size.
+    pub(crate) fn watch(&self) -> WatchClient<Transport> {
+        WatchClient::new(self.transport()).max_decoding_message_size(usize::MAX)
+    }
+
+    /// The cluster id and the revision, from a linearizable read. The member has applied all
+    /// acknowledged writes afterwards.
+    pub(crate) async fn header(&self) -> Result<ResponseHeader, Error> {
+        let request = RangeRequest { key: FIRST_KEY, count_only: true, ..RangeRequest::default() };
+        let response = call(KvClient::new(self.transport()).range(request)).await?;
+        Ok(response.header.unwrap_or_default())
+    }
+
+    /// The lowest revision from `low` to `high` that can be read. No call returns it, so this bisects.
+    pub(crate) async fn compact_revision(&self, mut low: i64, mut high: i64) -> Result<i64, Error> {
+        // Usually it has not changed.
+        let mut revision = low;
+        while low < high {
+            let request = RangeRequest {
+                key: FIRST_KEY,
+                revision,
+                count_only: true,
+                serializable: true,
+                ..RangeRequest::default()
+            };
+            match call(KvClient::new(self.transport()).range(request)).await {
+                Ok(_) => high = revision,
+                Err(error) if error.is_compacted() => low = revision + 1,
+                Err(error) => return Err(error),
+            }
+            revision = low + (high - low) / 2;
+        }
+        Ok(low)
+    }
+
+    /// The number of keys at a revision.
+    pub(crate) async fn key_count(&self, revision: i64) -> Result<i64, Error> {
+        let request = RangeRequest {
+            key: FIRST_KEY,
+            range_end: FIRST_KEY,
+            revision,
+            count_only: true,
+            ..RangeRequest::default()
+        };
+        Ok(call(KvClient::new(self.transport()).range(request)).await?.count)
+    }
+
+    pub(crate) async fn auth_status(&self) -> Result<AuthStatus, Error> {
+        let status =
+            call(AuthClient::new(self.transport()).auth_status(AuthStatusRequest {})).await?;
+        Ok((status.enabled, status.auth_revision))
+    }
+
+    /// The ids of all leases, in order.
+    pub(crate) async fn lease_ids(&self) -> Result<Vec<i64>, Error> {
+        let mut client = LeaseClient::new(self.transport()).max_decoding_message_size(usize::MAX);
+        let response = call(client.lease_leases(LeaseLeasesRequest {})).await?;
+        let mut ids: Vec<i64> = response.leases.iter().map(|lease| lease.id).collect();
+        ids.sort_unstable();
+        Ok(ids)
+    }
+
+    /// The granted TTLs of those of these leases that exist, in the same order.
+    pub(crate) async fn lease_ttls(&self, ids: Vec<i64>) -> Result<Vec<LeaseGrant>, Error> {
+        let look_up = async |id| {
+            let request = LeaseTimeToLiveRequest { id, keys: false };
+            let found =
+                call(LeaseClient::new(self.transport()).lease_time_to_live(request)).await?;
+            let ttl_seconds = found.granted_ttl;
+            Ok((ttl_seconds > 0).then_some(LeaseGrant { id, ttl_seconds }))
+        };
+        let found = stream::iter(ids).map(look_up).buffered(CONCURRENT_LOOKUPS);
+        found.try_filter_map(async |lease| Ok(lease)).try_collect().await
+    }
+
+    /// The hash of the history up to a revision; 0 means the latest.
+    pub(crate) async fn hash_kv(&self, revision: i64) -> Result<HashKvResponse, Error> {
+        call_within(SCAN_TIMEOUT, self.maintenance().hash_kv(HashKvRequest { revision })).await
+    }
+
+    /// A linearizable read of a Balsa cluster's state as a standby.
+    pub(crate) async fn standby_status(&self) -> Result<standby::StatusResponse, Error> {
+        call(StandbyClient::new(self.transport()).status(standby::StatusRequest {})).await
+    }
+
+    pub(crate) async fn execute(&self, command: Command) -> Result<standby::StatusResponse, Error> {
+        let command = StandbyCommand { command: Some(command) };
+        call(StandbyClient::new(self.transport()).execute(command)).await
+    }
+
+    /// The ids of the cluster and of the member. This needs no quorum.
+    async fn identity(&self) -> Result<(u64, u64), Error> {
+        let status = call(self.maintenance().status(StatusRequest {})).await?;
+        let header = status.header.unwrap_or_default();
+        Ok((header.cluster_id, header.member_id))
+    }
+}
+
+/// Awaits an ordinary call.
+pub(crate) async fn call<T>(
+    response: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, Error> {
+    call_within(CALL_TIMEOUT, response).await
+}
+
+pub(crate) async fn call_within<T>(
+    limit: Duration,
+    response: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, Error> {
+    let timed_out = |_| Error::Unavailable(format!("a member did not respond within {limit:?}"));
+    Ok(timeout(limit, response).await.map_err(timed_out)??.into_inner())
+}
+
+/// A source or a standby.
+pub(crate) struct Cluster<'a> {
+    pub connector: &'a dyn Connector,
+    is_standby: bool,
+    /// The endpoint that is tried first. It moves on, since a connection is replaced only after a
+    /// failure.
+    next: AtomicUsize,
+}
+
+impl fmt::Debug for Cluster<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.connector.endpoints()).finish()
+    }
+}
+
+impl<'a> Cluster<'a> {
+    pub fn source(connector: &'a dyn Connector) -> Cluster<'a> {
+        Cluster { connector, is_standby: false, next: AtomicUsize::new(0) }
+    }
+
+    pub fn standby(connector: &'a dyn Connector) -> Cluster<'a> {
+        Cluster { connector, is_standby: true, next: AtomicUsize::new(0) }
+    }
+
+    /// Connects to the first endpoint that responds.
+    pub async fn connect(&self) -> Result<Connection, Error> {
+        let endpoints = self.connector.endpoints();
+        let mut errors = Vec::new();
+        for _ in endpoints {
+            let endpoint = &endpoints[self.next.fetch_add(1, Ordering::Relaxed) % endpoints.len()];
+            match self.connect_to(endpoint).await {
+                Ok(connection) => return Ok(connection),
+                Err(error) => errors.push(error.to_string()),
+            }
+        }
+
+        // The same failure has the same text, wherever the attempts began.
+        errors.sort();
+        Err(Error::Unavailable(errors.join("; ")))
+    }
+
+    pub async fn connect_to(&self, endpoint: &str) -> Result<Connection, Error> {
+        let failed = |why| Error::Unavailable(format!("no connection to {endpoint}: {why}"));
+        let mut connection = self.connector.connect(endpoint).await.map_err(failed)?;
+
+        // A member without a leader then fails calls and watches at once.
+        connection.metadata.insert("hasleader", HeaderValue::from_static("true"));
+        if self.is_standby {
+            connection.metadata.insert(STANDBY_METADATA, HeaderValue::from_static("true"));
+        }
+        Ok(connection)
+    }
+
+    /// Connects to every member, at one of its client URLs or else at one of the endpoints.
+    pub async fn connect_to_members(&self) -> Result<Vec<MemberConnection>, Error> {
+        let mut client = ClusterClient::new(self.connect().await?.transport());
+        let list = call(client.member_list(MemberListRequest { linearizable: true })).await?;
+        let cluster = list.header.unwrap_or_default().cluster_id;
+
+        let mut members = Vec::new();
+        for member in list.members {
+            members.push(self.find(cluster, member).await?);
+        }
+        Ok(members)
+    }
+
+    async fn find(&self, cluster: u64, member: Member) -> Result<MemberConnection, Error> {
+        for endpoint in member.client_ur_ls.iter().chain(self.connector.endpoints()) {
+            let Ok(connection) = self.connect_to(endpoint).await else { continue };
+            if connection.identity().await.is_ok_and(|found| found == (cluster, member.id)) {
+                let endpoint = endpoint.clone();
+                return Ok(MemberConnection {
+                    endpoint,
+                    connection,
+                    is_learner: member.is_learner,
+                });
+            }
+        }
+
+        Err(Error::Unavailable(format!(
+            "the member {:x} ({}) responds neither at its client URLs nor at one of {}",
+            member.id,
+            member.name,
+            self.connector.endpoints().join(",")
+        )))
+    }
+
+    /// Those of these endpoints at which something listens.
+    pub async fn listening(&self, endpoints: &[String]) -> Vec<String> {
+        let probe = async |endpoint: &String| {
+            self.connector.is_listening(endpoint).await.then(|| endpoint.clone())
+        };
+        let found = futures_util::future::join_all(endpoints.iter().map(probe)).await;
+        found.into_iter().flatten().collect()
+    }
+}
+
+pub(crate) struct MemberConnection {
+    pub endpoint: String,
+    pub connection: Connection,
+    pub is_learner: bool,
+}
+
+/// A random id that is not 0.
+pub(crate) fn random_id() -> u64 {
+    getrandom::u64().expect("the operating system provides random numbers").max(1)
+}

@@ -1,0 +1,147 @@
+//! Errors, and the loop that outlasts the transient ones.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use tonic::Status;
+
+use crate::Log;
+
+/// The pause before a failed step is tried again.
+pub(crate) const RETRY_BACKOFF: Duration = Duration::from_millis(250);
+
+/// How often an outage is logged while it lasts.
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Why an operation failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// A cluster cannot be reached, or is too slow.
+    #[error("{0}")]
+    Unavailable(String),
+    /// A call failed.
+    #[error("{}", .0.message())]
+    Call(Box<Status>),
+    /// The archive's directory or bucket cannot be used.
+    #[error("cannot {action} {name}: {source}")]
+    Storage {
+        /// What was tried.
+        action: &'static str,
+        /// The object or the folder.
+        name: String,
+        /// The cause.
+        source: io::Error,
+    },
+    /// A local file cannot be used.
+    #[error("{}: {source}", path.display())]
+    File {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+    /// An object of the archive is damaged, missing or from another archive.
+    #[error("{problem}{}", restorable(*.last_revision))]
+    Broken {
+        /// The object, and what is wrong with it.
+        problem: String,
+        /// The last revision before it that can be restored, if there is one.
+        last_revision: Option<i64>,
+    },
+    /// Another recorder has written the object that this one was about to write.
+    #[error("another recorder has written {0}: run only one recorder for each archive")]
+    SecondRecorder(String),
+    /// The standby differs from its source. Only a new standby helps.
+    #[error("the standby has diverged from its source: {0}. Restore it again from a new snapshot")]
+    Diverged(String),
+    /// The operation is not possible in this state. The text says what to do.
+    #[error("{0}")]
+    Rejected(String),
+}
+
+impl Error {
+    /// Whether the operation may succeed when it is repeated. That includes rejected logins, since
+    /// tokens expire.
+    pub fn is_transient(&self) -> bool {
+        matches!(self, Error::Unavailable(_) | Error::Call(_) | Error::Storage { .. })
+    }
+
+    /// What an operator must change, if the error suggests a wrong setting.
+    pub(crate) fn advice(&self) -> Option<&'static str> {
+        use io::ErrorKind::{NotADirectory, PermissionDenied, ReadOnlyFilesystem};
+        let logins = ["user name is empty", "permission denied", "authentication failed"];
+        match self {
+            Error::Storage { source, .. } => {
+                matches!(source.kind(), NotADirectory | PermissionDenied | ReadOnlyFilesystem)
+                    .then_some("Check the archive's location and permissions")
+            }
+            _ if logins.iter().any(|login| self.to_string().contains(login)) => {
+                Some("Log in as a user with the role root")
+            }
+            _ => None,
+        }
+    }
+
+    pub(crate) fn broken(problem: String) -> Error {
+        Error::Broken { problem, last_revision: None }
+    }
+
+    pub(crate) fn file(path: &Path) -> impl Fn(io::Error) -> Error {
+        move |source| Error::File { path: path.to_owned(), source }
+    }
+
+    /// Whether a call asked for a revision that is compacted.
+    pub(crate) fn is_compacted(&self) -> bool {
+        matches!(self, Error::Call(status) if status.message().ends_with("has been compacted"))
+    }
+}
+
+impl From<Status> for Error {
+    fn from(status: Status) -> Error {
+        Error::Call(Box::new(status))
+    }
+}
+
+fn restorable(revision: Option<i64>) -> String {
+    let sentence = |last| format!("; the last revision before it that can be restored is {last}");
+    revision.map(sentence).unwrap_or_default()
+}
+
+/// Paces the attempts of an operation that never gives up, and logs its outages.
+pub(crate) struct Retries<'a> {
+    log: Log<'a>,
+    /// What is attempted, as in "cannot …".
+    what: &'static str,
+    backoff: Duration,
+    /// When the current outage was last logged.
+    logged_at: Option<Instant>,
+}
+
+impl<'a> Retries<'a> {
+    pub fn new(log: Log<'a>, what: &'static str, backoff: Duration) -> Retries<'a> {
+        Retries { log, what, backoff, logged_at: None }
+    }
+
+    /// Waits for the next attempt, or returns the error if that is pointless.
+    pub async fn after(&mut self, error: Error) -> Result<(), Error> {
+        if !error.is_transient() {
+            return Err(error);
+        }
+
+        if self.logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+            (self.log)(&format!("cannot {}, retrying: {error}", self.what));
+            self.logged_at = Some(Instant::now());
+        }
+        tokio::time::sleep(self.backoff).await;
+        Ok(())
+    }
+
+    /// Ends the outage, if there is one.
+    pub fn succeeded(&mut self) {
+        if self.logged_at.take().is_some() {
+            (self.log)(&format!("can {} again", self.what));
+        }
+    }
+}

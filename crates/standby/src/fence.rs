@@ -1,0 +1,104 @@
+//! Fencing: freezes the revision of an etcd or Balsa cluster.
+//!
+//! A fence is the alarm `CORRUPT`, raised for a member that does not exist. It rejects all writes,
+//! compactions and expiries, and survives restarts. Reads, watches, renewals, snapshots and changes of
+//! users still work.
+//!
+//! Each fence has another member id. So a cutover that fails clears only its own fence, and not that
+//! of a second cutover.
+
+use balsa_proto::etcdserverpb::alarm_request::AlarmAction;
+use balsa_proto::etcdserverpb::{AlarmRequest, AlarmType};
+
+use crate::cluster::{Cluster, Connection, Connector, call, random_id};
+use crate::error::Error;
+
+/// The upper half of a fence's member id. In hexadecimal, it resembles "fenced".
+const FENCE_PREFIX: u64 = 0xfe9c_ed00;
+
+/// Fences a cluster, and returns its last revision. A snapshot from any of the connector's endpoints
+/// then has every acknowledged write.
+///
+/// # Errors
+///
+/// If an endpoint does not respond. The text says whether the cluster may be fenced.
+pub async fn fence(connector: &dyn Connector) -> Result<i64, Error> {
+    let cluster = Cluster::source(connector);
+    let mut connections = Vec::new();
+    let mut ids = Vec::new();
+    for endpoint in connector.endpoints() {
+        let connection = cluster.connect_to(endpoint).await?;
+        ids.push(connection.header().await?.cluster_id);
+        connections.push(connection);
+    }
+
+    ids.dedup();
+    if ids.len() != 1 {
+        return Err(Error::Rejected("the endpoints must belong to one cluster".to_owned()));
+    }
+
+    let raise = async {
+        Fence::new().raise(&connections[0]).await?;
+        let mut revision = 0;
+        for connection in &connections {
+            revision = connection.header().await?.revision;
+        }
+        Ok(revision)
+    };
+    raise.await.map_err(|error: Error| {
+        Error::Unavailable(format!("{error}. The cluster may be fenced: try again, or unfence it"))
+    })
+}
+
+/// Clears all fences of a cluster, and returns their number. Other alarms stay.
+///
+/// # Errors
+///
+/// If no endpoint responds.
+pub async fn unfence(connector: &dyn Connector) -> Result<usize, Error> {
+    let connection = Cluster::source(connector).connect().await?;
+    let (fences, _) = corruption_alarms(&connection).await?;
+    for fence in &fences {
+        fence.clear(&connection).await?;
+    }
+    Ok(fences.len())
+}
+
+/// A fence, by its member id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Fence(u64);
+
+impl Fence {
+    pub fn new() -> Fence {
+        Fence(FENCE_PREFIX << 32 | random_id() >> 32)
+    }
+
+    pub async fn raise(self, connection: &Connection) -> Result<(), Error> {
+        alarm(connection, AlarmAction::Activate, self.0).await.map(drop)
+    }
+
+    pub async fn clear(self, connection: &Connection) -> Result<(), Error> {
+        alarm(connection, AlarmAction::Deactivate, self.0).await.map(drop)
+    }
+}
+
+/// The fences of a cluster, and the members that are really corrupt.
+pub(crate) async fn corruption_alarms(
+    connection: &Connection,
+) -> Result<(Vec<Fence>, Vec<u64>), Error> {
+    let members = alarm(connection, AlarmAction::Get, 0).await?.into_iter();
+    let (fences, corrupt): (Vec<u64>, _) = members.partition(|id| id >> 32 == FENCE_PREFIX);
+    Ok((fences.into_iter().map(Fence).collect(), corrupt))
+}
+
+/// Sends a request about `CORRUPT`, and returns the member ids in the response.
+async fn alarm(
+    connection: &Connection,
+    action: AlarmAction,
+    member_id: u64,
+) -> Result<Vec<u64>, Error> {
+    let request =
+        AlarmRequest { action: action.into(), member_id, alarm: AlarmType::Corrupt.into() };
+    let response = call(connection.maintenance().alarm(request)).await?;
+    Ok(response.alarms.iter().map(|alarm| alarm.member_id).collect())
+}

@@ -1,0 +1,353 @@
+//! From an archive to a snapshot file, which `balsa restore` and `etcdutl` accept.
+
+use std::fs::File;
+use std::io::{BufWriter, Read, Seek, Write};
+use std::path::Path;
+
+use aws_lc_rs::digest::{Context, SHA256};
+use balsa_kv_statemachine::backup::{BackupError, BackupReplay};
+use balsa_kv_statemachine::codec::standby::{read_leases, read_revision};
+use balsa_proto::balsa::standby::v1::{Segment, SnapshotManifest};
+use tempfile::NamedTempFile;
+
+use crate::archive::{Archive, Next};
+use crate::error::Error;
+use crate::time::Timestamp;
+
+/// What is added to the revision when a store goes back in time, as Kubernetes recommends. Clients
+/// then find the revisions that they have seen compacted, and drop their caches.
+pub const REVISION_BUMP: u64 = 1_000_000_000;
+
+/// The share of the download, and of the replay, in the reported progress.
+const DOWNLOAD_SHARE: f64 = 0.4;
+const REPLAY_SHARE: f64 = 0.5;
+
+/// The moment to restore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RestorePoint {
+    /// The last one that the archive has.
+    Latest,
+    /// The state at this revision.
+    Revision(i64),
+    /// The revisions that the recorder had received by this time.
+    Time(Timestamp),
+}
+
+/// What to restore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RestoreRequest {
+    /// The moment.
+    pub point: RestorePoint,
+    /// The snapshot to begin with, instead of the newest one before that moment.
+    pub snapshot: Option<u64>,
+    /// How far the file's revision is beyond the highest one in the archive; see [`REVISION_BUMP`].
+    /// With 0, the file keeps the restored revision.
+    pub revision_bump: u64,
+}
+
+/// What a restored file contains.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RestoreReport {
+    /// The snapshot that it began with, and that its users and roles come from.
+    pub snapshot: u64,
+    /// The restored revision.
+    pub revision: i64,
+    /// The revision of the file.
+    pub new_revision: i64,
+    /// When the recorder received that revision, or took the snapshot if that has it.
+    pub time: Timestamp,
+    /// The number of keys.
+    pub keys: u64,
+    /// The number of leases.
+    pub leases: u64,
+    /// Why the history ends here, if the latest moment was requested but the source went on.
+    pub gap: Option<String>,
+}
+
+impl Archive {
+    /// Writes the newest snapshot to a file as it is, and returns its number. A standby is restored
+    /// from this.
+    ///
+    /// `progress` gets fractions from 0 to 1. The file gets its name only once it is complete and
+    /// synced, and only its owner can read it. This blocks the thread while it writes.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Rejected`] without a snapshot, [`Error::Broken`], [`Error::Storage`], [`Error::File`].
+    pub async fn download(&self, path: &Path, progress: &mut dyn FnMut(f64)) -> Result<u64, Error> {
+        let snapshot = self.choose_snapshot(RestorePoint::Latest, None).await?;
+        let file = temporary_beside(path)?;
+        self.download_to(&snapshot, file.as_file(), path, progress).await?;
+        publish(file, path)?;
+        Ok(snapshot.segment)
+    }
+
+    /// Writes a snapshot file with the keys and leases of one moment, and no older history. Its
+    /// directory needs room for the archived snapshot twice, and for the revisions after it.
+    ///
+    /// Otherwise this behaves like [`Archive::download`].
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Archive::download`]. Also [`Error::Rejected`] if the archive lacks that moment.
+    pub async fn restore(
+        &self,
+        request: &RestoreRequest,
+        path: &Path,
+        progress: &mut dyn FnMut(f64),
+    ) -> Result<RestoreReport, Error> {
+        let snapshot = self.choose_snapshot(request.point, request.snapshot).await?;
+
+        // These files have no names, so they are gone however the process ends.
+        let scratch = || tempfile::tempfile_in(directory_of(path)).map_err(Error::file(path));
+        let database = scratch()?;
+        let mut downloaded = |fraction| progress(DOWNLOAD_SHARE * fraction);
+        self.download_to(&snapshot, &database, path, &mut downloaded).await?;
+
+        let replay = BackupReplay::open(database, scratch()?).map_err(replay_error(path))?;
+        let mut restore =
+            Restore { replay, point: request.point, time: Timestamp(snapshot.time_ms) };
+        let mut replayed = |fraction| progress(DOWNLOAD_SHARE + REPLAY_SHARE * fraction);
+        let gap = restore.run(self, &snapshot, path, &mut replayed).await?;
+
+        let Restore { replay, time, .. } = restore;
+        let revision = replay.revision().0;
+
+        // After an earlier restore, clients have seen revisions that are bumped already.
+        let mut new_revision = revision;
+        if request.revision_bump > 0 {
+            let highest =
+                self.list().await?.iter().map(|it| it.to_revision).fold(revision, i64::max);
+            new_revision = highest.saturating_add_unsigned(request.revision_bump);
+        }
+
+        let report = RestoreReport {
+            snapshot: snapshot.segment,
+            revision,
+            new_revision,
+            time,
+            keys: replay.key_count(),
+            leases: replay.lease_count(),
+            gap,
+        };
+
+        let file = temporary_beside(path)?;
+        let bump = new_revision.abs_diff(revision);
+        replay.write(&mut BufWriter::new(file.as_file()), bump).map_err(replay_error(path))?;
+        append_sha256(file.as_file()).map_err(Error::file(path))?;
+        publish(file, path)?;
+        Ok(report)
+    }
+
+    async fn choose_snapshot(
+        &self,
+        point: RestorePoint,
+        chosen: Option<u64>,
+    ) -> Result<SnapshotManifest, Error> {
+        self.check_format().await?;
+        let mut snapshots = self.snapshots().await?.complete;
+        snapshots.retain(|snapshot| chosen.is_none_or(|number| snapshot.segment == number));
+
+        let Some(first) = snapshots.first() else {
+            let which =
+                chosen.map_or("complete snapshot".to_owned(), |it| format!("snapshot {it}"));
+            return Err(Error::Rejected(format!("the archive has no {which}")));
+        };
+        let too_early = Error::Rejected(format!(
+            "that is too early: snapshot {} begins at revision {}, {}",
+            first.segment,
+            first.revision,
+            Timestamp(first.time_ms)
+        ));
+
+        match point {
+            RestorePoint::Latest => {}
+            RestorePoint::Time(time) => snapshots.retain(|snapshot| snapshot.time_ms <= time.0),
+            RestorePoint::Revision(revision) => {
+                snapshots.retain(|snapshot| snapshot.revision <= revision);
+                if chosen.is_none()
+                    && let Some(number) = self.snapshot_with(revision).await?
+                {
+                    snapshots.retain(|snapshot| snapshot.segment == number);
+                }
+            }
+        }
+        snapshots.pop().ok_or(too_early)
+    }
+
+    /// The newest snapshot from which a revision can be restored. After the source has gone back,
+    /// the same number may stand for different states.
+    async fn snapshot_with(&self, revision: i64) -> Result<Option<u64>, Error> {
+        let mut ranges = self.list().await?;
+        ranges.retain(|range| (range.from_revision..=range.to_revision).contains(&revision));
+
+        let (Some(first), Some(last)) = (ranges.first(), ranges.last()) else { return Ok(None) };
+        if first.generation != last.generation {
+            return Err(Error::Rejected(format!(
+                "the generations {} and {} both have a revision {revision}: choose --snapshot {} or \
+                 --snapshot {}",
+                first.generation, last.generation, first.snapshot, last.snapshot
+            )));
+        }
+        Ok(Some(last.snapshot))
+    }
+
+    async fn download_to(
+        &self,
+        snapshot: &SnapshotManifest,
+        mut file: &File,
+        path: &Path,
+        progress: &mut dyn FnMut(f64),
+    ) -> Result<(), Error> {
+        let mut bytes = 0;
+        let receive = |part: &[u8]| {
+            bytes += part.len();
+            progress(bytes as f64 / snapshot.bytes as f64);
+            file.write_all(part).map_err(Error::file(path))
+        };
+        self.read_snapshot(snapshot, receive).await
+    }
+}
+
+/// A snapshot on its way to the requested moment.
+struct Restore {
+    replay: BackupReplay<File>,
+    point: RestorePoint,
+    /// See [`RestoreReport::time`].
+    time: Timestamp,
+}
+
+impl Restore {
+    /// Replays the segments. Returns [`RestoreReport::gap`].
+    async fn run(
+        &mut self,
+        archive: &Archive,
+        snapshot: &SnapshotManifest,
+        path: &Path,
+        progress: &mut dyn FnMut(f64),
+    ) -> Result<Option<String>, Error> {
+        let mut reader = archive.segments_after(snapshot, self.replay.revision().0).await?;
+        let mut complete_at = Timestamp(snapshot.time_ms);
+
+        let gap = loop {
+            if self.has_arrived(complete_at) {
+                return Ok(None);
+            }
+            match reader.next().await? {
+                Next::Segment(segment) => {
+                    complete_at = complete_at.max(Timestamp(segment.time_ms));
+                    if !self.apply(*segment).map_err(replay_error(path))? {
+                        return Ok(None);
+                    }
+                    progress(self.fraction(snapshot, complete_at));
+                }
+                Next::End => break None,
+                Next::NewGeneration(generation) => break Some(generation.reason),
+            }
+        };
+
+        if self.point == RestorePoint::Latest {
+            return Ok(gap);
+        }
+        let cause = gap.map(|reason| format!(", because {reason}")).unwrap_or_default();
+        Err(Error::Rejected(format!(
+            "the history after snapshot {} ends at revision {}, {complete_at}{cause}",
+            snapshot.segment,
+            self.replay.revision()
+        )))
+    }
+
+    fn has_arrived(&self, complete_at: Timestamp) -> bool {
+        match self.point {
+            RestorePoint::Latest => false,
+            RestorePoint::Revision(revision) => self.replay.revision() >= revision,
+            RestorePoint::Time(time) => complete_at > time,
+        }
+    }
+
+    /// Applies a segment, as far as it is not too late. Returns whether that was all of it.
+    fn apply(&mut self, segment: Segment) -> Result<bool, BackupError> {
+        let point = self.point;
+        let is_too_late = |revision, time_ms| match point {
+            RestorePoint::Latest => false,
+            RestorePoint::Revision(last) => revision > last,
+            RestorePoint::Time(last) => time_ms > last.0,
+        };
+
+        for changes in segment.revisions {
+            if self.replay.revision() >= changes.revision {
+                continue;
+            }
+            if is_too_late(changes.revision, changes.time_ms) {
+                return Ok(false);
+            }
+
+            let leases = &segment.attached_leases;
+            let ttl = |id| leases.binary_search_by_key(&id, |it| it.id).ok().map(|at| leases[at]);
+            let attached: Vec<_> = changes.changes.iter().filter_map(|it| ttl(it.lease)).collect();
+            self.replay.add_leases(&read_leases(&attached));
+
+            self.time = Timestamp(changes.time_ms);
+            self.replay.apply(read_revision(changes))?;
+        }
+
+        if let Some(list) = segment.all_leases
+            && !is_too_late(segment.last_revision, segment.time_ms)
+        {
+            self.replay.set_leases(&read_leases(&list.leases));
+        }
+        Ok(true)
+    }
+
+    fn fraction(&self, snapshot: &SnapshotManifest, complete_at: Timestamp) -> f64 {
+        let (first, reached, last) = match self.point {
+            RestorePoint::Revision(last) => {
+                (snapshot.revision as f64, self.replay.revision().0 as f64, last as f64)
+            }
+            RestorePoint::Time(last) => {
+                (snapshot.time_ms as f64, complete_at.0 as f64, last.0 as f64)
+            }
+            RestorePoint::Latest => {
+                (snapshot.time_ms as f64, complete_at.0 as f64, Timestamp::now().0 as f64)
+            }
+        };
+        ((reached - first) / (last - first).max(1.0)).clamp(0.0, 1.0)
+    }
+}
+
+fn replay_error(path: &Path) -> impl Fn(BackupError) -> Error {
+    move |error| match error {
+        BackupError::Io(error) => Error::file(path)(error),
+        error => Error::broken(format!("the archive cannot be replayed: {error}")),
+    }
+}
+
+fn directory_of(path: &Path) -> &Path {
+    path.parent().filter(|directory| *directory != Path::new("")).unwrap_or(Path::new("."))
+}
+
+fn temporary_beside(path: &Path) -> Result<NamedTempFile, Error> {
+    NamedTempFile::with_suffix_in(".part", directory_of(path)).map_err(Error::file(path))
+}
+
+fn append_sha256(mut file: &File) -> std::io::Result<()> {
+    file.rewind()?;
+    let mut hash = Context::new(&SHA256);
+    let mut buffer = vec![0; 1 << 20];
+    loop {
+        match file.read(&mut buffer)? {
+            0 => return file.write_all(hash.finish().as_ref()),
+            bytes => hash.update(&buffer[..bytes]),
+        }
+    }
+}
+
+fn publish(file: NamedTempFile, path: &Path) -> Result<(), Error> {
+    let publish = || {
+        file.as_file().sync_all()?;
+        file.persist(path)?;
+        File::open(directory_of(path))?.sync_all()
+    };
+    publish().map_err(Error::file(path))
+}

@@ -1,0 +1,393 @@
+//! Feeds a standby from an archive, and compares it with its source.
+//!
+//! The standby's replicated state has the position in the archive, and every command is safe to
+//! repeat. So nothing is kept here: any number of processes may follow, on any machine, and each may
+//! be killed at any time.
+
+use std::time::Duration;
+
+use balsa_proto::balsa::standby::v1::standby_command::Command;
+use balsa_proto::balsa::standby::v1::{
+    ArchivePosition, Compaction, Replay, Segment, StandbyState, StatusResponse, Verification,
+};
+use prost::Message;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use crate::Log;
+use crate::archive::{Archive, Next, SegmentReader};
+use crate::cluster::{Cluster, Connection, Connector};
+use crate::error::{Error, RETRY_BACKOFF, Retries};
+use crate::record::with_hash;
+use crate::time::Timestamp;
+
+/// Revisions are replayed in commands of about this size.
+const COMMAND_BYTES: usize = 1 << 20;
+
+/// How often the archive is asked for the next segment.
+const SEGMENT_POLL: Duration = Duration::from_millis(200);
+/// How often the standby is asked whether it was promoted, while no segment arrives.
+const STATUS_POLL: Duration = Duration::from_secs(1);
+/// How often the archive is listed while no segment arrives, in case the next one is lost.
+const LIST_POLL: Duration = Duration::from_secs(30);
+/// How often the standby's revision is read while it catches up.
+const REVISION_POLL: Duration = Duration::from_millis(20);
+
+/// A Balsa cluster that was restored with `--standby`.
+pub struct Standby<'a> {
+    pub(crate) cluster: Cluster<'a>,
+    pub(crate) log: Log<'a>,
+}
+
+impl std::fmt::Debug for Standby<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Standby").field(&self.cluster).finish()
+    }
+}
+
+impl<'a> Standby<'a> {
+    /// The standby that this connector reaches.
+    pub fn new(connector: &'a dyn Connector, log: Log<'a>) -> Standby<'a> {
+        Standby { cluster: Cluster::standby(connector), log }
+    }
+
+    /// A linearizable read of the revision and the state as a standby.
+    ///
+    /// # Errors
+    ///
+    /// If no member responds, or the cluster is not Balsa.
+    pub async fn status(&self) -> Result<StatusResponse, Error> {
+        self.cluster.connect().await?.standby_status().await.map_err(|error| match error {
+            Error::Call(status) if status.code() == tonic::Code::Unimplemented => {
+                Error::Rejected("the endpoints must be those of the Balsa standby".to_owned())
+            }
+            error => error,
+        })
+    }
+
+    /// Replays an archive until the standby is promoted. Outages of either are logged and outlasted.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Diverged`], [`Error::Broken`], or [`Error::Rejected`] if the cluster is no standby of
+    /// this archive.
+    pub async fn follow(&self, archive: &Archive) -> Result<(), Error> {
+        let mut retries = Retries::new(self.log, "replay", RETRY_BACKOFF);
+        let mut was_standby = false;
+        loop {
+            let error = match self.status().await {
+                Ok(status) if status.standby.is_none() && was_standby => {
+                    (self.log)("the standby is promoted");
+                    return Ok(());
+                }
+                Ok(status) => {
+                    was_standby = true;
+                    match self.replay(archive, status, &mut retries).await {
+                        Ok(()) => continue,
+                        Err(error) => error,
+                    }
+                }
+                Err(error) => error,
+            };
+            retries.after(error).await?;
+        }
+    }
+
+    /// Compares fresh hashes of the source and of every member of the standby, and returns their
+    /// revision. An etcd member applies no write while it hashes.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Diverged`], which also stops the standby. Any other error means that nothing was
+    /// compared, for example because the standby did not catch up within `timeout`.
+    pub async fn verify(&self, source: &dyn Connector, timeout: Duration) -> Result<i64, Error> {
+        let source = Cluster::source(source).connect().await?;
+        let header = source.header().await?;
+        check_source(&healthy_state(self.status().await?)?, header.cluster_id)?;
+
+        let compaction = with_hash(&source.hash_kv(0).await?, None);
+        let revision = compaction.hash.unwrap_or_default().revision;
+        self.wait_for(revision, timeout).await?;
+        self.compact_and_compare(&self.cluster.connect().await?, compaction).await?;
+        Ok(revision)
+    }
+
+    /// Waits until the standby has replayed a revision, and returns its status.
+    pub(crate) async fn wait_for(
+        &self,
+        revision: i64,
+        timeout: Duration,
+    ) -> Result<StatusResponse, Error> {
+        let mut why = "it does not respond".to_owned();
+        let wait = async {
+            let mut open = None;
+            loop {
+                match self.status_on(&mut open).await {
+                    Ok(status) if status.revision >= revision => return Ok(status),
+                    Ok(status) => {
+                        why = format!("it is at {}", status.revision);
+                        healthy_state(status)?;
+                    }
+                    Err(error) => why = error.to_string(),
+                }
+                sleep(REVISION_POLL).await;
+            }
+        };
+
+        let waited = tokio::time::timeout(timeout, wait).await;
+        waited.unwrap_or_else(|_| {
+            Err(Error::Unavailable(format!(
+                "the standby has not reached revision {revision} within {timeout:?}: {why}. Check \
+                 that `kvctl backup record` and `kvctl standby follow` are running"
+            )))
+        })
+    }
+
+    /// Reads the status on a connection, which is opened if needed, and closed after an error.
+    async fn status_on(&self, open: &mut Option<Connection>) -> Result<StatusResponse, Error> {
+        let connection = match open.take() {
+            Some(connection) => connection,
+            None => self.cluster.connect().await?,
+        };
+        let status = connection.standby_status().await?;
+        *open = Some(connection);
+        Ok(status)
+    }
+
+    /// Replays from the position in `status`, until the standby is promoted or something fails.
+    async fn replay(
+        &self,
+        archive: &Archive,
+        status: StatusResponse,
+        retries: &mut Retries<'_>,
+    ) -> Result<(), Error> {
+        let revision = status.revision;
+        let reader = open_reader(archive, &healthy_state(status)?, revision).await?;
+        let connection = self.cluster.connect().await?;
+        let opened = format!("replaying after revision {revision}");
+
+        // Replay must not wait for hashes, least of all while the source is fenced.
+        let (compacted, compactions) = watch::channel(Compaction::default());
+        tokio::select! {
+            ended = self.replay_segments(reader, &connection, &compacted, &opened, retries) => ended,
+            diverged = self.follow_compactions(&connection, compactions) => Err(diverged),
+        }
+    }
+
+    /// Logs the message `opened` after the first segment.
+    async fn replay_segments(
+        &self,
+        mut reader: SegmentReader,
+        connection: &Connection,
+        compacted: &watch::Sender<Compaction>,
+        opened: &str,
+        retries: &mut Retries<'_>,
+    ) -> Result<(), Error> {
+        let mut is_announced = false;
+        let mut status_at = Instant::now();
+        let mut listed_at = Instant::now();
+        loop {
+            match reader.next().await? {
+                Next::Segment(segment) => {
+                    let compaction = segment.compactions.last().copied();
+                    replay_segment(connection, *segment).await?;
+                    if let Some(compaction) = compaction {
+                        compacted.send_replace(compaction);
+                    }
+                    if !std::mem::replace(&mut is_announced, true) {
+                        retries.succeeded();
+                        (self.log)(opened);
+                    }
+                    status_at = Instant::now();
+                    listed_at = Instant::now();
+                    continue;
+                }
+                Next::NewGeneration(generation) => {
+                    let reason = format!("the archive has a gap, because {}", generation.reason);
+                    return Err(mark_diverged(connection, reason).await);
+                }
+                Next::End => sleep(SEGMENT_POLL).await,
+            }
+
+            if status_at.elapsed() >= STATUS_POLL {
+                let status = connection.standby_status().await?;
+                if status.standby.is_none() {
+                    return Ok(());
+                }
+                healthy_state(status)?;
+                status_at = Instant::now();
+            }
+            if listed_at.elapsed() >= LIST_POLL {
+                reader.list().await?;
+                listed_at = Instant::now();
+            }
+        }
+    }
+
+    /// Compacts and compares after each compaction, or after the latest of several. Returns only
+    /// once the standby has diverged.
+    async fn follow_compactions(
+        &self,
+        connection: &Connection,
+        mut compactions: watch::Receiver<Compaction>,
+    ) -> Error {
+        loop {
+            compactions.changed().await.expect("the sender outlives this future");
+            let compaction = *compactions.borrow_and_update();
+            match self.compact_and_compare(connection, compaction).await {
+                Ok(()) => {}
+                // The next compaction is another chance.
+                Err(error) if error.is_transient() => {
+                    (self.log)(&format!("the hashes were not compared: {error}"));
+                }
+                Err(error) => return error,
+            }
+        }
+    }
+
+    /// Compacts as far as the source had, and compares the hash of every voter, if there is one.
+    async fn compact_and_compare(
+        &self,
+        connection: &Connection,
+        compaction: Compaction,
+    ) -> Result<(), Error> {
+        if compaction.revision > 0 {
+            connection.execute(Command::Compact(compaction.revision)).await?;
+        }
+        let Some(expected) = compaction.hash else { return Ok(()) };
+        let revision = expected.revision;
+
+        let members = self.cluster.connect_to_members().await?;
+        for member in members.iter().filter(|member| !member.is_learner) {
+            member.connection.header().await?;
+            let found = member.connection.hash_kv(revision).await?;
+
+            // The hash leaves out what is compacted.
+            if found.compact_revision.max(0) != compaction.revision.max(0) {
+                let why = "the standby has compacted more than the source had at that time";
+                return Err(Error::Unavailable(why.to_owned()));
+            }
+            if found.hash != expected.hash {
+                // Which old versions etcd hashes then depends on its version, and on its cache.
+                if member.connection.key_count(revision).await? == 0 {
+                    return Err(Error::Unavailable(format!("revision {revision} has no keys")));
+                }
+                let reason = format!(
+                    "the hash of {} at revision {revision} is {}, and the source's is {}",
+                    member.endpoint, found.hash, expected.hash
+                );
+                return Err(mark_diverged(connection, reason).await);
+            }
+        }
+
+        let verification = Verification { revision, time_ms: Timestamp::now().0 };
+        connection.execute(Command::MarkVerified(verification)).await?;
+        (self.log)(&format!("the hashes at revision {revision} are equal"));
+        Ok(())
+    }
+}
+
+/// Fails unless the cluster is a standby.
+pub(crate) fn standby_state(status: StatusResponse) -> Result<StandbyState, Error> {
+    let why =
+        "the cluster is not a standby: it is promoted already, or was restored without --standby";
+    status.standby.ok_or_else(|| Error::Rejected(why.to_owned()))
+}
+
+/// How far a standby is behind its source. `None` before the first replay.
+pub fn lag(state: &StandbyState) -> Option<Duration> {
+    let time_ms = state.position.map(|position| position.time_ms).filter(|time| *time > 0)?;
+    Some(Timestamp(time_ms).elapsed())
+}
+
+/// The state of a standby that has not diverged.
+pub(crate) fn healthy_state(status: StatusResponse) -> Result<StandbyState, Error> {
+    let state = standby_state(status)?;
+    if !state.divergence.is_empty() {
+        return Err(Error::Diverged(state.divergence));
+    }
+    Ok(state)
+}
+
+/// Fails unless the standby follows the cluster with this id.
+pub(crate) fn check_source(state: &StandbyState, cluster: u64) -> Result<(), Error> {
+    let why = match state.position {
+        Some(position) if position.source_cluster == cluster => return Ok(()),
+        Some(position) => format!(
+            "the standby follows the cluster {:x}, but the source is {cluster:x}",
+            position.source_cluster
+        ),
+        None => "the standby has not replayed anything yet: run `kvctl standby follow`".to_owned(),
+    };
+    Err(Error::Rejected(why))
+}
+
+async fn replay_segment(connection: &Connection, segment: Segment) -> Result<(), Error> {
+    let generation = segment.generation.unwrap_or_default();
+    let position = ArchivePosition {
+        source_cluster: generation.source_cluster,
+        generation: generation.id,
+        segment: segment.number,
+        time_ms: 0,
+    };
+    let replay = async |position, leases, revisions| {
+        let replay = Replay { position: Some(position), leases, revisions };
+        healthy_state(connection.execute(Command::Replay(replay)).await?)
+    };
+
+    let mut leases = segment.attached_leases;
+    let mut revisions = Vec::new();
+    let mut bytes = 0;
+    for revision in segment.revisions {
+        let more = revision.encoded_len();
+        if bytes + more > COMMAND_BYTES {
+            replay(position, std::mem::take(&mut leases), std::mem::take(&mut revisions)).await?;
+            bytes = 0;
+        }
+        bytes += more;
+        revisions.push(revision);
+    }
+    replay(ArchivePosition { time_ms: segment.time_ms, ..position }, leases, revisions).await?;
+
+    if let Some(list) = segment.all_leases {
+        connection.execute(Command::SetLeases(list)).await?;
+    }
+    Ok(())
+}
+
+/// Finds the standby's place in an archive.
+async fn open_reader(
+    archive: &Archive,
+    state: &StandbyState,
+    revision: i64,
+) -> Result<SegmentReader, Error> {
+    archive.check_format().await?;
+    let snapshots = archive.snapshots().await?.complete;
+
+    let Some(position) = state.position else {
+        let why = "the standby was not restored from a snapshot of this archive, or that has \
+                   expired: restore it from `kvctl backup download`";
+        let origin = snapshots.iter().rfind(|snapshot| snapshot.sha256 == state.origin);
+        let origin = origin.ok_or_else(|| Error::Rejected(why.to_owned()))?;
+        // The segment before the snapshot is always there, and gives the standby a position at once.
+        let generation = origin.generation.as_ref().map_or(0, |generation| generation.id);
+        return SegmentReader::open(archive, generation, origin.segment, revision).await;
+    };
+
+    let mut generations = snapshots.iter().filter_map(|snapshot| snapshot.generation.as_ref());
+    if !generations.any(|generation| generation.id == position.generation) {
+        let why = "the standby follows another archive, or its generation has expired";
+        return Err(Error::Rejected(why.to_owned()));
+    }
+    SegmentReader::open(archive, position.generation, position.segment, revision).await
+}
+
+/// Stops the standby for good, and returns the error to report.
+async fn mark_diverged(connection: &Connection, reason: String) -> Error {
+    match connection.execute(Command::MarkDiverged(reason.clone())).await {
+        Ok(_) => Error::Diverged(reason),
+        // A standby that was promoted meanwhile has left its source behind on purpose.
+        Err(error @ Error::Call(_)) if error.to_string().ends_with("not a standby") => error,
+        Err(error) => Error::Diverged(format!("{reason} (it could not be marked: {error})")),
+    }
+}
