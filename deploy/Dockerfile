@@ -1,4 +1,4 @@
-# An image with balsa, kvctl and their shared libraries, and no shell.
+# An image with balsa, kvctl, their shared libraries and the public CAs, and no shell.
 # Built by `deploy/package image DIRECTORY`; the context is a directory with the two binaries.
 # The target `etcd` is a variant that takes the place of etcd's image.
 
@@ -6,6 +6,10 @@
 ARG BASE=debian:trixie-slim
 
 FROM $BASE AS files
+# For buckets and collectors behind https.
+RUN test -s /etc/ssl/certs/ca-certificates.crt \
+    || { apt-get update && apt-get install -y --no-install-recommends ca-certificates; }
+RUN install -D -m 644 -t /image/etc/ssl/certs /etc/ssl/certs/ca-certificates.crt
 COPY balsa kvctl /image/usr/bin/
 # Run both binaries once, so that the build fails if they do not work with these libraries.
 RUN cd /image && usr/bin/balsa --version && usr/bin/kvctl version \

@@ -4,6 +4,7 @@ import { computed, effect, signal } from "@preact/signals";
 import {
   Activity,
   CloudOff,
+  DatabaseBackup,
   FolderTree,
   Gauge,
   Link,
@@ -23,6 +24,7 @@ import {
   cluster,
   hasLeader,
   isConnected,
+  isStandby,
   keepPolling,
   nameOf,
   poll,
@@ -92,6 +94,7 @@ function App() {
       <TopBar />
       <main ref={main} tabIndex={-1}>
         <Outage />
+        <StandbyNote />
         <Content />
       </main>
       {dialog.value}
@@ -142,6 +145,20 @@ function Outage() {
           nothing can be changed.
         </span>
       )}
+    </Note>
+  );
+}
+
+/** Says on every view that the data is a copy. */
+function StandbyNote() {
+  if (!isStandby.value) return null;
+  return (
+    <Note tone="accent">
+      <DatabaseBackup size={18} />
+      <span>
+        <b>This cluster is a standby.</b> It holds a copy of another cluster's data, which cannot be
+        changed here. It serves no clients until it is promoted.
+      </span>
     </Note>
   );
 }

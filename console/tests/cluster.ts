@@ -26,6 +26,8 @@ export interface Setup {
   hasUsers?: boolean;
   /** Requires a client certificate. kvctl gets one for `root`. */
   hasTls?: boolean;
+  /** Makes the cluster a standby, restored from this snapshot. */
+  standbyFrom?: string;
 }
 
 /** Processes, ports and a directory, which `stop` removes. */
@@ -101,7 +103,12 @@ export class Cluster extends Sandbox {
   private async bootstrap() {
     this.firstPort = await this.reservePorts();
     if (this.setup.hasTls) this.issueCertificates();
-    for (const name of this.names) this.restart(name);
+    const { standbyFrom } = this.setup;
+    for (const name of this.names) {
+      if (standbyFrom) this.balsa("restore", standbyFrom, "--standby", ...this.identity(name));
+      this.restart(name);
+    }
+    if (standbyFrom) return void this.kvctl("standby", "status");
     await expect.poll(() => this.kvctl("member", "list").toString()).not.toContain("unstarted");
     if (!this.setup.hasUsers) return;
     for (const line of [
@@ -122,7 +129,6 @@ export class Cluster extends Sandbox {
   }
 
   restart(name: string) {
-    const peer = (name: string) => `http://127.0.0.1:${this.port(name) + 1}`;
     const tls = [
       "--client-cert-auth",
       "--trusted-ca-file=ca.crt",
@@ -130,12 +136,10 @@ export class Cluster extends Sandbox {
       "--key-file=member.key",
     ];
     const args = [
-      `--name=${name}`,
+      ...this.identity(name),
       `--listen-client-urls=${this.url(name)}`,
       `--advertise-client-urls=${this.url(name)}`,
-      `--listen-peer-urls=${peer(name)}`,
-      `--initial-advertise-peer-urls=${peer(name)}`,
-      `--initial-cluster=${this.names.map((name) => `${name}=${peer(name)}`)}`,
+      `--listen-peer-urls=${this.peerUrl(name)}`,
       "--bcrypt-cost=4",
       "--disk-reserve-bytes=0",
       "--stop-with-stdin",
@@ -157,6 +161,11 @@ export class Cluster extends Sandbox {
 
   balsa(...args: string[]) {
     execFileSync(join(BINARIES, "balsa"), args, { cwd: this.directory, stdio: "pipe" });
+  }
+
+  /** Starts a kvctl that runs until the cluster is stopped. */
+  startKvctl(...args: string[]) {
+    this.spawn("kvctl", [...this.kvctlFlags(), ...args]);
   }
 
   /** Starts `kvctl console`, and returns its link. */
@@ -196,6 +205,19 @@ export class Cluster extends Sandbox {
   /** A member's client port. The next one is its peer port. */
   private port(name: string) {
     return this.firstPort + 2 * this.names.indexOf(name);
+  }
+
+  private peerUrl(name: string) {
+    return `http://127.0.0.1:${this.port(name) + 1}`;
+  }
+
+  /** The flags that a member shares with its restore. */
+  private identity(name: string) {
+    return [
+      `--name=${name}`,
+      `--initial-advertise-peer-urls=${this.peerUrl(name)}`,
+      `--initial-cluster=${this.names.map((name) => `${name}=${this.peerUrl(name)}`)}`,
+    ];
   }
 
   private kvctlFlags() {

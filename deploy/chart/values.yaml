@@ -50,6 +50,20 @@ backup:
   resources:
     requests: {cpu: 50m, memory: 64Mi}
 
+# Continuous backup, by one pod that runs `kvctl backup record`. It uses backup.secret too.
+recorder:
+  enabled: false
+  # A PersistentVolumeClaim, which is mounted at /backups. Defaults to backup.claim.
+  claim: ""
+  # s3://BUCKET/PREFIX. Without it, the archive is the directory /backups/archive.
+  bucket: ""
+  # A Secret with the bucket's variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and,
+  # except for Amazon S3, AWS_ENDPOINT.
+  bucketSecret: ""
+  # Flags for `kvctl backup record`, without "--", such as `retention: 168h`.
+  flags: {}
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
 # A file in backup.claim to restore a new installation from. It has no effect while any member has data.
 restore: ""
 
@@ -65,7 +79,7 @@ networkPolicy:
   metrics:
     - namespaceSelector: {}
   # What the pods may connect to besides each other, as in a policy's `egress`. By default,
-  # anything. They need at least DNS.
+  # anything. They need at least DNS, and the recorder needs its bucket.
   egress:
     - {}
 

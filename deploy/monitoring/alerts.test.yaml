@@ -165,3 +165,61 @@ tests:
       - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaTlsFilesInvalid", alertstate="firing"})
         eval_time: 20m
         exp_samples: [{labels: '{job="balsa", instance="bad", port="peer"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'balsa_standby_lag_seconds{job="balsa"}', values: 0+60x40}
+      - {series: 'balsa_standby_diverged{job="balsa"}', values: 0x40}
+      - {series: 'balsa_standby_lag_seconds{job="balsa-new"}', values: Inf+0x40}
+      - {series: 'balsa_standby_lag_seconds{job="balsa-good"}', values: 12x17 90x22}
+      - {series: 'balsa_standby_lag_seconds{job="balsa-diverged"}', values: 0+60x40}
+      - {series: 'balsa_standby_diverged{job="balsa-diverged"}', values: 1x40}
+      - {series: 'balsa_standby_lag_seconds{job="balsa-promoted"}', values: 90x10 0x29}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaStandbyLags", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{job="balsa"}', value: 1}, {labels: '{job="balsa-new"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'balsa_standby_diverged{job="balsa", instance="n1"}', values: 0x18 1x21}
+      - {series: 'balsa_standby_diverged{job="balsa", instance="n2"}', values: 0x18 1x21}
+      - {series: 'balsa_standby_diverged{job="balsa-good", instance="n1"}', values: 0x40}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaStandbyDiverged", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{job="balsa"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="balsa-recorder-down"}', values: 0x40}
+      - {series: 'up{job="balsa-recorder-gone"}', values: 1x10 stale}
+      - {series: 'up{job="balsa-recorder-moved", instance="old"}', values: 1x10 stale}
+      - {series: 'up{job="balsa-recorder-moved", instance="new"}', values: _x13 1x27}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaRecorderDown", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{job="balsa-recorder-down"}', value: 1}, {labels: '{job="balsa-recorder-gone"}', value: 1}]
+      # A recorder is not a member.
+      - expr: count by (alertname) (ALERTS{job=~".+"})
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="BalsaRecorderDown"}', value: 2}]
+  - interval: 1m
+    input_series:
+      - {series: 'balsa_backup_recorded_timestamp_seconds{job="balsa-recorder-stuck"}', values: 0+60x10 600x29}
+      - {series: 'balsa_backup_recorded_timestamp_seconds{job="balsa-recorder-restarts"}', values: 0x16 stale _ 0x21}
+      - {series: 'balsa_backup_recorded_timestamp_seconds{job="balsa-recorder-good"}', values: 0+60x17 0 0 1200+60x20}
+      - {series: 'balsa_backup_recorded_timestamp_seconds{job="balsa-recorder-down"}', values: 0+60x13 stale}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaArchiveStale", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{job="balsa-recorder-stuck"}', value: 1}, {labels: '{job="balsa-recorder-restarts"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'balsa_backup_snapshot_timestamp_seconds{job="balsa-recorder-overdue"}', values: 60x90}
+      - {series: 'balsa_backup_snapshot_timestamp_seconds{job="balsa-recorder-none"}', values: 0x90}
+      - {series: 'balsa_backup_snapshot_timestamp_seconds{job="balsa-recorder-good"}', values: 60x45 2700x44}
+      - {series: 'balsa_backup_snapshot_interval_seconds{job="balsa-recorder-overdue"}', values: 1800x90}
+      - {series: 'balsa_backup_snapshot_interval_seconds{job="balsa-recorder-none"}', values: 1800x90}
+      - {series: 'balsa_backup_snapshot_interval_seconds{job="balsa-recorder-good"}', values: 1800x90}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaArchiveSnapshotOverdue", alertstate="firing"})
+        eval_time: 80m
+        exp_samples: [{labels: '{job="balsa-recorder-overdue"}', value: 1}, {labels: '{job="balsa-recorder-none"}', value: 1}]

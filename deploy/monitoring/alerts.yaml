@@ -1,9 +1,10 @@
-# Prometheus alerts. They expect one job per cluster, with "balsa" in the job name.
+# Prometheus alerts. They expect one job per cluster, with "balsa" in the job name, and one
+# per recorder, whose name starts with "balsa-recorder".
 groups:
   - name: balsa
     rules:
       - alert: BalsaMemberDown
-        expr: up{job=~".*balsa.*"} == 0
+        expr: up{job=~".*balsa.*", job!~"balsa-recorder.*"} == 0
         for: 3m
         labels: {severity: warning}
         annotations:
@@ -12,7 +13,7 @@ groups:
       # Service discovery drops the targets of deleted pods, so no `up` is left to be 0. The first
       # part finds one cluster among several, for a day; the second finds that there is none at all.
       - alert: BalsaMembersAbsent
-        expr: (group by (job) (max_over_time(up{job=~".*balsa.*"}[1d])) unless group by (job) (up{job=~".*balsa.*"})) or absent_over_time(up{job=~".*balsa.*"}[1d])
+        expr: (group by (job) (max_over_time(up{job=~".*balsa.*", job!~"balsa-recorder.*"}[1d])) unless group by (job) (up{job=~".*balsa.*", job!~"balsa-recorder.*"})) or absent_over_time(up{job=~".*balsa.*", job!~"balsa-recorder.*"}[1d])
         for: 3m
         labels: {severity: critical}
         annotations:
@@ -26,7 +27,7 @@ groups:
           summary: "{{ $labels.instance }} cannot reach member {{ $labels.To }}."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/networks.md#connections-between-members
       - alert: BalsaNoMajority
-        expr: sum by (job) (up{job=~".*balsa.*"}) <= count by (job) (up{job=~".*balsa.*"}) / 2
+        expr: sum by (job) (up{job=~".*balsa.*", job!~"balsa-recorder.*"}) <= count by (job) (up{job=~".*balsa.*", job!~"balsa-recorder.*"}) / 2
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -121,3 +122,45 @@ groups:
         annotations:
           summary: "The {{ $labels.port }} TLS files of {{ $labels.instance }} are invalid. It cannot be restarted with them."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/tls.md#renew-or-revoke-a-certificate
+      # The lag is infinite before the first replay, and 0 in a cluster that is not a standby.
+      - alert: BalsaStandbyLags
+        expr: min by (job) (balsa_standby_lag_seconds{job=~".*balsa.*"}) > 60 unless max by (job) (balsa_standby_diverged) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The standby {{ $labels.job }} is more than a minute behind its source."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/monitoring.md#alerts-for-backups-and-standbys
+      - alert: BalsaStandbyDiverged
+        expr: max by (job) (balsa_standby_diverged{job=~".*balsa.*"}) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The standby {{ $labels.job }} differs from its source, and has stopped following it."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/monitoring.md#alerts-for-backups-and-standbys
+
+  # This group also works alone, for a recorder of etcd.
+  - name: balsa-recorder
+    rules:
+      # Also finds a recorder whose target has been dropped, for a day.
+      - alert: BalsaRecorderDown
+        expr: group by (job) (max_over_time(up{job=~"balsa-recorder.*"}[1d])) unless group by (job) (up{job=~"balsa-recorder.*"} == 1)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The recorder {{ $labels.job }} is down or gone. New writes are not backed up."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/monitoring.md#alerts-for-backups-and-standbys
+      # The timestamps are 0 while they are unknown. The ranges keep the restarts of a recorder
+      # from resetting the wait.
+      - alert: BalsaArchiveStale
+        expr: time() - max by (job) (max_over_time(balsa_backup_recorded_timestamp_seconds{job=~"balsa-recorder.*"}[5m])) > 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The archive of {{ $labels.job }} is more than a minute behind its source."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/monitoring.md#alerts-for-backups-and-standbys
+      - alert: BalsaArchiveSnapshotOverdue
+        expr: time() - max by (job) (max_over_time(balsa_backup_snapshot_timestamp_seconds{job=~"balsa-recorder.*"}[5m])) > 1.5 * max by (job) (max_over_time(balsa_backup_snapshot_interval_seconds[5m]))
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The archive of {{ $labels.job }} has no recent snapshot. Its latest writes may not be restorable."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/monitoring.md#alerts-for-backups-and-standbys

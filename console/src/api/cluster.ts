@@ -3,7 +3,8 @@
 import { batch, computed, signal } from "@preact/signals";
 import { ApiError, call, needsLogin } from "./transport";
 
-// The messages of monitor.proto. 64-bit integers are strings, and default values are omitted.
+// The messages of monitor.proto and standby.proto. 64-bit integers are strings, and default values
+// are omitted.
 
 export interface Cluster {
   cluster: string;
@@ -11,6 +12,15 @@ export interface Cluster {
   members: Member[];
   user?: string;
   is_root?: boolean;
+  standby?: Standby;
+  standby_lag_ms?: string;
+  is_fenced?: boolean;
+}
+
+export interface Standby {
+  verified?: { revision?: string; time_ms?: string };
+  divergence?: string;
+  cutover?: { revision?: string };
 }
 
 export interface Member {
@@ -63,6 +73,7 @@ export const responder = computed(() =>
 );
 export const isConnected = computed(() => cluster.value !== undefined);
 export const isRoot = computed(() => cluster.value?.is_root === true);
+export const isStandby = computed(() => cluster.value?.standby !== undefined);
 export const hasLeader = computed(() => !pollError.value && !!responder.value?.status?.leader);
 
 export const int = (number?: string) => Number(number ?? 0);

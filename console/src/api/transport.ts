@@ -95,6 +95,8 @@ async function send(path: string, request: object, options: CallOptions): Promis
     "balsa-console-key": key,
     // Shows that this page has the member's origin, even if a proxy rewrites the host.
     "x-requested-with": "balsa-console",
+    // A standby refuses calls without this header. Other clusters ignore it.
+    "grpc-metadata-balsa-standby": "true",
     "grpc-metadata-hasleader": options.isLocal ? null : "true",
   }).filter((header): header is [string, string] => header[1] !== null);
   const init = { method: "POST", headers, body: JSON.stringify(request), signal: options.signal };

@@ -4,7 +4,7 @@ import { signal } from "@preact/signals";
 import type { LucideIcon } from "lucide-preact";
 import type { ComponentChildren } from "preact";
 import { useEffect, useId, useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
-import { hasLeader } from "../api/cluster";
+import { hasLeader, isStandby } from "../api/cluster";
 import { ApiError, isReadOnly } from "../api/transport";
 import { Note } from "./basics";
 import { sentence } from "./format";
@@ -21,16 +21,14 @@ export const toast = signal<{ text: string }>();
 export function Action(props: {
   icon?: LucideIcon;
   danger?: boolean;
+  /** Whether the operation leaves the data alone, so that a standby accepts it too. */
+  worksOnStandby?: boolean;
   opens: ComponentChildren;
   children: string;
 }) {
-  const { icon: Icon, danger, opens, children } = props;
+  const { icon: Icon, danger, worksOnStandby, opens, children } = props;
   if (isReadOnly) return null;
-  const obstacle = !isEditing.value
-    ? "Turn on editing first, at the top of the page"
-    : hasLeader.value
-      ? undefined
-      : "This needs a leader";
+  const obstacle = obstacleToAction(worksOnStandby);
   return (
     <button
       type="button"
@@ -43,6 +41,13 @@ export function Action(props: {
       {children}
     </button>
   );
+}
+
+/** Why an operation is not possible now, if it is not. */
+function obstacleToAction(worksOnStandby = false) {
+  if (isStandby.value && !worksOnStandby) return "A standby gets its data only from its source";
+  if (!isEditing.value) return "Turn on editing first, at the top of the page";
+  return hasLeader.value ? undefined : "This needs a leader";
 }
 
 export interface DialogProps {

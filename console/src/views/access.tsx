@@ -4,7 +4,7 @@ import { KeyRound, Plus, UserRound, X } from "lucide-preact";
 import type { ComponentChildren } from "preact";
 import { useState } from "preact/hooks";
 import { fromBase64, label, prefixEnd, toBase64, unescape } from "../api/bytes";
-import { cluster, isRoot } from "../api/cluster";
+import { cluster, isRoot, isStandby } from "../api/cluster";
 import { rangeOf, write } from "../api/store";
 import { call } from "../api/transport";
 import { Card, Choice, DocLink, Empty, Heading, Loaded, Note, Table } from "../ui/basics";
@@ -321,7 +321,7 @@ function Grant({
   return (
     <span class="badge plain">
       {children}
-      {isRoot.value && isEditing.value && (
+      {isRoot.value && isEditing.value && !isStandby.value && (
         <button
           class="quiet"
           aria-label={`Revoke ${what}`}

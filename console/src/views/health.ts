@@ -1,7 +1,7 @@
 // Is the cluster healthy, and if not, what should the operator do?
 
 import { type Cluster, type Member, int, lagOf, nameOf } from "../api/cluster";
-import { count, plural, size } from "../ui/format";
+import { count, duration, plural, size } from "../ui/format";
 
 export interface Problem {
   tone: "warn" | "bad";
@@ -15,9 +15,20 @@ export interface Problem {
 
 /** A member that is this many entries behind is not just busy. */
 const MAX_LAG = 5000;
+/** The standby of an idle source is up to 12 seconds behind. The alert has the same limit. */
+const MAX_STANDBY_LAG_MS = 60_000;
 /** The share of the quota, and the free bytes, at which space is about to run out. */
 const QUOTA_WARNING = 0.8;
 const FREE_WARNING = 1e9;
+
+const FENCED: Problem = {
+  tone: "bad",
+  state: "Fenced",
+  title: "The cluster is fenced, and rejects all writes",
+  advice:
+    "Finish the move to the other cluster. To give it up, run “kvctl standby abort” after a cutover, or else “kvctl unfence”.",
+  remedy: "operations/standby.md",
+};
 
 const ALARMS: Record<string, (name: string) => Omit<Problem, "tone">> = {
   NOSPACE: (name) => ({
@@ -40,7 +51,11 @@ export function diagnose(cluster: Cluster) {
   const responding = voters.filter((member) => member.status).length;
   const quorum = Math.floor(voters.length / 2) + 1;
   const spare = responding - quorum;
-  const problems = cluster.members.flatMap((member) => problemsOf(member, cluster));
+  const problems = [
+    ...(cluster.is_fenced ? [FENCED] : []),
+    ...standbyProblems(cluster),
+    ...cluster.members.flatMap((member) => problemsOf(member, cluster)),
+  ];
   if (spare < 0) {
     problems.unshift({
       tone: "bad",
@@ -79,10 +94,51 @@ export function diagnose(cluster: Cluster) {
         : "If another voter fails, the cluster loses its quorum.";
   return {
     tone: problems[0]?.tone ?? ("good" as const),
-    title: problems[0]?.state ?? "Healthy",
+    title: problems[0]?.state ?? (cluster.standby ? "Healthy standby" : "Healthy"),
     summary: `${responding} of ${plural(voters.length, "voter")} ${responding === 1 ? "responds" : "respond"}. ${spare < 0 ? "" : tolerance}`,
     problems,
   };
+}
+
+function standbyProblems({ standby, standby_lag_ms }: Cluster): Problem[] {
+  if (!standby) return [];
+  const problem = (tone: Problem["tone"], state: string, title: string, advice: string) => [
+    { tone, state, title, advice, remedy: "operations/standby.md" },
+  ];
+  if (standby.divergence) {
+    return problem(
+      "bad",
+      "Diverged",
+      `The standby differs from its source: ${standby.divergence}`,
+      "Replay has stopped for good. Do not promote this cluster; restore it from a new snapshot.",
+    );
+  }
+  // The source is fenced or stopped, so the lag no longer matters.
+  if (standby.cutover) {
+    return problem(
+      "warn",
+      "Cutting over",
+      `A cutover is prepared at revision ${count(int(standby.cutover.revision))}`,
+      "Neither cluster accepts writes. If this lasts, run “kvctl standby cutover” again, or “kvctl standby abort”.",
+    );
+  }
+  if (standby_lag_ms === undefined) {
+    return problem(
+      "warn",
+      "Not following",
+      "The standby has not replayed its archive yet",
+      "Start “kvctl standby follow”.",
+    );
+  }
+  if (int(standby_lag_ms) > MAX_STANDBY_LAG_MS) {
+    return problem(
+      "warn",
+      "Lagging",
+      `The standby is ${duration(int(standby_lag_ms) / 1000)} behind its source`,
+      "That is normal while it catches up after a restore. Otherwise check that the recorder and “kvctl standby follow” are running.",
+    );
+  }
+  return [];
 }
 
 function problemsOf(member: Member, cluster: Cluster): Problem[] {

@@ -2,7 +2,7 @@
 
 import { Timer, TimerOff } from "lucide-preact";
 import { fromBase64 } from "../api/bytes";
-import { hexId, int } from "../api/cluster";
+import { hexId, int, isStandby } from "../api/cluster";
 import { write } from "../api/store";
 import { call } from "../api/transport";
 import { Card, Empty, Facts, Heading, KeyLink, Loaded, Table } from "../ui/basics";
@@ -21,7 +21,15 @@ export function Leases() {
   return (
     <>
       <Heading title="Leases">{id && <a href={link("leases")}>All leases</a>}</Heading>
-      {id ? <LeaseDetails id={id[1] + BigInt(`0x${id[2]}`)} /> : <LeaseList />}
+      {isStandby.value ? (
+        <Empty icon={TimerOff} title="Leases do not run on a standby">
+          <p>They end when the source ends them. After the promotion, each has its full TTL.</p>
+        </Empty>
+      ) : id ? (
+        <LeaseDetails id={id[1] + BigInt(`0x${id[2]}`)} />
+      ) : (
+        <LeaseList />
+      )}
     </>
   );
 }

@@ -198,6 +198,7 @@ function MemberActions({ member }: { member: Member }) {
     <div class="row end">
       {member.alarms?.map((alarm) => (
         <Action
+          worksOnStandby
           opens={confirm(
             `Clear the alarm of ${name}?`,
             "Clear",
@@ -212,6 +213,7 @@ function MemberActions({ member }: { member: Member }) {
       ))}
       {member.is_learner && (
         <Action
+          worksOnStandby
           opens={confirm(
             `Promote ${name}?`,
             "Promote",
@@ -226,6 +228,7 @@ function MemberActions({ member }: { member: Member }) {
       )}
       {member.status?.role === "ROLE_FOLLOWER" && (
         <Action
+          worksOnStandby
           opens={confirm(
             `Make ${name} the leader?`,
             "Move the leader",
@@ -239,6 +242,7 @@ function MemberActions({ member }: { member: Member }) {
         </Action>
       )}
       <Action
+        worksOnStandby
         danger
         opens={confirm(
           `Remove ${name}?`,

@@ -49,6 +49,7 @@ export function Overview() {
         </span>
       </Heading>
       {!pollError.value && <Health />}
+      {!pollError.value && <Standby />}
       <Card title="Members" aside={<a href={link("members")}>Manage</a>}>
         <MemberTable />
       </Card>
@@ -100,6 +101,27 @@ function Health() {
         </div>
       ))}
     </section>
+  );
+}
+
+/** How close a standby is to its source. `Health` shows a divergence and a cutover. */
+function Standby() {
+  const { standby, standby_lag_ms } = cluster.value!;
+  if (!standby) return null;
+  const { verified } = standby;
+  return (
+    <Card title="Standby" aside={<DocLink page="operations/standby.md">How to cut over</DocLink>}>
+      <div class="verdict">
+        <Facts
+          facts={{
+            "Behind the source": standby_lag_ms ? duration(int(standby_lag_ms) / 1000) : "Unknown",
+            "Last verified revision": verified ? count(int(verified.revision)) : "None yet",
+            Verified:
+              verified && timeline.value && `${duration(secondsSince(int(verified.time_ms)))} ago`,
+          }}
+        />
+      </div>
+    </Card>
   );
 }
 

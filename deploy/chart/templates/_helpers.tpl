@@ -1,4 +1,4 @@
-{{/* Selects the members and the backup pods. */}}
+{{/* Selects the members, the backup pods and the recorder. */}}
 {{- define "balsa.selector" -}}
 app.kubernetes.io/name: balsa
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
@@ -8,6 +8,11 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- define "balsa.memberSelector" -}}
 {{ include "balsa.selector" . }}
 app.kubernetes.io/component: member
+{{- end }}
+
+{{- define "balsa.recorderSelector" -}}
+{{ include "balsa.selector" . }}
+app.kubernetes.io/component: recorder
 {{- end }}
 
 {{/*
@@ -26,6 +31,11 @@ labels cannot replace those that selectors rely on, and are in no selector, whic
 {{/* The label `job` of the members' metrics. Alerts and dashboard need one for each cluster. */}}
 {{- define "balsa.job" -}}
 balsa/{{ .Release.Namespace }}/{{ .Release.Name }}
+{{- end }}
+
+{{/* The same for the recorder. The prefix tells the alerts that it is not a member. */}}
+{{- define "balsa.recorderJob" -}}
+balsa-recorder/{{ .Release.Namespace }}/{{ .Release.Name }}
 {{- end }}
 
 {{- define "balsa.scheme" -}}
@@ -54,6 +64,18 @@ image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppV
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext: {{ toJson .Values.securityContext }}
+{{- end }}
+
+{{/* Turns a map of flags into items of `args`. */}}
+{{- define "balsa.flags" -}}
+{{- range $flag, $value := . }}
+{{- /* Helm reads the numbers in files and earlier releases as floats, and prints 1e+06. */}}
+{{- if kindIs "float64" $value }}
+- {{ printf "--%s=%.0f" $flag $value | quote }}
+{{- else if not (kindIs "invalid" $value) }}
+- {{ printf "--%s=%v" $flag $value | quote }}
+{{- end }}
+{{- end }}
 {{- end }}
 
 {{- define "balsa.kvctlTls" -}}

@@ -109,14 +109,7 @@ spec:
             - --bump-revision=1000000000
             - --mark-compacted
             {{- end }}
-            {{- range $flag, $value := .Values.flags }}
-            {{- /* Helm reads the numbers in files and earlier releases as floats, and prints 1e+06. */}}
-            {{- if kindIs "float64" $value }}
-            - {{ printf "--%s=%.0f" $flag $value | quote }}
-            {{- else if not (kindIs "invalid" $value) }}
-            - {{ printf "--%s=%v" $flag $value | quote }}
-            {{- end }}
-            {{- end }}
+            {{- include "balsa.flags" .Values.flags | trim | nindent 12 }}
           envFrom:
             - configMapRef: {name: {{ $name }}}
             {{- range .Values.extraEnvFrom }}

@@ -15,12 +15,29 @@ spec:
         - {action: replace, targetLabel: job, replacement: {{ include "balsa.job" . }}}
         # A pod's address changes with each restart.
         - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
+{{- if .Values.recorder.enabled }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata:
+  name: {{ .Release.Name }}-recorder
+  labels: {{- include "balsa.labels" (list . .Values.serviceMonitor.labels) | nindent 4 }}
+spec:
+  selector:
+    matchLabels: {{- include "balsa.recorderSelector" . | nindent 6 }}
+  endpoints:
+    - port: metrics
+      interval: {{ .Values.serviceMonitor.interval }}
+      relabelings:
+        - {action: replace, targetLabel: job, replacement: {{ include "balsa.recorderJob" . }}}
+{{- end }}
 {{- end }}
 {{- if .Values.prometheusRule.enabled }}
 {{- $rules := .Files.Get "alerts.yaml" }}
 {{- /* Otherwise each release would alert about all clusters. */}}
 {{- if .Values.serviceMonitor.enabled }}
 {{- $rules = replace `job=~".*balsa.*"` (printf "job=%q" (include "balsa.job" .)) $rules }}
+{{- $rules = replace `job=~"balsa-recorder.*"` (printf "job=%q" (include "balsa.recorderJob" .)) $rules }}
 {{- end }}
 ---
 apiVersion: monitoring.coreos.com/v1
