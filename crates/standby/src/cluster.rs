@@ -188,7 +188,7 @@ impl Connection {
 
     /// A linearizable read of a Balsa cluster's state as a standby.
     pub(crate) async fn standby_status(&self) -> Result<standby::StatusResponse, Error> {
-        call(StandbyClient::new(self.transport()).status(standby::StatusRequest {})).await
+        call(StandbyClient::new(self.transport()).inspect(standby::StatusRequest {})).await
     }
 
     pub(crate) async fn execute(&self, command: Command) -> Result<standby::StatusResponse, Error> {

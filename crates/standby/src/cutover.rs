@@ -202,7 +202,7 @@ impl<'a> Cutover<'a> {
         Err(Error::Rejected(format!("{error}. {state}")))
     }
 
-    /// Continues a prepared cutover. Somebody may have unfenced the source since, so it is prepared
+    /// Continues a prepared cutover. The source may have been unfenced since, so it is prepared
     /// again, unless stopping it has already cost its quorum.
     async fn resume(&self, cutover: wire::Cutover) -> Result<wire::Cutover, Error> {
         self.log(&format!("resuming the cutover at revision {}", cutover.revision));

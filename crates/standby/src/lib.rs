@@ -56,7 +56,7 @@ mod restore;
 mod standby;
 mod time;
 
-pub use archive::{Archive, RestorableRange, Storage, VerifyReport};
+pub use archive::{Archive, RestorableRange, SnapshotHash, Storage, VerifyReport};
 pub use cluster::{Connection, Connector};
 pub use cutover::Cutover;
 pub use error::Error;

@@ -235,6 +235,9 @@ pub struct MembersResponse {
     /// How far the standby is behind its source, on the responder's clock. Unset before the first replay.
     #[prost(uint64, optional, tag = "7")]
     pub standby_lag_ms: ::core::option::Option<u64>,
+    /// Whether the alarm CORRUPT is raised for an id that is not a member, as `kvctl fence` does.
+    #[prost(bool, tag = "8")]
+    pub is_fenced: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Member {

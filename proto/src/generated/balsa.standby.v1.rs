@@ -246,7 +246,7 @@ pub mod standby_client {
             self
         }
         /// A linearizable read of the status. Any Balsa cluster responds.
-        pub async fn status(
+        pub async fn inspect(
             &mut self,
             request: impl tonic::IntoRequest<super::StatusRequest>,
         ) -> std::result::Result<tonic::Response<super::StatusResponse>, tonic::Status> {
@@ -260,11 +260,11 @@ pub mod standby_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/balsa.standby.v1.Standby/Status",
+                "/balsa.standby.v1.Standby/Inspect",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("balsa.standby.v1.Standby", "Status"));
+                .insert(GrpcMethod::new("balsa.standby.v1.Standby", "Inspect"));
             self.inner.unary(req, path, codec).await
         }
         /// Replicates a command, and returns the status after it. Every command is safe to repeat. A cluster
@@ -307,7 +307,7 @@ pub mod standby_server {
     #[async_trait]
     pub trait Standby: std::marker::Send + std::marker::Sync + 'static {
         /// A linearizable read of the status. Any Balsa cluster responds.
-        async fn status(
+        async fn inspect(
             &self,
             request: tonic::Request<super::StatusRequest>,
         ) -> std::result::Result<tonic::Response<super::StatusResponse>, tonic::Status>;
@@ -395,11 +395,11 @@ pub mod standby_server {
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
-                "/balsa.standby.v1.Standby/Status" => {
+                "/balsa.standby.v1.Standby/Inspect" => {
                     #[allow(non_camel_case_types)]
-                    struct StatusSvc<T: Standby>(pub Arc<T>);
+                    struct InspectSvc<T: Standby>(pub Arc<T>);
                     impl<T: Standby> tonic::server::UnaryService<super::StatusRequest>
-                    for StatusSvc<T> {
+                    for InspectSvc<T> {
                         type Response = super::StatusResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
@@ -411,7 +411,7 @@ pub mod standby_server {
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as Standby>::status(&inner, request).await
+                                <T as Standby>::inspect(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -422,7 +422,7 @@ pub mod standby_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = StatusSvc(inner);
+                        let method = InspectSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -528,17 +528,17 @@ pub struct Generation {
     #[prost(uint64, tag = "1")]
     pub number: u64,
     /// Random, so that a segment of another archive is recognized.
-    #[prost(fixed64, tag = "2")]
+    #[prost(uint64, tag = "2")]
     pub id: u64,
     /// The id of the generation before this one; 0 if there is none.
-    #[prost(fixed64, tag = "3")]
+    #[prost(uint64, tag = "3")]
     pub previous_id: u64,
     #[prost(uint64, tag = "4")]
     pub first_segment: u64,
     /// Why the previous generation ended.
     #[prost(string, tag = "5")]
     pub reason: ::prost::alloc::string::String,
-    #[prost(fixed64, tag = "6")]
+    #[prost(uint64, tag = "6")]
     pub source_cluster: u64,
     #[prost(bool, tag = "7")]
     pub is_auth_enabled: bool,
@@ -553,7 +553,7 @@ pub struct Segment {
     #[prost(message, optional, tag = "2")]
     pub generation: ::core::option::Option<Generation>,
     /// Random for each run of a recorder, which thus recognizes its own segments.
-    #[prost(fixed64, tag = "3")]
+    #[prost(uint64, tag = "3")]
     pub recorder: u64,
     /// The revisions that follow those of the previous segment. There may be none.
     #[prost(message, repeated, tag = "4")]
@@ -610,7 +610,7 @@ pub struct SnapshotManifest {
     #[prost(uint64, tag = "4")]
     pub time_ms: u64,
     /// Random; a part of the parts' names.
-    #[prost(fixed64, tag = "5")]
+    #[prost(uint64, tag = "5")]
     pub id: u64,
     #[prost(uint64, tag = "6")]
     pub parts: u64,

@@ -5,8 +5,8 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
-use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use balsa_proto::etcdserverpb::SnapshotRequest;
+use balsa_standby::SnapshotHash;
 use tempfile::NamedTempFile;
 use tokio::time::{Instant, timeout};
 
@@ -78,18 +78,15 @@ async fn save(settings: &Settings, path: &Path) -> Result<String, Failure> {
     let connection = Servers::new(settings, &settings.endpoints)?.connect(deadline).await?;
     let mut chunks = connection.maintenance().snapshot(SnapshotRequest {}).await?.into_inner();
 
-    // The stream ends with its hash, so the trailing bytes are held back from hashing.
-    let mut hash = Context::new(&SHA256);
-    let mut end = Vec::new();
+    let mut hash = SnapshotHash::default();
     let mut version = String::new();
     while let Some(chunk) = chunks.message().await? {
         file.write_all(&chunk.blob).map_err(failed)?;
-        end.extend_from_slice(&chunk.blob);
-        hash.update(end.drain(..end.len().saturating_sub(SHA256_OUTPUT_LEN)).as_slice());
+        hash.update(&chunk.blob);
         version = chunk.version;
     }
 
-    if hash.finish().as_ref() != end {
+    if hash.finish().is_none() {
         return Err(Failure::new(ExitKind::Error, "the snapshot does not match its SHA-256"));
     }
 

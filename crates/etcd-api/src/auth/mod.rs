@@ -94,7 +94,7 @@ const RULES: &[(&str, &[&str], Rule)] = &[
     ("balsa.monitor.v1.Monitor", &["Prefixes", "TransferLeadership"], Root),
     ("balsa.monitor.v1.Monitor", &["List", "Search"], UserWith("read on a part of the prefix; the rest is omitted")),
     ("balsa.monitor.v1.Monitor", &["History"], UserWith("read on the key")),
-    ("balsa.standby.v1.Standby", &["Status", "Execute"], Root),
+    ("balsa.standby.v1.Standby", &["Inspect", "Execute"], Root),
     ("grpc.health.v1.Health", &["Check", "Watch"], Open),
     ("grpc.reflection.v1.ServerReflection", &["ServerReflectionInfo"], Open),
     ("grpc.reflection.v1alpha.ServerReflection", &["ServerReflectionInfo"], Open),

@@ -314,7 +314,9 @@ async fn a_websocket_is_not_read_while_its_pongs_are_unread() {
 #[test]
 fn each_method_has_a_path() {
     let pool = DescriptorPool::decode(balsa_proto::FILE_DESCRIPTOR_SET).expect("parse valid input");
-    let is_for_clients = |name: &str| !name.starts_with("balsa.raft.");
+    // Only `kvctl` feeds a standby, over gRPC.
+    let is_for_clients =
+        |name: &str| !name.starts_with("balsa.raft.") && !name.starts_with("balsa.standby.");
     let services = pool.services().filter(|service| is_for_clients(service.full_name()));
     let methods = services.flat_map(|service| {
         let names: Vec<String> = service

@@ -17,7 +17,7 @@ use balsa_kv_service::server::Backend;
 use balsa_kv_service::{Consistency, Error, NodeStatus};
 use balsa_kv_statemachine::auth::RequiredPermission;
 use balsa_kv_statemachine::codec::standby::state_message;
-use balsa_kv_statemachine::{Alarm, KvView, PrefixCounter, PrefixSummary, RecentWrites};
+use balsa_kv_statemachine::{Alarm, AlarmKind, KvView, PrefixCounter, PrefixSummary, RecentWrites};
 use balsa_proto::balsa::monitor::v1::{self as wire, member_status::Role, monitor_server::Monitor};
 use balsa_raft_core::{NodeId, RoleName};
 use balsa_raft_net::MemberStatus;
@@ -213,6 +213,11 @@ impl Monitor for MonitorHandler {
             .await
             .map_err(status::from_error)?;
 
+        let is_fence = |alarm: &Alarm| {
+            alarm.kind == AlarmKind::CORRUPT && members.iter().all(|it| it.id != alarm.member)
+        };
+        let is_fenced = alarms.iter().any(is_fence);
+
         let members = members.into_iter().map(|member| self.member(member, &alarms));
         let mut members = join_all(members).await;
 
@@ -236,6 +241,7 @@ impl Monitor for MonitorHandler {
             responder: header.member.0,
             user: client.user().unwrap_or_default().to_owned(),
             is_root,
+            is_fenced,
             standby: standby.as_ref().map(state_message),
             standby_lag_ms: standby.as_ref().and_then(lag).map(millis),
         }))

@@ -38,7 +38,7 @@ impl StandbyHandler {
 
 #[tonic::async_trait]
 impl Standby for StandbyHandler {
-    async fn status(
+    async fn inspect(
         &self,
         request: Request<wire::StatusRequest>,
     ) -> Result<Response<wire::StatusResponse>, Status> {

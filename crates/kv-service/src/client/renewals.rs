@@ -20,7 +20,10 @@ use balsa_kv_statemachine::auth::{Access, Caller, RequiredPermission};
 use balsa_kv_statemachine::background::leases::{
     LeaseCall, LeaseKeeper, LeaseResponse, LeaseTiming,
 };
-use balsa_kv_statemachine::{Lease, LeaseId, LeaseTimeEvent, LeaseTimeRequest, Operation, codec};
+use balsa_kv_statemachine::standby::StandbyError;
+use balsa_kv_statemachine::{
+    KvError, Lease, LeaseId, LeaseTimeEvent, LeaseTimeRequest, Operation, codec,
+};
 use balsa_raft_core::{Position, RoleName, Term, Time};
 use balsa_raft_replica::environment::Environment;
 use tokio::sync::{Mutex, mpsc, oneshot};
@@ -118,6 +121,11 @@ impl Client {
         &self,
         request: LeaseRequest,
     ) -> Result<Option<LeaseTime>, Error> {
+        // No lease has a deadline yet, so the leader would ask for retries until the timeout.
+        if self.inner.reader.is_standby() {
+            return Err(KvError::from(StandbyError::ReadOnly).into());
+        }
+
         let mut batch = self.renewals();
         batch.pending.push((request, Instant::now()));
         loop {

@@ -2,6 +2,9 @@
 
 use balsa_kv_statemachine::auth::{AuthChange, Caller};
 use balsa_kv_statemachine::codec::{FORMAT, decode, encode, encode_as, requests};
+use balsa_kv_statemachine::standby::{
+    ArchivePosition, Cutover, KeyChange, Replay, RevisionChanges, StandbyCommand, Verification,
+};
 use balsa_kv_statemachine::{
     CompactRequest, Compare, CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest,
     KeyRange, KvError, LeaseId, LeaseTimeEvent, LeaseTimeRequest, MemberAttributes, Operation,
@@ -36,6 +39,7 @@ fn commands_round_trip() {
         },
         Operation::Put(PutRequest::default()),
     ];
+    commands.extend(standby_commands().map(|command| Operation::Standby(Box::new(command))));
     let mut rng = Random::new(1);
     for _ in 0..500 {
         commands.push(random::operation(&mut rng, 10));
@@ -132,6 +136,42 @@ fn golden_bytes() {
     let hex: String = encode(&put).iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(hex, "12080a016b1201762001");
     assert_eq!(encode(&Operation::BumpRevision { to: 7 }), &b"\x80\x01\x07"[..]);
+    let promote = Operation::Standby(Box::new(StandbyCommand::Promote(Revision(7))));
+    assert_eq!(encode(&promote), &b"\x8a\x01\x02\x40\x07"[..]);
+}
+
+fn standby_commands() -> impl Iterator<Item = StandbyCommand> {
+    let revision = Revision(5);
+    let lease = LeaseId(-2);
+    let leases = vec![GrantLeaseRequest { lease, ttl_seconds: 3 }];
+    let change = KeyChange {
+        key: "k".into(),
+        create_revision: revision,
+        version: 4,
+        value: "v".into(),
+        lease,
+    };
+    let replay = Replay {
+        position: ArchivePosition { source_cluster: 1, generation: 2, segment: 3, time_ms: 4 },
+        leases: leases.clone(),
+        revisions: vec![RevisionChanges { revision, changes: vec![change] }],
+    };
+
+    [
+        StandbyCommand::Replay(replay),
+        StandbyCommand::SetLeases(leases.clone()),
+        StandbyCommand::Compact(revision),
+        StandbyCommand::MarkVerified(Verification { revision, time_ms: 6 }),
+        StandbyCommand::MarkDiverged("why".to_owned()),
+        StandbyCommand::PrepareCutover(
+            Cutover { revision, source_endpoints: vec!["a".into()] },
+            leases,
+        ),
+        StandbyCommand::CancelCutover,
+        StandbyCommand::Promote(revision),
+        StandbyCommand::ForcePromote { revision_bump: 0 },
+    ]
+    .into_iter()
 }
 
 /// Like [`golden_bytes`], for leases.

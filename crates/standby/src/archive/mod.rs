@@ -198,7 +198,7 @@ impl Archive {
         snapshot: &SnapshotManifest,
         mut receive: impl FnMut(&[u8]) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let mut hash = SnapshotHash::new();
+        let mut hash = SnapshotHash::default();
         for number in 0..snapshot.parts {
             let name = part_name(snapshot, number);
             let part = self.get(&name).await?;
@@ -299,18 +299,27 @@ pub(crate) fn seal(message: &impl Message) -> Bytes {
     sealed.into()
 }
 
-/// Checks a snapshot against the SHA-256 at its end.
-pub(crate) struct SnapshotHash {
+/// Checks a stream in etcd's snapshot format against the SHA-256 at its end.
+pub struct SnapshotHash {
     context: Context,
     /// The last bytes so far, which may turn out to be the SHA-256.
     held_back: Vec<u8>,
 }
 
-impl SnapshotHash {
-    pub fn new() -> SnapshotHash {
+impl fmt::Debug for SnapshotHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SnapshotHash").finish_non_exhaustive()
+    }
+}
+
+impl Default for SnapshotHash {
+    fn default() -> SnapshotHash {
         SnapshotHash { context: Context::new(&SHA256), held_back: Vec::new() }
     }
+}
 
+impl SnapshotHash {
+    /// Adds the next bytes.
     pub fn update(&mut self, bytes: &[u8]) {
         self.held_back.extend_from_slice(bytes);
         let hashed = self.held_back.len().saturating_sub(SHA256_OUTPUT_LEN);

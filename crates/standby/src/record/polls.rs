@@ -55,7 +55,7 @@ impl<'a> Polls<'a> {
         ends_generation: &impl Fn(AuthStatus) -> bool,
         compact_revision: i64,
     ) -> Result<Gap, Error> {
-        // The session has ended if nobody receives.
+        // An error means that the session has ended.
         let send = |observation| drop(observations.send(observation));
         tokio::select! {
             failed = self.poll_revision(&send) => match failed? {},

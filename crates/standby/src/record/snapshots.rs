@@ -97,7 +97,7 @@ impl Recorder<'_> {
         let mut maintenance = connection.maintenance();
         let mut chunks =
             call_within(SCAN_TIMEOUT, maintenance.snapshot(SnapshotRequest {})).await?;
-        let mut hash = SnapshotHash::new();
+        let mut hash = SnapshotHash::default();
         let mut part = Vec::new();
 
         loop {

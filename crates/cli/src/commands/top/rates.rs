@@ -17,6 +17,7 @@ pub struct Rates {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Cluster {
     pub id: u64,
+    pub is_fenced: bool,
     /// Sorted by member ID.
     pub members: Vec<MemberView>,
 }
@@ -81,7 +82,7 @@ impl Rates {
         let mut members: Vec<MemberView> = members.collect();
         members.sort_by_key(|member| member.id);
         self.earlier.retain(|id, _| members.iter().any(|member| member.id == *id));
-        Cluster { id: response.cluster, members }
+        Cluster { id: response.cluster, is_fenced: response.is_fenced, members }
     }
 
     fn member(&mut self, member: Member, committed: Option<u64>) -> MemberView {

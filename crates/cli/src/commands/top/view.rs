@@ -281,6 +281,9 @@ const TEXT_PREFIXES: usize = 20;
 /// Unresponsive members and alarms.
 fn problems(cluster: &Cluster) -> Vec<Line<'static>> {
     let mut problems = Vec::new();
+    if cluster.is_fenced {
+        problems.push("the cluster is fenced, and rejects all writes".to_owned());
+    }
     for member in &cluster.members {
         if let Err(failure) = &member.status {
             problems.push(format!("{} is not responding: {failure}", name(member)));
@@ -540,7 +543,7 @@ mod tests {
             }),
         };
         View {
-            cluster: Some(Cluster { id: 0xabc, members }),
+            cluster: Some(Cluster { id: 0xabc, is_fenced: false, members }),
             prefixes: Some(prefixes),
             depth: 1,
             is_live: true,
