@@ -92,7 +92,7 @@ STATEFUL := a_restart_keeps auth::restarts:: basics:: compaction:: crashes:: dur
 FUZZ_TARGETS ?= frames memberships log snapshots commands installations backups requests tokens
 FUZZ_SECONDS ?= 60
 
-.PHONY: help run test deps build install dist test-all test-full test-long compat deploy-test check sim sim-nodes
+.PHONY: help run test deps build install dist test-all test-full test-long compat move-test deploy-test check sim sim-nodes
 .PHONY: console test-console screenshots simulator proto proto-check $(LONG_PARTS:%=long-%)
 .PHONY: instructions fuzz bench fmt doc docs references test-docs clean announce fmt-check clippy doc-check deny
 
@@ -168,6 +168,11 @@ compat: $(if $(filter balsa,$(TARGET)),build) $(TARGET_DIR)/etcd/etcd ## Run peo
 		$(foreach name,$(TARGET),--program "$(name)=$(PROGRAM_$(name))") \
 		$(addprefix --security=,$(SECURITY)) $(SUITES)
 
+move-test: build $(addprefix $(TARGET_DIR)/etcd/,etcd kubebench) ## Move Kubernetes from etcd to a standby and back, and measure the recorder; needs an idle machine
+	compat/move/kubernetes $(MOVE_FLAGS)
+	compat/move/recorder $(MOVE_FLAGS) --source balsa
+	compat/move/recorder $(MOVE_FLAGS) --source etcd
+
 deploy-test: build ## Follow docs/deploy.md with Docker, systemd and Kubernetes, as root; PARTS=compose runs one part
 	deploy/test "$(TARGET_DIR)/release" $(PARTS)
 
@@ -186,9 +191,9 @@ sim: simulator ## Catch the planted bugs, simulate SEEDS (200) clusters from FIR
 	$(SIM) exactly-once --first-seed $(FIRST_SEED) --seeds $(SEEDS)
 	$(SIM) explore
 	$(TARGET_DIR)/debug/sim nodes run --first-seed $(FIRST_SEED) --seeds $(QUICK_NODE_SEEDS)
-	cargo test --locked --features balsa-sim/planted-bugs --test planted_nodes
 
-sim-nodes: ## Simulate NODE_SEEDS (2000) clusters of whole nodes from FIRST_SEED (1), on an optimized build
+sim-nodes: ## Catch the bugs planted in whole nodes, and simulate NODE_SEEDS (2000) of their clusters from FIRST_SEED (1), on an optimized build
+	cargo test --locked --release --package balsa-sim --features planted-bugs --test planted_nodes
 	cargo run --locked --release --package balsa-sim --features planted-bugs -- \
 		nodes run --first-seed $(FIRST_SEED) --seeds $(NODE_SEEDS) --keep-going
 
@@ -250,6 +255,10 @@ test-docs: docs ## Build the site, check the generated references, and run the c
 	scripts/tutorial $(TARGET_DIR)/debug docs/install.md
 	scripts/tutorial $(TARGET_DIR)/debug docs/start.md
 	scripts/tutorial $(TARGET_DIR)/debug docs/tutorials/cluster.md
+	for page in backups standby; do \
+		scripts/tutorial $(TARGET_DIR)/debug docs/operations/$$page.md 'balsa 2>source.log &' \
+			'until kvctl endpoint health; do sleep 1; done'; \
+	done
 	scripts/tutorial $(TARGET_DIR)/debug docs/tutorials/embedding.md embed \
 		'$(abspath $(TARGET_DIR))/debug/examples/serve &' 'until kvctl endpoint health; do sleep 1; done'
 

@@ -1,5 +1,6 @@
 //! Archives in a real S3 server, SeaweedFS. These need a `kvctl` with the feature `s3`.
 
+use std::fs;
 use std::time::Duration;
 
 use balsa_testkit::binaries::build_with_script;
@@ -13,6 +14,10 @@ use super::archives::{interrupt_recording, restore_deleted_prefix};
 use crate::programs::{QUICK, etcd, run, servers};
 
 const OUTAGE: Duration = Duration::from_secs(60);
+
+/// The server and its clients both take these from the environment.
+const CREDENTIALS: [(&str, &str); 2] =
+    [("AWS_ACCESS_KEY_ID", "recorder"), ("AWS_SECRET_ACCESS_KEY", "recorder-secret")];
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "installs SeaweedFS, and needs the full build of kvctl; run by `make test-long`"]
@@ -45,6 +50,7 @@ async fn a_bucket_that_is_down_for_a_minute_leaves_no_gap() {
 struct SeaweedFs {
     process: Process,
     endpoint: String,
+    ports: Vec<u16>,
     // Removed after the process is killed.
     _directory: TempDir,
 }
@@ -61,40 +67,56 @@ impl SeaweedFs {
             address.port(),
             ip = address.ip(),
         );
-        for port in ["master", "volume", "filer"].map(|part| format!("{part}.port")) {
-            flags += &format!(" -{port}={}", ports::address().port());
-        }
-        for part in ["master", "volume", "filer", "s3"] {
-            flags += &format!(" -{part}.port.grpc={}", ports::address().port());
+        let mut ports = vec![address.port()];
+        let plain = ["master", "volume", "filer"].map(|part| format!("{part}.port"));
+        let grpc = ["master", "volume", "filer", "s3"].map(|part| format!("{part}.port.grpc"));
+        for flag in plain.iter().chain(&grpc) {
+            let port = ports::address().port();
+            flags += &format!(" -{flag}={port}");
+            ports.push(port);
         }
 
         let mut process = Process::new(Spec {
             name: "SeaweedFS".to_owned(),
             program: build_with_script("seaweedfs"),
             args: flags.split_whitespace().map(Into::into).collect(),
-            env: Vec::new(),
+            env: CREDENTIALS.map(|(name, value)| (name.into(), value.into())).into(),
             log: directory.path().join("log"),
         });
         process.start().expect("start SeaweedFS");
 
         let endpoint = format!("http://{address}");
+        let [(_, user), (_, secret)] = CREDENTIALS;
+        let create = format!(
+            "curl --silent --show-error --fail --max-time 20 --aws-sigv4 aws:amz:us-east-1:s3 \
+             --user {user}:{secret} --request PUT {endpoint}/backups"
+        );
         until_blocking("the bucket", || {
             process.check().expect("SeaweedFS is running");
-            run(
-                directory.path(),
-                &format!("curl --silent --show-error --fail -X PUT {endpoint}/backups"),
-            )
+            run(directory.path(), &create)
         });
-        SeaweedFs { process, endpoint, _directory: directory }
+        SeaweedFs { process, endpoint, ports, _directory: directory }
     }
 
     fn archive(&self, prefix: &str) -> Archive {
-        let variables = [
-            ("AWS_ENDPOINT", self.endpoint.as_str()),
-            ("AWS_ALLOW_HTTP", "true"),
-            ("AWS_SKIP_SIGNATURE", "true"),
-        ];
-        let variables = variables.map(|(name, value)| (name, value.to_owned())).into();
+        let server = [("AWS_ENDPOINT", self.endpoint.as_str()), ("AWS_ALLOW_HTTP", "true")];
+        let variables = server.into_iter().chain(CREDENTIALS);
+        let variables = variables.map(|(name, value)| (name, value.to_owned())).collect();
         Archive { location: format!("s3://backups/{prefix}"), variables }
+    }
+}
+
+impl Drop for SeaweedFs {
+    /// It leaves a Unix socket behind for most of its ports.
+    fn drop(&mut self) {
+        let is_ours = |name: &str| {
+            name.starts_with("seaweedfs-")
+                && self.ports.iter().any(|port| name.ends_with(&format!("-{port}.sock")))
+        };
+        for entry in fs::read_dir("/tmp").into_iter().flatten().flatten() {
+            if is_ours(&entry.file_name().to_string_lossy()) {
+                let _ = fs::remove_file(entry.path());
+            }
+        }
     }
 }
