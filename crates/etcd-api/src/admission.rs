@@ -117,6 +117,7 @@ impl AdmissionChecks {
         } else {
             Box::pin(self.authenticator.admit(&mut request)).await?
         };
+        standby::admit_command(&self.gate.client, uri.path())?;
 
         let is_gzip = go_grpc::take_gzip_encoding(request.headers_mut());
         let requests = |body| RequestReader {

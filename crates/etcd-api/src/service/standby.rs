@@ -63,18 +63,14 @@ impl Standby for StandbyHandler {
     }
 }
 
-/// Rejects a call that a standby does not serve, or that only a standby serves. This comes before
-/// authentication, since a client has no token for the standby, and before the message is read,
-/// since that of a replay may be large.
+/// Sends a client away from a standby. This comes before authentication, since the client has no
+/// token for the standby.
 pub fn admit<B>(client: &Backend, call: &http::Request<B>, is_short: bool) -> Result<(), Status> {
-    let path = call.uri().path();
     if !client.maintenance().is_standby() {
-        if path == "/balsa.standby.v1.Standby/Execute" {
-            return Err(status::from_error(KvError::from(StandbyError::NotStandby).into()));
-        }
         return Ok(());
     }
 
+    let path = call.uri().path();
     let is_served = path.starts_with("/balsa.")
         || path == "/etcdserverpb.Maintenance/Status"
         || call.headers().contains_key(STANDBY_METADATA);
@@ -85,6 +81,14 @@ pub fn admit<B>(client: &Backend, call: &http::Request<B>, is_short: bool) -> Re
     } else {
         Err(Status::unavailable(format!("etcdserver: {}", StandbyError::ReadOnly)))
     }
+}
+
+/// Rejects a standby's command in any other cluster, before its message is read. That may be large.
+pub fn admit_command(client: &Backend, path: &str) -> Result<(), Status> {
+    if path == "/balsa.standby.v1.Standby/Execute" && !client.maintenance().is_standby() {
+        return Err(status::from_error(KvError::from(StandbyError::NotStandby).into()));
+    }
+    Ok(())
 }
 
 /// How far a standby is behind its source. `None` before the first replay.

@@ -189,7 +189,7 @@ async fn mistakes_end_in_errors_and_leave_the_source_serving() {
     assert_fails(pair.run("cutover SOURCE --stop-source=true --timeout=1s"), "still listens");
     let source = Caller::at(&pair.source, 0).await;
     source.is_rejected("Put {key: a}", "corrupt cluster").await;
-    assert_eq!(source.call("Members {}").await.expect("list members")["is_fenced"], true);
+    assert_eq!(source.call("Members {}").await.expect("list members")["isFenced"], true);
     pair.run("abort SOURCE").expect("abort");
     put(&pair.source, "key", "after the abort").await;
 
