@@ -29,7 +29,7 @@ pub enum Error {
     Storage {
         /// What was tried.
         action: &'static str,
-        /// The object or the folder.
+        /// The object or the directory.
         name: String,
         /// The cause.
         source: io::Error,

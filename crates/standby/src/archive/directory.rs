@@ -26,12 +26,13 @@ impl std::fmt::Display for Directory {
 impl Storage for Directory {
     // Nothing else creates directories. If the volume is unmounted later, writes fail instead of
     // filling the disk below it.
-    async fn create_folders(&self, folders: &[&str]) -> io::Result<()> {
+    async fn create_directories(&self, directories: &[&str]) -> io::Result<()> {
         let root = self.root.clone();
-        let folders: Vec<PathBuf> = folders.iter().map(|folder| root.join(folder)).collect();
+        let directories: Vec<PathBuf> =
+            directories.iter().map(|directory| root.join(directory)).collect();
         blocking(move || {
-            for folder in folders {
-                DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+            for directory in directories {
+                DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
             }
             File::open(root)?.sync_all()
         })
@@ -41,8 +42,8 @@ impl Storage for Directory {
     async fn create(&self, name: &str, contents: Bytes) -> io::Result<bool> {
         let path = self.root.join(name);
         blocking(move || {
-            let folder = path.parent().expect("the path is below the root");
-            let mut file = NamedTempFile::new_in(folder)?;
+            let directory = path.parent().expect("the path is below the root");
+            let mut file = NamedTempFile::new_in(directory)?;
             file.write_all(&contents)?;
             file.as_file().sync_all()?;
 
@@ -52,7 +53,7 @@ impl Storage for Directory {
                 Err(failure) => return Err(failure.error),
             };
             // An earlier attempt may have failed just here.
-            File::open(folder)?.sync_all()?;
+            File::open(directory)?.sync_all()?;
             Ok(is_created)
         })
         .await
@@ -63,8 +64,8 @@ impl Storage for Directory {
         blocking(move || Ok(unless_missing(fs::read(path))?.map(Bytes::from))).await
     }
 
-    async fn list(&self, folder: &str, after: &str) -> io::Result<Vec<String>> {
-        let path = self.root.join(folder);
+    async fn list(&self, directory: &str, after: &str) -> io::Result<Vec<String>> {
+        let path = self.root.join(directory);
         let after = after.to_owned();
         blocking(move || {
             let mut files = Vec::new();

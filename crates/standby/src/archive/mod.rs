@@ -46,12 +46,12 @@ const PARTS: &str = "parts";
 /// How many objects are deleted at a time.
 const CONCURRENT_DELETES: usize = 16;
 
-/// Where an archive's objects are kept. A name is `FILE` or `FOLDER/FILE`. It is displayed as its
+/// Where an archive's objects are kept. A name is `FILE` or `DIRECTORY/FILE`. It is displayed as its
 /// location.
 #[async_trait]
 pub trait Storage: fmt::Debug + fmt::Display + Send + Sync {
-    /// Creates the archive's folders, if the storage has such a thing.
-    async fn create_folders(&self, folders: &[&str]) -> io::Result<()>;
+    /// Creates the archive's directories, if the storage has such a thing.
+    async fn create_directories(&self, directories: &[&str]) -> io::Result<()>;
 
     /// Writes an object atomically and durably, unless it exists. Returns whether it was written.
     async fn create(&self, name: &str, contents: Bytes) -> io::Result<bool>;
@@ -59,8 +59,8 @@ pub trait Storage: fmt::Debug + fmt::Display + Send + Sync {
     /// Reads an object. Returns `None` if it does not exist.
     async fn get(&self, name: &str) -> io::Result<Option<Bytes>>;
 
-    /// The files in a folder whose names sort after `after`, in any order and without the folder.
-    async fn list(&self, folder: &str, after: &str) -> io::Result<Vec<String>>;
+    /// The names of a directory's files that sort after `after`, in any order.
+    async fn list(&self, directory: &str, after: &str) -> io::Result<Vec<String>>;
 
     /// Deletes an object if it exists.
     async fn delete(&self, name: &str) -> io::Result<()>;
@@ -118,8 +118,8 @@ impl Archive {
     ///
     /// [`Error::Storage`], or [`Error::Rejected`] if the storage or the format is not supported.
     pub async fn initialize(&self) -> Result<(), Error> {
-        let folders = self.storage.create_folders(&[SEGMENTS, SNAPSHOTS, PARTS]).await;
-        folders.map_err(failed("create", &format!("the folders of {}", self.storage)))?;
+        let directories = self.storage.create_directories(&[SEGMENTS, SNAPSHOTS, PARTS]).await;
+        directories.map_err(failed("create", &format!("the directories of {}", self.storage)))?;
 
         let create = || self.storage.create(MARKER, Bytes::from_static(MARKER_TEXT));
         if self.get(MARKER).await?.is_none() {
@@ -220,10 +220,10 @@ impl Archive {
     /// Deletes the snapshots and the segments before segment `first`.
     pub(crate) async fn delete_before(&self, first: u64) -> Result<(), Error> {
         // No manifest must outlive what it needs.
-        for folder in [SNAPSHOTS, SEGMENTS] {
-            let numbers = self.numbers(folder, 0).await?.into_iter();
+        for directory in [SNAPSHOTS, SEGMENTS] {
+            let numbers = self.numbers(directory, 0).await?.into_iter();
             let expired = numbers.take_while(|number| *number < first);
-            self.delete(expired.map(|number| numbered(folder, number))).await?;
+            self.delete(expired.map(|number| numbered(directory, number))).await?;
         }
         Ok(())
     }
@@ -275,9 +275,10 @@ impl Archive {
         message.map(Some).ok_or_else(damaged)
     }
 
-    async fn numbers(&self, folder: &str, first: u64) -> Result<Vec<u64>, Error> {
+    async fn numbers(&self, directory: &str, first: u64) -> Result<Vec<u64>, Error> {
         let after = first.checked_sub(1).map(padded).unwrap_or_default();
-        let files = self.storage.list(folder, &after).await.map_err(failed("list", folder))?;
+        let files =
+            self.storage.list(directory, &after).await.map_err(failed("list", directory))?;
         let mut numbers: Vec<u64> = files.iter().filter_map(|file| file.parse().ok()).collect();
         numbers.sort_unstable();
         Ok(numbers)
@@ -341,8 +342,8 @@ fn padded(number: u64) -> String {
     format!("{number:012}")
 }
 
-fn numbered(folder: &str, number: u64) -> String {
-    format!("{folder}/{}", padded(number))
+fn numbered(directory: &str, number: u64) -> String {
+    format!("{directory}/{}", padded(number))
 }
 
 fn part_prefix(snapshot: &SnapshotManifest) -> String {

@@ -46,7 +46,7 @@ impl std::fmt::Display for Bucket {
 
 #[async_trait]
 impl Storage for Bucket {
-    async fn create_folders(&self, _: &[&str]) -> io::Result<()> {
+    async fn create_directories(&self, _: &[&str]) -> io::Result<()> {
         Ok(())
     }
 
@@ -66,13 +66,13 @@ impl Storage for Bucket {
         }
     }
 
-    async fn list(&self, folder: &str, after: &str) -> io::Result<Vec<String>> {
-        let prefix = self.path(folder);
+    async fn list(&self, directory: &str, after: &str) -> io::Result<Vec<String>> {
+        let prefix = self.path(directory);
         let objects = match after {
             "" => self.store.list(Some(&prefix)),
-            _ => {
-                self.store.list_with_offset(Some(&prefix), &self.path(&format!("{folder}/{after}")))
-            }
+            _ => self
+                .store
+                .list_with_offset(Some(&prefix), &self.path(&format!("{directory}/{after}"))),
         };
         let files = objects.map_ok(|object| object.location.filename().unwrap_or("").to_owned());
         Ok(files.try_collect().await?)

@@ -313,9 +313,9 @@ async fn retention_keeps_a_restorable_archive_and_metrics_show_its_age() {
     archive.run("backup verify ARCHIVE").expect("the archive is intact");
 }
 
-/// The files in a folder of an archive in a directory, in order.
-fn files(archive: &Archive, folder: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir(Path::new(&archive.location).join(folder)).expect("list");
+/// The files in a subdirectory of a local archive, in order.
+fn files(archive: &Archive, directory: &str) -> Vec<PathBuf> {
+    let entries = fs::read_dir(Path::new(&archive.location).join(directory)).expect("list");
     let entries = entries.map(|entry| entry.expect("list"));
     let stored = entries.filter(|entry| !entry.file_name().to_string_lossy().starts_with('.'));
     let mut paths: Vec<PathBuf> = stored.map(|entry| entry.path()).collect();
