@@ -81,7 +81,7 @@ const READS: &[&str] = &[
 ];
 
 /// The backoff after a connection could not be accepted, usually for lack of file descriptors.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+pub const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 type Body = UnsyncBoxBody<Bytes, Infallible>;
 

@@ -16,14 +16,12 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::commands::console::ACCEPT_BACKOFF;
 use crate::failure::{ExitKind, Failure};
 
 /// Slow clients must not take the file descriptors that the recorder needs.
 const MAX_CONNECTIONS: usize = 16;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The backoff after a connection could not be accepted.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Responds to every request with the metrics. Returns only if it cannot listen.
 pub async fn serve(address: Option<SocketAddr>, render: &dyn Fn() -> String) -> Failure {
