@@ -37,7 +37,8 @@ pub struct Cutover<'a> {
 }
 
 impl<'a> Cutover<'a> {
-    /// `timeout` limits each wait: for the standby to catch up, and for the stopped source to close its ports.
+    /// `timeout` limits each wait: for the standby to catch up, and for the stopped source to close
+    /// its ports.
     pub fn new(source: &'a dyn Connector, standby: Standby<'a>, timeout: Duration) -> Cutover<'a> {
         Cutover { source: Cluster::source(source), standby, timeout }
     }
@@ -230,7 +231,7 @@ impl<'a> Cutover<'a> {
 
         // These include leases without keys, and ids that were used again with another TTL.
         let leases = async { source.lease_ttls(source.lease_ids().await?).await };
-        let (leases, _) = tokio::try_join!(leases, self.standby.wait_for(revision, self.timeout))?;
+        let (leases, ()) = tokio::try_join!(leases, self.standby.wait_for(revision, self.timeout))?;
 
         let (fences, _) = corruption_alarms(&source).await?;
         if !fences.contains(&fence) || source.header().await?.revision != revision {

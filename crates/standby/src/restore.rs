@@ -182,7 +182,8 @@ impl Archive {
         let mut ranges = self.list().await?;
         ranges.retain(|range| (range.from_revision..=range.to_revision).contains(&revision));
 
-        let (Some(first), Some(last)) = (ranges.first(), ranges.last()) else { return Ok(None) };
+        let Some(last) = ranges.last() else { return Ok(None) };
+        let first = &ranges[0];
         if first.generation != last.generation {
             return Err(Error::Rejected(format!(
                 "the generations {} and {} both have a revision {revision}: choose --snapshot {} or \

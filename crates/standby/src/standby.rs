@@ -112,18 +112,14 @@ impl<'a> Standby<'a> {
         Ok(revision)
     }
 
-    /// Waits until the standby has replayed a revision, and returns its status.
-    pub(crate) async fn wait_for(
-        &self,
-        revision: i64,
-        timeout: Duration,
-    ) -> Result<StatusResponse, Error> {
+    /// Waits until the standby has replayed a revision.
+    pub(crate) async fn wait_for(&self, revision: i64, timeout: Duration) -> Result<(), Error> {
         let mut why = "it does not respond".to_owned();
         let wait = async {
             let mut open = None;
             loop {
                 match self.status_on(&mut open).await {
-                    Ok(status) if status.revision >= revision => return Ok(status),
+                    Ok(status) if status.revision >= revision => return Ok(()),
                     Ok(status) => {
                         why = format!("it is at {}", status.revision);
                         healthy_state(status)?;
