@@ -8,26 +8,29 @@
 //! | has X.509 version 1 | has version 3, and no extensions |
 //! | is marked `CA:TRUE` | has no basic constraints |
 //! | has `anyExtendedKeyUsage` | has no extended key usage, which means the same |
-//! | has critical certificate policies | has none; no particular policy is required here |
+//! | has critical certificate policies | has none |
 //!
-//! So `webpki` gets the normal form, and still performs all checks itself: the path, dates, purposes
-//! and name constraints. The issuer's signature is verified over the original bytes, from which the
-//! normal form was derived. Certificates of intermediate CAs are never changed.
+//! So `webpki` builds paths from the normal form. The issuer's signature is verified over the
+//! original bytes, from which the normal form was derived, and [`path`](super::path) checks the
+//! original too. Certificates of intermediate CAs are never changed.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use rustls::pki_types::{
-    AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm, UnixTime,
+    AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm,
+    TrustAnchor, UnixTime,
 };
-use rustls::{CertificateError, Error, OtherError, RootCertStore};
-use webpki::{EndEntityCert, KeyUsage};
-use x509_parser::asn1_rs::Any;
+use rustls::{CertificateError, Error, OtherError};
+use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
 use x509_parser::prelude::{FromDer as _, ParsedExtension, X509Extension};
 
-/// DER tags: of a sequence, and of two optional fields of a certificate (RFC 5280, section 4.1).
-const SEQUENCE: u8 = 0x30;
-const VERSION: u8 = 0xa0;
-const EXTENSIONS: u8 = 0xa3;
+use super::der::{Reader, SEQUENCE, constructed, encode};
+use super::path::Purpose;
+
+/// The tags of two optional fields of a certificate (RFC 5280, section 4.1).
+const VERSION: u8 = constructed(0);
+const EXTENSIONS: u8 = constructed(3);
 /// The whole field for version 3.
 const VERSION_3: &[u8] = &[VERSION, 3, 2, 1, 2];
 
@@ -36,14 +39,16 @@ pub(super) fn normalize<'a>(cert: &'a CertificateDer<'_>) -> CertificateDer<'a> 
     rewrite(cert).map_or_else(|| cert.as_ref().into(), Into::into)
 }
 
-/// Verifies the chain from a certificate, as it was presented, to one of the roots.
-pub(super) fn verify_chain(
+/// Searches for a path from a certificate, as it was presented, to one of the anchors. Its
+/// signatures must be valid, and `check` must accept it.
+pub(super) fn find_path(
     cert: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
-    roots: &RootCertStore,
+    anchors: &[TrustAnchor<'_>],
     now: UnixTime,
-    purpose: KeyUsage,
+    purpose: Purpose,
     algorithms: &[&dyn SignatureVerificationAlgorithm],
+    check: impl Fn(&VerifiedPath<'_>) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let normal_cert = normalize(cert);
     let [original, ..] = parts(cert).ok_or(CertificateError::BadEncoding)?;
@@ -54,10 +59,26 @@ pub(super) fn verify_chain(
     let algorithms: Vec<&dyn SignatureVerificationAlgorithm> =
         wrappers.iter().map(|wrapper| wrapper as _).collect();
 
+    let usage = match purpose {
+        Purpose::Client => KeyUsage::client_auth(),
+        Purpose::Server => KeyUsage::server_auth(),
+    };
+
+    // The search continues after a rejected path, and can only report errors of `webpki`.
+    let rejection = Cell::new(None);
+    let check = |path: &VerifiedPath<'_>| {
+        check(path).map_err(|error| {
+            rejection.set(Some(error));
+            webpki::Error::UnknownIssuer
+        })
+    };
+
     let leaf = EndEntityCert::try_from(&normal_cert).map_err(certificate_error)?;
-    leaf.verify_for_usage(&algorithms, &roots.roots, intermediates, now, purpose, None, None)
-        .map_err(certificate_error)?;
-    Ok(())
+    match leaf.verify_for_usage(&algorithms, anchors, intermediates, now, usage, None, Some(&check))
+    {
+        Ok(_) => Ok(()),
+        Err(error) => Err(rejection.take().unwrap_or_else(|| certificate_error(error).into())),
+    }
 }
 
 /// Verifies a signature over `original` when it is asked about `normal`. The normal form is never
@@ -130,27 +151,13 @@ fn parts(cert: &[u8]) -> Option<[&[u8]; 3]> {
 
 /// The DER elements inside of one, each with its tag and length.
 fn children(element: &[u8]) -> Option<Vec<&[u8]>> {
-    let Ok(([], parent)) = Any::from_der(element) else { return None };
-    let mut contents = parent.data;
-    let mut children = Vec::new();
-    while !contents.is_empty() {
-        let (rest, _) = Any::from_der(contents).ok()?;
-        children.push(contents.split_off(..contents.len() - rest.len())?);
-    }
-    Some(children)
-}
-
-fn encode(tag: u8, contents: &[u8]) -> Vec<u8> {
-    let length = contents.len();
-    if length < 0x80 {
-        return [&[tag, length as u8], contents].concat();
-    }
-    let digits = &length.to_be_bytes()[length.leading_zeros() as usize / 8..];
-    [&[tag, 0x80 | digits.len() as u8], digits, contents].concat()
+    let mut reader = Reader(element);
+    let (_, contents) = reader.any().filter(|_| reader.is_empty())?;
+    Reader(contents).list(Reader::whole)
 }
 
 /// The variant determines the alert that the other side gets.
-fn certificate_error(error: webpki::Error) -> CertificateError {
+pub(super) fn certificate_error(error: webpki::Error) -> CertificateError {
     use webpki::Error as Pki;
     match error {
         Pki::UnknownIssuer => CertificateError::UnknownIssuer,

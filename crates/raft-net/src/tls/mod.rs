@@ -12,8 +12,12 @@
 //! Each [`Tls`] has a thread for incoming handshakes. Anyone can start a handshake, and each costs
 //! a signature. On that thread they delay neither requests nor heartbeats.
 
+mod certificate;
 mod config;
+mod der;
 mod leaf;
+mod names;
+mod path;
 mod verify;
 
 use std::fmt;
@@ -38,6 +42,7 @@ pub use config::{CertFiles, TlsConfig, TlsError, TlsVersion};
 pub use verify::explain;
 
 use crate::socket::Socket;
+use certificate::Certificate;
 use config::{FileContents, HandshakeConfig};
 use verify::Verifier;
 
@@ -307,8 +312,9 @@ impl ServerStream {
     /// The common name in the client's certificate. Clients are asked for a certificate only if
     /// there is a CA to verify it.
     pub fn common_name(&self) -> Option<String> {
-        let cert = verify::parse(self.stream.get_ref().1.peer_certificates()?.first()?).ok()?;
-        verify::common_name(&cert).filter(|name| !name.is_empty()).map(str::to_owned)
+        let cert =
+            Certificate::parse(self.stream.get_ref().1.peer_certificates()?.first()?).ok()?;
+        cert.common_name().filter(|name| !name.is_empty()).map(str::to_owned)
     }
 
     /// Waits until the client sends data; `false` if it disconnects instead.

@@ -1,12 +1,16 @@
 //! Verifies the other side's certificate.
 //!
-//! `webpki` checks the chain up to a trusted CA: signatures, dates, purpose and host name. This
-//! module adds what etcd checks besides: the dates and the purpose of that CA, revoked serial
-//! numbers, allowed names, and the address that a peer connects from.
+//! ```text
+//!   parse all ─▶ find a path to a trusted CA ─▶ check the path ─▶ revocations, allowed names
+//!   certificate  leaf, with `webpki`            path              this module
+//! ```
+//!
+//! This module also checks the host name of a server, and the address that a peer connects from.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
+use std::ptr;
 use std::sync::{Arc, LazyLock};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -17,23 +21,25 @@ use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{
     AlertDescription, CertificateError, DigitallySignedStruct, DistinguishedName, Error,
-    RootCertStore, SignatureScheme,
+    OtherError, SignatureScheme,
 };
 use tokio::net::lookup_host;
 use tokio::task::{JoinSet, spawn_blocking};
-use webpki::KeyUsage;
-use x509_parser::prelude::{
-    ASN1Time, GeneralName, Validity, X509Certificate, X509Version, parse_x509_certificate,
-};
+use webpki::VerifiedPath;
 
+use super::certificate::{Certificate, Name};
 use super::config::TlsConfig;
-use super::leaf::{normalize, verify_chain};
+use super::leaf::{certificate_error, find_path, normalize};
+use super::path::{Purpose, check_path};
 
 /// The CAs of the operating system. They are read when they are first needed.
-static SYSTEM_ROOTS: LazyLock<RootCertStore> = LazyLock::new(|| {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    roots
+static SYSTEM_CAS: LazyLock<TrustStore> = LazyLock::new(|| {
+    let mut store = TrustStore::default();
+    for cert in rustls_native_certs::load_native_certs().certs {
+        // As in Go, one that is malformed is skipped.
+        let _ = store.add(&cert);
+    }
+    store
 });
 
 /// Revoked serial numbers, big-endian, each with the names of the CAs whose lists have it.
@@ -44,23 +50,44 @@ pub(super) type RevokedSerials = BTreeMap<Vec<u8>, BTreeSet<String>>;
 pub(super) struct Verifier {
     config: TlsConfig,
     /// The certificates in the file of trusted CAs that are not revoked.
-    trusted: Vec<TrustedCert>,
+    trusted: TrustStore,
     /// Their names, by which a client chooses its certificate.
     subjects: Vec<DistinguishedName>,
     revoked: RevokedSerials,
     provider: Arc<CryptoProvider>,
 }
 
-/// A certificate in the file of trusted CAs. As in etcd, the other side may present this very
-/// certificate, or, if it is a CA, one that it has signed.
-#[derive(Debug, PartialEq)]
-struct TrustedCert {
-    der: CertificateDer<'static>,
-    /// `None` if it may not sign certificates.
-    anchor: Option<TrustAnchor<'static>>,
-    dates: Validity,
-    is_for_clients: bool,
-    is_for_servers: bool,
+/// Trusted certificates. As in etcd, the other side may present one of these itself.
+#[derive(Debug, Default, PartialEq)]
+struct TrustStore {
+    /// Those that are CAs, and in the same order, what `webpki` knows of them.
+    cas: Vec<CertificateDer<'static>>,
+    anchors: Vec<TrustAnchor<'static>>,
+    others: Vec<CertificateDer<'static>>,
+}
+
+impl TrustStore {
+    fn add(&mut self, der: &CertificateDer<'static>) -> Result<(), Error> {
+        if parse(der)?.is_ca() {
+            let anchor = webpki::anchor_from_trusted_cert(der).map_err(certificate_error)?;
+            self.anchors.push(anchor.to_owned());
+            self.cas.push(der.clone());
+        } else {
+            self.others.push(der.clone());
+        }
+        Ok(())
+    }
+
+    fn contains(&self, der: &CertificateDer<'_>) -> bool {
+        self.cas.iter().chain(&self.others).any(|trusted| trusted == der)
+    }
+
+    /// The certificate of one of [`TrustStore::anchors`]. Two may have equal anchors, and differ in
+    /// their dates or constraints.
+    fn ca_of(&self, anchor: &TrustAnchor<'_>) -> &CertificateDer<'static> {
+        let position = self.anchors.iter().position(|own| ptr::eq(own, anchor));
+        &self.cas[position.expect("a path ends at one of the given anchors")]
+    }
 }
 
 impl Verifier {
@@ -71,37 +98,21 @@ impl Verifier {
     ) -> Verifier {
         let config = config.clone();
         let provider = Arc::clone(provider);
-        Verifier { config, trusted: Vec::new(), subjects: Vec::new(), revoked, provider }
+        Verifier { config, trusted: TrustStore::default(), subjects: Vec::new(), revoked, provider }
     }
 
     /// Adds a certificate from the file of trusted CAs.
     pub fn trust(&mut self, der: &CertificateDer<'static>) -> Result<(), Error> {
         let cert = parse(der)?;
-        if self.is_revoked_by_issuer(&cert) {
+
+        // A CA often has the same number as the first certificate that it has issued.
+        let issuers = self.revoked.get(&cert.fields.serial.to_bytes_be());
+        if issuers.is_some_and(|issuers| issuers.contains(&cert.fields.issuer().to_string())) {
             return Ok(());
         }
-        let (Ok(usage), Ok(purposes)) = (cert.key_usage(), cert.extended_key_usage()) else {
-            return Err(CertificateError::BadEncoding.into());
-        };
 
-        // Version 1 has no field that marks a CA.
-        let is_ca = cert.is_ca() || cert.version() == X509Version::V1;
-
-        let mut store = RootCertStore::empty();
-        if is_ca && usage.is_none_or(|usage| usage.value.key_cert_sign()) {
-            store.add(der.clone())?;
-        }
-
-        let purposes = purposes.map(|purposes| purposes.value).filter(|purposes| !purposes.any);
-        self.subjects.push(cert.subject().as_raw().to_vec().into());
-        self.trusted.push(TrustedCert {
-            der: der.clone(),
-            anchor: store.roots.pop(),
-            dates: cert.validity().clone(),
-            is_for_clients: purposes.is_none_or(|purposes| purposes.client_auth),
-            is_for_servers: purposes.is_none_or(|purposes| purposes.server_auth),
-        });
-        Ok(())
+        self.subjects.push(cert.fields.subject().as_raw().to_vec().into());
+        self.trusted.add(der)
     }
 
     /// Whether both have the same CAs and revocations.
@@ -115,59 +126,54 @@ impl Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
-        if let Some(roots) = self.roots_for(cert, now, |trusted| trusted.is_for_clients) {
-            let all = self.algorithms().all;
-            verify_chain(cert, intermediates, &roots, now, KeyUsage::client_auth(), all)?;
-        }
-        self.check_lists(cert, intermediates)
+        self.check_chain(cert, intermediates, Purpose::Client, now)?;
+        self.check_allowed_names(cert)
     }
 
-    /// The CAs to one of which the chain of a certificate must lead: those that are valid now and
-    /// have the right purpose. `None` if the certificate is trusted itself.
-    fn roots_for(
+    /// Checks that a certificate is trusted for a purpose, and not revoked.
+    fn check_chain(
         &self,
         cert: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        purpose: Purpose,
         now: UnixTime,
-        has_purpose: fn(&TrustedCert) -> bool,
-    ) -> Option<RootCertStore> {
-        if self.config.trusted_ca_file.is_none() {
-            return Some(SYSTEM_ROOTS.clone());
+    ) -> Result<(), Error> {
+        // As in etcd, this includes the certificates that the path does not need, and a serial
+        // number alone revokes one.
+        for presented in [cert].into_iter().chain(intermediates) {
+            if self.revoked.contains_key(&parse(presented)?.fields.serial.to_bytes_be()) {
+                return Err(CertificateError::Revoked.into());
+            }
         }
-        let now = ASN1Time::from_timestamp(now.as_secs().cast_signed()).ok();
-        let usable = self.trusted.iter().filter(|trusted| {
-            has_purpose(trusted) && now.is_some_and(|now| trusted.dates.is_valid_at(now))
-        });
-        let is_trusted = usable.clone().any(|trusted| trusted.der == *cert);
-        (!is_trusted).then(|| usable.filter_map(|trusted| trusted.anchor.clone()).collect())
-    }
 
-    fn is_revoked_by_issuer(&self, cert: &X509Certificate<'_>) -> bool {
-        let issuers = self.revoked.get(&cert.serial.to_bytes_be());
-        issuers.is_some_and(|issuers| issuers.contains(&cert.issuer().to_string()))
+        let check = |path: &[CertificateDer<'_>]| {
+            let path: Vec<_> = path.iter().map(parse).collect::<Result<_, _>>()?;
+            check_path(&path, purpose, now).map_err(invalid)
+        };
+
+        let has_own_cas = self.config.trusted_ca_file.is_some();
+        let trusted = if has_own_cas { &self.trusted } else { &*SYSTEM_CAS };
+        if trusted.contains(cert) {
+            return check(&[cert.as_ref().into()]);
+        }
+
+        let check_found = |found: &VerifiedPath<'_>| {
+            let mut path = vec![cert.as_ref().into()];
+            path.extend(found.intermediate_certificates().map(|ca| ca.der()));
+            path.push(trusted.ca_of(found.anchor()).as_ref().into());
+            check(&path)
+        };
+        let algorithms = self.algorithms().all;
+        find_path(cert, intermediates, &trusted.anchors, now, purpose, algorithms, check_found)
     }
 
     fn algorithms(&self) -> &crypto::WebPkiSupportedAlgorithms {
         &self.provider.signature_verification_algorithms
     }
 
-    /// Checks a trusted chain against the revocation lists and the allowed names.
-    fn check_lists(
-        &self,
-        cert: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-    ) -> Result<(), Error> {
+    fn check_allowed_names(&self, cert: &CertificateDer<'_>) -> Result<(), Error> {
         let parsed = parse(cert)?;
-        // As in etcd, the serial number alone revokes the certificate. For a CA the issuer must
-        // match too: a CA often has the same number as the first certificate that it has issued.
-        let mut is_revoked = self.revoked.contains_key(&parsed.serial.to_bytes_be());
-        for ca in intermediates {
-            is_revoked |= self.is_revoked_by_issuer(&parse(ca)?);
-        }
-        if is_revoked {
-            return Err(CertificateError::Revoked.into());
-        }
-
-        let common_name = common_name(&parsed);
+        let common_name = parsed.common_name();
         let names = &self.config.allowed_common_names;
         let hosts = &self.config.allowed_hostnames;
         let has_name = names.is_empty() || names.iter().any(|name| common_name == Some(name));
@@ -234,12 +240,9 @@ impl ServerCertVerifier for Verifier {
         if self.config.skips_server_verification {
             return Ok(ServerCertVerified::assertion());
         }
-        if let Some(roots) = &self.roots_for(cert, now, |trusted| trusted.is_for_servers) {
-            let all = self.algorithms().all;
-            verify_chain(cert, intermediates, roots, now, KeyUsage::server_auth(), all)?;
-        }
+        self.check_chain(cert, intermediates, Purpose::Server, now)?;
         check_host(cert, host)?;
-        self.check_lists(cert, intermediates).map(|()| ServerCertVerified::assertion())
+        self.check_allowed_names(cert).map(|()| ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -268,22 +271,19 @@ impl ServerCertVerifier for Verifier {
 /// Checks that a client connects from one of the hosts in its certificate, if that names any.
 pub(super) async fn check_address(cert: &CertificateDer<'static>, ip: IpAddr) -> io::Result<()> {
     let parsed = parse(cert).map_err(io::Error::other)?;
-    let names = parsed.subject_alternative_name().map_err(io::Error::other)?;
-    let names = names.map_or(&[][..], |names| &names.value.general_names);
-    let is_host = |name| matches!(name, &GeneralName::DNSName(_) | &GeneralName::IPAddress(_));
-    if !names.iter().any(is_host) || is_valid_for(cert, &ip.to_string()) {
+    let is_host = |name: &Name<'_>| matches!(name, Name::Dns(_) | Name::IpAddress);
+    if !parsed.extensions.names.iter().any(is_host) || is_valid_for(cert, &ip.to_string()) {
         return Ok(());
     }
 
     // Look all names up concurrently, since an unknown name can take seconds.
     let mut lookups = JoinSet::new();
     let mut domains = Vec::new();
-    for name in names {
-        let GeneralName::DNSName(name) = name else { continue };
+    for name in parsed.dns_names() {
         match name.strip_prefix('*') {
             Some(domain) => domains.push(domain.to_ascii_lowercase()),
             None => {
-                lookups.spawn(resolves_to((*name).to_owned(), ip));
+                lookups.spawn(resolves_to(name.to_owned(), ip));
             }
         }
     }
@@ -366,7 +366,7 @@ pub(super) fn reason(error: &Error) -> String {
         Error::InvalidCertificate(error) => match error {
             // The signature is bad if another CA has the name of a trusted one.
             CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-                "the certificate is signed by an unknown authority, or by an expired one"
+                "the certificate is signed by an unknown authority"
             }
             CertificateError::Revoked => "the certificate is revoked",
             CertificateError::ApplicationVerificationFailure => {
@@ -375,6 +375,9 @@ pub(super) fn reason(error: &Error) -> String {
             CertificateError::InvalidPurpose => {
                 "the extended key usage does not fit: a client needs clientAuth, a server \
                  serverAuth, and a member both"
+            }
+            CertificateError::Other(error) if !error.0.is::<webpki::Error>() => {
+                return error.0.to_string();
             }
             other => return format!("the certificate is invalid: {other}"),
         },
@@ -385,17 +388,15 @@ pub(super) fn reason(error: &Error) -> String {
 
 /// The subject of a certificate, for the log.
 pub(super) fn subject(cert: &CertificateDer<'_>) -> String {
-    parse(cert).map(|cert| cert.subject().to_string()).unwrap_or_default()
+    parse(cert).map(|cert| cert.fields.subject().to_string()).unwrap_or_default()
 }
 
-pub(super) fn parse<'a>(cert: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, Error> {
-    let (_, parsed) = parse_x509_certificate(cert).map_err(|_| CertificateError::BadEncoding)?;
-    Ok(parsed)
+fn parse<'a>(cert: &'a CertificateDer<'_>) -> Result<Certificate<'a>, Error> {
+    Certificate::parse(cert).map_err(invalid)
 }
 
-/// As in Go, the last one counts if there are several.
-pub(super) fn common_name<'a>(cert: &'a X509Certificate<'_>) -> Option<&'a str> {
-    cert.subject().iter_common_name().last()?.as_str().ok()
+fn invalid(error: impl std::error::Error + Send + Sync + 'static) -> Error {
+    CertificateError::Other(OtherError(Arc::new(error))).into()
 }
 
 /// Whether a certificate has a host name or an IP address, perhaps by a wildcard.
@@ -411,13 +412,10 @@ fn check_host(cert: &CertificateDer<'_>, host: &ServerName<'_>) -> Result<(), Er
     if result.is_err()
         && let ServerName::DnsName(host) = host
         && let Some((_, domain)) = host.as_ref().trim_end_matches('.').split_once('.')
-        && let Ok(Some(names)) = parse(cert)?.subject_alternative_name()
     {
         let wildcard = format!("*.{domain}");
-        for name in &names.value.general_names {
-            if matches!(name, GeneralName::DNSName(name) if name.eq_ignore_ascii_case(&wildcard)) {
-                return Ok(());
-            }
+        if parse(cert)?.dns_names().any(|name| name.eq_ignore_ascii_case(&wildcard)) {
+            return Ok(());
         }
     }
 

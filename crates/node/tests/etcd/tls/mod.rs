@@ -2,6 +2,8 @@
 //!
 //! Most connections are made by `curl`, which uses a different TLS implementation.
 
+mod chains;
+mod generator;
 mod migration;
 
 use std::path::Path;
@@ -177,6 +179,8 @@ async fn certificates_that_browsers_reject_are_judged_as_by_etcd() {
         ("v1 forged impostor/ca", false),
         ("v3 marked-forged impostor/ca $CA authorityKeyIdentifier=none", false),
         ("v1 revoked ca -set_serial 0x78", false),
+        ("v3 signs-nothing ca $CA keyUsage=critical,digitalSignature", true),
+        ("v1 of-signs-nothing signs-nothing", false),
         ("v3 server-only ca $CA extendedKeyUsage=serverAuth", false),
         ("v3 unknown-extension ca $CA 1.2.3.4=critical,ASN1:NULL", false),
     ];
