@@ -147,8 +147,8 @@ pub enum Rejection {
     Transferring,
     /// A limit was reached: too many bytes of entries or too many reads are pending.
     Overloaded,
-    /// The leader's state machine cannot apply commands of this format. The caller checks this
-    /// before it proposes a command.
+    /// The leader's state machine does not know the command's format, or cannot decode it. The
+    /// caller checks this before it proposes a command.
     UnknownFormat,
     /// A membership change is still under way, or the leader has not yet
     /// committed an entry of its own term.
@@ -300,9 +300,7 @@ impl fmt::Display for Rejection {
             Rejection::LeadershipLost => f.write_str("leadership lost"),
             Rejection::Transferring => f.write_str("leadership is being transferred"),
             Rejection::Overloaded => f.write_str("overloaded"),
-            Rejection::UnknownFormat => {
-                f.write_str("the leader does not know the command's format")
-            }
+            Rejection::UnknownFormat => f.write_str("the leader cannot decode the command"),
             Rejection::ChangeInProgress => {
                 f.write_str("an earlier change or the leader's first entry is not committed yet")
             }

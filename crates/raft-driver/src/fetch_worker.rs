@@ -14,7 +14,9 @@ use balsa_raft_core::{Delivery, Event, NodeId, SnapshotMeta, Term, Time, Transfe
 use balsa_raft_net::{
     Backoff, Frame, FrameBody, Progress, SnapshotChunk, SnapshotHeader, SnapshotProgress,
 };
-use balsa_raft_storage::{ChunkSink, LogReader, SnapshotSource, SnapshotStore, StorageError};
+use balsa_raft_storage::{
+    ChunkSink, LogReader, SnapshotSource, SnapshotStore, StorageError, Validator,
+};
 
 use crate::config::DriverLimits;
 use crate::error::FatalError;
@@ -28,6 +30,7 @@ const MAX_BACKOFF_FACTOR: u32 = 64;
 pub struct FetchWorker {
     reader: Arc<dyn LogReader>,
     snapshots: Arc<dyn SnapshotStore>,
+    validator: Arc<dyn Validator>,
     limits: DriverLimits,
     sending: BTreeMap<NodeId, OutgoingSnapshot>,
     /// The peers whose last transfer failed, and when their backoff ends. A peer whose disk is full
@@ -38,16 +41,26 @@ pub struct FetchWorker {
 }
 
 impl FetchWorker {
-    /// A worker without transfers.
+    /// A worker without transfers. `validator` checks the snapshots that it receives.
     pub fn new(
         reader: Arc<dyn LogReader>,
         snapshots: Arc<dyn SnapshotStore>,
+        validator: Arc<dyn Validator>,
         limits: DriverLimits,
     ) -> FetchWorker {
         let sending = BTreeMap::new();
         let failed_peers = BTreeMap::new();
         let received = ReceivedSnapshots::default();
-        FetchWorker { reader, snapshots, limits, sending, failed_peers, received, failed: false }
+        FetchWorker {
+            reader,
+            snapshots,
+            validator,
+            limits,
+            sending,
+            failed_peers,
+            received,
+            failed: false,
+        }
     }
 
     /// Whether a run would do something now.
@@ -121,7 +134,7 @@ impl FetchWorker {
                 self.received.on_header(from, header, self.snapshots.as_ref(), out);
             }
             FetchItem::Chunk(from, chunk) => {
-                self.received.on_chunk(from, chunk, self.snapshots.as_ref(), out);
+                self.received.on_chunk(from, chunk, &*self.snapshots, &*self.validator, out);
             }
             FetchItem::Progress(from, progress) => self.on_progress(now, from, progress, out),
             FetchItem::PeerLost(peer) => {
@@ -506,6 +519,7 @@ impl ReceivedSnapshots {
         from: NodeId,
         chunk: SnapshotChunk,
         store: &dyn SnapshotStore,
+        validator: &dyn Validator,
         out: &mut Output<R>,
     ) {
         let id = chunk.id;
@@ -528,7 +542,7 @@ impl ReceivedSnapshots {
 
         current.next += 1;
         if chunk.chunk.ends_snapshot {
-            self.finish(out);
+            self.finish(store, validator, out);
         } else {
             report(from, id, current.next, Progress::Receiving, out);
         }
@@ -541,13 +555,21 @@ impl ReceivedSnapshots {
         }
     }
 
-    fn finish<R>(&mut self, out: &mut Output<R>) {
+    /// Offers a complete snapshot to the core, if the state machine can open it. The core may reset
+    /// the log for it, after which the node could neither start nor return to its old state.
+    fn finish<R>(
+        &mut self,
+        store: &dyn SnapshotStore,
+        validator: &dyn Validator,
+        out: &mut Output<R>,
+    ) {
         let Some(IncomingSnapshot { from, id, term, meta, sink, next }) = self.current.take()
         else {
             return;
         };
 
-        match sink.finish() {
+        let received = sink.finish().and_then(|()| store.open_received(from, id));
+        match received.and_then(|mut snapshot| validator.check_snapshot(&mut *snapshot)) {
             Ok(()) => {
                 self.complete.insert(from, (id, next));
                 out.completions.push(Event::SnapshotReceived { from, term, id, meta });
@@ -555,6 +577,7 @@ impl ReceivedSnapshots {
             }
             Err(error) => {
                 out.outgoing.notices.push(Notice::Failed { what: "complete a snapshot", error });
+                discard_part(from, id, store, out);
                 report(from, id, 0, Progress::Failed, out);
             }
         }
@@ -563,9 +586,14 @@ impl ReceivedSnapshots {
     fn drop_current<R>(&mut self, store: &dyn SnapshotStore, out: &mut Output<R>) {
         let Some(IncomingSnapshot { from, id, sink, .. }) = self.current.take() else { return };
         drop(sink);
-        if let Err(error) = store.discard(from, id) {
-            out.outgoing.notices.push(Notice::Failed { what: "drop a part of a snapshot", error });
-        }
+        discard_part(from, id, store, out);
+    }
+}
+
+/// Removes what a failed transfer has written.
+fn discard_part<R>(from: NodeId, id: TransferId, store: &dyn SnapshotStore, out: &mut Output<R>) {
+    if let Err(error) = store.discard(from, id) {
+        out.outgoing.notices.push(Notice::Failed { what: "drop a part of a snapshot", error });
     }
 }
 

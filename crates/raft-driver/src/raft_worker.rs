@@ -27,7 +27,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
-use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::Duration;
 
 use balsa_raft_core::{
@@ -38,6 +38,7 @@ use balsa_raft_core::{
 use balsa_raft_net::{
     ForwardOutcome, ForwardRejection, Frame, FrameBody, HandshakeError, TransportEvent,
 };
+use balsa_raft_storage::Validator;
 use bytes::Bytes;
 
 use crate::queues::{ApplyItem, FetchItem, Notice, Output, RaftInbox};
@@ -54,7 +55,7 @@ pub struct RaftWorker {
     /// This node's id and incarnation.
     own: (NodeId, Incarnation),
     election_timeout: Duration,
-    command_formats: RangeInclusive<u8>,
+    validator: Arc<dyn Validator>,
     role: RoleName,
     /// The leader of the current term, if known.
     leader: Option<NodeId>,
@@ -77,12 +78,12 @@ pub struct RaftWorker {
 
 impl RaftWorker {
     /// A worker for a freshly restored core. `storage_id` identifies this node's data directory, if
-    /// it has one. `command_formats` are those that its state machine can apply.
+    /// it has one. `validator` is that of its state machine.
     pub fn new(
         raft: Raft,
         config: &balsa_raft_core::Config,
         storage_id: Option<u64>,
-        command_formats: RangeInclusive<u8>,
+        validator: Arc<dyn Validator>,
     ) -> RaftWorker {
         let Status { role, leader, hard_state, membership, applied, .. } = raft.status();
         let core_wakeup = raft.next_wakeup();
@@ -96,7 +97,7 @@ impl RaftWorker {
             effects: Effects::new(),
             own: (config.id, config.incarnation),
             election_timeout: config.election_timeout,
-            command_formats,
+            validator,
             role,
             leader,
             term: hard_state.term,
@@ -260,8 +261,8 @@ impl RaftWorker {
         }
     }
 
-    /// Rejects forwarded writes of another term or of an unknown format, and returns the rest. Call
-    /// this after all messages of a run, since they can change the term.
+    /// Rejects forwarded writes that are for another term or cannot be decoded, and returns the rest.
+    /// Call this after all messages of a run, since they can change the term.
     fn check_forwarded<R>(
         &mut self,
         now: Time,
@@ -270,9 +271,12 @@ impl RaftWorker {
     ) -> Vec<Proposal> {
         let mut proposals = Vec::with_capacity(forwarded.len());
         for (term, proposal) in forwarded {
+            let Proposal { format, payload, .. } = &proposal;
             let reason = if term != self.term {
                 Rejection::NotLeader
-            } else if !self.command_formats.contains(&proposal.format) {
+            } else if !self.validator.knows_format(*format)
+                || !self.validator.can_decode(*format, payload)
+            {
                 Rejection::UnknownFormat
             } else {
                 proposals.push(proposal);
@@ -320,7 +324,7 @@ impl RaftWorker {
                 _ if self.is_stopping => Some(RejectReason::Stopping),
                 _ if deadline <= now => Some(RejectReason::TimedOut),
                 RequestBody::Write { format, .. } | RequestBody::Commit { format, .. }
-                    if !self.command_formats.contains(format) =>
+                    if !self.validator.knows_format(*format) =>
                 {
                     Some(RejectReason::Rejected(Rejection::UnknownFormat))
                 }

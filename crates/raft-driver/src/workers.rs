@@ -78,11 +78,13 @@ impl<S: RawStateMachine> Workers<S> {
         let unflushed = config.limits.unflushed_bytes;
         let log = LogWorker::new(log, snapshots.clone(), purge_bound, unflushed);
 
+        let validator = machine.validator();
+
         let workers = Workers {
-            raft: RaftWorker::new(raft, &config.raft, config.storage_id, machine.command_formats()),
+            raft: RaftWorker::new(raft, &config.raft, config.storage_id, validator.clone()),
             log,
             apply: ApplyWorker::new(machine, snapshots.clone(), own),
-            fetch: FetchWorker::new(reader, snapshots.clone(), config.limits.clone()),
+            fetch: FetchWorker::new(reader, snapshots.clone(), validator, config.limits.clone()),
             snapshot: SnapshotWorker::new(snapshots),
         };
         Ok((workers, report))

@@ -4,12 +4,13 @@
 
 use std::fmt;
 use std::io::{self, BufWriter, Read, Write};
-use std::ops::RangeInclusive;
+use std::marker::PhantomData;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use balsa_raft_core::{Entry, EntryKind, Index, Position, SnapshotMeta, planted};
 use balsa_raft_storage::{
-    RawStateMachine, SnapshotJob, SnapshotSink, SnapshotSource, StorageError,
+    RawStateMachine, SnapshotJob, SnapshotSink, SnapshotSource, StorageError, Validator,
 };
 use bytes::{Buf, Bytes};
 
@@ -164,8 +165,8 @@ impl<S: StateMachine> Applier<S> {
 impl<S: StateMachine> RawStateMachine for Applier<S> {
     type Reply = Outcome<S::Reply>;
 
-    fn command_formats(&self) -> RangeInclusive<u8> {
-        FORMAT..=MARK_FORMAT
+    fn validator(&self) -> Arc<dyn Validator> {
+        Arc::new(MachineValidator::<S> { program: self.program.clone(), machine: PhantomData })
     }
 
     fn applied(&self) -> SnapshotMeta {
@@ -255,6 +256,36 @@ impl<S: StateMachine> RawStateMachine for Applier<S> {
     fn finish_install(&mut self) -> Result<(), StorageError> {
         self.install_unfinished = false;
         Ok(())
+    }
+}
+
+/// Checks the input for an [`Applier`] of `S`.
+struct MachineValidator<S> {
+    program: Program,
+    machine: PhantomData<fn() -> S>,
+}
+
+impl<S: StateMachine> Validator for MachineValidator<S> {
+    fn knows_format(&self, format: u8) -> bool {
+        (FORMAT..=MARK_FORMAT).contains(&format)
+    }
+
+    fn can_decode(&self, format: u8, payload: &Bytes) -> bool {
+        let is_write = || {
+            Header::decode(format, payload)
+                .is_ok_and(|(_, commands)| decode_commands::<S>(commands).is_ok())
+        };
+        format == MARK_FORMAT || is_write()
+    }
+
+    /// Only [`StateMachine::restore_snapshot`] can read the machine's own stream, and that replaces
+    /// the state. So this checks the files, the reply table and the version of the data.
+    fn check_snapshot(&self, source: &mut dyn SnapshotSource) -> Result<(), StorageError> {
+        let place = format!("the snapshot at {}", source.meta().position);
+        let mut stream = StateStream { source, chunk: Bytes::new(), rows: Vec::new() };
+        stream.fill().map_err(rejected(&place))?;
+        read_table(&self.program, &stream.rows).map_err(rejected(&place))?;
+        io::copy(&mut stream, &mut io::sink()).map(drop).map_err(rejected(&place))
     }
 }
 

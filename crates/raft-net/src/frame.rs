@@ -102,7 +102,7 @@ pub enum ForwardRejection {
     Transferring,
     /// The leader is overloaded.
     Overloaded,
-    /// The leader cannot apply commands of this format.
+    /// The leader does not know the command's format, or cannot decode it.
     UnknownFormat,
 }
 

@@ -93,7 +93,7 @@ pub use log_store::{LogReader, LogStore, LogWrite, RecoveredLog};
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
 pub use snapshot_store::{Chunk, ChunkSink, SnapshotSink, SnapshotSource, SnapshotStore};
-pub use state_machine::{RawStateMachine, SnapshotJob, advance};
+pub use state_machine::{AcceptAll, RawStateMachine, SnapshotJob, Validator, advance};
 pub use state_store::{
     Checkpoint, Keyspace, Mutation, Order, Scan, SpaceNeeds, StateStore, StateView,
 };

@@ -1,8 +1,9 @@
 //! The trait for the replicated state machine, which applies log entries.
 
-use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use balsa_raft_core::{Entry, EntryKind, Index, Membership, SnapshotMeta};
+use bytes::Bytes;
 
 use crate::error::StorageError;
 use crate::snapshot_store::{SnapshotSink, SnapshotSource};
@@ -19,10 +20,10 @@ pub trait RawStateMachine: Send + 'static {
     /// The result of a command, for the client that proposed it.
     type Reply: Send + 'static;
 
-    /// The values of [`Entry::format`] that this machine can apply; all by default. A leader rejects
-    /// other commands, since a committed one would stop every member, again at every start.
-    fn command_formats(&self) -> RangeInclusive<u8> {
-        0..=u8::MAX
+    /// The checks for commands and snapshots before they reach this machine. The default accepts
+    /// everything.
+    fn validator(&self) -> Arc<dyn Validator> {
+        Arc::new(AcceptAll)
     }
 
     /// The position of the last applied entry, and the membership at that position.
@@ -103,6 +104,48 @@ pub trait RawStateMachine: Send + 'static {
     ///
     /// [`StorageError::Io`] if an I/O operation fails. The error is fatal.
     fn finish_install(&mut self) -> Result<(), StorageError>;
+}
+
+/// Rejects input that a state machine would fail on, while that is still harmless.
+///
+/// Such a failure is fatal. After a command is committed, it would stop every member, again at every
+/// start. After a node has reset its log for a snapshot, it has nothing to return to.
+///
+/// A validator runs on other threads than its machine, and may outlive it. Its verdicts are not
+/// replicated, and must not depend on the state.
+pub trait Validator: Send + Sync {
+    /// Whether the machine knows this value of [`Entry::format`]. A leader asks for every command.
+    fn knows_format(&self, format: u8) -> bool;
+
+    /// Whether the machine can decode a command of a known format. A leader asks for each one that
+    /// another node forwards, and waits for the result, so this must not block.
+    fn can_decode(&self, format: u8, payload: &Bytes) -> bool;
+
+    /// Checks that the machine can open a received snapshot, and that it covers what its
+    /// [metadata](SnapshotSource::meta) says.
+    ///
+    /// # Errors
+    ///
+    /// Why it cannot. The snapshot is then discarded, and the leader sends one again later.
+    fn check_snapshot(&self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError>;
+}
+
+/// The [`Validator`] of a machine that can apply any bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct AcceptAll;
+
+impl Validator for AcceptAll {
+    fn knows_format(&self, _: u8) -> bool {
+        true
+    }
+
+    fn can_decode(&self, _: u8, _: &Bytes) -> bool {
+        true
+    }
+
+    fn check_snapshot(&self, _: &mut dyn SnapshotSource) -> Result<(), StorageError> {
+        Ok(())
+    }
 }
 
 /// Writes a prepared snapshot.

@@ -128,6 +128,18 @@ pub trait StateStore: Send + Sync {
     /// [`StorageError::Io`] if an I/O operation fails. The caller may retry.
     fn checkpoint(&self) -> Result<Box<dyn Checkpoint>, StorageError>;
 
+    /// Opens a snapshot without installing it, and returns a view of one of its keyspaces. That must
+    /// be small, since it may be read into memory. The others may seem empty.
+    ///
+    /// # Errors
+    ///
+    /// If [`StateStore::install`] could not open it. The store is unchanged.
+    fn preview(
+        &self,
+        snapshot: &mut dyn SnapshotSource,
+        keyspace: Keyspace,
+    ) -> Result<Arc<dyn StateView>, StorageError>;
+
     /// Atomically and durably replaces the whole state with a snapshot. Existing views do not
     /// change. The state stays marked as installing until [`StateStore::finish_install`]; see
     /// [`RawStateMachine::install`](crate::RawStateMachine::install).

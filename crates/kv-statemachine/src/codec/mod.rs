@@ -76,21 +76,28 @@ pub fn decode(entry: &Entry) -> Result<Result<(Caller, Operation), KvError>, Sto
         return Err(unknown(entry, &format!("command format {} is", entry.format)));
     }
 
-    let Ok(command) = wire::Command::decode(entry.payload.clone()) else {
+    decode_payload(&entry.payload).map_err(|what| unknown(entry, what))
+}
+
+/// Like [`decode`], for a payload in [`FORMAT`]. The outer error says what is unknown.
+pub(crate) fn decode_payload(
+    payload: &Bytes,
+) -> Result<Result<(Caller, Operation), KvError>, &'static str> {
+    let Ok(command) = wire::Command::decode(payload.clone()) else {
         return Ok(Err(KvError::BadCommand));
     };
 
     // The decoder skips unknown fields.
-    if command.operation.is_some() && command.encoded_len() != entry.payload.len() {
-        return Err(unknown(entry, "a field of its operation is"));
+    if command.operation.is_some() && command.encoded_len() != payload.len() {
+        return Err("a field of its operation is");
     }
 
     match command.operation {
-        None => Err(unknown(entry, "its operation is")),
+        None => Err("its operation is"),
         // This version never proposes a command that it cannot decode, so a newer version did.
         Some(operation) => read_operation(operation)
             .map(|operation| Ok((auth::read_caller(command.caller), operation)))
-            .map_err(|_| unknown(entry, "a part of its operation is")),
+            .map_err(|_| "a part of its operation is"),
     }
 }
 

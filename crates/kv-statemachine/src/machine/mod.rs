@@ -4,17 +4,17 @@
 pub(crate) mod activity;
 pub(crate) mod reader;
 pub(crate) mod reply;
+mod validator;
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
 use balsa_raft_core::{Entry, EntryKind, Index, SnapshotMeta, planted};
 use balsa_raft_storage::{
     Checkpoint, RawStateMachine, SnapshotJob, SnapshotSink, SnapshotSource, StateStore,
-    StorageError, advance,
+    StorageError, Validator, advance,
 };
 
 use crate::codec;
@@ -25,6 +25,7 @@ use crate::exec::writer::{Writer, roll_back};
 use crate::machine::activity::FinishedCompaction;
 use crate::machine::reader::KvReader;
 use crate::machine::reply::Reply;
+use crate::machine::validator::KvValidator;
 use crate::mvcc::counts::KeyCounts;
 use crate::mvcc::live::LiveBytes;
 use crate::mvcc::overlay::{Overlay, RowCache};
@@ -229,8 +230,8 @@ impl KvStateMachine {
 impl RawStateMachine for KvStateMachine {
     type Reply = Reply;
 
-    fn command_formats(&self) -> RangeInclusive<u8> {
-        codec::FORMAT..=codec::FORMAT
+    fn validator(&self) -> Arc<dyn Validator> {
+        Arc::new(KvValidator { store: Arc::downgrade(&self.store) })
     }
 
     fn applied(&self) -> SnapshotMeta {

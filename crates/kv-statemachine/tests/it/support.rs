@@ -281,6 +281,14 @@ impl StateStore for CountingStore {
         self.inner.checkpoint()
     }
 
+    fn preview(
+        &self,
+        snapshot: &mut dyn SnapshotSource,
+        keyspace: Keyspace,
+    ) -> Result<Arc<dyn StateView>, StorageError> {
+        self.inner.preview(snapshot, keyspace)
+    }
+
     fn install(&self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError> {
         self.inner.install(snapshot)
     }

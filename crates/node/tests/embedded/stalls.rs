@@ -148,6 +148,14 @@ impl StateStore for StallingStore {
         self.inner.checkpoint()
     }
 
+    fn preview(
+        &self,
+        snapshot: &mut dyn SnapshotSource,
+        keyspace: Keyspace,
+    ) -> Result<Arc<dyn StateView>, StorageError> {
+        self.inner.preview(snapshot, keyspace)
+    }
+
     fn install(&self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError> {
         self.inner.install(snapshot)
     }

@@ -1,5 +1,7 @@
 //! Tests of installing a received snapshot, with a power loss between any two worker runs.
 
+use std::sync::Arc;
+
 use balsa_raft_core::{
     Event, HardState, Incarnation, Index, Membership, NodeId, Position, SnapshotMeta, Term, Ticket,
     Time, TransferId, Write, WriteOp, WriteSeq,
@@ -12,7 +14,7 @@ use balsa_raft_driver::recovery::{RecoveredState, Stores, recover};
 use balsa_raft_driver::request::{CallId, RejectReason, RequestError, Waiter};
 use balsa_raft_driver::{DriverLimits, FatalError, Worker};
 use balsa_raft_storage::memory::MemoryDisk;
-use balsa_raft_storage::{LogWrite, RawStateMachine, SnapshotStore};
+use balsa_raft_storage::{AcceptAll, LogWrite, RawStateMachine, SnapshotStore};
 use balsa_testkit::Random;
 use balsa_testkit::journal::{Journal, Reply};
 
@@ -91,7 +93,12 @@ impl Workers {
         Workers {
             log: LogWorker::new(log, snapshots.clone(), PurgeBound::default(), 1 << 20),
             apply: ApplyWorker::new(machine, snapshots.clone(), own),
-            fetch: FetchWorker::new(reader, snapshots, DriverLimits::default()),
+            fetch: FetchWorker::new(
+                reader,
+                snapshots,
+                Arc::new(AcceptAll),
+                DriverLimits::default(),
+            ),
             inboxes,
             out: Output::new(),
         }

@@ -1,5 +1,7 @@
 //! Tests of the Raft worker: peer frames, client requests and shutdown.
 
+use std::sync::Arc;
+
 use balsa_raft_core::{
     Body, Config, Event, Health, IgnoreReason, Incarnation, Index, Membership, Message, NodeId,
     PersistentState, Raft, Rejection, RequestId, Round, SnapshotMeta, StopReason, Term, Ticket,
@@ -14,7 +16,9 @@ use balsa_raft_driver::request::{
 use balsa_raft_net::{
     ForwardOutcome, ForwardRejection, Frame, FrameBody, HandshakeError, TransportEvent,
 };
+use balsa_raft_storage::{SnapshotSource, StorageError, Validator};
 use balsa_testkit::journal::{Reply, command};
+use bytes::Bytes;
 
 const NODE: NodeId = NodeId(1);
 const PEER: NodeId = NodeId(2);
@@ -29,7 +33,24 @@ fn worker() -> RaftWorker {
     let saved = PersistentState::bootstrap(SnapshotMeta::bootstrap(voters));
     let config = Config { pre_vote: false, ..Config::new(NODE, INCARNATION) };
     let raft = Raft::restore(config.clone(), saved, Time(0)).expect("restore core");
-    RaftWorker::new(raft, &config, None, 0..=UNKNOWN_FORMAT - 1)
+    RaftWorker::new(raft, &config, None, Arc::new(Picky))
+}
+
+/// Rejects one format, and empty commands.
+struct Picky;
+
+impl Validator for Picky {
+    fn knows_format(&self, format: u8) -> bool {
+        format != UNKNOWN_FORMAT
+    }
+
+    fn can_decode(&self, _: u8, payload: &Bytes) -> bool {
+        !payload.is_empty()
+    }
+
+    fn check_snapshot(&self, _: &mut dyn SnapshotSource) -> Result<(), StorageError> {
+        Ok(())
+    }
 }
 
 fn run(worker: &mut RaftWorker, now: Time, mut inbox: RaftInbox) -> Output<Reply> {
@@ -123,15 +144,20 @@ fn a_leader_appends_no_command_that_it_cannot_apply() {
         [Err(RequestError::NotDone(RejectReason::Rejected(Rejection::UnknownFormat)))]
     );
 
-    let request = RequestId { node: PEER, incarnation: Incarnation(1), counter: 1 };
-    let forward = FrameBody::Forward { term: Term(1), request, format, payload: "x".into() };
-    let out = receive_at(&mut worker, now, frame(forward));
-    let outcome =
-        ForwardOutcome::Rejected { reason: ForwardRejection::UnknownFormat, leader: Some(NODE) };
-    assert_eq!(
-        out.outgoing.frames,
-        [(PEER, Frame::new(FrameBody::ForwardReply { request, outcome }))]
-    );
+    for (counter, format, payload) in [(1, UNKNOWN_FORMAT, "x"), (2, 0, "")] {
+        let request = RequestId { node: PEER, incarnation: Incarnation(1), counter };
+        let forward =
+            FrameBody::Forward { term: Term(1), request, format, payload: payload.into() };
+        let out = receive_at(&mut worker, now, frame(forward));
+        let outcome = ForwardOutcome::Rejected {
+            reason: ForwardRejection::UnknownFormat,
+            leader: Some(NODE),
+        };
+        assert_eq!(
+            out.outgoing.frames,
+            [(PEER, Frame::new(FrameBody::ForwardReply { request, outcome }))]
+        );
+    }
     assert_eq!(worker.status().last.index, Index(1));
 }
 

@@ -1,6 +1,5 @@
 //! Shares a state machine between the apply worker and readers.
 
-use std::ops::RangeInclusive;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
@@ -9,7 +8,7 @@ use std::time::Duration;
 use balsa_raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta};
 use balsa_raft_machine::{Applier, MARK_FORMAT, Outcome, StateMachine};
 use balsa_raft_net::MemberStatus;
-use balsa_raft_storage::{RawStateMachine, SnapshotJob, SnapshotSource, StorageError};
+use balsa_raft_storage::{RawStateMachine, SnapshotJob, SnapshotSource, StorageError, Validator};
 
 use super::compare::Digests;
 use super::key_window::KeyWindow;
@@ -127,8 +126,8 @@ impl<S: StateMachine> Machine<S> {
 impl<S: StateMachine> RawStateMachine for Machine<S> {
     type Reply = Outcome<S::Reply>;
 
-    fn command_formats(&self) -> RangeInclusive<u8> {
-        self.read(Applier::command_formats)
+    fn validator(&self) -> Arc<dyn Validator> {
+        self.read(Applier::validator)
     }
 
     fn applied(&self) -> SnapshotMeta {

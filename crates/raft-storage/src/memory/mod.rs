@@ -16,4 +16,6 @@ pub(crate) mod state;
 
 pub use files::MemoryFiles;
 pub use log::{MemoryLog, MemoryLogDisk};
+#[cfg(feature = "rocksdb")]
+pub(crate) use state::preview;
 pub use state::{MemoryDisk, MemoryState};

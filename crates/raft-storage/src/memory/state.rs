@@ -132,8 +132,19 @@ impl StateStore for MemoryState {
         }))
     }
 
+    fn preview(
+        &self,
+        snapshot: &mut dyn SnapshotSource,
+        keyspace: Keyspace,
+    ) -> Result<Arc<dyn StateView>, StorageError> {
+        preview(&self.names, snapshot, keyspace)
+    }
+
     fn install(&self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError> {
-        let state = read_snapshot(&self.names, snapshot)?;
+        let state = read_snapshot(&self.names, snapshot, &|_| true)?;
+        // Read all files, so that their checksums are verified.
+        while snapshot.next_chunk(CHUNK_BYTES)?.is_some() {}
+
         let mut current = self.current();
         let mut durable = self.disk.lock();
         check_incarnation(&durable, self.incarnation, "install into")?;
@@ -185,13 +196,26 @@ impl Checkpoint for MemoryCheckpoint {
     }
 }
 
-/// Reads a state from a snapshot, which is either a dump or a RocksDB checkpoint.
+/// [`StateStore::preview`] for both built-in stores, which read each other's snapshots.
+pub(crate) fn preview(
+    names: &[String],
+    snapshot: &mut dyn SnapshotSource,
+    keyspace: Keyspace,
+) -> Result<Arc<dyn StateView>, StorageError> {
+    Ok(Arc::new(read_snapshot(names, snapshot, &|other| other == keyspace)?))
+}
+
+/// Reads some keyspaces from a snapshot, which is either a dump or a RocksDB checkpoint.
 fn read_snapshot(
     names: &[String],
     snapshot: &mut dyn SnapshotSource,
+    is_wanted: &dyn Fn(Keyspace) -> bool,
 ) -> Result<Keyspaces, StorageError> {
     let mut state = Keyspaces::empty(names.len());
-    let mut take = |batch| {
+    let mut take = |mut batch: Vec<Mutation>| {
+        batch.retain(|(Mutation::Put(keyspace, ..) | Mutation::Delete(keyspace, _))| {
+            is_wanted(*keyspace)
+        });
         state.apply(batch);
         Ok(())
     };
@@ -200,7 +224,7 @@ fn read_snapshot(
         Some(first) if first.file == dump::FILE => {
             dump::read_records(names, first, snapshot, &mut take)?
         }
-        Some(_) => read_checkpoint(names, snapshot, &mut take)?,
+        Some(_) => read_checkpoint(names, snapshot, is_wanted, &mut take)?,
         None => return Err(invalid_snapshot("it is empty")),
     }
     Ok(state)
@@ -211,15 +235,14 @@ fn read_snapshot(
 fn read_checkpoint(
     names: &[String],
     snapshot: &mut dyn SnapshotSource,
+    is_wanted: &dyn Fn(Keyspace) -> bool,
     take: &mut dyn FnMut(Vec<Mutation>) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
-    // Read all files, so that their checksums are verified.
-    while snapshot.next_chunk(CHUNK_BYTES)?.is_some() {}
     let directory = snapshot.directory();
     let directory = directory.ok_or_else(|| {
         invalid_snapshot("it is a RocksDB checkpoint, but is not in a real directory")
     })?;
-    crate::rocksdb::read_snapshot(&directory, names, take)
+    crate::rocksdb::read_snapshot(&directory, names, is_wanted, take)
 }
 
 /// Fails, because a checkpoint cannot be read without RocksDB.
@@ -227,11 +250,12 @@ fn read_checkpoint(
 fn read_checkpoint(
     _: &[String],
     _: &mut dyn SnapshotSource,
+    _: &dyn Fn(Keyspace) -> bool,
     _: &mut dyn FnMut(Vec<Mutation>) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
     Err(invalid_snapshot(
-        "it is a RocksDB checkpoint, but this binary was built without RocksDB: \
-         build it with the `rocksdb` feature",
+        "it is no dump of a state. It may be a RocksDB checkpoint, but this binary was \
+         built without RocksDB: build it with the `rocksdb` feature",
     ))
 }
 

@@ -84,11 +84,12 @@ pub(super) fn create_from_snapshot(
     Ok(target)
 }
 
-/// Reads all records of the database in a snapshot's directory, and passes them to `take` in
-/// batches.
+/// Reads some keyspaces of the database in a snapshot's directory, and passes their records to
+/// `take` in batches.
 pub(crate) fn read_snapshot(
     directory: &Path,
     names: &[String],
+    is_wanted: &dyn Fn(Keyspace) -> bool,
     take: &mut dyn FnMut(Vec<Mutation>) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
     check_families(directory, names)?;
@@ -98,7 +99,8 @@ pub(crate) fn read_snapshot(
     let database = Database::open_read_only(directory, &names, &StoreOptions::new(options))?;
     let view = RocksView::new(Arc::new(database));
 
-    for keyspace in (0..names.len()).map(|keyspace| Keyspace(keyspace as u8)) {
+    let keyspaces = (0..names.len()).map(|keyspace| Keyspace(keyspace as u8));
+    for keyspace in keyspaces.filter(|keyspace| is_wanted(*keyspace)) {
         let mut batch = Vec::new();
         for row in view.scan(keyspace, &[], None, Order::Ascending) {
             let (key, value) = row?;

@@ -339,6 +339,14 @@ impl StateStore for RocksState {
         Ok(Box::new(RocksCheckpoint { pin, names, setup }))
     }
 
+    fn preview(
+        &self,
+        snapshot: &mut dyn SnapshotSource,
+        keyspace: Keyspace,
+    ) -> Result<Arc<dyn StateView>, StorageError> {
+        crate::memory::preview(&self.names, snapshot, keyspace)
+    }
+
     fn install(&self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError> {
         self.guarded(|writer| {
             let number = self.next_number();

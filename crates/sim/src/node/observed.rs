@@ -7,7 +7,7 @@ use balsa_kv_statemachine::{KvReader, KvStateMachine, Reply, StateHash};
 use balsa_raft_core::{Entry, Index, NodeId, SnapshotMeta};
 use balsa_raft_storage::{
     LogReader, LogStore, LogWrite, RawStateMachine, RecoveredLog, SnapshotJob, SnapshotSink,
-    SnapshotSource, SnapshotStore, StorageError,
+    SnapshotSource, SnapshotStore, StorageError, Validator,
 };
 
 use crate::checks::Fact;
@@ -198,6 +198,10 @@ impl ObservedMachine {
 
 impl RawStateMachine for ObservedMachine {
     type Reply = Reply;
+
+    fn validator(&self) -> Arc<dyn Validator> {
+        self.inner.validator()
+    }
 
     fn applied(&self) -> SnapshotMeta {
         self.inner.applied()

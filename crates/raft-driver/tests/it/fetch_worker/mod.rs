@@ -12,7 +12,7 @@ use balsa_raft_driver::DriverLimits;
 use balsa_raft_driver::fetch_worker::FetchWorker;
 use balsa_raft_driver::queues::{FetchInbox, FetchItem, Output};
 use balsa_raft_net::{Frame, FrameBody, Progress, SnapshotChunk, SnapshotHeader, SnapshotProgress};
-use balsa_raft_storage::{Chunk, LogWrite, RawStateMachine, SnapshotStore};
+use balsa_raft_storage::{AcceptAll, Chunk, LogWrite, RawStateMachine, SnapshotStore};
 use balsa_testkit::Random;
 use balsa_testkit::journal::Journal;
 use bytes::Bytes;
@@ -54,7 +54,12 @@ impl Fixture {
             snapshot_window: 3,
             ..DriverLimits::default()
         };
-        let worker = FetchWorker::new(stores.log.reader(), stores.snapshots.clone(), limits);
+        let worker = FetchWorker::new(
+            stores.log.reader(),
+            stores.snapshots.clone(),
+            Arc::new(AcceptAll),
+            limits,
+        );
         Fixture {
             worker,
             inbox: FetchInbox::default(),
