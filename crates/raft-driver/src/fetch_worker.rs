@@ -82,8 +82,9 @@ impl FetchWorker {
     ///
     /// # Errors
     ///
-    /// [`FatalError::Unreadable`] if entries that the state machine needs cannot be read. Any other
-    /// disk failure produces a [`Notice`], and the operation can be retried.
+    /// [`FatalError::Unreadable`] if entries that the state machine needs cannot be read, and
+    /// [`FatalError::Outdated`] if a received snapshot needs another version. Any other failure
+    /// produces a [`Notice`], and the operation can be retried.
     pub fn run<R>(
         &mut self,
         now: Time,
@@ -94,7 +95,7 @@ impl FetchWorker {
             return Ok(());
         }
         if let Some(item) = inbox.items.pop_front() {
-            self.act(now, item, out)?;
+            self.act(now, item, out).inspect_err(|_| self.failed = true)?;
         }
         self.ask_due_receivers(now, out);
         self.send_chunks(now, out);
@@ -114,10 +115,7 @@ impl FetchWorker {
                     // Either the entries were purged in the meantime, and the leader sends a
                     // snapshot, or a snapshot was installed and they are no longer needed.
                     Err(StorageError::Missing { .. }) => None,
-                    Err(error) if for_state => {
-                        self.failed = true;
-                        return Err(FatalError::Unreadable(error));
-                    }
+                    Err(error) if for_state => return Err(FatalError::Unreadable(error)),
                     Err(error) => {
                         out.outgoing
                             .notices
@@ -134,7 +132,9 @@ impl FetchWorker {
                 self.received.on_header(from, header, self.snapshots.as_ref(), out);
             }
             FetchItem::Chunk(from, chunk) => {
-                self.received.on_chunk(from, chunk, &*self.snapshots, &*self.validator, out);
+                if self.received.on_chunk(from, chunk, self.snapshots.as_ref(), out) {
+                    self.received.finish(self.snapshots.as_ref(), self.validator.as_ref(), out)?;
+                }
             }
             FetchItem::Progress(from, progress) => self.on_progress(now, from, progress, out),
             FetchItem::PeerLost(peer) => {
@@ -513,39 +513,37 @@ impl ReceivedSnapshots {
     }
 
     /// Handles a chunk. Chunks are accepted in order only. After a loss the sender asks for the
-    /// progress and continues from there.
+    /// progress and continues from there. Returns whether the snapshot has now ended.
     fn on_chunk<R>(
         &mut self,
         from: NodeId,
         chunk: SnapshotChunk,
         store: &dyn SnapshotStore,
-        validator: &dyn Validator,
         out: &mut Output<R>,
-    ) {
+    ) -> bool {
         let id = chunk.id;
         let is_current = |current: &&mut IncomingSnapshot| (current.from, current.id) == (from, id);
-        let Some(current) = self.current.as_mut().filter(is_current) else { return };
+        let Some(current) = self.current.as_mut().filter(is_current) else { return false };
         if chunk.number > current.next {
-            return;
+            return false;
         }
         if chunk.number < current.next {
             report(from, id, current.next, Progress::Receiving, out);
-            return;
+            return false;
         }
 
         if let Err(error) = current.sink.write(&chunk.chunk) {
             out.outgoing.notices.push(Notice::Failed { what: "receive a snapshot", error });
             self.drop_current(store, out);
             report(from, id, 0, Progress::Failed, out);
-            return;
+            return false;
         }
 
         current.next += 1;
-        if chunk.chunk.ends_snapshot {
-            self.finish(store, validator, out);
-        } else {
+        if !chunk.chunk.ends_snapshot {
             report(from, id, current.next, Progress::Receiving, out);
         }
+        chunk.chunk.ends_snapshot
     }
 
     /// Removes a complete snapshot that is not needed, or that has become this node's newest one.
@@ -562,25 +560,29 @@ impl ReceivedSnapshots {
         store: &dyn SnapshotStore,
         validator: &dyn Validator,
         out: &mut Output<R>,
-    ) {
+    ) -> Result<(), FatalError> {
         let Some(IncomingSnapshot { from, id, term, meta, sink, next }) = self.current.take()
         else {
-            return;
+            return Ok(());
         };
 
         let received = sink.finish().and_then(|()| store.open_received(from, id));
-        match received.and_then(|mut snapshot| validator.check_snapshot(&mut *snapshot)) {
-            Ok(()) => {
+        match received.map(|mut snapshot| validator.check_snapshot(snapshot.as_mut())) {
+            Ok(Ok(())) => {
                 self.complete.insert(from, (id, next));
                 out.completions.push(Event::SnapshotReceived { from, term, id, meta });
                 report(from, id, next, Progress::Complete, out);
             }
-            Err(error) => {
+            Ok(Err(error @ StorageError::Rejected { .. })) => {
+                return Err(FatalError::Outdated(error));
+            }
+            Ok(Err(error)) | Err(error) => {
                 out.outgoing.notices.push(Notice::Failed { what: "complete a snapshot", error });
                 discard_part(from, id, store, out);
                 report(from, id, 0, Progress::Failed, out);
             }
         }
+        Ok(())
     }
 
     fn drop_current<R>(&mut self, store: &dyn SnapshotStore, out: &mut Output<R>) {

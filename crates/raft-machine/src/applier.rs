@@ -283,9 +283,15 @@ impl<S: StateMachine> Validator for MachineValidator<S> {
     fn check_snapshot(&self, source: &mut dyn SnapshotSource) -> Result<(), StorageError> {
         let place = format!("the snapshot at {}", source.meta().position);
         let mut stream = StateStream { source, chunk: Bytes::new(), rows: Vec::new() };
-        stream.fill().map_err(rejected(&place))?;
-        read_table(&self.program, &stream.rows).map_err(rejected(&place))?;
-        io::copy(&mut stream, &mut io::sink()).map(drop).map_err(rejected(&place))
+        let invalid = |error| StorageError::io("open", &*place, error);
+        stream.fill().map_err(invalid)?;
+        let rows = std::mem::take(&mut stream.rows);
+        io::copy(&mut stream, &mut io::sink()).map_err(invalid)?;
+
+        let table = decode::<Vec<Row>>(&rows).and_then(ReplyTable::from_rows);
+        let table = table.map_err(io::Error::other).map_err(invalid)?;
+        let version = table.data_version();
+        version.map_or(Ok(()), |data| self.program.check_reads(data)).map_err(rejected(&place))
     }
 }
 

@@ -126,7 +126,9 @@ pub trait Validator: Send + Sync {
     ///
     /// # Errors
     ///
-    /// Why it cannot. The snapshot is then discarded, and the leader sends one again later.
+    /// [`StorageError::Rejected`] if the snapshot is intact, but needs another version of the
+    /// program. The node then stops, with its log and state unchanged. After any other error it
+    /// discards the snapshot, and the leader sends one again later.
     fn check_snapshot(&self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError>;
 }
 

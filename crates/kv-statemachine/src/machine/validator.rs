@@ -1,8 +1,10 @@
 //! Checks forwarded commands and received snapshots, before they can stop a node.
 
+use std::io;
 use std::sync::Weak;
 
-use balsa_raft_storage::{SnapshotSource, StateStore, StorageError, Validator};
+use balsa_raft_core::SnapshotMeta;
+use balsa_raft_storage::{SnapshotSource, StateStore, StateView, StorageError, Validator};
 use bytes::Bytes;
 
 use crate::codec;
@@ -26,23 +28,33 @@ impl Validator for KvValidator {
 
     /// Reads everything except the keys and the leases, which could take minutes.
     fn check_snapshot(&self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError> {
-        let missing = || StorageError::Missing { what: "the state of a stopped node".to_owned() };
-        let view = self.store.upgrade().ok_or_else(missing)?.preview(snapshot, META)?;
-        let view = view.as_ref();
+        let claimed = snapshot.meta().clone();
+        let invalid = |why: String| {
+            let place = format!("the received snapshot at {}", claimed.position);
+            StorageError::io("open", place, io::Error::new(io::ErrorKind::InvalidData, why))
+        };
 
-        meta::check_format(view)?;
-        meta::alarms(view)?;
-        meta::leases(view)?;
-        meta::standby(view)?;
-        AuthState::load(view)?;
+        let store =
+            self.store.upgrade().ok_or_else(|| invalid("the node has stopped".to_owned()))?;
+        let view = store.preview(snapshot, META).map_err(|error| invalid(error.to_string()))?;
+        meta::check_format(view.as_ref())?;
 
-        let (covered, _) = meta::read_applied(view)?;
-        if covered != *snapshot.meta() {
-            return Err(StorageError::Rejected {
-                directory: format!("the snapshot at {}", snapshot.meta().position),
-                why: format!("its state is at {}, or has other members", covered.position),
-            });
+        let covered = read_meta(view.as_ref()).map_err(|error| invalid(error.to_string()))?;
+        if covered != claimed {
+            return Err(invalid(format!(
+                "its state is at {}, or has other members",
+                covered.position
+            )));
         }
         Ok(())
     }
+}
+
+/// Reads the rows that an installation reads first. Returns what the state covers.
+fn read_meta(view: &dyn StateView) -> Result<SnapshotMeta, StorageError> {
+    meta::alarms(view)?;
+    meta::leases(view)?;
+    meta::standby(view)?;
+    AuthState::load(view)?;
+    Ok(meta::read_applied(view)?.0)
 }

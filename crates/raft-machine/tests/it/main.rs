@@ -58,6 +58,10 @@ fn an_unknown_command_changes_nothing_and_says_to_upgrade() {
         [(FORMAT, &longer[..]), (FORMAT, &longer[..10]), (FORMAT, &[2]), (MARK_FORMAT + 1, &[])]
     {
         let mut applier = open();
+        let validator = applier.validator();
+        let bytes = Bytes::copy_from_slice(payload);
+        assert!(!validator.knows_format(format) || !validator.can_decode(format, &bytes));
+
         let error = apply(&mut applier, format, payload).expect_err("unknown");
         assert!(error.to_string().ends_with("upgrade this node"), "{error}");
         assert_eq!((applier.applied_index(), applier.state().0), (Index::ZERO, 0));

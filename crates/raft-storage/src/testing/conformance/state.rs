@@ -168,6 +168,13 @@ fn another_store_can_install_a_checkpoint(
     let mut replaced = vec![empty()];
     commit(&*there, &mut replaced, &mut random);
 
+    let mut snapshot = snapshots.open_newest().expect("open newest snapshot");
+    let preview = there.preview(&mut *snapshot, Keyspace(0)).expect("preview snapshot");
+    let counter = preview.get(Keyspace(0), COUNTER).expect("read the preview");
+    assert_eq!(counter.map(Vec::from).as_ref(), pinned[0].get(COUNTER), "{context}: the preview");
+    check(&*there.view(), &replaced[1], &mut random, &format!("{context}, after a preview"));
+    drop((preview, snapshot));
+
     let before = there.view();
     there
         .install(&mut *snapshots.open_newest().expect("open newest snapshot"))
