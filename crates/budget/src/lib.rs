@@ -44,9 +44,10 @@ mod group;
 mod ledger;
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
+use balsa_panics::recover;
 use group::Group;
 use ledger::{Allocation, Ledger, Ticket};
 
@@ -129,7 +130,7 @@ impl Pool {
     }
 
     fn lock(&self) -> MutexGuard<'_, Group> {
-        self.group.lock().unwrap_or_else(PoisonError::into_inner)
+        self.group.lock().unwrap_or_else(recover)
     }
 }
 

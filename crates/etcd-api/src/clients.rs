@@ -4,10 +4,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Instant;
 
 use balsa_kv_service::server::Accounts;
+use balsa_panics::recover;
 use tokio_util::sync::CancellationToken;
 
 use crate::slow::{SlowLog, SlowThresholds};
@@ -267,7 +268,7 @@ pub fn describe(address: Option<impl ToString>) -> String {
 
 /// Locks a mutex, ignoring poisoning.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock().unwrap_or_else(recover)
 }
 
 #[cfg(test)]

@@ -11,9 +11,10 @@ use std::future::ready;
 use std::io;
 use std::net::{self, IpAddr, SocketAddr};
 use std::os::unix::net as unix;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use balsa_panics::recover;
 use rustix::net::{RecvFlags, recv};
 use tokio::io::Interest;
 use tokio::net::{TcpListener, UnixListener};
@@ -403,7 +404,7 @@ impl HandshakeLimit {
     /// So a flood does not keep other addresses out.
     async fn admit(&self, socket: &Socket, abort: &CancellationToken) -> OwnedSemaphorePermit {
         {
-            let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut pending = self.pending.lock().unwrap_or_else(recover);
             pending.retain(|_, tokens| {
                 tokens.retain(|token| !token.is_cancelled());
                 !tokens.is_empty()
@@ -448,7 +449,7 @@ impl LogLimit {
     /// Counts an event. If it should be logged, returns the number of events since the last log
     /// message.
     pub fn count(&self, now: Instant) -> Option<u64> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock().unwrap_or_else(recover);
         let (logged_at, events) = &mut *state;
         *events += 1;
         if logged_at.is_some_and(|logged_at| now < logged_at + self.interval) {

@@ -16,10 +16,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use balsa_panics::recover;
 use balsa_raft_core::{Incarnation, NodeId};
 use bytes::Bytes;
 use tokio::runtime::Handle;
@@ -113,12 +114,12 @@ impl LocalNetwork {
     /// and the frames of a lane stay in order. Without it, sending a frame is a function call.
     /// Call this before the nodes start.
     pub fn set_latency(&self, latency: impl Fn(&str, &str) -> Duration + Send + Sync + 'static) {
-        *self.0.latency.write().unwrap_or_else(PoisonError::into_inner) = Some(Box::new(latency));
+        *self.0.latency.write().unwrap_or_else(recover) = Some(Box::new(latency));
     }
 
     /// Reports each frame as it is delivered, with the sending and the receiving host.
     pub fn observe(&self, observer: impl Fn(&str, &str, &Frame) + Send + Sync + 'static) {
-        *self.0.observer.write().unwrap_or_else(PoisonError::into_inner) = Some(Box::new(observer));
+        *self.0.observer.write().unwrap_or_else(recover) = Some(Box::new(observer));
     }
 
     fn hosts(&self) -> MutexGuard<'_, Hosts> {
@@ -130,7 +131,7 @@ impl LocalNetwork {
     }
 
     fn latency(&self, from: &str, to: &str) -> Option<Duration> {
-        let latency = self.0.latency.read().unwrap_or_else(PoisonError::into_inner);
+        let latency = self.0.latency.read().unwrap_or_else(recover);
         latency.as_ref().map(|latency| latency(from, to))
     }
 
@@ -385,7 +386,7 @@ impl Process {
         }
 
         let observer = &self.network.0.observer;
-        if let Some(observer) = &*observer.read().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(observer) = &*observer.read().unwrap_or_else(recover) {
             observer(&self.host, &remote.host, &frame);
         }
         let Identity { node: from, incarnation, .. } = self.node().identity;
@@ -594,5 +595,5 @@ fn no_route() -> PeerError {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock().unwrap_or_else(recover)
 }

@@ -11,13 +11,14 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, SystemTime};
 
 use balsa_kv_service::Error;
 use balsa_kv_service::server::Auditor;
 use balsa_kv_statemachine::auth::RequiredPermission;
+use balsa_panics::recover;
 use serde_json::{Value, json};
 
 use crate::metrics::Metrics;
@@ -245,5 +246,5 @@ fn now() -> humantime::Rfc3339Timestamp {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock().unwrap_or_else(recover)
 }

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use aws_lc_rs::rand::SystemRandom;
@@ -11,6 +11,7 @@ use aws_lc_rs::signature::{
     ECDSA_P521_SHA512_FIXED_SIGNING, EcdsaKeyPair, EcdsaSigningAlgorithm, KeyPair as _,
     ParsedPublicKey,
 };
+use balsa_panics::recover;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD as BASE64, Engine as _};
 use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{
@@ -114,12 +115,12 @@ impl Jwt {
 
     /// Whether [`Jwt::verify`] can do without checking the token's signature.
     pub(super) fn is_cached(&self, token: &str) -> bool {
-        self.0.verified.lock().unwrap_or_else(PoisonError::into_inner).contains_key(token)
+        self.0.verified.lock().unwrap_or_else(recover).contains_key(token)
     }
 
     /// The user and the auth revision in a token, if it is valid now.
     pub fn verify(&self, token: &str) -> Option<(String, u64)> {
-        let lock = || self.0.verified.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = || self.0.verified.lock().unwrap_or_else(recover);
         let known = lock().get(token).cloned();
 
         let claims = known.or_else(|| {

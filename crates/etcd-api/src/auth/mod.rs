@@ -19,11 +19,12 @@ use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use balsa_kv_service::Error;
 use balsa_kv_service::server::{Backend, Identity, network};
 use balsa_kv_statemachine::auth::{AuthError, Caller, RequiredPermission};
+use balsa_panics::recover;
 use http::{Extensions, HeaderValue, Request, header};
 use tonic::Status;
 
@@ -141,7 +142,7 @@ pub struct AnonymousCall {
 impl AnonymousCall {
     fn begin(counts: &AnonymousCounts, remote: &RemoteInfo) -> Result<AnonymousCall, Status> {
         let address = remote.address.map(|address| network(address.ip()));
-        match counts.lock().unwrap_or_else(PoisonError::into_inner).entry(address).or_default() {
+        match counts.lock().unwrap_or_else(recover).entry(address).or_default() {
             &mut MAX_ANONYMOUS_CALLS => return Err(status::too_many_requests()),
             count => *count += 1,
         }
@@ -151,7 +152,7 @@ impl AnonymousCall {
 
 impl Drop for AnonymousCall {
     fn drop(&mut self) {
-        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.counts.lock().unwrap_or_else(recover);
         if let Some(count @ 2..) = counts.remove(&self.address) {
             counts.insert(self.address, count - 1);
         }

@@ -10,13 +10,14 @@ mod registry;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use ::histogram::AtomicHistogram;
 use balsa_kv_service::NodeStatus;
 use balsa_kv_service::server::Backend;
 use balsa_kv_statemachine::Alarm;
+use balsa_panics::recover;
 use balsa_raft_core::{Membership, NodeId, RoleName, StepDownReason};
 use balsa_raft_driver::Worker;
 use balsa_raft_driver::queues::Notice;
@@ -312,7 +313,7 @@ impl Metrics {
 
         let own = client.header().member;
         let connections = client.peer_connections();
-        let mut known = self.known_peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known_peers.lock().unwrap_or_else(recover);
         gauges::set_peers(&self.registry, own, &mut known, &connections);
 
         gauges::set_memory(&self.registry, client.memory_limit(), client.pools());
@@ -410,7 +411,7 @@ impl Metrics {
 
     fn set_status(&self, status: &NodeStatus) {
         gauges::set_status(&self.registry, status);
-        let mut known = self.known_alarms.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known_alarms.lock().unwrap_or_else(recover);
         gauges::set_alarms(&self.registry, &mut known, &status.alarms);
         gauges::set_process(&self.registry);
         gauges::set_clients(&self.registry, &self.clients);
@@ -418,7 +419,7 @@ impl Metrics {
     }
 
     fn count_promotions(&self, membership: &Membership) {
-        let mut learners = self.learners.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut learners = self.learners.lock().unwrap_or_else(recover);
         if self.is_leader.load(Ordering::Relaxed) {
             let promoted = learners.iter().filter(|id| membership.voters.contains(id));
             self.promotions.increment(promoted.count() as u64);
@@ -427,7 +428,7 @@ impl Metrics {
     }
 
     fn count_leader_change(&self, leader: Option<NodeId>) {
-        let mut known = self.leader.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.leader.lock().unwrap_or_else(recover);
         if leader.is_some() && *known != leader {
             self.leader_changes.increment(1);
         }

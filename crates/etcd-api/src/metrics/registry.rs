@@ -4,9 +4,10 @@
 //! are sorted by name, and so are the labels of a series: scripts match whole lines.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
+use balsa_panics::recover;
 use prometheus::core::{MetricVec, MetricVecBuilder};
 use prometheus::proto::MetricFamily;
 use prometheus::{GaugeVec, HistogramOpts, HistogramVec, IntCounterVec, Opts, TextEncoder};
@@ -90,7 +91,7 @@ impl Registry {
         labels.sort_unstable();
         let (names, values): (Vec<&str>, Vec<&str>) = labels.into_iter().unzip();
 
-        let mut families = families.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut families = families.lock().unwrap_or_else(recover);
         let family = families.entry(name).or_insert_with(|| {
             let family = create(&names).expect("the metric has valid names and a description");
             let registered = self.registry.register(Box::new(family.clone()));
@@ -114,7 +115,7 @@ impl Counter {
     pub fn absolute(&self, total: u64) {
         // Otherwise a scrape and a push could both add the same difference.
         static CATCHING_UP: Mutex<()> = Mutex::new(());
-        let _guard = CATCHING_UP.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = CATCHING_UP.lock().unwrap_or_else(recover);
         self.0.inc_by(total.saturating_sub(self.0.get()));
     }
 }

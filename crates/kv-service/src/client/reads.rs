@@ -17,7 +17,7 @@
 //! give way to this member's writes instead; see [`Inner::yielding`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use balsa_budget::{Meter, Permit};
@@ -26,6 +26,7 @@ use balsa_kv_statemachine::{
     HashKv, HashPart, KeyRange, KeyValue, KvView, RangeRequest, RangeResponse, ReadError,
     RequestOp, Revision, StateHash, TxnRequest, check_range,
 };
+use balsa_panics::recover;
 use balsa_raft_core::Index;
 use balsa_raft_replica::environment::Executor;
 use bytes::Bytes;
@@ -317,7 +318,7 @@ impl Inner {
         let next_yield = Mutex::new(environment.now() + YIELD_INTERVAL);
 
         view.with_hook(move || {
-            let mut next_yield = next_yield.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut next_yield = next_yield.lock().unwrap_or_else(recover);
             if environment.now() < *next_yield {
                 return;
             }

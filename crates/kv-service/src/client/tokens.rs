@@ -10,12 +10,13 @@
 //! check.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use balsa_kv_statemachine::auth::{AuthError, Caller};
 use balsa_kv_statemachine::{Operation, Response};
+use balsa_panics::recover;
 use balsa_raft_core::Index;
 use tokio::time::Instant;
 
@@ -100,7 +101,7 @@ impl SimpleTokens {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<TokenTable>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock().unwrap_or_else(recover)
     }
 }
 

@@ -1,7 +1,9 @@
 //! The handle through which other threads read and watch the store.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+
+use balsa_panics::recover;
 
 use crate::exec::measure::may_be_expensive;
 use crate::machine::activity::{Activity, FinishedCompaction};
@@ -133,5 +135,5 @@ impl From<KvReader> for Arc<WatchHub> {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock().unwrap_or_else(recover)
 }

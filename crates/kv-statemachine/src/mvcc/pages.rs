@@ -5,8 +5,9 @@
 //! page, it only has to subtract the keys in between.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
+use balsa_panics::recover;
 use bytes::Bytes;
 
 use crate::types::request::KeyRange;
@@ -40,7 +41,7 @@ impl PageCount {
 impl PageCounts {
     /// The start and the count of the nearest page that begins at or before `range`.
     pub fn find(&self, range: &KeyRange, revision: i64) -> Option<(Bytes, u64)> {
-        let pages = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let pages = self.0.lock().unwrap_or_else(recover);
         let earlier = pages.iter().filter(|page| page.precedes(range, revision));
         earlier.map(|page| (page.range.key.clone(), page.count)).max()
     }
@@ -51,7 +52,7 @@ impl PageCounts {
             return;
         }
 
-        let mut pages = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pages = self.0.lock().unwrap_or_else(recover);
         pages.retain(|page| !page.precedes(range, revision));
         if pages.len() == LISTS {
             pages.pop_front();

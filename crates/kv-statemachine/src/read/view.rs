@@ -1,9 +1,10 @@
 //! An immutable view of the store, readable from any thread.
 
 use std::fmt;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, RwLock, RwLockReadGuard};
 
 use balsa_budget::Meter;
+use balsa_panics::recover;
 use balsa_raft_core::{Membership, NodeId, Position};
 use balsa_raft_storage::{Keyspace, StateStore, StateView, StorageError};
 use bytes::Bytes;
@@ -411,10 +412,10 @@ impl LatestView {
 
     /// Borrows the view. Commits block while the guard is held.
     pub fn read(&self) -> RwLockReadGuard<'_, KvView> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
+        self.0.read().unwrap_or_else(recover)
     }
 
     pub fn set(&self, view: KvView) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = view;
+        *self.0.write().unwrap_or_else(recover) = view;
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use balsa_panics::recover;
 use balsa_raft_core::NodeId;
 
 use crate::transport::PeerCounts;
@@ -23,7 +24,7 @@ pub struct Counters {
 impl Counters {
     /// The counters of one peer.
     pub fn peer(&self, peer: NodeId) -> Arc<PeerCounters> {
-        let mut peers = self.peers.lock().expect("lock is not poisoned");
+        let mut peers = self.peers.lock().unwrap_or_else(recover);
         let known = peers.contains_key(&peer) || peers.len() < MAX_PEERS;
         let peer = if known { peer } else { NodeId(0) };
         Arc::clone(peers.entry(peer).or_default())
@@ -31,7 +32,7 @@ impl Counters {
 
     /// The current counts.
     pub fn read(&self) -> BTreeMap<NodeId, PeerCounts> {
-        let peers = self.peers.lock().expect("lock is not poisoned");
+        let peers = self.peers.lock().unwrap_or_else(recover);
         peers.iter().map(|(peer, counters)| (*peer, counters.read())).collect()
     }
 }

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use balsa_panics::recover;
 use balsa_proto::balsa::raft::v1 as wire;
 use balsa_proto::balsa::raft::v1::peer_client::PeerClient;
 use balsa_raft_core::NodeId;
@@ -243,7 +244,7 @@ impl LaneTask {
 
     fn set_channel(&self, channel: Option<(Channel, Welcome)>) {
         if self.lane == Lane::Urgent {
-            *self.channel.lock().expect("lock is not poisoned") = channel;
+            *self.channel.lock().unwrap_or_else(recover) = channel;
         }
     }
 
@@ -495,7 +496,7 @@ impl LaneQueue {
     }
 
     fn lock(&self) -> MutexGuard<'_, QueueState> {
-        self.state.lock().expect("lock is not poisoned")
+        self.state.lock().unwrap_or_else(recover)
     }
 }
 

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use balsa_panics::recover;
 use balsa_raft_core::NodeId;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -154,13 +155,13 @@ impl Link {
 
     /// An open connection to the peer, for unary calls; `None` if there is none.
     pub fn channel(&self) -> Option<Channel> {
-        let open = self.channel.lock().expect("lock is not poisoned");
+        let open = self.channel.lock().unwrap_or_else(recover);
         open.as_ref().map(|(channel, _)| channel.clone())
     }
 
     /// The peer's response to the handshake. `None` if there is no open connection.
     pub fn welcome(&self) -> Option<Welcome> {
-        let open = self.channel.lock().expect("lock is not poisoned");
+        let open = self.channel.lock().unwrap_or_else(recover);
         open.as_ref().map(|(_, welcome)| *welcome)
     }
 
@@ -205,12 +206,12 @@ impl Link {
 
     /// The id of the peer's data directory, as recorded in the membership.
     pub fn recorded_storage_id(&self) -> Option<u64> {
-        *self.recorded_storage_id.lock().expect("lock is not poisoned")
+        *self.recorded_storage_id.lock().unwrap_or_else(recover)
     }
 
     /// Sets the recorded id of the peer's data directory.
     pub fn record_storage_id(&self, storage_id: Option<u64>) {
-        *self.recorded_storage_id.lock().expect("lock is not poisoned") = storage_id;
+        *self.recorded_storage_id.lock().unwrap_or_else(recover) = storage_id;
     }
 
     /// Sets whether the peer is no longer a member. Returns whether that changed.

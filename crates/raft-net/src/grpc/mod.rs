@@ -45,6 +45,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use async_trait::async_trait;
+use balsa_panics::recover;
 use balsa_raft_core::NodeId;
 use bytes::Bytes;
 use tokio::net::lookup_host;
@@ -220,7 +221,7 @@ impl GrpcTransport {
     }
 
     fn port(&self) -> MutexGuard<'_, Port> {
-        self.port.lock().expect("lock is not poisoned")
+        self.port.lock().unwrap_or_else(recover)
     }
 
     fn link(&self, peer: NodeId) -> Option<Arc<Link>> {

@@ -17,6 +17,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 
+use balsa_panics::recover;
 use balsa_raft_core::{Incarnation, NodeId};
 use tokio_util::sync::CancellationToken;
 
@@ -167,7 +168,7 @@ impl PeerProcesses {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("lock is not poisoned")
+        self.state.lock().unwrap_or_else(recover)
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use balsa_panics::recover;
 use balsa_raft_core::{Incarnation, NodeId};
 use tokio_util::sync::CancellationToken;
 
@@ -66,7 +67,7 @@ impl Shared {
 
     /// The links to all peers.
     pub fn links(&self) -> MutexGuard<'_, BTreeMap<NodeId, Arc<Link>>> {
-        self.links.lock().expect("lock is not poisoned")
+        self.links.lock().unwrap_or_else(recover)
     }
 
     /// The link to one peer.
@@ -129,7 +130,7 @@ impl Shared {
     }
 
     fn rejections(&self) -> MutexGuard<'_, BTreeMap<(NodeId, bool), HandshakeError>> {
-        self.rejections.lock().expect("lock is not poisoned")
+        self.rejections.lock().unwrap_or_else(recover)
     }
 
     /// Records an open stream from or to a peer, until the guard is dropped. All events from the
@@ -200,13 +201,13 @@ pub struct ReportedAddresses {
 impl ReportedAddresses {
     /// This node's addresses, from its membership.
     pub fn own(&self) -> Vec<String> {
-        self.own.lock().expect("lock is not poisoned").clone()
+        self.own.lock().unwrap_or_else(recover).clone()
     }
 
     /// Sets this node's addresses.
     pub fn set_own(&self, addresses: &[PeerAddress]) {
         let urls = addresses.iter().map(PeerAddress::url).collect();
-        *self.own.lock().expect("lock is not poisoned") = urls;
+        *self.own.lock().unwrap_or_else(recover) = urls;
     }
 
     /// Records the addresses from a node's handshake. Invalid ones are ignored.
@@ -242,7 +243,7 @@ impl ReportedAddresses {
     }
 
     fn reported(&self) -> MutexGuard<'_, BTreeMap<NodeId, Vec<PeerAddress>>> {
-        self.reported.lock().expect("lock is not poisoned")
+        self.reported.lock().unwrap_or_else(recover)
     }
 }
 

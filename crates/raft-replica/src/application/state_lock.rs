@@ -8,9 +8,10 @@
 //! would always be faster than a task that must first be woken, so it lets those readers go first,
 //! for a limited time.
 
-use std::sync::{Condvar, Mutex, PoisonError, RwLock, TryLockError};
+use std::sync::{Condvar, Mutex, RwLock, TryLockError};
 use std::time::Duration;
 
+use balsa_panics::recover;
 use tokio::sync::Notify;
 
 use crate::workers::lock;
@@ -61,14 +62,14 @@ impl<T> StateLock<T> {
 
     /// Reads the value on a thread that may block.
     pub fn read_blocking<R>(&self, read: impl FnOnce(&T) -> R) -> R {
-        read(&self.value.read().unwrap_or_else(PoisonError::into_inner))
+        read(&self.value.read().unwrap_or_else(recover))
     }
 
     /// Changes the value. This blocks. If `write` panics, readers wait until the next write.
     pub fn write<R>(&self, write: impl FnOnce(&mut T) -> R) -> R {
         self.let_readers_go_first();
 
-        let result = write(&mut self.value.write().unwrap_or_else(PoisonError::into_inner));
+        let result = write(&mut self.value.write().unwrap_or_else(recover));
         self.released.notify_waiters();
         result
     }
@@ -81,7 +82,7 @@ impl<T> StateLock<T> {
 
         let waited =
             self.queue_emptied.wait_timeout_while(queue, READERS_TURN, |queue| queue.readers > 0);
-        let (mut queue, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let (mut queue, _) = waited.unwrap_or_else(recover);
         // A reader that is not polled delays only this write.
         *queue = ReaderQueue { generation: queue.generation + 1, readers: 0 };
     }

@@ -5,8 +5,9 @@
 //! to wait.
 
 use std::ops::Deref;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use balsa_panics::recover;
 use tokio::sync::Notify;
 
 /// Creates a channel with its first value, which the receiver has seen.
@@ -177,11 +178,11 @@ struct State<T> {
 
 impl<T> Shared<T> {
     fn read(&self) -> RwLockReadGuard<'_, State<T>> {
-        self.state.read().unwrap_or_else(PoisonError::into_inner)
+        self.state.read().unwrap_or_else(recover)
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, State<T>> {
-        self.state.write().unwrap_or_else(PoisonError::into_inner)
+        self.state.write().unwrap_or_else(recover)
     }
 }
 

@@ -25,6 +25,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, TryLockError};
 use std::time::Duration;
 
+use balsa_panics::recover;
 use balsa_raft_core::{Event, Index, NodeId, RoleName, Status, Term, Time};
 use balsa_raft_driver::queues::{Inboxes, Notice, Outgoing, Output, RaftInbox};
 use balsa_raft_driver::raft_worker::RaftWorker;
@@ -698,7 +699,7 @@ impl<R> Drop for StopOthers<R> {
 /// Locks a mutex, ignoring poisoning. The data is still consistent, since no code that can panic
 /// changes it in several steps.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+    mutex.lock().unwrap_or_else(recover)
 }
 
 /// The message of a panic.

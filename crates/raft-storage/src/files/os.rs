@@ -10,9 +10,11 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::Duration;
+
+use balsa_panics::recover;
 
 use super::{File, Files, Lock};
 
@@ -386,7 +388,7 @@ fn freed_bytes(metadata: &fs::Metadata) -> u64 {
 }
 
 fn removed_files() -> MutexGuard<'static, RemovedFiles> {
-    REMOVED_FILES.lock().unwrap_or_else(PoisonError::into_inner)
+    REMOVED_FILES.lock().unwrap_or_else(recover)
 }
 
 #[cfg(test)]

@@ -3,8 +3,9 @@
 use std::fmt;
 use std::io;
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use balsa_panics::recover;
 use balsa_raft_core::Random;
 use balsa_raft_core::planted;
 use bytes::Bytes;
@@ -63,7 +64,7 @@ impl MemoryState {
     }
 
     fn current(&self) -> MutexGuard<'_, LiveState> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+        self.current.lock().unwrap_or_else(recover)
     }
 }
 
@@ -315,7 +316,7 @@ impl MemoryDisk {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, DurableState> {
-        self.durable.lock().unwrap_or_else(PoisonError::into_inner)
+        self.durable.lock().unwrap_or_else(recover)
     }
 }
 

@@ -21,9 +21,10 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use balsa_panics::recover;
 use rocksdb::checkpoint::Checkpoint as RocksDbCheckpoint;
 
 use super::database::{self, Database, RocksView, invalid_input};
@@ -114,7 +115,7 @@ impl PinnedState {
 
     /// Captures the state if necessary, and returns the result.
     fn captured(&self) -> MutexGuard<'_, Capture> {
-        let mut capture_state = self.capture_state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut capture_state = self.capture_state.lock().unwrap_or_else(recover);
         if matches!(*capture_state, Capture::Pending) {
             *capture_state = self.capture_files().unwrap_or_else(Capture::Failed);
         }

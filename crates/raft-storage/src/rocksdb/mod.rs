@@ -50,8 +50,9 @@ use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
+use balsa_panics::recover;
 use balsa_raft_core::{NodeId, Random};
 use bytes::Bytes;
 
@@ -219,12 +220,12 @@ impl RocksState {
     }
 
     fn database(&self) -> Arc<Database> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.current.lock().unwrap_or_else(recover).clone()
     }
 
     /// Locks the writer. Fails if an earlier write failed.
     fn writer(&self) -> Result<MutexGuard<'_, Writer>, StorageError> {
-        let writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let writer = self.writer.lock().unwrap_or_else(recover);
         if writer.failed {
             return Err(StorageError::rejected_after_error(self.files.describe("")));
         }
@@ -365,14 +366,14 @@ impl StateStore for RocksState {
             pointer.write(&self.files)?;
             writer.pointer = pointer;
 
-            let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut current = self.current.lock().unwrap_or_else(recover);
             std::mem::replace(&mut *current, Arc::new(database)).remove_on_drop();
             Ok(())
         })
     }
 
     fn install_unfinished(&self) -> bool {
-        self.writer.lock().unwrap_or_else(PoisonError::into_inner).pointer.installing
+        self.writer.lock().unwrap_or_else(recover).pointer.installing
     }
 
     fn finish_install(&self) -> Result<(), StorageError> {
@@ -385,7 +386,7 @@ impl StateStore for RocksState {
     }
 
     fn reclaim(&self, has_room: &mut dyn FnMut(u64) -> bool) -> Result<bool, StorageError> {
-        let _lock = self.compaction_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _lock = self.compaction_lock.lock().unwrap_or_else(recover);
         let (database, _guard) = {
             let mut writer = self.writer()?;
             writer.capture_pin();
@@ -437,7 +438,7 @@ struct CompactionGuard<'a>(&'a Mutex<Writer>);
 
 impl Drop for CompactionGuard<'_> {
     fn drop(&mut self) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).is_compacting = false;
+        self.0.lock().unwrap_or_else(recover).is_compacting = false;
     }
 }
 

@@ -12,8 +12,9 @@
 //! most that many bytes, and the index stays small.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use balsa_panics::recover;
 use balsa_raft_core::{Entry, Index};
 
 use super::buffered::BufferedFile;
@@ -37,7 +38,7 @@ impl SharedIndex {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, LogIndex> {
-        self.index.lock().unwrap_or_else(PoisonError::into_inner)
+        self.index.lock().unwrap_or_else(recover)
     }
 }
 

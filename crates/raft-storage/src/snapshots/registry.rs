@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use balsa_panics::recover;
 use balsa_raft_core::{NodeId, TransferId};
 
 use super::manifest::Manifest;
@@ -23,11 +24,11 @@ pub(super) struct StoredSnapshot {
 
 impl StoredSnapshot {
     pub(super) fn directory(&self) -> String {
-        self.directory.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.directory.lock().unwrap_or_else(recover).clone()
     }
 
     fn set_dir(&self, name: String) {
-        *self.directory.lock().unwrap_or_else(PoisonError::into_inner) = name;
+        *self.directory.lock().unwrap_or_else(recover) = name;
     }
 }
 
@@ -253,7 +254,7 @@ impl Registry {
     }
 
     fn contents(&self) -> MutexGuard<'_, Contents> {
-        self.contents.lock().unwrap_or_else(PoisonError::into_inner)
+        self.contents.lock().unwrap_or_else(recover)
     }
 }
 

@@ -20,9 +20,10 @@ use std::io::{self, Write as _};
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use balsa_panics::recover;
 use serde_json::Value;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
@@ -332,7 +333,7 @@ impl Outputs {
         for output in &self.0 {
             match output {
                 Output::RegularFile(file) => {
-                    let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut file = file.lock().unwrap_or_else(recover);
                     let _ = file.write_all(line.as_bytes());
                 }
                 Output::Queued(queue) => queue.push(level, line),

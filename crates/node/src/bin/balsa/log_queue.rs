@@ -9,9 +9,10 @@
 //! ```
 
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Instant;
 
+use balsa_panics::recover;
 use tracing::Level;
 
 /// How many bytes of lines may wait, besides those that are being written. Errors may use as much
@@ -108,13 +109,13 @@ impl LineQueue {
     /// Waits for lines. Returns them, and the number of all lines lost so far.
     fn take_batch(&self) -> (Vec<(Level, String)>, u64) {
         let state = self.changed.wait_while(self.lock(), |state| state.lines.is_empty());
-        let mut state = state.unwrap_or_else(PoisonError::into_inner);
+        let mut state = state.unwrap_or_else(recover);
         state.bytes = 0;
         (std::mem::take(&mut state.lines), state.lost)
     }
 
     fn lock(&self) -> MutexGuard<'_, QueueState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(recover)
     }
 }
 

@@ -1,8 +1,9 @@
 //! Reads log entries concurrently with writes.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use balsa_panics::recover;
 use balsa_raft_core::{Entry, Index};
 use rocksdb::{IteratorMode, ReadOptions};
 
@@ -67,7 +68,7 @@ impl SharedLog {
     }
 
     fn readable(&self) -> MutexGuard<'_, VersionedRange> {
-        self.readable.lock().unwrap_or_else(PoisonError::into_inner)
+        self.readable.lock().unwrap_or_else(recover)
     }
 
     fn read_rows(
