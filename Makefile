@@ -84,12 +84,13 @@ PARTS ?=
 LONG_PARTS := lints release libraries nodes stress timings sim instructions console kubebench platforms
 
 # The process tests that recover, copy or replace a state, so that RocksDB matters to them.
-STATEFUL := a_restart_keeps auth::restarts:: basics:: compaction:: crashes:: durability:: identity:: \
+STATEFUL := a_restart_keeps auth::restarts:: basics:: compaction:: crashes:: durability:: hostile_peers:: identity:: \
 	isolation:: linearizable:: members:: monitor:: monitoring:: offline:: readiness:: \
 	revision_bump:: watches:: --skip many_watches
 
 # What `make fuzz` runs, and for how many seconds each.
-FUZZ_TARGETS ?= frames memberships log snapshots commands installations backups requests tokens
+FUZZ_TARGETS ?= frames memberships log snapshots commands installations backups requests tokens \
+	connections replies certificates archives
 FUZZ_SECONDS ?= 60
 
 .PHONY: help run test deps build install dist test-all test-full test-long compat move-test deploy-test check sim sim-nodes

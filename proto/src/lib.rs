@@ -23,11 +23,15 @@
 
 pub mod append;
 #[cfg(feature = "grpc")]
+mod channel;
+#[cfg(feature = "grpc")]
 mod checksum_codec;
 pub mod checksummed;
 #[cfg(feature = "grpc")]
 pub mod gateway;
 
+#[cfg(feature = "grpc")]
+pub use channel::{Channel, ResponseFuture};
 #[cfg(feature = "grpc")]
 pub use checksum_codec::{ChecksumCodec, ChecksumDecoder, ChecksumEncoder, checksum_error};
 

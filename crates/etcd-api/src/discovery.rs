@@ -12,6 +12,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use balsa_panics::{Scope, contain};
+use balsa_proto::Channel;
 use balsa_proto::etcdserverpb::auth_client::AuthClient;
 use balsa_proto::etcdserverpb::kv_client::KvClient;
 use balsa_proto::etcdserverpb::{AuthenticateRequest, PutRequest, RangeRequest};
@@ -22,7 +24,6 @@ use balsa_raft_net::{Backoff, PeerAddress};
 use balsa_raft_replica::membership::member_id;
 use tokio::time::{sleep, timeout};
 use tonic::metadata::AsciiMetadataValue;
-use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 /// How often to poll while members are missing.
@@ -121,7 +122,9 @@ impl DiscoveryService {
 
         loop {
             for endpoint in &self.endpoints {
-                match self.join_at(endpoint, &options, name, peer_urls, &mut has_sent_own).await {
+                let attempt = self.join_at(endpoint, &options, name, peer_urls, &mut has_sent_own);
+                let result = contain(Scope::Dial, attempt).await;
+                match result.unwrap_or_else(|panic| Err(transient(panic))) {
                     Ok(others) => return Ok(others),
                     Err(AttemptError::Permanent(error)) => return Err(error),
                     Err(AttemptError::Transient(error)) => {

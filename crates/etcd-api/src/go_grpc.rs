@@ -43,13 +43,6 @@ pub fn check_head<B>(request: &Request<B>) -> Result<Option<Duration>, HeadRejec
         return reject(StatusCode::UNSUPPORTED_MEDIA_TYPE, Code::InvalidArgument, text);
     }
 
-    if request.version() != Version::HTTP_2 && headers.contains_key(header::ORIGIN) {
-        // Only browsers send `Origin`. Any web page could call the services this way, because
-        // `access` does not check hosts and origins on gRPC paths.
-        let text = "gRPC requires HTTP/2".to_owned();
-        return reject(StatusCode::HTTP_VERSION_NOT_SUPPORTED, Code::Internal, text);
-    }
-
     let limit = match timeout(headers).and_then(|limit| check_metadata(headers).map(|()| limit)) {
         Ok(limit) => limit,
         Err(text) => return reject(StatusCode::BAD_REQUEST, Code::Internal, text),

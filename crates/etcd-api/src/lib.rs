@@ -117,6 +117,7 @@ use std::time::Duration;
 use balsa_budget::{Limits, Pool};
 use balsa_kv_service::server::{Backend, Pools};
 use balsa_kv_service::{Client, ClientLimits};
+use balsa_raft_net::listener::Backlog;
 use balsa_raft_net::socket::ListenAddress;
 use balsa_raft_replica::OwnedRuntime;
 use tokio::runtime::{Builder, Handle};
@@ -127,7 +128,8 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use auth::Authenticator;
-use connection::{ConnectionHandler, ConnectionTable};
+use connection::{ConnectionHandler, ConnectionTable, Port};
+use options::max_backlog;
 use router::Routers;
 
 pub use auth::{Jwt, JwtError};
@@ -135,8 +137,11 @@ pub use balsa_console::{Mode as ConsoleMode, is_built as has_console};
 pub use balsa_raft_net::listener::Listener;
 pub use discovery::{DiscoveryError, DiscoveryService};
 pub use metrics::{Metrics, MetricsLevel};
+// For the fuzzer, and not part of the API.
+#[doc(hidden)]
+pub use metrics::push_metrics;
 pub use options::{Listeners, Options};
-pub use otlp::{Collector, CollectorAddress, ExportHeaders, Traces, TracesError};
+pub use otlp::{Collector, CollectorAddress, ExportHeaders, Traces};
 pub use slow::SlowThresholds;
 pub use startup_probes::StartupProbes;
 pub use version::{API_VERSION, BALSA_VERSION};
@@ -146,10 +151,12 @@ pub use {balsa_kv_service as kv_service, balsa_raft_net as raft_net};
 
 /// How often to call [`Metrics::upkeep`].
 const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
-/// The maximum number of connections to the metrics listeners.
+/// The maximum number of connections to the metrics listeners, and of those that wait for room.
 const METRICS_CONNECTIONS: usize = 64;
-/// The memory for those connections and their calls, in bytes.
-const METRICS_CALLS: Limits = Limits { common: 8 << 20, reserve: 0, share: u64::MAX, minimum: 0 };
+/// The memory for those connections and their calls, in bytes. Each has its part of the reserve, so
+/// the requests of others leave room for a probe.
+const METRICS_CALLS: Limits =
+    Limits { common: 8 << 20, reserve: 8 << 20, share: u64::MAX, minimum: 96 << 10 };
 
 /// Serves etcd's API for one node, on its own threads.
 ///
@@ -273,13 +280,23 @@ impl Server {
             drain_timeout: options.drain_timeout,
         };
 
+        let auth = client.clone();
+        let is_auth_enabled = move || auth.auth().status().is_enabled;
+        let pools = client.pools().clone();
         let for_clients =
-            server.add_table(options.max_connections(), client.pools().clone(), &client);
-        // Separate limits, so that probes and scrapes succeed whatever clients hold.
-        let metrics_pools = Pools { calls: Pool::new(METRICS_CALLS), ..client.pools().clone() };
-        let for_metrics = server.add_table(METRICS_CONNECTIONS, metrics_pools, &client);
+            server.add_port(options.max_connections(), max_backlog(), pools, is_auth_enabled);
 
-        let router = if listeners.http.is_empty() { routers.all } else { routers.grpc };
+        // Separate limits, so that probes and scrapes succeed whatever clients hold. Nobody there is
+        // a user, so no open request protects a connection.
+        let pools = Pools { calls: Pool::new(METRICS_CALLS), ..client.pools().clone() };
+        let for_metrics = server.add_port(METRICS_CONNECTIONS, METRICS_CONNECTIONS, pools, || true);
+
+        // gRPC needs HTTP/2. A reverse proxy would otherwise lend its certificate to any request.
+        let (http1, http2) = if listeners.http.is_empty() {
+            (routers.http.clone(), routers.all)
+        } else {
+            (routers.nothing, routers.grpc)
+        };
 
         // While HTTP/2 is withheld, probes and browsers must not choose it.
         let ready = CancellationToken::new();
@@ -287,16 +304,16 @@ impl Server {
         let with_grpc = listeners.clients.into_iter().map(prefer_http1).collect();
         server.spawn(follow_node(client.clone(), ready, server.health.clone()));
 
-        for (listeners, router, (pools, table), withholds_http2_for) in [
-            (with_grpc, router, &for_clients, Some(client.clone())),
-            (listeners.http, routers.http, &for_clients, None),
-            (listeners.metrics, routers.metrics, &for_metrics, None),
+        for (listeners, http1_router, http2_router, port, withholds_http2_for) in [
+            (with_grpc, http1, http2, &for_clients, Some(client.clone())),
+            (listeners.http, routers.http.clone(), routers.http, &for_clients, None),
+            (listeners.metrics, routers.metrics.clone(), routers.metrics, &for_metrics, None),
         ] {
             let handler = ConnectionHandler {
-                router,
+                http1_router,
+                http2_router,
                 options: Arc::new(options.clone()),
-                pools: Arc::clone(pools),
-                table: Arc::clone(table),
+                port: Arc::clone(port),
                 metrics: Arc::clone(&metrics),
                 withholds_http2_for,
                 stop: server.stop.clone(),
@@ -341,19 +358,18 @@ impl Server {
         }
     }
 
-    /// Creates a table for connections that are charged to `pools`, and returns both.
-    fn add_table(
+    /// Creates the limits for the connections of a port, which are charged to `pools`.
+    fn add_port(
         &self,
         max_connections: usize,
+        max_backlog: usize,
         pools: Pools,
-        client: &Backend,
-    ) -> (Arc<Pools>, Arc<ConnectionTable>) {
-        let client = client.clone();
-        let is_auth_enabled = move || client.auth().status().is_enabled;
+        requires_user: impl Fn() -> bool + Send + Sync + 'static,
+    ) -> Arc<Port> {
         let memory = pools.calls.account().empty_permit();
-        let table = ConnectionTable::new(max_connections, memory, is_auth_enabled);
+        let table = ConnectionTable::new(max_connections, memory, requires_user);
         self.spawn(Arc::clone(&table).keep_headroom());
-        (Arc::new(pools), table)
+        Arc::new(Port { backlog: Backlog::new("client", max_backlog), table, pools })
     }
 
     fn listen(&mut self, listener: Listener, handler: ConnectionHandler) -> io::Result<()> {

@@ -14,6 +14,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
+use balsa_panics::{Scope, catch};
 use balsa_raft_replica::Trace;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
@@ -28,7 +29,7 @@ use crate::status;
 ///
 /// # Errors
 ///
-/// If the server stops.
+/// If the server stops, or the work panics.
 pub async fn run<T: Send + 'static>(
     call: &Call,
     work: impl FnOnce() -> T + Send + 'static,
@@ -40,13 +41,13 @@ pub async fn run<T: Send + 'static>(
         let thread = turn.await;
         let work = move || {
             let _thread = thread;
-            work()
+            catch(Scope::Request, work)
         };
         spawn_blocking(work).await
     });
 
     match AbortOnDropHandle::new(task).await {
-        Ok(Ok(output)) => Ok(output),
+        Ok(Ok(output)) => output.map_err(|panic| Status::internal(panic.to_string())),
         Ok(Err(_)) | Err(_) => Err(status::stopped()),
     }
 }
@@ -56,7 +57,7 @@ pub async fn run<T: Send + 'static>(
 ///
 /// # Errors
 ///
-/// If the server stops.
+/// If the server stops, or the work panics.
 pub async fn drive<F>(call: &Call, mut future: F) -> Result<F::Output, Status>
 where
     F: Future<Output: Send> + Unpin + Send + 'static,

@@ -87,7 +87,7 @@ impl Options {
     /// The maximum number of client connections.
     pub(super) fn max_connections(&self) -> usize {
         let limit = open_files_limit();
-        let files = limit - FILES_OF_NODE.min(limit / 2) - max_duplicated_sockets();
+        let files = limit - FILES_OF_NODE.min(limit / 2) - max_duplicated_sockets() - max_backlog();
         self.connections.unwrap_or(files)
     }
 
@@ -100,6 +100,11 @@ impl Options {
 fn open_files_limit() -> usize {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX)
+}
+
+/// How many client connections may wait for room.
+pub(super) fn max_backlog() -> usize {
+    (open_files_limit() / 32).min(1024)
 }
 
 /// How many HTTP/1 connections may have a second file descriptor.

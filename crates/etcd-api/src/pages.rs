@@ -9,6 +9,7 @@ use std::time::Instant;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Extension, Path, Query, State};
+use axum::middleware::{Next, from_fn_with_state};
 use axum::routing::any;
 use balsa_kv_service::server::Backend;
 use balsa_kv_service::{Consistency, Error};
@@ -17,6 +18,7 @@ use balsa_kv_statemachine::{Alarm, AlarmKind, KeyRange, RangeRequest};
 use balsa_raft_core::RoleName;
 use balsa_raft_net::MemberStatus;
 use balsa_raft_net::Page;
+use balsa_raft_net::turns::Turns;
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use serde::Deserialize;
@@ -31,6 +33,10 @@ const PLAIN: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8")
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const PROMETHEUS: HeaderValue =
     HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+
+/// A connection with more open requests gets no further page. This is the limit of Go's HTTP/2
+/// server.
+const MAX_OPEN_REQUESTS: u64 = 250;
 
 /// The state shared by the handlers.
 #[derive(Clone)]
@@ -129,6 +135,25 @@ pub fn console_router(mode: balsa_console::Mode, has_gateway: bool) -> Router {
 
     let paths = ["", "/", "/{*file}"].map(|rest| format!("{}{rest}", balsa_console::PATH));
     paths.iter().fold(Router::new(), |router, path| router.route(path, serve.clone()))
+}
+
+/// Makes the requests for these pages take turns by address. They need no user, and the checks of a
+/// flood would otherwise all become runnable at once, ahead of everybody's calls.
+pub fn in_turns(pages: Router) -> Router {
+    pages.route_layer(from_fn_with_state(Arc::default(), take_turns))
+}
+
+async fn take_turns(
+    State(turns): State<Arc<Turns>>,
+    request: Request<Body>,
+    page: Next,
+) -> Response<Body> {
+    let call = Call::from_extensions(request.extensions());
+    if call.connection.open_calls.get() > MAX_OPEN_REQUESTS {
+        return failure(StatusCode::TOO_MANY_REQUESTS, call.reject().message());
+    }
+    let address = call.connection.address.map(|address| address.ip());
+    turns.run(address, page.run(request)).await
 }
 
 /// The redirect to the console, if a browser has sent this request for `/`. Other clients must get

@@ -21,7 +21,7 @@ use balsa_proto::etcdserverpb::watch_server::WatchServer;
 use balsa_proto::v3electionpb::election_server::ElectionServer;
 use balsa_proto::v3lockpb::lock_server::LockServer;
 use balsa_raft_net::codec::MAX_CONTENT_BYTES;
-use http::{Request, Response, header};
+use http::{Request, Response};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::server::NamedService;
@@ -31,7 +31,7 @@ use tower_service::Service;
 use crate::access::{self, AccessPolicy};
 use crate::admission::{Admission, AdmissionChecks};
 use crate::auth::Authenticator;
-use crate::go_grpc::{unknown_method, unknown_service};
+use crate::go_grpc::{is_call, unknown_method, unknown_service};
 use crate::metrics::{CallCounter, Metrics};
 use crate::options::Options;
 use crate::pages::PageState;
@@ -52,6 +52,8 @@ pub struct Routers {
     pub http: Router,
     /// For metrics and health checks only.
     pub metrics: Router,
+    /// Responds to everything with 404.
+    pub nothing: Router,
     /// Sets the status of the standard gRPC health service.
     pub health: HealthReporter,
 }
@@ -130,15 +132,15 @@ impl Routers {
 
         let pages = PageState::new(client.clone(), Arc::clone(metrics));
         let mut http = pages::router(pages.clone());
+        if let Some(mode) = options.console {
+            http = http.merge(pages::console_router(mode, options.has_gateway));
+        }
+        http = pages::in_turns(http);
 
         if options.has_gateway {
             let calls =
                 gateway::router(grpc.clone(), Some(authenticator), Arc::clone(metrics), options);
             http = http.merge(calls.route_layer(from_fn_with_state(gate, gateway::when_ready)));
-        }
-
-        if let Some(mode) = options.console {
-            http = http.merge(pages::console_router(mode, options.has_gateway));
         }
 
         if options.console.is_some() && options.has_gateway {
@@ -157,12 +159,13 @@ impl Routers {
             .fallback_service(fallback.clone())
             .layer(from_fn_with_state(Arc::new(access), access::check));
 
-        let monitoring = pages::metrics_router(pages);
+        let monitoring = pages::in_turns(pages::metrics_router(pages));
         Routers {
             all: grpc.clone().fallback_service(http.clone()),
             grpc,
             http,
-            metrics: monitoring.fallback_service(fallback),
+            metrics: monitoring.fallback_service(fallback.clone()),
+            nothing: Router::new().fallback_service(fallback),
             health,
         }
     }
@@ -255,8 +258,7 @@ impl Fallback {
     }
 
     fn respond<B>(&self, request: &Request<B>) -> Response<Body> {
-        let content = request.headers().get(header::CONTENT_TYPE);
-        if content.is_some_and(|content| content.as_bytes().starts_with(b"application/grpc")) {
+        if is_call(request) {
             return self.rejection(request.uri().path()).into_http();
         }
 
@@ -294,12 +296,15 @@ impl<B> Service<Request<B>> for Fallback {
 
 #[cfg(test)]
 mod tests {
-    use http::StatusCode;
+    use http::{StatusCode, Version, header};
 
     use super::*;
 
     fn response_to(path: &str, content: &str) -> Response<Body> {
-        let request = Request::post(path).header(header::CONTENT_TYPE, content).body(());
+        let request = Request::post(path)
+            .version(Version::HTTP_2)
+            .header(header::CONTENT_TYPE, content)
+            .body(());
         let fallback = Fallback::new(Arc::new(Metrics::default()));
         fallback.respond(&request.expect("the request is valid"))
     }

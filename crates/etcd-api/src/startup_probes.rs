@@ -7,15 +7,16 @@
 use std::convert::Infallible;
 use std::future::ready;
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use balsa_raft_net::listener::{ConnectionLimit, Listener};
+use balsa_panics::Scope;
+use balsa_raft_net::grpc::ContainedExecutor;
+use balsa_raft_net::listener::{self, Backlog, BacklogEntry, Listener};
 use http::{Request, Response, StatusCode, Uri};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::TokioIo;
 use hyper_util::server::conn::auto::Builder;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -26,7 +27,7 @@ use crate::METRICS_CONNECTIONS;
 use crate::pages::failure;
 use crate::redirect;
 
-/// How long a connection may stay open, so that idle ones do not lock the probes out.
+/// How long a connection may stay open.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(5);
 
 /// Serves the metrics port until a [`Server`](crate::Server) can.
@@ -45,23 +46,14 @@ impl StartupProbes {
     pub fn serve(listeners: Vec<Listener>, runtime: &Handle) -> io::Result<StartupProbes> {
         let stop = CancellationToken::new();
         let probes = StartupProbes { tasks: TaskTracker::new(), stop: stop.clone().drop_guard() };
-        let limit = Arc::new(ConnectionLimit::new("client", METRICS_CONNECTIONS));
+        let backlog = Backlog::new("client", METRICS_CONNECTIONS);
 
+        // Connections never leave the backlog, so a new one always displaces an old one.
+        let serve = |incoming, entry: BacklogEntry| async move {
+            entry.wait_for(timeout(CONNECTION_LIFETIME, serve_connection(incoming))).await;
+        };
         for listener in listeners {
-            let closed = stop.clone();
-
-            let serve = move |stream| async move {
-                let service = service_fn(|request: Request<Incoming>| {
-                    ready(Ok::<_, Infallible>(respond(request.uri())))
-                });
-                let mut builder = Builder::new(TokioExecutor::new());
-                builder.http1().keep_alive(false);
-                let connection = builder.serve_connection(TokioIo::new(stream), service);
-                // The client reports errors.
-                let _ = closed.run_until_cancelled(timeout(CONNECTION_LIFETIME, connection)).await;
-            };
-
-            listener.serve(runtime, &probes.tasks, &stop, &limit, serve)?;
+            listener.serve(runtime, &probes.tasks, &stop, &backlog, serve)?;
         }
         Ok(probes)
     }
@@ -72,6 +64,17 @@ impl StartupProbes {
         self.tasks.close();
         self.tasks.wait().await;
     }
+}
+
+async fn serve_connection(incoming: listener::Incoming) {
+    let Some(stream) = incoming.handshake(|_| true).await else { return };
+    let service =
+        service_fn(|request: Request<Incoming>| ready(Ok::<_, Infallible>(respond(request.uri()))));
+
+    let mut builder = Builder::new(ContainedExecutor(Scope::Request));
+    builder.http1().keep_alive(false);
+    // The client reports errors.
+    let _ = builder.serve_connection(TokioIo::new(stream), service).await;
 }
 
 fn respond(uri: &Uri) -> Response<Body> {

@@ -68,7 +68,11 @@ pub mod socket;
 pub mod srv;
 #[cfg(feature = "grpc")]
 pub mod tls;
+// Shared with Balsa's other crates, and not part of the API.
 mod transport;
+#[cfg(feature = "grpc")]
+#[doc(hidden)]
+pub mod turns;
 
 pub use address::{InvalidAddress, PeerAddress};
 pub use backoff::Backoff;

@@ -1,20 +1,23 @@
 //! Accepts connections, on the client port and on the peer port.
 //!
 //! ```text
-//!   permit of the ConnectionLimit ─▶ accept ─▶ a task ─▶ TLS handshake ─▶ the port's handler
+//!   accept ─▶ a task, with an entry in the Backlog ─▶ the port admits it ─▶ it is served
 //! ```
 //!
-//! The loop never waits for a client or a peer. Each connection has its own task.
+//! The loop never waits for a client, nor for the port to have room. Otherwise a health probe would
+//! queue in the kernel behind everybody else's connections. So connections wait in a [`Backlog`]
+//! instead, which knows their addresses.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::future::ready;
 use std::io;
 use std::net::{self, IpAddr, SocketAddr};
 use std::os::unix::net as unix;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use balsa_panics::recover;
+use balsa_panics::{Scope, contain, recover};
 use rustix::net::{RecvFlags, recv};
 use tokio::io::Interest;
 use tokio::net::{TcpListener, UnixListener};
@@ -35,7 +38,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The log interval for failed handshakes, which operators need to see while they set up
 /// certificates.
 const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(1);
-/// The timeout of a TLS handshake. The connection holds its permit meanwhile.
+/// The timeout of a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The first byte of a TLS handshake (RFC 8446, 5.1). No HTTP request begins with it.
 const TLS_HANDSHAKE: u8 = 22;
@@ -128,104 +131,53 @@ impl Listener {
     }
 
     /// Accepts connections until `stop`, and runs `handler` for each. The loop and the connections
-    /// are tasks in `tasks` on the runtime.
+    /// are tasks in `tasks` on the runtime. A panic in a handler ends only its connection.
     ///
     /// # Errors
     ///
     /// If the socket cannot be registered with the runtime.
-    pub fn serve<P, S>(
+    pub fn serve<S: Future<Output = ()> + Send + 'static>(
         self,
         runtime: &Handle,
         tasks: &TaskTracker,
         stop: &CancellationToken,
-        limit: &Arc<ConnectionLimit>,
-        handler: P,
-    ) -> io::Result<()>
-    where
-        P: FnOnce(Connection) -> S + Clone + Send + 'static,
-        S: Future<Output = ()> + Send + 'static,
-    {
-        let admit = move |_| ready((handler.clone(), CancellationToken::new()));
-        self.serve_admitted(runtime, tasks, stop, limit, admit)
-    }
-
-    /// Like [`Listener::serve`], for a port that decides itself when it has room.
-    ///
-    /// `admit` gets the address of each accepted connection, and no other is accepted until it
-    /// completes. It returns the connection's handler, and a token that aborts the TLS handshake.
-    ///
-    /// # Errors
-    ///
-    /// If the socket cannot be registered with the runtime.
-    pub fn serve_admitted<A, P, S>(
-        self,
-        runtime: &Handle,
-        tasks: &TaskTracker,
-        stop: &CancellationToken,
-        limit: &Arc<ConnectionLimit>,
-        mut admit: impl FnMut(Option<SocketAddr>) -> A + Send + 'static,
-    ) -> io::Result<()>
-    where
-        A: Future<Output = (P, CancellationToken)> + Send,
-        P: FnOnce(Connection) -> S + Send + 'static,
-        S: Future<Output = ()> + Send + 'static,
-    {
+        backlog: &Arc<Backlog>,
+        handler: impl Fn(Incoming, BacklogEntry) -> S + Send + 'static,
+    ) -> io::Result<()> {
         let tls = self.tls.clone();
         let http1_until = self.prefers_http1_until.clone();
 
         let listener = self.open(runtime)?;
         let tracker = tasks.clone();
-        let stop = stop.clone();
-        let limit = Arc::clone(limit);
+        let backlog = Arc::clone(backlog);
+        let stopped = stop.clone();
 
         let accepting = async move {
             loop {
-                let next = async { (limit.acquire().await, accept(&listener).await) };
-                let (permit, accepted) = tokio::select! {
-                    next = next => next,
-                    () = stop.cancelled() => return,
-                };
-
-                match accepted {
-                    Ok(socket) => {
-                        let admitted = stop.run_until_cancelled(admit(remote_address(&socket)));
-                        let Some((handler, evicted)) = admitted.await else { return };
-
-                        let abort = stop.child_token();
-                        let slot = match (&tls, &limit.handshakes) {
-                            (Some(_), Some(pending)) => Some(pending.admit(&socket, &abort).await),
-                            _ => None,
-                        };
-
-                        let prefers_http1 =
-                            http1_until.as_ref().is_some_and(|end| !end.is_cancelled());
-                        let handshake =
-                            handshake(socket, tls.clone(), prefers_http1, Arc::clone(&limit));
-
-                        // Boxed, so that open connections do not pay for the size of this future.
-                        let handshake = Box::pin(handshake);
-                        tracker.spawn(async move {
-                            let handshake = evicted.run_until_cancelled(handshake);
-                            let connection = abort.run_until_cancelled(handshake).await.flatten();
-                            // The handshake is no longer pending.
-                            abort.cancel();
-                            drop(slot);
-                            if let Some(connection) = connection.flatten() {
-                                handler(connection).await;
-                            }
-                            drop(permit);
-                        });
-                    }
+                let socket = match accept(&listener).await {
+                    Ok(socket) => socket,
                     // Usually the process has no file descriptors left.
                     Err(error) => {
-                        limit.log_failure(&error);
+                        backlog.log_failure(&error);
                         tokio::time::sleep(RETRY_AFTER).await;
+                        continue;
                     }
-                }
+                };
+
+                let address = remote_address(&socket);
+                let entry = backlog.enter(address, &stopped).await;
+                let incoming = Incoming {
+                    socket,
+                    address,
+                    tls: tls.clone(),
+                    prefers_http1: http1_until.as_ref().is_some_and(|end| !end.is_cancelled()),
+                    backlog: Arc::clone(&backlog),
+                };
+                tracker.spawn(contain(Scope::Connection, handler(incoming, entry)));
             }
         };
 
-        tasks.spawn_on(accepting, runtime);
+        tasks.spawn_on(stop.clone().run_until_cancelled_owned(accepting), runtime);
         Ok(())
     }
 
@@ -258,35 +210,64 @@ async fn accept(listener: &OpenListener) -> io::Result<Socket> {
     }
 }
 
-/// Performs the TLS handshake, if the connection uses TLS. `None` if it fails.
-async fn handshake(
+/// A connection before its TLS handshake.
+#[derive(Debug)]
+pub struct Incoming {
     socket: Socket,
+    address: Option<SocketAddr>,
     tls: Option<(Tls, Encryption)>,
     prefers_http1: bool,
-    limit: Arc<ConnectionLimit>,
-) -> Option<Connection> {
-    let Some((tls, encryption)) = tls else { return Some(Either::Left(socket)) };
-    let from = remote_address(&socket);
-    let handshake = async {
-        match first_byte(&socket).await {
-            // Load balancers health-check a port this way.
-            None => Ok(None),
-            Some(byte) if byte != TLS_HANDSHAKE && encryption == Encryption::Optional => {
-                Ok(Some(Either::Left(socket)))
-            }
-            Some(_) => Ok(Some(Either::Right(tls.accept(socket, from, prefers_http1).await?))),
-        }
-    };
+    backlog: Arc<Backlog>,
+}
 
-    let error = match timeout(HANDSHAKE_TIMEOUT, handshake).await {
-        Ok(Ok(connection)) => return connection,
-        Ok(Err(error)) => error,
-        Err(_) => io::Error::other("the handshake timed out"),
-    };
+impl Incoming {
+    /// The address of the other side. A Unix socket has none.
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.address
+    }
 
-    tls.count_rejected();
-    limit.log_rejection(from, &error);
-    None
+    /// Whether its socket accepts TLS.
+    pub fn may_use_tls(&self) -> bool {
+        self.tls.is_some()
+    }
+
+    /// Performs the TLS handshake, if the connection uses TLS. Returns `None` if that fails or takes
+    /// more than 5 s, which is logged.
+    ///
+    /// `reserve` gets the number of bytes that the handshake has received so far, and ends it by
+    /// returning `false`. The future is boxed, so that open connections do not pay for its size.
+    pub fn handshake(
+        self,
+        reserve: impl FnMut(usize) -> bool + Send + 'static,
+    ) -> Pin<Box<impl Future<Output = Option<Connection>> + Send>> {
+        let Incoming { socket, address, tls, prefers_http1, backlog } = self;
+        Box::pin(async move {
+            let Some((tls, encryption)) = tls else { return Some(Either::Left(socket)) };
+            let handshake = async {
+                match first_byte(&socket).await {
+                    // Load balancers health-check a port this way.
+                    None => Ok(None),
+                    Some(byte) if byte != TLS_HANDSHAKE && encryption == Encryption::Optional => {
+                        Ok(Some(Either::Left(socket)))
+                    }
+                    Some(_) => {
+                        let stream = tls.accept(socket, address, prefers_http1, reserve).await?;
+                        Ok(Some(Either::Right(stream)))
+                    }
+                }
+            };
+
+            let error = match timeout(HANDSHAKE_TIMEOUT, handshake).await {
+                Ok(Ok(connection)) => return connection,
+                Ok(Err(error)) => error,
+                Err(_) => io::Error::other("the handshake timed out"),
+            };
+
+            tls.count_rejected();
+            backlog.log_rejection(address, &error);
+            None
+        })
+    }
 }
 
 /// Waits until the other side sends data; `false` if it disconnects instead.
@@ -327,50 +308,110 @@ async fn first_byte(socket: &Socket) -> Option<u8> {
     matches!(peeked, Ok(1)).then_some(byte[0])
 }
 
-/// Limits the open connections of one or more sockets. Further connections wait to be accepted.
+/// The connections of a port that are accepted, but not admitted yet. Anybody can open them, so
+/// their number is limited. At the limit, the address with the most loses its oldest one, and a flood
+/// keeps no other address out.
 #[derive(Debug)]
-pub struct ConnectionLimit {
+pub struct Backlog {
     /// The other side in log messages: `client` or `peer`.
     remote: &'static str,
     permits: Arc<Semaphore>,
-    reached: LogLimit,
+    entries: Mutex<Entries>,
     failed: LogLimit,
     rejected: LogLimit,
-    handshakes: Option<HandshakeLimit>,
 }
 
-impl ConnectionLimit {
-    /// Allows `limit` connections. `remote` names the other side in log messages: `client` or
-    /// `peer`.
-    pub fn new(remote: &'static str, limit: usize) -> ConnectionLimit {
-        let permits = Arc::new(Semaphore::new(limit.min(Semaphore::MAX_PERMITS)));
-        let reached = LogLimit::new(LOG_INTERVAL);
-        let failed = LogLimit::new(LOG_INTERVAL);
-        let rejected = LogLimit::new(REJECTION_LOG_INTERVAL);
-        ConnectionLimit { remote, permits, reached, failed, rejected, handshakes: None }
-    }
+#[derive(Debug, Default)]
+struct Entries {
+    last_number: u64,
+    /// The tokens that displace the entries of each address, by their numbers.
+    by_address: BTreeMap<Option<IpAddr>, BTreeMap<u64, CancellationToken>>,
+}
 
-    /// Allows only `limit` unfinished TLS handshakes. This is for a port whose accepted connections
-    /// have no limit.
-    pub(crate) fn with_handshake_limit(self, limit: usize) -> ConnectionLimit {
-        let permits = Arc::new(Semaphore::new(limit));
-        let pending = Mutex::default();
-        ConnectionLimit { handshakes: Some(HandshakeLimit { permits, pending }), ..self }
-    }
+/// A connection's place in a [`Backlog`].
+#[derive(Debug)]
+pub struct BacklogEntry {
+    backlog: Arc<Backlog>,
+    address: Option<IpAddr>,
+    number: u64,
+    displaced: CancellationToken,
+    _permit: OwnedSemaphorePermit,
+}
 
-    /// Waits until another connection is allowed.
-    async fn acquire(&self) -> OwnedSemaphorePermit {
-        if self.permits.available_permits() == 0
-            && let Some(times) = self.reached.count(Instant::now())
-        {
-            let remote = self.remote;
-            tracing::warn!(
-                times,
-                "the limit of {remote} connections is reached: others have to wait"
-            );
+impl BacklogEntry {
+    /// Waits for whatever admits the connection, and then leaves the backlog. Returns `None` if a
+    /// newer connection displaces it first, or the listener stops. It must then be closed.
+    pub async fn wait_for<F: Future>(self, admission: F) -> Option<F::Output> {
+        tokio::select! {
+            // In a burst, a connection may be displaced before its task has run.
+            biased;
+            admitted = admission => Some(admitted),
+            () = self.displaced.cancelled() => None,
         }
-        let permit = Arc::clone(&self.permits).acquire_owned().await;
-        permit.expect("the semaphore is never closed")
+    }
+}
+
+impl Drop for BacklogEntry {
+    fn drop(&mut self) {
+        self.backlog.entries.lock().unwrap_or_else(recover).remove(self.address, self.number);
+    }
+}
+
+impl Entries {
+    fn remove(&mut self, address: Option<IpAddr>, number: u64) -> Option<CancellationToken> {
+        let tokens = self.by_address.get_mut(&address)?;
+        let token = tokens.remove(&number);
+        if tokens.is_empty() {
+            self.by_address.remove(&address);
+        }
+        token
+    }
+
+    /// Removes the oldest entry of the address with the most.
+    fn displace(&mut self) -> Option<CancellationToken> {
+        let oldest = self.by_address.iter().filter_map(|(address, tokens)| {
+            Some((Reverse(tokens.len()), *tokens.first_key_value()?.0, *address))
+        });
+        let (_, number, address) = oldest.min()?;
+        self.remove(address, number)
+    }
+}
+
+impl Backlog {
+    /// A backlog of `limit` connections, at least one. `remote` names the other side in log messages:
+    /// `client` or `peer`.
+    pub fn new(remote: &'static str, limit: usize) -> Arc<Backlog> {
+        Arc::new(Backlog {
+            remote,
+            permits: Arc::new(Semaphore::new(limit.max(1))),
+            entries: Mutex::default(),
+            failed: LogLimit::new(LOG_INTERVAL),
+            rejected: LogLimit::new(REJECTION_LOG_INTERVAL),
+        })
+    }
+
+    /// Adds a connection. At the limit, this waits until the displaced one has left.
+    async fn enter(
+        self: &Arc<Self>,
+        address: Option<SocketAddr>,
+        stop: &CancellationToken,
+    ) -> BacklogEntry {
+        let permit = loop {
+            if let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() {
+                break permit;
+            }
+            let displaced = self.entries.lock().unwrap_or_else(recover).displace();
+            displaced.inspect(CancellationToken::cancel);
+            drop(self.permits.acquire().await);
+        };
+
+        let address = address.map(|address| address.ip());
+        let displaced = stop.child_token();
+        let mut entries = self.entries.lock().unwrap_or_else(recover);
+        entries.last_number += 1;
+        let number = entries.last_number;
+        entries.by_address.entry(address).or_default().insert(number, displaced.clone());
+        BacklogEntry { backlog: Arc::clone(self), address, number, displaced, _permit: permit }
     }
 
     fn log_rejection(&self, from: Option<SocketAddr>, error: &io::Error) {
@@ -387,39 +428,6 @@ impl ConnectionLimit {
         if let Some(times) = self.failed.count(Instant::now()) {
             tracing::warn!(%error, times, "failed to accept a {} connection", self.remote);
         }
-    }
-}
-
-/// Limits pending handshakes. Anyone can start them, and each takes a file descriptor. A node that
-/// has no descriptor for its log must stop.
-#[derive(Debug)]
-struct HandshakeLimit {
-    permits: Arc<Semaphore>,
-    /// For each address, the tokens that abort its handshakes, the oldest first.
-    pending: Mutex<BTreeMap<Option<IpAddr>, Vec<CancellationToken>>>,
-}
-
-impl HandshakeLimit {
-    /// Admits a handshake. At the limit, the address with the most handshakes loses its oldest one.
-    /// So a flood does not keep other addresses out.
-    async fn admit(&self, socket: &Socket, abort: &CancellationToken) -> OwnedSemaphorePermit {
-        {
-            let mut pending = self.pending.lock().unwrap_or_else(recover);
-            pending.retain(|_, tokens| {
-                tokens.retain(|token| !token.is_cancelled());
-                !tokens.is_empty()
-            });
-
-            if self.permits.available_permits() == 0
-                && let Some(most) = pending.values().max_by_key(|tokens| tokens.len())
-            {
-                most[0].cancel();
-            }
-
-            let ip = remote_address(socket).map(|address| address.ip());
-            pending.entry(ip).or_default().push(abort.clone());
-        }
-        Arc::clone(&self.permits).acquire_owned().await.expect("the semaphore is never closed")
     }
 }
 
@@ -465,45 +473,28 @@ mod tests {
     use std::fs;
     use std::io::ErrorKind;
 
-    use tokio::sync::{mpsc, oneshot};
-
     use super::*;
     use crate::socket::PortSharing;
 
     #[tokio::test]
-    async fn a_connection_beyond_the_limit_waits_until_another_ends() {
-        let listener = net::TcpListener::bind("127.0.0.1:0").expect("a port is free");
-        let address = listener.local_addr().expect("get the local address");
-        let tasks = TaskTracker::new();
+    async fn the_address_with_the_most_entries_loses_its_oldest() {
+        let backlog = Backlog::new("client", 3);
         let stop = CancellationToken::new();
-        let limit = Arc::new(ConnectionLimit::new("client", 1));
-        let (begun, mut connections) = mpsc::unbounded_channel();
-        // Each connection stays open until the test ends it.
-        let handler = move |stream: Connection| async move {
-            let (end, ended) = oneshot::channel::<()>();
-            begun.send(end).expect("the test is receiving");
-            let _ = ended.await;
-            drop(stream);
-        };
-        Listener::from(listener)
-            .serve(&Handle::current(), &tasks, &stop, &limit, handler)
-            .expect("the socket can be used");
-        let clients =
-            [0; 2].map(|_| net::TcpStream::connect(address).expect("the socket is listening"));
-
-        let first = connections.recv().await.expect("accept the connection");
-        for _ in 0..100 {
-            tokio::task::yield_now().await;
+        let mut waiting = Vec::new();
+        for host in [1, 2, 2, 2, 3, 4] {
+            let entry = backlog.enter(Some(([10, 0, 0, host], 1).into()), &stop).await;
+            waiting.push(tokio::spawn(entry.wait_for(std::future::pending::<()>())));
         }
-        assert!(connections.try_recv().is_err(), "the limit is one connection");
-        drop(first);
-        let second = connections.recv().await.expect("accept the connection");
+
+        let displaced: Vec<bool> = waiting.iter().map(|task| task.is_finished()).collect();
+        assert_eq!(displaced, [true, true, true, false, false, false]);
+        assert_eq!(backlog.entries.lock().expect("lock").by_address.len(), 3);
 
         stop.cancel();
-        drop((second, clients));
-        tasks.close();
-        tasks.wait().await;
-        assert!(net::TcpStream::connect(address).is_err(), "the socket is closed");
+        for task in waiting {
+            assert_eq!(task.await.expect("the task ends"), None);
+        }
+        assert!(backlog.entries.lock().expect("lock").by_address.is_empty());
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use balsa_proto::Channel;
 use balsa_proto::STANDBY_METADATA;
 use balsa_proto::balsa::standby::v1::standby_client::StandbyClient;
 use balsa_proto::balsa::standby::v1::standby_command::Command;
@@ -26,7 +27,6 @@ use tonic::codegen::http::{HeaderMap, HeaderValue};
 use tonic::metadata::MetadataMap;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use crate::error::Error;

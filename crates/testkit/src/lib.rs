@@ -13,6 +13,8 @@
 //! | `election` | `frames` | elects the first leader of nodes in the test's process |
 //! | `frames` | `frames` | invariants of decoded peer frames |
 //! | `fuzz` | `fuzz` | the bodies of the fuzz targets |
+//! | `http2` | `net` | frames written by hand, and a server that replies with them |
+//! | `panics` | `net` | fails a test after a contained panic |
 //! | `journal` | `journal` | a minimal state machine |
 //!
 //! The crate also has two test suites: `tests/fuzz` replays the fuzz corpus, and
@@ -32,8 +34,12 @@ pub mod etcd;
 pub mod frames;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
+#[cfg(feature = "net")]
+pub mod http2;
 #[cfg(feature = "journal")]
 pub mod journal;
+#[cfg(feature = "net")]
+pub mod panics;
 #[cfg(feature = "net")]
 pub mod ports;
 #[cfg(feature = "process")]

@@ -26,6 +26,7 @@ use balsa_proto::etcdserverpb::auth_client::AuthClient;
 use balsa_proto::etcdserverpb::kv_client::KvClient;
 use balsa_proto::etcdserverpb::lease_client::LeaseClient;
 use balsa_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use balsa_proto::{Channel, ResponseFuture};
 use prost::Message;
 use target::Target;
 use tokio::sync::mpsc;
@@ -34,7 +35,6 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
-use tonic::transport::channel::{Channel, ResponseFuture};
 use tower_service::Service;
 
 use crate::failure::{ExitKind, Failure, RetryPolicy};

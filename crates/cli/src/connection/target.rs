@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use balsa_proto::Channel;
 use balsa_raft_net::socket::{Socket, host_of_unix_socket};
 use balsa_raft_net::tls::{Tls, explain};
 use hyper_util::rt::TokioIo;
@@ -13,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
-use tonic::transport::{Channel, Endpoint, Uri};
+use tonic::transport::{Endpoint, Uri};
 use tower_service::Service;
 
 use crate::failure::{ExitKind, Failure, root_cause};
@@ -180,7 +181,7 @@ impl Target {
         };
 
         match protocol.await.map_err(|_| closed)? {
-            Ok(Protocol::Http2) => channel.map_err(|error| root_cause(&error)),
+            Ok(Protocol::Http2) => channel.map(Channel::from).map_err(|error| root_cause(&error)),
             Ok(Protocol::Tls) => Err("the server requires TLS: use https://".to_owned()),
             Ok(Protocol::Http1) => {
                 Err("the server speaks only HTTP/1: is this its client port?".to_owned())

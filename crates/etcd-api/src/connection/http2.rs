@@ -21,6 +21,7 @@ use std::time::SystemTime;
 use axum::body::Body;
 use balsa_budget::Permit;
 use balsa_kv_service::server::SMALL_BYTES;
+use balsa_panics::{CatchDrop, Scope, contain};
 use bytes::Bytes;
 use futures_util::stream;
 use h2::server::{Builder, Connection, SendResponse};
@@ -63,7 +64,7 @@ pub async fn serve(
 ) -> Result<(), h2::Error> {
     // One connection can get half of the pool. The client should queue the calls that can never
     // fit in that, since they would be rejected.
-    let pool = handler.pools.calls.usage().capacity;
+    let pool = handler.port.pools.calls.usage().capacity;
     let streams =
         u32::try_from(pool / 2 / (CALL_BYTES + 2 * STREAM_SLOT_BYTES)).unwrap_or(u32::MAX);
     let streams = match handler.options.concurrent_streams {
@@ -156,7 +157,9 @@ fn take_turn(
         match Call::begin(&endpoint.connection, request.headers()) {
             Some(call) => {
                 let receiving = Arc::clone(receiving);
-                tokio::spawn(serve_stream(Arc::clone(endpoint), receiving, call, request, respond));
+                let request = request.map(CatchDrop::new);
+                let serving = serve_stream(Arc::clone(endpoint), receiving, call, request, respond);
+                tokio::spawn(contain(Scope::Request, serving));
             }
             None => {
                 // The client may have reset the stream.
@@ -206,7 +209,7 @@ async fn serve_stream(
     endpoint: Arc<ConnectionService>,
     receiving: Arc<StreamRegistry>,
     call: Arc<Call>,
-    request: Request<RecvStream>,
+    request: Request<CatchDrop<RecvStream>>,
     mut respond: SendResponse<Chunk>,
 ) {
     let is_grpc = go_grpc::is_call(&request);
@@ -311,7 +314,7 @@ async fn until_written(stream: &mut SendStream<Chunk>, call: &Call) -> Option<()
 
 /// Takes the frames of a request from `h2` as they arrive, and queues their bytes for the service.
 struct BodyReceiver {
-    frames: RecvStream,
+    frames: CatchDrop<RecvStream>,
     queue: Arc<Mutex<BodyQueue>>,
     has_ended: bool,
     registration: Registration,
@@ -344,8 +347,11 @@ impl AsRef<[u8]> for RequestChunk {
 
 impl Drop for RequestChunk {
     fn drop(&mut self) {
-        // This fails only if the stream is closed.
-        let _ = self.window.release_capacity(self.data.len());
+        // A second panic, in `h2`, would abort the process.
+        if !std::thread::panicking() {
+            // This fails only if the stream is closed.
+            let _ = self.window.release_capacity(self.data.len());
+        }
     }
 }
 
@@ -353,7 +359,7 @@ impl BodyReceiver {
     /// Returns the body for the service. Most requests are small and complete by now, and need no
     /// receiver.
     fn start(
-        mut frames: RecvStream,
+        mut frames: CatchDrop<RecvStream>,
         receiving: &Arc<StreamRegistry>,
         call: &Call,
         context: &mut Context<'_>,

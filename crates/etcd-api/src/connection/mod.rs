@@ -24,7 +24,9 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::{BoxError, Router};
 use balsa_kv_service::server::{Backend, Pools};
-use balsa_raft_net::listener::{Connection, ConnectionLimit, Listener, has_data, socket_of};
+use balsa_raft_net::listener::{
+    self, Backlog, BacklogEntry, Connection, Listener, has_data, socket_of,
+};
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
 use http_body::{Frame, SizeHint};
@@ -64,13 +66,21 @@ const HTTP1_BUFFER_BYTES: usize = 64 << 10;
 /// How long pipelined requests are still served after the client has closed its side.
 const HANG_UP_GRACE: Duration = Duration::from_secs(1);
 
+/// What the sockets of a port share.
+pub struct Port {
+    /// The connections that wait for room in the table.
+    pub backlog: Arc<Backlog>,
+    pub table: Arc<ConnectionTable>,
+    pub pools: Pools,
+}
+
 /// Handles the connections of one socket.
 #[derive(Clone)]
 pub struct ConnectionHandler {
-    pub router: Router,
+    pub http1_router: Router,
+    pub http2_router: Router,
     pub options: Arc<Options>,
-    pub pools: Arc<Pools>,
-    pub table: Arc<ConnectionTable>,
+    pub port: Arc<Port>,
     pub metrics: Arc<Metrics>,
     /// On a port with gRPC, the node for whose readiness the HTTP/2 handshake waits.
     pub withholds_http2_for: Option<Backend>,
@@ -100,26 +110,33 @@ impl ConnectionHandler {
         tasks: &TaskTracker,
     ) -> io::Result<()> {
         let stop = self.stop.clone();
+        let backlog = Arc::clone(&self.port.backlog);
+        let accept = move |incoming, entry| self.clone().accept(incoming, entry);
+        listener.serve(runtime, tasks, &stop, &backlog, accept)
+    }
 
-        let admit = move |address| {
-            let handler = self.clone();
-            let accounts = self.pools.accounts();
-            let connection =
-                self.metrics.clients().open(address, accounts, self.options.slow_requests);
-            async move {
-                let slot = handler.table.admit(connection).await;
-                let evicted = slot.connection.evicted.clone();
-                (move |stream| handler.serve(stream, slot), evicted)
-            }
+    /// Waits for room in the table, performs the TLS handshake, and serves the connection.
+    async fn accept(self, incoming: listener::Incoming, entry: BacklogEntry) {
+        let accounts = self.port.pools.accounts();
+        let connection =
+            self.metrics.clients().open(incoming.address(), accounts, self.options.slow_requests);
+
+        let admission = self.port.table.admit(connection, incoming.may_use_tls());
+        let Some(slot) = Box::pin(entry.wait_for(admission)).await.map(Arc::new) else { return };
+
+        let charged = Arc::clone(&slot);
+        let stream = tokio::select! {
+            stream = incoming.handshake(move |bytes| charged.reserve_handshake(bytes)) => stream,
+            () = slot.connection.evicted.cancelled() => None,
+            () = self.stop.cancelled() => None,
         };
-
-        // The table is the limit.
-        let unlimited = Arc::new(ConnectionLimit::new("client", usize::MAX));
-        listener.serve_admitted(runtime, tasks, &stop, &unlimited, admit)
+        if let Some(stream) = stream {
+            self.serve(stream, &slot).await;
+        }
     }
 
     /// Serves a connection until it ends.
-    async fn serve(self, stream: Connection, slot: Slot) {
+    async fn serve(&self, stream: Connection, slot: &Slot) {
         let connection = &slot.connection;
 
         // Each phase is boxed, so that a connection does not pay for the futures of the others.
@@ -140,7 +157,7 @@ impl ConnectionHandler {
         let stream = Box::new(stream);
 
         let ended = if is_http2 {
-            http2::serve(&self, stream, credit, endpoint).await.map_err(BoxError::from)
+            http2::serve(self, stream, credit, endpoint).await.map_err(BoxError::from)
         } else {
             tokio::select! {
                 // No request may begin after the eviction.
@@ -182,7 +199,7 @@ impl ConnectionHandler {
 
         let mut socket = Socket::new(stream, Arc::clone(connection));
         if is_tls {
-            socket.charge_tls().ok()?;
+            socket.set_tls();
         }
 
         let is_http2 = socket.read_preface().await.ok()?;
@@ -198,8 +215,8 @@ impl ConnectionHandler {
         }
 
         let connection = Arc::clone(connection);
-        let endpoint =
-            ConnectionService { router: self.router.clone(), connection, remote, is_tls };
+        let router = if is_http2 { &self.http2_router } else { &self.http1_router };
+        let endpoint = ConnectionService { router: router.clone(), connection, remote, is_tls };
         Some((socket, endpoint, is_http2))
     }
 

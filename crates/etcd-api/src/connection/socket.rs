@@ -40,8 +40,6 @@ const INITIAL_READ_BUFFER_BYTES: usize = 8 << 10;
 /// The most that TLS holds while writes block, and the same for write coalescing.
 const TLS_WRITE_BUFFER_BYTES: usize = 64 << 10;
 const WRITE_BUFFER_BYTES: usize = 16 << 10;
-/// The memory of a quiet TLS session.
-const TLS_SESSION_BYTES: usize = 12 << 10;
 
 /// The type of a HEADERS frame.
 pub const HEADERS: u8 = 0x1;
@@ -71,7 +69,7 @@ pub struct Socket<S> {
     is_tls: bool,
     /// How much the read buffers have grown, in bytes. They do not shrink.
     read_buffer_growth: usize,
-    /// Covers what the buffers take beyond those of a quiet connection without TLS.
+    /// Covers what the buffers take beyond those of a quiet connection.
     memory: Permit,
 }
 
@@ -93,14 +91,9 @@ impl<S: AsyncRead + Unpin> Socket<S> {
         }
     }
 
-    /// Charges the connection for its TLS session.
-    ///
-    /// # Errors
-    ///
-    /// If there is no memory for it.
-    pub fn charge_tls(&mut self) -> io::Result<()> {
+    /// Records that TLS buffers the writes too.
+    pub fn set_tls(&mut self) {
         self.is_tls = true;
-        self.charge()
     }
 
     pub fn get_ref(&self) -> &S {
@@ -175,9 +168,6 @@ impl<S> Socket<S> {
     fn charge(&mut self) -> io::Result<()> {
         let mut bytes = self.read_buffer_growth;
 
-        if self.is_tls {
-            bytes += TLS_SESSION_BYTES;
-        }
         if self.is_blocked {
             bytes += WRITE_BUFFER_BYTES + if self.is_tls { TLS_WRITE_BUFFER_BYTES } else { 0 };
         }

@@ -1,20 +1,25 @@
 //! The open connections of a port: admitting new ones, and evicting others to make room.
 //!
-//! A connection needs a file descriptor, and memory from the pool for calls. When either runs out,
-//! a new connection waits while others are closed, in this order:
+//! A connection needs a file descriptor, and memory from the pool for calls, which it is charged
+//! before its TLS handshake. When either runs out, a new connection takes the place of others, in
+//! this order:
 //!
 //! 1. Connections without an open call.
-//! 2. If authentication is on, connections that have never had a user. Anybody can keep a call
-//!    open, for example by not reading its response.
+//! 2. If authentication is on, and on the metrics port, connections that have never had a user.
+//!    Anybody can keep a call open, for example by not reading its response.
 //! 3. HTTP/1 connections that hold much memory, and have not begun a call lately. Their clients may
 //!    be gone: HTTP/1 is not read while a request waits, so the end of the connection stays queued
 //!    behind the unread bytes, on the client's machine.
 //!
 //! In each group, the address with the most connections loses its least recently used one. So a
 //! flood displaces its own connections. All other connections stay open.
+//!
+//! A connection is spared during its first second, so a flood soon has to wait for itself. An
+//! address with fewer connections does not wait for that.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -23,12 +28,20 @@ use balsa_budget::Permit;
 use balsa_raft_net::listener::LogLimit;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
 use crate::clients::{ClientConnection, lock};
 
 /// The resident memory of a quiet connection with jemalloc, in bytes. The libraries allocate 16 KiB
 /// more, which stay untouched until there is traffic. The socket is charged for that.
 const CONNECTION_BYTES: u64 = 20 << 10;
+
+/// The same for a quiet TLS session. Before that, both together cover a handshake that receives up
+/// to [`USUAL_HANDSHAKE_BYTES`].
+const TLS_SESSION_BYTES: u64 = 12 << 10;
+const USUAL_HANDSHAKE_BYTES: usize = 8 << 10;
+/// A handshake may keep its bytes as they were received, parsed, and for the client's signature.
+const HANDSHAKE_COPIES: u64 = 3;
 
 /// A connection is admitted only if the pool has room for this fraction of what all connections
 /// hold. Otherwise they could leave nothing for their calls.
@@ -49,22 +62,40 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The connections of the sockets that share a limit.
 pub struct ConnectionTable {
     max_connections: usize,
-    is_auth_enabled: Box<dyn Fn() -> bool + Send + Sync>,
+    /// Whether only the call of a user protects a connection.
+    requires_user: Box<dyn Fn() -> bool + Send + Sync>,
     state: Mutex<TableState>,
-    /// Notified when a connection has closed.
-    closed: Notify,
+    /// Notified when a connection has closed by itself.
+    vacancy: Notify,
     log: LogLimit,
 }
 
 struct TableState {
-    /// By number, with the time of admission.
-    open: BTreeMap<u64, (Arc<ClientConnection>, Instant)>,
+    /// By number.
+    open: BTreeMap<u64, OpenConnection>,
+    open_by_address: BTreeMap<Option<IpAddr>, usize>,
     /// One permit for all connections. Separate permits of one account would get only half of the
     /// pool, and those of separate accounts would use up the reserve for calls.
     memory: Permit,
-    /// The connections to evict, the next one last, and when they were sorted.
-    candidates: Vec<(u64, EvictionClass)>,
+    candidates: Candidates,
     sorted_at: Option<Instant>,
+}
+
+#[derive(Clone)]
+struct OpenConnection {
+    connection: Arc<ClientConnection>,
+    admitted_at: Instant,
+    /// Its part of [`TableState::memory`].
+    bytes: u64,
+    closed: CancellationToken,
+}
+
+/// The numbers of the connections to evict before they are sorted again, the next one last.
+#[derive(Default)]
+struct Candidates {
+    due: Vec<(u64, EvictionClass)>,
+    /// Those of the address with the most, however new they are.
+    crowd: Vec<(u64, EvictionClass)>,
 }
 
 /// Why a connection may be evicted. Earlier groups go first.
@@ -86,71 +117,107 @@ impl ConnectionTable {
     pub fn new(
         max_connections: usize,
         memory: Permit,
-        is_auth_enabled: impl Fn() -> bool + Send + Sync + 'static,
+        requires_user: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Arc<ConnectionTable> {
-        let state =
-            TableState { open: BTreeMap::new(), memory, candidates: Vec::new(), sorted_at: None };
+        let state = TableState {
+            open: BTreeMap::new(),
+            open_by_address: BTreeMap::new(),
+            memory,
+            candidates: Candidates::default(),
+            sorted_at: None,
+        };
         Arc::new(ConnectionTable {
             max_connections,
-            is_auth_enabled: Box::new(is_auth_enabled),
+            requires_user: Box::new(requires_user),
             state: Mutex::new(state),
-            closed: Notify::new(),
+            vacancy: Notify::new(),
             log: LogLimit::default(),
         })
     }
 
     /// Waits until there is room for a connection. From then on, the connection must close as soon
     /// as it is [evicted](ClientConnection::evicted).
-    pub async fn admit(self: &Arc<Self>, connection: Arc<ClientConnection>) -> Slot {
-        while !self.try_insert(&connection) {
-            if !self.evict_one().await {
-                // Nothing signals that a call has ended, or that the pool has room again.
-                let _ = timeout(CHECK_INTERVAL, self.closed.notified()).await;
+    pub async fn admit(
+        self: &Arc<Self>,
+        connection: Arc<ClientConnection>,
+        may_use_tls: bool,
+    ) -> Slot {
+        let bytes = CONNECTION_BYTES + if may_use_tls { TLS_SESSION_BYTES } else { 0 };
+        loop {
+            if let Some(victims) = self.try_insert(&connection, bytes) {
+                let slot = Slot { connection, table: Arc::clone(self) };
+                evict(victims).await;
+                return slot;
             }
+            // Nothing signals that a call has ended, or that the pool has room again.
+            let _ = timeout(CHECK_INTERVAL, self.vacancy.notified()).await;
         }
-        Slot { connection, table: Arc::clone(self) }
     }
 
     /// Evicts connections whenever calls need their memory. Never returns.
     pub async fn keep_headroom(self: Arc<Self>) {
         loop {
             let has_room = lock(&self.state).reserve(0, EVICTION_HEADROOM_DIVISOR);
-            if has_room || !self.evict_one().await {
-                sleep(CHECK_INTERVAL).await;
+            let requires_user = (self.requires_user)();
+            let victim =
+                if has_room { None } else { lock(&self.state).next_victim(requires_user, None) };
+            match victim {
+                Some(victim) => evict(vec![victim]).await,
+                None => sleep(CHECK_INTERVAL).await,
             }
         }
     }
 
-    fn try_insert(&self, connection: &Arc<ClientConnection>) -> bool {
+    /// Inserts a connection, and returns those that it replaces. It takes their place before they
+    /// have closed, since another one would get there first otherwise.
+    fn try_insert(
+        &self,
+        connection: &Arc<ClientConnection>,
+        bytes: u64,
+    ) -> Option<Vec<OpenConnection>> {
+        let address = connection.address.map(|address| address.ip());
+        let requires_user = (self.requires_user)();
         let mut state = lock(&self.state);
         let open = state.open.len();
 
-        if open < self.max_connections
-            && state.reserve(CONNECTION_BYTES, ADMISSION_HEADROOM_DIVISOR)
-        {
-            state.open.insert(connection.number, (Arc::clone(connection), Instant::now()));
-            return true;
-        }
-        drop(state);
+        let mut victims = Vec::new();
+        if open >= self.max_connections || !state.reserve(bytes, ADMISSION_HEADROOM_DIVISOR) {
+            if let Some(times) = self.log.count(std::time::Instant::now()) {
+                let resource = if open < self.max_connections { "memory" } else { "connections" };
+                tracing::warn!(open, resource, times, "the limit of client connections is reached");
+            }
 
-        if let Some(times) = self.log.count(std::time::Instant::now()) {
-            let resource = if open < self.max_connections { "memory" } else { "connections" };
-            tracing::warn!(open, resource, times, "the limit of client connections is reached");
+            let own = state.open_by_address.get(&address).copied().unwrap_or(0);
+            let first = state.next_victim(requires_user, Some(own))?;
+            // One without TLS frees less than one with TLS needs.
+            let second = (first.bytes < bytes).then(|| state.next_victim(requires_user, Some(own)));
+            victims.push(first);
+            victims.extend(second.flatten());
+
+            let total = state.memory.amount() + bytes;
+            state.memory.force_resize(total);
         }
-        false
+
+        let entry = OpenConnection {
+            connection: Arc::clone(connection),
+            admitted_at: Instant::now(),
+            bytes,
+            closed: CancellationToken::new(),
+        };
+        state.open.insert(connection.number, entry);
+        *state.open_by_address.entry(address).or_default() += 1;
+        Some(victims)
     }
+}
 
-    /// Evicts a connection and waits for it to close. Returns `false` if none may be evicted.
-    async fn evict_one(&self) -> bool {
-        let closed = self.closed.notified();
-        let is_auth_enabled = (self.is_auth_enabled)();
-        let Some(victim) = lock(&self.state).next_victim(is_auth_enabled) else { return false };
-        victim.clients.evicted.add(1);
-        victim.evicted.cancel();
-        drop(victim);
-
-        let _ = timeout(CHECK_INTERVAL, closed).await;
-        true
+/// Evicts connections, and waits for them to close.
+async fn evict(victims: Vec<OpenConnection>) {
+    for OpenConnection { connection, .. } in &victims {
+        connection.clients.evicted.add(1);
+        connection.evicted.cancel();
+    }
+    for victim in victims {
+        let _ = timeout(CHECK_INTERVAL, victim.closed.cancelled()).await;
     }
 }
 
@@ -161,32 +228,36 @@ impl TableState {
         self.memory.try_resize(total + total / headroom_divisor) && self.memory.try_resize(total)
     }
 
-    fn next_victim(&mut self, is_auth_enabled: bool) -> Option<Arc<ClientConnection>> {
+    /// The next connection to evict. If that is for a new connection, `own` is the number of those
+    /// that its address has.
+    fn next_victim(&mut self, requires_user: bool, own: Option<usize>) -> Option<OpenConnection> {
         // Sorting for every eviction would let a flood keep a thread busy.
         if self.sorted_at.is_none_or(|sorted_at| sorted_at.elapsed() >= CHECK_INTERVAL) {
-            self.candidates = self.eviction_order(is_auth_enabled);
+            self.candidates = self.sort_candidates(requires_user);
             self.sorted_at = Some(Instant::now());
         }
 
-        while let Some((number, group)) = self.candidates.pop() {
+        loop {
+            let Candidates { due, crowd } = &mut self.candidates;
+            let is_outnumbered = own.is_some_and(|own| own + 1 < crowd.len());
+            let (number, group) = due.pop().or_else(|| crowd.pop_if(|_| is_outnumbered))?;
+
             // It may have closed or begun a call since.
-            if let Some((connection, _)) = self.open.get(&number)
-                && EvictionClass::classify(connection, is_auth_enabled)
+            if let Some(open) = self.open.get(&number)
+                && EvictionClass::classify(&open.connection, requires_user)
                     .is_some_and(|now| now <= group)
             {
-                return Some(Arc::clone(connection));
+                return Some(open.clone());
             }
         }
-        None
     }
 
-    /// The connections to evict before they are sorted again, the first one last.
-    fn eviction_order(&self, is_auth_enabled: bool) -> Vec<(u64, EvictionClass)> {
+    fn sort_candidates(&self, requires_user: bool) -> Candidates {
         let now = Instant::now();
         let mut by_address = BTreeMap::<_, Vec<_>>::new();
 
-        for (number, (connection, admitted_at)) in &self.open {
-            if let Some(group) = EvictionClass::classify(connection, is_auth_enabled) {
+        for (number, OpenConnection { connection, admitted_at, .. }) in &self.open {
+            if let Some(group) = EvictionClass::classify(connection, requires_user) {
                 let address = connection.address.map(|address| address.ip());
                 let is_new = now < *admitted_at + GRACE_PERIOD;
                 let last_used = *lock(&connection.last_used);
@@ -195,15 +266,19 @@ impl TableState {
         }
 
         let mut order = Vec::new();
-        for ((group, _), mut connections) in by_address {
+        let mut crowds = BTreeMap::<_, Vec<_>>::new();
+        for ((group, address), mut connections) in by_address {
             connections.sort_unstable();
             for (position, &(is_new, last_used, number)) in connections.iter().enumerate() {
                 let left_at_address = connections.len() - position;
                 order.push((group, Reverse(left_at_address), is_new, last_used, number));
+                crowds.entry(address).or_default().push((number, group));
             }
         }
 
         order.sort_unstable();
+        let mut crowd = crowds.into_values().max_by_key(Vec::len).unwrap_or_default();
+        crowd.reverse();
 
         // A flood replaces what it loses, so the end of this order would soon be wrong. And skipping
         // its new connections would evict those of other addresses instead.
@@ -216,20 +291,21 @@ impl TableState {
 
             // Otherwise one new connection would protect all those of the next group.
             if !due.is_empty() {
-                return due.iter().rev().map(|&(.., number)| (number, group)).collect();
+                let due = due.iter().rev().map(|&(.., number)| (number, group)).collect();
+                return Candidates { due, crowd };
             }
         }
-        Vec::new()
+        Candidates { due: Vec::new(), crowd }
     }
 }
 
 impl EvictionClass {
-    fn classify(connection: &ClientConnection, is_auth_enabled: bool) -> Option<EvictionClass> {
+    fn classify(connection: &ClientConnection, requires_user: bool) -> Option<EvictionClass> {
         if connection.evicted.is_cancelled() {
             None
         } else if connection.open_calls.get() == 0 {
             Some(EvictionClass::Idle)
-        } else if is_auth_enabled && !connection.has_had_user.load(Ordering::Relaxed) {
+        } else if requires_user && !connection.has_had_user.load(Ordering::Relaxed) {
             Some(EvictionClass::Anonymous)
         } else if connection.is_http1.load(Ordering::Relaxed)
             && connection.accounts.calls.held() > BULKY_BYTES
@@ -242,13 +318,38 @@ impl EvictionClass {
     }
 }
 
+impl Slot {
+    /// Charges the connection for a TLS handshake that has received this many bytes. Returns whether
+    /// there is room. The charge stays, since the session keeps the client's certificates.
+    pub fn reserve_handshake(&self, received: usize) -> bool {
+        let Some(unusual) = received.checked_sub(USUAL_HANDSHAKE_BYTES) else { return true };
+        let needed = CONNECTION_BYTES + TLS_SESSION_BYTES + HANDSHAKE_COPIES * unusual as u64;
+
+        let mut state = lock(&self.table.state);
+        let more = needed.saturating_sub(state.open[&self.connection.number].bytes);
+        let has_room = more == 0 || state.reserve(more, ADMISSION_HEADROOM_DIVISOR);
+        if has_room {
+            state.open.entry(self.connection.number).and_modify(|open| open.bytes += more);
+        }
+        has_room
+    }
+}
+
 impl Drop for Slot {
     fn drop(&mut self) {
+        let address = self.connection.address.map(|address| address.ip());
         let mut state = lock(&self.table.state);
-        state.open.remove(&self.connection.number);
-        drop(state.memory.split(CONNECTION_BYTES));
+        let open = state.open.remove(&self.connection.number).expect("a slot is in its table");
+        if let Some(count @ 2..) = state.open_by_address.remove(&address) {
+            state.open_by_address.insert(address, count - 1);
+        }
+        drop(state.memory.split(open.bytes));
         drop(state);
-        self.table.closed.notify_waiters();
+
+        open.closed.cancel();
+        if !self.connection.evicted.is_cancelled() {
+            self.table.vacancy.notify_one();
+        }
     }
 }
 
@@ -275,11 +376,11 @@ mod tests {
     }
 
     impl Port {
-        fn new(max_connections: usize, is_auth_enabled: bool) -> Port {
+        fn new(max_connections: usize, requires_user: bool) -> Port {
             let common = 90 * CONNECTION_BYTES;
             let pool = Pool::new(Limits { common, reserve: 0, share: u64::MAX, minimum: 0 });
             let memory = pool.account().empty_permit();
-            let table = ConnectionTable::new(max_connections, memory, move || is_auth_enabled);
+            let table = ConnectionTable::new(max_connections, memory, move || requires_user);
             Port { table, clients: Arc::new(ClientRegistry::new(Arc::default())), pool }
         }
 
@@ -288,7 +389,7 @@ mod tests {
             let address = Some(([10, 0, 0, host], 1).into());
             let accounts = Pools::new(MemoryLimit::from_bytes(0)).accounts();
             let connection = self.clients.open(address, accounts, SlowThresholds::default());
-            let slot = self.table.admit(Arc::clone(&connection)).await;
+            let slot = self.table.admit(Arc::clone(&connection), false).await;
             tokio::spawn(async move {
                 slot.connection.evicted.cancelled().await;
                 drop(slot);
@@ -339,6 +440,42 @@ mod tests {
         }
         assert!(!other.evicted.is_cancelled());
         assert!(start.elapsed() >= 4 * GRACE_PERIOD);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn another_address_does_not_wait_for_a_flood() {
+        let port = Arc::new(Port::new(8, true));
+        for _ in 0..100 {
+            let port = Arc::clone(&port);
+            tokio::spawn(async move {
+                let call = port.connect_busy(2).await;
+                call.connection.evicted.cancelled().await;
+            });
+        }
+
+        for _ in 0..20 {
+            sleep(GRACE_PERIOD / 3).await;
+            let start = Instant::now();
+            port.connect(1).await.evicted.cancel();
+            assert!(start.elapsed() <= CHECK_INTERVAL, "{:?}", start.elapsed());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_large_handshake_is_charged_and_leaves_room_for_calls() {
+        let port = Port::new(usize::MAX, false);
+        let accounts = Pools::new(MemoryLimit::from_bytes(0)).accounts();
+        let connection = port.clients.open(None, accounts, SlowThresholds::default());
+        let slot = port.table.admit(connection, true).await;
+
+        assert!(slot.reserve_handshake(USUAL_HANDSHAKE_BYTES));
+        assert_eq!(port.pool.usage().used, CONNECTION_BYTES + TLS_SESSION_BYTES);
+        assert!(slot.reserve_handshake(64 << 10));
+        assert_eq!(port.pool.usage().used, 200 << 10);
+        assert!(!slot.reserve_handshake((85 * CONNECTION_BYTES / HANDSHAKE_COPIES) as usize));
+
+        drop(slot);
+        assert_eq!(port.pool.usage().used, 0);
     }
 
     #[tokio::test(start_paused = true)]

@@ -5,7 +5,7 @@ use std::pin::pin;
 
 use balsa_proto::etcdserverpb as wire;
 use balsa_proto::etcdserverpb::watch_server::{Watch, WatchServer};
-use balsa_raft_net::listener::Listener;
+use balsa_raft_net::listener::{Backlog, Listener};
 use futures_util::SinkExt as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -21,7 +21,7 @@ use tonic::Streaming;
 use wire::watch_request::RequestUnion;
 
 use super::*;
-use crate::connection::{ConnectionHandler, ConnectionTable};
+use crate::connection::{ConnectionHandler, ConnectionTable, Port};
 use crate::metrics::Metrics;
 
 /// The timeout for everything that a test waits for.
@@ -100,12 +100,16 @@ fn serve() -> Served {
     let stop = CancellationToken::new();
     let handler = ConnectionHandler {
         withholds_http2_for: None,
-        router,
+        http1_router: router.clone(),
+        http2_router: router,
         options: Arc::new(options),
-        pools: Arc::new(balsa_kv_service::server::Pools::new(
-            balsa_kv_service::MemoryLimit::from_bytes(0),
-        )),
-        table: ConnectionTable::new(9, balsa_budget::Permit::default(), || false),
+        port: Arc::new(Port {
+            backlog: Backlog::new("client", 9),
+            pools: balsa_kv_service::server::Pools::new(balsa_kv_service::MemoryLimit::from_bytes(
+                0,
+            )),
+            table: ConnectionTable::new(9, balsa_budget::Permit::default(), || false),
+        }),
         metrics,
         stop: stop.clone(),
     };

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::ws::{Message, Utf8Bytes, WebSocket, WebSocketUpgrade};
+use balsa_panics::{Scope, contain};
 use bytes::Bytes;
 use futures_util::stream::SplitSink;
 use futures_util::{SinkExt as _, StreamExt as _, stream};
@@ -62,7 +63,8 @@ pub fn handle(
         .read_buffer_size(MESSAGE_BYTES / 16)
         .on_upgrade(async move |socket| {
             let evicted = &open_call.connection.evicted;
-            evicted.run_until_cancelled(run(gateway, call, sender, socket)).await;
+            let serving = contain(Scope::Connection, run(gateway, call, sender, socket));
+            evicted.run_until_cancelled(serving).await;
             drop(buffers);
         })
 }

@@ -9,6 +9,7 @@ use balsa_kv_service::{FormatVersions, LeaseCounts, MemoryLimit, NodeActivity, N
 use balsa_kv_statemachine::Alarm;
 use balsa_kv_statemachine::standby::StandbyState;
 use balsa_kv_statemachine::watch::WatchCounts;
+use balsa_panics::Scope;
 use balsa_raft_core::{NodeId, RoleName};
 use balsa_raft_net::PeerCounts;
 use balsa_raft_net::tls::TlsStatus;
@@ -240,6 +241,16 @@ pub fn set_clients(registry: &Registry, clients: &ClientRegistry) {
     count("balsa_evicted_connections_total", help, clients.evicted.get());
     let help = "Requests served by this member that exceeded the warning apply duration.";
     count("etcd_server_slow_apply_total", help, clients.slow_applies.get());
+
+    let help = "Panics that ended one connection, request, dial or export. Each is a bug.";
+    for scope in Scope::ALL {
+        let counter = registry.counter(
+            "balsa_contained_panics_total",
+            help,
+            &[("scope", scope.name().to_owned())],
+        );
+        counter.absolute(scope.panics());
+    }
 }
 
 /// Sets the metrics of the memory budget.

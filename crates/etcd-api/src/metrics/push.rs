@@ -3,11 +3,11 @@
 //! They come from the same registry as `/metrics`, so both have the same names, labels and values.
 //! A counter becomes a cumulative sum; gauges and histograms keep their type.
 
-use std::error::Error as _;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use balsa_kv_service::server::Backend;
+use balsa_proto::Channel;
 use opentelemetry_proto::tonic::collector::metrics::v1::ExportMetricsServiceRequest;
 use opentelemetry_proto::tonic::collector::metrics::v1::metrics_service_client::MetricsServiceClient;
 use opentelemetry_proto::tonic::common::v1::{AnyValue, InstrumentationScope, KeyValue, any_value};
@@ -18,11 +18,11 @@ use opentelemetry_proto::tonic::metrics::v1::{
 };
 use opentelemetry_proto::tonic::resource::v1::Resource;
 use prometheus::proto::{Bucket, Metric as Series, MetricFamily, MetricType};
-use tokio::time::{MissedTickBehavior, timeout};
+use tokio::time::MissedTickBehavior;
 use tonic::{Request, Status};
 
 use super::Metrics;
-use crate::otlp::{Collector, FailureLog};
+use crate::otlp::{Collector, Exporter};
 
 /// Pushes all metrics every `interval`. Never returns.
 pub async fn push_metrics(
@@ -31,8 +31,7 @@ pub async fn push_metrics(
     metrics: Arc<Metrics>,
     client: Backend,
 ) {
-    let mut service = MetricsServiceClient::new(collector.connect());
-    let failures = FailureLog::new("metrics", &collector);
+    let exporter = Exporter::new("metrics", &collector);
 
     let resource = collector.resource();
     let attributes = resource.iter().map(|(key, value)| attribute(key.as_str(), &value.as_str()));
@@ -55,22 +54,20 @@ pub async fn push_metrics(
         let resource_metrics =
             vec![ResourceMetrics { resource, scope_metrics, ..Default::default() }];
 
-        let mut request = Request::new(ExportMetricsServiceRequest { resource_metrics });
-        *request.metadata_mut() = collector.metadata();
+        exporter.export(ExportMetricsServiceRequest { resource_metrics }, export).await;
+    }
+}
 
-        let export = service.export(request);
-        let late = |_| Err(Status::deadline_exceeded("timed out"));
-        let error = match timeout(collector.timeout, export).await.unwrap_or_else(late) {
-            Ok(response) => (response.into_inner().partial_success)
-                .filter(|partial| partial.rejected_data_points > 0)
-                .map(|partial| partial.error_message),
-            Err(status) => {
-                let causes = std::iter::successors(status.source(), |cause| (*cause).source());
-                Some(causes.last().map_or(status.message().to_owned(), ToString::to_string))
-            }
-        };
-
-        failures.record(error);
+async fn export(
+    channel: Channel,
+    request: Request<ExportMetricsServiceRequest>,
+) -> Result<(), Status> {
+    let response = MetricsServiceClient::new(channel).export(request).await?.into_inner();
+    match response.partial_success {
+        Some(partial) if partial.rejected_data_points > 0 => {
+            Err(Status::invalid_argument(partial.error_message))
+        }
+        _ => Ok(()),
     }
 }
 

@@ -6,6 +6,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use balsa_panics::Scope;
+use balsa_proto::Channel;
+use balsa_raft_net::grpc::ContainedExecutor;
 use balsa_raft_net::socket::Socket;
 use balsa_raft_net::tls::{ClientStream, Tls, TlsConfig};
 use http::uri::{Authority, Uri};
@@ -20,7 +23,7 @@ use tokio::sync::OnceCell;
 use tokio_util::either::Either;
 use tonic::codegen::BoxFuture;
 use tonic::metadata::MetadataMap;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 use tower_service::Service;
 
 use crate::version::BALSA_VERSION;
@@ -58,19 +61,15 @@ impl Collector {
     pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
     /// A channel that connects lazily, and reconnects after failures.
-    pub(crate) fn connect(&self) -> Channel {
-        let connector = Connector {
-            address: self.address.clone(),
-            config: self.tls.clone(),
-            tls: Arc::default(),
-        };
-
+    pub(super) fn connect(&self, connector: Connector) -> Channel {
         // The connector ignores this URL. The collector sees the origin.
         Endpoint::from_static("http://collector")
             .origin(self.url())
             .http2_keep_alive_interval(PING_INTERVAL)
             .connect_timeout(CONNECT_TIMEOUT)
+            .executor(ContainedExecutor(Scope::Export))
             .connect_with_connector_lazy(connector)
+            .into()
     }
 
     /// The address, with the scheme that is in effect.
@@ -166,8 +165,8 @@ impl FromStr for ExportHeaders {
 
 /// Opens connections for tonic. It uses the TLS of the other ports instead of tonic's, which would
 /// never see a renewed certificate.
-#[derive(Clone)]
-struct Connector {
+#[derive(Clone, Debug)]
+pub(super) struct Connector {
     address: CollectorAddress,
     config: Option<TlsConfig>,
     /// Empty until the files could be loaded. So a missing file fails exports, not the node.
@@ -177,6 +176,14 @@ struct Connector {
 type CollectorStream = TokioIo<Either<Socket, ClientStream>>;
 
 impl Connector {
+    pub fn new(collector: &Collector) -> Connector {
+        Connector {
+            address: collector.address.clone(),
+            config: collector.tls.clone(),
+            tls: Arc::default(),
+        }
+    }
+
     async fn open(self) -> io::Result<CollectorStream> {
         let host = self.address.authority.host().trim_matches(['[', ']']);
         let stream = TcpStream::connect((host, self.address.port)).await?;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
+use balsa_panics::{Scope, catch};
 use balsa_raft_net::TraceContext;
 use balsa_raft_replica::{Span, Trace};
 use http::HeaderMap;
@@ -18,7 +19,10 @@ use opentelemetry::trace::{
     TraceState, TracerProvider as _,
 };
 use opentelemetry::{Context, KeyValue};
-use opentelemetry_otlp::{WithExportConfig as _, WithTonicConfig as _};
+use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
+use opentelemetry_proto::tonic::collector::trace::v1::trace_service_client::TraceServiceClient;
+use opentelemetry_proto::transform::common::tonic::ResourceAttributesWithSchema;
+use opentelemetry_proto::transform::trace::tonic::group_spans_by_resource_and_scope;
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::{OTelSdkError, OTelSdkResult};
 use opentelemetry_sdk::propagation::TraceContextPropagator;
@@ -27,10 +31,9 @@ use opentelemetry_sdk::trace::{
     SpanExporter,
 };
 use tokio::runtime::Handle;
-use tokio_util::task::AbortOnDropHandle;
 use tonic::Code;
 
-use super::{Collector, FailureLog};
+use super::{Collector, Exporter};
 
 /// How many spans may be queued for the collector by default. Further spans are dropped.
 const QUEUE_SPANS: usize = 16_384;
@@ -50,41 +53,21 @@ pub struct Traces {
     sent: Arc<AtomicU64>,
 }
 
-/// An `OTEL_EXPORTER_OTLP_…` environment variable is invalid.
-#[derive(Debug, thiserror::Error)]
-#[error(transparent)]
-pub struct TracesError(opentelemetry_otlp::ExporterBuildError);
-
 impl Traces {
     /// A call with a `traceparent` header follows that header's sampling decision. Of the others,
     /// `per_million` are sampled. With `None`, `OTEL_TRACES_SAMPLER` decides about all calls. The
     /// connection to the collector runs on the current tokio runtime.
     ///
-    /// # Errors
-    ///
-    /// If an `OTEL_EXPORTER_OTLP_…` environment variable is invalid.
-    ///
     /// # Panics
     ///
     /// Outside a tokio runtime.
-    pub fn start(
-        collector: &Collector,
-        per_million: Option<u32>,
-    ) -> Result<Arc<Traces>, TracesError> {
-        let otlp = opentelemetry_otlp::SpanExporter::builder()
-            .with_tonic()
-            .with_channel(collector.connect())
-            .with_metadata(collector.metadata())
-            .with_timeout(collector.timeout)
-            .build();
-
+    pub fn start(collector: &Collector, per_million: Option<u32>) -> Arc<Traces> {
         let sent = Arc::default();
-        let exporter = Exporter {
-            otlp: otlp.map_err(TracesError)?,
-            timeout: collector.timeout,
+        let exporter = BatchExporter {
+            exporter: Arc::new(Exporter::new("traces", collector)),
+            resource: ResourceAttributesWithSchema::default(),
             runtime: Handle::current(),
             sent: Arc::clone(&sent),
-            failures: FailureLog::new("traces", collector),
         };
 
         // The builder begins with the values of these variables.
@@ -110,7 +93,7 @@ impl Traces {
         tracing::info!(address = %collector.url(), per_million, "distributed tracing enabled");
         let tracer = provider.tracer("balsa");
         let propagator = TraceContextPropagator::new();
-        Ok(Arc::new(Traces { provider, tracer, propagator, ended: AtomicU64::new(0), sent }))
+        Arc::new(Traces { provider, tracer, propagator, ended: AtomicU64::new(0), sent })
     }
 
     /// Flushes queued spans, for up to a second. Later spans are dropped.
@@ -246,35 +229,40 @@ impl Extractor for HeaderExtractor<'_> {
     }
 }
 
-/// Wraps the library's exporter with a timeout, a counter and failure logging.
+/// Sends the batches of the library's span processor. The library's own exporter accepts only
+/// tonic's channel, on which a malformed reply causes a panic.
 #[derive(Debug)]
-struct Exporter {
-    otlp: opentelemetry_otlp::SpanExporter,
-    timeout: Duration,
-    /// Runs the timer. Exports run on the library's thread, which has no timers.
+struct BatchExporter {
+    exporter: Arc<Exporter>,
+    resource: ResourceAttributesWithSchema,
+    /// Runs the exports. The processor's thread has neither timers nor sockets.
     runtime: Handle,
     sent: Arc<AtomicU64>,
-    failures: FailureLog,
 }
 
-impl SpanExporter for Exporter {
+impl SpanExporter for BatchExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let spans = batch.len() as u64;
-        let timeout = self.timeout;
-        let timer = self.runtime.spawn(async move { tokio::time::sleep(timeout).await });
-        let result = tokio::select! {
-            result = self.otlp.export(batch) => result,
-            _ = AbortOnDropHandle::new(timer) => Err(OTelSdkError::Timeout(timeout)),
-        };
+        let lost = || OTelSdkError::InternalFailure(format!("{spans} spans are lost"));
+        let convert = || group_spans_by_resource_and_scope(batch, &self.resource);
+        let resource_spans = catch(Scope::Export, convert).map_err(|_| lost())?;
 
-        if result.is_ok() {
-            self.sent.fetch_add(spans, Ordering::Relaxed);
+        let exporter = Arc::clone(&self.exporter);
+        let export = self.runtime.spawn(async move {
+            let call = |channel, request| async {
+                TraceServiceClient::new(channel).export(request).await.map(drop)
+            };
+            exporter.export(ExportTraceServiceRequest { resource_spans }, call).await
+        });
+
+        if !export.await.unwrap_or(false) {
+            return Err(lost());
         }
-        self.failures.record(result.as_ref().err().map(ToString::to_string));
-        result
+        self.sent.fetch_add(spans, Ordering::Relaxed);
+        Ok(())
     }
 
     fn set_resource(&mut self, resource: &Resource) {
-        self.otlp.set_resource(resource);
+        self.resource = resource.into();
     }
 }

@@ -26,7 +26,7 @@ use balsa_kv_statemachine::{
     HashKv, HashPart, KeyRange, KeyValue, KvView, RangeRequest, RangeResponse, ReadError,
     RequestOp, Revision, StateHash, TxnRequest, check_range,
 };
-use balsa_panics::recover;
+use balsa_panics::{Scope, catch, recover};
 use balsa_raft_core::Index;
 use balsa_raft_replica::environment::Executor;
 use bytes::Bytes;
@@ -385,8 +385,11 @@ fn run_on<T: Send + 'static>(
     pool: &Executor,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = Result<T, Error>> {
-    let thread = AbortOnDropHandle::new(pool.spawn_blocking(work));
-    async move { thread.await.map_err(|_cancelled| Error::Stopped) }
+    let thread = AbortOnDropHandle::new(pool.spawn_blocking(|| catch(Scope::Request, work)));
+    async move {
+        let result = thread.await.map_err(|_cancelled| Error::Stopped)?;
+        result.map_err(Error::internal)
+    }
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@
 mod checkpoint;
 mod delay;
 mod failover;
+mod floods;
 mod group_commit;
 mod installations;
 mod leases;

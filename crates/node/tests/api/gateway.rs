@@ -179,7 +179,7 @@ async fn only_allowed_hosts_and_origins_are_served() {
     }
     let call = "Host: other\r\nContent-Type: application/grpc\r\nOrigin: http://other";
     let head = send("POST /etcdserverpb.KV/Range", call).await;
-    assert!(head.starts_with("HTTP/1.1 505"), "a web page must not send gRPC calls: {head}");
+    assert!(head.starts_with("HTTP/1.1 421"), "a web page must not send gRPC calls: {head}");
     let socket = "Host: node\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\
                   Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==";
     let head = send("GET /v3/watch", &format!("{socket}\r\nOrigin: http://other")).await;

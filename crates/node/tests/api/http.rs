@@ -158,3 +158,14 @@ async fn other_paths_and_methods_are_rejected() {
         "the metrics socket serves only metrics: {head}"
     );
 }
+
+/// A reverse proxy would lend its client certificate to such a request.
+#[tokio::test]
+async fn grpc_is_not_served_over_http_1() {
+    let served = TestServer::start().await;
+    let put = "POST /etcdserverpb.KV/Put HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\
+               content-type: application/grpc\r\ncontent-length: 8\r\n\r\n\0\0\0\0\x03\x0a\x01a";
+    let (head, _) = send_http(served.address, put).await;
+    assert!(head.starts_with("HTTP/1.1 404"), "{head}");
+    assert_eq!(served.client.get("a").await.expect("read the key"), None);
+}

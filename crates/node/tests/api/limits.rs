@@ -19,7 +19,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 use wire::request_op::Request as Op;
 
-use super::support::{TestServer, assert_line, builder, get, op, put, send_http};
+use super::support::{TestServer, assert_line, builder, get, op, put, raw_call, send_http};
 
 fn small_limits() -> Options {
     Options { request_bytes: 1000, txn_ops: 3, ..Options::default() }
@@ -245,25 +245,19 @@ async fn the_call_of_a_client_that_disconnects_is_canceled() {
         .await;
 }
 
-/// A gRPC call as raw HTTP/1.1. A gRPC client would enforce the timeout itself, but here the node
-/// must. `length` is the declared size of the body, in bytes.
-fn call(path: &str, headers: &str, length: usize, body: &str) -> String {
-    format!(
-        "POST {path} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\
-         content-type: application/grpc\r\n{headers}content-length: {length}\r\n\r\n{body}"
-    )
-}
+const PUT: &str = "http://a/etcdserverpb.KV/Put";
 
 #[tokio::test]
 async fn a_call_ends_at_the_deadline_of_its_client() {
     let served = TestServer::without_leader().await;
     // The message {key: "a"}, after gRPC's five-byte prefix.
-    let message = "\0\0\0\0\x03\x0a\x01a";
-    // The timeout is 50 ms.
-    let request = call("/etcdserverpb.KV/Put", "grpc-timeout: 50m\r\n", 8, message);
-    let (head, _) = send_http(served.address, &request).await;
-    assert!(head.contains("\r\nGrpc-Status: 4\r\n"), "{head}");
-    assert!(head.contains("context%20deadline%20exceeded"), "{head}");
+    let message = b"\0\0\0\0\x03\x0a\x01a";
+    let request = http::Request::post(PUT).header("grpc-timeout", "50m");
+    let status = raw_call(served.address, request, message, true).await;
+    assert_eq!(
+        (status.code(), status.message()),
+        (Code::DeadlineExceeded, "context deadline exceeded")
+    );
     until("the request to be no longer open", async || {
         served.metrics_text().await.contains("\nbalsa_open_requests 0\n")
     })
@@ -274,8 +268,8 @@ async fn a_call_ends_at_the_deadline_of_its_client() {
 async fn a_call_whose_body_does_not_arrive_in_time_is_ended() {
     let sending_timeout = Duration::from_millis(50);
     let served = TestServer::with(Options { sending_timeout, ..Options::default() }).await;
-    let (head, _) = send_http(served.address, &call("/etcdserverpb.KV/Put", "", 8, "\0\0\0")).await;
-    assert!(head.contains("\r\nGrpc-Status: 4\r\n"), "{head}");
+    let status = raw_call(served.address, http::Request::post(PUT), &[0; 3], false).await;
+    assert_eq!(status.code(), Code::DeadlineExceeded);
     let text = served.metrics_text().await;
     assert_line(&text, "balsa_open_requests 0");
     assert_line(&text, "balsa_memory_used_bytes{pool=\"requests\"} 0");

@@ -102,11 +102,6 @@ async fn calls_over_http_1_fail_if_the_node_is_not_ready_in_time() {
     let status = "POST /v3/maintenance/status HTTP/1.0\r\n\r\n";
     let body = served.send_with_short_head_timeout(status).await;
     assert!(body.contains("not ready: waiting for a leader"), "{body}");
-
-    let check = "POST /grpc.health.v1.Health/Check HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\
-                 content-type: application/grpc\r\ncontent-length: 5\r\n\r\n\0\0\0\0\0";
-    let head = served.send_with_short_head_timeout(check).await;
-    assert!(head.contains("\r\nGrpc-Status: 14\r\n"), "{head}");
 }
 
 #[tokio::test]

@@ -11,6 +11,7 @@ use balsa_proto::etcdserverpb as wire;
 use balsa_proto::etcdserverpb::kv_client::KvClient;
 use balsa_raft_core::RoleName;
 use balsa_testkit::election::LONG_TIMEOUT;
+use balsa_testkit::panics::NoContainedPanics;
 use balsa_testkit::ports;
 use balsa_testkit::wait::{STEP_TIMEOUT, until};
 use tempfile::TempDir;
@@ -46,6 +47,7 @@ pub struct TestServer {
     pub server: Server,
     pub node: Node,
     _directory: TempDir,
+    _panics: NoContainedPanics,
 }
 
 impl TestServer {
@@ -133,6 +135,7 @@ impl TestServer {
             server,
             node,
             _directory: directory,
+            _panics: NoContainedPanics,
         }
     }
 
@@ -215,6 +218,26 @@ pub async fn send_http(address: SocketAddr, request: &str) -> (String, String) {
     let response = response.expect("HTTP exchange");
     let (head, body) = response.split_once("\r\n\r\n").expect("response has a head and a body");
     (head.to_owned(), body.to_owned())
+}
+
+/// Begins a gRPC call, sends `body` without ending it unless `is_complete`, and returns the status in
+/// the response's headers. A gRPC client would enforce a timeout itself, but here the node must.
+pub async fn raw_call(
+    address: SocketAddr,
+    request: http::request::Builder,
+    body: &'static [u8],
+    is_complete: bool,
+) -> tonic::Status {
+    let socket = TcpStream::connect(address).await.expect("connect to the node");
+    let (mut client, connection) = h2::client::handshake(socket).await.expect("HTTP/2 handshake");
+    tokio::spawn(connection);
+
+    let head = request.header("content-type", "application/grpc").body(()).expect("a valid head");
+    let (response, mut stream) = client.send_request(head, false).expect("send the head");
+    stream.send_data(body.into(), is_complete).expect("send the body");
+    let response = tokio::time::timeout(STEP_TIMEOUT, response).await.expect("the call ends");
+    let status = tonic::Status::from_header_map(response.expect("the node responds").headers());
+    status.expect("the call fails")
 }
 
 /// A request to write one key.

@@ -34,6 +34,10 @@ mod discovery;
 #[cfg(target_os = "linux")]
 mod durability;
 mod failover;
+// They connect from 127.0.0.2, and read /proc.
+#[cfg(target_os = "linux")]
+mod floods;
+mod hostile_peers;
 mod identity;
 // Memory and open files are read from /proc.
 #[cfg(target_os = "linux")]
@@ -50,6 +54,7 @@ mod monitor;
 mod monitoring;
 mod networks;
 mod offline;
+mod panics;
 mod partitions;
 mod planted_bugs;
 mod readiness;

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::net::{SocketAddr, TcpListener};
-use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Body;
@@ -11,7 +10,7 @@ use balsa_proto::etcdserverpb::kv_client::KvClient;
 use balsa_proto::etcdserverpb::{PutRequest, RangeRequest};
 use balsa_proto::v3lockpb::LockRequest;
 use balsa_proto::v3lockpb::lock_client::LockClient;
-use balsa_raft_net::listener::{Connection, ConnectionLimit, Encryption, Listener};
+use balsa_raft_net::listener::{Backlog, BacklogEntry, Encryption, Incoming, Listener};
 use balsa_raft_net::tls::{Tls, TlsConfig};
 use balsa_testkit::ports;
 use balsa_testkit::process::certificates::Ca;
@@ -194,14 +193,18 @@ fn start_tls_proxy(config: TlsConfig, target: SocketAddr) -> SocketAddr {
     let listener = Listener::from(TcpListener::bind(address).expect("bind"));
     let listener = listener.with_tls(Some(&tls), Encryption::Required).expect("enable TLS");
 
-    let forward = move |mut client: Connection| async move {
-        if let Ok(mut server) = TcpStream::connect(target).await {
+    let forward = move |incoming: Incoming, entry: BacklogEntry| async move {
+        if let Some(Some(mut client)) = entry.wait_for(incoming.handshake(|_| true)).await
+            && let Ok(mut server) = TcpStream::connect(target).await
+        {
             let _ = copy_bidirectional(&mut client, &mut server).await;
         }
     };
-    let limit = Arc::new(ConnectionLimit::new("member", 8));
+    let backlog = Backlog::new("member", 8);
     let stop = CancellationToken::new();
-    listener.serve(&Handle::current(), &TaskTracker::new(), &stop, &limit, forward).expect("serve");
+    listener
+        .serve(&Handle::current(), &TaskTracker::new(), &stop, &backlog, forward)
+        .expect("serve");
     address
 }
 

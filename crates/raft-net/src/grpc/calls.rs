@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use balsa_proto::Channel;
 use balsa_proto::ChecksumCodec;
 use balsa_proto::balsa::raft::v1::peer_server::SERVICE_NAME;
 use bytes::{Buf, BufMut, Bytes};
@@ -13,7 +14,6 @@ use prost::Message;
 use prost::encoding::{DecodeContext, WireType, skip_field};
 use tonic::codegen::BoxFuture;
 use tonic::server::UnaryService;
-use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use super::Options;

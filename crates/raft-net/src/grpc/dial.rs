@@ -7,6 +7,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use balsa_panics::Scope;
+use balsa_proto::Channel;
 use balsa_proto::balsa::raft::v1 as wire;
 use balsa_proto::balsa::raft::v1::peer_client::PeerClient;
 use balsa_raft_core::{Incarnation, NodeId};
@@ -20,13 +22,13 @@ use tokio_stream::Stream;
 use tokio_util::either::Either;
 use tonic::Streaming;
 use tonic::codegen::BoxFuture;
-use tonic::transport::{Channel, Endpoint, Uri};
+use tonic::transport::{Endpoint, Uri};
 use tower_service::Service;
 
-use super::Options;
 use super::calls::from_status;
 use super::counters::PeerCounters;
 use super::lane::LaneQueue;
+use super::{ContainedExecutor, Options};
 use crate::address::{Address, PeerAddress};
 use crate::client::no_address;
 use crate::codec;
@@ -226,8 +228,7 @@ pub async fn connect_as_client(
     if let (Address::Tcp { .. }, Ok(origin)) = (&address.address, address.url().parse()) {
         endpoint = endpoint.origin(origin);
     }
-    let connector = Connector { address: address.clone(), options: options.clone() };
-    endpoint.connect_with_connector(connector).await.map_err(|error| why_unreachable(&error))
+    connect_endpoint(endpoint, address, options).await
 }
 
 async fn connect(
@@ -248,9 +249,18 @@ pub(super) async fn open_channel(
         .http2_keep_alive_interval(options.keepalive_interval)
         .keep_alive_timeout(options.keepalive_timeout)
         .keep_alive_while_idle(true);
+    connect_endpoint(endpoint, address, options).await
+}
+
+async fn connect_endpoint(
+    endpoint: Endpoint,
+    address: &PeerAddress,
+    options: &Options,
+) -> Result<Channel, PeerError> {
     let connector = Connector { address: address.clone(), options: options.clone() };
+    let endpoint = endpoint.executor(ContainedExecutor(Scope::Dial));
     let channel = endpoint.connect_with_connector(connector).await;
-    channel.map_err(|error| why_unreachable(&error))
+    channel.map(Channel::from).map_err(|error| why_unreachable(&error))
 }
 
 fn peer_client(channel: Channel, options: &Options) -> PeerClient<Channel> {

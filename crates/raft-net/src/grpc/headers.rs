@@ -7,6 +7,7 @@
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use balsa_panics::CatchDrop;
 use balsa_proto::checksummed::{self, CHECKSUM_BYTES, ChecksumError, HEAD_BYTES};
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
@@ -16,7 +17,7 @@ const HEADER_BYTES: usize = HEAD_BYTES + CHECKSUM_BYTES;
 
 /// A request body that fails at the first corrupt header.
 pub struct CheckedHeaders<B> {
-    body: B,
+    body: CatchDrop<B>,
     headers: HeaderCheck,
 }
 
@@ -32,7 +33,7 @@ struct HeaderCheck {
 
 impl<B> CheckedHeaders<B> {
     pub fn new(body: B) -> CheckedHeaders<B> {
-        CheckedHeaders { body, headers: HeaderCheck::default() }
+        CheckedHeaders { body: CatchDrop::new(body), headers: HeaderCheck::default() }
     }
 }
 
@@ -47,7 +48,7 @@ where
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let Some(frame) = ready!(Pin::new(&mut self.body).poll_frame(context)) else {
+        let Some(frame) = ready!(Pin::new(&mut *self.body).poll_frame(context)) else {
             return Poll::Ready(None);
         };
         let frame = frame.map_err(Into::into)?;

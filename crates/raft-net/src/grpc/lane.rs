@@ -8,14 +8,14 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use balsa_panics::recover;
+use balsa_panics::{Scope, contain, recover};
+use balsa_proto::Channel;
 use balsa_proto::balsa::raft::v1 as wire;
 use balsa_proto::balsa::raft::v1::peer_client::PeerClient;
 use balsa_raft_core::NodeId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tonic::transport::Channel;
 
 use super::counters::PeerCounters;
 use super::dial::LaneSession;
@@ -64,10 +64,17 @@ impl LaneTask {
         let stop = self.stop.clone();
         tokio::select! {
             () = stop.cancelled() => {}
-            () = self.dial_forever() => {}
+            () = self.dial_despite_panics() => {}
         }
         // This ends the last connection, since it gets no more frames.
         self.queue.next_connection();
+    }
+
+    async fn dial_despite_panics(&self) {
+        while let Err(panic) = contain(Scope::Dial, self.dial_forever()).await {
+            self.end_connection(&panic.to_string());
+            sleep(self.shared.options.backoff_max).await;
+        }
     }
 
     async fn dial_forever(&self) {
@@ -230,7 +237,10 @@ impl LaneTask {
                 match never {}
             }
         };
+        self.end_connection(&why);
+    }
 
+    fn end_connection(&self, why: &str) {
         self.set_channel(None);
         // The old connection gets no more frames from here on.
         self.queue.next_connection();

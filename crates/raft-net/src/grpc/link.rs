@@ -3,13 +3,13 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use balsa_panics::recover;
+use balsa_panics::{Scope, contain, recover};
+use balsa_proto::Channel;
 use balsa_raft_core::NodeId;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tonic::transport::Channel;
 
 use super::counters::PeerCounters;
 use super::lane::{LaneQueue, LaneTask, OpenChannel, PushOutcome};
@@ -139,7 +139,7 @@ impl Link {
             shared.reported_addresses.with_reported(self.peer, &self.addresses.borrow());
         let outcome = tokio::select! {
             () = self.stop.cancelled() => None,
-            outcome = call.fetch_incarnation(&addresses) => Some(outcome),
+            outcome = contain(Scope::Dial, call.fetch_incarnation(&addresses)) => outcome.ok(),
         };
         self.probing.store(false, Ordering::Release);
 

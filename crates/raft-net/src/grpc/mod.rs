@@ -45,7 +45,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use async_trait::async_trait;
-use balsa_panics::recover;
+use balsa_panics::{Scope, contain, recover};
 use balsa_raft_core::NodeId;
 use bytes::Bytes;
 use tokio::net::lookup_host;
@@ -57,7 +57,7 @@ use tokio_util::task::TaskTracker;
 use crate::address::{Address, PeerAddress};
 use crate::frame::Frame;
 use crate::handshake::{Identity, Welcome};
-use crate::listener::{ConnectionLimit, Encryption, Listener};
+use crate::listener::{Backlog, BacklogEntry, Encryption, Incoming, Listener};
 use crate::service::PeerService;
 use crate::socket::{BoundSocket, ListenAddress, PortSharing};
 use crate::tls::Tls;
@@ -213,11 +213,18 @@ impl GrpcTransport {
         let Port { tasks, stop, .. } = &*self.port();
         let port = PeerPort::new(&self.options, service, shared, counters, tasks, stop);
 
-        // The limit of the client port leaves enough file descriptors for peers.
-        let limit = ConnectionLimit::new("peer", usize::MAX);
-        let limit = Arc::new(limit.with_handshake_limit(MAX_HANDSHAKES));
-        let serve = |stream| port.serve(stream);
-        listener.into().serve(&Handle::current(), tasks, stop, &limit, serve)
+        // The limit of the client port leaves enough file descriptors for peers. Anybody can begin
+        // a handshake, though, and a node that has no descriptor for its log must stop.
+        let handshakes = Backlog::new("peer", MAX_HANDSHAKES);
+        let serve = move |incoming: Incoming, entry: BacklogEntry| {
+            let port = port.clone();
+            async move {
+                if let Some(Some(connection)) = entry.wait_for(incoming.handshake(|_| true)).await {
+                    port.serve(connection).await;
+                }
+            }
+        };
+        listener.into().serve(&Handle::current(), tasks, stop, &handshakes, serve)
     }
 
     fn port(&self) -> MutexGuard<'_, Port> {
@@ -316,15 +323,18 @@ impl Transport for GrpcTransport {
 
     /// A call to a member uses the connection of the urgent lane, and any other a new connection.
     async fn call(&self, to: Target<'_>, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
-        let channel = match to {
-            Target::Address(address) => dial::open_channel(address, &self.options).await?,
-            Target::Member(peer) => {
-                let channel = self.link(peer).and_then(|link| link.channel());
-                let why = "there is no connection to it";
-                channel.ok_or_else(|| PeerError::Unreachable(why.to_owned()))?
-            }
-        };
-        calls::call(channel, &self.options, method, request).await
+        let call = contain(Scope::Dial, async {
+            let channel = match to {
+                Target::Address(address) => dial::open_channel(address, &self.options).await?,
+                Target::Member(peer) => {
+                    let channel = self.link(peer).and_then(|link| link.channel());
+                    let why = "there is no connection to it";
+                    channel.ok_or_else(|| PeerError::Unreachable(why.to_owned()))?
+                }
+            };
+            calls::call(channel, &self.options, method, request).await
+        });
+        call.await.unwrap_or_else(|panic| Err(PeerError::Failed(panic.to_string())))
     }
 
     async fn connect(&self, identity: Identity, events: EventSink) {
@@ -492,6 +502,16 @@ impl Links {
                 self.remove_when_idle(&link, peer);
             }
         }
+    }
+}
+
+/// Spawns the tasks of hyper and tonic, so that their panics are contained in this scope.
+#[derive(Clone, Copy, Debug)]
+pub struct ContainedExecutor(pub Scope);
+
+impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for ContainedExecutor {
+    fn execute(&self, task: F) {
+        tokio::spawn(contain(self.0, task));
     }
 }
 

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use balsa_panics::{Scope, contain};
 use balsa_proto::ChecksumCodec;
 use balsa_proto::balsa::raft::v1 as wire;
 use balsa_proto::balsa::raft::v1::peer_server::SERVICE_NAME;
@@ -17,7 +18,7 @@ use balsa_raft_core::NodeId;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper::{StatusCode, Version, header};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use prost::Message as _;
 use tokio::sync::mpsc;
@@ -34,7 +35,7 @@ use super::calls::{Method, to_status};
 use super::counters::{Counters, PeerCounters};
 use super::headers::CheckedHeaders;
 use super::shared::{OpenStream, Shared};
-use super::{Options, message_limit};
+use super::{ContainedExecutor, Options, message_limit};
 use crate::codec::{self, DecodeError};
 use crate::frame::{Frame, FrameBody, Lane};
 use crate::handshake::Identity;
@@ -103,7 +104,8 @@ impl LaneAcceptor {
                     lane: hello.lane,
                     replies: replies.clone(),
                 };
-                self.tasks.spawn(inbound.run(requests, self.stop.clone()));
+                self.tasks
+                    .spawn(contain(Scope::Connection, inbound.run(requests, self.stop.clone())));
                 wire::lane_reply::Message::Welcome(codec::calls::welcome_to_wire(&welcome))
             }
             Err(PeerError::Rejected { error, .. }) => {
@@ -218,7 +220,7 @@ fn invalid(error: DecodeError) -> Status {
 /// Serves the connections to the peer port.
 #[derive(Clone)]
 pub struct PeerPort {
-    builder: Builder<TokioExecutor>,
+    builder: Builder<ContainedExecutor>,
     service: Arc<PeerService>,
     /// `None` while the node has no identity.
     lanes: Option<LaneAcceptor>,
@@ -245,7 +247,7 @@ impl PeerPort {
             tasks: tasks.clone(),
         });
 
-        let mut builder = Builder::new(TokioExecutor::new());
+        let mut builder = Builder::new(ContainedExecutor(Scope::Request));
         // HTTP/1 has no pings, so an idle connection could stay open forever.
         builder.http1().keep_alive(false).max_buf_size(MAX_HEAD_BYTES);
         builder

@@ -10,7 +10,8 @@
 //! if the changed files no longer allow the certificate of its client.
 //!
 //! Each [`Tls`] has a thread for incoming handshakes. Anyone can start a handshake, and each costs
-//! a signature. On that thread they delay neither requests nor heartbeats.
+//! a signature. On that thread they delay neither requests nor heartbeats, and addresses take
+//! turns, so a flood does not delay the handshakes of others.
 
 mod certificate;
 mod config;
@@ -21,27 +22,30 @@ mod path;
 mod verify;
 
 use std::fmt;
-use std::future::pending;
+use std::future::{pending, poll_fn};
 use std::io::{self, ErrorKind, IoSlice};
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use balsa_panics::{Scope, contain};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, ReadBuf};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
+use tokio_util::io::InspectReader;
 use tokio_util::task::AbortOnDropHandle;
 
 pub use config::{CertFiles, TlsConfig, TlsError, TlsVersion};
 pub use verify::explain;
 
 use crate::socket::Socket;
+use crate::turns::Turns;
 use certificate::Certificate;
 use config::{FileContents, HandshakeConfig};
 use verify::Verifier;
@@ -51,6 +55,9 @@ const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A TLS connection to a server.
 pub type ClientStream = client::TlsStream<Socket>;
+
+/// A socket that reports what it reads.
+type CountedSocket = InspectReader<Socket, Box<dyn FnMut(&[u8]) + Send>>;
 
 /// Accepts and opens TLS connections with the current contents of some files. Clones share
 /// everything, and are equal.
@@ -63,6 +70,7 @@ struct Shared {
     /// Why the files are not in use, if they are not.
     reload_error: watch::Receiver<Option<TlsError>>,
     rejected: AtomicU64,
+    turns: Arc<Turns>,
     /// `None` only during the drop.
     runtime: Option<Runtime>,
 }
@@ -107,8 +115,9 @@ impl Tls {
         runtime.spawn(follow_files(config.clone(), contents, reloads, errors));
 
         let rejected = AtomicU64::new(0);
+        let turns = Arc::default();
         let runtime = Some(runtime);
-        Ok(Tls(Arc::new(Shared { config, loaded, reload_error, rejected, runtime })))
+        Ok(Tls(Arc::new(Shared { config, loaded, reload_error, rejected, turns, runtime })))
     }
 
     /// The current state.
@@ -141,16 +150,19 @@ impl Tls {
         connecting.await.map_err(explained)
     }
 
-    /// Performs the handshake as a server, without a timeout.
+    /// Performs the handshake as a server, without a timeout. See
+    /// [`Incoming::handshake`](crate::listener::Incoming::handshake) for `reserve`.
     pub(crate) async fn accept(
         &self,
         socket: Socket,
         from: Option<SocketAddr>,
         prefers_http1: bool,
+        reserve: impl FnMut(usize) -> bool + Send + 'static,
     ) -> io::Result<Box<ServerStream>> {
         let mut reloads = self.0.loaded.clone();
         let loaded = Arc::clone(&reloads.borrow_and_update());
         let address_to_check = from.filter(|_| self.0.config.checks_client_address);
+        let turns = Arc::clone(&self.0.turns);
 
         let handshake = async move {
             let config = loaded.server.clone();
@@ -159,7 +171,9 @@ impl Tls {
                 Arc::make_mut(&mut config).alpn_protocols.sort_by_key(|name| name != b"http/1.1");
             }
 
-            let stream = TlsAcceptor::from(config).accept(socket).await.map_err(explained)?;
+            let accepting = accept_metered(config.into(), socket, reserve);
+            let stream = turns.run(from.map(|from| from.ip()), accepting).await?;
+
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
             if let (Some(cert), Some(address)) = (chain.first(), address_to_check) {
                 verify::check_address(cert, address.ip()).await?;
@@ -171,7 +185,19 @@ impl Tls {
         };
 
         let runtime = self.0.runtime.as_ref().expect("only `drop` takes the runtime");
-        AbortOnDropHandle::new(runtime.spawn(handshake)).await?
+        let task = runtime.spawn(contain(Scope::Connection, Box::pin(handshake)));
+        AbortOnDropHandle::new(task).await?.map_err(io::Error::other)?
+    }
+
+    /// Whether a client with these certificates in DER, its own first, would be accepted now.
+    // For the fuzzer, and not part of the API.
+    #[doc(hidden)]
+    pub fn accepts_client(&self, chain: &[Vec<u8>]) -> bool {
+        let chain: Vec<_> = chain.iter().map(|der| CertificateDer::from_slice(der)).collect();
+        let verifier = &self.0.loaded.borrow().verifier;
+        chain.split_first().is_some_and(|(cert, intermediates)| {
+            verifier.check_client(cert, intermediates, UnixTime::now()).is_ok()
+        })
     }
 
     /// Counts an incoming handshake that has failed.
@@ -212,6 +238,32 @@ impl Drop for Shared {
             runtime.shutdown_background();
         }
     }
+}
+
+/// Performs a handshake, unless `reserve` finds no memory for the bytes received. It is asked after
+/// each step. Steps run one at a time, so at most one handshake has more than it has reserved.
+async fn accept_metered(
+    acceptor: TlsAcceptor,
+    socket: Socket,
+    mut reserve: impl FnMut(usize) -> bool,
+) -> io::Result<server::TlsStream<CountedSocket>> {
+    let received = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&received);
+    let count = move |bytes: &[u8]| {
+        counter.fetch_add(bytes.len(), Ordering::Relaxed);
+    };
+
+    let mut accepting = pin!(acceptor.accept(CountedSocket::new(socket, Box::new(count))));
+    poll_fn(move |context| {
+        let step = accepting.as_mut().poll(context).map_err(explained)?;
+        if !reserve(received.load(Ordering::Relaxed)) {
+            return Poll::Ready(Err(io::Error::other(
+                "there is no memory for so large a handshake",
+            )));
+        }
+        step.map(Ok)
+    })
+    .await
 }
 
 fn explained(error: io::Error) -> io::Error {
@@ -298,7 +350,7 @@ async fn wait_until_rejected(
 
 /// A TLS connection from a client. Reads and writes fail once its certificate is no longer allowed.
 pub struct ServerStream {
-    stream: server::TlsStream<Socket>,
+    stream: server::TlsStream<CountedSocket>,
     /// See [`wait_until_rejected`]. `None` after it has returned.
     rejection: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
@@ -306,7 +358,7 @@ pub struct ServerStream {
 impl ServerStream {
     /// The socket that carries the encrypted data.
     pub fn socket(&self) -> &Socket {
-        self.stream.get_ref().0
+        self.stream.get_ref().0.get_ref()
     }
 
     /// The common name in the client's certificate. Clients are asked for a certificate only if
@@ -326,7 +378,7 @@ impl ServerStream {
     fn if_allowed(
         &mut self,
         context: &mut Context<'_>,
-    ) -> io::Result<Pin<&mut server::TlsStream<Socket>>> {
+    ) -> io::Result<Pin<&mut server::TlsStream<CountedSocket>>> {
         self.rejection.take_if(|rejection| rejection.as_mut().poll(context).is_ready());
         match self.rejection {
             Some(_) => Ok(Pin::new(&mut self.stream)),

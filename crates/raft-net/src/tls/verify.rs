@@ -293,7 +293,9 @@ pub(super) async fn check_address(cert: &CertificateDer<'static>, ip: IpAddr) ->
         #[cfg(feature = "srv")]
         lookups.spawn({
             let domains = domains.clone();
-            async move { has_name_in(domains, crate::srv::reverse_names(ip).await, ip).await }
+            let names =
+                balsa_panics::contain(balsa_panics::Scope::Dial, crate::srv::reverse_names(ip));
+            async move { has_name_in(domains, names.await.unwrap_or_default(), ip).await }
         });
         lookups.spawn(async move { has_name_in(domains, first_reverse_name(ip).await, ip).await });
     }

@@ -25,7 +25,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, TryLockError};
 use std::time::Duration;
 
-use balsa_panics::recover;
+use balsa_panics::{recover, uncontained};
 use balsa_raft_core::{Event, Index, NodeId, RoleName, Status, Term, Time};
 use balsa_raft_driver::queues::{Inboxes, Notice, Outgoing, Output, RaftInbox};
 use balsa_raft_driver::raft_worker::RaftWorker;
@@ -274,6 +274,8 @@ impl<R> Shared<R> {
         timeout: Duration,
         caller: Caller<R>,
     ) -> Result<bool, CallError> {
+        // A call that is admitted, but never reaches the inbox, would stay pending forever.
+        let _fatal = uncontained();
         let call = CallId(self.last_call.fetch_add(1, Ordering::Relaxed));
         let is_alone = match lock(&self.calls).as_mut() {
             Some(calls) => {
@@ -359,7 +361,7 @@ impl<R> Shared<R> {
     pub fn run_raft(&self) {
         self.run_raft_with(|| match self.raft_buffers.try_lock() {
             Ok(buffers) => Some(buffers),
-            Err(TryLockError::Poisoned(poisoned)) => Some(poisoned.into_inner()),
+            Err(TryLockError::Poisoned(poisoned)) => Some(recover(poisoned)),
             Err(TryLockError::WouldBlock) => None,
         });
     }
@@ -392,6 +394,8 @@ impl<R> Shared<R> {
         &'a self,
         lock_buffers: impl Fn() -> Option<MutexGuard<'a, Buffers<R>>>,
     ) -> bool {
+        // This thread may be serving a connection, but the worker belongs to the whole replica.
+        let _fatal = uncontained();
         let mut had_work = false;
         for _ in 0..MAX_RAFT_RUNS {
             let Some(mut buffers) = lock_buffers() else { return had_work };
@@ -696,8 +700,7 @@ impl<R> Drop for StopOthers<R> {
     }
 }
 
-/// Locks a mutex, ignoring poisoning. The data is still consistent, since no code that can panic
-/// changes it in several steps.
+/// Locks a mutex. See [`recover`] for one that is poisoned.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(recover)
 }

@@ -300,6 +300,14 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("the nodes' logs end with:\n{}", self.log_ends());
+            return;
+        }
+
+        // A node survives a contained panic, so the test might not notice.
+        let is_bug = |line: &&str| line.contains("panic contained") && !line.contains("injected");
+        for node in &self.nodes {
+            let log = std::fs::read_to_string(&node.process.spec().log).unwrap_or_default();
+            assert_eq!(log.lines().find(is_bug), None, "a node has panicked");
         }
     }
 }

@@ -17,6 +17,7 @@ mod cluster;
 pub mod discovery;
 mod elections;
 mod error;
+pub mod floods;
 #[cfg(target_os = "linux")]
 pub mod installations;
 pub mod leases;

@@ -14,6 +14,21 @@ struct Ban {
 const BANS: &[Ban] = &[
     Ban {
         directories: &[
+            "crates/budget/src/",
+            "crates/etcd-api/src/",
+            "crates/kv-service/src/",
+            "crates/kv-statemachine/src/",
+            "crates/node/src/",
+            "crates/raft-net/src/",
+            "crates/raft-replica/src/",
+            "crates/raft-storage/src/",
+        ],
+        but: &["crates/raft-storage/src/testing/"],
+        words: &["PoisonError::into_inner", "not poisoned"],
+        why: "`balsa_panics::recover` ends the server after a contained panic under a lock",
+    },
+    Ban {
+        directories: &[
             "crates/raft-core/src/",
             "crates/raft-driver/src/",
             "crates/raft-machine/src/",

@@ -76,6 +76,8 @@ pub fn start(settings: &Settings) -> Result<(), LogError> {
     QUEUES.get_or_init(|| outputs.queues());
     let log = LogLayer { level: settings.log_level, targets, format: settings.log_format, outputs };
     let subscriber = Registry::default().with(log);
+    #[cfg(debug_assertions)]
+    let subscriber = subscriber.with(crate::panic_injection::PanicInjection::from_environment());
     tracing::subscriber::set_global_default(subscriber).expect("logging is set up only once");
     Ok(())
 }
@@ -142,7 +144,7 @@ pub struct LogLine {
     level: &'static str,
     time: String,
     caller: String,
-    message: String,
+    pub message: String,
     fields: Vec<(&'static str, Value)>,
 }
 

@@ -21,12 +21,16 @@ mod log;
 mod log_queue;
 mod log_rotation;
 mod offline;
+#[cfg(debug_assertions)]
+mod panic_injection;
 mod restore;
 mod serve;
 
+use std::panic::PanicHookInfo;
 use std::path::Path;
 use std::process::ExitCode;
 
+use balsa_panics::Scope;
 use flags::{DevSettings, FlagError, Invocation};
 use restore::RestoreSettings;
 use serve::{EXIT_FAILURE, EXIT_USAGE};
@@ -84,7 +88,7 @@ fn main() -> ExitCode {
             if let Err(error) = log::start(&settings) {
                 return reject(&error.to_string(), EXIT_FAILURE);
             }
-            abort_on_panic();
+            balsa_panics::abort_unless_contained(log_panic);
             for warning in warnings {
                 tracing::warn!("{warning}");
             }
@@ -160,16 +164,18 @@ fn reject(message: &str, code: u8) -> ExitCode {
     ExitCode::from(code)
 }
 
-/// Aborts the process on any panic, because a broken invariant could corrupt data.
-fn abort_on_panic() {
-    std::panic::set_hook(Box::new(|panic| {
-        let location = panic.location().map(ToString::to_string).unwrap_or_default();
-        let thread = std::thread::current().name().unwrap_or_default().to_owned();
-        let payload = panic.payload();
-        let text = payload.downcast_ref::<&str>().copied();
-        let message = text.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
-        tracing::error!(message, location, thread, "panic");
+/// Logs a panic. Without a scope that contains it, the process aborts next.
+fn log_panic(panic: &PanicHookInfo<'_>, scope: Option<Scope>) {
+    let location = panic.location().map(ToString::to_string).unwrap_or_default();
+    let thread = std::thread::current().name().unwrap_or_default().to_owned();
+    let payload = panic.payload();
+    let text = payload.downcast_ref::<&str>().copied();
+    let error = text.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
+
+    if let Some(scope) = scope.map(Scope::name) {
+        tracing::error!(error, location, thread, scope, "panic contained; please report this bug");
+    } else {
+        tracing::error!(error, location, thread, "panic");
         log::flush();
-        std::process::abort();
-    }));
+    }
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use std::{env, io};
 
 use balsa_node::api::{
-    Listener, Listeners, Metrics, Options, ServeError, Server, StartupProbes, Traces, TracesError,
+    Listener, Listeners, Metrics, Options, ServeError, Server, StartupProbes, Traces,
 };
 use balsa_node::config::{ClientLimits, Encryption, ListenAddress, PortSharing, Tls, TlsError};
 use balsa_node::replica::{self, DataDir, NodeError};
@@ -55,8 +55,6 @@ enum RunError {
     Listen { whom: &'static str, address: ListenAddress, error: io::Error },
     #[error("cannot install signal handlers: {0}")]
     Signals(io::Error),
-    #[error("cannot set up tracing: {0}")]
-    Traces(TracesError),
     #[error("both {0} and {1} hold this member's data: choose one with --data-dir")]
     TwoDataDirs(String, String),
     #[error(transparent)]
@@ -148,7 +146,6 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
     log_build(&settings);
 
     let traces = settings.traces.as_ref().map(|(collector, rate)| Traces::start(collector, *rate));
-    let traces = traces.transpose().map_err(RunError::Traces)?;
 
     let metrics = Metrics::new(settings.metrics_level)
         .with_traces(traces.clone())

@@ -16,6 +16,7 @@ use balsa_raft_net::{
     FrameBody, Identity, JoinRequest, JoinStatus, Lineage, MemberChange, MemberRecord,
     MemberService, Peer, PeerClient, PeerCounts, PeerService, Transport, TransportEvent,
 };
+use balsa_testkit::panics::NoContainedPanics;
 use balsa_testkit::ports;
 use balsa_testkit::wait::{STEP_TIMEOUT, until_blocking};
 use bytes::Bytes;
@@ -40,6 +41,7 @@ pub struct TestNode {
     pub members: Arc<TestMembers>,
     runtime: Runtime,
     events: Receiver<TransportEvent>,
+    _panics: NoContainedPanics,
 }
 
 pub fn lineage(cluster: u64) -> Lineage {
@@ -145,7 +147,15 @@ impl TestNode {
         let transport = Arc::new(GrpcTransport::new(options));
         runtime.block_on(transport.connect(identity, sink));
         let address = listener.local_addr().expect("get the local address");
-        TestNode { identity, address, transport, members: Arc::default(), runtime, events }
+        TestNode {
+            identity,
+            address,
+            transport,
+            members: Arc::default(),
+            runtime,
+            events,
+            _panics: NoContainedPanics,
+        }
     }
 
     pub fn serve(&self, listener: TcpListener, application: Option<Arc<dyn ApplicationService>>) {
