@@ -183,7 +183,13 @@ impl Archive {
         let mut snapshots = Snapshots { complete: Vec::new(), damaged: Vec::new() };
         for number in self.numbers(SNAPSHOTS, 0).await? {
             // It is missing if it has just expired.
-            match self.read(&numbered(SNAPSHOTS, number)).await {
+            let name = numbered(SNAPSHOTS, number);
+            match self.read::<SnapshotManifest>(&name).await {
+                Ok(Some(SnapshotManifest { segment, .. })) if segment != number => {
+                    snapshots
+                        .damaged
+                        .push((number, format!("{name} is a copy of snapshot {segment}")));
+                }
                 Ok(manifest) => snapshots.complete.extend(manifest),
                 Err(Error::Broken { problem, .. }) => snapshots.damaged.push((number, problem)),
                 Err(error) => return Err(error),
@@ -279,7 +285,7 @@ impl Archive {
         let after = first.checked_sub(1).map(padded).unwrap_or_default();
         let files =
             self.storage.list(directory, &after).await.map_err(failed("list", directory))?;
-        let mut numbers: Vec<u64> = files.iter().filter_map(|file| file.parse().ok()).collect();
+        let mut numbers: Vec<u64> = files.iter().filter_map(|file| unpadded(file)).collect();
         numbers.sort_unstable();
         Ok(numbers)
     }
@@ -340,6 +346,12 @@ fn failed(action: &'static str, name: &str) -> impl FnOnce(io::Error) -> Error {
 /// Pads a number, so that names sort as their numbers do.
 fn padded(number: u64) -> String {
     format!("{number:012}")
+}
+
+/// The number in a name, unless somebody else has put that file there.
+fn unpadded(file: &str) -> Option<u64> {
+    let is_padded = file.len() == padded(0).len() && file.bytes().all(|byte| byte.is_ascii_digit());
+    file.parse().ok().filter(|_| is_padded)
 }
 
 fn numbered(directory: &str, number: u64) -> String {

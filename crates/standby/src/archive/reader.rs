@@ -93,7 +93,7 @@ impl SegmentReader {
         if generation.id != self.generation {
             return Err(Error::broken(format!("{name} belongs to another archive or generation")));
         }
-        if segment.last_revision - segment.revisions.len() as i64 > self.revision {
+        if segment.last_revision.saturating_sub(segment.revisions.len() as i64) > self.revision {
             return Err(Error::broken(format!("{name} does not continue the history")));
         }
 
