@@ -4,7 +4,7 @@ use std::io::Cursor;
 use std::sync::Arc;
 
 use balsa_kv_statemachine::auth::{Access, AuthChange, Caller, Permission, ROOT};
-use balsa_kv_statemachine::backup::{self, Exporter, ImportedStore};
+use balsa_kv_statemachine::backup::{self, BackupError, Exporter, ImportedStore};
 use balsa_kv_statemachine::{
     CompactRequest, GrantLeaseRequest, KeyRange, KvStateMachine, LeaseId, LeaseTimeEvent,
     LeaseTimeRequest, Operation, PutRequest, RangeRequest, Reply, RequestOp, Revision, TxnRequest,
@@ -36,6 +36,8 @@ pub fn commands(bytes: &[u8]) {
         let entry = next_entry(&replicas[0], payload);
         let decoded =
             memory::bounded(entry.payload.len(), MEMORY_PER_BYTE, || codec::decode(&entry));
+        let is_valid = replicas[0].validator().can_decode(entry.format, &entry.payload);
+        assert_eq!(is_valid, matches!(decoded, Ok(Ok(_))), "the validator disagrees");
         let Ok(decoded) = decoded else { continue };
         if let Ok((caller, operation)) = decoded {
             let again = Entry { payload: codec::encode_as(&caller, &operation), ..entry.clone() };
@@ -103,6 +105,7 @@ pub fn snapshot_installations(bytes: &[u8]) {
     sink.finish(bootstrap()).expect("finish snapshot");
     let mut source = snapshots.open_newest().expect("open newest snapshot");
     let mut replica = replica();
+    let _ = replica.validator().check_snapshot(snapshots.open_newest().expect("open").as_mut());
     let installed =
         memory::bounded(file.len(), INSTALL_MEMORY_PER_BYTE, || replica.install(source.as_mut()));
     if installed.is_err() {
@@ -128,17 +131,6 @@ pub fn snapshot_installations(bytes: &[u8]) {
 /// Imports a corrupted backup. It must be rejected, or yield a state that can be read, written,
 /// backed up and imported again.
 pub fn backups(bytes: &[u8]) {
-    let export = |machine: &KvStateMachine| {
-        let mut file = Vec::new();
-        let export = Exporter::measure(machine.reader().view());
-        export.and_then(|export| export.write(&mut file)).expect("the state is consistent");
-        file
-    };
-    let import = |file: &[u8]| {
-        let store = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES);
-        let store = Arc::new(store.expect("open state store"));
-        backup::import(Cursor::new(file), store, bootstrap().membership, 0)
-    };
     let mut input = Input::new(bytes);
     let mut file = export(&replica());
     for _ in 0..=input.below(6) {
@@ -166,6 +158,20 @@ pub fn backups(bytes: &[u8]) {
     import(&export(&machine)).expect("import re-exported backup");
 }
 
+/// A backup of the state, without its SHA-256.
+pub(super) fn export(machine: &KvStateMachine) -> Vec<u8> {
+    let mut file = Vec::new();
+    let export = Exporter::measure(machine.reader().view());
+    export.and_then(|export| export.write(&mut file)).expect("the state is consistent");
+    file
+}
+
+pub(super) fn import(file: &[u8]) -> Result<ImportedStore, BackupError> {
+    let store = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES);
+    let store = Arc::new(store.expect("open state store"));
+    backup::import(Cursor::new(file), store, bootstrap().membership, 0)
+}
+
 /// The file of a valid snapshot, mutated in up to five places.
 fn damaged_dump(input: &mut Input<'_>) -> Vec<u8> {
     let snapshots = FileSnapshots::open(Arc::new(SimFiles::new(1))).expect("open snapshot store");
@@ -188,7 +194,7 @@ fn damaged_dump(input: &mut Input<'_>) -> Vec<u8> {
 }
 
 /// A replica with two users, a lease and two keys. One of the keys was written twice.
-fn replica() -> KvStateMachine {
+pub(super) fn replica() -> KvStateMachine {
     let disk = MemoryDisk::new();
     let store = MemoryState::open(&disk, &KvStateMachine::KEYSPACES).expect("open state store");
     let mut machine =

@@ -12,15 +12,22 @@
 //! | [`commands::backups`] | damage to a backup; etcd's write-ahead log |
 //! | [`requests::requests`] | a client's request |
 //! | [`tokens::tokens`] | a JSON Web Token, its claims, and its keys |
+//! | [`network::connections`] | a connection to the client port or the peer port |
+//! | [`network::replies`] | the replies of a peer, a discovery service or a collector |
+//! | [`certificates::certificates`] | a client's certificate chain |
+//! | [`archives::archives`] | the names and contents of a continuous backup |
 //!
 //! `fuzz/` has the libFuzzer entry points. `tests/fuzz` runs the same functions on the stable
 //! toolchain.
 
+pub mod archives;
+pub mod certificates;
 pub mod commands;
 pub mod frames;
 mod input;
 pub mod log;
 pub mod memory;
+pub mod network;
 pub mod requests;
 pub mod snapshots;
 pub mod tokens;

@@ -4,7 +4,9 @@ mod replay;
 
 use balsa_proto::checksummed::StreamChecksum;
 use balsa_raft_net::codec::{self, DecodeError, MAX_FRAME_BYTES};
-use balsa_testkit::fuzz::{commands, frames, log, memory, requests, snapshots, tokens};
+use balsa_testkit::fuzz::{
+    archives, certificates, commands, frames, log, memory, network, requests, snapshots, tokens,
+};
 
 #[test]
 fn any_bytes_are_a_valid_frame_or_rejected() {
@@ -49,6 +51,26 @@ fn any_backup_is_imported_or_rejected() {
 #[test]
 fn no_bytes_are_a_valid_token() {
     replay::run("tokens", tokens::tokens);
+}
+
+#[test]
+fn any_connection_is_served_or_closed() {
+    replay::run("connections", network::connections);
+}
+
+#[test]
+fn no_reply_causes_a_panic() {
+    replay::run("replies", network::replies);
+}
+
+#[test]
+fn any_chain_is_valid_or_rejected() {
+    replay::run("certificates", certificates::certificates);
+}
+
+#[test]
+fn any_archive_is_restored_or_rejected() {
+    replay::run("archives", archives::archives);
 }
 
 /// A decoded entry takes far more memory than its two bytes on the wire.
