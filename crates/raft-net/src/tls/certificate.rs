@@ -87,7 +87,7 @@ pub enum Name<'a> {
     Dns(&'a str),
     Email(&'a str),
     Uri(&'a str),
-    IpAddress,
+    IpAddress(IpAddr),
 }
 
 /// The part of a certificate that is malformed.
@@ -152,7 +152,7 @@ impl<'a> Certificate<'a> {
     pub fn dns_names(&self) -> impl Iterator<Item = &'a str> {
         self.extensions.names.iter().filter_map(|name| match name {
             Name::Dns(name) => Some(*name),
-            Name::Email(_) | Name::Uri(_) | Name::IpAddress => None,
+            Name::Email(_) | Name::Uri(_) | Name::IpAddress(_) => None,
         })
     }
 }
@@ -229,7 +229,10 @@ fn name<'a>(names: &mut Reader<'a>) -> Option<Option<Name<'a>>> {
         EMAIL => Name::Email(ascii(contents)?),
         DNS_NAME => Name::Dns(ascii(contents)?),
         URI => Name::Uri(ascii(contents).filter(|uri| uri_host(uri).is_some())?),
-        IP_ADDRESS => matches!(contents.len(), 4 | 16).then_some(Name::IpAddress)?,
+        IP_ADDRESS => Name::IpAddress(match <[u8; 4]>::try_from(contents) {
+            Ok(v4) => v4.into(),
+            Err(_) => <[u8; 16]>::try_from(contents).ok()?.into(),
+        }),
         _ => return Some(None),
     }))
 }

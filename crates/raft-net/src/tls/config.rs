@@ -189,7 +189,7 @@ impl TlsConfig {
     }
 
     /// Checks that a server with these files accepts a client with the same files.
-    fn check_own_cert(
+    pub(super) fn check_own_cert(
         &self,
         loaded: &HandshakeConfig,
         contents: &FileContents,
@@ -248,7 +248,7 @@ impl TlsConfig {
         client.resumption = rustls::client::Resumption::disabled();
 
         let dates = self.own_certs().filter_map(|files| files.dates(contents).ok());
-        let expires_at = dates.map(|dates| dates.not_after.timestamp()).min();
+        let expires_at = dates.flatten().map(|dates| dates.validity.not_after.timestamp()).min();
         Ok(HandshakeConfig {
             server: server.transpose()?,
             client: Arc::new(client),
@@ -265,10 +265,13 @@ impl TlsConfig {
     ) -> Result<(), TlsError> {
         for files in self.own_certs() {
             let path = &files.cert_file;
-            let dates = files.dates(contents)?;
-            if !dates.is_valid() && contents.get(path) != in_use.get(path) {
-                let Validity { not_before, not_after } = dates;
-                let why = format!("the certificate is only valid from {not_before} to {not_after}");
+            let invalid = files.dates(contents)?.into_iter().find(|it| !it.validity.is_valid());
+            if let Some(Dates { subject, validity: Validity { not_before, not_after } }) = invalid
+                && contents.get(path) != in_use.get(path)
+            {
+                let why = format!(
+                    "the certificate of {subject} is only valid from {not_before} to {not_after}"
+                );
                 return Err(TlsError::file(path, why));
             }
         }
@@ -349,14 +352,34 @@ impl CertFiles {
         }
     }
 
-    /// Parses the certificate, and returns from when to when it is valid.
-    fn dates(&self, contents: &FileContents) -> Result<Validity, TlsError> {
+    /// Parses the certificate, and returns its dates and those of its intermediate CAs. Of several
+    /// certificates for one CA, that which expires last counts.
+    fn dates(&self, contents: &FileContents) -> Result<Vec<Dates>, TlsError> {
         let path = &self.cert_file;
         let chain = certificates(path, contents)?;
-        let (_, cert) =
+        let (_, own) =
             parse_x509_certificate(&chain[0]).map_err(|why| TlsError::file(path, why))?;
-        Ok(cert.validity().clone())
+        let mut cas: Vec<_> =
+            chain[1..].iter().filter_map(|der| Some(parse_x509_certificate(der).ok()?.1)).collect();
+        // The other side uses its own copy of a root.
+        cas.retain(|ca| ca.subject() != ca.issuer());
+
+        let mut dates = Vec::new();
+        let mut next = Some(own);
+        while let Some(cert) = next {
+            let issuers = cas.extract_if(.., |ca| ca.subject() == cert.issuer());
+            next = issuers.max_by_key(|ca| ca.validity().not_after);
+            let subject = cert.subject().to_string();
+            dates.push(Dates { subject, validity: cert.validity().clone() });
+        }
+        Ok(dates)
     }
+}
+
+/// When a certificate is valid.
+struct Dates {
+    subject: String,
+    validity: Validity,
 }
 
 /// The certificates in a file; at least one.

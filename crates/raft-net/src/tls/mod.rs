@@ -78,7 +78,7 @@ struct Shared {
 /// The state of a [`Tls`], for metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TlsStatus {
-    /// When the first of its own certificates expires, in seconds since 1970.
+    /// When the first of its own certificates or their intermediate CAs expires, in seconds since 1970.
     pub expires_at: Option<i64>,
     /// Whether the files are invalid now, so that their previous contents are in use.
     pub has_invalid_files: bool,
@@ -101,6 +101,10 @@ impl Tls {
         // As in etcd, this does not stop a start: the clock may be wrong.
         if let Err(error) = config.check_dates(&contents, &FileContents::new()) {
             tracing::error!(%error, "others will reject this certificate");
+        } else if config.is_symmetric
+            && let Err(error) = config.check_own_cert(&first, &contents)
+        {
+            tracing::warn!(%error, "members with the same TLS settings will reject this one");
         }
 
         let runtime = Builder::new_multi_thread()
@@ -278,6 +282,7 @@ async fn follow_files(
     errors: watch::Sender<Option<TlsError>>,
 ) {
     let config = Arc::new(config);
+    let port = if config.is_symmetric { "peer" } else { "client" };
     let mut previous = in_use.clone();
     loop {
         tokio::time::sleep(RELOAD_INTERVAL).await;
@@ -301,7 +306,7 @@ async fn follow_files(
                 reloads.send_replace(Arc::new(config.reload(&contents, &in_use)?));
                 let files: Vec<_> =
                     paths.iter().filter(|&&path| read[path] != in_use[path]).collect();
-                tracing::info!(?files, "reloaded TLS files");
+                tracing::info!(port, ?files, "reloaded TLS files");
                 in_use = contents;
             }
             Ok(())
@@ -318,7 +323,7 @@ async fn follow_files(
 
         let is_new = errors.send_replace(error.clone()) != error;
         if let Some(error) = error.filter(|_| is_new) {
-            tracing::error!(%error, "TLS files are invalid: the previous ones stay in use");
+            tracing::error!(port, %error, "TLS files are invalid: the previous ones stay in use");
         }
     }
 }

@@ -73,9 +73,16 @@ pub fn uri_host(uri: &str) -> Option<&str> {
     };
 
     let is_host = match host.strip_prefix('[') {
-        Some(literal) => literal.strip_suffix(']')?.parse::<Ipv6Addr>().is_ok(),
+        Some(literal) => {
+            let literal = literal.strip_suffix(']')?;
+            let (address, zone) = literal.split_once("%25").unwrap_or((literal, "none"));
+            let is_zone = zone.bytes().all(|byte| is_alphanumeric_or(byte, b"-._~"));
+            address.parse::<Ipv6Addr>().is_ok() && is_zone && !zone.is_empty()
+        }
         None if host.contains(':') && scheme.to_ascii_lowercase().starts_with("http") => false,
-        None => host.bytes().all(|byte| is_alphanumeric_or(byte, b"-._~!$&'()*+,;=:<>\"")),
+        // The only ASCII character that may be escaped here is the percent sign.
+        None => (host.split("%25").flat_map(str::bytes))
+            .all(|byte| is_alphanumeric_or(byte, b"-._~!$&'()*+,;=:]<>\"")),
     };
     let is_valid = is_host
         && is_domain(address)

@@ -15,6 +15,7 @@
 use std::collections::BTreeSet;
 
 use rustls::pki_types::UnixTime;
+use x509_parser::public_key::PublicKey;
 
 use super::certificate::{Certificate, Name};
 use super::names::{has_domain, is_domain, is_mailbox};
@@ -22,6 +23,12 @@ use super::names::{has_domain, is_domain, is_mailbox};
 /// The object identifiers `anyExtendedKeyUsage` and `anyPolicy`, in DER.
 const ANY_PURPOSE: &[u8] = &[85, 29, 37, 0];
 const ANY_POLICY: &[u8] = &[85, 29, 32, 0];
+
+/// How many steps from a certificate to a possible issuer the search for a path may take. Go has
+/// the same limit on the signatures that it checks.
+const MAX_SEARCH_STEPS: usize = 100;
+/// The longest RSA key that Go accepts in a handshake.
+const MAX_RSA_BITS: usize = 8192;
 
 /// What a certificate is presented for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,6 +70,49 @@ enum Flaw {
     Name,
     #[error("does not meet the policy constraints of its chain")]
     Policy,
+    #[error("comes with too many possible issuers")]
+    Issuers,
+    #[error("has an RSA key of more than {MAX_RSA_BITS} bits")]
+    KeySize,
+}
+
+/// The positions of the presented certificates that a path from the first one could lead through.
+///
+/// `webpki` follows names, and checks no signature until it has reached a trusted CA. A few dozen
+/// certificates that share their names would let anybody occupy it for many seconds.
+pub fn possible_issuers(presented: &[Certificate<'_>]) -> Result<BTreeSet<usize>, PathError> {
+    let mut seen = BTreeSet::new();
+    let is_copy: Vec<_> = presented.iter().map(|cert| !seen.insert(cert.fields.as_raw())).collect();
+
+    let mut found = BTreeSet::new();
+    let mut steps = 0;
+    let mut paths = vec![vec![0]];
+
+    while let Some(path) = paths.pop() {
+        let issuer = presented[path[path.len() - 1]].fields.issuer().as_raw();
+        for (position, cert) in presented.iter().enumerate() {
+            let is_candidate =
+                cert.fields.subject().as_raw() == issuer && !path.contains(&position);
+            if !is_candidate || is_copy[position] {
+                continue;
+            }
+
+            steps += 1;
+            if steps > MAX_SEARCH_STEPS {
+                return Err(Flaw::Issuers.of(&presented[0]));
+            }
+            found.insert(position);
+            paths.push([&path[..], &[position]].concat());
+        }
+    }
+    Ok(found)
+}
+
+/// Checks the size of a presented certificate's key, even if no path needs it.
+pub fn check_key_size(cert: &Certificate<'_>) -> Result<(), PathError> {
+    let Ok(PublicKey::RSA(key)) = cert.fields.public_key().parsed() else { return Ok(()) };
+    let bytes = key.modulus.iter().skip_while(|byte| **byte == 0).count();
+    if bytes > MAX_RSA_BITS / 8 { Err(Flaw::KeySize.of(cert)) } else { Ok(()) }
 }
 
 /// Checks a path whose signatures are valid. It leads from the presented certificate to the trusted
@@ -133,7 +183,8 @@ fn is_comparable(name: &Name<'_>) -> bool {
         Name::Dns(name) => is_domain(name),
         Name::Email(address) => is_mailbox(address),
         Name::Uri(uri) => has_domain(uri),
-        Name::IpAddress => true,
+        // Go compares such an address with the constraints for IPv4, and `webpki` for IPv6.
+        Name::IpAddress(address) => address.to_canonical() == *address,
     }
 }
 

@@ -30,7 +30,7 @@ use webpki::VerifiedPath;
 use super::certificate::{Certificate, Name};
 use super::config::TlsConfig;
 use super::leaf::{certificate_error, find_path, normalize};
-use super::path::{Purpose, check_path};
+use super::path::{Purpose, check_key_size, check_path, possible_issuers};
 
 /// The CAs of the operating system. They are read when they are first needed.
 static SYSTEM_CAS: LazyLock<TrustStore> = LazyLock::new(|| {
@@ -140,11 +140,14 @@ impl Verifier {
     ) -> Result<(), Error> {
         // As in etcd, this includes the certificates that the path does not need, and a serial
         // number alone revokes one.
-        for presented in [cert].into_iter().chain(intermediates) {
-            if self.revoked.contains_key(&parse(presented)?.fields.serial.to_bytes_be()) {
+        let presented = [cert].into_iter().chain(intermediates).map(parse);
+        let presented = presented.collect::<Result<Vec<_>, _>>()?;
+        for cert in &presented {
+            if self.revoked.contains_key(&cert.fields.serial.to_bytes_be()) {
                 return Err(CertificateError::Revoked.into());
             }
         }
+        presented.iter().try_for_each(check_key_size).map_err(invalid)?;
 
         let check = |path: &[CertificateDer<'_>]| {
             let path: Vec<_> = path.iter().map(parse).collect::<Result<_, _>>()?;
@@ -164,7 +167,9 @@ impl Verifier {
             check(&path)
         };
         let algorithms = self.algorithms().all;
-        find_path(cert, intermediates, &trusted.anchors, now, purpose, algorithms, check_found)
+        let issuers = possible_issuers(&presented).map_err(invalid)?;
+        let issuers: Vec<_> = issuers.iter().map(|at| intermediates[at - 1].clone()).collect();
+        find_path(cert, &issuers, &trusted.anchors, now, purpose, algorithms, check_found)
     }
 
     fn algorithms(&self) -> &crypto::WebPkiSupportedAlgorithms {
@@ -271,7 +276,7 @@ impl ServerCertVerifier for Verifier {
 /// Checks that a client connects from one of the hosts in its certificate, if that names any.
 pub(super) async fn check_address(cert: &CertificateDer<'static>, ip: IpAddr) -> io::Result<()> {
     let parsed = parse(cert).map_err(io::Error::other)?;
-    let is_host = |name: &Name<'_>| matches!(name, Name::Dns(_) | Name::IpAddress);
+    let is_host = |name: &Name<'_>| matches!(name, Name::Dns(_) | Name::IpAddress(_));
     if !parsed.extensions.names.iter().any(is_host) || is_valid_for(cert, &ip.to_string()) {
         return Ok(());
     }
@@ -368,18 +373,28 @@ pub(super) fn reason(error: &Error) -> String {
         Error::InvalidCertificate(error) => match error {
             // The signature is bad if another CA has the name of a trusted one.
             CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-                "the certificate is signed by an unknown authority"
+                "the certificate is signed by an unknown authority, or an intermediate CA is missing \
+                 from its file"
+            }
+            CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
+                "the certificate or one of its intermediate CAs has expired"
+            }
+            CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
+                "the certificate or one of its intermediate CAs is not valid yet"
             }
             CertificateError::Revoked => "the certificate is revoked",
             CertificateError::ApplicationVerificationFailure => {
                 "the certificate has none of the allowed names"
             }
             CertificateError::InvalidPurpose => {
-                "the extended key usage does not fit: a client needs clientAuth, a server \
-                 serverAuth, and a member both"
+                "the extended key usage of the certificate or of one of its CAs does not fit: a \
+                 client needs clientAuth, a server serverAuth, and a member both"
             }
             CertificateError::Other(error) if !error.0.is::<webpki::Error>() => {
                 return error.0.to_string();
+            }
+            CertificateError::Other(error) => {
+                return format!("the certificate or one of its CAs is invalid: {error}");
             }
             other => return format!("the certificate is invalid: {other}"),
         },

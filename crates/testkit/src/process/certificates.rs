@@ -42,7 +42,13 @@ impl Ca {
 
     /// An intermediate CA signed by this one.
     pub fn intermediate(&self, name: &str) -> Ca {
+        self.intermediate_with(name, |_| {})
+    }
+
+    /// Like [`Ca::intermediate`], with changed parameters.
+    pub fn intermediate_with(&self, name: &str, change: fn(&mut CertificateParams)) -> Ca {
         let mut params = params(name, &[]);
+        change(&mut params);
         let key = KeyPair::generate().expect("generate key pair");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let issuer =

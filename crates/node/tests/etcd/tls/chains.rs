@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use balsa_testkit::binaries::balsa;
+use balsa_testkit::process::certificates::Ca;
 use balsa_testkit::process::{Cluster, STEP_TIMEOUT};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -18,8 +19,8 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use super::OPENSSL;
 use super::generator::{Cert, Generator};
+use super::{OPENSSL, client_url, gets_response};
 use crate::programs::{QUICK, etcd, shell, succeed};
 
 const TRUSTED_CAS: usize = 250;
@@ -36,6 +37,29 @@ async fn no_chain_of_many_seeds_is_accepted_that_etcd_rejects() {
     for seed in 2..=20 {
         compare_chains(seed).await;
     }
+}
+
+/// Six layers of seven CAs with the same name form 117,649 paths, none of which is trusted.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_chain_with_very_many_paths_is_not_searched() {
+    let mut cluster = Cluster::unstarted(1, &[], &[]);
+    let ca = cluster.use_mutual_tls();
+    cluster.start_all().await;
+
+    let mut issuer = Ca::new(cluster.directory(), "unknown");
+    let mut cas = String::new();
+    for layer in 0..6 {
+        let mut peers: Vec<_> =
+            (0..7).map(|_| issuer.intermediate(&format!("ca{layer}"))).collect();
+        cas.extend(peers.iter().map(Ca::pem));
+        issuer = peers.remove(0);
+    }
+    issuer.issue("many", &[]);
+    let leaf = std::fs::read_to_string(cluster.directory().join("many.pem")).expect("read a file");
+    ca.write("many.pem", leaf + &cas);
+
+    assert!(!gets_response(&cluster, &client_url(&cluster), "many", ""));
+    cluster.wait_for_log(0, &["rejected connection", "too many possible issuers"]).await;
 }
 
 async fn compare_chains(seed: u64) {

@@ -302,10 +302,18 @@ async fn changed_files_close_only_the_connections_that_they_forbid() {
         stream.get_ref().1.peer_certificates().expect("server certificate")[0].clone()
     };
 
-    for why in ["it is not the key of", "only valid from", "no certificate in PEM"] {
+    for why in ["it is not the key of", "only valid from", "CN=old-ca", "no certificate in PEM"] {
         match why {
             "it is not the key of" => ca.write("node0.pem", ca.pem()),
             "only valid from" => ca.issue_with("node0", &[], expire),
+            "CN=old-ca" => {
+                let intermediate = ca.intermediate_with("old-ca", expire);
+                intermediate.issue("renewed", &[]);
+                let file = |name| cluster.directory().join(name);
+                let leaf = std::fs::read_to_string(file("renewed.pem")).expect("read the leaf");
+                ca.write("node0.pem", leaf + &intermediate.pem());
+                std::fs::rename(file("renewed.key"), file("node0.key")).expect("replace the key");
+            }
             _ => ca.write("node0.pem", "broken"),
         }
         cluster.wait_for_log(0, &["the previous ones stay in use", why]).await;
