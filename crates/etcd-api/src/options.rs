@@ -87,7 +87,8 @@ impl Options {
     /// The maximum number of client connections.
     pub(super) fn max_connections(&self) -> usize {
         let limit = open_files_limit();
-        let files = limit - FILES_OF_NODE.min(limit / 2) - max_duplicated_sockets() - max_backlog();
+        let files =
+            limit - FILES_OF_NODE.min(limit / 2) - max_duplicated_sockets() - 2 * max_backlog();
         self.connections.unwrap_or(files)
     }
 

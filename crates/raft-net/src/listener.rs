@@ -154,8 +154,8 @@ impl Listener {
 
         let accepting = async move {
             loop {
-                let socket = match accept(&listener).await {
-                    Ok(socket) => socket,
+                let (socket, address) = match accept(&listener).await {
+                    Ok(accepted) => accepted,
                     // Usually the process has no file descriptors left.
                     Err(error) => {
                         backlog.log_failure(&error);
@@ -164,7 +164,6 @@ impl Listener {
                     }
                 };
 
-                let address = remote_address(&socket);
                 let entry = backlog.enter(address, &stopped).await;
                 let incoming = Incoming {
                     socket,
@@ -199,14 +198,15 @@ impl Listener {
 /// A listener on a runtime.
 type OpenListener = Either<TcpListener, (SocketFile, UnixListener)>;
 
-async fn accept(listener: &OpenListener) -> io::Result<Socket> {
+/// Also returns the address of the other side, which a socket forgets when it is reset.
+async fn accept(listener: &OpenListener) -> io::Result<(Socket, Option<SocketAddr>)> {
     match listener {
         Either::Left(listener) => {
-            let (stream, _) = listener.accept().await?;
+            let (stream, address) = listener.accept().await?;
             stream.set_nodelay(true)?;
-            Ok(Either::Left(stream))
+            Ok((Either::Left(stream), Some(canonical(address))))
         }
-        Either::Right((_, listener)) => Ok(Either::Right(listener.accept().await?.0)),
+        Either::Right((_, listener)) => Ok((Either::Right(listener.accept().await?.0), None)),
     }
 }
 
@@ -289,10 +289,13 @@ pub fn socket_of(connection: &Connection) -> &Socket {
 /// The address of the other side. A Unix socket has none.
 pub(crate) fn remote_address(socket: &Socket) -> Option<SocketAddr> {
     let Either::Left(stream) = socket else { return None };
-    let mut address = stream.peer_addr().ok()?;
-    // A dual-stack socket reports an IPv4 client as `::ffff:a.b.c.d`.
+    stream.peer_addr().ok().map(canonical)
+}
+
+/// A dual-stack socket reports an IPv4 client as `::ffff:a.b.c.d`.
+fn canonical(mut address: SocketAddr) -> SocketAddr {
     address.set_ip(address.ip().to_canonical());
-    Some(address)
+    address
 }
 
 /// Peeks at the first byte. `None` if the connection ends first.
@@ -315,6 +318,10 @@ async fn first_byte(socket: &Socket) -> Option<u8> {
 pub struct Backlog {
     /// The other side in log messages: `client` or `peer`.
     remote: &'static str,
+    /// How many connections may wait.
+    max_waiting: usize,
+    /// For those, and for as many that are displaced and have not closed yet. Without the latter,
+    /// each `accept` would wait for a task to be scheduled, and a flood would queue in the kernel.
     permits: Arc<Semaphore>,
     entries: Mutex<Entries>,
     failed: LogLimit,
@@ -324,6 +331,7 @@ pub struct Backlog {
 #[derive(Debug, Default)]
 struct Entries {
     last_number: u64,
+    count: usize,
     /// The tokens that displace the entries of each address, by their numbers.
     by_address: BTreeMap<Option<IpAddr>, BTreeMap<u64, CancellationToken>>,
 }
@@ -360,11 +368,12 @@ impl Drop for BacklogEntry {
 impl Entries {
     fn remove(&mut self, address: Option<IpAddr>, number: u64) -> Option<CancellationToken> {
         let tokens = self.by_address.get_mut(&address)?;
-        let token = tokens.remove(&number);
+        let token = tokens.remove(&number)?;
+        self.count -= 1;
         if tokens.is_empty() {
             self.by_address.remove(&address);
         }
-        token
+        Some(token)
     }
 
     /// Removes the oldest entry of the address with the most.
@@ -378,36 +387,37 @@ impl Entries {
 }
 
 impl Backlog {
-    /// A backlog of `limit` connections, at least one. `remote` names the other side in log messages:
-    /// `client` or `peer`.
+    /// A backlog in which `limit` connections wait, at least one. It holds up to twice as many
+    /// sockets. `remote` names the other side in log messages: `client` or `peer`.
     pub fn new(remote: &'static str, limit: usize) -> Arc<Backlog> {
+        let max_waiting = limit.max(1);
         Arc::new(Backlog {
             remote,
-            permits: Arc::new(Semaphore::new(limit.max(1))),
+            max_waiting,
+            permits: Arc::new(Semaphore::new(2 * max_waiting)),
             entries: Mutex::default(),
             failed: LogLimit::new(LOG_INTERVAL),
             rejected: LogLimit::new(REJECTION_LOG_INTERVAL),
         })
     }
 
-    /// Adds a connection. At the limit, this waits until the displaced one has left.
+    /// Adds a connection. This waits only if many displaced ones have not closed yet.
     async fn enter(
         self: &Arc<Self>,
         address: Option<SocketAddr>,
         stop: &CancellationToken,
     ) -> BacklogEntry {
-        let permit = loop {
-            if let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() {
-                break permit;
-            }
-            let displaced = self.entries.lock().unwrap_or_else(recover).displace();
-            displaced.inspect(CancellationToken::cancel);
-            drop(self.permits.acquire().await);
-        };
+        let permit = Arc::clone(&self.permits).acquire_owned().await;
+        let permit = permit.expect("the semaphore is never closed");
 
         let address = address.map(|address| address.ip());
         let displaced = stop.child_token();
         let mut entries = self.entries.lock().unwrap_or_else(recover);
+        if entries.count == self.max_waiting {
+            entries.displace().inspect(CancellationToken::cancel);
+        }
+
+        entries.count += 1;
         entries.last_number += 1;
         let number = entries.last_number;
         entries.by_address.entry(address).or_default().insert(number, displaced.clone());
@@ -486,6 +496,9 @@ mod tests {
             waiting.push(tokio::spawn(entry.wait_for(std::future::pending::<()>())));
         }
 
+        while !waiting[..3].iter().all(|task| task.is_finished()) {
+            tokio::task::yield_now().await;
+        }
         let displaced: Vec<bool> = waiting.iter().map(|task| task.is_finished()).collect();
         assert_eq!(displaced, [true, true, true, false, false, false]);
         assert_eq!(backlog.entries.lock().expect("lock").by_address.len(), 3);
@@ -517,8 +530,9 @@ mod tests {
         let listener = socket.listen(1).expect("the socket is listening");
         let port = listener.local_addr().expect("get the local address").port();
         let client = net::TcpStream::connect(("127.0.0.1", port)).expect("connect");
-        let accepted = accept(&Either::Left(listener)).await.expect("accept the connection");
-        assert_eq!(remote_address(&accepted), client.local_addr().ok());
+        let (accepted, address) =
+            accept(&Either::Left(listener)).await.expect("accept the connection");
+        assert_eq!([remote_address(&accepted), address], [client.local_addr().ok(); 2]);
     }
 
     fn listen(address: &ListenAddress) -> io::Result<Listener> {

@@ -43,6 +43,11 @@ const WRITE_BUFFER_BYTES: usize = 16 << 10;
 
 /// The type of a HEADERS frame.
 pub const HEADERS: u8 = 0x1;
+/// The flag of a HEADERS frame that no CONTINUATION frame follows.
+const END_HEADERS: u8 = 0x4;
+/// What the HTTP/2 library may hold while it waits for a CONTINUATION frame: a map of hundreds of
+/// short headers, which belongs to no call yet.
+const SPLIT_HEADERS_BYTES: usize = 128 << 10;
 /// The credit that an HTTP/2 stream takes. A few bytes can open one, and refer to large headers.
 pub const STREAM_CREDIT: usize = 1 << 10;
 
@@ -129,7 +134,7 @@ impl<S: AsyncRead + Unpin> Socket<S> {
 
         self.connection.received.add(start.len() as u64);
         self.unread = start;
-        self.frames = is_http2.then_some(FrameScanner { skip: PREFACE.len(), head: 0, length: 0 });
+        self.frames = is_http2.then(|| FrameScanner { skip: PREFACE.len(), ..Default::default() });
         Ok(is_http2)
     }
 
@@ -154,6 +159,10 @@ impl<S> Socket<S> {
         !self.is_blocked || self.write_debt == 0
     }
 
+    fn has_split_headers(&self) -> bool {
+        self.frames.as_ref().is_some_and(|frames| frames.has_split_headers)
+    }
+
     /// Charges for a read of `bytes` into a buffer that had `room` for that many.
     fn charge_read(&mut self, bytes: usize, room: usize) -> io::Result<()> {
         // Large room gives away a frame or a head that arrives in small pieces.
@@ -168,6 +177,9 @@ impl<S> Socket<S> {
     fn charge(&mut self) -> io::Result<()> {
         let mut bytes = self.read_buffer_growth;
 
+        if self.has_split_headers() {
+            bytes += SPLIT_HEADERS_BYTES;
+        }
         if self.is_blocked {
             bytes += WRITE_BUFFER_BYTES + if self.is_tls { TLS_WRITE_BUFFER_BYTES } else { 0 };
         }
@@ -251,6 +263,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
             self.unread = BytesMut::new();
         }
         buffer.set_filled(start + bytes);
+        if self.has_split_headers() {
+            self.charge()?;
+        }
 
         self.credit.store(credit.saturating_sub(bytes), Ordering::Relaxed);
 
@@ -297,20 +312,23 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
 }
 
 /// Follows the frames of an HTTP/2 connection (RFC 9113, section 4.1).
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct FrameScanner {
     /// How many bytes come before the next frame.
     skip: usize,
-    /// How many bytes of that frame's length have passed, and their value.
+    /// How many bytes of that frame's head have passed, and what they say.
     head: usize,
     length: usize,
+    is_headers: bool,
+    /// Whether any header block has had several frames. Clients need that only above 16 KiB.
+    has_split_headers: bool,
 }
 
 impl FrameScanner {
     /// Takes [`STREAM_CREDIT`] for each HEADERS frame, and stops within the head of the first one
     /// for which nothing is left. Returns how many bytes pass: some, unless the credit was zero.
     fn scan(&mut self, bytes: &[u8], credit: &mut usize) -> usize {
-        /// The length is followed by the type.
+        /// The length is followed by the type, and then the flags.
         const LENGTH_BYTES: usize = 3;
 
         let mut position = 0;
@@ -324,14 +342,20 @@ impl FrameScanner {
                 self.length = (self.length << 8) | usize::from(byte);
                 self.head += 1;
                 position += 1;
+            } else if self.head > LENGTH_BYTES {
+                self.has_split_headers |= self.is_headers && byte & END_HEADERS == 0;
+                self.skip = FRAME_HEAD_BYTES - self.head + self.length;
+                self.head = 0;
+                self.length = 0;
             } else if byte == HEADERS && *credit == 0 {
                 break;
             } else {
-                if byte == HEADERS {
+                self.is_headers = byte == HEADERS;
+                if self.is_headers {
                     *credit = credit.saturating_sub(STREAM_CREDIT);
                 }
-                let skip = FRAME_HEAD_BYTES - LENGTH_BYTES + self.length;
-                *self = FrameScanner { skip, head: 0, length: 0 };
+                self.head += 1;
+                position += 1;
             }
         }
         position
@@ -416,6 +440,21 @@ mod tests {
             drop(client);
             socket.read_to_end(&mut received).await.expect("read the rest");
             assert_eq!(received, sent);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_header_block_is_charged_if_it_has_several_frames() {
+        let pools = pools();
+        let (mut client, mut socket) = connect(&pools, 1000);
+        let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+        client.write_all(&[PREFACE, &settings].concat()).await.expect("send");
+        assert!(socket.read_preface().await.expect("read the preface"));
+
+        for (flags, charged) in [(END_HEADERS, 0), (0, SPLIT_HEADERS_BYTES)] {
+            client.write_all(&[0, 0, 1, HEADERS, flags, 0, 0, 0, 1, 0x82]).await.expect("send");
+            while try_read(&mut socket, 1).is_some() {}
+            assert_eq!(pools.calls.usage().used as usize, charged);
         }
     }
 

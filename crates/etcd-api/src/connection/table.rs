@@ -212,12 +212,17 @@ impl ConnectionTable {
 
 /// Evicts connections, and waits for them to close.
 async fn evict(victims: Vec<OpenConnection>) {
-    for OpenConnection { connection, .. } in &victims {
-        connection.clients.evicted.add(1);
-        connection.evicted.cancel();
-    }
+    victims.iter().for_each(OpenConnection::evict);
     for victim in victims {
         let _ = timeout(CHECK_INTERVAL, victim.closed.cancelled()).await;
+    }
+}
+
+impl OpenConnection {
+    /// Tells the connection to close.
+    fn evict(&self) {
+        self.connection.clients.evicted.add(1);
+        self.connection.evicted.cancel();
     }
 }
 
@@ -325,13 +330,26 @@ impl Slot {
         let Some(unusual) = received.checked_sub(USUAL_HANDSHAKE_BYTES) else { return true };
         let needed = CONNECTION_BYTES + TLS_SESSION_BYTES + HANDSHAKE_COPIES * unusual as u64;
 
+        let address = self.connection.address.map(|address| address.ip());
+        let requires_user = (self.table.requires_user)();
         let mut state = lock(&self.table.state);
         let more = needed.saturating_sub(state.open[&self.connection.number].bytes);
-        let has_room = more == 0 || state.reserve(more, ADMISSION_HEADROOM_DIVISOR);
-        if has_room {
-            state.open.entry(self.connection.number).and_modify(|open| open.bytes += more);
+
+        if more > 0 && !state.reserve(more, ADMISSION_HEADROOM_DIVISOR) {
+            // As at admission, so that a flood keeps no client with a long chain out.
+            let own = state.open_by_address.get(&address).copied();
+            let mut freed = 0;
+            while freed < more {
+                let Some(victim) = state.next_victim(requires_user, own) else { return false };
+                victim.evict();
+                freed += victim.bytes;
+            }
+            let total = state.memory.amount() + more;
+            state.memory.force_resize(total);
         }
-        has_room
+
+        state.open.entry(self.connection.number).and_modify(|open| open.bytes += more);
+        true
     }
 }
 
