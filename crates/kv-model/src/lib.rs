@@ -187,12 +187,7 @@ impl Model {
         kvs.truncate(limit);
 
         if request.keys_only {
-            // As in etcd, the lease is omitted too, unless the values were needed for sorting.
-            let has_lease = request.sort_target == SortTarget::Value;
-            kvs.iter_mut().for_each(|kv| {
-                let lease = if has_lease { kv.lease } else { LeaseId::NONE };
-                *kv = KeyValue { value: Bytes::new(), lease, ..std::mem::take(kv) };
-            });
+            kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
         }
 
         RangeResponse { revision: Revision(latest), kvs, more, count }

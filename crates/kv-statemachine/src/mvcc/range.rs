@@ -7,7 +7,7 @@ use super::bulk::key_values;
 use super::rows::{Value, Version};
 use super::snapshot::Snapshot;
 use crate::types::error::{ExecError, KvError};
-use crate::types::ids::{LeaseId, Revision};
+use crate::types::ids::Revision;
 use crate::types::request::{RangeRequest, SortOrder, SortTarget};
 use crate::types::response::RangeResponse;
 
@@ -138,8 +138,8 @@ pub(crate) fn select(version: Version, request: &RangeRequest) -> Option<Version
         return None;
     }
     if request.keys_only && request.sort_target != SortTarget::Value {
-        // etcd 3.7 omits the lease too, because it serves such requests from its key index.
-        return Some(Version { lease: LeaseId::NONE, ..version.without_value() });
+        // etcd 3.7 omits the lease too. Earlier versions return it, and clients rely on that.
+        return Some(version.without_value());
     }
     Some(version)
 }

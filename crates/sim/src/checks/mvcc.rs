@@ -156,8 +156,7 @@ impl Mvcc {
         let is_same = if has_value {
             first == kv
         } else {
-            // The lease may be missing too.
-            *kv == KeyValue { value: Bytes::new(), lease: kv.lease, ..first.clone() }
+            *kv == KeyValue { value: Bytes::new(), ..first.clone() }
         };
 
         if is_same {

@@ -40,6 +40,7 @@ pub fn rows() -> Vec<Row> {
         list("list of two"),
         put("attach a key", attached(7)),
         put("keep its lease", PutRequest { ignore_lease: true, ..attached(0) }),
+        Row::kv("lease: keys only", "Range", &RangeRequest { keys_only: true, ..key.clone() }),
         time("time without keys", 7, false),
         time("time with keys", 7, true),
         time("time of a missing lease", 99, false),
