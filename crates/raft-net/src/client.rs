@@ -129,13 +129,17 @@ impl PeerClient {
 
     /// Sends a membership change to the leader, which has `timeout` to make it.
     ///
+    /// A new connection is tried first, since a failure to open it shows that nothing was sent. But
+    /// the leader's addresses may have been updated ahead of its move, and then only the
+    /// transport's existing connection reaches it.
+    ///
     /// # Errors
     ///
     /// The leader's [`ChangeFailure`]. If it does not respond, [`ChangeFailure::NotMade`] or
     /// [`ChangeFailure::Unknown`].
     pub async fn change(
         &self,
-        leader: &[PeerAddress],
+        leader: &Peer,
         lineage: Lineage,
         change: MemberChange,
         timeout: Duration,
@@ -148,7 +152,13 @@ impl PeerClient {
         });
         let timeout = timeout.saturating_add(EXTRA_WAIT);
 
-        match self.send_to_any(leader, CHANGE_MEMBERS, request, timeout).await {
+        let mut reply =
+            self.send_to_any(&leader.addresses, CHANGE_MEMBERS, request.clone(), timeout).await;
+        if matches!(reply, Err(PeerError::ConnectionRefused | PeerError::Unreachable(_))) {
+            reply = self.send(Target::Member(leader.id), CHANGE_MEMBERS, request, timeout).await;
+        }
+
+        match reply {
             Ok(reply) => {
                 let outcome = decode(reply).and_then(calls::outcome_from_wire);
                 outcome.unwrap_or(Err(ChangeFailure::Unknown))

@@ -70,13 +70,14 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         }
 
         let membership = self.workers.status().membership;
-        let addresses = peers(&membership).into_iter().find(|peer| peer.id == leader);
-        let addresses = addresses.map(|peer| peer.addresses).unwrap_or_default();
+        let Some(leader) = peers(&membership).into_iter().find(|peer| peer.id == leader) else {
+            return Err(ChangeFailure::NotMade);
+        };
 
         let client = self.peers.clone();
         let lineage = self.lineage;
         let change = change.clone();
-        let request = async move { client.change(&addresses, lineage, change, left).await };
+        let request = async move { client.change(&leader, lineage, change, left).await };
         self.runtime.spawn(request).await.unwrap_or(Err(ChangeFailure::Unknown))
     }
 

@@ -398,7 +398,7 @@ async fn call_peer(call: u8, address: PeerAddress) {
         3 => drop(client.inquire(&peer, 1, NodeId(1)).await),
         4 => {
             let change = MemberChange::Remove(NodeId(3));
-            let _ = client.change(&peer.addresses, lineage, change, STEP_TIMEOUT).await;
+            let _ = client.change(&peer, lineage, change, STEP_TIMEOUT).await;
         }
         _ => {
             let own =

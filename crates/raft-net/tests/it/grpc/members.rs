@@ -7,7 +7,7 @@ use balsa_raft_core::{Incarnation, Index, Membership, NodeId};
 use balsa_raft_net::async_trait::async_trait;
 use balsa_raft_net::{
     ApplicationCall, ApplicationService, ChangeFailure, ChangeRejection, ClusterView,
-    CommittedChange, HandshakeError, MemberChange, MemberRecord, MemberStatus, NodeReport,
+    CommittedChange, HandshakeError, MemberChange, MemberRecord, MemberStatus, NodeReport, Peer,
     PeerAddress, PeerClient, PeerError, TransportEvent,
 };
 use balsa_testkit::ports;
@@ -143,9 +143,10 @@ fn membership_requests_are_served() {
     assert_eq!(response, Ok(NodeReport::Running(view())));
 
     let ask = |address: &PeerAddress, cluster, change: &MemberChange| {
-        let leader = std::slice::from_ref(address);
+        let addresses = vec![address.clone()];
+        let leader = Peer { id: NodeId(1), name: String::new(), addresses, storage_id: None };
         runtime.block_on(outsider().change(
-            leader,
+            &leader,
             lineage(cluster),
             change.clone(),
             CHANGE_TIMEOUT,
@@ -206,7 +207,7 @@ fn responses_go_to_the_address_that_the_connecting_node_reports() {
     let one = start(1);
     let two = start(2);
     let elsewhere = ports::address().into();
-    two.set_peers(vec![balsa_raft_net::Peer { addresses: vec![elsewhere], ..one.as_peer() }]);
+    two.set_peers(vec![Peer { addresses: vec![elsewhere], ..one.as_peer() }]);
     one.set_peers(vec![one.as_peer(), two.as_peer()]);
     // Frames that are sent before the connection is open are lost.
     until_blocking("a response", || {
