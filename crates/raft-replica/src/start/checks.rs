@@ -158,6 +158,8 @@ async fn check_is_no_copy(
 /// Rejects the first start of a restored directory if the settings list different members than the
 /// restore did. Later starts ignore these settings, since members change. Without this check, three
 /// directories restored without the initial members would run as three clusters.
+///
+/// A shorter list proves no mistake: kubeadm gives each member only those that joined before it.
 fn check_restored_members(
     settings: &Settings,
     restored: &Membership,
@@ -166,13 +168,11 @@ fn check_restored_members(
     let restored = membership::members(restored);
     let given =
         membership::members(&membership::bootstrap(&settings.initial_members, "").membership);
+    let has_own_name = restored.get(&own).is_some_and(|own| own.name == settings.name);
     let is_same = given.len() == restored.len()
-        && given
-            .values()
-            .all(|initial_member| restored.values().any(|other| other == initial_member))
-        && restored.get(&own).is_some_and(|own| own.name == settings.name);
-    // A single initial member is the default, for a start without a list of members.
-    if given.len() == 1 || is_same {
+        && given.values().all(|member| restored.values().any(|other| other == member));
+    // A single initial member is the default, for a start without a name or a list of members.
+    if given.len() == 1 || has_own_name && (is_same || given.len() < restored.len()) {
         return Ok(());
     }
 
