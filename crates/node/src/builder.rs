@@ -17,7 +17,7 @@ use balsa_raft_driver::DriverLimits;
 use balsa_raft_net::listener::Encryption;
 use balsa_raft_net::socket::{ListenAddress, PortSharing};
 use balsa_raft_net::tls::Tls;
-use balsa_raft_net::{Application, Transport};
+use balsa_raft_net::{Application, Epoch, Transport};
 use balsa_raft_replica::directory::{DataDir, Owner};
 use balsa_raft_replica::environment::Environment;
 use balsa_raft_replica::identity::ClusterRecord;
@@ -249,6 +249,11 @@ impl NodeBuilder {
         /// consider [`NodeBuilder::bump_revision`]. Restarts with this setting do not force another
         /// cluster.
         force_new_cluster();
+
+        /// Like [`NodeBuilder::force_new_cluster`], but takes effect if the member is in this
+        /// epoch, even if its last start was forced too. A force begins a new epoch, so this
+        /// happens once.
+        force_from_epoch(epoch: Epoch);
 
         /// Which membership changes this node accepts while it is the leader.
         change_policy(policy: ChangePolicy);

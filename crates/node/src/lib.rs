@@ -96,7 +96,7 @@ pub mod cluster {
     pub use balsa_kv_statemachine::{Activity, Alarm, AlarmKind, HashKv, StateHash};
     pub use balsa_raft_core::{Index, NodeId, RoleName, Term};
     pub use balsa_raft_net::PeerCounts;
-    pub use balsa_raft_net::{ChangeRejection, FORMAT_VERSION, MemberChange, MemberStatus};
+    pub use balsa_raft_net::{ChangeRejection, Epoch, FORMAT_VERSION, MemberChange, MemberStatus};
     pub use balsa_raft_replica::membership::{InitialMember, cluster_id, member_id};
     pub use balsa_raft_replica::{NodeError, NotReady};
 }

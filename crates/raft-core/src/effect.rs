@@ -230,6 +230,9 @@ pub enum StopReason {
     Superseded,
     /// Its log lacks entries that it has acknowledged, so it may have forgotten a vote too.
     RolledBack,
+    /// It has committed another entry than its leader at the same index. Raft rules that out, so
+    /// other members have lost data, as when all volumes are rolled back to different times.
+    Forked,
     /// The kind of an entry, or the format of a membership, is unknown. This node must be upgraded.
     UnknownEntry(Position),
 }
@@ -244,6 +247,10 @@ impl fmt::Display for StopReason {
             StopReason::RolledBack => f.write_str(
                 "the data directory was rolled back: it lacks entries that this member has \
                  acknowledged",
+            ),
+            StopReason::Forked => f.write_str(
+                "the cluster's history has forked: the leader has committed other entries than \
+                 this member, so the other members must have lost data",
             ),
             StopReason::UnknownEntry(position) => write!(
                 f,

@@ -14,7 +14,7 @@
 //! between leaves a state that ends before the log begins. The caller then completes the
 //! installation before restoring the core.
 
-use crate::effect::{Effect, Effects, IgnoreReason};
+use crate::effect::{Effect, Effects, IgnoreReason, StopReason};
 use crate::event::Delivery;
 use crate::invariant::invariant;
 use crate::log::SnapshotMeta;
@@ -288,6 +288,12 @@ impl Raft {
             return;
         }
         planted!(SnapshotOverNewer if self.install_over_newer(from, id, &meta, fx), return);
+
+        if self.has_committed_other_than(meta.position) {
+            fx.push(discard);
+            fx.push(Effect::Stop(StopReason::Forked));
+            return;
+        }
 
         let index = meta.position.index;
         // There is one installation at a time. With two, it would be unknown which snapshot the

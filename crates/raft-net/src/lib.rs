@@ -85,7 +85,7 @@ pub use frame::{
 pub use handshake::{
     FORMAT_VERSION, HandshakeError, Hello, Identity, PROTOCOL_VERSION, StorageRecords, Welcome,
 };
-pub use lineage::{Application, Epoch, Lineage};
+pub use lineage::{Application, Epoch, InvalidEpoch, Lineage};
 pub use members::{
     ChangeFailure, ChangeOutcome, ChangeRejection, ClusterView, CommittedChange, EmptyNode,
     JoinRequest, JoinStatus, MemberChange, MemberRecord, MemberStatus, NodeReport, member_label,

@@ -120,6 +120,23 @@ impl fmt::Display for Epoch {
     }
 }
 
+/// The error of parsing a text that no [`Epoch`] is displayed as.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("an epoch looks like 0 or 1-5b0e7c41d29a")]
+pub struct InvalidEpoch;
+
+impl std::str::FromStr for Epoch {
+    type Err = InvalidEpoch;
+
+    fn from_str(text: &str) -> Result<Epoch, InvalidEpoch> {
+        let (forces, random) = text.split_once('-').unwrap_or((text, "0"));
+        let forces: u16 = forces.parse().map_err(|_| InvalidEpoch)?;
+        let random = u64::from_str_radix(random, 16).map_err(|_| InvalidEpoch)?;
+        let epoch = Epoch((u64::from(forces) << Epoch::RANDOM_BITS) | random);
+        if epoch.to_string() == text { Ok(epoch) } else { Err(InvalidEpoch) }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -132,6 +149,16 @@ mod tests {
         assert!(!one.supersedes(other) && !other.supersedes(one));
         assert!(one.supersedes(Epoch::FIRST) && one.next(0).supersedes(other));
         assert_eq!(other.to_string(), "1-ffffffffffff");
+    }
+
+    #[test]
+    fn an_epoch_is_parsed_only_as_it_is_displayed() {
+        for epoch in [Epoch::FIRST, Epoch::FIRST.next(0), Epoch::FIRST.next(7).next(u64::MAX)] {
+            assert_eq!(epoch.to_string().parse(), Ok(epoch));
+        }
+        for text in ["", "1", "1-", "1-abc", "0-000000000000", "1-1000000000000", "true"] {
+            assert_eq!(text.parse::<Epoch>(), Err(InvalidEpoch), "{text}");
+        }
     }
 
     #[test]

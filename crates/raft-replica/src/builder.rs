@@ -11,7 +11,7 @@ use balsa_raft_driver::DriverLimits;
 use balsa_raft_net::listener::Encryption;
 use balsa_raft_net::socket::{ListenAddress, PortSharing};
 use balsa_raft_net::tls::Tls;
-use balsa_raft_net::{Application, Transport};
+use balsa_raft_net::{Application, Epoch, Transport};
 use balsa_raft_storage::{LogFactory, SnapshotStore};
 use tokio_util::sync::CancellationToken;
 
@@ -254,6 +254,13 @@ impl<S> Builder<S> {
     pub fn force_new_cluster(mut self) -> Self {
         self.settings.forces_new_cluster = true;
         self
+    }
+
+    /// Like [`Builder::force_new_cluster`], but takes effect if the member is in this epoch, even
+    /// if its last start was forced too. A force begins a new epoch, so this happens once.
+    pub fn force_from_epoch(mut self, epoch: Epoch) -> Self {
+        self.settings.force_from_epoch = Some(epoch);
+        self.force_new_cluster()
     }
 
     /// Which membership changes this node accepts as the leader.

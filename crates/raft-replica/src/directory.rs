@@ -32,8 +32,8 @@ use balsa_raft_storage::memory::MemoryFiles;
 use balsa_raft_storage::segments::SegmentLogFactory;
 use balsa_raft_storage::snapshots::FileSnapshots;
 use balsa_raft_storage::{
-    DirectoryId, LogDirectory, LogFactory, LogStore, LogWrite, SnapshotStore, StorageError,
-    built_in_log_store,
+    DirectoryId, LogDirectory, LogFactory, LogStore, LogWrite, SnapshotSource, SnapshotStore,
+    StorageError, built_in_log_store,
 };
 
 use crate::space::DiskReserve;
@@ -181,6 +181,18 @@ impl DataDir {
         owner: &Owner,
         seed: u64,
     ) -> Result<(Box<dyn LogStore>, u64), StorageError> {
+        let (factory, directory) = self.lock_log(chosen, owner, seed)?;
+        let storage_id = directory.id.storage_id;
+        Ok((factory.open(directory)?, storage_id))
+    }
+
+    /// Locks the directory of the log, and creates a log if it has none.
+    pub(crate) fn lock_log(
+        &self,
+        chosen: Option<Arc<dyn LogFactory>>,
+        owner: &Owner,
+        seed: u64,
+    ) -> Result<(Arc<dyn LogFactory>, LogDirectory), StorageError> {
         let files = self.part(LOG)?;
         let factory = self.log_factory(&*files, chosen)?;
         let directory = LogDirectory::open(files, owner.node, owner.cluster, seed, |directory| {
@@ -190,9 +202,7 @@ impl DataDir {
         })?;
         // A process may have been killed before it had synced the name of the identity file.
         self.sync(&member(LOG))?;
-
-        let storage_id = directory.id.storage_id;
-        Ok((factory.open(directory)?, storage_id))
+        Ok((factory, directory))
     }
 
     /// Creates a log that begins after a snapshot, for a member of a new cluster. The other
@@ -212,6 +222,16 @@ impl DataDir {
         let hard_state = HardState { term: covered.position.term, vote: None };
         log.write(&[LogWrite::HardState(hard_state), LogWrite::Reset(covered)])?;
         Ok(())
+    }
+
+    /// Opens the newest snapshot for reading, and changes nothing.
+    pub(crate) fn read_newest_snapshot(
+        &self,
+    ) -> Result<Option<Box<dyn SnapshotSource>>, StorageError> {
+        if !self.has(SNAPSHOTS)? {
+            return Ok(None);
+        }
+        FileSnapshots::read_newest(ReadOnlyFiles::protect(self.part(SNAPSHOTS)?))
     }
 
     /// Opens the snapshots. A new snapshot must leave half of the reserve free, for the log.

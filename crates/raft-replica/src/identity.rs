@@ -23,10 +23,11 @@ const CLUSTER: &str = "cluster";
 const DISMISSED: &str = "dismissed";
 
 /// The reasons for which a member must not run again, as they are written in [`DISMISSED`].
-const DISMISSALS: [(StopReason, &str); 3] = [
+const DISMISSALS: [(StopReason, &str); 4] = [
     (StopReason::Removed, "removed\n"),
     (StopReason::Superseded, "superseded\n"),
     (StopReason::RolledBack, "rolled back\n"),
+    (StopReason::Forked, "forked\n"),
 ];
 
 /// The facts about a member's cluster that are not in the log.

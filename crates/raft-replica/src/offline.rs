@@ -16,17 +16,15 @@ use std::slice;
 use std::sync::Arc;
 
 use balsa_raft_core::{
-    Entry, Index, LogSummary, Membership, Position, SnapshotMeta, StopReason, Term,
+    Entry, HardState, Index, LogSummary, Membership, Position, SnapshotMeta, StopReason, Term,
 };
 use balsa_raft_driver::recovery::must_be_reset;
-use balsa_raft_storage::files::ReadOnlyFiles;
-use balsa_raft_storage::snapshots::FileSnapshots;
 use balsa_raft_storage::{
-    DirectoryId, LogDirectory, LogFactory, RawStateMachine, ReadOnlyLog, SnapshotSource,
-    StorageError,
+    DirectoryId, LogDirectory, LogFactory, LogLoss, LogReader, RawStateMachine, ReadOnlyLog,
+    RecoveredLog, SnapshotSource, StorageError,
 };
 
-use crate::directory::{CLEARING, DataDir, LOG, SNAPSHOTS};
+use crate::directory::{CLEARING, DataDir, LOG};
 use crate::identity::{self, ClusterRecord};
 
 /// How much of the log is read at a time.
@@ -39,6 +37,14 @@ pub struct StoppedMember {
     log_store: Arc<dyn LogFactory>,
     log_directory: LogDirectory,
     snapshot: Option<Box<dyn SnapshotSource>>,
+    loss: Option<LogLoss>,
+}
+
+/// What to do about a damaged directory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnDamage {
+    Fail,
+    Rescue,
 }
 
 impl fmt::Debug for StoppedMember {
@@ -85,7 +91,17 @@ impl StoppedMember {
     /// [`StorageError::Rejected`] if the member is running, the directory has no complete member,
     /// or its log store is not built in. Other variants if it is corrupt or cannot be read.
     pub fn open(data_dir: impl Into<DataDir>) -> Result<StoppedMember, StorageError> {
-        StoppedMember::read(data_dir.into(), None)
+        StoppedMember::read(data_dir.into(), None, OnDamage::Fail)
+    }
+
+    /// Like [`StoppedMember::open`], but reads a damaged directory as far as its snapshot and its
+    /// log form one history. [`StoppedMember::loss`] tells whether anything is missing.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`StoppedMember::open`], but for damage only if no history is left.
+    pub fn rescue(data_dir: impl Into<DataDir>) -> Result<StoppedMember, StorageError> {
+        StoppedMember::read(data_dir.into(), None, OnDamage::Rescue)
     }
 
     /// Like [`StoppedMember::open`], for a member with a custom log store.
@@ -98,12 +114,13 @@ impl StoppedMember {
         data_dir: impl Into<DataDir>,
         log_store: Arc<dyn LogFactory>,
     ) -> Result<StoppedMember, StorageError> {
-        StoppedMember::read(data_dir.into(), Some(log_store))
+        StoppedMember::read(data_dir.into(), Some(log_store), OnDamage::Fail)
     }
 
     fn read(
         data_dir: DataDir,
         log_store: Option<Arc<dyn LogFactory>>,
+        on_damage: OnDamage,
     ) -> Result<StoppedMember, StorageError> {
         data_dir.check_usable()?;
         if data_dir.has(CLEARING)? {
@@ -120,12 +137,13 @@ impl StoppedMember {
             return Err(data_dir.rejected(why));
         };
         let log_store = data_dir.log_factory(&*log_directory.files, log_store)?;
-        let mut log = log_store.open_read_only(&log_directory)?;
-
-        let snapshot = if data_dir.has(SNAPSHOTS)? {
-            FileSnapshots::read_newest(ReadOnlyFiles::protect(data_dir.part(SNAPSHOTS)?))?
-        } else {
-            None
+        let (mut log, snapshot, loss) = match on_damage {
+            OnDamage::Fail => {
+                (log_store.open_read_only(&log_directory)?, data_dir.read_newest_snapshot()?, None)
+            }
+            OnDamage::Rescue => {
+                combine(log_store.rescue(&log_directory), data_dir.read_newest_snapshot())?
+            }
         };
 
         if let Some(covered) = snapshot.as_ref().map(|snapshot| snapshot.meta()) {
@@ -136,7 +154,13 @@ impl StoppedMember {
             }
             recovered.committed = recovered.committed.max(covered.position.index);
         }
-        Ok(StoppedMember { data_dir, log, log_store, log_directory, snapshot })
+        Ok(StoppedMember { data_dir, log, log_store, log_directory, snapshot, loss })
+    }
+
+    /// Why the history of a [rescued](StoppedMember::rescue) member may lack acknowledged writes
+    /// after [`StoppedMember::last`]; `None` if nothing is known to be missing.
+    pub fn loss(&self) -> Option<&LogLoss> {
+        self.loss.as_ref()
     }
 
     /// The data directory.
@@ -234,6 +258,52 @@ impl StoppedMember {
             }
         }
         Ok(machine)
+    }
+}
+
+/// A log, the snapshot that it continues, and what is lost after them.
+type History = (ReadOnlyLog, Option<Box<dyn SnapshotSource>>, Option<LogLoss>);
+
+/// Forms a history from a log and a snapshot, either of which may be unusable.
+fn combine(
+    log: Result<(ReadOnlyLog, Option<LogLoss>), StorageError>,
+    snapshot: Result<Option<Box<dyn SnapshotSource>>, StorageError>,
+) -> Result<History, StorageError> {
+    let base = |log: &ReadOnlyLog| log.recovered.log.base().index;
+    match (log, snapshot) {
+        (Ok((log, _)), Ok(Some(snapshot))) if snapshot.meta().position.index < base(&log) => {
+            let what = format!("the snapshot of the entries up to {}", base(&log));
+            Ok(snapshot_alone(snapshot, StorageError::Missing { what }))
+        }
+        (Ok((log, loss)), Ok(snapshot)) => Ok((log, snapshot, loss)),
+        (Ok((log, loss)), Err(StorageError::Corrupt { .. })) if base(&log) == Index::ZERO => {
+            Ok((log, None, loss))
+        }
+        (Err(damage @ StorageError::Corrupt { .. }), Ok(Some(snapshot))) => {
+            Ok(snapshot_alone(snapshot, damage))
+        }
+        (Err(error), _) | (_, Err(error)) => Err(error),
+    }
+}
+
+fn snapshot_alone(snapshot: Box<dyn SnapshotSource>, damage: StorageError) -> History {
+    let covered = snapshot.meta().clone();
+    let recovered = RecoveredLog {
+        hard_state: HardState { term: covered.position.term, vote: None },
+        committed: covered.position.index,
+        log: LogSummary::new(covered),
+        cut_off_bytes: 0,
+    };
+    let log = ReadOnlyLog { recovered, reader: Arc::new(NoEntries) };
+    (log, Some(snapshot), Some(LogLoss::Damage(damage)))
+}
+
+/// The reader of an empty log.
+struct NoEntries;
+
+impl LogReader for NoEntries {
+    fn read(&self, first: Index, _: Index, _: u64) -> Result<Vec<Entry>, StorageError> {
+        Err(StorageError::missing_entry(first))
     }
 }
 

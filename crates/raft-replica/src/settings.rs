@@ -10,7 +10,7 @@ use balsa_raft_core::{Config, Incarnation, Limits, NodeId, SnapshotMeta};
 use balsa_raft_driver::DriverLimits;
 use balsa_raft_net::grpc::{GrpcTransport, Options};
 use balsa_raft_net::{
-    Application, FORMAT_VERSION, PROTOCOL_VERSION, PeerAddress, PeerClient, Transport,
+    Application, Epoch, FORMAT_VERSION, PROTOCOL_VERSION, PeerAddress, PeerClient, Transport,
 };
 use balsa_raft_storage::{LogFactory, SnapshotStore};
 use tokio_util::sync::CancellationToken;
@@ -71,6 +71,8 @@ pub struct Settings {
     pub(crate) pre_vote: bool,
     pub(crate) raft_limits: Limits,
     pub(crate) forces_new_cluster: bool,
+    /// The only epoch in which to force a new cluster.
+    pub(crate) force_from_epoch: Option<Epoch>,
     pub(crate) policy: ChangePolicy,
     pub(crate) driver_limits: DriverLimits,
     pub(crate) request_timeout: Duration,
@@ -152,6 +154,7 @@ pub struct SettingNames {
     pub relocate: &'static str,
     pub join_existing: &'static str,
     pub force_new_cluster: &'static str,
+    pub force_from_epoch: &'static str,
     pub peer_tls: &'static str,
     pub catch_up_log_bytes: &'static str,
     /// Describes how to add a member to a running cluster.
@@ -169,6 +172,7 @@ impl SettingNames {
         relocate: "`Builder::relocate`",
         join_existing: "`Builder::join_existing`",
         force_new_cluster: "`Builder::force_new_cluster`",
+        force_from_epoch: "`Builder::force_from_epoch`",
         peer_tls: "`Builder::peer_tls`",
         catch_up_log_bytes: "`Builder::catch_up_log_bytes`",
         add_member: |member| format!("`add_member` with {}", member.peer_urls.join(",")),
@@ -200,6 +204,7 @@ impl Default for Settings {
             raft_limits: Limits { snapshot_entries: 100_000, ..Limits::default() },
             start_mode: StartMode::default(),
             forces_new_cluster: false,
+            force_from_epoch: None,
             policy: ChangePolicy::default(),
             driver_limits: DriverLimits::default(),
             request_timeout: Duration::from_secs(7),

@@ -18,7 +18,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use balsa_raft_core::{NodeId, Random, SnapshotMeta};
+use balsa_raft_core::{Index, NodeId, Random, SnapshotMeta};
 
 use crate::directory::{self, DirectoryId};
 use crate::error::StorageError;
@@ -64,6 +64,44 @@ pub trait LogFactory: Send + Sync {
         let log = self.open(directory.clone())?;
         Ok(ReadOnlyLog { recovered: log.recovered().clone(), reader: log.reader() })
     }
+
+    /// Like [`LogFactory::open_read_only`], but reads a damaged log up to the damage, and tells what
+    /// is lost. The default rescues nothing from a damaged log.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Corrupt`] if no part of the log can be read.
+    fn rescue(
+        &self,
+        directory: &LogDirectory,
+    ) -> Result<(ReadOnlyLog, Option<LogLoss>), StorageError> {
+        Ok((self.open_read_only(directory)?, None))
+    }
+
+    /// Durably forgets that the log was once longer, so that it opens again. This is called only
+    /// after [`LogFactory::rescue`] has reported [`LogLoss::Tail`], and is safe only if no other
+    /// member relies on what this one has stored.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Io`] if an I/O operation fails.
+    fn forget_lost_tail(&self, _directory: &LogDirectory) -> Result<(), StorageError> {
+        Ok(())
+    }
+}
+
+/// Why a rescued log lacks writes that were durable.
+#[derive(Debug, thiserror::Error)]
+pub enum LogLoss {
+    /// The log is intact, but was once longer, as in a copy that was taken during writes.
+    #[error("the log ends earlier than it once did, when it was committed up to index {committed}")]
+    Tail {
+        /// The recorded commit index. Later entries may have been acknowledged too.
+        committed: Index,
+    },
+    /// The log has a hole, or damaged data.
+    #[error(transparent)]
+    Damage(StorageError),
 }
 
 /// The factory of this crate's log store with that name, with its default settings: `segments`, or

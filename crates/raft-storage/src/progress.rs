@@ -59,6 +59,12 @@ impl ProgressFile {
         Ok(ProgressFile { file, storage_id, current: current.unwrap_or_default() })
     }
 
+    /// Durably removes the file, which makes both bounds 0.
+    pub(crate) fn remove(files: &dyn Files) -> Result<(), StorageError> {
+        let removed = files.remove(FILE_NAME).and_then(|()| files.sync_dir(""));
+        removed.map_err(|error| StorageError::io("remove", files.describe(FILE_NAME), error))
+    }
+
     /// The recorded progress.
     pub(crate) fn current(&self) -> Progress {
         self.current

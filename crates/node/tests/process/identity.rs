@@ -10,6 +10,7 @@ use std::process::Command;
 use balsa_node::replica::{Replicated, ReplicatedNode};
 use balsa_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use balsa_proto::etcdserverpb::{PutRequest, RangeRequest, SnapshotRequest};
+use balsa_raft_replica::offline::StoppedMember;
 use balsa_testkit::binaries::balsa;
 use balsa_testkit::process::{CALL_TIMEOUT, Cluster, FAST_ELECTIONS, STEP_TIMEOUT, connect};
 
@@ -17,6 +18,7 @@ use super::joining::{
     NEEDS_OPERATOR, assert_exits, copy_directory, joining_nodes, set, start, three_voters, unset,
     wait_for_voters, wipe,
 };
+use super::offline::succeed;
 
 const FORCED_ELSEWHERE: &str = "a new cluster was forced from another member";
 
@@ -187,6 +189,58 @@ async fn a_member_on_a_rolled_back_volume_stops_for_good() {
     assert_exits(&mut cluster, node, NEEDS_OPERATOR, &["was rolled back"]);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_whose_committed_entries_the_leader_contradicts_stops_for_good() {
+    let mut cluster = Cluster::start(3, &[FAST_ELECTIONS, "--disk-reserve-bytes=0"]).await;
+    put(&mut cluster, 0, "early").await;
+    for node in [0, 1] {
+        save_copy(&mut cluster, node, &format!("copy{node}")).await;
+    }
+    // More entries than the next leader will have, so that its read index is applied here.
+    for _ in 0..20 {
+        put(&mut cluster, 2, "late").await;
+    }
+
+    cluster.kill().expect("kill all nodes");
+    for node in [0, 1] {
+        roll_back(&mut cluster, node, &format!("copy{node}"));
+    }
+    // A node rejects a leader of an earlier term, and a leader of its own term could reuse its
+    // positions. So the two hold elections until they are ahead.
+    let stopped = StoppedMember::open(cluster.directory().join("n3")).expect("read the directory");
+    let term = stopped.term().0;
+    drop(stopped);
+    loop {
+        start(&mut cluster, &[0, 1]);
+        put(&mut cluster, 0, "forked").await;
+        if cluster.term().await > term {
+            break;
+        }
+        cluster.kill().expect("kill all nodes");
+    }
+
+    for _ in 0..2 {
+        assert_exits(&mut cluster, 2, NEEDS_OPERATOR, &["history has forked", "balsa export"]);
+    }
+    assert_eq!(get(&mut cluster, 1).await, "forked");
+}
+
+/// kubeadm gives each member a list of those that have joined before it.
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_members_start_with_shorter_lists() {
+    let mut cluster = Cluster::unstarted(3, &[FAST_ELECTIONS], &[]);
+    fs::write(cluster.directory().join("db"), backup_with("saved").await).expect("write a backup");
+    let members = [0, 1, 2].map(|node| format!("n{}={}", node + 1, cluster.peer_url(node)));
+    for node in 0..3 {
+        let flags = format!("--name n{0} --data-dir n{0}", node + 1);
+        let restore = format!("balsa restore db {flags} --initial-cluster {}", members.join(","));
+        succeed(cluster.directory(), &restore);
+        set(&mut cluster, node, "--initial-cluster", &members[..=node].join(","));
+    }
+    cluster.start_all().await;
+    assert_eq!(get(&mut cluster, 1).await, "saved");
+}
+
 fn force(cluster: &mut Cluster, node: usize) {
     cluster.process(node).spec_mut().env.push(("ETCD_FORCE_NEW_CLUSTER".into(), "true".into()));
 }
@@ -198,7 +252,7 @@ async fn save_copy(cluster: &mut Cluster, node: usize, to: &str) {
     cluster.start_node(node).await;
 }
 
-fn roll_back(cluster: &mut Cluster, node: usize, copy: &str) {
+pub fn roll_back(cluster: &mut Cluster, node: usize, copy: &str) {
     wipe(cluster, node);
     copy_directory(cluster, copy, &format!("n{}", node + 1));
 }
@@ -255,7 +309,7 @@ async fn backup_with(value: &'static str) -> Vec<u8> {
     download_backup(&cluster).await
 }
 
-async fn put(cluster: &mut Cluster, node: usize, value: &'static str) {
+pub async fn put(cluster: &mut Cluster, node: usize, value: &'static str) {
     let put = PutRequest { key: "key".into(), value: value.into(), ..PutRequest::default() };
     let done = cluster.until("a put", STEP_TIMEOUT, async |cluster| {
         cluster.connection(node).put(put.clone(), CALL_TIMEOUT).await.map(Some)
@@ -263,7 +317,7 @@ async fn put(cluster: &mut Cluster, node: usize, value: &'static str) {
     done.await.expect("the put is acknowledged");
 }
 
-async fn get(cluster: &mut Cluster, node: usize) -> bytes::Bytes {
+pub async fn get(cluster: &mut Cluster, node: usize) -> bytes::Bytes {
     let get = RangeRequest { key: "key".into(), ..RangeRequest::default() };
     let found = cluster.until("a get", STEP_TIMEOUT, async |cluster| {
         cluster.connection(node).range(get.clone(), CALL_TIMEOUT).await.map(Some)

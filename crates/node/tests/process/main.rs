@@ -47,6 +47,7 @@ mod isolation;
 mod joining;
 mod leases;
 mod linearizable;
+mod live_copies;
 mod logs;
 mod many_watches;
 mod members;

@@ -3,11 +3,12 @@
 use std::fs;
 use std::sync::Arc;
 
-use balsa_proto::etcdserverpb::RangeRequest;
+use balsa_proto::etcdserverpb::cluster_client::ClusterClient;
+use balsa_proto::etcdserverpb::{MemberUpdateRequest, RangeRequest};
 use balsa_raft_core::NodeId;
 use balsa_raft_net::grpc::{GrpcTransport, Options};
 use balsa_raft_net::{Peer, PeerClient};
-use balsa_testkit::process::{CALL_TIMEOUT, Cluster, FAST_ELECTIONS, Load, STEP_TIMEOUT};
+use balsa_testkit::process::{CALL_TIMEOUT, Cluster, FAST_ELECTIONS, Load, STEP_TIMEOUT, connect};
 use balsa_testkit::wait::until;
 use tonic::Status;
 
@@ -174,6 +175,43 @@ async fn the_last_member_makes_a_new_cluster() {
     cluster.verify(&record).await;
     let members = cluster.connection(last).members(STEP_TIMEOUT).await.expect("list members");
     assert_eq!(members.len(), 2);
+
+    // The quorum is lost again. The warning is repeated, and has the flag that helps.
+    cluster.kill().expect("kill all nodes");
+    fs::write(&cluster.process(last).spec().log, "").expect("empty the log");
+    cluster.process(last).start().expect("start process");
+    let warned = cluster.until("a second warning", STEP_TIMEOUT, async |cluster| {
+        let log = cluster.log(last);
+        let remedy = log.split("--force-from-epoch ").nth(2);
+        Ok(remedy.and_then(|rest| Some(rest.split_once('"')?.0.to_owned())))
+    });
+    let epoch = warned.await.expect("the member keeps warning");
+    cluster.add_flags(last, &format!("--force-from-epoch={epoch}"));
+    for forces in [1, 1] {
+        cluster.kill_node(last);
+        cluster.start_node(last).await;
+        assert_eq!(log(&mut cluster).matches("forcing a new cluster").count(), forces);
+    }
+    cluster.verify(&record).await;
+}
+
+/// Before a renumbering, the URLs of all members are updated while they are at the old ones.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_forwards_changes_to_a_leader_whose_url_is_updated() {
+    let mut cluster = Cluster::start_stable(3, &[]).await;
+    let leader = cluster.wait_leader().await;
+    let [follower, other] = cluster.others(leader)[..] else { panic!("there are two followers") };
+    let mut client = ClusterClient::new(connect(&cluster.endpoints()[follower]).await);
+    for (node, unused) in [(leader, 8), (other, 9)] {
+        let request = MemberUpdateRequest {
+            id: cluster.id(node).await,
+            peer_ur_ls: vec![cluster.peer_url(unused)],
+        };
+        client.member_update(request).await.expect("update the member");
+        // The follower has then applied the update.
+        let read = RangeRequest { key: "key".into(), ..RangeRequest::default() };
+        cluster.connection(follower).range(read, STEP_TIMEOUT).await.expect("read");
+    }
 }
 
 /// Waits until member `by` knows the storage id of the data directory of `node`. The leader

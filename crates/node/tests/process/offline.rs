@@ -247,7 +247,7 @@ fn assert_fails(directory: &Path, script: &str, why: &str) {
 }
 
 #[track_caller]
-fn succeed(directory: &Path, script: &str) -> String {
+pub fn succeed(directory: &Path, script: &str) -> String {
     run(directory, script).expect(script)
 }
 

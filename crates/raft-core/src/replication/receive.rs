@@ -22,6 +22,15 @@ impl Raft {
             return;
         }
 
+        // By Log Matching, a difference at any index shows at all later ones too.
+        let both_committed = commit.min(self.commit);
+        let positions = std::iter::once(prev).chain(entries.iter().map(Entry::position));
+        let shared = positions.take_while(|position| position.index <= both_committed).last();
+        if shared.is_some_and(|position| self.has_committed_other_than(position)) {
+            fx.push(Effect::Stop(StopReason::Forked));
+            return;
+        }
+
         let end = entries.last().map_or(prev.index, |entry| entry.index);
         if !self.agrees_at(prev) {
             let found = self.log.summary().last_at_most(prev.index.prev(), prev.term);
@@ -117,6 +126,18 @@ impl Raft {
             && self.hard_state.term > alone_since
             && self.hard_state.vote != Some(leader)
             && !membership.removed.contains(&leader)
+    }
+
+    /// Whether this node has committed another entry at the index of one that the leader has
+    /// committed. That violates State Machine Safety (Raft paper, figure 3), and so proves that
+    /// members have lost what they had stored.
+    pub(crate) fn has_committed_other_than(&self, committed: Position) -> bool {
+        let summary = self.log.summary();
+        if committed.index < summary.base().index {
+            // The entry is purged, but terms never decrease along a log.
+            return committed.term > summary.base().term;
+        }
+        committed.index <= self.commit && !summary.holds(committed)
     }
 
     /// Whether the cache is full of committed entries that the state machine has not applied. The

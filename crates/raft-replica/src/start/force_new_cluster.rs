@@ -11,7 +11,8 @@
 //! takes a new epoch too, since its directory may be a copy from before the cluster grew.
 //!
 //! Operators often leave the setting in a unit file or a manifest, where it would remove newly
-//! added members on a later start. So after step 4 it is ignored, until a start without it.
+//! added members on a later start. So after step 4 it is ignored, until a start without it. A
+//! setting that names the current epoch cannot have been left over, and always takes effect.
 
 use std::sync::Arc;
 
@@ -30,16 +31,58 @@ use crate::error::StartError;
 use crate::identity::{ClusterRecord, Force};
 use crate::membership;
 use crate::replica::ReplicaHandle;
-use crate::settings::Settings;
+use crate::settings::{SettingNames, Settings};
+
+/// How many election timeouts pass between two warnings about an ignored setting.
+const WARNING_TIMEOUTS: u32 = 10;
+
+/// What a start does about forcing a new cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Action {
+    /// It is not asked to.
+    Nothing,
+    Begin,
+    /// A crash has interrupted an earlier start.
+    Complete,
+    /// The setting may be left over from the last force.
+    Ignore,
+    /// The setting names another epoch, and is not left over.
+    Reject,
+}
+
+/// `is_current` tells whether the epoch in the settings is the member's; `None` if they name none.
+fn decide(force: Force, is_asked: bool, is_current: Option<bool>) -> Action {
+    match (force, is_asked, is_current) {
+        (Force::Begun, _, _) => Action::Complete,
+        (_, false, _) => Action::Nothing,
+        (Force::Off, true, None) | (_, true, Some(true)) => Action::Begin,
+        (Force::Off, true, Some(false)) => Action::Reject,
+        (Force::Done, true, None | Some(false)) => Action::Ignore,
+    }
+}
 
 impl ClusterRecord {
     /// Whether a start with these settings forces a new cluster.
     pub(super) fn will_force(&self, settings: &Settings) -> bool {
-        match self.force {
-            Force::Off => settings.forces_new_cluster,
-            Force::Begun => true,
-            Force::Done => false,
-        }
+        matches!(self.action(settings), Action::Begin | Action::Complete)
+    }
+
+    /// What to tell the operator, if the settings ask for a force that does not happen.
+    pub(super) fn ignored_force(&self, settings: &Settings) -> Option<String> {
+        let SettingNames { force_new_cluster, force_from_epoch, .. } = settings.names;
+        let given = settings.force_from_epoch.map_or(force_new_cluster, |_| force_from_epoch);
+        (self.action(settings) == Action::Ignore).then(|| {
+            format!(
+                "ignoring {given}, since a new cluster was already forced at an earlier start. If \
+                 the quorum is lost again, restart with {force_from_epoch} {}",
+                self.epoch
+            )
+        })
+    }
+
+    fn action(&self, settings: &Settings) -> Action {
+        let is_current = settings.force_from_epoch.map(|epoch| epoch == self.epoch);
+        decide(self.force, settings.forces_new_cluster, is_current)
     }
 }
 
@@ -52,8 +95,8 @@ pub async fn begin(
     found: &SnapshotMeta,
     record: &mut ClusterRecord,
 ) -> Result<(), StartError> {
-    match record.force {
-        Force::Off if settings.forces_new_cluster => {
+    match record.action(settings) {
+        Action::Begin => {
             check_is_needed(runtime, settings, identity, &found.membership).await?;
             tracing::warn!(
                 removed = list(&found.membership, |id| id != identity.node),
@@ -71,18 +114,32 @@ pub async fn begin(
             record.token = record.presented_token(settings);
             record.abandoned_urls = other_urls(&found.membership, identity.node);
         }
-        Force::Off => return Ok(()),
-        Force::Begun => {
+        Action::Complete => {
             tracing::warn!("completing the new cluster that an earlier start has forced")
         }
-        Force::Done if settings.forces_new_cluster => tracing::warn!(
-            "a new cluster was already forced at an earlier start: remove {}. If quorum was lost \
-             again, start once without it and then with it",
-            settings.names.force_new_cluster
-        ),
-        Force::Done => record.force = Force::Off,
+        Action::Reject => {
+            return Err(StartError::NotForced(format!(
+                "this member is in epoch {}: correct {}, or start without it",
+                record.epoch, settings.names.force_from_epoch
+            )));
+        }
+        Action::Nothing if record.force == Force::Done => record.force = Force::Off,
+        Action::Nothing | Action::Ignore => return Ok(()),
     }
     Ok(record.save(&settings.data_dir)?)
+}
+
+/// Logs the warning about an ignored setting, and repeats it until the node has found a leader.
+pub async fn warn_while_waiting<R: Send + 'static>(node: Arc<ReplicaHandle<R>>, warning: String) {
+    let mut leadership = node.workers.leadership();
+    while !node.workers.has_ended() {
+        tracing::warn!("{warning}");
+        tokio::select! {
+            biased;
+            _ = leadership.wait_for(|now| now.leader.is_some()) => return,
+            () = node.sleep(node.election_timeout * WARNING_TIMEOUTS) => {}
+        }
+    }
 }
 
 /// Takes step 4, once the entry is durable.
@@ -217,4 +274,25 @@ fn list(membership: &Membership, is_listed: impl Fn(NodeId) -> bool) -> String {
     let members = membership::members(membership).into_iter().filter(|(id, _)| is_listed(*id));
     let members = members.map(|(id, initial_member)| member_label(id, &initial_member.name));
     members.collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Action::{Begin, Complete, Ignore, Nothing, Reject};
+    use super::*;
+
+    #[test]
+    fn only_a_setting_that_cannot_be_left_over_begins_a_force() {
+        // No setting, one without an epoch, with the member's epoch, and with another one.
+        let settings = [(false, None), (true, None), (true, Some(true)), (true, Some(false))];
+        for (force, expected) in [
+            (Force::Off, [Nothing, Begin, Begin, Reject]),
+            (Force::Begun, [Complete; 4]),
+            (Force::Done, [Nothing, Ignore, Begin, Ignore]),
+        ] {
+            let decided =
+                settings.map(|(is_asked, is_current)| decide(force, is_asked, is_current));
+            assert_eq!(decided, expected, "{force:?}");
+        }
+    }
 }

@@ -14,6 +14,7 @@ mod force_new_cluster;
 mod initial_members;
 mod initial_state;
 mod join;
+mod live_copy;
 mod port;
 mod sole_voter;
 mod survey;
@@ -173,8 +174,10 @@ async fn try_open(
     let (log, storage_id) = {
         let data_dir = settings.data_dir.clone();
         let store = settings.log_store.clone();
+        let snapshots = settings.snapshot_store.clone();
         let owner = owner.clone();
-        runtime.blocking(move || data_dir.open_log(store, &owner, seed)).await?
+        let open = move || live_copy::open_log(&data_dir, store, snapshots, &owner, seed);
+        runtime.blocking(open).await?
     };
     identity::forget_newcomer_id(&settings.data_dir)?;
 
@@ -403,6 +406,10 @@ impl OpenedNode {
             observer.connect(transport, &replica.handle().status().membership);
         }
 
+        if let Some(warning) = record.ignored_force(&settings) {
+            let node = Arc::clone(&handle);
+            handle.runtime.spawn(force_new_cluster::warn_while_waiting(node, warning));
+        }
         handle.runtime.spawn(force_new_cluster::stop_if_left_behind(
             Arc::clone(&handle),
             observer.later_epoch.subscribe(),

@@ -53,12 +53,12 @@ use std::sync::Arc;
 use balsa_raft_core::{HardState, Index, LogSummary, NodeId, SnapshotMeta, planted};
 
 use self::frame::{FrameHeader, MAX_ENTRY_BYTES, MAX_PAYLOAD_BYTES, WritePart, split_into_frames};
-use self::reader::{Location, SharedIndex};
+use self::reader::{Location, LogIndex, SharedIndex};
 use self::recovery::Recovery;
 use self::segment::{Chain, SegmentFile, SegmentHeader, SegmentName};
 use crate::error::StorageError;
 use crate::files::{Files, scaled};
-use crate::log_factory::{LogDirectory, LogFactory, ReadOnlyLog};
+use crate::log_factory::{LogDirectory, LogFactory, LogLoss, ReadOnlyLog};
 use crate::log_store::{LogReader, LogStore, LogWrite, RecoveredLog};
 use crate::progress::{Progress, ProgressFile};
 
@@ -120,13 +120,43 @@ impl LogFactory for SegmentLogFactory {
         let Progress { synced, committed } = ProgressFile::open(files, storage_id)?.current();
         let (Recovery { hard_state, log, index, cut_off_bytes, .. }, _) =
             recovery::scan(files, storage_id, synced)?;
-
-        let committed = committed.clamp(log.base().index, log.last().index);
-        Ok(ReadOnlyLog {
-            recovered: RecoveredLog { hard_state, log, committed, cut_off_bytes },
-            reader: Arc::new(SharedIndex::new(index)),
-        })
+        Ok(read_only(RecoveredLog { hard_state, log, committed, cut_off_bytes }, index))
     }
+
+    fn rescue(
+        &self,
+        directory: &LogDirectory,
+    ) -> Result<(ReadOnlyLog, Option<LogLoss>), StorageError> {
+        let damage = match self.open_read_only(directory) {
+            Err(damage @ StorageError::Corrupt { .. }) => damage,
+            opened => return Ok((opened?, None)),
+        };
+
+        let files = &*directory.files;
+        let storage_id = directory.id.storage_id;
+        let committed = ProgressFile::open(files, storage_id)?.current().committed;
+        let Some((hard_state, log, index)) = recovery::valid_prefix(files, storage_id)? else {
+            return Err(damage);
+        };
+
+        // Only `progress` speaks against a log that is complete without it.
+        let loss = match recovery::scan(files, storage_id, 0) {
+            Ok((recovered, _)) if recovered.cut_off_bytes == 0 => LogLoss::Tail { committed },
+            _ => LogLoss::Damage(damage),
+        };
+        let recovered = RecoveredLog { hard_state, log, committed, cut_off_bytes: 0 };
+        Ok((read_only(recovered, index), Some(loss)))
+    }
+
+    fn forget_lost_tail(&self, directory: &LogDirectory) -> Result<(), StorageError> {
+        ProgressFile::remove(&*directory.files)
+    }
+}
+
+fn read_only(mut recovered: RecoveredLog, index: LogIndex) -> ReadOnlyLog {
+    let log = &recovered.log;
+    recovered.committed = recovered.committed.clamp(log.base().index, log.last().index);
+    ReadOnlyLog { recovered, reader: Arc::new(SharedIndex::new(index)) }
 }
 
 /// The configuration of a [`SegmentLog`] that is opened without a node.

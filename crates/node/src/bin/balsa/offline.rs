@@ -39,7 +39,7 @@ pub fn inspect(line: impl IntoIterator<Item = String>) -> Result<String, FlagErr
         other => return Err(FlagError::invalid("write-out", other, "it must be simple or json")),
     };
 
-    let member = open(&values)?;
+    let member = StoppedMember::open(data_dir(&values)?).map_err(unreadable)?;
     Ok(format(&member, fields(&member).map_err(unreadable)?))
 }
 
@@ -56,7 +56,14 @@ pub fn export(line: impl IntoIterator<Item = String>) -> Result<String, FlagErro
 
     let last = values.is_given("to-index").then(|| values.number("to-index")).transpose()?;
 
-    let member = open(&values)?;
+    let member = StoppedMember::rescue(data_dir(&values)?).map_err(unreadable)?;
+    let warning = member.loss().map_or(String::new(), |loss| {
+        format!(
+            "Warning: the history ends at index {}, and later writes are missing even if they \
+             were acknowledged: {loss}\n",
+            member.last().index
+        )
+    });
 
     match backup::export(member, Path::new(file), last.map(Index)) {
         Ok(ExportReport {
@@ -64,7 +71,7 @@ pub fn export(line: impl IntoIterator<Item = String>) -> Result<String, FlagErro
         }) => Ok(format!(
             "Exported {file} up to index {index}\n\
                  revision: {revision}, keys: {keys}, entries left out: {omitted_entries}, \
-                 included beyond the commit index: {unconfirmed_entries}\n"
+                 included beyond the commit index: {unconfirmed_entries}\n{warning}"
         )),
         Err(error @ ExportError::Replay(ReplayError::Entry { index, .. })) => {
             let before = index.prev();
@@ -76,10 +83,10 @@ pub fn export(line: impl IntoIterator<Item = String>) -> Result<String, FlagErro
     }
 }
 
-fn open(values: &Values) -> Result<StoppedMember, FlagError> {
+fn data_dir(values: &Values) -> Result<&str, FlagError> {
     match values.text("data-dir") {
         "" => Err(FlagError::Usage("name the member's data directory with --data-dir".to_owned())),
-        directory => StoppedMember::open(directory).map_err(unreadable),
+        directory => Ok(directory),
     }
 }
 

@@ -16,7 +16,8 @@ use balsa_node::config::{ClientLimits, Encryption, ListenAddress, PortSharing, T
 use balsa_node::replica::{self, DataDir, NodeError};
 use balsa_node::{Client, Node, NodeStartError};
 use balsa_raft_core::StopReason;
-use balsa_raft_driver::FatalError;
+use balsa_raft_driver::{FatalError, OpenError};
+use balsa_raft_storage::StorageError;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -377,6 +378,9 @@ async fn start(
     if settings.force_new_cluster {
         builder = builder.force_new_cluster();
     }
+    if let Some(epoch) = settings.force_from_epoch {
+        builder = builder.force_from_epoch(epoch);
+    }
     if let Some(backup) = &settings.restore_from {
         builder = builder.restore_from(backup);
     }
@@ -468,6 +472,14 @@ fn start_exit_code(error: &replica::StartError) -> ExitCode {
         replica::StartError::Dismissed { reason, .. } => {
             failure_exit_code(&NodeError::Dismissed(reason.clone()))
         }
+        replica::StartError::Storage(StorageError::Corrupt { .. })
+        | replica::StartError::Open(OpenError::Restore(_)) => {
+            tracing::error!(
+                "if no other member has the data, rescue it with `balsa export` and restore that \
+                 backup (docs/operations/lost-quorum.md#export-a-stopped-member)"
+            );
+            ExitCode::from(EXIT_FAILURE)
+        }
         error if error.needs_operator() => ExitCode::from(EXIT_NEEDS_OPERATOR),
         _ => ExitCode::from(EXIT_FAILURE),
     }
@@ -511,6 +523,15 @@ fn failure_exit_code(error: &NodeError) -> ExitCode {
                 %reason,
                 "the node is exiting: put its current data directory back, or replace the member \
                  by starting it with an empty one and --join"
+            );
+            ExitCode::from(EXIT_NEEDS_OPERATOR)
+        }
+        NodeError::Dismissed(reason @ StopReason::Forked) => {
+            tracing::error!(
+                %reason,
+                "the node is exiting: save its data with `balsa export`, since it has writes that \
+                 the cluster lacks. Then restore that backup on all members, or keep the cluster's \
+                 data and start this node with an empty directory and --join"
             );
             ExitCode::from(EXIT_NEEDS_OPERATOR)
         }

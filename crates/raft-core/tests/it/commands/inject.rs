@@ -72,6 +72,14 @@ fn body(kind: &str, args: &mut Args, incarnation: Incarnation) -> Parsed<Body> {
                 counter: args.required("counter")?,
             },
         },
+        "read-index-reply" => Body::ReadIndexReply {
+            id: {
+                let node = balsa_raft_core::NodeId(args.required("node")?);
+                let incarnation = Incarnation(node.0 * 16 + 1);
+                RequestId { node, incarnation, counter: args.required("counter")? }
+            },
+            index: Some(index(args, "index")?),
+        },
         "snapshot-ack" => Body::SnapshotAck {
             id: TransferId { incarnation, counter: args.required("counter")? },
             matched: index(args, "matched")?,

@@ -18,6 +18,7 @@ const FLAGS: NodeSettingNames = NodeSettingNames {
         relocate: "--relocate",
         join_existing: "--initial-cluster-state existing",
         force_new_cluster: "--force-new-cluster",
+        force_from_epoch: "--force-from-epoch",
         peer_tls: "--peer-cert-file and --peer-key-file",
         catch_up_log_bytes: "--catch-up-log-bytes",
         add_member: |member| {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use balsa_node::NodeBuilder;
 use balsa_node::api::{Collector, ConsoleMode, Jwt, MetricsLevel, SlowThresholds};
-use balsa_node::cluster::{FORMAT_VERSION, InitialMember};
+use balsa_node::cluster::{Epoch, FORMAT_VERSION, InitialMember};
 use balsa_node::config::{
     AuthSettings, AutoCompaction, ChangePolicy, CorruptionChecks, DiskReserve, Encryption,
     ListenAddress, MemoryLimit, PortSharing, built_in_log_store,
@@ -151,6 +151,8 @@ pub struct Settings {
     pub log_rotation: Option<Rotation>,
     /// Whether to form a new single-member cluster, after quorum is lost.
     pub force_new_cluster: bool,
+    /// The only epoch in which to do so.
+    pub force_from_epoch: Option<Epoch>,
     /// The backup with which a new cluster begins.
     pub restore_from: Option<PathBuf>,
     /// What a forced or restored cluster adds to the revision.
@@ -316,7 +318,9 @@ impl Settings {
             )?,
             log_rotation: log_rotation(values)?,
             log_outputs: values.text("log-outputs").split(',').map(str::to_owned).collect(),
-            force_new_cluster: values.switch("force-new-cluster")?,
+            force_new_cluster: values.switch("force-new-cluster")?
+                || !values.text("force-from-epoch").is_empty(),
+            force_from_epoch: force_from_epoch(values)?,
             restore_from: tls::path(values, "restore-from"),
             revision_bump: revision_bump(values)?,
             max_format_version: max_format_version(values)?,
@@ -359,6 +363,15 @@ fn watch_progress_interval(values: &Values) -> Result<Duration, FlagError> {
         Duration::ZERO => Duration::from_secs(10 * 60),
         interval => interval.max(Duration::from_millis(100)),
     })
+}
+
+fn force_from_epoch(values: &Values) -> Result<Option<Epoch>, FlagError> {
+    match values.text("force-from-epoch") {
+        "" => Ok(None),
+        text => text.parse().map(Some).map_err(|error| {
+            FlagError::invalid("force-from-epoch", text, format!("{error}; see `balsa inspect`"))
+        }),
+    }
 }
 
 /// The amount of `--bump-revision`, for a restore or a forced new cluster.

@@ -420,6 +420,12 @@ pub const FLAGS: &[Flag] = &[
         "form a new single-member cluster, after quorum is permanently lost",
     ),
     implemented(
+        "force-from-epoch",
+        Text,
+        "",
+        "like --force-new-cluster, but only if the member is in this epoch; works after a force too",
+    ),
+    implemented(
         "restore-from",
         Text,
         "",
