@@ -168,7 +168,7 @@ fn http2_requests(mut input: Input<'_>, is_peer: bool) -> Vec<u8> {
     let mut sent = [PREFACE, &frame(SETTINGS, 0, 0, &[])].concat();
     let mut stream = 1;
     while !input.is_empty() {
-        let is_grpc = input.byte() % 4 != 0;
+        let is_grpc = !input.byte().is_multiple_of(4);
         let (method, path) = match (is_grpc, is_peer) {
             (false, _) => http_target(&mut input),
             (true, false) => ("POST", format!("/{}", route(&mut input).1).into()),
