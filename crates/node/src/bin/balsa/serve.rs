@@ -85,6 +85,17 @@ pub fn run(settings: Settings) -> ExitCode {
     match ended {
         Ok(code) => code,
         Err(error) => {
+            if let RunError::Start(NodeStartError::Replica(
+                replica::StartError::Storage(StorageError::Corrupt { .. })
+                | replica::StartError::Open(OpenError::Restore(_)),
+            )) = error
+            {
+                tracing::error!(
+                    "the data directory is damaged. If no other member has the data, rescue it \
+                     with `balsa export` and restore that backup \
+                     (docs/operations/lost-quorum.md#export-a-stopped-member)"
+                );
+            }
             tracing::error!(%error, "the node failed to start");
             match error {
                 RunError::Start(NodeStartError::Replica(error)) => start_exit_code(&error),
@@ -471,14 +482,6 @@ fn start_exit_code(error: &replica::StartError) -> ExitCode {
     match error {
         replica::StartError::Dismissed { reason, .. } => {
             failure_exit_code(&NodeError::Dismissed(reason.clone()))
-        }
-        replica::StartError::Storage(StorageError::Corrupt { .. })
-        | replica::StartError::Open(OpenError::Restore(_)) => {
-            tracing::error!(
-                "if no other member has the data, rescue it with `balsa export` and restore that \
-                 backup (docs/operations/lost-quorum.md#export-a-stopped-member)"
-            );
-            ExitCode::from(EXIT_FAILURE)
         }
         error if error.needs_operator() => ExitCode::from(EXIT_NEEDS_OPERATOR),
         _ => ExitCode::from(EXIT_FAILURE),

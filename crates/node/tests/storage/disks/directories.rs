@@ -24,7 +24,11 @@ const OWN_DIR: &str = "give this node its own data directory";
 /// A single node that was killed after some writes. Returns its cluster, its data directory and
 /// the writes.
 async fn killed_after(writes: usize) -> (Cluster, PathBuf, Record) {
-    let mut cluster = clusters::start_stable(1, &[]).await;
+    kill_after(clusters::start_stable(1, &[]).await, writes).await
+}
+
+/// The same for any running cluster. The directory is that of its first node.
+async fn kill_after(mut cluster: Cluster, writes: usize) -> (Cluster, PathBuf, Record) {
     let load = Load::start("directory", &cluster.endpoints(), 4);
     load.wait_for_writes(writes).await;
     cluster.kill().expect("kill node");
@@ -91,7 +95,10 @@ async fn a_torn_last_record_of_the_log_is_cut_off() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_without_its_last_records_is_rejected() {
-    let (mut cluster, directory, _) = killed_after(200).await;
+    // A sole member would take this for a copy of itself, and start.
+    let mut cluster = clusters::unstarted(2, &[]);
+    cluster.start_all().await;
+    let (mut cluster, directory, _) = kill_after(cluster, 200).await;
     let (file, written) = log_file(&directory);
     // The last record may not have been synced, but the ones before it were.
     overwrite(&file, written.next_multiple_of(SECTOR as usize) - BLOCK, &[0; BLOCK]);
