@@ -18,4 +18,6 @@ pub use files::MemoryFiles;
 pub use log::{MemoryLog, MemoryLogDisk};
 #[cfg(feature = "rocksdb")]
 pub(crate) use state::preview;
+#[cfg(feature = "rocksdb")]
+pub(crate) use state::preview_database;
 pub use state::{MemoryDisk, MemoryState};

@@ -206,6 +206,21 @@ pub(crate) fn preview(
     Ok(Arc::new(read_snapshot(names, snapshot, &|other| other == keyspace)?))
 }
 
+/// The same for the RocksDB database in a directory.
+#[cfg(feature = "rocksdb")]
+pub(crate) fn preview_database(
+    names: &[String],
+    directory: &std::path::Path,
+    keyspace: Keyspace,
+) -> Result<Arc<dyn StateView>, StorageError> {
+    let mut state = Keyspaces::empty(names.len());
+    crate::rocksdb::read_snapshot(directory, names, &|other| other == keyspace, &mut |batch| {
+        state.apply(batch);
+        Ok(())
+    })?;
+    Ok(Arc::new(state))
+}
+
 /// Reads some keyspaces from a snapshot, which is either a dump or a RocksDB checkpoint.
 fn read_snapshot(
     names: &[String],

@@ -345,7 +345,14 @@ impl StateStore for RocksState {
         snapshot: &mut dyn SnapshotSource,
         keyspace: Keyspace,
     ) -> Result<Arc<dyn StateView>, StorageError> {
-        crate::memory::preview(&self.names, snapshot, keyspace)
+        if snapshot.directory().is_some() {
+            return crate::memory::preview(&self.names, snapshot, keyspace);
+        }
+
+        // RocksDB opens only real files. The copy is removed on drop, or else by the next start.
+        let target = database_dir(&self.root, self.next_number());
+        let copy = install::create_from_snapshot(snapshot, target, &self.names, &self.setup)?;
+        crate::memory::preview_database(&self.names, copy.path(), keyspace)
     }
 
     fn install(&self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError> {
