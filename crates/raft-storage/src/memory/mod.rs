@@ -16,8 +16,6 @@ pub(crate) mod state;
 
 pub use files::MemoryFiles;
 pub use log::{MemoryLog, MemoryLogDisk};
-#[cfg(feature = "rocksdb")]
-pub(crate) use state::preview;
-#[cfg(feature = "rocksdb")]
-pub(crate) use state::preview_database;
 pub use state::{MemoryDisk, MemoryState};
+#[cfg(feature = "rocksdb")]
+pub(crate) use state::{preview, preview_database};
