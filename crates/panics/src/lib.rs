@@ -2,7 +2,7 @@
 //!
 //! A panic usually means a broken invariant. A member that continued could corrupt data, or look
 //! healthy while one of its jobs is gone, so it should abort. But network libraries also panic on
-//! input that they did not expect, and whoever can send that to one member can send it to all.
+//! input that they did not expect, and an attacker can send that input to all members at once.
 //!
 //! | A panic | Ends |
 //! |---|---|

@@ -205,8 +205,8 @@ async fn a_member_whose_committed_entries_the_leader_contradicts_stops_for_good(
     for node in [0, 1] {
         roll_back(&mut cluster, node, &format!("copy{node}"));
     }
-    // A node rejects a leader of an earlier term, and a leader of its own term could reuse its
-    // positions. So the two hold elections until they are ahead.
+    // The fork shows only if the new leader has a later term than the third member. So the other two
+    // hold elections until it does.
     let stopped = StoppedMember::open(cluster.directory().join("n3")).expect("read the directory");
     let term = stopped.term().0;
     drop(stopped);

@@ -212,7 +212,7 @@ async fn malformed_replies_of_a_discovery_service_cause_no_panic() {
     let (address, replies) = start_malformed_server().await;
     let mut cluster = Cluster::unstarted(1, &[], &[]);
     let args = &mut cluster.process(0).spec_mut().args;
-    let position = args.iter().position(|flag| flag == "--initial-cluster").expect("it is set");
+    let position = args.iter().position(|flag| flag == "--initial-cluster").expect("find the flag");
     args.drain(position..position + 2);
     cluster.add_flags(
         0,

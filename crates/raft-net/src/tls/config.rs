@@ -265,7 +265,8 @@ impl TlsConfig {
     ) -> Result<(), TlsError> {
         for files in self.own_certs() {
             let path = &files.cert_file;
-            let invalid = files.dates(contents)?.into_iter().find(|it| !it.validity.is_valid());
+            let invalid =
+                files.dates(contents)?.into_iter().find(|dates| !dates.validity.is_valid());
             if let Some(Dates { subject, validity: Validity { not_before, not_after } }) = invalid
                 && contents.get(path) != in_use.get(path)
             {

@@ -78,7 +78,7 @@ struct Shared {
 /// The state of a [`Tls`], for metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TlsStatus {
-    /// When the first of its own certificates or their intermediate CAs expires, in seconds since 1970.
+    /// The earliest expiry of its certificates and their intermediate CAs, in seconds since 1970.
     pub expires_at: Option<i64>,
     /// Whether the files are invalid now, so that their previous contents are in use.
     pub has_invalid_files: bool,

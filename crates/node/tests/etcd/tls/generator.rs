@@ -441,10 +441,12 @@ fn sequence(elements: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
 }
 
 fn der(tag: u8, contents: &[u8]) -> Vec<u8> {
-    let head = match u16::try_from(contents.len()).expect("it is short").to_be_bytes() {
-        [0, length @ 0..0x80] => vec![tag, length],
-        [0, length] => vec![tag, 0x81, length],
-        [high, low] => vec![tag, 0x82, high, low],
-    };
+    let head =
+        match u16::try_from(contents.len()).expect("an element has less than 64 KiB").to_be_bytes()
+        {
+            [0, length @ 0..0x80] => vec![tag, length],
+            [0, length] => vec![tag, 0x81, length],
+            [high, low] => vec![tag, 0x82, high, low],
+        };
     [&head, contents].concat()
 }
