@@ -22,7 +22,7 @@ use balsa_kv_statemachine::auth::Caller;
 use balsa_kv_statemachine::limits::MAX_REVISION;
 use balsa_kv_statemachine::{FORMAT_WITH_BUMP, KvReader, Operation, Reply, codec};
 use balsa_raft_replica::directory::DataDir;
-use balsa_raft_replica::{OpenedNode, ReplicaHandle, StartError};
+use balsa_raft_replica::{ForceError, OpenedNode, ReplicaHandle, StartError};
 
 use crate::error::Error;
 
@@ -106,9 +106,9 @@ fn read_step(data_dir: &DataDir) -> Result<Option<BumpStep>, StartError> {
     };
     let file = data_dir.note_path(FILE);
     let why = || format!("{} is corrupt: delete it, and ask for the bump again", file.display());
-    step.map(Some).ok_or_else(|| StartError::NotForced(why()))
+    step.map(Some).ok_or_else(|| ForceError::Application(why().into()).into())
 }
 
 fn failed(error: Error) -> StartError {
-    StartError::NotForced(format!("cannot bump the revision: {error}"))
+    ForceError::Application(format!("cannot bump the revision: {error}").into()).into()
 }

@@ -3,10 +3,10 @@
 //! An adoption is a [restore](crate::restore) that takes the members, with their ids, from etcd's
 //! directory. It does not change the contents of [etcd's files](crate::etcd_files).
 //!
-//! 1. Create the marker `converting`. While it exists, no node starts and the adoption starts over.
-//! 2. Write Balsa's snapshot and log.
+//! 1. Record the conversion as unfinished. No node starts then, and the adoption starts over.
+//! 2. Write Balsa's snapshot.
 //! 3. Rename etcd's `snap` to `snap.adopted`, and put the guard in its place.
-//! 4. Remove the marker.
+//! 4. Create the log, and record the member.
 //!
 //! So before Balsa takes its first write, the database that lacks it is where neither etcd nor
 //! another adoption uses it.
@@ -29,7 +29,7 @@ use std::path::Path;
 use balsa_kv_statemachine::backup::EtcdMember;
 use balsa_raft_core::NodeId;
 use balsa_raft_net::PeerAddress;
-use balsa_raft_replica::directory::{DataDir, Owner, Restore};
+use balsa_raft_replica::directory::{DataDir, Owner, Restore, Work};
 use balsa_raft_replica::membership::{InitialMember, bootstrap_with_ids};
 use serde_json::Value;
 
@@ -72,10 +72,10 @@ impl NodeBuilder {
             ))
         })?;
 
-        let restore = Restore::convert(data_dir)?;
+        let restore = Restore::convert(self.replica.settings())?;
         tracing::info!(from = %path.display(), "adopting etcd's data");
         let role = ClusterRole::Primary { revision_bump: 0 };
-        let restored = self.import(&restore, owner, &path, &database, role)?;
+        let imported = self.import(&restore, owner, &path, &database, role)?;
 
         let adopted = root.join(ADOPTED_DATABASE);
 
@@ -92,7 +92,7 @@ impl NodeBuilder {
         // This also syncs the rename.
         create_guard(data_dir)?;
 
-        restore.finish()?;
+        let restored = imported.finish(restore)?;
 
         tracing::warn!(
             revision = restored.revision.0,
@@ -111,7 +111,7 @@ impl NodeBuilder {
 
 /// The path of the database to adopt, relative to the data directory.
 fn database_to_adopt(data_dir: &DataDir) -> Result<Option<&'static str>, RestoreError> {
-    let is_interrupted = data_dir.is_converting()?;
+    let is_interrupted = data_dir.unfinished_work()? == Some(Work::Conversion);
     let is_in_place = exists(data_dir, ETCD_DATABASE)?;
     let is_renamed = exists(data_dir, ADOPTED_DATABASE)?;
 

@@ -3,7 +3,7 @@
 use std::fmt::{self, Display};
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use balsa_kv_service::{
@@ -18,19 +18,18 @@ use balsa_raft_net::listener::Encryption;
 use balsa_raft_net::socket::{ListenAddress, PortSharing};
 use balsa_raft_net::tls::Tls;
 use balsa_raft_net::{Application, Epoch, Transport};
-use balsa_raft_replica::directory::{DataDir, Owner};
+use balsa_raft_replica::directory::{DataDir, Owner, Work};
 use balsa_raft_replica::environment::Environment;
-use balsa_raft_replica::identity::ClusterRecord;
 use balsa_raft_replica::membership::ChangePolicy;
 use balsa_raft_replica::space::DiskReserve;
-use balsa_raft_replica::{Builder, Observer, StartMode, Threads};
+use balsa_raft_replica::{Builder, ConfigError, Observer, StartError, StartMode, Threads};
 use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
 use balsa_raft_storage::{LogFactory, RawStateMachine, SnapshotStore, StateStore, StorageError};
 use tokio_util::sync::CancellationToken;
 
 use crate::etcd_files;
 use crate::node::Node;
-use crate::restore::InitialBackup;
+use crate::restore::{ClusterRole, InitialBackup};
 
 /// The name by which members and data directories of the store are recognized.
 pub(crate) const APPLICATION: &str = "balsa-kv";
@@ -64,43 +63,66 @@ impl fmt::Debug for NodeBuilder {
     }
 }
 
-/// Why a node failed to start.
+/// Why a node failed to start. Its message names the methods of this library; a program with flags or
+/// a configuration file uses [`NodeStartError::explain`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NodeStartError {
     /// A setting, the data directory, the peer port or the cluster prevents startup.
-    #[error(transparent)]
-    Replica(#[from] balsa_raft_replica::StartError),
+    #[error("{}", self.explain(&NodeSettingNames::LIBRARY))]
+    Replica(StartError),
     /// The directory holds etcd's data, which a new, empty store would replace.
-    #[error(
-        "{directory} holds the data of etcd, and the node would begin with an empty store. To keep \
-         the data, convert it with {} (docs/migration.md). To begin without it, name an empty \
-         directory with {}",
-        (.names.convert_etcd_data)(.directory),
-        .names.data_dir
-    )]
+    #[error("{}", self.explain(&NodeSettingNames::LIBRARY))]
     EtcdData {
         /// The directory with etcd's data.
         directory: String,
-        /// How the message refers to settings.
-        names: &'static NodeSettingNames,
     },
     /// A build with the feature `rocksdb` has used the directory, and this build lacks it.
-    #[error(
-        "{directory} belongs to a build with RocksDB, and this program was built without it: start \
-         that build, or name another directory with {}. A backup moves the data between the two \
-         (docs/install.md)",
-        .names.data_dir
-    )]
+    #[error("{}", self.explain(&NodeSettingNames::LIBRARY))]
     NeedsRocksDb {
         /// The data directory.
         directory: String,
-        /// How the message refers to settings.
-        names: &'static NodeSettingNames,
     },
     /// The initial corruption check failed.
     #[error(transparent)]
     Inconsistent(#[from] InconsistencyError),
+}
+
+impl NodeStartError {
+    /// The message, with these names for the settings that the operator must change.
+    pub fn explain(&self, names: &NodeSettingNames) -> String {
+        match self {
+            NodeStartError::Replica(error) => error.explain(&names.replica),
+            NodeStartError::EtcdData { directory } => format!(
+                "{directory} holds the data of etcd, and the node would begin with an empty store. \
+                 To keep the data, convert it with {} (docs/migration.md). To begin without it, \
+                 name an empty directory with {}",
+                (names.convert_etcd_data)(directory),
+                names.data_dir
+            ),
+            NodeStartError::NeedsRocksDb { directory } => format!(
+                "{directory} belongs to a build with RocksDB, and this program was built without \
+                 it: start that build, or name another directory with {}. A backup moves the data \
+                 between the two (docs/install.md)",
+                names.data_dir
+            ),
+            NodeStartError::Inconsistent(error) => error.to_string(),
+        }
+    }
+}
+
+impl From<StartError> for NodeStartError {
+    fn from(error: StartError) -> NodeStartError {
+        match error {
+            // The replica takes the other build for another application, and cannot say what to do.
+            StartError::Config(ConfigError::OtherApplication { directory, found, .. })
+                if found == Application::new(APPLICATION) =>
+            {
+                NodeStartError::NeedsRocksDb { directory }
+            }
+            error => NodeStartError::Replica(error),
+        }
+    }
 }
 
 impl From<StorageError> for NodeStartError {
@@ -451,7 +473,8 @@ impl NodeBuilder {
         self
     }
 
-    /// How errors and log messages refer to settings. By default they name this library's methods.
+    /// How log messages and the errors of a restore's source refer to settings. By default they name
+    /// this library's methods. Pass the same names to [`NodeStartError::explain`].
     pub fn setting_names(mut self, names: &'static NodeSettingNames) -> NodeBuilder {
         self.replica = self.replica.setting_names(&names.replica);
         self.names = names;
@@ -494,23 +517,17 @@ impl NodeBuilder {
     /// # Errors
     ///
     /// Those of [`NodeBuilder::start`], except that [`Node::wait`] reports a failure of the replay.
-    pub async fn launch(self) -> Result<Node, NodeStartError> {
+    pub async fn launch(mut self) -> Result<Node, NodeStartError> {
         self.check_no_etcd_data()?;
-        self.check_build()?;
 
-        let NodeBuilder { mut replica, kv, in_memory, store, backup, names, .. } = self;
-        if let Some(path) = backup {
-            let backup = InitialBackup {
-                path,
-                revision_bump: kv.revision_bump,
-                memory_limit: kv.memory_limit,
-                in_memory,
-                seed: replica.settings().random()?,
-                names,
-                file: Default::default(),
-            };
-            replica = replica.begin_with(Arc::new(backup));
+        if let Some(path) = self.backup.take() {
+            let revision_bump = self.kv.revision_bump;
+            let importer = self.importer(ClusterRole::Primary { revision_bump })?;
+            let (names, file) = (self.names, OnceLock::new());
+            let backup = InitialBackup { path, revision_bump, importer, names, file };
+            self.replica = self.replica.begin_with(Arc::new(backup));
         }
+        let NodeBuilder { replica, kv, in_memory, store, .. } = self;
         let opened = replica.open().await?;
 
         let data_dir = opened.settings.data_dir.clone();
@@ -541,25 +558,10 @@ impl NodeBuilder {
         Ok(Node(KvService::start(opened, machine, store, kv).await?))
     }
 
-    /// Fails if only a build with RocksDB can use the directory. The replica would reject it too,
-    /// but could not say what to do.
-    fn check_build(&self) -> Result<(), NodeStartError> {
-        let data_dir = &self.replica.settings().data_dir;
-        if cfg!(feature = "rocksdb") || self.repeats_restore()? || data_dir.identify()?.is_none() {
-            return Ok(());
-        }
-
-        let application = ClusterRecord::read(data_dir)?.map(|record| record.application);
-        if application == Some(Application::new(APPLICATION)) {
-            let directory = data_dir.display().to_string();
-            return Err(NodeStartError::NeedsRocksDb { directory, names: self.names });
-        }
-        Ok(())
-    }
-
     /// Whether the start will discard an interrupted restore. Without a backup, it fails instead.
     fn repeats_restore(&self) -> Result<bool, StorageError> {
-        Ok(self.backup.is_some() && self.replica.settings().data_dir.is_restoring()?)
+        let work = self.replica.settings().data_dir.unfinished_work()?;
+        Ok(self.backup.is_some() && work == Some(Work::Restore))
     }
 
     /// Fails rather than start with an empty store where etcd keeps this member's data. Replacing a
@@ -578,7 +580,7 @@ impl NodeBuilder {
         for data_dir in [&settings.data_dir].into_iter().chain(etcd_data_dir) {
             if etcd_files::has_etcd_data(data_dir)? {
                 let directory = data_dir.display().to_string();
-                return Err(NodeStartError::EtcdData { directory, names: self.names });
+                return Err(NodeStartError::EtcdData { directory });
             }
         }
         Ok(())

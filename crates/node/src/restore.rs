@@ -3,15 +3,16 @@
 //! A restore imports the file into a temporary store, and writes that as a Raft snapshot, with an
 //! empty log after it. A node reads its state from this snapshot at its first start.
 //!
-//! [`NodeBuilder::restore`] does that before the start. An [`InitialBackup`] does it during the
-//! start, once the node knows that it bootstraps a cluster.
+//! [`NodeBuilder::restore`] and an adoption do that before the start. An
+//! [`InitialBackup`] does it during the start, once the node knows that it bootstraps a cluster. All
+//! three run an [`Importer`] within a [`Restore`].
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, BufReader, Cursor, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt as _;
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 use std::thread;
 
 use aws_lc_rs::digest::{self, SHA256, SHA256_OUTPUT_LEN};
@@ -21,11 +22,10 @@ use balsa_kv_statemachine::backup::{
     BackupError, EtcdMember, ImportedStore, import, import_standby,
 };
 use balsa_raft_core::{Membership, NodeId, SnapshotMeta};
-use balsa_raft_replica::directory::{self, DataDir, Origin, Owner, member_dir};
-use balsa_raft_replica::identity::ClusterRecord;
+use balsa_raft_replica::directory::{DataDir, Origin, Owner, Restore, member_dir};
 use balsa_raft_replica::membership::restored_cluster_id;
 use balsa_raft_replica::{InitialState, StartError};
-use balsa_raft_storage::{RawStateMachine, SnapshotStore, StateStore, StorageError};
+use balsa_raft_storage::{RawStateMachine, SnapshotStore, StorageError};
 use bytes::Bytes;
 
 use crate::builder::{NodeBuilder, NodeSettingNames, StorePurpose, open_store};
@@ -88,6 +88,16 @@ pub enum RestoreError {
     Node(#[from] StartError),
 }
 
+impl RestoreError {
+    /// The message, with these names for the settings that the operator must change.
+    pub fn explain(&self, names: &NodeSettingNames) -> String {
+        match self {
+            RestoreError::Node(error) => error.explain(&names.replica),
+            error => error.to_string(),
+        }
+    }
+}
+
 impl From<StorageError> for RestoreError {
     fn from(error: StorageError) -> RestoreError {
         RestoreError::Node(error.into())
@@ -143,15 +153,15 @@ impl NodeBuilder {
 
         let data_dir = &settings.data_dir;
         let new_root = data_dir.path().filter(|root| is_missing(root));
-        let new_member = data_dir.path().map(|root| member_dir(&root)).filter(|it| is_missing(it));
-        let restore = directory::Restore::begin(data_dir)?;
-        create_guard(data_dir)?;
+        let new_member =
+            data_dir.path().map(|root| member_dir(&root)).filter(|dir| is_missing(dir));
+        let restore = Restore::begin(settings)?;
 
         // The SHA-256 takes half as long as the import, so it is checked meanwhile.
-        let (hash, restored) = thread::scope(|scope| {
+        let (hash, imported) = thread::scope(|scope| {
             let hash = scope.spawn(|| checked.as_ref().map_or(Ok(()), HashedBytes::check));
-            let restored = self.import(&restore, owner, &path, file, role);
-            (hash.join().unwrap_or_else(|panic| resume_unwind(panic)), restored)
+            let imported = self.import(&restore, owner, &path, file, role);
+            (hash.join().unwrap_or_else(|panic| resume_unwind(panic)), imported)
         });
 
         if let Err(error) = hash {
@@ -167,59 +177,67 @@ impl NodeBuilder {
             return Err(unusable(&path, error));
         }
 
-        let restored = restored?;
-        restore.finish()?;
-        Ok(restored)
+        imported?.finish(restore)
     }
 
-    /// Writes the snapshot and the log of a restore from the database `file` at `path`.
+    /// Writes the snapshot of a restore from the database `file` at `path`.
     pub(crate) fn import(
         &self,
-        restore: &directory::Restore<'_>,
+        restore: &Restore,
         owner: Owner,
         path: &Path,
         file: impl Read + Seek,
         role: ClusterRole,
-    ) -> Result<RestoreReport, RestoreError> {
-        let settings = self.replica.settings();
-        let data_dir = &settings.data_dir;
-        let seed = settings.random()?;
-
-        let store = open_store(
-            restore.temporary(),
-            &owner,
-            seed,
-            self.kv.memory_limit,
-            self.in_memory,
-            StorePurpose::Temporary,
-        )?;
-
+    ) -> Result<Imported, RestoreError> {
+        let importer = self.importer(role)?;
         let membership = owner.bootstrap.membership.clone();
-        let snapshots = data_dir.open_snapshots(settings.disk_reserve)?;
-        let written = write_snapshot(file, store, membership, role, snapshots.as_ref());
-        let (imported, covered) = written.map_err(|error| match error {
-            BackupError::Storage(error) => error.into(),
-            error => unusable(path, error),
-        })?;
-        drop(snapshots);
 
-        let ImportedStore { machine, keys_of_missing_leases, state_hash } = imported;
-        let view = machine.reader().view();
-        let cluster = restored_cluster_id(owner.cluster, state_hash.0);
+        restore.write_snapshot(|snapshots, temporary| {
+            create_guard(&self.replica.settings().data_dir)?;
+            let written = importer.write(file, snapshots, membership, temporary);
+            let (store, covered) = written.map_err(|error| match error {
+                BackupError::Storage(error) => error.into(),
+                error => unusable(path, error),
+            })?;
 
-        ClusterRecord::new(settings).save(data_dir)?;
-        let log_store = settings.log_store.clone();
-        data_dir.create_log_after(covered, log_store, &Owner { cluster, ..owner }, seed)?;
-
-        Ok(RestoreReport {
-            cluster,
-            member: owner.node,
-            revision: Revision(view.revision()),
-            keys: view.key_count(),
-            leases: view.lease_count(),
-            users: view.auth().users().count() as u64,
-            keys_of_missing_leases,
+            let cluster = restored_cluster_id(owner.cluster, store.state_hash.0);
+            let view = store.machine.reader().view();
+            let report = RestoreReport {
+                cluster,
+                member: owner.node,
+                revision: Revision(view.revision()),
+                keys: view.key_count(),
+                leases: view.lease_count(),
+                users: view.auth().users().count() as u64,
+                keys_of_missing_leases: store.keys_of_missing_leases,
+            };
+            Ok(Imported { covered, owner: Owner { cluster, ..owner }, seed: importer.seed, report })
         })
+    }
+
+    pub(crate) fn importer(&self, role: ClusterRole) -> Result<Importer, StartError> {
+        Ok(Importer {
+            role,
+            memory_limit: self.kv.memory_limit,
+            in_memory: self.in_memory,
+            seed: self.replica.settings().random()?,
+        })
+    }
+}
+
+/// A restore that has written its snapshot.
+pub(crate) struct Imported {
+    covered: SnapshotMeta,
+    owner: Owner,
+    seed: u64,
+    report: RestoreReport,
+}
+
+impl Imported {
+    /// Creates the log. From now on a node can start.
+    pub fn finish(self, restore: Restore) -> Result<RestoreReport, RestoreError> {
+        restore.finish(self.covered, &self.owner, self.seed)?;
+        Ok(self.report)
     }
 }
 
@@ -231,34 +249,50 @@ pub(crate) enum ClusterRole {
     Standby { origin: Bytes },
 }
 
-/// Imports a database into an empty store, and writes that as a Raft snapshot.
-fn write_snapshot(
-    database: impl Read + Seek,
-    store: Arc<dyn StateStore>,
-    membership: Membership,
+/// Turns a database in etcd's format into a Raft snapshot.
+pub(crate) struct Importer {
     role: ClusterRole,
-    snapshots: &dyn SnapshotStore,
-) -> Result<(ImportedStore, SnapshotMeta), BackupError> {
-    let mut imported = match role {
-        ClusterRole::Primary { revision_bump } => {
-            import(database, store, membership, revision_bump)
-        }
-        ClusterRole::Standby { origin } => import_standby(database, store, membership, origin),
-    }?;
+    memory_limit: MemoryLimit,
+    in_memory: bool,
+    seed: u64,
+}
 
-    let mut sink = snapshots.create()?;
-    let covered = imported.machine.prepare_snapshot()?.run(sink.as_mut())?;
-    sink.finish(covered.clone())?;
-    Ok((imported, covered))
+impl Importer {
+    /// Imports the database into a store in `temporary`, and writes that as a snapshot.
+    fn write(
+        &self,
+        database: impl Read + Seek,
+        snapshots: &dyn SnapshotStore,
+        membership: Membership,
+        temporary: &DataDir,
+    ) -> Result<(ImportedStore, SnapshotMeta), BackupError> {
+        // A snapshot does not record whose store it was taken from.
+        let owner = Owner { node: NodeId(1), cluster: 1, bootstrap: SnapshotMeta::default() };
+        let Importer { seed, memory_limit, in_memory, .. } = *self;
+        let store =
+            open_store(temporary, &owner, seed, memory_limit, in_memory, StorePurpose::Temporary)?;
+
+        let mut imported = match &self.role {
+            ClusterRole::Primary { revision_bump } => {
+                import(database, store, membership, *revision_bump)
+            }
+            ClusterRole::Standby { origin } => {
+                import_standby(database, store, membership, origin.clone())
+            }
+        }?;
+
+        let mut sink = snapshots.create()?;
+        let covered = imported.machine.prepare_snapshot()?.run(sink.as_mut())?;
+        sink.finish(covered.clone())?;
+        Ok((imported, covered))
+    }
 }
 
 /// The file of [`NodeBuilder::restore_from`], and the settings for importing it.
 pub(crate) struct InitialBackup {
     pub path: PathBuf,
     pub revision_bump: u64,
-    pub memory_limit: MemoryLimit,
-    pub in_memory: bool,
-    pub seed: u64,
+    pub importer: Importer,
     pub names: &'static NodeSettingNames,
     /// Opened once, since a newer backup may be renamed into its place after it is verified.
     pub file: OnceLock<File>,
@@ -306,19 +340,7 @@ impl InitialState for InitialBackup {
         membership: Membership,
         temporary: &DataDir,
     ) -> Result<SnapshotMeta, StartError> {
-        // A snapshot does not record whose store it was taken from.
-        let owner = Owner { node: NodeId(1), cluster: 1, bootstrap: SnapshotMeta::default() };
-        let store = open_store(
-            temporary,
-            &owner,
-            self.seed,
-            self.memory_limit,
-            self.in_memory,
-            StorePurpose::Temporary,
-        )?;
-
-        let role = ClusterRole::Primary { revision_bump: self.revision_bump };
-        let written = write_snapshot(self.open()?, store, membership, role, snapshots);
+        let written = self.importer.write(self.open()?, snapshots, membership, temporary);
         let (_, covered) = written.map_err(|error| match error {
             BackupError::Storage(error) => error.into(),
             error => self.unusable(error),

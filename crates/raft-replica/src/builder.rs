@@ -401,7 +401,8 @@ impl<S> Builder<S> {
         self
     }
 
-    /// How errors and log messages refer to settings. By default they name this builder's methods.
+    /// How log messages refer to settings. By default they name this builder's methods. Pass the
+    /// same names to [`StartError::explain`].
     pub fn setting_names(mut self, names: &'static SettingNames) -> Self {
         self.settings.names = names;
         self

@@ -6,7 +6,8 @@
 //!       log/         the log and the hard state, and the name of the store that holds them
 //!       snapshots/   complete snapshots, local and received
 //!       state/       the state machine, if it is on disk
-//!       …            markers of unfinished work, and notes
+//!       record       how far the directory has come, and its place in a cluster
+//!       …            other notes
 //! ```
 //!
 //! Everything that a node remembers is below `member`, so moving, deleting or replacing that one
@@ -36,6 +37,8 @@ use balsa_raft_storage::{
     StorageError, built_in_log_store,
 };
 
+use crate::identity::{self, ClusterRecord, Record, Stage};
+use crate::settings::Settings;
 use crate::space::DiskReserve;
 
 const MEMBER: &str = "member";
@@ -46,16 +49,8 @@ const STATE: &str = "state";
 const PARTS: [&str; 3] = [LOG, SNAPSHOTS, STATE];
 /// This file in [`LOG`] has the name of the log's store.
 const STORE: &str = "store";
-/// This file exists while the data directory is being cleared.
-pub(crate) const CLEARING: &str = "clearing";
-/// This directory exists from the start of a [`Restore`] until the restore has succeeded.
-const RESTORING: &str = "restoring";
-/// The same for a restore that [converts](Restore::convert) the files of another program.
-const CONVERTING: &str = "converting";
-/// This directory exists while the initial state of a state machine is written as a snapshot.
-const IMPORTING: &str = "importing";
-/// This file exists from the end of a [`Restore`] until the first start.
-const RESTORED: &str = "restored";
+/// This directory holds the temporary files of a [`Restore`].
+const TEMPORARY: &str = "temporary";
 /// The root of a file system has this directory.
 const LOST_AND_FOUND: &str = "lost+found";
 
@@ -98,6 +93,31 @@ pub struct Owner {
     pub bootstrap: SnapshotMeta,
 }
 
+/// Work on a data directory that takes many writes. It is recorded first, so that no node starts on
+/// half of the data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Work {
+    /// A member without entries is deleted.
+    Clearing,
+    /// The state that a state machine already has is written as the first snapshot.
+    Import,
+    /// A backup is [restored](Restore::begin).
+    Restore,
+    /// The files of another program are [converted](Restore::convert).
+    Conversion,
+}
+
+impl Work {
+    /// The parts that it writes, and that are deleted if it does not finish.
+    fn parts(self) -> &'static [&'static str] {
+        match self {
+            // The state machine's files may be the only copy.
+            Work::Import => &[LOG, SNAPSHOTS],
+            Work::Clearing | Work::Restore | Work::Conversion => &PARTS,
+        }
+    }
+}
+
 impl DataDir {
     /// A data directory at the root of `files`, such as a simulated disk.
     pub fn new(files: impl Files + 'static) -> DataDir {
@@ -124,19 +144,20 @@ impl DataDir {
         self.files.describe("")
     }
 
-    /// Returns the node and cluster that own the directory; `None` if it is new. Opens and creates
-    /// nothing. If a crash interrupted the clearing of the directory, this completes it.
+    /// Returns the node and cluster that own the directory; `None` if it is new, or if the next start
+    /// makes it so. Opens and creates nothing.
     ///
     /// # Errors
     ///
-    /// [`StorageError::Rejected`] if it holds an unfinished restore; other variants if it cannot be
-    /// read.
+    /// [`StorageError::Rejected`] if it holds an unfinished restore or conversion; other variants if
+    /// it cannot be read.
     pub fn identify(&self) -> Result<Option<DirectoryId>, StorageError> {
-        self.check_usable()?;
-        if self.has(CLEARING)? {
-            self.clear()?;
+        self.check_is_no_member_dir()?;
+        match self.unfinished_work()? {
+            Some(work @ (Work::Restore | Work::Conversion)) => Err(self.unfinished_error(work)),
+            None if self.has(LOG)? => DirectoryId::read(&*self.part(LOG)?),
+            Some(Work::Clearing | Work::Import) | None => Ok(None),
         }
-        if self.has(LOG)? { DirectoryId::read(&*self.part(LOG)?) } else { Ok(None) }
     }
 
     /// Whether a node has run with this directory, so that the settings for bootstrapping no longer
@@ -146,25 +167,19 @@ impl DataDir {
     ///
     /// Those of [`DataDir::identify`].
     pub fn has_started(&self) -> Result<bool, StorageError> {
-        Ok(self.identify()?.is_some() && !self.is_just_restored()?)
+        Ok(self.identify()?.is_some() && Record::read(self)?.stage != Stage::Restored)
     }
 
-    /// Whether a restore into this directory has begun and not finished.
+    /// The work on this directory that has begun and not finished.
     ///
     /// # Errors
     ///
-    /// [`StorageError::Io`] if the directory cannot be read.
-    pub fn is_restoring(&self) -> Result<bool, StorageError> {
-        self.has(RESTORING)
-    }
-
-    /// Whether a [conversion](Restore::convert) into this directory has begun and not finished.
-    ///
-    /// # Errors
-    ///
-    /// [`StorageError::Io`] if the directory cannot be read.
-    pub fn is_converting(&self) -> Result<bool, StorageError> {
-        self.has(CONVERTING)
+    /// If the directory's record is corrupt or cannot be read.
+    pub fn unfinished_work(&self) -> Result<Option<Work>, StorageError> {
+        Ok(match Record::read(self)?.stage {
+            Stage::Unfinished(work) => Some(work),
+            Stage::Settled | Stage::Restored => None,
+        })
     }
 
     /// Opens or creates the log, and returns it with its storage id, which a new log derives from
@@ -205,23 +220,15 @@ impl DataDir {
         Ok((factory, directory))
     }
 
-    /// Creates a log that begins after a snapshot, for a member of a new cluster. The other
-    /// arguments are those of [`DataDir::open_log`]. This is not atomic, so do it in a [`Restore`].
-    ///
-    /// # Errors
-    ///
-    /// Those of [`DataDir::open_log`].
-    pub fn create_log_after(
+    /// What the newest snapshot covers, in the `custom` store or else in this directory.
+    pub(crate) fn newest_snapshot(
         &self,
-        covered: SnapshotMeta,
-        chosen: Option<Arc<dyn LogFactory>>,
-        owner: &Owner,
-        seed: u64,
-    ) -> Result<(), StorageError> {
-        let (mut log, _) = self.open_log(chosen, owner, seed)?;
-        let hard_state = HardState { term: covered.position.term, vote: None };
-        log.write(&[LogWrite::HardState(hard_state), LogWrite::Reset(covered)])?;
-        Ok(())
+        custom: Option<&dyn SnapshotStore>,
+    ) -> Result<Option<SnapshotMeta>, StorageError> {
+        Ok(match custom {
+            Some(snapshots) => snapshots.newest(),
+            None => self.read_newest_snapshot()?.map(|snapshot| snapshot.meta().clone()),
+        })
     }
 
     /// Opens the newest snapshot for reading, and changes nothing.
@@ -275,7 +282,7 @@ impl DataDir {
     ///
     /// [`StorageError::Io`] if the directory cannot be written.
     pub fn write_note(&self, name: &str, text: &str) -> Result<(), StorageError> {
-        replace_file(&*self.member_files()?, name, &format!("{name}.part"), text.as_bytes())
+        replace_file(&*self.member_files()?, name, &unfinished_note(name), text.as_bytes())
     }
 
     /// Reads the text of [`DataDir::write_note`]; `None` if there is no such file.
@@ -303,54 +310,74 @@ impl DataDir {
         self.files.describe(&member(name)).into()
     }
 
-    /// Makes the notes and markers durable as they are now. Call it before a start relies on them:
+    /// Makes the notes durable as they are now. Call it before a start relies on them:
     /// a process that was killed may have left a change unsynced, which a power loss would undo.
     pub(crate) fn sync_notes(&self) -> Result<(), StorageError> {
         if self.exists(MEMBER)? { self.sync(MEMBER) } else { Ok(()) }
     }
 
-    /// Rejects a directory that would be mistaken for a new or a complete one.
-    pub(crate) fn check_usable(&self) -> Result<(), StorageError> {
-        let why = if self.is_restoring()? {
-            "a restore into it has not finished: run the restore again, or delete the directory to \
-             start with an empty state"
-        } else if self.is_converting()? {
-            "a conversion of other data into it has not finished: put that data back, or delete \
-             the directory to start with an empty state"
-        } else if self.exists("log/identity").unwrap_or(false) && !self.has(LOG)? {
-            "it holds a member's files, which belong in the subdirectory `member` of a data \
-             directory: name its parent if this is that subdirectory, or else move them there"
-        } else {
-            return Ok(());
-        };
-        Err(self.rejected(why))
-    }
-
-    /// Whether the directory was restored, and no node has run with it yet.
-    pub(crate) fn is_just_restored(&self) -> Result<bool, StorageError> {
-        self.has(RESTORED)
-    }
-
-    /// Records that a node has started on a restored directory.
-    pub(crate) fn use_restored(&self) -> Result<(), StorageError> {
-        self.remove_note(RESTORED)
-    }
-
-    /// Deletes the log, the snapshots and the state; notes stay. After a crash midway, the rest of
-    /// the log would be rejected as corrupt, so a marker makes the next start complete the deletion.
-    pub(crate) fn clear(&self) -> Result<(), StorageError> {
-        let marker = member(CLEARING);
-        if !self.exists(&marker)? {
-            self.files.create(&marker).map_err(self.failed("create", &marker))?;
+    /// Rejects the subdirectory `member` of a data directory, which would be taken for a new one.
+    pub(crate) fn check_is_no_member_dir(&self) -> Result<(), StorageError> {
+        if self.exists("log/identity").unwrap_or(false) && !self.has(LOG)? {
+            return Err(self.rejected(
+                "it holds a member's files, which belong in the subdirectory `member` of a data \
+                 directory: name its parent if this is that subdirectory, or else move them there",
+            ));
         }
-        self.sync(MEMBER)?;
+        Ok(())
+    }
 
-        for part in PARTS {
+    /// The error for using a directory with unfinished work.
+    pub(crate) fn unfinished_error(&self, work: Work) -> StorageError {
+        self.rejected(match work {
+            Work::Clearing => "its data is being deleted; use another member",
+            Work::Import => "its first start has not finished; start it again",
+            Work::Restore => {
+                "a restore into it has not finished: run the restore again, or delete the \
+                 directory to start with an empty state"
+            }
+            Work::Conversion => {
+                "a conversion of other data into it has not finished: put that data back, or \
+                 delete the directory to start with an empty state"
+            }
+        })
+    }
+
+    /// Gives up the directory's member. [`DataDir::discard_unfinished`] then deletes its files.
+    pub(crate) fn begin_clearing(&self) -> Result<(), StorageError> {
+        Record { stage: Stage::Unfinished(Work::Clearing), ..Record::default() }.write(self)
+    }
+
+    /// Deletes what unfinished work has left, so that the directory is new.
+    pub(crate) fn discard_unfinished(&self) -> Result<(), StorageError> {
+        let _lock = self.lock_member()?;
+        let record = Record::read(self)?;
+        // Another process may have finished the work meanwhile.
+        let Stage::Unfinished(work) = record.stage else { return Ok(()) };
+        self.delete_parts(work)?;
+        Record { announced: record.announced, ..Record::default() }.write(self)
+    }
+
+    /// Locks a directory in which no other process has begun a member since the start has read it.
+    pub(crate) fn lock_empty(&self) -> Result<Box<dyn Lock>, StorageError> {
+        let lock = self.lock_member()?;
+        if self.identify()?.is_some() || self.unfinished_work()?.is_some() {
+            return Err(self.rejected("another process is using it"));
+        }
+        Ok(lock)
+    }
+
+    fn delete_parts(&self, work: Work) -> Result<(), StorageError> {
+        for part in work.parts() {
             if self.has(part)? {
                 self.empty(&member(part))?;
             }
         }
-        self.remove_note(CLEARING)
+        self.delete_temporary()
+    }
+
+    fn delete_temporary(&self) -> Result<(), StorageError> {
+        if self.has(TEMPORARY)? { self.remove_note(TEMPORARY) } else { Ok(()) }
     }
 
     /// The store of the log in `log`. Another one would not find the log, or would misread it.
@@ -439,7 +466,9 @@ impl DataDir {
             }
             names => names.map_err(self.failed("list", path))?,
         };
-        for name in names.iter().filter(|name| *name != LOST_AND_FOUND) {
+        // A crash while the record is first written leaves nothing else.
+        let ignored = [LOST_AND_FOUND, &unfinished_note(identity::RECORD)];
+        for name in names.iter().filter(|name| !ignored.contains(&name.as_str())) {
             if self.has_files(&format!("{path}/{name}"))? {
                 return Ok(true);
             }
@@ -475,74 +504,14 @@ pub enum Origin {
     Backup,
 }
 
-impl Origin {
-    fn marker(self) -> &'static str {
-        match self {
-            Origin::StateMachine => IMPORTING,
-            Origin::Backup => RESTORING,
-        }
-    }
-
-    /// The parts that an attempt writes, and that are deleted if it does not finish.
-    fn parts(self) -> &'static [&'static str] {
-        match self {
-            Origin::StateMachine => &[LOG, SNAPSHOTS],
-            Origin::Backup => &PARTS,
-        }
-    }
-}
-
-/// Writing an initial state during a start. Unlike a [`Restore`], the next start undoes an attempt
-/// that has not finished, since it may join a cluster instead of trying again.
-impl DataDir {
-    /// Locks a directory that has no data yet.
-    pub(crate) fn lock_for(&self, origin: Origin) -> Result<Box<dyn Lock>, StorageError> {
-        let lock = self.lock_member()?;
-        if self.identify()?.is_some() {
-            return Err(self.rejected("another process is using it"));
-        }
-
-        // What a crash has left of a new log holds no data.
-        let parts = origin.parts().iter().filter(|part| **part != LOG);
-        let paths: Vec<String> = parts.map(|part| member(part)).collect();
-        let why = "it is not empty, but the member has no log: put the log back, or start with a \
-                   new directory";
-        self.check_unused(&paths, why)?;
-        Ok(lock)
-    }
-
-    /// Returns a directory for temporary files, which lasts as long as the attempt.
-    pub(crate) fn begin_initial_state(&self, origin: Origin) -> Result<DataDir, StorageError> {
-        Ok(DataDir { files: self.part(origin.marker())? })
-    }
-
-    pub(crate) fn finish_initial_state(&self, origin: Origin) -> Result<(), StorageError> {
-        self.remove_note(origin.marker())
-    }
-
-    /// Deletes what an unfinished attempt has written, if there was one.
-    pub(crate) fn discard_initial_state(&self, origin: Origin) -> Result<(), StorageError> {
-        if !self.has(origin.marker())? {
-            return Ok(());
-        }
-
-        let _lock = self.lock_member()?;
-        // Another process may have finished the attempt meanwhile.
-        if !self.has(origin.marker())? {
-            return Ok(());
-        }
-        for part in origin.parts() {
-            if self.has(part)? {
-                self.empty(&member(part))?;
-            }
-        }
-        self.remove_note(origin.marker())
-    }
-}
-
 /// The path of a file in `member`, relative to the data directory.
 fn member(name: &str) -> String {
     format!("{MEMBER}/{name}")
+}
+
+/// The name of a note while it is being written.
+fn unfinished_note(name: &str) -> String {
+    format!("{name}.part")
 }
 
 fn read_text(files: &dyn Files, path: &str) -> Result<Option<String>, StorageError> {
@@ -552,32 +521,47 @@ fn read_text(files: &dyn Files, path: &str) -> Result<Option<String>, StorageErr
     text.map(Some).map_err(|error| failed(io::Error::new(ErrorKind::InvalidData, error)))
 }
 
-/// A data directory that is being restored from a backup. No node can start on it before
-/// [`Restore::finish`], since the node would start with an empty state.
-pub struct Restore<'a> {
-    data_dir: &'a DataDir,
-    /// [`RESTORING`] or [`CONVERTING`].
-    marker: &'static str,
-    temporary: DataDir,
-    /// The directory `member`, locked against other restores.
+/// Creates a member whose log begins with a snapshot. Restores, imports and conversions all take
+/// these steps:
+///
+/// ```text
+///   begin, convert   lock the directory, and check that it has no data
+///   write_snapshot   record the work as unfinished, then write the snapshot
+///   finish           create the log, then record the member
+/// ```
+///
+/// No node starts on the directory in between, since it would begin with an empty state. The
+/// methods block.
+pub struct Restore {
+    data_dir: DataDir,
+    work: Work,
+    /// What the record says once the work is finished.
+    final_stage: Stage,
+    log_store: Option<Arc<dyn LogFactory>>,
+    snapshot_store: Option<Arc<dyn SnapshotStore>>,
+    disk_reserve: DiskReserve,
+    record: ClusterRecord,
+    /// The directory `member`, locked against other restores and starts.
     _lock: Box<dyn Lock>,
 }
 
-impl fmt::Debug for Restore<'_> {
+impl fmt::Debug for Restore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Restore").field("data_dir", &self.data_dir).finish_non_exhaustive()
     }
 }
 
-impl Restore<'_> {
-    /// Starts a restore. The directory `member` must have no files, or only those of an unfinished
+impl Restore {
+    /// Begins to restore a backup before the start, which will compare its settings with the
+    /// restored members. The directory `member` must have no files, or only those of an unfinished
     /// restore.
     ///
     /// # Errors
     ///
     /// If the directory has other files, is locked by another restore, or cannot be written.
-    pub fn begin(data_dir: &DataDir) -> Result<Restore<'_>, StorageError> {
-        Restore::begin_with(data_dir, RESTORING, &[MEMBER.to_owned()])
+    pub fn begin(settings: &Settings) -> Result<Restore, StorageError> {
+        let restore = Restore::before_start(settings, Work::Restore, &[MEMBER.to_owned()])?;
+        Ok(Restore { final_stage: Stage::Restored, ..restore })
     }
 
     /// Like [`Restore::begin`], for a conversion that the application makes by itself at startup.
@@ -587,52 +571,108 @@ impl Restore<'_> {
     /// # Errors
     ///
     /// As [`Restore::begin`], if other files are where a node keeps its own.
-    pub fn convert(data_dir: &DataDir) -> Result<Restore<'_>, StorageError> {
-        Restore::begin_with(data_dir, CONVERTING, &PARTS.map(member))
+    pub fn convert(settings: &Settings) -> Result<Restore, StorageError> {
+        Restore::before_start(settings, Work::Conversion, &PARTS.map(member))
     }
 
-    /// Unless an earlier attempt has left `marker`, the directories `unused` must have no files. A
-    /// later attempt would delete them.
-    fn begin_with<'a>(
-        data_dir: &'a DataDir,
-        marker: &'static str,
+    /// Begins to write the initial state of a member that a start has found to be new.
+    pub(crate) fn during_start(
+        settings: &Settings,
+        origin: Origin,
+        record: ClusterRecord,
+    ) -> Result<Restore, StorageError> {
+        let lock = settings.data_dir.lock_empty()?;
+        let work = match origin {
+            Origin::StateMachine => Work::Import,
+            Origin::Backup => Work::Restore,
+        };
+
+        // What a crash has left of a new log holds no data.
+        let parts = work.parts().iter().filter(|part| **part != LOG);
+        let paths: Vec<String> = parts.map(|part| member(part)).collect();
+        let why = "it is not empty, but the member has no log: put the log back, or start with a \
+                   new directory";
+        settings.data_dir.check_unused(&paths, why)?;
+        Ok(Restore { record, ..Restore::new(settings, work, lock) })
+    }
+
+    /// Unless this repeats unfinished work, the directories `unused` must have no files. A later
+    /// attempt would delete them.
+    fn before_start(
+        settings: &Settings,
+        work: Work,
         unused: &[String],
-    ) -> Result<Restore<'a>, StorageError> {
+    ) -> Result<Restore, StorageError> {
+        let data_dir = &settings.data_dir;
         let lock = data_dir.lock_member()?;
-        if data_dir.has(marker)? {
-            data_dir.empty(&member(marker))?;
-            data_dir.clear()?;
+        if data_dir.unfinished_work()? == Some(work) {
+            data_dir.delete_parts(work)?;
         } else {
             // This fails if the other kind of restore is unfinished.
             data_dir.identify()?;
             data_dir.check_unused(unused, "it is not empty; restore into a new directory")?;
         }
-        let temporary = DataDir { files: data_dir.part(marker)? };
-        Ok(Restore { data_dir, marker, temporary, _lock: lock })
+        Ok(Restore::new(settings, work, lock))
     }
 
-    /// A directory for temporary files.
-    pub fn temporary(&self) -> &DataDir {
-        &self.temporary
+    fn new(settings: &Settings, work: Work, lock: Box<dyn Lock>) -> Restore {
+        Restore {
+            data_dir: settings.data_dir.clone(),
+            work,
+            final_stage: Stage::Settled,
+            log_store: settings.log_store.clone(),
+            snapshot_store: settings.snapshot_store.clone(),
+            disk_reserve: settings.disk_reserve,
+            record: ClusterRecord::new(settings),
+            _lock: lock,
+        }
     }
 
-    /// Deletes the temporary files. From now on a node can start.
+    /// Lets `write` create the first snapshot. It also gets a directory for temporary files, which
+    /// is deleted when it returns.
     ///
     /// # Errors
     ///
-    /// If the directory cannot be written.
-    pub fn finish(self) -> Result<(), StorageError> {
-        if self.marker == RESTORING {
-            self.data_dir.write_note(RESTORED, "")?;
-        }
-        self.data_dir.remove_note(self.marker)
-    }
-}
+    /// Those of `write`, or if the directory cannot be written.
+    pub fn write_snapshot<T, E: From<StorageError>>(
+        &self,
+        write: impl FnOnce(&dyn SnapshotStore, &DataDir) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let data_dir = &self.data_dir;
+        let announced = Record::read(data_dir)?.announced;
+        Record { stage: Stage::Unfinished(self.work), announced, cluster: None }.write(data_dir)?;
 
-impl Drop for Restore<'_> {
-    /// Frees the space of a failed restore. The marker stays.
-    fn drop(&mut self) {
-        let _ = self.data_dir.empty(&member(self.marker));
+        let snapshots = match &self.snapshot_store {
+            Some(snapshots) => Arc::clone(snapshots),
+            None => data_dir.open_snapshots(self.disk_reserve)?,
+        };
+        let written = write(&*snapshots, &DataDir { files: data_dir.part(TEMPORARY)? });
+        let deleted = data_dir.delete_temporary();
+        let written = written?;
+        deleted?;
+        Ok(written)
+    }
+
+    /// Creates the log of `owner` after the snapshot that covers `covered`. The log derives its
+    /// storage id from the random `seed`. From now on a node can start.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`DataDir::open_log`], or if the directory cannot be written.
+    pub fn finish(
+        self,
+        covered: SnapshotMeta,
+        owner: &Owner,
+        seed: u64,
+    ) -> Result<(), StorageError> {
+        let (mut log, _) = self.data_dir.open_log(self.log_store, owner, seed)?;
+        let hard_state = HardState { term: covered.position.term, vote: None };
+        log.write(&[LogWrite::HardState(hard_state), LogWrite::Reset(covered)])?;
+        drop(log);
+
+        identity::forget_dismissal(&self.data_dir)?;
+        Record { stage: self.final_stage, announced: None, cluster: Some(self.record) }
+            .write(&self.data_dir)
     }
 }
 
@@ -641,6 +681,7 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::symlink;
 
+    use balsa_raft_core::Position;
     use balsa_raft_storage::testing::{Outage, SimFiles};
 
     use super::*;
@@ -650,6 +691,15 @@ mod tests {
         let segments = Arc::new(SegmentLogFactory { segment_bytes: 1024 });
         data_dir.open_log(Some(segments), &owner, 1).expect("open the log");
         assert!(data_dir.identify().expect("identify the directory").is_some());
+    }
+
+    fn clear(data_dir: &DataDir) -> Result<(), StorageError> {
+        data_dir.begin_clearing()?;
+        data_dir.discard_unfinished()
+    }
+
+    fn settings(data_dir: &DataDir) -> Settings {
+        Settings { data_dir: data_dir.clone(), ..Settings::default() }
     }
 
     #[test]
@@ -662,7 +712,7 @@ mod tests {
         let data_dir = DataDir::from(home.path());
         begin_log(&data_dir);
 
-        data_dir.clear().expect("clear the directory");
+        clear(&data_dir).expect("clear the directory");
         assert!(data_dir.identify().expect("identify the directory").is_none());
         assert_eq!(fs::read_dir(state_dir(home.path())).unwrap().count(), 0);
         assert_eq!(fs::read_dir(disk.path()).unwrap().count(), 1, "lost+found stays");
@@ -676,16 +726,21 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let data_dir = DataDir::from(home.path());
         data_dir.write_note("other", "").unwrap();
-        let conversion = Restore::convert(&data_dir).expect("begin a conversion");
+        let settings = settings(&data_dir);
+        let conversion = Restore::convert(&settings).expect("begin a conversion");
+        conversion.write_snapshot(|_, _| Ok::<_, StorageError>(())).expect("write the snapshot");
         let owner = Owner { node: NodeId(2), cluster: 2, bootstrap: SnapshotMeta::default() };
         data_dir.open_log(None, &owner, 1).expect("open the log");
-        assert!(Restore::convert(&data_dir).is_err(), "the directory is locked");
+        assert!(Restore::convert(&settings).is_err(), "the directory is locked");
         drop(conversion);
         assert!(data_dir.identify().is_err(), "no node starts on half of the data");
-        assert!(Restore::begin(&data_dir).is_err());
+        assert!(Restore::begin(&settings).is_err());
 
-        Restore::convert(&data_dir).and_then(Restore::finish).expect("convert again");
-        assert!(data_dir.identify().expect("identify the directory").is_none());
+        let owner = Owner { node: NodeId(3), ..owner };
+        let covered = SnapshotMeta { position: Position::new(1, 1), ..SnapshotMeta::default() };
+        let conversion = Restore::convert(&settings).expect("convert again");
+        conversion.finish(covered, &owner, 1).expect("finish the conversion");
+        assert_eq!(data_dir.identify().unwrap().map(|id| id.node), Some(owner.node));
         assert!(data_dir.note_path("other").exists());
     }
 
@@ -693,8 +748,8 @@ mod tests {
     fn a_conversion_does_not_take_over_files_that_it_would_delete() {
         let data_dir = DataDir::in_memory();
         data_dir.part(SNAPSHOTS).unwrap().create("backup.db").unwrap();
-        assert!(Restore::convert(&data_dir).is_err());
-        assert!(!data_dir.is_converting().expect("read the directory"));
+        assert!(Restore::convert(&settings(&data_dir)).is_err());
+        assert_eq!(data_dir.unfinished_work().expect("read the directory"), None);
     }
 
     #[test]
@@ -727,9 +782,10 @@ mod tests {
                 begin_log(&data_dir);
                 data_dir.state_files().unwrap().directory("db").unwrap();
                 files.crash_at(Some(files.counters().operations + operation));
-                let is_complete = data_dir.clear().is_ok();
+                let is_complete = clear(&data_dir).is_ok();
 
                 let data_dir = DataDir::new(files.restart(Outage::PowerLoss));
+                data_dir.discard_unfinished().unwrap();
                 let is_new = data_dir.identify().unwrap().is_none();
                 let has_state = data_dir.has("state/db").unwrap();
                 assert_eq!(is_new, !has_state, "seed {seed}, operation {operation}");

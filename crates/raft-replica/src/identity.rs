@@ -1,11 +1,18 @@
-//! What a data directory records about its place in a cluster, besides the ids in its log
-//! (docs/adr/0033-identity.md). Each of these is a small text file:
+//! What a data directory records besides its log and its snapshots (docs/adr/0033-identity.md).
 //!
-//! | File | Exists | Holds |
-//! |---|---|---|
-//! | `newcomer` | while an empty node waits for its cluster | the member id that it has announced |
-//! | `cluster` | as long as the log | the [`ClusterRecord`] |
-//! | `dismissed` | once the member must not run again | why |
+//! The text file `record` is replaced atomically. It holds how far the directory has come, and the
+//! [`ClusterRecord`] of its member:
+//!
+//! ```text
+//!   no file ──▶ an announced id ──▶ a member ◀── restored
+//!      │               │              ▲  │          ▲
+//!      └───────────────┴─▶ unfinished ┴──│──────────┘
+//!      ▲                    │    ▲       │
+//!      └────── discard ─────┘    └ clear ┘
+//! ```
+//!
+//! The file `dismissed` says why the member must not run again. It is separate, since an operator may
+//! have to delete it.
 
 use std::path::PathBuf;
 
@@ -13,13 +20,12 @@ use balsa_raft_core::{NodeId, StopReason};
 use balsa_raft_net::{Application, ClusterView, Epoch, Lineage};
 use balsa_raft_storage::StorageError;
 
-use crate::directory::DataDir;
+use crate::directory::{DataDir, Work};
 use crate::error::StartError;
 use crate::membership::short_hash;
 use crate::settings::{DEFAULT_TOKEN, Settings};
 
-const NEWCOMER: &str = "newcomer";
-const CLUSTER: &str = "cluster";
+pub(crate) const RECORD: &str = "record";
 const DISMISSED: &str = "dismissed";
 
 /// The reasons for which a member must not run again, as they are written in [`DISMISSED`].
@@ -29,6 +35,38 @@ const DISMISSALS: [(StopReason, &str); 4] = [
     (StopReason::RolledBack, "rolled back\n"),
     (StopReason::Forked, "forked\n"),
 ];
+
+/// The stages, as they are written in [`RECORD`].
+const STAGES: [(Stage, &str); 6] = [
+    (Stage::Settled, "settled"),
+    (Stage::Restored, "restored"),
+    (Stage::Unfinished(Work::Clearing), "clearing"),
+    (Stage::Unfinished(Work::Import), "importing"),
+    (Stage::Unfinished(Work::Restore), "restoring"),
+    (Stage::Unfinished(Work::Conversion), "converting"),
+];
+
+/// The contents of [`RECORD`]. The default stands for a missing file.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Record {
+    pub stage: Stage,
+    /// The member id and the name that an empty node has announced. It is kept until the log exists.
+    pub announced: Option<(NodeId, String)>,
+    /// It is written before the log, and has no meaning without one.
+    pub cluster: Option<ClusterRecord>,
+}
+
+/// Whether the other files of a data directory can be used.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Stage {
+    /// They are those of a member, or there is no log yet.
+    #[default]
+    Settled,
+    /// They are those of a restored member, with which no node has run yet.
+    Restored,
+    /// They are incomplete.
+    Unfinished(Work),
+}
 
 /// The facts about a member's cluster that are not in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,6 +100,53 @@ pub(crate) enum Force {
     Done,
 }
 
+impl Record {
+    pub fn read(data_dir: &DataDir) -> Result<Record, StorageError> {
+        let Some(text) = data_dir.read_note(RECORD)? else { return Ok(Record::default()) };
+        Record::decode(&text).ok_or_else(|| corrupt(data_dir, RECORD))
+    }
+
+    /// Durably writes the record, if it has changed.
+    pub fn write(&self, data_dir: &DataDir) -> Result<(), StorageError> {
+        if *self == Record::default() {
+            return remove_if_present(data_dir, RECORD);
+        }
+        let text = self.encode();
+        if data_dir.read_note(RECORD)?.as_ref() == Some(&text) {
+            return Ok(());
+        }
+        data_dir.write_note(RECORD, &text)
+    }
+
+    /// Without the checksum, a damaged epoch could tell other members that they were left behind,
+    /// and a damaged stage could have the data deleted.
+    fn encode(&self) -> String {
+        let (_, stage) = STAGES.iter().find(|(stage, _)| *stage == self.stage).expect("is listed");
+        let announced = self.announced.as_ref().map(|(id, name)| format!("{id:x} {name}"));
+        let body = format!(
+            "stage {stage}\nannounced {}\n{}",
+            announced.unwrap_or_default(),
+            self.cluster.as_ref().map(ClusterRecord::encode).unwrap_or_default()
+        );
+        format!("checksum {:016x}\n{body}", short_hash([body.as_bytes()].into_iter()))
+    }
+
+    fn decode(text: &str) -> Option<Record> {
+        let mut lines = text.splitn(4, '\n').skip(1);
+        let stage = lines.next()?.strip_prefix("stage ")?;
+        let announced = lines.next()?.strip_prefix("announced ")?.split_once(' ');
+        let record = Record {
+            stage: STAGES.iter().find(|(_, written)| *written == stage)?.0,
+            announced: announced.and_then(|(id, name)| {
+                Some((NodeId(u64::from_str_radix(id, 16).ok()?), name.to_owned()))
+            }),
+            cluster: ClusterRecord::decode(lines.next()?),
+        };
+        // This compares the checksum and the names too.
+        (record.encode() == text).then_some(record)
+    }
+}
+
 impl ClusterRecord {
     /// Reads the record of a data directory; `None` if it is new.
     ///
@@ -69,12 +154,11 @@ impl ClusterRecord {
     ///
     /// If the file is corrupt or cannot be read.
     pub fn read(data_dir: &DataDir) -> Result<Option<ClusterRecord>, StorageError> {
-        let Some(text) = data_dir.read_note(CLUSTER)? else { return Ok(None) };
-        ClusterRecord::decode(&text).map(Some).ok_or_else(|| corrupt(data_dir, CLUSTER))
+        Ok(Record::read(data_dir)?.cluster)
     }
 
     /// The record of a new cluster.
-    pub fn new(settings: &Settings) -> ClusterRecord {
+    pub(crate) fn new(settings: &Settings) -> ClusterRecord {
         ClusterRecord {
             application: settings.application,
             epoch: Epoch::FIRST,
@@ -99,40 +183,22 @@ impl ClusterRecord {
         }
     }
 
-    /// The record of a directory that has a log, unless it belongs to another application.
-    pub(crate) fn load(settings: &Settings) -> Result<ClusterRecord, StartError> {
-        let record = ClusterRecord::read(&settings.data_dir)?;
-        let mut record = record.unwrap_or_else(|| ClusterRecord::new(settings));
-        if settings.data_dir.is_just_restored()? {
+    /// The record with which the member of a directory starts; `None` if it belongs to another
+    /// application.
+    pub(crate) fn for_start(found: &Record, settings: &Settings) -> Option<ClusterRecord> {
+        let mut record = found.cluster.clone().unwrap_or_else(|| ClusterRecord::new(settings));
+        if found.stage == Stage::Restored {
             record.token = record.presented_token(settings);
         }
         if Some(record.application) == settings.former_application {
             record.application = settings.application;
         }
-        if record.application != settings.application {
-            return Err(StartError::Config(format!(
-                "{} holds the data of the application {:?}, but this is {:?}: use another data \
-                 directory. A program that was only renamed keeps its name with \
-                 `Builder::application`",
-                settings.data_dir.display(),
-                record.application,
-                settings.application
-            )));
-        }
-        Ok(record)
+        (record.application == settings.application).then_some(record)
     }
 
-    /// Durably writes the record, if it has changed.
-    ///
-    /// # Errors
-    ///
-    /// If the directory cannot be written.
-    pub fn save(&self, data_dir: &DataDir) -> Result<(), StorageError> {
-        let text = self.encode();
-        if data_dir.read_note(CLUSTER)?.as_ref() == Some(&text) {
-            return Ok(());
-        }
-        data_dir.write_note(CLUSTER, &text)
+    /// Durably records this for a member that has a log.
+    pub(crate) fn save(&self, data_dir: &DataDir) -> Result<(), StorageError> {
+        Record { cluster: Some(self.clone()), ..Record::default() }.write(data_dir)
     }
 
     /// The token in the settings, or the recorded one if they have none.
@@ -144,15 +210,14 @@ impl ClusterRecord {
         Lineage { application: self.application, cluster, epoch: self.epoch }
     }
 
-    /// The token comes last, since it may contain line breaks. Without the checksum, a damaged
-    /// epoch could tell other members that they were left behind.
+    /// The token comes last, since it may contain line breaks.
     fn encode(&self) -> String {
         let force = match self.force {
             Force::Off => "off",
             Force::Begun => "begun",
             Force::Done => "done",
         };
-        let body = format!(
+        format!(
             "application {}\nepoch {:x}\ninitial-voter {}\nforce {force}\nabandoned {}\n\
              outlived {:x}\ntoken {}\n",
             self.application,
@@ -161,14 +226,13 @@ impl ClusterRecord {
             self.abandoned_urls.join("\t"),
             self.outlived.0,
             self.token
-        );
-        format!("checksum {:016x}\n{body}", short_hash([body.as_bytes()].into_iter()))
+        )
     }
 
     fn decode(text: &str) -> Option<ClusterRecord> {
-        let mut lines = text.strip_suffix('\n')?.splitn(8, '\n').skip(1);
+        let mut lines = text.strip_suffix('\n')?.splitn(7, '\n');
         let mut value = || lines.next()?.split_once(' ').map(|(_name, value)| value);
-        let record = ClusterRecord {
+        Some(ClusterRecord {
             application: Application::new(value()?),
             epoch: Epoch(u64::from_str_radix(value()?, 16).ok()?),
             is_initial_voter: value()?.parse().ok()?,
@@ -180,9 +244,7 @@ impl ClusterRecord {
             abandoned_urls: value()?.split_terminator('\t').map(str::to_owned).collect(),
             outlived: Epoch(u64::from_str_radix(value()?, 16).ok()?),
             token: value()?.to_owned(),
-        };
-        // This compares the checksum and the names too.
-        (record.encode() == text).then_some(record)
+        })
     }
 }
 
@@ -218,26 +280,28 @@ pub(crate) fn record_dismissal(
 
 /// The member id of a node with an empty directory. It survives a restart, since another node may
 /// already have made it a voter. A copy of the directory under another name gets its own id.
-pub(crate) fn newcomer_id(settings: &Settings) -> Result<NodeId, StartError> {
-    let new_id = NodeId(settings.random()?.max(1));
-    let suffix = format!(" {}\n", settings.name);
-    let text = settings.data_dir.read_note(NEWCOMER)?.unwrap_or_default();
-    if let Some(Ok(id)) = text.strip_suffix(&suffix).map(|id| u64::from_str_radix(id, 16)) {
-        return Ok(NodeId(id));
-    }
-    settings.data_dir.write_note(NEWCOMER, &format!("{new_id:x}{suffix}"))?;
-    Ok(new_id)
+pub(crate) fn announce_id(settings: &Settings) -> Result<NodeId, StartError> {
+    let Settings { data_dir, name, .. } = settings;
+    let _lock = data_dir.lock_empty()?;
+    let record = Record::read(data_dir)?;
+    let id = match &record.announced {
+        Some((id, announced_name)) if announced_name == name => *id,
+        _ => NodeId(settings.random()?.max(1)),
+    };
+    Record { announced: Some((id, name.clone())), ..record }.write(data_dir)?;
+    Ok(id)
 }
 
-/// Prepares a directory for the log of a new member.
+/// Prepares an empty directory for the log of a new member.
 pub(crate) fn begin_member(data_dir: &DataDir, record: &ClusterRecord) -> Result<(), StorageError> {
-    remove_if_present(data_dir, DISMISSED)?;
-    record.save(data_dir)
+    let _lock = data_dir.lock_empty()?;
+    forget_dismissal(data_dir)?;
+    Record { cluster: Some(record.clone()), ..Record::read(data_dir)? }.write(data_dir)
 }
 
-/// Leaves the member id to the log, so that a node that loses its log loses its id too.
-pub(crate) fn forget_newcomer_id(data_dir: &DataDir) -> Result<(), StorageError> {
-    remove_if_present(data_dir, NEWCOMER)
+/// Deletes the dismissal of the directory's previous member.
+pub(crate) fn forget_dismissal(data_dir: &DataDir) -> Result<(), StorageError> {
+    remove_if_present(data_dir, DISMISSED)
 }
 
 fn remove_if_present(data_dir: &DataDir, name: &str) -> Result<(), StorageError> {
@@ -263,7 +327,7 @@ mod tests {
 
     #[test]
     fn a_record_is_read_back_unless_it_is_damaged() {
-        let record = ClusterRecord {
+        let cluster = ClusterRecord {
             application: Application::new("counter"),
             epoch: Epoch::FIRST.next(77),
             token: "two\nlines ".to_owned(),
@@ -272,14 +336,22 @@ mod tests {
             abandoned_urls: vec!["http://a:1".to_owned(), "unix:///b c".to_owned()],
             outlived: Epoch(3),
         };
+        let announced = Some((NodeId(7), "node one".to_owned()));
+        for (stage, _) in STAGES {
+            check_encoding(&Record { stage, announced: None, cluster: Some(cluster.clone()) });
+            check_encoding(&Record { stage, announced: announced.clone(), cluster: None });
+        }
+    }
+
+    fn check_encoding(record: &Record) {
         let text = record.encode();
-        assert_eq!(ClusterRecord::decode(&text), Some(record));
+        assert_eq!(Record::decode(&text).as_ref(), Some(record));
 
         for at in 0..text.len() {
             let mut damaged = text.clone().into_bytes();
             damaged[at] ^= 1;
-            assert_eq!(ClusterRecord::decode(&String::from_utf8_lossy(&damaged)), None);
-            assert_eq!(ClusterRecord::decode(&text[..at]), None);
+            assert_eq!(Record::decode(&String::from_utf8_lossy(&damaged)), None);
+            assert_eq!(Record::decode(&text[..at]), None);
         }
     }
 }

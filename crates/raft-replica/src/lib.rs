@@ -149,7 +149,10 @@ pub use balsa_raft_machine::{
 };
 pub use builder::Builder;
 pub use directory::DataDir;
-pub use error::{NodeError, StartError};
+pub use error::{
+    AdmissionError, ConfigError, ForceError, JoinError, MemberMismatch, NodeError, Rival,
+    StartError,
+};
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
 pub use replica::{FormatVersions, MemberRecords, NodeObserver, NotReady, Replica, ReplicaHandle};
@@ -158,7 +161,7 @@ pub use runtime::NodeRuntime;
 #[doc(hidden)]
 pub use runtime::OwnedRuntime;
 pub use settings::{SettingNames, Settings, StartMode};
-pub use start::{InitialState, OpenedNode, StartReport, StartedNode};
+pub use start::{InitialState, LostTail, OpenedNode, StartReport, StartedNode};
 pub use workers::{
     CallError, Guard, Leadership, NoopObserver, Observer, Span, TRACE_TARGET, Threads, Trace,
 };

@@ -24,7 +24,7 @@ use balsa_raft_storage::{
     RecoveredLog, SnapshotSource, StorageError,
 };
 
-use crate::directory::{CLEARING, DataDir, LOG};
+use crate::directory::{DataDir, LOG};
 use crate::identity::{self, ClusterRecord};
 
 /// How much of the log is read at a time.
@@ -122,9 +122,10 @@ impl StoppedMember {
         log_store: Option<Arc<dyn LogFactory>>,
         on_damage: OnDamage,
     ) -> Result<StoppedMember, StorageError> {
-        data_dir.check_usable()?;
-        if data_dir.has(CLEARING)? {
-            return Err(data_dir.rejected("its data is being deleted; use another member"));
+        data_dir.check_is_no_member_dir()?;
+        // The data may be intact although the record is not.
+        if let Ok(Some(work)) = data_dir.unfinished_work() {
+            return Err(data_dir.unfinished_error(work));
         }
 
         let log_directory = if data_dir.has(LOG)? {

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::directory::{DataDir, Owner};
 use crate::environment::{Environment, Executor};
-use crate::error::StartError;
+use crate::error::{ConfigError, ForceError, StartError};
 use crate::membership::{self, ChangePolicy, InitialMember};
 use crate::space::DiskReserve;
 use crate::start::InitialState;
@@ -232,29 +232,51 @@ impl Settings {
         self.max_format_version.min(*self.known_versions.end())
     }
 
-    /// Checks the settings for joining and relocating. A node that joins by itself is its only
-    /// initial member.
-    pub(crate) fn prepare_joining(&mut self) -> Result<(), StartError> {
-        let names = self.names;
-        let fail = |text: String| Err(StartError::Config(text));
-        if let StartMode::Join { addresses, bootstrap_member } = &self.start_mode
-            && addresses.is_empty()
-        {
-            let what = if bootstrap_member.is_some() { "a bootstrap member" } else { "joining" };
-            return fail(format!("{what} needs {}", names.join));
-        }
-        if self.join_urls().is_empty() && self.relocated.is_empty() {
-            return Ok(());
-        }
-        let setting = if self.join_urls().is_empty() { names.relocate } else { names.join };
-        if self.advertised.is_empty() {
-            return fail(format!("{setting} needs {}", names.advertise_peer));
-        }
+    /// Validates the initial members, and fills in their defaults. A node that `has_started` before
+    /// knows its members from its log, so it discards an invalid list instead of failing.
+    pub(crate) fn complete_members(&mut self, has_started: bool) -> Result<(), StartError> {
+        self.check_joining()?;
         if !self.join_urls().is_empty() {
+            // A node that joins by itself is its only initial member.
             let own = InitialMember { name: self.name.clone(), peer_urls: self.advertised.clone() };
             self.initial_members = vec![own];
         }
+
+        if let Err(error) = self.bootstrap_owner().and_then(|_| self.check_peer_tls()) {
+            if !has_started {
+                return Err(error);
+            }
+            tracing::warn!(
+                error = error.explain(self.names),
+                "{} is ignored: the data directory lists the members",
+                self.names.initial_members
+            );
+            self.initial_members.clear();
+        }
+
+        let has_own_urls = !self.initial_members.is_empty();
+        self.initial_members = self.all_initial_members();
+        let own = self.own_initial_member()?;
+        if has_own_urls && self.listens_at_own_urls {
+            self.listen_by_default(&own.peer_urls)?;
+        }
         Ok(())
+    }
+
+    /// Checks the settings for joining and relocating.
+    fn check_joining(&self) -> Result<(), ConfigError> {
+        let has_address = !self.advertised.is_empty();
+        match &self.start_mode {
+            StartMode::Join { addresses, bootstrap_member } if addresses.is_empty() => {
+                let has_bootstrap_member = bootstrap_member.is_some();
+                Err(ConfigError::JoinWithoutAddresses { has_bootstrap_member })
+            }
+            StartMode::Join { .. } if !has_address => Err(ConfigError::JoinWithoutOwnAddress),
+            _ if !self.relocated.is_empty() && !has_address => {
+                Err(ConfigError::RelocateWithoutOwnAddress)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Whether an empty node gets its data from a running cluster, instead of bootstrapping one.
@@ -351,8 +373,7 @@ impl Settings {
         let bootstrap = self.bootstrap();
         let ids = bootstrap.membership.members.keys().copied();
         if ids.len() != self.all_initial_members().len() {
-            let text = "two members of the initial cluster have the same peer URLs";
-            return Err(StartError::Config(text.to_owned()));
+            return Err(ConfigError::DuplicatePeerUrls.into());
         }
         let cluster = membership::cluster_id(ids);
         let node = membership::member_id(&own.peer_urls, &self.token);
@@ -368,28 +389,10 @@ impl Settings {
     pub fn needs_initial_members(&self) -> Result<bool, StartError> {
         let is_new = self.data_dir.identify()?.is_none();
         if is_new && self.forces_new_cluster {
-            return Err(StartError::NotForced(format!(
-                "{} needs a member's data, but {} is empty: use the data directory of a member",
-                self.names.force_new_cluster,
-                self.data_dir.display()
-            )));
+            let directory = self.data_dir.display().to_string();
+            return Err(ForceError::NoData { directory }.into());
         }
         Ok(is_new)
-    }
-
-    /// Validates the initial members. A node that has run before knows its members from its log,
-    /// so it discards an invalid list instead of failing.
-    pub(crate) fn check_initial_members(&mut self) -> Result<(), StartError> {
-        let Err(error) = self.bootstrap_owner().and_then(|_| self.check_peer_tls()) else {
-            return Ok(());
-        };
-        if !self.data_dir.has_started()? {
-            return Err(error);
-        }
-        let setting = self.names.initial_members;
-        tracing::warn!(%error, "{setting} is ignored: the data directory lists the members");
-        self.initial_members.clear();
-        Ok(())
     }
 
     /// Checks that this node has certificates, if it needs them to reach an initial member.
@@ -403,10 +406,7 @@ impl Settings {
     fn check_tls_for(&self, url: &str) -> Result<(), StartError> {
         let has_tls = self.transport.grpc.tls.is_some() || self.transport.custom.is_some();
         if url.parse::<PeerAddress>()?.is_tls() && !has_tls {
-            let setting = self.names.peer_tls;
-            return Err(StartError::Config(format!(
-                "{url} needs TLS between peers: set {setting}"
-            )));
+            return Err(ConfigError::NeedsPeerTls { url: url.to_owned() }.into());
         }
         Ok(())
     }
@@ -415,16 +415,13 @@ impl Settings {
     pub(crate) fn own_initial_member(&self) -> Result<InitialMember, StartError> {
         let initial_members = self.all_initial_members();
         for initial_member in &initial_members {
-            let texts = initial_member.peer_urls.iter().chain([&initial_member.name]);
-            if texts.clone().any(|text| text.contains(char::is_control)) {
-                let name = &initial_member.name;
-                return Err(StartError::Config(format!(
-                    "member {name:?}: name and URLs must not contain control characters"
-                )));
+            let name = initial_member.name.clone();
+            let mut texts = initial_member.peer_urls.iter().chain([&initial_member.name]);
+            if texts.any(|text| text.contains(char::is_control)) {
+                return Err(ConfigError::ControlCharacter { name }.into());
             }
             if initial_member.peer_urls.is_empty() {
-                let name = &initial_member.name;
-                return Err(StartError::Config(format!("member {name:?} has no peer URL")));
+                return Err(ConfigError::NoPeerUrl { name }.into());
             }
             for url in &initial_member.peer_urls {
                 url.parse::<PeerAddress>()?;
@@ -434,14 +431,10 @@ impl Settings {
         let mut own = initial_members.iter().filter(is_own);
         match (own.next(), own.next()) {
             (Some(initial_member), None) => Ok(initial_member.clone()),
-            (None, _) => Err(StartError::Config(format!(
-                "{:?} is not among the members of the initial cluster",
-                self.name
-            ))),
-            (Some(_), Some(_)) => Err(StartError::Config(format!(
-                "{:?} appears twice among the members of the initial cluster",
-                self.name
-            ))),
+            (None, _) => Err(ConfigError::NotAnInitialMember { name: self.name.clone() }.into()),
+            (Some(_), Some(_)) => {
+                Err(ConfigError::DuplicateName { name: self.name.clone() }.into())
+            }
         }
     }
 }

@@ -7,6 +7,8 @@
 use std::fs;
 use std::process::Command;
 
+use balsa_node::replica::Builder;
+use balsa_node::replica::directory::Restore;
 use balsa_node::replica::{Replicated, ReplicatedNode};
 use balsa_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use balsa_proto::etcdserverpb::{PutRequest, RangeRequest, SnapshotRequest};
@@ -267,7 +269,10 @@ async fn a_backup_in_the_flags_is_restored_only_if_no_member_has_data() {
         cluster.add_flags(node, "--restore-from=@/backup --bump-revision=1000 --mark-compacted");
     }
     // This is what a crash during the restore leaves behind.
-    fs::create_dir_all(cluster.directory().join("n1/member/restoring/member")).expect("create");
+    let builder = Builder::new().data_dir(cluster.directory().join("n1"));
+    let restore = Restore::begin(builder.settings()).expect("begin a restore");
+    restore.write_snapshot(|snapshots, _| snapshots.create().map(drop)).expect("write");
+    drop(restore);
 
     start(&mut cluster, &[0, 1, 2]);
     wait_for_voters(&mut cluster, 3).await;

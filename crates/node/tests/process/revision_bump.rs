@@ -72,7 +72,7 @@ async fn an_interrupted_bump_is_completed_exactly_once() {
             };
             fs::write(data_dir.join("member/revision-bump"), text).expect("write the file");
             // The forced start is not recorded yet.
-            let _ = fs::remove_file(data_dir.join("member/cluster"));
+            let _ = fs::remove_file(data_dir.join("member/record"));
             set_forced(&mut cluster, is_forced);
             cluster.start_node(0).await;
             assert_eq!(cluster.revision(0).await, revision + expected, "{step}, {is_forced}");

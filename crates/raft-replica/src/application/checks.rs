@@ -7,12 +7,12 @@ use balsa_raft_core::{Incarnation, NodeId};
 use balsa_raft_driver::request::MAX_COMMAND_BYTES;
 use balsa_raft_net::PeerAddress;
 
-use crate::error::StartError;
+use crate::error::ConfigError;
 use crate::settings::Settings;
 
 /// Checks the settings as the user has given them.
-pub fn check_settings(settings: &Settings) -> Result<(), StartError> {
-    check_limits(settings).and_then(|()| check_addresses(settings)).map_err(StartError::Config)
+pub fn check_settings(settings: &Settings) -> Result<(), ConfigError> {
+    check_limits(settings).and_then(|()| check_addresses(settings)).map_err(ConfigError::Invalid)
 }
 
 /// Checks that other members can reach a member at this URL. `requires_tls` says whether they use

@@ -13,7 +13,7 @@ use balsa_raft_storage::{RawStateMachine, SnapshotSink, SnapshotStore};
 use super::backup::format;
 use super::compare::digest;
 use crate::directory::{self, DataDir, Origin};
-use crate::error::StartError;
+use crate::error::{ConfigError, StartError};
 use crate::settings::Settings;
 use crate::start::InitialState;
 use crate::workers::lock;
@@ -76,12 +76,8 @@ impl<S: StateMachine> LazyState<S> {
         let mut applier = self.take(bootstrap, None)?;
         let applied = applier.applied_index();
         if applied > Index::ZERO {
-            return Err(StartError::Config(format!(
-                "the state machine has applied the log of a cluster up to entry {applied}, but {} \
-                 has no log: put the log back, or restore a backup. To begin a new cluster with \
-                 this state, delete the rows that it stores for the library",
-                self.data_dir.display()
-            )));
+            let directory = self.data_dir.display().to_string();
+            return Err(ConfigError::StateWithoutLog { directory, applied }.into());
         }
 
         let output = work(&mut applier)?;
@@ -97,10 +93,7 @@ impl<S: StateMachine> LazyState<S> {
         if S::IN_MEMORY {
             return Ok(directory::state_dir(&self.data_dir.path().unwrap_or_default()));
         }
-        self.data_dir.state_files()?.real_path("").ok_or_else(|| {
-            let why = "a state machine with files needs a data directory on disk";
-            StartError::Config(why.to_owned())
-        })
+        Ok(self.data_dir.state_files()?.real_path("").ok_or(ConfigError::StateNeedsDisk)?)
     }
 
     /// The digest of an imported state. It covers the version and the program, since each initial

@@ -17,6 +17,7 @@ use super::Readiness;
 use crate::environment::{Executor, watch};
 use crate::membership::ChangePolicy;
 use crate::space::SpaceMonitor;
+use crate::start::LostTail;
 use crate::workers::{CallError, Guard, Leadership, WorkerHandle};
 
 /// The maximum backoff before a retry while there is no leader.
@@ -42,6 +43,8 @@ pub struct ReplicaHandle<R> {
     pub(crate) known_versions: RangeInclusive<u32>,
     /// The application, the id and the epoch of the cluster.
     pub lineage: Lineage,
+    /// The entries that the log had lost when this node started, as the only member.
+    pub lost_tail: Option<LostTail>,
     /// The cluster token.
     pub(crate) token: String,
     /// Which membership changes this node accepts as the leader.

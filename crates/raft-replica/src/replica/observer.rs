@@ -221,7 +221,9 @@ impl Observer for NodeObserver {
         match error {
             None => {}
             Some(reason @ NodeError::Dismissed(_)) => tracing::warn!(%reason, "node ended"),
-            Some(error) => tracing::error!(%error, "node failed"),
+            Some(error) => {
+                tracing::error!(error = error.explain(self.setting_names), "node failed")
+            }
         }
 
         if let Some(NodeError::Dismissed(reason)) = error

@@ -3,8 +3,9 @@
 
 use balsa_raft_core::{Membership, NodeId};
 
+use super::open::Member;
 use super::sole_voter::is_sole_voter;
-use crate::error::StartError;
+use crate::error::ConfigError;
 use crate::membership::{self, rules};
 use crate::replica::{RETRY_BACKOFF, ReplicaHandle};
 use crate::settings::{DEFAULT_PEER_URL, Settings};
@@ -13,29 +14,26 @@ use crate::settings::{DEFAULT_PEER_URL, Settings};
 /// cluster. Fails if the settings would have no effect.
 pub fn must_move(
     settings: &Settings,
-    membership: &Membership,
-    member: NodeId,
+    member: &Member,
     will_force: bool,
-) -> Result<bool, StartError> {
+) -> Result<bool, ConfigError> {
+    let membership = member.recovered.log.membership();
+    let member = member.identity.node;
     let recorded = membership::members(membership).remove(&member);
     let Some(recorded) = recorded.filter(|_| settings.listens_at_own_urls) else {
         return Ok(false);
     };
-    let fail = |why: String| Err(StartError::Config(why));
 
     let has_no_address = membership.members.len() == 1 && recorded.peer_urls == [DEFAULT_PEER_URL];
     if has_no_address && settings.initial_members.len() > 1 {
-        return fail(format!(
-            "{} holds a cluster of one node, which `Builder::initial_members` cannot grow: start \
-             this node with `Builder::address`, and the others with `Builder::join`",
-            settings.data_dir.display()
-        ));
+        let directory = settings.data_dir.display().to_string();
+        return Err(ConfigError::CannotGrow { directory });
     }
     if has_no_address
         && settings.advertised.is_empty()
         && !settings.transport.grpc.listen.is_empty()
     {
-        return fail("`Builder::listen_peer` needs `Builder::address`".to_owned());
+        return Err(ConfigError::ListenWithoutAddress);
     }
 
     if !is_outdated(membership, member, &settings.advertised) {
@@ -48,11 +46,8 @@ pub fn must_move(
     if settings.initial_members.len() > 1 {
         return Ok(false);
     }
-    fail(format!(
-        "the other members know this node at {}, not at {}: to move it, also set `Builder::join`",
-        recorded.peer_urls.join(","),
-        settings.advertised.join(",")
-    ))
+    let advertised = settings.advertised.clone();
+    Err(ConfigError::NewAddress { recorded: recorded.peer_urls, advertised })
 }
 
 /// Waits until a sole voter has recorded its address, or has ended. A node that joined before would

@@ -19,15 +19,16 @@ use std::sync::Arc;
 use balsa_raft_core::{Membership, NodeId, SnapshotMeta, StopReason};
 use balsa_raft_driver::OpenError;
 use balsa_raft_driver::join::GONE_TIMEOUTS;
-use balsa_raft_net::{Epoch, HandshakeError, Identity, NodeReport, member_label};
-use balsa_raft_storage::StorageError;
+use balsa_raft_driver::recovery::must_be_reset;
+use balsa_raft_net::{Epoch, HandshakeError, NodeReport, member_label};
+use balsa_raft_storage::{RecoveredLog, StorageError};
 
-use super::checks::dismiss;
+use super::decision::{ForceAction, Verdict};
+use super::open::Member;
 use super::survey::Survey;
 use crate::directory::DataDir;
 use crate::environment::{Executor, watch};
-use crate::error::NodeError;
-use crate::error::StartError;
+use crate::error::{ForceError, NodeError, StartError};
 use crate::identity::{ClusterRecord, Force};
 use crate::membership;
 use crate::replica::ReplicaHandle;
@@ -36,71 +37,71 @@ use crate::settings::{SettingNames, Settings};
 /// How many election timeouts pass between two warnings about an ignored setting.
 const WARNING_TIMEOUTS: u32 = 10;
 
-/// What a start does about forcing a new cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Action {
-    /// It is not asked to.
-    Nothing,
-    Begin,
-    /// A crash has interrupted an earlier start.
-    Complete,
-    /// The setting may be left over from the last force.
-    Ignore,
-    /// The setting names another epoch, and is not left over.
-    Reject,
-}
-
-/// `is_current` tells whether the epoch in the settings is the member's; `None` if they name none.
-fn decide(force: Force, is_asked: bool, is_current: Option<bool>) -> Action {
-    match (force, is_asked, is_current) {
-        (Force::Begun, _, _) => Action::Complete,
-        (_, false, _) => Action::Nothing,
-        (Force::Off, true, None) | (_, true, Some(true)) => Action::Begin,
-        (Force::Off, true, Some(false)) => Action::Reject,
-        (Force::Done, true, None | Some(false)) => Action::Ignore,
-    }
-}
-
-impl ClusterRecord {
-    /// Whether a start with these settings forces a new cluster.
-    pub(super) fn will_force(&self, settings: &Settings) -> bool {
-        matches!(self.action(settings), Action::Begin | Action::Complete)
-    }
-
-    /// What to tell the operator, if the settings ask for a force that does not happen.
-    pub(super) fn ignored_force(&self, settings: &Settings) -> Option<String> {
-        let SettingNames { force_new_cluster, force_from_epoch, .. } = settings.names;
-        let given = settings.force_from_epoch.map_or(force_new_cluster, |_| force_from_epoch);
-        (self.action(settings) == Action::Ignore).then(|| {
-            format!(
-                "ignoring {given}, since a new cluster was already forced at an earlier start. If \
-                 the quorum is lost again, restart with {force_from_epoch} {}",
-                self.epoch
-            )
-        })
-    }
-
-    fn action(&self, settings: &Settings) -> Action {
-        let is_current = settings.force_from_epoch.map(|epoch| epoch == self.epoch);
-        decide(self.force, settings.forces_new_cluster, is_current)
-    }
-}
-
-/// Takes steps 1 and 2 if this start forces a new cluster. `found` is the node's last log position,
-/// with the membership at that position.
-pub async fn begin(
+/// Takes step 1.
+pub async fn check_quorum_is_lost(
     runtime: &Executor,
     settings: &Settings,
-    identity: &Identity,
-    found: &SnapshotMeta,
+    member: &Member,
+) -> Result<Verdict, StartError> {
+    let identity = &member.identity;
+    let newest_snapshot = settings.data_dir.newest_snapshot(settings.snapshot_store.as_deref())?;
+    let membership = &last_known(&member.recovered, newest_snapshot).membership;
+    if !membership.members.contains_key(&identity.node) {
+        return Err(OpenError::NotAMember(identity.node).into());
+    }
+
+    let mut urls = settings.other_join_urls();
+    urls.extend(other_urls(membership, identity.node));
+    let survey = Survey::take(runtime, &settings.peer_client(), &urls).await;
+    let mut running = Vec::new();
+    for report in survey.reports() {
+        let NodeReport::Running(view) = report else { continue };
+        match identity.lineage.check(&view.lineage) {
+            Ok(()) => running.push(view),
+            Err(HandshakeError::Epoch { expected, found }) if !expected.supersedes(found) => {
+                return Ok(Verdict::Dismissed(StopReason::Superseded));
+            }
+            Err(_) => {}
+        }
+    }
+
+    // The members may have changed since this node last heard of them.
+    let responds = |id| running.iter().any(|view| view.responder == id);
+    let newest = running.iter().max_by_key(|view| view.membership_index);
+    let Some(newest) = newest.map(|view| &view.membership) else { return Ok(Verdict::Passed) };
+    for membership in [membership, newest] {
+        let responders = list(membership, |id| responds(id) && membership.voters.contains(&id));
+        if !responders.is_empty() && membership.has_quorum(|id| id == identity.node || responds(id))
+        {
+            return Err(ForceError::MajorityRunning { responders }.into());
+        }
+    }
+    Ok(Verdict::Passed)
+}
+
+/// A member's last position and membership: the log's, or those of a snapshot that will replace the
+/// log, since a crash has interrupted its installation.
+pub fn last_known(recovered: &RecoveredLog, newest_snapshot: Option<SnapshotMeta>) -> SnapshotMeta {
+    let log = &recovered.log;
+    match newest_snapshot {
+        Some(snapshot) if must_be_reset(log, snapshot.position) => snapshot,
+        _ => SnapshotMeta { position: log.last(), membership: log.membership().clone() },
+    }
+}
+
+/// Takes step 2 if this start forces a new cluster. `last` is the result of [`last_known`].
+pub fn begin(
+    action: ForceAction,
+    settings: &Settings,
+    own: NodeId,
+    last: &SnapshotMeta,
     record: &mut ClusterRecord,
 ) -> Result<(), StartError> {
-    match record.action(settings) {
-        Action::Begin => {
-            check_is_needed(runtime, settings, identity, &found.membership).await?;
+    match action {
+        ForceAction::Begin => {
             tracing::warn!(
-                removed = list(&found.membership, |id| id != identity.node),
-                last_entry = %found.position,
+                removed = list(&last.membership, |id| id != own),
+                last_entry = %last.position,
                 "forcing a new cluster with only this member. The other members are removed \
                  permanently, and can return only as new members with empty directories. \
                  Acknowledged writes that are not in this member's log are lost; everything in its \
@@ -112,21 +113,25 @@ pub async fn begin(
             record.epoch = epoch;
             record.force = Force::Begun;
             record.token = record.presented_token(settings);
-            record.abandoned_urls = other_urls(&found.membership, identity.node);
+            record.abandoned_urls = other_urls(&last.membership, own);
         }
-        Action::Complete => {
+        ForceAction::Complete => {
             tracing::warn!("completing the new cluster that an earlier start has forced")
         }
-        Action::Reject => {
-            return Err(StartError::NotForced(format!(
-                "this member is in epoch {}: correct {}, or start without it",
-                record.epoch, settings.names.force_from_epoch
-            )));
-        }
-        Action::Nothing if record.force == Force::Done => record.force = Force::Off,
-        Action::Nothing | Action::Ignore => return Ok(()),
+        ForceAction::None => record.force = Force::Off,
+        ForceAction::Ignore => {}
     }
     Ok(record.save(&settings.data_dir)?)
+}
+
+/// What to tell the operator about a setting that has no effect in this epoch.
+pub fn ignored_warning(settings: &Settings, epoch: Epoch) -> String {
+    let SettingNames { force_new_cluster, force_from_epoch, .. } = settings.names;
+    let given = settings.force_from_epoch.map_or(force_new_cluster, |_| force_from_epoch);
+    format!(
+        "ignoring {given}, since a new cluster was already forced at an earlier start. If the \
+         quorum is lost again, restart with {force_from_epoch} {epoch}"
+    )
 }
 
 /// Logs the warning about an ignored setting, and repeats it until the node has found a leader.
@@ -220,49 +225,6 @@ async fn has_quorum<R: Send + 'static>(node: &ReplicaHandle<R>) -> bool {
     tokio::time::timeout(node.election_timeout * GONE_TIMEOUTS, confirmed).await.is_ok()
 }
 
-async fn check_is_needed(
-    runtime: &Executor,
-    settings: &Settings,
-    identity: &Identity,
-    membership: &Membership,
-) -> Result<(), StartError> {
-    if !membership.members.contains_key(&identity.node) {
-        return Err(OpenError::NotAMember(identity.node).into());
-    }
-
-    let mut urls = settings.other_join_urls();
-    urls.extend(other_urls(membership, identity.node));
-    let survey = Survey::take(runtime, &settings.peer_client(), &urls).await;
-    let mut running = Vec::new();
-    for report in survey.reports() {
-        let NodeReport::Running(view) = report else { continue };
-        match identity.lineage.check(&view.lineage) {
-            Ok(()) => running.push(view),
-            Err(HandshakeError::Epoch { expected, found }) if !expected.supersedes(found) => {
-                return Err(dismiss(settings, StopReason::Superseded));
-            }
-            Err(_) => {}
-        }
-    }
-
-    // The members may have changed since this node last heard of them.
-    let responds = |id| running.iter().any(|view| view.responder == id);
-    let newest = running.iter().max_by_key(|view| view.membership_index);
-    let Some(newest) = newest.map(|view| &view.membership) else { return Ok(()) };
-    for membership in [membership, newest] {
-        let responders = list(membership, |id| responds(id) && membership.voters.contains(&id));
-        if !responders.is_empty() && membership.has_quorum(|id| id == identity.node || responds(id))
-        {
-            return Err(StartError::NotForced(format!(
-                "a majority of the members is running ({responders} responded), so nothing is \
-                 lost: start without {}. To abandon them anyway, stop them first",
-                settings.names.force_new_cluster
-            )));
-        }
-    }
-    Ok(())
-}
-
 /// The peer URLs of all members but `own`.
 fn other_urls(membership: &Membership, own: NodeId) -> Vec<String> {
     let others = membership::members(membership).into_iter().filter(|(id, _)| *id != own);
@@ -274,25 +236,4 @@ fn list(membership: &Membership, is_listed: impl Fn(NodeId) -> bool) -> String {
     let members = membership::members(membership).into_iter().filter(|(id, _)| is_listed(*id));
     let members = members.map(|(id, initial_member)| member_label(id, &initial_member.name));
     members.collect::<Vec<_>>().join(", ")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::Action::{Begin, Complete, Ignore, Nothing, Reject};
-    use super::*;
-
-    #[test]
-    fn only_a_setting_that_cannot_be_left_over_begins_a_force() {
-        // No setting, one without an epoch, with the member's epoch, and with another one.
-        let settings = [(false, None), (true, None), (true, Some(true)), (true, Some(false))];
-        for (force, expected) in [
-            (Force::Off, [Nothing, Begin, Begin, Reject]),
-            (Force::Begun, [Complete; 4]),
-            (Force::Done, [Nothing, Ignore, Begin, Ignore]),
-        ] {
-            let decided =
-                settings.map(|(is_asked, is_current)| decide(force, is_asked, is_current));
-            assert_eq!(decided, expected, "{force:?}");
-        }
-    }
 }

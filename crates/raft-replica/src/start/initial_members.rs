@@ -18,17 +18,17 @@ use std::time::Duration;
 
 use balsa_raft_core::{Index, NodeId, SnapshotMeta, Status};
 use balsa_raft_net::{
-    Application, ClusterView, HandshakeError, Identity, MemberRecord, NodeReport, Peer,
-    PeerAddress, PeerClient, PeerError,
+    Application, ClusterView, Identity, MemberRecord, MemberStatus, NodeReport, Peer, PeerAddress,
+    PeerClient, PeerError,
 };
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::decision::Verdict;
 use crate::directory::Owner;
 use crate::environment::Executor;
-use crate::error::{NodeError, StartError};
+use crate::error::{AdmissionError, ConfigError, JoinError, MemberMismatch, NodeError, StartError};
 use crate::membership::{InitialMember, peers_of};
-use crate::runtime::NodeRuntime;
 use crate::settings::{SettingNames, Settings};
 use crate::workers::WorkerHandle;
 
@@ -41,12 +41,11 @@ const SLOW_CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
 pub async fn wait_for_own_id(
     runtime: &Executor,
     settings: &Settings,
-    own: &InitialMember,
 ) -> Result<(Owner, ClusterView), StartError> {
     let start = Instant::now();
     let (owner, reported) = loop {
         let mut may_be_slow = false;
-        match find_own_id(runtime, settings, own, &mut may_be_slow).await {
+        match find_own_id(runtime, settings, &mut may_be_slow).await {
             Err(error) if may_be_slow && start.elapsed() < SLOW_CLUSTER_TIMEOUT => {
                 tracing::warn!(%error, "cannot join yet; retrying");
                 settings.wait(runtime, settings.election_timeout).await?;
@@ -68,9 +67,9 @@ pub async fn wait_for_own_id(
 async fn find_own_id(
     runtime: &Executor,
     settings: &Settings,
-    own: &InitialMember,
     may_be_slow: &mut bool,
 ) -> Result<(Owner, ClusterView), StartError> {
+    let own = &settings.own_initial_member()?;
     let peers = settings.peer_client();
     let members = &settings.initial_members;
     let mut responses = query_initial_members(runtime, &peers, members, own, SLOW_RESPONSE_TIMEOUT);
@@ -78,8 +77,8 @@ async fn find_own_id(
     let mut mismatch = None;
     while let Some(response) = responses.join_next().await {
         match response {
-            Ok((Ok(reported), _)) => {
-                check_application(settings.application, &reported)?;
+            Ok((Ok(reported), address)) => {
+                check_application(settings.application, &reported, &address)?;
                 match find_own(runtime, &peers, &reported, members, own).await {
                     Ok(owner) => return Ok((owner, reported)),
                     // Another member may have applied more entries.
@@ -96,19 +95,14 @@ async fn find_own_id(
 
     if let Some(why) = mismatch {
         *may_be_slow = false;
-        return Err(StartError::Join(format!("error validating peerURLs: {why}")));
+        return Err(JoinError::OtherMembers(why).into());
     }
 
     failures.sort();
-    Err(StartError::Join(format!(
-        "cannot fetch cluster info from peer urls: could not retrieve cluster information from \
-         the given URLs: {}",
-        if failures.is_empty() {
-            "no other member is given".to_owned()
-        } else {
-            failures.join("; ")
-        }
-    )))
+    if failures.is_empty() {
+        failures.push("no other member is given".to_owned());
+    }
+    Err(JoinError::Unreachable { survey: failures.join("; ") }.into())
 }
 
 /// Fetches the member list from all addresses of the other initial members, concurrently.
@@ -137,10 +131,15 @@ fn query_initial_members(
     responses
 }
 
-fn check_application(expected: Application, reported: &ClusterView) -> Result<(), StartError> {
+fn check_application(
+    expected: Application,
+    reported: &ClusterView,
+    address: &PeerAddress,
+) -> Result<(), JoinError> {
     let found = reported.lineage.application;
     if found != expected {
-        return Err(StartError::Join(HandshakeError::Application { expected, found }.to_string()));
+        let survey = format!("{}: cluster {:x}", address.url(), reported.lineage.cluster);
+        return Err(JoinError::OtherApplication { found, expected, survey });
     }
     Ok(())
 }
@@ -153,7 +152,7 @@ async fn find_own(
     reported: &ClusterView,
     given: &[InitialMember],
     own: &InitialMember,
-) -> Result<Owner, String> {
+) -> Result<Owner, MemberMismatch> {
     let found = find_own_by(&ResolvedUrls::default(), reported, given, own);
     if found.is_ok() || reported.members.len() != given.len() {
         return found;
@@ -171,22 +170,13 @@ fn find_own_by(
     reported: &ClusterView,
     given: &[InitialMember],
     own: &InitialMember,
-) -> Result<Owner, String> {
+) -> Result<Owner, MemberMismatch> {
     if reported.members.is_empty() {
-        return Err("the responding member knows no members yet: retry later".to_owned());
+        return Err(MemberMismatch::NoneKnown);
     }
     if reported.members.len() != given.len() {
-        return Err(format!(
-            "member count is unequal: the cluster has {} members at {}, and the settings name {}",
-            reported.members.len(),
-            reported
-                .members
-                .iter()
-                .map(|member| member.peer_urls.join(","))
-                .collect::<Vec<_>>()
-                .join("; "),
-            given.len()
-        ));
+        let urls = reported.members.iter().map(|member| member.peer_urls.join(",")).collect();
+        return Err(MemberMismatch::Count { urls, given: given.len() });
     }
 
     for member in &reported.members {
@@ -194,19 +184,14 @@ fn find_own_by(
             .iter()
             .any(|initial_member| resolved.are_same(&initial_member.peer_urls, &member.peer_urls))
         {
-            return Err(format!(
-                "PeerURLs: no match found for existing member ({:x}, {})",
-                member.id,
-                member.peer_urls.join(",")
-            ));
+            let urls = member.peer_urls.clone();
+            return Err(MemberMismatch::NotListed { member: member.id, urls });
         }
     }
     let is_own = |urls: &[String]| resolved.are_same(urls, &own.peer_urls);
 
     let found = reported.members.iter().find(|member| is_own(&member.peer_urls));
-    let node = found.ok_or_else(|| {
-        format!("no member of the cluster is at {}: add it first", own.peer_urls.join(","))
-    })?;
+    let node = found.ok_or_else(|| MemberMismatch::NotAdded { urls: own.peer_urls.clone() })?;
     Ok(Owner {
         node: node.id,
         cluster: reported.lineage.cluster,
@@ -223,13 +208,14 @@ const RECHECK_TIMEOUTS: u32 = 5;
 pub async fn check_bootstrap(
     runtime: &Executor,
     settings: &Settings,
-    own: &InitialMember,
     owner: &Owner,
 ) -> Result<(), StartError> {
     if settings.joins() {
         return Ok(());
     }
 
+    let bootstrap = Bootstrap::new(settings, owner.clone())?;
+    let own = &bootstrap.own;
     let advertised = &settings.advertised;
     let urls = || advertised.iter().chain(&own.peer_urls).cloned().collect();
     if !advertised.is_empty()
@@ -238,17 +224,11 @@ pub async fn check_bootstrap(
             .await
             .are_same(advertised, &own.peer_urls)
     {
-        return Err(StartError::Config(format!(
-            "{} has {} at {}, but {} is {}, which is a different address",
-            settings.names.initial_members,
-            own.name,
-            own.peer_urls.join(","),
-            settings.names.advertise_peer,
-            advertised.join(",")
-        )));
+        let (listed, advertised) = (own.clone(), advertised.clone());
+        return Err(ConfigError::OtherAdvertisedAddress { listed, advertised }.into());
     }
 
-    Bootstrap::new(settings, own.clone(), owner.clone()).check_no_running_cluster(runtime).await
+    bootstrap.check_no_running_cluster(runtime).await
 }
 
 /// The cluster that this node bootstraps.
@@ -266,17 +246,17 @@ pub struct Bootstrap {
 }
 
 impl Bootstrap {
-    pub fn new(settings: &Settings, own: InitialMember, owner: Owner) -> Bootstrap {
-        Bootstrap {
+    pub fn new(settings: &Settings, owner: Owner) -> Result<Bootstrap, StartError> {
+        Ok(Bootstrap {
             application: settings.application,
             peers: settings.peer_client(),
             initial_members: settings.initial_members.clone(),
-            own,
+            own: settings.own_initial_member()?,
             owner,
             has_initial_state: settings.initial_state.is_some(),
             names: settings.names,
             recheck_interval: settings.election_timeout.saturating_mul(RECHECK_TIMEOUTS),
-        }
+        })
     }
 
     /// Logs an error while another cluster is running, until this one has formed. Stops the node if
@@ -298,7 +278,10 @@ impl Bootstrap {
                 Err(error) if error.needs_operator() => {
                     return replica.stop_because(NodeError::Conflict(Arc::new(error)));
                 }
-                Err(error) => tracing::error!(%error, "this member cannot bootstrap its cluster"),
+                Err(error) => {
+                    let error = error.explain(self.names);
+                    tracing::error!(error, "this member cannot bootstrap its cluster");
+                }
             }
         }
     }
@@ -318,33 +301,20 @@ impl Bootstrap {
         let mut responses = query_initial_members(runtime, peers, initial_members, own, limit);
         while let Some(response) = responses.join_next().await {
             let Ok((Ok(reported), address)) = response else { continue };
-            check_application(*application, &reported)?;
+            check_application(*application, &reported, &address)?;
+            let (cluster, url) = (reported.lineage.cluster, address.url().to_string());
             if self.has_initial_state && has_other_state(&reported, owner) {
-                // The advice below would empty the directories of a cluster that is in use.
+                // The advice for another state would empty the directories of a cluster that is in use.
                 let member = reported.membership.members.get(&owner.node);
                 if member.is_some_and(|member| member.storage_id.is_some()) {
-                    return Err(StartError::Join(format!(
-                        "the cluster {:x} is running at {}, and this member has had data in it: \
-                         remove the member, add it again, and start it with {}. To replace that \
-                         cluster instead, stop all its members first",
-                        reported.lineage.cluster,
-                        address.url(),
-                        names.join_existing
-                    )));
+                    return Err(JoinError::HadData { cluster, url }.into());
                 }
-                return Err(StartError::NotAdmitted(format!(
-                    "the initial member at {} has begun with another state, backup or version of \
-                     the program than this node. Empty the data directories of the nodes with the \
-                     wrong one, and give all the same; or start a single node with it, and let the \
-                     others join. If the states are equal but their snapshots are not, implement \
-                     `StateMachine::prepare_digest`",
-                    address.url()
-                )));
+                return Err(AdmissionError::OtherInitialState { url }.into());
             } else if is_replaced_in_place(&reported, own, owner) {
                 tracing::warn!(
-                    other_cluster = format!("{:x}", reported.lineage.cluster),
+                    other_cluster = format!("{cluster:x}"),
                     other_token = reported.token,
-                    at = address.url(),
+                    at = url,
                     "another cluster runs at the address of an initial member. This node \
                      bootstraps a new, empty one, which is ready once a majority of the initial \
                      members has done the same. To keep the old cluster instead, start this node \
@@ -352,14 +322,9 @@ impl Bootstrap {
                     names.cluster_token,
                     names.join
                 );
-            } else if let Some(first) = steps_before_joining(&reported, own, owner, names) {
-                return Err(StartError::Join(format!(
-                    "the cluster {:x} is already running, as its member at {} reports: \
-                     {first}start this member with {}",
-                    reported.lineage.cluster,
-                    address.url(),
-                    names.join_existing
-                )));
+            } else if must_join_instead(&reported, own, owner) {
+                let missing = member_at(&reported, own).is_none().then(|| own.clone());
+                return Err(JoinError::ClusterRunning { cluster, url, missing }.into());
             }
         }
         Ok(())
@@ -378,62 +343,40 @@ fn has_other_state(reported: &ClusterView, owner: &Owner) -> bool {
 /// Whether an operator is replacing the cluster in `reported` with a new one at the same addresses:
 /// the ids differ, and its member at this node's address is not one that waits for its first start.
 fn is_replaced_in_place(reported: &ClusterView, own: &InitialMember, owner: &Owner) -> bool {
-    let is_own = |urls: &[String]| ResolvedUrls::default().are_same(urls, &own.peer_urls);
     reported.lineage.cluster != owner.cluster
-        && reported.members.iter().any(|it| is_own(&it.peer_urls) && !it.name.is_empty())
+        && member_at(reported, own).is_some_and(|member| !member.name.is_empty())
 }
 
-/// Returns what an operator must do before this node can join the running cluster in `reported`.
-/// `owner` has the ids of the cluster that this node would bootstrap, and of this node.
-///
-/// The text is empty if the running cluster already has a member at this node's URLs. This may even
-/// be the cluster that this node would bootstrap, if the node was removed and re-added under a new
-/// id.
-///
-/// `None` if the cluster is not running yet, if it knows this node as one of its initial members,
-/// or if it has removed this node.
-fn steps_before_joining(
-    reported: &ClusterView,
-    own: &InitialMember,
-    owner: &Owner,
-    names: &SettingNames,
-) -> Option<String> {
-    if !reported.has_committed() {
-        return None;
-    }
+/// Whether this node must join the cluster in `reported`, instead of bootstrapping the one of
+/// `owner`. That may even be the same cluster, if the node was removed and added under a new id.
+fn must_join_instead(reported: &ClusterView, own: &InitialMember, owner: &Owner) -> bool {
+    // Without a member at its address, the node was removed. `check_unknown_to_peers` reports that.
+    let has_other_id = member_at(reported, own).is_some_and(|member| member.id != owner.node);
+    reported.has_committed() && (reported.lineage.cluster != owner.cluster || has_other_id)
+}
+
+/// The reported member at this node's URLs.
+fn member_at<'a>(reported: &'a ClusterView, own: &InitialMember) -> Option<&'a MemberStatus> {
     let is_own = |urls: &[String]| ResolvedUrls::default().are_same(urls, &own.peer_urls);
-    match reported.members.iter().find(|member| is_own(&member.peer_urls)) {
-        Some(member) if (reported.lineage.cluster, member.id) == (owner.cluster, owner.node) => {
-            None
-        }
-        Some(_) => Some(String::new()),
-        // This member was removed. [`check_unknown_to_peers`] reports that.
-        None if reported.lineage.cluster == owner.cluster => None,
-        None => Some(format!("add it ({}), then ", (names.add_member)(own))),
-    }
+    reported.members.iter().find(|member| is_own(&member.peer_urls))
 }
 
-/// Whether the data directory can be cleared so that this node can join a running cluster. The
-/// caller has checked that it has no log entries. Such a directory belongs to a removed member, or
-/// to a cluster that never formed because this node was started without being configured to join.
-pub async fn is_dir_abandoned(
-    runtime: &NodeRuntime,
+/// Checks whether a directory without entries is still the one with which this node joins. It is
+/// abandoned if it belongs to a removed member, or to a cluster that never formed because this node
+/// was started without being configured to join.
+pub async fn check_is_same_member(
+    runtime: &Executor,
     settings: &Settings,
-    own: &InitialMember,
     identity: &Identity,
-) -> bool {
-    if !settings.joins() {
-        return false;
-    }
+) -> Verdict {
     // Without a response, the directory's cluster may still form.
-    let Ok((joined, reported)) = find_own_id(&runtime.handle(), settings, own, &mut false).await
-    else {
-        return false;
+    let Ok((joined, reported)) = find_own_id(runtime, settings, &mut false).await else {
+        return Verdict::Passed;
     };
     if !reported.has_committed()
         || (joined.node, joined.cluster) == (identity.node, identity.lineage.cluster)
     {
-        return false;
+        return Verdict::Passed;
     }
 
     // The responder may be lagging and report an earlier member at this URL. The directory may then
@@ -442,7 +385,7 @@ pub async fn is_dir_abandoned(
     if joined.cluster == identity.lineage.cluster {
         let responses = query_peers(runtime, settings, identity, peers_of(&reported.members)).await;
         if !responses.iter().any(|(_, directory)| directory.is_removed) {
-            return false;
+            return Verdict::Passed;
         }
     }
     tracing::warn!(
@@ -451,13 +394,13 @@ pub async fn is_dir_abandoned(
         "the data directory holds no data, and belongs to a removed member or to a cluster that \
          never formed; clearing it to join the running cluster"
     );
-    true
+    Verdict::Abandoned
 }
 
 /// Rejects a start with an empty data directory if a peer has seen this node before (docs/rules.md,
 /// rule 13) or knows that it was removed. Unreachable peers would reject it later.
 pub async fn check_unknown_to_peers(
-    runtime: &NodeRuntime,
+    runtime: &Executor,
     settings: &Settings,
     identity: &Identity,
     others: Vec<Peer>,
@@ -466,13 +409,7 @@ pub async fn check_unknown_to_peers(
         query_peers(runtime, settings, identity, others).await
     {
         if is_removed {
-            let member = identity.node.0;
-            let responder = responder.0;
-            return Err(StartError::Removed {
-                member,
-                responder,
-                join_existing: settings.names.join_existing,
-            });
+            return Err(AdmissionError::Removed { member: identity.node, responder }.into());
         }
         if let Some(recorded) = storage_id {
             return Err(StartError::DataDirectoryLost {
@@ -489,7 +426,7 @@ pub async fn check_unknown_to_peers(
 /// Asks the other members whether this node had another data directory, and whether it was removed.
 /// Skips unreachable members.
 async fn query_peers(
-    runtime: &NodeRuntime,
+    runtime: &Executor,
     settings: &Settings,
     identity: &Identity,
     others: Vec<Peer>,
@@ -502,7 +439,7 @@ async fn query_peers(
             let record = peers.inquire(&peer, lineage.cluster, node).await.ok()?;
             Some((peer.id, record))
         };
-        runtime.handle().spawn_in(&mut responses, request);
+        runtime.spawn_in(&mut responses, request);
     }
     responses.join_all().await.into_iter().flatten().collect()
 }
@@ -563,7 +500,7 @@ async fn look_up(peers: PeerClient, urls: Vec<String>) -> ResolvedUrls {
 #[cfg(test)]
 mod tests {
     use balsa_raft_core::{Incarnation, Membership};
-    use balsa_raft_net::{Lineage, MemberStatus};
+    use balsa_raft_net::Lineage;
 
     use super::*;
 
@@ -593,7 +530,7 @@ mod tests {
         }
     }
 
-    fn found(urls: &[&str]) -> Result<Owner, String> {
+    fn found(urls: &[&str]) -> Result<Owner, MemberMismatch> {
         let given = [initial_member("a", "http://a:1"), initial_member("b", "http://b:1")];
         find_own_by(&ResolvedUrls::default(), &reported(urls), &given, &given[0])
     }
@@ -611,7 +548,7 @@ mod tests {
             (&["http://b:1"][..], "member count is unequal"),
             (&["http://b:1", "http://c:1"], "no match found for existing member (2, http://c:1)"),
         ] {
-            let rejected = found(urls).expect_err(why);
+            let rejected = found(urls).expect_err(why).to_string();
             assert!(rejected.contains(why), "{rejected}");
         }
     }
@@ -619,7 +556,6 @@ mod tests {
     #[test]
     fn an_initial_member_detects_a_running_cluster() {
         let own = initial_member("a", "http://a:1");
-        let names = &SettingNames::BUILDER_METHODS;
         let owner = |node, cluster| Owner {
             node: NodeId(node),
             cluster,
@@ -627,20 +563,18 @@ mod tests {
         };
         let with_own = reported(&["http://b:1", "http://a:1"]);
         let without_own = reported(&["http://b:1"]);
-        for (reported, expected, steps) in [
-            (&with_own, owner(2, 77), None),
+        for (reported, owner, must_join) in [
+            (&with_own, owner(2, 77), false),
             // This node was added at the address of an initial member that was removed.
-            (&with_own, owner(5, 77), Some("")),
-            (&with_own, owner(5, 78), Some("")),
-            (&without_own, owner(5, 77), None),
-            (&without_own, owner(5, 78), Some("`add_member` with http://a:1")),
+            (&with_own, owner(5, 77), true),
+            (&with_own, owner(5, 78), true),
+            (&without_own, owner(5, 77), false),
+            (&without_own, owner(5, 78), true),
         ] {
-            let found = steps_before_joining(reported, &own, &expected, names);
-            assert_eq!(found.is_some(), steps.is_some(), "{expected:?}");
-            assert!(found.unwrap_or_default().contains(steps.unwrap_or_default()));
+            assert_eq!(must_join_instead(reported, &own, &owner), must_join, "{owner:?}");
         }
         let not_running = ClusterView { commit: Index::ZERO, ..without_own };
-        assert_eq!(steps_before_joining(&not_running, &own, &owner(5, 78), names), None);
+        assert!(!must_join_instead(&not_running, &own, &owner(5, 78)));
     }
 
     fn urls(texts: &[&str]) -> Vec<String> {

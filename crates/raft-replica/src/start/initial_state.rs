@@ -8,24 +8,22 @@
 //! ```text
 //!   prepare   check the source, lock the directory, derive the cluster id     nothing is written
 //!             (the node compares itself with its peers)
-//!   write     a marker ──▶ the snapshot ──▶ the log ──▶ remove the marker
+//!   write     the snapshot, then the log                                      see `Restore`
 //! ```
 //!
-//! A node has sent nothing before the marker is gone, so after a crash it simply begins again.
+//! A node has sent nothing before the log is recorded, so after a crash it simply begins again.
 
 use std::sync::Arc;
 
 use balsa_raft_core::{Membership, SnapshotMeta};
-use balsa_raft_storage::files::Lock;
-use balsa_raft_storage::{LogFactory, SnapshotStore};
+use balsa_raft_storage::SnapshotStore;
 
-use crate::directory::{DataDir, Origin, Owner};
+use crate::directory::{DataDir, Origin, Owner, Restore};
 use crate::error::StartError;
-use crate::identity::{self, ClusterRecord};
+use crate::identity::ClusterRecord;
 use crate::membership::restored_cluster_id;
 use crate::runtime::NodeRuntime;
 use crate::settings::Settings;
-use crate::space::DiskReserve;
 
 /// The source of the state with which a new cluster begins. The methods may block.
 pub trait InitialState: Send + Sync {
@@ -63,11 +61,7 @@ pub trait InitialState: Send + Sync {
 /// An initial state that is about to be written to a locked directory.
 pub struct PreparedState {
     state: Arc<dyn InitialState>,
-    data_dir: DataDir,
-    log_store: Option<Arc<dyn LogFactory>>,
-    snapshot_store: Option<Arc<dyn SnapshotStore>>,
-    disk_reserve: DiskReserve,
-    _lock: Box<dyn Lock>,
+    restore: Restore,
 }
 
 impl PreparedState {
@@ -91,55 +85,32 @@ impl PreparedState {
             return Ok(None);
         }
 
-        let (lock, digest) = {
-            let state = Arc::clone(&state);
-            let data_dir = settings.data_dir.clone();
-            let bootstrap = owner.bootstrap.clone();
-            // A bootstrap member sends its state to the other voters.
-            let needs_digest = members > 1 && !settings.joins();
-            let prepare = move || {
-                state.verify()?;
-                let lock = data_dir.lock_for(origin)?;
-                let digest = needs_digest.then(|| state.digest(&bootstrap)).transpose()?;
-                Ok::<_, StartError>((lock, digest))
-            };
-            runtime.blocking(prepare).await?
-        };
+        let source = Arc::clone(&state);
+        runtime.blocking(move || source.verify()).await?;
+        let restore = Restore::during_start(settings, origin, record.clone())?;
 
-        if let Some(digest) = digest {
+        // A bootstrap member sends its state to the other voters.
+        if members > 1 && !settings.joins() {
+            let (source, bootstrap) = (Arc::clone(&state), owner.bootstrap.clone());
+            let digest = runtime.blocking(move || source.digest(&bootstrap)).await?;
             owner.cluster = restored_cluster_id(owner.cluster, digest);
         } else if origin == Origin::Backup {
             // No other node needs to compute the id, so every restore gets a new one.
             owner.cluster = restored_cluster_id(owner.cluster, settings.random()?.into());
         }
 
-        Ok(Some(PreparedState {
-            state,
-            data_dir: settings.data_dir.clone(),
-            log_store: settings.log_store.clone(),
-            snapshot_store: settings.snapshot_store.clone(),
-            disk_reserve: settings.disk_reserve,
-            _lock: lock,
-        }))
+        Ok(Some(PreparedState { state, restore }))
     }
 
     /// Writes the snapshot, and an empty log after it. This call blocks.
-    pub fn write(self, owner: &Owner, record: &ClusterRecord, seed: u64) -> Result<(), StartError> {
-        let origin = self.state.origin();
-        if origin == Origin::Backup {
+    pub fn write(self, owner: &Owner, seed: u64) -> Result<(), StartError> {
+        let PreparedState { state, restore } = self;
+        if state.origin() == Origin::Backup {
             tracing::info!("restoring the backup");
         }
-        let temporary = self.data_dir.begin_initial_state(origin)?;
-
-        let snapshots = match self.snapshot_store {
-            Some(snapshots) => snapshots,
-            None => self.data_dir.open_snapshots(self.disk_reserve)?,
-        };
         let membership = owner.bootstrap.membership.clone();
-        let covered = self.state.write(&*snapshots, membership, &temporary)?;
-
-        identity::begin_member(&self.data_dir, record)?;
-        self.data_dir.create_log_after(covered, self.log_store, owner, seed)?;
-        Ok(self.data_dir.finish_initial_state(origin)?)
+        let covered = restore
+            .write_snapshot(|snapshots, temporary| state.write(snapshots, membership, temporary))?;
+        Ok(restore.finish(covered, owner, seed)?)
     }
 }

@@ -3,34 +3,35 @@
 //!
 //! ```text
 //!   find_owner          empty directory: probe the given addresses until there is a cluster
-//!   Applicant::admit    before the replica starts: ask until this node is a member at its address
-//!   Applicant::finish   in the background: ask until it is a voter
+//!   JoinTask::admit     before the replica starts: ask until this node is a member at its address
+//!   JoinTask::finish    in the background: ask until it is a voter
 //! ```
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use balsa_raft_core::{Index, LogSummary, NodeId, RoleName, SnapshotMeta, StopReason, Time};
+use balsa_raft_core::{Index, NodeId, RoleName, SnapshotMeta, StopReason, Time};
 use balsa_raft_driver::join::{AddressError, Discovery, JoinAction, Joiner, find_cluster};
 use balsa_raft_net::{
-    ClusterView, EmptyNode, Epoch, HandshakeError, Identity, JoinRequest, JoinStatus, MemberStatus,
+    ClusterView, EmptyNode, Epoch, HandshakeError, JoinRequest, JoinStatus, MemberStatus,
     NodeReport, PeerAddress, PeerClient, PeerError, member_label,
 };
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::decision::Verdict;
+use super::open::Member;
 use super::port::PeerPort;
 use super::sole_voter::is_sole_voter;
 use super::survey::{Survey, WaitLog, may_share_join_url, poll_interval};
 use crate::directory::Owner;
 use crate::environment::Executor;
-use crate::error::NodeError;
-use crate::error::StartError;
-use crate::identity::{ClusterRecord, newcomer_id};
+use crate::error::{AdmissionError, JoinError, NodeError, StartError};
+use crate::identity::{ClusterRecord, announce_id};
 use crate::membership::{self, InitialMember};
 use crate::replica::ReplicaHandle;
-use crate::settings::{SettingNames, Settings};
+use crate::settings::Settings;
 
 /// Waits until there is a cluster to join, or until this node may bootstrap one. Returns what the
 /// new data directory will belong to.
@@ -41,7 +42,7 @@ pub async fn find_owner(
     let node = EmptyNode {
         application: settings.application,
         token: settings.token.clone(),
-        id: newcomer_id(settings)?,
+        id: announce_id(settings)?,
         name: settings.name.clone(),
         peer_urls: settings.advertised.clone(),
     };
@@ -64,9 +65,9 @@ pub async fn find_owner(
             Discovery::Bootstrap(voters) => {
                 break Ok((bootstrap(node.id, &voters), ClusterRecord::new(settings)));
             }
-            Discovery::Mistake(mistake) => break Err(explain(settings, mistake, &survey)),
+            Discovery::Mistake(mistake) => break Err(error(settings, mistake, &survey)),
             Discovery::NotFound if may_bootstrap && may_share_join_url(settings) => {
-                break Err(explain(settings, AddressError::NotOneUrlEach, &survey));
+                break Err(error(settings, AddressError::NotOneUrlEach, &survey));
             }
             Discovery::NotFound => log.waits(format!("no cluster is running: {survey}")),
             Discovery::Ambiguous => log.waits(format!("there are several clusters: {survey}")),
@@ -102,24 +103,21 @@ fn bootstrap(node: NodeId, voters: &[&EmptyNode]) -> Owner {
     Owner { node, cluster, bootstrap: membership::bootstrap_with_ids(ids.zip(&members)) }
 }
 
-fn explain(settings: &Settings, mistake: AddressError<'_>, survey: &Survey) -> StartError {
-    let SettingNames { join, cluster_token, .. } = settings.names;
-    let why = match mistake {
+fn error(settings: &Settings, mistake: AddressError<'_>, survey: &Survey) -> StartError {
+    let survey = survey.to_string();
+    StartError::Join(match mistake {
         AddressError::OtherApplication(found) => {
-            HandshakeError::Application { expected: settings.application, found }.to_string()
+            JoinError::OtherApplication { found, expected: settings.application, survey }
         }
-        AddressError::OtherToken(found) => format!(
-            "{join} leads to a node with the cluster token {found:?}, but this node has {:?}: \
-             correct {join} or {cluster_token}",
-            settings.token
-        ),
-        AddressError::NotOneUrlEach => format!(
-            "to bootstrap a cluster, {join} needs one URL for each node, including this one at {}, \
-             and each node needs its own name and peer URL",
-            settings.advertised.join(",")
-        ),
-    };
-    StartError::Join(format!("{why} ({survey})"))
+        AddressError::OtherToken(found) => JoinError::OtherToken {
+            found: found.to_owned(),
+            expected: settings.token.clone(),
+            survey,
+        },
+        AddressError::NotOneUrlEach => {
+            JoinError::NotOneUrlEach { advertised: settings.advertised.clone(), survey }
+        }
+    })
 }
 
 /// A node that asks the leader to be a voter at its current address.
@@ -146,29 +144,17 @@ pub struct JoinTask {
     log: WaitLog,
 }
 
-/// The outcome of [`JoinTask::admit`].
-pub enum Admission {
-    /// The replica may start.
-    Granted,
-    /// The directory has never been used, and its cluster is gone. Clear it.
-    StartOver,
-    /// The member must not run again.
-    Dismissed(StopReason),
-}
-
 impl JoinTask {
-    pub fn new(
-        settings: &Settings,
-        identity: &Identity,
-        record: &ClusterRecord,
-        log: &LogSummary,
-    ) -> JoinTask {
+    pub fn new(settings: &Settings, member: &Member) -> JoinTask {
+        let Member { identity, record, recovered, .. } = member;
+        let log = &recovered.log;
         let sorted = |urls: &[String]| Vec::from_iter(BTreeSet::from_iter(urls.iter().cloned()));
         let peer_urls = sorted(&settings.advertised);
         let members = membership::members(log.membership());
         let recorded = members.get(&identity.node).map(|own| own.peer_urls.clone());
-        let is_own =
-            |it: &InitialMember| it.name == settings.name && sorted(&it.peer_urls) == peer_urls;
+        let is_own = |listed: &InitialMember| {
+            listed.name == settings.name && sorted(&listed.peer_urls) == peer_urls
+        };
         let is_relocated = settings.relocated.iter().any(is_own);
         let is_at_recorded_address = recorded.as_ref() == Some(&peer_urls);
 
@@ -220,20 +206,20 @@ impl JoinTask {
         &mut self,
         runtime: &Executor,
         settings: &Settings,
-    ) -> Result<Admission, StartError> {
+    ) -> Result<Verdict, StartError> {
         tracing::debug!(member = format!("{:x}", self.request.member), "asking to join");
         loop {
             let response = self.ask(runtime).await;
             if response.is_none() && self.is_superseded {
-                return Ok(Admission::Dismissed(StopReason::Superseded));
+                return Ok(Verdict::Dismissed(StopReason::Superseded));
             }
             match self.on_response(response) {
-                JoinAction::Run | JoinAction::Done => return Ok(Admission::Granted),
+                JoinAction::Run | JoinAction::Done => return Ok(Verdict::Passed),
                 JoinAction::Fail(JoinStatus::Removed) => {
-                    return Ok(Admission::Dismissed(StopReason::Removed));
+                    return Ok(Verdict::Dismissed(StopReason::Removed));
                 }
                 JoinAction::Fail(JoinStatus::RolledBack) => {
-                    return Ok(Admission::Dismissed(StopReason::RolledBack));
+                    return Ok(Verdict::Dismissed(StopReason::RolledBack));
                 }
                 JoinAction::Fail(why) => return Err(self.rejection(why)),
                 JoinAction::Wait => {
@@ -242,7 +228,7 @@ impl JoinTask {
             }
 
             if self.is_dispensable && response.is_none() {
-                return Ok(Admission::StartOver);
+                return Ok(Verdict::Abandoned);
             }
 
             let has_no_leader = matches!(response, None | Some(JoinStatus::NotLeader));
@@ -342,7 +328,7 @@ impl JoinTask {
     }
 
     fn rejection(&self, why: JoinStatus) -> StartError {
-        StartError::NotAdmitted(format!("cannot join as {}: {why}", self.request.name))
+        AdmissionError::Rejected { name: self.request.name.clone(), why }.into()
     }
 
     fn learn_urls(&mut self, member: &MemberStatus) {

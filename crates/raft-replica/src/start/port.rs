@@ -6,7 +6,7 @@ use std::sync::Arc;
 use balsa_raft_net::{EventSink, Identity, NodeReport, PeerService, Transport};
 
 use crate::environment::Executor;
-use crate::error::StartError;
+use crate::error::{ConfigError, StartError};
 use crate::settings::Settings;
 
 /// A transport whose addresses are bound. Its methods run on the node's runtime, whichever runtime
@@ -27,10 +27,14 @@ impl PeerPort {
         port.addresses = port.run(|transport| async move { transport.bind(&own).await }).await??;
 
         if port.addresses.is_empty() && settings.expects_peers() {
-            let text = "a node with peers needs a peer listen address";
-            return Err(StartError::Config(text.to_owned()));
+            return Err(ConfigError::NoListenAddress.into());
         }
         Ok(port)
+    }
+
+    /// Fails if an address is in use. A start calls this before it changes the data directory.
+    pub async fn check_is_free(runtime: &Executor, settings: &Settings) -> Result<(), StartError> {
+        PeerPort::bind(runtime, settings).await?.close().await
     }
 
     /// Responds to the surveys of other nodes with `report`, until the port is closed.

@@ -12,13 +12,13 @@ use balsa_raft_core::{Index, Membership, NodeId, StopReason};
 use balsa_raft_driver::join::{Conflict, find_conflict};
 use balsa_raft_net::{ClusterView, NodeReport, PeerClient};
 
-use super::checks::dismiss;
+use super::decision::Verdict;
+use super::open::Member;
 use super::port::PeerPort;
 use super::survey::{Survey, WaitLog, may_share_join_url, poll_interval};
 use crate::directory::DataDir;
 use crate::environment::Executor;
-use crate::error::NodeError;
-use crate::error::StartError;
+use crate::error::{AdmissionError, NodeError, Rival, StartError};
 use crate::identity::ClusterRecord;
 use crate::replica::ReplicaHandle;
 use crate::settings::{SettingNames, Settings};
@@ -26,6 +26,19 @@ use crate::settings::{SettingNames, Settings};
 /// Whether a member is a quorum by itself.
 pub fn is_sole_voter(membership: &Membership, member: NodeId) -> bool {
     membership.voters.contains(&member) && membership.has_quorum(|id| id == member)
+}
+
+/// Checks that no other node conflicts with this one, if it is the only voter.
+pub async fn check_before_start(
+    runtime: &Executor,
+    settings: &Settings,
+    member: &Member,
+) -> Result<Verdict, StartError> {
+    let membership = member.recovered.log.membership();
+    match SoleVoterCheck::new(settings, &member.record, membership, member.identity.node) {
+        Some(check) => check.before_start(runtime, settings, member).await,
+        None => Ok(Verdict::Passed),
+    }
 }
 
 /// Compares a sole voter with the other nodes that it knows of.
@@ -43,14 +56,6 @@ pub struct SoleVoterCheck {
 struct Others {
     expected: Survey,
     abandoned: Survey,
-}
-
-/// What a conflict means for a sole voter.
-enum Verdict {
-    /// Its data is outdated, so it must never run again.
-    Dismissed(StopReason),
-    /// The operator must choose between the two nodes.
-    Undecided(StartError),
 }
 
 impl SoleVoterCheck {
@@ -74,18 +79,30 @@ impl SoleVoterCheck {
         })
     }
 
-    /// Fails if another node conflicts with this one, whose log ends at `log_end`.
-    ///
-    /// Silence is usually no obstacle, since the others may be gone for good. But a directory that
-    /// `is_restored` waits for them: they may have been restored as sole voters too.
-    pub async fn before_start(
+    /// Silence is usually no obstacle, since the others may be gone for good. But a restored
+    /// directory waits for them: they may have been restored as sole voters too.
+    async fn before_start(
         &self,
         runtime: &Executor,
         settings: &Settings,
-        own: ClusterView,
-        log_end: Index,
-        is_restored: bool,
-    ) -> Result<(), StartError> {
+        member: &Member,
+    ) -> Result<Verdict, StartError> {
+        let Member { identity, record, recovered, .. } = member;
+        let log_end = recovered.log.last().index;
+        // A member that has never led. This also holds after another program's restore.
+        let is_restored =
+            recovered.hard_state.vote.is_none() && log_end == recovered.log.base().index;
+        let own = ClusterView {
+            lineage: identity.lineage,
+            token: record.token.clone(),
+            responder: identity.node,
+            incarnation: identity.incarnation,
+            commit: recovered.committed.min(log_end),
+            membership: recovered.log.membership().clone(),
+            membership_index: recovered.log.membership_index(),
+            members: Vec::new(),
+        };
+
         let port = PeerPort::waiting(runtime, settings, NodeReport::Waiting(own.clone())).await?;
         if may_share_join_url(settings) {
             // The node could take its own response for that of the others.
@@ -97,14 +114,14 @@ impl SoleVoterCheck {
             let others = self.survey(runtime).await;
 
             match self.judge(&own, log_end, &others, any_view) {
-                Some(Verdict::Dismissed(reason)) => break Err(dismiss(settings, reason)),
-                Some(Verdict::Undecided(error)) => {
+                Ok(Some(reason)) => break Ok(Verdict::Dismissed(reason)),
+                Err(error) => {
                     // Let the nodes that are waiting for this one see the conflict too.
                     settings.wait(runtime, settings.election_timeout).await?;
                     break Err(error);
                 }
-                None if is_restored && others.expected.probes.contains(&None) => {}
-                None => break Ok(()),
+                Ok(None) if is_restored && others.expected.probes.contains(&None) => {}
+                Ok(None) => break Ok(Verdict::Passed),
             }
 
             let SettingNames { join, initial_members, .. } = self.names;
@@ -132,14 +149,13 @@ impl SoleVoterCheck {
             }
 
             match self.judge(&own, log_end, &others, running_view) {
-                Some(Verdict::Dismissed(reason)) => {
-                    node.workers.stop_because(NodeError::Dismissed(reason))
-                }
-                Some(Verdict::Undecided(error)) => {
-                    tracing::error!(%error, "stopping: another node contradicts this one");
+                Ok(Some(reason)) => node.workers.stop_because(NodeError::Dismissed(reason)),
+                Err(error) => {
+                    let why = error.explain(self.names);
+                    tracing::error!(error = why, "stopping: another node contradicts this one");
                     node.workers.stop_because(NodeError::Conflict(Arc::new(error)));
                 }
-                None => node.sleep(node.election_timeout).await,
+                Ok(None) => node.sleep(node.election_timeout).await,
             }
         }
     }
@@ -152,41 +168,35 @@ impl SoleVoterCheck {
         Others { expected, abandoned }
     }
 
-    /// Looks for a conflict among the reports for which `view` returns something.
+    /// Looks for a conflict among the reports for which `view` returns something. Returns why
+    /// this member must never run again, or an error if the operator must choose between the two.
     fn judge(
         &self,
         own: &ClusterView,
         log_end: Index,
         others: &Others,
         view: fn(&NodeReport) -> Option<&ClusterView>,
-    ) -> Option<Verdict> {
+    ) -> Result<Option<StopReason>, StartError> {
         let conflict = |report| find_conflict(own, log_end, view(report)?);
         let (conflict, survey) = match others.expected.reports().find_map(conflict) {
-            Some(conflict) => (conflict, &others.expected),
+            Some(conflict) => (Some(conflict), &others.expected),
             None => {
                 let mut conflicts = others.abandoned.reports().filter_map(conflict);
-                (conflicts.find(|conflict| *conflict != Conflict::OtherCluster)?, &others.abandoned)
+                (conflicts.find(|conflict| *conflict != Conflict::OtherCluster), &others.abandoned)
             }
         };
 
-        let SettingNames { join, initial_members, .. } = self.names;
-        let why = match conflict {
-            Conflict::Superseded => return Some(Verdict::Dismissed(StopReason::Superseded)),
-            Conflict::Outdated => return Some(Verdict::Dismissed(StopReason::RolledBack)),
-            Conflict::ForcedTwice => "a new cluster was forced from another member too".to_owned(),
-            Conflict::SameMember => format!(
-                "another node is the same member, as after a restore without {initial_members}"
-            ),
-            Conflict::OtherCluster => format!(
-                "{join} leads to another cluster, as after a restore without {initial_members}"
-            ),
+        let rival = match conflict {
+            None => return Ok(None),
+            Some(Conflict::Superseded) => return Ok(Some(StopReason::Superseded)),
+            Some(Conflict::Outdated) => return Ok(Some(StopReason::RolledBack)),
+            Some(Conflict::ForcedTwice) => Rival::Forced,
+            Some(Conflict::SameMember) => Rival::SameMember,
+            Some(Conflict::OtherCluster) => Rival::OtherCluster,
         };
-        Some(Verdict::Undecided(StartError::NotAdmitted(format!(
-            "{} holds the only voter of cluster {:x}, but {why} ({survey}). Keep the data of one \
-             cluster, and start the other nodes with empty directories",
-            self.data_dir.display(),
-            own.lineage.cluster
-        ))))
+        let directory = self.data_dir.display().to_string();
+        let (cluster, survey) = (own.lineage.cluster, survey.to_string());
+        Err(AdmissionError::SecondCluster { directory, cluster, rival, survey }.into())
     }
 }
 

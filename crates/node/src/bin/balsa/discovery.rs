@@ -15,12 +15,12 @@ use balsa_raft_net::PeerAddress;
 use balsa_raft_net::srv::{self, LookupError};
 use tokio::net::lookup_host;
 
-use crate::flags::{ClusterState, Discovery, Settings, node_builder};
+use crate::flags::{ClusterState, Discovery, FLAGS, Settings, node_builder};
 
 /// Why discovery failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error(transparent)]
+    #[error("{}", .0.explain(&FLAGS))]
     Start(#[from] NodeStartError),
     #[error(transparent)]
     Tls(#[from] TlsError),

@@ -125,7 +125,7 @@ fn restore(line: impl Iterator<Item = String>) -> ExitCode {
 fn run_restore(settings: RestoreSettings) -> ExitCode {
     match settings.run() {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => reject(&error.to_string(), EXIT_FAILURE),
+        Err(error) => reject(&error.explain(&flags::FLAGS), EXIT_FAILURE),
     }
 }
 

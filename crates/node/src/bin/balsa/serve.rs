@@ -22,7 +22,7 @@ use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::flags::{ClusterState, Settings, Sockets, node_builder, with_log_store};
+use crate::flags::{ClusterState, FLAGS, Settings, Sockets, node_builder, with_log_store};
 use crate::{discovery, help, ignored, log};
 
 /// The log message when the node serves reads and writes.
@@ -58,11 +58,11 @@ enum RunError {
     Signals(io::Error),
     #[error("both {0} and {1} hold this member's data: choose one with --data-dir")]
     TwoDataDirs(String, String),
-    #[error(transparent)]
+    #[error("{}", .0.explain(&FLAGS))]
     Adoption(#[from] balsa_node::backup::RestoreError),
     #[error(transparent)]
     Discovery(#[from] discovery::Error),
-    #[error(transparent)]
+    #[error("{}", .0.explain(&FLAGS))]
     Start(#[from] NodeStartError),
     #[error(transparent)]
     Serve(#[from] ServeError),
@@ -297,7 +297,9 @@ async fn stop_after_start(
         Ok(node) => {
             let _ = node.stop().await;
         }
-        Err(error) => tracing::warn!(%error, "the node would not have started"),
+        Err(error) => {
+            tracing::warn!(error = error.explain(&FLAGS), "the node would not have started")
+        }
     }
     tracing::info!("stopped");
     ExitCode::SUCCESS

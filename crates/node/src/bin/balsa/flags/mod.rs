@@ -25,7 +25,7 @@ use std::path::Path;
 pub use args::{FlagError, parse_args};
 pub use dev::DevSettings;
 pub use discovery::Discovery;
-pub use names::node_builder;
+pub use names::{FLAGS, node_builder};
 pub use settings::{
     ClusterState, LogFormat, Settings, Sockets, initial_members, log_store, revision_bump,
     with_log_store,

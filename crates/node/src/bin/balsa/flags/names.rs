@@ -8,7 +8,8 @@ pub fn node_builder() -> NodeBuilder {
     Node::builder().setting_names(&FLAGS)
 }
 
-const FLAGS: NodeSettingNames = NodeSettingNames {
+/// The names with which every error is explained.
+pub const FLAGS: NodeSettingNames = NodeSettingNames {
     replica: replica::SettingNames {
         name: "--name",
         cluster_token: "--initial-cluster-token",

@@ -1,5 +1,7 @@
 //! Why a node fails to start, and why it ends.
 
+mod refusals;
+
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,13 +11,20 @@ use balsa_raft_driver::{FatalError, OpenError};
 use balsa_raft_net::{InvalidAddress, ListenError};
 use balsa_raft_storage::StorageError;
 
-/// Why a node failed to start.
+use crate::settings::SettingNames;
+pub use refusals::{AdmissionError, ConfigError, ForceError, JoinError, MemberMismatch, Rival};
+
+/// How `Display` refers to settings.
+const NAMES: &SettingNames = &SettingNames::BUILDER_METHODS;
+
+/// Why a node failed to start. Its message names the methods of the [`Builder`](crate::Builder); a
+/// program with flags or a configuration file uses [`StartError::explain`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
     /// A setting is invalid.
-    #[error("{0}")]
-    Config(String),
+    #[error("{}", .0.explain(NAMES))]
+    Config(ConfigError),
     /// The address of a peer is invalid.
     #[error(transparent)]
     Address(#[from] InvalidAddress),
@@ -58,18 +67,14 @@ pub enum StartError {
         responder: NodeId,
     },
     /// The cluster to join does not know this node, or is unreachable.
-    #[error("{0}")]
-    Join(String),
+    #[error("{}", .0.explain(NAMES))]
+    Join(JoinError),
     /// The node would take the place of a member that it is not, or has data that the cluster must
     /// not accept.
-    #[error("{0}")]
-    NotAdmitted(String),
+    #[error("{}", .0.explain(NAMES))]
+    NotAdmitted(AdmissionError),
     /// The member has learned that it must not run again.
-    #[error(
-        "{reason}: to rejoin as a new member, start with an empty data directory. Only if this \
-         directory has the data to keep, stop all other members, delete {} and force a new cluster",
-        record.display()
-    )]
+    #[error("{}", refusals::explain_dismissal(reason, record))]
     Dismissed {
         /// Why.
         reason: StopReason,
@@ -84,21 +89,8 @@ pub enum StartError {
     #[error("the node ended while it replayed its log: {0}")]
     Ended(#[source] NodeError),
     /// [`Builder::force_new_cluster`](crate::Builder::force_new_cluster) was rejected.
-    #[error("{0}")]
-    NotForced(String),
-    /// This member was removed from the cluster.
-    #[error(
-        "member {member:x} was removed from the cluster permanently (reported by member \
-         {responder:x}): to rejoin, add it again and start it with {join_existing}"
-    )]
-    Removed {
-        /// This member's id.
-        member: u64,
-        /// The member that reported this.
-        responder: u64,
-        /// The name of the setting that makes a node join.
-        join_existing: &'static str,
-    },
+    #[error("{}", .0.explain(NAMES))]
+    NotForced(ForceError),
     /// The operating system failed to provide threads or random numbers.
     #[error("{what}: {error}")]
     System {
@@ -121,8 +113,43 @@ impl StartError {
                 | StartError::NotAdmitted(_)
                 | StartError::Dismissed { .. }
                 | StartError::NotForced(_)
-                | StartError::Removed { .. }
         )
+    }
+
+    /// The message, with these names for the settings that the operator must change.
+    pub fn explain(&self, names: &SettingNames) -> String {
+        match self {
+            StartError::Config(error) => error.explain(names),
+            StartError::Join(error) => error.explain(names),
+            StartError::NotAdmitted(error) => error.explain(names),
+            StartError::NotForced(error) => error.explain(names),
+            StartError::Ended(NodeError::Conflict(error)) => error.explain(names),
+            error => error.to_string(),
+        }
+    }
+}
+
+impl From<ConfigError> for StartError {
+    fn from(error: ConfigError) -> StartError {
+        StartError::Config(error)
+    }
+}
+
+impl From<JoinError> for StartError {
+    fn from(error: JoinError) -> StartError {
+        StartError::Join(error)
+    }
+}
+
+impl From<AdmissionError> for StartError {
+    fn from(error: AdmissionError) -> StartError {
+        StartError::NotAdmitted(error)
+    }
+}
+
+impl From<ForceError> for StartError {
+    fn from(error: ForceError) -> StartError {
+        StartError::NotForced(error)
     }
 }
 
@@ -146,4 +173,14 @@ pub enum NodeError {
     /// A simulation has [crashed](crate::environment::SimulatedProcess::crash) its process.
     #[error("crashed")]
     Crashed,
+}
+
+impl NodeError {
+    /// Like [`StartError::explain`].
+    pub fn explain(&self, names: &SettingNames) -> String {
+        match self {
+            NodeError::Conflict(error) => error.explain(names),
+            error => error.to_string(),
+        }
+    }
 }

@@ -1,0 +1,251 @@
+//! What a start does next. This module does no I/O; [`open`](super::open) performs the steps.
+//!
+//! ```text
+//!   DirectoryState ─┐
+//!   Intent ─────────┼──▶ next_step ──▶ Check               adds a report ───────────┐
+//!   Reports ────────┘        ▲         Create, Discard, …  changes the directory ───┤
+//!                            │         Run, Refuse         ends the start           │
+//!                            └──────────────────────────────────────────────────────┘
+//! ```
+//!
+//! docs/operations/starting.md has the same decision as a table, and the test below compares the
+//! two for every combination of inputs.
+
+use std::collections::BTreeMap;
+
+use balsa_raft_core::StopReason;
+
+use crate::directory::Work;
+
+/// What a start finds in the data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DirectoryState {
+    /// It has no log.
+    Empty,
+    /// A crash or an error has interrupted this work on it.
+    Unfinished(Work),
+    /// It belongs to another application.
+    Foreign,
+    /// It has a member's log. The entries may also be in a snapshot.
+    Member { phase: Phase, has_entries: bool },
+}
+
+/// The last thing that has happened to a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    /// This start has created it.
+    Created,
+    /// It was restored from a backup, and has not run since.
+    Restored,
+    /// An ordinary start.
+    Started,
+    /// A crash has interrupted a force.
+    Forcing,
+    /// A start that has forced a new cluster, or has ignored the setting afterwards.
+    Forced,
+    /// It has learned that it must not run again.
+    Dismissed,
+}
+
+/// What the settings ask for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Intent {
+    pub mode: Mode,
+    pub force: ForceRequest,
+    /// Whether they give members new addresses.
+    pub relocates: bool,
+    /// Whether they name a backup with which a new cluster begins.
+    pub has_backup: bool,
+}
+
+/// A [`StartMode`](crate::StartMode) without its addresses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    Bootstrap,
+    Existing,
+    Join,
+}
+
+/// How the settings ask to force a new cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ForceRequest {
+    None,
+    /// They name no epoch, so they may be left over from the last force.
+    Plain,
+    CurrentEpoch,
+    OtherEpoch,
+}
+
+/// The verdicts of the checks since the directory last changed.
+pub type Reports = BTreeMap<Check, Verdict>;
+
+/// Something that a start must find out. All but [`Check::RestoredMembers`] ask other nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Check {
+    /// No initial member runs a cluster already, or knows this member from another directory.
+    Bootstrap,
+    /// The initial members run a cluster, to which this node was added.
+    MemberList,
+    /// The addresses for joining lead to a cluster, or this node may bootstrap one with them.
+    Discovery,
+    /// The settings do not contradict the members of the restore.
+    RestoredMembers,
+    /// No other process runs as this member.
+    NoCopy,
+    /// If this member is the only voter, no other node contradicts that.
+    SoleVoter,
+    /// The leader accepts this member at its address.
+    Admission,
+    /// The cluster of the initial members does not expect this node as another member.
+    SameMember,
+    /// No majority is running, and no other member was forced.
+    QuorumLost,
+}
+
+/// The result of a [`Check`]. Any other objection is an error, which ends the start.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Passed,
+    /// The member must not run again.
+    Dismissed(StopReason),
+    /// No cluster has a use for the member.
+    Abandoned,
+}
+
+/// What a start does next.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    Check(Check),
+    /// Create a member of the cluster that the check has found.
+    Create,
+    /// Delete what the unfinished work has left.
+    Discard,
+    /// Delete the member, which has no entries.
+    Clear,
+    /// Record that the member must not run again.
+    Dismiss(StopReason),
+    Run(ForceAction),
+    Refuse(Refusal),
+}
+
+/// What a node that runs does about forcing a new cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ForceAction {
+    None,
+    Begin,
+    Complete,
+    /// Warn that the setting has no effect.
+    Ignore,
+}
+
+impl ForceAction {
+    /// Whether the node removes the other members.
+    pub fn takes_effect(self) -> bool {
+        matches!(self, ForceAction::Begin | ForceAction::Complete)
+    }
+}
+
+/// Why the directory and the settings allow no start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    Unfinished(Work),
+    OtherApplication,
+    ForceWithoutData,
+    RelocateWithoutData,
+    OtherEpoch,
+    Dismissed,
+}
+
+/// Decides the next step of a start.
+pub fn next_step(directory: DirectoryState, intent: Intent, reports: &Reports) -> Step {
+    let (checks, last_step) = match directory {
+        DirectoryState::Unfinished(work) => return finish_work(work, intent),
+        DirectoryState::Foreign => return Step::Refuse(Refusal::OtherApplication),
+        DirectoryState::Empty => plan_for_empty(intent),
+        DirectoryState::Member { phase, has_entries } => {
+            plan_for_member(phase, has_entries, intent)
+        }
+    };
+
+    // Only an operator deletes entries, or a member that is meant to be forced.
+    let may_clear = matches!(directory, DirectoryState::Member { has_entries: false, .. })
+        && intent.force == ForceRequest::None;
+    for check in checks {
+        return match reports.get(&check) {
+            Some(Verdict::Passed) => continue,
+            Some(Verdict::Dismissed(_) | Verdict::Abandoned) if may_clear => Step::Clear,
+            Some(Verdict::Dismissed(reason)) => Step::Dismiss(reason.clone()),
+            Some(Verdict::Abandoned) | None => Step::Check(check),
+        };
+    }
+    last_step
+}
+
+/// The checks of a start in their order, and what follows if all pass.
+type Plan = (Vec<Check>, Step);
+
+/// A node that discarded data which it cannot write again would begin with an empty state.
+fn finish_work(work: Work, intent: Intent) -> Step {
+    match work {
+        Work::Clearing | Work::Import => Step::Discard,
+        Work::Restore if intent.has_backup => Step::Discard,
+        Work::Restore | Work::Conversion => Step::Refuse(Refusal::Unfinished(work)),
+    }
+}
+
+fn plan_for_empty(intent: Intent) -> Plan {
+    let check = match intent.mode {
+        _ if intent.force != ForceRequest::None => return refuse(Refusal::ForceWithoutData),
+        Mode::Join => Check::Discovery,
+        _ if intent.relocates => return refuse(Refusal::RelocateWithoutData),
+        Mode::Existing => Check::MemberList,
+        Mode::Bootstrap => Check::Bootstrap,
+    };
+    (vec![check], Step::Create)
+}
+
+fn plan_for_member(phase: Phase, has_entries: bool, intent: Intent) -> Plan {
+    let action = match (phase, intent.force) {
+        // Without entries, the checks may still find that the directory can be cleared.
+        (Phase::Dismissed, ForceRequest::None) if !has_entries => ForceAction::None,
+        (Phase::Dismissed, _) => return refuse(Refusal::Dismissed),
+        (Phase::Forcing, _) => ForceAction::Complete,
+        (_, ForceRequest::None) => ForceAction::None,
+        // Operators leave the setting in a unit file, where it would fork the cluster after the next
+        // power failure. A force begins a new epoch, so the current one cannot be left over.
+        (Phase::Forced, ForceRequest::Plain | ForceRequest::OtherEpoch) => ForceAction::Ignore,
+        (_, ForceRequest::Plain | ForceRequest::CurrentEpoch) => ForceAction::Begin,
+        (_, ForceRequest::OtherEpoch) => return refuse(Refusal::OtherEpoch),
+    };
+
+    let mut checks = Vec::new();
+    if phase == Phase::Restored {
+        checks.push(Check::RestoredMembers);
+    }
+    match action {
+        ForceAction::Begin => checks.push(Check::QuorumLost),
+        ForceAction::Complete => {}
+        ForceAction::None | ForceAction::Ignore => {
+            if phase != Phase::Created {
+                checks.extend([Check::NoCopy, Check::SoleVoter]);
+            }
+            if intent.mode == Mode::Join || intent.relocates {
+                checks.push(Check::Admission);
+            } else if intent.mode == Mode::Existing && phase != Phase::Created && !has_entries {
+                checks.push(Check::SameMember);
+            }
+        }
+    }
+
+    match phase {
+        Phase::Dismissed => (checks, Step::Refuse(Refusal::Dismissed)),
+        _ => (checks, Step::Run(action)),
+    }
+}
+
+fn refuse(refusal: Refusal) -> Plan {
+    (Vec::new(), Step::Refuse(refusal))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,380 @@
+//! Reads the data directory, and performs the steps of the [decision](super::decision) until the
+//! node may run.
+
+use std::sync::Arc;
+
+use balsa_raft_core::{Incarnation, Index, NodeId};
+use balsa_raft_net::{Identity, Peer};
+use balsa_raft_storage::{DirectoryId, LogStore, RecoveredLog};
+
+use super::decision::{
+    Check, DirectoryState, ForceAction, ForceRequest, Intent, Mode, Phase, Refusal, Reports, Step,
+    Verdict, next_step,
+};
+use super::initial_state::PreparedState;
+use super::join::JoinTask;
+use super::live_copy::{self, LostTail, OpenedLog};
+use super::port::PeerPort;
+use super::{OpenedNode, address, checks, force_new_cluster, initial_members, join, sole_voter};
+use crate::directory::{Origin, Owner};
+use crate::error::{ConfigError, ForceError, StartError};
+use crate::identity::{self, ClusterRecord, Force, Record, Stage};
+use crate::membership::{self, InitialMember, peers, peers_of};
+use crate::runtime::NodeRuntime;
+use crate::settings::{DEFAULT_PEER_URL, Settings, StartMode};
+use crate::space::{self, StateMeter};
+
+/// A member whose log is open.
+pub struct Member {
+    pub owner: Owner,
+    pub identity: Identity,
+    pub record: ClusterRecord,
+    pub recovered: RecoveredLog,
+    lost_tail: Option<LostTail>,
+}
+
+/// The member that a node with an empty directory is about to become.
+struct NewMember {
+    owner: Owner,
+    record: ClusterRecord,
+    initial_state: Option<PreparedState>,
+}
+
+struct Start {
+    settings: Settings,
+    runtime: NodeRuntime,
+    /// Identifies this run of the process.
+    incarnation: Incarnation,
+    directory: Directory,
+}
+
+/// The data directory, and what the start has found out since that last changed.
+struct Directory {
+    state: DirectoryState,
+    reports: Reports,
+    /// The record, as the start has found it.
+    record: Record,
+    /// A random number from which a new directory derives its id.
+    seed: u64,
+    new_member: Option<NewMember>,
+    member: Option<Member>,
+    log: Option<Box<dyn LogStore>>,
+    join_task: Option<JoinTask>,
+}
+
+/// Identifies the data directory, checks this node with its peers, and opens the log and snapshots.
+pub(crate) async fn open(
+    settings: Settings,
+    runtime: NodeRuntime,
+) -> Result<OpenedNode, StartError> {
+    space::free_space_for_start(&settings.data_dir, settings.disk_reserve);
+    settings.data_dir.sync_notes()?;
+    let incarnation = Incarnation(settings.random()?);
+    let mut start = Start { settings, runtime, incarnation, directory: Directory::default() };
+
+    start.read_directory().await?;
+    loop {
+        match next_step(start.directory.state, start.intent(), &start.directory.reports) {
+            Step::Check(check) => {
+                let verdict = Box::pin(start.check(check)).await?;
+                start.directory.reports.insert(check, verdict);
+            }
+            Step::Create => start.create_member().await?,
+            Step::Discard => {
+                let data_dir = start.settings.data_dir.clone();
+                start.runtime.blocking(move || data_dir.discard_unfinished()).await?;
+                start.read_directory().await?;
+            }
+            Step::Clear => {
+                start.settings.data_dir.begin_clearing()?;
+                start.read_directory().await?;
+            }
+            Step::Dismiss(reason) => {
+                identity::record_dismissal(&start.settings.data_dir, &reason)?;
+                return Err(checks::dismissed(&start.settings, reason));
+            }
+            Step::Refuse(refusal) => return Err(start.error(refusal)?),
+            Step::Run(force) => return start.finish(force).await,
+        }
+    }
+}
+
+impl Start {
+    /// Reads the directory, and opens its log if it has one. Forgets all earlier findings.
+    async fn read_directory(&mut self) -> Result<(), StartError> {
+        let data_dir = self.settings.data_dir.clone();
+        let record = Record::read(&data_dir)?;
+        let stage = record.stage;
+        self.directory = Directory { record, seed: self.settings.random()?, ..Default::default() };
+        if let Stage::Unfinished(work) = stage {
+            self.directory.state = DirectoryState::Unfinished(work);
+            return Ok(());
+        }
+
+        let id = data_dir.identify()?;
+        self.settings.complete_members(id.is_some() && stage != Stage::Restored)?;
+        let Some(DirectoryId { node, cluster, .. }) = id else { return Ok(()) };
+        let Some(record) = ClusterRecord::for_start(&self.directory.record, &self.settings) else {
+            self.directory.state = DirectoryState::Foreign;
+            return Ok(());
+        };
+
+        let phase = match record.force {
+            _ if identity::dismissal(&data_dir)?.is_some() => Phase::Dismissed,
+            Force::Begun => Phase::Forcing,
+            Force::Done => Phase::Forced,
+            Force::Off if stage == Stage::Restored => Phase::Restored,
+            Force::Off => Phase::Started,
+        };
+        PeerPort::check_is_free(&self.runtime.handle(), &self.settings).await?;
+        let owner = Owner { node, cluster, ..self.settings.bootstrap_owner()? };
+        self.open_member(owner, record, phase).await
+    }
+
+    /// Opens or creates the log of a member.
+    async fn open_member(
+        &mut self,
+        owner: Owner,
+        record: ClusterRecord,
+        phase: Phase,
+    ) -> Result<(), StartError> {
+        let OpenedLog { log, storage_id, lost_tail } = {
+            let data_dir = self.settings.data_dir.clone();
+            let store = self.settings.log_store.clone();
+            let snapshots = self.settings.snapshot_store.clone();
+            let (owner, seed) = (owner.clone(), self.directory.seed);
+            let open = move || live_copy::open_log(&data_dir, store, snapshots, &owner, seed);
+            self.runtime.blocking(open).await?
+        };
+
+        let identity = Identity { storage_id, ..self.identity(&owner, &record) };
+        let recovered = log.recovered().clone();
+        let member = Member { owner, identity, record, recovered, lost_tail };
+        use_recorded_members(&mut self.settings, &member)?;
+
+        let has_entries = member.recovered.log.last().index > Index::ZERO;
+        self.directory.state = DirectoryState::Member { phase, has_entries };
+        self.directory.reports.clear();
+        self.directory.member = Some(member);
+        self.directory.log = Some(log);
+        Ok(())
+    }
+
+    fn intent(&self) -> Intent {
+        let settings = &self.settings;
+        let epoch = self.directory.member.as_ref().map(|member| member.record.epoch);
+        Intent {
+            mode: match settings.start_mode {
+                StartMode::Bootstrap => Mode::Bootstrap,
+                StartMode::Existing => Mode::Existing,
+                StartMode::Join { .. } => Mode::Join,
+            },
+            force: match settings.force_from_epoch {
+                _ if !settings.forces_new_cluster => ForceRequest::None,
+                None => ForceRequest::Plain,
+                named if named == epoch => ForceRequest::CurrentEpoch,
+                Some(_) => ForceRequest::OtherEpoch,
+            },
+            relocates: !settings.relocated.is_empty(),
+            has_backup: settings
+                .initial_state
+                .as_ref()
+                .is_some_and(|state| state.origin() == Origin::Backup),
+        }
+    }
+
+    async fn check(&mut self, check: Check) -> Result<Verdict, StartError> {
+        let runtime = &self.runtime.handle();
+        let settings = &self.settings;
+        let member = self.directory.member.as_ref();
+        let member = || member.expect("this check is for a directory with a member");
+
+        match check {
+            Check::Bootstrap => {
+                let owner = settings.bootstrap_owner()?;
+                let others = peers(&owner.bootstrap.membership);
+                self.prepare_member(owner, ClusterRecord::new(settings), others).await
+            }
+            Check::MemberList => {
+                let (owner, cluster) = initial_members::wait_for_own_id(runtime, settings).await?;
+                let others = peers_of(&cluster.members);
+                self.prepare_member(owner, ClusterRecord::joining(&cluster), others).await
+            }
+            Check::Discovery => {
+                let (owner, record) = join::find_owner(runtime, settings).await?;
+                self.prepare_member(owner, record, Vec::new()).await
+            }
+            Check::RestoredMembers => checks::check_restored_members(settings, member()),
+            Check::NoCopy => checks::check_is_no_copy(runtime, settings, member()).await,
+            Check::SoleVoter => sole_voter::check_before_start(runtime, settings, member()).await,
+            Check::Admission => {
+                let task = self.directory.join_task.insert(JoinTask::new(settings, member()));
+                task.admit(runtime, settings).await
+            }
+            Check::SameMember => {
+                let identity = &member().identity;
+                Ok(initial_members::check_is_same_member(runtime, settings, identity).await)
+            }
+            Check::QuorumLost => {
+                force_new_cluster::check_quorum_is_lost(runtime, settings, member()).await
+            }
+        }
+    }
+
+    /// Checks that nothing speaks against creating this member. `others` are the members that may
+    /// know its id from an earlier directory.
+    async fn prepare_member(
+        &mut self,
+        mut owner: Owner,
+        record: ClusterRecord,
+        others: Vec<Peer>,
+    ) -> Result<Verdict, StartError> {
+        let runtime = &self.runtime.handle();
+        let settings = &self.settings;
+        let initial_state =
+            PreparedState::new(&self.runtime, settings, &mut owner, &record).await?;
+        PeerPort::check_is_free(runtime, settings).await?;
+
+        let identity = self.identity(&owner, &record);
+        let (bootstrap_check, peer_check) = tokio::join!(
+            initial_members::check_bootstrap(runtime, settings, &owner),
+            initial_members::check_unknown_to_peers(runtime, settings, &identity, others)
+        );
+        bootstrap_check.and(peer_check)?;
+
+        self.directory.new_member = Some(NewMember { owner, record, initial_state });
+        Ok(Verdict::Passed)
+    }
+
+    async fn create_member(&mut self) -> Result<(), StartError> {
+        let NewMember { owner, record, initial_state } =
+            self.directory.new_member.take().expect("a check has prepared the member");
+        let data_dir = self.settings.data_dir.clone();
+
+        if let Some(state) = initial_state {
+            let (owner, seed) = (owner.clone(), self.directory.seed);
+            self.runtime.blocking(move || state.write(&owner, seed)).await?;
+        } else {
+            identity::begin_member(&data_dir, &record)?;
+        }
+        self.open_member(owner, record.clone(), Phase::Created).await?;
+        // This drops the announced id, so that a node that loses its log loses its id too.
+        Ok(record.save(&data_dir)?)
+    }
+
+    /// The error for a refusal, unless the directory cannot be read.
+    fn error(&self, refusal: Refusal) -> Result<StartError, StartError> {
+        let Settings { data_dir, application, .. } = &self.settings;
+        let directory = data_dir.display().to_string();
+        let recorded = self.directory.record.cluster.clone();
+        let recorded = recorded.unwrap_or_else(|| ClusterRecord::new(&self.settings));
+
+        Ok(match refusal {
+            Refusal::Unfinished(work) => data_dir.unfinished_error(work).into(),
+            Refusal::OtherApplication => {
+                let (found, expected) = (recorded.application, *application);
+                ConfigError::OtherApplication { directory, found, expected }.into()
+            }
+            Refusal::ForceWithoutData => ForceError::NoData { directory }.into(),
+            Refusal::RelocateWithoutData => ConfigError::RelocateWithoutData { directory }.into(),
+            Refusal::OtherEpoch => ForceError::OtherEpoch { current: recorded.epoch }.into(),
+            Refusal::Dismissed => match identity::dismissal(data_dir)? {
+                Some(reason) => checks::dismissed(&self.settings, reason),
+                None => data_dir.rejected("it has changed during the start: start again").into(),
+            },
+        })
+    }
+
+    /// Opens what a node needs besides its log.
+    async fn finish(self, force: ForceAction) -> Result<OpenedNode, StartError> {
+        let has_backup = self.intent().has_backup;
+        let Start { mut settings, runtime, directory, .. } = self;
+        let Directory { state, seed, member, log, mut join_task, .. } = directory;
+        let (member, log) = member.zip(log).expect("only a member runs");
+        if has_backup && !matches!(state, DirectoryState::Member { phase: Phase::Created, .. }) {
+            tracing::warn!("ignoring the backup: this node already has data");
+        }
+
+        // A member that is its own quorum had nobody to ask. It changes its address once it leads.
+        if join_task.is_none()
+            && (!settings.join_urls().is_empty()
+                || !settings.relocated.is_empty()
+                || address::must_move(&settings, &member, force.takes_effect())?)
+        {
+            join_task = Some(JoinTask::new(&settings, &member));
+        }
+
+        let port = PeerPort::bind(&runtime.handle(), &settings).await?;
+        // From now on the directory no longer counts as restored, or as a former application's.
+        member.record.save(&settings.data_dir)?;
+
+        let snapshots = match settings.snapshot_store.take() {
+            Some(snapshots) => snapshots,
+            None => {
+                let (data_dir, reserve) = (settings.data_dir.clone(), settings.disk_reserve);
+                runtime.blocking(move || data_dir.open_snapshots(reserve)).await?
+            }
+        };
+        let Member { owner, identity, record, lost_tail, .. } = member;
+        Ok(OpenedNode {
+            settings,
+            runtime,
+            owner,
+            seed,
+            identity,
+            record,
+            force,
+            lost_tail,
+            port,
+            join_task,
+            log,
+            state_meter: StateMeter::Snapshots { store: Arc::clone(&snapshots), measured: None },
+            snapshots,
+        })
+    }
+
+    /// The identity of a member that has no log yet.
+    fn identity(&self, owner: &Owner, record: &ClusterRecord) -> Identity {
+        let lineage = record.lineage(owner.cluster);
+        Identity { lineage, node: owner.node, incarnation: self.incarnation, storage_id: 0 }
+    }
+}
+
+impl Default for Directory {
+    fn default() -> Directory {
+        Directory {
+            state: DirectoryState::Empty,
+            reports: Reports::new(),
+            record: Record::default(),
+            seed: 0,
+            new_member: None,
+            member: None,
+            log: None,
+            join_task: None,
+        }
+    }
+}
+
+/// Completes the settings with the addresses in a member's log.
+fn use_recorded_members(settings: &mut Settings, member: &Member) -> Result<(), StartError> {
+    let log = &member.recovered.log;
+    let members = membership::members(log.membership());
+    let Some(own) = members.get(&member.owner.node) else { return Ok(()) };
+
+    // A member that restarts without its settings must still be reachable.
+    let has_address = settings.listens_at_own_urls && own.peer_urls != [DEFAULT_PEER_URL];
+    if !settings.forces_new_cluster && (members.len() > 1 || has_address) {
+        settings.listen_by_default(&own.peer_urls)?;
+    }
+
+    // Discovery runs only for an empty directory, but its result is needed until the cluster forms.
+    if log.last().index == Index::ZERO && !settings.stores_initial_member_names {
+        let named = |(id, InitialMember { peer_urls, .. }): (NodeId, InitialMember)| {
+            let is_own = id == member.owner.node;
+            let name = if is_own { settings.name.clone() } else { peer_urls.join(",") };
+            InitialMember { name, peer_urls }
+        };
+        settings.initial_members = members.into_iter().map(named).collect();
+    }
+    Ok(())
+}
