@@ -100,6 +100,12 @@ function describe(event: ClusterEvent): [topic: string, tone: Tone, text: string
   switch (event.kind) {
     case "KIND_STARTED":
       return ["Start", "plain", `${reporters} started with version ${detail}`];
+    case "KIND_ENTRIES_LOST":
+      return [
+        "Start",
+        "warn",
+        `${reporters} started from a log that ends early, as a copy of a running member does: ${detail}`,
+      ];
     case "KIND_ELECTED": {
       const previous = subject && subject !== reporters ? `, replacing ${subject}` : "";
       const term = count(int(event.term));

@@ -28,6 +28,9 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 pub fn start(client: Backend, metrics: Arc<Metrics>) -> impl Future<Output = ()> {
     let timeline = Arc::clone(metrics.timeline());
     timeline.set_member(client.header().member, "");
+    if let Some(lost) = client.cluster().replica().lost_tail {
+        timeline.record_event(event(Kind::EntriesLost, None, &lost.to_string()));
+    }
     client
         .serve_timeline(move |report| Ok(timeline.receive(decode(report)?).encode_to_vec().into()));
 

@@ -99,6 +99,9 @@ pub mod event {
         /// The alarm `detail` of `subject` was raised or cleared.
         AlarmRaised = 10,
         AlarmCleared = 11,
+        /// The reporter, as the only member, started from a log that had lost its end. `detail` says
+        /// which entries.
+        EntriesLost = 12,
     }
     impl Kind {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -119,6 +122,7 @@ pub mod event {
                 Self::MemberRemoved => "KIND_MEMBER_REMOVED",
                 Self::AlarmRaised => "KIND_ALARM_RAISED",
                 Self::AlarmCleared => "KIND_ALARM_CLEARED",
+                Self::EntriesLost => "KIND_ENTRIES_LOST",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -136,6 +140,7 @@ pub mod event {
                 "KIND_MEMBER_REMOVED" => Some(Self::MemberRemoved),
                 "KIND_ALARM_RAISED" => Some(Self::AlarmRaised),
                 "KIND_ALARM_CLEARED" => Some(Self::AlarmCleared),
+                "KIND_ENTRIES_LOST" => Some(Self::EntriesLost),
                 _ => None,
             }
         }
