@@ -187,6 +187,13 @@ impl<'a> Cluster<'a> {
         &self.client.inner.replica
     }
 
+    /// This node's state, without any check of permissions.
+    // For the simulation, and not part of the API.
+    #[doc(hidden)]
+    pub fn state(self) -> &'a KvReader {
+        &self.client.inner.reader
+    }
+
     async fn change(self, change: MemberChange) -> Result<CommittedChange, Error> {
         let detail = match &change {
             MemberChange::Add { peer_urls, .. } => format!("member at {}", peer_urls.join(",")),

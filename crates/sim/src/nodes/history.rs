@@ -28,7 +28,8 @@ pub struct HistoryId {
     pub cluster: u64,
     /// The epoch.
     pub epoch: u64,
-    /// Tells the restores of one backup apart; 0 without a restore. Nodes do not know it.
+    /// Tells apart the restores of one backup, or of copied directories; 0 without a restore. Nodes
+    /// do not know it.
     pub restore: u64,
 }
 

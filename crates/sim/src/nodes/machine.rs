@@ -13,8 +13,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use balsa_node::NodeStartError;
 use balsa_raft_core::NodeId;
+use balsa_raft_driver::OpenError;
 use balsa_raft_replica::{NodeError, StartError};
+use balsa_raft_storage::StorageError;
 use balsa_raft_storage::testing::{Outage, SimFiles};
 use tokio::time::sleep;
 
@@ -42,6 +45,8 @@ pub(super) struct Settings {
     /// Names and new URLs.
     pub relocated: Vec<(String, String)>,
     pub force: bool,
+    /// The epoch that [`Settings::force`] names.
+    pub force_from_epoch: Option<u64>,
     pub priority: u32,
     pub snapshot_entries: u64,
 }
@@ -62,6 +67,8 @@ pub(super) struct Machine {
     pub member: Cell<Option<NodeId>>,
     /// Whether its last start had [`Settings::force`], so that the next one would ignore it.
     pub was_forced: Cell<bool>,
+    /// Whether its directory is a live copy that its node may reject as corrupt.
+    pub may_be_corrupt: Cell<bool>,
     /// For the viewer.
     pub is_partitioned: Cell<bool>,
     /// The member that was told that it must never run again with this directory.
@@ -92,6 +99,8 @@ pub(super) enum ComplaintKind {
     /// The member must never run again.
     Dismissed,
     NotForced,
+    /// The files do not fit together.
+    Corrupt,
     Other,
 }
 
@@ -118,6 +127,7 @@ impl Machine {
             history: Cell::new(None),
             member: Cell::new(None),
             was_forced: Cell::new(false),
+            may_be_corrupt: Cell::new(false),
             is_partitioned: Cell::new(false),
             dismissed: Cell::new(None),
         }
@@ -194,6 +204,7 @@ impl Machine {
         self.history.set(history);
         self.standing.set(Standing::Damaged);
         self.dismissed.set(None);
+        self.may_be_corrupt.set(false);
     }
 
     /// Turns the machine off, and gives it an empty disk.
@@ -241,13 +252,14 @@ enum Exit {
 
 async fn serve(world: &World, machine: &Machine, process: &Process) -> Exit {
     let is_forced = machine.settings.borrow().force;
-    let (service, node) = match process.start(world, machine).await {
+    let (running, node) = match process.start(world, machine).await {
         Ok(started) => started,
         Err(error) => return error.into(),
     };
     machine.history.set(Some(node.history));
     machine.member.set(Some(node.member));
     machine.was_forced.set(is_forced);
+    machine.may_be_corrupt.set(false);
     world.trace(machine.id, "started", format!("member {:x} of {}", node.member, node.history));
     world.reach(machine.id, Milestone::Started);
 
@@ -260,11 +272,11 @@ async fn serve(world: &World, machine: &Machine, process: &Process) -> Exit {
     };
     tokio::select! {
         biased;
-        ending = service.wait() => return ending.into(),
+        ending = running.wait() => return ending.into(),
         () = process.stopping.cancelled() => {}
         () = become_ready => {}
     }
-    service.stop().await.into()
+    running.stop().await.into()
 }
 
 fn on_ready(world: &World, machine: &Machine, node: &Node) {
@@ -302,9 +314,12 @@ fn handle_exit(world: &World, machine: &Machine, exit: Exit) {
         Exit::Complaint(complaint) => {
             world.count("errors for the operator");
             world.trace(machine.id, "reports", complaint.message.clone());
-            let is_needless_force =
-                complaint.kind == ComplaintKind::NotForced && machine.settings.borrow().force;
-            if machine.standing.get() != Standing::Damaged && !is_needless_force {
+            let is_expected = match complaint.kind {
+                ComplaintKind::Corrupt => machine.may_be_corrupt.get(),
+                ComplaintKind::NotForced if machine.settings.borrow().force => true,
+                _ => machine.standing.get() == Standing::Damaged,
+            };
+            if !is_expected {
                 world.fail(machine.id, property::NO_FALSE_ALARMS, complaint.message.clone());
             }
             if complaint.kind == ComplaintKind::Dismissed {
@@ -315,14 +330,17 @@ fn handle_exit(world: &World, machine: &Machine, exit: Exit) {
     }
 }
 
-impl From<StartError> for Exit {
-    fn from(error: StartError) -> Exit {
+impl From<NodeStartError> for Exit {
+    fn from(error: NodeStartError) -> Exit {
         let message = error.to_string();
+        let NodeStartError::Replica(error) = error else { return Exit::Failure(message) };
         let kind = match error {
             StartError::Cancelled => return Exit::Stopped,
             StartError::Ended(ending) => return Exit::from(Err(ending)),
             StartError::Dismissed { .. } => ComplaintKind::Dismissed,
             StartError::NotForced(_) => ComplaintKind::NotForced,
+            StartError::Storage(StorageError::Corrupt { .. })
+            | StartError::Open(OpenError::Restore(_)) => ComplaintKind::Corrupt,
             StartError::Config(_) | StartError::Join(_) => ComplaintKind::Other,
             error if error.needs_operator() => ComplaintKind::Other,
             _ => return Exit::Failure(message),

@@ -2,21 +2,23 @@
 //!
 //! The operator stays within what nodes can detect (docs/adr/0033-identity.md), and destroys a quorum
 //! only to force or restore afterwards. So it makes a new mistake only when the last one is
-//! repaired. Faults continue meanwhile, except around a rollback, a clone and a repeated restore,
-//! which only a healthy cluster is sure to notice.
+//! repaired. Faults continue meanwhile, except around a copy, a rollback, a clone and a repeated
+//! restore, which only a healthy cluster is sure to notice.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use balsa_raft_core::{Index, NodeId};
 use balsa_raft_storage::testing::{Outage, SimFiles};
 use tokio::time::timeout;
 
+use super::copies::LiveCopy;
 use super::history::{HistoryId, Origin};
 use super::machine::{Machine, Settings, Standing};
-use super::operator::{Operator, Style, url};
+use super::operator::{Operator, RECOVERY_TIMEOUT, Style, url};
 use super::process::Backup;
 use super::property;
+use super::world::World;
 
 /// How long a node in a healthy cluster may take to notice a mistake.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,10 +44,14 @@ pub(super) enum Mistake {
     Restore,
     /// Gives a node or the cluster the address of the second cluster.
     Misdirect,
+    /// Puts back snapshots of all volumes, which were taken at different times.
+    RestoreVolumes,
+    /// Copies the files of the only member while it runs, and later starts it from that copy.
+    StartFromLiveCopy,
 }
 
 impl Mistake {
-    pub const ALL: [Mistake; 10] = [
+    pub const OF_A_CLUSTER: [Mistake; 11] = [
         Mistake::Wipe,
         Mistake::RollBack,
         Mistake::Clone,
@@ -56,19 +62,21 @@ impl Mistake {
         Mistake::Force,
         Mistake::Restore,
         Mistake::Misdirect,
+        Mistake::RestoreVolumes,
     ];
+    pub const OF_A_SOLE_MEMBER: [Mistake; 1] = [Mistake::StartFromLiveCopy];
 
     /// In how many of a hundred runs the operator makes this mistake. Those that can lose data are
     /// in most.
     pub fn percent_of_runs(self) -> u64 {
         match self {
-            Mistake::Wipe | Mistake::RollBack | Mistake::Force => 70,
+            Mistake::Wipe | Mistake::RollBack | Mistake::Force | Mistake::StartFromLiveCopy => 70,
             _ => 35,
         }
     }
 }
 
-/// An operator of at least three voters, with its copies and its other machines.
+/// An operator, with its copies and its other machines.
 pub(super) struct CarelessOperator<'a> {
     operator: &'a Operator<'a>,
     /// The machine for clones.
@@ -87,6 +95,8 @@ struct DirectoryCopy {
     disk: SimFiles,
     history: HistoryId,
     log_end: Index,
+    /// Whether its files are from different moments.
+    is_live: bool,
 }
 
 impl<'a> CarelessOperator<'a> {
@@ -144,13 +154,17 @@ impl<'a> CarelessOperator<'a> {
             Mistake::Force => self.force(target),
             Mistake::Restore => self.restore(target).await,
             Mistake::Misdirect => self.misdirect(target).await,
+            Mistake::RestoreVolumes => self.restore_volumes().await,
+            Mistake::StartFromLiveCopy => self.start_from_live_copy(target).await,
         }
     }
 
     /// Copies a member's directory, and takes a backup from it.
     pub async fn save_copies(&mut self, machine: &Machine) {
         if self.operator.is_in_order() && self.operator.is_healthy() {
-            self.copies.insert(machine.id, DirectoryCopy::of(machine));
+            if let Some(copy) = DirectoryCopy::take(self.operator.world, machine).await {
+                self.copies.insert(machine.id, copy);
+            }
             self.take_backup(machine).await;
         }
     }
@@ -172,8 +186,13 @@ impl<'a> CarelessOperator<'a> {
         // The rollback of a leader is one across an election.
         let leader = operator.leader().map(|leader| leader.id);
         let mut candidates = [target].into_iter().chain(operator.cluster);
-        let target = candidates.find(|it| Some(it.id) != leader).expect("there is a follower");
-        let copy = self.copies.remove(&target.id).unwrap_or_else(|| DirectoryCopy::of(target));
+        let target =
+            candidates.find(|machine| Some(machine.id) != leader).expect("there is a follower");
+        let copy = match self.copies.remove(&target.id) {
+            None => DirectoryCopy::take(world, target).await,
+            saved => saved,
+        };
+        let Some(copy) = copy else { return };
 
         // The leader must know that the member has had more. An election may still hide the
         // rollback, so the others must have everything that is committed.
@@ -194,6 +213,7 @@ impl<'a> CarelessOperator<'a> {
         let volume = target.disk.borrow().clone();
         let member = target.member.get();
         target.replace_disk(world, copy.disk, Some(copy.history));
+        target.may_be_corrupt.set(copy.is_live);
         target.restart(world, Outage::Kill, Duration::ZERO);
         if Some(copy.history) != world.current.get() {
             return;
@@ -210,6 +230,85 @@ impl<'a> CarelessOperator<'a> {
             target.standing.set(Standing::Confirmed);
             self.start_soon(target);
         }
+    }
+
+    /// The snapshots are from one term. Otherwise that term could get a second leader, and two
+    /// entries with the same index and term could differ.
+    async fn restore_volumes(&mut self) {
+        let operator = self.operator;
+        let Operator { world, cluster, .. } = *operator;
+        operator.recover().await;
+        let origin = acknowledged_now(world);
+
+        let mut volumes = Vec::new();
+        let mut terms = BTreeSet::new();
+        let first = world.below(cluster.len() as u64) as usize;
+        for machine in cluster.iter().cycle().skip(first).take(cluster.len()) {
+            volumes.push((machine, machine.copy_disk()));
+            terms.insert(machine.node().map(|node| node.status().hard_state.term));
+            world.pause(0, 1500).await;
+        }
+        if terms.len() > 1 || !operator.is_healthy() {
+            return;
+        }
+
+        world.count("restores of all volumes");
+        let history = self.begin_history(origin);
+        for (machine, volume) in volumes {
+            machine.replace_disk(world, volume, Some(history));
+            machine.restart(world, Outage::Kill, world.duration(0, 4000));
+        }
+        // The member with the newest volume may find that the others have gone on without it.
+        let has_reacted =
+            |machine: &Machine| machine.complaint().is_some() || machine.ready_node().is_some();
+        if !world.wait_for(RECOVERY_TIMEOUT, || cluster.iter().all(has_reacted)).await {
+            operator.give_up("a restored volume neither serves nor reports an error").await;
+        }
+    }
+
+    async fn start_from_live_copy(&mut self, machine: &Machine) {
+        let operator = self.operator;
+        let world = operator.world;
+        operator.recover().await;
+        let origin = acknowledged_now(world);
+        let copy = LiveCopy::take(world, machine).await;
+        world.pause(0, 1000).await;
+
+        world.count("live copies of a sole member");
+        machine.turn_off(world, Outage::Kill);
+        let original = machine.disk.borrow().clone();
+        // kubeadm copies it over the original, whose later files then remain.
+        let is_mixed = world.percent(50);
+        let target = if is_mixed { machine.copy_disk() } else { SimFiles::new(world.bits()) };
+        let may_be_corrupt = copy.has_raced || is_mixed && copy.lacks_files_of(machine);
+        machine.replace_disk(world, copy.write_to(&target), Some(self.begin_history(origin)));
+        machine.standing.set(Standing::New);
+        machine.may_be_corrupt.set(may_be_corrupt);
+        machine.restart(world, Outage::Kill, Duration::ZERO);
+
+        let has_reacted = || machine.complaint().is_some() || machine.ready_node().is_some();
+        if !world.wait_for(DETECTION_TIMEOUT, has_reacted).await {
+            operator.give_up("a live copy neither serves nor reports an error").await;
+        }
+        if machine.complaint().is_some() {
+            world.count("live copies of a sole member rejected");
+            world.trace(machine.id, "operator", "puts the original back".to_owned());
+            world.origin.set(None);
+            machine.replace_disk(world, original, Some(origin.parent));
+            machine.standing.set(Standing::New);
+            self.start_soon(machine);
+        }
+    }
+
+    /// Announces a history that has the lineage of its parent, and returns its id.
+    fn begin_history(&mut self, origin: Origin) -> HistoryId {
+        let world = self.operator.world;
+        // No node could tell that an earlier copy belongs to another history.
+        self.copies.clear();
+        let history = HistoryId { restore: world.tick(), ..origin.parent };
+        world.restores.borrow_mut().insert(history.cluster, history.restore);
+        world.origin.set(Some(origin));
+        history
     }
 
     async fn start_clone(&self, original: &Machine) {
@@ -264,13 +363,12 @@ impl<'a> CarelessOperator<'a> {
         let (Some(parent), Some(member)) = (world.current.get(), survivor.member.get()) else {
             return;
         };
-        if survivor.was_forced.get() {
-            return self.start_soon(survivor);
-        }
 
         world.count("forces");
         self.start_soon(survivor);
+        let names_epoch = survivor.was_forced.get() || world.percent(20);
         survivor.settings.borrow_mut().force = true;
+        survivor.settings.borrow_mut().force_from_epoch = names_epoch.then_some(parent.epoch);
         let revision = world.history(parent).shown_by(member);
         world.origin.set(Some(Origin { parent, revision }));
 
@@ -373,12 +471,27 @@ impl<'a> CarelessOperator<'a> {
 }
 
 impl DirectoryCopy {
-    fn of(machine: &Machine) -> DirectoryCopy {
-        let node = machine.node().expect("all nodes of a healthy cluster are running");
-        DirectoryCopy {
-            disk: machine.copy_disk(),
+    /// Takes a snapshot of the volume, or copies its files. `None` if the node is not running.
+    async fn take(world: &World, machine: &Machine) -> Option<DirectoryCopy> {
+        let is_live = world.percent(40);
+        let disk = if is_live {
+            world.count("live copies of a member with peers");
+            LiveCopy::take(world, machine).await.write_to(&SimFiles::new(world.bits()))
+        } else {
+            machine.copy_disk()
+        };
+        let node = machine.node()?;
+        Some(DirectoryCopy {
+            disk,
             history: node.history,
             log_end: node.status().last.index,
-        }
+            is_live,
+        })
     }
+}
+
+/// The point of the current history up to which all writes are acknowledged.
+fn acknowledged_now(world: &World) -> Origin {
+    let parent = world.current.get().expect("a healthy cluster has a history");
+    Origin { parent, revision: world.history(parent).acknowledged() }
 }

@@ -12,13 +12,14 @@
 //! |---|---|
 //! | `process`, `machine` | one run of a real node; its disk, settings and supervisor |
 //! | `clients`, `leases` | writes, reads, watches and users; leases and a lock |
-//! | `faults`, `mistakes`, `operator` | what goes wrong, and the repairs that the errors ask for |
+//! | `faults`, `mistakes`, `copies`, `operator` | what goes wrong, and the repairs that the errors ask for |
 //! | `history` | the checks of [`property`] |
 //! | `run`, `scenarios` | a random run; directed tests |
 //! | `world`, `recorder` | what the tasks share; the trace |
 
 pub mod cli;
 mod clients;
+mod copies;
 mod faults;
 mod history;
 mod leases;
@@ -52,8 +53,9 @@ pub mod property {
     /// Nodes with the same cluster id and epoch show the same change in each revision, and nodes
     /// that differ in these exchange no frame.
     pub const SAME_HISTORY: &str = "members that accept each other have the same history";
-    /// Each history is linearizable. A new one begins only with a force or a restore, and has all
-    /// that the forced member had shown, or that the backup holds.
+    /// Each history is linearizable. A new one begins only with a force, a restore or copies that
+    /// are put back, and has all that the forced member had shown, that the backup holds, or that was
+    /// acknowledged before the copying began.
     pub const ACKNOWLEDGED_WRITES: &str = "acknowledged writes are kept";
     /// This holds across restarts.
     pub const MONOTONIC_REVISIONS: &str = "a ready member's revision never goes back";

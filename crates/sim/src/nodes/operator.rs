@@ -19,7 +19,7 @@ use super::world::World;
 use super::{faults, property};
 
 /// How long a cluster without faults may take to become healthy, repairs included.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the operator waits for the response to a command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time between two rounds of repairs.

@@ -1,25 +1,20 @@
-//! Starts and crashes a real node, and restores its directory. These are the steps of `balsa-node`,
-//! with the state in memory, and with the environment, the files and the transport of the simulation.
+//! Starts and crashes a real node, and restores its directory. Both go through `balsa-node`'s builder,
+//! with the environment, the files and the transport of the simulation.
 
 use std::cell::{Cell, OnceCell};
-use std::io::Cursor;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, UNIX_EPOCH};
 
-use balsa_kv_service::{AuthSettings, Client, Error, KvService, KvSettings};
-use balsa_kv_statemachine::backup::import;
-use balsa_kv_statemachine::{KvReader, KvStateMachine, LeaseId};
+use balsa_kv_service::{AuthSettings, Client, Error};
+use balsa_kv_statemachine::{KvReader, LeaseId};
+use balsa_node::backup::RestoreSource;
+use balsa_node::{NodeBuilder, NodeStartError};
 use balsa_raft_core::{NodeId, Random, Status};
-use balsa_raft_net::MemberStatus;
-use balsa_raft_replica::directory::{DataDir, Owner, Restore};
+use balsa_raft_net::{Epoch, Lineage, MemberStatus};
+use balsa_raft_replica::DataDir;
 use balsa_raft_replica::environment::SimulatedProcess;
-use balsa_raft_replica::identity::ClusterRecord;
-use balsa_raft_replica::membership::restored_cluster_id;
-use balsa_raft_replica::{BoxError, Builder, StartError};
-use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
-use balsa_raft_storage::{RawStateMachine, StateStore, StorageError};
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 
@@ -55,7 +50,7 @@ pub(super) struct Node {
 
 /// A backup, and the point in a history that it holds.
 pub(super) struct Backup {
-    file: Vec<u8>,
+    file: Bytes,
     pub origin: Origin,
     /// It may have more than its origin says, but no later revision than this.
     pub max_revision: i64,
@@ -83,28 +78,20 @@ impl Process {
         &self,
         world: &World,
         machine: &Machine,
-    ) -> Result<(KvService, Rc<Node>), StartError> {
+    ) -> Result<(balsa_node::Node, Rc<Node>), NodeStartError> {
         let builder = builder(machine, &machine.settings.borrow())
             .environment(self.simulated.environment())
             .transport(world.network.transport(&self.url))
             .cancel_start_with(self.stopping.clone());
-        let start = async move {
-            let opened = builder.open().await?;
-            let store = empty_store()?;
-            let state = KvStateMachine::open(Arc::clone(&store), opened.bootstrap())?;
-            let reader = state.reader();
-            let auth = AuthSettings { bcrypt_cost: 4, ..AuthSettings::default() };
-            let settings = KvSettings { auth, ..KvSettings::default() };
-            let service = KvService::start(opened, state, store, settings).await?;
-            Ok::<_, StartError>((service, reader))
-        };
-        let (service, reader) =
-            self.simulated.spawn(start).await.expect("the start has panicked")?;
+        let running =
+            self.simulated.spawn(builder.launch()).await.expect("the start has panicked")?;
 
-        let client = service.client();
+        let client = running.client();
         let header = client.header();
-        let record = ClusterRecord::read(&DataDir::new(machine.disk.borrow().clone()))?;
-        let epoch = record.expect("a node that has started has a record").epoch.0;
+        let Lineage { epoch: Epoch(epoch), .. } = client.cluster().replica().lineage;
+        if client.cluster().replica().lost_tail.is_some() {
+            world.count("starts from a log without its tail");
+        }
         let restore = match machine.history.get() {
             Some(known) if known.cluster == header.cluster => known.restore,
             _ => world.restores.borrow().get(&header.cluster).copied().unwrap_or_default(),
@@ -113,13 +100,13 @@ impl Process {
             machine: machine.id,
             member: header.member,
             history: HistoryId { cluster: header.cluster, epoch, restore },
+            reader: client.cluster().state().clone(),
             client,
-            reader,
             is_ready: Cell::new(false),
             has_written: Cell::new(false),
             ended: self.ended.clone(),
         };
-        Ok((service, Rc::clone(self.node.get_or_init(|| Rc::new(node)))))
+        Ok((running, Rc::clone(self.node.get_or_init(|| Rc::new(node)))))
     }
 
     /// Ends the process at once. The caller decides what its disk keeps.
@@ -168,7 +155,7 @@ impl Node {
         while let Some(chunk) = self.call(chunks.next()).await? {
             file.extend_from_slice(&chunk);
         }
-        Ok(Backup { file, origin, max_revision: self.reader.view().revision() })
+        Ok(Backup { file: file.into(), origin, max_revision: self.reader.view().revision() })
     }
 
     pub fn describe(&self) -> String {
@@ -193,34 +180,15 @@ pub(super) fn restore(
         initial_members: members.to_vec(),
         ..Settings::default()
     };
-    let builder = builder(machine, &settings);
-    write_restored(builder.settings(), backup, world.bits()).expect("restore a backup")
+    let process = SimulatedProcess::new(world.bits(), UNIX_EPOCH + world.now());
+    let builder = builder(machine, &settings).environment(process.environment());
+    let source = RestoreSource::Bytes(backup.file.clone());
+    builder.restore(&source, 0).expect("restore a backup").cluster
 }
 
-fn write_restored(
-    settings: &balsa_raft_replica::Settings,
-    backup: &Backup,
-    seed: u64,
-) -> Result<u64, BoxError> {
-    let data_dir = &settings.data_dir;
-    let owner = settings.bootstrap_owner()?;
-    let restore = Restore::begin(data_dir)?;
-    let membership = owner.bootstrap.membership.clone();
-    let mut state = import(Cursor::new(&backup.file), empty_store()?, membership, 0)?.machine;
-
-    let mut sink = data_dir.open_snapshots(settings.disk_reserve)?.create()?;
-    let covered = state.prepare_snapshot()?.run(sink.as_mut())?;
-    sink.finish(covered.clone())?;
-
-    let cluster = restored_cluster_id(owner.cluster, state.reader().view().state_hash()?.0);
-    ClusterRecord::new(settings).save(data_dir)?;
-    data_dir.create_log_after(covered, None, &Owner { cluster, ..owner }, seed)?;
-    restore.finish()?;
-    Ok(cluster)
-}
-
-fn builder(machine: &Machine, settings: &Settings) -> Builder {
-    let mut builder = Builder::new()
+fn builder(machine: &Machine, settings: &Settings) -> NodeBuilder {
+    let mut builder = balsa_node::Node::builder()
+        .auth(AuthSettings { bcrypt_cost: 4, ..AuthSettings::default() })
         .name(&settings.name)
         .data_dir(DataDir::new(machine.disk.borrow().clone()))
         .advertise_peer([&settings.url])
@@ -239,11 +207,10 @@ fn builder(machine: &Machine, settings: &Settings) -> Builder {
         builder = builder.join_existing();
     }
     if settings.force {
-        builder = builder.force_new_cluster();
+        builder = match settings.force_from_epoch {
+            Some(epoch) => builder.force_from_epoch(Epoch(epoch)),
+            None => builder.force_new_cluster(),
+        };
     }
     settings.relocated.iter().fold(builder, |builder, (name, url)| builder.relocate(name, [url]))
-}
-
-fn empty_store() -> Result<Arc<dyn StateStore>, StorageError> {
-    Ok(Arc::new(MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES)?))
 }

@@ -38,15 +38,17 @@ impl Plan {
     pub fn new(mut random: Random) -> Plan {
         let style = if random.percent(50) { Style::Join } else { Style::InitialMembers };
         let voters = match random.below(20) {
-            0 => 1,
-            1..4 => 5,
+            0..2 => 1,
+            2..5 => 5,
             _ => 3,
         };
         let snapshot_entries = if random.percent(60) { random.between(10, 100) } else { 100_000 };
         let faults = Fault::ALL.into_iter().filter(|_| random.percent(60)).collect();
-        let is_careless = voters > 1 && random.percent(90);
+        let is_careless = random.percent(90);
         let is_made = |mistake: &Mistake| is_careless && random.percent(mistake.percent_of_runs());
-        let mistakes = Mistake::ALL.into_iter().filter(is_made);
+        let possible =
+            if voters == 1 { &Mistake::OF_A_SOLE_MEMBER[..] } else { &Mistake::OF_A_CLUSTER[..] };
+        let mistakes = possible.iter().copied().filter(is_made);
         Plan { style, voters, snapshot_entries, faults, mistakes: mistakes.collect() }
     }
 
