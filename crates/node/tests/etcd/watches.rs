@@ -79,6 +79,8 @@ impl RandomRequests {
         let is_awaited = true;
         let mut requests =
             RandomRequests { random, kv, leases, watches, revision, ids, is_awaited, record };
+        // Otherwise the first write would race with the creation of the first watch.
+        requests.record_events().await;
         for _ in 0..400 {
             requests.step().await;
             requests.record_events().await;
