@@ -227,9 +227,12 @@ fn broken_message(message: &str) -> Option<Status> {
     let flag = "protocol error: received message with invalid compression flag: ";
 
     if message.starts_with("failed to decode Protobuf message: ") {
-        let text =
-            "grpc: error unmarshalling request: proto: cannot parse invalid wire-format data";
-        Some(Status::internal(text))
+        let cause = if message.ends_with("data is not UTF-8 encoded") {
+            "string field contains invalid UTF-8"
+        } else {
+            "proto: cannot parse invalid wire-format data"
+        };
+        Some(Status::internal(format!("grpc: error unmarshalling request: {cause}")))
     } else if message == "Unexpected EOF decoding stream." {
         Some(Status::unknown("unexpected EOF"))
     } else if message.starts_with("protocol error: received message with compressed-flag") {

@@ -11,6 +11,7 @@ use prost::Message;
 use super::Row;
 use balsa_testkit::process::methods::framed;
 
+const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
 
@@ -127,9 +128,14 @@ fn logins() -> Vec<Row> {
     let login = |name: &str, password: &str| {
         let login = AuthenticateRequest { name: name.into(), password: password.into() };
         let body = framed(0, &login.encode_to_vec());
-        Row::post(format!("login: {name:?}"), "/etcdserverpb.Auth/Authenticate", body)
+        Row::post(format!("login: {name:?}"), AUTHENTICATE, body)
     };
-    vec![login("root", "secret"), login("", "")]
+    let latin_1 = framed(0, b"\x0a\x04root\x12\x04caf\xe9");
+    vec![
+        login("root", "secret"),
+        login("", ""),
+        Row::post("login: a password that is not UTF-8", AUTHENTICATE, latin_1),
+    ]
 }
 
 fn paths() -> Vec<Row> {
