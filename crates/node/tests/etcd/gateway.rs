@@ -4,13 +4,14 @@
 use std::collections::BTreeMap;
 
 use balsa_testkit::binaries::balsa;
+use balsa_testkit::etcd::Release;
 use balsa_testkit::process::STEP_TIMEOUT;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::programs::{default_member, etcd};
+use crate::programs::default_member;
 
 /// The headers that are compared if they are present.
 const HEADERS: [&str; 4] = [
@@ -115,9 +116,19 @@ enum Body {
 
 #[tokio::test]
 async fn json_responses_match_etcd() {
+    compare(Release::V3_7).await;
+}
+
+#[tokio::test]
+#[ignore = "builds etcd 3.6; run by `make test-long`"]
+async fn json_responses_match_etcd_3_6() {
+    compare(Release::V3_6).await;
+}
+
+async fn compare(release: Release) {
     let requests = requests();
     let mut responses = Vec::new();
-    for program in [etcd(), balsa()] {
+    for program in [release.server(), balsa()] {
         let node = default_member(&program).await;
         let endpoint = node.endpoints().swap_remove(0);
         let mut of_program = Vec::new();
@@ -133,7 +144,7 @@ async fn json_responses_match_etcd() {
     let wrong: Vec<String> = wrong
         .map(|(request, (etcd, balsa))| format!("{request}\n   etcd: {etcd:?}\n  balsa: {balsa:?}"))
         .collect();
-    println!("{} requests", requests.len());
+    println!("{} requests to etcd {release}", requests.len());
     assert!(
         wrong.is_empty(),
         "{} of {} differ:\n{}",

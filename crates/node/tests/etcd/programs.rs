@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use balsa_testkit::binaries::{balsa, kvctl};
-use balsa_testkit::etcd::tools as etcd_tools;
+use balsa_testkit::etcd::{Release, tools as etcd_tools};
 use balsa_testkit::process::{Cluster, STEP_TIMEOUT};
 
 /// For a single member, which cannot lose its leadership. etcd waits for an election at each start.
@@ -22,7 +22,7 @@ pub const LONG_TIMEOUTS: [(&str, &str); 2] =
 
 /// The path of etcd's server.
 pub fn etcd() -> PathBuf {
-    etcd_tools().join("etcd")
+    Release::V3_7.server()
 }
 
 /// Both servers.

@@ -13,6 +13,8 @@ use balsa_proto::etcdserverpb::{
     kv_client::KvClient, request_op::Request as Step, watch_request::RequestUnion,
 };
 use balsa_testkit::Random;
+use balsa_testkit::binaries::balsa;
+use balsa_testkit::etcd::Release;
 use balsa_testkit::process::{Watches, connect};
 use balsa_testkit::wait::until;
 use futures_util::future::join_all;
@@ -21,23 +23,30 @@ use tonic::Status;
 use tonic::codegen::tokio_stream::once;
 use tonic::transport::Channel;
 
-use crate::programs::{default_member, servers};
+use crate::programs::default_member;
 
 #[tokio::test]
 async fn watches_return_the_same_events_as_those_of_etcd() {
-    join_all((0..3).map(compare)).await;
+    join_all((0..3).map(|seed| compare(Release::V3_7, seed))).await;
+}
+
+#[tokio::test]
+#[ignore = "builds etcd 3.6; run by `make test-long`"]
+async fn watches_return_the_same_events_as_those_of_etcd_3_6() {
+    join_all((0..3).map(|seed| compare(Release::V3_6, seed))).await;
 }
 
 #[tokio::test]
 #[ignore = "takes a minute; run by `make test-long`"]
 async fn watches_return_the_same_events_with_more_seeds() {
     for seed in 3..8 {
-        compare(seed).await;
+        compare(Release::V3_7, seed).await;
     }
 }
 
-async fn compare(seed: u64) {
-    let [balsa, etcd] = servers();
+async fn compare(release: Release, seed: u64) {
+    let balsa = balsa();
+    let etcd = release.server();
     let (by_etcd, by_balsa) =
         tokio::join!(RandomRequests::run(&etcd, seed), RandomRequests::run(&balsa, seed));
     for (place, (etcd, balsa)) in by_etcd.iter().zip(&by_balsa).enumerate() {

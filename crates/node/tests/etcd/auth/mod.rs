@@ -1,11 +1,12 @@
 //! Sends the same requests to etcd and to Balsa, as each kind of caller. Responses, codes and
-//! messages must match, except for [`is_known_difference`].
+//! messages must match, except for [`is_known_difference`] and [`has_changed_since_3_6`].
 
 mod attacks;
 
 use std::path::Path;
 
 use balsa_testkit::binaries::balsa;
+use balsa_testkit::etcd::Release;
 use balsa_testkit::process::Cluster;
 use balsa_testkit::process::auth::{self, Caller, HS256, USERS, lines, start_with_users};
 use balsa_testkit::process::methods::METHODS;
@@ -39,26 +40,38 @@ fn each_method_of_etcd_is_among_the_requests() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn with_simple_tokens_all_callers_get_the_answers_of_etcd() {
-    compare("").await;
+    compare(Release::V3_7, "").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn with_jwts_all_callers_get_the_answers_of_etcd() {
-    compare(HS256).await;
+    compare(Release::V3_7, HS256).await;
 }
 
-async fn compare(flags: &str) {
-    let etcd = responses(&etcd(), flags).await;
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "builds etcd 3.6; run by `make test-long`"]
+async fn all_callers_get_the_answers_of_etcd_3_6() {
+    compare(Release::V3_6, "").await;
+    compare(Release::V3_6, HS256).await;
+}
+
+async fn compare(release: Release, flags: &str) {
+    let etcd = responses(&release.server(), flags).await;
     let balsa = responses(&balsa(), flags).await;
     let mut wrong = Vec::new();
     let mut known = 0;
+    let mut changed = 0;
     for ((caller, line, etcd), (.., balsa)) in etcd.iter().zip(&balsa).filter(|(a, b)| a != b) {
         match balsa {
             Err(error) if is_known_difference(caller, line, error) => known += 1,
+            _ if release == Release::V3_6 && has_changed_since_3_6(line, etcd) => changed += 1,
             _ => wrong.push(format!("{caller}: {line}\n   etcd: {etcd:?}\n  balsa: {balsa:?}")),
         }
     }
-    println!("{} requests, {known} with a known difference", etcd.len());
+    let count = etcd.len();
+    println!(
+        "{count} requests to etcd {release}: {known} known differences, {changed} changed in 3.7"
+    );
     assert!(wrong.is_empty(), "{} differ:\n{}", wrong.len(), wrong.join("\n"));
 }
 
@@ -72,6 +85,22 @@ fn is_known_difference(caller: &str, line: &str, error: &str) -> bool {
         ("old password", _) if error.ends_with("revision of auth store is old") => true,
         // etcd closes this stream without giving a reason.
         (_, "Observe") => error.starts_with("Unknown: etcdserver: "),
+        _ => false,
+    }
+}
+
+/// Whether etcd 3.6 rejects a request that 3.7 serves. The comparison with 3.7 checks Balsa's
+/// response. See `docs/differences.md`.
+fn has_changed_since_3_6(line: &str, etcd: &Result<Value, String>) -> bool {
+    let Err(error) = etcd else {
+        return false;
+    };
+    match line.split(' ').next() {
+        Some("RangeStream") => error.starts_with("Unimplemented"),
+        // Only root may call this method.
+        Some("AuthStatus") => {
+            error.ends_with("permission denied") || error.ends_with("user name is empty")
+        }
         _ => false,
     }
 }

@@ -2,27 +2,56 @@
 //! so.
 
 use std::collections::BTreeSet;
-use std::sync::LazyLock;
 
-use balsa_testkit::etcd::listed_differences;
+use balsa_testkit::etcd::{Release, listed_differences};
+use tonic::Code;
 
-use super::call::Outcome;
+use super::call::{Outcome, Row};
 
-/// The test cases whose responses differ.
-static RESPONSES: LazyLock<BTreeSet<String>> = LazyLock::new(|| listed_differences("request"));
-/// The test cases whose error messages differ. The codes must be equal.
-static MESSAGES: LazyLock<BTreeSet<String>> = LazyLock::new(|| listed_differences("request error"));
+/// The prefix of the test cases that call `RangeStream`, which etcd 3.6 does not have.
+const RANGE_STREAM: &str = "range stream: ";
 
-/// Compares the responses to a test case.
-pub fn compare(row: &str, etcd: &Outcome, balsa: &Outcome) -> Result<(), &'static str> {
-    let code = |outcome: &Outcome| outcome.status.as_ref().map(|(code, _)| *code);
-    let is_listed = RESPONSES.contains(row) || MESSAGES.contains(row);
-    match (is_listed, etcd == balsa) {
-        (false, false) => Err("they differ, but docs/differences.md does not list this"),
-        (true, true) => Err("they are equal; remove this from docs/differences.md"),
-        _ if MESSAGES.contains(row) && code(etcd) != code(balsa) => {
-            Err("more than the message differs")
+/// The expected differences between Balsa and one release of etcd.
+pub struct Differences {
+    release: Release,
+    /// The test cases whose responses differ.
+    responses: BTreeSet<String>,
+    /// The test cases whose error messages differ. The codes must be equal.
+    messages: BTreeSet<String>,
+}
+
+impl Differences {
+    /// Reads the differences that are listed for all releases, and those for this one. Panics if one
+    /// is not among the test cases.
+    pub fn new(release: Release, rows: &[Row]) -> Differences {
+        let listed = |prefix: &str| {
+            &listed_differences(prefix) | &listed_differences(&format!("{prefix} {release}"))
+        };
+        let responses = listed("request");
+        let messages = listed("request error");
+        for name in responses.union(&messages) {
+            let exists = rows.iter().any(|row| row.name == *name);
+            assert!(exists, "docs/differences.md lists an unknown test case: {name}");
         }
-        _ => Ok(()),
+        Differences { release, responses, messages }
+    }
+
+    /// Compares the responses to a test case.
+    pub fn compare(&self, row: &str, etcd: &Outcome, balsa: &Outcome) -> Result<(), &'static str> {
+        let code = |outcome: &Outcome| outcome.status.as_ref().map(|(code, _)| *code);
+        if self.release == Release::V3_6 && row.starts_with(RANGE_STREAM) {
+            let is_missing = code(etcd) == Some(Code::Unimplemented);
+            return if is_missing { Ok(()) } else { Err("etcd 3.6 has the method; compare it") };
+        }
+
+        let is_listed = self.responses.contains(row) || self.messages.contains(row);
+        match (is_listed, etcd == balsa) {
+            (false, false) => Err("they differ, but docs/differences.md does not list this"),
+            (true, true) => Err("they are equal; remove this from docs/differences.md"),
+            _ if self.messages.contains(row) && code(etcd) != code(balsa) => {
+                Err("more than the message differs")
+            }
+            _ => Ok(()),
+        }
     }
 }

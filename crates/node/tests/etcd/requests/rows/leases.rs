@@ -1,8 +1,10 @@
 //! Test cases with leases.
 
+use balsa_proto::etcdserverpb::range_request::SortTarget;
+use balsa_proto::etcdserverpb::request_op::Request;
 use balsa_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest,
-    LeaseTimeToLiveRequest, PutRequest, RangeRequest,
+    LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 use prost::Message;
 
@@ -41,6 +43,14 @@ pub fn rows() -> Vec<Row> {
         put("attach a key", attached(7)),
         put("keep its lease", PutRequest { ignore_lease: true, ..attached(0) }),
         Row::kv("lease: keys only", "Range", &RangeRequest { keys_only: true, ..key.clone() }),
+        Row::kv("lease: keys only, in a transaction", "Txn", &{
+            let range = Request::RequestRange(RangeRequest { keys_only: true, ..key.clone() });
+            TxnRequest { success: vec![RequestOp { request: Some(range) }], ..Default::default() }
+        }),
+        // To sort by value, etcd 3.7 reads the whole record, which includes the lease.
+        Row::kv("lease: keys only, by value", "Range", &{
+            RangeRequest { keys_only: true, sort_target: SortTarget::Value.into(), ..key.clone() }
+        }),
         time("time without keys", 7, false),
         time("time with keys", 7, true),
         time("time of a missing lease", 99, false),

@@ -58,8 +58,8 @@ fn requests() -> Vec<(String, RangeRequest)> {
     .collect::<Vec<_>>();
     // Orders: 0 is none, 1 is ascending, 2 is descending. Targets: 0 is the key, 1 the version, 3
     // the revision of the last change, 4 the value.
-    for limit in [i64::MIN, -1, 0, 1] {
-        for (sort_order, sort_target) in [(0, 0), (2, 0), (1, 4), (2, 3), (0, 1)] {
+    for limit in [i64::MIN, -1, 0, 1, i64::MAX] {
+        for (sort_order, sort_target) in [(0, 0), (1, 0), (2, 0), (1, 4), (2, 3), (0, 1)] {
             let request = RangeRequest { limit, sort_order, sort_target, ..all() };
             rows.push((format!("limit {limit} in order {sort_order} by {sort_target}"), request));
         }

@@ -134,6 +134,10 @@ fn steps() -> Vec<Named> {
             let put = PutRequest { key: "a".into(), lease: 7, ..Default::default() };
             then(vec![put_of(put)])
         }),
+        ("ignore_value of a missing key and an unknown lease", {
+            let put = PutRequest { key: "no".into(), lease: 7, ..Default::default() };
+            then(vec![put_of(PutRequest { ignore_value: true, ..put })])
+        }),
         ("an unknown lease in the branch not taken", {
             let put = PutRequest { key: "a".into(), lease: 7, ..Default::default() };
             both(vec![], vec![put_of(put)])
