@@ -523,7 +523,8 @@ impl NodeBuilder {
         if let Some(path) = self.backup.take() {
             let revision_bump = self.kv.revision_bump;
             let importer = self.importer(ClusterRole::Primary { revision_bump })?;
-            let (names, file) = (self.names, OnceLock::new());
+            let names = self.names;
+            let file = OnceLock::new();
             let backup = InitialBackup { path, revision_bump, importer, names, file };
             self.replica = self.replica.begin_with(Arc::new(backup));
         }

@@ -135,7 +135,7 @@ impl TestServer {
             server,
             node,
             _directory: directory,
-            _panics: NoContainedPanics,
+            _panics: NoContainedPanics::default(),
         }
     }
 

@@ -224,7 +224,8 @@ pub async fn check_bootstrap(
             .await
             .are_same(advertised, &own.peer_urls)
     {
-        let (listed, advertised) = (own.clone(), advertised.clone());
+        let listed = own.clone();
+        let advertised = advertised.clone();
         return Err(ConfigError::OtherAdvertisedAddress { listed, advertised }.into());
     }
 
@@ -302,7 +303,8 @@ impl Bootstrap {
         while let Some(response) = responses.join_next().await {
             let Ok((Ok(reported), address)) = response else { continue };
             check_application(*application, &reported, &address)?;
-            let (cluster, url) = (reported.lineage.cluster, address.url().to_string());
+            let cluster = reported.lineage.cluster;
+            let url = address.url().to_string();
             if self.has_initial_state && has_other_state(&reported, owner) {
                 // The advice for another state would empty the directories of a cluster that is in use.
                 let member = reported.membership.members.get(&owner.node);

@@ -91,7 +91,8 @@ impl PreparedState {
 
         // A bootstrap member sends its state to the other voters.
         if members > 1 && !settings.joins() {
-            let (source, bootstrap) = (Arc::clone(&state), owner.bootstrap.clone());
+            let source = Arc::clone(&state);
+            let bootstrap = owner.bootstrap.clone();
             let digest = runtime.blocking(move || source.digest(&bootstrap)).await?;
             owner.cluster = restored_cluster_id(owner.cluster, digest);
         } else if origin == Origin::Backup {

@@ -142,7 +142,8 @@ impl Start {
             let data_dir = self.settings.data_dir.clone();
             let store = self.settings.log_store.clone();
             let snapshots = self.settings.snapshot_store.clone();
-            let (owner, seed) = (owner.clone(), self.directory.seed);
+            let owner = owner.clone();
+            let seed = self.directory.seed;
             let open = move || live_copy::open_log(&data_dir, store, snapshots, &owner, seed);
             self.runtime.blocking(open).await?
         };
@@ -252,7 +253,8 @@ impl Start {
         let data_dir = self.settings.data_dir.clone();
 
         if let Some(state) = initial_state {
-            let (owner, seed) = (owner.clone(), self.directory.seed);
+            let owner = owner.clone();
+            let seed = self.directory.seed;
             self.runtime.blocking(move || state.write(&owner, seed)).await?;
         } else {
             identity::begin_member(&data_dir, &record)?;
@@ -272,7 +274,8 @@ impl Start {
         Ok(match refusal {
             Refusal::Unfinished(work) => data_dir.unfinished_error(work).into(),
             Refusal::OtherApplication => {
-                let (found, expected) = (recorded.application, *application);
+                let found = recorded.application;
+                let expected = *application;
                 ConfigError::OtherApplication { directory, found, expected }.into()
             }
             Refusal::ForceWithoutData => ForceError::NoData { directory }.into(),
@@ -311,7 +314,8 @@ impl Start {
         let snapshots = match settings.snapshot_store.take() {
             Some(snapshots) => snapshots,
             None => {
-                let (data_dir, reserve) = (settings.data_dir.clone(), settings.disk_reserve);
+                let data_dir = settings.data_dir.clone();
+                let reserve = settings.disk_reserve;
                 runtime.blocking(move || data_dir.open_snapshots(reserve)).await?
             }
         };

@@ -195,7 +195,8 @@ impl SoleVoterCheck {
             Some(Conflict::OtherCluster) => Rival::OtherCluster,
         };
         let directory = self.data_dir.display().to_string();
-        let (cluster, survey) = (own.lineage.cluster, survey.to_string());
+        let cluster = own.lineage.cluster;
+        let survey = survey.to_string();
         Err(AdmissionError::SecondCluster { directory, cluster, rival, survey }.into())
     }
 }

@@ -119,7 +119,7 @@ impl Node {
 /// Sends one connection's bytes to the client port or the peer port. Nothing may panic, and the node
 /// must close the connection once the client has closed its side.
 pub fn connections(bytes: &[u8]) {
-    let _panics = NoContainedPanics;
+    let _panics = NoContainedPanics::default();
     let mut input = Input::new(bytes);
     let is_peer = input.byte() % 4 == 3;
     let sent = match input.byte() % 4 {
@@ -283,7 +283,7 @@ fn welcome() -> Vec<u8> {
 /// Replies to one of a node's own clients: that of a lane, a call to a peer, discovery, or the
 /// collector. Nothing may panic.
 pub fn replies(bytes: &[u8]) {
-    let _panics = NoContainedPanics;
+    let _panics = NoContainedPanics::default();
     let mut input = Input::new(bytes);
     let node = &*NODE;
     let path = node.path("server");

@@ -356,6 +356,7 @@ const RULES: &[Rule] = &[
             "balsa-kv-model",
             "balsa-kv-service",
             "balsa-kv-statemachine",
+            "balsa-node",
             "balsa-panics",
             "balsa-proto",
             "balsa-raft-core",

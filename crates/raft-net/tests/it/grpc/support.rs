@@ -154,7 +154,7 @@ impl TestNode {
             members: Arc::default(),
             runtime,
             events,
-            _panics: NoContainedPanics,
+            _panics: NoContainedPanics::default(),
         }
     }
 

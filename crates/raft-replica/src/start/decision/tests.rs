@@ -128,7 +128,8 @@ fn read_table() -> Vec<Row> {
 
 impl Row {
     fn parse(line: &str) -> Row {
-        let line = line.replace('`', "");
+        // Only the words count.
+        let line = line.replace(['`', '-'], " ").split_whitespace().collect::<Vec<_>>().join(" ");
         let cells: Vec<&str> = line.split('|').map(str::trim).collect();
         let ["", directories, entries, flags, checks, outcome, ""] = cells[..] else {
             panic!("a row has five cells: {line}");
@@ -149,7 +150,7 @@ impl Row {
         let mut checks: Vec<&str> = self.checks.iter().map(String::as_str).collect();
         if checks.pop_if(|check| *check == "usual").is_some() {
             checks.extend(["no copy", "sole voter"]);
-            if is_given("--join", intent) || is_given("--relocate", intent) {
+            if is_given("join", intent) || is_given("relocate", intent) {
                 checks.push("admission");
             } else if intent.mode == Mode::Existing && has_entries(directory) == Some(false) {
                 checks.push("same member");
@@ -184,12 +185,12 @@ fn asks_to_force(intent: Intent) -> bool {
 
 fn is_given(flag: &str, intent: Intent) -> bool {
     match flag {
-        "--join" => intent.mode == Mode::Join,
-        "--initial-cluster-state existing" => intent.mode == Mode::Existing,
-        "--relocate" => intent.relocates,
-        "--restore-from" => intent.has_backup,
-        "--force-new-cluster" => intent.force == ForceRequest::Plain,
-        "--force-from-epoch OTHER" => intent.force == ForceRequest::OtherEpoch,
+        "join" => intent.mode == Mode::Join,
+        "initial cluster state existing" => intent.mode == Mode::Existing,
+        "relocate" => intent.relocates,
+        "restore from" => intent.has_backup,
+        "force new cluster" => intent.force == ForceRequest::Plain,
+        "force from epoch OTHER" => intent.force == ForceRequest::OtherEpoch,
         "any force" => asks_to_force(intent),
         other => panic!("unknown flag: {other}"),
     }
