@@ -11,13 +11,13 @@
 use std::future::poll_fn;
 use std::ops::ControlFlow;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::task::{Context, Poll, Wake, Waker};
 
 use balsa_panics::{Scope, catch};
 use balsa_raft_replica::Trace;
 use tokio::sync::Notify;
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinError, spawn_blocking};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
@@ -43,13 +43,36 @@ pub async fn run<T: Send + 'static>(
             let _thread = thread;
             catch(Scope::Request, work)
         };
-        spawn_blocking(work).await
+        tokio::spawn(run_to_end(work)).await?
     });
 
     match AbortOnDropHandle::new(task).await {
         Ok(Ok(output)) => output.map_err(|panic| Status::internal(panic.to_string())),
         Ok(Err(_)) | Err(_) => Err(status::stopped()),
     }
+}
+
+/// Runs `work` on a blocking thread. Nobody aborts this task, so only a runtime that shuts down drops
+/// it early. That then waits for the work, which would panic if it used a timer afterwards.
+async fn run_to_end<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, JoinError> {
+    struct WaitOnDrop(mpsc::Receiver<()>);
+
+    impl Drop for WaitOnDrop {
+        fn drop(&mut self) {
+            // Nothing is sent; the channel closes when the work has ended or was cancelled.
+            let _ = self.0.recv();
+        }
+    }
+
+    let (is_running, ended) = mpsc::channel();
+    let _wait = WaitOnDrop(ended);
+    spawn_blocking(move || {
+        let _is_running = is_running;
+        work()
+    })
+    .await
 }
 
 /// Completes the future that serves a call. After [`leave_connection_thread`], each of its polls
@@ -115,6 +138,7 @@ impl Wake for Wakeup {
 #[cfg(test)]
 mod tests {
     use std::thread;
+    use std::time::Duration;
 
     use balsa_kv_service::MemoryLimit;
     use balsa_kv_service::server::Pools;
@@ -147,6 +171,29 @@ mod tests {
 
         let threads = drive(&call, future.boxed()).await.expect("the runtime is running");
         assert_eq!(threads.map(|id| id == thread::current().id()), [true, false, false]);
+    }
+
+    #[test]
+    fn work_can_use_a_timer_while_the_runtime_shuts_down() {
+        let runtime = tokio::runtime::Builder::new_multi_thread().enable_time().build().unwrap();
+        let (_pools, call) = runtime.block_on(async { new_call() });
+        let (begun, has_begun) = mpsc::channel();
+        let (report, result) = mpsc::channel();
+        let work = move || {
+            let mut timer = Box::pin(tokio::time::sleep(Duration::from_secs(60)));
+            begun.send(()).unwrap();
+            // The shutdown wakes all timers when it ends them. It must not get that far.
+            for _ in 0..100 {
+                assert!(timer.as_mut().now_or_never().is_none());
+                thread::sleep(Duration::from_millis(1));
+            }
+            report.send(()).unwrap();
+        };
+
+        runtime.spawn(async move { run(&call, work).await });
+        has_begun.recv().unwrap();
+        runtime.shutdown_background();
+        result.recv().expect("the work has not panicked");
     }
 
     #[tokio::test]
