@@ -11,6 +11,8 @@
 //!   checksum  u32      CRC-32C of everything before
 //! ```
 
+use std::io::{self, ErrorKind};
+
 use balsa_raft_core::SnapshotMeta;
 use bytes::BufMut;
 
@@ -44,12 +46,6 @@ impl Manifest {
     /// Reads the manifest of the snapshot in a directory. Checks that all files exist and have the
     /// recorded length.
     pub(super) fn read(files: &dyn Files, directory: &str) -> Result<Manifest, StorageError> {
-        let path = format!("{directory}/{MANIFEST}");
-        let failed = |error| StorageError::io("read", files.describe(&path), error);
-        let file = files.open(&path).map_err(failed)?;
-        let mut bytes = vec![0; file.length().map_err(failed)? as usize];
-        file.read_at(0, &mut bytes).map_err(failed)?;
-
         let corrupt = |path: &str, what: &str| StorageError::Corrupt {
             file: files.describe(path),
             offset: 0,
@@ -57,6 +53,15 @@ impl Manifest {
             what: what.to_owned(),
             advice: StorageError::REPLACE_MEMBER,
         };
+        let failed = |path: &str, error: io::Error| match error.kind() {
+            ErrorKind::NotFound => corrupt(path, "it is missing"),
+            _ => StorageError::io("read", files.describe(path), error),
+        };
+
+        let path = format!("{directory}/{MANIFEST}");
+        let file = files.open(&path).map_err(|error| failed(&path, error))?;
+        let mut bytes = vec![0; file.length().map_err(|error| failed(&path, error))? as usize];
+        file.read_at(0, &mut bytes).map_err(|error| failed(&path, error))?;
 
         let manifest = decode(&bytes).map_err(|error| match error {
             ManifestError::Damaged(what) => corrupt(&path, what),
@@ -71,9 +76,8 @@ impl Manifest {
 
         for record in &manifest.files {
             let path = format!("{directory}/{}", record.name);
-            let failed = |error| StorageError::io("open", files.describe(&path), error);
-            let length = files.open(&path).and_then(|file| file.length()).map_err(failed)?;
-            if length != record.length {
+            let length = files.open(&path).and_then(|file| file.length());
+            if length.map_err(|error| failed(&path, error))? != record.length {
                 return Err(corrupt(&path, "its length differs from the manifest"));
             }
         }
