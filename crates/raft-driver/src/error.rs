@@ -47,7 +47,8 @@ pub enum OpenError {
     /// The state was built from different entries than those in the log.
     #[error(
         "the state has applied entry {applied}, but the log holds another one there: \
-         state and log belong to different members; remove this member and add it again"
+         state and log belong to different members; \
+         if the other members have a quorum, remove this member and add it again"
     )]
     StateOfAnotherLog {
         /// The last entry that the state has applied.

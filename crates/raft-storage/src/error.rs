@@ -24,7 +24,7 @@ pub enum StorageError {
     },
     /// A file does not contain what was written to it. The node must not start, because the missing
     /// data may have been acknowledged.
-    #[error("{file} is corrupt at byte {offset}{}: {what}; {advice}", fmt_index(.index))]
+    #[error("{}; {advice}", fmt_damage(.file, .offset, .index, .what))]
     Corrupt {
         /// The file.
         file: String,
@@ -65,8 +65,25 @@ pub enum StorageError {
 
 impl StorageError {
     /// The advice to an operator whose member has corrupt files.
-    pub const REPLACE_MEMBER: &'static str =
-        "remove this member from the cluster and add it again with an empty directory";
+    pub const REPLACE_MEMBER: &'static str = "if the other members have a quorum, remove this \
+        member from the cluster and add it again with an empty directory; otherwise restore its \
+        data from an export or a backup";
+
+    /// Whether stored data is damaged or lost, as opposed to a disk or a directory that cannot be
+    /// used.
+    pub fn is_damage(&self) -> bool {
+        matches!(self, Self::Corrupt { .. } | Self::BrokenLog { .. } | Self::Missing { .. })
+    }
+
+    /// The message without the advice of [`StorageError::Corrupt`], for a caller that knows better.
+    pub fn without_advice(&self) -> String {
+        match self {
+            StorageError::Corrupt { file, offset, index, what, .. } => {
+                fmt_damage(file, offset, index, what)
+            }
+            other => other.to_string(),
+        }
+    }
 
     /// Wraps an I/O error with the operation and the file.
     pub fn io(operation: &'static str, file: impl Into<String>, source: io::Error) -> StorageError {
@@ -87,6 +104,7 @@ impl StorageError {
     }
 }
 
-fn fmt_index(index: &Option<Index>) -> String {
-    index.map_or(String::new(), |index| format!(" (entry {index})"))
+fn fmt_damage(file: &str, offset: &u64, index: &Option<Index>, what: &str) -> String {
+    let entry = index.map_or(String::new(), |index| format!(" (entry {index})"));
+    format!("{file} is corrupt at byte {offset}{entry}: {what}")
 }

@@ -102,21 +102,25 @@ impl fmt::Display for RestoreError {
             RestoreError::StateAheadOfLog { applied, last } => write!(
                 f,
                 "the state has applied entry {applied} but the log ends at {last}: \
-                 synced entries are lost; remove this member and add it again"
+                 synced entries are lost; \
+                 if the other members have a quorum, remove this member and add it again"
             ),
             RestoreError::LogBeginsTooLate { applied, first } => write!(
                 f,
                 "the state has applied entry {applied} but the log begins at {first}: \
-                 entries in between are lost; remove this member and add it again"
+                 entries in between are lost; \
+                 if the other members have a quorum, remove this member and add it again"
             ),
             RestoreError::NoSnapshotForLog { snapshot, base } => write!(
                 f,
                 "the log begins after entry {base} but the newest snapshot ends at {snapshot}: \
-                 a snapshot is lost; remove this member and add it again"
+                 a snapshot is lost; \
+                 if the other members have a quorum, remove this member and add it again"
             ),
             RestoreError::HardStateBehindLog => f.write_str(
                 "the log holds entries of a later term than the hard state: \
-                 the hard state is lost; remove this member and add it again",
+                 the hard state is lost; \
+                 if the other members have a quorum, remove this member and add it again",
             ),
         }
     }

@@ -138,11 +138,8 @@ fn errors_name_the_loss_and_the_remedy() {
     assert_eq!(
         ahead,
         "the state has applied entry 5 but the log ends at 4: synced entries are lost; \
-         remove this member and add it again"
+         if the other members have a quorum, remove this member and add it again"
     );
     let hard_state = message(|saved| saved.hard_state.term = Term(1));
-    assert!(
-        hard_state.ends_with("the hard state is lost; remove this member and add it again"),
-        "{hard_state}"
-    );
+    assert!(hard_state.contains("the hard state is lost; if the other members"), "{hard_state}");
 }
