@@ -45,6 +45,7 @@ pub mod log;
 mod long_keys;
 mod options;
 mod pointer;
+mod stopped;
 
 use std::fmt;
 use std::fs;
@@ -71,6 +72,7 @@ use crate::state_store::{Checkpoint, Keyspace, Mutation, SpaceNeeds, StateStore,
 pub(crate) use self::install::read_snapshot;
 pub use self::log::{RocksLog, RocksLogConfig, RocksLogFactory};
 pub use self::options::RocksOptions;
+pub use self::stopped::StoppedState;
 
 /// The name prefixes of database and checkpoint directories.
 const DATABASE: &str = "db-";

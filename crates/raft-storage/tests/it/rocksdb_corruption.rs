@@ -2,11 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use balsa_raft_core::{Entry, EntryKind, HardState, Index, Membership, NodeId, SnapshotMeta, Term};
-use balsa_raft_storage::rocksdb::{RocksConfig, RocksLog, RocksLogConfig, RocksState};
-use balsa_raft_storage::{Keyspace, LogStore, LogWrite, Mutation, Order, StateStore, StorageError};
+use balsa_raft_storage::files::OsFiles;
+use balsa_raft_storage::rocksdb::{
+    RocksConfig, RocksLog, RocksLogConfig, RocksLogFactory, RocksState, StoppedState,
+};
+use balsa_raft_storage::{
+    Keyspace, LogDirectory, LogFactory, LogLoss, LogStore, LogWrite, Mutation, Order, StateStore,
+    StorageError,
+};
 use bytes::Bytes;
 
 use crate::support::temp_dir;
@@ -54,6 +61,93 @@ fn corrupt_a_state(flips: usize) {
         assert!(found.keys().all(|found| allowed.contains(found)), "{case:?}: {found:?}");
     }
     assert!(outcomes.contains_key(&(".sst".to_owned(), "flipped")));
+}
+
+#[test]
+fn a_stopped_state_goes_back_to_the_last_flush_whose_files_are_complete() {
+    let home = temp_dir();
+    let directory = home.path().join("state");
+    flush_three_times(&directory);
+    let database = directory.join("db-0000000000000001");
+    let mut tables = files_in(&database, "sst");
+
+    // Each flush has written one file for each of two keyspaces.
+    for flushes in [3, 2, 1] {
+        let state = open_stopped(home.path());
+        let state = state.expect("open the state").expect("there is a state");
+        let copy = open_state(&home.path().join(flushes.to_string())).expect("open store");
+        copy.install(&mut *state.into_snapshot(SnapshotMeta::default())).expect("install");
+        assert_eq!(rows(&copy).expect("read state").len(), 2 * flushes);
+
+        let newest = tables.pop().expect("the flush has written a file");
+        tables.pop();
+        if flushes % 2 == 0 {
+            fs::remove_file(newest).expect("remove a file");
+        } else {
+            fs::write(newest, "partly copied").expect("truncate a file");
+        }
+    }
+}
+
+/// A new manifest begins with the files of one keyspace after another. A prefix that ends there
+/// must not pass for a state.
+#[test]
+fn a_stopped_state_needs_each_file_of_a_new_manifest_but_finds_it_in_a_snapshot() {
+    let home = temp_dir();
+    let directory = home.path().join("state");
+    flush_three_times(&directory);
+    drop(open_state(&directory).expect("open store"));
+    let snapshot = home.path().join("snapshots/own-1");
+    fs::create_dir_all(&snapshot).expect("create a directory");
+
+    for table in files_in(&directory.join("db-0000000000000001"), "sst") {
+        let aside = home.path().join("aside");
+        fs::rename(&table, &aside).expect("move a file away");
+        let state = open_stopped(home.path());
+        assert!(matches!(state, Err(StorageError::Corrupt { .. })), "{table:?}: {state:?}");
+
+        let in_snapshot = snapshot.join(table.file_name().expect("the file has a name"));
+        fs::rename(aside, in_snapshot).expect("move the file into the snapshot");
+        open_stopped(home.path()).expect("open the state").expect("there is a state");
+    }
+}
+
+#[test]
+fn a_log_that_has_lost_its_end_is_rescued_as_damaged() {
+    let directory = temp_dir();
+    make_log(directory.path());
+    let wal = files_in(&directory.path().join("db"), "log").pop().expect("there is a WAL");
+    let bytes = fs::read(&wal).expect("read the WAL");
+    fs::write(wal, &bytes[..bytes.len() - 1]).expect("truncate the WAL");
+
+    let locked = LogDirectory::open_read_only(Arc::new(OsFiles::at(directory.path())));
+    let locked = locked.expect("lock the log").expect("there is a log");
+    let (log, loss) = RocksLogFactory::default().rescue(&locked).expect("rescue the log");
+    assert_eq!(log.recovered.log.last().index, Index(57));
+    assert!(matches!(loss, Some(LogLoss::Damage(_))), "{loss:?}");
+}
+
+/// Each flush adds one row to each keyspace. No view is taken, since that leads to compactions.
+fn flush_three_times(directory: &Path) {
+    let store = open_state(directory).expect("open store");
+    for key in ["a", "b", "c"] {
+        let put = |keyspace| Mutation::Put(Keyspace(keyspace), key.into(), "value".into());
+        store.commit(vec![put(0), put(1)]).and_then(|()| store.flush()).expect("flush a commit");
+    }
+}
+
+fn open_stopped(home: &Path) -> Result<Option<StoppedState>, StorageError> {
+    let [state, snapshots, links] = ["state", "snapshots", "links"].map(|name| home.join(name));
+    StoppedState::open(&state, &snapshots, &["one", "two"], links)
+}
+
+/// The files with this extension, oldest first.
+fn files_in(directory: &Path, extension: &str) -> Vec<PathBuf> {
+    let files = fs::read_dir(directory).expect("list the directory");
+    let mut paths: Vec<_> = files.map(|file| file.expect("read an entry").path()).collect();
+    paths.retain(|path| path.extension().is_some_and(|found| found == extension));
+    paths.sort();
+    paths
 }
 
 #[test]

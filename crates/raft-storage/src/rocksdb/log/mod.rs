@@ -55,7 +55,7 @@ use self::recovery::{AccessMode, Recovery};
 use self::rows::{Group, HEAD, Head};
 use crate::error::StorageError;
 use crate::files::{OsFiles, scaled};
-use crate::log_factory::{LogDirectory, LogFactory, ReadOnlyLog};
+use crate::log_factory::{LogDirectory, LogFactory, LogLoss, ReadOnlyLog};
 use crate::log_store::{LogReader, LogStore, LogWrite, RecoveredLog};
 use crate::progress::{Progress, ProgressFile};
 use crate::rocksdb::database::{RocksHandle, corrupt, failed, invalid_input};
@@ -82,6 +82,20 @@ pub struct RocksLogFactory {
 impl RocksLogFactory {
     fn write_buffer_bytes(&self, directory: &LogDirectory) -> usize {
         scaled(&*directory.files, self.write_buffer_bytes as u64, WRITE_BUFFER_DIVISOR) as usize
+    }
+
+    /// Opens a log for reading only. It must be as long as `progress` says.
+    fn read(
+        &self,
+        directory: &LogDirectory,
+        progress: Progress,
+    ) -> Result<ReadOnlyLog, StorageError> {
+        let path = directory.path()?.join(DATABASE);
+        let rocks = recovery::open(&path, self.write_buffer_bytes, AccessMode::ReadOnly)?;
+        let Recovery { recovered, .. } = recovery::recover(&rocks, &path, progress)?;
+
+        let shared = Arc::new(SharedLog::new(rocks, path, range_of(&recovered.log)));
+        Ok(ReadOnlyLog { recovered, reader: Arc::new(RocksLogReader { shared }) })
     }
 }
 
@@ -110,13 +124,23 @@ impl LogFactory for RocksLogFactory {
     }
 
     fn open_read_only(&self, directory: &LogDirectory) -> Result<ReadOnlyLog, StorageError> {
-        let path = directory.path()?.join(DATABASE);
         let progress = ProgressFile::open(&*directory.files, directory.id.storage_id)?;
-        let rocks = recovery::open(&path, self.write_buffer_bytes, AccessMode::ReadOnly)?;
-        let Recovery { recovered, .. } = recovery::recover(&rocks, &path, progress.current())?;
+        self.read(directory, progress.current())
+    }
 
-        let shared = Arc::new(SharedLog::new(rocks, path, range_of(&recovered.log)));
-        Ok(ReadOnlyLog { recovered, reader: Arc::new(RocksLogReader { shared }) })
+    /// Never reports [`LogLoss::Tail`]. RocksDB drops its WAL from the first damaged record on, so
+    /// damage in the middle looks the same.
+    fn rescue(
+        &self,
+        directory: &LogDirectory,
+    ) -> Result<(ReadOnlyLog, Option<LogLoss>), StorageError> {
+        let damage = match self.open_read_only(directory) {
+            Err(damage @ StorageError::Corrupt { .. }) => damage,
+            opened => return Ok((opened?, None)),
+        };
+        let progress = ProgressFile::open(&*directory.files, directory.id.storage_id)?;
+        let log = self.read(directory, Progress { synced: 0, ..progress.current() })?;
+        Ok((log, Some(LogLoss::Damage(damage))))
     }
 }
 
