@@ -3,6 +3,8 @@
 //! The state is [rebuilt](balsa_raft_replica::offline) in a temporary store, which is then exported as a
 //! running member's would be. Both the store and the unfinished backup are in the directory
 //! `FILE.part`, since the system's directory for temporary files is often in memory.
+//!
+//! [`export`] needs an intact directory. [`rescue`] tries each history that a damaged one still has.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufWriter, ErrorKind, Write};
@@ -13,18 +15,19 @@ use aws_lc_rs::digest::{self, SHA256};
 use balsa_kv_service::MemoryLimit;
 use balsa_kv_statemachine::backup::{BackupError, Exporter};
 use balsa_kv_statemachine::{KvStateMachine, KvView, Revision};
-use balsa_raft_core::Index;
+use balsa_raft_core::{Index, NodeId};
 use balsa_raft_net::Application;
 use balsa_raft_replica::directory::{DataDir, Owner, member_dir};
-use balsa_raft_replica::offline::{ReplayError, StoppedMember};
-use balsa_raft_storage::StorageError;
+use balsa_raft_replica::identity::ClusterRecord;
+use balsa_raft_replica::offline::{History, ReplayError, Rescue, StoppedMember};
+use balsa_raft_storage::{SnapshotSource, StorageError};
 
 use crate::builder::{APPLICATION, APPLICATION_WITHOUT_ROCKSDB, StorePurpose, open_store};
 
 /// The temporary store sizes its cache and its buffers for at most this much memory.
 const MEMORY_BYTES: u64 = 512 * 1024 * 1024;
 
-/// What [`export`] has written.
+/// What [`export`] or [`rescue`] has written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ExportReport {
@@ -38,6 +41,8 @@ pub struct ExportReport {
     pub revision: Revision,
     /// The number of keys.
     pub keys: u64,
+    /// The damage, if acknowledged writes may be missing after the included and omitted entries.
+    pub loss: Option<Vec<String>>,
 }
 
 /// Why an export failed.
@@ -47,6 +52,12 @@ pub enum ExportError {
     /// The state cannot be rebuilt at this index.
     #[error(transparent)]
     Replay(#[from] ReplayError),
+    /// The directory has no state that can be rebuilt.
+    #[error("nothing can be rescued: {}. Use another member or a backup", damage.join("; "))]
+    NoHistory {
+        /// What is damaged or missing.
+        damage: Vec<String>,
+    },
     /// The backup cannot be written there.
     #[error("cannot write {}: {error}", path.display())]
     Output {
@@ -82,52 +93,145 @@ pub fn export(
     file: &Path,
     last: Option<Index>,
 ) -> Result<ExportReport, ExportError> {
-    check_application(&member)?;
+    check_application(member.data_dir(), member.cluster()?)?;
+    let output = Output::new(member.data_dir(), file)?;
+    member.with_history(|history| output.write(history, last))
+}
 
-    let index = last.unwrap_or(member.last().index);
-    let unconfirmed_entries = index.0.saturating_sub(member.committed().0);
-    let omitted_entries = member.last().index.0.saturating_sub(index.0);
+/// Like [`export`], for a directory that may be damaged, or a copy of a running member. Writes the
+/// longest history that its snapshots, its state and its log still form.
+///
+/// # Errors
+///
+/// Those of [`StoppedMember::open`] and of [`export`], but for damage only
+/// [`ExportError::NoHistory`].
+pub fn rescue(
+    data_dir: impl Into<DataDir>,
+    file: &Path,
+    last: Option<Index>,
+) -> Result<ExportReport, ExportError> {
+    let data_dir = data_dir.into();
+    let mut rescue = Rescue::open(&data_dir)?;
+    // The data does not depend on this record.
+    check_application(&data_dir, ClusterRecord::read(&data_dir).unwrap_or_default())?;
+    let output = Output::new(&data_dir, file)?;
 
-    let unwritable = |error| ExportError::Output { path: file.to_owned(), error };
-    let parent = output_dir(member.data_dir(), file).map_err(unwritable)?;
-    let temporary = TemporaryDir::next_to(file).map_err(unwritable)?;
+    let mut state_damage = None;
+    match read_state(&data_dir, output.temporary.0.join("state")) {
+        Ok(Some(state)) => rescue.add_state(state)?,
+        Ok(None) => {}
+        Err(error) => state_damage = Some(error.without_advice()),
+    }
+    let mut damage: Vec<String> = rescue.damage().iter().cloned().chain(state_damage).collect();
 
-    let node = member.id().node;
-    let cluster = member.id().cluster;
+    let mut out_of_range = None;
+    for history in rescue.take_histories() {
+        let is_complete = history.is_complete();
+        match output.write(history, last) {
+            Ok(report) => {
+                return Ok(ExportReport { loss: (!is_complete).then_some(damage), ..report });
+            }
+            Err(ExportError::Replay(ReplayError::Storage(error))) if error.is_damage() => {
+                damage.push(error.without_advice());
+            }
+            Err(error @ ExportError::Replay(ReplayError::OutOfRange { .. })) => {
+                out_of_range.get_or_insert(error);
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Err(out_of_range.unwrap_or(ExportError::NoHistory { damage }))
+}
 
-    let memory = MemoryLimit::from_bytes(MemoryLimit::default().bytes().min(MEMORY_BYTES));
-    let machine = member.replay(index, |bootstrap| {
-        let owner = Owner { node, cluster, bootstrap };
-        let directory = DataDir::from(&temporary.0);
-        let store = open_store(&directory, &owner, 0, memory, false, StorePurpose::Temporary)?;
-        KvStateMachine::open(store, owner.bootstrap)
-    })?;
+/// Where a backup is written.
+struct Output<'a> {
+    file: &'a Path,
+    parent: PathBuf,
+    temporary: TemporaryDir,
+}
 
-    let view = machine.reader().view();
-    let unfinished = temporary.0.join("backup");
-    write_backup(view.clone(), &unfinished).map_err(|error| match error {
-        BackupError::Storage(error) => error.into(),
-        error => unwritable(io::Error::other(error)),
-    })?;
+impl Output<'_> {
+    fn new<'a>(data_dir: &DataDir, file: &'a Path) -> Result<Output<'a>, ExportError> {
+        let unwritable = |error| ExportError::Output { path: file.to_owned(), error };
+        let parent = output_dir(data_dir, file).map_err(unwritable)?;
+        let temporary = TemporaryDir::next_to(file).map_err(unwritable)?;
+        Ok(Output { file, parent, temporary })
+    }
 
-    fs::rename(unfinished, file).map_err(unwritable)?;
-    File::open(parent).and_then(|parent| parent.sync_all()).map_err(unwritable)?;
+    /// Writes the backup of a history up to `last`. A failed attempt leaves nothing behind.
+    fn write(&self, history: History, last: Option<Index>) -> Result<ExportReport, ExportError> {
+        let index = last.unwrap_or(history.last().index);
+        let unconfirmed_entries = index.0.saturating_sub(history.committed().0);
+        let omitted_entries = history.last().index.0.saturating_sub(index.0);
 
-    Ok(ExportReport {
-        index,
-        unconfirmed_entries,
-        omitted_entries,
-        revision: Revision(view.revision()),
-        keys: view.key_count(),
-    })
+        let unwritable = |error| ExportError::Output { path: self.file.to_owned(), error };
+        let attempt =
+            TemporaryDir::next_to(&self.temporary.0.join("attempt")).map_err(unwritable)?;
+
+        let memory = MemoryLimit::from_bytes(MemoryLimit::default().bytes().min(MEMORY_BYTES));
+        let machine = history.replay(index, |bootstrap| {
+            // A backup does not record who owns the store.
+            let owner = Owner { node: NodeId(1), cluster: 1, bootstrap };
+            let directory = DataDir::from(&attempt.0);
+            let store = open_store(&directory, &owner, 0, memory, false, StorePurpose::Temporary)?;
+            KvStateMachine::open(store, owner.bootstrap)
+        })?;
+
+        let view = machine.reader().view();
+        let unfinished = attempt.0.join("backup");
+        write_backup(view.clone(), &unfinished).map_err(|error| match error {
+            BackupError::Storage(error) => error.into(),
+            error => unwritable(io::Error::other(error)),
+        })?;
+
+        fs::rename(unfinished, self.file).map_err(unwritable)?;
+        File::open(&self.parent).and_then(|parent| parent.sync_all()).map_err(unwritable)?;
+
+        Ok(ExportReport {
+            index,
+            unconfirmed_entries,
+            omitted_entries,
+            revision: Revision(view.revision()),
+            keys: view.key_count(),
+            loss: None,
+        })
+    }
+}
+
+/// The member's own state, if it has one on disk. `temporary` is a directory to create.
+#[cfg_attr(not(feature = "rocksdb"), expect(unused_variables, reason = "only RocksDB needs them"))]
+fn read_state(
+    data_dir: &DataDir,
+    temporary: PathBuf,
+) -> Result<Option<Box<dyn SnapshotSource>>, StorageError> {
+    #[cfg(feature = "rocksdb")]
+    if let Some(path) = data_dir.path() {
+        use balsa_raft_replica::directory::state_dir;
+        use balsa_raft_storage::rocksdb::StoppedState;
+
+        let snapshots = member_dir(&path).join("snapshots");
+        let state = StoppedState::open(
+            &state_dir(&path),
+            &snapshots,
+            &KvStateMachine::KEYSPACES,
+            temporary,
+        )?;
+        let Some(state) = state else { return Ok(None) };
+        let applied = KvStateMachine::applied_in(&*state.view())?;
+        return Ok(applied.map(|applied| state.into_snapshot(applied)));
+    }
+    Ok(None)
 }
 
 /// Rejects the directory of another application, whose log could pass for that of an empty store.
-fn check_application(member: &StoppedMember) -> Result<(), StorageError> {
+fn check_application(
+    data_dir: &DataDir,
+    record: Option<ClusterRecord>,
+) -> Result<(), StorageError> {
     let builds = [APPLICATION, APPLICATION_WITHOUT_ROCKSDB].map(Application::new);
-    match member.cluster()?.map(|record| record.application) {
+    match record.map(|record| record.application) {
         Some(other) if !builds.contains(&other) => Err(StorageError::Rejected {
-            directory: member.data_dir().display().to_string(),
+            directory: data_dir.display().to_string(),
             why: format!("it belongs to the application {other:?}; name a directory of the store"),
         }),
         _ => Ok(()),

@@ -82,7 +82,7 @@ pub mod backup {
     pub use balsa_kv_service::Backup;
     pub use balsa_raft_replica::offline::StoppedMember;
 
-    pub use crate::export::{ExportError, ExportReport, export};
+    pub use crate::export::{ExportError, ExportReport, export, rescue};
     pub use crate::restore::{RestoreError, RestoreReport, RestoreSource};
 }
 

@@ -7,9 +7,20 @@
 //!                 each of these indexes
 //! ```
 //!
-//! The newest snapshot and the log determine the state, so the member's own state is not opened. It
-//! may be unflushed, damaged, or beyond the index that is wanted.
+//! The newest snapshot and the log determine the state, so a [`StoppedMember`] does not open the
+//! member's own state. It may be unflushed, damaged, or beyond the index that is wanted.
+//!
+//! In a damaged directory, or in a copy of a running member, those two may not fit together. A
+//! [`Rescue`] therefore continues every state that it finds with the log, as far as that goes:
+//!
+//! ```text
+//!   the log           ├───────▒▒▒──────────────────▒▒▒────┤
+//!   the empty state   ╞═══════╡
+//!   a snapshot                     ╞═══════════════╡            tried first
+//!   the member's state                      ╞══════╡            tried if the snapshot is damaged
+//! ```
 
+use std::cmp::Reverse;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::slice;
@@ -19,32 +30,27 @@ use balsa_raft_core::{
     Entry, HardState, Index, LogSummary, Membership, Position, SnapshotMeta, StopReason, Term,
 };
 use balsa_raft_driver::recovery::must_be_reset;
+use balsa_raft_storage::files::ReadOnlyFiles;
+use balsa_raft_storage::snapshots::FileSnapshots;
 use balsa_raft_storage::{
     DirectoryId, LogDirectory, LogFactory, LogLoss, LogReader, RawStateMachine, ReadOnlyLog,
-    RecoveredLog, SnapshotSource, StorageError,
+    RecoveredLog, SalvagedLog, SnapshotSource, StorageError,
 };
 
-use crate::directory::{DataDir, LOG};
+use crate::directory::{DataDir, LOG, SNAPSHOTS};
 use crate::identity::{self, ClusterRecord};
 
 /// How much of the log is read at a time.
 const READ_BYTES: u64 = 4 * 1024 * 1024;
 
+const NO_LOG: &str = "it has no log in member/log; name the data directory of a Balsa member";
+
 /// A member's data as its next start would find it. The member cannot start while this value exists.
 pub struct StoppedMember {
     data_dir: DataDir,
-    log: ReadOnlyLog,
     log_store: Arc<dyn LogFactory>,
+    history: History,
     log_directory: LogDirectory,
-    snapshot: Option<Box<dyn SnapshotSource>>,
-    loss: Option<LogLoss>,
-}
-
-/// What to do about a damaged directory.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum OnDamage {
-    Fail,
-    Rescue,
 }
 
 impl fmt::Debug for StoppedMember {
@@ -91,17 +97,7 @@ impl StoppedMember {
     /// [`StorageError::Rejected`] if the member is running, the directory has no complete member,
     /// or its log store is not built in. Other variants if it is corrupt or cannot be read.
     pub fn open(data_dir: impl Into<DataDir>) -> Result<StoppedMember, StorageError> {
-        StoppedMember::read(data_dir.into(), None, OnDamage::Fail)
-    }
-
-    /// Like [`StoppedMember::open`], but reads a damaged directory as far as its snapshot and its
-    /// log form one history. [`StoppedMember::loss`] tells whether anything is missing.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`StoppedMember::open`], but for damage only if no history is left.
-    pub fn rescue(data_dir: impl Into<DataDir>) -> Result<StoppedMember, StorageError> {
-        StoppedMember::read(data_dir.into(), None, OnDamage::Rescue)
+        StoppedMember::read(data_dir.into(), None)
     }
 
     /// Like [`StoppedMember::open`], for a member with a custom log store.
@@ -114,54 +110,34 @@ impl StoppedMember {
         data_dir: impl Into<DataDir>,
         log_store: Arc<dyn LogFactory>,
     ) -> Result<StoppedMember, StorageError> {
-        StoppedMember::read(data_dir.into(), Some(log_store), OnDamage::Fail)
+        StoppedMember::read(data_dir.into(), Some(log_store))
     }
 
     fn read(
         data_dir: DataDir,
         log_store: Option<Arc<dyn LogFactory>>,
-        on_damage: OnDamage,
     ) -> Result<StoppedMember, StorageError> {
+        let log_directory = StoppedMember::lock_log(&data_dir)?;
+        let log_directory = log_directory.ok_or_else(|| data_dir.rejected(NO_LOG))?;
+        let log_store = data_dir.log_factory(&*log_directory.files, log_store)?;
+        let log = log_store.open_read_only(&log_directory)?;
+        let history = History::new(data_dir.read_newest_snapshot()?, log, true);
+        Ok(StoppedMember { data_dir, log_store, history, log_directory })
+    }
+
+    /// Keeps the member from starting; `None` if the directory has no log.
+    fn lock_log(data_dir: &DataDir) -> Result<Option<LogDirectory>, StorageError> {
         data_dir.check_is_no_member_dir()?;
         // The data may be intact although the record is not.
         if let Ok(Some(work)) = data_dir.unfinished_work() {
             return Err(data_dir.unfinished_error(work));
         }
 
-        let log_directory = if data_dir.has(LOG)? {
-            LogDirectory::open_read_only(data_dir.part(LOG)?)?
+        if data_dir.has(LOG)? {
+            LogDirectory::open_read_only(data_dir.part(LOG)?)
         } else {
-            None
-        };
-        let Some(log_directory) = log_directory else {
-            let why = "it has no log in member/log; name the data directory of a Balsa member";
-            return Err(data_dir.rejected(why));
-        };
-        let log_store = data_dir.log_factory(&*log_directory.files, log_store)?;
-        let (mut log, snapshot, loss) = match on_damage {
-            OnDamage::Fail => {
-                (log_store.open_read_only(&log_directory)?, data_dir.read_newest_snapshot()?, None)
-            }
-            OnDamage::Rescue => {
-                combine(log_store.rescue(&log_directory), data_dir.read_newest_snapshot())?
-            }
-        };
-
-        if let Some(covered) = snapshot.as_ref().map(|snapshot| snapshot.meta()) {
-            let recovered = &mut log.recovered;
-            // The member has received this snapshot, and crashed before it reset its log.
-            if must_be_reset(&recovered.log, covered.position) {
-                recovered.log = LogSummary::new(covered.clone());
-            }
-            recovered.committed = recovered.committed.max(covered.position.index);
+            Ok(None)
         }
-        Ok(StoppedMember { data_dir, log, log_store, log_directory, snapshot, loss })
-    }
-
-    /// Why the history of a [rescued](StoppedMember::rescue) member may lack acknowledged writes
-    /// after [`StoppedMember::last`]; `None` if nothing is known to be missing.
-    pub fn loss(&self) -> Option<&LogLoss> {
-        self.loss.as_ref()
     }
 
     /// The data directory.
@@ -199,17 +175,248 @@ impl StoppedMember {
 
     /// The latest term that the member has seen.
     pub fn term(&self) -> Term {
-        self.log.recovered.hard_state.term
+        self.history.log.recovered.hard_state.term
     }
 
     /// The last entry of the log, which may be uncommitted.
     pub fn last(&self) -> Position {
-        self.log.recovered.log.last()
+        self.history.last()
     }
 
     /// The membership as of the last entry.
     pub fn membership(&self) -> &Membership {
-        self.log.recovered.log.membership()
+        self.history.log.recovered.log.membership()
+    }
+
+    /// The recorded commit index. Later entries may have been committed and acknowledged too.
+    pub fn committed(&self) -> Index {
+        self.history.committed()
+    }
+
+    /// The last index in the newest snapshot, or 0 if there is none.
+    pub fn snapshot_index(&self) -> Index {
+        self.history.start().index
+    }
+
+    /// Runs `read` on the snapshot and the log. The member cannot start until it returns.
+    pub fn with_history<T>(self, read: impl FnOnce(History) -> T) -> T {
+        read(self.history)
+    }
+
+    /// [Rebuilds](History::replay) the state after the entry at `last`. This call blocks.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`History::replay`].
+    pub fn replay<S: RawStateMachine>(
+        self,
+        last: Index,
+        create: impl FnOnce(SnapshotMeta) -> Result<S, StorageError>,
+    ) -> Result<S, ReplayError> {
+        self.history.replay(last, create)
+    }
+}
+
+/// The histories in a directory that may be damaged. The member cannot start while this value
+/// exists.
+pub struct Rescue {
+    histories: Vec<History>,
+    damage: Vec<String>,
+    /// The whole log, unless it has a hole, and whether it still has its end.
+    log: Option<(ReadOnlyLog, bool)>,
+    /// `None` if the log or its identity is lost.
+    store: Option<(Arc<dyn LogFactory>, LogDirectory)>,
+}
+
+impl Rescue {
+    /// Reads the log and all snapshots of a data directory. This call blocks.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`StoppedMember::open`], but none for damage.
+    pub fn open(data_dir: &DataDir) -> Result<Rescue, StorageError> {
+        let mut rescue =
+            Rescue { histories: Vec::new(), damage: Vec::new(), log: None, store: None };
+        let has_snapshots = data_dir.has(SNAPSHOTS)?;
+
+        match rescue.tolerate(StoppedMember::lock_log(data_dir))? {
+            Some(Some(directory)) => rescue.read_log(data_dir, directory)?,
+            Some(None) if has_snapshots => rescue.damage.push("the log is missing".to_owned()),
+            Some(None) => return Err(data_dir.rejected(NO_LOG)),
+            None => {}
+        }
+
+        let mut snapshots = Vec::new();
+        if has_snapshots {
+            let files = ReadOnlyFiles::protect(data_dir.part(SNAPSHOTS)?);
+            for snapshot in FileSnapshots::read_all(files)? {
+                snapshots.extend(rescue.tolerate(snapshot)?);
+            }
+        }
+        snapshots.sort_by_key(|snapshot| Reverse(snapshot.meta().position.index));
+
+        let newest = snapshots.first().map(|snapshot| snapshot.meta().position.index);
+        let base = rescue.log.as_ref().map(|(log, _)| log.recovered.log.base().index);
+        if let Some(base) = base.filter(|base| *base > newest.unwrap_or(Index::ZERO)) {
+            rescue.damage.push(missing_snapshot(base).to_string());
+        }
+
+        for snapshot in snapshots.into_iter().map(Some).chain([None]) {
+            let history = rescue.continue_from(snapshot)?;
+            rescue.histories.push(history);
+        }
+        Ok(rescue)
+    }
+
+    /// Adds the history that begins with the member's own state, which only the application can
+    /// read. This call blocks.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Io`] if the log cannot be read.
+    pub fn add_state(&mut self, state: Box<dyn SnapshotSource>) -> Result<(), StorageError> {
+        let applied = state.meta().position;
+        let mut history = self.continue_from(Some(state))?;
+
+        if let Some((log, true)) = &self.log
+            && must_be_reset(&log.recovered.log, applied)
+        {
+            // The state belongs to another log.
+            if applied.index <= log.recovered.log.last().index {
+                return Ok(());
+            }
+            self.damage.push(LogLoss::Tail { committed: applied.index }.to_string());
+            history.is_complete = false;
+        }
+        self.histories.push(history);
+        Ok(())
+    }
+
+    /// What was found to be damaged or missing. It need not affect the best history.
+    pub fn damage(&self) -> &[String] {
+        &self.damage
+    }
+
+    /// Removes the histories and returns them, the best first. Damage within a snapshot shows only
+    /// when its history is replayed; then try the next one.
+    pub fn take_histories(&mut self) -> Vec<History> {
+        let mut histories = std::mem::take(&mut self.histories);
+        histories.retain(|history| history.is_complete || history.last().index > Index::ZERO);
+
+        // Every state is committed. A history that contradicts one ends with entries that were
+        // replaced, so it is worse even if it is longer.
+        let starts: Vec<Position> = histories.iter().map(History::start).collect();
+        let newest_held = |history: &History| {
+            let held = starts.iter().filter(|start| history.log.recovered.log.holds(**start));
+            held.map(|start| start.index).max()
+        };
+        let newest = starts.iter().map(|start| start.index).max();
+        for history in &mut histories {
+            history.is_complete &= newest_held(history) == newest;
+        }
+
+        histories.sort_by_key(|history| {
+            Reverse((newest_held(history), history.last().index, history.is_complete))
+        });
+        histories
+    }
+
+    fn read_log(
+        &mut self,
+        data_dir: &DataDir,
+        directory: LogDirectory,
+    ) -> Result<(), StorageError> {
+        let store = data_dir.log_factory(&*directory.files, None)?;
+        if let Some((log, loss)) = self.tolerate(store.rescue(&directory))? {
+            self.log = Some((log, loss.is_none()));
+            self.damage.extend(loss.map(|loss| match loss {
+                LogLoss::Damage(error) => error.without_advice(),
+                tail => tail.to_string(),
+            }));
+        }
+        self.store = Some((store, directory));
+        Ok(())
+    }
+
+    /// The longest history that begins with a snapshot, or with the empty state.
+    fn continue_from(
+        &self,
+        snapshot: Option<Box<dyn SnapshotSource>>,
+    ) -> Result<History, StorageError> {
+        let start = snapshot.as_ref().map(|snapshot| snapshot.meta().clone()).unwrap_or_default();
+        if let Some((log, has_end)) = &self.log
+            && log.recovered.log.base().index <= start.position.index
+        {
+            return Ok(History::new(snapshot, log.clone(), *has_end));
+        }
+
+        if let Some((store, directory)) = &self.store
+            && let Some(SalvagedLog { log, is_complete }) = store.salvage(directory, &start)?
+        {
+            return Ok(History::new(snapshot, log, is_complete));
+        }
+
+        let recovered = RecoveredLog {
+            hard_state: HardState { term: start.position.term, vote: None },
+            committed: start.position.index,
+            log: LogSummary::new(start),
+            cut_off_bytes: 0,
+        };
+        Ok(History::new(snapshot, ReadOnlyLog { recovered, reader: Arc::new(NoEntries) }, false))
+    }
+
+    /// Records damage and returns `None` for it. Other errors are passed on.
+    fn tolerate<T>(&mut self, result: Result<T, StorageError>) -> Result<Option<T>, StorageError> {
+        match result {
+            Err(error) if error.is_damage() => {
+                self.damage.push(error.without_advice());
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
+    }
+}
+
+impl fmt::Debug for Rescue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Rescue").field("damage", &self.damage).finish_non_exhaustive()
+    }
+}
+
+/// A state, and the entries that follow it.
+pub struct History {
+    /// `None` for the empty state.
+    snapshot: Option<Box<dyn SnapshotSource>>,
+    log: ReadOnlyLog,
+    is_complete: bool,
+}
+
+impl History {
+    fn new(
+        snapshot: Option<Box<dyn SnapshotSource>>,
+        mut log: ReadOnlyLog,
+        is_complete: bool,
+    ) -> History {
+        if let Some(covered) = snapshot.as_ref().map(|snapshot| snapshot.meta()) {
+            let recovered = &mut log.recovered;
+            // The member has received this snapshot, and crashed before it reset its log. Or the
+            // log was copied before the snapshot was taken.
+            if must_be_reset(&recovered.log, covered.position) {
+                recovered.log = LogSummary::new(covered.clone());
+            }
+            recovered.committed = recovered.committed.max(covered.position.index);
+        }
+        History { snapshot, log, is_complete }
+    }
+
+    /// The last entry in the state that the history begins with.
+    pub fn start(&self) -> Position {
+        self.snapshot.as_ref().map_or_else(Position::default, |snapshot| snapshot.meta().position)
+    }
+
+    /// The last entry, which may be uncommitted.
+    pub fn last(&self) -> Position {
+        self.log.recovered.log.last()
     }
 
     /// The recorded commit index. Later entries may have been committed and acknowledged too.
@@ -217,9 +424,9 @@ impl StoppedMember {
         self.log.recovered.committed
     }
 
-    /// The last index in the newest snapshot, or 0 if there is none.
-    pub fn snapshot_index(&self) -> Index {
-        self.snapshot.as_ref().map_or(Index::ZERO, |snapshot| snapshot.meta().position.index)
+    /// False if the member may have acknowledged writes after [`History::last`].
+    pub fn is_complete(&self) -> bool {
+        self.is_complete
     }
 
     /// Rebuilds the state after the entry at `last`. `create` returns an empty state machine with
@@ -235,11 +442,10 @@ impl StoppedMember {
         create: impl FnOnce(SnapshotMeta) -> Result<S, StorageError>,
     ) -> Result<S, ReplayError> {
         let log = &self.log.recovered.log;
-        let oldest = self.snapshot_index();
+        let oldest = self.start().index;
         let newest = log.last().index;
         if oldest < log.base().index {
-            let what = format!("the snapshot of the entries up to {}", log.base().index);
-            return Err(StorageError::Missing { what }.into());
+            return Err(missing_snapshot(log.base().index).into());
         }
         if !(oldest..=newest).contains(&last) {
             return Err(ReplayError::OutOfRange { wanted: last, oldest, newest });
@@ -262,41 +468,15 @@ impl StoppedMember {
     }
 }
 
-/// A log, the snapshot that it continues, and what is lost after them.
-type History = (ReadOnlyLog, Option<Box<dyn SnapshotSource>>, Option<LogLoss>);
-
-/// Forms a history from a log and a snapshot, either of which may be unusable.
-fn combine(
-    log: Result<(ReadOnlyLog, Option<LogLoss>), StorageError>,
-    snapshot: Result<Option<Box<dyn SnapshotSource>>, StorageError>,
-) -> Result<History, StorageError> {
-    let base = |log: &ReadOnlyLog| log.recovered.log.base().index;
-    match (log, snapshot) {
-        (Ok((log, _)), Ok(Some(snapshot))) if snapshot.meta().position.index < base(&log) => {
-            let what = format!("the snapshot of the entries up to {}", base(&log));
-            Ok(snapshot_alone(snapshot, StorageError::Missing { what }))
-        }
-        (Ok((log, loss)), Ok(snapshot)) => Ok((log, snapshot, loss)),
-        (Ok((log, loss)), Err(StorageError::Corrupt { .. })) if base(&log) == Index::ZERO => {
-            Ok((log, None, loss))
-        }
-        (Err(damage @ StorageError::Corrupt { .. }), Ok(Some(snapshot))) => {
-            Ok(snapshot_alone(snapshot, damage))
-        }
-        (Err(error), _) | (_, Err(error)) => Err(error),
+impl fmt::Debug for History {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut out = f.debug_struct("History");
+        out.field("start", &self.start()).field("last", &self.last()).finish_non_exhaustive()
     }
 }
 
-fn snapshot_alone(snapshot: Box<dyn SnapshotSource>, damage: StorageError) -> History {
-    let covered = snapshot.meta().clone();
-    let recovered = RecoveredLog {
-        hard_state: HardState { term: covered.position.term, vote: None },
-        committed: covered.position.index,
-        log: LogSummary::new(covered),
-        cut_off_bytes: 0,
-    };
-    let log = ReadOnlyLog { recovered, reader: Arc::new(NoEntries) };
-    (log, Some(snapshot), Some(LogLoss::Damage(damage)))
+fn missing_snapshot(base: Index) -> StorageError {
+    StorageError::Missing { what: format!("the snapshot of the entries up to {base}") }
 }
 
 /// The reader of an empty log.

@@ -88,7 +88,9 @@ pub mod testing;
 
 pub use directory::DirectoryId;
 pub use error::StorageError;
-pub use log_factory::{LogDirectory, LogFactory, LogLoss, ReadOnlyLog, built_in_log_store};
+pub use log_factory::{
+    LogDirectory, LogFactory, LogLoss, ReadOnlyLog, SalvagedLog, built_in_log_store,
+};
 pub use log_store::{LogReader, LogStore, LogWrite, RecoveredLog};
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;

@@ -65,17 +65,31 @@ pub trait LogFactory: Send + Sync {
         Ok(ReadOnlyLog { recovered: log.recovered().clone(), reader: log.reader() })
     }
 
-    /// Like [`LogFactory::open_read_only`], but reads a damaged log up to the damage, and tells what
-    /// is lost. The default rescues nothing from a damaged log.
+    /// Like [`LogFactory::open_read_only`], but also accepts a log that has lost its end, and tells
+    /// so. The default does not.
     ///
     /// # Errors
     ///
-    /// [`StorageError::Corrupt`] if no part of the log can be read.
+    /// [`StorageError::Corrupt`] if the log has any other damage.
     fn rescue(
         &self,
         directory: &LogDirectory,
     ) -> Result<(ReadOnlyLog, Option<LogLoss>), StorageError> {
         Ok((self.open_read_only(directory)?, None))
+    }
+
+    /// Reads the entries that follow the state at `start`, from a log that is damaged or that has
+    /// purged them, and changes nothing. The default returns `None`: the store cannot do that.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Io`] if an I/O operation fails.
+    fn salvage(
+        &self,
+        _directory: &LogDirectory,
+        _start: &SnapshotMeta,
+    ) -> Result<Option<SalvagedLog>, StorageError> {
+        Ok(None)
     }
 
     /// Durably forgets that the log was once longer, so that it opens again. This is called only
@@ -99,7 +113,7 @@ pub enum LogLoss {
         /// The recorded commit index. Later entries may have been acknowledged too.
         committed: Index,
     },
-    /// The log has a hole, or damaged data.
+    /// The log ends early, and damage may be the reason.
     #[error(transparent)]
     Damage(StorageError),
 }
@@ -115,7 +129,17 @@ pub fn built_in_log_store(name: &str) -> Option<Arc<dyn LogFactory>> {
     factories.iter().find(|factory| factory.name() == name).cloned()
 }
 
+/// What [`LogFactory::salvage`] has found.
+#[derive(Debug)]
+pub struct SalvagedLog {
+    /// The entries after the state, if any. The hard state is not recovered.
+    pub log: ReadOnlyLog,
+    /// Whether they reach the end of the log, so that nothing is lost.
+    pub is_complete: bool,
+}
+
 /// A log that is open for reading only.
+#[derive(Clone)]
 pub struct ReadOnlyLog {
     /// The hard state, the shape of the log and the recorded commit index.
     pub recovered: RecoveredLog,

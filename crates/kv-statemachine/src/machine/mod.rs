@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use balsa_raft_core::{Entry, EntryKind, Index, SnapshotMeta, planted};
 use balsa_raft_storage::{
-    Checkpoint, RawStateMachine, SnapshotJob, SnapshotSink, SnapshotSource, StateStore,
+    Checkpoint, RawStateMachine, SnapshotJob, SnapshotSink, SnapshotSource, StateStore, StateView,
     StorageError, Validator, advance,
 };
 
@@ -117,6 +117,18 @@ impl KvStateMachine {
             clock,
             compactions,
         })
+    }
+
+    /// The last applied entry and the membership in a view of a store; `None` if the store is new.
+    ///
+    /// # Errors
+    ///
+    /// If the disk fails, or the state is corrupt.
+    pub fn applied_in(view: &dyn StateView) -> Result<Option<SnapshotMeta>, StorageError> {
+        if AppliedState::read(view)?.is_none() {
+            return Ok(None);
+        }
+        Ok(Some(meta::read_applied(view)?.0))
     }
 
     /// Sets a monotonic clock, for the durations that are reported. The state never depends on it.

@@ -69,9 +69,10 @@ async fn a_killed_member_is_read_without_a_change() {
     succeed(&home, &format!("{export}; cmp db last.db"));
     succeed(&home, &format!("{export} --to-index {earlier}; cmp db earlier.db"));
     let range = format!("from index {} to {last}", shown["snapshot_index"]);
-    for index in [1, last + 1] {
-        assert_fails(&home, &format!("{export} --to-index {index}"), &range);
-    }
+    assert_fails(&home, &format!("{export} --to-index {}", last + 1), &range);
+    // The log still has the entries before the snapshot.
+    let first = succeed(&home, "balsa export first.db --data-dir n1 --to-index 1");
+    assert!(first.contains("keys: 0,") && !first.contains("Warning"), "{first}");
     assert_fails(&home, "balsa export n1/member/db --data-dir n1", "among the member's files");
     assert_fails(&home, &format!("mkdir db.part; {export}"), "db.part exists");
     succeed(&home, "rmdir db.part; cmp db earlier.db; test ! -e missing");
@@ -197,7 +198,7 @@ fn choose_survivor(cluster: &Cluster, nodes: &[usize]) -> usize {
 }
 
 /// All scripts in a section of the guide, with a member's name, directory and peers.
-fn commands<const N: usize>(cluster: &Cluster, heading: &str, node: usize) -> [String; N] {
+pub fn commands<const N: usize>(cluster: &Cluster, heading: &str, node: usize) -> [String; N] {
     let section = GUIDE.split("\n## ").find(|section| section.starts_with(heading));
     let name = format!("n{}", node + 1);
     let mut text = section
@@ -211,7 +212,7 @@ fn commands<const N: usize>(cluster: &Cluster, heading: &str, node: usize) -> [S
     scripts.map(str::to_owned).collect::<Vec<_>>().try_into().expect("the test runs every script")
 }
 
-async fn put_keys(cluster: &Cluster, numbers: std::ops::Range<u32>) {
+pub async fn put_keys(cluster: &Cluster, numbers: std::ops::Range<u32>) {
     let mut connection = cluster.connection(0);
     for number in numbers {
         let key = format!("key {number}").into();
@@ -228,7 +229,7 @@ async fn save_backup(cluster: &Cluster, file: &str) -> u64 {
 }
 
 /// Describes a file or a directory tree. Any change, even a new hard link, updates a `ctime`.
-fn fingerprint(path: &Path) -> Vec<String> {
+pub fn fingerprint(path: &Path) -> Vec<String> {
     let file = fs::metadata(path).expect("read the metadata");
     let mut lines = vec![format!("{path:?} {} {}.{}", file.len(), file.ctime(), file.ctime_nsec())];
     if file.is_dir() {
@@ -252,7 +253,7 @@ pub fn succeed(directory: &Path, script: &str) -> String {
 }
 
 /// Runs a script with `balsa` on its `PATH`, and returns what it printed.
-fn run(directory: &Path, script: &str) -> Result<String, String> {
+pub fn run(directory: &Path, script: &str) -> Result<String, String> {
     let programs = fs::canonicalize(balsa()).expect("find balsa").with_file_name("");
     let path = format!("{}:{}", programs.display(), std::env::var("PATH").expect("read PATH"));
     let output = Command::new("sh")

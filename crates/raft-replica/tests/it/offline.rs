@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use balsa_raft_core::{Entry, EntryKind, Index, Membership, NodeId, Position, SnapshotMeta, Term};
 use balsa_raft_replica::directory::{DataDir, Owner};
-use balsa_raft_replica::offline::{ReplayError, StoppedMember};
+use balsa_raft_replica::offline::{ReplayError, Rescue, StoppedMember};
 use balsa_raft_replica::space::DiskReserve;
 use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
 use balsa_raft_storage::{LogStore, LogWrite, RawStateMachine, StorageError};
@@ -48,6 +48,11 @@ fn a_received_snapshot_replaces_a_log_that_was_not_reset_yet() {
     }
     assert!(open_log(&follower).is_err(), "the member cannot start while it is read");
     drop(member);
+
+    // The log alone is longer, but its entries were replaced.
+    let histories = Rescue::open(&DataDir::from(&follower)).expect("rescue").take_histories();
+    let ends = histories.into_iter().map(|history| (history.last(), history.is_complete()));
+    assert_eq!(Vec::from_iter(ends), [(Position::new(2, 2), true), (Position::new(1, 3), false)]);
 
     // Once the log is reset, nothing can be rebuilt without the snapshot.
     let reset = open_log(&follower).and_then(|mut log| log.write(&[LogWrite::Reset(covered)]));

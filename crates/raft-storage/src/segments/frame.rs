@@ -143,7 +143,7 @@ pub(super) fn read(file: &mut BufferedFile, offset: u64, segment: u64) -> io::Re
     }
 
     let sector = file.get(offset, SECTOR)?;
-    if sector.iter().all(|byte| *byte == 0) {
+    if sector == [0; SECTOR as usize] {
         return Ok(Slot::Empty);
     }
 

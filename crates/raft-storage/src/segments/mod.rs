@@ -42,6 +42,7 @@ mod buffered;
 mod frame;
 mod reader;
 mod recovery;
+mod salvage;
 mod segment;
 #[cfg(test)]
 mod tests;
@@ -55,10 +56,11 @@ use balsa_raft_core::{HardState, Index, LogSummary, NodeId, SnapshotMeta, plante
 use self::frame::{FrameHeader, MAX_ENTRY_BYTES, MAX_PAYLOAD_BYTES, WritePart, split_into_frames};
 use self::reader::{Location, LogIndex, SharedIndex};
 use self::recovery::Recovery;
+use self::salvage::Salvage;
 use self::segment::{Chain, SegmentFile, SegmentHeader, SegmentName};
 use crate::error::StorageError;
 use crate::files::{Files, scaled};
-use crate::log_factory::{LogDirectory, LogFactory, LogLoss, ReadOnlyLog};
+use crate::log_factory::{LogDirectory, LogFactory, LogLoss, ReadOnlyLog, SalvagedLog};
 use crate::log_store::{LogReader, LogStore, LogWrite, RecoveredLog};
 use crate::progress::{Progress, ProgressFile};
 
@@ -135,17 +137,32 @@ impl LogFactory for SegmentLogFactory {
         let files = &*directory.files;
         let storage_id = directory.id.storage_id;
         let committed = ProgressFile::open(files, storage_id)?.current().committed;
-        let Some((hard_state, log, index)) = recovery::valid_prefix(files, storage_id)? else {
-            return Err(damage);
-        };
 
         // Only `progress` speaks against a log that is complete without it.
-        let loss = match recovery::scan(files, storage_id, 0) {
-            Ok((recovered, _)) if recovered.cut_off_bytes == 0 => LogLoss::Tail { committed },
-            _ => LogLoss::Damage(damage),
-        };
+        match recovery::scan(files, storage_id, 0) {
+            Ok((Recovery { hard_state, log, index, cut_off_bytes: 0, .. }, _)) => {
+                let recovered = RecoveredLog { hard_state, log, committed, cut_off_bytes: 0 };
+                Ok((read_only(recovered, index), Some(LogLoss::Tail { committed })))
+            }
+            _ => Err(damage),
+        }
+    }
+
+    fn salvage(
+        &self,
+        directory: &LogDirectory,
+        start: &SnapshotMeta,
+    ) -> Result<Option<SalvagedLog>, StorageError> {
+        let files = &*directory.files;
+        let storage_id = directory.id.storage_id;
+        let Progress { synced, committed } = ProgressFile::open(files, storage_id)?.current();
+        let salvage = Salvage::read(files, storage_id, start)?;
+
+        let is_complete = salvage.is_complete(synced);
+        let Salvage { log, index, .. } = salvage;
+        let hard_state = HardState { term: log.last().term, vote: None };
         let recovered = RecoveredLog { hard_state, log, committed, cut_off_bytes: 0 };
-        Ok((read_only(recovered, index), Some(loss)))
+        Ok(Some(SalvagedLog { log: read_only(recovered, index), is_complete }))
     }
 
     fn forget_lost_tail(&self, directory: &LogDirectory) -> Result<(), StorageError> {

@@ -195,6 +195,14 @@ impl LogIndex {
         self.last = last;
     }
 
+    /// Records an entry that a read cannot reach from the previous one, because of damage.
+    pub(super) fn append_after_gap(&mut self, index: Index, location: Location) {
+        self.append(index, index, location);
+        if self.spans.back().is_none_or(|span| span.first < index) {
+            self.spans.push_back(EntrySpan { first: index, location });
+        }
+    }
+
     /// Removes the entries up to `index`.
     pub(super) fn purge(&mut self, index: Index) {
         self.base = index;

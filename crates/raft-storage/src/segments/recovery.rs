@@ -148,37 +148,6 @@ pub(super) fn scan(
     Ok((recovered, Tail { end, cut_off, unfinished }))
 }
 
-/// Reads the frames up to the first that is damaged or missing; `None` if they form no log.
-pub(super) fn valid_prefix(
-    files: &dyn Files,
-    storage_id: u64,
-) -> Result<Option<(HardState, LogSummary, LogIndex)>, StorageError> {
-    let mut read: Option<(Replay, Chain)> = None;
-    for segment in open_all(files)? {
-        let header = match segment.header(storage_id) {
-            Ok(Ok(header)) => header,
-            Ok(Err(_)) | Err(StorageError::Corrupt { .. }) => break,
-            Err(error) => return Err(error),
-        };
-        let start = Chain { next_seq: segment.name.first_seq, previous: header.previous };
-        let (replay, chain) = read.get_or_insert_with(|| (Replay::new(&header), start));
-        if *chain != start || !replay.matches(&header) {
-            break;
-        }
-
-        replay.index.add_segment(segment.clone());
-        match read_segment(&segment, &header, chain, replay) {
-            Ok(_) => {}
-            Err(StorageError::Corrupt { .. }) => break,
-            Err(error) => return Err(error),
-        }
-    }
-
-    let Some((replay, _)) = read else { return Ok(None) };
-    let hard_state = replay.hard_state;
-    Ok(replay.finish().ok().map(|(log, index)| (hard_state, log, index)))
-}
-
 /// Lists the segments in a directory, in order.
 pub(super) fn list(files: &dyn Files) -> Result<Vec<SegmentName>, StorageError> {
     let names =
@@ -194,7 +163,8 @@ pub(super) fn has_no_frames(segment: &SegmentFile) -> Result<bool, StorageError>
     Ok(segment.rest(0)?.frame.is_none())
 }
 
-fn open_all(files: &dyn Files) -> Result<Vec<SegmentFile>, StorageError> {
+/// Opens all segments in a directory, in order.
+pub(super) fn open_all(files: &dyn Files) -> Result<Vec<SegmentFile>, StorageError> {
     list(files)?.into_iter().map(|name| SegmentFile::open(files, name)).collect()
 }
 

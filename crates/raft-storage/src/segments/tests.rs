@@ -9,9 +9,10 @@ use balsa_raft_core::{
 use bytes::Bytes;
 
 use super::frame::SECTOR;
-use super::{SegmentLog, SegmentsConfig};
+use super::{SegmentLog, SegmentLogFactory, SegmentsConfig};
 use crate::error::StorageError;
 use crate::files::Files;
+use crate::log_factory::{LogDirectory, LogFactory};
 use crate::log_store::{LogStore, LogWrite};
 use crate::testing::{Failure, Outage, SimFiles};
 
@@ -396,6 +397,76 @@ fn a_group_longer_than_a_segment_gets_a_longer_segment() {
 }
 
 /// If this test fails, this version cannot exchange data directories with released versions.
+fn state_at(index: u64) -> SnapshotMeta {
+    SnapshotMeta { position: entry(index).position(), ..bootstrap() }
+}
+
+/// The entries that are salvaged after the state at `start`, and whether they are complete.
+fn salvage(files: &SimFiles, start: u64) -> (Vec<Entry>, bool) {
+    let directory = LogDirectory::open_read_only(Arc::new(files.clone())).unwrap().unwrap();
+    let salvaged = SegmentLogFactory::default().salvage(&directory, &state_at(start));
+    let salvaged = salvaged.unwrap().unwrap();
+
+    let last = salvaged.log.recovered.log.last().index;
+    let mut entries = Vec::new();
+    while start + (entries.len() as u64) < last.0 {
+        let next = Index(start + entries.len() as u64 + 1);
+        entries.extend(salvaged.log.reader.read(next, last, u64::MAX).unwrap());
+    }
+    (entries, salvaged.is_complete)
+}
+
+#[test]
+fn only_damage_after_the_state_shortens_a_salvaged_log() {
+    const START: u64 = 505;
+    let files = written(ENTRIES, true);
+    let mut ends = Vec::new();
+    for name in segments(&files) {
+        let contents = files.contents(&name).unwrap();
+        for (at, old) in (0..).step_by(SECTOR as usize).zip(contents.chunks(SECTOR as usize)) {
+            let copy = files.fork();
+            copy.damage(&name, at, &zeroed(old)).unwrap();
+            let (entries, is_complete) = salvage(&copy, START);
+
+            let last = START + entries.len() as u64;
+            assert!(entries.into_iter().eq((START + 1..=last).map(entry)), "byte {at} of {name}");
+            assert_eq!(is_complete, last == ENTRIES, "byte {at} of {name}");
+            ends.extend((!is_complete).then_some(last));
+        }
+    }
+    // Each group fills one sector.
+    let groups = (START.next_multiple_of(GROUP)..ENTRIES).step_by(GROUP as usize);
+    assert_eq!(ends, [START].into_iter().chain(groups).collect::<Vec<_>>());
+}
+
+#[test]
+fn purged_entries_are_salvaged_while_their_segment_exists() {
+    let files = written(ENTRIES, true);
+    open(&files, 2).unwrap().write(&[LogWrite::Purge(state_at(800))]).unwrap();
+    assert_eq!(salvage(&files, 700), ((701..=ENTRIES).map(entry).collect(), true));
+    assert_eq!(salvage(&files, 100), (Vec::new(), false));
+}
+
+#[test]
+fn a_salvage_crosses_a_lost_frame_only_within_a_term() {
+    let later = |index| Entry { term: Term(2), ..entry(index) };
+    let vote = LogWrite::HardState(HardState { term: Term(2), vote: None });
+    let replacement = LogWrite::Append(vec![later(GROUP)]);
+    for (lost, next, last) in
+        [(vote, entry(GROUP + 1), GROUP + 1), (replacement, later(GROUP + 1), GROUP)]
+    {
+        let files = written(GROUP, false);
+        let mut store = open(&files, 2).unwrap();
+        let offset = store.end;
+        store.write(&[lost]).unwrap();
+        store.write(&[LogWrite::Append(vec![next])]).unwrap();
+        drop(store);
+
+        files.damage(&segments(&files)[0], offset, b"x").unwrap();
+        assert_eq!(salvage(&files, 1), ((2..=last).map(entry).collect(), last > GROUP));
+    }
+}
+
 #[test]
 fn the_format_is_pinned() {
     let files = SimFiles::new(1);

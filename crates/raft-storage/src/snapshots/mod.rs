@@ -76,6 +76,25 @@ impl FileSnapshots {
         Ok(Some(Box::new(FileSource::new(Arc::new(registry), newest)?)))
     }
 
+    /// Like [`FileSnapshots::read_newest`], but opens every complete snapshot, also one that a
+    /// start would remove. An item is an error if that snapshot cannot be read.
+    ///
+    /// # Errors
+    ///
+    /// If the directory is in use or cannot be listed.
+    pub fn read_all(
+        files: Arc<dyn Files>,
+    ) -> Result<impl Iterator<Item = Result<Box<dyn SnapshotSource>, StorageError>>, StorageError>
+    {
+        let lock = directory::lock(&*files)?;
+        let (registry, snapshots) = Registry::load_all(files, lock)?;
+        let registry = Arc::new(registry);
+        Ok(snapshots.into_iter().map(move |stored| {
+            let source = FileSource::new(Arc::clone(&registry), Arc::new(stored?))?;
+            Ok(Box::new(source) as Box<dyn SnapshotSource>)
+        }))
+    }
+
     /// Rejects new snapshots that would leave less than `reserve` bytes of disk space free.
     #[must_use]
     pub fn with_reserve(self, reserve: u64) -> FileSnapshots {

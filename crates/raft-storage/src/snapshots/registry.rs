@@ -32,6 +32,9 @@ impl StoredSnapshot {
     }
 }
 
+/// A snapshot, or why it cannot be read.
+type LoadedSnapshot = Result<StoredSnapshot, StorageError>;
+
 /// The store's directory and the snapshots in it. Shared by the store, its writers and its readers.
 pub(super) struct Registry {
     pub(super) files: Arc<dyn Files>,
@@ -134,6 +137,24 @@ impl Registry {
         }
 
         Ok((Registry { files, _lock: lock, contents: Mutex::new(contents) }, leftovers))
+    }
+
+    /// Finds every complete snapshot, also one that was being renamed or removed, for a caller that
+    /// only reads. An error stands for a local snapshot that cannot be read.
+    pub(super) fn load_all(
+        files: Arc<dyn Files>,
+        lock: Box<dyn Lock>,
+    ) -> Result<(Registry, Vec<LoadedSnapshot>), StorageError> {
+        let failed = |error| StorageError::io("list", files.describe(""), error);
+        let mut snapshots = Vec::new();
+        for name in files.list("").map_err(failed)? {
+            let manifest = Manifest::read(&*files, &name);
+            if manifest.is_ok() || name.starts_with(OWN) {
+                let directory = Mutex::new(name);
+                snapshots.push(manifest.map(|manifest| StoredSnapshot { manifest, directory }));
+            }
+        }
+        Ok((Registry { files, _lock: lock, contents: Mutex::default() }, snapshots))
     }
 
     pub(super) fn newest(&self) -> Option<Arc<StoredSnapshot>> {

@@ -56,23 +56,8 @@ pub fn export(line: impl IntoIterator<Item = String>) -> Result<String, FlagErro
 
     let last = values.is_given("to-index").then(|| values.number("to-index")).transpose()?;
 
-    let member = StoppedMember::rescue(data_dir(&values)?).map_err(unreadable)?;
-    let warning = member.loss().map_or(String::new(), |loss| {
-        format!(
-            "Warning: the history ends at index {}, and later writes are missing even if they \
-             were acknowledged: {loss}\n",
-            member.last().index
-        )
-    });
-
-    match backup::export(member, Path::new(file), last.map(Index)) {
-        Ok(ExportReport {
-            index, unconfirmed_entries, omitted_entries, revision, keys, ..
-        }) => Ok(format!(
-            "Exported {file} up to index {index}\n\
-                 revision: {revision}, keys: {keys}, entries left out: {omitted_entries}, \
-                 included beyond the commit index: {unconfirmed_entries}\n{warning}"
-        )),
+    match backup::rescue(data_dir(&values)?, Path::new(file), last.map(Index)) {
+        Ok(report) => Ok(describe_export(file, &report)),
         Err(error @ ExportError::Replay(ReplayError::Entry { index, .. })) => {
             let before = index.prev();
             Err(FlagError::Unavailable(format!(
@@ -81,6 +66,27 @@ pub fn export(line: impl IntoIterator<Item = String>) -> Result<String, FlagErro
         }
         Err(error) => Err(FlagError::Unavailable(error.to_string())),
     }
+}
+
+fn describe_export(file: &str, report: &ExportReport) -> String {
+    let ExportReport { index, unconfirmed_entries, omitted_entries, revision, keys, .. } = report;
+    let mut lines = vec![
+        format!("Exported {file} up to index {index}"),
+        format!(
+            "revision: {revision}, keys: {keys}, entries left out: {omitted_entries}, \
+             included beyond the commit index: {unconfirmed_entries}"
+        ),
+    ];
+
+    if let Some(damage) = &report.loss {
+        lines.push(format!(
+            "Warning: the history ends at index {}, and later writes are missing even if they \
+             were acknowledged:",
+            index.0 + omitted_entries
+        ));
+        lines.extend(damage.iter().map(|what| format!("  {what}")));
+    }
+    lines.join("\n") + "\n"
 }
 
 fn data_dir(values: &Values) -> Result<&str, FlagError> {

@@ -1,0 +1,142 @@
+//! Finds the entries that follow a known state in a damaged log.
+//!
+//! Every intact frame is read, also after damage, and purges are ignored: a purged entry stays in
+//! its segment, and an older state needs it.
+//!
+//! ```text
+//!                        the state ─┐
+//!   [1..3][▒▒▒▒▒][7..9]   (gone)   [14..16][▒▒▒▒▒][17..19][▒▒▒▒▒][23..25]
+//!                                    └──────── salvaged ─┘
+//! ```
+//!
+//! A lost frame may have replaced entries, so consecutive indexes do not prove that two entries
+//! belong to one history. Equal terms do, since one leader has then written both (the Log Matching
+//! Property, section 5.3 of the Raft paper).
+
+use balsa_raft_core::{Index, LogSummary, SnapshotMeta};
+
+use super::buffered::BufferedFile;
+use super::frame::{self, DecodedWrite, Frame, RawEntry, SECTOR, Slot};
+use super::reader::{Location, LogIndex};
+use super::recovery;
+use super::segment::SegmentFile;
+use crate::error::StorageError;
+use crate::files::Files;
+
+/// The entries after a state, as far as the frames that were read so far have them.
+pub(super) struct Salvage {
+    pub(super) log: LogSummary,
+    pub(super) index: LogIndex,
+    /// The sequence number after that of the last frame.
+    next_seq: u64,
+    /// Whether the log that wrote the last frame is known to end with an entry of `log`.
+    is_attached: bool,
+}
+
+impl Salvage {
+    /// Reads all segments, and keeps the entries that follow `start`.
+    pub(super) fn read(
+        files: &dyn Files,
+        storage_id: u64,
+        start: &SnapshotMeta,
+    ) -> Result<Salvage, StorageError> {
+        let mut index = LogIndex::default();
+        index.reset(start.position.index);
+        let log = LogSummary::new(start.clone());
+        let mut salvage = Salvage { log, index, next_seq: 0, is_attached: false };
+
+        for segment in recovery::open_all(files)? {
+            match segment.header(storage_id) {
+                Ok(Ok(header)) => {
+                    // Only the log records the initial members.
+                    if header.last.index == Index::ZERO && salvage.log.last() == header.last {
+                        salvage.log = LogSummary::new(header.base.clone());
+                    }
+                    salvage.is_attached = salvage.log.holds(header.last);
+                    salvage.next_seq = segment.name.first_seq;
+                    salvage.read_frames(&segment, header.encode().len() as u64)?;
+                }
+                // Frames can be checked without the header, also in a truncated file.
+                Ok(Err(_)) => salvage.read_frames(&segment, 0)?,
+                // The segment belongs to another log.
+                Err(StorageError::Corrupt { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(salvage)
+    }
+
+    /// Whether the entries reach the end of a log whose frames up to `synced` were synced.
+    pub(super) fn is_complete(&self, synced: u64) -> bool {
+        self.is_attached && self.next_seq > synced
+    }
+
+    fn read_frames(&mut self, segment: &SegmentFile, mut offset: u64) -> Result<(), StorageError> {
+        let failed = |error| StorageError::io("read", segment.path.clone(), error);
+        let mut file = BufferedFile::new(segment.file.clone()).map_err(failed)?;
+        self.index.add_segment(segment.clone());
+
+        while offset < segment.length {
+            let mut length = SECTOR;
+            match frame::read(&mut file, offset, segment.name.id).map_err(failed)? {
+                Slot::Frame(frame) => {
+                    let segment = segment.name.first_seq;
+                    self.add_frame(&frame, Location { segment, offset, write_index: 0 });
+                    length = frame.padded_length;
+                }
+                Slot::Marker(marker) => self.is_attached &= marker.seq < self.next_seq,
+                Slot::Bad(_) => self.is_attached = false,
+                Slot::Empty => {}
+            }
+            offset += length;
+        }
+        Ok(())
+    }
+
+    fn add_frame(&mut self, frame: &Frame, location: Location) {
+        // The next frame notices that this one is missing.
+        let Ok(writes) = frame::decode_payload(&frame.payload) else { return };
+        self.is_attached &= frame.header.seq == self.next_seq;
+        self.next_seq = frame.header.seq.saturating_add(1);
+
+        for (write_index, write) in writes.into_iter().enumerate() {
+            match write {
+                DecodedWrite::Append(entries) => {
+                    for entry in entries {
+                        self.add_entry(entry, Location { write_index, ..location });
+                    }
+                }
+                DecodedWrite::Reset(meta) => {
+                    self.truncate(meta.position.index.next());
+                    self.is_attached = self.log.holds(meta.position);
+                }
+                DecodedWrite::HardState(_) | DecodedWrite::Purge(_) => {}
+            }
+        }
+    }
+
+    fn add_entry(&mut self, entry: RawEntry<'_>, location: Location) {
+        let entry = entry.to_entry();
+        self.truncate(entry.index);
+        if entry.index <= self.log.base().index {
+            self.is_attached = entry.position() == self.log.base();
+            return;
+        }
+
+        let was_attached = self.is_attached;
+        let last = self.log.last();
+        let follows = was_attached || last.term == entry.term || last.index == Index::ZERO;
+        self.is_attached = follows && self.log.append(&entry).is_ok();
+
+        if self.is_attached && was_attached {
+            self.index.append(entry.index, entry.index, location);
+        } else if self.is_attached {
+            self.index.append_after_gap(entry.index, location);
+        }
+    }
+
+    /// Removes the entries from `first` on, which the log has replaced.
+    fn truncate(&mut self, first: Index) {
+        self.log.truncate(first.max(self.log.first_index()));
+    }
+}
