@@ -3,15 +3,17 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 
-use balsa_testkit::process::{Cluster, FAST_ELECTIONS};
+use balsa_testkit::process::{Cluster, FAST_ELECTIONS, STEP_TIMEOUT};
 
 use super::identity::{get, put, roll_back};
-use super::joining::{NEEDS_OPERATOR, assert_exits, joining_nodes, start, wait_for_voters, wipe};
-use super::offline::succeed;
+use super::joining::{NEEDS_OPERATOR, assert_exits, joining_nodes, start, wait_for_voters};
+use super::offline::{commands, fingerprint, put_keys, run, succeed};
 
 const SHORT_LOG: &str = "the log ends earlier than it once did";
 const NO_BALLAST: &str = "--disk-reserve-bytes=0";
+const WARNING: &str = "Warning: the history ends at index";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sole_member_starts_from_a_live_copy() {
@@ -72,20 +74,15 @@ async fn a_log_that_is_damaged_in_the_middle_is_exported_up_to_there() {
         put(&mut cluster, 0, value).await;
     }
     cluster.kill_node(0);
-    let segment = home.join(succeed(&home, "ls n1/member/log/*.log").trim());
-    let bytes = fs::read(&segment).expect("read the segment");
-    let offset = bytes.windows(13).position(|window| window == b"to be damaged");
-    let offset = offset.expect("the log has the value") as u64;
-    let segment = File::options().write(true).open(segment).expect("open the segment");
-    segment.write_all_at(b"x", offset).expect("damage the segment");
+    damage_log(&home, "to be damaged");
 
-    assert_exits(&mut cluster, 0, 1, &["is corrupt", "balsa export"]);
-    let exported = succeed(&home, "balsa export db --data-dir n1");
-    assert!(exported.contains("Warning: the history ends at index"), "{exported}");
+    assert_start_points_to_export(&mut cluster, "is corrupt");
+    let [export, restore] = commands(&cluster, "Rescue a damaged member", 0);
+    let exported = succeed(&home, &export);
+    assert!(exported.contains(WARNING) && exported.contains("is corrupt"), "{exported}");
+    assert!(!exported.contains("remove this member"), "{exported}");
 
-    wipe(&mut cluster, 0);
-    let member = format!("--name n1 --initial-cluster n1={}", cluster.peer_url(0));
-    succeed(&home, &format!("balsa restore db --data-dir n1 {member}"));
+    succeed(&home, &restore);
     cluster.start_node(0).await;
     assert_eq!(get(&mut cluster, 0).await, "intact");
 
@@ -94,6 +91,119 @@ async fn a_log_that_is_damaged_in_the_middle_is_exported_up_to_there() {
     cluster.kill_node(0);
     let exported = succeed(&home, "rm n1/member/log/*.log; balsa export db --data-dir n1");
     assert!(exported.contains("no segments") && exported.contains("keys: 1,"), "{exported}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damage_that_the_rest_of_the_directory_makes_up_for_loses_nothing() {
+    let cluster = member_with_snapshots(&[]).await;
+    let home = cluster.directory();
+
+    damage_log(home, "key 0");
+    assert_exports_everything(home, "");
+    succeed(home, "rm -r n1; cp -r intact n1");
+
+    // The first kind of damage shows only while the snapshot is installed.
+    let largest = "$(ls -S snapshots/own-*/* | grep -v 'OPTIONS\\|MANIFEST' | head -n 1)";
+    let flip = format!("printf damage | dd of={largest} bs=1 seek=100 conv=notrunc");
+    assert_exports_everything(home, &format!("rm -rf state; {flip}"));
+    assert_exports_everything(home, &format!("rm -rf state {largest}"));
+    assert_exports_everything(home, "rm -rf state snapshots/own-*/balsa-manifest");
+    assert_exports_everything(home, "echo damage >cluster");
+    assert_exports_everything(home, "printf '\\377' >cluster");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_that_raced_with_a_snapshot_is_exported() {
+    let mut cluster = member_with_snapshots(&["--catch-up-log-bytes=1"]).await;
+    let home = cluster.directory().to_owned();
+
+    // The log has purged entries that the copied snapshot lacks.
+    let older = "rm -rf state snapshots; cp -r ../../earlier/member/snapshots .";
+    assert_exports_everything(&home, older);
+    assert_exports_everything(&home, "rm -rf state snapshots");
+
+    // Without a log, a snapshot is left.
+    let exported = export_after(&home, "rm -rf state log").expect("export");
+    assert!(exported.contains(WARNING) && exported.contains("the log is missing"), "{exported}");
+    let error = export_after(&home, "rm -rf state log/*.log snapshots").expect_err("export");
+    assert!(error.contains("nothing can be rescued"), "{error}");
+
+    succeed(&home, &format!("cd n1/member; {older}"));
+    assert_start_points_to_export(&mut cluster, "are lost");
+    succeed(&home, "rm n1/member/snapshots/own-*/balsa-manifest");
+    assert_start_points_to_export(&mut cluster, "it is missing");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_state_is_exported_if_it_is_ahead_of_the_log_or_the_only_starting_point() {
+    let cluster = member_with_snapshots(&[]).await;
+    let home = cluster.directory();
+    if !succeed(home, "balsa --version").contains("Build: full") {
+        return;
+    }
+
+    let older =
+        "rm -r log snapshots; cp -r ../../earlier/member/log ../../earlier/member/snapshots .";
+    let exported = export_after(home, older).expect("export");
+    assert!(exported.contains(WARNING) && exported.contains(SHORT_LOG), "{exported}");
+    succeed(home, "cmp db intact.db");
+
+    damage_log(home, "key 0");
+    assert_exports_everything(home, "rm -r snapshots");
+}
+
+/// A stopped sole member that has taken snapshots and purged its log. Its directory is copied to
+/// `intact` and exported to `intact.db`, and was copied to `earlier` halfway through the writes.
+async fn member_with_snapshots(flags: &[&str]) -> Cluster {
+    let flags = [&[NO_BALLAST, "--snapshot-count=15"], flags].concat();
+    let mut cluster = Cluster::start(1, &flags).await;
+    for (keys, copy) in [(0..40, "earlier"), (40..80, "intact")] {
+        if keys.start > 0 {
+            cluster.start_node(0).await;
+        }
+        put_keys(&cluster, keys).await;
+        cluster.write_past_snapshots(&[0]).await;
+        cluster.process(0).stop(STEP_TIMEOUT).expect("stop the node");
+        succeed(cluster.directory(), &format!("cp -r n1 {copy}"));
+    }
+    succeed(cluster.directory(), "balsa export intact.db --data-dir intact");
+    cluster
+}
+
+/// Exports a copy of the first node's directory, after `script` has run in its `member`.
+fn export_after(home: &Path, script: &str) -> Result<String, String> {
+    succeed(home, &format!("rm -rf copy db; cp -r n1 copy; cd copy/member; {script}"));
+    let before = fingerprint(&home.join("copy"));
+    let exported = run(home, "balsa export db --data-dir copy");
+    assert_eq!(fingerprint(&home.join("copy")), before, "{script}");
+    exported
+}
+
+#[track_caller]
+fn assert_exports_everything(home: &Path, script: &str) {
+    let exported = export_after(home, script).expect(script);
+    assert!(!exported.contains(WARNING), "{script}: {exported}");
+    succeed(home, "cmp db intact.db");
+}
+
+/// The last line of the failed start has the reason and the remedy.
+fn assert_start_points_to_export(cluster: &mut Cluster, reason: &str) {
+    assert_exits(cluster, 0, 1, &[]);
+    let log = cluster.log(0);
+    let last = log.lines().last().expect("the node logs an error");
+    for words in [reason, "balsa export", "lost-quorum.md#rescue-a-damaged-member"] {
+        assert!(last.contains(words), "{words:?} is not in {last}");
+    }
+}
+
+/// Damages the first frame that has this text, in the first node's only segment.
+fn damage_log(home: &Path, text: &str) {
+    let segment = home.join(succeed(home, "ls n1/member/log/*.log").trim());
+    let bytes = fs::read(&segment).expect("read the segment");
+    let offset = bytes.windows(text.len()).position(|window| window == text.as_bytes());
+    let offset = offset.expect("the log has the text") as u64;
+    let segment = File::options().write(true).open(segment).expect("open the segment");
+    segment.write_all_at(b"x", offset).expect("damage the segment");
 }
 
 /// Copies the first node's directory to `copy`, with a write between its segments and `progress`.

@@ -15,9 +15,8 @@ use balsa_node::api::{
 use balsa_node::config::{ClientLimits, Encryption, ListenAddress, PortSharing, Tls, TlsError};
 use balsa_node::replica::{self, DataDir, NodeError};
 use balsa_node::{Client, Node, NodeStartError};
-use balsa_raft_core::StopReason;
+use balsa_raft_core::{RestoreError, StopReason};
 use balsa_raft_driver::{FatalError, OpenError};
-use balsa_raft_storage::StorageError;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -47,6 +46,11 @@ const STDIN_ENDED: &str = "standard input ended";
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// The listen backlog.
 const BACKLOG: u32 = 4096;
+/// What to do about a damaged data directory. The node may be unable to tell whether it has peers.
+const REMEDY: &str = "if the other members have a quorum, remove this member from the cluster and \
+    add it again with an empty directory. If it is the only member, save its data with `balsa \
+    export`, move the directory `member` aside, and run `balsa restore` \
+    (docs/operations/lost-quorum.md#rescue-a-damaged-member)";
 
 #[derive(Debug, thiserror::Error)]
 enum RunError {
@@ -70,6 +74,24 @@ enum RunError {
     Tls(#[from] TlsError),
 }
 
+impl RunError {
+    /// What is wrong, if the reason is a damaged data directory.
+    fn damage(&self) -> Option<String> {
+        let RunError::Start(NodeStartError::Replica(error)) = self else { return None };
+        match error {
+            replica::StartError::Storage(error)
+            | replica::StartError::Open(OpenError::Storage(error)) => {
+                error.is_damage().then(|| error.without_advice())
+            }
+            replica::StartError::Open(OpenError::Restore(RestoreError::Config(_))) => None,
+            replica::StartError::Open(
+                OpenError::Restore(_) | OpenError::StateOfAnotherLog { .. },
+            ) => Some(error.to_string()),
+            _ => None,
+        }
+    }
+}
+
 pub fn run(settings: Settings) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let ended = match runtime {
@@ -85,18 +107,10 @@ pub fn run(settings: Settings) -> ExitCode {
     match ended {
         Ok(code) => code,
         Err(error) => {
-            if let RunError::Start(NodeStartError::Replica(
-                replica::StartError::Storage(StorageError::Corrupt { .. })
-                | replica::StartError::Open(OpenError::Restore(_)),
-            )) = error
-            {
-                tracing::error!(
-                    "the data directory is damaged. If no other member has the data, rescue it \
-                     with `balsa export` and restore that backup \
-                     (docs/operations/lost-quorum.md#export-a-stopped-member)"
-                );
+            match error.damage() {
+                Some(error) => tracing::error!(error, remedy = REMEDY, "the node failed to start"),
+                None => tracing::error!(%error, "the node failed to start"),
             }
-            tracing::error!(%error, "the node failed to start");
             match error {
                 RunError::Start(NodeStartError::Replica(error)) => start_exit_code(&error),
                 RunError::Tls(TlsError::Config(_)) => ExitCode::from(EXIT_USAGE),
