@@ -5,10 +5,12 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use balsa_proto::balsa::monitor::v1::event::Kind;
 use balsa_testkit::process::{Cluster, FAST_ELECTIONS, STEP_TIMEOUT};
 
 use super::identity::{get, put, roll_back};
 use super::joining::{NEEDS_OPERATOR, assert_exits, joining_nodes, start, wait_for_voters};
+use super::monitor::timeline;
 use super::offline::{commands, fingerprint, put_keys, run, succeed};
 
 const SHORT_LOG: &str = "the log ends earlier than it once did";
@@ -28,6 +30,9 @@ async fn a_sole_member_starts_from_a_live_copy() {
     roll_back(&mut cluster, 0, "copy");
     cluster.start_node(0).await;
     assert_eq!(get(&mut cluster, 0).await, "before");
+    let events = timeline(&cluster.endpoints()[0]).await.events;
+    let lost = events.iter().find(|event| event.kind() == Kind::EntriesLost);
+    assert!(lost.is_some_and(|event| event.detail.starts_with("the entries from")), "{events:?}");
 
     put(&mut cluster, 0, "after").await;
     cluster.kill_node(0);
@@ -44,6 +49,16 @@ async fn a_member_with_a_peer_does_not_start_from_a_live_copy_but_is_exported() 
     assert_exits(&mut cluster, 0, 1, &["were synced", "balsa export"]);
     let exported = succeed(cluster.directory(), "balsa export db --data-dir n1");
     assert!(exported.contains(SHORT_LOG) && exported.contains("keys: 1,"), "{exported}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_only_voter_does_not_start_from_a_live_copy_if_it_has_a_learner() {
+    let mut cluster = Cluster::start(1, &[NO_BALLAST]).await;
+    let add = "member add learner --learner --peer-urls http://127.0.0.1:1";
+    succeed(cluster.directory(), &format!("kvctl --endpoints {} {add}", cluster.endpoints()[0]));
+    copy_during_write(&mut cluster).await;
+    roll_back(&mut cluster, 0, "copy");
+    assert_exits(&mut cluster, 0, 1, &["were synced", "balsa export"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
