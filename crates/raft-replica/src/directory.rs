@@ -466,8 +466,8 @@ impl DataDir {
             }
             names => names.map_err(self.failed("list", path))?,
         };
-        // A crash while the record is first written leaves nothing else.
-        let ignored = [LOST_AND_FOUND, &unfinished_note(identity::RECORD)];
+        // A node that waits for its cluster has only a record, which holds no data.
+        let ignored = [LOST_AND_FOUND, identity::RECORD, &unfinished_note(identity::RECORD)];
         for name in names.iter().filter(|name| !ignored.contains(&name.as_str())) {
             if self.has_files(&format!("{path}/{name}"))? {
                 return Ok(true);
@@ -516,9 +516,9 @@ fn unfinished_note(name: &str) -> String {
 
 fn read_text(files: &dyn Files, path: &str) -> Result<Option<String>, StorageError> {
     let failed = |error| StorageError::io("read", files.describe(path), error);
-    let Some(bytes) = read_file(files, path).map_err(failed)? else { return Ok(None) };
-    let text = String::from_utf8(bytes);
-    text.map(Some).map_err(|error| failed(io::Error::new(ErrorKind::InvalidData, error)))
+    // Whoever parses the text reports that it is corrupt.
+    let bytes = read_file(files, path).map_err(failed)?;
+    Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
 }
 
 /// Creates a member whose log begins with a snapshot. Restores, imports and conversions all take
@@ -742,6 +742,13 @@ mod tests {
         conversion.finish(covered, &owner, 1).expect("finish the conversion");
         assert_eq!(data_dir.identify().unwrap().map(|id| id.node), Some(owner.node));
         assert!(data_dir.note_path("other").exists());
+    }
+
+    #[test]
+    fn a_backup_is_restored_where_a_node_has_only_waited_for_its_cluster() {
+        let settings = settings(&DataDir::in_memory());
+        identity::announce_id(&settings).expect("announce an id");
+        Restore::begin(&settings).expect("begin a restore");
     }
 
     #[test]

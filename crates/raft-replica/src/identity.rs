@@ -28,6 +28,8 @@ use crate::settings::{DEFAULT_TOKEN, Settings};
 pub(crate) const RECORD: &str = "record";
 const DISMISSED: &str = "dismissed";
 
+const INVALID: &str = "its contents are invalid";
+
 /// The reasons for which a member must not run again, as they are written in [`DISMISSED`].
 const DISMISSALS: [(StopReason, &str); 4] = [
     (StopReason::Removed, "removed\n"),
@@ -103,7 +105,7 @@ pub(crate) enum Force {
 impl Record {
     pub fn read(data_dir: &DataDir) -> Result<Record, StorageError> {
         let Some(text) = data_dir.read_note(RECORD)? else { return Ok(Record::default()) };
-        Record::decode(&text).ok_or_else(|| corrupt(data_dir, RECORD))
+        Record::decode(&text).ok_or_else(|| corrupt(data_dir, RECORD, INVALID))
     }
 
     /// Durably writes the record, if it has changed.
@@ -185,15 +187,21 @@ impl ClusterRecord {
 
     /// The record with which the member of a directory starts; `None` if it belongs to another
     /// application.
-    pub(crate) fn for_start(found: &Record, settings: &Settings) -> Option<ClusterRecord> {
-        let mut record = found.cluster.clone().unwrap_or_else(|| ClusterRecord::new(settings));
+    ///
+    /// A log without a record is damage. Its member would forget its epoch, and that it was forced.
+    pub(crate) fn for_start(
+        found: &Record,
+        settings: &Settings,
+    ) -> Result<Option<ClusterRecord>, StorageError> {
+        let missing = || corrupt(&settings.data_dir, RECORD, "it is missing or not this log's");
+        let mut record = found.cluster.clone().ok_or_else(missing)?;
         if found.stage == Stage::Restored {
             record.token = record.presented_token(settings);
         }
         if Some(record.application) == settings.former_application {
             record.application = settings.application;
         }
-        (record.application == settings.application).then_some(record)
+        Ok((record.application == settings.application).then_some(record))
     }
 
     /// Durably records this for a member that has a log.
@@ -257,7 +265,7 @@ pub fn dismissal(data_dir: &DataDir) -> Result<Option<StopReason>, StorageError>
     let Some(text) = data_dir.read_note(DISMISSED)? else { return Ok(None) };
     match DISMISSALS.into_iter().find(|(_, written)| *written == text) {
         Some((reason, _)) => Ok(Some(reason)),
-        None => Err(corrupt(data_dir, DISMISSED)),
+        None => Err(corrupt(data_dir, DISMISSED, INVALID)),
     }
 }
 
@@ -311,12 +319,12 @@ fn remove_if_present(data_dir: &DataDir, name: &str) -> Result<(), StorageError>
     }
 }
 
-fn corrupt(data_dir: &DataDir, name: &str) -> StorageError {
+fn corrupt(data_dir: &DataDir, name: &str, what: &str) -> StorageError {
     StorageError::Corrupt {
         file: data_dir.note_path(name).display().to_string(),
         offset: 0,
         index: None,
-        what: "its contents are invalid".to_owned(),
+        what: what.to_owned(),
         advice: StorageError::REPLACE_MEMBER,
     }
 }

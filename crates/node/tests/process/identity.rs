@@ -260,6 +260,51 @@ pub fn roll_back(cluster: &mut Cluster, node: usize, copy: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_learner_stops_a_rolled_back_sole_voter_and_can_be_forced() {
+    let mut cluster = joining_nodes(2, 1);
+    unset(&mut cluster, 0, "--join");
+    unset(&mut cluster, 0, "--bootstrap-member");
+    let [first, second] = [0, 1].map(|node| cluster.peer_url(node));
+    set(&mut cluster, 0, "--initial-cluster", &format!("n1={first}"));
+    cluster.start_node(0).await;
+    let add = format!("member add n2 --learner --peer-urls {second}");
+    succeed(cluster.directory(), &format!("kvctl --endpoints {} {add}", cluster.endpoints()[0]));
+    unset(&mut cluster, 1, "--join");
+    unset(&mut cluster, 1, "--bootstrap-member");
+    set(&mut cluster, 1, "--initial-cluster", &format!("n1={first},n2={second}"));
+    set(&mut cluster, 1, "--initial-cluster-state", "existing");
+    start(&mut cluster, &[1]);
+    cluster.wait_for_log(1, &["ready to serve client requests"]).await;
+
+    cluster.kill_node(0);
+    copy_directory(&cluster, "n1", "copy");
+    cluster.start_node(0).await;
+    put(&mut cluster, 0, "after the copy").await;
+    let revision = cluster.revision(0).await;
+    let has_caught_up = async |cluster: &Cluster| {
+        let header = cluster.status(1).await?.header;
+        Ok(header.filter(|header| header.revision >= revision))
+    };
+    cluster.until("the learner", STEP_TIMEOUT, has_caught_up).await.expect("it catches up");
+
+    cluster.kill_node(0);
+    roll_back(&mut cluster, 0, "copy");
+    assert_exits(&mut cluster, 0, NEEDS_OPERATOR, &["was rolled back", "may be a learner"]);
+    cluster.kill_node(1);
+    force(&mut cluster, 1);
+    cluster.start_node(1).await;
+    assert_eq!(get(&mut cluster, 1).await, "after the copy");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_does_not_start_without_its_record() {
+    let mut cluster = Cluster::start(1, &[]).await;
+    cluster.kill_node(0);
+    fs::remove_file(cluster.directory().join("n1/member/record")).expect("remove the record");
+    assert_exits(&mut cluster, 0, 1, &["member/record", "it is missing", "balsa export"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_backup_in_the_flags_is_restored_only_if_no_member_has_data() {
     let mut cluster = joining_nodes(3, 3);
     let backup = backup_with("saved").await;

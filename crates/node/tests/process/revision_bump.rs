@@ -64,6 +64,10 @@ async fn an_interrupted_bump_is_completed_exactly_once() {
     let data_dir = cluster.directory().join("n1");
     for is_forced in [true, false] {
         for (step, expected) in [("by", BUMP), ("to", BUMP), ("applied", 0)] {
+            // After a start without the flag, the next force counts again.
+            cluster.kill_node(0);
+            set_forced(&mut cluster, false);
+            cluster.start_node(0).await;
             let revision = cluster.revision(0).await;
             cluster.kill_node(0);
             let text = match step {
@@ -71,8 +75,6 @@ async fn an_interrupted_bump_is_completed_exactly_once() {
                 _ => format!("to {}\n", revision + expected),
             };
             fs::write(data_dir.join("member/revision-bump"), text).expect("write the file");
-            // The forced start is not recorded yet.
-            let _ = fs::remove_file(data_dir.join("member/record"));
             set_forced(&mut cluster, is_forced);
             cluster.start_node(0).await;
             assert_eq!(cluster.revision(0).await, revision + expected, "{step}, {is_forced}");

@@ -74,7 +74,7 @@ pub enum StartError {
     #[error("{}", .0.explain(NAMES))]
     NotAdmitted(AdmissionError),
     /// The member has learned that it must not run again.
-    #[error("{}", refusals::explain_dismissal(reason, record))]
+    #[error("{}", refusals::explain_dismissal(reason, record, NAMES))]
     Dismissed {
         /// Why.
         reason: StopReason,
@@ -123,6 +123,9 @@ impl StartError {
             StartError::Join(error) => error.explain(names),
             StartError::NotAdmitted(error) => error.explain(names),
             StartError::NotForced(error) => error.explain(names),
+            StartError::Dismissed { reason, record } => {
+                refusals::explain_dismissal(reason, record, names)
+            }
             StartError::Ended(NodeError::Conflict(error)) => error.explain(names),
             error => error.to_string(),
         }

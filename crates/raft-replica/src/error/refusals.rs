@@ -6,6 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use balsa_raft_core::{Index, NodeId, StopReason};
+use balsa_raft_driver::OpenError;
 use balsa_raft_machine::BoxError;
 use balsa_raft_net::{Application, Epoch, HandshakeError, JoinStatus};
 
@@ -145,6 +146,8 @@ pub enum ForceError {
     NoData { directory: String },
     /// The settings name another epoch than the member's.
     OtherEpoch { current: Epoch },
+    /// The log does not list its own member, which was removed or has never caught up.
+    NotAMember { member: NodeId },
     /// These members form a majority with this one.
     MajorityRunning { responders: String },
     /// The member must not run again, as the file `record` says.
@@ -164,7 +167,10 @@ impl ConfigError {
             Self::JoinWithoutOwnAddress => format!("{join} needs {advertise_peer}"),
             Self::RelocateWithoutOwnAddress => format!("{relocate} needs {advertise_peer}"),
             Self::RelocateWithoutData { directory } => {
-                format!("{relocate} needs a member's data, but {directory} is empty")
+                format!(
+                    "{relocate} needs a member's data, but {directory} is empty: use the member's data directory, \
+                 or start without it"
+                )
             }
             Self::ControlCharacter { name } => {
                 format!("member {name:?}: name and URLs must not contain control characters")
@@ -316,7 +322,12 @@ impl ForceError {
                  directory of a member"
             ),
             Self::OtherEpoch { current } => format!(
-                "this member is in epoch {current}: correct {force_from_epoch}, or start without it"
+                "this member is in epoch {current}: start without {force_from_epoch}. Only if the \
+                 quorum is lost and a new cluster must be forced now, set it to that epoch"
+            ),
+            Self::NotAMember { member } => format!(
+                "{}, or export this one and restore that backup",
+                OpenError::NotAMember(*member)
             ),
             Self::MajorityRunning { responders } => format!(
                 "a majority of the members is running ({responders} responded), so nothing is \
@@ -324,17 +335,29 @@ impl ForceError {
             ),
             Self::Dismissed { reason, record } => format!(
                 "{force_new_cluster} would create a second cluster, since {}",
-                explain_dismissal(reason, record)
+                explain_dismissal(reason, record, names)
             ),
             Self::Application(error) => error.to_string(),
         }
     }
 }
 
-pub(super) fn explain_dismissal(reason: &StopReason, record: &Path) -> String {
+pub(super) fn explain_dismissal(
+    reason: &StopReason,
+    record: &Path,
+    names: &SettingNames,
+) -> String {
+    let rejoin = format!(
+        "{reason}: to rejoin as a new member, start with an empty data directory and {}",
+        names.join
+    );
+    if *reason == StopReason::Removed {
+        return format!("{rejoin}. Export this directory first if its data is still needed");
+    }
     format!(
-        "{reason}: to rejoin as a new member, start with an empty data directory. Only if this \
-         directory has the data to keep, stop all other members, delete {} and force a new cluster",
+        "{rejoin}. If the others have no quorum, first force a new cluster from one of them, which \
+         may be a learner. Only if this directory has the data to keep, stop all other members, \
+         delete {} and force a new cluster from it",
         record.display()
     )
 }

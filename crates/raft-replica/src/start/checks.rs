@@ -42,6 +42,14 @@ pub async fn stop_if_directory_is_lost<R: Send + 'static>(
     }
 }
 
+/// Records that the member must not run again, and returns the error for this start.
+pub fn dismiss(settings: &Settings, reason: StopReason) -> StartError {
+    match identity::record_dismissal(&settings.data_dir, &reason) {
+        Ok(()) => dismissed(settings, reason),
+        Err(error) => error.into(),
+    }
+}
+
 /// The error for a member that must not run again.
 pub fn dismissed(settings: &Settings, reason: StopReason) -> StartError {
     let record = identity::dismissal_path(&settings.data_dir);

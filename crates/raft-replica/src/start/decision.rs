@@ -26,7 +26,7 @@ pub enum DirectoryState {
     Unfinished(Work),
     /// It belongs to another application.
     Foreign,
-    /// It has a member's log. The entries may also be in a snapshot.
+    /// It has a member's log. Entries in a snapshot count too.
     Member { phase: Phase, has_entries: bool },
 }
 
@@ -79,9 +79,11 @@ pub enum ForceRequest {
 /// The verdicts of the checks since the directory last changed.
 pub type Reports = BTreeMap<Check, Verdict>;
 
-/// Something that a start must find out. All but [`Check::RestoredMembers`] ask other nodes.
+/// Something that a start must find out. Most checks ask other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Check {
+    /// The backup in the settings is intact.
+    Backup,
     /// No initial member runs a cluster already, or knows this member from another directory.
     Bootstrap,
     /// The initial members run a cluster, to which this node was added.
@@ -159,8 +161,8 @@ pub enum Refusal {
 /// Decides the next step of a start.
 pub fn next_step(directory: DirectoryState, intent: Intent, reports: &Reports) -> Step {
     let (checks, last_step) = match directory {
-        DirectoryState::Unfinished(work) => return finish_work(work, intent),
-        DirectoryState::Foreign => return Step::Refuse(Refusal::OtherApplication),
+        DirectoryState::Unfinished(work) => plan_for_unfinished(work, intent),
+        DirectoryState::Foreign => refuse(Refusal::OtherApplication),
         DirectoryState::Empty => plan_for_empty(intent),
         DirectoryState::Member { phase, has_entries } => {
             plan_for_member(phase, has_entries, intent)
@@ -185,11 +187,12 @@ pub fn next_step(directory: DirectoryState, intent: Intent, reports: &Reports) -
 type Plan = (Vec<Check>, Step);
 
 /// A node that discarded data which it cannot write again would begin with an empty state.
-fn finish_work(work: Work, intent: Intent) -> Step {
+fn plan_for_unfinished(work: Work, intent: Intent) -> Plan {
+    let can_repeat = intent.has_backup && intent.force == ForceRequest::None && !intent.relocates;
     match work {
-        Work::Clearing | Work::Import => Step::Discard,
-        Work::Restore if intent.has_backup => Step::Discard,
-        Work::Restore | Work::Conversion => Step::Refuse(Refusal::Unfinished(work)),
+        Work::Clearing | Work::Import => (Vec::new(), Step::Discard),
+        Work::Restore if can_repeat => (vec![Check::Backup], Step::Discard),
+        Work::Restore | Work::Conversion => refuse(Refusal::Unfinished(work)),
     }
 }
 

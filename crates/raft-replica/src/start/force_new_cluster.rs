@@ -17,14 +17,13 @@
 use std::sync::Arc;
 
 use balsa_raft_core::{Membership, NodeId, SnapshotMeta, StopReason};
-use balsa_raft_driver::OpenError;
 use balsa_raft_driver::join::GONE_TIMEOUTS;
 use balsa_raft_driver::recovery::must_be_reset;
-use balsa_raft_net::{Epoch, HandshakeError, NodeReport, member_label};
+use balsa_raft_net::{Epoch, HandshakeError, Identity, NodeReport, member_label};
 use balsa_raft_storage::{RecoveredLog, StorageError};
 
+use super::checks::dismiss;
 use super::decision::{ForceAction, Verdict};
-use super::open::Member;
 use super::survey::Survey;
 use crate::directory::DataDir;
 use crate::environment::{Executor, watch};
@@ -37,17 +36,16 @@ use crate::settings::{SettingNames, Settings};
 /// How many election timeouts pass between two warnings about an ignored setting.
 const WARNING_TIMEOUTS: u32 = 10;
 
-/// Takes step 1.
+/// Takes step 1. `last` is the result of [`last_known`].
 pub async fn check_quorum_is_lost(
     runtime: &Executor,
     settings: &Settings,
-    member: &Member,
+    identity: &Identity,
+    last: &SnapshotMeta,
 ) -> Result<Verdict, StartError> {
-    let identity = &member.identity;
-    let newest_snapshot = settings.data_dir.newest_snapshot(settings.snapshot_store.as_deref())?;
-    let membership = &last_known(&member.recovered, newest_snapshot).membership;
+    let membership = &last.membership;
     if !membership.members.contains_key(&identity.node) {
-        return Err(OpenError::NotAMember(identity.node).into());
+        return Err(ForceError::NotAMember { member: identity.node }.into());
     }
 
     let mut urls = settings.other_join_urls();
@@ -90,15 +88,23 @@ pub fn last_known(recovered: &RecoveredLog, newest_snapshot: Option<SnapshotMeta
 }
 
 /// Takes step 2 if this start forces a new cluster. `last` is the result of [`last_known`].
-pub fn begin(
+pub async fn begin(
+    runtime: &Executor,
     action: ForceAction,
     settings: &Settings,
-    own: NodeId,
+    identity: &Identity,
     last: &SnapshotMeta,
     record: &mut ClusterRecord,
 ) -> Result<(), StartError> {
+    let own = identity.node;
     match action {
         ForceAction::Begin => {
+            // Opening the state may have taken minutes, in which the others have come back.
+            let verdict = check_quorum_is_lost(runtime, settings, identity, last).await?;
+            if let Verdict::Dismissed(reason) = verdict {
+                return Err(dismiss(settings, reason));
+            }
+
             tracing::warn!(
                 removed = list(&last.membership, |id| id != own),
                 last_entry = %last.position,
@@ -126,8 +132,8 @@ pub fn begin(
 
 /// What to tell the operator about a setting that has no effect in this epoch.
 pub fn ignored_warning(settings: &Settings, epoch: Epoch) -> String {
-    let SettingNames { force_new_cluster, force_from_epoch, .. } = settings.names;
-    let given = settings.force_from_epoch.map_or(force_new_cluster, |_| force_from_epoch);
+    let given = given_setting(settings);
+    let force_from_epoch = settings.names.force_from_epoch;
     format!(
         "ignoring {given}, since a new cluster was already forced at an earlier start. If the \
          quorum is lost again, restart with {force_from_epoch} {epoch}"
@@ -157,7 +163,7 @@ pub fn finish(settings: &Settings, record: &ClusterRecord) -> Result<(), Storage
     tracing::warn!(
         epoch = %record.epoch,
         "the new cluster is in place: start without {} from now on",
-        settings.names.force_new_cluster
+        given_setting(settings)
     );
     Ok(())
 }
@@ -223,6 +229,12 @@ async fn has_quorum<R: Send + 'static>(node: &ReplicaHandle<R>) -> bool {
         }
     };
     tokio::time::timeout(node.election_timeout * GONE_TIMEOUTS, confirmed).await.is_ok()
+}
+
+/// The name of the setting that asks for the force.
+fn given_setting(settings: &Settings) -> &'static str {
+    let SettingNames { force_new_cluster, force_from_epoch, .. } = settings.names;
+    settings.force_from_epoch.map_or(force_new_cluster, |_| force_from_epoch)
 }
 
 /// The peer URLs of all members but `own`.

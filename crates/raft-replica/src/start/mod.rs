@@ -149,7 +149,8 @@ impl OpenedNode {
     ///
     /// # Errors
     ///
-    /// [`StartError::Storage`] or [`StartError::Open`] if the replica cannot start from its data.
+    /// [`StartError::Storage`] or [`StartError::Open`] if the replica cannot start from its data,
+    /// and [`StartError::NotForced`] if a force has become needless.
     pub async fn run<S: RawStateMachine>(
         self,
         machine: S,
@@ -167,7 +168,15 @@ impl OpenedNode {
         }
 
         let last = force_new_cluster::last_known(stores.log.recovered(), stores.snapshots.newest());
-        force_new_cluster::begin(force, &settings, identity.node, &last, &mut record)?;
+        force_new_cluster::begin(
+            &runtime.handle(),
+            force,
+            &settings,
+            &identity,
+            &last,
+            &mut record,
+        )
+        .await?;
         identity.lineage = record.lineage(owner.cluster);
 
         let mut config = driver_config(&settings, &identity);

@@ -89,10 +89,7 @@ pub(crate) async fn open(
                 start.settings.data_dir.begin_clearing()?;
                 start.read_directory().await?;
             }
-            Step::Dismiss(reason) => {
-                identity::record_dismissal(&start.settings.data_dir, &reason)?;
-                return Err(checks::dismissed(&start.settings, reason));
-            }
+            Step::Dismiss(reason) => return Err(checks::dismiss(&start.settings, reason)),
             Step::Refuse(refusal) => return Err(start.error(refusal)?),
             Step::Run(force) => return start.finish(force).await,
         }
@@ -114,7 +111,7 @@ impl Start {
         let id = data_dir.identify()?;
         self.settings.complete_members(id.is_some() && stage != Stage::Restored)?;
         let Some(DirectoryId { node, cluster, .. }) = id else { return Ok(()) };
-        let Some(record) = ClusterRecord::for_start(&self.directory.record, &self.settings) else {
+        let Some(record) = ClusterRecord::for_start(&self.directory.record, &self.settings)? else {
             self.directory.state = DirectoryState::Foreign;
             return Ok(());
         };
@@ -153,7 +150,9 @@ impl Start {
         let member = Member { owner, identity, record, recovered, lost_tail };
         use_recorded_members(&mut self.settings, &member)?;
 
-        let has_entries = member.recovered.log.last().index > Index::ZERO;
+        let snapshots = self.settings.snapshot_store.as_deref();
+        let has_entries = member.recovered.log.last().index > Index::ZERO
+            || self.settings.data_dir.newest_snapshot(snapshots)?.is_some();
         self.directory.state = DirectoryState::Member { phase, has_entries };
         self.directory.reports.clear();
         self.directory.member = Some(member);
@@ -191,6 +190,10 @@ impl Start {
         let member = || member.expect("this check is for a directory with a member");
 
         match check {
+            Check::Backup => {
+                let backup = settings.initial_state.clone().expect("the settings name a backup");
+                self.runtime.blocking(move || backup.verify()).await.map(|()| Verdict::Passed)
+            }
             Check::Bootstrap => {
                 let owner = settings.bootstrap_owner()?;
                 let others = peers(&owner.bootstrap.membership);
@@ -217,7 +220,11 @@ impl Start {
                 Ok(initial_members::check_is_same_member(runtime, settings, identity).await)
             }
             Check::QuorumLost => {
-                force_new_cluster::check_quorum_is_lost(runtime, settings, member()).await
+                let Member { identity, recovered, .. } = member();
+                let newest =
+                    settings.data_dir.newest_snapshot(settings.snapshot_store.as_deref())?;
+                let last = force_new_cluster::last_known(recovered, newest);
+                force_new_cluster::check_quorum_is_lost(runtime, settings, identity, &last).await
             }
         }
     }

@@ -5,6 +5,7 @@
 //! list of members. So if [`Builder::join`](crate::Builder::join) names other nodes, it compares
 //! itself with them: before it starts, and afterwards for as long as it is the only voter. A forced
 //! member also looks at the members that it has abandoned, in case one of them was forced too.
+//! And before it starts, it asks its learners whether they have committed more than it has.
 
 use std::sync::Arc;
 
@@ -20,6 +21,7 @@ use crate::directory::DataDir;
 use crate::environment::Executor;
 use crate::error::{AdmissionError, NodeError, Rival, StartError};
 use crate::identity::ClusterRecord;
+use crate::membership;
 use crate::replica::ReplicaHandle;
 use crate::settings::{SettingNames, Settings};
 
@@ -35,6 +37,12 @@ pub async fn check_before_start(
     member: &Member,
 ) -> Result<Verdict, StartError> {
     let membership = member.recovered.log.membership();
+    if is_sole_voter(membership, member.identity.node)
+        && lags_a_learner(runtime, settings, member).await
+    {
+        return Ok(Verdict::Dismissed(StopReason::RolledBack));
+    }
+
     match SoleVoterCheck::new(settings, &member.record, membership, member.identity.node) {
         Some(check) => check.before_start(runtime, settings, member).await,
         None => Ok(Verdict::Passed),
@@ -87,21 +95,12 @@ impl SoleVoterCheck {
         settings: &Settings,
         member: &Member,
     ) -> Result<Verdict, StartError> {
-        let Member { identity, record, recovered, .. } = member;
+        let recovered = &member.recovered;
         let log_end = recovered.log.last().index;
         // A member that has never led. This also holds after another program's restore.
         let is_restored =
             recovered.hard_state.vote.is_none() && log_end == recovered.log.base().index;
-        let own = ClusterView {
-            lineage: identity.lineage,
-            token: record.token.clone(),
-            responder: identity.node,
-            incarnation: identity.incarnation,
-            commit: recovered.committed.min(log_end),
-            membership: recovered.log.membership().clone(),
-            membership_index: recovered.log.membership_index(),
-            members: Vec::new(),
-        };
+        let own = own_view(member);
 
         let port = PeerPort::waiting(runtime, settings, NodeReport::Waiting(own.clone())).await?;
         if may_share_join_url(settings) {
@@ -198,6 +197,38 @@ impl SoleVoterCheck {
         let cluster = own.lineage.cluster;
         let survey = survey.to_string();
         Err(AdmissionError::SecondCluster { directory, cluster, rival, survey }.into())
+    }
+}
+
+/// Whether a learner proves that this member's directory was rolled back. Nobody else could: the
+/// member would elect itself for a term that it has had before, and the learner would take the new
+/// entries for those that it has.
+async fn lags_a_learner(runtime: &Executor, settings: &Settings, member: &Member) -> bool {
+    let own = own_view(member);
+    let log_end = member.recovered.log.last().index;
+    let mut learners = membership::members(&own.membership);
+    learners.remove(&own.responder);
+
+    let urls: Vec<_> = learners.values().flat_map(|learner| learner.peer_urls.clone()).collect();
+    let survey = Survey::take(runtime, &settings.peer_client(), &urls).await;
+    survey.reports().filter_map(running_view).any(|view| {
+        learners.contains_key(&view.responder)
+            && find_conflict(&own, log_end, view) == Some(Conflict::Outdated)
+    })
+}
+
+/// What a member that has not started yet knows of its cluster.
+fn own_view(member: &Member) -> ClusterView {
+    let Member { identity, record, recovered, .. } = member;
+    ClusterView {
+        lineage: identity.lineage,
+        token: record.token.clone(),
+        responder: identity.node,
+        incarnation: identity.incarnation,
+        commit: recovered.committed.min(recovered.log.last().index),
+        membership: recovered.log.membership().clone(),
+        membership_index: recovered.log.membership_index(),
+        members: Vec::new(),
     }
 }
 

@@ -244,6 +244,10 @@ async fn an_unfinished_restore_is_not_taken_for_an_empty_directory() {
     let failed = node().restore(&path).start_with(|_| Err("no".into())).await.err();
     assert!(matches!(failed, Some(StartError::StateMachine(_))), "{failed:?}");
 
+    // A start that cannot repeat the restore must not give it up either.
+    node().restore("missing").start().await.expect_err("there is no such backup");
+    node().restore(&path).force_new_cluster().start().await.expect_err("nothing can be forced");
+
     let error = node().start().await.expect_err("the start fails");
     assert!(error.to_string().contains("a restore into it has not finished"), "{error}");
     assert_is_restored(&node().restore(&path).start().await.expect("restore")).await;

@@ -6,6 +6,7 @@ mod calls;
 mod compare;
 mod endings;
 mod exactly_once;
+mod force;
 mod guest;
 mod initial_state;
 mod offline;

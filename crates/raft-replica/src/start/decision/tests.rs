@@ -190,6 +190,7 @@ fn is_given(flag: &str, intent: Intent) -> bool {
         "relocate" => intent.relocates,
         "restore from" => intent.has_backup,
         "force new cluster" => intent.force == ForceRequest::Plain,
+        "force from epoch CURRENT" => intent.force == ForceRequest::CurrentEpoch,
         "force from epoch OTHER" => intent.force == ForceRequest::OtherEpoch,
         "any force" => asks_to_force(intent),
         other => panic!("unknown flag: {other}"),
@@ -217,6 +218,7 @@ fn directory_name(directory: DirectoryState) -> &'static str {
 
 fn check_name(check: Check) -> &'static str {
     match check {
+        Check::Backup => "backup",
         Check::Bootstrap => "bootstrap",
         Check::MemberList => "member list",
         Check::Discovery => "discovery",
