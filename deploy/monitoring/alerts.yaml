@@ -60,14 +60,14 @@ groups:
         expr: min_over_time(balsa_space_remaining_bytes{job=~".*balsa.*"}[10m]) / balsa_space_limit_bytes < 0.15
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} will reject puts after another {{ $value | humanizePercentage }} of its {{ $labels.limit }} is used."
+          summary: "{{ $labels.instance }} runs out of space after another {{ $value | humanizePercentage }} of its {{ $labels.limit }} is used."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/disk-space.md#space-is-running-out
       - alert: BalsaSpaceRunningOut
         expr: predict_linear(balsa_space_remaining_bytes{job=~".*balsa.*"}[1h], 4 * 3600) < 0 and balsa_space_remaining_bytes / balsa_space_limit_bytes < 0.4
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "At this rate, {{ $labels.instance }} fills its {{ $labels.limit }} and rejects puts within four hours."
+          summary: "At this rate, {{ $labels.instance }} fills its {{ $labels.limit }} within four hours."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/disk-space.md#space-is-running-out
       - alert: BalsaDiskSlow
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*balsa.*"}[5m])) > 0.25

@@ -9,7 +9,7 @@ use balsa_raft_replica::{NodeError, OpenedNode, Replica, StartError, StartReport
 use balsa_raft_storage::StateStore;
 
 use crate::background::corruption::CorruptionChecks;
-use crate::background::space::{defragment_when_short, keep_alarm};
+use crate::background::space::{defragment_when_short, keep_limits};
 use crate::background::{compact_automatically, publish};
 use crate::bump::PendingBump;
 use crate::client::{AuthSettings, Client, ClientLimits, ClientSettings, PublishedMembers};
@@ -138,7 +138,7 @@ impl KvService {
         if let Some(setting) = auto_compaction {
             runtime.spawn(compact_automatically(client.clone(), reader, setting));
         }
-        runtime.spawn(keep_alarm(client.clone()));
+        runtime.spawn(keep_limits(client.clone()));
         runtime.spawn(defragment_when_short(client.clone()));
 
         // The embedding program's requests must not delay the background jobs.

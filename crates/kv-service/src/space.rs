@@ -1,36 +1,35 @@
 //! Decides which writes fit on the disk and into the quota.
 //!
-//! The [engine](balsa_raft_replica::space) watches the disk. While it reports a shortage, this node
-//! rejects puts before they reach the log, and [raises its alarm](crate::background::space), which
-//! makes all members reject them. Reads, deletes and compactions continue.
+//! Puts are rejected for two reasons, and clients see etcd's alarm `NOSPACE` for both. Reads, deletes
+//! and compactions continue.
+//!
+//! - **No majority has room on its disk.** The [engine](balsa_raft_replica::space) finds that out,
+//!   and nothing is replicated.
+//! - **A put would exceed the quota.** As in etcd, its member raises the alarm in the log.
 //!
 //! A delete writes the deleted keys again, as history, which a history compaction removes later.
 //! The headroom includes that, or nobody could delete the data that fills the disk.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use balsa_kv_statemachine::auth::Caller;
-use balsa_kv_statemachine::limits::MAX_TOUCHED_BYTES;
 use balsa_kv_statemachine::{
-    Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, KvError, KvReader, Operation, codec,
+    Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, KvError, KvReader, KvView, Operation,
+    codec,
 };
-use balsa_raft_replica::space::{SpaceLevel, SpaceReport};
+use balsa_raft_replica::Shortage;
 use balsa_raft_storage::{SpaceNeeds, StateStore};
 use tokio::sync::{Mutex, OwnedRwLockReadGuard, RwLock};
 
 use crate::client::Inner;
 use crate::error::Error;
 
-/// Deleted data is written again as history, and once more when the store compacts its files.
-const WRITES_PER_DELETED_BYTE: u64 = 2;
-
 /// The disk space that the store needs, including that for the largest possible delete.
 pub fn space_needs(store: &dyn StateStore, reader: &KvReader) -> SpaceNeeds {
     let needs = store.space_needs();
-    let deletable = reader.view().deletable_bytes().min(MAX_TOUCHED_BYTES);
-    let headroom_bytes = needs.headroom_bytes + WRITES_PER_DELETED_BYTE * deletable;
-    SpaceNeeds { headroom_bytes, ..needs }
+    SpaceNeeds { headroom_bytes: needs.headroom_bytes + reader.view().cleanup_bytes(), ..needs }
 }
 
 /// A limit at which puts are rejected, and how far a node is from it.
@@ -48,8 +47,10 @@ pub struct WriteLimits {
     pub quota: Option<u64>,
     /// The bytes that certainly fit into the quota. Each put subtracts its uncompressed size.
     puttable: AtomicU64,
-    /// The bytes that may be deleted until the next check of the disk; [`u64::MAX`] for any number.
+    /// During a shortage, the bytes that deletes may write until the next check of the disk.
     deletable: AtomicU64,
+    /// Whether the last expiry of a lease did not fit.
+    delays_expiry: AtomicBool,
     /// With a quota, each put holds a read lock until it is applied.
     puts_in_flight: Arc<RwLock<()>>,
     /// Held by the put that measures the state, so that the others can use its result.
@@ -65,13 +66,14 @@ impl WriteLimits {
             quota,
             puttable: AtomicU64::new(0),
             deletable: AtomicU64::new(u64::MAX),
+            delays_expiry: AtomicBool::new(false),
             puts_in_flight: Arc::default(),
             measuring: Mutex::new(()),
         }
     }
 
     /// Takes in a check of the disk, and what other members have written.
-    pub fn update(&self, report: &SpaceReport, state_bytes: u64, needs: SpaceNeeds) {
+    pub fn update(&self, shortage: Option<&Shortage>, state_bytes: u64, needs: SpaceNeeds) {
         if let Some(quota) = self.quota {
             let left = quota.saturating_sub(state_bytes + needs.flush_bytes);
             self.puttable.fetch_min(left, Ordering::Relaxed);
@@ -79,25 +81,20 @@ impl WriteLimits {
 
         // Deletes must leave room for the compaction that frees their data. It rewrites one
         // keyspace at a time, so it does not need the store's whole headroom.
-        let deletable = report.spare_bytes.map(|spare_bytes| {
-            spare_bytes.saturating_sub(needs.headroom_bytes / 2) / WRITES_PER_DELETED_BYTE
+        let deletable = shortage.map_or(u64::MAX, |shortage| {
+            shortage.spare_bytes.saturating_sub(needs.headroom_bytes / 2)
         });
-        let deletable = deletable.filter(|bytes| *bytes < MAX_TOUCHED_BYTES);
-        self.deletable.store(deletable.unwrap_or(u64::MAX), Ordering::Relaxed);
+        self.deletable.store(deletable, Ordering::Relaxed);
     }
 
-    /// Admits a delete. `measure` returns its size, which is usually not needed.
+    /// Admits the deletes of an operation during a shortage. This reads the keys of its ranges.
     ///
     /// # Errors
     ///
     /// [`KvError::TooLarge`]; a smaller delete may be admitted.
-    pub fn admit_deletion(&self, measure: impl FnOnce() -> u64) -> Result<(), KvError> {
-        let is_unlimited = self.deletable.load(Ordering::Relaxed) == u64::MAX;
-        if is_unlimited || take(&self.deletable, measure()) {
-            Ok(())
-        } else {
-            Err(KvError::TooLarge)
-        }
+    pub fn admit_deletion(&self, view: &KvView, operation: &Operation) -> Result<(), KvError> {
+        let bytes = view.deletion_bytes(operation, self.deletable.load(Ordering::Relaxed));
+        if take(&self.deletable, bytes) { Ok(()) } else { Err(KvError::TooLarge) }
     }
 
     /// Admits a put if it certainly fits into the quota.
@@ -123,13 +120,31 @@ impl Inner {
         Some(SpaceLimit { total_bytes, remaining_bytes: total_bytes.saturating_sub(used_bytes) })
     }
 
-    /// Checks that the disk has space for puts.
-    ///
-    /// # Errors
-    ///
-    /// [`KvError::NoSpace`].
-    pub fn check_disk(&self) -> Result<(), KvError> {
-        if self.replica.space().level == SpaceLevel::Short { Err(KvError::NoSpace) } else { Ok(()) }
+    /// The alarms in a view of the state, and those that stand for a shortage.
+    pub fn alarms(&self, view: &KvView) -> Vec<Alarm> {
+        let short = self.replica.shortage().into_iter().flat_map(|shortage| shortage.voters);
+        let short = short.map(|member| Alarm { kind: AlarmKind::NO_SPACE, member });
+        let raised = view.alarms().iter().map(|(alarm, _)| alarm);
+        Vec::from_iter(raised.chain(short).collect::<BTreeSet<_>>())
+    }
+
+    /// Drops the expiries of leases that would overflow the disks. The keeper proposes them again.
+    pub fn keep_expiries_that_fit(&self, operations: &mut Vec<Operation>) {
+        let count = operations.len();
+        if self.replica.shortage().is_some() {
+            let view = self.reader.view();
+            operations.retain(|operation| self.space.admit_deletion(&view, operation).is_ok());
+        }
+
+        let leases = count - operations.len();
+        let was_delayed = self.space.delays_expiry.swap(leases > 0, Ordering::Relaxed);
+        if leases > 0 && !was_delayed {
+            tracing::warn!(
+                leases,
+                "leases expire late, since no majority has the disk space to delete their keys: \
+                 free space, or compact the history"
+            );
+        }
     }
 
     /// Admits a put of this size into the quota.
@@ -167,8 +182,7 @@ impl Inner {
         let mut buffered = self.store.space_needs().flush_bytes;
         let mut left = quota.saturating_sub(self.store.size_bytes() + bytes);
 
-        if (1..=buffered).contains(&left) {
-            self.check_disk()?;
+        if (1..=buffered).contains(&left) && self.replica.space().has_room_for_flush() {
             let store = Arc::clone(&self.store);
             let flushed = self.runtime.spawn_blocking(move || store.flush()).await;
             flushed.map_err(|_| Error::Stopped)??;
@@ -182,13 +196,13 @@ impl Inner {
             return Err(KvError::NoSpace.into());
         }
 
-        self.space.puttable.store(left - buffered, Ordering::Relaxed);
+        self.space.puttable.store(left.saturating_sub(buffered), Ordering::Relaxed);
         Ok(exclusive.downgrade())
     }
 
     /// Raises or clears this member's alarm `NOSPACE`, and logs the outcome.
     pub async fn change_own_alarm(&self, action: AlarmAction) {
-        if action == AlarmAction::Raise && self.space.quota.is_some() && self.check_disk().is_ok() {
+        if action == AlarmAction::Raise {
             tracing::warn!(
                 state_bytes = self.store.size_bytes(),
                 quota_bytes = self.space.quota,
@@ -211,32 +225,4 @@ impl Inner {
 /// Subtracts the bytes if that many are left.
 fn take(left: &AtomicU64, bytes: u64) -> bool {
     left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(bytes)).is_ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn update(limits: &WriteLimits, spare_bytes: Option<u64>) {
-        let mut report = SpaceReport::default();
-        report.spare_bytes = spare_bytes;
-        limits.update(&report, 0, SpaceNeeds { flush_bytes: 0, headroom_bytes: 400 });
-    }
-
-    #[test]
-    fn deletes_share_the_space_that_a_compaction_leaves() {
-        let limits = WriteLimits::new(None);
-        update(&limits, Some(1000));
-        let admitted = [401, 300, 101, 100, 0].map(|bytes| limits.admit_deletion(|| bytes).is_ok());
-        assert_eq!(admitted, [false, true, false, true, true]);
-    }
-
-    #[test]
-    fn deletes_are_not_measured_while_any_would_fit() {
-        let limits = WriteLimits::new(None);
-        for spare_bytes in [None, Some(1 << 30)] {
-            update(&limits, spare_bytes);
-            assert_eq!(limits.admit_deletion(|| panic!("the delete is measured")), Ok(()));
-        }
-    }
 }

@@ -256,6 +256,10 @@ impl NodeBuilder {
         /// The leadership moves to the healthy member with the highest priority; 0 by default.
         leader_priority(priority: u32);
 
+        /// Whether this node, as the leader, hands over to a member of the same priority when its own
+        /// CPU or network is much slower; on by default.
+        transfer_slow_leader(transfers: bool);
+
         /// Cancelling this token fails a start that is waiting for its cluster or replaying its
         /// log.
         cancel_start_with(token: CancellationToken);
@@ -323,8 +327,8 @@ impl NodeBuilder {
         /// default, and never more than a quarter of the disk.
         catch_up_log_bytes(bytes: u64);
 
-        /// How much disk space stays free beyond what the state needs. With less, puts are rejected
-        /// and the alarm NOSPACE is raised, while reads, deletes and compactions continue.
+        /// How much disk space stays free beyond what the state needs. With less on a majority of the
+        /// members, puts are rejected with the alarm NOSPACE, while reads, deletes and compactions continue.
         disk_reserve(reserve: DiskReserve);
 
         /// Changes limits of the Raft protocol, such as the size of messages. Those that `change`

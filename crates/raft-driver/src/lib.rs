@@ -105,7 +105,7 @@
 //! | [`queues`] | the workers' inboxes and outputs |
 //! | [`request`] | client requests, their responses, and admission control |
 //! | [`recovery`] | crash recovery at startup |
-//! | [`join`], [`leader_priority`] | the decisions with which a cluster manages its members |
+//! | [`join`], [`handover`], [`shortage`] | the decisions with which a cluster manages its members |
 
 #![deny(missing_debug_implementations)]
 
@@ -115,8 +115,8 @@ mod driver;
 mod error;
 pub mod fetch_worker;
 mod force_new_cluster;
+pub mod handover;
 pub mod join;
-pub mod leader_priority;
 pub mod log_worker;
 #[cfg(feature = "planted-bugs")]
 mod planted;
@@ -124,6 +124,7 @@ pub mod queues;
 pub mod raft_worker;
 pub mod recovery;
 pub mod request;
+pub mod shortage;
 pub mod snapshot_worker;
 mod workers;
 

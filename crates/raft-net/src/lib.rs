@@ -55,6 +55,7 @@ mod frame;
 #[cfg(feature = "grpc")]
 pub mod grpc;
 mod handshake;
+mod health;
 mod lineage;
 #[cfg(feature = "grpc")]
 pub mod listener;
@@ -85,6 +86,7 @@ pub use frame::{
 pub use handshake::{
     FORMAT_VERSION, HandshakeError, Hello, Identity, PROTOCOL_VERSION, StorageRecords, Welcome,
 };
+pub use health::{Health, RecentHandovers, Shortage};
 pub use lineage::{Application, Epoch, InvalidEpoch, Lineage};
 pub use members::{
     ChangeFailure, ChangeOutcome, ChangeRejection, ClusterView, CommittedChange, EmptyNode,

@@ -226,9 +226,16 @@ impl<S> Builder<S> {
     }
 
     /// The leader hands over to the member with the highest priority, once that member has been
-    /// healthy and caught up for five election timeouts. The default is 0.
+    /// healthy and caught up for five seconds. The default is 0.
     pub fn leader_priority(mut self, priority: u32) -> Self {
         self.settings.leader_priority = priority;
+        self
+    }
+
+    /// Whether this node, as the leader, hands over to a member of the same priority that hears from
+    /// a majority several times sooner, as when its own CPU or network is slow; on by default.
+    pub fn transfer_slow_leader(mut self, transfers: bool) -> Self {
+        self.settings.transfers_slow_leader = transfers;
         self
     }
 
@@ -395,7 +402,7 @@ impl<S> Builder<S> {
     }
 
     /// How much space is kept free on the file systems of the data directory, on top of what the
-    /// state needs. With less, writes are rejected; see [`space`](crate::space).
+    /// state needs. With less on a majority, writes are rejected; see [`space`](crate::space).
     pub fn disk_reserve(mut self, reserve: DiskReserve) -> Self {
         self.settings.disk_reserve = reserve;
         self

@@ -147,6 +147,7 @@ pub use balsa_raft_machine::{
     Batch, BoxError, Codec, MessagePack, Outcome, Postcard, Replicated, Resolution, Row,
     RowChanges, Schema, SnapshotWriter, StateMachine, UnresolvedWrite,
 };
+pub use balsa_raft_net::Shortage;
 pub use builder::Builder;
 pub use directory::DataDir;
 pub use error::{

@@ -55,6 +55,7 @@ pub struct Settings {
     /// The operator's limit on the format version.
     pub max_format_version: u32,
     pub(crate) leader_priority: u32,
+    pub(crate) transfers_slow_leader: bool,
     pub(crate) application: Application,
     pub(crate) former_application: Option<Application>,
     pub(crate) token: String,
@@ -198,6 +199,7 @@ impl Default for Settings {
             known_versions: PROTOCOL_VERSION..=FORMAT_VERSION,
             max_format_version: u32::MAX,
             leader_priority: 0,
+            transfers_slow_leader: true,
             election_timeout: config.election_timeout,
             heartbeat_interval: config.heartbeat_interval,
             pre_vote: true,

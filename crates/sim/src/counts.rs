@@ -118,8 +118,6 @@ counters! {
     WriteRejected "writes rejected",
     WriteNoSpace "writes rejected because disk space was low",
     WriteDeclined "writes that failed with another store error",
-    AlarmRaised "alarms raised",
-    AlarmCleared "alarms cleared",
     UserPermitted "user requests authorized",
     UserRejected "user requests denied before they were proposed",
     UserRejectedInLog "user writes authorized when proposed but denied when applied",

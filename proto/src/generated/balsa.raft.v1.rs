@@ -528,6 +528,43 @@ pub struct ApplicationRequest {
     #[prost(bytes = "bytes", tag = "4")]
     pub body: ::prost::bytes::Bytes,
 }
+/// The condition of a member. It is the body of an `ApplicationRequest` to the method `Health`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Health {
+    /// Whether its disk is too full for more data.
+    #[prost(bool, tag = "1")]
+    pub is_short: bool,
+    /// How much its state may still write; absent if there is no limit.
+    #[prost(uint64, optional, tag = "2")]
+    pub spare_bytes: ::core::option::Option<u64>,
+    /// Only a leader sets this.
+    #[prost(message, optional, tag = "3")]
+    pub shortage: ::core::option::Option<health::Shortage>,
+    /// The typical time of a write to its log.
+    #[prost(uint64, optional, tag = "4")]
+    pub sync_delay_us: ::core::option::Option<u64>,
+    /// A high percentile of the time that it needs to hear from a majority.
+    #[prost(uint64, optional, tag = "5")]
+    pub quorum_delay_us: ::core::option::Option<u64>,
+    /// The automatic handovers of the leadership since the last quiet period, and the age of the last.
+    #[prost(uint32, tag = "6")]
+    pub handovers: u32,
+    #[prost(uint32, tag = "7")]
+    pub handover_age_seconds: u32,
+}
+/// Nested message and enum types in `Health`.
+pub mod health {
+    /// No majority of the voters has room for more data.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Shortage {
+        /// The voters that are up and short of space.
+        #[prost(fixed64, repeated, tag = "1")]
+        pub voters: ::prost::alloc::vec::Vec<u64>,
+        /// How much the states of a majority may still write.
+        #[prost(uint64, tag = "2")]
+        pub spare_bytes: u64,
+    }
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Frame {
     /// The replicated group that the frame is for. Always 0 today.

@@ -1,21 +1,18 @@
-//! Raises and clears this member's alarm `NOSPACE`, and defragments the state while space is short.
+//! Follows the checks of the disk with the limits on writes, and defragments the state while space is
+//! short.
 //!
-//! The alarm is raised when the [engine](balsa_raft_replica::space) reports a shortage or the state has
-//! reached its quota. It is cleared when the engine reports enough space, and the state is down to
-//! 90% of the quota. It is a command in the log, so it survives restarts.
+//! It also clears this member's alarm `NOSPACE` once the state is down to 90% of the quota.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use balsa_kv_statemachine::AlarmKind;
-use balsa_kv_statemachine::background::SpaceAlarm;
-use balsa_raft_replica::space::SpaceLevel;
+use balsa_kv_statemachine::{Alarm, AlarmAction, AlarmKind, AlarmSource};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
 use crate::client::{Client, Inner};
 
-/// How long to wait for the alarm to be raised or cleared before the next attempt. The command may
+/// How long to wait for the alarm to be cleared before the next attempt. The command may
 /// still succeed later.
 const ALARM_TIMEOUT: Duration = Duration::from_secs(2);
 /// For how long the write buffers may exceed a quarter of the state's files.
@@ -28,11 +25,10 @@ const RETRY_AFTER_FAILURE: Duration = Duration::from_secs(10);
 const RETRY_AFTER_SUCCESS: Duration = Duration::from_secs(600);
 
 /// Follows the engine's checks of the disk with the alarm, and the limits on writes and compactions.
-pub async fn keep_alarm(client: Client) {
+pub async fn keep_limits(client: Client) {
     let inner = &client.inner;
     let mut reports = inner.replica.space_reports();
-    let mut alarm = SpaceAlarm::new(inner.replica.member);
-    let mut offers = 0;
+    let own_alarm = Alarm { kind: AlarmKind::NO_SPACE, member: inner.replica.member };
     let mut proposal: Option<JoinHandle<_>> = None;
     let mut size_current_at = Instant::now();
 
@@ -40,7 +36,7 @@ pub async fn keep_alarm(client: Client) {
         let report = *reports.borrow_and_update();
         let needs = inner.store.space_needs();
         let state_bytes = inner.store.size_bytes();
-        inner.space.update(&report, state_bytes, needs);
+        inner.space.update(inner.replica.shortage().as_ref(), state_bytes, needs);
 
         limit_compactions(inner, report.spare_bytes.unwrap_or(u64::MAX)).await;
 
@@ -61,21 +57,14 @@ pub async fn keep_alarm(client: Client) {
 
         // A proposal may hang while apply is stalled, and the limits must stay current meanwhile.
         // Look at it first: if it finished after the alarms were read, it would be made twice.
-        let is_offered = std::mem::replace(&mut offers, report.snapshot_offers) != offers;
-        proposal.take_if(|proposal| proposal.is_finished() || is_offered);
-
-        let alarms = inner.reader.alarms();
-        let is_low = if alarm.is_raised(&alarms) {
-            report.level != SpaceLevel::Enough || is_near_quota(inner, state_bytes)
-        } else {
-            report.level == SpaceLevel::Short || state_bytes >= quota
-        };
-
-        let request = alarm.run(&alarms, is_low, is_offered, inner.replica.status().last);
-        if let Some(request) = request.filter(|_| proposal.is_none()) {
+        proposal.take_if(|proposal| proposal.is_finished());
+        if proposal.is_none()
+            && inner.reader.alarms().source(own_alarm) == Some(AlarmSource::Member)
+            && !is_near_quota(inner, state_bytes)
+        {
             let proposer = Arc::clone(inner);
             let change = async move {
-                timeout(ALARM_TIMEOUT, proposer.change_own_alarm(request.action)).await
+                timeout(ALARM_TIMEOUT, proposer.change_own_alarm(AlarmAction::Clear)).await
             };
             proposal = Some(inner.runtime.spawn(change));
         }

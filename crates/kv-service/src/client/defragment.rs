@@ -75,8 +75,8 @@ impl Client {
     /// Whether this many bytes are free. `free_before` is the free space after the last snapshot.
     async fn has_room(&self, bytes: u64, free_before: &mut u64) -> bool {
         let free = self.free_for_compactions().await;
-        // Once puts are rejected, pinned files would use up the space that is kept for deletes.
-        let max_kept = if self.inner.check_disk().is_ok() { MAX_KEPT_BYTES } else { 0 };
+        // On a disk that is short, pinned files would use up the space that is kept for deletes.
+        let max_kept = if self.inner.replica.space().needs_space() { 0 } else { MAX_KEPT_BYTES };
         if free < bytes || free.saturating_add(max_kept) < *free_before {
             self.renew_snapshot().await;
             *free_before = self.free_for_compactions().await;

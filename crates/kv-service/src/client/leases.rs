@@ -55,7 +55,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`KvError::LeaseTtlTooLarge`], or [`KvError::NoSpace`] if a disk or the quota is full. After
+    /// [`KvError::LeaseTtlTooLarge`], or [`KvError::NoSpace`] if most disks or the quota are full. After
     /// [`Error::TimedOut`] or [`Error::Stopped`] a lease may exist, which expires unused.
     pub async fn grant_lease(&self, ttl: Duration) -> Result<GrantLeaseResponse, Error> {
         let seconds = ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0);

@@ -409,7 +409,7 @@ impl Client {
     /// # Errors
     ///
     /// [`KvError::EmptyKey`], [`Error::TooLarge`] above [`ClientLimits::request_bytes`], or
-    /// [`KvError::NoSpace`] if a disk or the quota is full. After [`Error::TimedOut`] or
+    /// [`KvError::NoSpace`] if most disks or the quota are full. After [`Error::TimedOut`] or
     /// [`Error::Stopped`] it may still take effect; see [`Error::is_outcome_unknown`].
     pub async fn put(
         &self,
@@ -615,10 +615,10 @@ impl Client {
         let bytes = payload.len() as u64 + rewritten_bytes + operation.steps() * STEP_BYTES;
         let in_flight = self.accounts.proposals.acquire(bytes.max(SMALL_BYTES)).await;
 
-        if put_bytes > 0 {
-            self.inner.check_disk()?;
+        if self.inner.replica.shortage().is_some() {
+            Box::pin(self.admit_during_shortage(operation, put_bytes)).await?;
         }
-        self.admit(operation, rewritten_bytes)?;
+        self.admit(operation)?;
         Ok(AdmittedWrite { payload, in_flight, quota })
     }
 
@@ -694,17 +694,31 @@ impl Client {
         Ok(Box::pin(self.scan(measure)).await?.response)
     }
 
-    /// Checks a write against format versions, alarms, a standby and the disk space for deletes.
-    fn admit(&self, operation: &Operation, rewritten_bytes: u64) -> Result<(), Error> {
+    /// Rejects a put, and a delete that would overflow the disks.
+    async fn admit_during_shortage(
+        &self,
+        operation: &Operation,
+        put_bytes: u64,
+    ) -> Result<(), Error> {
+        if put_bytes > 0 {
+            return Err(KvError::NoSpace.into());
+        }
+
+        let inner = Arc::clone(&self.inner);
+        let operation = operation.clone();
+        let admit =
+            move |view: &KvView, _: &mut Meter| Ok(inner.space.admit_deletion(view, &operation)?);
+        self.scan(admit).await.map(drop)
+    }
+
+    /// Checks a write against format versions, alarms and a standby.
+    fn admit(&self, operation: &Operation) -> Result<(), Error> {
         self.check_format_version(operation)?;
         // The state machine checks the alarms too, but only after the write is in the log.
         self.inner.reader.alarms().permit(operation)?;
         if !operation.is_allowed_on_standby() && self.inner.reader.is_standby() {
             return Err(KvError::from(StandbyError::ReadOnly).into());
         }
-        // A rewritten value is stored again.
-        let deleted = || self.inner.reader.view().deletion_bytes(operation) + rewritten_bytes;
-        self.inner.space.admit_deletion(deleted)?;
         Ok(())
     }
 }
@@ -806,7 +820,7 @@ impl Maintenance<'_> {
             free_bytes: space.free_bytes,
             disk_limit: inner.disk_limit(),
             quota_limit: inner.quota_limit(),
-            alarms: view.alarms().iter().map(|(alarm, _)| alarm).collect(),
+            alarms: inner.alarms(&view),
             waiting: inner.replica.pending_calls(),
             leases: self.client.lease_counts(),
             watches: inner.reader.watch_hub().counts(),
@@ -832,7 +846,7 @@ impl Maintenance<'_> {
     /// If the read is linearizable: [`Error::TimedOut`] without a quorum, or [`Error::Stopped`].
     pub async fn alarms(self, consistency: Consistency) -> Result<Vec<Alarm>, Error> {
         let view = self.client.view(consistency).await?;
-        Ok(view.alarms().iter().map(|(alarm, _)| alarm).collect())
+        Ok(self.client.inner.alarms(&view))
     }
 
     /// Raises an alarm, which stays until [`Maintenance::clear_alarm`] clears it. As in etcd, it
@@ -850,8 +864,9 @@ impl Maintenance<'_> {
         self.change_alarm(AlarmAction::Raise, alarm).await.map(|_| ())
     }
 
-    /// Clears an alarm that any member has raised. Returns whether it was raised. A member that is
-    /// still short of space raises its alarm again.
+    /// Clears an alarm that any member has raised. Returns whether it was raised. The next put
+    /// that exceeds the quota raises it again. An alarm that stands for full disks cannot be cleared,
+    /// and ends by itself.
     ///
     /// # Errors
     ///

@@ -449,7 +449,8 @@ async fn run_keeper(inner: &Arc<Inner>) -> Result<Vec<Operation>, Error> {
 /// propose the same expiries again and again.
 async fn propose(client: &Client, mut operations: Vec<Operation>) {
     let inner = &client.inner;
-    operations.retain(|operation| client.admit(operation, 0).is_ok());
+    operations.retain(|operation| client.admit(operation).is_ok());
+    inner.keep_expiries_that_fit(&mut operations);
     let Some(position) = inner.commit(&operations).await else { return };
 
     while inner.reader.view().applied().index < position.index && !inner.replica.has_ended() {

@@ -3,11 +3,10 @@
 //! | job | proposes |
 //! |---|---|
 //! | [`Compactor`] | to compact history beyond the retention limit |
-//! | [`SpaceAlarm`] | to raise and clear a member's `NOSPACE` alarm |
 //! | [`LeaseKeeper`](leases::LeaseKeeper) | to delete expired leases |
 //!
 //! A job is a struct with a `run` method. It takes the time, the state, and any external facts that
-//! it needs, such as the free disk space or whether this node is the leader, and returns the
+//! it needs, such as whether this node is the leader, and returns the
 //! request to propose, if any. A job has no clock, threads, randomness or I/O. A node calls `run`
 //! on a timer and proposes the result; the simulator does the same in simulated time.
 //!
@@ -26,11 +25,9 @@ mod unapplied;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use balsa_raft_core::{NodeId, Position, Time};
+use balsa_raft_core::Time;
 
 use crate::read::view::KvView;
-use crate::state::alarms::Alarms;
-use crate::types::alarm::{Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource};
 use crate::types::ids::Revision;
 use crate::types::request::CompactRequest;
 
@@ -128,69 +125,8 @@ impl Compactor {
     }
 }
 
-/// Raises a member's `NOSPACE` alarm while the member is low on space, and clears it afterwards.
-///
-/// The alarm's status is read from the state, so it survives restarts. An alarm raised by an
-/// operator stays until an operator clears it.
-///
-/// A member that needs a snapshot receives no entries until the snapshot is installed. Puts cannot
-/// fill its disk in the meantime, so its alarm must not make the other members reject them.
-#[derive(Debug)]
-pub struct SpaceAlarm {
-    alarm: Alarm,
-    /// The end of the log when this member was last offered a snapshot. The end moves as soon as
-    /// the member receives the snapshot or any entries.
-    needs_snapshot_at: Option<Position>,
-}
-
-impl SpaceAlarm {
-    /// Creates the job for one member.
-    pub fn new(member: NodeId) -> SpaceAlarm {
-        let alarm = Alarm { kind: AlarmKind::NO_SPACE, member };
-        SpaceAlarm { alarm, needs_snapshot_at: None }
-    }
-
-    /// Returns the alarm change to propose, if any. `is_offered` is whether a leader has offered a
-    /// snapshot since the last run, and `log_end` is the position of the last log entry. While the
-    /// alarm [is raised](SpaceAlarm::is_raised), `is_low_on_space` should hold until there is a
-    /// margin, or the alarm would flap.
-    pub fn run(
-        &mut self,
-        alarms: &Alarms,
-        is_low_on_space: bool,
-        is_offered: bool,
-        log_end: Position,
-    ) -> Option<AlarmRequest> {
-        if is_offered {
-            self.needs_snapshot_at = Some(log_end);
-        }
-        self.needs_snapshot_at.take_if(|end| *end != log_end);
-
-        let action = match alarms.source(self.alarm) {
-            // The local state is stale and may not show the alarm, so clear it once per offer.
-            _ if self.needs_snapshot() => is_offered.then_some(AlarmAction::Clear)?,
-            None if is_low_on_space => AlarmAction::Raise,
-            Some(AlarmSource::Member) if !is_low_on_space => AlarmAction::Clear,
-            _ => return None,
-        };
-        Some(AlarmRequest { action, alarm: self.alarm, source: AlarmSource::Member })
-    }
-
-    /// Whether this member has raised its alarm, and no operator has.
-    pub fn is_raised(&self, alarms: &Alarms) -> bool {
-        alarms.source(self.alarm) == Some(AlarmSource::Member)
-    }
-
-    /// Whether this member was offered a snapshot that it has not installed yet.
-    pub fn needs_snapshot(&self) -> bool {
-        self.needs_snapshot_at.is_some()
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use balsa_raft_core::{Index, Term};
-
     use super::*;
 
     const MINUTE: Duration = Duration::from_secs(60);
@@ -273,46 +209,5 @@ mod tests {
                     && compactor.run_interval() <= HOUR / RUNS
             );
         }
-    }
-
-    fn at(index: u64) -> Position {
-        Position { index: Index(index), term: Term(1) }
-    }
-
-    fn raised_by(source: AlarmSource) -> Alarms {
-        let alarm = Alarm { kind: AlarmKind::NO_SPACE, member: NodeId(7) };
-        [(alarm, source)].into_iter().collect()
-    }
-
-    #[test]
-    fn a_member_raises_its_alarm_and_clears_only_that() {
-        let none = Alarms::default();
-        let own = raised_by(AlarmSource::Member);
-        let operators = raised_by(AlarmSource::Operator);
-        for (alarms, is_low, expected) in [
-            (&none, false, None),
-            (&none, true, Some(AlarmAction::Raise)),
-            (&own, true, None),
-            (&own, false, Some(AlarmAction::Clear)),
-            (&operators, true, None),
-            (&operators, false, None),
-        ] {
-            let request = SpaceAlarm::new(NodeId(7)).run(alarms, is_low, false, at(3));
-            assert_eq!(request.map(|request| request.action), expected, "{alarms:?}, {is_low}");
-        }
-    }
-
-    #[test]
-    fn a_member_that_needs_a_snapshot_clears_its_alarm_once_for_each_offer() {
-        let mut job = SpaceAlarm::new(NodeId(7));
-        let none = Alarms::default();
-        let mut run = |is_offered, end| {
-            let request = job.run(&none, true, is_offered, at(end));
-            (request.map(|request| request.action), job.needs_snapshot())
-        };
-        assert_eq!(run(true, 3), (Some(AlarmAction::Clear), true));
-        assert_eq!(run(false, 3), (None, true), "the local state may be stale");
-        assert_eq!(run(true, 3), (Some(AlarmAction::Clear), true));
-        assert_eq!(run(false, 9), (Some(AlarmAction::Raise), false), "the snapshot is installed");
     }
 }

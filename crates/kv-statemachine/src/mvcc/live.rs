@@ -2,7 +2,7 @@
 //!
 //! A store cannot know this itself: it overwrites and deletes rows without reading them. The state
 //! machine has the old row at hand, so it keeps the totals, and commits them with the rows
-//! (docs/adr/0047-space-metrics.md).
+//! (docs/adr/0013-sick-members.md).
 
 use balsa_raft_storage::{Keyspace, Order, StateView, StorageError};
 use bytes::{Buf, BufMut, BytesMut};
@@ -15,7 +15,7 @@ const CHANGE_FIELDS_BYTES: usize = 16;
 
 /// The size of the rows of each keyspace except `meta`, as [`Keyspace::row_bytes`] counts them.
 ///
-/// The totals only feed an estimate, so they saturate instead of stopping the node.
+/// The totals only decide about disk space, so they saturate instead of stopping the node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LiveBytes([u64; KEYSPACE_COUNT - 1]);
 
@@ -49,6 +49,11 @@ impl LiveBytes {
     pub fn subtract(&mut self, space: Keyspace, length: usize) {
         let total = self.total(space);
         *total = total.saturating_sub(Keyspace::row_bytes(length));
+    }
+
+    /// The total of one keyspace.
+    pub fn of(&self, space: Keyspace) -> u64 {
+        self.0[usize::from(space.0) - 1]
     }
 
     pub fn by_keyspace(self) -> impl Iterator<Item = (Keyspace, u64)> {

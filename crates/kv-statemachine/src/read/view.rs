@@ -6,7 +6,7 @@ use std::sync::{Arc, RwLock, RwLockReadGuard};
 use balsa_budget::Meter;
 use balsa_panics::recover;
 use balsa_raft_core::{Membership, NodeId, Position};
-use balsa_raft_storage::{Keyspace, StateStore, StateView, StorageError};
+use balsa_raft_storage::{Keyspace, Order, StateStore, StateView, StorageError};
 use bytes::Bytes;
 
 use crate::exec::measure::measure;
@@ -17,7 +17,7 @@ use crate::mvcc::counts::KeyCounts;
 use crate::mvcc::overlay::{Overlay, RowCache};
 use crate::mvcc::pages::PageCounts;
 use crate::mvcc::range::range;
-use crate::mvcc::rows::LATEST;
+use crate::mvcc::rows::{LATEST, MARKS};
 use crate::mvcc::snapshot::{BudgetedView, ReadBudget, Snapshot};
 use crate::read::hash::{self, HashPart, LargeValues};
 use crate::state::alarms::Alarms;
@@ -27,7 +27,9 @@ use crate::state::meta::{self, AppliedState};
 use crate::types::auth::Caller;
 use crate::types::error::ReadError;
 use crate::types::ids::LeaseId;
-use crate::types::limits::{CHANGED_ROW_OVERHEAD, READ_ROW_OVERHEAD, UNMEASURED_BYTES};
+use crate::types::limits::{
+    CHANGED_ROW_OVERHEAD, MAX_TOUCHED_BYTES, READ_ROW_OVERHEAD, UNMEASURED_BYTES,
+};
 use crate::types::permissions::RequiredPermission;
 use crate::types::request::{
     KeyRange, LeaseTimeEvent, LeaseTimeRequest, MemberAttributes, Operation, RangeRequest,
@@ -131,21 +133,25 @@ impl KvView {
         self.applied.live.by_keyspace().collect()
     }
 
-    /// How many bytes an operation's deletes write, since each deleted key gets rows of
-    /// history. Large values stay in place. For ranges this is a rough, cheap estimate, and 0 if
-    /// the state is not on disk. A transaction is charged for its more expensive branch.
-    pub fn deletion_bytes(&self, operation: &Operation) -> u64 {
-        match operation {
-            Operation::DeleteRange(deletion) => self.range_bytes(&deletion.range),
+    /// The most that an operation's deletes write before their space is freed, in bytes. This reads
+    /// the keys of its ranges, but stops once a range has exceeded `limit`. A transaction is charged
+    /// for its more expensive branch.
+    pub fn deletion_bytes(&self, operation: &Operation, limit: u64) -> u64 {
+        let bytes = match operation {
+            Operation::DeleteRange(deletion) => self.range_bytes(&deletion.range, limit),
             Operation::Txn(txn) => txn.max_branch_cost(&|step| match step {
-                RequestOp::DeleteRange(deletion) => self.range_bytes(&deletion.range),
+                RequestOp::DeleteRange(deletion) => self.range_bytes(&deletion.range, limit),
                 _ => 0,
             }),
             Operation::RevokeLease { lease }
             | Operation::LeaseTime(LeaseTimeRequest {
                 event: LeaseTimeEvent::Expired { lease, .. },
                 ..
-            }) => self.lease(*lease).ok().flatten().map_or(0, |lease| lease.bytes),
+            }) => self
+                .lease(*lease)
+                .ok()
+                .flatten()
+                .map_or(0, |lease| written_by_delete(lease.bytes, 0)),
             Operation::Put(_)
             | Operation::Compact(_)
             | Operation::BumpRevision { .. }
@@ -157,28 +163,36 @@ impl KvView {
             | Operation::Standby(_)
             | Operation::Auth(_)
             | Operation::Login { .. } => 0,
-        }
+        };
+        bytes.min(self.largest_deletion_bytes())
     }
 
-    /// How much deleting all keys would write, by the same estimate.
-    pub fn deletable_bytes(&self) -> u64 {
-        self.live_bytes(&[], None)
+    /// The most that the largest possible delete and the next history compaction write before they
+    /// free any space, in bytes. This is cheap.
+    pub fn cleanup_bytes(&self) -> u64 {
+        // The marks of earlier deletes are removed with tombstones that repeat their keys.
+        self.largest_deletion_bytes() + self.applied.live.of(MARKS).min(MAX_TOUCHED_BYTES)
     }
 
-    fn range_bytes(&self, range: &KeyRange) -> u64 {
-        if !range.is_single() {
-            return self.live_bytes(&range.key, range.end());
-        }
-        let found = self.snapshot().get(&range.key, self.revision());
-        found.ok().flatten().map_or(0, |version| (range.key.len() + version.encode().len()) as u64)
+    fn largest_deletion_bytes(&self) -> u64 {
+        let all = written_by_delete(self.applied.live.of(LATEST), self.key_count());
+        all.min(written_by_delete(MAX_TOUCHED_BYTES, 0))
     }
 
-    fn live_bytes(&self, start: &[u8], end: Option<&[u8]>) -> u64 {
-        // Deleted keys stay on disk for a while.
-        match self.counts.count(self.view.as_ref(), start, end) {
-            Ok(0) => 0,
-            _ => self.view.disk_bytes(LATEST, start, end),
+    fn range_bytes(&self, range: &KeyRange, limit: u64) -> u64 {
+        let after_key = [&range.key[..], &[0]].concat();
+        let end = if range.is_single() { Some(&after_key[..]) } else { range.end() };
+        let mut bytes = 0;
+        // After a disk error, the delete itself fails.
+        for (key, row) in
+            self.view.scan(LATEST, &range.key, end, Order::Ascending).map_while(Result::ok)
+        {
+            bytes += written_by_delete(Keyspace::row_bytes(key.len() + row.len()), 1);
+            if bytes > limit {
+                break;
+            }
         }
+        bytes
     }
 
     /// Serves a range request. The caller must have validated it with
@@ -418,4 +432,14 @@ impl LatestView {
     pub fn set(&self, view: KvView) {
         *self.0.write().unwrap_or_else(recover) = view;
     }
+}
+
+/// An upper bound on what deleting this many keys writes, if their rows of `latest` have this size.
+/// It holds without any compression: keys that share a prefix are small in `latest`, but not in
+/// `changes`.
+///
+/// A key is written four times: in `changes`, in `marks`, and in the tombstones of `latest` and
+/// `marks`. Its version is written once, and each row adds its revision.
+fn written_by_delete(row_bytes: u64, keys: u64) -> u64 {
+    row_bytes.saturating_mul(4).saturating_add(64 * keys)
 }

@@ -6,8 +6,8 @@
 //! | `CORRUPT` | all writes and compactions, except lease renewals |
 //!
 //! Alarms are replicated, so every replica rejects the same commands and alarms survive restarts. A
-//! member raises its own alarm when it runs low on space, and clears it once space is available
-//! again. Only an operator can clear an alarm that an operator raised.
+//! member raises its own alarm when its state reaches the quota, and clears it once the state has
+//! shrunk. Only an operator can clear an alarm that an operator raised.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use balsa_kv_statemachine::{KvError, PutRequest, RequestOp, TxnRequest};
+use balsa_kv_statemachine::{
+    DeleteRangeRequest, KeyRange, KvError, PutRequest, RequestOp, TxnRequest,
+};
 use balsa_node::cluster::{Alarm, AlarmKind};
 use balsa_node::config::{DataDir, DiskReserve};
 use balsa_node::{Client, Consistency, Error, Node, NodeBuilder};
@@ -14,7 +16,6 @@ use balsa_raft_storage::files::{DiskSpace, File, Files, Lock, OsFiles};
 use balsa_testkit::wait::until;
 use tempfile::TempDir;
 
-use super::stalls::StallingStore;
 use super::support::{Cluster, node_in};
 
 /// The free space that a node must keep in these tests, in bytes.
@@ -168,57 +169,47 @@ async fn puts_are_rejected_while_the_disk_is_nearly_full() {
     node.stop().await.expect("stop the node");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_disk_is_checked_while_the_alarm_cannot_be_applied() {
-    let directory = TempDir::new().unwrap();
-    let disk = SimulatedDisk::new(ENOUGH);
-    let store = Arc::new(StallingStore::new());
-    let node = builder(&directory, &disk).state_store(store.clone()).start().await.unwrap();
-    let client = node.client();
-    client.put("a", "1").await.expect("put with enough space");
-    let stall = store.stall();
-    let before = client.cluster().replica().status().last.index;
-    // A monitor that waited for each attempt to time out would propose the alarm at every check.
-    for free in (SHORT - 9..=SHORT).rev() {
-        disk.set(free);
-        until_noticed(&client, free).await;
-    }
-    let proposals = client.cluster().replica().status().last.index.0 - before.0;
-    assert!(proposals < 9, "10 checks made {proposals} proposals");
-
-    drop(stall);
-    until("the alarm to be active", async || alarms(&client).await == [own_alarm(&client)]).await;
-    node.stop().await.expect("stop the node");
-}
-
 #[tokio::test]
-async fn an_alarm_survives_a_restart_and_is_deactivated_after_it() {
+async fn the_alarm_of_a_full_disk_cannot_be_cleared_and_does_not_outlast_its_cause() {
     let directory = TempDir::new().unwrap();
     let disk = SimulatedDisk::new(SHORT);
     let node = builder(&directory, &disk).start().await.unwrap();
     let client = node.client();
-    until("the alarm to be active", async || alarms(&client).await == [own_alarm(&client)]).await;
+    assert_eq!(client.put("a", "1").await, Err(Error::Request(KvError::NoSpace)));
+    assert!(!client.maintenance().clear_alarm(own_alarm(&client)).await.expect("clear alarm"));
+    assert_eq!(alarms(&client).await, [own_alarm(&client)]);
     node.stop().await.expect("stop the node");
     drop(client);
 
-    disk.set(BETWEEN);
+    disk.set(ENOUGH);
+    let node = builder(&directory, &disk).start().await.unwrap();
+    node.client().put("a", "1").await.expect("put at once");
+    node.stop().await.expect("stop the node");
+}
+
+#[tokio::test]
+async fn during_a_shortage_only_a_delete_that_would_overflow_the_disk_is_rejected() {
+    let directory = TempDir::new().unwrap();
+    let disk = SimulatedDisk::new(1 << 30);
     let node = builder(&directory, &disk).start().await.unwrap();
     let client = node.client();
-    until_noticed(&client, BETWEEN).await;
-    assert_eq!(
-        alarms(&client).await,
-        [own_alarm(&client)],
-        "the alarm stays active below the upper threshold"
-    );
-    until_rejected(&client).await;
+    let long_key = format!("long/{}", "k".repeat(100 << 10));
+    for key in [&long_key, "short/1", "short/2"] {
+        client.put(key.to_owned(), "").await.expect("put with enough space");
+    }
 
-    // An operator can deactivate the alarm, because the free space is above the lower limit.
-    assert!(client.maintenance().clear_alarm(own_alarm(&client)).await.expect("clear alarm"));
-    until_accepted(&client).await;
-    disk.set(SHORT);
+    // That leaves some room beside the next snapshot, but not four times the long key.
+    disk.set(3 * RESERVE);
     until_rejected(&client).await;
-    disk.set(ENOUGH);
-    until_accepted(&client).await;
+    let delete = async |prefix: &'static str| {
+        let request = DeleteRangeRequest { range: KeyRange::prefix(prefix), prev_kv: false };
+        client.delete_range(request).await.map(|response| response.deleted)
+    };
+    // The limit follows the check of the disk.
+    disk.set(3 * RESERVE + 1);
+    until_noticed(&client, 3 * RESERVE + 1).await;
+    assert_eq!(delete("long/").await, Err(Error::Request(KvError::TooLarge)));
+    assert_eq!(delete("short/").await, Ok(2));
     node.stop().await.expect("stop the node");
 }
 
@@ -311,25 +302,33 @@ async fn values_that_are_written_again_count_against_the_quota() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_disk_of_one_member_stops_all_puts() {
-    let directory = TempDir::new().unwrap();
-    let disk = SimulatedDisk::new(ENOUGH);
+async fn all_members_reject_puts_only_while_two_disks_are_full() {
+    let directories = [(); 2].map(|()| TempDir::new().unwrap());
+    let disks = [(); 2].map(|()| SimulatedDisk::new(ENOUGH));
     let cluster = Cluster::start_with(|name, builder| match name {
-        "n1" => on_disk(builder, &directory, &disk),
+        "n1" => on_disk(builder, &directories[0], &disks[0]),
+        "n2" => on_disk(builder, &directories[1], &disks[1]),
         _ => builder,
     })
     .await;
     let clients: Vec<Client> = cluster.nodes.values().map(Node::client).collect();
-    clients[1].put("a", "1").await.expect("put with enough space");
-    disk.set(SHORT);
+    disks[0].set(SHORT);
+    until_noticed(&clients[0], SHORT).await;
+    for client in &clients {
+        client.put("a", "1").await.expect("put with one full disk");
+        assert_eq!(alarms(client).await, []);
+    }
+
+    disks[1].set(SHORT);
+    let mut expected = [own_alarm(&clients[0]), own_alarm(&clients[1])];
+    expected.sort();
     for client in &clients {
         until_rejected(client).await;
         assert!(client.get("a").await.expect("read under an alarm").is_some());
-        // The member with the full disk rejects puts before its alarm is replicated.
-        until("the alarm to be raised", async || alarms(client).await == [own_alarm(&clients[0])])
-            .await;
+        assert_eq!(alarms(client).await, expected);
     }
-    disk.set(ENOUGH);
+
+    disks[0].set(ENOUGH);
     for client in &clients {
         until_accepted(client).await;
     }

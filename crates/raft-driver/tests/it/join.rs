@@ -1,4 +1,4 @@
-//! The decisions of joining, and of leader priorities.
+//! The decisions of joining.
 
 use std::time::Duration;
 
@@ -10,7 +10,6 @@ use balsa_raft_driver::join::{
     AddressError, Conflict, Decision, Discovery, GONE_TIMEOUTS, JoinAction, Joiner, LeaderView,
     Probe, decide, find_cluster, find_conflict,
 };
-use balsa_raft_driver::leader_priority::LeaderPriority;
 use balsa_raft_net::{
     ClusterView, EmptyNode, Epoch, JoinRequest, JoinStatus, Lineage, MemberStatus, NodeReport,
 };
@@ -22,7 +21,7 @@ fn lineage(cluster: u64) -> Lineage {
 }
 
 /// The status of node 1 as the leader of the voters 2, 3 and so on, which are silent this long.
-fn leader(silences: &[u32]) -> Status {
+pub fn leader(silences: &[u32]) -> Status {
     let peer = |(id, silent_timeouts): (u64, &u32)| PeerStatus {
         id: NodeId(id),
         matched: Index(9),
@@ -285,33 +284,4 @@ fn a_joiner_gives_up_only_if_its_namesake_stays_alive() {
     assert_eq!(next(5, JoinStatus::InUse), JoinAction::Wait);
     assert_eq!(next(8, JoinStatus::InUse), JoinAction::Wait);
     assert_eq!(next(9, JoinStatus::InUse), JoinAction::Fail(JoinStatus::InUse));
-}
-
-/// After how many checks the leadership goes to which member, if a member's priority is its id.
-fn handover(priorities: &mut LeaderPriority, status: &Status) -> Option<(u32, u64)> {
-    let mut check = || priorities.check(status, |id| Some(id.0 as u32));
-    (1..2000).find_map(|checks| check().map(|to| (checks, to.0)))
-}
-
-#[test]
-fn the_leadership_goes_to_the_best_member_that_is_fit() {
-    let first = |status: &Status| handover(&mut LeaderPriority::default(), status);
-    assert_eq!(first(&leader(&[0, 0])), Some((5, 3)));
-    assert_eq!(first(&leader(&[0, 1])), Some((5, 2)));
-    let mut status = leader(&[0, 0]);
-    status.peers[1].matched = Index(8);
-    assert_eq!(first(&status), Some((6, 2)), "member 3 is behind");
-    status.membership.voters.remove(&NodeId(2));
-    assert_eq!(first(&status), None, "member 2 is a learner");
-    let mut equal = LeaderPriority::default();
-    assert!((0..100).all(|_| equal.check(&leader(&[0, 0]), |_| Some(1)).is_none()));
-}
-
-#[test]
-fn repeated_handovers_back_off_until_a_quiet_period() {
-    let mut priorities = LeaderPriority::default();
-    let waits = [(); 8].map(|()| handover(&mut priorities, &leader(&[0])).unwrap().0);
-    assert_eq!(waits, [5, 10, 20, 40, 80, 160, 320, 320]);
-    assert_eq!(handover(&mut priorities, &leader(&[1])), None);
-    assert_eq!(handover(&mut priorities, &leader(&[0])), Some((5, 2)));
 }

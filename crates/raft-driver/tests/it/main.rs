@@ -4,6 +4,7 @@ mod apply_worker;
 mod cluster;
 mod fetch_worker;
 mod forwarded;
+mod health;
 mod install;
 mod join;
 mod log_worker;

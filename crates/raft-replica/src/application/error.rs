@@ -35,13 +35,13 @@ pub enum ReplicationError {
     /// This node has ended. [`wait`](super::ReplicatedNode::wait) tells why.
     #[error("not done: the node has stopped; try another node")]
     Stopped,
-    /// The [disk](crate::space) of a member is nearly full. Reads, and commands that
+    /// No majority of the voters has [room](crate::space) on its disk. Reads, and commands that
     /// [free space](crate::StateMachine::frees_space), still work.
     #[error(
         "not done: the disk of member {member:x} is nearly full; free space on it, or delete data"
     )]
     DiskFull {
-        /// The member, which may be this one.
+        /// One of the voters whose disk is nearly full, which may be this one.
         member: NodeId,
     },
     /// The reply table is full of idempotency keys whose [window](crate::Builder::key_window) has

@@ -14,7 +14,6 @@ mod error;
 mod initial_state;
 mod key_window;
 mod machine;
-mod space;
 mod start;
 mod state_lock;
 mod telemetry;
@@ -46,7 +45,6 @@ pub use compare::CompareError;
 use compare::Digests;
 pub use error::{ErrorSource, ReplicationError};
 use machine::SharedState;
-use space::Shortages;
 use telemetry::Metrics;
 use waiters::Waiters;
 use writes::{Admission, Writes};
@@ -71,7 +69,6 @@ struct Inner<S: StateMachine> {
     program: Program,
     writes: Mutex<Writes<S::Reply>>,
     waiters: Waiters,
-    shortages: Arc<Shortages>,
     metrics: Arc<Metrics>,
     digests: Arc<Digests>,
     snapshots: Weak<dyn SnapshotStore>,

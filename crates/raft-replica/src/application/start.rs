@@ -15,7 +15,6 @@ use bytes::Bytes;
 use super::compare::{self, Digests};
 use super::initial_state::LazyState;
 use super::machine::Machine;
-use super::space::{Shortages, announce_shortages};
 use super::telemetry::Metrics;
 use super::versions::FIRST_VERSION;
 use super::waiters::Waiters;
@@ -150,11 +149,7 @@ impl<S: StateMachine> Builder<S> {
             ?report,
             "node opened"
         );
-        let shortages = Arc::new(Shortages::new(settings.environment.clone()));
-        let calls =
-            MemberCalls { shortages: Arc::clone(&shortages), digests: Arc::clone(&digests) };
-        let running = started.listen(Some(Arc::new(calls))).await?;
-        running.handle.runtime.spawn(announce_shortages(Arc::clone(&running.handle)));
+        let running = started.listen(Some(Arc::new(MemberCalls(Arc::clone(&digests))))).await?;
         start::wait_until_address_is_recorded(&running.handle, &advertised).await;
         if let Err(error) = running.wait_until_recovered().await {
             // The threads have the files open until they end.
@@ -172,7 +167,6 @@ impl<S: StateMachine> Builder<S> {
             program,
             writes,
             waiters,
-            shortages,
             metrics,
             digests,
             snapshots,
@@ -198,18 +192,14 @@ fn complete_own_address(settings: &mut Settings) {
 }
 
 /// Serves the calls of other members.
-struct MemberCalls {
-    shortages: Arc<Shortages>,
-    digests: Arc<Digests>,
-}
+struct MemberCalls(Arc<Digests>);
 
 #[async_trait]
 impl ApplicationService for MemberCalls {
-    async fn call(&self, sender: NodeId, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
-        if compare::METHODS.contains(&method) {
-            self.digests.call(method, &request)
-        } else {
-            self.shortages.call(sender, method, request).await
+    async fn call(&self, _: NodeId, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
+        if !compare::METHODS.contains(&method) {
+            return Err(PeerError::UnknownMethod);
         }
+        self.0.call(method, &request)
     }
 }

@@ -177,8 +177,11 @@ impl<S: StateMachine> Inner<S> {
         loop {
             // Each attempt checks, since any number of writes may be waiting for their turn. A write
             // that may have been applied must still find out.
-            if admission == Admission::IfSpace && !write.is_in_doubt() {
-                self.shortages.check(node)?;
+            if admission == Admission::IfSpace
+                && !write.is_in_doubt()
+                && let Some(shortage) = node.shortage()
+            {
+                return Err(ReplicationError::DiskFull { member: shortage.voters[0] });
             }
 
             let payload = write.payload(*self.state.applied.borrow());

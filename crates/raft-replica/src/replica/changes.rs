@@ -20,7 +20,6 @@ use balsa_raft_core::{
     Change, InvalidChange, LeaveMode, NodeId, Rejection, RoleName, Status, Step,
 };
 use balsa_raft_driver::join::{self, Decision};
-use balsa_raft_driver::leader_priority::LeaderPriority;
 use balsa_raft_driver::request::{RejectReason, RequestError};
 use balsa_raft_net::async_trait::async_trait;
 use balsa_raft_net::{
@@ -254,22 +253,6 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             }
 
             self.sleep(self.election_timeout / 4).await;
-        }
-    }
-
-    /// Hands the leadership to members with a higher priority, until the node has ended.
-    pub(crate) async fn follow_leader_priorities(self: Arc<Self>) {
-        let mut priorities = LeaderPriority::default();
-        while !self.workers.has_ended() {
-            self.sleep(self.election_timeout).await;
-            let priority = |member| Some(self.welcome(member)?.leader_priority);
-            let Some(to) = priorities.check(&self.workers.status(), priority) else { continue };
-
-            let next = format!("{to:x}");
-            match self.workers.transfer_leadership(Some(to), self.timeout).await {
-                Ok(_) => tracing::info!(next, "leadership transferred to a higher priority"),
-                Err(error) => tracing::warn!(next, %error, "leader transfer failed"),
-            }
         }
     }
 

@@ -13,6 +13,7 @@ use balsa_raft_storage::StorageError;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::HealthMonitor;
 use super::Readiness;
 use crate::environment::{Executor, watch};
 use crate::membership::ChangePolicy;
@@ -59,6 +60,7 @@ pub struct ReplicaHandle<R> {
     pub(crate) election_timeout: Duration,
     pub(crate) readiness: Readiness,
     pub(crate) space: Arc<SpaceMonitor>,
+    pub(crate) health: Arc<HealthMonitor>,
 }
 
 impl<R> fmt::Debug for ReplicaHandle<R> {

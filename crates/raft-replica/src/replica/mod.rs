@@ -5,6 +5,7 @@
 
 mod changes;
 mod handle;
+mod health;
 mod observer;
 mod readiness;
 mod versions;
@@ -22,6 +23,7 @@ use crate::workers::WorkerSet;
 pub(crate) use changes::NodeMemberService;
 pub(crate) use handle::RETRY_BACKOFF;
 pub use handle::{MemberRecords, ReplicaHandle};
+pub(crate) use health::{HealthMonitor, HealthService};
 pub use observer::NodeObserver;
 pub use readiness::NotReady;
 pub(crate) use readiness::Readiness;

@@ -10,6 +10,7 @@ use balsa_raft_driver::Worker;
 use balsa_raft_driver::queues::Notice;
 use balsa_raft_net::{Epoch, HandshakeError, Peer, PeerAddress, Transport, member_label};
 
+use super::HealthMonitor;
 use crate::directory::DataDir;
 use crate::environment::watch;
 use crate::error::NodeError;
@@ -26,6 +27,7 @@ pub struct NodeObserver {
     /// Member names, from the state at startup and from memberships.
     names: Mutex<BTreeMap<NodeId, String>>,
     space: Arc<SpaceMonitor>,
+    pub(crate) health: Arc<HealthMonitor>,
     /// The user's observer.
     user_observer: Arc<dyn Observer>,
     setting_names: &'static SettingNames,
@@ -58,6 +60,7 @@ impl NodeObserver {
             link: Mutex::new(Link::Awaited(None)),
             names: Mutex::new(names),
             space,
+            health: Arc::new(HealthMonitor::new()),
             user_observer: Arc::clone(&settings.observer),
             setting_names: settings.names,
             relocated: settings.relocated.clone(),
@@ -214,6 +217,9 @@ impl Observer for NodeObserver {
     }
 
     fn worker_ran(&self, worker: Worker, took: Duration) {
+        if worker == Worker::Log {
+            self.health.on_sync(took);
+        }
         self.user_observer.worker_ran(worker, took);
     }
 

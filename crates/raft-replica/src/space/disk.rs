@@ -7,7 +7,7 @@ use balsa_raft_core::{Limits, Position};
 use balsa_raft_storage::files::{DiskSpace, Files};
 use balsa_raft_storage::{SnapshotStore, SpaceNeeds};
 
-use super::{DiskReserve, SpaceLevel, SpaceReport};
+use super::{DiskReserve, SpaceReport};
 use crate::directory::DataDir;
 
 /// A file that only reserves disk space. It is safe to delete at any time, even by hand.
@@ -81,15 +81,15 @@ pub struct Disk {
     data_dir: DataDir,
     reserve: DiskReserve,
     state: StateMeter,
-    /// The level at the last check.
-    level: Option<SpaceLevel>,
+    /// The result of the last check.
+    is_short: bool,
     /// The failure of the last check, so that each is logged once.
     failure: Option<String>,
 }
 
 impl Disk {
     pub fn new(data_dir: DataDir, reserve: DiskReserve, state: StateMeter) -> Disk {
-        Disk { data_dir, reserve, state, level: None, failure: None }
+        Disk { data_dir, reserve, state, is_short: false, failure: None }
     }
 
     /// Measures the free space, and deletes or creates the ballast.
@@ -107,7 +107,9 @@ impl Disk {
         }
         self.failure = failure;
 
-        log_change(self.level.replace(report.level).unwrap_or_default(), &report);
+        if std::mem::replace(&mut self.is_short, report.is_short) != report.is_short {
+            log_change(&report);
+        }
         report
     }
 
@@ -130,11 +132,8 @@ impl Disk {
             }
 
             let margin = i128::from(disk.free_bytes) - i128::from(headroom) - i128::from(reserve);
-            if margin < 0 {
-                report.level = SpaceLevel::Short;
-            } else if margin < i128::from(reserve) && self.level != Some(SpaceLevel::Enough) {
-                report.level = report.level.max(SpaceLevel::Recovering);
-            }
+            // Without this gap, the first few writes after a shortage would cause the next one.
+            report.is_short |= margin < if self.is_short { i128::from(reserve) } else { 0 };
             if margin < least_margin {
                 least_margin = margin;
                 report.free_bytes = Some(disk.free_bytes);
@@ -199,20 +198,17 @@ fn remove_ballast(files: &dyn Files) -> io::Result<()> {
     files.sync_dir(MEMBER)
 }
 
-/// Logs the beginning and the end of a shortage.
-fn log_change(before: SpaceLevel, report: &SpaceReport) {
-    let SpaceReport { level, free_bytes, reserve_bytes, headroom_bytes, .. } = *report;
-    match (before, level) {
-        (SpaceLevel::Enough, SpaceLevel::Recovering | SpaceLevel::Short) => tracing::warn!(
+fn log_change(report: &SpaceReport) {
+    let SpaceReport { is_short, free_bytes, reserve_bytes, headroom_bytes, .. } = *report;
+    if is_short {
+        tracing::warn!(
             free_bytes,
             reserve_bytes,
             headroom_bytes,
             "the disk is nearly full: free space on it, or delete data"
-        ),
-        (SpaceLevel::Recovering | SpaceLevel::Short, SpaceLevel::Enough) => {
-            tracing::info!(free_bytes, "enough disk space again");
-        }
-        _ => {}
+        );
+    } else {
+        tracing::info!(free_bytes, "enough disk space again");
     }
 }
 
@@ -220,7 +216,6 @@ fn log_change(before: SpaceLevel, report: &SpaceReport) {
 mod tests {
     use balsa_raft_storage::testing::SimFiles;
 
-    use super::SpaceLevel::{Enough, Recovering, Short};
     use super::*;
 
     const RESERVE: DiskReserve = DiskReserve::Bytes(1000);
@@ -244,24 +239,24 @@ mod tests {
     }
 
     #[test]
-    fn the_level_and_the_ballast_follow_the_free_space_with_hysteresis() {
+    fn the_shortage_and_the_ballast_follow_the_free_space_with_hysteresis() {
         let files = SimFiles::new(1);
         let mut disk = open(&files, RESERVE);
-        for (free, level, ballast) in [
-            (6999, Recovering, 0),
-            (7000, Enough, 0),
-            (7499, Enough, 0),
-            (7500, Enough, 500),
-            (6000, Enough, 500),
-            (5999, Short, 500),
-            (250, Short, 500),
-            (249, Short, 0),
-            (6000, Recovering, 0),
-            (7500, Enough, 500),
+        for (free, is_short, ballast) in [
+            (6999, false, 0),
+            (7000, false, 0),
+            (7499, false, 0),
+            (7500, false, 500),
+            (6000, false, 500),
+            (5999, true, 500),
+            (250, true, 500),
+            (249, true, 0),
+            (6999, true, 0),
+            (7500, false, 500),
         ] {
             leave_free(&files, free);
             let report = disk.check(0);
-            assert_eq!((report.level, files.used_bytes()), (level, ballast), "{report:?}");
+            assert_eq!((report.is_short, files.used_bytes()), (is_short, ballast), "{report:?}");
             assert_eq!(report.spare_bytes, Some(free.saturating_sub(500)));
             assert_eq!(report.remaining_bytes(), Some(free.saturating_sub(6000)));
         }
@@ -277,11 +272,11 @@ mod tests {
             };
             let needs = SpaceNeeds { flush_bytes: 0, headroom_bytes: 5000 };
             let report = disk.assess(needs, measure).expect("assess the disk");
-            (report.level, report.free_bytes, report.spare_bytes)
+            (report.is_short, report.free_bytes, report.spare_bytes)
         };
-        assert_eq!(assess(2000, 9000), (Enough, Some(2000), Some(8500)));
-        assert_eq!(assess(999, 9000), (Short, Some(999), Some(8500)));
-        assert_eq!(assess(2000, 5999), (Short, Some(5999), Some(5499)));
+        assert_eq!(assess(2000, 9000), (false, Some(2000), Some(8500)));
+        assert_eq!(assess(999, 9000), (true, Some(999), Some(8500)));
+        assert_eq!(assess(2000, 5999), (true, Some(5999), Some(5499)));
     }
 
     #[test]
@@ -307,6 +302,6 @@ mod tests {
 
         leave_free(&files, 0);
         let report = open(&files, DiskReserve::Bytes(0)).check(0);
-        assert_eq!((report.level, report.spare_bytes), (Enough, None));
+        assert_eq!((report.is_short, report.spare_bytes), (false, None));
     }
 }

@@ -1,7 +1,7 @@
-//! Keeps a node's disk from filling up (docs/adr/0042-disk-space-in-the-engine.md).
+//! Keeps a node's disk from filling up (docs/adr/0013-sick-members.md).
 //!
-//! A node that cannot write its log fails, so writes must be rejected earlier. A node keeps two
-//! amounts free:
+//! A node that cannot write its log fails, so writes must be rejected before a majority does. A node
+//! has room while two amounts are free:
 //!
 //! - The [*reserve*](DiskReserve) is for its own log entries, and for writes that are under way.
 //! - The *headroom* is what the state writes before it frees anything: a snapshot next to the
@@ -11,12 +11,13 @@
 //! ```text
 //!   free space
 //!   ─ headroom + 2½ reserves ─  the ballast, a file of half the reserve, is created
-//!   ─ headroom + 2 reserves ──  above this, the level becomes Enough
-//!   ─ headroom + 1 reserve ───  below this, the level is Short: writes are rejected
+//!   ─ headroom + 2 reserves ──  above this, the node has room again
+//!   ─ headroom + 1 reserve ───  below this, the node is short of space
 //!   ─ ¼ reserve ──────────────  the ballast is deleted, so that the node can still run and restart
 //! ```
 //!
-//! The node measures its disk on a timer, and publishes a [`SpaceReport`]. The application reads it
+//! The node measures its disk on a timer, and tells the other members whether it is short. The leader
+//! decides whether there is a [shortage](ReplicaHandle::shortage). The application looks at that
 //! before a write, since only the application knows which commands free space.
 //! [`ReplicatedNode`](crate::ReplicatedNode) does that.
 //!
@@ -70,25 +71,12 @@ impl DiskReserve {
     }
 }
 
-/// Where the free space is, relative to the two thresholds of the [module](self).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum SpaceLevel {
-    /// Writes may be accepted. This is also the level if the free space is unknown.
-    #[default]
-    Enough,
-    /// Between the thresholds, after a shortage or a start. Writes that were rejected should stay
-    /// rejected, or the first few would cause the next shortage.
-    Recovering,
-    /// Writes must be rejected, unless they free space.
-    Short,
-}
-
 /// The result of a check of the disk. Sizes are in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SpaceReport {
-    /// The level of the file system that is worst off.
-    pub level: SpaceLevel,
+    /// Whether any file system is short of space; see the [module](self).
+    pub is_short: bool,
     /// The free space on the file system that is nearest to a shortage; `None` if unknown.
     pub free_bytes: Option<u64>,
     /// The size of that file system.
@@ -100,7 +88,7 @@ pub struct SpaceReport {
     /// What the state may write without taking the space of the log; `None` if there is no limit.
     pub spare_bytes: Option<u64>,
     /// How many times a leader has offered this node a snapshot.
-    pub snapshot_offers: u64,
+    snapshot_offers: u64,
     /// Whether this node needs a snapshot that does not fit on its disk. It gets no entries
     /// meanwhile, so writes to other members do not fill its disk.
     pub lacks_space_for_snapshot: bool,
@@ -111,10 +99,10 @@ pub struct SpaceReport {
 impl SpaceReport {
     /// Whether the node should free all the space that it can.
     pub fn needs_space(&self) -> bool {
-        self.level != SpaceLevel::Enough || self.lacks_space_for_snapshot
+        self.is_short || self.lacks_space_for_snapshot
     }
 
-    /// How much more of the disk may be used before the level is [`SpaceLevel::Short`]; `None` if
+    /// How much more of the disk may be used before it is short; `None` if
     /// unknown. A write uses more than its own size, since the headroom grows with the state.
     pub fn remaining_bytes(&self) -> Option<u64> {
         let kept_free = self.reserve_bytes.saturating_add(self.headroom_bytes);
@@ -197,6 +185,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         let log_bytes = self.workers.with_core(Raft::log_bytes_after_snapshot);
         // An error means that the node has ended.
         let _ = self.runtime.spawn_blocking(move || monitor.check(log_bytes)).await;
+        self.update_shortage();
         self.space()
     }
 

@@ -72,11 +72,10 @@ impl Attempt {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::space::SpaceLevel;
 
     fn report(free: u64) -> SpaceReport {
         SpaceReport {
-            level: if free < 400 { SpaceLevel::Short } else { SpaceLevel::Enough },
+            is_short: free < 400,
             free_bytes: Some(free),
             reserve_bytes: 100,
             headroom_bytes: 300,

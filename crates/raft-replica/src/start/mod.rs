@@ -27,7 +27,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Weak};
 
-use balsa_raft_core::{Index, NodeId, Position, SnapshotMeta};
+use balsa_raft_core::{Index, NodeId, Position, Random, SnapshotMeta};
+use balsa_raft_driver::handover::Handover;
 use balsa_raft_driver::recovery::{Stores, install_newest_snapshot};
 use balsa_raft_driver::{DriverConfig, RecoveryReport};
 use balsa_raft_net::{ApplicationService, Identity, Lineage, PeerService, Welcome};
@@ -38,7 +39,8 @@ use crate::error::StartError;
 use crate::identity::ClusterRecord;
 use crate::membership;
 use crate::replica::{
-    MemberRecords, NodeMemberService, NodeObserver, Readiness, Replica, ReplicaHandle,
+    HealthService, MemberRecords, NodeMemberService, NodeObserver, Readiness, Replica,
+    ReplicaHandle,
 };
 use crate::runtime::NodeRuntime;
 use crate::settings::Settings;
@@ -236,6 +238,7 @@ impl OpenedNode {
             records,
             readiness,
             space,
+            health: Arc::clone(&observer.health),
             election_timeout: settings.election_timeout,
             lost_tail: self.lost_tail,
         });
@@ -261,6 +264,7 @@ impl OpenedNode {
             observer.other_directory.subscribe(),
             settings.data_dir.clone(),
         ));
+        handle.update_shortage();
         handle.runtime.spawn(Arc::clone(&handle).monitor_space());
 
         let node = Replica { workers: replica, handle, observer, runtime };
@@ -297,11 +301,16 @@ impl<R: Send + 'static> StartedNode<R> {
             force_new_cluster::finish(&settings, &record)?;
             if node.handle.has_peer_port {
                 let members = Arc::new(NodeMemberService(Arc::downgrade(&node.handle)));
-                port.listen(PeerService::running(node.handle.welcome, members, application))
+                let calls =
+                    Arc::new(HealthService { node: Arc::downgrade(&node.handle), application });
+                port.listen(PeerService::running(node.handle.welcome, members, Some(calls)))
                     .await?;
 
                 let runtime = node.runtime.handle();
-                runtime.spawn(Arc::clone(&node.handle).follow_leader_priorities());
+                let random = Random::new(settings.random()?);
+                runtime.spawn(Arc::clone(&node.handle).report_health(random));
+                let handover = Handover::new(settings.transfers_slow_leader);
+                runtime.spawn(Arc::clone(&node.handle).hand_over_when_due(handover));
                 let membership = node.handle.workers.status().membership;
                 if let Some(check) =
                     SoleVoterCheck::new(&settings, &record, &membership, owner.node)

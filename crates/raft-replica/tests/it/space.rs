@@ -163,39 +163,47 @@ async fn a_node_starts_on_a_disk_without_a_free_byte() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_full_disk_of_a_follower_stops_all_writes_until_it_has_space_or_is_gone() {
-    let disk = small_disk();
+async fn writes_are_rejected_only_while_no_majority_has_room() {
+    let disks = [(); 3].map(|()| small_disk());
     let urls = ["http://a:2380", "http://b:2380", "http://c:2380"];
     let network = LocalNetwork::default();
-    let member = |url: &str| {
-        let builder = Node::builder().name(url).initial_members(urls.map(|url| (url, url)));
-        builder.transport(network.transport(url))
-    };
+    let processes = [1, 2, 3].map(process);
+    let mut nodes = Vec::new();
+    for ((url, disk), process) in urls.iter().zip(&disks).zip(&processes) {
+        let builder = Node::builder().name(*url).initial_members(urls.map(|url| (url, url)));
+        let builder =
+            builder.transport(network.transport(url)).data_dir(DataDir::new(disk.clone()));
+        nodes.push(start_in(process, builder).await);
+    }
+    until_accepted(&nodes[0]).await;
 
-    // The first two elect a leader before the one with the small disk starts.
-    let first = start_in(&process(1), member(urls[0]).in_memory()).await;
-    let second = start_in(&process(2), member(urls[1]).in_memory()).await;
-    until_accepted(&first).await;
-    let third = process(3);
-    let follower = start_in(&third, member(urls[2]).data_dir(DataDir::new(disk.clone()))).await;
-    follower.write(Command::Keep(text())).await.expect("write");
+    // The small writes of a minute do not end the member, and even it accepts them.
+    fill_leaving(&disks[2], 2 << 20);
+    for _ in 0..20 {
+        for node in &nodes {
+            node.write(Command::Skip(String::new())).await.expect("write with one full disk");
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    }
 
-    fill_leaving(&disk, 2 << 20);
-    for node in [&first, &second, &follower] {
+    fill_leaving(&disks[1], 2 << 20);
+    let member = nodes[1].id().min(nodes[2].id());
+    for node in &nodes {
         until_rejected(node).await;
         let rejected = node.write(Command::Keep(text())).await;
-        assert_eq!(rejected, Err(ReplicationError::DiskFull { member: follower.id() }));
+        assert_eq!(rejected, Err(ReplicationError::DiskFull { member }));
     }
-    first.write(Command::Clear).await.expect("clear on a full disk");
+    nodes[0].write(Command::Clear).await.expect("clear on full disks");
 
-    remove_filler(&disk);
-    until_accepted(&first).await;
+    remove_filler(&disks[1]);
+    until_accepted(&nodes[0]).await;
 
-    fill_leaving(&disk, 2 << 20);
-    until_rejected(&first).await;
-    third.crash();
-    network.kill(urls[2]);
-    until_accepted(&first).await;
+    // A member that is down has no room either.
+    processes[1].crash();
+    network.kill(urls[1]);
+    until_rejected(&nodes[0]).await;
+    remove_filler(&disks[2]);
+    until_accepted(&nodes[0]).await;
 }
 
 fn small_disk() -> SimFiles {

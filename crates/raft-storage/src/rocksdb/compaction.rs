@@ -27,7 +27,8 @@ struct KeyRange {
 }
 
 /// Compacts all keyspaces, in steps. Before each step, `has_room` is called with an upper bound on
-/// the disk space that the step needs, and the compaction stops if it returns false. Returns
+/// the disk space that the step needs, and the rest of a keyspace is left out if it returns false.
+/// The other keyspaces may free that space. Returns
 /// whether everything was compacted.
 pub(super) fn compact(
     database: &Database,
@@ -46,6 +47,7 @@ pub(super) fn compact(
     // Compact the bottommost level too. It may hold deleted values that a view needed until now.
     options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
 
+    let mut is_complete = true;
     for name in database.family_names() {
         let Some(family) = database.rocks().cf_handle(name) else { continue };
         for KeyRange { from, to } in key_ranges(&files_of(database, name)?) {
@@ -54,7 +56,8 @@ pub(super) fn compact(
             let needed = step_bytes(&files_of(database, name)?, base, bound);
             // The compaction may also flush what has been committed since.
             if !has_room(needed + database.memtable_bytes()?) {
-                return Ok(false);
+                is_complete = false;
+                break;
             }
             database.rocks().compact_range_cf_opt(family, from, Some(to), &options);
 
@@ -66,7 +69,7 @@ pub(super) fn compact(
         }
     }
 
-    Ok(true)
+    Ok(is_complete)
 }
 
 fn files_of(database: &Database, keyspace: &str) -> Result<Vec<LiveFile>, StorageError> {

@@ -23,7 +23,7 @@ use balsa_kv_statemachine::auth::{Access, Caller, RequiredPermission, needs};
 use balsa_kv_statemachine::background::leases::{
     LeaseCall, LeaseKeeper, LeaseResponse, LeaseTiming,
 };
-use balsa_kv_statemachine::background::{AutoCompaction, Compactor, SpaceAlarm};
+use balsa_kv_statemachine::background::{AutoCompaction, Compactor};
 use balsa_kv_statemachine::watch::WatchConfig;
 use balsa_kv_statemachine::{
     KvReader, KvView, Lease, LeaseId, Operation, RangeRequest, ReadError, Reply, codec,
@@ -47,10 +47,6 @@ pub use clock::Clock;
 pub use disks::{DiskFailure, Disks, lineage};
 pub use observed::{Observation, Observations};
 pub use watches::{WakeFlag, WatchThread};
-
-/// A node raises its space alarm when fewer bytes than this are free. The disk-full fault always
-/// leaves less.
-const RESERVE_BYTES: u64 = 64 << 10;
 
 /// The settings of a process.
 #[derive(Clone, Debug)]
@@ -97,11 +93,8 @@ pub struct Process {
     immediate_outcomes: Vec<(OpId, Outcome)>,
     compactor: Option<Compactor>,
     leases: LeaseKeeper,
-    space_alarm: SpaceAlarm,
     /// The timeout of the command that renews a lease with a long TTL.
     lease_timeout: Duration,
-    /// Whether a leader has offered a snapshot since the background jobs last ran.
-    is_offered_snapshot: bool,
     is_ready: bool,
 }
 
@@ -271,23 +264,19 @@ impl Process {
         }))
     }
 
-    /// Runs the background jobs (compaction, leases and the space alarm). Returns the operations
+    /// Runs the background jobs (compaction and leases). Returns the operations
     /// that they propose.
-    pub fn run_background(&mut self, now: Time, free_bytes: u64) -> Vec<Operation> {
+    pub fn run_background(&mut self, now: Time) -> Vec<Operation> {
         let view = self.view();
         let status = self.status();
         let is_leader = status.role == RoleName::Leader;
         let compactor = self.compactor.as_mut();
         let compaction = compactor.and_then(|job| job.run(now, &view, is_leader));
-        let reserves = if self.space_alarm.is_raised(view.alarms()) { 2 } else { 1 };
-        let is_low = free_bytes < reserves * RESERVE_BYTES;
-        let is_offered = std::mem::take(&mut self.is_offered_snapshot);
-        let alarm = self.space_alarm.run(view.alarms(), is_low, is_offered, status.last);
         let compaction = compaction.map(Operation::Compact);
 
         // After a disk error, the next run retries.
         let leases = self.leases.run(now, &view, self.leading_term()).unwrap_or_default();
-        compaction.into_iter().chain(alarm.map(Operation::Alarm)).chain(leases).collect()
+        compaction.into_iter().chain(leases).collect()
     }
 
     /// Runs a worker.
@@ -384,7 +373,6 @@ impl Process {
 
         for notice in outgoing.notices {
             match notice {
-                Notice::SnapshotOffered { .. } => self.is_offered_snapshot = true,
                 Notice::SnapshotFailed(error) => {
                     output.failures.push(format!("take a snapshot: {error}"))
                 }
@@ -487,8 +475,6 @@ fn open(
         compactor: config.auto_compaction.map(Compactor::new),
         leases,
         lease_timeout: config.lease_timing.election_timeout,
-        space_alarm: SpaceAlarm::new(config.driver.raft.id),
-        is_offered_snapshot: false,
         is_ready: false,
     })
 }

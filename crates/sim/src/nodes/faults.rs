@@ -22,10 +22,12 @@ pub(super) enum Fault {
     CutLinks,
     SlowNetwork,
     SlowWorkers,
+    /// Another program leaves little or nothing of the disk.
+    FillDisk,
 }
 
 impl Fault {
-    pub const ALL: [Fault; 8] = [
+    pub const ALL: [Fault; 9] = [
         Fault::Crash,
         Fault::CrashAll,
         Fault::CrashInDiskOperation,
@@ -34,6 +36,7 @@ impl Fault {
         Fault::CutLinks,
         Fault::SlowNetwork,
         Fault::SlowWorkers,
+        Fault::FillDisk,
     ];
 
     /// Injects the fault into a cluster, aiming at one of its machines.
@@ -66,6 +69,10 @@ impl Fault {
             }
             Fault::SlowNetwork => world.set_latency(20 + world.below(300)),
             Fault::SlowWorkers => target.max_delay_ms.store(world.below(800), Ordering::Relaxed),
+            Fault::FillDisk => {
+                world.count("disks filled");
+                target.leave_free(if world.percent(50) { 0 } else { world.below(1 << 20) });
+            }
         }
     }
 }
@@ -80,11 +87,12 @@ pub(super) fn isolate(world: &World, target: &Machine) {
     }
 }
 
-/// Ends the faults of the network and of the workers.
+/// Ends the faults of the network and of the workers, and frees the disks.
 pub(super) fn heal(world: &World) {
     world.heal_network();
     for machine in &world.machines {
         machine.max_delay_ms.store(0, Ordering::Relaxed);
+        machine.disk.borrow().limit_space(None);
     }
 }
 

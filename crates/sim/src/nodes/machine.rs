@@ -8,6 +8,7 @@
 //! ```
 
 use std::cell::{Cell, RefCell};
+use std::io::ErrorKind;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -214,6 +215,12 @@ impl Machine {
         self.was_forced.set(false);
     }
 
+    /// Lets another program take all but this many bytes of the disk.
+    pub fn leave_free(&self, bytes: u64) {
+        let disk = self.disk.borrow();
+        disk.limit_space(Some(disk.used_bytes() + bytes));
+    }
+
     /// A copy of the disk, such as a snapshot of a volume in use.
     pub fn copy_disk(&self) -> SimFiles {
         self.disk.borrow().fork().restart(Outage::PowerLoss)
@@ -310,6 +317,9 @@ fn handle_exit(world: &World, machine: &Machine, exit: Exit) {
 
     match exit {
         Exit::Stopped => world.count("graceful stops"),
+        Exit::Failure(message) if message.contains(&ErrorKind::StorageFull.to_string()) => {
+            world.count("exits with a full disk");
+        }
         Exit::Failure(message) => world.fail(machine.id, property::NO_FALSE_ALARMS, message),
         Exit::Complaint(complaint) => {
             world.count("errors for the operator");

@@ -1,11 +1,11 @@
-//! Directed tests of joining, identity, leases and priorities. They go where the random operator
+//! Directed tests of joining, identity, leases, priorities and sick members. They go where the random operator
 //! does not, and assert which error a node reports. All properties are checked meanwhile.
 
 use std::rc::Rc;
 use std::time::Duration;
 
-use balsa_kv_service::Consistency;
-use balsa_kv_statemachine::PutRequest;
+use balsa_kv_service::{Consistency, Error};
+use balsa_kv_statemachine::{DeleteRangeRequest, KeyRange, KvError, PutRequest};
 use balsa_raft_storage::testing::Outage;
 use tokio::time::sleep;
 
@@ -392,6 +392,119 @@ fn a_lease_that_a_follower_renews_survives_a_killed_leader_and_then_expires() {
     });
 }
 
+#[test]
+fn one_full_disk_does_not_reach_the_clients_of_the_others() {
+    for (is_leader, is_sudden) in [(true, true), (true, false), (false, true), (false, false)] {
+        scenario(listed(3), async |scene| {
+            let leader = scene.start_cluster().await;
+            let sick = if is_leader { leader } else { leader % 3 + 1 };
+            let healthy = scene.ready(sick % 3 + 1).await;
+
+            for megabytes in (0..if is_sudden { 1 } else { 10 }).rev() {
+                scene.machine(sick).leave_free(megabytes << 20);
+                scene.assert_serves(&healthy, Duration::from_secs(1)).await;
+            }
+            scene.assert_serves(&healthy, A_WHILE).await;
+            assert_ne!(scene.leader(), sick);
+
+            scene.crash(&[sick]);
+            scene.assert_serves(&healthy, A_WHILE).await;
+            faults::heal(scene.world);
+            scene.start(&[sick]);
+            scene.wait_for_voters(3).await;
+        });
+    }
+}
+
+#[test]
+fn two_full_disks_stop_puts_but_no_expiry_and_cause_no_handover() {
+    scenario(listed(3), async |scene| {
+        let leader = scene.start_cluster().await;
+        let healthy = scene.ready(leader % 3 + 1).await;
+        let lease = healthy.client.grant_lease(Duration::from_secs(5)).await.unwrap().lease;
+        let put = PutRequest { lease, ..PutRequest::new("leased", "") };
+        healthy.client.put_with(put).await.unwrap();
+
+        for number in [leader, (leader + 1) % 3 + 1] {
+            // That is less than the reserve of 5 %, but enough for a small delete.
+            let used_bytes = scene.machine(number).disk.borrow().used_bytes();
+            scene.machine(number).leave_free(used_bytes / 25);
+        }
+        sleep(A_WHILE).await;
+        assert_eq!(healthy.client.put("key", "").await, Err(KvError::NoSpace.into()));
+        assert_eq!(healthy.client.get("leased").await, Ok(None));
+        assert_eq!(scene.leader(), leader);
+
+        faults::heal(scene.world);
+        sleep(Duration::from_secs(1)).await;
+        scene.assert_serves(&healthy, A_WHILE).await;
+    });
+}
+
+#[test]
+fn whatever_has_filled_the_disks_can_be_deleted() {
+    let sizes = [(50_000, 0), (4000, 10), (4000, 250), (3000, 20_000), (10, 1 << 20)];
+    for ((key_bytes, value_bytes), voters) in sizes.into_iter().zip([3, 1].into_iter().cycle()) {
+        scenario(listed(voters), async |scene| {
+            scene.world.machines.iter().for_each(|machine| machine.leave_free(64 << 20));
+            scene.start_cluster().await;
+            let client = &scene.ready(1).await.client;
+
+            let key = |number: u64| format!("{}{number}", "k".repeat(key_bytes));
+            let mut rejections = 0;
+            for number in 0.. {
+                match client.put(key(number), vec![0; value_bytes]).await {
+                    Ok(_) => rejections = 0,
+                    Err(Error::Request(KvError::NoSpace)) if rejections == 10 => break,
+                    Err(Error::Request(KvError::NoSpace)) => {
+                        rejections += 1;
+                        sleep(Duration::from_secs(1)).await;
+                    }
+                    Err(error) => panic!("{error}"),
+                }
+            }
+
+            let all = DeleteRangeRequest { range: KeyRange::prefix("k"), prev_kv: false };
+            let deleted = client.delete_range(all).await;
+            let space = client.cluster().replica().space();
+            let deleted = deleted.unwrap_or_else(|error| panic!("{key_bytes}: {error} at {space:?}"));
+            client.compact_physical(deleted.revision).await.expect("compact the history");
+            scene.until("room", || client.cluster().replica().shortage().is_none()).await;
+            client.put("key", "").await.expect("put after the cleanup");
+            assert_eq!(scene.count("exits with a full disk"), 0);
+        });
+    }
+}
+
+#[test]
+fn a_slow_link_that_moves_causes_one_handover_for_each_move() {
+    scenario(listed(3), async |scene| {
+        scene.start_cluster().await;
+        let term = async || scene.ready(1).await.status().hard_state.term.0;
+        let first_term = term().await;
+
+        // Equal delays give no reason to hand over.
+        scene.world.network.set_latency(|_, _| Duration::from_millis(50));
+        sleep(LIMIT).await;
+        assert_eq!(term().await, first_term);
+
+        // The second handover waits twice as long, although another member decides it.
+        for (moves, patience) in [(1, 5), (2, 10), (3, 20)] {
+            let slow = scene.leader();
+            let slow_url = url(slow);
+            scene.world.network.set_latency(move |from, to| {
+                Duration::from_millis(if [from, to].contains(&&*slow_url) { 50 } else { 1 })
+            });
+            sleep(Duration::from_secs(patience - 1)).await;
+            assert_eq!(scene.leader(), slow);
+            sleep(Duration::from_secs(6)).await;
+            assert_ne!(scene.leader(), slow);
+            sleep(LIMIT).await;
+            assert_eq!(term().await, first_term + moves);
+        }
+    });
+}
+
 /// Machines whose `join` names the first `seeds` of them.
 fn joining(seeds: u64, machines: u64) -> Vec<Settings> {
     Style::Join.settings(seeds, machines, single().snapshot_entries)
@@ -445,6 +558,34 @@ impl Scene<'_> {
     fn crash(&self, numbers: &[u64]) {
         for number in numbers {
             self.machine(*number).turn_off(self.world, Outage::PowerLoss);
+        }
+    }
+
+    /// Starts all machines, and returns the leader once they are voters.
+    async fn start_cluster(&self) -> u64 {
+        let voters = self.world.machines.len();
+        self.start(&Vec::from_iter(1..=voters as u64));
+        self.wait_for_voters(voters).await;
+        self.leader()
+    }
+
+    fn leader(&self) -> u64 {
+        let operator = self.operator(self.world.machines.len());
+        operator.leader().expect("the cluster has a leader").id.0
+    }
+
+    /// Checks that no put or delete fails for this long, and that a lease expires meanwhile or soon
+    /// after. A new leader restarts it once.
+    async fn assert_serves(&self, node: &Node, duration: Duration) {
+        let ttl = Duration::from_secs(2);
+        node.client.grant_lease(ttl).await.expect("grant a lease");
+        let start = self.world.now();
+        while self.world.now() < start + duration || node.reader.view().lease_count() > 0 {
+            node.client.put("probe", "").await.expect("put");
+            node.client.delete("probe").await.expect("delete");
+            let has_expired = node.reader.view().lease_count() == 0;
+            assert!(has_expired || self.world.now() < start + 3 * ttl, "the lease expires late");
+            sleep(Duration::from_millis(100)).await;
         }
     }
 

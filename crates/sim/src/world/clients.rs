@@ -9,7 +9,7 @@ use std::hash::Hash;
 use std::time::Duration;
 
 use balsa_kv_statemachine::{Alarm, AlarmAction, AlarmRequest, AlarmSource, KvError, Operation};
-use balsa_raft_core::{Membership, NodeId, Random, RoleName, Time};
+use balsa_raft_core::{NodeId, Random, RoleName, Time};
 
 use super::{Phase, World, WorldEvent};
 use crate::checks::Fact;
@@ -334,68 +334,35 @@ impl World {
             return Ok(());
         };
         let now = node.clock.local_time(self.now);
-        let free_bytes = node.disks.free_bytes();
         let Some(process) = &mut node.process else { return Ok(()) };
 
-        for operation in process.run_background(now, free_bytes) {
+        for operation in process.run_background(now) {
             if matches!(operation, Operation::LeaseTime(_)) {
                 self.propose_lease_time(BACKGROUND_CLIENT, id, operation);
                 continue;
             }
 
-            self.counts.add(match operation {
-                Operation::Alarm(AlarmRequest { action: AlarmAction::Raise, .. }) => {
-                    Counter::AlarmRaised
-                }
-                Operation::Alarm(_) => Counter::AlarmCleared,
-                _ => Counter::AutoCompaction,
-            });
+            self.counts.add(Counter::AutoCompaction);
             self.send_request(BACKGROUND_CLIENT, id, Request::Write(operation))?;
         }
         Ok(())
     }
 
-    /// Asks the leader to clear the alarms that no member will clear: those raised by operators,
-    /// and those of members that cannot reach the leader.
-    pub(super) fn clear_alarms(
-        &mut self,
-        leader: NodeId,
-        membership: &Membership,
-    ) -> Result<(), Failure> {
-        let reachable = self.healed_members_reaching(leader, membership);
-        let alarms = self.alarms_at(leader);
-        for (alarm, source) in alarms {
-            let clears_itself = source == AlarmSource::Member && reachable.contains(&alarm.member);
-            if !clears_itself && !self.is_left_full(alarm.member) {
-                let action = AlarmAction::Clear;
-                let source = AlarmSource::Operator;
-                let request = AlarmRequest { action, alarm, source };
-                let write = Request::Write(Operation::Alarm(request));
-                self.send_request(OPERATOR_CLIENT, leader, write)?;
-            }
+    /// Asks the leader to clear all alarms.
+    pub(super) fn clear_alarms(&mut self, leader: NodeId) -> Result<(), Failure> {
+        for alarm in self.alarms_at(leader) {
+            let request =
+                AlarmRequest { action: AlarmAction::Clear, alarm, source: AlarmSource::Operator };
+            self.send_request(OPERATOR_CLIENT, leader, Request::Write(Operation::Alarm(request)))?;
         }
-
         Ok(())
     }
 
-    /// The alarms that must still be cleared before the run can end.
-    pub(super) fn remaining_alarms(&self, leader: NodeId) -> Vec<Alarm> {
-        let alarms = self.alarms_at(leader).into_iter().map(|(alarm, _)| alarm);
-        alarms.filter(|alarm| !self.is_left_full(alarm.member)).collect()
-    }
-
-    /// Whether puts are rejected permanently because a disk stays full.
-    pub(super) fn has_no_space(&self, leader: NodeId) -> bool {
-        self.alarms_at(leader).iter().any(|(alarm, _)| self.is_left_full(alarm.member))
-    }
-
     /// The active alarms, as seen by a node.
-    fn alarms_at(&self, id: NodeId) -> Vec<(Alarm, AlarmSource)> {
+    pub(super) fn alarms_at(&self, id: NodeId) -> Vec<Alarm> {
         let process = self.nodes.get(&id).and_then(|node| node.process.as_ref());
-        process.map_or_else(Vec::new, |process| process.view().alarms().iter().collect())
-    }
-
-    fn is_left_full(&self, id: NodeId) -> bool {
-        self.nodes.get(&id).is_some_and(|node| node.full_until == Time::NEVER)
+        process.map_or_else(Vec::new, |process| {
+            process.view().alarms().iter().map(|(alarm, _)| alarm).collect()
+        })
     }
 }

@@ -96,7 +96,7 @@ impl World {
         let leader = self.healed_leader().map(|status| (status.id, status.membership.clone()));
         if let Some((leader, membership)) = leader {
             self.leave_joint(leader, &membership);
-            self.clear_alarms(leader, &membership)?;
+            self.clear_alarms(leader)?;
         }
 
         if self.is_catching_up() {
@@ -162,7 +162,7 @@ impl World {
             missing.push(format!("{leases} leases that are not renewed still exist"));
         }
 
-        for alarm in self.remaining_alarms(leader.id) {
+        for alarm in self.alarms_at(leader.id) {
             missing.push(format!("the alarm {alarm:?} is still raised"));
         }
 
@@ -186,10 +186,9 @@ impl World {
     fn finish_final_requests(&mut self) -> Result<bool, Failure> {
         let Some(leader) = self.healed_leader() else { return Ok(false) };
         let members = self.healed_members_reaching(leader.id, &leader.membership);
-        let leader = leader.id;
         let to_write: Vec<NodeId> = members.difference(&self.recovery.wrote).copied().collect();
         for &id in &to_write {
-            self.send_final_write(leader, id)?;
+            self.send_final_write(id)?;
         }
 
         if !to_write.is_empty() {
@@ -206,17 +205,12 @@ impl World {
     }
 
     /// Sends a final write to a member.
-    pub(super) fn send_final_write(&mut self, leader: NodeId, id: NodeId) -> Result<(), Failure> {
+    pub(super) fn send_final_write(&mut self, id: NodeId) -> Result<(), Failure> {
         self.recovery.final_writes += 1;
         // As in `workload`, a tag is the client id plus a multiple of 1,000.
         let tag = Tag(FINAL_CLIENT + self.recovery.final_writes * 1_000);
         let key = Bytes::from_static(b"last");
-        // When a disk is full, the cluster rejects puts but still accepts deletes.
-        let write = if self.has_no_space(leader) {
-            Operation::DeleteRange(tag.delete(&key))
-        } else {
-            Operation::Put(tag.put(key, 0))
-        };
+        let write = Operation::Put(tag.put(key, 0));
         self.send_request(FINAL_CLIENT, id, Request::Write(write))
     }
 
@@ -539,7 +533,7 @@ impl World {
         }
 
         for id in healed {
-            self.send_final_write(leader.id, id)?;
+            self.send_final_write(id)?;
         }
         Ok(false)
     }

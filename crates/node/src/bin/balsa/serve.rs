@@ -349,6 +349,7 @@ async fn start(
         .peer_port_sharing(settings.port_sharing)
         .join(&settings.joining.urls)
         .leader_priority(settings.joining.leader_priority)
+        .transfer_slow_leader(settings.joining.transfers_slow_leader)
         .cancel_start_with(cancel)
         .heartbeat_interval(settings.heartbeat_interval)
         .election_timeout(settings.election_timeout)

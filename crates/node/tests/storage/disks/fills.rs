@@ -31,24 +31,41 @@ const SEED: u64 = 31;
 struct Size {
     fills: u64,
     disk_bytes: u64,
+    puts: Puts,
+}
+
+/// The sizes of the puts that fill the disks.
+#[derive(Clone, Copy)]
+struct Puts {
+    /// The length of an incompressible prefix that all keys share. It takes no space in an index,
+    /// but a delete writes it again for each key.
+    prefix_bytes: usize,
     /// The size of each incompressible value.
     value_bytes: usize,
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_member_ends_when_its_disk_is_full() {
-    fill_and_delete(Size { fills: 2, disk_bytes: 128 << 20, value_bytes: 32 << 10 }).await;
+    let puts = Puts { prefix_bytes: 0, value_bytes: 32 << 10 };
+    fill_and_delete(Size { fills: 2, disk_bytes: 128 << 20, puts }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_keys_that_have_filled_the_smallest_disk_can_be_deleted() {
+    let puts = Puts { prefix_bytes: 4000, value_bytes: 10 };
+    fill_and_delete(Size { fills: 1, disk_bytes: 64 << 20, puts }).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes 5 minutes; run by `make test-long`"]
 async fn no_member_ends_when_its_disk_is_filled_ten_times() {
-    fill_and_delete(Size { fills: 10, disk_bytes: 300 << 20, value_bytes: 8 << 10 }).await;
+    let puts = Puts { prefix_bytes: 0, value_bytes: 8 << 10 };
+    fill_and_delete(Size { fills: 10, disk_bytes: 300 << 20, puts }).await;
 }
 
 /// Fills the disks until puts are rejected. All members must stay up, and must accept puts again
 /// after a deletion and a compaction. During every other fill, they are also defragmented.
-async fn fill_and_delete(Size { fills, disk_bytes, value_bytes }: Size) {
+async fn fill_and_delete(Size { fills, disk_bytes, puts }: Size) {
     let mut cluster = clusters::unstarted(3, &[]);
     let disks: Vec<_> =
         (0..3).map(|node| SmallDisk::with_size(&mut cluster, node, disk_bytes)).collect();
@@ -61,7 +78,7 @@ async fn fill_and_delete(Size { fills, disk_bytes, value_bytes }: Size) {
                 operators.spawn(defragment_repeatedly(cluster.connection(node)));
             }
         }
-        let (written, min_free) = fill_up(&cluster, &disks, value_bytes, SEED + fill).await;
+        let (written, min_free) = fill_up(&cluster, &disks, puts, SEED + fill).await;
         operators.shutdown().await;
         println!("fill {fill}: {written} writes in {:?}, {min_free} bytes free", start.elapsed());
         for node in 0..3 {
@@ -79,19 +96,14 @@ async fn fill_and_delete(Size { fills, disk_bytes, value_bytes }: Size) {
 
 /// Writes random keys until all puts are rejected. Returns the number of writes, and the
 /// smallest free space on any disk.
-async fn fill_up(
-    cluster: &Cluster,
-    disks: &[SmallDisk],
-    value_bytes: usize,
-    seed: u64,
-) -> (u64, u64) {
+async fn fill_up(cluster: &Cluster, disks: &[SmallDisk], puts: Puts, seed: u64) -> (u64, u64) {
     println!("seed {seed}");
     let is_full = Arc::new(AtomicBool::new(false));
     let mut clients = JoinSet::new();
     for client in 0..CLIENTS {
         let connection = cluster.connection(client as usize % 3);
         let random = Random::new(seed * CLIENTS + client);
-        clients.spawn(write(connection, random, value_bytes, is_full.clone()));
+        clients.spawn(write(connection, random, puts, is_full.clone()));
     }
     let start = Instant::now();
     let mut min_free = u64::MAX;
@@ -116,13 +128,14 @@ async fn fill_up(
 async fn write(
     mut connection: Connection,
     mut random: Random,
-    value_bytes: usize,
+    puts: Puts,
     is_full: Arc<AtomicBool>,
 ) -> u64 {
+    let prefix = random_value(&mut Random::new(SEED), puts.prefix_bytes);
     let mut written = 0;
     while !is_full.load(Ordering::Relaxed) {
-        let value = random_value(&mut random, value_bytes);
-        let key = format!("fill/{:016x}", random.below(u64::MAX));
+        let value = random_value(&mut random, puts.value_bytes);
+        let key = [b"fill/", &prefix[..], &random.below(u64::MAX).to_be_bytes()].concat();
         let put = PutRequest { key: key.into(), value, ..PutRequest::default() };
         match connection.put(put, STEP_TIMEOUT).await {
             Ok(_) => written += 1,

@@ -32,24 +32,26 @@ const NOSPACE_ALARM: i32 = 1;
 /// etcd's error for a rejected put.
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
-/// One follower's disk is nearly full. All nodes must reject puts, but serve reads and deletions.
-/// Once space is freed, all must accept puts.
+/// The disks of both followers are nearly full. All nodes must reject puts, but serve reads and
+/// deletions. Once one of the two has space again, all must accept puts.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_disk_that_is_nearly_full_stops_puts_until_there_is_room() {
+async fn two_disks_that_are_nearly_full_stop_puts_until_one_has_room() {
     let (mut cluster, disks) = on_small_disks().await;
     let load = Load::start("before", &cluster.endpoints(), 8);
     load.wait_for_writes(200).await;
     let mut record = load.stop().await;
     let leader = cluster.wait_leader().await;
     let full = cluster.others(leader)[0];
-    let id =
-        cluster.status(full).await.expect("get status").header.expect("response header").member_id;
+    let mut alarms = Vec::new();
+    for follower in cluster.others(leader) {
+        alarms.push((cluster.id(follower).await, NOSPACE_ALARM));
+        disks[follower].fill_leaving(LITTLE_SPACE);
+    }
+    alarms.sort();
 
-    disks[full].fill_leaving(LITTLE_SPACE);
     for node in 0..3 {
         until_put_error_is(&cluster, node, Some(NO_SPACE)).await;
-        // The member rejects puts shortly before its alarm is replicated.
-        until_alarms_are(&cluster, node, &[(id, NOSPACE_ALARM)]).await;
+        until_alarms_are(&cluster, node, &alarms).await;
         let mut connection = cluster.connection(node);
         let read = RangeRequest { key: "load/".into(), ..RangeRequest::default() };
         connection.range(read, STEP_TIMEOUT).await.expect("read on a full disk");
@@ -62,7 +64,7 @@ async fn a_disk_that_is_nearly_full_stops_puts_until_there_is_room() {
             "the node reports that it is healthy"
         );
     }
-    assert_eq!(cluster.metric(full, "etcd_debugging_server_alarms").await, 1.0);
+    assert!(cluster.metric(full, "etcd_debugging_server_alarms").await >= 1.0);
     assert!(disks[full].has("member/ballast"), "the node deleted its ballast file");
 
     disks[full].remove_filler();
@@ -76,8 +78,8 @@ async fn a_disk_that_is_nearly_full_stops_puts_until_there_is_room() {
 }
 
 /// Another process fills a follower's disk, including the space freed by deleting the ballast. The
-/// follower must exit at its next write. The others must accept puts once an operator has disarmed
-/// its alarm, and the follower must catch up when space is freed.
+/// follower must exit at its next write. The others must accept puts all the time, and the follower
+/// must catch up when space is freed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_completely_full_disk_ends_the_node_and_no_write_is_lost() {
     let (mut cluster, disks) = on_small_disks().await;
@@ -91,15 +93,15 @@ async fn a_completely_full_disk_ends_the_node_and_no_write_is_lost() {
     disks[full].fill_leaving(0);
     until("the deletion of the ballast", async || !disks[full].has("member/ballast")).await;
 
-    // Fill the space freed by the ballast, too. Deletions are still accepted and grow the log.
+    // Fill the space freed by the ballast, too.
     until("the node to stop serving", async || {
         disks[full].fill_leaving(0);
-        let delete =
-            DeleteRangeRequest { key: vec![b'n'; 1 << 20].into(), ..DeleteRangeRequest::default() };
-        connection
-            .delete_range(delete, STEP_TIMEOUT)
-            .await
-            .expect("delete with two of three nodes");
+        let put = PutRequest {
+            key: "large".into(),
+            value: vec![b'n'; 1 << 19].into(),
+            ..PutRequest::default()
+        };
+        connection.put(put, STEP_TIMEOUT).await.expect("put with two of three nodes");
         cluster.status(full).await.is_err()
     })
     .await;
@@ -108,10 +110,7 @@ async fn a_completely_full_disk_ends_the_node_and_no_write_is_lost() {
     assert_eq!(status.code(), Some(EXIT_DISK), "{log}");
     assert!(log.contains("No space left on device"), "{log}");
 
-    // The stopped node's alarm stays active until an operator disarms it.
-    for alarm in connection.alarms(STEP_TIMEOUT).await.expect("list alarms") {
-        connection.disarm(alarm, STEP_TIMEOUT).await.expect("disarm alarm");
-    }
+    assert_eq!(connection.alarms(STEP_TIMEOUT).await.expect("list alarms"), []);
     let two: Vec<String> = cluster
         .others(full)
         .into_iter()

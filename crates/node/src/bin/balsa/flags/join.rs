@@ -23,6 +23,8 @@ pub struct JoinSettings {
     pub relocated: Vec<InitialMember>,
     /// This node's priority for the leadership.
     pub leader_priority: u32,
+    /// Whether this node hands the leadership over if it is slow.
+    pub transfers_slow_leader: bool,
 }
 
 impl JoinSettings {
@@ -47,6 +49,7 @@ impl JoinSettings {
             bootstrap_member: bootstrap_member.map(str::to_owned),
             relocated,
             leader_priority: values.number_up_to("leader-priority", u64::from(u32::MAX))?,
+            transfers_slow_leader: values.switch("transfer-slow-leader")?,
         })
     }
 }

@@ -482,6 +482,12 @@ pub const FLAGS: &[Flag] = &[
         "the leadership moves to the healthy member with the highest priority",
     ),
     implemented(
+        "transfer-slow-leader",
+        Bool,
+        "true",
+        "a leader with a slow CPU or network hands over to a faster member of the same priority",
+    ),
+    implemented(
         "catch-up-log-bytes",
         Number,
         "8589934592",

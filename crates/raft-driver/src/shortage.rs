@@ -1,0 +1,31 @@
+//! Decides whether a cluster has room for more data (docs/adr/0013-sick-members.md).
+//!
+//! A member whose disk fills up is no worse than a dead one, so writes go on for as long as a
+//! majority has room. They stop before the next member fails, which would cost the quorum.
+
+use balsa_raft_core::{NodeId, Status};
+use balsa_raft_net::{Health, Shortage};
+
+/// Returns the shortage that the leader with this status must announce, if there is one. `health`
+/// is the last report of a member, and `None` for one that is not connected.
+///
+/// A voter that is down has no room, but silence alone is no shortage: some voter that is up must
+/// report one. Learners never count.
+pub fn find_shortage<'a>(
+    status: &Status,
+    health: impl Fn(NodeId) -> Option<&'a Health>,
+) -> Option<Shortage> {
+    let is_silent = |id| status.peers.iter().any(|peer| peer.id == id && peer.silent_timeouts > 0);
+    let live = |id| health(id).filter(|_| !is_silent(id));
+
+    let membership = &status.membership;
+    if membership.has_quorum(|id| live(id).is_some_and(|health| !health.is_short)) {
+        return None;
+    }
+
+    let is_short = |id: &NodeId| live(*id).is_some_and(|health| health.is_short);
+    let voters: Vec<_> =
+        membership.voters.union(&membership.outgoing).copied().filter(is_short).collect();
+    let spare_bytes = |id| live(id).map_or(0, |health| health.spare_bytes.unwrap_or(u64::MAX));
+    (!voters.is_empty()).then(|| Shortage { voters, spare_bytes: membership.reached(spare_bytes) })
+}

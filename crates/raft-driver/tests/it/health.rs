@@ -1,0 +1,181 @@
+//! The decisions about sick members: whether there is a shortage, and when the leader hands over.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use balsa_raft_core::{Index, NodeId, Status};
+use balsa_raft_driver::handover::{Handover, Member, Reason};
+use balsa_raft_driver::shortage::find_shortage;
+use balsa_raft_net::{Health, Shortage};
+
+use super::join::leader;
+
+type Members = BTreeMap<NodeId, Member>;
+
+/// The short voters of a shortage. Each letter is a member: it has `r`oom, is `s`hort or is `d`own.
+fn short_voters(status: &Status, disks: &str) -> Vec<u64> {
+    let health =
+        |letter| (letter != 'd').then(|| Health { is_short: letter == 's', ..Health::default() });
+    let reports: Vec<_> = disks.chars().map(health).collect();
+    let shortage = find_shortage(status, |id| reports[id.0 as usize - 1].as_ref());
+    shortage.map_or(Vec::new(), |shortage| shortage.voters.iter().map(|id| id.0).collect())
+}
+
+#[test]
+fn there_is_a_shortage_if_no_majority_has_room_and_some_voter_is_short() {
+    for (disks, short) in [
+        ("r", &[][..]),
+        ("s", &[1]),
+        ("rs", &[2]),
+        ("srr", &[]),
+        ("rsr", &[]),
+        ("rrd", &[]),
+        ("rdd", &[]),
+        ("rss", &[2, 3]),
+        ("rsd", &[2]),
+        ("rrrss", &[]),
+        ("rrsdd", &[3]),
+    ] {
+        assert_eq!(short_voters(&leader(&vec![0; disks.len() - 1]), disks), short, "{disks}");
+    }
+}
+
+#[test]
+fn a_silent_voter_is_down_and_a_learner_does_not_count() {
+    assert_eq!(short_voters(&leader(&[0, 1]), "rsr"), [2]);
+    assert_eq!(short_voters(&leader(&[1, 1]), "rss"), [0; 0]);
+
+    let mut status = leader(&[0, 0]);
+    status.membership.voters.retain(|id| id.0 == 1);
+    assert_eq!(short_voters(&status, "rss"), [0; 0]);
+    assert_eq!(short_voters(&status, "srr"), [1]);
+}
+
+#[test]
+fn deletes_may_use_the_space_that_a_majority_has() {
+    let report = |(is_short, spare_bytes)| Health { is_short, spare_bytes, ..Health::default() };
+    let reports = [(false, None), (true, Some(10)), (true, Some(500))].map(report);
+    let shortage = find_shortage(&leader(&[0, 0]), |id| reports.get(id.0 as usize - 1));
+    assert_eq!(shortage.map(|shortage| shortage.spare_bytes), Some(500));
+}
+
+/// Three healthy members, after `change` has changed them.
+fn members(change: impl FnOnce(&mut [Member; 3])) -> Members {
+    let health = Health { sync_delay: millis(1), quorum_delay: millis(1), ..Health::default() };
+    let mut members = [(); 3].map(|()| Member { priority: 0, health: health.clone() });
+    change(&mut members);
+    (1..).map(NodeId).zip(members).collect()
+}
+
+fn millis(number: u64) -> Option<Duration> {
+    Some(Duration::from_millis(number))
+}
+
+fn by_priority() -> Members {
+    members(|all| (0..).zip(all).for_each(|(priority, member)| member.priority = priority))
+}
+
+/// After how many checks the leadership goes to which member, and why.
+fn next(handover: &mut Handover, status: &Status, members: &Members) -> Option<(u32, u64, Reason)> {
+    (1..2000)
+        .find_map(|checks| handover.check(status, members).map(|(to, why)| (checks, to.0, why)))
+}
+
+fn first(change: impl FnOnce(&mut [Member; 3])) -> Option<(u32, u64, Reason)> {
+    next(&mut Handover::new(true), &leader(&[0, 0]), &members(change))
+}
+
+#[test]
+fn the_leadership_goes_to_the_highest_priority_that_is_fit() {
+    let target = |status: &Status| next(&mut Handover::new(true), status, &by_priority());
+    assert_eq!(target(&leader(&[0, 0])), Some((5, 3, Reason::Priority)));
+    assert_eq!(target(&leader(&[0, 1])), Some((5, 2, Reason::Priority)));
+    let mut status = leader(&[0, 0]);
+    status.peers[1].matched = Index(8);
+    assert_eq!(target(&status), Some((5, 2, Reason::Priority)), "member 3 is behind");
+    status.membership.voters.remove(&NodeId(2));
+    assert_eq!(target(&status), None, "member 2 is a learner");
+    assert_eq!(first(|_| ()), None);
+}
+
+#[test]
+fn no_member_with_a_full_or_slow_disk_gets_the_leadership() {
+    for sicken in [
+        |health: &mut Health| health.is_short = true,
+        |health: &mut Health| health.sync_delay = millis(100),
+    ] {
+        let decision = first(|[_, second, _]| {
+            second.priority = 1;
+            sicken(&mut second.health);
+        });
+        assert_eq!(decision, None);
+    }
+
+    let equally_slow = first(|all| {
+        all[1].priority = 1;
+        all.iter_mut().for_each(|member| member.health.sync_delay = millis(100));
+    });
+    assert_eq!(equally_slow, Some((5, 2, Reason::Priority)));
+}
+
+#[test]
+fn a_leader_that_is_short_hands_over_only_while_the_writes_go_on() {
+    let alone = first(|[own, ..]| {
+        own.priority = 9;
+        own.health.is_short = true;
+    });
+    assert_eq!(alone, Some((5, 2, Reason::Space)));
+
+    let with_another = first(|[own, second, _]| {
+        own.health.is_short = true;
+        second.health.is_short = true;
+        own.health.shortage = Some(Shortage { voters: vec![NodeId(1), NodeId(2)], spare_bytes: 0 });
+    });
+    assert_eq!(with_another, None);
+}
+
+#[test]
+fn a_slow_leader_hands_over_to_the_fastest_member_of_its_priority() {
+    let with_delays = |delays: [u64; 3], own_priority| {
+        first(|all| {
+            all[0].priority = own_priority;
+            all.iter_mut()
+                .zip(delays)
+                .for_each(|(member, ms)| member.health.quorum_delay = millis(ms));
+        })
+    };
+    assert_eq!(with_delays([100, 5, 2], 0), Some((5, 3, Reason::Speed)));
+    assert_eq!(with_delays([100, 5, 2], 1), None, "the operator has pinned the leader");
+    assert_eq!(with_delays([100, 90, 30], 0), None, "it is not several times slower");
+    assert_eq!(with_delays([25, 1, 1], 0), None, "the difference is small");
+
+    let slow = members(|[own, ..]| own.health.quorum_delay = millis(100));
+    assert_eq!(next(&mut Handover::new(false), &leader(&[0, 0]), &slow), None);
+}
+
+#[test]
+fn repeated_handovers_back_off_on_all_members_until_a_quiet_period() {
+    let mut members = by_priority();
+    let mut waits = Vec::new();
+    for _ in 0..8 {
+        // Each leader is a new process, which knows only what the previous one reports.
+        let mut handover = Handover::new(true);
+        let checks = (1..).find(|_| {
+            let decision = handover.check(&leader(&[0, 0]), &members);
+            members.get_mut(&NodeId(2)).unwrap().health.handovers = handover.recent();
+            decision.is_some()
+        });
+        waits.extend(checks);
+    }
+    assert_eq!(waits, [5, 10, 20, 40, 80, 160, 320, 320]);
+
+    // Two members that exchange reports do not keep each other from forgetting.
+    let mut pair = [Handover::new(true), Handover::new(true)];
+    for _ in 0..700 {
+        for (id, handover) in (1..).map(NodeId).zip(&mut pair) {
+            assert_eq!(handover.check(&leader(&[1, 1]), &members), None);
+            members.get_mut(&id).unwrap().health.handovers = handover.recent();
+        }
+    }
+    assert_eq!(next(&mut pair[0], &leader(&[0, 0]), &members), Some((5, 3, Reason::Priority)));
+}

@@ -1,0 +1,116 @@
+//! What members tell each other about their condition, several times a second
+//! (docs/adr/0013-sick-members.md).
+
+use std::time::Duration;
+
+use balsa_proto::balsa::raft::v1 as wire;
+use balsa_raft_core::NodeId;
+use bytes::Bytes;
+use prost::Message;
+
+use crate::transport::PeerError;
+
+/// The condition of a member. The default stands for a member that has not reported yet.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Health {
+    /// Whether its disk is too full for more data.
+    pub is_short: bool,
+    /// How much its state may still write, in bytes; `None` if there is no limit.
+    pub spare_bytes: Option<u64>,
+    /// The shortage that it has found, if it leads.
+    pub shortage: Option<Shortage>,
+    /// How long a write to its log typically takes; `None` until it has measured that.
+    pub sync_delay: Option<Duration>,
+    /// A high percentile of the time that it needs to hear from a majority, including its own
+    /// delays; `None` until it has measured that.
+    pub quorum_delay: Option<Duration>,
+    /// The automatic handovers that it knows of.
+    pub handovers: RecentHandovers,
+}
+
+/// No majority of the voters has room for more data.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Shortage {
+    /// The voters that are up and short of space. There is at least one.
+    pub voters: Vec<NodeId>,
+    /// How much the states of a majority may still write, in bytes.
+    pub spare_bytes: u64,
+}
+
+/// The automatic handovers of the leadership since the last quiet period.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RecentHandovers {
+    /// How many there were.
+    pub count: u32,
+    /// How long ago the last one was, in seconds.
+    pub age_seconds: u32,
+}
+
+impl Health {
+    /// The method of the [`ApplicationCall`](crate::ApplicationCall) that carries a report. The
+    /// response is empty.
+    pub const METHOD: &str = "Health";
+
+    /// Encodes the report as `balsa.raft.v1.Health`.
+    pub fn encode(&self) -> Bytes {
+        let micros = |delay: Duration| u64::try_from(delay.as_micros()).unwrap_or(u64::MAX);
+        let shortage = self.shortage.as_ref().map(|shortage| wire::health::Shortage {
+            voters: shortage.voters.iter().map(|voter| voter.0).collect(),
+            spare_bytes: shortage.spare_bytes,
+        });
+        let health = wire::Health {
+            is_short: self.is_short,
+            spare_bytes: self.spare_bytes,
+            shortage,
+            sync_delay_us: self.sync_delay.map(micros),
+            quorum_delay_us: self.quorum_delay.map(micros),
+            handovers: self.handovers.count,
+            handover_age_seconds: self.handovers.age_seconds,
+        };
+        health.encode_to_vec().into()
+    }
+
+    /// Decodes the result of [`Health::encode`].
+    ///
+    /// # Errors
+    ///
+    /// [`PeerError::InvalidRequest`].
+    pub fn decode(bytes: Bytes) -> Result<Health, PeerError> {
+        let health: wire::Health = crate::service::decode(bytes)?;
+        let shortage = health.shortage.filter(|shortage| !shortage.voters.is_empty());
+        Ok(Health {
+            is_short: health.is_short,
+            spare_bytes: health.spare_bytes,
+            shortage: shortage.map(|shortage| Shortage {
+                voters: shortage.voters.into_iter().map(NodeId).collect(),
+                spare_bytes: shortage.spare_bytes,
+            }),
+            sync_delay: health.sync_delay_us.map(Duration::from_micros),
+            quorum_delay: health.quorum_delay_us.map(Duration::from_micros),
+            handovers: RecentHandovers {
+                count: health.handovers,
+                age_seconds: health.handover_age_seconds,
+            },
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_report_is_read_back() {
+        let sick = Health {
+            is_short: true,
+            spare_bytes: Some(0),
+            shortage: Some(Shortage { voters: vec![NodeId(1), NodeId(7)], spare_bytes: 9 }),
+            sync_delay: Some(Duration::from_millis(100)),
+            quorum_delay: Some(Duration::ZERO),
+            handovers: RecentHandovers { count: 2, age_seconds: 30 },
+        };
+        for health in [sick, Health::default()] {
+            assert_eq!(Health::decode(health.encode()), Ok(health));
+        }
+    }
+}

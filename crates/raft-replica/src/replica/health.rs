@@ -1,0 +1,290 @@
+//! Members report their condition to each other (docs/adr/0013-sick-members.md).
+//!
+//! ```text
+//!   own disk, own delays ──▶ Health ──▶ every other member     the responses time a majority
+//!
+//!   the reports of all ──▶ the leader ──┬─▶ find_shortage      goes out with its own report
+//!                                       └─▶ Handover::check    transfers the leadership
+//! ```
+//!
+//! Nothing of this is replicated or stored. So a shortage ends by itself, whether its member has
+//! space again or has died.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use balsa_raft_core::{NodeId, Random, Status};
+use balsa_raft_driver::handover::{CHECK_INTERVAL, Handover, Member};
+use balsa_raft_driver::shortage::find_shortage;
+use balsa_raft_net::async_trait::async_trait;
+use balsa_raft_net::{
+    ApplicationCall, ApplicationService, Health, Page, PeerError, RecentHandovers, Shortage,
+};
+use bytes::Bytes;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
+
+use super::ReplicaHandle;
+use crate::environment::watch;
+use crate::workers::lock;
+
+/// The range of the time between two reports, in milliseconds. It varies, so that the reports do
+/// not fall into step with the period of a CPU quota.
+const INTERVAL_MS: (u64, u64) = (200, 300);
+/// How long a member may take to respond to a report.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// How many of the latest measurements make up a delay.
+const SAMPLES: usize = 12;
+
+/// What a node knows of its own condition, and of that of the other members.
+pub(crate) struct HealthMonitor {
+    known: Mutex<Known>,
+    /// The longest write to the log since the last report.
+    longest_sync: Mutex<Option<Duration>>,
+    shortage: watch::Sender<Option<Shortage>>,
+    /// Makes the next report due at once.
+    has_news: Notify,
+}
+
+#[derive(Default)]
+struct Known {
+    /// The last report of each other member.
+    reports: BTreeMap<NodeId, Health>,
+    /// Whether this node was short of space at the last update.
+    was_short: bool,
+    sync_delays: Samples,
+    quorum_delays: Samples,
+    handovers: RecentHandovers,
+}
+
+/// The latest measurements of a delay.
+#[derive(Default)]
+struct Samples(VecDeque<Duration>);
+
+impl HealthMonitor {
+    pub fn new() -> HealthMonitor {
+        HealthMonitor {
+            known: Mutex::default(),
+            longest_sync: Mutex::new(None),
+            shortage: watch::Sender::new(None),
+            has_news: Notify::new(),
+        }
+    }
+
+    /// Records a write to the log.
+    pub fn on_sync(&self, took: Duration) {
+        let mut longest = lock(&self.longest_sync);
+        *longest = (*longest).max(Some(took));
+    }
+}
+
+/// The condition of the members.
+impl<R: Send + 'static> ReplicaHandle<R> {
+    /// The shortage that the leader has found, if no majority of the voters has
+    /// [room](crate::space). Writes must then be rejected, unless they free space. This is cheap
+    /// enough for every write.
+    pub fn shortage(&self) -> Option<Shortage> {
+        self.health.shortage.borrow().clone()
+    }
+
+    /// Decides again whether there is a shortage, or follows the leader's decision.
+    pub(crate) fn update_shortage(&self) {
+        let mut known = lock(&self.health.known);
+        let status = self.status();
+        let members = self.connected_members(&status, &known);
+
+        // The only voter knows that it will lead.
+        let decides = status.leader == Some(self.member)
+            || status.membership.voters.iter().eq([&self.member]);
+        let shortage = if decides {
+            find_shortage(&status, |id| members.get(&id).map(|member| &member.health))
+        } else {
+            status.leader.and_then(|leader| members.get(&leader)?.health.shortage.clone())
+        };
+
+        let voters = |shortage: &Option<Shortage>| shortage.clone().map(|shortage| shortage.voters);
+        let has_changed = voters(&self.shortage()) != voters(&shortage);
+        if has_changed {
+            log_shortage(shortage.as_ref());
+        }
+        self.health.shortage.send_replace(shortage);
+
+        let is_short = self.space().needs_space();
+        if std::mem::replace(&mut known.was_short, is_short) != is_short || decides && has_changed {
+            self.health.has_news.notify_one();
+        }
+    }
+
+    /// Reports to the other members at intervals and after each change, until the node has ended.
+    pub(crate) async fn report_health(self: Arc<Self>, mut random: Random) {
+        let mut leadership = self.workers.leadership();
+        let mut rounds = JoinSet::new();
+        let mut due = Instant::now();
+        while !self.has_ended() {
+            self.update_shortage();
+            while rounds.try_join_next().is_some() {}
+            self.runtime.spawn_in(&mut rounds, Arc::clone(&self).send_report(due));
+
+            due = Instant::now()
+                + Duration::from_millis(random.between(INTERVAL_MS.0, INTERVAL_MS.1));
+            tokio::select! {
+                biased;
+                () = sleep_until(due) => {}
+                () = self.health.has_news.notified() => due = Instant::now(),
+                Ok(()) = leadership.changed() => due = Instant::now(),
+            }
+        }
+    }
+
+    /// Transfers the leadership whenever another member should have it, until the node has ended.
+    pub(crate) async fn hand_over_when_due(self: Arc<Self>, mut handover: Handover) {
+        while !self.has_ended() {
+            self.sleep(CHECK_INTERVAL).await;
+            let decision = {
+                let mut known = lock(&self.health.known);
+                let status = self.status();
+                let decision = handover.check(&status, &self.connected_members(&status, &known));
+                known.handovers = handover.recent();
+                decision
+            };
+            let Some((to, why)) = decision else { continue };
+
+            let next = format!("{to:x}");
+            match self.workers.transfer_leadership(Some(to), self.timeout).await {
+                Ok(_) => tracing::info!(next, %why, "leadership transferred"),
+                Err(error) => tracing::warn!(next, %why, %error, "leader transfer failed"),
+            }
+        }
+    }
+
+    /// Sends one report to all members. The time from when it was `due` until a majority has
+    /// responded includes the time for which this process did not run.
+    async fn send_report(self: Arc<Self>, due: Instant) {
+        let request = {
+            let mut known = lock(&self.health.known);
+            if let Some(took) = lock(&self.health.longest_sync).take() {
+                known.sync_delays.add(took);
+            }
+            self.own_health(&known).encode()
+        };
+        let call = ApplicationCall {
+            lineage: self.lineage,
+            sender: self.member,
+            method: Health::METHOD,
+            request,
+            timeout: TIMEOUT,
+        };
+
+        let membership = self.status().membership;
+        let mut calls = JoinSet::new();
+        for member in membership.members.keys().copied().filter(|id| *id != self.member) {
+            let peers = self.peers.clone();
+            let call = call.clone();
+            let report = async move { peers.call(member, call).await.map(|_| member) };
+            self.runtime.spawn_in(&mut calls, report);
+        }
+
+        let mut responders = BTreeSet::from([self.member]);
+        let mut delay = due.elapsed();
+        while !membership.has_quorum(|id| responders.contains(&id)) {
+            let Some(response) = calls.join_next().await else { return };
+            responders.extend(response.ok().and_then(Result::ok));
+            delay = due.elapsed();
+        }
+        lock(&self.health.known).quorum_delays.add(delay);
+        while calls.join_next().await.is_some() {}
+    }
+
+    fn own_health(&self, known: &Known) -> Health {
+        let space = self.space();
+        let leads = self.workers.leadership().borrow().leader == Some(self.member);
+        Health {
+            is_short: space.needs_space(),
+            spare_bytes: space.spare_bytes,
+            shortage: self.shortage().filter(|_| leads),
+            sync_delay: known.sync_delays.percentile(50),
+            quorum_delay: known.quorum_delays.percentile(75),
+            handovers: known.handovers,
+        }
+    }
+
+    /// This node, and the members to which it has a connection.
+    fn connected_members(&self, status: &Status, known: &Known) -> BTreeMap<NodeId, Member> {
+        let member = |id: &NodeId| {
+            let priority = self.welcome(*id)?.leader_priority;
+            let health = if *id == self.member {
+                self.own_health(known)
+            } else {
+                known.reports.get(id).cloned().unwrap_or_default()
+            };
+            Some((*id, Member { priority, health }))
+        };
+        status.membership.members.keys().filter_map(member).collect()
+    }
+
+    fn receive_report(&self, sender: NodeId, health: Health) {
+        let members = self.status().membership.members;
+        {
+            let reports = &mut lock(&self.health.known).reports;
+            reports.insert(sender, health);
+            reports.retain(|id, _| members.contains_key(id));
+        }
+        self.update_shortage();
+    }
+}
+
+impl Samples {
+    fn add(&mut self, sample: Duration) {
+        if self.0.len() == SAMPLES {
+            self.0.pop_front();
+        }
+        self.0.push_back(sample);
+    }
+
+    /// `None` until there are enough measurements.
+    fn percentile(&self, percent: usize) -> Option<Duration> {
+        let mut sorted = Vec::from(self.0.clone());
+        sorted.sort();
+        (sorted.len() == SAMPLES).then(|| sorted[SAMPLES * percent / 100])
+    }
+}
+
+fn log_shortage(shortage: Option<&Shortage>) {
+    match shortage {
+        Some(Shortage { voters, .. }) => {
+            let ids: Vec<_> = voters.iter().map(|id| format!("{id:x}")).collect();
+            tracing::warn!(
+                short_members = ids.join(","),
+                "no majority of the members has disk space: writes that add data are rejected"
+            );
+        }
+        None => tracing::info!("writes are no longer rejected for lack of disk space"),
+    }
+}
+
+/// Receives the reports of other members, and passes all other calls on to the application.
+pub(crate) struct HealthService<R> {
+    pub node: Weak<ReplicaHandle<R>>,
+    pub application: Option<Arc<dyn ApplicationService>>,
+}
+
+#[async_trait]
+impl<R: Send + 'static> ApplicationService for HealthService<R> {
+    async fn call(&self, sender: NodeId, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
+        if method != Health::METHOD {
+            let application = self.application.as_ref().ok_or(PeerError::UnknownMethod)?;
+            return application.call(sender, method, request).await;
+        }
+
+        if let Some(node) = self.node.upgrade() {
+            node.receive_report(sender, Health::decode(request)?);
+        }
+        Ok(Bytes::new())
+    }
+
+    fn page(&self, path: &str) -> Option<Page> {
+        self.application.as_ref()?.page(path)
+    }
+}
