@@ -19,6 +19,9 @@
 //!   a snapshot                     ╞═══════════════╡            tried first
 //!   the member's state                      ╞══════╡            tried if the snapshot is damaged
 //! ```
+//!
+//! A history that does not reach the end of the log may end with uncommitted entries that the log
+//! has since replaced. Only the entries that provably cannot have been replaced are kept of it.
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -27,7 +30,8 @@ use std::slice;
 use std::sync::Arc;
 
 use balsa_raft_core::{
-    Entry, HardState, Index, LogSummary, Membership, Position, SnapshotMeta, StopReason, Term,
+    Entry, HardState, Index, LogSummary, Membership, NodeId, Position, SnapshotMeta, StopReason,
+    Term,
 };
 use balsa_raft_driver::recovery::must_be_reset;
 use balsa_raft_storage::files::ReadOnlyFiles;
@@ -298,26 +302,26 @@ impl Rescue {
     }
 
     /// Removes the histories and returns them, the best first. Damage within a snapshot shows only
-    /// when its history is replayed; then try the next one.
+    /// when its history is replayed; then try the next one. Each is a prefix of those before it.
     pub fn take_histories(&mut self) -> Vec<History> {
         let mut histories = std::mem::take(&mut self.histories);
-        histories.retain(|history| history.is_complete || history.last().index > Index::ZERO);
 
-        // Every state is committed. A history that contradicts one ends with entries that were
-        // replaced, so it is worse even if it is longer.
-        let starts: Vec<Position> = histories.iter().map(History::start).collect();
-        let newest_held = |history: &History| {
-            let held = starts.iter().filter(|start| history.log.recovered.log.holds(**start));
-            held.map(|start| start.index).max()
-        };
-        let newest = starts.iter().map(|start| start.index).max();
+        // Every state is committed, and so is what the log has purged.
+        let base = self.log.as_ref().map(|(log, _)| log.recovered.log.base());
+        let committed: Vec<Position> = histories.iter().map(History::start).chain(base).collect();
+        let newest = committed.iter().copied().max_by_key(|position| position.index);
+        let member = self.store.as_ref().map(|(_, directory)| directory.id.node);
+
         for history in &mut histories {
-            history.is_complete &= newest_held(history) == newest;
+            // A log that lacks the newest state is outdated, even if it is intact.
+            history.is_complete &= history.log.recovered.log.holds(newest.unwrap_or_default());
+            if !history.is_complete {
+                history.drop_replaceable_entries(&committed, member);
+            }
         }
 
-        histories.sort_by_key(|history| {
-            Reverse((newest_held(history), history.last().index, history.is_complete))
-        });
+        histories.retain(|history| history.is_complete || history.last().index > Index::ZERO);
+        histories.sort_by_key(|history| Reverse((history.is_complete, history.last().index)));
         histories
     }
 
@@ -407,6 +411,36 @@ impl History {
             recovered.committed = recovered.committed.max(covered.position.index);
         }
         History { snapshot, log, is_complete }
+    }
+
+    /// Removes the entries that the log of `member` may have replaced in writes that this history
+    /// lacks. The recorded commit index is no proof: it has no term, so it may refer to the
+    /// replacements.
+    fn drop_replaceable_entries(&mut self, committed: &[Position], member: Option<NodeId>) {
+        let recovered = &mut self.log.recovered;
+        let log = &mut recovered.log;
+
+        // One leader has written all entries of a term. So a committed entry commits the earlier
+        // ones of its term, and all before those (the Log Matching Property).
+        let proven = committed.iter().filter_map(|known| {
+            log.last_at_most(known.index, known.term).filter(|found| found.term == known.term)
+        });
+        let proven = proven.map(|position| position.index).fold(log.base().index, Index::max);
+
+        // While no leader can be elected without this member's vote, every leader has all of this
+        // member's entries (the election restriction, section 5.4.1 of the Raft paper).
+        let needs_member = |meta: SnapshotMeta| {
+            let Membership { voters, outgoing, .. } = meta.membership;
+            let is_voter = member.is_some_and(|member| voters.contains(&member));
+            is_voter && voters.len() <= 2 && outgoing.is_empty()
+        };
+        let mut last = proven;
+        while last < log.last().index && log.meta_at(last).is_some_and(needs_member) {
+            last = last.next();
+        }
+
+        log.truncate(last.next());
+        recovered.committed = recovered.committed.clamp(proven, last);
     }
 
     /// The last entry in the state that the history begins with.

@@ -134,7 +134,8 @@ pub fn built_in_log_store(name: &str) -> Option<Arc<dyn LogFactory>> {
 pub struct SalvagedLog {
     /// The entries after the state, if any. The hard state is not recovered.
     pub log: ReadOnlyLog,
-    /// Whether they reach the end of the log, so that nothing is lost.
+    /// Whether they reach the end of the log, so that nothing is lost. Otherwise the log may have
+    /// replaced any of them since, and the commit index may refer to the replacements.
     pub is_complete: bool,
 }
 

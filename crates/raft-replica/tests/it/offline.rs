@@ -50,9 +50,7 @@ fn a_received_snapshot_replaces_a_log_that_was_not_reset_yet() {
     drop(member);
 
     // The log alone is longer, but its entries were replaced.
-    let histories = Rescue::open(&DataDir::from(&follower)).expect("rescue").take_histories();
-    let ends = histories.into_iter().map(|history| (history.last(), history.is_complete()));
-    assert_eq!(Vec::from_iter(ends), [(Position::new(2, 2), true), (Position::new(1, 3), false)]);
+    assert_eq!(rescued(&follower), [(Position::new(2, 2), true)]);
 
     // Once the log is reset, nothing can be rebuilt without the snapshot.
     let reset = open_log(&follower).and_then(|mut log| log.write(&[LogWrite::Reset(covered)]));
@@ -62,9 +60,55 @@ fn a_received_snapshot_replaces_a_log_that_was_not_reset_yet() {
     assert_eq!(error, "the snapshot of the entries up to 2 not found");
 }
 
+#[test]
+fn entries_before_a_reset_are_rescued_only_if_they_are_known_to_be_committed() {
+    // Entries of the snapshot's own term lead up to it. Those of an earlier term need not.
+    for (term, expected) in [(1, vec![(Position::new(1, 3), false)]), (2, Vec::new())] {
+        let home = tempfile::tempdir().expect("create a directory");
+        write_log(home.path(), 1, &["x", "y", "z"]);
+        let covered = SnapshotMeta { position: Position::new(term, 9), ..bootstrap() };
+        let mut log = open_log(home.path()).expect("open the log");
+        log.note_committed(Index(9)).expect("note the commit index");
+        log.write(&[LogWrite::Reset(covered)]).expect("reset the log");
+        drop(log);
+        assert_eq!(rescued(home.path()), expected);
+    }
+}
+
+#[test]
+fn entries_that_a_lost_frame_may_have_replaced_are_not_rescued() {
+    // The frame is damaged, or it is missing as in a copy of a running member.
+    for damage in [&b"x"[..], &[0; 1024]] {
+        let home = tempfile::tempdir().expect("create a directory");
+        write_log(home.path(), 1, &["x", "y", "z"]);
+        write_log(home.path(), 2, &["a", "b", "replacement"]);
+
+        let files = fs::read_dir(home.path().join("member/log")).expect("list the log");
+        let mut paths = files.map(|file| file.expect("read the directory").path());
+        let segment = paths.find(|path| path.extension() == Some("log".as_ref()));
+        let segment = segment.expect("the log has a segment");
+        let mut bytes = fs::read(&segment).expect("read the segment");
+        let text = bytes.windows(11).position(|window| window == b"replacement");
+        let frame = text.expect("the segment has the entry") / 512 * 512;
+        bytes[frame..frame + damage.len()].copy_from_slice(damage);
+        fs::write(segment, bytes).expect("damage the segment");
+
+        assert_eq!(rescued(home.path()), []);
+    }
+}
+
+/// Where each rescued history ends, and whether it is complete.
+fn rescued(data_dir: &Path) -> Vec<(Position, bool)> {
+    let histories = Rescue::open(&DataDir::from(data_dir)).expect("rescue").take_histories();
+    histories.iter().map(|history| (history.last(), history.is_complete())).collect()
+}
+
+fn bootstrap() -> SnapshotMeta {
+    SnapshotMeta::bootstrap(Membership::from_voters([1, 2, 3].map(NodeId)))
+}
+
 fn open_log(data_dir: &Path) -> Result<Box<dyn LogStore>, StorageError> {
-    let bootstrap = SnapshotMeta::bootstrap(Membership::from_voters([NodeId(1)]));
-    let owner = Owner { node: NodeId(1), cluster: 1, bootstrap };
+    let owner = Owner { node: NodeId(1), cluster: 1, bootstrap: bootstrap() };
     Ok(DataDir::from(data_dir).open_log(None, &owner, 1)?.0)
 }
 

@@ -12,8 +12,11 @@
 //! A lost frame may have replaced entries, so consecutive indexes do not prove that two entries
 //! belong to one history. Equal terms do, since one leader has then written both (the Log Matching
 //! Property, section 5.3 of the Raft paper).
+//!
+//! If the entries do not reach the end of the log, they are a log that the member once had. A lost
+//! frame or a reset may have discarded its last entries.
 
-use balsa_raft_core::{Index, LogSummary, SnapshotMeta};
+use balsa_raft_core::{Index, LogSummary, Position, SnapshotMeta};
 
 use super::buffered::BufferedFile;
 use super::frame::{self, DecodedWrite, Frame, RawEntry, SECTOR, Slot};
@@ -52,7 +55,7 @@ impl Salvage {
                     if header.last.index == Index::ZERO && salvage.log.last() == header.last {
                         salvage.log = LogSummary::new(header.base.clone());
                     }
-                    salvage.is_attached = salvage.log.holds(header.last);
+                    salvage.end_at(header.last);
                     salvage.next_seq = segment.name.first_seq;
                     salvage.read_frames(&segment, header.encode().len() as u64)?;
                 }
@@ -106,10 +109,7 @@ impl Salvage {
                         self.add_entry(entry, Location { write_index, ..location });
                     }
                 }
-                DecodedWrite::Reset(meta) => {
-                    self.truncate(meta.position.index.next());
-                    self.is_attached = self.log.holds(meta.position);
-                }
+                DecodedWrite::Reset(meta) => self.end_at(meta.position),
                 DecodedWrite::HardState(_) | DecodedWrite::Purge(_) => {}
             }
         }
@@ -133,6 +133,12 @@ impl Salvage {
         } else if self.is_attached {
             self.index.append_after_gap(entry.index, location);
         }
+    }
+
+    /// Records that the log ended at `last` at this point.
+    fn end_at(&mut self, last: Position) {
+        self.truncate(last.index.next());
+        self.is_attached = self.log.holds(last);
     }
 
     /// Removes the entries from `first` on, which the log has replaced.

@@ -396,7 +396,6 @@ fn a_group_longer_than_a_segment_gets_a_longer_segment() {
     assert_eq!(read, [long, entry(2), entry(3)]);
 }
 
-/// If this test fails, this version cannot exchange data directories with released versions.
 fn state_at(index: u64) -> SnapshotMeta {
     SnapshotMeta { position: entry(index).position(), ..bootstrap() }
 }
@@ -467,6 +466,22 @@ fn a_salvage_crosses_a_lost_frame_only_within_a_term() {
     }
 }
 
+#[test]
+fn a_segment_header_ends_the_entries_that_a_lost_frame_has_discarded() {
+    let files = written(GROUP, false);
+    let mut store = open(&files, 2).unwrap();
+    let offset = store.end;
+    // One leader replaces the entries from 5 on, and the next brings back only the first of them.
+    let replacement = Entry { term: Term(2), ..entry(5) };
+    store.write(&[replacement, entry(5)].map(|entry| LogWrite::Append(vec![entry]))).unwrap();
+    store.begin_segment(SECTOR).unwrap();
+    drop(store);
+
+    files.damage(&segments(&files)[0], offset, b"x").unwrap();
+    assert_eq!(salvage(&files, 1), ((2..=5).map(entry).collect(), true));
+}
+
+/// If this test fails, this version cannot exchange data directories with released versions.
 #[test]
 fn the_format_is_pinned() {
     let files = SimFiles::new(1);
