@@ -41,8 +41,10 @@ pub struct ExportReport {
     pub revision: Revision,
     /// The number of keys.
     pub keys: u64,
-    /// The damage, if acknowledged writes may be missing after the included and omitted entries.
-    pub loss: Option<Vec<String>>,
+    /// False if acknowledged writes may be missing after the included and omitted entries.
+    pub is_complete: bool,
+    /// What was found to be damaged or missing, or was skipped. It need not affect the backup.
+    pub damage: Vec<String>,
 }
 
 /// Why an export failed.
@@ -125,14 +127,19 @@ pub fn rescue(
     let mut damage: Vec<String> = rescue.damage().iter().cloned().chain(state_damage).collect();
 
     let mut out_of_range = None;
+    // The end of the best history that is not known to be damaged. An early `last` may need a
+    // shorter history, but that does not mean that writes are missing.
+    let mut best = None;
     for history in rescue.take_histories() {
-        let is_complete = history.is_complete();
+        let (end, is_complete) = *best.get_or_insert((history.last().index, history.is_complete()));
         match output.write(history, last) {
             Ok(report) => {
-                return Ok(ExportReport { loss: (!is_complete).then_some(damage), ..report });
+                let omitted_entries = end.0.saturating_sub(report.index.0);
+                return Ok(ExportReport { omitted_entries, is_complete, damage, ..report });
             }
             Err(ExportError::Replay(ReplayError::Storage(error))) if error.is_damage() => {
                 damage.push(error.without_advice());
+                best = None;
             }
             Err(error @ ExportError::Replay(ReplayError::OutOfRange { .. })) => {
                 out_of_range.get_or_insert(error);
@@ -193,7 +200,8 @@ impl Output<'_> {
             omitted_entries,
             revision: Revision(view.revision()),
             keys: view.key_count(),
-            loss: None,
+            is_complete: true,
+            damage: Vec::new(),
         })
     }
 }

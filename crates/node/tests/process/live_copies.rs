@@ -115,6 +115,10 @@ async fn damage_that_the_rest_of_the_directory_makes_up_for_loses_nothing() {
 
     damage_log(home, "key 0");
     assert_exports_everything(home, "");
+    let exported = export_after(home, "").expect("export");
+    assert!(exported.contains("is damaged:") && exported.contains("is corrupt"), "{exported}");
+    let exported = succeed(home, "balsa export db --data-dir intact");
+    assert_eq!(exported.lines().count(), 2, "{exported}");
     succeed(home, "rm -r n1; cp -r intact n1");
 
     // The first kind of damage shows only while the snapshot is installed.

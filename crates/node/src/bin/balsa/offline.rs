@@ -78,14 +78,16 @@ fn describe_export(file: &str, report: &ExportReport) -> String {
         ),
     ];
 
-    if let Some(damage) = &report.loss {
+    if !report.is_complete {
         lines.push(format!(
             "Warning: the history ends at index {}, and later writes are missing even if they \
              were acknowledged:",
             index.0 + omitted_entries
         ));
-        lines.extend(damage.iter().map(|what| format!("  {what}")));
+    } else if !report.damage.is_empty() {
+        lines.push("The history reaches the end of the log, but the directory is damaged:".into());
     }
+    lines.extend(report.damage.iter().map(|what| format!("  {what}")));
     lines.join("\n") + "\n"
 }
 
