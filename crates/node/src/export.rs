@@ -20,7 +20,7 @@ use balsa_raft_net::Application;
 use balsa_raft_replica::directory::{DataDir, Owner, member_dir};
 use balsa_raft_replica::identity::ClusterRecord;
 use balsa_raft_replica::offline::{History, ReplayError, Rescue, StoppedMember};
-use balsa_raft_storage::{SnapshotSource, StorageError};
+use balsa_raft_storage::{DirectoryId, SnapshotSource, StorageError};
 
 use crate::builder::{APPLICATION, APPLICATION_WITHOUT_ROCKSDB, StorePurpose, open_store};
 
@@ -120,7 +120,7 @@ pub fn rescue(
 
     let mut state_damage = None;
     match read_state(&data_dir, output.temporary.0.join("state")) {
-        Ok(Some(state)) => rescue.add_state(state)?,
+        Ok(Some(OwnState { state, owner })) => rescue.add_state(state, owner)?,
         Ok(None) => {}
         Err(error) => state_damage = Some(error.without_advice()),
     }
@@ -206,15 +206,19 @@ impl Output<'_> {
     }
 }
 
+/// The contents of `member/state`.
+struct OwnState {
+    state: Box<dyn SnapshotSource>,
+    owner: DirectoryId,
+}
+
 /// The member's own state, if it has one on disk. `temporary` is a directory to create.
 #[cfg_attr(not(feature = "rocksdb"), expect(unused_variables, reason = "only RocksDB needs them"))]
-fn read_state(
-    data_dir: &DataDir,
-    temporary: PathBuf,
-) -> Result<Option<Box<dyn SnapshotSource>>, StorageError> {
+fn read_state(data_dir: &DataDir, temporary: PathBuf) -> Result<Option<OwnState>, StorageError> {
     #[cfg(feature = "rocksdb")]
     if let Some(path) = data_dir.path() {
         use balsa_raft_replica::directory::state_dir;
+        use balsa_raft_storage::files::ReadOnlyFiles;
         use balsa_raft_storage::rocksdb::StoppedState;
 
         let snapshots = member_dir(&path).join("snapshots");
@@ -225,8 +229,11 @@ fn read_state(
             temporary,
         )?;
         let Some(state) = state else { return Ok(None) };
+        let owner = DirectoryId::read(&ReadOnlyFiles::new(state_dir(&path)))?;
+        let what = "the identity of the state".to_owned();
+        let owner = owner.ok_or(StorageError::Missing { what })?;
         let applied = KvStateMachine::applied_in(&*state.view())?;
-        return Ok(applied.map(|applied| state.into_snapshot(applied)));
+        return Ok(applied.map(|applied| OwnState { state: state.into_snapshot(applied), owner }));
     }
     Ok(None)
 }

@@ -237,7 +237,8 @@ impl Rescue {
     ///
     /// # Errors
     ///
-    /// Those of [`StoppedMember::open`], but none for damage.
+    /// Those of [`StoppedMember::open`], but none for damage. [`StorageError::Rejected`] if the
+    /// log or the snapshots have files of another member.
     pub fn open(data_dir: &DataDir) -> Result<Rescue, StorageError> {
         let mut rescue =
             Rescue { histories: Vec::new(), damage: Vec::new(), log: None, store: None };
@@ -257,6 +258,14 @@ impl Rescue {
                 snapshots.extend(rescue.tolerate(snapshot)?);
             }
         }
+        if let Some(foreign) = snapshots.iter().find(|snapshot| rescue.is_foreign(snapshot.meta()))
+        {
+            return Err(data_dir.rejected(&format!(
+                "it mixes the files of two members, since the snapshot up to index {} belongs to \
+                 another cluster than the log. Use an unmixed copy, another member or a backup",
+                foreign.meta().position.index
+            )));
+        }
         snapshots.sort_by_key(|snapshot| Reverse(snapshot.meta().position.index));
 
         let newest = snapshots.first().map(|snapshot| snapshot.meta().position.index);
@@ -273,20 +282,37 @@ impl Rescue {
     }
 
     /// Adds the history that begins with the member's own state, which only the application can
-    /// read. This call blocks.
+    /// read. `owner` is the identity of its directory. The state of another member is skipped, and
+    /// reported as damage. This call blocks.
     ///
     /// # Errors
     ///
     /// [`StorageError::Io`] if the log cannot be read.
-    pub fn add_state(&mut self, state: Box<dyn SnapshotSource>) -> Result<(), StorageError> {
+    pub fn add_state(
+        &mut self,
+        state: Box<dyn SnapshotSource>,
+        owner: DirectoryId,
+    ) -> Result<(), StorageError> {
+        let has_other_owner =
+            self.id().is_some_and(|id| (id.node, id.cluster) != (owner.node, owner.cluster));
+        if has_other_owner || self.is_foreign(state.meta()) {
+            self.damage.push(format!(
+                "the state is skipped: it belongs to another member than the log, {:x} of cluster \
+                 {:x}",
+                owner.node, owner.cluster
+            ));
+            return Ok(());
+        }
+
         let applied = state.meta().position;
         let mut history = self.continue_from(Some(state))?;
 
         if let Some((log, true)) = &self.log
             && must_be_reset(&log.recovered.log, applied)
         {
-            // The state belongs to another log.
             if applied.index <= log.recovered.log.last().index {
+                self.damage
+                    .push(format!("the state is skipped: the log lacks its entry {applied}"));
                 return Ok(());
             }
             self.damage.push(LogLoss::Tail { committed: applied.index }.to_string());
@@ -310,7 +336,7 @@ impl Rescue {
         let base = self.log.as_ref().map(|(log, _)| log.recovered.log.base());
         let committed: Vec<Position> = histories.iter().map(History::start).chain(base).collect();
         let newest = committed.iter().copied().max_by_key(|position| position.index);
-        let member = self.store.as_ref().map(|(_, directory)| directory.id.node);
+        let member = self.id().map(|id| id.node);
 
         for history in &mut histories {
             // A log that lacks the newest state is outdated, even if it is intact.
@@ -323,6 +349,29 @@ impl Rescue {
         histories.retain(|history| history.is_complete || history.last().index > Index::ZERO);
         histories.sort_by_key(|history| Reverse((history.is_complete, history.last().index)));
         histories
+    }
+
+    /// The owner of the log, unless its identity is lost.
+    fn id(&self) -> Option<DirectoryId> {
+        self.store.as_ref().map(|(_, directory)| directory.id)
+    }
+
+    /// Whether the members of a state show that it belongs to another cluster than the log. Terms
+    /// and indexes cannot tell, since all clusters count from the same start.
+    fn is_foreign(&self, state: &SnapshotMeta) -> bool {
+        let Some(id) = self.id() else { return false };
+        let theirs = &state.membership;
+        if let Some(member) = theirs.members.get(&id.node) {
+            // Clusters with the same settings have the same member ids, but storage ids are random.
+            return member.storage_id.is_some_and(|storage_id| storage_id != id.storage_id);
+        }
+
+        // The state may be from before this member was added, or after it was removed.
+        let Some((log, _)) = &self.log else { return false };
+        let ours = log.recovered.log.membership();
+        let is_known = |node| ours.members.contains_key(node) || ours.removed.contains(node);
+        let are_related = theirs.members.keys().chain(&theirs.removed).any(is_known);
+        !are_related && !ours.members.is_empty() && !theirs.members.is_empty()
     }
 
     fn read_log(

@@ -83,6 +83,7 @@ pub trait LogFactory: Send + Sync {
     ///
     /// # Errors
     ///
+    /// [`StorageError::Rejected`] if the directory also has files of another log, and
     /// [`StorageError::Io`] if an I/O operation fails.
     fn salvage(
         &self,

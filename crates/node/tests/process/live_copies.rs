@@ -171,6 +171,31 @@ async fn the_state_is_exported_if_it_is_ahead_of_the_log_or_the_only_starting_po
     assert_exports_everything(home, "rm -r snapshots");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_files_of_another_cluster_are_not_exported() {
+    let cluster = member_with_snapshots(&[]).await;
+    let home = cluster.directory();
+    let other = member_with_snapshots(&[]).await;
+    let theirs = other.directory().join("n1/member");
+    let theirs = theirs.display();
+
+    for script in [
+        format!("cp -r {theirs}/. ."),
+        format!("cp {theirs}/log/*.log log"),
+        format!("rm -r snapshots; cp -r {theirs}/snapshots ."),
+    ] {
+        let error = export_after(home, &script).expect_err(&script);
+        assert!(error.contains("mixes the files of two members"), "{script}: {error}");
+    }
+
+    if succeed(home, "balsa --version").contains("Build: full") {
+        let state = format!("rm -r state; cp -r {theirs}/state .");
+        let exported = export_after(home, &state).expect("export");
+        assert!(exported.contains("belongs to another member"), "{exported}");
+        assert_exports_everything(home, &state);
+    }
+}
+
 /// A stopped sole member that has taken snapshots and purged its log. Its directory is copied to
 /// `intact` and exported to `intact.db`, and was copied to `earlier` halfway through the writes.
 async fn member_with_snapshots(flags: &[&str]) -> Cluster {

@@ -61,8 +61,14 @@ impl Salvage {
                 }
                 // Frames can be checked without the header, also in a truncated file.
                 Ok(Err(_)) => salvage.read_frames(&segment, 0)?,
-                // The segment belongs to another log.
-                Err(StorageError::Corrupt { .. }) => {}
+                // Skipping it would continue a snapshot of one log with the entries of the other.
+                Err(StorageError::Corrupt { file, .. }) => {
+                    let why = format!(
+                        "it mixes the files of two members, since {file} belongs to another log. \
+                         Use an unmixed copy, another member or a backup"
+                    );
+                    return Err(StorageError::Rejected { directory: files.describe(""), why });
+                }
                 Err(error) => return Err(error),
             }
         }
