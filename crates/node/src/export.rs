@@ -60,6 +60,12 @@ pub enum ExportError {
         /// What is damaged or missing.
         damage: Vec<String>,
     },
+    /// The directory does not name its application, and its log has no write to a key.
+    #[error(
+        "member/record is damaged or missing, and no key was ever written, so the directory may \
+         belong to another application. Use another member or a backup"
+    )]
+    UnknownApplication,
     /// The backup cannot be written there.
     #[error("cannot write {}: {error}", path.display())]
     Output {
@@ -88,15 +94,16 @@ impl From<StorageError> for ExportError {
 ///
 /// # Errors
 ///
-/// [`ExportError::Replay`] if the state cannot be rebuilt up to that entry, or
+/// [`ExportError::Replay`] if the state cannot be rebuilt up to that entry,
+/// [`ExportError::UnknownApplication`] if it may not be that of a store, or
 /// [`ExportError::Output`] if the file cannot be written.
 pub fn export(
     member: StoppedMember,
     file: &Path,
     last: Option<Index>,
 ) -> Result<ExportReport, ExportError> {
-    check_application(member.data_dir(), member.cluster()?)?;
-    let output = Output::new(member.data_dir(), file)?;
+    let is_store = check_application(member.data_dir(), member.cluster()?)?;
+    let output = Output::new(member.data_dir(), file, is_store)?;
     member.with_history(|history| output.write(history, last))
 }
 
@@ -115,8 +122,13 @@ pub fn rescue(
     let data_dir = data_dir.into();
     let mut rescue = Rescue::open(&data_dir)?;
     // The data does not depend on this record.
-    check_application(&data_dir, ClusterRecord::read(&data_dir).unwrap_or_default())?;
-    let output = Output::new(&data_dir, file)?;
+    let (record, record_damage) = match ClusterRecord::read(&data_dir) {
+        Ok(None) => (None, Some("member/record is missing".to_owned())),
+        Ok(record) => (record, None),
+        Err(error) => (None, Some(error.without_advice())),
+    };
+    let is_store = check_application(&data_dir, record)?;
+    let output = Output::new(&data_dir, file, is_store)?;
 
     let mut state_damage = None;
     match read_state(&data_dir, output.temporary.0.join("state")) {
@@ -124,7 +136,8 @@ pub fn rescue(
         Ok(None) => {}
         Err(error) => state_damage = Some(error.without_advice()),
     }
-    let mut damage: Vec<String> = rescue.damage().iter().cloned().chain(state_damage).collect();
+    let mut damage = rescue.damage().to_vec();
+    damage.extend(state_damage.into_iter().chain(record_damage));
 
     let mut out_of_range = None;
     // The end of the best history that is not known to be damaged. An early `last` may need a
@@ -155,14 +168,20 @@ struct Output<'a> {
     file: &'a Path,
     parent: PathBuf,
     temporary: TemporaryDir,
+    /// Whether the data directory is known to be that of a store.
+    is_store: bool,
 }
 
 impl Output<'_> {
-    fn new<'a>(data_dir: &DataDir, file: &'a Path) -> Result<Output<'a>, ExportError> {
+    fn new<'a>(
+        data_dir: &DataDir,
+        file: &'a Path,
+        is_store: bool,
+    ) -> Result<Output<'a>, ExportError> {
         let unwritable = |error| ExportError::Output { path: file.to_owned(), error };
         let parent = output_dir(data_dir, file).map_err(unwritable)?;
         let temporary = TemporaryDir::next_to(file).map_err(unwritable)?;
-        Ok(Output { file, parent, temporary })
+        Ok(Output { file, parent, temporary, is_store })
     }
 
     /// Writes the backup of a history up to `last`. A failed attempt leaves nothing behind.
@@ -185,6 +204,11 @@ impl Output<'_> {
         })?;
 
         let view = machine.reader().view();
+        // The first write to a key leads to revision 2.
+        if !self.is_store && view.revision() <= 1 {
+            return Err(ExportError::UnknownApplication);
+        }
+
         let unfinished = attempt.0.join("backup");
         write_backup(view.clone(), &unfinished).map_err(|error| match error {
             BackupError::Storage(error) => error.into(),
@@ -239,17 +263,18 @@ fn read_state(data_dir: &DataDir, temporary: PathBuf) -> Result<Option<OwnState>
 }
 
 /// Rejects the directory of another application, whose log could pass for that of an empty store.
+/// Returns false if the application is unknown.
 fn check_application(
     data_dir: &DataDir,
     record: Option<ClusterRecord>,
-) -> Result<(), StorageError> {
+) -> Result<bool, StorageError> {
     let builds = [APPLICATION, APPLICATION_WITHOUT_ROCKSDB].map(Application::new);
     match record.map(|record| record.application) {
         Some(other) if !builds.contains(&other) => Err(StorageError::Rejected {
             directory: data_dir.display().to_string(),
             why: format!("it belongs to the application {other:?}; name a directory of the store"),
         }),
-        _ => Ok(()),
+        application => Ok(application.is_some()),
     }
 }
 

@@ -127,8 +127,10 @@ async fn damage_that_the_rest_of_the_directory_makes_up_for_loses_nothing() {
     assert_exports_everything(home, &format!("rm -rf state; {flip}"));
     assert_exports_everything(home, &format!("rm -rf state {largest}"));
     assert_exports_everything(home, "rm -rf state snapshots/own-*/balsa-manifest");
-    assert_exports_everything(home, "echo damage >cluster");
-    assert_exports_everything(home, "printf '\\377' >cluster");
+    assert_exports_everything(home, "echo damage >record");
+    let exported = export_after(home, "echo damage >record").expect("export");
+    assert!(exported.contains("record is corrupt"), "{exported}");
+    assert_exports_everything(home, "printf '\\377' >record");
 }
 
 #[tokio::test(flavor = "multi_thread")]

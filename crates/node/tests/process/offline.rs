@@ -93,6 +93,12 @@ async fn another_application_is_not_exported_as_an_empty_store() {
     let builder = balsa_node::replica::Builder::new().application("counter");
     drop(builder.data_dir(home.path().join("n1")).open().await.expect("create the log"));
     assert_fails(home.path(), "balsa export db --data-dir n1", "the application \"counter\"");
+
+    for damage in ["echo damage >>n1/member/record", "rm n1/member/record"] {
+        let script = format!("{damage}; balsa export db --data-dir n1");
+        assert_fails(home.path(), &script, "may belong to another application");
+        assert!(!home.path().join("db").exists());
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
