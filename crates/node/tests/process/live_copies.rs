@@ -198,6 +198,14 @@ async fn the_files_of_another_cluster_are_not_exported() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_start_with_a_damaged_record_points_to_export() {
+    let mut cluster = Cluster::start(1, &[NO_BALLAST]).await;
+    cluster.kill_node(0);
+    succeed(cluster.directory(), "echo damage >>n1/member/record");
+    assert_start_points_to_export(&mut cluster, "record is corrupt");
+}
+
 /// A stopped sole member that has taken snapshots and purged its log. Its directory is copied to
 /// `intact` and exported to `intact.db`, and was copied to `earlier` halfway through the writes.
 async fn member_with_snapshots(flags: &[&str]) -> Cluster {

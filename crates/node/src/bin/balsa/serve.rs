@@ -77,7 +77,12 @@ enum RunError {
 impl RunError {
     /// What is wrong, if the reason is a damaged data directory.
     fn damage(&self) -> Option<String> {
-        let RunError::Start(NodeStartError::Replica(error)) = self else { return None };
+        // The check for etcd's data is the first to read the directory's record.
+        let (RunError::Start(NodeStartError::Replica(error))
+        | RunError::Adoption(balsa_node::backup::RestoreError::Node(error))) = self
+        else {
+            return None;
+        };
         match error {
             replica::StartError::Storage(error)
             | replica::StartError::Open(OpenError::Storage(error)) => {
