@@ -245,7 +245,8 @@ fn assert_start_points_to_export(cluster: &mut Cluster, reason: &str) {
     assert_exits(cluster, 0, 1, &[]);
     let log = cluster.log(0);
     let last = log.lines().last().expect("the node logs an error");
-    for words in [reason, "balsa export", "lost-quorum.md#rescue-a-damaged-member"] {
+    let guide = "lost-quorum.md#rescue-a-damaged-member";
+    for words in [reason, "--force-new-cluster", "balsa export", guide] {
         assert!(last.contains(words), "{words:?} is not in {last}");
     }
 }

@@ -48,8 +48,9 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 const BACKLOG: u32 = 4096;
 /// What to do about a damaged data directory. The node may be unable to tell whether it has peers.
 const REMEDY: &str = "if the other members have a quorum, remove this member from the cluster and \
-    add it again with an empty directory. If it is the only member, save its data with `balsa \
-    export`, move the directory `member` aside, and run `balsa restore` \
+    add it again with an empty directory. If they have none but one is intact, even a learner, \
+    start that one with --force-new-cluster. If no other member is intact, save this one's data \
+    with `balsa export`, move the directory `member` aside, and run `balsa restore` \
     (docs/operations/lost-quorum.md#rescue-a-damaged-member)";
 
 #[derive(Debug, thiserror::Error)]
