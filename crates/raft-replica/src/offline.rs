@@ -307,14 +307,11 @@ impl Rescue {
         let applied = state.meta().position;
         let mut history = self.continue_from(Some(state))?;
 
+        // The log is outdated, unless the member crashed while it installed a snapshot.
         if let Some((log, true)) = &self.log
             && must_be_reset(&log.recovered.log, applied)
+            && self.histories.iter().all(|other| other.start() != applied)
         {
-            if applied.index <= log.recovered.log.last().index {
-                self.damage
-                    .push(format!("the state is skipped: the log lacks its entry {applied}"));
-                return Ok(());
-            }
             self.damage.push(LogLoss::Tail { committed: applied.index }.to_string());
             history.is_complete = false;
         }

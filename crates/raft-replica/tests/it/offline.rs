@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use balsa_raft_core::{Entry, EntryKind, Index, Membership, NodeId, Position, SnapshotMeta, Term};
 use balsa_raft_replica::directory::{DataDir, Owner};
-use balsa_raft_replica::offline::{ReplayError, Rescue, StoppedMember};
+use balsa_raft_replica::offline::{History, ReplayError, Rescue, StoppedMember};
 use balsa_raft_replica::space::DiskReserve;
 use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
-use balsa_raft_storage::{LogStore, LogWrite, RawStateMachine, StorageError};
+use balsa_raft_storage::{DirectoryId, LogStore, LogWrite, RawStateMachine, StorageError};
 use balsa_testkit::journal::{Journal, SPACES, command};
 
 use crate::support::FORMAT;
@@ -58,6 +58,29 @@ fn a_received_snapshot_replaces_a_log_that_was_not_reset_yet() {
     fs::remove_dir_all(follower.join("member/snapshots")).expect("remove the snapshots");
     let error = replay(&follower, 2).err().expect("the snapshot is missing").to_string();
     assert_eq!(error, "the snapshot of the entries up to 2 not found");
+}
+
+#[test]
+fn a_state_replaces_an_outdated_log_unless_it_belongs_to_another_member() {
+    let home = tempfile::tempdir().expect("create a directory");
+    let newer = home.path().join("newer");
+    let outdated = home.path().join("outdated");
+    write_log(&newer, 2, &["a", "b"]);
+    write_log(&outdated, 1, &["x", "y", "z"]);
+
+    let job = replay(&newer, 2).expect("replay").prepare_snapshot().expect("prepare a snapshot");
+    let states = DataDir::from(&newer).open_snapshots(DiskReserve::Auto).expect("open snapshots");
+    let mut sink = states.create().expect("create a snapshot");
+    let covered = job.run(sink.as_mut()).expect("write the snapshot");
+    sink.finish(covered).expect("finish the snapshot");
+
+    for (node, last) in [(1, Position::new(2, 2)), (2, Position::new(1, 3))] {
+        let mut rescue = Rescue::open(&DataDir::from(&outdated)).expect("rescue");
+        let owner = DirectoryId { storage_id: 1, node: NodeId(node), cluster: 1 };
+        rescue.add_state(states.open_newest().expect("open the state"), owner).expect("add it");
+        assert_eq!(rescue.damage().len(), 1, "{rescue:?}");
+        assert_eq!(Vec::from_iter(rescue.take_histories().iter().map(History::last)), [last]);
+    }
 }
 
 #[test]
