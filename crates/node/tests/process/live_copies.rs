@@ -204,6 +204,8 @@ async fn a_start_with_a_damaged_record_points_to_export() {
     cluster.kill_node(0);
     succeed(cluster.directory(), "echo damage >>n1/member/record");
     assert_start_points_to_export(&mut cluster, "record is corrupt");
+    succeed(cluster.directory(), "printf '\\377' >>n1/member/record");
+    assert_start_points_to_export(&mut cluster, "member/record");
 }
 
 /// A stopped sole member that has taken snapshots and purged its log. Its directory is copied to
