@@ -1,5 +1,6 @@
 //! Tests that add, move and remove members through the Rust API.
 
+use std::fs;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -90,6 +91,8 @@ async fn only_the_directory_of_a_removed_member_is_cleared() {
         let cluster = client.header().cluster;
         let config = SegmentsConfig::new(owner, cluster, 1, SnapshotMeta::default());
         drop(SegmentLog::open(Arc::new(files), config).expect("open log"));
+        let [from, to] = [home.path().join("n1"), directory.path().join("n2")];
+        fs::copy(from.join("member/record"), to.join("member/record")).expect("copy the record");
         let two =
             builder(&directory, "n2", second).initial_member("n1", [url(first)]).join_existing();
         let two = two.start().await.expect("start node");

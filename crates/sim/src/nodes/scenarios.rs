@@ -467,7 +467,8 @@ fn whatever_has_filled_the_disks_can_be_deleted() {
             let all = DeleteRangeRequest { range: KeyRange::prefix("k"), prev_kv: false };
             let deleted = client.delete_range(all).await;
             let space = client.cluster().replica().space();
-            let deleted = deleted.unwrap_or_else(|error| panic!("{key_bytes}: {error} at {space:?}"));
+            let deleted =
+                deleted.unwrap_or_else(|error| panic!("{key_bytes}: {error} at {space:?}"));
             client.compact_physical(deleted.revision).await.expect("compact the history");
             scene.until("room", || client.cluster().replica().shortage().is_none()).await;
             client.put("key", "").await.expect("put after the cleanup");
