@@ -26,6 +26,11 @@ pub struct Health {
     pub quorum_delay: Option<Duration>,
     /// The automatic handovers that it knows of.
     pub handovers: RecentHandovers,
+    /// When the report was due, on the sender's clock.
+    pub sent_at: Duration,
+    /// `sent_at` of the receiver's last report, plus the time since that has arrived. The receiver's
+    /// clock is ahead of this by one round trip, as in NTP.
+    pub echo: Option<Duration>,
 }
 
 /// No majority of the voters has room for more data.
@@ -66,6 +71,8 @@ impl Health {
             quorum_delay_us: self.quorum_delay.map(micros),
             handovers: self.handovers.count,
             handover_age_seconds: self.handovers.age_seconds,
+            sent_at_us: micros(self.sent_at),
+            echo_us: self.echo.map(micros),
         };
         health.encode_to_vec().into()
     }
@@ -91,6 +98,8 @@ impl Health {
                 count: health.handovers,
                 age_seconds: health.handover_age_seconds,
             },
+            sent_at: Duration::from_micros(health.sent_at_us),
+            echo: health.echo_us.map(Duration::from_micros),
         })
     }
 }
@@ -108,6 +117,8 @@ mod tests {
             sync_delay: Some(Duration::from_millis(100)),
             quorum_delay: Some(Duration::ZERO),
             handovers: RecentHandovers { count: 2, age_seconds: 30 },
+            sent_at: Duration::from_secs(7),
+            echo: Some(Duration::from_secs(9)),
         };
         for health in [sick, Health::default()] {
             assert_eq!(Health::decode(health.encode()), Ok(health));

@@ -551,6 +551,12 @@ pub struct Health {
     pub handovers: u32,
     #[prost(uint32, tag = "7")]
     pub handover_age_seconds: u32,
+    /// When the report was due, on the sender's clock.
+    #[prost(uint64, tag = "8")]
+    pub sent_at_us: u64,
+    /// `sent_at_us` of the receiver's last report, plus the time since that has arrived.
+    #[prost(uint64, optional, tag = "9")]
+    pub echo_us: ::core::option::Option<u64>,
 }
 /// Nested message and enum types in `Health`.
 pub mod health {

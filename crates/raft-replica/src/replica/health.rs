@@ -1,16 +1,19 @@
 //! Members report their condition to each other (docs/adr/0013-sick-members.md).
 //!
 //! ```text
-//!   own disk, own delays ──▶ Health ──▶ every other member     the responses time a majority
+//!   own disk, own delays ──▶ Health ──▶ every other member     its next report echoes the time
 //!
 //!   the reports of all ──▶ the leader ──┬─▶ find_shortage      goes out with its own report
 //!                                       └─▶ Handover::check    transfers the leadership
 //! ```
 //!
+//! A round trip is timed with two reports, not with a call and its response, since Raft too sends
+//! each direction over its own connection.
+//!
 //! Nothing of this is replicated or stored. So a shortage ends by itself, whether its member has
 //! space again or has died.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -40,6 +43,8 @@ const SAMPLES: usize = 12;
 
 /// What a node knows of its own condition, and of that of the other members.
 pub(crate) struct HealthMonitor {
+    /// Where this node's clock begins.
+    start: Instant,
     known: Mutex<Known>,
     /// The longest write to the log since the last report.
     longest_sync: Mutex<Option<Duration>>,
@@ -50,13 +55,21 @@ pub(crate) struct HealthMonitor {
 
 #[derive(Default)]
 struct Known {
-    /// The last report of each other member.
-    reports: BTreeMap<NodeId, Health>,
+    /// The other members that have reported.
+    peers: BTreeMap<NodeId, Peer>,
     /// Whether this node was short of space at the last update.
     was_short: bool,
     sync_delays: Samples,
-    quorum_delays: Samples,
     handovers: RecentHandovers,
+}
+
+/// What another member has reported.
+#[derive(Default)]
+struct Peer {
+    health: Health,
+    /// When that has arrived, on this node's clock.
+    received_at: Duration,
+    round_trips: Samples,
 }
 
 /// The latest measurements of a delay.
@@ -64,8 +77,9 @@ struct Known {
 struct Samples(VecDeque<Duration>);
 
 impl HealthMonitor {
-    pub fn new() -> HealthMonitor {
+    pub fn new(start: Instant) -> HealthMonitor {
         HealthMonitor {
+            start,
             known: Mutex::default(),
             longest_sync: Mutex::new(None),
             shortage: watch::Sender::new(None),
@@ -120,12 +134,16 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     /// Reports to the other members at intervals and after each change, until the node has ended.
     pub(crate) async fn report_health(self: Arc<Self>, mut random: Random) {
         let mut leadership = self.workers.leadership();
-        let mut rounds = JoinSet::new();
+        let mut calls = JoinSet::new();
         let mut due = Instant::now();
         while !self.has_ended() {
             self.update_shortage();
-            while rounds.try_join_next().is_some() {}
-            self.runtime.spawn_in(&mut rounds, Arc::clone(&self).send_report(due));
+            // The next report makes up for one that has failed.
+            while calls.try_join_next().is_some() {}
+            for (member, call) in self.reports(due) {
+                let peers = self.peers.clone();
+                self.runtime.spawn_in(&mut calls, async move { peers.call(member, call).await });
+            }
 
             due = Instant::now()
                 + Duration::from_millis(random.between(INTERVAL_MS.0, INTERVAL_MS.1));
@@ -159,54 +177,58 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         }
     }
 
-    /// Sends one report to all members. The time from when it was `due` until a majority has
-    /// responded includes the time for which this process did not run.
-    async fn send_report(self: Arc<Self>, due: Instant) {
-        let request = {
-            let mut known = lock(&self.health.known);
-            if let Some(took) = lock(&self.health.longest_sync).take() {
-                known.sync_delays.add(took);
-            }
-            self.own_health(&known).encode()
-        };
-        let call = ApplicationCall {
-            lineage: self.lineage,
-            sender: self.member,
-            method: Health::METHOD,
-            request,
-            timeout: TIMEOUT,
-        };
-
-        let membership = self.status().membership;
-        let mut calls = JoinSet::new();
-        for member in membership.members.keys().copied().filter(|id| *id != self.member) {
-            let peers = self.peers.clone();
-            let call = call.clone();
-            let report = async move { peers.call(member, call).await.map(|_| member) };
-            self.runtime.spawn_in(&mut calls, report);
+    /// The report for each other member. It is stamped with the time at which it was `due`, so that
+    /// a round trip includes the time for which this process did not run.
+    fn reports(&self, due: Instant) -> Vec<(NodeId, ApplicationCall)> {
+        let mut known = lock(&self.health.known);
+        if let Some(took) = lock(&self.health.longest_sync).take() {
+            known.sync_delays.add(took);
         }
 
-        let mut responders = BTreeSet::from([self.member]);
-        let mut delay = due.elapsed();
-        while !membership.has_quorum(|id| responders.contains(&id)) {
-            let Some(response) = calls.join_next().await else { return };
-            responders.extend(response.ok().and_then(Result::ok));
-            delay = due.elapsed();
-        }
-        lock(&self.health.known).quorum_delays.add(delay);
-        while calls.join_next().await.is_some() {}
+        let status = self.status();
+        let own = Health { sent_at: due - self.health.start, ..self.own_health(&status, &known) };
+        let now = self.health.start.elapsed();
+        let report = |member: &NodeId| {
+            let peer = known.peers.get(member);
+            let echo = peer.map(|peer| peer.health.sent_at + now.saturating_sub(peer.received_at));
+            let call = ApplicationCall {
+                lineage: self.lineage,
+                sender: self.member,
+                method: Health::METHOD,
+                request: Health { echo, ..own.clone() }.encode(),
+                timeout: TIMEOUT,
+            };
+            (*member, call)
+        };
+        status.membership.members.keys().filter(|id| **id != self.member).map(report).collect()
     }
 
-    fn own_health(&self, known: &Known) -> Health {
+    /// The round trip within which this node reaches a majority; `None` if that is unknown.
+    fn quorum_delay(&self, status: &Status, known: &Known) -> Option<Duration> {
+        let round_trip = |id: NodeId| {
+            if id == self.member {
+                return Some(Duration::ZERO);
+            }
+            self.welcome(id).and(known.peers.get(&id))?.round_trips.percentile(75)
+        };
+        let delays = status.membership.members.keys().filter_map(|id| round_trip(*id));
+        let suffices = |limit: &Duration| {
+            status.membership.has_quorum(|id| round_trip(id).is_some_and(|delay| delay <= *limit))
+        };
+        delays.filter(suffices).min()
+    }
+
+    fn own_health(&self, status: &Status, known: &Known) -> Health {
         let space = self.space();
-        let leads = self.workers.leadership().borrow().leader == Some(self.member);
+        let leads = status.leader == Some(self.member);
         Health {
             is_short: space.needs_space(),
             spare_bytes: space.spare_bytes,
             shortage: self.shortage().filter(|_| leads),
             sync_delay: known.sync_delays.percentile(50),
-            quorum_delay: known.quorum_delays.percentile(75),
+            quorum_delay: self.quorum_delay(status, known),
             handovers: known.handovers,
+            ..Health::default()
         }
     }
 
@@ -215,9 +237,9 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         let member = |id: &NodeId| {
             let priority = self.welcome(*id)?.leader_priority;
             let health = if *id == self.member {
-                self.own_health(known)
+                self.own_health(status, known)
             } else {
-                known.reports.get(id).cloned().unwrap_or_default()
+                known.peers.get(id).map(|peer| peer.health.clone()).unwrap_or_default()
             };
             Some((*id, Member { priority, health }))
         };
@@ -227,9 +249,16 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     fn receive_report(&self, sender: NodeId, health: Health) {
         let members = self.status().membership.members;
         {
-            let reports = &mut lock(&self.health.known).reports;
-            reports.insert(sender, health);
-            reports.retain(|id, _| members.contains_key(id));
+            let peers = &mut lock(&self.health.known).peers;
+            let now = self.health.start.elapsed();
+            let peer = peers.entry(sender).or_default();
+            // An echo from the future is meant for an earlier run of this process.
+            if let Some(round_trip) = health.echo.and_then(|echo| now.checked_sub(echo)) {
+                peer.round_trips.add(round_trip);
+            }
+            peer.health = health;
+            peer.received_at = now;
+            peers.retain(|id, _| members.contains_key(id));
         }
         self.update_shortage();
     }

@@ -60,7 +60,7 @@ impl NodeObserver {
             link: Mutex::new(Link::Awaited(None)),
             names: Mutex::new(names),
             space,
-            health: Arc::new(HealthMonitor::new()),
+            health: Arc::new(HealthMonitor::new(settings.environment.now())),
             user_observer: Arc::clone(&settings.observer),
             setting_names: settings.names,
             relocated: settings.relocated.clone(),

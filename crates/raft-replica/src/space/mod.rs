@@ -119,10 +119,11 @@ impl SpaceReport {
         self.has_room_for(self.flush_bytes)
     }
 
-    /// The time until the next check, in which a disk that takes 1 GB/s loses a quarter of its free
-    /// space.
+    /// The time until the next check, in which a disk that takes 1 GB/s loses a quarter of what remains
+    /// until it is short, or else of its free space.
     fn interval(&self) -> Duration {
-        let nanoseconds = self.free_bytes.unwrap_or(u64::MAX) / 4;
+        let bytes = if self.is_short { self.free_bytes } else { self.remaining_bytes() };
+        let nanoseconds = bytes.unwrap_or(u64::MAX) / 4;
         Duration::from_nanos(nanoseconds).clamp(MIN_INTERVAL, MAX_INTERVAL)
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use balsa_kv_service::{Consistency, Error};
 use balsa_kv_statemachine::{DeleteRangeRequest, KeyRange, KvError, PutRequest};
+use balsa_raft_core::Random;
 use balsa_raft_storage::testing::Outage;
 use tokio::time::sleep;
 
@@ -443,18 +444,28 @@ fn two_full_disks_stop_puts_but_no_expiry_and_cause_no_handover() {
 
 #[test]
 fn whatever_has_filled_the_disks_can_be_deleted() {
-    let sizes = [(50_000, 0), (4000, 10), (4000, 250), (3000, 20_000), (10, 1 << 20)];
-    for ((key_bytes, value_bytes), voters) in sizes.into_iter().zip([3, 1].into_iter().cycle()) {
+    let mut random = Random::new(1);
+    for voters in [1, 3].repeat(8) {
+        // Smaller puts take too long here. Tests with processes have them.
+        let total_bytes = 1 << random.between(12, 20);
+        let key_bytes = 1 + (total_bytes >> random.below(4).pow(2));
+        let value_bytes = 1 + total_bytes - key_bytes;
+        println!("{voters} voters, keys of {key_bytes} bytes, values of {value_bytes}");
+
         scenario(listed(voters), async |scene| {
             scene.world.machines.iter().for_each(|machine| machine.leave_free(64 << 20));
             scene.start_cluster().await;
             let client = &scene.ready(1).await.client;
 
-            let key = |number: u64| format!("{}{number}", "k".repeat(key_bytes));
+            let key = |number: u64| format!("{number:05}{}", "k".repeat(key_bytes));
             let mut rejections = 0;
-            for number in 0.. {
-                match client.put(key(number), vec![0; value_bytes]).await {
-                    Ok(_) => rejections = 0,
+            let mut count = 0;
+            loop {
+                match client.put(key(count), vec![0; value_bytes]).await {
+                    Ok(_) => {
+                        count += 1;
+                        rejections = 0;
+                    }
                     Err(Error::Request(KvError::NoSpace)) if rejections == 10 => break,
                     Err(Error::Request(KvError::NoSpace)) => {
                         rejections += 1;
@@ -464,12 +475,20 @@ fn whatever_has_filled_the_disks_can_be_deleted() {
                 }
             }
 
-            let all = DeleteRangeRequest { range: KeyRange::prefix("k"), prev_kv: false };
-            let deleted = client.delete_range(all).await;
-            let space = client.cluster().replica().space();
-            let deleted =
-                deleted.unwrap_or_else(|error| panic!("{key_bytes}: {error} at {space:?}"));
-            client.compact_physical(deleted.revision).await.expect("compact the history");
+            // As the runbook says: delete in smaller batches if necessary, and compact after each.
+            let mut batch = count;
+            while count > 0 {
+                let first = count.saturating_sub(batch);
+                let range = KeyRange::between(key(first), key(count));
+                match client.delete_range(DeleteRangeRequest { range, prev_kv: false }).await {
+                    Ok(deleted) => {
+                        count = first;
+                        client.compact_physical(deleted.revision).await.expect("compact");
+                    }
+                    Err(Error::Request(KvError::TooLarge)) if batch > 1 => batch /= 2,
+                    Err(error) => panic!("{error} at {:?}", client.cluster().replica().space()),
+                }
+            }
             scene.until("room", || client.cluster().replica().shortage().is_none()).await;
             client.put("key", "").await.expect("put after the cleanup");
             assert_eq!(scene.count("exits with a full disk"), 0);
