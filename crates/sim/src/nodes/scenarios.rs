@@ -484,6 +484,8 @@ fn whatever_has_filled_the_disks_can_be_deleted() {
                     Ok(deleted) => {
                         count = first;
                         client.compact_physical(deleted.revision).await.expect("compact");
+                        // Deletes share the space that the last check of the disk has found.
+                        sleep(Duration::from_secs(1)).await;
                     }
                     Err(Error::Request(KvError::TooLarge)) if batch > 1 => batch /= 2,
                     Err(error) => panic!("{error} at {:?}", client.cluster().replica().space()),
