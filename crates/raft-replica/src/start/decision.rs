@@ -1,4 +1,4 @@
-//! What a start does next. This module does no I/O; [`open`](super::open) performs the steps.
+//! What a start does next. This module does no I/O; [`open`](mod@super::open) performs the steps.
 //!
 //! ```text
 //!   DirectoryState ─┐
