@@ -267,8 +267,7 @@ async fn a_learner_stops_a_rolled_back_sole_voter_and_can_be_forced() {
     let [first, second] = [0, 1].map(|node| cluster.peer_url(node));
     set(&mut cluster, 0, "--initial-cluster", &format!("n1={first}"));
     cluster.start_node(0).await;
-    let add = format!("member add n2 --learner --peer-urls {second}");
-    succeed(cluster.directory(), &format!("kvctl --endpoints {} {add}", cluster.endpoints()[0]));
+    cluster.connection(0).add_member(&second, true, STEP_TIMEOUT).await.expect("add a learner");
     unset(&mut cluster, 1, "--join");
     unset(&mut cluster, 1, "--bootstrap-member");
     set(&mut cluster, 1, "--initial-cluster", &format!("n1={first},n2={second}"));

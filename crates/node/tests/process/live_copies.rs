@@ -54,8 +54,8 @@ async fn a_member_with_a_peer_does_not_start_from_a_live_copy_but_is_exported() 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_only_voter_does_not_start_from_a_live_copy_if_it_has_a_learner() {
     let mut cluster = Cluster::start(1, &[NO_BALLAST]).await;
-    let add = "member add learner --learner --peer-urls http://127.0.0.1:1";
-    succeed(cluster.directory(), &format!("kvctl --endpoints {} {add}", cluster.endpoints()[0]));
+    let url = "http://127.0.0.1:1";
+    cluster.connection(0).add_member(url, true, STEP_TIMEOUT).await.expect("add a learner");
     copy_during_write(&mut cluster).await;
     roll_back(&mut cluster, 0, "copy");
     assert_exits(&mut cluster, 0, 1, &["were synced", "balsa export"]);
