@@ -1,4 +1,4 @@
-//! What members tell each other about their condition, several times a second
+//! What members tell each other about their health, several times a second
 //! (docs/adr/0013-sick-members.md).
 
 use std::time::Duration;
@@ -10,7 +10,7 @@ use prost::Message;
 
 use crate::transport::PeerError;
 
-/// The condition of a member. The default stands for a member that has not reported yet.
+/// A health report. The default stands for a member that has not reported yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Health {
     /// Whether its disk is too full for more data.

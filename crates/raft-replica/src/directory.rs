@@ -516,7 +516,7 @@ fn unfinished_note(name: &str) -> String {
 
 fn read_text(files: &dyn Files, path: &str) -> Result<Option<String>, StorageError> {
     let failed = |error| StorageError::io("read", files.describe(path), error);
-    // Whoever parses the text reports that it is corrupt.
+    // Invalid UTF-8 fails to parse, so the caller reports it as corruption.
     let bytes = read_file(files, path).map_err(failed)?;
     Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
 }

@@ -284,7 +284,7 @@ async fn a_learner_stops_a_rolled_back_sole_voter_and_can_be_forced() {
         let header = cluster.status(1).await?.header;
         Ok(header.filter(|header| header.revision >= revision))
     };
-    cluster.until("the learner", STEP_TIMEOUT, has_caught_up).await.expect("it catches up");
+    cluster.until("the learner", STEP_TIMEOUT, has_caught_up).await.expect("catch up");
 
     cluster.kill_node(0);
     roll_back(&mut cluster, 0, "copy");

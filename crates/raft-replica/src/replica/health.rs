@@ -1,4 +1,4 @@
-//! Members report their condition to each other (docs/adr/0013-sick-members.md).
+//! Members report their health to each other (docs/adr/0013-sick-members.md).
 //!
 //! ```text
 //!   own disk, own delays ──▶ Health ──▶ every other member     its next report echoes the time
@@ -41,7 +41,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// How many of the latest measurements make up a delay.
 const SAMPLES: usize = 12;
 
-/// What a node knows of its own condition, and of that of the other members.
+/// Tracks the health of this node and of its peers.
 pub(crate) struct HealthMonitor {
     /// Where this node's clock begins.
     start: Instant,
@@ -94,7 +94,7 @@ impl HealthMonitor {
     }
 }
 
-/// The condition of the members.
+/// The health of the members.
 impl<R: Send + 'static> ReplicaHandle<R> {
     /// The shortage that the leader has found, if no majority of the voters has
     /// [room](crate::space). Writes must then be rejected, unless they free space. This is cheap

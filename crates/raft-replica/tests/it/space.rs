@@ -177,7 +177,7 @@ async fn writes_are_rejected_only_while_no_majority_has_room() {
     }
     until_accepted(&nodes[0]).await;
 
-    // The small writes of a minute do not end the member, and even it accepts them.
+    // For a minute of simulated time, all members accept writes, including the one that is short.
     fill_leaving(&disks[2], 2 << 20);
     for _ in 0..20 {
         for node in &nodes {
