@@ -49,6 +49,8 @@ pub enum Bug {
     IgnoresUnappliedEntries,
     /// After a crash in the middle of an entry, the changes that it has committed so far are kept.
     KeepsInterruptedEntry,
+    /// An entry that is applied ahead of the log goes to the store, which may flush it.
+    StoresAheadOfLog,
 }
 
 impl Bug {
@@ -69,6 +71,7 @@ impl Bug {
         Bug::RenewalWaitsForApply,
         Bug::IgnoresUnappliedEntries,
         Bug::KeepsInterruptedEntry,
+        Bug::StoresAheadOfLog,
     ];
 
     /// Its name on a command line.
@@ -89,6 +92,7 @@ impl Bug {
             Bug::RenewalWaitsForApply => "renewal-waits-for-apply",
             Bug::IgnoresUnappliedEntries => "ignores-unapplied-entries",
             Bug::KeepsInterruptedEntry => "keeps-interrupted-entry",
+            Bug::StoresAheadOfLog => "stores-ahead-of-log",
         }
     }
 
@@ -110,6 +114,7 @@ impl Bug {
             Bug::RenewalWaitsForApply => 59,
             Bug::IgnoresUnappliedEntries => 60,
             Bug::KeepsInterruptedEntry => 71,
+            Bug::StoresAheadOfLog => 76,
         }
     }
 }

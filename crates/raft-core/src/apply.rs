@@ -4,6 +4,14 @@
 //! Committed entries are then read from disk in batches, the next one while the current one is
 //! being applied. Memory use is bounded by
 //! [`Limits::applying_bytes`](crate::Limits::applying_bytes) plus one batch.
+//!
+//! An entry is usually passed once it is committed and on this node's disk. While that disk is slow,
+//! it is passed *ahead* of the disk, since a quorum has synced it (docs/rules.md, rule 2):
+//!
+//! ```text
+//!   committed ─▶ ApplyAhead ─▶ clients see it
+//!   Persisted ─▶ Synced     ─▶ the state may store it
+//! ```
 
 use std::collections::VecDeque;
 
@@ -39,6 +47,15 @@ pub(crate) struct ApplyCursor {
     installing: Option<Installation>,
     /// The id of the in-flight fetch of entries for the state machine.
     fetch: Option<u64>,
+    unsynced: Option<Unsynced>,
+}
+
+/// The entries that were passed ahead of the disk, and that no [`Effect::Synced`] covers yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Unsynced {
+    first: Index,
+    last: Index,
+    bytes: u64,
 }
 
 impl ApplyCursor {
@@ -52,6 +69,7 @@ impl ApplyCursor {
             busy_up_to: applied,
             installing: None,
             fetch: None,
+            unsynced: None,
         }
     }
 
@@ -170,26 +188,86 @@ impl Raft {
                 return;
             }
 
-            let mut bytes = 0;
-            let mut batch: Vec<Entry> = Vec::new();
-            for entry in self.log.cache().range(self.apply.next(), end) {
-                if !batch.is_empty() && bytes + entry.size() > free_bytes {
-                    break;
-                }
-                bytes += entry.size();
-                batch.push(entry.clone());
-            }
+            let batch = self.cached_batch(end, free_bytes);
             self.apply_batch(batch, fx);
         }
     }
 
-    /// Passes a non-empty batch to the state machine.
+    /// Passes the committed entries that wait for a slow disk to the state machine.
+    pub(crate) fn apply_ahead(&mut self, fx: &mut Effects) {
+        planted!(AppendEndsLog if self.commit > self.log.last_index(), return);
+        if self.apply.passed >= self.commit || !self.may_apply_ahead() {
+            return;
+        }
+
+        let first = self.apply.next();
+        let earlier = self.apply.unsynced.unwrap_or(Unsynced { first, last: first, bytes: 0 });
+        let used_bytes = self.apply.bytes_in_flight.max(earlier.bytes);
+        let free_bytes = self.config.limits.applying_bytes.saturating_sub(used_bytes);
+        if free_bytes == 0 {
+            return;
+        }
+
+        let batch = self.cached_batch(self.commit, free_bytes);
+        let bytes = earlier.bytes + self.record_passed(&batch);
+        self.apply.unsynced = Some(Unsynced { last: self.apply.passed, bytes, ..earlier });
+        fx.push(Effect::ApplyAhead(batch));
+    }
+
+    /// Whether the next entry waits only for the disk, and the disk is slow. Holding a result back
+    /// from the state's disk costs more than a wait for a fast one.
+    ///
+    /// Nothing is passed ahead while a membership is being written. So a member that has applied a
+    /// change also starts with it, which is what operators and joining nodes expect.
+    fn may_apply_ahead(&self) -> bool {
+        let writes = self.log.writes();
+        self.config.apply_ahead_after.is_some_and(|slow| writes.write_time(self.now) >= slow)
+            && self.apply.installing.is_none()
+            && self.apply.passed >= writes.durable()
+            && self.log.summary().membership_index() <= writes.durable()
+    }
+
+    /// Tells the state machine which of the entries that it got ahead have reached the disk.
+    pub(crate) fn report_synced(&mut self, fx: &mut Effects) {
+        let Some(Unsynced { first, last, bytes }) = self.apply.unsynced else { return };
+        let synced = self.log.writes().durable().min(last);
+        if synced < first {
+            return;
+        }
+
+        let synced_bytes: u64 = self.log.cache().cached(first, synced).map(Entry::size).sum();
+        let rest = Unsynced { first: synced.next(), last, bytes: bytes - synced_bytes };
+        self.apply.unsynced = (synced < last).then_some(rest);
+        fx.push(Effect::Synced(synced));
+    }
+
+    /// The next entries up to `end` that fit in `max_bytes`, at least one.
+    fn cached_batch(&self, end: Index, max_bytes: u64) -> Vec<Entry> {
+        let mut bytes = 0;
+        let mut batch: Vec<Entry> = Vec::new();
+        for entry in self.log.cache().range(self.apply.next(), end) {
+            if !batch.is_empty() && bytes + entry.size() > max_bytes {
+                break;
+            }
+            bytes += entry.size();
+            batch.push(entry.clone());
+        }
+        batch
+    }
+
+    /// Passes a non-empty batch of durable entries to the state machine.
     fn apply_batch(&mut self, batch: Vec<Entry>, fx: &mut Effects) {
+        self.record_passed(&batch);
+        fx.push(Effect::Apply(batch));
+    }
+
+    /// Records that a non-empty batch is passed to the state machine, and returns its size.
+    fn record_passed(&mut self, batch: &[Entry]) -> u64 {
         let last = batch.last().expect("a batch is not empty").index;
         let bytes = batch.iter().map(Entry::size).sum();
         self.apply.add_batch(self.now, last, bytes);
         self.snapshots.count_bytes(bytes);
-        fx.push(Effect::Apply(batch));
+        bytes
     }
 
     /// Whether there are entries that may be applied but were not passed to the state machine yet.
@@ -197,8 +275,8 @@ impl Raft {
         self.apply.passed < self.may_apply_to()
     }
 
-    /// Entries are applied once they are committed *and* durable on this node. Otherwise a crash
-    /// could leave the state ahead of the log (docs/rules.md, rule 2).
+    /// The state may store only entries that are committed *and* durable on this node. Otherwise a
+    /// crash could leave the state ahead of the log (docs/rules.md, rule 2).
     fn may_apply_to(&self) -> Index {
         let durable = self.log.writes().durable();
         planted!(AppliesBeforeDurable, let durable = self.commit);
@@ -248,7 +326,8 @@ impl Raft {
     }
 
     pub(crate) fn assert_cursor(&self) {
-        let end = self.may_apply_to();
+        let last_unsynced = self.apply.unsynced.map_or(Index::ZERO, |unsynced| unsynced.last);
+        let end = self.may_apply_to().max(last_unsynced.min(self.commit));
         let is_installing = self.apply.installing.is_some();
         invariant!(
             self.apply.applied <= self.apply.passed,
@@ -256,7 +335,7 @@ impl Raft {
         );
         invariant!(
             is_installing || self.apply.passed <= end,
-            "passed entries are committed and durable"
+            "passed entries are committed, and durable unless they were passed ahead"
         );
     }
 

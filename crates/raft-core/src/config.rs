@@ -22,6 +22,10 @@ pub struct Config {
     /// timeouts are raised to that minimum. Allow more time than the state machine needs for
     /// [`Limits::applying_bytes`].
     pub apply_timeout: Duration,
+    /// While a write to the log takes at least this long, committed entries are applied before they
+    /// are on this node's disk ([`Effect::ApplyAhead`](crate::Effect::ApplyAhead)). With `None`,
+    /// the default, they always wait for the disk.
+    pub apply_ahead_after: Option<Duration>,
     /// Whether a node runs a pre-vote before it campaigns (thesis, section 9.6).
     pub pre_vote: bool,
     /// The limits.
@@ -46,7 +50,8 @@ pub struct Limits {
     /// accepting entries while its state machine is behind and its cache exceeds this limit plus
     /// [`Limits::cached_bytes`].
     pub pending_bytes: u64,
-    /// Bytes passed to the state machine and not yet applied.
+    /// Bytes passed to the state machine and not yet applied. The same limit holds for the bytes
+    /// that are passed to it and not yet on this node's disk.
     pub applying_bytes: u64,
     /// Durable, applied entries that stay cached for followers that lag slightly.
     pub cached_entries: u64,
@@ -104,6 +109,7 @@ impl Config {
             election_timeout: Duration::from_millis(1000),
             heartbeat_interval: Duration::from_millis(100),
             apply_timeout: Duration::from_secs(10),
+            apply_ahead_after: None,
             pre_vote: true,
             limits: Limits::default(),
         }

@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use crate::entry::Entry;
+use crate::entry::{Entry, EntryList};
 use crate::log::Write;
 use crate::membership::{InvalidChange, Membership};
 use crate::message::Message;
@@ -21,8 +21,16 @@ pub enum Effect {
     /// Send this message.
     Send(Message),
     /// Apply these consecutive committed entries, then report
-    /// [`Event::Applied`](crate::Event::Applied).
+    /// [`Event::Applied`](crate::Event::Applied). They and all earlier entries are on this node's
+    /// disk.
     Apply(Vec<Entry>),
+    /// Like [`Effect::Apply`], for entries that are on the disks of a quorum but not yet on this
+    /// node's. Clients may see their result. But it must not become durable, in the state or in a
+    /// snapshot, before [`Effect::Synced`] covers it (docs/rules.md, rule 2). Only emitted with
+    /// [`Config::apply_ahead_after`](crate::Config::apply_ahead_after).
+    ApplyAhead(Vec<Entry>),
+    /// The entries of [`Effect::ApplyAhead`] are now on this node's disk, up to this index.
+    Synced(Index),
     /// Replace the state with the newest complete snapshot, which ends at this index, then report
     /// [`Event::Applied`](crate::Event::Applied) for that index. This may take a long time, and
     /// must not block writes to the log.
@@ -337,13 +345,9 @@ impl fmt::Display for Effect {
         match self {
             Effect::Persist(write) => write!(f, "Persist {} {}", write.seq, write.op),
             Effect::Send(message) => write!(f, "Send {message}"),
-            Effect::Apply(entries) => {
-                f.write_str("Apply [")?;
-                for (i, entry) in entries.iter().enumerate() {
-                    write!(f, "{}{entry}", if i == 0 { "" } else { ", " })?;
-                }
-                f.write_str("]")
-            }
+            Effect::Apply(entries) => write!(f, "Apply {}", EntryList(entries)),
+            Effect::ApplyAhead(entries) => write!(f, "ApplyAhead {}", EntryList(entries)),
+            Effect::Synced(index) => write!(f, "Synced {index}"),
             Effect::ApplySnapshot(index) => write!(f, "ApplySnapshot {index}"),
             Effect::Fetch { id, epoch, first, last, max_bytes, for_state } => {
                 write!(f, "Fetch {id} epoch={epoch} {first}..={last} max_bytes={max_bytes}")?;

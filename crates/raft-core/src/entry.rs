@@ -84,6 +84,19 @@ impl fmt::Display for Entry {
     }
 }
 
+/// Displays entries as a list in brackets.
+pub(crate) struct EntryList<'a>(pub(crate) &'a [Entry]);
+
+impl fmt::Display for EntryList<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("[")?;
+        for (i, entry) in self.0.iter().enumerate() {
+            write!(f, "{}{entry}", if i == 0 { "" } else { ", " })?;
+        }
+        f.write_str("]")
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -110,6 +110,7 @@
 //!                 self.commands.extend(commands.map(|entry| entry.payload));
 //!                 self.inbox.push_back(Event::Applied(last));
 //!             }
+//!             Effect::ApplyAhead(_) | Effect::Synced(_) => unreachable!("off by default"),
 //!             // The core caches only recent entries. It accepts fewer than it asked for.
 //!             Effect::Fetch { id, epoch, first, .. } => {
 //!                 let entries = self.log.get(first.0 as usize - 1).map(|it| vec![it.clone()]);

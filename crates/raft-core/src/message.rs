@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::entry::Entry;
+use crate::entry::{Entry, EntryList};
 use crate::types::{Index, NodeId, Position, RequestId, Term, TransferId};
 
 /// A message between the cores of two nodes. The transport may drop, duplicate, delay and reorder
@@ -197,11 +197,7 @@ impl fmt::Display for Body {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Body::Append { prev, entries, commit } => {
-                write!(f, "Append prev={prev} commit={commit} [")?;
-                for (i, entry) in entries.iter().enumerate() {
-                    write!(f, "{}{entry}", if i == 0 { "" } else { ", " })?;
-                }
-                f.write_str("]")
+                write!(f, "Append prev={prev} commit={commit} {}", EntryList(entries))
             }
             Body::AppendAccepted { matched } => write!(f, "AppendAccepted matched={matched}"),
             Body::AppendRejected { prev, hint } => {

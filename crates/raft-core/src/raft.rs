@@ -227,8 +227,10 @@ impl Raft {
         self.replicate_to_all(fx);
         self.advance_transfer(fx);
 
+        self.report_synced(fx);
         self.apply_snapshot(fx);
         self.apply_committed(fx);
+        self.apply_ahead(fx);
         self.take_snapshot_if_due(fx);
         self.evict_cached_entries();
     }

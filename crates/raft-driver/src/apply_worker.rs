@@ -3,6 +3,10 @@
 //! It owns the state machine and processes its inbox in order, applying consecutive entries as one
 //! batch. A client is always registered before its entry is applied, since the Raft worker sends
 //! the two in that order. Clients are identified by [`Ticket`], the node's id for a request.
+//!
+//! While the log's disk is slow, entries arrive before they are synced here (docs/rules.md, rule 2).
+//! The state machine applies those that it can keep from its own disk. The others, and snapshots,
+//! wait in this worker for [`ApplyItem::Synced`]. The worker never blocks on the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -25,12 +29,30 @@ pub struct ApplyWorker<S: RawStateMachine> {
     own: (NodeId, Incarnation),
     /// The last entry applied.
     applied: Position,
+    /// The entries after `applied` that have arrived.
+    entries: Vec<Entry>,
+    /// The entries up to here are on this node's disk.
+    synced: Index,
+    /// The state machine has declined to apply the next entry before it is synced.
+    awaits_sync: bool,
+    /// A snapshot that waits until the entries up to this index are synced.
+    snapshot: Option<(Index, WaitingSnapshot)>,
     waiters: Waiters,
     /// The state machine may have background work to do.
     has_background_work: bool,
     /// A buffer reused by all batches.
     replies: Vec<Option<S::Reply>>,
     failed: bool,
+}
+
+/// A snapshot waits for the log twice, since one that is ahead of the log would pass for a snapshot
+/// from the leader after a crash.
+enum WaitingSnapshot {
+    /// It must include everything that was applied when it was requested, but a machine may leave out
+    /// what is not synced.
+    Requested,
+    /// A machine may also include what is not synced.
+    Prepared(PreparedSnapshot),
 }
 
 impl<S: RawStateMachine> ApplyWorker<S> {
@@ -40,8 +62,13 @@ impl<S: RawStateMachine> ApplyWorker<S> {
         snapshots: Arc<dyn SnapshotStore>,
         own: (NodeId, Incarnation),
     ) -> ApplyWorker<S> {
+        let applied = machine.applied().position;
         ApplyWorker {
-            applied: machine.applied().position,
+            applied,
+            entries: Vec::new(),
+            synced: applied.index,
+            awaits_sync: false,
+            snapshot: None,
             machine,
             snapshots,
             own,
@@ -138,6 +165,8 @@ impl<S: RawStateMachine> ApplyWorker<S> {
                     self.waiters.add(waiter, WaitTarget::Read(index));
                 }
                 ApplyItem::Entries(_)
+                | ApplyItem::EntriesAhead(_)
+                | ApplyItem::Synced(_)
                 | ApplyItem::ForwardRejected { .. }
                 | ApplyItem::Expired(_)
                 | ApplyItem::TakeSnapshot
@@ -164,11 +193,14 @@ impl<S: RawStateMachine> ApplyWorker<S> {
         out: &mut Output<S::Reply>,
     ) -> Result<(), StorageError> {
         let mut flush = false;
-        let mut batch = Vec::new();
         while let Some(item) = inbox.items.pop_front() {
             match item {
-                ApplyItem::Entries(entries) if batch.is_empty() => batch = entries,
-                ApplyItem::Entries(mut entries) => batch.append(&mut entries),
+                ApplyItem::Entries(entries) => {
+                    self.on_synced(entries.last().map_or(self.synced, |last| last.index))?;
+                    self.add_entries(entries);
+                }
+                ApplyItem::EntriesAhead(entries) => self.add_entries(entries),
+                ApplyItem::Synced(index) => self.on_synced(index)?,
                 // The client's entry comes later, so the batch need not be applied first.
                 ApplyItem::AwaitPosition { position, waiter } => {
                     self.waiters.add(waiter, WaitTarget::Position(position));
@@ -181,69 +213,108 @@ impl<S: RawStateMachine> ApplyWorker<S> {
                     self.serve_reads(out);
                 }
                 ApplyItem::ForwardRejected { ticket, reason } => {
-                    self.apply(&mut batch, out)?;
+                    self.apply(out)?;
                     if let Some(waiter) = self.waiters.take_forwarded(ticket) {
                         respond(waiter, not_done(RejectReason::Rejected(reason)), out);
                     }
                 }
                 ApplyItem::Expired(ticket) => {
-                    self.apply(&mut batch, out)?;
+                    self.apply(out)?;
                     self.expire(ticket, out);
                 }
                 ApplyItem::TakeSnapshot => {
-                    self.apply(&mut batch, out)?;
-                    self.prepare_snapshot(out);
+                    self.apply(out)?;
+                    self.snapshot = Some((self.applied.index, WaitingSnapshot::Requested));
+                    self.advance_snapshot(out);
                 }
                 ApplyItem::SnapshotWritten(meta) => self.announce_snapshot(meta, out)?,
                 ApplyItem::InstallSnapshot(index) => {
-                    self.apply(&mut batch, out)?;
+                    self.apply(out)?;
                     self.install_snapshot(index, out)?;
                 }
                 ApplyItem::Flush => flush = true,
             }
         }
 
-        self.apply(&mut batch, out)?;
+        self.apply(out)?;
         if flush {
             self.flush_for_the_log(out)?;
         }
         Ok(())
     }
 
-    /// Applies the batch and responds to the clients waiting for it.
-    fn apply(
-        &mut self,
-        batch: &mut Vec<Entry>,
-        out: &mut Output<S::Reply>,
-    ) -> Result<(), StorageError> {
-        let (Some(first), Some(last)) = (batch.first(), batch.last()) else { return Ok(()) };
-        assert_eq!(first.index, self.applied.index.next(), "entries are applied in order");
-        let last = last.position();
+    fn add_entries(&mut self, mut entries: Vec<Entry>) {
+        if self.entries.is_empty() {
+            self.entries = entries;
+        } else {
+            self.entries.append(&mut entries);
+        }
+    }
 
-        self.replies.clear();
+    fn on_synced(&mut self, index: Index) -> Result<(), StorageError> {
+        if self.applied.index > self.synced {
+            self.machine.log_synced(index)?;
+        }
+        self.synced = index;
+        self.awaits_sync = false;
+        Ok(())
+    }
+
+    /// Applies the entries that have arrived, as far as the log and the state machine allow.
+    fn apply(&mut self, out: &mut Output<S::Reply>) -> Result<(), StorageError> {
+        let synced = self.entries.partition_point(|entry| entry.index <= self.synced);
+        if synced > 0 {
+            let applied = self.apply_batch(synced, out)?;
+            assert_eq!(applied, synced, "the state machine returns one item for each entry");
+        }
+
+        // Before more is applied ahead, for which a prepared snapshot would have to wait.
+        self.advance_snapshot(out);
+
+        if !self.entries.is_empty() && !self.awaits_sync {
+            self.apply_batch(self.entries.len(), out)?;
+            self.awaits_sync = !self.entries.is_empty();
+        }
+        Ok(())
+    }
+
+    /// Passes the first `count` entries to the state machine, and responds to the clients waiting
+    /// for them. Returns how many it has applied.
+    fn apply_batch(
+        &mut self,
+        count: usize,
+        out: &mut Output<S::Reply>,
+    ) -> Result<usize, StorageError> {
+        let batch = &self.entries[..count];
+        assert_eq!(batch[0].index, self.applied.index.next(), "entries are applied in order");
 
         let waiters = &self.waiters;
         let own = self.own;
         let is_awaited =
             |entry: &Entry| waiters.is_awaited(entry.position(), forwarded_ticket(entry, own));
-        self.machine.apply(batch, &is_awaited, &mut self.replies)?;
-        assert_eq!(
-            self.replies.len(),
-            batch.len(),
-            "the state machine returns one item for each entry"
-        );
-
-        let mut replies = std::mem::take(&mut self.replies);
-        for (entry, reply) in batch.drain(..).zip(replies.drain(..)) {
-            self.respond_for_entry(&entry, reply, out);
+        self.replies.clear();
+        if batch[0].index <= self.synced {
+            self.machine.apply(batch, &is_awaited, &mut self.replies)?;
+        } else {
+            self.machine.apply_ahead(batch, &is_awaited, &mut self.replies)?;
+        }
+        let applied = self.replies.len();
+        if applied == 0 {
+            return Ok(0);
         }
 
+        let mut entries = std::mem::take(&mut self.entries);
+        let mut replies = std::mem::take(&mut self.replies);
+        for (entry, reply) in entries.drain(..applied).zip(replies.drain(..)) {
+            self.respond_for_entry(&entry, reply, out);
+        }
+        self.entries = entries;
         self.replies = replies;
-        self.applied = last;
+
         self.has_background_work = true;
-        out.completions.push(Event::Applied(last.index));
+        out.completions.push(Event::Applied(self.applied.index));
         self.serve_reads(out);
-        Ok(())
+        Ok(applied)
     }
 
     /// Responds to the client waiting for this entry, and to those whose entries it replaced.
@@ -303,10 +374,23 @@ impl<S: RawStateMachine> ApplyWorker<S> {
         }
     }
 
-    /// Captures the state between two batches. The snapshot worker writes it to the disk.
+    /// Captures the state between two batches, and passes it on to the snapshot worker, as far as
+    /// the log allows.
+    fn advance_snapshot(&mut self, out: &mut Output<S::Reply>) {
+        while let Some((_, snapshot)) = self.snapshot.take_if(|(index, _)| *index <= self.synced) {
+            match snapshot {
+                WaitingSnapshot::Requested => self.prepare_snapshot(out),
+                WaitingSnapshot::Prepared(prepared) => out.snapshots.push(prepared),
+            }
+        }
+    }
+
     fn prepare_snapshot(&mut self, out: &mut Output<S::Reply>) {
         match self.machine.prepare_snapshot() {
-            Ok(job) => out.snapshots.push(PreparedSnapshot(job)),
+            Ok(job) => {
+                let prepared = WaitingSnapshot::Prepared(PreparedSnapshot(job));
+                self.snapshot = Some((self.applied.index, prepared));
+            }
             Err(error) => {
                 out.completions.push(Event::SnapshotFailed);
                 out.outgoing.notices.push(Notice::SnapshotFailed(error));
@@ -357,6 +441,7 @@ impl<S: RawStateMachine> ApplyWorker<S> {
         self.machine.install(source.as_mut())?;
         assert_eq!(self.machine.applied(), meta, "the state is that of the snapshot");
         self.machine.finish_install()?;
+        self.synced = index;
         self.has_background_work = true;
         self.respond_for_covered(meta.position, out);
 

@@ -120,8 +120,12 @@ pub struct ApplyInbox {
 /// A task of the apply worker.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ApplyItem {
-    /// Apply these committed entries.
+    /// Apply these committed entries, which are on this node's disk.
     Entries(Vec<Entry>),
+    /// Apply these committed entries, which are not yet on this node's disk.
+    EntriesAhead(Vec<Entry>),
+    /// The entries up to this index are on this node's disk.
+    Synced(Index),
     /// Respond to this client once the entry at this position is applied.
     AwaitPosition {
         /// The entry.

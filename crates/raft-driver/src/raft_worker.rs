@@ -489,6 +489,11 @@ impl RaftWorker {
                 out.committed = entries.last().map(|entry| entry.index).or(out.committed);
                 out.apply.push(ApplyItem::Entries(entries));
             }
+            Effect::ApplyAhead(entries) => out.apply.push(ApplyItem::EntriesAhead(entries)),
+            Effect::Synced(index) => {
+                out.committed = Some(index);
+                out.apply.push(ApplyItem::Synced(index));
+            }
             Effect::ApplySnapshot(index) => out.apply.push(ApplyItem::InstallSnapshot(index)),
             Effect::Fetch { id, epoch, first, last, max_bytes, for_state } => {
                 out.fetch.push(FetchItem::Read { id, epoch, first, last, max_bytes, for_state });

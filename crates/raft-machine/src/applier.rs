@@ -210,6 +210,16 @@ impl<S: StateMachine> RawStateMachine for Applier<S> {
         Ok(())
     }
 
+    /// Only snapshots make a state in memory durable.
+    fn apply_ahead(
+        &mut self,
+        entries: &[Entry],
+        is_awaited: &dyn Fn(&Entry) -> bool,
+        outcomes: &mut Vec<Option<Self::Reply>>,
+    ) -> Result<(), StorageError> {
+        if S::IN_MEMORY { self.apply(entries, is_awaited, outcomes) } else { Ok(()) }
+    }
+
     fn flush(&mut self) -> Result<(), StorageError> {
         self.state.flush().map_err(failed("flush"))?;
         self.flushed = self.applied_index();

@@ -112,7 +112,8 @@ pub trait StateMachine: Send + Sync + Sized + 'static {
     type Reply: Serialize + DeserializeOwned + Send + 'static;
 
     /// Whether the state is empty at every start. Then it need not store rows: the node restores the
-    /// newest snapshot and replays the log after it.
+    /// newest snapshot and replays the log after it. While the node's disk is slow, it also applies
+    /// what a majority has synced without waiting for that disk.
     const IN_MEMORY: bool = false;
 
     /// The [version](StateMachine#versions) of this program, from 1. Raise it in each release that

@@ -23,6 +23,10 @@ use crate::space::DiskReserve;
 use crate::start::InitialState;
 use crate::workers::{NoopObserver, Observer, Threads};
 
+/// A node applies entries ahead of its log while a write to the log takes this long. Otherwise its
+/// clients wait for two writes at most (docs/adr/0013-sick-members.md).
+const SLOW_WRITE: Duration = Duration::from_millis(10);
+
 /// The token of a cluster that was given none, as in etcd.
 pub(crate) const DEFAULT_TOKEN: &str = "etcd-cluster";
 /// The peer URL of a node that was given none, as in etcd.
@@ -305,6 +309,7 @@ impl Settings {
         let mut config = Config::new(node, incarnation);
         config.election_timeout = self.election_timeout;
         config.heartbeat_interval = self.heartbeat_interval;
+        config.apply_ahead_after = Some(SLOW_WRITE);
         config.pre_vote = self.pre_vote;
         config.limits = self.raft_limits.clone();
         config

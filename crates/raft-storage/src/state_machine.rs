@@ -58,7 +58,42 @@ pub trait RawStateMachine: Send + 'static {
         replies: &mut Vec<Option<Self::Reply>>,
     ) -> Result<(), StorageError>;
 
-    /// Makes all applied entries durable.
+    /// Like [`RawStateMachine::apply`], for entries that a quorum has synced while this node's own
+    /// disk is slow. They include no membership change.
+    ///
+    /// Readers may see the result, but no crash may leave it in the state before
+    /// [`RawStateMachine::log_synced`] has covered it: a state that is ahead of its log is taken for
+    /// a lost log. The node takes care that no snapshot is written before then.
+    ///
+    /// The machine may apply only the first entries, and pushes one item for each of those. The
+    /// rest are passed again after the next sync. The default applies none, which suits a machine
+    /// that commits to a database of its own.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`RawStateMachine::apply`].
+    fn apply_ahead(
+        &mut self,
+        _entries: &[Entry],
+        _is_awaited: &dyn Fn(&Entry) -> bool,
+        _replies: &mut Vec<Option<Self::Reply>>,
+    ) -> Result<(), StorageError> {
+        Ok(())
+    }
+
+    /// The entries up to `index` are in the log on this node's disk, so what
+    /// [`RawStateMachine::apply_ahead`] has made of them may become durable. The node calls this for
+    /// all such entries before it calls `apply` or `install` again.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Io`] if an I/O operation fails. The error is fatal.
+    fn log_synced(&mut self, _index: Index) -> Result<(), StorageError> {
+        Ok(())
+    }
+
+    /// Makes all applied entries durable, except those that wait for
+    /// [`RawStateMachine::log_synced`].
     ///
     /// # Errors
     ///
@@ -77,7 +112,8 @@ pub trait RawStateMachine: Send + 'static {
     }
 
     /// Prepares a snapshot of the current state. This must be fast, because it blocks apply. The
-    /// returned job runs on another thread while later entries are applied.
+    /// returned job runs on another thread while later entries are applied. It may leave out the
+    /// entries that wait for [`RawStateMachine::log_synced`].
     ///
     /// # Errors
     ///

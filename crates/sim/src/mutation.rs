@@ -151,11 +151,11 @@ pub const ALL: &[Mutation] = &[
     core(Core::CommitsOlderTerms, property::ELECTABLE, None),
     driver(Driver::KeepsVoteInMemory, property::ONE_VOTE, Some(&SPLIT_VOTES)),
     core(Core::OneConfirmsReads, property::LINEARIZABLE, Some(&TWO_LEADERS)),
-    core(Core::DurableStaysHigh, property::APPLIED_IS_DURABLE, Some(&ISOLATED_LEADER)),
+    core(Core::DurableStaysHigh, property::STATE_BEHIND_LOG, Some(&ISOLATED_LEADER)),
     core(Core::NoJointPhase, property::MEMBERSHIP_STEPS, Some(&INTERRUPTED_CHANGES)),
     store(Store::ExpiresByOwnClock, property::EQUAL_HASHES, Some(&SLOW_FOLLOWER)),
     core(Core::EarlyAcknowledgement, property::DURABLE_PROMISES, Some(&UNSTABLE_LEADERS)),
-    core(Core::AppliesBeforeDurable, property::APPLIED_IS_DURABLE, Some(&SLOW_FOLLOWER)),
+    core(Core::AppliesBeforeDurable, property::STATE_BEHIND_LOG, Some(&SLOW_FOLLOWER)),
     core(Core::FetchUnchecked, property::OWN_ENTRIES, None),
     core(Core::ReadJoinsRound, property::LINEARIZABLE, None),
     node(NodeBug::KeepsNoRecords, property::ELECTABLE, Some(&WIPED_DISK)),
@@ -188,6 +188,7 @@ pub const ALL: &[Mutation] = &[
     ),
     driver(Driver::ForgetsForwardsOfGonePeer, property::ACKNOWLEDGED_WRITES, Some(&FALSE_REPORTS)),
     store(Store::KeepsInterruptedEntry, property::EQUAL_HASHES, Some(&INTERRUPTED_ENTRIES)),
+    store(Store::StoresAheadOfLog, property::STATE_BEHIND_LOG, Some(&SLOW_FOLLOWER)),
 ];
 
 /// The properties that no scenario of [`ALL`] tests, each with a bug that it catches.

@@ -33,6 +33,8 @@ pub struct Journal {
     applied: SnapshotMeta,
     /// How many calls of [`idle`](RawStateMachine::idle) still have background work to do.
     pub upkeep: u64,
+    /// Whether it applies entries ahead of the log, like a state that only snapshots make durable.
+    pub applies_ahead: bool,
 }
 
 impl Journal {
@@ -41,7 +43,7 @@ impl Journal {
         let applied = read_applied(store.view().as_ref())
             .expect("read applied position")
             .unwrap_or(bootstrap);
-        Journal { store, applied, upkeep: 0 }
+        Journal { store, applied, upkeep: 0, applies_ahead: false }
     }
 
     /// All texts, with the indexes of their entries.
@@ -89,6 +91,15 @@ impl RawStateMachine for Journal {
         let applied = encode(&self.applied);
         batch.push(Mutation::Put(META, Bytes::from_static(APPLIED), applied));
         self.store.commit(batch)
+    }
+
+    fn apply_ahead(
+        &mut self,
+        entries: &[Entry],
+        is_awaited: &dyn Fn(&Entry) -> bool,
+        replies: &mut Vec<Option<Reply>>,
+    ) -> Result<(), StorageError> {
+        if self.applies_ahead { self.apply(entries, is_awaited, replies) } else { Ok(()) }
     }
 
     fn flush(&mut self) -> Result<(), StorageError> {

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use balsa_raft_core::Status;
+
 use super::{Client, Maintenance};
 use crate::error::Error;
 
@@ -12,10 +14,9 @@ use tokio::time::Instant;
 /// releases them, is taken each time the free space has shrunk by this many bytes.
 const MAX_KEPT_BYTES: u64 = 1 << 30;
 
-/// How long to wait for a snapshot. If it takes longer, the next one frees the space.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often to poll whether the snapshot is complete.
-const SNAPSHOT_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How long to wait for the log or for a snapshot. If that takes longer, the space is freed later.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Maintenance<'_> {
     /// Frees the disk space that this node's state uses for overwritten, deleted and compacted
@@ -43,6 +44,10 @@ impl Maintenance<'_> {
 impl Client {
     async fn defragment_state(&self) -> Result<(), Error> {
         let inner = &self.inner;
+        // Deletes that were applied ahead of a slow log are not in the store yet.
+        let applied = inner.replica.status().applied;
+        self.wait_until(|status| status.durable >= applied).await;
+
         let before_bytes = inner.store.size_bytes();
         let mut free_before = self.free_for_compactions().await;
 
@@ -92,18 +97,20 @@ impl Client {
     /// Takes a snapshot and waits for it. It replaces the previous snapshot, which pins files that
     /// the state no longer uses.
     async fn renew_snapshot(&self) {
-        let replica = &self.inner.replica;
-        let start = Instant::now();
         if !self.inner.replica.space().has_room_for_flush() {
             return;
         }
 
-        replica.reclaim_space(true);
-        while replica.status().takes_snapshot
-            && !replica.has_ended()
-            && start.elapsed() < SNAPSHOT_TIMEOUT
-        {
-            self.inner.runtime.sleep(SNAPSHOT_POLL_INTERVAL).await;
+        self.inner.replica.reclaim_space(true);
+        self.wait_until(|status| !status.takes_snapshot).await;
+    }
+
+    /// Waits until the replica's status meets a condition, for at most [`WAIT_TIMEOUT`].
+    async fn wait_until(&self, is_met: impl Fn(&Status) -> bool) {
+        let replica = &self.inner.replica;
+        let start = Instant::now();
+        while !is_met(&replica.status()) && !replica.has_ended() && start.elapsed() < WAIT_TIMEOUT {
+            self.inner.runtime.sleep(POLL_INTERVAL).await;
         }
     }
 }

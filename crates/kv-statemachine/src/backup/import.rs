@@ -129,7 +129,7 @@ fn import_as(
         meta::raise_format(&mut writer.overlay, FORMAT_WITH_STANDBY)?;
         meta::write_standby(&mut writer.overlay, standby.as_ref());
     }
-    writer.commit(|_| {})?;
+    writer.commit()?;
 
     let mut machine = KvStateMachine::open(Arc::clone(&store), bootstrap)?;
 
@@ -250,7 +250,7 @@ impl Importer<'_> {
     /// Runs after the history is imported, because old versions refer to leases that no longer
     /// exist. Returns the number of keys whose lease is missing.
     fn attach_keys_to_leases(&mut self) -> Result<u64, StorageError> {
-        self.writer.commit(|_| {})?;
+        self.writer.commit()?;
 
         let view = self.store.view();
         let mut missing = 0;

@@ -17,10 +17,11 @@
 //! The command is still atomic. Readers and snapshots get only states between two commands, and a
 //! state that a crash leaves with changes beyond its revision is [rolled back](roll_back).
 
+use std::io;
 use std::sync::Arc;
 
 use balsa_raft_core::Position;
-use balsa_raft_storage::{Mutation, Order, StateStore, StorageError};
+use balsa_raft_storage::{Order, StateStore, StorageError};
 use bytes::Bytes;
 
 use crate::machine::activity::Activity;
@@ -46,6 +47,8 @@ pub(crate) struct Writer {
     store: Arc<dyn StateStore>,
     /// The writer is full once its uncommitted rows take more memory than this, in bytes.
     pub commit_bytes: usize,
+    /// Whether the commands are ahead of the log, so that the store must not get their rows.
+    pub is_ahead: bool,
     pub overlay: Overlay,
     pub counts: KeyCounts,
     /// The position of the last finished entry.
@@ -98,6 +101,7 @@ impl Writer {
         Writer {
             store,
             commit_bytes: COMMIT_BYTES,
+            is_ahead: false,
             overlay,
             counts,
             position,
@@ -126,11 +130,16 @@ impl Writer {
         self.overlay.memory_bytes() > self.commit_bytes
     }
 
-    /// Commits the rows written so far. `inspect` sees the batch first.
-    pub fn commit(&mut self, inspect: impl FnOnce(&[Mutation])) -> Result<(), StorageError> {
+    /// Commits the rows written so far.
+    pub fn commit(&mut self) -> Result<(), StorageError> {
+        self.prepare_commit();
+        self.overlay.commit(self.store.as_ref())
+    }
+
+    /// Completes the rows in the overlay, so that they can be committed between two commands.
+    pub fn prepare_commit(&mut self) {
         self.live = self.overlay.live;
         self.write_totals();
-        self.overlay.commit(self.store.as_ref(), inspect)
     }
 
     /// Writes the rows that every commit must have up to date.
@@ -143,10 +152,14 @@ impl Writer {
     }
 
     /// Commits if the writer is full. Whatever the current command has written so far must be
-    /// something that [`roll_back`] can undo.
+    /// something that [`roll_back`] can undo. A writer that is ahead of the log fails instead.
     pub fn commit_if_full(&mut self) -> Result<(), StorageError> {
         if !self.is_full() {
             return Ok(());
+        }
+        if self.is_ahead {
+            let source = io::ErrorKind::WouldBlock.into();
+            return Err(StorageError::io("commit", "a command that is ahead of the log", source));
         }
         self.write_totals();
         self.overlay.commit_part(self.store.as_ref())
@@ -280,12 +293,12 @@ pub(crate) fn roll_back(store: &dyn StateStore, revision: i64) -> Result<(), Sto
         undo(&mut overlay, change, ended)?;
 
         if overlay.memory_bytes() > COMMIT_BYTES {
-            overlay.commit(store, |_| {})?;
+            overlay.commit(store)?;
         }
     }
 
     if overlay.memory_bytes() > 0 {
-        overlay.commit(store, |_| {})?;
+        overlay.commit(store)?;
     }
     Ok(())
 }

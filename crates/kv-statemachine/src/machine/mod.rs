@@ -30,10 +30,13 @@ use crate::mvcc::counts::KeyCounts;
 use crate::mvcc::live::LiveBytes;
 use crate::mvcc::overlay::{Overlay, RowCache};
 use crate::mvcc::rows::KEYSPACE_NAMES;
+use crate::mvcc::unsynced::UnsyncedCommits;
 use crate::read::view::KvView;
 use crate::state::auth::AuthState;
 use crate::state::meta::{self, AppliedState};
+use crate::types::error::KvError;
 use crate::types::limits::{APPLY_READ_BYTES, COMMIT_BYTES};
+use crate::types::response::Response;
 
 /// The default number of changes that each batch examines for a pending compaction.
 const REMOVAL_PACE: u32 = 16;
@@ -45,13 +48,16 @@ const IDLE_FACTOR: usize = 16;
 ///
 /// Each batch of entries becomes one commit, an atomic write to the store, or several commits if
 /// its changes are large. Every commit records the last entry that it completes. [`KvReader`]s see
-/// only states between two entries.
+/// only states between two entries. The commits of entries that are applied ahead of the log stay in
+/// memory until the log is synced.
 pub struct KvStateMachine {
     store: Arc<dyn StateStore>,
     /// The last applied position, and the membership as of it.
     applied: SnapshotMeta,
     /// The state after the last commit.
     current: KvView,
+    /// The commits in `current` that the store does not have yet.
+    unsynced: UnsyncedCommits,
     reader: KvReader,
     /// A cache of recently written rows, which the next commands often need.
     recent: RowCache,
@@ -94,7 +100,7 @@ impl KvStateMachine {
         if AppliedState::read(view.as_ref())?.is_none() {
             let mut overlay = Overlay::new(view, RowCache::default());
             meta::initialize(&mut overlay, &bootstrap);
-            overlay.commit(store.as_ref(), |_| {})?;
+            overlay.commit(store.as_ref())?;
         }
 
         let (applied, current) = load(store.as_ref())?;
@@ -109,6 +115,7 @@ impl KvStateMachine {
             store,
             applied,
             current,
+            unsynced: UnsyncedCommits::default(),
             reader,
             recent,
             removal_pace,
@@ -163,21 +170,114 @@ impl KvStateMachine {
 
     /// Returns a writer on top of the current state. This takes the row cache out of `self`, and
     /// [`KvStateMachine::commit`] puts it back.
-    fn writer(&mut self) -> Writer {
+    fn writer(&mut self, is_ahead: bool) -> Writer {
         let recent = std::mem::take(&mut self.recent);
         let mut writer = self.current.writer(Arc::clone(&self.store), recent);
         writer.commit_bytes = self.commit_bytes;
+        writer.is_ahead = is_ahead;
+        planted!(StoresAheadOfLog, writer.is_ahead = false);
         writer
     }
 
-    /// Commits the entries that have these replies, and returns the time. The commit's duration is
-    /// added to the slowest command, which has most likely written most of the rows.
+    /// Applies the entries. If they are ahead of the log, it stops where memory would run out.
+    fn apply_entries(
+        &mut self,
+        entries: &[Entry],
+        is_ahead: bool,
+        is_awaited: &dyn Fn(&Entry) -> bool,
+        replies: &mut Vec<Option<Reply>>,
+    ) -> Result<(), StorageError> {
+        let mut rest = entries;
+        while !rest.is_empty() && !self.unsynced.is_full() {
+            let mut writer = self.writer(is_ahead);
+            let uncommitted = replies.len();
+            let mut start = (self.clock)();
+
+            while let Some(entry) = rest.split_off_first() {
+                let compact_revision = writer.compact_revision;
+                let outcome = match self.execute(&mut writer, entry, entries, is_awaited) {
+                    // The entry needs several commits, so it has to wait for the log.
+                    Err(_) if writer.is_ahead && writer.is_full() => {
+                        replies.truncate(uncommitted);
+                        self.forget_uncommitted();
+                        return Ok(());
+                    }
+                    outcome => outcome?,
+                };
+                if writer.compact_revision != compact_revision {
+                    self.compactions.push_back((writer.compact_revision, start));
+                }
+
+                // A single entry is timed together with its commit.
+                let now = if entries.len() > 1 { (self.clock)() } else { start };
+                let took = now - start;
+                replies.push(outcome.map(|outcome| Reply { took, ..Reply::new(outcome) }));
+                start = now;
+                if writer.is_full() {
+                    break;
+                }
+            }
+
+            self.commit_entries(writer, &mut replies[uncommitted..], start)?;
+        }
+        Ok(())
+    }
+
+    /// Executes an entry, and returns the outcome if it is a command. Only a planted bug looks at the
+    /// rest of its batch.
+    fn execute(
+        &mut self,
+        writer: &mut Writer,
+        entry: &Entry,
+        _batch: &[Entry],
+        is_awaited: &dyn Fn(&Entry) -> bool,
+    ) -> Result<Option<Result<Response, KvError>>, StorageError> {
+        advance(&mut self.applied, entry);
+        let executor =
+            Executor { applied: &self.applied, report: &|event| self.reader.report(event) };
+
+        let outcome = match entry.kind {
+            EntryKind::COMMAND => match codec::decode(entry)? {
+                Ok((caller, operation)) => {
+                    planted!(ChecksOnlyBeforeProposing, let caller = caller.into_node());
+                    planted!(ChecksOnlyOuterTxn, let caller = writer.trust(caller, &operation));
+                    planted!(AcceptsOldAuthRevision, let caller = caller.without_revision());
+                    planted!(ExpiresByOwnClock, let operation = operation.expired_in(_batch));
+                    planted!(ObeysExpiryOfEarlierTerm, let operation = operation.in_term_of(entry));
+                    planted!(ObeysExpiryOfEarlierGrant, let operation = writer.regrant(operation));
+                    let reads = ResponseReads::new(is_awaited(entry), self.read_bytes);
+                    Some(executor.execute(writer, &caller, operation, reads)?)
+                }
+                Err(error) => Some(Err(error)),
+            },
+            EntryKind::MEMBERSHIP => {
+                meta::change_membership(&mut writer.overlay, &self.applied.membership)?;
+                executor.remove_alarms_of_former_members(writer);
+                None
+            }
+            EntryKind::NOOP => None,
+            _ => return Err(codec::unknown(entry, "entries of this kind are")),
+        };
+
+        writer.position = self.applied.position;
+        Ok(outcome)
+    }
+
+    /// Returns to the last commit, after a writer was dropped. It has changed no membership.
+    fn forget_uncommitted(&mut self) {
+        self.applied.position = self.current.applied();
+        let compact_revision = self.current.compact_revision();
+        self.compactions.retain(|(revision, _)| *revision <= compact_revision);
+    }
+
+    /// Commits the entries that have these replies. The commit's duration is added to the slowest
+    /// command, which has most likely written most of the rows.
     fn commit_entries(
         &mut self,
         writer: Writer,
         replies: &mut [Option<Reply>],
         start: Duration,
-    ) -> Result<Duration, StorageError> {
+    ) -> Result<(), StorageError> {
         // A deferred response may be read at a revision that a later entry of this batch compacts.
         // The view after this commit must still have that history.
         let has_compacted = writer.compact_revision != self.current.compact_revision();
@@ -190,12 +290,10 @@ impl KvStateMachine {
             reply.view = Some(Box::new(self.current.clone()));
         }
 
-        let now = (self.clock)();
-
         if let Some(slowest) = replies.iter_mut().flatten().max_by_key(|reply| reply.took) {
-            slowest.took += now - start;
+            slowest.took += (self.clock)() - start;
         }
-        Ok(now)
+        Ok(())
     }
 
     /// Commits the writer's changes and publishes the new state to readers. Also continues removing
@@ -205,13 +303,20 @@ impl KvStateMachine {
             remove_compacted(&mut writer, max_examined)?;
         }
 
-        let mut changes = Vec::new();
-        writer.commit(|batch| changes = self.reader.watch_hub().offer(batch))?;
-
+        writer.prepare_commit();
         let applied = writer.applied();
-        let Writer { overlay, counts, alarms, leases, auth, standby, activity, .. } = writer;
+        let Writer { overlay, is_ahead, counts, alarms, leases, auth, standby, activity, .. } =
+            writer;
 
-        let (view, recent) = overlay.into_committed();
+        let (batch, recent) = overlay.into_batch();
+        let changes = self.reader.watch_hub().offer(&batch);
+        if is_ahead {
+            self.unsynced.push(applied.position.index, batch);
+        } else {
+            self.store.commit(batch)?;
+        }
+
+        let view = self.unsynced.on_top_of(self.store.view());
         self.recent = recent;
         self.reader.add_activity(activity);
 
@@ -261,61 +366,28 @@ impl RawStateMachine for KvStateMachine {
         is_awaited: &dyn Fn(&Entry) -> bool,
         replies: &mut Vec<Option<Reply>>,
     ) -> Result<(), StorageError> {
-        if entries.is_empty() {
-            return Ok(());
+        assert!(self.unsynced.is_empty(), "the entries before a synced one are synced");
+        self.apply_entries(entries, false, is_awaited, replies)
+    }
+
+    fn apply_ahead(
+        &mut self,
+        entries: &[Entry],
+        is_awaited: &dyn Fn(&Entry) -> bool,
+        replies: &mut Vec<Option<Reply>>,
+    ) -> Result<(), StorageError> {
+        self.apply_entries(entries, true, is_awaited, replies)
+    }
+
+    fn log_synced(&mut self, index: Index) -> Result<(), StorageError> {
+        while let Some(batch) = self.unsynced.pop(index) {
+            self.store.commit(batch)?;
         }
 
-        let mut writer = self.writer();
-        let mut uncommitted = replies.len();
-        let mut start = (self.clock)();
-
-        for entry in entries {
-            if writer.is_full() {
-                start = self.commit_entries(writer, &mut replies[uncommitted..], start)?;
-                writer = self.writer();
-                uncommitted = replies.len();
-            }
-
-            let compact_revision = writer.compact_revision;
-            advance(&mut self.applied, entry);
-            let executor =
-                Executor { applied: &self.applied, report: &|event| self.reader.report(event) };
-
-            let outcome = match entry.kind {
-                EntryKind::COMMAND => match codec::decode(entry)? {
-                    Ok((caller, operation)) => {
-                        planted!(ChecksOnlyBeforeProposing, let caller = caller.into_node());
-                        planted!(ChecksOnlyOuterTxn, let caller = writer.trust(caller, &operation));
-                        planted!(AcceptsOldAuthRevision, let caller = caller.without_revision());
-                        planted!(ExpiresByOwnClock, let operation = operation.expired_in(entries));
-                        planted!(ObeysExpiryOfEarlierTerm, let operation = operation.in_term_of(entry));
-                        planted!(ObeysExpiryOfEarlierGrant, let operation = writer.regrant(operation));
-                        let reads = ResponseReads::new(is_awaited(entry), self.read_bytes);
-                        Some(executor.execute(&mut writer, &caller, operation, reads)?)
-                    }
-                    Err(error) => Some(Err(error)),
-                },
-                EntryKind::MEMBERSHIP => {
-                    meta::change_membership(&mut writer.overlay, &self.applied.membership)?;
-                    executor.remove_alarms_of_former_members(&mut writer);
-                    None
-                }
-                EntryKind::NOOP => None,
-                _ => return Err(codec::unknown(entry, "entries of this kind are")),
-            };
-
-            writer.position = self.applied.position;
-            if writer.compact_revision != compact_revision {
-                self.compactions.push_back((writer.compact_revision, start));
-            }
-
-            // A single entry is timed together with its commit.
-            let now = if entries.len() > 1 { (self.clock)() } else { start };
-            replies.push(outcome.map(|outcome| Reply { took: now - start, ..Reply::new(outcome) }));
-            start = now;
-        }
-
-        self.commit_entries(writer, &mut replies[uncommitted..], start).map(drop)
+        // The old view has the same rows, but keeps the store from freeing those that are deleted.
+        self.current.view = self.unsynced.on_top_of(self.store.view());
+        self.reader.publish(&self.current, Vec::new());
+        Ok(())
     }
 
     fn flush(&mut self) -> Result<(), StorageError> {
@@ -327,10 +399,11 @@ impl RawStateMachine for KvStateMachine {
         if self.current.is_compaction_finished() {
             return Ok(false);
         }
-        if !self.may_remove(self.current.compact_revision()) {
+        if !self.may_remove(self.current.compact_revision()) || self.unsynced.is_full() {
             return Ok(true);
         }
-        let writer = self.writer();
+        // Commits reach the store in order.
+        let writer = self.writer(!self.unsynced.is_empty());
         self.commit(writer, self.removal_pace * IDLE_FACTOR)?;
         Ok(!self.current.is_compaction_finished())
     }

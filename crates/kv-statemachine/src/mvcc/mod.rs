@@ -61,3 +61,4 @@ pub(crate) mod pages;
 pub(crate) mod range;
 pub(crate) mod rows;
 pub(crate) mod snapshot;
+pub(crate) mod unsynced;

@@ -30,7 +30,7 @@ pub(crate) struct Overlay {
 
 /// The memory that a changed row takes beyond its key and value, in bytes: its place in the map and
 /// in the batch, and its allocations.
-const CHANGE_OVERHEAD: usize = 256;
+pub(super) const CHANGE_OVERHEAD: usize = 256;
 
 impl Overlay {
     pub fn new(base: Arc<dyn StateView>, recent: RowCache) -> Overlay {
@@ -66,16 +66,9 @@ impl Overlay {
         self.changed[usize::from(space.0)].insert(key, None);
     }
 
-    /// Commits the changes as one atomic batch, and continues on top of the result. `inspect` sees
-    /// the batch first, ordered by keyspace and key.
-    pub fn commit(
-        &mut self,
-        store: &dyn StateStore,
-        inspect: impl FnOnce(&[Mutation]),
-    ) -> Result<(), StorageError> {
-        let batch = self.take_batch();
-        inspect(&batch);
-        store.commit(batch)?;
+    /// Commits the changes as one atomic batch, and continues on top of the result.
+    pub fn commit(&mut self, store: &dyn StateStore) -> Result<(), StorageError> {
+        store.commit(self.take_batch())?;
         self.base = store.view();
         Ok(())
     }
@@ -85,6 +78,11 @@ impl Overlay {
         store.commit_part(self.take_batch())?;
         self.base = store.view();
         Ok(())
+    }
+
+    /// Returns the changes, ordered by keyspace and key, and the row cache as it is after them.
+    pub fn into_batch(mut self) -> (Vec<Mutation>, RowCache) {
+        (self.take_batch(), self.recent)
     }
 
     /// Takes the changes out, and updates the row cache with them.
@@ -101,11 +99,6 @@ impl Overlay {
             }));
         }
         batch
-    }
-
-    /// Returns the state and the row cache as of the last commit.
-    pub fn into_committed(self) -> (Arc<dyn StateView>, RowCache) {
-        (self.base, self.recent)
     }
 }
 
@@ -133,15 +126,18 @@ impl StateView for Overlay {
             return Box::new(std::iter::empty());
         }
 
-        let base = self.base.scan(space, start, end, order);
         let changed = self.changed[usize::from(space.0)].range(start, end);
-        let changed: ChangeScan<'a> = match order {
-            Order::Ascending => changed,
-            Order::Descending => Box::new(changed.rev()),
-        };
-
-        Box::new(MergedScan { base: base.peekable(), changed: changed.peekable(), order })
+        merge(self.base.scan(space, start, end, order), changed, order)
     }
+}
+
+/// Merges a scan in `order` with changed rows, which are ascending.
+pub(super) fn merge<'a>(base: Scan<'a>, changed: ChangeScan<'a>, order: Order) -> Scan<'a> {
+    let changed: ChangeScan<'a> = match order {
+        Order::Ascending => changed,
+        Order::Descending => Box::new(changed.rev()),
+    };
+    Box::new(MergedScan { base: base.peekable(), changed: changed.peekable(), order })
 }
 
 /// A key and its new value; `None` is a tombstone.
@@ -214,7 +210,8 @@ impl ChangedRows {
 }
 
 /// A scan over changed rows.
-type ChangeScan<'a> = Box<dyn DoubleEndedIterator<Item = (&'a Bytes, &'a Option<Bytes>)> + 'a>;
+pub(super) type ChangeScan<'a> =
+    Box<dyn DoubleEndedIterator<Item = (&'a Bytes, &'a Option<Bytes>)> + 'a>;
 
 /// Merges two scans. If both contain a key, the change wins.
 struct MergedScan<'a> {

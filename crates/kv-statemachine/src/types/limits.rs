@@ -64,6 +64,9 @@ pub const CHANGED_ROW_OVERHEAD: u64 = 288;
 /// middle of a command.
 pub const COMMIT_BYTES: usize = 4 << 20;
 
+/// Entries are applied ahead of a slow log until their rows take this much memory, in bytes.
+pub const UNSYNCED_BYTES: usize = 4 * COMMIT_BYTES;
+
 /// A compaction step ends once the keys in the examined changes add up to this many bytes. Every
 /// committed batch includes one step. The batch's other rows usually total at most
 /// [`COMMIT_BYTES`] and contain each key at least twice, so removal outpaces writes.

@@ -1,7 +1,7 @@
 //! Replicas that apply the same log are identical.
 
 use balsa_kv_statemachine::{KvView, LeaseId, Revision};
-use balsa_raft_core::{Entry, EntryKind, Random};
+use balsa_raft_core::{Entry, EntryKind, Index, Random};
 use balsa_raft_storage::{RawStateMachine, StateStore};
 use bytes::Bytes;
 
@@ -82,6 +82,57 @@ fn compare_replicas(seeds: u64) {
         assert_eq!(batched.key_count(), single.key_count(), "seed {seed}");
         assert_eq!(batched.keyspace_bytes(), single.keyspace_bytes(), "seed {seed}");
     }
+}
+
+/// A replica with a slow log applies entries ahead of it, as far as it agrees to. Its readers see the
+/// same states as those of any other replica, while its store never gets ahead of the log.
+#[test]
+fn entries_applied_ahead_of_the_log_are_visible_but_not_stored() {
+    let mut declined = 0;
+    for seed in 0..40 {
+        let mut rng = Random::new(seed);
+        let log = random_log(&mut rng, 120);
+        let mut single = Node::new();
+        let mut expected = Vec::new();
+        let mut hashes = vec![single.view().state_hash().unwrap()];
+        for entry in &log {
+            expected.extend(single.apply(std::slice::from_ref(entry)).unwrap());
+            hashes.push(single.view().state_hash().unwrap());
+        }
+
+        let mut slow = Node::new();
+        slow.machine.set_commit_bytes(rng.below(4) as usize * 2000);
+        let mut replies = Vec::new();
+        let mut synced = 0;
+        while synced < log.len() {
+            let applied = replies.len();
+            let batch = &log[applied..log.len().min(applied + rng.below(6) as usize)];
+            replies.extend(slow.apply_ahead(batch));
+            declined += applied + batch.len() - replies.len();
+            assert_eq!(slow.index().0 as usize, replies.len(), "seed {seed}");
+
+            if rng.one_in(3) {
+                slow.idle();
+            }
+            if rng.one_in(2) {
+                synced = log.len().min(synced + rng.below(9) as usize);
+                slow.machine.log_synced(Index(synced as u64)).unwrap();
+                if synced > replies.len() {
+                    replies.extend(slow.apply(&log[replies.len()..synced]).unwrap());
+                }
+            }
+
+            slow.machine.flush().unwrap();
+            assert!(slow.machine.durable().unwrap().0 as usize <= synced, "seed {seed}");
+            assert_eq!(slow.view().state_hash().unwrap(), hashes[replies.len()], "seed {seed}");
+        }
+
+        assert_eq!(replies, expected, "seed {seed}");
+        single.finish_compaction();
+        slow.finish_compaction();
+        assert_eq!(slow.rows(), single.rows(), "seed {seed}");
+    }
+    assert!(declined > 0, "no entry was too large to be applied ahead");
 }
 
 /// With small commits, many of them end in the middle of an entry. A replica that starts from any

@@ -136,12 +136,14 @@ impl Node {
         let mut replies = Vec::new();
         self.machine.apply(entries, is_awaited, &mut replies)?;
         assert_eq!(replies.len(), entries.len(), "one item for each entry");
-        for (entry, reply) in entries.iter().zip(&mut replies) {
-            if let Some(reply) = reply {
-                reply.complete(entry).expect("read deferred response");
-            }
-        }
-        Ok(replies)
+        Ok(completed(entries, replies))
+    }
+
+    /// Applies the first of these entries ahead of the log, as many as the state machine agrees to.
+    pub fn apply_ahead(&mut self, entries: &[Entry]) -> Vec<Option<Reply>> {
+        let mut replies = Vec::new();
+        self.machine.apply_ahead(entries, &|_| true, &mut replies).expect("access in-memory store");
+        completed(entries, replies)
     }
 
     /// Applies one command.
@@ -211,6 +213,16 @@ impl Node {
         sink.finish(covered)?;
         to.machine.install(snapshots.open_newest()?.as_mut())
     }
+}
+
+/// The replies to these entries, with their deferred responses read.
+fn completed(entries: &[Entry], mut replies: Vec<Option<Reply>>) -> Vec<Option<Reply>> {
+    for (entry, reply) in entries.iter().zip(&mut replies) {
+        if let Some(reply) = reply {
+            reply.complete(entry).expect("read deferred response");
+        }
+    }
+    replies
 }
 
 /// Usually fixes up a random renewal or expiry with the log index at which its lease was really

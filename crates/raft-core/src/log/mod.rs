@@ -10,6 +10,7 @@ mod tests;
 mod write;
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use crate::config::Limits;
 use crate::entry::Entry;
@@ -181,6 +182,8 @@ pub(crate) struct PendingWrites {
     persisted: WriteSeq,
     durable: Index,
     in_flight: VecDeque<PendingWrite>,
+    /// How long the disk took for the writes that were persisted last.
+    last_took: Duration,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -199,6 +202,7 @@ impl PendingWrites {
             persisted: WriteSeq(0),
             durable,
             in_flight: VecDeque::new(),
+            last_took: Duration::ZERO,
         }
     }
 
@@ -234,6 +238,7 @@ impl PendingWrites {
         }
 
         self.persisted = seq;
+        self.last_took = self.busy_for(now);
         while let Some(write) = self.in_flight.front().filter(|write| write.seq <= seq) {
             self.durable = self.durable.max(write.reaches.unwrap_or(self.durable));
             self.in_flight.pop_front();
@@ -249,6 +254,7 @@ impl PendingWrites {
     fn renumber(&mut self) -> WriteSeq {
         let base = std::mem::take(&mut self.persisted);
         self.issued = self.issued.relative_to(base);
+        self.last_took = Duration::ZERO;
         for write in &mut self.in_flight {
             write.seq = write.seq.relative_to(base);
             write.issued_at = Time(0);
@@ -274,6 +280,15 @@ impl PendingWrites {
     /// When the disk started on the oldest in-flight write.
     pub(crate) fn oldest_issued_at(&self) -> Option<Time> {
         self.in_flight.front().map(|write| write.issued_at)
+    }
+
+    /// How long a write takes: as long as the last one, or as the current one has taken so far.
+    pub(crate) fn write_time(&self, now: Time) -> Duration {
+        self.last_took.max(self.busy_for(now))
+    }
+
+    fn busy_for(&self, now: Time) -> Duration {
+        self.oldest_issued_at().map_or(Duration::ZERO, |issued_at| now.since(issued_at))
     }
 }
 

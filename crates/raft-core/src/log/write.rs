@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::summary::SnapshotMeta;
-use crate::entry::Entry;
+use crate::entry::{Entry, EntryList};
 use crate::types::{HardState, NodeId, TransferId, WriteSeq};
 
 /// A write in the ordered stream of writes to the log's disk.
@@ -43,13 +43,7 @@ impl fmt::Display for WriteOp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             WriteOp::HardState(hard_state) => write!(f, "hard state {hard_state}"),
-            WriteOp::Append(entries) => {
-                f.write_str("append [")?;
-                for (i, entry) in entries.iter().enumerate() {
-                    write!(f, "{}{entry}", if i == 0 { "" } else { ", " })?;
-                }
-                f.write_str("]")
-            }
+            WriteOp::Append(entries) => write!(f, "append {}", EntryList(entries)),
             WriteOp::Purge(meta) => write!(f, "purge through {}", meta.position),
             WriteOp::Install { from, id, meta } => write!(f, "install {meta} from {from} id {id}"),
         }

@@ -30,9 +30,13 @@ impl Fixture {
 
     /// A worker whose state machine has background work for this many idle runs.
     fn with_background_work(upkeep: u64) -> Fixture {
+        Fixture::with_machine(|machine| machine.upkeep = upkeep)
+    }
+
+    fn with_machine(configure: impl FnOnce(&mut Journal)) -> Fixture {
         let bootstrap = SnapshotMeta::bootstrap(Membership::from_voters([NODE]));
         let mut stores = Disks::new(1, bootstrap).open();
-        stores.machine.upkeep = upkeep;
+        configure(&mut stores.machine);
         let worker = ApplyWorker::new(stores.machine, stores.snapshots, (NODE, INCARNATION));
         Fixture { worker }
     }
@@ -269,4 +273,34 @@ fn an_idle_worker_does_the_background_work_of_the_state_machine() {
     assert!(!fixture.worker.has_idle_work(&none), "all background work is done");
     fixture.worker.run(&mut waiting, &mut Output::new()).expect("run worker");
     assert!(fixture.worker.has_idle_work(&none), "new entries may need background work");
+}
+
+#[test]
+fn entries_that_a_machine_does_not_apply_ahead_wait_for_the_log() {
+    let mut fixture = Fixture::new();
+    let ahead = ApplyItem::EntriesAhead(vec![entry(1, 1, "a"), entry(1, 2, "b")]);
+    assert_eq!(fixture.run(vec![await_position(1, 1, 1), await_position(2, 1, 2), ahead]), []);
+    assert_eq!(fixture.run(vec![ApplyItem::Synced(Index(1))]), [(1, written(1, 1, "a"))]);
+
+    // Synced entries show that the earlier ones are synced too.
+    let later = ApplyItem::Entries(vec![entry(1, 3, "c")]);
+    assert_eq!(fixture.run(vec![later]), [(2, written(1, 2, "b"))]);
+    assert_eq!(fixture.worker.machine().texts().len(), 3);
+}
+
+#[test]
+fn a_snapshot_waits_for_the_log_while_clients_do_not() {
+    let mut fixture = Fixture::with_machine(|machine| machine.applies_ahead = true);
+    let ahead = |index| ApplyItem::EntriesAhead(vec![entry(1, index, "text")]);
+    let mut run = |items: Vec<ApplyItem>| {
+        let mut out = Output::new();
+        fixture.worker.run(&mut ApplyInbox { items: items.into() }, &mut out).expect("run worker");
+        (out.outgoing.responses.len(), out.snapshots.len())
+    };
+
+    assert_eq!(run(vec![await_position(1, 1, 1), ahead(1), ApplyItem::TakeSnapshot]), (1, 0));
+    assert_eq!(run(vec![await_position(2, 1, 2), ahead(2)]), (1, 0));
+    // The snapshot is prepared now, so it includes entry 2, but not entry 3.
+    assert_eq!(run(vec![ApplyItem::Synced(Index(1)), await_position(3, 1, 3), ahead(3)]), (1, 0));
+    assert_eq!(run(vec![ApplyItem::Synced(Index(2))]), (0, 1));
 }

@@ -162,6 +162,15 @@ impl<S: StateMachine> RawStateMachine for Machine<S> {
         Ok(())
     }
 
+    fn apply_ahead(
+        &mut self,
+        entries: &[Entry],
+        is_awaited: &dyn Fn(&Entry) -> bool,
+        outcomes: &mut Vec<Option<Self::Reply>>,
+    ) -> Result<(), StorageError> {
+        if S::IN_MEMORY { self.apply(entries, is_awaited, outcomes) } else { Ok(()) }
+    }
+
     fn flush(&mut self) -> Result<(), StorageError> {
         self.change(false, Applier::flush)
     }

@@ -279,7 +279,9 @@ impl Tracer {
     /// Finds the traced entries among those that are to be applied.
     fn committed(&mut self, now: SystemTime, items: &[ApplyItem], spans: &mut Vec<Span>) {
         for item in items {
-            let ApplyItem::Entries(entries) = item else { continue };
+            let (ApplyItem::Entries(entries) | ApplyItem::EntriesAhead(entries)) = item else {
+                continue;
+            };
             for entry in entries {
                 let Some(commit) = self.entries.get(&entry.position()) else { continue };
                 spans.push(commit.end(now));

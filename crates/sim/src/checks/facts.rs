@@ -8,8 +8,8 @@ use balsa_kv_statemachine::watch::{Event, WatchRequest};
 use balsa_kv_statemachine::{KvError, LeaseId, Response, StateHash, codec};
 use balsa_raft_core::testing::CommittedLog;
 use balsa_raft_core::{
-    Entry, EntryKind, HardState, Index, LogSummary, Membership, Message, NodeId, SnapshotMeta,
-    Status, Term, Time,
+    Entry, EntryKind, HardState, Index, LogSummary, Membership, Message, NodeId, Position,
+    SnapshotMeta, Status, Term, Time,
 };
 use balsa_raft_storage::{LogWrite, RecoveredLog};
 
@@ -68,6 +68,13 @@ pub enum Fact<'a> {
         node: NodeId,
         /// The entries.
         entries: &'a [Entry],
+    },
+    /// A node's state up to an entry is durable, or may become so at any time.
+    Storing {
+        /// The node.
+        node: NodeId,
+        /// The entry.
+        last: Position,
     },
     /// A snapshot replaced a node's state.
     Installed {
@@ -301,6 +308,7 @@ impl KnownState {
                 }
             }
             Fact::Purging { .. }
+            | Fact::Storing { .. }
             | Fact::Sent { .. }
             | Fact::Installed { .. }
             | Fact::Ready { .. }

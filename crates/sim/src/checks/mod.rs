@@ -40,7 +40,7 @@ pub use facts::{AppliedWrite, Disk, Fact, KnownState};
 /// The names of the properties, each with its source.
 pub(crate) mod property {
     pub const LEADER_APPEND_ONLY: &str = "leaders only append (Raft paper, figure 3)";
-    pub const APPLIED_IS_DURABLE: &str = "applied entries are on the node's own disk";
+    pub const STATE_BEHIND_LOG: &str = "a state on disk is never ahead of its log";
     pub const CHANGES_AFTER_COMMIT: &str =
         "memberships change after a commit of the leader's term (Ongaro, raft-dev 2015)";
     pub const COMMIT_QUORUM: &str =
@@ -155,7 +155,7 @@ impl Default for Checks {
             (property::COMMIT_QUORUM, Box::new(commits::CommitQuorum::default())),
             (property::ELECTABLE, Box::new(commits::ElectionRestriction::default())),
             (property::STATE_MACHINE_SAFETY, Box::new(states::StateMachineSafety::default())),
-            (property::APPLIED_IS_DURABLE, Box::new(states::applied_is_durable)),
+            (property::STATE_BEHIND_LOG, Box::new(states::state_behind_log)),
             (property::READY_STATE, Box::new(states::ReadyState::default())),
             (property::PURGE_BOUND, Box::new(states::purge_bound)),
             (property::EQUAL_HASHES, Box::new(states::EqualHashes::default())),

@@ -63,20 +63,17 @@ impl StateMachineSafety {
     }
 }
 
-/// Applied entries are on the node's own disk. Otherwise a crash could leave the state ahead of the
-/// log. Entries before the start of the log are exempt: a snapshot covers them and will replace the
-/// state.
-pub fn applied_is_durable(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
-    let Fact::Applying { node, entries } = fact else { return Ok(()) };
-    let (Some(last), Some(disk)) = (entries.last(), known.disks.get(node)) else {
-        return Ok(());
-    };
-    if last.index <= disk.log.base().index || disk.log.holds(last.position()) {
+/// The entries that a state or a snapshot stores are in the log on the node's own disk. Otherwise a
+/// crash could leave the state ahead of the log. Entries before the start of the log are exempt: a
+/// snapshot covers them and will replace the state.
+pub fn state_behind_log(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
+    let Fact::Storing { node, last } = fact else { return Ok(()) };
+    let Some(disk) = known.disks.get(node) else { return Ok(()) };
+    if last.index <= disk.log.base().index || disk.log.holds(*last) {
         return Ok(());
     }
-    let applied = last.position();
     let end = disk.log.last();
-    Err(format!("{node} applies {applied}, but the log on its disk ends at {end}"))
+    Err(format!("{node} stores its state at {last}, but the log on its disk ends at {end}"))
 }
 
 /// When a process becomes ready, its state includes every entry that the node's earlier processes
@@ -175,12 +172,13 @@ mod tests {
     }
 
     #[test]
-    fn applying_entries_that_are_not_on_disk_is_rejected() {
-        let mut history = History::new(applied_is_durable);
+    fn storing_entries_that_are_not_on_disk_is_rejected() {
+        let mut history = History::new(state_behind_log);
         let entries = [entry(1, 1, "a"), entry(1, 2, "b")];
         history.synced(1, &[LogWrite::Append(entries[..1].to_vec())]);
-        history.accepts(&Fact::Applying { node: N1, entries: &entries[..1] });
-        history.rejects(&Fact::Applying { node: N1, entries: &entries[1..] });
+        history.accepts(&Fact::Applying { node: N1, entries: &entries });
+        history.accepts(&Fact::Storing { node: N1, last: entries[0].position() });
+        history.rejects(&Fact::Storing { node: N1, last: entries[1].position() });
     }
 
     #[test]

@@ -468,7 +468,7 @@ fn steps_of_work(left: &Budget, id: NodeId, node: &Node, steps: &mut Vec<Step>) 
     if !node.batches.is_empty() {
         steps.push(Step::Apply(id));
     }
-    if node.takes_snapshot {
+    if node.can_take_snapshot() {
         steps.push(Step::TakeSnapshot(id));
     }
 

@@ -8,8 +8,8 @@
 //!
 //! On a *slow* disk a write may take any time, and a crash loses any number of the newest writes.
 //! On a fast disk a write completes before anything else happens. The state machine is likewise
-//! slow or fast. Whatever it applies is durable immediately, which is the worst case, because the
-//! log must hold everything that was ever applied.
+//! slow or fast. Whatever it applies is durable as soon as the core permits that, which is the worst
+//! case, because the log must hold everything that the state has stored.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -78,6 +78,10 @@ pub struct Node {
     /// The last index of each batch or snapshot that the state machine has yet to apply, oldest
     /// first.
     pub(super) batches: VecDeque<Index>,
+    /// The last entry that the state machine has applied, durably or not.
+    pub(super) applied: Index,
+    /// The core permits the state to be durable up to this entry.
+    pub(super) synced: Index,
     pub(super) fetches: Vec<Fetch>,
     /// A snapshot is being taken.
     pub(super) takes_snapshot: bool,
@@ -164,6 +168,8 @@ impl Node {
             disk,
             writes: VecDeque::new(),
             batches: VecDeque::new(),
+            applied: Index::ZERO,
+            synced: Index::ZERO,
             fetches: Vec::new(),
             takes_snapshot: false,
             received_snapshots: BTreeMap::new(),
@@ -250,7 +256,28 @@ impl Node {
         let inside = (&self.raft, &self.disk, &self.writes, &self.batches, &self.fetches);
         let outside =
             (self.takes_snapshot, &self.received_snapshots, &self.outgoing_snapshots, self.stopped);
-        self.fingerprint = fingerprint::compute(&(inside, outside));
+        self.fingerprint = fingerprint::compute(&(inside, outside, self.applied, self.synced));
+    }
+
+    /// Whether a snapshot is requested, and need not wait for the log.
+    pub(super) fn can_take_snapshot(&self) -> bool {
+        self.takes_snapshot && self.applied <= self.synced
+    }
+
+    /// Makes the state durable as far as the core permits.
+    fn store_state(&mut self) {
+        self.disk.applied = self.disk.applied.max(self.applied.min(self.synced));
+    }
+
+    /// Handles the core's permission to store the state up to an entry.
+    fn on_synced(&mut self, last: Position) -> Result<(), Violation> {
+        if !self.has_durable(last) {
+            let what = format!("the state may store {last}, which is not on the node's disk");
+            return Err(Violation::new(Property::StateBehindLog, what));
+        }
+        self.synced = last.index;
+        self.store_state();
+        Ok(())
     }
 
     pub(super) fn write_oldest(&mut self) {
@@ -304,7 +331,7 @@ impl EventHandler<'_> {
                 self.step(Time(0), Event::Persisted(WriteSeq(count as u64)))?;
             } else if !self.setup.slow_state && !self.node.batches.is_empty() {
                 self.apply_oldest()?;
-            } else if !self.setup.slow_state && self.node.takes_snapshot {
+            } else if !self.setup.slow_state && self.node.can_take_snapshot() {
                 self.take_snapshot()?;
             } else if !self.setup.slow_fetch && !self.node.fetches.is_empty() {
                 self.read_disk(0);
@@ -355,18 +382,22 @@ impl EventHandler<'_> {
                 self.packets.push(packet);
             }
             Effect::Apply(entries) => {
-                for entry in &entries {
-                    if !node.has_durable(entry.position()) {
-                        return Err(Violation::new(
-                            Property::AppliedIsDurable,
-                            format!("{entry} is applied but not on the node's disk"),
-                        ));
-                    }
-                }
+                entries.iter().try_for_each(|entry| node.on_synced(entry.position()))?;
                 node.batches.extend(entries.last().map(|entry| entry.index));
                 self.applied.extend(entries);
             }
-            Effect::ApplySnapshot(index) => node.batches.push_back(index),
+            Effect::ApplyAhead(entries) => {
+                node.batches.extend(entries.last().map(|entry| entry.index));
+                self.applied.extend(entries);
+            }
+            Effect::Synced(index) => {
+                let last = entry_at(&node.log, index).expect("the log has all entries");
+                node.on_synced(last.position())?;
+            }
+            Effect::ApplySnapshot(index) => {
+                node.synced = index;
+                node.batches.push_back(index);
+            }
             Effect::Fetch { id, epoch, first, last, .. } => {
                 node.fetches.push(Fetch { id, epoch, first, last, read: None });
             }
@@ -429,7 +460,8 @@ impl EventHandler<'_> {
 
     fn apply_oldest(&mut self) -> Result<(), Violation> {
         let Some(last) = self.node.batches.pop_front() else { return Ok(()) };
-        self.node.disk.applied = self.node.disk.applied.max(last);
+        self.node.applied = self.node.applied.max(last);
+        self.node.store_state();
         self.step(Time(0), Event::Applied(last))
     }
 
@@ -472,6 +504,8 @@ impl EventHandler<'_> {
         node.log = node.disk.log.clone();
         node.incarnation = Incarnation(node.incarnation.0 + 1);
         node.raft = node.disk.start(self.setup, node.incarnation)?;
+        node.applied = node.disk.applied;
+        node.synced = node.disk.applied;
 
         let found = node.disk.to_string();
         self.note(|| format!("crashes, and starts again with {found}"));
@@ -541,7 +575,7 @@ impl Disk {
     pub fn take_snapshot(&mut self) -> Result<SnapshotMeta, Violation> {
         let meta = self.summary()?.meta_at(self.applied).ok_or_else(|| {
             let what = format!("the log does not contain the applied entry {}", self.applied);
-            Violation::new(Property::AppliedIsDurable, what)
+            Violation::new(Property::StateBehindLog, what)
         })?;
         let entries = self.log.iter().take(self.applied.0 as usize).cloned().collect();
         self.snapshot = Snapshot { meta: meta.clone(), entries };

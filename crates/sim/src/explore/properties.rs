@@ -26,8 +26,8 @@ pub enum Property {
     /// An entry that a leader has committed is durable on a quorum of every active configuration
     /// (Raft paper, section 5.3).
     CommittedIsDurable,
-    /// Applied entries are on the node's own disk.
-    AppliedIsDurable,
+    /// The entries that a state stores are in the log on the node's own disk.
+    StateBehindLog,
     /// A linearizable read sees everything committed before it began (thesis, section 6.4).
     LinearizableReads,
     /// A node can restart from its own disk.
@@ -46,7 +46,7 @@ impl Property {
             Property::LeaderCompleteness => "leader completeness",
             Property::StateMachineSafety => "state machine safety",
             Property::CommittedIsDurable => "committed is durable",
-            Property::AppliedIsDurable => "applied is durable",
+            Property::StateBehindLog => "state behind log",
             Property::LinearizableReads => "linearizable reads",
             Property::StartsAgain => "nodes start again",
             Property::NoPanic => "no panic",

@@ -1,6 +1,7 @@
 //! A model-checking scenario: the nodes, the initial state, and the events that may follow.
 
 use std::fmt;
+use std::time::Duration;
 
 use balsa_raft_core::{
     Change, Config, Incarnation, LeaveMode, Limits, Membership, NodeId, Term, Time,
@@ -179,6 +180,8 @@ impl Scenario {
 
     fn config_of(&self, id: NodeId) -> Config {
         Config {
+            // Time does not pass here, so every write counts as slow.
+            apply_ahead_after: Some(Duration::ZERO),
             pre_vote: self.pre_vote,
             limits: self.limits.clone(),
             ..Config::new(id, Incarnation(1))
@@ -459,7 +462,7 @@ fn slow_work(nodes: &Nodes) -> Option<Step> {
         if !node.batches.is_empty() {
             return Some(Step::Apply(id));
         }
-        if node.takes_snapshot {
+        if node.can_take_snapshot() {
             return Some(Step::TakeSnapshot(id));
         }
 

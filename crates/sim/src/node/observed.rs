@@ -1,10 +1,11 @@
 //! Wrappers around a node's log store and state machine that record every call of interest.
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use balsa_kv_statemachine::{KvReader, KvStateMachine, Reply, StateHash};
-use balsa_raft_core::{Entry, Index, NodeId, SnapshotMeta};
+use balsa_raft_core::{Entry, Index, NodeId, Position, SnapshotMeta};
 use balsa_raft_storage::{
     LogReader, LogStore, LogWrite, RawStateMachine, RecoveredLog, SnapshotJob, SnapshotSink,
     SnapshotSource, SnapshotStore, StorageError, Validator,
@@ -30,6 +31,8 @@ pub enum Observation {
     },
     /// Entries were passed to the state machine.
     Applying(Vec<Entry>),
+    /// The state up to this entry is durable, or may become so at any time.
+    Storing(Position),
     /// A snapshot replaced the state.
     Installed(SnapshotMeta),
     /// The node has completed a snapshot of its state.
@@ -50,6 +53,7 @@ impl Observation {
                 Fact::Purging { node, last: *last, durable: *durable, snapshot: *snapshot }
             }
             Observation::Applying(entries) => Fact::Applying { node, entries },
+            Observation::Storing(last) => Fact::Storing { node, last: *last },
             Observation::Installed(meta) => Fact::Installed { node, meta },
             Observation::Hashed(index, hash) => Fact::Hashed { node, index: *index, hash: *hash },
             Observation::Ready(applied) => Fact::Ready { node, applied: *applied },
@@ -161,6 +165,8 @@ pub struct ObservedMachine {
     inner: KvStateMachine,
     observations: Observations,
     durable: DurableIndex,
+    /// The entries that were applied ahead of the log, and must not be stored yet.
+    ahead: VecDeque<Position>,
 }
 
 /// The state is hashed after each batch that ends at a multiple of this number. Nodes apply
@@ -180,12 +186,46 @@ impl ObservedMachine {
         durable: DurableIndex,
     ) -> Result<ObservedMachine, StorageError> {
         durable.set(inner.durable()?);
-        Ok(ObservedMachine { inner, observations, durable })
+        Ok(ObservedMachine { inner, observations, durable, ahead: VecDeque::new() })
     }
 
     /// A reader of the store.
     pub fn reader(&self) -> KvReader {
         self.inner.reader()
+    }
+
+    fn observe_durable(&mut self) -> Result<(), StorageError> {
+        let durable = self.inner.durable()?;
+        self.durable.set(durable);
+        self.observe_storing(durable);
+        Ok(())
+    }
+
+    /// Records that the entries up to `index` are no longer kept from the store.
+    fn observe_storing(&mut self, index: Index) {
+        let count = self.ahead.partition_point(|position| position.index <= index);
+        if let Some(last) = self.ahead.drain(..count).next_back() {
+            self.observations.add(Observation::Storing(last));
+        }
+    }
+
+    /// Completes the replies to entries that were just applied, and observes the new state.
+    fn after_apply(
+        &mut self,
+        entries: &[Entry],
+        replies: &mut [Option<Reply>],
+    ) -> Result<(), StorageError> {
+        for (entry, reply) in entries.iter().zip(replies) {
+            if let Some(reply) = reply {
+                reply.complete(entry).expect("the history of a deferred response is intact");
+            }
+        }
+
+        self.observe_durable()?;
+        match entries.last() {
+            Some(last) if last.index.0 % HASHED_INDEXES == 0 => self.hash(),
+            _ => Ok(()),
+        }
     }
 
     fn hash(&self) -> Result<(), StorageError> {
@@ -218,30 +258,43 @@ impl RawStateMachine for ObservedMachine {
         replies: &mut Vec<Option<Reply>>,
     ) -> Result<(), StorageError> {
         self.observations.add(Observation::Applying(entries.to_vec()));
+        if let Some(last) = entries.last() {
+            self.observations.add(Observation::Storing(last.position()));
+        }
         let first = replies.len();
         self.inner.apply(entries, is_awaited, replies)?;
-        for (entry, reply) in entries.iter().zip(&mut replies[first..]) {
-            if let Some(reply) = reply {
-                reply.complete(entry).expect("the history of a deferred response is intact");
-            }
-        }
+        self.after_apply(entries, &mut replies[first..])
+    }
 
-        self.durable.set(self.inner.durable()?);
-        match entries.last() {
-            Some(last) if last.index.0 % HASHED_INDEXES == 0 => self.hash(),
-            _ => Ok(()),
-        }
+    fn apply_ahead(
+        &mut self,
+        entries: &[Entry],
+        is_awaited: &dyn Fn(&Entry) -> bool,
+        replies: &mut Vec<Option<Reply>>,
+    ) -> Result<(), StorageError> {
+        let first = replies.len();
+        self.inner.apply_ahead(entries, is_awaited, replies)?;
+        let applied = &entries[..replies.len() - first];
+        self.observations.add(Observation::Applying(applied.to_vec()));
+        self.ahead.extend(applied.iter().map(Entry::position));
+        self.after_apply(applied, &mut replies[first..])
+    }
+
+    fn log_synced(&mut self, index: Index) -> Result<(), StorageError> {
+        self.observe_storing(index);
+        self.inner.log_synced(index)?;
+        self.observe_durable()
     }
 
     fn flush(&mut self) -> Result<(), StorageError> {
         self.inner.flush()?;
-        self.durable.set(self.inner.durable()?);
+        self.observe_durable()?;
         Ok(())
     }
 
     fn idle(&mut self) -> Result<bool, StorageError> {
         let has_more = self.inner.idle()?;
-        self.durable.set(self.inner.durable()?);
+        self.observe_durable()?;
         Ok(has_more)
     }
 
@@ -254,7 +307,7 @@ impl RawStateMachine for ObservedMachine {
 
     fn install(&mut self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError> {
         self.inner.install(snapshot)?;
-        self.durable.set(self.inner.durable()?);
+        self.observe_durable()?;
         self.observations.add(Observation::Installed(self.inner.applied()));
         self.hash()
     }
@@ -279,6 +332,7 @@ impl SnapshotJob for ObservedJob {
     fn run(self: Box<Self>, sink: &mut dyn SnapshotSink) -> Result<SnapshotMeta, StorageError> {
         let meta = self.inner.run(sink)?;
         self.durable.set(self.durable.get().max(meta.position.index));
+        self.observations.add(Observation::Storing(meta.position));
         self.observations.add(Observation::SnapshotTaken);
         Ok(meta)
     }

@@ -79,7 +79,7 @@ impl World {
                 self.counts.add(Counter::Purge);
                 self.trace_node(id, "purge", &format_args!("up to {last}"));
             }
-            Observation::Writing(_) | Observation::Ready(_) => {}
+            Observation::Writing(_) | Observation::Storing(_) | Observation::Ready(_) => {}
         }
     }
 

@@ -51,6 +51,7 @@ pub struct Setup {
     pub election_timeout: Duration,
     pub heartbeat_interval: Duration,
     apply_timeout: Duration,
+    apply_ahead_after: Option<Duration>,
     /// Whether pre-vote is enabled.
     pub pre_vote: bool,
     pub limits: Limits,
@@ -139,6 +140,11 @@ impl Setup {
             election_timeout,
             heartbeat_interval: Duration::from_millis(heartbeat_ms),
             apply_timeout: Duration::from_millis(apply_ms),
+            apply_ahead_after: match rng.fork("apply ahead").below(4) {
+                0 => None,
+                1 => Some(Duration::from_millis(5)),
+                _ => Some(Duration::ZERO),
+            },
             pre_vote: !rng.one_in(8),
             limits,
             driver_limits,
@@ -207,6 +213,7 @@ impl Setup {
         config.election_timeout = self.election_timeout;
         config.heartbeat_interval = self.heartbeat_interval;
         config.apply_timeout = self.apply_timeout;
+        config.apply_ahead_after = self.apply_ahead_after;
         config.pre_vote = self.pre_vote;
         config.limits = self.limits.clone();
         DriverConfig { limits: self.driver_limits.clone(), ..DriverConfig::new(config) }

@@ -33,7 +33,7 @@ fn a_counterexample_is_printed() {
     let lines = [
         "   1. n1 gets a command",
         "Message n1→n2 term 1 Append",
-        "applied is durable: 2@1 command 2 is applied but not on the node's disk",
+        "state behind log: the state may store 2@1, which is not on the node's disk",
     ];
     lines.iter().for_each(|line| assert!(path.contains(line), "{line:?} is not in\n{path}"));
 }

@@ -69,22 +69,69 @@ async fn a_leader_with_a_hanging_disk_is_replaced() {
     cluster.verify(&load.stop().await).await;
 }
 
+/// The follower's disk never completes a sync, so no request below can have waited for one.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_serves_its_clients_without_waiting_for_its_disk() {
+    let journals = TempDir::with_prefix("balsa-journals-").expect("create temp dir");
+    let env = [preload_sync_hooks(), ("SYNC_JOURNAL", journals.path().into())];
+    let mut cluster = Cluster::unstarted(3, &["--snapshot-count=20"], &env);
+    watch_markers(&mut cluster, "SYNC_HANG");
+    cluster.start_all_stable().await;
+    let leader = cluster.wait_leader().await;
+    let follower = cluster.others(leader)[0];
+    let mut connection = cluster.connection(follower);
+    let put = |key: String| PutRequest { key: key.into(), ..PutRequest::default() };
+    let get = |key: String| RangeRequest { key: key.into(), ..RangeRequest::default() };
+
+    // This write needs the follower's disk, which then has all changes of the membership too.
+    let marker = create_marker(&mut cluster, 3 - leader - follower);
+    connection.put(put("synced".into()), STEP_TIMEOUT).await.expect("two disks are a quorum");
+    fs::remove_file(marker).expect("remove the marker");
+
+    create_marker(&mut cluster, follower);
+    for number in 0..50 {
+        connection.put(put(number.to_string()), STEP_TIMEOUT).await.expect("put");
+        let found = connection.range(get(number.to_string()), STEP_TIMEOUT).await.expect("get");
+        assert_eq!(found.kvs.len(), 1);
+    }
+
+    cluster.kill().expect("kill all nodes");
+    lose_power(cluster.directory(), journals.path()).expect("simulate power loss");
+    cluster.start_all().await;
+    let found = cluster.connection(follower).range(get("49".into()), STEP_TIMEOUT).await;
+    assert_eq!(found.expect("get").kvs.len(), 1);
+}
+
 /// All nodes are killed while clients write, and lose all data that was not synced.
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_writes_survive_a_power_loss() {
-    survive_a_power_loss(100).await;
+    survive_a_power_loss(100, None).await;
+}
+
+/// One node applies entries ahead of its log all the time, and takes snapshots meanwhile.
+#[tokio::test(flavor = "multi_thread")]
+async fn acknowledged_writes_survive_a_power_loss_with_a_slow_disk() {
+    survive_a_power_loss(500, Some(30)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "makes 5,000 writes; run by `make test-long`"]
 async fn many_acknowledged_writes_survive_a_power_loss() {
-    survive_a_power_loss(5_000).await;
+    survive_a_power_loss(5_000, None).await;
+    survive_a_power_loss(5_000, Some(100)).await;
 }
 
 /// The second power loss also hits the files that the recovery from the first one has written.
-async fn survive_a_power_loss(writes: usize) {
+/// `sync_delay_ms` slows down the first node.
+async fn survive_a_power_loss(writes: usize, sync_delay_ms: Option<u32>) {
     let journals = TempDir::with_prefix("balsa-journals-").expect("create temp dir");
     let mut cluster = with_journals(journals.path());
+    if let Some(delay) = sync_delay_ms {
+        let spec = cluster.process(0).spec_mut();
+        spec.env.push(("SYNC_DELAY_MS".into(), delay.to_string().into()));
+        spec.env.push(("ETCD_SNAPSHOT_COUNT".into(), "50".into()));
+    }
+
     let mut record = Record::default();
     for name in ["first", "second"] {
         cluster.start_all().await;

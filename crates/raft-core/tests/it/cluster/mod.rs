@@ -116,6 +116,8 @@ impl Cluster {
             Effect::Persist(_) => {}
             Effect::Send(message) => self.send(message)?,
             Effect::Apply(entries) => node.batches.push_back(Batch::Entries(entries)),
+            Effect::ApplyAhead(entries) => node.batches.push_back(Batch::Ahead(entries)),
+            Effect::Synced(index) => node.batches.push_back(Batch::Synced(index)),
             Effect::ApplySnapshot(_) => node.batches.push_back(Batch::Snapshot),
             Effect::Fetch { id, epoch, first, last, max_bytes, .. } => {
                 node.fetches.push_back(Fetch { id, epoch, first, last, max_bytes });

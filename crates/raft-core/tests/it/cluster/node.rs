@@ -24,6 +24,10 @@ impl State {
 #[derive(Clone, Debug)]
 pub enum Batch {
     Entries(Vec<Entry>),
+    /// Entries that must stay in memory.
+    Ahead(Vec<Entry>),
+    /// The entries in memory may be stored up to here.
+    Synced(Index),
     /// The newest snapshot.
     Snapshot,
 }
@@ -69,7 +73,10 @@ pub struct Node {
     pub writes: VecDeque<Write>,
     /// The last write that was performed since the last start.
     pub performed: WriteSeq,
+    /// The state on its disk.
     pub state: State,
+    /// The entries that are applied on top of that state, in memory only.
+    pub ahead: Vec<Entry>,
     pub snapshot: (SnapshotMeta, State),
     /// The snapshot cannot be read for a peer.
     pub snapshot_is_damaged: bool,
@@ -96,6 +103,7 @@ impl Node {
             writes: VecDeque::new(),
             performed: WriteSeq(0),
             state: State::default(),
+            ahead: Vec::new(),
             snapshot: (base, State::default()),
             snapshot_is_damaged: false,
             received_snapshots: BTreeMap::new(),
@@ -141,6 +149,7 @@ impl Node {
         self.performed = WriteSeq(0);
         self.received_snapshots.clear();
         self.batches.clear();
+        self.ahead.clear();
         self.fetches.clear();
         self.snapshot_wanted = false;
     }
@@ -189,9 +198,13 @@ impl Node {
     pub fn apply_one(&mut self) -> Option<Index> {
         match self.batches.pop_front()? {
             Batch::Entries(entries) => self.state.applied.extend(entries),
+            Batch::Ahead(entries) => self.ahead.extend(entries),
+            Batch::Synced(index) => {
+                self.state.applied.extend(self.ahead.extract_if(.., |entry| entry.index <= index));
+            }
             Batch::Snapshot => self.state = self.snapshot.1.clone(),
         }
-        Some(self.state.index())
+        Some(self.ahead.last().map_or(self.state.index(), |entry| entry.index))
     }
 
     /// Reads the entries for the oldest fetch.

@@ -5,7 +5,7 @@
 //! command in parentheses prints nothing. A command after `!` must fail.
 //!
 //! ```text
-//! cluster nodes=3 learners=1 joining=1 pre-vote=false start=false cached-entries=1 …
+//! cluster nodes=3 learners=1 joining=1 pre-vote=false apply-ahead-after=10 start=false cached-entries=1 …
 //!                      (a joining node starts with an empty membership; `cached-entries` and the
 //!                      like are fields of `Limits`)
 //! given 1 term=2 vote=1 applied=1 1@1=a 2@2     set the disk of a node before its start
@@ -116,6 +116,7 @@ impl Runner {
         let learners: u64 = args.optional("learners")?.unwrap_or(0);
         let joining: u64 = args.optional("joining")?.unwrap_or(0);
         let pre_vote = args.optional("pre-vote")?.unwrap_or(true);
+        let apply_ahead_after = args.optional("apply-ahead-after")?.map(Duration::from_millis);
         let limits = limits(args)?;
         let start = args.optional("start")?.unwrap_or(true);
         let mut membership = Membership::from_voters((1..=voters).map(NodeId));
@@ -126,6 +127,7 @@ impl Runner {
         for id in (1..=all).map(NodeId) {
             let mut config = Config::new(id, Incarnation(0));
             config.pre_vote = pre_vote;
+            config.apply_ahead_after = apply_ahead_after;
             config.limits = limits.clone();
             let known = if id.0 <= voters + learners {
                 SnapshotMeta::bootstrap(membership.clone())

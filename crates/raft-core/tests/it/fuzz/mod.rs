@@ -93,6 +93,7 @@ impl FuzzRun {
             let base = if id.0 <= voters { initial_members.clone() } else { joiner.clone() };
             let mut config = Config::new(*id, Incarnation(0));
             (config.pre_vote, config.limits) = (pre_vote, limits.clone());
+            config.apply_ahead_after = seed.is_multiple_of(2).then_some(std::time::Duration::ZERO);
             let auto = Auto { disk: false, apply: false, fetch: false, snapshot: false };
             cluster.add(config, base, auto);
         }

@@ -100,7 +100,7 @@ impl NodeHarness {
     fn handle(&mut self, effect: Effect) {
         match effect {
             Effect::Persist(write) => self.writes.push_back(write),
-            Effect::Apply(entries) => {
+            Effect::Apply(entries) | Effect::ApplyAhead(entries) => {
                 self.batches.push_back(entries.last().expect("batches are not empty").index);
             }
             Effect::ApplySnapshot(index) => self.batches.push_back(index),
@@ -110,6 +110,7 @@ impl NodeHarness {
             Effect::TakeSnapshot => self.snapshot_wanted = true,
             Effect::SendSnapshot { to, id, .. } => self.transfers.push((to, id)),
             Effect::Send(_)
+            | Effect::Synced(_)
             | Effect::DiscardSnapshot { .. }
             | Effect::Respond { .. }
             | Effect::RoleChanged { .. }
