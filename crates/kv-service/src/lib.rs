@@ -67,6 +67,7 @@ mod service;
 mod space;
 
 pub use background::corruption::{CorruptionChecks, InconsistencyError, find_inconsistency};
+pub use balsa_raft_driver::diagnosis::{Cause, Diagnosis};
 pub use client::{
     Auth, AuthSettings, Backup, Client, ClientLimits, Cluster, Consistency, ElectionObserver,
     FormatVersions, Header, LeaseCounts, LeaseGuard, LeaseTime, LockGuard, Maintenance,

@@ -89,8 +89,8 @@ pub mod backup {
 /// Members, their status and their alarms: [`Client::cluster`] and [`Client::maintenance`].
 pub mod cluster {
     pub use balsa_kv_service::{
-        Cluster, FormatVersions, Header, InconsistencyError, LeaseCounts, Maintenance,
-        NodeActivity, NodeStatus, SpaceLimit,
+        Cause, Cluster, Diagnosis, FormatVersions, Header, InconsistencyError, LeaseCounts,
+        Maintenance, NodeActivity, NodeStatus, SpaceLimit,
     };
     pub use balsa_kv_statemachine::watch::WatchCounts;
     pub use balsa_kv_statemachine::{Activity, Alarm, AlarmKind, HashKv, StateHash};

@@ -15,6 +15,8 @@ use std::time::Duration;
 use balsa_raft_core::{Index, NodeId, PeerState, RoleName, Status};
 use balsa_raft_net::{Health, RecentHandovers};
 
+use crate::diagnosis::{is_much_longer, median};
+
 /// The time between two calls of [`Handover::check`].
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -24,10 +26,6 @@ const FIRST_CHECKS: u32 = 5;
 const MAX_DOUBLINGS: u32 = 6;
 /// Earlier handovers are forgotten after this many checks without one.
 const QUIET_CHECKS: u32 = 2 * (FIRST_CHECKS << MAX_DOUBLINGS);
-
-/// A delay is much longer than another if it is this many times as long, and longer by this margin.
-const SLOW_FACTOR: u32 = 4;
-const SLOW_MARGIN: Duration = Duration::from_millis(30);
 
 /// A member that is connected, or this node.
 #[derive(Clone, Debug, Default)]
@@ -142,16 +140,7 @@ impl Handover {
 /// The time within which a majority of the voters writes to its log.
 fn usual_sync_delay(status: &Status, members: &BTreeMap<NodeId, Member>) -> Option<Duration> {
     let voters = status.membership.voters.iter();
-    let mut delays: Vec<_> = voters.filter_map(|id| members.get(id)?.health.sync_delay).collect();
-    delays.sort();
-    delays.get(delays.len().saturating_sub(1) / 2).copied()
-}
-
-/// Whether both delays are known, and the first is much longer.
-fn is_much_longer(delay: Option<Duration>, other: Option<Duration>) -> bool {
-    delay.zip(other).is_some_and(|(delay, other)| {
-        delay > other.saturating_mul(SLOW_FACTOR) && delay - other > SLOW_MARGIN
-    })
+    median(voters.filter_map(|id| members.get(id)?.health.sync_delay))
 }
 
 impl fmt::Display for Reason {

@@ -111,6 +111,7 @@
 
 pub mod apply_worker;
 mod config;
+pub mod diagnosis;
 mod driver;
 mod error;
 pub mod fetch_worker;

@@ -320,6 +320,8 @@ pub struct MemberStatus {
     /// by their requests. Empty unless the caller has the role `root`.
     #[prost(message, repeated, tag = "19")]
     pub clients: ::prost::alloc::vec::Vec<ClientLoad>,
+    #[prost(message, optional, tag = "20")]
+    pub diagnosis: ::core::option::Option<Diagnosis>,
 }
 /// Nested message and enum types in `MemberStatus`.
 pub mod member_status {
@@ -364,6 +366,78 @@ pub mod member_status {
                 "ROLE_CANDIDATE" => Some(Self::Candidate),
                 "ROLE_LEADER" => Some(Self::Leader),
                 "ROLE_LEARNER" => Some(Self::Learner),
+                _ => None,
+            }
+        }
+    }
+}
+/// Whether a member is sick, compared with the other voters. A delay is unset if it is unknown.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Diagnosis {
+    /// Empty for a healthy member.
+    #[prost(enumeration = "diagnosis::Cause", repeated, tag = "1")]
+    pub causes: ::prost::alloc::vec::Vec<i32>,
+    /// How long a write to its log typically takes, and the median among the other voters.
+    #[prost(uint64, optional, tag = "2")]
+    pub sync_delay_us: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "3")]
+    pub usual_sync_delay_us: ::core::option::Option<u64>,
+    /// How long it needs to hear from a majority, and the median among the other voters.
+    #[prost(uint64, optional, tag = "4")]
+    pub quorum_delay_us: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "5")]
+    pub usual_quorum_delay_us: ::core::option::Option<u64>,
+    /// How long its process waits until it runs.
+    #[prost(uint64, optional, tag = "6")]
+    pub scheduling_delay_us: ::core::option::Option<u64>,
+}
+/// Nested message and enum types in `Diagnosis`.
+pub mod diagnosis {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Cause {
+        Unspecified = 0,
+        /// Its disk is too full for more data.
+        Space = 1,
+        /// It syncs its log much more slowly than the others.
+        Disk = 2,
+        /// It hears from a majority much later than the others, because its process often does not run.
+        Cpu = 3,
+        /// It hears from a majority much later than the others, although its process runs.
+        Network = 4,
+    }
+    impl Cause {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "CAUSE_UNSPECIFIED",
+                Self::Space => "CAUSE_SPACE",
+                Self::Disk => "CAUSE_DISK",
+                Self::Cpu => "CAUSE_CPU",
+                Self::Network => "CAUSE_NETWORK",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "CAUSE_UNSPECIFIED" => Some(Self::Unspecified),
+                "CAUSE_SPACE" => Some(Self::Space),
+                "CAUSE_DISK" => Some(Self::Disk),
+                "CAUSE_CPU" => Some(Self::Cpu),
+                "CAUSE_NETWORK" => Some(Self::Network),
                 _ => None,
             }
         }

@@ -5,7 +5,9 @@ use std::fs;
 use std::time::Duration;
 
 use balsa_kv_service::server::Pools;
-use balsa_kv_service::{FormatVersions, LeaseCounts, MemoryLimit, NodeActivity, NodeStatus};
+use balsa_kv_service::{
+    Cause, Diagnosis, FormatVersions, LeaseCounts, MemoryLimit, NodeActivity, NodeStatus,
+};
 use balsa_kv_statemachine::Alarm;
 use balsa_kv_statemachine::standby::StandbyState;
 use balsa_kv_statemachine::watch::WatchCounts;
@@ -74,6 +76,7 @@ pub fn set_status(registry: &Registry, status: &NodeStatus) {
     number("etcd_debugging_mvcc_keys_total", "The number of keys.", status.keys);
     set_leases(registry, &status.leases);
     set_watches(registry, &status.watches);
+    set_diagnosis(registry, &status.diagnosis);
 
     let help = "The size of the state on disk, in bytes.";
     number("etcd_mvcc_db_total_size_in_bytes", help, status.db_bytes);
@@ -163,6 +166,29 @@ pub fn set_peers(
         set_known(*peer, connections.contains_key(peer));
         let help = "1 for each member to which this member is connected.";
         set("etcd_network_active_peers", help, *peer, connections.get(peer) == Some(&true));
+    }
+}
+
+/// Sets the verdict on this member, and the delay that belongs to each cause.
+fn set_diagnosis(registry: &Registry, diagnosis: &Diagnosis) {
+    for (cause, name, delay) in [
+        (Cause::Space, "space", None),
+        (Cause::Disk, "disk", diagnosis.sync_delay),
+        (Cause::Cpu, "cpu", diagnosis.scheduling_delay),
+        (Cause::Network, "network", diagnosis.quorum_delay),
+    ] {
+        let labels = [("cause", name.to_owned())];
+        let help = "1 while this member lacks space, or its disk, CPU or network is much slower \
+                    than those of the others.";
+        let is_sick = diagnosis.causes.contains(&cause);
+        registry.gauge("balsa_member_sick", help, &labels).set(u8::from(is_sick));
+
+        if cause != Cause::Space {
+            let help = "How long this member takes to sync its log (disk), to be scheduled (cpu) \
+                        and to hear from a majority (network); NaN if unknown.";
+            let seconds = delay.map_or(f64::NAN, |delay| delay.as_secs_f64());
+            registry.gauge("balsa_member_delay_seconds", help, &labels).set(seconds);
+        }
     }
 }
 

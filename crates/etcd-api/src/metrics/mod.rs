@@ -486,7 +486,7 @@ impl Observer for Metrics {
 
 #[cfg(test)]
 mod tests {
-    use balsa_kv_service::{Header, LeaseCounts, SpaceLimit};
+    use balsa_kv_service::{Cause, Diagnosis, Header, LeaseCounts, SpaceLimit};
     use balsa_kv_statemachine::watch::WatchCounts;
     use balsa_kv_statemachine::{AlarmKind, Revision};
     use balsa_raft_core::{Index, Round, Term};
@@ -520,6 +520,12 @@ mod tests {
             free_bytes: Some(10),
             disk_limit: Some(SpaceLimit { total_bytes: 700, remaining_bytes: 6 }),
             quota_limit: Some(SpaceLimit { total_bytes: 9, remaining_bytes: 0 }),
+            diagnosis: Diagnosis {
+                causes: vec![Cause::Cpu],
+                quorum_delay: Some(Duration::from_millis(100)),
+                scheduling_delay: Some(Duration::from_millis(60)),
+                ..Diagnosis::default()
+            },
             alarms: vec![Alarm { kind: AlarmKind::NO_SPACE, member: NodeId(0x2b) }],
             waiting: 8,
             leases: LeaseCounts { existing: 3, granted: 5, renewed: 6, expired: 1 },
@@ -556,6 +562,11 @@ mod tests {
             "balsa_space_limit_bytes{limit=\"disk\"} 700",
             "balsa_space_remaining_bytes{limit=\"disk\"} 6",
             "balsa_space_remaining_bytes{limit=\"quota\"} 0",
+            "balsa_member_sick{cause=\"cpu\"} 1",
+            "balsa_member_sick{cause=\"network\"} 0",
+            "balsa_member_delay_seconds{cause=\"cpu\"} 0.06",
+            "balsa_member_delay_seconds{cause=\"network\"} 0.1",
+            "balsa_member_delay_seconds{cause=\"disk\"} NaN",
             "balsa_leases 3",
             "etcd_debugging_mvcc_watcher_total 4",
             "etcd_debugging_lease_granted_total 5",

@@ -255,6 +255,7 @@ mod tests {
             free_bytes: None,
             disk_limit: None,
             quota_limit: None,
+            diagnosis: balsa_kv_service::Diagnosis::default(),
             alarms: vec![Alarm { kind: AlarmKind::NO_SPACE, member: NodeId(2) }],
             waiting: 8,
             leases: LeaseCounts::default(),

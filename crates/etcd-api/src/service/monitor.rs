@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use balsa_kv_service::server::Backend;
-use balsa_kv_service::{Consistency, Error, NodeStatus};
+use balsa_kv_service::{Cause, Consistency, Diagnosis, Error, NodeStatus};
 use balsa_kv_statemachine::auth::RequiredPermission;
 use balsa_kv_statemachine::codec::standby::state_message;
 use balsa_kv_statemachine::{Alarm, AlarmKind, KvView, PrefixCounter, PrefixSummary, RecentWrites};
@@ -350,7 +350,7 @@ fn member_status(status: &NodeStatus, metrics: &Metrics) -> wire::MemberStatus {
 
     wire::MemberStatus {
         version: BALSA_VERSION.to_owned(),
-        uptime_us: u64::try_from(metrics.age().as_micros()).unwrap_or(u64::MAX),
+        uptime_us: micros(metrics.age()),
         role: role.into(),
         term: status.header.term.0,
         leader: status.leader.map_or(0, |leader| leader.0),
@@ -368,6 +368,24 @@ fn member_status(status: &NodeStatus, metrics: &Metrics) -> wire::MemberStatus {
         writes: Some(durations(&metrics.methods().writes)),
         log_syncs: Some(durations(metrics.log_syncs())),
         clients: metrics.clients().busiest().into_iter().map(client_load).collect(),
+        diagnosis: Some(diagnosis(&status.diagnosis)),
+    }
+}
+
+fn diagnosis(diagnosis: &Diagnosis) -> wire::Diagnosis {
+    let cause = |cause: &Cause| match cause {
+        Cause::Space => wire::diagnosis::Cause::Space,
+        Cause::Disk => wire::diagnosis::Cause::Disk,
+        Cause::Cpu => wire::diagnosis::Cause::Cpu,
+        Cause::Network => wire::diagnosis::Cause::Network,
+    };
+    wire::Diagnosis {
+        causes: diagnosis.causes.iter().map(cause).map(i32::from).collect(),
+        sync_delay_us: diagnosis.sync_delay.map(micros),
+        usual_sync_delay_us: diagnosis.usual_sync_delay.map(micros),
+        quorum_delay_us: diagnosis.quorum_delay.map(micros),
+        usual_quorum_delay_us: diagnosis.usual_quorum_delay.map(micros),
+        scheduling_delay_us: diagnosis.scheduling_delay.map(micros),
     }
 }
 
@@ -392,4 +410,8 @@ fn durations(durations: &LatencyHistogram) -> wire::Durations {
 
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }

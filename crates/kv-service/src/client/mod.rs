@@ -49,6 +49,7 @@ use balsa_kv_statemachine::{
     check_delete_range, check_put, check_txn, codec, cost_bytes,
 };
 use balsa_raft_core::{Index, NodeId, RoleName, Term};
+use balsa_raft_driver::diagnosis::Diagnosis;
 use balsa_raft_net::{Page, PeerError};
 use balsa_raft_replica::environment::{Environment, Executor};
 use balsa_raft_replica::{NotReady, Replica, ReplicaHandle};
@@ -164,6 +165,8 @@ pub struct NodeStatus {
     pub disk_limit: Option<SpaceLimit>,
     /// How far the quota is from rejecting puts; `None` if there is no quota.
     pub quota_limit: Option<SpaceLimit>,
+    /// Whether this node is sick, and why.
+    pub diagnosis: Diagnosis,
     /// The raised alarms that this node knows of.
     pub alarms: Vec<Alarm>,
     /// The number of requests in flight.
@@ -820,6 +823,7 @@ impl Maintenance<'_> {
             free_bytes: space.free_bytes,
             disk_limit: inner.disk_limit(),
             quota_limit: inner.quota_limit(),
+            diagnosis: inner.replica.diagnosis(),
             alarms: inner.alarms(&view),
             waiting: inner.replica.pending_calls(),
             leases: self.client.lease_counts(),

@@ -61,6 +61,7 @@ mod planted_bugs;
 mod readiness;
 mod reads;
 mod revision_bump;
+mod sick_members;
 mod traces;
 mod versions;
 mod watches;

@@ -1,9 +1,11 @@
-//! The decisions about sick members: whether there is a shortage, and when the leader hands over.
+//! The decisions about sick members: whether there is a shortage, when the leader hands over, and
+//! what the operator is told.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use balsa_raft_core::{Index, NodeId, Status};
+use balsa_raft_driver::diagnosis::{Cause, Measurements, diagnose};
 use balsa_raft_driver::handover::{Handover, Member, Reason};
 use balsa_raft_driver::shortage::find_shortage;
 use balsa_raft_net::{Health, Shortage};
@@ -178,4 +180,52 @@ fn repeated_handovers_back_off_on_all_members_until_a_quiet_period() {
         }
     }
     assert_eq!(next(&mut pair[0], &leader(&[0, 0]), &members), Some((5, 3, Reason::Priority)));
+}
+
+/// A report with these delays, in milliseconds.
+fn report(sync_ms: u64, quorum_ms: u64) -> Health {
+    Health { sync_delay: millis(sync_ms), quorum_delay: millis(quorum_ms), ..Health::default() }
+}
+
+fn measured(health: Health, scheduling_ms: u64) -> Measurements {
+    Measurements { health, sync_age: Duration::ZERO, scheduling_delay: millis(scheduling_ms) }
+}
+
+#[test]
+fn the_diagnosis_names_the_cause() {
+    let healthy = report(1, 1);
+    for (health, scheduling_ms, causes) in [
+        (report(30, 30), 20, &[][..]),
+        (report(100, 1), 1, &[Cause::Disk]),
+        (report(1, 100), 1, &[Cause::Network]),
+        (report(1, 100), 60, &[Cause::Cpu]),
+        (report(80, 100), 60, &[Cause::Cpu]),
+        (report(400, 100), 60, &[Cause::Disk, Cause::Cpu]),
+        (report(100, 100), 1, &[Cause::Disk, Cause::Network]),
+        (Health { is_short: true, ..report(100, 1) }, 1, &[Cause::Space, Cause::Disk]),
+    ] {
+        let own = measured(health, scheduling_ms);
+        assert_eq!(diagnose(&own, &[&healthy, &healthy]).causes, causes, "{own:?}");
+    }
+}
+
+#[test]
+fn a_member_is_slow_only_in_comparison_with_the_others() {
+    let slow = report(100, 100);
+    let own = measured(slow.clone(), 1);
+    for others in [&[][..], &[&slow, &slow], &[&report(26, 26)], &[&Health::default()]] {
+        assert_eq!(diagnose(&own, others).causes, [], "{others:?}");
+    }
+
+    // Two slow disks of three delay every write, so both must be named.
+    let diagnosis = diagnose(&own, &[&slow, &report(2, 100)]);
+    assert_eq!(diagnosis.causes, [Cause::Disk]);
+    assert_eq!((diagnosis.sync_delay, diagnosis.usual_sync_delay), (millis(100), millis(2)));
+}
+
+#[test]
+fn the_disk_of_an_idle_member_is_not_judged() {
+    let own = Measurements { sync_age: Duration::from_secs(121), ..measured(report(100, 1), 1) };
+    let diagnosis = diagnose(&own, &[&report(1, 1)]);
+    assert_eq!((diagnosis.causes, diagnosis.sync_delay), (vec![], None));
 }

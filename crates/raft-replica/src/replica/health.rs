@@ -5,6 +5,7 @@
 //!
 //!   the reports of all ──▶ the leader ──┬─▶ find_shortage      goes out with its own report
 //!                                       └─▶ Handover::check    transfers the leadership
+//!                      ──▶ each member ───▶ diagnose           for its metrics and its status
 //! ```
 //!
 //! A round trip is timed with two reports, not with a call and its response, since Raft too sends
@@ -18,6 +19,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use balsa_raft_core::{NodeId, Random, Status};
+use balsa_raft_driver::diagnosis::{Diagnosis, Measurements, diagnose};
 use balsa_raft_driver::handover::{CHECK_INTERVAL, Handover, Member};
 use balsa_raft_driver::shortage::find_shortage;
 use balsa_raft_net::async_trait::async_trait;
@@ -60,6 +62,10 @@ struct Known {
     /// Whether this node was short of space at the last update.
     was_short: bool,
     sync_delays: Samples,
+    /// When each of those was added, on this node's clock.
+    sync_times: Samples,
+    /// How late this node's reports were.
+    scheduling_delays: Samples,
     handovers: RecentHandovers,
 }
 
@@ -101,6 +107,23 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     /// enough for every write.
     pub fn shortage(&self) -> Option<Shortage> {
         self.health.shortage.borrow().clone()
+    }
+
+    /// Whether this node is sick, compared with the other voters, and why.
+    pub fn diagnosis(&self) -> Diagnosis {
+        let known = lock(&self.health.known);
+        let status = self.status();
+        let oldest_sync = known.sync_times.percentile(0).unwrap_or_default();
+        let own = Measurements {
+            health: self.own_health(&status, &known),
+            sync_age: self.health.start.elapsed().saturating_sub(oldest_sync),
+            scheduling_delay: known.scheduling_delays.percentile(75),
+        };
+
+        let members = self.connected_members(&status, &known);
+        let voters = status.membership.voters.iter().filter(|id| **id != self.member);
+        let others: Vec<_> = voters.filter_map(|id| Some(&members.get(id)?.health)).collect();
+        diagnose(&own, &others)
     }
 
     /// Decides again whether there is a shortage, or follows the leader's decision.
@@ -181,13 +204,15 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     /// a round trip includes the time for which this process did not run.
     fn reports(&self, due: Instant) -> Vec<(NodeId, ApplicationCall)> {
         let mut known = lock(&self.health.known);
+        let now = self.health.start.elapsed();
+        known.scheduling_delays.add(due.elapsed());
         if let Some(took) = lock(&self.health.longest_sync).take() {
             known.sync_delays.add(took);
+            known.sync_times.add(now);
         }
 
         let status = self.status();
         let own = Health { sent_at: due - self.health.start, ..self.own_health(&status, &known) };
-        let now = self.health.start.elapsed();
         let report = |member: &NodeId| {
             let peer = known.peers.get(member);
             let echo = peer.map(|peer| peer.health.sent_at + now.saturating_sub(peer.received_at));

@@ -1,0 +1,103 @@
+//! Tells whether a member is sick, and why (docs/adr/0013-sick-members.md).
+//!
+//! A member compares its own delays with those that the other voters report. There is no absolute
+//! limit, so if all members are equally slow, none is sick.
+
+use std::time::Duration;
+
+use balsa_raft_net::Health;
+
+/// A delay is much longer than another if it is this many times as long, and longer by this margin.
+const SLOW_FACTOR: u32 = 4;
+const SLOW_MARGIN: Duration = Duration::from_millis(30);
+
+/// Only writes measure the disk. Older measurements are ignored, or an idle member would stay sick
+/// after its disk has recovered.
+const MAX_SYNC_AGE: Duration = Duration::from_secs(120);
+
+/// What a member has measured about itself. A delay is `None` until it is known.
+#[derive(Clone, Debug, Default)]
+pub struct Measurements {
+    /// What it reports to the others.
+    pub health: Health,
+    /// The age of the oldest write that counts for [`Health::sync_delay`].
+    pub sync_age: Duration,
+    /// A high percentile of the time by which its timers are late.
+    pub scheduling_delay: Option<Duration>,
+}
+
+/// A member's condition, and the figures behind it. A delay is `None` if it is unknown.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Diagnosis {
+    /// What makes the member sick. It is empty for a healthy one.
+    pub causes: Vec<Cause>,
+    /// How long a write to its log has typically taken in the last two minutes.
+    pub sync_delay: Option<Duration>,
+    /// The median of that delay among the other voters.
+    pub usual_sync_delay: Option<Duration>,
+    /// How long it needs to hear from a majority.
+    pub quorum_delay: Option<Duration>,
+    /// The median of that delay among the other voters.
+    pub usual_quorum_delay: Option<Duration>,
+    /// How long its process waits until it runs.
+    pub scheduling_delay: Option<Duration>,
+}
+
+/// Why a member is sick.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// Its disk is too full for more data.
+    Space,
+    /// It syncs its log much more slowly than the others.
+    Disk,
+    /// It hears from a majority much later than the others, because its process often does not run.
+    Cpu,
+    /// It hears from a majority much later than the others, although its process runs.
+    Network,
+}
+
+/// Diagnoses a member, given the last reports of the other voters that it is connected to.
+pub fn diagnose(own: &Measurements, others: &[&Health]) -> Diagnosis {
+    let sync_delay = own.health.sync_delay.filter(|_| own.sync_age <= MAX_SYNC_AGE);
+    let usual_sync_delay = median(others.iter().filter_map(|other| other.sync_delay));
+    let quorum_delay = own.health.quorum_delay;
+    let usual_quorum_delay = median(others.iter().filter_map(|other| other.quorum_delay));
+    let scheduling_delay = own.scheduling_delay;
+
+    // A round trip includes the wait for a CPU at both its start and its end.
+    let waits_for_cpu =
+        scheduling_delay.map(|delay| delay.saturating_mul(SLOW_FACTOR)) >= quorum_delay;
+    let hears_late = is_much_longer(quorum_delay, usual_quorum_delay);
+    let lacks_cpu = hears_late && waits_for_cpu;
+    // A sync also seems slow if the process does not run when the disk has finished.
+    let cpu_explains_sync = lacks_cpu && !is_much_longer(sync_delay, scheduling_delay);
+
+    let checks = [
+        (Cause::Space, own.health.is_short),
+        (Cause::Disk, is_much_longer(sync_delay, usual_sync_delay) && !cpu_explains_sync),
+        (Cause::Cpu, lacks_cpu),
+        (Cause::Network, hears_late && !lacks_cpu),
+    ];
+    Diagnosis {
+        causes: checks.into_iter().filter_map(|(cause, holds)| holds.then_some(cause)).collect(),
+        sync_delay,
+        usual_sync_delay,
+        quorum_delay,
+        usual_quorum_delay,
+        scheduling_delay,
+    }
+}
+
+/// The median, or the shorter of the two delays in the middle.
+pub(crate) fn median(delays: impl Iterator<Item = Duration>) -> Option<Duration> {
+    let mut delays: Vec<_> = delays.collect();
+    delays.sort();
+    delays.get(delays.len().saturating_sub(1) / 2).copied()
+}
+
+/// Whether both delays are known, and the first is much longer.
+pub(crate) fn is_much_longer(delay: Option<Duration>, other: Option<Duration>) -> bool {
+    delay.zip(other).is_some_and(|(delay, other)| {
+        delay > other.saturating_mul(SLOW_FACTOR) && delay - other > SLOW_MARGIN
+    })
+}
