@@ -128,7 +128,7 @@ export class Cluster extends Sandbox {
     return `${this.setup.hasTls ? "https" : "http"}://127.0.0.1:${this.port(name)}`;
   }
 
-  restart(name: string) {
+  restart(name: string, ...flags: string[]) {
     const tls = [
       "--client-cert-auth",
       "--trusted-ca-file=ca.crt",
@@ -145,12 +145,25 @@ export class Cluster extends Sandbox {
       "--stop-with-stdin",
       ...(this.setup.hasTls ? tls : []),
       ...(this.setup.flags ?? []),
+      ...flags,
     ];
     this.members.set(name, this.spawn("balsa", args, name));
   }
 
   kill(name: string) {
     return kill(this.members.get(name)!, "SIGKILL");
+  }
+
+  /** Lets a member run for a fifth of the time, as a CPU quota would. Returns what ends that. */
+  throttle(name: string) {
+    const member = this.members.get(name)!;
+    let ticks = 0;
+    const timer = setInterval(() => member.kill(ticks++ % 5 ? "SIGSTOP" : "SIGCONT"), 80);
+    timer.unref();
+    return () => {
+      clearInterval(timer);
+      member.kill("SIGCONT");
+    };
   }
 
   /** Runs kvctl as `root`, and returns its output. */

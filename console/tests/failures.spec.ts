@@ -88,6 +88,28 @@ test("kvctl console moves to another member", async ({ ui, start }) => {
   await expect(ui.card("Health")).toContainText("No quorum");
 });
 
+test("a member that lacks CPU time is named until it recovers", async ({ ui, start }) => {
+  const cluster = await start();
+  await ui.open(cluster.url("n1"));
+
+  const release = cluster.throttle("n2");
+  await expect(ui.card("Health")).toContainText(
+    /n2 waits \d+ ms for a CPU, and takes [\d.]+ m?s to hear from a majority; the others take [\d.]+ ms/,
+  );
+
+  release();
+  await expect(ui.card("Health")).toContainText("Healthy");
+});
+
+test("a member without room is named, although the cluster takes puts", async ({ ui, start }) => {
+  const cluster = await start();
+  await cluster.kill("n2");
+  cluster.restart("n2", `--disk-reserve-bytes=${2 ** 50}`);
+  await ui.open(cluster.url("n1"));
+  await expect(ui.card("Health")).toContainText("n2 has no room for more data");
+  cluster.put({ key: "value" });
+});
+
 test("an alarm is explained, and can be cleared", async ({ ui, start }) => {
   const cluster = await start({ members: 1 });
   const post = (path: string, body: object) =>

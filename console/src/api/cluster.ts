@@ -48,6 +48,18 @@ export interface Status {
   quota_bytes?: string;
   free_disk_bytes?: string;
   clients?: ClientLoad[];
+  diagnosis?: Diagnosis;
+}
+
+export type Cause = "CAUSE_SPACE" | "CAUSE_DISK" | "CAUSE_CPU" | "CAUSE_NETWORK";
+
+export interface Diagnosis {
+  causes?: Cause[];
+  sync_delay_us?: string;
+  usual_sync_delay_us?: string;
+  quorum_delay_us?: string;
+  usual_quorum_delay_us?: string;
+  scheduling_delay_us?: string;
 }
 
 export interface ClientLoad {

@@ -1,7 +1,7 @@
 // Is the cluster healthy, and if not, what should the operator do?
 
-import { type Cluster, type Member, int, lagOf, nameOf } from "../api/cluster";
-import { count, duration, plural, size } from "../ui/format";
+import { type Cause, type Cluster, type Member, int, lagOf, nameOf } from "../api/cluster";
+import { count, duration, latency, plural, size } from "../ui/format";
 
 export interface Problem {
   tone: "warn" | "bad";
@@ -178,6 +178,7 @@ function problemsOf(member: Member, cluster: Cluster): Problem[] {
       );
     return problems;
   }
+  problems.push(...slowness(member, cluster));
   const [lag, used, quota] = [
     lagOf(status, cluster),
     int(status.state_bytes),
@@ -187,7 +188,7 @@ function problemsOf(member: Member, cluster: Cluster): Problem[] {
     warn(
       "Degraded",
       `is ${count(lag)} entries behind`,
-      "That is normal while it catches up after a start. Otherwise its disk may be slow.",
+      "That is normal while it catches up after a start. Otherwise the disk of its state may be stalled.",
       "disk-failures.md#a-stalled-disk",
     );
   }
@@ -200,7 +201,14 @@ function problemsOf(member: Member, cluster: Cluster): Problem[] {
       "disk-space.md#set-a-quota",
     );
   }
-  if (status.free_disk_bytes && int(status.free_disk_bytes) < FREE_WARNING) {
+  if (hasCause(member, "CAUSE_SPACE")) {
+    warn(
+      "Disk full",
+      `has no room for more data, with ${size(int(status.free_disk_bytes))} of free disk space`,
+      "It stops when the disk is full. Free some space, or enlarge the disk.",
+      "disk-space.md#a-full-disk",
+    );
+  } else if (status.free_disk_bytes && int(status.free_disk_bytes) < FREE_WARNING) {
     warn(
       "Low on space",
       `has only ${size(int(status.free_disk_bytes))} of free disk space`,
@@ -209,4 +217,47 @@ function problemsOf(member: Member, cluster: Cluster): Problem[] {
     );
   }
   return problems;
+}
+
+/** What a member has found by comparing its delays with those of the other voters. */
+function slowness(member: Member, { members }: Cluster): Problem[] {
+  const name = nameOf(member);
+  const diagnosis = member.status?.diagnosis ?? {};
+  // The figures vary from poll to poll, so more digits would only flicker.
+  const time = (micros?: string) => latency(Number(int(micros).toPrecision(2)));
+  const problem = (cause: Cause, state: string, own: string, usual: string, advice: string) => {
+    if (!hasCause(member, cause)) return [];
+    const isAlone = members.every((other) => other === member || !hasCause(other, cause));
+    const title = `${own}; ${isAlone ? "the others" : "healthy members"} take ${usual}`;
+    const remedy = "operations/monitoring.md#a-sick-member";
+    return [{ tone: "warn" as const, state, title, advice, remedy }];
+  };
+  const hearing = `takes ${time(diagnosis.quorum_delay_us)} to hear from a majority`;
+  return [
+    ...problem(
+      "CAUSE_DISK",
+      "Slow disk",
+      `${name}'s disk takes ${time(diagnosis.sync_delay_us)} per sync`,
+      time(diagnosis.usual_sync_delay_us),
+      "Check what else uses that disk, and whether it is throttled or failing.",
+    ),
+    ...problem(
+      "CAUSE_CPU",
+      "Short of CPU",
+      `${name} waits ${time(diagnosis.scheduling_delay_us)} for a CPU, and ${hearing}`,
+      time(diagnosis.usual_quorum_delay_us),
+      "Check its CPU limit, and what else runs on its machine.",
+    ),
+    ...problem(
+      "CAUSE_NETWORK",
+      "Slow network",
+      `${name} ${hearing}`,
+      time(diagnosis.usual_quorum_delay_us),
+      "Its process runs on time, so check its links to the other members.",
+    ),
+  ];
+}
+
+function hasCause({ status }: Member, cause: Cause) {
+  return status?.diagnosis?.causes?.includes(cause) ?? false;
 }
