@@ -59,7 +59,7 @@ NODE_SEEDS ?= 2000
 # What `make bench` runs: the number of rounds, the loads (see `kvbench compare --help`), a factor
 # for their sizes, and the program that it compares with etcd.
 ROUNDS ?= 3
-LOADS ?= kubernetes,small,everyday,large
+LOADS ?= kubernetes,small,everyday,large,sick
 SCALE ?= 1
 BALSA ?= $(TARGET_DIR)/release/balsa
 # Where it writes the page and the charts, and how the page describes the program. Cargo names a
@@ -211,7 +211,7 @@ fuzz: ## Fuzz each target for FUZZ_SECONDS (60), with cargo-fuzz and a nightly t
 			-- -max_total_time=$(FUZZ_SECONDS) -max_len=4096 -print_final_stats=1; \
 	done
 
-bench: build $(addprefix $(TARGET_DIR)/etcd/,etcd benchmark kubebench) ## Compare balsa with etcd under real clients, and update docs/performance.md; needs a quiet machine and 15 minutes for each of ROUNDS (3); LOADS=small runs one group
+bench: build $(addprefix $(TARGET_DIR)/etcd/,etcd benchmark kubebench) ## Compare balsa with etcd under real clients, and update docs/performance.md; needs a quiet machine, strace and 25 minutes for each of ROUNDS (3); LOADS=small runs one group
 	$(TARGET_DIR)/release/kvbench compare --balsa $(BALSA) --build "$(BUILD_NAME)" \
 		--etcd $(TARGET_DIR)/etcd/etcd --clients $(TARGET_DIR)/etcd \
 		--loads $(LOADS) --rounds $(ROUNDS) --scale $(SCALE) --report $(REPORT)

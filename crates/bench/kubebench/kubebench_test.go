@@ -8,6 +8,7 @@ import (
 	"math"
 	"math/rand/v2"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -149,5 +150,36 @@ func TestInvalidFlagsAreNamed(t *testing.T) {
 	} {
 		_, err := parseFlags(strings.Fields(args))
 		expectError(t, err, want)
+	}
+}
+
+func TestAnOpenLoopDoesNotWaitForCallsAndSkipsTheWarmUp(t *testing.T) {
+	// No call returns before the last one has begun, which a closed loop would never reach.
+	last := make(chan struct{})
+	var once sync.Once
+	from := time.Now().Add(time.Second)
+	until := from.Add(100 * time.Millisecond)
+	calls := openLoop(context.Background(), 100, from, until, func(ctx context.Context, _ int) error {
+		if deadline, _ := ctx.Deadline(); until.Sub(deadline.Add(-sickTimeout)) <= 10*time.Millisecond {
+			once.Do(func() { close(last) })
+		}
+		<-last
+		return nil
+	})
+	if len(calls) != 10 {
+		t.Errorf("got %d calls, want 10", len(calls))
+	}
+}
+
+func TestAnAcknowledgedPutWithoutATimelyEventFails(t *testing.T) {
+	due := time.Now().Add(-time.Minute)
+	var arrivals sync.Map
+	arrivals.Store("0", due.Add(time.Second))
+	arrivals.Store("1", due.Add(2*sickTimeout))
+	puts := []timedCall{{number: 0, due: due}, {number: 1, due: due}, {number: 2, due: due}, {number: 3, due: due, err: context.Canceled}}
+
+	events := awaitEvents(puts, &arrivals)
+	if len(events) != 3 || events[0].took != time.Second || events[0].err != nil || events[1].err == nil || events[2].err == nil {
+		t.Errorf("got %v, want one event after 1s and two failures", events)
 	}
 }

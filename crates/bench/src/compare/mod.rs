@@ -17,13 +17,15 @@
 //! work of the previous load, in which the faster server wrote more.
 //!
 //! `loads` names the loads, `steps` defines what they do, and `generators` runs the clients.
-//! `results` computes medians and ratios, which `report` and `chart` turn into a page.
+//! `sick` makes a member slow. `results` computes medians and ratios, which `report` and `chart`
+//! turn into a page.
 
 mod chart;
 mod generators;
 mod loads;
 mod report;
 mod results;
+mod sick;
 mod steps;
 
 use std::fmt::Display;
@@ -122,6 +124,19 @@ pub enum CompareError {
         /// What is wrong.
         reason: String,
     },
+    /// `strace` is missing, or may not trace.
+    #[error(
+        "cannot run strace, which slows down the disks: {0}; install it, or leave out the load `sick`"
+    )]
+    NoStrace(String),
+    /// The relay that slows down a member's network cannot start.
+    #[error("cannot listen at {url}: {reason}")]
+    NoRelay {
+        /// The member's peer URL.
+        url: String,
+        /// The OS error.
+        reason: String,
+    },
     /// A node process failed.
     #[error(transparent)]
     Process(#[from] ProcessError),
@@ -155,6 +170,9 @@ pub async fn run(
     let disk_gb = loads.iter().map(|load| load.disk_gb()).fold(0.0, f64::max);
     check_free_space(&comparison.directory, disk_gb * comparison.scale)?;
     check_clients(&comparison.clients)?;
+    if loads.iter().any(|load| matches!(load, Load::Sick(case) if case.slows_disk())) {
+        sick::check_strace()?;
+    }
     let setup = comparison.setup()?;
     let mut report = comparison.report.as_deref().map(Report::open).transpose()?;
 
