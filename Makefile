@@ -256,10 +256,9 @@ test-docs: docs ## Build the site, check the generated references, and run the c
 	scripts/tutorial $(TARGET_DIR)/debug docs/install.md
 	scripts/tutorial $(TARGET_DIR)/debug docs/start.md
 	scripts/tutorial $(TARGET_DIR)/debug docs/tutorials/cluster.md
-	for page in backups standby; do \
-		scripts/tutorial $(TARGET_DIR)/debug docs/operations/$$page.md 'balsa 2>source.log &' \
-			'until kvctl endpoint health; do sleep 1; done'; \
-	done
+	scripts/tutorial $(TARGET_DIR)/debug docs/operations/backups.md 'balsa 2>source.log &' \
+		'until kvctl endpoint health; do sleep 1; done'
+	scripts/tutorial $(TARGET_DIR)/debug docs/operations/standby.md
 	scripts/tutorial $(TARGET_DIR)/debug docs/tutorials/embedding.md embed \
 		'$(abspath $(TARGET_DIR))/debug/examples/serve &' 'until kvctl endpoint health; do sleep 1; done'
 

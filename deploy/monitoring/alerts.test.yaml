@@ -241,6 +241,14 @@ tests:
         exp_samples: [{labels: '{job="balsa-recorder-stuck"}', value: 1}, {labels: '{job="balsa-recorder-restarts"}', value: 1}]
   - interval: 1m
     input_series:
+      - {series: 'balsa_backup_halted{job="balsa-recorder-halted"}', values: 0x5 1x5}
+      - {series: 'balsa_backup_halted{job="balsa-recorder-resumed"}', values: 1x5 0x5}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaRecorderHalted", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: [{labels: '{job="balsa-recorder-halted"}', value: 1}]
+  - interval: 1m
+    input_series:
       - {series: 'balsa_backup_snapshot_timestamp_seconds{job="balsa-recorder-overdue"}', values: 60x90}
       - {series: 'balsa_backup_snapshot_timestamp_seconds{job="balsa-recorder-none"}', values: 0x90}
       - {series: 'balsa_backup_snapshot_timestamp_seconds{job="balsa-recorder-good"}', values: 60x45 2700x44}

@@ -167,6 +167,12 @@ groups:
         annotations:
           summary: "The archive of {{ $labels.job }} is more than a minute behind its source."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/monitoring.md#alerts-for-backups-and-standbys
+      - alert: BalsaRecorderHalted
+        expr: max by (job) (max_over_time(balsa_backup_halted{job=~"balsa-recorder.*"}[2m])) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The source of {{ $labels.job }} has another history than its archive, and may have lost its data."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/backups.md#another-history
       - alert: BalsaArchiveSnapshotOverdue
         expr: time() - max by (job) (max_over_time(balsa_backup_snapshot_timestamp_seconds{job=~"balsa-recorder.*"}[5m])) > 1.5 * max by (job) (max_over_time(balsa_backup_snapshot_interval_seconds[5m]))
         for: 30m

@@ -44,8 +44,9 @@ pub enum Error {
     /// A watch has ended, because its events of one revision do not fit in this member's memory for
     /// responses.
     #[error(
-        "the events of one revision exceed what this member's memory limit allows: read the keys \
-         again with pagination or RangeStream, and watch from there"
+        "{} what this member's memory limit allows: read the keys again with pagination or \
+         RangeStream, and watch from there",
+        balsa_proto::REVISION_TOO_LARGE
     )]
     EventsTooLarge,
     /// The node is at its limit of requests. Nothing was done; retry later.

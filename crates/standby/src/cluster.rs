@@ -1,5 +1,6 @@
 //! Connections to a source or a standby, and the calls that several modules need.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -9,7 +10,7 @@ use balsa_proto::Channel;
 use balsa_proto::STANDBY_METADATA;
 use balsa_proto::balsa::standby::v1::standby_client::StandbyClient;
 use balsa_proto::balsa::standby::v1::standby_command::Command;
-use balsa_proto::balsa::standby::v1::{self as standby, LeaseGrant, StandbyCommand};
+use balsa_proto::balsa::standby::v1::{self as standby, LeaseGrant, StandbyCommand, UsersVersion};
 use balsa_proto::etcdserverpb::auth_client::AuthClient;
 use balsa_proto::etcdserverpb::cluster_client::ClusterClient;
 use balsa_proto::etcdserverpb::kv_client::KvClient;
@@ -17,9 +18,11 @@ use balsa_proto::etcdserverpb::lease_client::LeaseClient;
 use balsa_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use balsa_proto::etcdserverpb::watch_client::WatchClient;
 use balsa_proto::etcdserverpb::{
-    AuthStatusRequest, HashKvRequest, HashKvResponse, LeaseLeasesRequest, LeaseTimeToLiveRequest,
-    Member, MemberListRequest, RangeRequest, ResponseHeader, StatusRequest,
+    AuthRoleGetRequest, AuthRoleListRequest, AuthStatusRequest, AuthUserGetRequest,
+    AuthUserListRequest, HashKvRequest, HashKvResponse, LeaseLeasesRequest, LeaseTimeToLiveRequest,
+    Member, MemberListRequest, RangeRequest, RangeResponse, ResponseHeader, StatusRequest,
 };
+use balsa_proto::mvccpb::KeyValue;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::time::timeout;
@@ -27,7 +30,7 @@ use tonic::codegen::http::{HeaderMap, HeaderValue};
 use tonic::metadata::MetadataMap;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use crate::error::Error;
 
@@ -73,9 +76,6 @@ impl fmt::Debug for Connection {
         f.debug_struct("Connection").finish_non_exhaustive()
     }
 }
-
-/// Whether authentication is enabled, and the revision of the users and roles.
-pub(crate) type AuthStatus = (bool, u64);
 
 type Transport = InterceptedService<Channel, AddMetadata>;
 
@@ -141,22 +141,61 @@ impl Connection {
         Ok(low)
     }
 
-    /// The number of keys at a revision.
-    pub(crate) async fn key_count(&self, revision: i64) -> Result<i64, Error> {
+    /// The number of keys at a revision, and the first `limit` of them.
+    pub(crate) async fn first_keys(
+        &self,
+        revision: i64,
+        limit: i64,
+    ) -> Result<RangeResponse, Error> {
         let request = RangeRequest {
             key: FIRST_KEY,
             range_end: FIRST_KEY,
             revision,
-            count_only: true,
+            limit,
+            count_only: limit == 0,
             ..RangeRequest::default()
         };
-        Ok(call(KvClient::new(self.transport()).range(request)).await?.count)
+        self.range(request).await
     }
 
-    pub(crate) async fn auth_status(&self) -> Result<AuthStatus, Error> {
-        let status =
-            call(AuthClient::new(self.transport()).auth_status(AuthStatusRequest {})).await?;
-        Ok((status.enabled, status.auth_revision))
+    /// A key at a revision.
+    pub(crate) async fn get(&self, key: Bytes, revision: i64) -> Result<Option<KeyValue>, Error> {
+        Ok(self.range(RangeRequest { key, revision, ..RangeRequest::default() }).await?.kvs.pop())
+    }
+
+    async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Error> {
+        call(KvClient::new(self.transport()).max_decoding_message_size(usize::MAX).range(request))
+            .await
+    }
+
+    pub(crate) async fn users_version(&self) -> Result<UsersVersion, Error> {
+        match call(AuthClient::new(self.transport()).auth_status(AuthStatusRequest {})).await {
+            Ok(status) => Ok(UsersVersion {
+                is_auth_enabled: status.enabled,
+                auth_revision: status.auth_revision,
+            }),
+            Err(Error::Call(status)) if status.code() == Code::Unimplemented => {
+                let why = "the source is older than etcd 3.5, which added the call AuthStatus: \
+                           upgrade it, or back it up with `kvctl snapshot save`";
+                Err(Error::Rejected(why.to_owned()))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// All that the API shows of each user and role, by a name such as `the user ann`.
+    pub(crate) async fn users_and_roles(&self) -> Result<BTreeMap<String, String>, Error> {
+        let mut client = AuthClient::new(self.transport());
+        let mut all = BTreeMap::new();
+        for name in call(client.user_list(AuthUserListRequest {})).await?.users {
+            let user = call(client.user_get(AuthUserGetRequest { name: name.clone() })).await?;
+            all.insert(format!("the user {name}"), format!("{:?}", user.roles));
+        }
+        for name in call(client.role_list(AuthRoleListRequest {})).await?.roles {
+            let role = call(client.role_get(AuthRoleGetRequest { role: name.clone() })).await?;
+            all.insert(format!("the role {name}"), format!("{:?}", role.perm));
+        }
+        Ok(all)
     }
 
     /// The ids of all leases, in order.
@@ -196,11 +235,9 @@ impl Connection {
         call(StandbyClient::new(self.transport()).execute(command)).await
     }
 
-    /// The ids of the cluster and of the member. This needs no quorum.
-    async fn identity(&self) -> Result<(u64, u64), Error> {
-        let status = call(self.maintenance().status(StatusRequest {})).await?;
-        let header = status.header.unwrap_or_default();
-        Ok((header.cluster_id, header.member_id))
+    /// The ids of the cluster and of the member, and the member's own revision. This needs no quorum.
+    pub(crate) async fn member_header(&self) -> Result<ResponseHeader, Error> {
+        Ok(call(self.maintenance().status(StatusRequest {})).await?.header.unwrap_or_default())
     }
 }
 
@@ -288,7 +325,8 @@ impl<'a> Cluster<'a> {
     async fn find(&self, cluster: u64, member: Member) -> Result<MemberConnection, Error> {
         for endpoint in member.client_ur_ls.iter().chain(self.connector.endpoints()) {
             let Ok(connection) = self.connect_to(endpoint).await else { continue };
-            if connection.identity().await.is_ok_and(|found| found == (cluster, member.id)) {
+            let Ok(header) = connection.member_header().await else { continue };
+            if (header.cluster_id, header.member_id) == (cluster, member.id) {
                 let endpoint = endpoint.clone();
                 return Ok(MemberConnection {
                     endpoint,

@@ -1,25 +1,38 @@
 //! Hands the clients of a source over to its standby, without losing a write.
 //!
 //! ```text
-//!   check ─▶ fence ─▶ catch up ─▶ prepare ─▶ stop the source ─▶ promote
-//!            └─ a failure here unfences ─┘   └─ from here on, only retry ─┘
+//!   check ─▶ fence ─▶ catch up ─▶ prepare ─▶ stop the source ─▶ read the archive ─▶ promote
+//!            └─ a failure here unfences ─┘   └───────── from here on, only retry ─────────┘
 //! ```
 //!
 //! A fenced source still confirms stale reads and locks, so it must be stopped before the standby is
 //! promoted. Once it is stopped, it can no longer tell its last revision, its leases or its members.
 //! *Prepare* therefore stores them in the standby, and a second run can finish from there.
+//!
+//! Anybody can clear the fence, also between two runs. So the cutover looks for [`Evidence`] of later
+//! writes: at each member for as long as that responds, and in the archive once none does. Any such
+//! evidence cancels the preparation, so that no later run relies on it.
 
+use std::collections::BTreeMap;
+use std::future::pending;
 use std::time::Duration;
 
 use balsa_proto::balsa::standby::v1::standby_command::Command;
-use balsa_proto::balsa::standby::v1::{self as wire, PrepareCutover, StatusResponse};
+use balsa_proto::balsa::standby::v1::{self as wire, LeaseGrant, PrepareCutover, StatusResponse};
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep};
 
+use crate::archive::Archive;
 use crate::cluster::{Cluster, Connection, Connector};
 use crate::error::Error;
 use crate::fence::{Fence, corruption_alarms, unfence};
+use crate::record::SEGMENT_INTERVAL;
 use crate::restore::REVISION_BUMP;
-use crate::standby::{Standby, check_source, healthy_state, lag, standby_state};
+use crate::standby::{
+    Standby, archive_head, check_history, check_source, healthy_state, lag, standby_state,
+};
 use crate::time::Timestamp;
 
 /// A cutover needs an equal hash that is at most this old.
@@ -27,6 +40,9 @@ const MAX_VERIFICATION_AGE: Duration = Duration::from_secs(60 * 60);
 
 /// The pause between attempts while clients wait.
 const QUICK_BACKOFF: Duration = Duration::from_millis(20);
+
+/// How often a forced promotion looks whether the standby is still being fed.
+const SILENCE_POLL: Duration = Duration::from_millis(200);
 
 /// A source, and the standby that is to replace it.
 #[derive(Debug)]
@@ -49,14 +65,18 @@ impl<'a> Cutover<'a> {
     /// # Errors
     ///
     /// What is missing.
-    pub async fn check(&self) -> Result<Vec<String>, Error> {
+    pub async fn check(&self, archive: &Archive) -> Result<Vec<String>, Error> {
         let state = healthy_state(self.standby.status().await?)?;
         let source = self.source.connect().await?;
         let header = source.header().await?;
         check_source(&state, header.cluster_id)?;
+        check_history(&source, archive, &state).await?;
 
-        let is_recent =
-            |it: &wire::Verification| Timestamp(it.time_ms).elapsed() <= MAX_VERIFICATION_AGE;
+        // One from the future was labelled by a wrong clock, and may be old.
+        let is_recent = |verified: &wire::Verification| {
+            Duration::from_millis(verified.time_ms.abs_diff(Timestamp::now().0))
+                <= MAX_VERIFICATION_AGE
+        };
         let Some(verified) = state.verified.filter(is_recent) else {
             let why = "no hashes were compared within the last hour: run `kvctl standby verify`";
             return Err(Error::Rejected(why.to_owned()));
@@ -98,6 +118,7 @@ impl<'a> Cutover<'a> {
     /// The text says in which state the source is left.
     pub async fn run(
         &self,
+        archive: &Archive,
         stop_source: impl AsyncFnOnce() -> Result<(), String>,
         interrupted: impl Future<Output = ()>,
     ) -> Result<i64, Error> {
@@ -107,15 +128,17 @@ impl<'a> Cutover<'a> {
             Error::Rejected("the cutover was interrupted".to_owned())
         };
         let cutover = match healthy_state(status)?.cutover {
-            None => self.begin(interrupted).await?,
+            None => self.begin(archive, interrupted).await?,
             Some(cutover) => tokio::select! {
-                resumed = self.resume(cutover) => resumed,
-                error = interrupted => Err(error),
-            }
-            .map_err(unfinished)?,
+                biased;
+                error = interrupted => return Err(unfinished(error)),
+                resumed = self.resume(archive, cutover) => resumed?,
+            },
         };
 
-        self.finish(&cutover, stop_source).await.map_err(unfinished)?;
+        self.stop(&cutover, stop_source).await?;
+        self.check_archive(archive, cutover.revision).await?;
+        self.promote(cutover.revision).await.map_err(unfinished)?;
         Ok(cutover.revision)
     }
 
@@ -133,12 +156,12 @@ impl<'a> Cutover<'a> {
     }
 
     /// Promotes the standby of a lost source, and returns the last replayed revision. Later writes
-    /// are lost, so the revision is raised by [`REVISION_BUMP`].
+    /// are lost, so the revision is raised by [`REVISION_BUMP`]. This first waits for twice the timeout.
     ///
     /// # Errors
     ///
     /// [`Error::Diverged`], or [`Error::Rejected`] if something listens at an endpoint of the source,
-    /// or the recorder has heard from it within twice the timeout.
+    /// or the standby gets news of it during that wait.
     pub async fn force(&self) -> Result<i64, Error> {
         let listening = self.source.listening(self.source.connector.endpoints()).await;
         if !listening.is_empty() {
@@ -148,14 +171,22 @@ impl<'a> Cutover<'a> {
             )));
         }
 
-        // The endpoints may be mistyped.
+        // The endpoints may be mistyped. The age of the last segment would depend on two wall clocks.
         let silence = 2 * self.timeout;
-        let state = healthy_state(self.standby.status().await?)?;
-        if let Some(lag) = lag(&state).filter(|lag| *lag < silence) {
-            return Err(Error::Rejected(format!(
-                "the recorder has heard from the source {lag:?} ago. If that is really down, try \
-                 again once it has been silent for {silence:?}"
-            )));
+        let heard_at = async || {
+            let state = healthy_state(self.standby.status().await?)?;
+            Ok::<_, Error>(state.position.map(|position| position.time_ms))
+        };
+        let before = heard_at().await?;
+        self.log(&format!("checking for {silence:?} that the source stays silent"));
+        let start = Instant::now();
+        while start.elapsed() < silence {
+            sleep(SILENCE_POLL).await;
+            if heard_at().await? != before {
+                let why = "the recorder has heard from the source, or the standby is still catching \
+                           up. If the source is really down, try again";
+                return Err(Error::Rejected(why.to_owned()));
+            }
         }
 
         let connection = self.standby.cluster.connect().await?;
@@ -166,18 +197,21 @@ impl<'a> Cutover<'a> {
     /// Checks and prepares. After a failure, the source serves as before.
     async fn begin(
         &self,
+        archive: &Archive,
         interrupted: impl Future<Output = Error>,
     ) -> Result<wire::Cutover, Error> {
         tokio::pin!(interrupted);
         let endpoints = tokio::select! {
-            checked = self.check() => checked?,
+            biased;
             error = &mut interrupted => return Err(error),
+            checked = self.check(archive) => checked?,
         };
 
         let fence = Fence::new();
         let frozen = tokio::select! {
-            frozen = self.freeze(fence, endpoints) => frozen,
+            biased;
             error = interrupted => Err(error),
+            frozen = self.freeze(archive, fence, endpoints) => frozen,
         };
         let may_be_prepared = frozen.is_ok();
         let error = match async { self.prepare(frozen?).await }.await {
@@ -205,33 +239,60 @@ impl<'a> Cutover<'a> {
 
     /// Continues a prepared cutover. The source may have been unfenced since, so it is prepared
     /// again, unless stopping it has already cost its quorum.
-    async fn resume(&self, cutover: wire::Cutover) -> Result<wire::Cutover, Error> {
+    async fn resume(
+        &self,
+        archive: &Archive,
+        cutover: wire::Cutover,
+    ) -> Result<wire::Cutover, Error> {
         self.log(&format!("resuming the cutover at revision {}", cutover.revision));
         let endpoints = &cutover.source_endpoints;
+        let listening = self.source.listening(endpoints).await;
+        let has_quorum = 2 * listening.len() > endpoints.len();
 
-        if 2 * self.source.listening(endpoints).await.len() <= endpoints.len() {
+        let ask = async |endpoint: &String| {
+            let member = self.source.connect_to(endpoint).await.ok()?;
+            Evidence::at_member(&member, has_quorum).await?.against(cutover.revision)
+        };
+        let doubt = join_all(listening.iter().map(ask)).await.into_iter().flatten().next();
+
+        if !has_quorum {
+            if let Some(doubt) = doubt {
+                return Err(self.cancel(&doubt).await);
+            }
+            // The recorder may still be storing the source's last writes.
+            sleep(2 * SEGMENT_INTERVAL).await;
             return Ok(cutover);
         }
-        self.prepare(self.freeze(Fence::new(), cutover.source_endpoints).await?).await
+
+        if doubt.is_some() {
+            self.execute(Command::CancelCutover(true)).await.map_err(unfinished)?;
+        }
+        let frozen = self.freeze(archive, Fence::new(), cutover.source_endpoints).await;
+        self.prepare(frozen.map_err(unfinished)?).await.map_err(unfinished)
     }
 
     /// Fences the source, reads its leases, and waits for the standby to reach its last revision.
     async fn freeze(
         &self,
+        archive: &Archive,
         fence: Fence,
         source_endpoints: Vec<String>,
     ) -> Result<PrepareCutover, Error> {
         let source = self.source.connect().await?;
-        let cluster = source.header().await?.cluster_id;
-        check_source(&healthy_state(self.standby.status().await?)?, cluster)?;
+        check_history(&source, archive, &healthy_state(self.standby.status().await?)?).await?;
+
+        // Each TTL takes a call, so most are looked up while clients can still write. The standby's own
+        // leases lack those without keys, and may have an id that was used again with another TTL.
+        let known = source.lease_ttls(source.lease_ids().await?).await?;
 
         fence.raise(&source).await?;
         let revision = source.header().await?.revision;
         self.log(&format!("fenced the source at revision {revision}"));
 
-        // These include leases without keys, and ids that were used again with another TTL.
-        let leases = async { source.lease_ttls(source.lease_ids().await?).await };
-        let (leases, ()) = tokio::try_join!(leases, self.standby.wait_for(revision, self.timeout))?;
+        let (leases, ()) = tokio::try_join!(
+            update_leases(&source, known),
+            self.standby.wait_for(revision, self.timeout)
+        )?;
 
         let (fences, _) = corruption_alarms(&source).await?;
         if !fences.contains(&fence) || source.header().await?.revision != revision {
@@ -250,7 +311,51 @@ impl<'a> Cutover<'a> {
         Ok(cutover)
     }
 
-    async fn finish(
+    /// Stops the source, and watches its members until they are gone.
+    async fn stop(
+        &self,
+        cutover: &wire::Cutover,
+        stop_source: impl AsyncFnOnce() -> Result<(), String>,
+    ) -> Result<(), Error> {
+        let mut doubt = None;
+        // The command runs to its end in any case, but this process may not.
+        let observe = async {
+            let endpoints = cutover.source_endpoints.iter();
+            let mut members: FuturesUnordered<_> =
+                endpoints.map(|endpoint| self.observe(endpoint, cutover.revision)).collect();
+            if let Some(found) = members.next().await {
+                self.cancel(doubt.insert(found)).await;
+            }
+            pending().await
+        };
+        let stopped = tokio::select! {
+            biased;
+            never = observe => never,
+            stopped = self.stop_members(cutover, stop_source) => stopped,
+        };
+
+        match doubt {
+            Some(doubt) => Err(self.cancel(&doubt).await),
+            None => stopped.map_err(unfinished),
+        }
+    }
+
+    /// Returns once a member of the source shows that a write after `revision` may exist.
+    async fn observe(&self, endpoint: &str, revision: i64) -> String {
+        loop {
+            if let Ok(member) = self.source.connect_to(endpoint).await {
+                while let Some(evidence) = Evidence::at_member(&member, true).await {
+                    if let Some(doubt) = evidence.against(revision) {
+                        return doubt;
+                    }
+                    sleep(QUICK_BACKOFF).await;
+                }
+            }
+            sleep(QUICK_BACKOFF).await;
+        }
+    }
+
+    async fn stop_members(
         &self,
         cutover: &wire::Cutover,
         stop_source: impl AsyncFnOnce() -> Result<(), String>,
@@ -268,12 +373,47 @@ impl<'a> Cutover<'a> {
         };
         self.retry(has_stopped).await?;
         self.log("the source is stopped");
+        Ok(())
+    }
 
+    /// Fails if the archive or the standby has a write after `revision`.
+    async fn check_archive(&self, archive: &Archive, revision: i64) -> Result<(), Error> {
+        let read = async || {
+            let status = self.standby.status().await?;
+            let replayed = status.revision;
+            Ok(archive_head(archive, &standby_state(status)?).await?.revision.max(replayed))
+        };
+        let recorded = self.retry(read).await.map_err(unfinished)?;
+
+        let evidence = Evidence { revision: recorded, is_unfenced: false };
+        match evidence.against(revision) {
+            Some(doubt) => Err(self.cancel(&doubt).await),
+            None => Ok(()),
+        }
+    }
+
+    /// Makes the standby forget the prepared cutover, and returns the error to report.
+    async fn cancel(&self, doubt: &str) -> Error {
+        let warning = match self.execute(Command::CancelCutover(true)).await {
+            Ok(_) => String::new(),
+            Err(error) => format!(
+                ". The standby still takes the cutover for prepared ({error}), so do not repeat it \
+                 while the source is down"
+            ),
+        };
+        Error::Rejected(format!(
+            "{doubt}, so the standby may lack writes, and is not promoted. Start the source again, and \
+             repeat the cutover. If the source is lost, let `kvctl standby follow` catch up, and run \
+             `kvctl standby promote --force`{warning}"
+        ))
+    }
+
+    async fn promote(&self, revision: i64) -> Result<(), Error> {
         let promote = async || {
             let connection = self.standby.cluster.connect().await?;
             // An earlier attempt may have succeeded without a response.
             if connection.standby_status().await?.standby.is_some() {
-                connection.execute(Command::Promote(cutover.revision)).await?;
+                connection.execute(Command::Promote(revision)).await?;
             }
             Ok(())
         };
@@ -281,12 +421,27 @@ impl<'a> Cutover<'a> {
     }
 
     async fn check_users(&self, source: &Connection) -> Result<(), Error> {
-        let read = async || self.standby.cluster.connect().await?.auth_status().await;
-        if source.auth_status().await? != self.retry(read).await? {
-            let why = "the source's users or roles have changed since the standby was restored";
-            return Err(Error::Rejected(why.to_owned()));
+        let read = async || self.standby.cluster.connect().await?.users_version().await;
+        let theirs = source.users_version().await?;
+        let ours = self.retry(read).await?;
+        if theirs == ours {
+            return Ok(());
         }
-        Ok(())
+
+        let standby = self.standby.cluster.connect().await?;
+        let mut names =
+            differences(&source.users_and_roles().await?, &standby.users_and_roles().await?);
+        if theirs.is_auth_enabled != ours.is_auth_enabled {
+            names.push("whether authentication is enabled".to_owned());
+        }
+        if names.is_empty() {
+            names.push("a password, or something that was changed back".to_owned());
+        }
+        Err(Error::Rejected(format!(
+            "the source's users or roles have changed since the standby was restored: {}. Only a \
+             snapshot carries them, so restore a new standby from `kvctl backup download`",
+            names.join(", ")
+        )))
     }
 
     async fn execute(&self, command: Command) -> Result<StatusResponse, Error> {
@@ -309,6 +464,58 @@ impl<'a> Cutover<'a> {
     fn log(&self, message: &str) {
         (self.standby.log)(message);
     }
+}
+
+/// What a member of the source, the archive or the standby shows after a cutover was prepared.
+#[derive(Clone, Copy, Debug)]
+struct Evidence {
+    revision: i64,
+    /// Whether the source is known to have no fence.
+    is_unfenced: bool,
+}
+
+impl Evidence {
+    /// `None` if the member does not respond. Alarms can be read only with a quorum.
+    async fn at_member(member: &Connection, reads_alarms: bool) -> Option<Evidence> {
+        let revision = member.member_header().await.ok()?.revision;
+        let is_unfenced = reads_alarms
+            && corruption_alarms(member).await.is_ok_and(|(fences, _)| fences.is_empty());
+        Some(Evidence { revision, is_unfenced })
+    }
+
+    /// Why the source may have acknowledged a write after the revision at which it was fenced. A member
+    /// with a lower revision is behind, or has lost its data.
+    fn against(self, fenced_at: i64) -> Option<String> {
+        if self.revision > fenced_at {
+            let revision = self.revision;
+            return Some(format!(
+                "the source was fenced at revision {fenced_at}, but has reached {revision}"
+            ));
+        }
+        (self.is_unfenced && self.revision == fenced_at)
+            .then(|| "something has cleared the source's fence".to_owned())
+    }
+}
+
+/// All leases of a source, in order. Only those that are not `known` are looked up.
+async fn update_leases(
+    source: &Connection,
+    mut known: Vec<LeaseGrant>,
+) -> Result<Vec<LeaseGrant>, Error> {
+    let mut ids = source.lease_ids().await?;
+    known.retain(|lease| ids.binary_search(&lease.id).is_ok());
+    ids.retain(|id| known.binary_search_by_key(id, |lease| lease.id).is_err());
+
+    known.extend(source.lease_ttls(ids).await?);
+    known.sort_unstable_by_key(|lease| lease.id);
+    Ok(known)
+}
+
+/// The names that only one of two maps has, or whose values differ.
+fn differences(one: &BTreeMap<String, String>, other: &BTreeMap<String, String>) -> Vec<String> {
+    let only_other = other.keys().filter(|name| !one.contains_key(*name));
+    let changed = one.keys().filter(|name| one.get(*name) != other.get(*name));
+    changed.chain(only_other).cloned().collect()
 }
 
 /// The error for a cutover that is prepared, and must be finished or aborted.

@@ -38,7 +38,8 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `cluster` | connections, and the calls that the other modules share |
-//! | `archive` | the objects and their storage; reading, listing and verifying them |
+//! | `archive` | the objects and their storage; reading, listing, verifying and pruning them |
+//! | `history` | whether a source still has the recorded history |
 //! | `record` | the watch, the polls and the snapshots that fill an archive |
 //! | `restore` | from an archive to a snapshot file |
 //! | `standby` | from an archive to a standby; comparing hashes |
@@ -51,12 +52,13 @@ mod cluster;
 mod cutover;
 mod error;
 mod fence;
+mod history;
 mod record;
 mod restore;
 mod standby;
 mod time;
 
-pub use archive::{Archive, RestorableRange, SnapshotHash, Storage, VerifyReport};
+pub use archive::{Archive, PruneReport, RestorableRange, SnapshotHash, Storage, VerifyReport};
 pub use cluster::{Connection, Connector};
 pub use cutover::Cutover;
 pub use error::Error;

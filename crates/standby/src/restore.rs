@@ -1,16 +1,16 @@
 //! From an archive to a snapshot file, which `balsa restore` and `etcdutl` accept.
 
 use std::fs::File;
-use std::io::{BufWriter, Read, Seek, Write};
+use std::io::{self, BufWriter, Read, Seek, Write};
 use std::path::Path;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use balsa_kv_statemachine::backup::{BackupError, BackupReplay};
 use balsa_kv_statemachine::codec::standby::{read_leases, read_revision};
-use balsa_proto::balsa::standby::v1::{Segment, SnapshotManifest};
+use balsa_proto::balsa::standby::v1::{Generation, Segment, SnapshotManifest};
 use tempfile::NamedTempFile;
 
-use crate::archive::{Archive, Next};
+use crate::archive::{Archive, Next, SegmentReader, history_ends, too_early};
 use crate::error::Error;
 use crate::time::Timestamp;
 
@@ -61,8 +61,10 @@ pub struct RestoreReport {
     pub keys: u64,
     /// The number of leases.
     pub leases: u64,
-    /// Why the history ends here, if the latest moment was requested but the source went on.
-    pub gap: Option<String>,
+    /// Which writes are missing and why, if the latest moment was requested but the source went on.
+    pub missing: Option<String>,
+    /// The last snapshot of an earlier history of the source, if the archive still has one.
+    pub earlier_history: Option<u64>,
 }
 
 impl Archive {
@@ -76,7 +78,7 @@ impl Archive {
     ///
     /// [`Error::Rejected`] without a snapshot, [`Error::Broken`], [`Error::Storage`], [`Error::File`].
     pub async fn download(&self, path: &Path, progress: &mut dyn FnMut(f64)) -> Result<u64, Error> {
-        let snapshot = self.choose_snapshot(RestorePoint::Latest, None).await?;
+        let (snapshot, _) = self.plan(RestorePoint::Latest, None).await?;
         let file = temporary_beside(path)?;
         self.download_to(&snapshot, file.as_file(), path, progress).await?;
         publish(file, path)?;
@@ -97,7 +99,7 @@ impl Archive {
         path: &Path,
         progress: &mut dyn FnMut(f64),
     ) -> Result<RestoreReport, Error> {
-        let snapshot = self.choose_snapshot(request.point, request.snapshot).await?;
+        let (snapshot, last) = self.plan(request.point, request.snapshot).await?;
 
         // These files have no names, so they are gone however the process ends.
         let scratch = || tempfile::tempfile_in(directory_of(path)).map_err(Error::file(path));
@@ -106,22 +108,23 @@ impl Archive {
         self.download_to(&snapshot, &database, path, &mut downloaded).await?;
 
         let replay = BackupReplay::open(database, scratch()?).map_err(replay_error(path))?;
-        let mut restore =
-            Restore { replay, point: request.point, time: Timestamp(snapshot.time_ms) };
+        let mut restore = Restore { replay, last, time: Timestamp(snapshot.time_ms) };
         let mut replayed = |fraction| progress(DOWNLOAD_SHARE + REPLAY_SHARE * fraction);
-        let gap = restore.run(self, &snapshot, path, &mut replayed).await?;
+        let missing = restore.run(self, &snapshot, path, &mut replayed).await?;
 
         let Restore { replay, time, .. } = restore;
         let revision = replay.revision().0;
 
         // After an earlier restore, clients have seen revisions that are bumped already.
+        let ranges = self.list().await?;
         let mut new_revision = revision;
         if request.revision_bump > 0 {
-            let highest =
-                self.list().await?.iter().map(|it| it.to_revision).fold(revision, i64::max);
+            let highest = ranges.iter().map(|range| range.to_revision).fold(revision, i64::max);
             new_revision = highest.saturating_add_unsigned(request.revision_bump);
         }
 
+        let history = snapshot.generation.as_ref().map_or(0, |generation| generation.history);
+        let earlier = ranges.iter().rfind(|range| range.history < history);
         let report = RestoreReport {
             snapshot: snapshot.segment,
             revision,
@@ -129,7 +132,8 @@ impl Archive {
             time,
             keys: replay.key_count(),
             leases: replay.lease_count(),
-            gap,
+            missing,
+            earlier_history: earlier.map(|range| range.snapshot),
         };
 
         let file = temporary_beside(path)?;
@@ -140,11 +144,29 @@ impl Archive {
         Ok(report)
     }
 
-    async fn choose_snapshot(
+    /// Replays a snapshot and all segments after it, without writing the result. Returns the last
+    /// revision, and [`RestoreReport::missing`].
+    pub(crate) async fn replay_latest(
+        &self,
+        snapshot: &SnapshotManifest,
+    ) -> Result<(i64, Option<String>), Error> {
+        let directory = std::env::temp_dir();
+        let database = tempfile::tempfile_in(&directory).map_err(Error::file(&directory))?;
+        self.download_to(snapshot, &database, &directory, &mut |_| {}).await?;
+
+        let replay = BackupReplay::open(database, io::empty()).map_err(replay_error(&directory))?;
+        let mut restore = Restore { replay, last: None, time: Timestamp(snapshot.time_ms) };
+        let missing = restore.run(self, snapshot, &directory, &mut |_| {}).await?;
+        Ok((restore.replay.revision().0, missing))
+    }
+
+    /// The snapshot that a restore begins with, and the revision at which it ends, if that is not the
+    /// latest one.
+    async fn plan(
         &self,
         point: RestorePoint,
         chosen: Option<u64>,
-    ) -> Result<SnapshotManifest, Error> {
+    ) -> Result<(SnapshotManifest, Option<i64>), Error> {
         self.check_format().await?;
         let mut snapshots = self.snapshots().await?.complete;
         snapshots.retain(|snapshot| chosen.is_none_or(|number| snapshot.segment == number));
@@ -154,26 +176,30 @@ impl Archive {
                 chosen.map_or("complete snapshot".to_owned(), |it| format!("snapshot {it}"));
             return Err(Error::Rejected(format!("the archive has no {which}")));
         };
-        let too_early = Error::Rejected(format!(
-            "that is too early: snapshot {} begins at revision {}, {}",
-            first.segment,
-            first.revision,
-            Timestamp(first.time_ms)
-        ));
+        let mut error = too_early(first);
 
-        match point {
-            RestorePoint::Latest => {}
-            RestorePoint::Time(time) => snapshots.retain(|snapshot| snapshot.time_ms <= time.0),
+        let last = match point {
+            RestorePoint::Latest => None,
+            RestorePoint::Time(time) => {
+                let label = self.find_time(&snapshots, time).await?;
+                let is_same = |generation: &Generation| generation.id == label.generation;
+                snapshots.retain(|snapshot| snapshot.generation.as_ref().is_some_and(is_same));
+                error =
+                    Error::Rejected(format!("{time} is after a gap, and before the next snapshot"));
+                Some(label.revision)
+            }
             RestorePoint::Revision(revision) => {
-                snapshots.retain(|snapshot| snapshot.revision <= revision);
                 if chosen.is_none()
                     && let Some(number) = self.snapshot_with(revision).await?
                 {
                     snapshots.retain(|snapshot| snapshot.segment == number);
                 }
+                Some(revision)
             }
-        }
-        snapshots.pop().ok_or(too_early)
+        };
+
+        snapshots.retain(|snapshot| last.is_none_or(|last| snapshot.revision <= last));
+        Ok((snapshots.pop().ok_or(error)?, last))
     }
 
     /// The newest snapshot from which a revision can be restored. After the source has gone back,
@@ -211,16 +237,17 @@ impl Archive {
     }
 }
 
-/// A snapshot on its way to the requested moment.
-struct Restore {
-    replay: BackupReplay<File>,
-    point: RestorePoint,
+/// A snapshot on its way to the requested revision.
+struct Restore<S: Write> {
+    replay: BackupReplay<S>,
+    /// The requested revision; `None` for the latest one.
+    last: Option<i64>,
     /// See [`RestoreReport::time`].
     time: Timestamp,
 }
 
-impl Restore {
-    /// Replays the segments. Returns [`RestoreReport::gap`].
+impl<S: Read + Write + Seek> Restore<S> {
+    /// Replays the segments. Returns [`RestoreReport::missing`].
     async fn run(
         &mut self,
         archive: &Archive,
@@ -230,58 +257,42 @@ impl Restore {
     ) -> Result<Option<String>, Error> {
         let mut reader = archive.segments_after(snapshot, self.replay.revision().0).await?;
         let mut complete_at = Timestamp(snapshot.time_ms);
+        let mut halt = None;
 
         let gap = loop {
-            if self.has_arrived(complete_at) {
+            if self.last.is_some_and(|last| self.replay.revision() >= last) {
                 return Ok(None);
             }
             match reader.next().await? {
-                Next::Segment(segment) => {
-                    complete_at = complete_at.max(Timestamp(segment.time_ms));
-                    if !self.apply(*segment).map_err(replay_error(path))? {
-                        return Ok(None);
-                    }
-                    progress(self.fraction(snapshot, complete_at));
+                Next::Segment(mut segment) => {
+                    complete_at = Timestamp(segment.time_ms);
+                    halt = segment.halt.take().map(|halt| halt.reason);
+                    self.apply(*segment).map_err(replay_error(path))?;
+                    progress(self.fraction(snapshot, &reader));
                 }
                 Next::End => break None,
                 Next::NewGeneration(generation) => break Some(generation.reason),
             }
         };
 
-        if self.point == RestorePoint::Latest {
-            return Ok(gap);
-        }
-        let cause = gap.map(|reason| format!(", because {reason}")).unwrap_or_default();
-        Err(Error::Rejected(format!(
-            "the history after snapshot {} ends at revision {}, {complete_at}{cause}",
-            snapshot.segment,
-            self.replay.revision()
-        )))
-    }
-
-    fn has_arrived(&self, complete_at: Timestamp) -> bool {
-        match self.point {
-            RestorePoint::Latest => false,
-            RestorePoint::Revision(revision) => self.replay.revision() >= revision,
-            RestorePoint::Time(time) => complete_at > time,
+        let revision = self.replay.revision().0;
+        match (self.last, gap) {
+            (Some(_), gap) => {
+                Err(history_ends(snapshot.segment, revision, complete_at, gap.or(halt).as_deref()))
+            }
+            (None, Some(gap)) => Ok(Some(format!("later writes are after a gap, because {gap}"))),
+            (None, None) => Ok(halt.map(|halt| format!("the recorder has halted, because {halt}"))),
         }
     }
 
-    /// Applies a segment, as far as it is not too late. Returns whether that was all of it.
-    fn apply(&mut self, segment: Segment) -> Result<bool, BackupError> {
-        let point = self.point;
-        let is_too_late = |revision, time_ms| match point {
-            RestorePoint::Latest => false,
-            RestorePoint::Revision(last) => revision > last,
-            RestorePoint::Time(last) => time_ms > last.0,
-        };
-
+    /// Applies a segment, as far as it is not too late.
+    fn apply(&mut self, segment: Segment) -> Result<(), BackupError> {
         for changes in segment.revisions {
             if self.replay.revision() >= changes.revision {
                 continue;
             }
-            if is_too_late(changes.revision, changes.time_ms) {
-                return Ok(false);
+            if self.last.is_some_and(|last| changes.revision > last) {
+                return Ok(());
             }
 
             let leases = &segment.attached_leases;
@@ -293,25 +304,28 @@ impl Restore {
             self.replay.apply(read_revision(changes))?;
         }
 
-        if let Some(list) = segment.all_leases
-            && !is_too_late(segment.last_revision, segment.time_ms)
+        // A snapshot that lacks keys would pass every other check.
+        let keys = self.replay.key_count();
+        if let Some(fingerprint) = segment.fingerprint
+            && self.replay.revision() == segment.last_revision
+            && keys != fingerprint.key_count.cast_unsigned()
         {
+            return Err(BackupError::Diverged(format!(
+                "revision {} has {keys} keys, but the source had {}",
+                segment.last_revision, fingerprint.key_count
+            )));
+        }
+
+        if let Some(list) = segment.all_leases {
             self.replay.set_leases(&read_leases(&list.leases));
         }
-        Ok(true)
+        Ok(())
     }
 
-    fn fraction(&self, snapshot: &SnapshotManifest, complete_at: Timestamp) -> f64 {
-        let (first, reached, last) = match self.point {
-            RestorePoint::Revision(last) => {
-                (snapshot.revision as f64, self.replay.revision().0 as f64, last as f64)
-            }
-            RestorePoint::Time(last) => {
-                (snapshot.time_ms as f64, complete_at.0 as f64, last.0 as f64)
-            }
-            RestorePoint::Latest => {
-                (snapshot.time_ms as f64, complete_at.0 as f64, Timestamp::now().0 as f64)
-            }
+    fn fraction(&self, snapshot: &SnapshotManifest, reader: &SegmentReader) -> f64 {
+        let (first, reached, last) = match self.last {
+            Some(last) => (snapshot.revision as f64, self.replay.revision().0 as f64, last as f64),
+            None => (snapshot.segment as f64, reader.position() as f64, reader.listed_end() as f64),
         };
         ((reached - first) / (last - first).max(1.0)).clamp(0.0, 1.0)
     }
@@ -332,7 +346,7 @@ fn temporary_beside(path: &Path) -> Result<NamedTempFile, Error> {
     NamedTempFile::with_suffix_in(".part", directory_of(path)).map_err(Error::file(path))
 }
 
-fn append_sha256(mut file: &File) -> std::io::Result<()> {
+fn append_sha256(mut file: &File) -> io::Result<()> {
     file.rewind()?;
     let mut hash = Context::new(&SHA256);
     let mut buffer = vec![0; 1 << 20];

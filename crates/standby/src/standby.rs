@@ -15,9 +15,10 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::Log;
-use crate::archive::{Archive, Next, SegmentReader};
+use crate::archive::{Archive, End, Head, Next, SegmentReader};
 use crate::cluster::{Cluster, Connection, Connector};
 use crate::error::{Error, RETRY_BACKOFF, Retries};
+use crate::history::SourceHistory;
 use crate::record::with_hash;
 use crate::time::Timestamp;
 
@@ -70,7 +71,7 @@ impl<'a> Standby<'a> {
     /// # Errors
     ///
     /// [`Error::Diverged`], [`Error::Broken`], or [`Error::Rejected`] if the cluster is no standby of
-    /// this archive.
+    /// this archive, or the archive has a gap. After a gap, the standby keeps its data.
     pub async fn follow(&self, archive: &Archive) -> Result<(), Error> {
         let mut retries = Retries::new(self.log, "replay", RETRY_BACKOFF);
         let mut was_standby = false;
@@ -100,12 +101,21 @@ impl<'a> Standby<'a> {
     ///
     /// [`Error::Diverged`], which also stops the standby. Any other error means that nothing was
     /// compared, for example because the standby did not catch up within `timeout`.
-    pub async fn verify(&self, source: &dyn Connector, timeout: Duration) -> Result<i64, Error> {
+    pub async fn verify(
+        &self,
+        source: &dyn Connector,
+        archive: &Archive,
+        timeout: Duration,
+    ) -> Result<i64, Error> {
         let source = Cluster::source(source).connect().await?;
         let header = source.header().await?;
-        check_source(&healthy_state(self.status().await?)?, header.cluster_id)?;
+        let state = healthy_state(self.status().await?)?;
+        check_source(&state, header.cluster_id)?;
 
+        // If the source has lost its data, then it is not the standby that is wrong.
         let compaction = with_hash(&source.hash_kv(0).await?, None);
+        check_history(&source, archive, &state).await?;
+
         let revision = compaction.hash.unwrap_or_default().revision;
         self.wait_for(revision, timeout).await?;
         self.compact_and_compare(&self.cluster.connect().await?, compaction).await?;
@@ -161,11 +171,15 @@ impl<'a> Standby<'a> {
         let reader = open_reader(archive, &healthy_state(status)?, revision).await?;
         let connection = self.cluster.connect().await?;
         let opened = format!("replaying after revision {revision}");
+        let location = archive.location();
 
         // Replay must not wait for hashes, least of all while the source is fenced.
         let (compacted, compactions) = watch::channel(Compaction::default());
+        let replay =
+            self.replay_segments(reader, &location, &connection, &compacted, &opened, retries);
         tokio::select! {
-            ended = self.replay_segments(reader, &connection, &compacted, &opened, retries) => ended,
+            biased;
+            ended = replay => ended,
             diverged = self.follow_compactions(&connection, compactions) => Err(diverged),
         }
     }
@@ -174,19 +188,30 @@ impl<'a> Standby<'a> {
     async fn replay_segments(
         &self,
         mut reader: SegmentReader,
+        location: &str,
         connection: &Connection,
         compacted: &watch::Sender<Compaction>,
         opened: &str,
         retries: &mut Retries<'_>,
     ) -> Result<(), Error> {
         let mut is_announced = false;
+        let mut users = None;
         let mut status_at = Instant::now();
         let mut listed_at = Instant::now();
         loop {
             match reader.next().await? {
                 Next::Segment(segment) => {
                     let compaction = segment.compactions.last().copied();
-                    replay_segment(connection, *segment).await?;
+                    if let Some(halt) = &segment.halt {
+                        (self.log)(&format!("the recorder has halted, because {}", halt.reason));
+                    }
+                    if users.replace(segment.users).is_some_and(|known| known != segment.users) {
+                        (self.log)(
+                            "the source's users or roles have changed; the standby's have not",
+                        );
+                    }
+
+                    replay_segment(connection, *segment, location).await?;
                     if let Some(compaction) = compaction {
                         compacted.send_replace(compaction);
                     }
@@ -199,8 +224,8 @@ impl<'a> Standby<'a> {
                     continue;
                 }
                 Next::NewGeneration(generation) => {
-                    let reason = format!("the archive has a gap, because {}", generation.reason);
-                    return Err(mark_diverged(connection, reason).await);
+                    let is_promoted = connection.standby_status().await?.standby.is_none();
+                    return if is_promoted { Ok(()) } else { Err(left_behind(&generation.reason)) };
                 }
                 Next::End => sleep(SEGMENT_POLL).await,
             }
@@ -265,7 +290,7 @@ impl<'a> Standby<'a> {
             }
             if found.hash != expected.hash {
                 // Which old versions etcd hashes then depends on its version, and on its cache.
-                if member.connection.key_count(revision).await? == 0 {
+                if member.connection.first_keys(revision, 0).await?.count == 0 {
                     return Err(Error::Unavailable(format!("revision {revision} has no keys")));
                 }
                 let reason = format!(
@@ -318,7 +343,59 @@ pub(crate) fn check_source(state: &StandbyState, cluster: u64) -> Result<(), Err
     Err(Error::Rejected(why))
 }
 
-async fn replay_segment(connection: &Connection, segment: Segment) -> Result<(), Error> {
+/// The end of the archive that a standby follows. Fails if the standby can never get there.
+pub(crate) async fn archive_head(archive: &Archive, state: &StandbyState) -> Result<Head, Error> {
+    archive.check_format().await.map_err(|error| match error {
+        Error::Rejected(why) => Error::Rejected(format!(
+            "{why}. This command reads the standby's archive: if that is elsewhere on this machine, \
+             name it with --archive"
+        )),
+        error => error,
+    })?;
+
+    let End { head, damage } = archive.end().await?;
+    let head = head.unwrap_or_default();
+    if let Some(problem) = damage {
+        return Err(Error::broken(problem));
+    }
+    if state.position.is_some_and(|position| position.generation == head.generation.id) {
+        Ok(head)
+    } else if head.generation.reason.is_empty() {
+        Err(Error::Rejected(format!("the standby does not follow {}", archive.location())))
+    } else {
+        Err(left_behind(&head.generation.reason))
+    }
+}
+
+/// Fails unless a source has the history that a standby follows.
+pub(crate) async fn check_history(
+    source: &Connection,
+    archive: &Archive,
+    state: &StandbyState,
+) -> Result<(), Error> {
+    let head = archive_head(archive, state).await?;
+    match SourceHistory::read(source, Some(&head)).await?.difference(&head) {
+        Some(why) => Err(Error::Rejected(format!(
+            "the source has another history than the standby: {why}. If it has lost its data, stop \
+             it, and run `kvctl standby promote --force`"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// The error for a standby whose archive has gone on with another generation.
+fn left_behind(reason: &str) -> Error {
+    Error::Rejected(format!(
+        "the standby cannot follow its archive any further, because {reason}. It keeps its data, and \
+         can be promoted with --force. To follow the source again, restore a new standby"
+    ))
+}
+
+async fn replay_segment(
+    connection: &Connection,
+    segment: Segment,
+    archive: &str,
+) -> Result<(), Error> {
     let generation = segment.generation.unwrap_or_default();
     let position = ArchivePosition {
         source_cluster: generation.source_cluster,
@@ -327,7 +404,8 @@ async fn replay_segment(connection: &Connection, segment: Segment) -> Result<(),
         time_ms: 0,
     };
     let replay = async |position, leases, revisions| {
-        let replay = Replay { position: Some(position), leases, revisions };
+        let replay =
+            Replay { position: Some(position), leases, revisions, archive: archive.to_owned() };
         healthy_state(connection.execute(Command::Replay(replay)).await?)
     };
 

@@ -26,6 +26,13 @@ pub struct StandbyState {
     pub divergence: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "5")]
     pub cutover: ::core::option::Option<Cutover>,
+    /// Where the last follower has found the archive: a directory, or s3://BUCKET/PREFIX.
+    #[prost(string, tag = "6")]
+    pub archive: ::prost::alloc::string::String,
+    /// The revision of the row without a key that `etcdutl snapshot restore --bump-revision` has left in
+    /// the source, or 0. etcd hashes that row, so the standby does too.
+    #[prost(int64, tag = "7")]
+    pub keyless_revision: i64,
 }
 /// How far a standby has replayed its archive.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -106,6 +113,9 @@ pub struct Replay {
     pub leases: ::prost::alloc::vec::Vec<LeaseGrant>,
     #[prost(message, repeated, tag = "3")]
     pub revisions: ::prost::alloc::vec::Vec<RevisionChanges>,
+    /// See `StandbyState.archive`.
+    #[prost(string, tag = "4")]
+    pub archive: ::prost::alloc::string::String,
 }
 /// All changes of one revision, as a watch of all keys reports them.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -521,7 +531,7 @@ pub mod standby_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
-/// A stretch of the source's history without a gap, and with unchanged users.
+/// A stretch of the source's history without a gap.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Generation {
     /// Counts from 1 in each archive.
@@ -540,10 +550,9 @@ pub struct Generation {
     pub reason: ::prost::alloc::string::String,
     #[prost(uint64, tag = "6")]
     pub source_cluster: u64,
-    #[prost(bool, tag = "7")]
-    pub is_auth_enabled: bool,
-    #[prost(uint64, tag = "8")]
-    pub auth_revision: u64,
+    /// Counts from 1 in each archive. It increases when the operator accepts another history.
+    #[prost(uint64, tag = "7")]
+    pub history: u64,
 }
 /// What happened at the source during about one second.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -561,9 +570,9 @@ pub struct Segment {
     /// The last revision in this or an earlier segment, or the one at which the generation began.
     #[prost(int64, tag = "5")]
     pub last_revision: i64,
-    /// The SHA-256 of that revision's changes; empty if they precede the generation.
-    #[prost(bytes = "bytes", tag = "6")]
-    pub last_digest: ::prost::bytes::Bytes,
+    /// The source at that revision.
+    #[prost(message, optional, tag = "6")]
+    pub fingerprint: ::core::option::Option<Fingerprint>,
     /// All that the source had at this time is in this or an earlier segment.
     #[prost(uint64, tag = "7")]
     pub time_ms: u64,
@@ -575,6 +584,65 @@ pub struct Segment {
     pub all_leases: ::core::option::Option<LeaseList>,
     #[prost(message, repeated, tag = "10")]
     pub compactions: ::prost::alloc::vec::Vec<Compaction>,
+    /// The recorder had received no later revision at this time.
+    #[prost(uint64, tag = "11")]
+    pub closed_ms: u64,
+    /// For how long the archive has been recorded, without interruptions, by a monotonic clock.
+    #[prost(uint64, tag = "12")]
+    pub recorded_ms: u64,
+    /// As of the last poll.
+    #[prost(message, optional, tag = "13")]
+    pub users: ::core::option::Option<UsersVersion>,
+    /// Set while the source has another history. The segment then has no contents.
+    #[prost(message, optional, tag = "14")]
+    pub halt: ::core::option::Option<Halt>,
+}
+/// By this a source's history is recognized; see crates/standby/src/history.rs.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Fingerprint {
+    #[prost(int64, tag = "1")]
+    pub key_count: i64,
+    /// Some keys that exist.
+    #[prost(message, repeated, tag = "2")]
+    pub anchors: ::prost::alloc::vec::Vec<KeyVersion>,
+    /// The keys that were changed last, the latest first.
+    #[prost(message, repeated, tag = "3")]
+    pub recent: ::prost::alloc::vec::Vec<KeyVersion>,
+}
+/// The fields of `mvccpb.KeyValue`. A deleted key has the version 0.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyVersion {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(int64, tag = "2")]
+    pub create_revision: i64,
+    #[prost(int64, tag = "3")]
+    pub mod_revision: i64,
+    #[prost(int64, tag = "4")]
+    pub version: i64,
+    /// The first 8 bytes of the value's SHA-256.
+    #[prost(fixed64, tag = "5")]
+    pub value_hash: u64,
+}
+/// It differs after every change of users or roles.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UsersVersion {
+    #[prost(bool, tag = "1")]
+    pub is_auth_enabled: bool,
+    #[prost(uint64, tag = "2")]
+    pub auth_revision: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Halt {
+    /// How the source differs from the recorded history.
+    #[prost(string, tag = "1")]
+    pub reason: ::prost::alloc::string::String,
+    /// The operator agrees that the archive goes on with another history.
+    #[prost(bool, tag = "2")]
+    pub is_accepted: bool,
+    /// Why the old history would need a new generation, such as a damaged segment; usually empty.
+    #[prost(string, tag = "3")]
+    pub gap: ::prost::alloc::string::String,
 }
 /// The source has compacted its history at least this far.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -614,9 +682,15 @@ pub struct SnapshotManifest {
     pub id: u64,
     #[prost(uint64, tag = "6")]
     pub parts: u64,
+    /// Uncompressed.
     #[prost(uint64, tag = "7")]
     pub bytes: u64,
     /// The last 32 bytes of the snapshot, which are the SHA-256 of the others.
     #[prost(bytes = "bytes", tag = "8")]
     pub sha256: ::prost::bytes::Bytes,
+    /// Those of the segment. The snapshot may have later users.
+    #[prost(uint64, tag = "9")]
+    pub recorded_ms: u64,
+    #[prost(message, optional, tag = "10")]
+    pub users: ::core::option::Option<UsersVersion>,
 }

@@ -15,8 +15,19 @@ pub enum BackupCommand {
     Record(RecordArgs),
     /// Lists the revisions and times that can be restored.
     List(ArchiveArg),
-    /// Reads the whole archive, and names whatever is damaged or missing.
+    /// Reads the whole archive, and checks by a replay that its latest write can be restored.
     Verify(ArchiveArg),
+    /// Deletes what a shorter retention does not need. This also works on a full disk.
+    Prune {
+        /// The archive.
+        #[command(flatten)]
+        archive: ArchiveArg,
+        /// How much of the recording stays restorable, back from the end of the archive.
+        #[arg(long, value_parser = positive_duration)]
+        retention: Duration,
+    },
+    /// Lets a recorder that has halted go on with the history that its source has now.
+    Accept(ArchiveArg),
     /// Writes a snapshot file of any recorded moment, for `balsa restore` or `etcdutl`.
     Restore(RestoreArgs),
     /// Writes the newest archived snapshot to a file, for `balsa restore --standby`.
@@ -102,7 +113,7 @@ pub enum StandbyCommand {
     /// Shows the standby's revision, lag and last verified revision.
     Status,
     /// Compares fresh hashes of the source and the standby. An etcd member blocks its writes meanwhile.
-    Verify(SourceArgs),
+    Verify(ComparisonArgs),
     /// Fences and stops the source, and promotes the standby. No acknowledged write is lost.
     Cutover(CutoverArgs),
     /// Gives up an interrupted cutover, and unfences the source.
@@ -138,17 +149,29 @@ pub struct SourceArgs {
     pub source_key: Option<String>,
 
     /// How long to wait for the standby to catch up, and for the source's ports to close after
-    /// --stop-source has ended.
+    /// --stop-source has ended. A forced promotion waits twice as long for news of the source.
     #[arg(long, default_value = "10s", value_parser = positive_duration)]
     pub timeout: Duration,
+}
+
+/// The source of a standby, and the archive by which its history is recognized.
+#[derive(Clone, Debug, Args)]
+pub struct ComparisonArgs {
+    /// The source.
+    #[command(flatten)]
+    pub source: SourceArgs,
+
+    /// The standby's archive, if it is not where `standby follow` has found it.
+    #[arg(long)]
+    pub archive: Option<String>,
 }
 
 /// `standby cutover`
 #[derive(Clone, Debug, Args)]
 pub struct CutoverArgs {
-    /// The source.
+    /// The source and the archive.
     #[command(flatten)]
-    pub source: SourceArgs,
+    pub comparison: ComparisonArgs,
 
     /// A shell command that kills all members of the source, and keeps them from starting again. It
     /// must also succeed if they are down already.

@@ -19,7 +19,9 @@ use balsa_go_syntax::{
 use clap::{Parser, Subcommand};
 
 pub use auth::{AuthCommand, RoleCommand, UserCommand};
-pub use backup::{BackupCommand, CutoverArgs, RecordArgs, RestoreArgs, SourceArgs, StandbyCommand};
+pub use backup::{
+    BackupCommand, ComparisonArgs, CutoverArgs, RecordArgs, RestoreArgs, SourceArgs, StandbyCommand,
+};
 pub use browse::{ConsoleArgs, FindArgs, HistoryArgs, LsArgs, ReadArgs};
 
 /// Reads and writes the keys of a Balsa or etcd cluster, and shows its state.

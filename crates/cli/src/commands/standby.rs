@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::backup::log;
 use super::process::{self, ShutdownSignals};
-use crate::args::{CutoverArgs, GlobalFlags, SourceArgs, StandbyCommand};
+use crate::args::{ComparisonArgs, CutoverArgs, GlobalFlags, SourceArgs, StandbyCommand};
 use crate::connection::ClusterConnector;
 use crate::failure::Failure;
 use crate::print::Format;
@@ -55,12 +55,16 @@ pub async fn run(globals: &GlobalFlags, command: StandbyCommand) -> Result<(), F
         }
         StandbyCommand::Status => print_status(&standby.status().await?, settings.output.format),
         StandbyCommand::Verify(args) => {
-            let revision = standby.verify(&source(&settings, &args)?, args.timeout).await?;
+            let archive = archive_of(&standby, &args).await?;
+            let source = source(&settings, &args.source)?;
+            let revision = standby.verify(&source, &archive, args.source.timeout).await?;
             print_line(&format!("The standby is equal to its source at revision {revision}"))
         }
         StandbyCommand::Cutover(args) => {
-            let source = source(&settings, &args.source)?;
-            cut_over(&Cutover::new(&source, standby, args.source.timeout), &args).await
+            let archive = archive_of(&standby, &args.comparison).await?;
+            let source = source(&settings, &args.comparison.source)?;
+            let cutover = Cutover::new(&source, standby, args.comparison.source.timeout);
+            cut_over(&cutover, &archive, &args).await
         }
         StandbyCommand::Abort(args) => {
             Cutover::new(&source(&settings, &args)?, standby, args.timeout).abort().await?;
@@ -74,9 +78,22 @@ pub async fn run(globals: &GlobalFlags, command: StandbyCommand) -> Result<(), F
     }
 }
 
-async fn cut_over(cutover: &Cutover<'_>, args: &CutoverArgs) -> Result<(), Failure> {
+/// The archive that the flag names, or else the one that the standby was last fed from.
+async fn archive_of(standby: &Standby<'_>, args: &ComparisonArgs) -> Result<Archive, Failure> {
+    let location = match &args.archive {
+        Some(location) => location.clone(),
+        None => standby.status().await?.standby.unwrap_or_default().archive,
+    };
+    Ok(Archive::at(&location)?)
+}
+
+async fn cut_over(
+    cutover: &Cutover<'_>,
+    archive: &Archive,
+    args: &CutoverArgs,
+) -> Result<(), Failure> {
     if args.dry_run {
-        let members = cutover.check().await?.join(", ");
+        let members = cutover.check(archive).await?.join(", ");
         return print_line(&format!("A cutover is possible. --stop-source must close {members}"));
     }
 
@@ -93,7 +110,8 @@ async fn cut_over(cutover: &Cutover<'_>, args: &CutoverArgs) -> Result<(), Failu
     let interrupted = async {
         signals.next().await;
     };
-    print_line(&format!("Promoted at revision {}", cutover.run(stop_source, interrupted).await?))
+    let revision = cutover.run(archive, stop_source, interrupted).await?;
+    print_line(&format!("Promoted at revision {revision}"))
 }
 
 fn source(settings: &Settings, args: &SourceArgs) -> Result<ClusterConnector, Failure> {

@@ -26,7 +26,7 @@ use crate::state::auth::AuthState;
 use crate::state::leases;
 use crate::state::meta;
 use crate::types::error::ExecError;
-use crate::types::ids::LeaseId;
+use crate::types::ids::{LeaseId, Revision};
 use crate::types::limits::MAX_REVISION;
 use crate::types::request::{FORMAT_WITH_AUTH, FORMAT_WITH_STANDBY};
 use crate::types::response::StateHash;
@@ -87,7 +87,7 @@ fn import_as(
     store: Arc<dyn StateStore>,
     membership: Membership,
     revision_bump: u64,
-    standby: Option<StandbyState>,
+    mut standby: Option<StandbyState>,
 ) -> Result<ImportedStore, BackupError> {
     let mut file = BoltReader::open(database)?;
     check_layout(&mut file)?;
@@ -99,7 +99,8 @@ fn import_as(
     let writer = empty.writer(Arc::clone(&store), RowCache::default());
     let compact_revision = read_compact_revision(&mut file)?;
     let removed_through = if revision_bump > 0 { i64::MAX } else { compact_revision };
-    let mut import = Importer { store: store.as_ref(), writer, removed_through, value_sum: 0 };
+    let mut import =
+        Importer { store: store.as_ref(), writer, removed_through, value_sum: 0, keyless: None };
 
     let revision = import.history(&mut file, compact_revision)?.max(compact_revision);
     import.leases(&mut file)?;
@@ -111,6 +112,13 @@ fn import_as(
         )));
     }
     import.users(&mut file)?;
+
+    // Balsa's backups have such a row too, but its hashes do not.
+    if let Some(standby) = &mut standby
+        && is_from_etcd(&mut file)?
+    {
+        standby.keyless_revision = import.keyless;
+    }
 
     let revision = revision.saturating_add_unsigned(revision_bump);
 
@@ -153,6 +161,16 @@ pub(super) fn check_layout(file: &mut BoltReader<impl Read + Seek>) -> Result<()
     Ok(())
 }
 
+/// Whether etcd has written a database. Balsa's backups list no members.
+fn is_from_etcd(file: &mut BoltReader<impl Read + Seek>) -> Result<bool, BackupError> {
+    let mut has_members = false;
+    file.for_each("members", &mut |_, _| {
+        has_members = true;
+        Ok(())
+    })?;
+    Ok(has_members)
+}
+
 /// Returns the revision of the last compaction, finished or not, or -1 if there was none.
 pub(super) fn read_compact_revision(
     file: &mut BoltReader<impl Read + Seek>,
@@ -174,6 +192,8 @@ struct Importer<'a> {
     removed_through: i64,
     /// See [`LargeValues::Sum`].
     value_sum: u128,
+    /// The revision of the last row without a key.
+    keyless: Option<Revision>,
 }
 
 impl Importer<'_> {
@@ -189,7 +209,9 @@ impl Importer<'_> {
             let (at, key, version) = change.ok_or_else(|| bad_row(KEYS, &row_key))?;
             last = at;
             // `etcdutl snapshot restore --bump-revision` writes a change without a key.
-            if !key.is_empty() {
+            if key.is_empty() {
+                self.keyless = Some(Revision(at.main));
+            } else {
                 self.change(at, key, version, compact_revision)?;
             }
             Ok(self.writer.commit_if_full()?)

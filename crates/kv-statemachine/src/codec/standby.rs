@@ -19,6 +19,7 @@ pub fn read_command(command: wire::StandbyCommand) -> Option<StandbyCommand> {
             position: read_position(replay.position?),
             leases: read_leases(&replay.leases),
             revisions: replay.revisions.into_iter().map(read_revision).collect(),
+            archive: replay.archive,
         }),
         Wire::SetLeases(list) => StandbyCommand::SetLeases(read_leases(&list.leases)),
         Wire::Compact(revision) => StandbyCommand::Compact(Revision(revision)),
@@ -66,6 +67,8 @@ pub fn state_message(state: &StandbyState) -> wire::StandbyState {
         verified: state.verified.map(verification_message),
         divergence: state.divergence.clone().unwrap_or_default(),
         cutover: state.cutover.as_ref().map(cutover_message),
+        archive: state.archive.clone(),
+        keyless_revision: state.keyless_revision.unwrap_or_default().0,
     }
 }
 
@@ -81,6 +84,8 @@ pub(crate) fn decode_row(row: &[u8]) -> Option<StandbyState> {
         verified: state.verified.map(read_verification),
         divergence: Some(state.divergence).filter(|reason| !reason.is_empty()),
         cutover: state.cutover.map(read_cutover),
+        archive: state.archive,
+        keyless_revision: (state.keyless_revision > 0).then_some(Revision(state.keyless_revision)),
     })
 }
 
@@ -90,6 +95,7 @@ pub(super) fn command_message(command: &StandbyCommand) -> wire::StandbyCommand 
             position: Some(position_message(replay.position)),
             leases: lease_messages(&replay.leases),
             revisions: replay.revisions.iter().map(revision_message).collect(),
+            archive: replay.archive.clone(),
         }),
         StandbyCommand::SetLeases(leases) => {
             Wire::SetLeases(wire::LeaseList { leases: lease_messages(leases) })

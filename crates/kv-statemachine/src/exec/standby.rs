@@ -100,7 +100,7 @@ fn replay(
     request: Replay,
     at: Index,
 ) -> Result<(), ExecError> {
-    let Replay { position, leases, revisions } = request;
+    let Replay { position, leases, revisions, archive } = request;
     let before = state.position.unwrap_or(position);
     if before.generation != position.generation {
         return Err(StandbyError::OtherGeneration.into());
@@ -133,12 +133,13 @@ fn replay(
         write(writer, revision, at)?;
     }
 
-    // A request that had timed out may arrive after later ones.
-    state.position = Some(ArchivePosition {
-        segment: position.segment.max(before.segment),
-        time_ms: position.time_ms.max(before.time_ms),
-        ..position
-    });
+    // A request that had timed out may arrive after later ones. The times do not tell, since the
+    // recorder's clock may have been wrong.
+    if position.segment >= before.segment {
+        let time_ms = if position.time_ms > 0 { position.time_ms } else { before.time_ms };
+        state.position = Some(ArchivePosition { time_ms, ..position });
+        state.archive = archive;
+    }
     Ok(())
 }
 

@@ -57,8 +57,11 @@ impl HashPart {
 ///
 /// etcd caches the hashes from just before its last ten compactions until it restarts. This
 /// function always recomputes the hash.
+///
+/// `keyless` is the revision of a change that has neither a key nor a value, and that only etcd stores.
 pub(crate) fn hash_part(
     snapshot: Snapshot<'_>,
+    keyless: Option<Revision>,
     revision: i64,
     part: u8,
     parts: u8,
@@ -87,17 +90,22 @@ pub(crate) fn hash_part(
     }
 
     // The parts have equal numbers of revisions, from the oldest stored change on.
-    let Some(oldest) = changes(snapshot.view, Change::first_of(0), last_revision).next() else {
+    let keyless = keyless.map(|revision| revision.0).filter(|at| *at <= last_revision);
+    let stored = changes(snapshot.view, Change::first_of(0), last_revision).next().transpose()?;
+    let Some(oldest) = stored.map(|change| change.at.main).into_iter().chain(keyless).min() else {
         return Ok(hash);
     };
-    let oldest = oldest?.at.main;
     let length = (last_revision - oldest) / i64::from(parts) + 1;
     let first = oldest + i64::from(part) * length;
     let revisions = first..=last_revision.min(first + length - 1);
     let mut values = ValueScan::new(snapshot.view, &revisions);
+    let mut keyless = keyless.filter(|at| revisions.contains(at)).map(Change::first_of);
 
     for item in History::new(snapshot.view, &revisions) {
         let HistoryItem { change, version, end } = item?;
+        if let Some(at) = keyless.take_if(|at| *at < change.at) {
+            hash.add(&codec::change(at, false));
+        }
         let compacted = change.at.main <= snapshot.compact_revision;
 
         if change.kind.is_deletion() && !compacted {
@@ -122,6 +130,9 @@ pub(crate) fn hash_part(
         }
     }
 
+    if let Some(at) = keyless {
+        hash.add(&codec::change(at, false));
+    }
     Ok(hash)
 }
 

@@ -314,7 +314,8 @@ impl KvView {
     /// Unless `part` is less than `parts`.
     pub fn hash_part(&self, revision: i64, part: u8, parts: u8) -> Result<HashPart, ReadError> {
         assert!(part < parts, "there is no part {part} of {parts}");
-        hash::hash_part(self.snapshot(), revision, part, parts)
+        let keyless = self.standby().and_then(|standby| standby.keyless_revision);
+        hash::hash_part(self.snapshot(), keyless, revision, part, parts)
     }
 
     /// Looks up a lease.

@@ -21,6 +21,11 @@ pub struct StandbyState {
     pub divergence: Option<String>,
     /// Set while the source is fenced, and the standby has all of its keys and leases.
     pub cutover: Option<Cutover>,
+    /// Where the last follower has found the archive; empty before the first replay.
+    pub archive: String,
+    /// The revision of the row without a key that `etcdutl snapshot restore --bump-revision` has left
+    /// in the source. etcd hashes that row for ever, so the standby does too.
+    pub keyless_revision: Option<Revision>,
 }
 
 /// How far a standby has replayed its archive.
@@ -90,6 +95,8 @@ pub struct Replay {
     pub leases: Vec<GrantLeaseRequest>,
     /// The revisions, in order.
     pub revisions: Vec<RevisionChanges>,
+    /// See [`StandbyState::archive`].
+    pub archive: String,
 }
 
 /// All changes of one revision, in the order of a watch's events. A key may occur more than once.

@@ -155,6 +155,7 @@ fn standby_commands() -> impl Iterator<Item = StandbyCommand> {
         position: ArchivePosition { source_cluster: 1, generation: 2, segment: 3, time_ms: 4 },
         leases: leases.clone(),
         revisions: vec![RevisionChanges { revision, changes: vec![change] }],
+        archive: String::new(),
     };
 
     [

@@ -14,9 +14,11 @@ pub struct RestorableRange {
     pub snapshot: u64,
     /// The number of its generation.
     pub generation: u64,
+    /// The number of its history. Ranges with different numbers may disagree about a revision.
+    pub history: u64,
     /// Why the generation before it ended; empty if there is none.
     pub reason: String,
-    /// The size of the snapshot.
+    /// The size of the snapshot, uncompressed.
     pub bytes: u64,
     /// The first revision.
     pub from_revision: i64,
@@ -39,7 +41,7 @@ pub struct VerifyReport {
     /// The last revision that can be restored from the newest intact snapshot.
     pub last_revision: Option<i64>,
     /// An [`Error::Broken`] for each damaged snapshot, and for the first broken segment after each
-    /// snapshot.
+    /// snapshot. If there is none, why the latest writes cannot be restored.
     pub problems: Vec<Error>,
 }
 
@@ -62,6 +64,7 @@ impl Archive {
             ranges.push(RestorableRange {
                 snapshot: snapshot.segment,
                 generation: generation.number,
+                history: generation.history,
                 reason: generation.reason,
                 bytes: snapshot.bytes,
                 from_revision: snapshot.revision,
@@ -73,11 +76,14 @@ impl Archive {
         Ok(ranges)
     }
 
-    /// Reads every snapshot, and every segment that a restore may need.
+    /// Reads every snapshot, and every segment that a restore may need. Then it replays the newest
+    /// snapshot and the segments after it as a restore does, which needs room for that snapshot in the
+    /// temporary directory. So without problems and with a last revision, the latest recorded write can
+    /// be restored now.
     ///
     /// # Errors
     ///
-    /// Those of [`Archive::list`]. Damage is not an error, but a part of the report.
+    /// Those of [`Archive::list`], and [`Error::File`]. Damage is not an error, but a part of the report.
     pub async fn verify(&self) -> Result<VerifyReport, Error> {
         self.check_format().await?;
         let snapshots = self.snapshots().await?;
@@ -98,6 +104,20 @@ impl Archive {
         for (index, snapshot) in intact.iter().enumerate() {
             let last = intact.get(index + 1).map_or(u64::MAX, |next| next.segment);
             self.verify_segments(snapshot, last, &mut report).await?;
+        }
+
+        if let Some(newest) = intact.last().filter(|_| report.problems.is_empty()) {
+            match self.replay_latest(newest).await {
+                Ok((revision, missing)) => {
+                    report.last_revision = Some(revision);
+                    report.problems.extend(missing.map(Error::Rejected));
+                }
+                Err(problem @ Error::Broken { .. }) => {
+                    report.last_revision = None;
+                    report.problems.push(problem);
+                }
+                Err(error) => return Err(error),
+            }
         }
         Ok(report)
     }

@@ -4,7 +4,7 @@
 //!   balsa-archive                    says what this is, and its format
 //!   segments/NUMBER                  about a second of whole revisions
 //!   snapshots/SEGMENT                a manifest: the snapshot is complete, and SEGMENT precedes it
-//!   parts/SEGMENT-ID-NUMBER          8 MiB of a snapshot in etcd's format
+//!   parts/SEGMENT-ID-NUMBER          8 MiB of a snapshot in etcd's format, in a Zstandard frame
 //! ```
 //!
 //! `proto/balsa/standby/v1/archive.proto` has their contents. Segments have consecutive numbers
@@ -12,15 +12,20 @@
 //! both continue the sequence.
 //!
 //! A *generation* is a run of segments without a gap in the history. A revision can be restored if
-//! its generation has a snapshot before it.
+//! its generation has a snapshot before it. After a gap, the next generation has the same *history*.
+//! One with another history begins only once the operator has accepted that.
 
 mod directory;
+mod head;
 mod inspect;
 mod reader;
+mod retention;
 #[cfg(feature = "s3")]
 mod s3;
+mod times;
 
-use std::path::PathBuf;
+use std::io::Read;
+use std::path::{self, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
 
@@ -33,15 +38,24 @@ use prost::Message;
 
 use crate::error::Error;
 
+pub(crate) use head::{End, Head};
 pub use inspect::{RestorableRange, VerifyReport};
 pub(crate) use reader::{Next, SegmentReader};
+pub use retention::PruneReport;
+pub(crate) use times::{history_ends, too_early};
 
 const MARKER: &str = "balsa-archive";
-const MARKER_TEXT: &[u8] = b"A continuous backup, format 1. `kvctl backup list` describes it.\n";
+const MARKER_TEXT: &[u8] = b"A continuous backup, format 2. `kvctl backup list` describes it.\n";
 
 const SEGMENTS: &str = "segments";
 const SNAPSHOTS: &str = "snapshots";
 const PARTS: &str = "parts";
+
+/// Zstandard's fastest ordinary level, so that a snapshot does not delay the segments.
+const COMPRESSION_LEVEL: i32 = 1;
+
+/// An object that is larger when it is decompressed is taken for damaged. A recorder writes none.
+const MAX_OBJECT_BYTES: u64 = 1 << 30;
 
 /// How many objects are deleted at a time.
 const CONCURRENT_DELETES: usize = 16;
@@ -104,12 +118,20 @@ impl Archive {
 
     /// The archive in a directory. Only their owner can read its files.
     pub fn in_directory(path: impl Into<PathBuf>) -> Archive {
-        Archive::new(Arc::new(directory::Directory { root: path.into() }))
+        let path = path.into();
+        // A standby passes the location on to other processes.
+        let root = path::absolute(&path).unwrap_or(path);
+        Archive::new(Arc::new(directory::Directory { root }))
     }
 
     /// The archive in any storage.
     pub fn new(storage: Arc<dyn Storage>) -> Archive {
         Archive { storage }
+    }
+
+    /// The location, as [`Archive::at`] takes it.
+    pub fn location(&self) -> String {
+        self.storage.to_string()
     }
 
     /// Creates the archive unless it exists, and checks that the storage refuses to overwrite.
@@ -165,13 +187,16 @@ impl Archive {
         self.numbers(SEGMENTS, first).await
     }
 
+    /// Returns the size of the stored part.
     pub(crate) async fn write_part(
         &self,
         snapshot: &SnapshotManifest,
         number: u64,
-        contents: Bytes,
-    ) -> Result<(), Error> {
-        self.create(&part_name(snapshot, number), contents).await
+        contents: &[u8],
+    ) -> Result<u64, Error> {
+        let part = Bytes::from(compress(contents));
+        self.create(&part_name(snapshot, number), part.clone()).await?;
+        Ok(part.len() as u64)
     }
 
     pub(crate) async fn write_manifest(&self, snapshot: &SnapshotManifest) -> Result<(), Error> {
@@ -209,6 +234,8 @@ impl Archive {
             let name = part_name(snapshot, number);
             let part = self.get(&name).await?;
             let part = part.ok_or_else(|| Error::broken(format!("{name} is missing")))?;
+            let part =
+                decompress(&part).ok_or_else(|| Error::broken(format!("{name} is damaged")))?;
             hash.update(&part);
             receive(&part)?;
         }
@@ -223,20 +250,9 @@ impl Archive {
         Ok(())
     }
 
-    /// Deletes the snapshots and the segments before segment `first`.
-    pub(crate) async fn delete_before(&self, first: u64) -> Result<(), Error> {
-        // No manifest must outlive what it needs.
-        for directory in [SNAPSHOTS, SEGMENTS] {
-            let numbers = self.numbers(directory, 0).await?.into_iter();
-            let expired = numbers.take_while(|number| *number < first);
-            self.delete(expired.map(|number| numbered(directory, number))).await?;
-        }
-        Ok(())
-    }
-
     /// Deletes the parts of expired and interrupted snapshots. Those after the newest snapshot
     /// stay, since they may be in progress.
-    pub(crate) async fn delete_unused_parts(&self) -> Result<(), Error> {
+    async fn delete_unused_parts(&self) -> Result<(), Error> {
         let Snapshots { complete, damaged } = self.snapshots().await?;
         let Some(newest) = complete.last() else { return Ok(()) };
 
@@ -276,7 +292,8 @@ impl Archive {
         let hash = contents.split_off(contents.len().saturating_sub(SHA256_OUTPUT_LEN));
 
         let is_intact = digest(&SHA256, &contents).as_ref() == hash;
-        let message = is_intact.then(|| M::decode(contents).ok()).flatten();
+        let encoded = is_intact.then(|| decompress(&contents)).flatten();
+        let message = encoded.and_then(|encoded| M::decode(encoded).ok());
         let damaged = || Error::broken(format!("{name} is damaged: its SHA-256 does not match"));
         message.map(Some).ok_or_else(damaged)
     }
@@ -297,13 +314,26 @@ impl Archive {
     }
 }
 
-/// Encodes a message, and appends the SHA-256 of that.
+/// Encodes and compresses a message, and appends the SHA-256 of that.
 pub(crate) fn seal(message: &impl Message) -> Bytes {
-    let mut sealed = Vec::with_capacity(message.encoded_len() + SHA256_OUTPUT_LEN);
-    message.encode(&mut sealed).expect("a vector grows as needed");
+    let mut sealed = compress(&message.encode_to_vec());
     let hash = digest(&SHA256, &sealed);
     sealed.extend_from_slice(hash.as_ref());
     sealed.into()
+}
+
+fn compress(bytes: &[u8]) -> Vec<u8> {
+    let mut frame = zstd::bulk::compress(bytes, COMPRESSION_LEVEL).expect("the level is valid");
+    frame.shrink_to_fit();
+    frame
+}
+
+/// Returns `None` if the frame is damaged.
+fn decompress(frame: &[u8]) -> Option<Bytes> {
+    let mut bytes = Vec::new();
+    let mut decoder = zstd::Decoder::with_buffer(frame).ok()?.take(MAX_OBJECT_BYTES);
+    decoder.read_to_end(&mut bytes).ok()?;
+    (decoder.limit() > 0).then(|| bytes.into())
 }
 
 /// Checks a stream in etcd's snapshot format against the SHA-256 at its end.

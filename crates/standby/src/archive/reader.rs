@@ -66,6 +66,11 @@ impl SegmentReader {
         self.next
     }
 
+    /// The number after the last segment that was listed.
+    pub fn listed_end(&self) -> u64 {
+        self.listed_end
+    }
+
     /// Reads a segment. The reader must not be used after an error.
     pub async fn next(&mut self) -> Result<Next, Error> {
         self.read().await.map_err(|error| match error {

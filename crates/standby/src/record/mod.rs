@@ -7,9 +7,17 @@
 //! ```
 //!
 //! A *session* lasts as long as its connection. Each begins by reading the last stored segment, so a
-//! broken connection, a full queue and a restart of the recorder are all the same case. If the source
-//! cannot continue that segment, the session begins a new generation and records why.
+//! broken connection, a full queue and a restart of the recorder are all the same case. What follows is
+//! decided by what the source has:
+//!
+//! | The source | The recorder |
+//! |---|---|
+//! | continues that segment | resumes |
+//! | has other users | resumes, and takes a snapshot |
+//! | has the same history, but cannot send all of it | begins a generation, and takes a snapshot |
+//! | has another history | halts, until the old one is back or the operator accepts the new one |
 
+mod decision;
 mod polls;
 mod session;
 mod snapshots;
@@ -18,24 +26,23 @@ use std::convert::Infallible;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use balsa_proto::balsa::standby::v1::{Generation, Segment};
-use bytes::Bytes;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::Log;
-use crate::archive::Archive;
+use crate::archive::{Archive, Head};
 use crate::cluster::{Cluster, Connector, random_id};
 use crate::error::{Error, RETRY_BACKOFF, Retries};
 use crate::time::Timestamp;
 
 pub(crate) use polls::with_hash;
+pub(crate) use session::SEGMENT_INTERVAL;
 
 /// The settings of a [`Recorder`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecorderSettings {
     /// How often a snapshot is taken. A restore replays up to this much history.
     pub snapshot_interval: Duration,
-    /// How far back revisions stay restorable.
+    /// How far back revisions stay restorable; see [`Archive::prune`].
     pub retention: Duration,
     /// How many revisions an etcd source is asked to send again after an interruption. Beyond that,
     /// a new generation begins, since a large backlog stalls etcd's writes. Balsa has no such limit.
@@ -56,6 +63,9 @@ pub struct RecorderStatus {
     pub recorded_at: Timestamp,
     /// When the newest snapshot of the current generation was taken; 0 if it has none.
     pub snapshot_at: Timestamp,
+    /// Whether nothing is recorded because the source has another history; see
+    /// [`Archive::accept_history`].
+    pub is_halted: bool,
     /// The size of the segments and snapshots that this recorder has stored.
     pub written_bytes: u64,
     /// The number of failed attempts.
@@ -68,34 +78,15 @@ pub struct Recorder<'a> {
     archive: Archive,
     settings: RecorderSettings,
     log: Log<'a>,
+    /// Labels revisions, segments and snapshots.
+    clock: &'a (dyn Fn() -> Timestamp + Sync),
     /// Makes this recorder's segments differ from those of any other.
     id: u64,
     /// The last segment that this recorder has stored.
     stored: watch::Sender<Option<Head>>,
     status: Mutex<RecorderStatus>,
-}
-
-/// What the next segment needs to know about the last one.
-#[derive(Clone, Debug)]
-struct Head {
-    number: u64,
-    generation: Generation,
-    revision: i64,
-    digest: Bytes,
-    time: Timestamp,
-}
-
-impl From<&Segment> for Head {
-    fn from(segment: &Segment) -> Head {
-        Head {
-            number: segment.number,
-            generation: segment.generation.clone().unwrap_or_default(),
-            revision: segment.last_revision,
-            // A slice would keep the whole segment in memory.
-            digest: Bytes::copy_from_slice(&segment.last_digest),
-            time: Timestamp(segment.time_ms),
-        }
-    }
+    /// Notified when something may have expired, or the archive may be full.
+    prune_due: Notify,
 }
 
 impl std::fmt::Debug for Recorder<'_> {
@@ -117,10 +108,18 @@ impl<'a> Recorder<'a> {
             archive,
             settings,
             log,
+            clock: &Timestamp::now,
             id: random_id(),
             stored: watch::Sender::new(None),
             status: Mutex::default(),
+            prune_due: Notify::new(),
         }
+    }
+
+    /// Replaces the system's wall clock, for tests.
+    #[must_use]
+    pub fn with_clock(self, clock: &'a (dyn Fn() -> Timestamp + Sync)) -> Recorder<'a> {
+        Recorder { clock, ..self }
     }
 
     /// Records until the future is dropped, which is safe at any time. Outages of the source or the
@@ -128,16 +127,14 @@ impl<'a> Recorder<'a> {
     ///
     /// # Errors
     ///
-    /// [`Error::SecondRecorder`], or [`Error::Rejected`] if the archive or the login is wrong.
+    /// [`Error::SecondRecorder`], or [`Error::Rejected`] if the archive or the login is wrong, or
+    /// the source is too old.
     pub async fn run(&self) -> Result<Infallible, Error> {
-        let mut retries = Retries::new(self.log, "open the archive", RETRY_BACKOFF);
-        while let Err(error) = self.archive.initialize().await {
-            self.retry(&mut retries, error).await?;
-        }
-
         tokio::select! {
+            biased;
             ended = self.record_revisions() => ended,
             ended = self.record_snapshots() => ended,
+            never = self.prune_when_due() => match never {},
         }
     }
 
@@ -147,13 +144,33 @@ impl<'a> Recorder<'a> {
     }
 
     async fn record_revisions(&self) -> Result<Infallible, Error> {
+        let mut retries = Retries::new(self.log, "open the archive", RETRY_BACKOFF);
+        while let Err(error) = self.archive.initialize().await {
+            self.retry(&mut retries, error).await?;
+        }
+        self.prune_due.notify_one();
+
         let mut retries = Retries::new(self.log, "record", RETRY_BACKOFF);
         let mut gap = None;
         loop {
             match self.run_session(&mut gap, &mut retries).await {
-                Ok(reason) => gap = Some(reason),
+                Ok(found) => gap = found.or(gap),
                 Err(error) => self.retry(&mut retries, error).await?,
             }
+        }
+    }
+
+    /// Deletes what has expired. This depends on no write, since only it can make room in a full
+    /// archive.
+    async fn prune_when_due(&self) -> Infallible {
+        loop {
+            self.prune_due.notified().await;
+            // A bucket that forbids deletes must still get its segments and snapshots.
+            if let Err(error) = self.archive.prune(self.settings.retention).await {
+                self.status_mut().errors += 1;
+                (self.log)(&format!("cannot delete what has expired: {error}"));
+            }
+            tokio::time::sleep(self.settings.poll_interval).await;
         }
     }
 
@@ -163,6 +180,9 @@ impl<'a> Recorder<'a> {
         self.status_mut().errors += 1;
         if let Some(advice) = error.advice().filter(|_| self.status().written_bytes == 0) {
             return Err(Error::Rejected(format!("{error}. {advice}")));
+        }
+        if matches!(error, Error::Storage { .. }) {
+            self.prune_due.notify_one();
         }
         retries.after(error).await
     }

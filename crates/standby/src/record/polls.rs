@@ -12,18 +12,16 @@ use std::convert::Infallible;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use balsa_proto::balsa::standby::v1::{Compaction, LeaseGrant, compaction};
+use balsa_proto::balsa::standby::v1::{Compaction, LeaseGrant, UsersVersion, compaction};
 use balsa_proto::etcdserverpb::HashKvResponse;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::{Instant, sleep};
 
-use super::session::{Gap, SEGMENT_INTERVAL};
-use crate::cluster::{AuthStatus, Connection};
+use super::Recorder;
+use super::session::SEGMENT_INTERVAL;
+use crate::cluster::Connection;
 use crate::error::Error;
 use crate::time::Timestamp;
-
-/// The API hides password hashes, so only a snapshot can carry such a change.
-pub(super) const USERS_CHANGED: &str = "the source's users or roles have changed";
 
 /// Something that the source has shown. It is recorded once the watch has reached `revision`.
 pub(super) struct Observation {
@@ -32,34 +30,37 @@ pub(super) struct Observation {
     pub revision: i64,
     /// All leases, ordered by id.
     pub leases: Option<Vec<LeaseGrant>>,
+    pub users: Option<UsersVersion>,
     pub compaction: Option<Compaction>,
 }
 
 pub(super) struct Polls<'a> {
     connection: &'a Connection,
     interval: Duration,
+    clock: &'a (dyn Fn() -> Timestamp + Sync),
     pub is_balsa: bool,
     /// The granted TTL of each known lease, and when it was looked up.
     ttls: Mutex<BTreeMap<i64, (i64, Instant)>>,
 }
 
 impl<'a> Polls<'a> {
-    pub fn new(connection: &'a Connection, interval: Duration, is_balsa: bool) -> Polls<'a> {
-        Polls { connection, interval, is_balsa, ttls: Mutex::default() }
+    pub fn new(recorder: &Recorder<'a>, connection: &'a Connection, is_balsa: bool) -> Polls<'a> {
+        let interval = recorder.settings.poll_interval;
+        Polls { connection, interval, clock: recorder.clock, is_balsa, ttls: Mutex::default() }
     }
 
-    /// Polls until a call fails, or the state of the users `ends_generation`.
+    /// Polls until a call fails.
     pub async fn run(
         &self,
         observations: UnboundedSender<Observation>,
-        ends_generation: &impl Fn(AuthStatus) -> bool,
         compact_revision: i64,
-    ) -> Result<Gap, Error> {
+    ) -> Result<Infallible, Error> {
         // An error means that the session has ended.
         let send = |observation| drop(observations.send(observation));
         tokio::select! {
-            failed = self.poll_revision(&send) => match failed? {},
-            ended = self.poll_state(&send, ends_generation, compact_revision) => ended,
+            biased;
+            failed = self.poll_revision(&send) => failed,
+            failed = self.poll_state(&send, compact_revision) => failed,
         }
     }
 
@@ -86,18 +87,14 @@ impl<'a> Polls<'a> {
     async fn poll_state(
         &self,
         send: &impl Fn(Observation),
-        ends_generation: &impl Fn(AuthStatus) -> bool,
         mut compacted: i64,
-    ) -> Result<Gap, Error> {
+    ) -> Result<Infallible, Error> {
         loop {
-            if ends_generation(self.connection.auth_status().await?) {
-                return Ok(USERS_CHANGED.to_owned());
-            }
-
+            let users = Some(self.connection.users_version().await?);
             let leases = Some(self.list_leases().await?);
             let observation = self.observe().await?;
             let revision = observation.revision;
-            send(Observation { leases, ..observation });
+            send(Observation { leases, users, ..observation });
 
             let found = self.connection.compact_revision(compacted, revision).await?;
             if found > compacted {
@@ -110,9 +107,9 @@ impl<'a> Polls<'a> {
     }
 
     async fn observe(&self) -> Result<Observation, Error> {
-        let time = Timestamp::now();
+        let time = (self.clock)();
         let revision = self.connection.header().await?.revision;
-        Ok(Observation { time, revision, leases: None, compaction: None })
+        Ok(Observation { time, revision, leases: None, users: None, compaction: None })
     }
 
     /// What to record after a compaction. `previous` is the compact revision before it, or 1.

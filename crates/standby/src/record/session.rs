@@ -1,16 +1,17 @@
 //! One connection's worth of recording: where to begin, from events to segments, and storing them.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use aws_lc_rs::digest::{Context, SHA256};
+use balsa_proto::REVISION_TOO_LARGE;
 use balsa_proto::balsa::standby::v1::{
-    Generation, KeyChange, LeaseGrant, LeaseList, RevisionChanges, Segment,
+    Generation, Halt, KeyChange, LeaseGrant, LeaseList, RevisionChanges, Segment,
 };
 use balsa_proto::etcdserverpb::watch_request::RequestUnion;
-use balsa_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
+use balsa_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use balsa_proto::mvccpb::Event;
 use balsa_proto::mvccpb::event::EventType;
 use bytes::Bytes;
@@ -20,21 +21,23 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tonic::{Code, Status, Streaming};
 
+use super::Recorder;
+use super::decision::{self, Start};
 use super::polls::{Observation, Polls};
-use super::{Head, Recorder};
-use crate::archive::seal;
-use crate::cluster::{AuthStatus, Connection, FIRST_KEY, call, random_id};
+use crate::archive::{End, Head, seal};
+use crate::cluster::{Connection, FIRST_KEY, call, random_id};
 use crate::error::{Error, RETRY_BACKOFF, Retries};
+use crate::history::{SourceHistory, advance, take_fingerprint};
 use crate::time::Timestamp;
 
 /// A segment is closed after this time, or once it has this size.
-pub(super) const SEGMENT_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const SEGMENT_INTERVAL: Duration = Duration::from_secs(1);
 const SEGMENT_BYTES: usize = 8 << 20;
 
 /// A revision must fit into one entry of a standby's log, which has up to 32 MiB.
 const MAX_REVISION_BYTES: usize = 30 << 20;
 
-/// The size of the segments that may wait for the archive.
+/// The compressed size of the segments that may wait for the archive.
 const QUEUE_BYTES: usize = 64 << 20;
 /// If the queue stays full this long, the watch is closed. etcd would otherwise keep rereading the
 /// backlog for it.
@@ -49,19 +52,8 @@ const MISSED_POLLS: u32 = 3;
 /// How many responses of the watch share one round of lookups for their leases.
 const RESPONSES_PER_BATCH: usize = 256;
 
-/// How Balsa cancels a watch whose next revision can never be sent.
-const EXCEEDS_MEMORY: &str = "the events of one revision exceed";
-
 /// Why the history cannot be continued.
 pub(super) type Gap = String;
-
-/// What decides whether a source continues an archive.
-struct SourceFacts {
-    header: ResponseHeader,
-    auth: AuthStatus,
-    compact_revision: i64,
-    is_balsa: bool,
-}
 
 struct QueuedSegment {
     head: Head,
@@ -72,87 +64,98 @@ struct QueuedSegment {
 impl Recorder<'_> {
     /// Records until the connection fails or the history has a gap, and stores all closed segments.
     /// `gap` is what an earlier session has found. It is taken once the new generation has begun.
+    /// Returns the gap that this session has found, or `None` if it has halted.
     pub(super) async fn run_session(
         &self,
         gap: &mut Option<Gap>,
         retries: &mut Retries<'_>,
-    ) -> Result<Gap, Error> {
-        let (last, damage) = self.last_segment().await?;
+    ) -> Result<Option<Gap>, Error> {
+        let End { head: last, damage } = self.archive.end().await?;
         let connection = self.source.connect().await?;
-        let facts = SourceFacts::read(&connection).await?;
+        let is_balsa = is_balsa(&connection).await?;
+        let users = connection.users_version().await?;
+        let source = SourceHistory::read(&connection, last.as_ref()).await?;
 
-        if facts.header.cluster_id != last.generation.source_cluster {
-            self.check_abandoned(&last).await?;
-        }
-
-        let reason = gap.clone().or(damage).or_else(|| self.find_gap(&last, &facts));
-        let is_new = reason.is_some();
-        let head = match reason {
-            Some(reason) => begin_generation(&last, &facts, reason),
-            None => last,
+        let known_gap = gap.clone().or(damage);
+        let max_backlog = self.max_backlog(is_balsa);
+        let start = decision::start(last.as_ref(), &source, known_gap.clone(), max_backlog);
+        let last = last.unwrap_or_default();
+        let history = last.generation.history;
+        let next = match start {
+            Start::Halt(reason) => {
+                let halt = Halt { reason, is_accepted: false, gap: known_gap.unwrap_or_default() };
+                return self.halt(last, halt).await.map(|()| None);
+            }
+            Start::Resume => None,
+            Start::First => Some((1, String::new())),
+            Start::AfterGap(reason) => Some((history, reason)),
+            Start::NewHistory(reason) => Some((history + 1, reason)),
         };
 
-        // The last revision is requested again and compared, which detects a restored source. But
-        // etcd may omit events of its compact revision.
-        let compares = !head.digest.is_empty() && head.revision > facts.compact_revision;
-        let watch = open_watch(&connection, head.revision + i64::from(!compares)).await?;
-        retries.succeeded();
-        if is_new {
-            let Generation { number, reason, .. } = &head.generation;
-            let cause =
-                if reason.is_empty() { String::new() } else { format!(", because {reason}") };
-            (self.log)(&format!("generation {number} begins at revision {}{cause}", head.revision));
-            *gap = None;
-        } else {
-            (self.log)(&format!("resuming after revision {}", head.revision));
+        // The first segment must not wait if it changes the state of the archive.
+        let is_due = next.is_some() || last.halt.is_some();
+        let session = random_id();
+        let mut head = Head { recorder: self.id, session, users: Some(users), halt: None, ..last };
+        let mut message = format!("resuming after revision {}", head.revision);
+        if let Some((history, reason)) = next {
+            head.generation = next_generation(&head, history, reason, source.cluster);
+            head.revision = source.revision;
+            head.time = (self.clock)();
+            head.fingerprint = Some(take_fingerprint(&connection, head.revision).await?);
+            message = describe_start(&head);
         }
+
+        let watch = open_watch(&connection, head.revision + 1).await?;
+        retries.succeeded();
+        (self.log)(&message);
+        *gap = None;
+        self.status_mut().is_halted = false;
 
         let (queue, queued) = mpsc::unbounded_channel();
-        let polls = Polls::new(&connection, self.settings.poll_interval, facts.is_balsa);
+        let polls = Polls::new(self, &connection, is_balsa);
         let (observe, observations) = mpsc::unbounded_channel();
-        let session = Session::new(self, &polls, head, compares, queue);
-
-        // If users changed faster than a snapshot is taken, no generation would ever get one.
-        let ends_generation =
-            |auth| auth != facts.auth && self.status().snapshot_at != Timestamp::default();
-        let polling = polls.run(observe, &ends_generation, facts.compact_revision);
+        let session = Session::new(self, &polls, head, queue);
+        let polling = polls.run(observe, source.compact_revision);
 
         // However the session ends, the segments in its queue are still stored.
-        let read = async { Ok(session.run(watch, polling, observations, is_new).await) };
+        let read = async { Ok(session.run(watch, polling, observations, is_due).await) };
         let (ended, ()) = tokio::try_join!(read, self.store_segments(queued))?;
-        ended
+        ended.map(Some)
     }
 
-    /// The head of the last readable segment, renumbered as the last one. Also returns why it cannot
-    /// be continued, if that is so. For a new archive, the reason is empty.
-    async fn last_segment(&self) -> Result<(Head, Option<Gap>), Error> {
-        let newest = self.archive.snapshots().await?.complete.pop().unwrap_or_default();
-        let numbers = self.archive.segment_numbers(newest.segment).await?;
-        let number = numbers.last().copied().unwrap_or(newest.segment);
-
-        let mut damage = None;
-        for found in numbers.into_iter().rev() {
-            match self.archive.read_segment(found).await {
-                Ok(Some(segment)) => return Ok((Head { number, ..Head::from(&segment) }, damage)),
-                Ok(None) => damage = Some(format!("segment {found} is missing")),
-                Err(Error::Broken { problem, .. }) => damage = Some(problem),
-                Err(error) => return Err(error),
+    /// Marks the archive as halted, so that its readers learn of it, and waits for one poll.
+    async fn halt(&self, last: Head, halt: Halt) -> Result<(), Error> {
+        let reason = halt.reason.clone();
+        if last.halt.is_none() {
+            if last.recorder != self.id {
+                (self.log)(&format!("{reason}. Checking that no other recorder is at work"));
+                self.check_abandoned(&last).await?;
             }
+            let head =
+                Head { number: last.number + 1, recorder: self.id, halt: Some(halt), ..last };
+            self.store(&head, &seal(&head.to_segment())).await?;
         }
 
-        let missing = if number > 0 { "the last segments are missing" } else { "" };
-        let segment = Segment { number, generation: newest.generation, ..Segment::default() };
-        Ok((Head::from(&segment), damage.or_else(|| Some(missing.to_owned()))))
+        if !std::mem::replace(&mut self.status_mut().is_halted, true) {
+            (self.log)(&format!(
+                "halted, because {reason}. Nothing is recorded, and nothing expires. If the source \
+                 has lost its data, restore it from this archive. To record it as it is now, run \
+                 `kvctl backup accept {}`",
+                self.archive.location()
+            ));
+        }
+        sleep(self.settings.poll_interval).await;
+        Ok(())
     }
 
-    /// Fails if another recorder is still at work. This one would otherwise drive it out, and continue
-    /// the archive with the wrong cluster.
+    /// Fails if another recorder is still at work. This one would otherwise drive it out, although its
+    /// own source is the wrong one.
     async fn check_abandoned(&self, last: &Head) -> Result<(), Error> {
         let silence = MISSED_POLLS * self.settings.poll_interval.max(SEGMENT_INTERVAL);
-        let deadline = Instant::now() + silence.saturating_sub(last.time.elapsed());
+        let deadline = Instant::now() + silence;
         loop {
             if let Some(next) = self.archive.segment_numbers(last.number + 1).await?.first() {
-                return Err(Error::SecondRecorder(format!("segment {next}, of another cluster")));
+                return Err(Error::SecondRecorder(format!("segment {next}, of another source")));
             }
             if Instant::now() >= deadline {
                 return Ok(());
@@ -161,89 +164,70 @@ impl Recorder<'_> {
         }
     }
 
-    fn find_gap(&self, last: &Head, facts: &SourceFacts) -> Option<Gap> {
-        let generation = &last.generation;
-        let backlog = facts.header.revision - last.revision;
-
-        if facts.header.cluster_id != generation.source_cluster {
-            Some(format!("the source is another cluster, {:x}", facts.header.cluster_id))
-        } else if backlog < 0 {
-            Some(format!("the source has gone back from revision {}", last.revision))
-        } else if facts.auth != (generation.is_auth_enabled, generation.auth_revision) {
-            Some(super::polls::USERS_CHANGED.to_owned())
-        } else if facts.compact_revision > last.revision {
-            Some(format!("the source has compacted the revisions after {}", last.revision))
-        } else if self.is_too_far(backlog, facts.is_balsa) {
-            Some(format!("the backlog of {backlog} revisions after {} is too large", last.revision))
-        } else {
-            None
-        }
+    fn max_backlog(&self, is_balsa: bool) -> u64 {
+        if is_balsa { u64::MAX } else { self.settings.max_backlog }
     }
 
-    fn is_too_far(&self, backlog: i64, is_balsa: bool) -> bool {
-        !is_balsa && u64::try_from(backlog).is_ok_and(|backlog| backlog > self.settings.max_backlog)
-    }
-
-    /// Stores segments in order, however long that takes, until the queue is closed.
+    /// Stores segments in order, until the queue is closed.
     async fn store_segments(
         &self,
         mut queue: mpsc::UnboundedReceiver<QueuedSegment>,
     ) -> Result<(), Error> {
         while let Some(segment) = queue.recv().await {
-            let QueuedSegment { head, sealed, .. } = &segment;
-            let mut retries = Retries::new(self.log, "store a segment", RETRY_BACKOFF);
-            while let Err(error) = self.archive.write_segment(head.number, sealed.clone()).await {
-                self.retry(&mut retries, error).await?;
-            }
-            retries.succeeded();
-
-            let mut status = self.status_mut();
-            if status.generation != head.generation.number {
-                status.snapshot_at = Timestamp::default();
-            }
-            status.generation = head.generation.number;
-            status.revision = head.revision;
-            status.recorded_at = head.time;
-            status.written_bytes += sealed.len() as u64;
-            self.stored.send_replace(Some(head.clone()));
+            self.store(&segment.head, &segment.sealed).await?;
         }
+        Ok(())
+    }
+
+    /// Stores a segment, however long that takes.
+    async fn store(&self, head: &Head, sealed: &Bytes) -> Result<(), Error> {
+        let mut retries = Retries::new(self.log, "store a segment", RETRY_BACKOFF);
+        while let Err(error) = self.archive.write_segment(head.number, sealed.clone()).await {
+            self.retry(&mut retries, error).await?;
+        }
+        retries.succeeded();
+
+        let mut status = self.status_mut();
+        if status.generation != head.generation.number {
+            status.snapshot_at = Timestamp::default();
+        }
+        status.generation = head.generation.number;
+        status.revision = head.revision;
+        status.recorded_at = head.time;
+        status.written_bytes += sealed.len() as u64;
+        self.stored.send_replace(Some(head.clone()));
         Ok(())
     }
 }
 
-impl SourceFacts {
-    async fn read(connection: &Connection) -> Result<SourceFacts, Error> {
-        let is_balsa = match connection.standby_status().await {
-            Ok(status) if status.standby.is_some() => {
-                return Err(Error::Unavailable("the member belongs to a standby".to_owned()));
-            }
-            Ok(_) => true,
-            Err(Error::Call(status)) if status.code() == Code::Unimplemented => false,
-            Err(error) => return Err(error),
-        };
-
-        let auth = connection.auth_status().await?;
-        let header = connection.header().await?;
-        let compact_revision = connection.compact_revision(1, header.revision).await?;
-        Ok(SourceFacts { header, auth, compact_revision, is_balsa })
+async fn is_balsa(connection: &Connection) -> Result<bool, Error> {
+    match connection.standby_status().await {
+        Ok(status) if status.standby.is_some() => {
+            Err(Error::Unavailable("the member belongs to a standby".to_owned()))
+        }
+        Ok(_) => Ok(true),
+        Err(Error::Call(status)) if status.code() == Code::Unimplemented => Ok(false),
+        Err(error) => Err(error),
     }
 }
 
-/// The head that the first segment of a new generation continues.
-fn begin_generation(last: &Head, facts: &SourceFacts, reason: Gap) -> Head {
-    let (is_auth_enabled, auth_revision) = facts.auth;
-    let generation = Generation {
+/// The generation that begins with the segment after `last`.
+fn next_generation(last: &Head, history: u64, reason: String, source_cluster: u64) -> Generation {
+    Generation {
         number: last.generation.number + 1,
         id: random_id(),
         previous_id: last.generation.id,
         first_segment: last.number + 1,
         reason,
-        source_cluster: facts.header.cluster_id,
-        is_auth_enabled,
-        auth_revision,
-    };
-    let revision = facts.header.revision;
-    Head { number: last.number, generation, revision, digest: Bytes::new(), time: Timestamp::now() }
+        source_cluster,
+        history,
+    }
+}
+
+fn describe_start(head: &Head) -> String {
+    let Generation { number, reason, .. } = &head.generation;
+    let cause = if reason.is_empty() { String::new() } else { format!(", because {reason}") };
+    format!("generation {number} begins at revision {}{cause}", head.revision)
 }
 
 async fn open_watch(
@@ -266,8 +250,6 @@ struct Session<'a> {
     polls: &'a Polls<'a>,
     /// The last closed segment's number, with all that was received since.
     head: Head,
-    /// Whether the watch begins with the last recorded revision, and that has not arrived yet.
-    compares: bool,
     /// The contents of the next segment.
     open: Segment,
     open_bytes: usize,
@@ -289,14 +271,12 @@ impl<'a> Session<'a> {
         recorder: &'a Recorder<'a>,
         polls: &'a Polls<'a>,
         head: Head,
-        compares: bool,
         queue: mpsc::UnboundedSender<QueuedSegment>,
     ) -> Session<'a> {
         Session {
             recorder,
             polls,
             head,
-            compares,
             open: Segment::default(),
             open_bytes: 0,
             attached: BTreeSet::new(),
@@ -312,11 +292,11 @@ impl<'a> Session<'a> {
     async fn run(
         mut self,
         watch: Streaming<WatchResponse>,
-        polling: impl Future<Output = Result<Gap, Error>>,
+        polling: impl Future<Output = Result<Infallible, Error>>,
         mut observations: mpsc::UnboundedReceiver<Observation>,
-        is_new_generation: bool,
+        is_segment_due: bool,
     ) -> Result<Gap, Error> {
-        if is_new_generation {
+        if is_segment_due {
             self.close_segment().await?;
         }
 
@@ -327,11 +307,12 @@ impl<'a> Session<'a> {
 
         let ended = loop {
             let step = tokio::select! {
+                biased;
                 Some(observation) = observations.recv() => {
                     self.observations.push_back(observation);
                     Ok(None)
                 }
-                ended = &mut polling => ended.map(Some),
+                failed = &mut polling => failed.map(|never| match never {}),
                 _ = ticks.tick() => self.tick().await.map(|()| None),
                 batch = responses.next() => self.receive(batch).await,
             };
@@ -354,7 +335,7 @@ impl<'a> Session<'a> {
         batch: Option<Vec<Result<WatchResponse, Status>>>,
     ) -> Result<Option<Gap>, Error> {
         let batch = batch.ok_or_else(|| Error::Unavailable("the watch has ended".to_owned()))?;
-        let time_ms = Timestamp::now().0;
+        let time_ms = (self.recorder.clock)().0;
 
         // A lease may end at any moment, so its TTL is looked up before the segment is closed.
         let events = batch.iter().flatten().flat_map(|response| &response.events);
@@ -388,11 +369,6 @@ impl<'a> Session<'a> {
         let revision = changes.revision;
         let last = self.head.revision;
 
-        if std::mem::take(&mut self.compares) {
-            let is_same = revision == last && digest(&changes) == self.head.digest;
-            return (!is_same)
-                .then(|| format!("the source has another revision {last} than before"));
-        }
         if revision != last + 1 {
             return Some(format!("the watch has skipped from revision {last} to {revision}"));
         }
@@ -412,7 +388,7 @@ impl<'a> Session<'a> {
     /// Closes the segment if it has any contents, or to show that the source is idle.
     async fn tick(&mut self) -> Result<(), Error> {
         self.take_observations();
-        if self.observations.is_empty() && !self.compares {
+        if self.observations.is_empty() {
             self.progressed_at = Instant::now();
         } else if self.progressed_at.elapsed() > STALL_TIMEOUT {
             return Err(Error::Unavailable("the watch has stalled".to_owned()));
@@ -420,13 +396,14 @@ impl<'a> Session<'a> {
 
         // The next session begins a new generation.
         let latest = self.observations.back().map_or(0, |latest| latest.revision);
-        if self.recorder.is_too_far(latest - self.head.revision, self.polls.is_balsa) {
+        let backlog = u64::try_from(latest - self.head.revision).unwrap_or(0);
+        if backlog > self.recorder.max_backlog(self.polls.is_balsa) {
             return Err(Error::Unavailable("the watch has fallen too far behind".to_owned()));
         }
 
         let is_due = self.open != Segment::default()
             || self.closed_at.elapsed() >= self.recorder.settings.poll_interval;
-        if is_due && !self.compares {
+        if is_due {
             self.close_segment().await?;
         }
         Ok(())
@@ -436,7 +413,8 @@ impl<'a> Session<'a> {
     fn take_observations(&mut self) {
         while self.observations.front().is_some_and(|first| first.revision <= self.head.revision) {
             let observation = self.observations.pop_front().expect("there is a first one");
-            self.head.time = self.head.time.max(observation.time);
+            self.head.time = observation.time;
+            self.head.users = observation.users.or(self.head.users);
             self.open.compactions.extend(observation.compaction);
 
             if let Some(leases) = observation.leases
@@ -454,25 +432,22 @@ impl<'a> Session<'a> {
         let open = std::mem::take(&mut self.open);
         let attached = std::mem::take(&mut self.attached);
         self.open_bytes = 0;
+        self.head.recorded += self.closed_at.elapsed();
         self.closed_at = Instant::now();
 
         // Only a list removes a lease from a standby, so the next one is needed even if it is equal.
         let is_listed = |list: &[LeaseGrant], id| list.binary_search_by_key(id, |it| it.id).is_ok();
         self.listed.take_if(|list| !attached.iter().all(|id| is_listed(list, id)));
 
-        if let Some(last) = open.revisions.last() {
-            self.head.digest = digest(last);
-        }
+        advance(self.head.fingerprint.get_or_insert_default(), &open.revisions);
         self.head.number += 1;
+        self.head.closed_at = (self.recorder.clock)();
         let sealed = seal(&Segment {
-            number: self.head.number,
-            generation: Some(self.head.generation.clone()),
-            recorder: self.recorder.id,
-            last_revision: self.head.revision,
-            last_digest: self.head.digest.clone(),
-            time_ms: self.head.time.0,
+            revisions: open.revisions,
             attached_leases: self.polls.known_ttls(attached),
-            ..open
+            all_leases: open.all_leases,
+            compactions: open.compactions,
+            ..self.head.to_segment()
         });
 
         let bytes = sealed.len().min(QUEUE_BYTES) as u32;
@@ -490,7 +465,7 @@ impl<'a> Session<'a> {
 /// What follows from a cancelled watch. The next session notices a compaction by itself.
 fn cancellation(response: &WatchResponse) -> Result<Option<Gap>, Error> {
     let reason = &response.cancel_reason;
-    if reason.contains(EXCEEDS_MEMORY) {
+    if reason.contains(REVISION_TOO_LARGE) {
         return Ok(Some(format!("the source cannot send a revision: {reason}")));
     }
     let reason = if response.compact_revision > 0 { "its revision is compacted" } else { reason };
@@ -509,12 +484,4 @@ fn key_change(event: &Event) -> KeyChange {
         value: kv.value,
         lease: kv.lease,
     }
-}
-
-fn digest(revision: &RevisionChanges) -> Bytes {
-    let mut context = Context::new(&SHA256);
-    for change in &revision.changes {
-        context.update(&change.encode_length_delimited_to_vec());
-    }
-    Bytes::copy_from_slice(context.finish().as_ref())
 }

@@ -1,16 +1,18 @@
-//! Takes snapshots, and deletes what has expired.
+//! Takes snapshots.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
 use balsa_proto::balsa::standby::v1::SnapshotManifest;
 use balsa_proto::etcdserverpb::SnapshotRequest;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
-use super::{Head, Recorder};
-use crate::archive::SnapshotHash;
-use crate::cluster::{SCAN_TIMEOUT, call_within, random_id};
+use super::Recorder;
+use super::decision::is_snapshot_due;
+use crate::archive::{Head, SnapshotHash};
+use crate::cluster::{Connection, SCAN_TIMEOUT, call_within, random_id};
 use crate::error::{Error, RETRY_BACKOFF, Retries};
+use crate::history::SourceHistory;
 use crate::time::Timestamp;
 
 /// The size of a part of a snapshot.
@@ -18,6 +20,9 @@ const PART_BYTES: usize = 8 << 20;
 
 /// The pause after a failed snapshot, which may have cost the source much.
 const SNAPSHOT_BACKOFF: Duration = Duration::from_secs(10);
+
+/// How long the source keeps a snapshot open while the segments catch up with it.
+const SEGMENTS_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Recorder<'_> {
     pub(super) async fn record_snapshots(&self) -> Result<Infallible, Error> {
@@ -38,35 +43,31 @@ impl Recorder<'_> {
 
         let snapshots = self.archive.snapshots().await?.complete;
         let newest = snapshots.last().filter(|it| it.generation.as_ref() == Some(&generation));
-        let mut wait = Duration::ZERO;
         if let Some(newest) = newest {
             self.status_mut().snapshot_at = Timestamp(newest.time_ms);
-            self.expire(&snapshots).await;
-            let age = Timestamp(newest.time_ms).elapsed();
-            wait = self.settings.snapshot_interval.saturating_sub(age);
         }
 
-        // A snapshot is named after a segment, so it needs a later one than the previous snapshot.
-        let due = async {
-            sleep(wait).await;
-            self.stored_head(|head| newest.is_none_or(|it| it.segment < head.number)).await
-        };
-        let head = tokio::select! {
-            biased;
-            _ = self.stored_head(has_ended) => return Ok(()),
-            head = due => head,
-        };
+        let interval = self.settings.snapshot_interval;
+        let head = self
+            .stored_head(|head| has_ended(head) || is_snapshot_due(head, newest, interval))
+            .await;
+        if has_ended(&head) {
+            return Ok(());
+        }
 
+        let segment = head.to_segment();
         let mut snapshot = SnapshotManifest {
             segment: head.number,
             generation: Some(generation.clone()),
             id: random_id(),
+            recorded_ms: segment.recorded_ms,
+            users: segment.users,
             ..SnapshotManifest::default()
         };
         let uploaded = tokio::select! {
             biased;
-            _ = self.stored_head(has_ended) => Ok(false),
-            uploaded = self.upload(&mut snapshot) => uploaded.map(|()| true),
+            _ = self.stored_head(|head| has_ended(head) || head.halt.is_some()) => Ok(false),
+            uploaded = self.upload(&mut snapshot, &head) => uploaded.map(|()| true),
         };
         if !matches!(uploaded, Ok(true)) {
             // If this fails too, the parts are deleted after the next snapshot.
@@ -80,19 +81,15 @@ impl Recorder<'_> {
         }
         let SnapshotManifest { segment, bytes, revision, .. } = snapshot;
         (self.log)(&format!("snapshot {segment} is complete: {bytes} bytes, revision {revision}"));
+        self.prune_due.notify_one();
         Ok(())
     }
 
-    /// Stores the parts of a snapshot, and fills in its manifest. Returns once the segments have
-    /// reached its revision.
-    async fn upload(&self, snapshot: &mut SnapshotManifest) -> Result<(), Error> {
-        let generation = snapshot.generation.clone().unwrap_or_default();
+    /// Stores the parts of a snapshot, and fills in its manifest. `head` is the last stored segment.
+    async fn upload(&self, snapshot: &mut SnapshotManifest, head: &Head) -> Result<(), Error> {
         let connection = self.source.connect().await?;
-
-        // After this read, the member has all revisions of the stored segments.
-        if connection.header().await?.cluster_id != generation.source_cluster {
-            return Err(Error::Unavailable("the member belongs to another cluster".to_owned()));
-        }
+        // After this, the member has all revisions of the stored segments.
+        check_history(&connection, head).await?;
 
         let mut maintenance = connection.maintenance();
         let mut chunks =
@@ -107,7 +104,8 @@ impl Recorder<'_> {
             // With the first chunk, the member has decided what the snapshot contains.
             if snapshot.revision == 0 {
                 snapshot.revision = connection.header().await?.revision;
-                snapshot.time_ms = Timestamp::now().0;
+                snapshot.time_ms = (self.clock)().0;
+                self.wait_for_segments(&connection, head, snapshot.revision).await?;
             }
             if let Some(chunk) = &chunk {
                 hash.update(&chunk.blob);
@@ -115,12 +113,11 @@ impl Recorder<'_> {
             }
 
             if part.len() >= PART_BYTES || (chunk.is_none() && !part.is_empty()) {
-                let bytes = part.len() as u64;
                 snapshot.parts += 1;
-                snapshot.bytes += bytes;
-                let contents = std::mem::take(&mut part).into();
-                self.archive.write_part(snapshot, snapshot.parts - 1, contents).await?;
-                self.status_mut().written_bytes += bytes;
+                snapshot.bytes += part.len() as u64;
+                let stored = self.archive.write_part(snapshot, snapshot.parts - 1, &part).await?;
+                self.status_mut().written_bytes += stored;
+                part.clear();
             }
             if chunk.is_none() {
                 break;
@@ -129,29 +126,24 @@ impl Recorder<'_> {
 
         let damaged = || Error::Unavailable("the snapshot does not match its SHA-256".to_owned());
         snapshot.sha256 = hash.finish().ok_or_else(damaged)?;
-
-        // Only then can the snapshot be restored to the revision that its manifest names.
-        let has_passed =
-            |head: &Head| head.generation == generation && head.revision >= snapshot.revision;
-        self.stored_head(has_passed).await;
         Ok(())
     }
 
-    /// Deletes what precedes the newest snapshot from before the retention period.
-    async fn expire(&self, snapshots: &[SnapshotManifest]) {
-        let is_old =
-            |it: &&SnapshotManifest| Timestamp(it.time_ms).elapsed() >= self.settings.retention;
-        let delete = async {
-            if let Some(oldest_needed) = snapshots.iter().rfind(is_old) {
-                self.archive.delete_before(oldest_needed.segment).await?;
-            }
-            self.archive.delete_unused_parts().await
-        };
-
-        // A bucket that forbids deletes must still get its snapshots.
-        if let Err(error) = delete.await {
-            self.status_mut().errors += 1;
-            (self.log)(&format!("cannot delete what has expired: {error}"));
+    /// Waits until the segments have reached the revision of a snapshot that has begun after `start`.
+    /// Only then can it be restored to that revision.
+    ///
+    /// Fails unless both are of one history: the source may be restored at any time, and a snapshot of
+    /// another history would make the real ones expire.
+    async fn wait_for_segments(
+        &self,
+        connection: &Connection,
+        start: &Head,
+        revision: i64,
+    ) -> Result<(), Error> {
+        let has_passed = |head: &Head| head.session != start.session || head.revision >= revision;
+        match timeout(SEGMENTS_TIMEOUT, self.stored_head(has_passed)).await {
+            Ok(head) if head.session == start.session => check_history(connection, &head).await,
+            _ => Err(Error::Unavailable(format!("the watch has not reached revision {revision}"))),
         }
     }
 
@@ -160,5 +152,12 @@ impl Recorder<'_> {
         let mut stored = self.stored.subscribe();
         let found = stored.wait_for(|head| head.as_ref().is_some_and(&condition)).await;
         found.ok().and_then(|head| head.clone()).expect("the recorder owns the sender")
+    }
+}
+
+async fn check_history(connection: &Connection, head: &Head) -> Result<(), Error> {
+    match SourceHistory::read(connection, Some(head)).await?.difference(head) {
+        Some(why) => Err(Error::Unavailable(format!("the member has another history: {why}"))),
+        None => Ok(()),
     }
 }

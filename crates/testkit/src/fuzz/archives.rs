@@ -18,7 +18,7 @@ use super::input::Input;
 /// A snapshot in etcd's format, and its revision.
 static SNAPSHOT: LazyLock<(Bytes, i64)> = LazyLock::new(|| {
     let machine = replica();
-    (seal(export(&machine)), machine.reader().view().revision())
+    (with_sha256(export(&machine)), machine.reader().view().revision())
 });
 
 /// Lists, verifies and restores an archive whose objects have valid checksums, but any names and
@@ -67,9 +67,12 @@ fn draw_objects(mut input: Input<'_>) -> BTreeMap<String, Bytes> {
                 parts: vary(&mut input, 1),
                 bytes: vary(&mut input, snapshot.len() as u64),
                 sha256: snapshot.slice(snapshot.len() - SHA256.output_len()..),
-                id: 0,
+                ..SnapshotManifest::default()
             };
-            objects.insert(format!("parts/{segment:012}-{:016x}-000000", 0), snapshot.clone());
+            objects.insert(
+                format!("parts/{segment:012}-{:016x}-000000", 0),
+                compress(&snapshot).into(),
+            );
             ("snapshots", manifest.encode_to_vec())
         } else {
             number = number.wrapping_add(1);
@@ -79,7 +82,7 @@ fn draw_objects(mut input: Input<'_>) -> BTreeMap<String, Bytes> {
                 generation: Some(generation.clone()),
                 revisions: vec![draw_revision(&mut input, revision)],
                 last_revision: vary_signed(&mut input, revision),
-                time_ms: input.number(),
+                closed_ms: input.number(),
                 ..Segment::default()
             };
             ("segments", segment.encode_to_vec())
@@ -93,7 +96,7 @@ fn draw_objects(mut input: Input<'_>) -> BTreeMap<String, Bytes> {
             7 => name = input.number().to_string(),
             _ => {}
         }
-        objects.insert(format!("{directory}/{name}"), seal(message));
+        objects.insert(format!("{directory}/{name}"), with_sha256(compress(&message)));
 
         if input.is_empty() {
             break;
@@ -126,8 +129,11 @@ fn vary_signed(input: &mut Input<'_>, correct: i64) -> i64 {
     vary(input, correct.cast_unsigned()).cast_signed()
 }
 
-/// Appends the SHA-256.
-fn seal(mut bytes: Vec<u8>) -> Bytes {
+fn compress(bytes: &[u8]) -> Vec<u8> {
+    zstd::bulk::compress(bytes, 1).expect("compress in memory")
+}
+
+fn with_sha256(mut bytes: Vec<u8>) -> Bytes {
     bytes.extend_from_slice(digest(&SHA256, &bytes).as_ref());
     bytes.into()
 }

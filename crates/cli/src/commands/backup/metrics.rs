@@ -81,6 +81,11 @@ pub fn render(status: &RecorderStatus, settings: &RecorderSettings) -> String {
             "The current generation. Each begins after a gap.",
             status.generation as f64,
         ),
+        (
+            "halted",
+            "1 while nothing is recorded, because the source has another history than the archive.",
+            f64::from(status.is_halted),
+        ),
         ("written_bytes_total", "Bytes stored in the archive.", status.written_bytes as f64),
         ("errors_total", "Failed attempts to read the source or to store.", status.errors as f64),
     ];

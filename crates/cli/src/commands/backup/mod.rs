@@ -3,7 +3,7 @@
 mod metrics;
 
 use balsa_standby::{
-    Archive, Recorder, RecorderSettings, RestorableRange, RestorePoint, RestoreReport,
+    Archive, PruneReport, Recorder, RecorderSettings, RestorableRange, RestorePoint, RestoreReport,
     RestoreRequest, Timestamp,
 };
 use serde_json::json;
@@ -25,6 +25,22 @@ pub async fn run(globals: &GlobalFlags, command: BackupCommand) -> Result<(), Fa
         BackupCommand::Record(args) => record(globals, &args).await,
         BackupCommand::List(archive) => list(globals, &Archive::at(&archive.location)?).await,
         BackupCommand::Verify(archive) => verify(&Archive::at(&archive.location)?).await,
+        BackupCommand::Prune { archive, retention } => {
+            let PruneReport { snapshots, segments, .. } =
+                Archive::at(&archive.location)?.prune(retention).await?;
+            terminal::print(
+                format!("Deleted snapshots: {snapshots}, segments: {segments}\n").as_bytes(),
+            )
+        }
+        BackupCommand::Accept(archive) => {
+            let reason = Archive::at(&archive.location)?.accept_history().await?;
+            let text = format!(
+                "Accepted that {reason}\n\
+                 The recorder goes on after its next poll. The earlier history will expire with the \
+                 retention\n"
+            );
+            terminal::print(text.as_bytes())
+        }
         BackupCommand::Restore(args) => restore(&args).await,
         BackupCommand::Download { archive, file } => {
             let archive = Archive::at(&archive.location)?;
@@ -72,6 +88,7 @@ async fn list(globals: &GlobalFlags, archive: &Archive) -> Result<(), Failure> {
             json!({
                 "snapshot": range.snapshot,
                 "generation": range.generation,
+                "history": range.history,
                 "bytes": range.bytes,
                 "from_revision": range.from_revision,
                 "to_revision": range.to_revision,
@@ -109,7 +126,7 @@ async fn verify(archive: &Archive) -> Result<(), Failure> {
         terminal::print_error(format_args!("Error: {problem}"));
     }
 
-    let nothing = || Failure::new(ExitKind::Error, "the archive has no intact snapshot");
+    let nothing = || Failure::new(ExitKind::Error, "the archive has no intact snapshot to restore");
     let text = format!(
         "Intact snapshots: {}, segments: {}. The latest revision that can be restored is {}\n",
         report.snapshots,
@@ -135,11 +152,16 @@ async fn restore(args: &RestoreArgs) -> Result<(), Failure> {
 
     let hint =
         "`kvctl backup list` shows what can be restored, with --revision, --time or --snapshot";
-    let RestoreReport { snapshot, revision, new_revision, time, keys, leases, gap, .. } =
-        restored.map_err(|error| Failure::from(error).with_hint(hint))?;
+    let report = restored.map_err(|error| Failure::from(error).with_hint(hint))?;
+    let RestoreReport { snapshot, revision, new_revision, time, keys, leases, .. } = report;
 
-    if let Some(reason) = gap {
-        terminal::print_note(format_args!("later writes have no snapshot yet, because {reason}"));
+    if let Some(missing) = report.missing {
+        terminal::print_note(format_args!("{missing}"));
+    }
+    if let Some(earlier) = report.earlier_history {
+        terminal::print_note(format_args!(
+            "the source had another history before this one, which --snapshot {earlier} restores"
+        ));
     }
     let text = format!(
         "Restored revision {revision} of {time} to {}\n\

@@ -131,8 +131,11 @@ async fn a_damaged_missing_or_foreign_segment_is_named() {
     }
 
     let [archive, other] = &archives;
-    let has_third =
-        |path: &PathBuf| fs::read(path).expect("read").windows(5).any(|it| it == b"third");
+    let has_third = |path: &PathBuf| {
+        let sealed = fs::read(path).expect("read");
+        let segment = zstd::decode_all(&sealed[..sealed.len() - 32]).expect("decompress");
+        segment.windows(5).any(|bytes| bytes == b"third")
+    };
     archive.wait_for(revision);
     let path = files(archive, "segments").into_iter().find(has_third).expect("find the segment");
     let name = format!("segments/{}", path.file_name().expect("a name").display());
@@ -163,7 +166,7 @@ async fn a_damaged_missing_or_foreign_segment_is_named() {
     }
 
     fs::write(&files(archive, "parts")[0], "damaged").expect("write");
-    assert_fails(archive.run("backup verify ARCHIVE"), "do not match their SHA-256");
+    assert_fails(archive.run("backup verify ARCHIVE"), "-000000 is damaged");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -223,7 +226,7 @@ async fn a_recorder_with_wrong_settings_exits_and_leaves_the_archive_alone() {
 
     let other = Cluster::start(1, &[QUICK[0], QUICK[1], "--bcrypt-cost=4"]).await;
     let intruder = archive.start(&other.endpoints()[0], "backup record ARCHIVE --poll-interval=1m");
-    assert_fails(outcome(intruder), "of another cluster");
+    assert_fails(outcome(intruder), "of another source");
     assert!(!recorder.has_exited());
 
     Caller::at(&other, 0).await.run(USERS).await;
@@ -266,8 +269,6 @@ async fn what_cannot_be_recorded_begins_a_generation_and_says_why() {
         put(&source, "key", "").await;
     }
     begins(&source, 3, "the backlog of 6 revisions");
-    cli::run(&endpoint, "role add app");
-    begins(&source, 4, "users or roles have changed");
 
     // The source is restored with the same id, and reaches the recorded revision again.
     let snapshot = source.directory().join("snapshot.db");
@@ -282,7 +283,13 @@ async fn what_cannot_be_recorded_begins_a_generation_and_says_why() {
     restore_members(&mut source, &snapshot, &[]);
     source.start_all().await;
     assert_eq!(put(&source, "key", "instead").await, revision);
-    begins(&source, 5, &format!("another revision {revision} than before"));
+    let recorder = archive.record(&source, "");
+    wait_for_log(&recorder, "halted, because the source has another history");
+    assert_fails(archive.run("backup verify ARCHIVE"), "the recorder has halted");
+    drop(recorder);
+
+    archive.run("backup accept ARCHIVE").expect("accept");
+    begins(&source, 4, &format!("contradicts revision {revision}"));
     assert_fails(archive.run(&format!("{restore} --revision {revision}")), "choose --snapshot");
 }
 
@@ -310,6 +317,8 @@ async fn retention_keeps_a_restorable_archive_and_metrics_show_its_age() {
     assert!(!page.contains("timestamp_seconds 0\n"), "{page}");
 
     assert_eq!(recorder.stop(cli::Signal::TERM), Some(0));
+    archive.run("backup prune ARCHIVE --retention 1ms").expect("prune");
+    assert!(files(&archive, "snapshots").len() <= 2);
     archive.run("backup verify ARCHIVE").expect("the archive is intact");
 }
 

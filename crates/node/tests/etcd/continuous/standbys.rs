@@ -82,7 +82,7 @@ impl Pair {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_sends_clients_away_and_compares_hashes_at_compactions() {
     for program in servers() {
-        let mut pair = Pair::start(Cluster::start_on(&program, 1, &QUICK).await, "").await;
+        let pair = Pair::start(Cluster::start_on(&program, 1, &QUICK).await, "").await;
         let endpoint = pair.standby.endpoints().remove(0);
 
         let client = Caller::at(&pair.standby, 0).await;
@@ -109,9 +109,34 @@ async fn a_standby_sends_clients_away_and_compares_hashes_at_compactions() {
 
         // Users come only from snapshots.
         cli::run(&pair.source.endpoints()[0], "role add app");
-        assert!(!pair.follower.wait().success());
-        pair.wait_for_status("divergence", |why| why.to_string().contains("users or roles"));
-        assert_fails(pair.run("cutover SOURCE --dry-run"), "has diverged");
+        assert_fails(pair.run("cutover SOURCE --dry-run"), "was restored: the role app.");
+        let revision = put(&pair.source, "key", "still replayed").await;
+        pair.wait_for_status("revision", |found| *found == revision);
+    }
+}
+
+/// Each restore leaves a row without a key in etcd's database, and etcd hashes the last one.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_source_that_was_restored_with_a_bump_has_the_hash_of_its_standby() {
+    for program in servers() {
+        let mut source = Cluster::start_on(&program, 1, &QUICK).await;
+        let file = source.directory().join("bumped.db");
+        for key in ["first", "second"] {
+            put(&source, key, "").await;
+            cli::run(&source.endpoints()[0], &format!("snapshot save {}", file.display()));
+            source.kill_node(0);
+            fs::remove_dir_all(source.directory().join("n1")).expect("remove the data");
+            restore_members(&mut source, &file, &["--bump-revision=1000", "--mark-compacted"]);
+            source.start_all().await;
+        }
+
+        let pair = Pair::start(source, "").await;
+        pair.verify();
+        put(&pair.source, "first", "again").await;
+        let revision = put(&pair.source, "third", "").await;
+        pair.archive.wait_for(revision);
+        pair.source.connection(0).compact(revision, STEP_TIMEOUT).await.expect("compact");
+        pair.verify();
     }
 }
 
@@ -119,6 +144,10 @@ async fn a_standby_sends_clients_away_and_compares_hashes_at_compactions() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_planted_divergence_stops_the_standby() {
     let source = Cluster::start_on(&etcd(), 1, &QUICK).await;
+    // These keep the key out of the fingerprint, by which the source would have another history.
+    for number in 0..10 {
+        put(&source, &number.to_string(), "").await;
+    }
     put(&source, "key", "the value of the source").await;
     let mut pair = Pair::start(source, "").await;
     pair.verify();

@@ -1,0 +1,130 @@
+//! The end of an archive, and the operator's consent to continue it with another history.
+
+use std::time::Duration;
+
+use balsa_proto::balsa::standby::v1::{Fingerprint, Generation, Halt, Segment, UsersVersion};
+
+use super::{Archive, seal};
+use crate::error::Error;
+use crate::time::Timestamp;
+
+/// What every segment says about the archive up to itself. `archive.proto` describes the fields.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Head {
+    pub number: u64,
+    pub generation: Generation,
+    pub recorder: u64,
+    pub revision: i64,
+    /// `None` if the segments after the newest snapshot are lost.
+    pub fingerprint: Option<Fingerprint>,
+    pub users: Option<UsersVersion>,
+    pub time: Timestamp,
+    pub closed_at: Timestamp,
+    pub recorded: Duration,
+    pub halt: Option<Halt>,
+    /// Differs for each connection of a recorder to its source. It is not stored.
+    pub session: u64,
+}
+
+impl Head {
+    /// The segment with this head, and without contents.
+    pub fn to_segment(&self) -> Segment {
+        Segment {
+            number: self.number,
+            generation: Some(self.generation.clone()),
+            recorder: self.recorder,
+            last_revision: self.revision,
+            fingerprint: self.fingerprint.clone(),
+            users: self.users,
+            time_ms: self.time.0,
+            closed_ms: self.closed_at.0,
+            recorded_ms: u64::try_from(self.recorded.as_millis()).unwrap_or(u64::MAX),
+            halt: self.halt.clone(),
+            ..Segment::default()
+        }
+    }
+}
+
+impl From<Segment> for Head {
+    fn from(segment: Segment) -> Head {
+        Head {
+            number: segment.number,
+            generation: segment.generation.unwrap_or_default(),
+            recorder: segment.recorder,
+            revision: segment.last_revision,
+            fingerprint: segment.fingerprint,
+            users: segment.users,
+            time: Timestamp(segment.time_ms),
+            closed_at: Timestamp(segment.closed_ms),
+            recorded: Duration::from_millis(segment.recorded_ms),
+            halt: segment.halt,
+            session: 0,
+        }
+    }
+}
+
+/// The end of an archive.
+#[derive(Debug, Default)]
+pub(crate) struct End {
+    /// The head of the last readable segment, with the number of the last one. `None` in a new
+    /// archive.
+    pub head: Option<Head>,
+    /// What is wrong with the segments after it.
+    pub damage: Option<String>,
+}
+
+impl Archive {
+    /// Lets a recorder that has halted go on with the history that its source has now. The earlier
+    /// history then expires like everything else. Returns why the recorder had halted.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Rejected`] if no recorder has halted, or [`Error::Storage`].
+    pub async fn accept_history(&self) -> Result<String, Error> {
+        self.check_format().await?;
+        let head = self.end().await?.head.unwrap_or_default();
+        let Some(halt) = head.halt.clone() else {
+            let why = "there is nothing to accept: no recorder has halted at another history";
+            return Err(Error::Rejected(why.to_owned()));
+        };
+
+        let reason = halt.reason.clone();
+        if !halt.is_accepted {
+            let halt = Some(Halt { is_accepted: true, ..halt });
+            let next = Head { number: head.number + 1, halt, ..head };
+            self.write_segment(next.number, seal(&next.to_segment())).await?;
+        }
+        Ok(reason)
+    }
+
+    pub(crate) async fn end(&self) -> Result<End, Error> {
+        let newest = self.snapshots().await?.complete.pop().unwrap_or_default();
+        let numbers = self.segment_numbers(newest.segment).await?;
+        let number = numbers.last().copied().unwrap_or(newest.segment);
+        if number == 0 {
+            return Ok(End::default());
+        }
+
+        let mut damage = None;
+        for found in numbers.into_iter().rev() {
+            match self.read_segment(found).await {
+                Ok(Some(segment)) => {
+                    return Ok(End { head: Some(Head { number, ..segment.into() }), damage });
+                }
+                Ok(None) => damage = Some(format!("segment {found} is missing")),
+                Err(Error::Broken { problem, .. }) => damage = Some(problem),
+                Err(error) => return Err(error),
+            }
+        }
+
+        let head = Head {
+            number,
+            generation: newest.generation.unwrap_or_default(),
+            revision: newest.revision,
+            recorded: Duration::from_millis(newest.recorded_ms),
+            ..Head::default()
+        };
+        let damage = damage.or_else(|| Some("the last segments are missing".to_owned()));
+        Ok(End { head: Some(head), damage })
+    }
+}

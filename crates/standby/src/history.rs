@@ -1,0 +1,245 @@
+//! Recognizes whether a cluster still has the history that an archive has recorded.
+//!
+//! A cluster id does not tell: a member that has lost its disk, or was restored from an older
+//! snapshot, comes back with the same one. So every segment has a *fingerprint* of the source: the
+//! number of its keys, and the versions of a few.
+//!
+//! - The *anchors* stay in the fingerprint until they are deleted, so in time they are long-lived
+//!   keys. A source that has started empty lacks them.
+//! - The *recent* keys were changed last. A source that was restored has older versions of them.
+//!
+//! While the source can read the last recorded revision, all of this must be equal there. Once it has
+//! compacted that revision, its keys must be possible successors, and one must prove the descent.
+
+use aws_lc_rs::digest::{SHA256, digest};
+use balsa_proto::balsa::standby::v1::{Fingerprint, KeyChange, KeyVersion, RevisionChanges};
+use balsa_proto::mvccpb::KeyValue;
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+
+use crate::archive::Head;
+use crate::cluster::Connection;
+use crate::error::Error;
+use crate::restore::REVISION_BUMP;
+
+/// The number of anchors, and of recent keys.
+const SAMPLED_KEYS: usize = 8;
+
+/// Longer keys are left out, since every segment repeats the sample.
+const MAX_KEY_BYTES: usize = 512;
+
+/// A source that is this many revisions ahead was restored with a bump, and not written to that often.
+const MIN_BUMP: i64 = REVISION_BUMP.cast_signed() / 10;
+
+/// What a source shows of the history in an archive.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SourceHistory {
+    pub cluster: u64,
+    pub revision: i64,
+    /// The lowest revision that can be read.
+    pub compact_revision: i64,
+    /// The number of keys at the last recorded revision, if that can be read.
+    key_count: Option<i64>,
+    /// The sampled keys, in the fingerprint's order. They are read at the last recorded revision if
+    /// that is possible, or else at the latest one.
+    keys: Vec<Option<KeyVersion>>,
+}
+
+impl SourceHistory {
+    /// Reads what is needed for a comparison with an archive that ends at `head`.
+    pub async fn read(connection: &Connection, head: Option<&Head>) -> Result<Self, Error> {
+        let header = connection.header().await?;
+        let revision = header.revision;
+        let compact_revision = connection.compact_revision(1, revision).await?;
+        let cluster = header.cluster_id;
+        let mut source = SourceHistory { cluster, revision, compact_revision, ..Self::default() };
+        let Some(Head { fingerprint: Some(fingerprint), revision: recorded, .. }) = head else {
+            return Ok(source);
+        };
+
+        let mut read_at = revision;
+        if (compact_revision..=revision).contains(recorded) {
+            read_at = *recorded;
+            source.key_count = Some(connection.first_keys(read_at, 0).await?.count);
+        }
+
+        let reads = sample(fingerprint).map(|sampled| connection.get(sampled.key.clone(), read_at));
+        let found = try_join_all(reads).await?;
+        source.keys = found.iter().map(|kv| kv.as_ref().map(version_of)).collect();
+        Ok(source)
+    }
+
+    /// Why this is not the history that ends at `head`; `None` if it is.
+    pub fn difference(&self, head: &Head) -> Option<String> {
+        let recorded = head.revision;
+        if self.cluster != head.generation.source_cluster {
+            return Some(format!("it is another cluster, {:x}", self.cluster));
+        }
+        if self.revision < recorded {
+            return Some(format!("it has gone back from revision {recorded} to {}", self.revision));
+        }
+        if self.compact_revision.saturating_sub(recorded) >= MIN_BUMP {
+            return Some(format!("its revision was bumped from {recorded} to {}", self.revision));
+        }
+
+        let fingerprint = head.fingerprint.as_ref()?;
+        if let Some(count) = self.key_count.filter(|count| *count != fingerprint.key_count) {
+            let expected = fingerprint.key_count;
+            return Some(format!("its revision {recorded} has {count} keys, not {expected}"));
+        }
+
+        let mut is_confirmed = self.key_count.is_some() || fingerprint.key_count == 0;
+        for (sampled, found) in sample(fingerprint).zip(&self.keys) {
+            let is_possible = match found {
+                None => self.key_count.is_none() || sampled.version == 0,
+                Some(found) => may_follow(found, sampled, recorded),
+            };
+            if !is_possible {
+                let key = sampled.key.escape_ascii();
+                return Some(format!("its key \"{key}\" contradicts revision {recorded}"));
+            }
+            is_confirmed |= found.as_ref().is_some_and(|found| found.create_revision <= recorded);
+        }
+        (!is_confirmed).then(|| format!("none of the keys sampled at revision {recorded} is left"))
+    }
+}
+
+/// The fingerprint of a source at a revision.
+pub(crate) async fn take_fingerprint(
+    connection: &Connection,
+    revision: i64,
+) -> Result<Fingerprint, Error> {
+    let first = connection.first_keys(revision, SAMPLED_KEYS as i64).await?;
+    let anchors = first.kvs.iter().filter(|kv| kv.key.len() <= MAX_KEY_BYTES).map(version_of);
+    Ok(Fingerprint { key_count: first.count, anchors: anchors.collect(), recent: Vec::new() })
+}
+
+/// Brings a fingerprint up to date with the next revisions.
+pub(crate) fn advance(fingerprint: &mut Fingerprint, revisions: &[RevisionChanges]) {
+    let Fingerprint { key_count, anchors, recent } = fingerprint;
+    let changes = || {
+        revisions.iter().flat_map(|next| next.changes.iter().map(|change| (next.revision, change)))
+    };
+
+    for (revision, change) in changes() {
+        *key_count += i64::from(change.version == 1) - i64::from(change.version == 0);
+        recent.retain(|sampled| sampled.key != change.key);
+        anchors.retain(|anchor| anchor.key != change.key);
+        if change.version > 0 && anchors.len() < SAMPLED_KEYS && change.key.len() <= MAX_KEY_BYTES {
+            anchors.push(version_after(revision, change));
+        }
+    }
+
+    let mut latest: Vec<KeyVersion> = Vec::new();
+    for (revision, change) in changes().rev() {
+        if latest.len() == SAMPLED_KEYS {
+            break;
+        }
+        if change.key.len() <= MAX_KEY_BYTES && latest.iter().all(|later| later.key != change.key) {
+            latest.push(version_after(revision, change));
+        }
+    }
+    recent.splice(..0, latest);
+    recent.truncate(SAMPLED_KEYS);
+}
+
+fn sample(fingerprint: &Fingerprint) -> impl Iterator<Item = &KeyVersion> {
+    fingerprint.anchors.iter().chain(&fingerprint.recent)
+}
+
+/// Whether a key can have the version `found`, if it had the version `sampled` at revision `recorded`.
+fn may_follow(found: &KeyVersion, sampled: &KeyVersion, recorded: i64) -> bool {
+    if found.mod_revision <= recorded {
+        return found == sampled;
+    }
+    let is_update =
+        found.create_revision == sampled.create_revision && found.version > sampled.version;
+    is_update || found.create_revision > recorded
+}
+
+fn version_of(kv: &KeyValue) -> KeyVersion {
+    let KeyValue { key, create_revision, mod_revision, version, value, lease } = kv.clone();
+    version_after(mod_revision, &KeyChange { key, create_revision, version, value, lease })
+}
+
+fn version_after(revision: i64, change: &KeyChange) -> KeyVersion {
+    let hash = digest(&SHA256, &change.value);
+    let (first_bytes, _) = hash.as_ref().split_first_chunk().expect("a SHA-256 has 32 bytes");
+    KeyVersion {
+        // A slice would keep the whole response in memory.
+        key: Bytes::copy_from_slice(&change.key),
+        create_revision: change.create_revision,
+        mod_revision: revision,
+        version: change.version,
+        value_hash: u64::from_be_bytes(*first_bytes),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn change(key: &'static str, create_revision: i64, version: i64) -> KeyChange {
+        KeyChange { key: key.into(), create_revision, version, ..KeyChange::default() }
+    }
+
+    /// An archive in which revision 2 creates `a`, 3 creates `b`, 4 updates `a`, and 5 deletes `b`.
+    fn head() -> Head {
+        let changes = [change("a", 2, 1), change("b", 3, 1), change("a", 2, 2), change("b", 0, 0)];
+        let mut fingerprint = Fingerprint::default();
+        for (revision, change) in (2..).zip(changes) {
+            let next = RevisionChanges { revision, changes: vec![change], time_ms: 0 };
+            advance(&mut fingerprint, &[next]);
+        }
+        Head { revision: 5, fingerprint: Some(fingerprint), ..Head::default() }
+    }
+
+    /// A source that has compacted revision 5, and has these keys, each with its last revision.
+    fn compacted(keys: &[(i64, KeyChange)]) -> SourceHistory {
+        let find = |sampled: &KeyVersion| {
+            let (revision, change) = keys.iter().find(|(_, change)| change.key == sampled.key)?;
+            Some(version_after(*revision, change))
+        };
+        let keys = sample(&head().fingerprint.expect("a fingerprint")).map(find).collect();
+        SourceHistory { revision: 20, compact_revision: 10, keys, ..SourceHistory::default() }
+    }
+
+    #[test]
+    fn a_readable_revision_must_be_equal() {
+        let readable = |key_count, keys: &[_]| {
+            let key_count = Some(key_count);
+            SourceHistory { compact_revision: 1, key_count, ..compacted(keys) }.difference(&head())
+        };
+        assert_eq!(readable(1, &[(4, change("a", 2, 2))]), None);
+
+        let other_value = KeyChange { value: "other".into(), ..change("a", 2, 2) };
+        assert!(readable(1, &[(4, other_value)]).is_some());
+        assert!(readable(2, &[(4, change("a", 2, 2))]).is_some());
+        assert!(readable(1, &[]).is_some());
+    }
+
+    #[test]
+    fn after_a_compaction_the_keys_must_descend_from_the_recorded_ones() {
+        let is_same = |keys: &[_]| compacted(keys).difference(&head()).is_none();
+        assert!(is_same(&[(4, change("a", 2, 2))]));
+        assert!(is_same(&[(9, change("a", 2, 3)), (7, change("b", 7, 1))]));
+
+        assert!(!is_same(&[(2, change("a", 2, 1))]), "an older version");
+        assert!(!is_same(&[(9, change("a", 2, 2))]), "an older version that was updated");
+        assert!(!is_same(&[(4, change("a", 2, 2)), (3, change("b", 3, 1))]), "a deleted key");
+        assert!(!is_same(&[(9, change("a", 9, 1))]), "nothing proves the descent");
+    }
+
+    #[test]
+    fn another_cluster_or_a_jump_of_the_revision_is_another_history() {
+        let same = compacted(&[(4, change("a", 2, 2))]);
+        let bumped = 5 + REVISION_BUMP.cast_signed();
+        for other in [
+            SourceHistory { cluster: 7, ..same.clone() },
+            SourceHistory { revision: 4, ..same.clone() },
+            SourceHistory { revision: bumped, compact_revision: bumped, ..same.clone() },
+        ] {
+            assert!(other.difference(&head()).is_some(), "{other:?}");
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! The recorder's decisions: how a session begins, and when a snapshot is due.
+
+use std::time::Duration;
+
+use balsa_proto::balsa::standby::v1::SnapshotManifest;
+
+use crate::archive::Head;
+use crate::history::SourceHistory;
+
+/// How a session continues the archive.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Start {
+    /// The archive is new.
+    First,
+    /// With the next revision.
+    Resume,
+    /// With a new generation, since revisions of the same history are missing.
+    AfterGap(String),
+    /// With a new generation, since the operator has accepted another history.
+    NewHistory(String),
+    /// Not at all: the source has another history, and the archive may be the last copy of the old
+    /// one.
+    Halt(String),
+}
+
+/// `known_gap` is why the archive cannot be continued whatever the source shows, and `max_backlog` is
+/// how many revisions the source may be asked to send again.
+pub(super) fn start(
+    head: Option<&Head>,
+    source: &SourceHistory,
+    known_gap: Option<String>,
+    max_backlog: u64,
+) -> Start {
+    let Some(head) = head else { return Start::First };
+    if let Some(difference) = source.difference(head) {
+        let reason = format!("the source has another history: {difference}");
+        let is_accepted = head.halt.as_ref().is_some_and(|halt| halt.is_accepted);
+        return if is_accepted { Start::NewHistory(reason) } else { Start::Halt(reason) };
+    }
+
+    let last = head.revision;
+    let backlog = source.revision.abs_diff(last);
+    let before_halt = head.halt.as_ref().map(|halt| halt.gap.clone()).filter(|gap| !gap.is_empty());
+    if let Some(reason) = known_gap.or(before_halt) {
+        Start::AfterGap(reason)
+    } else if source.compact_revision > last {
+        Start::AfterGap(format!("the source has compacted the revisions after {last}"))
+    } else if backlog > max_backlog {
+        Start::AfterGap(format!("the backlog of {backlog} revisions after {last} is too large"))
+    } else {
+        Start::Resume
+    }
+}
+
+/// `newest` is the newest snapshot of the head's generation.
+pub(super) fn is_snapshot_due(
+    head: &Head,
+    newest: Option<&SnapshotManifest>,
+    interval: Duration,
+) -> bool {
+    let is_outdated = |newest: &SnapshotManifest| {
+        let age = head.recorded.saturating_sub(Duration::from_millis(newest.recorded_ms));
+        // A snapshot is named after a segment, so it needs a later one than the previous snapshot.
+        // The API hides password hashes, so only a snapshot can carry a change of the users.
+        head.number > newest.segment && (age >= interval || head.users != newest.users)
+    };
+    head.halt.is_none() && newest.is_none_or(is_outdated)
+}

@@ -1,0 +1,253 @@
+//! One disaster at a time, with what the operator gets to see.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use balsa_kv_statemachine::{GrantLeaseRequest, LeaseId, Operation};
+use balsa_standby::{Error, REVISION_BUMP, RestorePoint};
+use tokio::time::sleep;
+
+use crate::world::{DAY_MS, World, restore, simulate};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+#[track_caller]
+fn assert_fails<T: std::fmt::Debug>(outcome: &Result<T, Error>, why: &str) {
+    assert!(outcome.as_ref().is_err_and(|error| error.to_string().contains(why)), "{outcome:?}");
+}
+
+/// Runs a cutover whose command kills the source.
+async fn cut_over(world: &World) -> Result<i64, Error> {
+    let source = world.source.clone();
+    let stop = async move || {
+        source.lock().kill();
+        Ok(())
+    };
+    world.cut_over(stop).wait().await
+}
+
+#[test]
+fn an_empty_source_halts_the_recorder_until_the_operator_accepts_it() {
+    simulate(async {
+        let mut world = World::with_standby().await;
+        let revision = world.revision();
+        assert_fails(&world.archive().accept_history().await, "nothing to accept");
+
+        world.wipe_source();
+        sleep(MINUTE).await;
+        let (report, _) = restore(&world.archive(), RestorePoint::Latest, None).await.unwrap();
+        assert_eq!((report.revision, report.keys), (revision, 20));
+        assert!(report.missing.is_some_and(|why| why.contains("has gone back from revision 21")));
+        let problems = world.archive().verify().await.unwrap().problems;
+        assert!(problems[0].to_string().contains("has halted"), "{problems:?}");
+
+        world.archive().accept_history().await.unwrap();
+        world.until_recorded().await;
+        let (report, _) = restore(&world.archive(), RestorePoint::Latest, None).await.unwrap();
+        let earlier = report.earlier_history;
+        assert_eq!((report.keys, earlier.is_some()), (0, true));
+        let (report, _) = restore(&world.archive(), RestorePoint::Latest, earlier).await.unwrap();
+        assert_eq!(report.keys, 20);
+    });
+}
+
+#[test]
+fn a_halted_recorder_resumes_when_the_old_history_is_back() {
+    simulate(async {
+        let mut world = World::with_standby().await;
+        let backup = (world.source.lock().snapshot(), Default::default());
+        world.wipe_source();
+        world.until("the halt", async || world.journal.has_logged("halted, because")).await;
+
+        world.restore_source(&backup, 0);
+        world.put("after");
+        world.until_followed().await;
+        assert_eq!(cut_over(&world).await.unwrap(), 22);
+    });
+}
+
+#[test]
+fn a_source_that_was_restored_with_a_bump_is_no_mere_gap() {
+    simulate(async {
+        let mut world = World::with_standby().await;
+        let backup = (world.source.lock().snapshot(), Default::default());
+        world.restore_source(&backup, REVISION_BUMP);
+        world.until("the halt", async || world.journal.has_logged("revision was bumped")).await;
+    });
+}
+
+#[test]
+fn a_standby_keeps_its_data_when_the_source_starts_empty() {
+    simulate(async {
+        let mut world = World::with_standby().await;
+        let revision = world.revision();
+        world.wipe_source();
+
+        // The same revision, so that only the keys tell.
+        (0..20).for_each(|number| world.put(&format!("key {number}")));
+        assert_fails(&cut_over(&world).await, "another history than the standby");
+
+        world.until("the halt", async || world.archive().accept_history().await.is_ok()).await;
+        assert_fails(&world.follower.take().unwrap().wait().await, "It keeps its data");
+        assert_eq!(world.force_promotion().await.unwrap(), revision);
+    });
+}
+
+#[test]
+fn a_standby_before_a_gap_can_be_promoted_by_force() {
+    simulate(async {
+        let mut world = World::with_standby().await;
+        let revision = world.revision();
+        world.recorder = None;
+        (0..2).for_each(|_| world.put("unrecorded"));
+        world.compact();
+
+        world.start_recorder();
+        world.until_recorded().await;
+        assert_fails(&cut_over(&world).await, "has compacted the revisions after 21");
+        assert_eq!(world.force_promotion().await.unwrap(), revision);
+    });
+}
+
+#[test]
+fn changed_users_take_a_snapshot_and_are_named_by_the_cutover() {
+    simulate(async {
+        let mut world = World::with_standby().await;
+        world.settings.snapshot_interval = 60 * MINUTE;
+        world.start_recorder();
+        world.add_role("app");
+        world.put("after");
+        world.until("a snapshot", async || world.archive().list().await.unwrap().len() == 2).await;
+        assert!(world.archive().list().await.unwrap().iter().all(|range| range.generation == 1));
+
+        world.until_followed().await;
+        assert_fails(&cut_over(&world).await, "was restored: the role app.");
+    });
+}
+
+#[test]
+fn a_repeated_cutover_finds_later_writes_in_the_archive() {
+    simulate(async {
+        let mut world = World::with_standby().await;
+        let failed = world.cut_over(async || Err("no".to_owned())).wait().await;
+        assert_fails(&failed, "The cutover is unfinished");
+
+        world.follower = None;
+        world.source.lock().fences.clear();
+        world.put("acknowledged");
+        world.until_recorded().await;
+        world.source.lock().kill();
+        assert_fails(&cut_over(&world).await, "fenced at revision 21, but has reached 22");
+
+        // The remedy that the error names.
+        world.source.lock().start();
+        world.start_follower();
+        assert_eq!(cut_over(&world).await.unwrap(), 22);
+    });
+}
+
+#[test]
+fn a_cutover_notices_a_fence_that_is_cleared_while_it_stops_the_source() {
+    simulate(async {
+        let world = World::with_standby().await;
+        let source = world.source.clone();
+        let stop = async move || {
+            source.lock().fences.clear();
+            sleep(Duration::from_millis(100)).await;
+            source.lock().kill();
+            Ok(())
+        };
+        assert_fails(&world.cut_over(stop).wait().await, "has cleared the source's fence");
+        assert!(cut_over(&world).await.is_err(), "a later run has forgotten it");
+    });
+}
+
+#[test]
+fn the_ttls_of_leases_are_looked_up_before_the_fence() {
+    simulate(async {
+        let mut world = World::with_standby().await;
+        world.recorder = None;
+        for lease in (1..=100).map(LeaseId) {
+            world.write(&Operation::GrantLease(GrantLeaseRequest { lease, ttl_seconds: 100 }));
+        }
+
+        cut_over(&world).await.unwrap();
+        assert_eq!(world.source.lock().fenced_lookups, 0);
+        assert_eq!(world.standby.as_ref().unwrap().lock().view().lease_count(), 100);
+    });
+}
+
+#[test]
+fn a_clock_that_was_wrong_for_a_while_decides_nothing() {
+    for error in [DAY_MS, -DAY_MS] {
+        simulate(async {
+            let mut world = World::with_standby().await;
+            world.settings.retention = 60 * MINUTE;
+            world.journal.clock_error.store(error, Ordering::Relaxed);
+            world.start_recorder();
+            sleep(Duration::from_secs(8)).await;
+            world.journal.clock_error.store(0, Ordering::Relaxed);
+
+            world.put("before");
+            sleep(Duration::from_secs(2)).await;
+            let time = world.journal.true_time();
+            sleep(Duration::from_secs(2)).await;
+            world.put("after");
+            world.until_followed().await;
+
+            let restored = restore(&world.archive(), RestorePoint::Time(time), None).await;
+            assert_eq!(restored.unwrap().0.revision, 22);
+            assert_eq!(world.archive().list().await.unwrap()[0].snapshot, 1, "nothing has expired");
+            assert_eq!(world.force_promotion().await.unwrap(), 23);
+        });
+    }
+}
+
+#[test]
+fn a_full_archive_frees_space_with_a_shorter_retention() {
+    simulate(async {
+        let mut world = World::new();
+        world.settings.retention = 60 * MINUTE;
+        world.put("first");
+        world.start_recorder();
+        sleep(MINUTE).await;
+
+        world.objects.fill();
+        world.put("last");
+        world.until("the error", async || world.journal.has_logged("cannot store a segment")).await;
+        world.settings.retention = Duration::from_secs(1);
+        world.start_recorder();
+        world.until_recorded().await;
+    });
+}
+
+#[test]
+fn pruning_keeps_an_earlier_snapshot_instead_of_a_damaged_one() {
+    simulate(async {
+        let mut world = World::new();
+        world.settings.retention = 60 * MINUTE;
+        world.start_recorder();
+        world.until("snapshots", async || world.objects.in_directory("snapshots").len() == 3).await;
+        sleep(Duration::from_secs(2)).await;
+        world.recorder = None;
+
+        let (newest, _) = world.objects.in_directory("parts").pop().unwrap();
+        world.objects.all.lock().unwrap().insert(newest, "damaged".into());
+        let report = world.archive().prune(Duration::from_millis(1)).await.unwrap();
+        assert_eq!(report.snapshots, 1);
+
+        let oldest = world.archive().list().await.unwrap()[0].snapshot;
+        restore(&world.archive(), RestorePoint::Latest, Some(oldest)).await.unwrap();
+    });
+}
+
+#[test]
+fn an_etcd_that_is_too_old_gets_one_error() {
+    simulate(async {
+        let mut world = World::new();
+        world.source.lock().is_old = true;
+        world.start_recorder();
+        let error = world.recorder.take().unwrap().wait().await;
+        assert!(error.to_string().contains("older than etcd 3.5"), "{error}");
+    });
+}

@@ -1,0 +1,7 @@
+//! The real recorder, follower and cutover, against a model of their source, in simulated time.
+
+mod directed;
+mod random;
+mod server;
+mod storage;
+mod world;
