@@ -75,6 +75,7 @@ impl LocalNetwork {
             node: OnceLock::new(),
             links: Mutex::default(),
             is_recorded: AtomicBool::new(false),
+            paused_until: Mutex::new(None),
             ended: CancellationToken::new(),
         });
         self.hosts().processes.push(Arc::clone(&process));
@@ -88,6 +89,15 @@ impl LocalNetwork {
         let processes = self.hosts().processes.clone();
         for process in processes.iter().filter(|process| process.host == host) {
             process.end();
+        }
+    }
+
+    /// Holds back the handshakes and calls for the processes on a host until this time, as the
+    /// sockets of a paused process do. If there is a latency, frames wait too.
+    pub fn pause(&self, url: &str, until: Instant) {
+        let host = canonical(url);
+        for process in self.hosts().processes.iter().filter(|process| process.host == host) {
+            *lock(&process.paused_until) = Some(until);
         }
     }
 
@@ -145,6 +155,10 @@ impl LocalNetwork {
     /// Reaches the process that listens at `to`.
     async fn dial(&self, from: &str, to: &str) -> Result<Listener, PeerError> {
         self.travel(from, to).await;
+        let owner = self.hosts().ports.get(to).map(|(owner, _)| Arc::clone(owner));
+        if let Some(owner) = owner {
+            owner.wait_while_paused().await;
+        }
         if self.is_cut(from, to) {
             return Err(no_route());
         }
@@ -197,6 +211,7 @@ impl Transport for LocalTransport {
 
         let (remote, service) = network.dial(host, &to).await?;
         let response = remote.ended.run_until_cancelled(service.call(method, request)).await;
+        remote.wait_while_paused().await;
         network.travel(&to, host).await;
         match response {
             Some(response) if !network.is_cut(&to, host) => response,
@@ -285,6 +300,7 @@ struct Process {
     links: Mutex<BTreeMap<NodeId, Link>>,
     /// Whether the membership has a storage id for this node.
     is_recorded: AtomicBool,
+    paused_until: Mutex<Option<Instant>>,
     ended: CancellationToken,
 }
 
@@ -333,6 +349,13 @@ impl Process {
     fn emit(&self, event: TransportEvent) {
         if !self.ended.is_cancelled() {
             (self.node().events)(event);
+        }
+    }
+
+    async fn wait_while_paused(&self) {
+        let until = *lock(&self.paused_until);
+        if let Some(until) = until.filter(|until| *until > Instant::now()) {
+            self.ended.run_until_cancelled(sleep_until(until)).await;
         }
     }
 
@@ -517,6 +540,7 @@ impl Process {
     async fn carry(&self, remote: &Process, mut lane: mpsc::UnboundedReceiver<(Instant, Frame)>) {
         while let Some((arrival, frame)) = lane.recv().await {
             sleep_until(arrival).await;
+            remote.wait_while_paused().await;
             self.deliver(remote, frame);
         }
     }

@@ -53,6 +53,7 @@ const MIN_RUN_INTERVAL: Duration = Duration::from_millis(1);
 /// Tracks lease deadlines while this node is the leader, and queues requests for the leader.
 pub struct LeaseTracker {
     keeper: Mutex<LeaseKeeper>,
+    environment: Environment,
     /// The start of the keeper's clock.
     start: Instant,
     pub election_timeout: Duration,
@@ -79,6 +80,7 @@ impl LeaseTracker {
         let (to_leader, queue) = mpsc::unbounded_channel();
         let leases = LeaseTracker {
             keeper: Mutex::new(LeaseKeeper::new(LeaseTiming::new(election_timeout))),
+            environment: environment.clone(),
             start: environment.now(),
             election_timeout,
             to_leader,
@@ -90,7 +92,7 @@ impl LeaseTracker {
     }
 
     fn now(&self) -> Time {
-        Time(0).after(self.start.elapsed())
+        Time(0).after(self.environment.with_drift(self.start.elapsed()))
     }
 }
 

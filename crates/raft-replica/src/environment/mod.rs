@@ -11,7 +11,7 @@
 //! The code of a node is the same in both. It stays deterministic by following these rules, which
 //! the repository's tests enforce:
 //!
-//! - Spawn through an [`Executor`], so that a crash ends the task.
+//! - Spawn through an [`Executor`], so that a crash ends the task, and a pause suspends it.
 //! - Measure time with [`tokio::time`]. An instant that passes from a caller to the node's threads
 //!   comes from [`Environment::now`], since the caller's runtime may have its own paused clock.
 //! - Begin every `select!` with `biased;`, and use [`watch`] instead of tokio's channel of that name.
@@ -54,6 +54,12 @@ impl Environment {
             None => Instant::from_std(std::time::Instant::now()),
             Some(_) => Instant::now(),
         }
+    }
+
+    /// What this machine's clock makes of the time between two instants. Only in a simulation does
+    /// that differ from `elapsed`; see [`SimulatedProcess::set_clock_rate`].
+    pub fn with_drift(&self, elapsed: Duration) -> Duration {
+        self.0.as_ref().map_or(elapsed, |process| process.with_drift(elapsed))
     }
 
     /// The time of day, which may jump.
@@ -112,6 +118,11 @@ impl Environment {
         self.0.as_ref().is_some_and(|process| process.tasks.has_ended())
     }
 
+    /// See [`SimulatedProcess::is_paused`].
+    pub(crate) fn is_paused(&self) -> bool {
+        self.0.as_ref().is_some_and(|process| process.pause_end().is_some())
+    }
+
     /// How long a worker that has work waits before it runs.
     pub(crate) fn worker_delay(&self, worker: Worker) -> Duration {
         self.0.as_ref().map_or(Duration::ZERO, |process| process.worker_delay(worker))
@@ -162,7 +173,10 @@ impl Executor {
     where
         F: Future<Output: Send + 'static> + Send + 'static,
     {
-        let task = self.handle.spawn(future);
+        let task = match &self.environment.0 {
+            None => self.handle.spawn(future),
+            Some(process) => self.handle.spawn(Arc::clone(process).run_task(Box::pin(future))),
+        };
         self.track(|| task.abort_handle());
         task
     }
@@ -172,7 +186,12 @@ impl Executor {
     where
         F: Future<Output: Send + 'static> + Send + 'static,
     {
-        let task = set.spawn_on(future, &self.handle);
+        let task = match &self.environment.0 {
+            None => set.spawn_on(future, &self.handle),
+            Some(process) => {
+                set.spawn_on(Arc::clone(process).run_task(Box::pin(future)), &self.handle)
+            }
+        };
         self.track(|| task.clone());
     }
 

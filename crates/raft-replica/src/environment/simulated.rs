@@ -1,14 +1,17 @@
 //! A simulated process, whose threads are tasks on the runtime of a simulation.
 
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::task::ready;
 use std::time::{Duration, SystemTime};
 
 use balsa_raft_core::Random;
 use balsa_raft_driver::Worker;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::{AbortHandle, JoinHandle};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use super::Environment;
 use crate::workers::{lock, yield_now};
@@ -71,6 +74,8 @@ impl SimulatedProcess {
             system_time_at_start: system_time,
             random: Mutex::new(Random::new(seed)),
             worker_delay: Mutex::new(Box::new(|_| Duration::ZERO)),
+            paused_until: Mutex::new(Instant::now()),
+            clock_rate: OnceLock::new(),
         }))
     }
 
@@ -88,11 +93,39 @@ impl SimulatedProcess {
     }
 
     /// Sets how long the runs of workers take; by default, no time. `delay` is called whenever a
-    /// worker has work. The worker waits that long, and then runs on all the input that it has.
+    /// worker has work. The worker waits that long, and then runs on the input that it had at the
+    /// start. So the log worker's delay is the time of a sync, and a crash meanwhile loses the writes.
     ///
     /// It is not called for the Raft worker, which never blocks.
     pub fn delay_workers(&self, delay: impl FnMut(Worker) -> Duration + Send + 'static) {
         *lock(&self.0.worker_delay) = Box::new(delay);
+    }
+
+    /// Makes the clock that times Raft and the leases run at `rate` times the simulation's speed.
+    /// Call this before the node starts. Sleeps, and the timeouts of calls, do not drift.
+    ///
+    /// # Panics
+    ///
+    /// If the rate is already set.
+    pub fn set_clock_rate(&self, rate: f64) {
+        self.0.clock_rate.set(rate).expect("a process's clock has one rate");
+    }
+
+    /// Runs none of the process's tasks before this time, as after `SIGSTOP`. Also call
+    /// [`LocalNetwork::pause`](balsa_raft_net::local::LocalNetwork::pause), and make calls to the
+    /// node through [`SimulatedProcess::run`].
+    pub fn pause(&self, until: Instant) {
+        *lock(&self.0.paused_until) = until;
+    }
+
+    /// Whether a pause has yet to end.
+    pub fn is_paused(&self) -> bool {
+        self.0.pause_end().is_some()
+    }
+
+    /// Runs a future on the caller's task, but not while the process is paused.
+    pub async fn run<F: Future>(&self, future: F) -> F::Output {
+        self.0.run(pin!(future)).await
     }
 
     /// Ends the process at once, as `SIGKILL` does. None of its tasks or workers runs again, and
@@ -113,16 +146,47 @@ pub(super) struct Process {
     system_time_at_start: SystemTime,
     random: Mutex<Random>,
     worker_delay: Mutex<Box<dyn FnMut(Worker) -> Duration + Send>>,
+    paused_until: Mutex<Instant>,
+    clock_rate: OnceLock<f64>,
 }
 
 impl Process {
-    pub fn spawn<F>(&self, future: F) -> JoinHandle<F::Output>
+    pub fn spawn<F>(self: &Arc<Process>, future: F) -> JoinHandle<F::Output>
     where
         F: Future<Output: Send + 'static> + Send + 'static,
     {
-        let task = self.runtime.spawn(future);
+        let task = self.runtime.spawn(Arc::clone(self).run_task(Box::pin(future)));
         self.tasks.add(task.abort_handle());
         task
+    }
+
+    /// The future is boxed so that programs do not compile each of their tasks a second time.
+    pub async fn run_task<T>(
+        self: Arc<Process>,
+        mut future: Pin<Box<dyn Future<Output = T> + Send>>,
+    ) -> T {
+        self.run(future.as_mut()).await
+    }
+
+    /// Polls a future whenever the process is not paused.
+    async fn run<F: Future + ?Sized>(&self, mut future: Pin<&mut F>) -> F::Output {
+        let mut timer = None;
+        poll_fn(|context| {
+            if let Some(end) = self.pause_end() {
+                ready!(timer.insert(Box::pin(sleep_until(end))).as_mut().poll(context));
+            }
+            future.as_mut().poll(context)
+        })
+        .await
+    }
+
+    /// When the current pause ends, if there is one.
+    pub fn pause_end(&self) -> Option<Instant> {
+        Some(*lock(&self.paused_until)).filter(|until| *until > Instant::now())
+    }
+
+    pub fn with_drift(&self, elapsed: Duration) -> Duration {
+        self.clock_rate.get().map_or(elapsed, |rate| elapsed.mul_f64(*rate))
     }
 
     pub fn system_time(&self) -> SystemTime {

@@ -1,6 +1,6 @@
 //! The threads of a replica, the data that they share, and how they run the workers.
 //!
-//! Each run of a worker has the same steps ([`Shared::run`]): take the worker's input out of
+//! Each run of a worker has the same steps: take the worker's input out of
 //! the shared inboxes, run the worker, and route its output to the other workers, to peers and
 //! to callers.
 //!
@@ -118,7 +118,7 @@ impl Clock {
     }
 
     fn at(&self, instant: Instant) -> Time {
-        Time(0).after(instant.saturating_duration_since(self.start))
+        Time(0).after(self.environment.with_drift(instant.saturating_duration_since(self.start)))
     }
 
     /// The duration until `time`; `None` if it never comes.
@@ -304,7 +304,12 @@ impl<R> Shared<R> {
             lock(tracer).received(frame, self.environment.system_time());
         }
         lock(&self.inboxes).raft.peers.push_back(event);
-        self.run_raft();
+        // A simulated transport's tasks do not pause with the process.
+        if self.environment.is_paused() {
+            self.wake(Worker::Raft);
+        } else {
+            self.run_raft();
+        }
     }
 
     /// Tells the protocol that disk space is needed. Returns after the Raft worker has handled it.
@@ -318,8 +323,8 @@ impl<R> Shared<R> {
         inboxes.take_input(worker, &mut lock(&self.inboxes));
     }
 
-    /// Takes a worker's input, runs the worker and routes its output. Returns whether the worker
-    /// had work, as `run` reports it.
+    /// Runs a worker on the input that it has taken at `start`, and routes its output. Returns
+    /// whether the worker had work, as `run` reports it.
     ///
     /// # Errors
     ///
@@ -328,11 +333,10 @@ impl<R> Shared<R> {
         &self,
         worker: Worker,
         buffers: &mut Buffers<R>,
+        start: Instant,
         run: impl FnOnce(Time, &mut Inboxes, &mut Output<R>) -> Result<bool, FatalError>,
     ) -> Result<bool, FatalError> {
         let Buffers { inboxes, output } = buffers;
-        self.take_input(worker, inboxes);
-        let start = self.environment.now();
         let result = run(self.clock.at(start), inboxes, output);
         if matches!(result, Ok(false)) {
             return result;
@@ -423,9 +427,11 @@ impl<R> Shared<R> {
             }
             result
         };
+        self.take_input(Worker::Raft, &mut buffers.inboxes);
+        let start = self.environment.now();
         // A panic ends the replica but not this thread, which may belong to a caller or the
         // transport.
-        match catch_unwind(AssertUnwindSafe(|| self.run(Worker::Raft, buffers, run))) {
+        match catch_unwind(AssertUnwindSafe(|| self.run(Worker::Raft, buffers, start, run))) {
             Ok(result) => result.expect("the Raft worker does no I/O"),
             Err(panic) => {
                 // The first panic wins.
@@ -604,18 +610,19 @@ impl<R> WorkerThread<R> {
             if is_stopping && !matches!(name, Worker::Log | Worker::Apply) {
                 continue;
             }
-            if self.shared.environment.is_simulated() {
+            self.shared.take_input(*name, &mut self.buffers.inboxes);
+            let start = self.shared.environment.now();
+            if self.shared.environment.is_simulated()
+                && worker.has_work(&self.buffers.inboxes, self.shared.clock.at(start))
+            {
                 // The delay stands for the time of the run. Other tasks run meanwhile, and one of
                 // them may crash the process.
-                self.shared.take_input(*name, &mut self.buffers.inboxes);
-                if worker.has_work(&self.buffers.inboxes, self.shared.clock.now()) {
-                    parker.sleep(self.shared.environment.worker_delay(*name)).await;
-                }
+                parker.sleep(self.shared.environment.worker_delay(*name)).await;
             }
 
             let mut tasks = 0;
             let mut has_responded = false;
-            if self.shared.run(*name, &mut self.buffers, |now, inboxes, output| {
+            if self.shared.run(*name, &mut self.buffers, start, |now, inboxes, output| {
                 tasks = inboxes.apply.items.len();
                 let result = worker.run_if_ready(now, inboxes, output);
                 has_responded = !output.outgoing.responses.is_empty();
