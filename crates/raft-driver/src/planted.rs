@@ -8,8 +8,8 @@ use balsa_raft_storage::LogWrite;
 use crate::error::FatalError;
 use crate::log_worker::LogWorker;
 
-/// A bug in the writes to the disks, in joining or in forwarding. Each copies a failure of a real
-/// system, or of a design for one; see `docs/known-failures.md`.
+/// A bug in the writes to the disks, in joining, in forwarding or about disk space. Each copies a
+/// failure of a real system, or of a design for one; see `docs/known-failures.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Bug {
     /// Hard states (term and vote) are written after the entries that came with them. A crash in
@@ -21,6 +21,8 @@ pub enum Bug {
     /// The log is reset to begin after a received snapshot, before that snapshot has become the
     /// node's newest one.
     ResetsLogFirst,
+    /// Puts are rejected as soon as one voter is short of space.
+    OneFullDiskStopsPuts,
     /// A node with an empty directory takes the silence of the other nodes for proof that there is
     /// no cluster yet.
     BootstrapsWhenAlone,
@@ -37,6 +39,7 @@ impl Bug {
         Bug::LogBeforeHardState,
         Bug::KeepsVoteInMemory,
         Bug::ResetsLogFirst,
+        Bug::OneFullDiskStopsPuts,
         Bug::BootstrapsWhenAlone,
         Bug::WipedKeepsId,
         Bug::ForgetsForwardsOfGonePeer,
@@ -48,6 +51,7 @@ impl Bug {
             Bug::LogBeforeHardState => "log-before-hard-state",
             Bug::KeepsVoteInMemory => "keeps-vote-in-memory",
             Bug::ResetsLogFirst => "resets-log-first",
+            Bug::OneFullDiskStopsPuts => "one-full-disk-stops-puts",
             Bug::BootstrapsWhenAlone => "bootstraps-when-alone",
             Bug::WipedKeepsId => "wiped-keeps-id",
             Bug::ForgetsForwardsOfGonePeer => "forgets-forwards-of-gone-peer",
@@ -60,6 +64,7 @@ impl Bug {
             Bug::LogBeforeHardState => 20,
             Bug::KeepsVoteInMemory => 31,
             Bug::ResetsLogFirst => 42,
+            Bug::OneFullDiskStopsPuts => 44,
             Bug::BootstrapsWhenAlone => 61,
             Bug::WipedKeepsId => 62,
             Bug::ForgetsForwardsOfGonePeer => 70,

@@ -3,7 +3,7 @@
 //! A member whose disk fills up is no worse than a dead one, so writes go on for as long as a
 //! majority has room. They stop before the next member fails, which would cost the quorum.
 
-use balsa_raft_core::{NodeId, Status};
+use balsa_raft_core::{NodeId, Status, planted};
 use balsa_raft_net::{Health, Shortage};
 
 /// Returns the shortage that the leader with this status must announce, if there is one. `health`
@@ -19,7 +19,9 @@ pub fn find_shortage<'a>(
     let live = |id| health(id).filter(|_| !is_silent(id));
 
     let membership = &status.membership;
-    if membership.has_quorum(|id| live(id).is_some_and(|health| !health.is_short)) {
+    let has_room = membership.has_quorum(|id| live(id).is_some_and(|health| !health.is_short));
+    planted!(OneFullDiskStopsPuts, let has_room = false);
+    if has_room {
         return None;
     }
 

@@ -54,16 +54,23 @@ pub enum Bug {
     Node(NodeBug),
 }
 
-impl Mutation {
+impl Bug {
     /// Its name on the command line.
-    pub fn name(&self) -> &'static str {
-        match self.bug {
+    pub fn name(self) -> &'static str {
+        match self {
             Bug::Core(bug) => bug.name(),
             Bug::Driver(bug) => bug.name(),
             Bug::Storage(bug) => bug.name(),
             Bug::Store(bug) => bug.name(),
             Bug::Node(bug) => bug.name(),
         }
+    }
+}
+
+impl Mutation {
+    /// The name of its bug.
+    pub fn name(&self) -> &'static str {
+        self.bug.name()
     }
 
     /// Its row in `docs/known-failures.md`.
@@ -201,7 +208,8 @@ pub const OTHER_PROPERTIES: &[(&str, Bug, &Scenario)] = &[
 ];
 
 /// The names of the bugs that random seeds of whole nodes (`sim nodes`) must catch.
-pub const IN_WHOLE_NODES: [&str; 5] = [
+pub const IN_WHOLE_NODES: [&str; 6] = [
+    "one-full-disk-stops-puts",
     "serves-before-ready",
     "force-keeps-epoch",
     "bootstraps-as-only-voter",

@@ -37,6 +37,11 @@ fn a_failed_lock_call_that_releases_the_lock_is_caught() {
     assert_caught("failed-lock-call-unlocks", property::ONE_HOLDER, 30);
 }
 
+#[test]
+fn one_full_disk_that_stops_all_puts_is_caught() {
+    assert_caught("one-full-disk-stops-puts", property::MAJORITY_SERVES, 2);
+}
+
 /// Searches for a seed that violates the property with the bug, and passes without it.
 fn assert_caught(bug: &'static str, property: &str, chaos_seconds: u64) {
     assert!(IN_WHOLE_NODES.contains(&bug), "{bug} is not listed");

@@ -22,12 +22,16 @@ pub(super) enum Fault {
     CutLinks,
     SlowNetwork,
     SlowWorkers,
+    /// Syncs of the log take long, at times longer than a leader may wait for them (rule 12). The
+    /// machine may lose power during one.
+    SlowDisk,
+    Pause,
     /// Another program leaves little or nothing of the disk.
     FillDisk,
 }
 
 impl Fault {
-    pub const ALL: [Fault; 9] = [
+    pub const ALL: [Fault; 11] = [
         Fault::Crash,
         Fault::CrashAll,
         Fault::CrashInDiskOperation,
@@ -36,6 +40,8 @@ impl Fault {
         Fault::CutLinks,
         Fault::SlowNetwork,
         Fault::SlowWorkers,
+        Fault::SlowDisk,
+        Fault::Pause,
         Fault::FillDisk,
     ];
 
@@ -69,6 +75,19 @@ impl Fault {
             }
             Fault::SlowNetwork => world.set_latency(20 + world.below(300)),
             Fault::SlowWorkers => target.max_delay_ms.store(world.below(800), Ordering::Relaxed),
+            Fault::SlowDisk => {
+                world.count("slow disks");
+                let max_ms = if world.percent(70) { 400 } else { 3000 };
+                target.sync_ms.store(20 + world.below(max_ms), Ordering::Relaxed);
+                if world.percent(30) {
+                    let disk = target.disk.borrow();
+                    disk.crash_at(Some(disk.counters().operations + 1 + world.below(20)));
+                }
+            }
+            Fault::Pause => {
+                let max_ms = if world.percent(50) { 1000 } else { 7000 };
+                target.pause(world, world.duration(10, max_ms));
+            }
             Fault::FillDisk => {
                 world.count("disks filled");
                 target.leave_free(if world.percent(50) { 0 } else { world.below(1 << 20) });
@@ -87,11 +106,13 @@ pub(super) fn isolate(world: &World, target: &Machine) {
     }
 }
 
-/// Ends the faults of the network and of the workers, and frees the disks.
+/// Ends the faults of the network, the workers and the disks. A pause or a sync that has begun
+/// takes its time.
 pub(super) fn heal(world: &World) {
     world.heal_network();
     for machine in &world.machines {
         machine.max_delay_ms.store(0, Ordering::Relaxed);
+        machine.sync_ms.store(0, Ordering::Relaxed);
         machine.disk.borrow().limit_space(None);
     }
 }
@@ -108,7 +129,7 @@ pub(super) fn end_all(world: &World) {
 }
 
 /// Crashes a running node. A dismissed one is started again, as Kubernetes would do.
-fn crash(world: &World, machine: &Machine) {
+pub(super) fn crash(world: &World, machine: &Machine) {
     let is_dismissed = machine.complaint().is_some_and(|it| it.kind == ComplaintKind::Dismissed);
     if machine.process().is_none() && !is_dismissed {
         return;

@@ -1,7 +1,7 @@
 //! The clients that renew leases and contend for a lock.
 //!
-//! All clocks run at the same speed here. So a client may rely on its lease, and on a lock that it
-//! has acquired with it, for one TTL from when it has sent the last successful renewal.
+//! A client may rely on its lease, and on a lock that it has acquired with it, for one TTL from when
+//! it has sent the last successful renewal, less what the leader's clock may gain in that time.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::history::HistoryId;
 use super::process::Node;
-use super::world::World;
+use super::world::{MAX_DRIFT_PER_MILLE, World};
 
 /// The name of the lock.
 const LOCK: &str = "lock";
@@ -33,12 +33,23 @@ pub(super) async fn contend(world: Rc<World>) {
         let Some(node) = world.any_node(None) else { continue };
         let ttl = Duration::from_secs(2 + world.below(3));
         // After an error, the lease expires.
-        let _ = if world.percent(30) {
-            node.call(lock_in_process(&world, &node, ttl)).await
+        let _ = if world.percent(30) && !world.has_drift.get() {
+            // A program cannot rely on its lock through a pause, or if the leader's clock is fast.
+            tokio::select! {
+                biased;
+                () = node.pauses.notified() => continue,
+                result = node.call(lock_in_process(&world, &node, ttl)) => result,
+            }
         } else {
             lock_remotely(&world, &node, ttl).await
         };
     }
+}
+
+/// The shortest time that a TTL may take.
+fn promised(world: &World, ttl: Duration) -> Duration {
+    let drift = if world.has_drift.get() { MAX_DRIFT_PER_MILLE as u32 } else { 0 };
+    ttl * 1000 / (1000 + drift)
 }
 
 /// Holds the lock like a program that embeds the node, and leaves the renewals to it.
@@ -62,7 +73,7 @@ async fn lock_remotely(world: &World, node: &Node, ttl: Duration) -> Result<(), 
     let sent = world.now();
     let lease = node.call(node.client.grant_lease(ttl)).await?.lease;
     let session = Session { world, history: node.history, lease };
-    world.history(node.history).extend_lease(lease, sent + ttl);
+    world.history(node.history).extend_lease(lease, sent + promised(world, ttl));
 
     let work = async {
         let put = PutRequest { lease, ..PutRequest::new(format!("{LEASE_KEYS}{lease:x}"), "") };
@@ -105,7 +116,7 @@ impl Session<'_> {
                 Ok(Ok(Some(_))) => {
                     world.count("leases renewed");
                     world.trace(node.machine, "response", format!("lease {lease:x} is renewed"));
-                    world.history(self.history).extend_lease(lease, sent + ttl);
+                    world.history(self.history).extend_lease(lease, sent + promised(world, ttl));
                 }
                 Ok(Ok(None)) => {
                     world.count("leases lost");

@@ -62,6 +62,8 @@ pub(super) struct Machine {
     pub disk: RefCell<SimFiles>,
     /// The longest time that a worker takes at present, in milliseconds.
     pub max_delay_ms: Arc<AtomicU64>,
+    /// How long a sync of its log takes at present, in milliseconds.
+    pub sync_ms: Arc<AtomicU64>,
     /// The history of its directory, once a node has started with it.
     pub history: Cell<Option<HistoryId>>,
     /// The member that the operator takes it for.
@@ -125,6 +127,7 @@ impl Machine {
             standing: Cell::new(Standing::New),
             disk: RefCell::new(SimFiles::new(disk_seed)),
             max_delay_ms: Arc::default(),
+            sync_ms: Arc::default(),
             history: Cell::new(None),
             member: Cell::new(None),
             was_forced: Cell::new(false),
@@ -196,6 +199,15 @@ impl Machine {
     pub fn restart(&self, world: &World, outage: Outage, delay: Duration) {
         self.turn_off(world, outage);
         self.state.replace(State::Down { until: world.now() + delay });
+    }
+
+    /// Pauses the process, unless there is none or it is paused.
+    pub fn pause(&self, world: &World, duration: Duration) {
+        if let Some(process) = self.process().filter(|process| !process.simulated.is_paused()) {
+            world.count("pauses");
+            world.trace(self.id, "pause", format!("for {duration:?}"));
+            process.pause(world, duration);
+        }
     }
 
     /// Turns the machine off, and gives it another disk with the data of `history`.

@@ -13,6 +13,7 @@
 //! | `process`, `machine` | one run of a real node; its disk, settings and supervisor |
 //! | `clients`, `leases` | writes, reads, watches and users; leases and a lock |
 //! | `faults`, `mistakes`, `copies`, `operator` | what goes wrong, and the repairs that the errors ask for |
+//! | `sickness` | the check that a majority serves while the other members are sick |
 //! | `history` | the checks of [`property`] |
 //! | `run`, `scenarios` | a random run; directed tests |
 //! | `world`, `recorder` | what the tasks share; the trace |
@@ -31,6 +32,7 @@ mod recorder;
 mod run;
 #[cfg(test)]
 mod scenarios;
+mod sickness;
 mod world;
 
 use std::collections::BTreeMap;
@@ -75,6 +77,9 @@ pub mod property {
     pub const DISMISSALS_LAST: &str = "a dismissed member never serves again";
     /// A clone or a namesake of a running member does not start.
     pub const ONE_PROCESS: &str = "a member runs once";
+    /// While a majority is healthy and connected, a leader becomes stable. Under that leader, all
+    /// writes at the healthy members succeed, and leases expire within the bound of rule 6.
+    pub const MAJORITY_SERVES: &str = "a healthy majority serves";
     /// When the faults end, and the operator does what the errors say, the cluster is whole again.
     pub const RECOVERY: &str = "every node becomes ready or reports what to do";
 }

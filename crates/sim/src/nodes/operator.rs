@@ -135,6 +135,7 @@ impl Operator<'_> {
             let listed = |it: MemberStatus| (it.id, it.name, it.peer_urls, it.is_learner);
             Some(node.history) == self.world.current.get()
                 && machine.process().is_some_and(|process| !process.stopping.is_cancelled())
+                && machine.process().is_some_and(|process| !process.simulated.is_paused())
                 && !machine.disk.borrow().is_down()
                 && status.leader.is_some()
                 && status.commit >= status.membership_index

@@ -12,22 +12,25 @@ use balsa_kv_statemachine::{KvReader, LeaseId};
 use balsa_node::backup::RestoreSource;
 use balsa_node::{NodeBuilder, NodeStartError};
 use balsa_raft_core::{NodeId, Random, Status};
+use balsa_raft_driver::Worker;
 use balsa_raft_net::{Epoch, Lineage, MemberStatus};
 use balsa_raft_replica::DataDir;
 use balsa_raft_replica::environment::SimulatedProcess;
 use bytes::Bytes;
+use tokio::sync::Notify;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::history::{HistoryId, Origin};
 use super::machine::{Machine, Settings};
-use super::world::World;
+use super::world::{MAX_DRIFT_PER_MILLE, World};
 
 /// Half as many heartbeats as by default. They are most of the cost of a run.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// One run of a node's program.
 pub(super) struct Process {
-    simulated: SimulatedProcess,
+    pub simulated: SimulatedProcess,
     pub url: String,
     pub node: OnceCell<Rc<Node>>,
     /// Cancel this to stop the node gracefully.
@@ -45,6 +48,9 @@ pub(super) struct Node {
     pub reader: KvReader,
     pub is_ready: Cell<bool>,
     pub has_written: Cell<bool>,
+    /// Notified when a pause begins.
+    pub pauses: Notify,
+    simulated: SimulatedProcess,
     ended: CancellationToken,
 }
 
@@ -61,9 +67,18 @@ impl Process {
         let simulated = SimulatedProcess::new(world.bits(), UNIX_EPOCH + world.now());
         let mut random = Random::new(world.bits());
         let max_delay_ms = Arc::clone(&machine.max_delay_ms);
-        simulated.delay_workers(move |_| {
-            Duration::from_millis(random.between(0, 1 + max_delay_ms.load(Ordering::Relaxed)))
+        let sync_ms = Arc::clone(&machine.sync_ms);
+        simulated.delay_workers(move |worker| {
+            let delay_ms = random.between(0, 1 + max_delay_ms.load(Ordering::Relaxed));
+            let sync_ms = if worker == Worker::Log { sync_ms.load(Ordering::Relaxed) } else { 0 };
+            Duration::from_millis(delay_ms + sync_ms)
         });
+        if world.has_drift.get() {
+            world.count("processes with a drifting clock");
+            let per_mille = 1000 - MAX_DRIFT_PER_MILLE + world.below(2 * MAX_DRIFT_PER_MILLE + 1);
+            simulated.set_clock_rate(per_mille as f64 / 1000.0);
+        }
+
         Process {
             simulated,
             url: machine.url(),
@@ -104,9 +119,21 @@ impl Process {
             client,
             is_ready: Cell::new(false),
             has_written: Cell::new(false),
+            pauses: Notify::new(),
+            simulated: self.simulated.clone(),
             ended: self.ended.clone(),
         };
         Ok((running, Rc::clone(self.node.get_or_init(|| Rc::new(node)))))
+    }
+
+    /// Stops the process for a while. Its connections stay open.
+    pub fn pause(&self, world: &World, duration: Duration) {
+        let until = Instant::now() + duration;
+        self.simulated.pause(until);
+        world.network.pause(&self.url, until);
+        if let Some(node) = self.node.get() {
+            node.pauses.notify_waiters();
+        }
     }
 
     /// Ends the process at once. The caller decides what its disk keeps.
@@ -118,12 +145,13 @@ impl Process {
 }
 
 impl Node {
-    /// Makes a call that fails when the process ends, as one over a connection would.
+    /// Makes a call that waits while the process is paused and fails when it ends, as one over a
+    /// connection would.
     pub async fn call<T>(&self, call: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
         tokio::select! {
             biased;
             () = self.ended.cancelled() => Err(Error::Stopped),
-            result = call => result,
+            result = self.simulated.run(call) => result,
         }
     }
 

@@ -1,4 +1,5 @@
-//! A random run: the setup, the chaos phase, and what must work once the faults have ended.
+//! A random run: the setup, the chaos phase, a sick minority, and what must work once the faults
+//! have ended.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use super::mistakes::{CarelessOperator, Mistake};
 use super::operator::{Operator, Style};
 use super::process::Node;
 use super::world::{Milestone, World};
-use super::{clients, leases, property};
+use super::{clients, leases, property, sickness};
 
 /// The TTL of the leases at the end of a run: the shortest that a node grants.
 const TTL: Duration = Duration::from_secs(2);
@@ -30,6 +31,9 @@ pub(super) struct Plan {
     style: Style,
     voters: usize,
     snapshot_entries: u64,
+    has_drift: bool,
+    /// Whether a minority stays sick for a while after the chaos phase.
+    has_sick_minority: bool,
     faults: Vec<Fault>,
     mistakes: Vec<Mistake>,
 }
@@ -49,7 +53,10 @@ impl Plan {
         let possible =
             if voters == 1 { &Mistake::OF_A_SOLE_MEMBER[..] } else { &Mistake::OF_A_CLUSTER[..] };
         let mistakes = possible.iter().copied().filter(is_made);
-        Plan { style, voters, snapshot_entries, faults, mistakes: mistakes.collect() }
+        let mistakes = mistakes.collect();
+        let has_drift = random.percent(40);
+        let has_sick_minority = voters > 1 && random.percent(70);
+        Plan { style, voters, snapshot_entries, has_drift, has_sick_minority, faults, mistakes }
     }
 
     /// The settings of the voters, of a spare machine, and of the second cluster's only member.
@@ -71,6 +78,7 @@ impl Plan {
     /// Runs the plan, with faults and mistakes for the time of `chaos`.
     pub async fn run(&self, world: &Rc<World>, chaos: Duration) {
         world.announce("setup", format!("{self:?}"));
+        world.has_drift.set(self.has_drift);
         let (cluster, [spare, foreign]) = world.machines.split_at(self.voters) else {
             unreachable!("the plan has two more machines than voters")
         };
@@ -85,6 +93,10 @@ impl Plan {
         while world.now() < chaos {
             let target = wait_for_target(&operator).await;
             self.step(&operator, &mut careless, target).await;
+        }
+
+        if self.has_sick_minority {
+            sickness::check_sick_minority(&operator).await;
         }
 
         world.announce("recovery", "the faults have ended".to_owned());

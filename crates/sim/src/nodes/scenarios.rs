@@ -2,6 +2,7 @@
 //! does not, and assert which error a node reports. All properties are checked meanwhile.
 
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use balsa_kv_service::{Consistency, Error};
@@ -14,8 +15,9 @@ use super::history::Origin;
 use super::machine::{Machine, Settings, Standing};
 use super::operator::{Operator, Style, url};
 use super::process::{Backup, Node, restore};
+use super::sickness::{Sickness, check_majority};
 use super::world::World;
-use super::{Options, clients, faults, simulate};
+use super::{Options, clients, faults, property, simulate};
 use crate::trace::Trace;
 
 /// Nothing takes longer than this, in simulated time.
@@ -443,11 +445,142 @@ fn two_full_disks_stop_puts_but_no_expiry_and_cause_no_handover() {
 }
 
 #[test]
+fn a_learner_with_a_full_disk_stops_nothing_and_returns() {
+    for is_sudden in [true, false] {
+        // Beside a sole voter, the learner would be half of a majority if it counted.
+        scenario(listed(1).into_iter().chain(listed(2).pop()).collect(), async |scene| {
+            scene.start(&[1]);
+            let voter = scene.ready(1).await;
+            voter.client.cluster().member_add_as_learner([url(2)]).await.expect("add a learner");
+            scene.settings(2).join_existing = true;
+            scene.start(&[2]);
+            let learner = scene.ready(2).await;
+            assert!(learner.status().membership.is_learner(learner.member));
+
+            for megabytes in (0..if is_sudden { 1 } else { 10 }).rev() {
+                scene.machine(2).leave_free(megabytes << 20);
+                scene.assert_serves(&voter, Duration::from_secs(1)).await;
+            }
+            while scene.count("exits with a full disk") == 0 {
+                assert!(scene.world.now() < LIMIT, "the learner does not run out of space");
+                scene.machine(2).leave_free(0);
+                voter.client.put("large", vec![0; 1 << 20]).await.expect("put");
+                scene.assert_serves(&voter, Duration::from_secs(1)).await;
+            }
+            scene.assert_serves(&voter, A_WHILE).await;
+
+            faults::heal(scene.world);
+            let revision = voter.client.revision();
+            let has_caught_up = |node: Rc<Node>| node.client.revision() >= revision;
+            let has_returned = || scene.machine(2).ready_node().is_some_and(has_caught_up);
+            scene.until("the learner to return", has_returned).await;
+        });
+    }
+}
+
+#[test]
+fn disks_that_are_equally_slow_or_short_cause_no_handover() {
+    scenario(listed(3), async |scene| {
+        scene.start_cluster().await;
+        let node = scene.ready(1).await;
+        let first_term = node.status().hard_state.term;
+
+        for machine in &scene.world.machines {
+            machine.sync_ms.store(400, Ordering::Relaxed);
+        }
+        let end = scene.world.now() + LIMIT;
+        while scene.world.now() < end {
+            node.client.put("key", "").await.expect("put");
+        }
+        faults::heal(scene.world);
+
+        // Equal disks fill up at slightly different times.
+        for offset in 0..3 {
+            let machine = scene.machine((scene.leader() + offset - 1) % 3 + 1);
+            let used_bytes = machine.disk.borrow().used_bytes();
+            machine.leave_free(used_bytes / 25);
+            sleep(Duration::from_secs(1)).await;
+        }
+        sleep(LIMIT).await;
+        assert_eq!(node.client.put("key", "").await, Err(KvError::NoSpace.into()));
+        assert_eq!(node.status().hard_state.term, first_term);
+    });
+}
+
+#[test]
+fn a_leader_that_is_short_of_space_does_not_hand_over_to_a_slow_disk() {
+    scenario(listed(3), async |scene| {
+        let leader = scene.start_cluster().await;
+        let node = scene.ready(leader).await;
+        // Without its slow disk, this follower would be chosen.
+        let slow = leader % 3 + 1;
+        scene.machine(slow).sync_ms.store(100, Ordering::Relaxed);
+        scene.world.set_latency_with(0, vec![(url(slow % 3 + 1), 5)]);
+        scene.assert_serves(&node, A_WHILE).await;
+
+        let used_bytes = scene.machine(leader).disk.borrow().used_bytes();
+        scene.machine(leader).leave_free(used_bytes / 25);
+        scene.assert_serves(&node, A_WHILE).await;
+        assert_eq!(scene.leader(), slow % 3 + 1);
+    });
+}
+
+#[test]
+fn a_paused_leader_does_nothing_and_is_replaced() {
+    scenario(listed(3), async |scene| {
+        let leader = scene.start_cluster().await;
+        let paused = scene.ready(leader).await;
+        let before = paused.status();
+        scene.machine(leader).pause(scene.world, A_WHILE);
+
+        sleep(A_WHILE / 2).await;
+        scene.put(leader % 3 + 1).await;
+        assert_eq!(paused.status(), before);
+        scene.get(leader).await;
+        assert_ne!(scene.leader(), leader);
+    });
+}
+
+#[test]
+fn a_sick_majority_fails_the_check_for_a_sick_minority() {
+    let cases = [
+        (Sickness::Dead, "no leader has become stable"),
+        (Sickness::FullDisk(1000), "fails"),
+        (Sickness::SlowDisk(2500), "has not expired"),
+    ];
+    for (sickness, expected) in cases {
+        let script = async |world: &Rc<World>| {
+            let scene = Scene { world };
+            let leader = scene.start_cluster().await;
+            let followers = [leader % 3 + 1, (leader + 1) % 3 + 1];
+            let sick = followers.map(|number| (scene.machine(number), sickness));
+            check_majority(&scene.operator(3), &sick).await;
+        };
+        let report = simulate(1, listed(3), &Options::default(), Trace::silent(), script);
+        let failure =
+            report.failure.unwrap_or_else(|| panic!("the check passes with {sickness:?}"));
+        assert_eq!(failure.name(), property::MAJORITY_SERVES);
+        assert!(failure.to_string().contains(expected), "{failure}");
+    }
+}
+
+#[test]
 fn whatever_has_filled_the_disks_can_be_deleted() {
+    fill_and_delete(1, 18);
+}
+
+#[test]
+#[ignore = "takes 40 seconds; run by `make test-long`"]
+fn whatever_has_filled_the_disks_can_be_deleted_long() {
+    // Smaller puts take too long here. Tests with processes have them.
+    fill_and_delete(8, 12);
+}
+
+/// Fills and empties one and three voters in each round, with puts of `2^min_exponent` bytes or more.
+fn fill_and_delete(rounds: usize, min_exponent: u64) {
     let mut random = Random::new(1);
-    for voters in [1, 3].repeat(8) {
-        // Smaller puts take too long here. Tests with processes have them.
-        let total_bytes = 1 << random.between(12, 20);
+    for voters in [1, 3].repeat(rounds) {
+        let total_bytes = 1 << random.between(min_exponent, 20);
         let key_bytes = 1 + (total_bytes >> random.below(4).pow(2));
         let value_bytes = 1 + total_bytes - key_bytes;
         println!("{voters} voters, keys of {key_bytes} bytes, values of {value_bytes}");

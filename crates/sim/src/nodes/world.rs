@@ -21,7 +21,9 @@ use super::{Counts, property};
 use crate::checks::Violation;
 
 /// The maximum latency of a healthy network, in milliseconds.
-const HEALTHY_LATENCY_MS: u64 = 3;
+pub(super) const HEALTHY_LATENCY_MS: u64 = 3;
+/// How much faster or slower than the simulation's a clock may run, in a run with drift.
+pub(super) const MAX_DRIFT_PER_MILLE: u64 = 50;
 /// How often [`World::wait_for`] checks its condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -35,6 +37,8 @@ pub(super) struct World {
     pub origin: Cell<Option<Origin>>,
     /// The last restore that has resulted in each cluster id.
     pub restores: RefCell<BTreeMap<u64, u64>>,
+    /// Whether the processes that start from now on have clocks that drift.
+    pub has_drift: Cell<bool>,
     pub counts: RefCell<Counts>,
     pub violation: OnceCell<Violation>,
     /// Cancelled at the first violation.
@@ -82,6 +86,7 @@ impl World {
             current: Cell::new(None),
             origin: Cell::new(None),
             restores: RefCell::default(),
+            has_drift: Cell::new(false),
             counts: RefCell::default(),
             violation: OnceCell::new(),
             failed: CancellationToken::new(),
@@ -119,11 +124,16 @@ impl World {
 
     /// Delays each message by a random time up to this one.
     pub fn set_latency(&self, max_ms: u64) {
+        self.set_latency_with(max_ms, Vec::new());
+    }
+
+    /// Also delays the messages from and to some URLs, each by its number of milliseconds.
+    pub fn set_latency_with(&self, max_ms: u64, slow: Vec<(String, u64)>) {
         let random = Arc::new(Mutex::new(Random::new(self.bits())));
-        self.network.set_latency(move |_, _| {
-            Duration::from_millis(
-                random.lock().expect("no panic under this lock").between(0, max_ms),
-            )
+        self.network.set_latency(move |from, to| {
+            let usual_ms = random.lock().expect("no panic under this lock").between(0, max_ms);
+            let slow = slow.iter().filter(|(url, _)| url == from || url == to);
+            Duration::from_millis(slow.map(|(_, delay_ms)| *delay_ms).fold(usual_ms, u64::max))
         });
     }
 

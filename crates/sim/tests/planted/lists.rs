@@ -49,13 +49,12 @@ fn the_listed_scenarios_are_those_that_catch_bugs() {
 fn every_bug_that_can_be_planted_is_listed_once() {
     let listed: BTreeSet<Bug> = ALL.iter().map(|mutation| mutation.bug).collect();
     assert_eq!(listed.len(), ALL.len(), "a bug is listed twice");
-    let of_core = Core::ALL.iter().filter(|bug| !IN_WHOLE_NODES.contains(&bug.name()));
-    let bugs = (of_core.map(|bug| Bug::Core(*bug)))
+    let bugs = (Core::ALL.iter().map(|bug| Bug::Core(*bug)))
         .chain(Driver::ALL.iter().map(|bug| Bug::Driver(*bug)))
         .chain(Storage::ALL.iter().map(|bug| Bug::Storage(*bug)))
         .chain(Store::ALL.iter().map(|bug| Bug::Store(*bug)))
         .chain(NodeBug::ALL.iter().map(|bug| Bug::Node(*bug)));
-    assert_eq!(listed, bugs.collect());
+    assert_eq!(listed, bugs.filter(|bug| !IN_WHOLE_NODES.contains(&bug.name())).collect());
 }
 
 #[test]
