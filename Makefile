@@ -194,7 +194,7 @@ sim: simulator ## Catch the planted bugs, simulate SEEDS (200) clusters from FIR
 	$(TARGET_DIR)/debug/sim nodes run --first-seed $(FIRST_SEED) --seeds $(QUICK_NODE_SEEDS)
 
 sim-nodes: ## Catch the bugs planted in whole nodes, and simulate NODE_SEEDS (2000) of their clusters from FIRST_SEED (1), on an optimized build
-	cargo test --locked --release --package balsa-sim --features planted-bugs --test planted_nodes
+	cargo test --locked --release --package balsa-sim --features planted-bugs --lib --test planted_nodes
 	cargo run --locked --release --package balsa-sim --features planted-bugs -- \
 		nodes run --first-seed $(FIRST_SEED) --seeds $(NODE_SEEDS) --keep-going
 

@@ -1,9 +1,15 @@
 //! The bugs that can be planted in the service. Compiled only with the feature `planted-bugs`; see
 //! [`balsa_raft_core::plant`].
 
+use balsa_kv_statemachine::KvView;
+use balsa_kv_statemachine::background::leases::{LeaseCall, LeaseKeeper};
+use balsa_raft_core::Index;
+
 /// A bug that only the simulation of whole nodes can find; see `docs/known-failures.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
+    /// A leader renews a lease without asking the other nodes whether it still leads.
+    RenewsUnconfirmed,
     /// A call for a lock that fails deletes its key, even if another call holds the lock with it.
     FailedLockCallUnlocks,
 }
@@ -12,6 +18,7 @@ impl Bug {
     /// The name that selects the bug.
     pub fn name(self) -> &'static str {
         match self {
+            Bug::RenewsUnconfirmed => "renews-unconfirmed",
             Bug::FailedLockCallUnlocks => "failed-lock-call-unlocks",
         }
     }
@@ -19,7 +26,18 @@ impl Bug {
     /// Its row in the table in `docs/known-failures.md`.
     pub fn row(self) -> u8 {
         match self {
+            Bug::RenewsUnconfirmed => 49,
             Bug::FailedLockCallUnlocks => 75,
         }
     }
+}
+
+/// [`Bug::RenewsUnconfirmed`].
+pub(crate) fn unconfirmed(
+    keeper: &mut LeaseKeeper,
+    view: &KvView,
+    mut call: LeaseCall,
+) -> LeaseCall {
+    keeper.read_log(view, &mut call, Index::ZERO, &[]);
+    call
 }

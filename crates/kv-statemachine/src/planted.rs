@@ -21,9 +21,6 @@ pub enum Bug {
     ObeysExpiryOfEarlierTerm,
     /// A lease expires because an earlier one with the same id has expired.
     ObeysExpiryOfEarlierGrant,
-    /// A leader renews a lease without asking the other nodes whether it still leads. The
-    /// check is up to the caller, so this bug is planted in the simulator's node.
-    RenewsUnconfirmed,
     /// A leader renews a lease after it has proposed its expiry.
     RenewsExpiredLease,
     /// A watcher that has read a batch of the history gets only new changes from then on, although
@@ -59,7 +56,6 @@ impl Bug {
         Bug::ExpiresByOwnClock,
         Bug::ObeysExpiryOfEarlierTerm,
         Bug::ObeysExpiryOfEarlierGrant,
-        Bug::RenewsUnconfirmed,
         Bug::RenewsExpiredLease,
         Bug::JoinsTooEarly,
         Bug::RemovesUnreadHistory,
@@ -80,7 +76,6 @@ impl Bug {
             Bug::ExpiresByOwnClock => "expires-by-own-clock",
             Bug::ObeysExpiryOfEarlierTerm => "obeys-expiry-of-earlier-term",
             Bug::ObeysExpiryOfEarlierGrant => "obeys-expiry-of-earlier-grant",
-            Bug::RenewsUnconfirmed => "renews-unconfirmed",
             Bug::RenewsExpiredLease => "renews-expired-lease",
             Bug::JoinsTooEarly => "joins-too-early",
             Bug::RemovesUnreadHistory => "removes-unread-history",
@@ -102,7 +97,6 @@ impl Bug {
             Bug::ExpiresByOwnClock => 35,
             Bug::ObeysExpiryOfEarlierTerm => 47,
             Bug::ObeysExpiryOfEarlierGrant => 48,
-            Bug::RenewsUnconfirmed => 49,
             Bug::RenewsExpiredLease => 50,
             Bug::JoinsTooEarly => 52,
             Bug::RemovesUnreadHistory => 53,

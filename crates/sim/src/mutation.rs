@@ -17,13 +17,12 @@ use balsa_raft_driver::Bug as Driver;
 use balsa_raft_storage::Bug as Storage;
 
 use crate::checks::{Checks, property};
-use crate::report::{LEASES_HOLD, LIVENESS, STARTS_AGAIN};
+use crate::report::{LIVENESS, STARTS_AGAIN};
 use crate::world::scenarios::{
-    CATCH_UP, CHANGING_PERMISSIONS, DAMAGED_LOG_END, EAGER_COMPACTION, FALSE_REPORTS,
-    INTERRUPTED_CHANGES, INTERRUPTED_ENTRIES, INTERRUPTED_INSTALLS, ISOLATED_LEADER,
-    LAGGING_WATCHERS, LATE_EXPIRIES, LATE_LEARNERS, NEEDLESS_SNAPSHOTS, PARTIAL_PARTITION,
-    POWER_LOSSES, REMOVED_LEADER, REPEATED_SNAPSHOTS, RUNAWAY_TERM, SLOW_FOLLOWER, SOLE_VOTER,
-    SPLIT_VOTES, STALE_RENEWALS, STALLED_APPLY, Scenario, TWO_LEADERS, UNSTABLE_LEADERS,
+    CATCH_UP, DAMAGED_LOG_END, EAGER_COMPACTION, FALSE_REPORTS, INTERRUPTED_CHANGES,
+    INTERRUPTED_ENTRIES, INTERRUPTED_INSTALLS, ISOLATED_LEADER, LAGGING_WATCHERS, LATE_LEARNERS,
+    NEEDLESS_SNAPSHOTS, PARTIAL_PARTITION, POWER_LOSSES, REMOVED_LEADER, REPEATED_SNAPSHOTS,
+    RUNAWAY_TERM, SLOW_FOLLOWER, SOLE_VOTER, SPLIT_VOTES, Scenario, TWO_LEADERS, UNSTABLE_LEADERS,
     WIPED_DISK,
 };
 
@@ -170,21 +169,10 @@ pub const ALL: &[Mutation] = &[
     driver(Driver::ResetsLogFirst, STARTS_AGAIN, Some(&INTERRUPTED_INSTALLS)),
     core(Core::KeepsNothingForSnapshots, LIVENESS, Some(&CATCH_UP)),
     core(Core::ReadRequestConfirmsRound, property::LINEARIZABLE, None),
-    store(Store::ObeysExpiryOfEarlierTerm, property::ACKNOWLEDGED_WRITES, Some(&LATE_EXPIRIES)),
-    store(Store::ObeysExpiryOfEarlierGrant, property::ACKNOWLEDGED_WRITES, Some(&LATE_EXPIRIES)),
-    store(Store::RenewsUnconfirmed, property::LEASES, Some(&STALE_RENEWALS)),
-    store(Store::RenewsExpiredLease, property::LEASES, Some(&LATE_EXPIRIES)),
     store(Store::JoinsTooEarly, property::WATCHED_EVENTS, Some(&LAGGING_WATCHERS)),
     store(Store::RemovesUnreadHistory, property::WATCH_COMPACTED, Some(&EAGER_COMPACTION)),
     store(Store::ProgressBeforeEvents, property::WATCH_PROGRESS, Some(&LAGGING_WATCHERS)),
     store(Store::ProgressGoesBack, property::WATCHED_EVENTS, Some(&LAGGING_WATCHERS)),
-    store(Store::ChecksOnlyBeforeProposing, property::PERMITTED, Some(&CHANGING_PERMISSIONS)),
-    store(Store::ChecksOnlyOuterTxn, property::PERMITTED, Some(&CHANGING_PERMISSIONS)),
-    store(Store::AcceptsOldAuthRevision, property::PERMITTED, Some(&CHANGING_PERMISSIONS)),
-    store(Store::RenewalWaitsForApply, LEASES_HOLD, Some(&STALLED_APPLY)),
-    store(Store::IgnoresUnappliedEntries, property::LEASES, Some(&STALE_RENEWALS)),
-    driver(Driver::BootstrapsWhenAlone, property::ELECTABLE, Some(&WIPED_DISK)),
-    driver(Driver::WipedKeepsId, property::ELECTABLE, Some(&WIPED_DISK)),
     core(Core::RespondsBeforeSync, property::DURABLE_PROMISES, Some(&SLOW_FOLLOWER)),
     core(Core::VotesForAnyLog, property::LEADER_COMPLETENESS, Some(&UNSTABLE_LEADERS)),
     node(NodeBug::ReadyAfterReplay, property::READY_STATE, Some(&POWER_LOSSES)),
@@ -200,21 +188,34 @@ pub const ALL: &[Mutation] = &[
 
 /// The properties that no scenario of [`ALL`] tests, each with a bug that it catches.
 pub const OTHER_PROPERTIES: &[(&str, Bug, &Scenario)] = &[
-    (property::LOG_MATCHING, Bug::Driver(Driver::BootstrapsWhenAlone), &WIPED_DISK),
+    (property::LOG_MATCHING, Bug::Core(Core::CacheNotCut), &UNSTABLE_LEADERS),
     (property::MONOTONIC_COMMIT, Bug::Core(Core::SnapshotOverNewer), &NEEDLESS_SNAPSHOTS),
     (property::OWN_ENTRIES, Bug::Core(Core::CacheNotCut), &UNSTABLE_LEADERS),
     (property::MVCC, Bug::Core(Core::CacheNotCut), &ISOLATED_LEADER),
     (property::LINEARIZABLE_KEYS, Bug::Core(Core::ReadsByLease), &TWO_LEADERS),
 ];
 
-/// The names of the bugs that random seeds of whole nodes (`sim nodes`) must catch.
-pub const IN_WHOLE_NODES: [&str; 6] = [
+/// The names of the bugs that only whole nodes must catch.
+pub const IN_WHOLE_NODES: &[&str] = &[
+    // With random seeds: tests/planted_nodes.rs.
     "one-full-disk-stops-puts",
     "serves-before-ready",
     "force-keeps-epoch",
     "bootstraps-as-only-voter",
     "ignores-rollback",
     "failed-lock-call-unlocks",
+    // With a script: nodes/scenarios/safeguards.rs.
+    "obeys-expiry-of-earlier-term",
+    "obeys-expiry-of-earlier-grant",
+    "renews-unconfirmed",
+    "renews-expired-lease",
+    "checks-only-before-proposing",
+    "checks-only-outer-txn",
+    "accepts-old-auth-revision",
+    "renewal-waits-for-apply",
+    "ignores-unapplied-entries",
+    "bootstraps-when-alone",
+    "wiped-keeps-id",
 ];
 
 /// Looks up a property by name.
@@ -224,7 +225,7 @@ pub const IN_WHOLE_NODES: [&str; 6] = [
 /// If there is no such property. The message lists the valid names.
 pub fn property_by_name(name: &str) -> Result<&'static str, String> {
     let checks = Checks::default();
-    let names = || checks.names().chain([LEASES_HOLD, LIVENESS, STARTS_AGAIN]);
+    let names = || checks.names().chain([LIVENESS, STARTS_AGAIN]);
     names().find(|known| *known == name).ok_or_else(|| {
         let names: Vec<&str> = names().collect();
         format!("unknown property; expected one of: {}", names.join("; "))

@@ -35,8 +35,6 @@ pub struct Report {
 pub const LIVENESS: &str = "liveness";
 /// The property that is violated if a node cannot restart.
 pub const STARTS_AGAIN: &str = "nodes start again";
-/// The property that is violated if a healthy cluster loses a lease that is renewed on time.
-pub const LEASES_HOLD: &str = "renewed leases hold";
 
 /// Why a run failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,8 +46,6 @@ pub enum Failure {
         /// What the run was still waiting for.
         missing: String,
     },
-    /// A lease that was renewed on time expired, or its renewal was not confirmed within its TTL.
-    LeaseLost(String),
     /// A node failed to start although its disks lost only unsynced writes.
     RefusedToStart(String),
     /// A node stopped although no injected fault explains it.
@@ -68,7 +64,6 @@ impl Failure {
         match self {
             Failure::Violated(violation) => violation.invariant,
             Failure::Stuck { .. } => LIVENESS,
-            Failure::LeaseLost(_) => LEASES_HOLD,
             Failure::RefusedToStart(_) => STARTS_AGAIN,
             Failure::Stopped(_) => "nodes stop only when their disks fail",
             Failure::MessageStorm(_) => "traffic is bounded",
@@ -83,7 +78,6 @@ impl fmt::Display for Failure {
         match self {
             Failure::Violated(violation) => violation.fmt(f),
             Failure::Stuck { missing: what }
-            | Failure::LeaseLost(what)
             | Failure::RefusedToStart(what)
             | Failure::Stopped(what)
             | Failure::MessageStorm(what)

@@ -5,14 +5,12 @@
 
 use std::fmt;
 
-use balsa_kv_statemachine::auth::Caller;
 use balsa_kv_statemachine::{
     Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, CompactRequest, Compare,
-    CompareOperand, CompareResult, DeleteRangeRequest, GrantLeaseRequest, KeyRange, KvError,
-    LeaseId, LeaseTimeEvent, LeaseTimeRequest, Operation, PutRequest, RangeRequest, RangeResponse,
-    RequestOp, Response, Revision, SortOrder, SortTarget, TxnRequest,
+    CompareOperand, CompareResult, DeleteRangeRequest, KeyRange, KvError, Operation, PutRequest,
+    RangeRequest, RangeResponse, RequestOp, Response, Revision, SortOrder, SortTarget, TxnRequest,
 };
-use balsa_raft_core::{Index, NodeId, Position, Random};
+use balsa_raft_core::{NodeId, Position, Random};
 use bytes::Bytes;
 
 /// A client request.
@@ -24,21 +22,14 @@ pub enum Request {
     Read(RangeRequest),
     /// A serializable read of the node's applied state.
     LocalRead(RangeRequest),
-    /// A keep-alive for the lease with this id.
-    RenewLease(LeaseId),
-    /// A write by an authenticated user. It has no tag.
-    WriteAs(Caller, Operation),
-    /// A local read by an authenticated user. Only its authorization is checked.
-    ReadAs(Caller, KeyRange),
 }
 
 impl Request {
     /// The outcome if the client never gets a response.
     pub fn outcome_without_response(&self) -> Outcome {
         match self {
-            Request::Write(_) | Request::WriteAs(..) => Outcome::Unknown,
-            Request::Read(_) | Request::LocalRead(_) | Request::ReadAs(..) => Outcome::NotRead,
-            Request::RenewLease(_) => Outcome::Lease(LeaseOutcome::NotRenewed),
+            Request::Write(_) => Outcome::Unknown,
+            Request::Read(_) | Request::LocalRead(_) => Outcome::NotRead,
         }
     }
 }
@@ -67,34 +58,10 @@ impl fmt::Display for Request {
             Request::Write(Operation::Compact(compact)) => {
                 write!(f, "compact at {}", compact.revision)
             }
-            Request::Write(Operation::BumpRevision { to }) => write!(f, "bump revision to {to}"),
-            Request::Write(Operation::Standby(command)) => write!(f, "{command:?}"),
-            Request::Write(Operation::SetMemberAttributes { member, .. }) => {
-                write!(f, "attributes of {member}")
-            }
             Request::Write(Operation::Alarm(request)) => {
                 write!(f, "{:?} {}", request.action, request.alarm.kind)
             }
-            Request::Write(Operation::GrantLease(request)) => {
-                write!(f, "grant lease {} for {} s", request.lease, request.ttl_seconds)
-            }
-            Request::Write(Operation::RevokeLease { lease }) => write!(f, "revoke lease {lease}"),
-            Request::Write(Operation::RenewLease { lease, granted_at }) => {
-                write!(f, "renew lease {lease} of entry {granted_at}")
-            }
-            Request::Write(Operation::LeaseTime(LeaseTimeRequest { term, event })) => match event {
-                LeaseTimeEvent::Expired { lease, renewed_at } => {
-                    write!(f, "lease {lease} of entry {renewed_at} expired in term {term}")
-                }
-                LeaseTimeEvent::Ticked { ticks } => write!(f, "tick {ticks} in term {term}"),
-            },
-            Request::Write(Operation::Auth(change)) => write!(f, "{change}"),
-            Request::Write(Operation::Login { .. }) => write!(f, "log in"),
-            Request::WriteAs(caller, operation) => {
-                write!(f, "{} as {caller:?}", Request::Write(operation.clone()))
-            }
-            Request::ReadAs(caller, range) => write!(f, "read {range} as {caller:?}"),
-            Request::RenewLease(lease) => write!(f, "renew lease {lease}"),
+            Request::Write(operation) => write!(f, "{operation:?}"),
             Request::Read(range) | Request::LocalRead(range) => write!(
                 f,
                 "{} {}..{} at {}",
@@ -130,28 +97,6 @@ pub enum Outcome {
     Read(Result<RangeResponse, KvError>),
     /// The read was not served.
     NotRead,
-    /// The outcome of a lease renewal.
-    Lease(LeaseOutcome),
-    /// The result of a permission check against the node's state at this index.
-    Checked(Index, Result<(), KvError>),
-}
-
-/// The outcome of a lease renewal.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum LeaseOutcome {
-    /// The TTL was reset.
-    Renewed {
-        /// The lease.
-        lease: LeaseId,
-        /// The entry that granted it.
-        granted_at: Index,
-        /// The TTL in seconds.
-        ttl_seconds: i64,
-    },
-    /// There is no such lease.
-    NotFound,
-    /// The node is not the leader, or cannot renew the lease now.
-    NotRenewed,
 }
 
 impl fmt::Display for Outcome {
@@ -168,14 +113,7 @@ impl fmt::Display for Outcome {
                 write!(f, "{} keys at revision {}", found.kvs.len(), found.revision)
             }
             Outcome::Read(Err(error)) => write!(f, "read rejected: {error}"),
-            Outcome::Checked(_, Ok(())) => f.write_str("permitted"),
-            Outcome::Checked(_, Err(error)) => write!(f, "rejected: {error}"),
             Outcome::NotRead => f.write_str("not read"),
-            Outcome::Lease(LeaseOutcome::Renewed { ttl_seconds, .. }) => {
-                write!(f, "renewed for {ttl_seconds} s")
-            }
-            Outcome::Lease(LeaseOutcome::NotFound) => f.write_str("no such lease"),
-            Outcome::Lease(LeaseOutcome::NotRenewed) => f.write_str("not renewed"),
         }
     }
 }
@@ -183,12 +121,6 @@ impl fmt::Display for Outcome {
 /// The exclusive upper bound of client ids. A client's tags are its id plus multiples of this
 /// bound, so tags are unique across clients.
 const MAX_CLIENTS: u64 = 1_000;
-
-/// The number of lease ids. It is small so that ids are often reused.
-pub(crate) const LEASES: u64 = 3;
-
-/// The longest TTL of a lease, in seconds.
-const MAX_TTL_SECONDS: u64 = 4;
 
 /// Generates the requests of one client. The keyspace is small so that requests often conflict.
 #[derive(Debug)]
@@ -241,36 +173,15 @@ impl Generator {
         }
     }
 
-    /// Generates the next request of the lease-holding client. Its keys are disjoint from those of
-    /// other clients and sort before them.
-    pub fn next_for_leases(&mut self) -> Request {
-        let lease = LeaseId(1 + self.rng.below(LEASES) as i64);
-        Request::Write(match self.rng.below(20) {
-            0..4 => {
-                let ttl_seconds = self.rng.between(1, MAX_TTL_SECONDS) as i64;
-                Operation::GrantLease(GrantLeaseRequest { lease, ttl_seconds })
-            }
-            4..9 => {
-                let key = Bytes::from(format!("a{}", self.rng.below(self.mix.keys)));
-                Operation::Put(PutRequest { lease, ..self.put(key) })
-            }
-            9 => Operation::RevokeLease { lease },
-            _ => return Request::RenewLease(lease),
-        })
-    }
-
     /// The request for a retry, or `None` if this kind of request is not retried. A write gets a
     /// new tag.
     pub fn retry(&mut self, request: &Request) -> Option<Request> {
         match request {
             Request::Read(_) | Request::LocalRead(_) => Some(request.clone()),
-            Request::Write(Operation::Put(put)) if put.lease == LeaseId::NONE => {
+            Request::Write(Operation::Put(put)) => {
                 Some(Request::Write(Operation::Put(self.put(put.key.clone()))))
             }
-            Request::Write(_)
-            | Request::RenewLease(_)
-            | Request::WriteAs(..)
-            | Request::ReadAs(..) => None,
+            Request::Write(_) => None,
         }
     }
 
@@ -493,8 +404,7 @@ mod tests {
         for i in 0..1000 {
             match generators[i % 2].next(50) {
                 Request::Write(Operation::Compact(_) | Operation::Alarm(_)) => {}
-                Request::Read(_) | Request::LocalRead(_) | Request::RenewLease(_) => {}
-                Request::WriteAs(..) | Request::ReadAs(..) => {}
+                Request::Read(_) | Request::LocalRead(_) => {}
                 Request::Write(operation) => {
                     let tag = tag_of(&operation).expect("write should have a tag");
                     assert!(tags.insert(tag), "{tag} was issued twice");

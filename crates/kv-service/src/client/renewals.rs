@@ -9,7 +9,7 @@
 //! ```
 //!
 //! Nothing here waits for the state machine or queues behind other requests. The timing rules are
-//! in [`LeaseKeeper`], which the simulator runs too.
+//! in [`LeaseKeeper`].
 
 use std::fmt;
 use std::sync::Arc;
@@ -264,6 +264,10 @@ impl Inner {
         let renews = requests.iter().filter(|request| request.renews).map(|request| request.lease);
         let mut keeper = leases.keeper.lock().await;
         let mut call = keeper.arrive(leases.now(), self.leading_term(), renews)?;
+        balsa_raft_core::planted!(
+            RenewsUnconfirmed,
+            return Some(planted::unconfirmed(&mut keeper, &self.reader.view(), call))
+        );
         drop(keeper);
         let tail = self.replica.read_log(call.known, leases.election_timeout).await.ok()?;
         let mut keeper = leases.keeper.lock().await;

@@ -3,13 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use balsa_kv_model::{Model, Users};
+use balsa_kv_model::Model;
 use balsa_kv_statemachine::watch::{Event, WatchRequest};
-use balsa_kv_statemachine::{KvError, LeaseId, Response, StateHash, codec};
+use balsa_kv_statemachine::{KvError, Response, StateHash, codec};
 use balsa_raft_core::testing::CommittedLog;
 use balsa_raft_core::{
     Entry, EntryKind, HardState, Index, LogSummary, Membership, Message, NodeId, Position,
-    SnapshotMeta, Status, Term, Time,
+    SnapshotMeta, Status, Term,
 };
 use balsa_raft_storage::{LogWrite, RecoveredLog};
 
@@ -115,44 +115,6 @@ pub enum Fact<'a> {
         /// The outcome.
         outcome: &'a Outcome,
     },
-    /// A client was promised that a lease exists until a time.
-    LeasePromised {
-        /// The lease.
-        lease: LeaseId,
-        /// The entry that granted it.
-        granted_at: Index,
-        /// The time, already reduced by the maximum clock error.
-        until: Time,
-    },
-    /// A lease was revoked.
-    LeaseRevoked {
-        /// The lease.
-        lease: LeaseId,
-        /// The entry that revoked it.
-        index: Index,
-        /// When the first node applied the entry.
-        at: Time,
-    },
-    /// A leader confirmed a renewal.
-    LeaseRenewed {
-        /// The lease.
-        lease: LeaseId,
-        /// The entry that granted it.
-        granted_at: Index,
-        /// When the client sent the request.
-        sent: Time,
-    },
-    /// A lease expired.
-    LeaseExpired {
-        /// The entry that granted or last renewed the lease, which started its TTL.
-        renewed_at: Index,
-        /// The lease.
-        lease: LeaseId,
-        /// The entry that expired it.
-        index: Index,
-        /// When the first node applied the entry.
-        at: Time,
-    },
     /// A client received watch events.
     Watched {
         /// The watch id, which is stable across reconnects.
@@ -209,8 +171,6 @@ pub struct KnownState {
     pub model: Model,
     /// The expected result of each applied command, according to the model.
     pub outcomes: BTreeMap<Index, Result<Response, KvError>>,
-    /// The model's users after each entry that may have changed them.
-    pub users: BTreeMap<Index, Users>,
     /// Where each tagged write was applied.
     pub writes: BTreeMap<Tag, AppliedWrite>,
     /// What is known to be on each node's disk.
@@ -313,10 +273,6 @@ impl KnownState {
             | Fact::Installed { .. }
             | Fact::Ready { .. }
             | Fact::Hashed { .. }
-            | Fact::LeasePromised { .. }
-            | Fact::LeaseRevoked { .. }
-            | Fact::LeaseRenewed { .. }
-            | Fact::LeaseExpired { .. }
             | Fact::Watched { .. }
             | Fact::WatchProgressed { .. }
             | Fact::WatchCompacted { .. }
@@ -351,9 +307,6 @@ impl KnownState {
 
         if let Ok(Ok((caller, operation))) = codec::decode(entry) {
             let outcome = self.model.apply_as(&caller, &operation, entry.position());
-            if outcome == Ok(Response::Auth) {
-                self.users.insert(entry.index, self.model.users().clone());
-            }
             self.outcomes.insert(entry.index, outcome);
             if let Some(tag) = tag_of(&operation) {
                 let applied = AppliedWrite { index: entry.index, times: 0 };

@@ -8,8 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use balsa_kv_statemachine::{
-    DeleteRangeRequest, KeyValue, KvError, LeaseId, Operation as Write, RangeRequest,
-    RangeResponse, RequestOp, Response, ResponseOp, TxnRequest, TxnResponse,
+    DeleteRangeRequest, KeyValue, KvError, Operation as Write, RangeRequest, RangeResponse,
+    RequestOp, Response, ResponseOp, TxnRequest, TxnResponse,
 };
 use bytes::Bytes;
 
@@ -133,11 +133,7 @@ impl LinearizableKeys {
         let end = match outcome {
             Outcome::Written(..) | Outcome::Read(Ok(_)) => Some(self.time),
             Outcome::Unknown => None,
-            Outcome::NotWritten
-            | Outcome::NotRead
-            | Outcome::Read(Err(_))
-            | Outcome::Lease(_)
-            | Outcome::Checked(..) => {
+            Outcome::NotWritten | Outcome::NotRead | Outcome::Read(Err(_)) => {
                 return;
             }
         };
@@ -184,9 +180,6 @@ impl LinearizableKeys {
 fn written(operation: &Write, outcome: &Outcome) -> Vec<(Bytes, Action<u64>)> {
     match (operation, outcome) {
         (_, Outcome::Written(_, Err(_))) => Vec::new(),
-        // An expiring lease deletes its keys without a client request, so this check skips keys
-        // with leases. Clients read those keys only as part of a range.
-        (Write::Put(put), _) if put.lease != LeaseId::NONE => Vec::new(),
         (Write::Put(put), _) => step(&RequestOp::Put(put.clone()), None),
         (Write::DeleteRange(delete), Outcome::Written(_, Ok(Response::DeleteRange(done))))
             if deletes_range(delete) =>
@@ -253,8 +246,8 @@ fn number(value: &Bytes) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use balsa_kv_statemachine::{
-        KeyRange, KeyValue, Operation, PutRequest, PutResponse, RangeRequest, RangeResponse,
-        Revision, codec,
+        KeyRange, KeyValue, LeaseId, Operation, PutRequest, PutResponse, RangeRequest,
+        RangeResponse, Revision, codec,
     };
     use balsa_raft_core::{Entry, NodeId, Position};
     use bytes::Bytes;

@@ -17,13 +17,11 @@ mod commits;
 mod disks;
 mod elections;
 mod facts;
-mod leases;
 mod linearizable;
 mod logs;
 mod memberships;
 mod mvcc;
 mod operators;
-mod permissions;
 mod states;
 #[cfg(test)]
 pub(crate) mod testing;
@@ -73,8 +71,6 @@ pub(crate) mod property {
     pub const MEMBERSHIP_STEPS: &str = "memberships change by safe steps (Raft paper, section 6)";
     pub const TERMS_BEFORE_ENTRIES: &str =
         "no entry is on a disk before its term (Raft paper, figure 2)";
-    pub const LEASES: &str =
-        "no lease ends before the time that its client was promised (Gray and Cheriton, 1989)";
     pub const WATCHED_EVENTS: &str =
         "watches return each event once, in order (etcd's guarantees for watches)";
     pub const WATCH_PROGRESS: &str =
@@ -86,7 +82,6 @@ pub(crate) mod property {
         "leadership transfers reported as done made the node a leader (thesis, section 3.10)";
     pub const NON_VOTER_STEPS_DOWN: &str =
         "leaders are voters of the membership that they committed (Raft paper, section 6)";
-    pub const PERMITTED: &str = "users do and read only what is permitted at that place in the log";
     pub const READY_STATE: &str = "a ready node has no older state than before its start (ADR 32)";
     pub const ONE_VOTE: &str = "one vote per term (Raft paper, section 5.2)";
 }
@@ -134,7 +129,6 @@ impl Default for Checks {
         let invariants: Vec<(&'static str, Box<dyn Invariant>)> = vec![
             (property::SYNCED_WRITES_SURVIVE, Box::new(disks::synced_writes_survive)),
             (property::ELECTION_SAFETY, Box::new(elections::ElectionSafety::default())),
-            (property::PERMITTED, Box::new(permissions::permitted)),
             (property::ONE_VOTE, Box::new(elections::OneVote::default())),
             (property::DURABLE_PROMISES, Box::new(disks::durable_promises)),
             (property::KEPT_PROMISES, Box::new(disks::DurableAcknowledgements::default())),
@@ -163,7 +157,6 @@ impl Default for Checks {
                 property::ACKNOWLEDGED_WRITES,
                 Box::new(acknowledged_writes::AcknowledgedWrites::default()),
             ),
-            (property::LEASES, Box::new(leases::LeasePromises::default())),
             (property::WATCHED_EVENTS, Box::new(watches::WatchedEvents::default())),
             (property::WATCH_PROGRESS, Box::new(watches::progress_after_events)),
             (property::WATCH_COMPACTED, Box::new(watches::ended_by_compaction)),
@@ -235,8 +228,6 @@ fn revision_of(outcome: &Outcome) -> Option<i64> {
         | Outcome::Read(Err(_))
         | Outcome::NotWritten
         | Outcome::Unknown
-        | Outcome::NotRead
-        | Outcome::Lease(_)
-        | Outcome::Checked(..) => None,
+        | Outcome::NotRead => None,
     }
 }

@@ -50,15 +50,11 @@ pub enum Fault {
     SlowReads(NodeId, u64),
     /// Apply stalls for this many microseconds.
     HangState(NodeId, u64),
-    /// A disk has only this many bytes of free space, for this many microseconds.
-    FillDisk(NodeId, u64, u64),
     /// A process is killed, and synced data on its disk is corrupted.
     CorruptDisk(NodeId),
     /// A process is killed, and the last sectors that its log has written are zeroed. Only in
     /// scripts, since recovery cannot detect this immediately after a power loss.
     CorruptLogEnd(NodeId),
-    /// The client that holds leases sends nothing for this many microseconds. Only in scripts.
-    PauseLeaseClient(u64),
     /// A machine restarts with an empty disk.
     WipeDisk(NodeId),
     /// A clock jumps ahead by this many microseconds.
@@ -126,12 +122,8 @@ impl fmt::Display for Fault {
             Fault::HangState(node, us) => {
                 write!(f, "state machine of {node} hangs for {} ms", us / 1000)
             }
-            Fault::FillDisk(node, bytes, us) => {
-                write!(f, "only {bytes} bytes free on {node} for {} ms", us / 1000)
-            }
             Fault::CorruptDisk(node) => write!(f, "kill {node}, damage its disk"),
             Fault::CorruptLogEnd(node) => write!(f, "kill {node}, damage the end of its log"),
-            Fault::PauseLeaseClient(us) => write!(f, "pause the lease client for {} ms", us / 1000),
             Fault::WipeDisk(node) => write!(f, "empty disk for {node}"),
             Fault::JumpClock(node, us) => {
                 write!(f, "clock of {node} jumps by {} ms", us / 1000)

@@ -166,9 +166,6 @@ impl PlannedFault {
             FaultKind::SlowDisk => Fault::SlowDisk(node, rng.between(100_000, 3_000_000)),
             FaultKind::SlowReads => Fault::SlowReads(node, rng.between(300_000, 5_000_000)),
             FaultKind::HangState => Fault::HangState(node, rng.between(300_000, 8_000_000)),
-            FaultKind::FillDisk => {
-                Fault::FillDisk(node, rng.between(0, 32_768), rng.between(200_000, 6_000_000))
-            }
             FaultKind::CorruptDisk if rng.one_in(2) => {
                 Fault::Triggered(TriggeredFault::on_snapshot(rng))
             }
@@ -276,7 +273,6 @@ fault_kinds! {
     SlowDisk 8,
     SlowReads 5,
     HangState 4,
-    FillDisk 3,
     CorruptDisk 4,
     WipeDisk 2,
     JumpClock 4,

@@ -1,6 +1,5 @@
 //! A node's disks, which outlive its process.
 
-use std::io::ErrorKind;
 use std::sync::Arc;
 
 use balsa_kv_statemachine::KvStateMachine;
@@ -35,8 +34,6 @@ pub struct Disks {
     planned: Option<u64>,
     /// The number of the read that is armed to fail.
     planned_read: Option<u64>,
-    /// The capacity of the file disk in bytes, while its space is limited.
-    space: Option<u64>,
     /// The file whose synced data was corrupted.
     corrupted: Option<String>,
     /// The last corrupt file that was deleted, or whose corruption turned out to be harmless.
@@ -76,7 +73,6 @@ impl Disks {
             state,
             planned: None,
             planned_read: None,
-            space: None,
             corrupted: None,
             past_corruption: None,
         }
@@ -167,35 +163,7 @@ impl Disks {
 
     /// Whether an injected fault would explain an error from this disk.
     pub fn may_fail(&self) -> bool {
-        self.has_failed() || self.has_space_limit() || self.is_corrupt()
-    }
-
-    /// Limits the file disk's free space to `bytes`.
-    pub fn fill(&mut self, bytes: u64) {
-        self.space = Some(self.files.used_bytes() + bytes);
-        self.files.limit_space(self.space);
-    }
-
-    /// Lifts the limit on free space.
-    pub fn end_space_limit(&mut self) {
-        self.space = None;
-        self.files.limit_space(None);
-    }
-
-    /// Whether the space is limited.
-    pub fn has_space_limit(&self) -> bool {
-        self.space.is_some()
-    }
-
-    /// The file disk's free space, in bytes.
-    pub fn free_bytes(&self) -> u64 {
-        self.space.map_or(u64::MAX, |space| space.saturating_sub(self.files.used_bytes()))
-    }
-
-    /// Whether space is limited and `error` is an out-of-space error.
-    pub fn is_space_error(&self, error: &str) -> bool {
-        let is_full = error.contains(&ErrorKind::StorageFull.to_string());
-        self.has_space_limit() && (is_full || error.contains("does not fit"))
+        self.has_failed() || self.is_corrupt()
     }
 
     /// Whether a file is corrupt.

@@ -17,17 +17,11 @@ mod watches;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
-use balsa_kv_statemachine::auth::{Access, Caller, RequiredPermission, needs};
-use balsa_kv_statemachine::background::leases::{
-    LeaseCall, LeaseKeeper, LeaseResponse, LeaseTiming,
-};
+use balsa_kv_statemachine::auth::Caller;
 use balsa_kv_statemachine::background::{AutoCompaction, Compactor};
 use balsa_kv_statemachine::watch::WatchConfig;
-use balsa_kv_statemachine::{
-    KvReader, KvView, Lease, LeaseId, Operation, RangeRequest, ReadError, Reply, codec,
-};
+use balsa_kv_statemachine::{KvReader, KvView, Operation, RangeRequest, ReadError, Reply, codec};
 use balsa_raft_core::{
     IgnoreReason, NodeId, RoleName, SnapshotMeta, Status, StopReason, Term, Time,
 };
@@ -39,7 +33,7 @@ use balsa_raft_net::Frame;
 use balsa_raft_storage::{LogStore, RecoveredLog, SnapshotStore};
 
 use crate::admin::{AdminRequest, AdminResponse};
-use crate::workload::{LeaseOutcome, OpId, Outcome, Request};
+use crate::workload::{OpId, Outcome, Request};
 use observed::{DurableIndex, ObservedLog, ObservedMachine};
 
 pub use balsa_raft_driver::Worker;
@@ -55,10 +49,6 @@ pub struct ProcessConfig {
     pub driver: DriverConfig,
     /// The snapshot that a new node starts from.
     pub bootstrap: SnapshotMeta,
-    /// The caller of writes that do not specify one.
-    pub caller: Caller,
-    /// The lease timing.
-    pub lease_timing: LeaseTiming,
     /// How much memory the uncommitted rows of the state machine may take, in bytes.
     pub commit_bytes: usize,
     /// The watch limits, or `None` for the defaults.
@@ -84,7 +74,6 @@ pub struct Process {
     /// The watch hub thread.
     pub(crate) watches: WatchThread,
     reader: KvReader,
-    caller: Caller,
     observations: Observations,
     storage_id: u64,
     calls: BTreeMap<CallId, Call>,
@@ -92,9 +81,6 @@ pub struct Process {
     /// The outcomes of requests that the driver did not run: local reads and rejected requests.
     immediate_outcomes: Vec<(OpId, Outcome)>,
     compactor: Option<Compactor>,
-    leases: LeaseKeeper,
-    /// The timeout of the command that renews a lease with a long TTL.
-    lease_timeout: Duration,
     is_ready: bool,
 }
 
@@ -103,15 +89,7 @@ pub struct Process {
 enum Call {
     Write(OpId),
     Read(OpId, RangeRequest),
-    /// The read of the log that confirms a lease renewal.
-    Renew(OpId, LeaseId, LeaseCall),
-    /// The command that renews a lease with a long TTL, and when it was proposed. Other leases are
-    /// renewed without the log.
-    RenewByLog(OpId, Lease, LeaseCall, Time),
-    Admin {
-        request: AdminRequest,
-        request_term: Term,
-    },
+    Admin { request: AdminRequest, request_term: Term },
 }
 
 /// The output of a process.
@@ -148,30 +126,12 @@ impl Process {
     }
 
     /// Submits a client request. The response arrives by `deadline`.
-    pub fn submit(&mut self, op: OpId, request: &Request, now: Time, deadline: Time) {
+    pub fn submit(&mut self, op: OpId, request: &Request, deadline: Time) {
         let (call, body, rejected) = match request {
             Request::Write(operation) => {
-                let payload = codec::encode_as(&self.caller, operation);
+                let payload = codec::encode_as(&Caller::Anonymous, operation);
                 let body = RequestBody::Write { format: codec::FORMAT, payload };
                 (Call::Write(op), body, Outcome::NotWritten)
-            }
-            Request::WriteAs(caller, operation) => {
-                // As on a real node, a write is proposed only if it is authorized now.
-                if let rejected @ Outcome::Checked(_, Err(_)) =
-                    self.check(caller, &needs(operation))
-                {
-                    self.immediate_outcomes.push((op, rejected));
-                    return;
-                }
-                let payload = codec::encode_as(caller, operation);
-                let body = RequestBody::Write { format: codec::FORMAT, payload };
-                (Call::Write(op), body, Outcome::NotWritten)
-            }
-            Request::ReadAs(caller, range) => {
-                let outcome =
-                    self.check(caller, &[RequiredPermission::Keys(Access::Read, range.clone())]);
-                self.immediate_outcomes.push((op, outcome));
-                return;
             }
             Request::Read(range) => {
                 (Call::Read(op, range.clone()), RequestBody::Read, Outcome::NotRead)
@@ -179,30 +139,6 @@ impl Process {
             Request::LocalRead(range) => {
                 self.immediate_outcomes.push((op, self.read(range)));
                 return;
-            }
-            Request::RenewLease(lease) => {
-                let rejected = Outcome::Lease(LeaseOutcome::NotRenewed);
-                let Some(call) = self.leases.arrive(now, self.leading_term(), [*lease]) else {
-                    self.immediate_outcomes.push((op, rejected));
-                    return;
-                };
-
-                #[cfg(feature = "planted-bugs")]
-                if balsa_raft_core::is_planted(balsa_kv_statemachine::Bug::RenewsUnconfirmed.name())
-                {
-                    let known = call.known;
-                    let mut call = call;
-                    self.leases.read_log(&self.view(), &mut call, known, &[]);
-                    let outcome = self.renew(now, op, *lease, call);
-                    self.immediate_outcomes.extend(outcome.map(|outcome| (op, outcome)));
-                    return;
-                }
-
-                (
-                    Call::Renew(op, *lease, call),
-                    RequestBody::ReadLog { after: call.known },
-                    rejected,
-                )
             }
         };
 
@@ -231,52 +167,11 @@ impl Process {
         is_accepted
     }
 
-    /// The current term, if this node is the leader.
-    fn leading_term(&self) -> Option<Term> {
-        let status = self.status();
-        (status.role == RoleName::Leader).then_some(status.hard_state.term)
-    }
-
-    /// Renews a lease after the log was read. Returns `None` if the renewal must go through the
-    /// log.
-    fn renew(&mut self, now: Time, op: OpId, lease: LeaseId, call: LeaseCall) -> Option<Outcome> {
+    /// Runs the auto-compaction. Returns the operation that it proposes.
+    pub fn run_background(&mut self, now: Time) -> Option<Operation> {
         let view = self.view();
-        let term = self.leading_term();
-        Some(Outcome::Lease(match self.leases.renew(now, &view, term, call, lease) {
-            Ok(LeaseResponse::Remaining { lease, .. }) => renewed(&lease),
-            Ok(LeaseResponse::NotFound) => LeaseOutcome::NotFound,
-            Ok(LeaseResponse::Propose(lease)) => {
-                let id = lease.id;
-                let granted_at = lease.granted_at;
-                let payload = codec::encode_as(
-                    &self.caller,
-                    &Operation::RenewLease { lease: id, granted_at },
-                );
-
-                let body = RequestBody::Commit { format: codec::FORMAT, payloads: vec![payload] };
-                let deadline = now.after(self.lease_timeout);
-                if self.call(Call::RenewByLog(op, lease, call, now), body, deadline) {
-                    return None;
-                }
-                LeaseOutcome::NotRenewed
-            }
-            Ok(LeaseResponse::Retry) | Err(_) => LeaseOutcome::NotRenewed,
-        }))
-    }
-
-    /// Runs the background jobs (compaction and leases). Returns the operations
-    /// that they propose.
-    pub fn run_background(&mut self, now: Time) -> Vec<Operation> {
-        let view = self.view();
-        let status = self.status();
-        let is_leader = status.role == RoleName::Leader;
-        let compactor = self.compactor.as_mut();
-        let compaction = compactor.and_then(|job| job.run(now, &view, is_leader));
-        let compaction = compaction.map(Operation::Compact);
-
-        // After a disk error, the next run retries.
-        let leases = self.leases.run(now, &view, self.leading_term()).unwrap_or_default();
-        compaction.into_iter().chain(leases).collect()
+        let is_leader = self.status().role == RoleName::Leader;
+        self.compactor.as_mut()?.run(now, &view, is_leader).map(Operation::Compact)
     }
 
     /// Runs a worker.
@@ -320,7 +215,7 @@ impl Process {
     }
 
     /// Takes the pending output.
-    pub fn take_output(&mut self, now: Time) -> Output {
+    pub fn take_output(&mut self) -> Output {
         let outgoing = self.driver.take_outgoing();
         let mut output = Output {
             frames: outgoing.frames,
@@ -346,23 +241,6 @@ impl Process {
                 Some(Call::Read(op, range)) => {
                     let outcome = result.map_or(Outcome::NotRead, |_| self.read(&range));
                     output.outcomes.push((op, outcome));
-                }
-                Some(Call::Renew(op, lease, mut call)) => {
-                    if let Ok(Completion::Log(tail)) = result {
-                        self.leases.read_log(
-                            &self.view(),
-                            &mut call,
-                            tail.read_index,
-                            &tail.entries,
-                        );
-                    }
-                    output.outcomes.extend(self.renew(now, op, lease, call).map(|it| (op, it)));
-                }
-                Some(Call::RenewByLog(op, lease, call, proposed_at)) => {
-                    if matches!(result, Ok(Completion::Committed(at)) if at.term == call.term) {
-                        self.leases.logged(call.term, &lease, proposed_at);
-                    }
-                    output.outcomes.extend(self.renew(now, op, lease.id, call).map(|it| (op, it)));
                 }
                 Some(Call::Admin { request, request_term }) => {
                     output.admin.push(AdminResponse { request, request_term, result });
@@ -394,15 +272,6 @@ impl Process {
         if !self.is_ready {
             self.is_ready = true;
             self.observations.add(Observation::Ready(self.view().applied().index));
-        }
-    }
-
-    fn check(&self, caller: &Caller, needs: &[RequiredPermission]) -> Outcome {
-        let view = self.view();
-        match view.authorize(caller, needs) {
-            Ok(()) => Outcome::Checked(view.applied().index, Ok(())),
-            Err(ReadError::Request(error)) => Outcome::Checked(view.applied().index, Err(error)),
-            Err(_) => Outcome::NotRead,
         }
     }
 
@@ -458,7 +327,6 @@ fn open(
 
     let stores = Stores { log: Box::new(log), machine, snapshots };
     let (driver, _) = Driver::open(&driver_config, stores, now)?;
-    let leases = LeaseKeeper::new(config.lease_timing);
     let limits = config.watch_limits.unwrap_or_default();
     reader.watch_hub().configure(limits);
 
@@ -466,22 +334,14 @@ fn open(
         driver,
         watches: WatchThread::new(reader.clone()),
         reader,
-        caller: config.caller.clone(),
         observations: observations.clone(),
         storage_id,
         calls: BTreeMap::new(),
         next_call: 0,
         immediate_outcomes: Vec::new(),
         compactor: config.auto_compaction.map(Compactor::new),
-        leases,
-        lease_timeout: config.lease_timing.election_timeout,
         is_ready: false,
     })
-}
-
-fn renewed(lease: &Lease) -> LeaseOutcome {
-    let Lease { id, granted_at, ttl_seconds, .. } = *lease;
-    LeaseOutcome::Renewed { lease: id, granted_at, ttl_seconds }
 }
 
 /// Converts the result of a write to the outcome for its client.

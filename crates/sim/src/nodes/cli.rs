@@ -170,6 +170,6 @@ fn print_failure(report: &Report, options: &Options, out: &mut impl Write) -> io
 #[cfg(feature = "planted-bugs")]
 fn bug_by_name(name: &str) -> Result<&'static str, String> {
     let names = crate::mutation::IN_WHOLE_NODES;
-    let found = names.into_iter().find(|known| *known == name);
+    let found = names.iter().copied().find(|known| *known == name);
     found.ok_or_else(|| format!("unknown bug; expected one of: {}", names.join(", ")))
 }

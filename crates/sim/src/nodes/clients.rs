@@ -8,7 +8,10 @@ use std::rc::Rc;
 use balsa_kv_service::{Consistency, Error};
 use balsa_kv_statemachine::auth::{Access, AuthChange};
 use balsa_kv_statemachine::watch::{EventKind, WatchRequest};
-use balsa_kv_statemachine::{DeleteRangeRequest, KeyRange, KvError, RangeRequest, Revision};
+use balsa_kv_statemachine::{
+    DeleteRangeRequest, KeyRange, KvError, PutRequest, RangeRequest, RequestOp, Revision,
+    TxnRequest,
+};
 use bytes::Bytes;
 
 use super::history::Change;
@@ -22,8 +25,8 @@ use crate::linearizability::{Action, Operation};
 pub(super) const KEYS: u64 = 4;
 
 /// The key that only some users may use.
-const PRIVATE_KEY: &str = "private";
-const PASSWORD: &str = "secret";
+pub(super) const PRIVATE_KEY: &str = "private";
+pub(super) const PASSWORD: &str = "secret";
 
 /// Sends one request after the other, until the clients are stopped.
 pub(super) async fn use_keys(world: Rc<World>) {
@@ -248,20 +251,25 @@ async fn use_new_user(world: &World, first: &Node) -> Result<(), Error> {
     let user = format!("user{}", world.tick());
     first.call(first.client.auth().add_user(&user, Some(PASSWORD))).await?;
     first.call(first.client.auth().grant_role(&user, PRIVATE_KEY)).await?;
-    let node = any_member()?;
-    let login =
-        async { node.client.auth().login(&user, PASSWORD).await?.put(PRIVATE_KEY, "").await };
-    if let Err(error) = node.call(login).await {
+    let home = any_member()?;
+    let login = async {
+        let client = home.client.auth().login(&user, PASSWORD).await?;
+        client.put(PRIVATE_KEY, "").await.map(|_| client)
+    };
+    let client = home.call(login).await.inspect_err(|error| {
         if error.auth().is_some() {
             let what = format!("the new {user} is rejected: {error}");
-            world.fail(node.machine, property::PERMISSIONS, what);
+            world.fail(home.machine, property::PERMISSIONS, what);
         }
-        return Err(error);
-    }
+    })?;
 
     let node = any_member()?;
     node.call(node.client.auth().change(AuthChange::DeleteUser { user: user.clone() })).await?;
     world.count("users deleted");
+    // The user's member may not know yet, and propose the write.
+    if home.call(client.txn(nested_put(), Consistency::Linearizable)).await.is_ok() {
+        world.fail(home.machine, property::PERMISSIONS, format!("the deleted {user} writes"));
+    }
     for _ in 0..4 {
         // The member that has deleted the user must not forget that in a crash.
         let other = any_member()?;
@@ -279,7 +287,7 @@ async fn use_new_user(world: &World, first: &Node) -> Result<(), Error> {
     Ok(())
 }
 
-async fn enable_auth(node: &Node) -> Result<(), Error> {
+pub(super) async fn enable_auth(node: &Node) -> Result<(), Error> {
     // An earlier attempt may have made the same change.
     let made =
         |result: Result<(), Error>| result.or_else(|error| error.auth().map(drop).ok_or(error));
@@ -289,6 +297,12 @@ async fn enable_auth(node: &Node) -> Result<(), Error> {
     made(auth.add_role(PRIVATE_KEY).await)?;
     auth.grant_permission(PRIVATE_KEY, Access::ReadWrite, KeyRange::single(PRIVATE_KEY)).await?;
     auth.enable().await
+}
+
+/// A transaction that writes the private key in a nested transaction.
+pub(super) fn nested_put() -> TxnRequest {
+    let txn = |step| TxnRequest { success: vec![step], ..TxnRequest::default() };
+    txn(RequestOp::Txn(txn(RequestOp::Put(PutRequest::new(PRIVATE_KEY, "")))))
 }
 
 /// Whether a user may read the private key.

@@ -76,14 +76,7 @@ impl World {
             Fault::Transfer(to) => {
                 self.transfer(leader, *to);
             }
-            Fault::AddLearner => {
-                let mut rng = self.admin.rng.fork("joins");
-                if self.nodes.len() >= MAX_NODES || rng.one_in(2) {
-                    return self.add_learner(leader);
-                }
-                let namesake = self.admin.pick(&membership.voters).filter(|_| rng.one_in(3));
-                self.begin_joining(namesake, rng);
-            }
+            Fault::AddLearner => self.add_learner(leader),
             Fault::Promote => {
                 let learners = membership.learners().collect();
                 match self.admin.pick(&learners) {

@@ -125,7 +125,7 @@ impl World {
             && let Some(process) = &mut target.process
         {
             let clock_time = target.clock.local_time(now);
-            process.submit(op, &request, clock_time, Time(clock_time.0 + timeout_us));
+            process.submit(op, &request, Time(clock_time.0 + timeout_us));
             self.clients.pending.insert(op, PendingRequest { client, node, request, since: now });
         }
         self.handle_output(node)
@@ -133,18 +133,15 @@ impl World {
 
     /// Handles the response to a request.
     pub(super) fn complete_request(&mut self, op: OpId, outcome: Outcome) -> Result<(), Failure> {
-        let Some(PendingRequest { client, node, request, since }) =
-            self.clients.pending.remove(&op)
+        let Some(PendingRequest { client, node, request, .. }) = self.clients.pending.remove(&op)
         else {
             return Ok(());
         };
         self.trace_request(node, "response", &TracedRequest { op, client, what: &outcome });
         self.observe(&Fact::Completed { op, request: &request, outcome: &outcome })?;
 
-        self.record_lease_response(since, &outcome)?;
         self.count_outcome(node, &request, &outcome);
         self.record_final_response(client, node, &outcome);
-        self.record_steady_response(client, &outcome)?;
         if matches!(outcome, Outcome::NotWritten | Outcome::NotRead) {
             self.schedule_retry(client, &request);
         }
@@ -219,16 +216,6 @@ impl World {
         });
 
         match outcome {
-            Outcome::Written(_, Err(KvError::Auth(_)))
-                if matches!(request, Request::WriteAs(..)) =>
-            {
-                self.counts.add(Counter::UserRejectedInLog)
-            }
-            Outcome::Written(..) if matches!(request, Request::WriteAs(..)) => {
-                self.counts.add(Counter::UserPermitted)
-            }
-            Outcome::Checked(_, Ok(())) => self.counts.add(Counter::UserPermitted),
-            Outcome::Checked(_, Err(_)) => self.counts.add(Counter::UserRejected),
             Outcome::Written(_, Err(KvError::NoSpace)) => self.counts.add(Counter::WriteNoSpace),
             Outcome::Written(_, Err(_)) => self.counts.add(Counter::WriteDeclined),
             Outcome::Written(_, Ok(_)) => {
@@ -244,7 +231,6 @@ impl World {
             Outcome::Read(_) if leads => self.counts.add(Counter::ReadOnLeader),
             Outcome::Read(_) => self.counts.add(Counter::ReadOnFollower),
             Outcome::NotRead => self.counts.add(Counter::ReadFailed),
-            Outcome::Lease(_) => {}
         }
     }
 
@@ -275,27 +261,9 @@ const OPERATOR_CLIENT: u64 = 997;
 /// The maximum interval between two runs of the background jobs, in microseconds.
 const BACKGROUND_US: u64 = 400_000;
 
-// Background jobs and nearly full disks. At the end of a run, the operator clears the alarms that
-// no member will clear.
+// Background jobs and alarms. At the end of a run, the operator clears the alarms that the clients
+// have raised.
 impl World {
-    /// Limits a disk's free space to `bytes` for `duration_us`.
-    pub(super) fn fill_disk(
-        &mut self,
-        id: NodeId,
-        bytes: u64,
-        duration_us: u64,
-    ) -> Result<(), Failure> {
-        let until = Time(self.now.0 + duration_us);
-        let Some(node) = self.nodes.get_mut(&id).filter(|node| !node.disks.has_space_limit())
-        else {
-            return Ok(());
-        };
-        node.disks.fill(bytes);
-        node.full_until = until;
-        self.counts.add(Counter::DiskFull);
-        self.run_background(id)
-    }
-
     /// Runs a node's background jobs and reschedules them, unless the process has exited.
     pub(super) fn background(&mut self, id: NodeId, process_run: u64) -> Result<(), Failure> {
         let Some(node) =
@@ -311,21 +279,9 @@ impl World {
         let at = Time(self.now.0 + self.delays.between(50_000, BACKGROUND_US));
         self.queue.push(at, WorldEvent::Background { node: id, process_run });
 
-        self.end_space_limit(id);
         self.notify_watches(id);
 
         self.run_background(id)
-    }
-
-    /// Lifts the limit on a disk's free space if it has expired.
-    pub(super) fn end_space_limit(&mut self, id: NodeId) {
-        let now = self.now;
-        if let Some(node) = self.nodes.get_mut(&id)
-            && node.full_until <= now
-            && node.disks.has_space_limit()
-        {
-            node.disks.end_space_limit();
-        }
     }
 
     /// Runs a node's background jobs and submits the operations that they propose.
@@ -336,12 +292,7 @@ impl World {
         let now = node.clock.local_time(self.now);
         let Some(process) = &mut node.process else { return Ok(()) };
 
-        for operation in process.run_background(now) {
-            if matches!(operation, Operation::LeaseTime(_)) {
-                self.propose_lease_time(BACKGROUND_CLIENT, id, operation);
-                continue;
-            }
-
+        if let Some(operation) = process.run_background(now) {
             self.counts.add(Counter::AutoCompaction);
             self.send_request(BACKGROUND_CLIENT, id, Request::Write(operation))?;
         }

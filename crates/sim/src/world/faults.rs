@@ -82,7 +82,6 @@ impl World {
                     node.apply_stalled_until = until
                 });
             }
-            Fault::FillDisk(node, bytes, us) => self.fill_disk(*node, *bytes, *us)?,
             Fault::CorruptDisk(node) => {
                 self.set_downtime(planned, *node);
                 self.corrupt(planned, *node)?;
@@ -91,7 +90,6 @@ impl World {
                 self.set_downtime(planned, *node);
                 self.corrupt_log(*node, Disks::corrupt_log_end)?;
             }
-            Fault::PauseLeaseClient(us) => self.leases.silent_until = until(us),
             Fault::WipeDisk(node) => {
                 self.set_downtime(planned, *node);
                 self.wipe(planned, *node)?;
@@ -101,7 +99,6 @@ impl World {
                     node.clock.jump(now, *us);
                     node.wakeup_at = Time::NEVER;
                     self.counts.add(Counter::ClockJump);
-                    self.leases.record_jump(now, *us);
                     self.schedule_all(*id);
                 }
             }
@@ -487,19 +484,16 @@ enum DeposeVariant {
     Changes,
     /// Clients read at the old leader.
     Reads,
-    /// The old leader is paused, and a client renews leases there.
-    Renewals,
     /// The old leader soon regains leadership.
     LeadsAgain,
 }
 
 impl DeposeVariant {
     fn draw(rng: &mut Random) -> DeposeVariant {
-        match rng.below(5) {
+        match rng.below(4) {
             0 => DeposeVariant::Plain,
             1 => DeposeVariant::Changes,
             2 => DeposeVariant::Reads,
-            3 => DeposeVariant::Renewals,
             _ => DeposeVariant::LeadsAgain,
         }
     }
@@ -559,7 +553,6 @@ impl World {
 
         match variant {
             DeposeVariant::Reads => self.schedule_reads(leader, duration_us, &mut rng),
-            DeposeVariant::Renewals => self.renew_at_paused_leader(leader, &mut rng)?,
             DeposeVariant::LeadsAgain => {
                 if let Some(follower) = follower {
                     self.cut_follower(leader, follower, &mut rng);

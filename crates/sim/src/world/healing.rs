@@ -1,7 +1,7 @@
 //! Decides which faults are healed at the end of the chaos phase and which are permanent.
 //!
 //! A cluster of `2f + 1` voters tolerates `f` failures of any kind. In every other run, some nodes
-//! therefore stay dead, full, stalled or partitioned: as many as the quorum of every possibly
+//! therefore stay dead, stalled or partitioned: as many as the quorum of every possibly
 //! active membership can spare. In some of the remaining runs all nodes are healed, but a partial
 //! partition remains between voters:
 //!
@@ -32,8 +32,6 @@ use crate::report::Failure;
 enum PermanentFault {
     /// Its process stays down.
     Dead,
-    /// Its disk stays full.
-    Full,
     /// Apply is stalled. Everything else works.
     Hanging,
     /// No frames reach it or leave it.
@@ -48,7 +46,6 @@ impl fmt::Display for PermanentFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             PermanentFault::Dead => "dead",
-            PermanentFault::Full => "with a full disk",
             PermanentFault::Hanging => "with a state machine that hangs",
             PermanentFault::CutOff => "cut off",
             PermanentFault::ReceivesNothing => "cut off: it receives nothing",
@@ -112,12 +109,11 @@ impl World {
     fn leave_faulty(&mut self, id: NodeId, rng: &mut Random) -> Result<(), Failure> {
         // Without pre-vote, a node that can send but not receive disrupts the others forever
         // (thesis, section 9.6), so that fault is drawn only with pre-vote.
-        let fault = match rng.below(if self.setup.pre_vote { 7 } else { 6 }) {
+        let fault = match rng.below(if self.setup.pre_vote { 6 } else { 5 }) {
             0 | 1 => PermanentFault::Dead,
             2 => PermanentFault::CutOff,
-            3 => PermanentFault::Full,
-            4 => PermanentFault::SendsNothing,
-            5 => PermanentFault::Hanging,
+            3 => PermanentFault::SendsNothing,
+            4 => PermanentFault::Hanging,
             _ => PermanentFault::ReceivesNothing,
         };
         self.trace_node(id, "stays", &fault);
@@ -136,13 +132,6 @@ impl World {
             PermanentFault::Dead => {
                 self.counts.add(Counter::LeftDead);
                 self.leave_dead(id)?;
-            }
-            PermanentFault::Full => {
-                self.counts.add(Counter::LeftFull);
-                if let Some(node) = self.nodes.get_mut(&id) {
-                    node.disks.fill(0);
-                    node.full_until = Time::NEVER;
-                }
             }
             PermanentFault::Hanging => {
                 self.counts.add(Counter::LeftHanging);

@@ -4,8 +4,7 @@
 //!   chaos ends ─▶ (members catch up while clients write) ─▶ a leader, no joint membership, no
 //!                request in flight ─▶ a write at each member
 //!              ─▶ all entries are applied everywhere ─▶ a read of all keys at each member
-//!              ─▶ maintenance ─▶ all watches have returned all events ─▶ (a lease is renewed
-//!                while apply is stalled; see `slow_apply`) ─▶ the end
+//!              ─▶ maintenance ─▶ all watches have returned all events ─▶ the end
 //! ```
 //!
 //! This applies to the healed nodes that can reach their leader; see [`healing`](super::healing).
@@ -28,7 +27,7 @@ use crate::report::Failure;
 use crate::workload::{OpId, Outcome, Request, Tag};
 
 /// The recovery deadline, in microseconds. A disk that is stalled when the chaos phase ends may
-/// stay stalled for almost a minute, and leases expire some seconds after that.
+/// stay stalled for almost a minute.
 const RECOVERY_US: u64 = 80_000_000;
 /// The interval between two recovery checks, in microseconds.
 const CHECK_US: u64 = 50_000;
@@ -69,8 +68,6 @@ impl World {
             node.slow_until = self.now;
             node.slow_reads_until = self.now;
             node.apply_stalled_until = self.now;
-            node.full_until = node.full_until.min(self.now);
-            node.disks.end_space_limit();
         }
 
         self.choose_healed()?;
@@ -87,11 +84,6 @@ impl World {
     /// run.
     pub(super) fn check_recovery(&mut self) -> Result<(), Failure> {
         let Phase::Recovering { since, until } = self.phase else { return Ok(()) };
-        if self.renew_during_stall()? {
-            self.phase = Phase::Recovering { since, until: Time(until.0 + CHECK_US) };
-            self.queue.push(Time(self.now.0 + CHECK_US), WorldEvent::CheckRecovery);
-            return Ok(());
-        }
 
         let leader = self.healed_leader().map(|status| (status.id, status.membership.clone()));
         if let Some((leader, membership)) = leader {
@@ -114,11 +106,7 @@ impl World {
             && self.missing_events().is_empty()
         {
             self.recovered.get_or_insert(self.now.since(since));
-            self.phase = if self.begin_slow_apply()? {
-                Phase::Recovering { since, until: Time(self.now.0 + RECOVERY_US) }
-            } else {
-                Phase::Done
-            };
+            self.phase = Phase::Done;
         } else if self.now > until {
             let missing = if missing.is_empty() { self.missing_at_end() } else { missing };
             return Err(Failure::Stuck { missing: missing.join("; ") });
@@ -154,12 +142,6 @@ impl World {
         }
         if self.clients.any_waits_for(|node| self.healed.contains(&node)) {
             missing.push("client requests are still in flight".to_owned());
-        }
-
-        let process = self.nodes.get(&leader.id).and_then(|node| node.process.as_ref());
-        let leases = process.map_or(0, |process| process.view().lease_count());
-        if leases > 0 {
-            missing.push(format!("{leases} leases that are not renewed still exist"));
         }
 
         for alarm in self.alarms_at(leader.id) {
@@ -258,9 +240,7 @@ impl World {
             | Outcome::Read(Err(_))
             | Outcome::NotWritten
             | Outcome::Unknown
-            | Outcome::NotRead
-            | Outcome::Lease(_)
-            | Outcome::Checked(..) => {}
+            | Outcome::NotRead => {}
         }
     }
 

@@ -5,8 +5,7 @@
 //!           ├▶ its snapshot cannot be sent ────────────────────▶ continues, with the next snapshot
 //!           └▶ the node refuses to start ─────────────────────┐
 //!   wiped ───▶ a peer knows its old disk: it does not start ──┼▶ replaced by a new node
-//!           ├▶ it starts, but no peer accepts it ─────────────┘
-//!           └▶ it joins again by itself, under a new id (`joining.rs`)
+//!           └▶ it starts, but no peer accepts it ─────────────┘
 //! ```
 //!
 //! The number of lost nodes is limited: every possibly active membership must have a quorum without
@@ -113,18 +112,9 @@ impl World {
             self.counts.add(Counter::DiskWiped);
         }
 
-        let mut rng = planned.rng().fork("joins");
-        match self.nodes.get_mut(&id).filter(|_| !has_bug) {
-            Some(node) if rng.one_in(self.setup.rejoin_one_in) => {
-                // The machine comes back as a new member.
-                node.disk_state = DiskState::Lost;
-                node.is_permanently_down = true;
-                self.begin_joining(Some(id), rng);
-            }
-            Some(_) => self.mark_lost(id),
-            None => {}
+        if !has_bug {
+            self.mark_lost(id);
         }
-
         Ok(())
     }
 
@@ -136,7 +126,7 @@ impl World {
         self.schedule_replacement(id);
     }
 
-    pub(super) fn schedule_replacement(&mut self, id: NodeId) {
+    fn schedule_replacement(&mut self, id: NodeId) {
         let at = Time(self.now.0 + self.delays.between(100_000, REPLACE_US));
         self.queue.push(at, WorldEvent::ReplaceLost { node: id });
     }

@@ -16,8 +16,6 @@ mod admin;
 mod clients;
 mod faults;
 mod healing;
-mod joining;
-mod leases;
 mod liveness;
 mod lost_disks;
 mod nodes;
@@ -25,9 +23,7 @@ mod observations;
 mod recording;
 pub mod scenarios;
 mod setup;
-mod slow_apply;
 mod traffic;
-mod users;
 mod watches;
 mod workers;
 
@@ -51,12 +47,9 @@ use crate::workload::Request;
 use admin::Admin;
 use clients::Clients;
 use faults::ArmedFaults;
-use joining::JoinTask;
-use leases::LeaseHolder;
 use liveness::RecoveryProgress;
 use nodes::Node;
 use setup::Setup;
-use slow_apply::SlowApply;
 use watches::Watches;
 
 /// The maximum number of events per simulated second. More indicates an endless message storm.
@@ -115,9 +108,6 @@ struct World {
     network: Network,
     nodes: BTreeMap<NodeId, Node>,
     clients: Clients,
-    leases: LeaseHolder,
-    /// The stream for authenticated requests and permission changes.
-    users: Random,
     watches: Watches,
     admin: Admin,
     plan: Plan,
@@ -143,7 +133,6 @@ struct World {
     /// The nodes that stay partitioned from the healed ones, in one or both directions.
     cut_off: BTreeSet<NodeId>,
     recovery: RecoveryProgress,
-    slow_apply: SlowApply,
     /// How long recovery took after the chaos phase.
     recovered: Option<Duration>,
 }
@@ -207,10 +196,6 @@ enum WorldEvent {
     TransferBack { node: NodeId },
     /// A client sends its next request.
     ClientRequest { client: u64 },
-    /// The lease-holding client sends its next request.
-    LeaseRequest,
-    /// The operator changes permissions, and users send requests.
-    UserRequests,
     /// A watch client takes its next step.
     WatchStep { client: usize },
     /// A node's watch hub thread runs.
@@ -219,16 +204,12 @@ enum WorldEvent {
     SendUpdates { client: usize, connection: u64 },
     /// A node reads history for a watch connection, or delivers the batch that it has read.
     ReadHistory { connection: u64 },
-    /// A delayed request reaches the given run of a node's process.
-    LateRequest { client: u64, node: NodeId, process_run: u64, request: Box<Request> },
     /// A client retries a request that was rejected.
     ClientRetry { client: u64, request: Box<Request> },
     /// The chaos phase ends.
     EndChaos,
     /// The operator replaces a lost node.
     ReplaceLost { node: NodeId },
-    /// A node that joins by itself takes its next step.
-    JoinStep { applicant: Box<JoinTask> },
     /// A node runs its background jobs.
     Background { node: NodeId, process_run: u64 },
     /// Checks whether the cluster has recovered.
@@ -263,8 +244,6 @@ impl World {
         World {
             network: Network::new(setup.network.clone(), variant.fork("network")),
             clients: Clients::new(&rng.fork("clients"), setup.clients, setup.mix),
-            leases: LeaseHolder::new(rng.fork("leases")),
-            users: rng.fork("users"),
             watches: Watches::new(&rng.fork("watches"), setup.late_thread_one_in),
             plan,
             armed_faults: ArmedFaults::default(),
@@ -287,7 +266,6 @@ impl World {
             healed: BTreeSet::new(),
             cut_off: BTreeSet::new(),
             recovery: RecoveryProgress::default(),
-            slow_apply: SlowApply::NotBegun,
             recovered: None,
         }
     }
@@ -324,11 +302,6 @@ impl World {
         for client in 0..self.setup.clients {
             let at = self.delays.between(1_000, 500_000);
             self.queue.push(Time(at), WorldEvent::ClientRequest { client });
-        }
-
-        self.queue.push(Time(1_000_000), WorldEvent::LeaseRequest);
-        if self.setup.has_users {
-            self.queue.push(Time(1_000_000), WorldEvent::UserRequests);
         }
 
         self.begin_watches();
@@ -374,8 +347,6 @@ impl World {
             WorldEvent::ReadAt { node } => self.read_everything_at(node)?,
             WorldEvent::TransferBack { node } => self.transfer_back(node),
             WorldEvent::ClientRequest { client } => self.send_client_request(client)?,
-            WorldEvent::LeaseRequest => self.send_lease_request()?,
-            WorldEvent::UserRequests => self.send_user_requests()?,
             WorldEvent::WatchStep { client } => self.step_watch_client(client),
             WorldEvent::RunWatchHub { node, process_run } => {
                 self.run_watch_hub(node, process_run)?
@@ -384,16 +355,10 @@ impl World {
                 self.send_updates(client, connection)?
             }
             WorldEvent::ReadHistory { connection } => self.read_history(connection)?,
-            WorldEvent::LateRequest { client, node, process_run, request } => {
-                if self.process_run_of(node) == Some(process_run) {
-                    self.send_after_pause(client, node, *request)?;
-                }
-            }
             WorldEvent::ClientRetry { client, request } => {
                 self.retry_client_request(client, *request)?
             }
             WorldEvent::EndChaos => self.end_chaos()?,
-            WorldEvent::JoinStep { applicant } => self.step_joining(*applicant),
             WorldEvent::ReplaceLost { node } => self.replace_lost(node)?,
             WorldEvent::Background { node, process_run } => self.background(node, process_run)?,
             WorldEvent::CheckRecovery => self.check_recovery()?,

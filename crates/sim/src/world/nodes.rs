@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use balsa_kv_statemachine::auth::Caller;
 use balsa_raft_core::{Incarnation, NodeId, SnapshotMeta, Status, Time};
 use balsa_raft_net::TransportEvent;
 
@@ -53,8 +52,6 @@ pub(super) struct Node {
     pub(super) is_wiped: bool,
     /// The new node that is to replace it.
     pub(super) replacement: Option<NodeId>,
-    /// Its disk is nearly full until then.
-    pub(super) full_until: Time,
     /// When the node was added.
     pub(super) added_at: Time,
     /// Its process never restarts.
@@ -160,7 +157,6 @@ impl World {
             disk_state: DiskState::Sound,
             is_wiped: false,
             replacement: None,
-            full_until: Time(0),
             added_at: self.now,
             is_permanently_down: false,
             is_machine_on: true,
@@ -190,7 +186,6 @@ impl World {
             return Ok(());
         }
 
-        self.end_space_limit(id);
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.may_start()) else {
             return Ok(());
         };
@@ -202,8 +197,6 @@ impl World {
         let config = ProcessConfig {
             driver: self.setup.config(id, node.incarnation),
             bootstrap: node.bootstrap.clone(),
-            caller: if self.setup.has_users { Caller::Node } else { Caller::Anonymous },
-            lease_timing: self.setup.lease_timing,
             commit_bytes: self.setup.commit_bytes,
             watch_limits: self.setup.watch_limits,
             auto_compaction: self.setup.auto_compaction,
@@ -235,13 +228,6 @@ impl World {
             Err(error) if node.disks.has_failed() => {
                 self.trace_node(id, "died", &format_args!("while starting: {error}"));
                 return self.handle_disk_failure(id);
-            }
-            Err(error) if node.disks.is_space_error(&error.to_string()) => {
-                node.disks.kill();
-                self.trace_node(id, "died", &format_args!("while starting: {error}"));
-                self.counts.add(Counter::DiskFullDeath);
-                self.restart_later(id);
-                return Ok(());
             }
             Err(error) if node.disks.is_corruption_error(&error.to_string()) => {
                 self.handle_rejected_start(id, &error.to_string());
@@ -323,10 +309,7 @@ impl World {
     /// Schedules the restart of a crashed process after its downtime.
     fn boot_later(&mut self, id: NodeId) {
         if let Some(node) = self.nodes.get(&id) {
-            // A supervisor backs off from a process that keeps crashing. Each crash costs its peers
-            // a run of the fetch worker, for which a slow simulated disk may take 100 ms.
-            let backoff_us = if node.full_until == Time::NEVER { RESTART_US } else { 0 };
-            let at = Time(self.now.0 + node.down_us.max(backoff_us));
+            let at = Time(self.now.0 + node.down_us);
             self.queue.push(at, WorldEvent::Boot { node: id });
         }
     }

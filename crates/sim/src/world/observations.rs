@@ -27,12 +27,8 @@ impl World {
 
         for observation in seen {
             self.count_observation(id, &observation);
-            let known = self.checks.known().committed.last();
             if let Some(fact) = observation.fact(id) {
                 self.observe(&fact)?;
-            }
-            if let Observation::Applying(entries) = &observation {
-                self.record_ended_leases(entries, known)?;
             }
         }
         Ok(())

@@ -65,12 +65,8 @@ pub const ALL: &[&Scenario] = &[
     &CATCH_UP,
     &SLOW_FOLLOWER,
     &WIPED_DISK,
-    &LATE_EXPIRIES,
-    &STALE_RENEWALS,
-    &STALLED_APPLY,
     &LAGGING_WATCHERS,
     &EAGER_COMPACTION,
-    &CHANGING_PERMISSIONS,
 ];
 
 /// Looks up a scenario by name.
@@ -366,53 +362,12 @@ pub const SLOW_FOLLOWER: Scenario = Scenario {
 pub const WIPED_DISK: Scenario = Scenario {
     name: "wiped-disk",
     seconds: 5,
-    configure: |setup| setup.rejoin_one_in = 1,
     round: |script| {
         script.make_leader(N1).wait_ms(300).inject(Fault::Isolate(N2)).wait_ms(300);
         script.inject(Fault::WipeDisk(N3)).inject(Fault::Isolate(N3)).wait_ms(300);
         script.inject(Fault::Heal).inject(Fault::Isolate(N2)).wait_ms(1_000);
         script.inject(Fault::Heal).wait_ms(2_000);
     },
-    ..BASE
-};
-
-/// Leases run out, and are renewed, granted again or taken over by a new leader before their
-/// expiries reach the log.
-pub const LATE_EXPIRIES: Scenario = Scenario {
-    name: "late-expiries",
-    seconds: 30,
-    requests_per_second: 2,
-    configure: |setup| {
-        setup.lease_think_us = 30_000;
-        setup.late_expiry_one_in = 1;
-    },
-    round: |script| {
-        script.wait_ms(1_000).inject(Fault::PauseLeaseClient(2_500_000)).wait_ms(2_500);
-        if script.rng.one_in(2) {
-            script.inject(Fault::Transfer(None));
-        }
-    },
-    ..BASE
-};
-
-/// Leases are revoked and then renewed at a leader that has not applied the revocation, or that
-/// was deposed during a pause.
-pub const STALE_RENEWALS: Scenario = Scenario {
-    name: "stale-renewals",
-    requests_per_second: 2,
-    configure: |setup| setup.lease_think_us = 30_000,
-    round: |script| {
-        script.make_leader(N1).inject(Fault::HangState(N1, 1_000_000)).wait_ms(1_200);
-        script.inject(Fault::Pause(N1, 1_500_000)).wait_ms(1_700);
-    },
-    ..BASE
-};
-
-/// A lease is renewed on time while apply is stalled.
-pub const STALLED_APPLY: Scenario = Scenario {
-    name: "stalled-apply",
-    seconds: 1,
-    configure: |setup| setup.final_stage = Some(FinalStage::StalledApply),
     ..BASE
 };
 
@@ -446,14 +401,5 @@ pub const EAGER_COMPACTION: Scenario = Scenario {
         setup.watch_limits = None;
         setup.auto_compaction = Some(AutoCompaction::Periodic(Duration::from_millis(100)));
     },
-    ..BASE
-};
-
-/// Permissions and passwords change while the users' requests are in flight.
-pub const CHANGING_PERMISSIONS: Scenario = Scenario {
-    name: "changing-permissions",
-    seconds: 30,
-    requests_per_second: 2,
-    configure: |setup| setup.has_users = true,
     ..BASE
 };

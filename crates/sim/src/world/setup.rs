@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use balsa_kv_statemachine::background::AutoCompaction;
-use balsa_kv_statemachine::background::leases::LeaseTiming;
 use balsa_kv_statemachine::limits::COMMIT_BYTES;
 use balsa_kv_statemachine::watch::WatchConfig;
 use balsa_raft_core::{
@@ -60,10 +59,6 @@ pub struct Setup {
     pub catches_up_under_load: bool,
     /// The retention of auto-compaction. `None` disables it.
     pub auto_compaction: Option<AutoCompaction>,
-    /// Whether the run has users and permissions.
-    pub has_users: bool,
-    /// The lease timing.
-    pub lease_timing: LeaseTiming,
     /// How much memory the uncommitted rows of a state machine may take, in bytes.
     pub commit_bytes: usize,
     /// Small watch limits, or `None` for the defaults, which no run reaches.
@@ -72,12 +67,6 @@ pub struct Setup {
     pub watch_step_us: (u64, u64),
     /// A thread that serves watches wakes up late one time in this many.
     pub late_thread_one_in: u64,
-    /// The maximum think time of the client that holds leases, in microseconds.
-    pub lease_think_us: u64,
-    /// A leader proposes a lease's expiry late one time in this many.
-    pub late_expiry_one_in: u64,
-    /// A wiped node joins again by itself one time in this many. Otherwise the operator replaces it.
-    pub rejoin_one_in: u64,
     /// The course of the recovery phase. `None`: it is drawn, and some nodes may stay faulty.
     pub final_stage: Option<FinalStage>,
 }
@@ -89,8 +78,6 @@ pub enum FinalStage {
     Calm,
     /// Some links between voters stay down.
     PartialPartition,
-    /// A lease is renewed while apply is stalled.
-    StalledApply,
 }
 
 impl Setup {
@@ -150,20 +137,10 @@ impl Setup {
             driver_limits,
             catches_up_under_load: false,
             auto_compaction: auto_compaction(&mut rng.fork("auto compaction")),
-            has_users: rng.fork("users").one_in(4),
-            // Short thresholds, so that long leases are exercised too.
-            lease_timing: LeaseTiming {
-                long_ttl: Duration::from_secs(2),
-                clock_interval: Duration::from_millis(300),
-                ..LeaseTiming::new(election_timeout)
-            },
             commit_bytes: if is_minimal { 0 } else { COMMIT_BYTES },
             watch_limits: watch_limits(&mut rng.fork("watches"), is_minimal),
             watch_step_us: (50_000, 1_500_000),
             late_thread_one_in: 20,
-            lease_think_us: 300_000,
-            late_expiry_one_in: 4,
-            rejoin_one_in: 2,
             final_stage: None,
         };
 
@@ -181,7 +158,6 @@ impl Setup {
     fn direct(&mut self, scenario: &Scenario) {
         self.heartbeat_interval = Duration::from_millis(60);
         self.election_timeout = Duration::from_millis(300);
-        self.lease_timing.election_timeout = self.election_timeout;
         self.apply_timeout = Duration::from_secs(3);
         self.pre_vote = true;
 
@@ -190,7 +166,6 @@ impl Setup {
         self.driver_limits.admitted_requests = 1_000;
         self.driver_limits.admitted_bytes = 1 << 20;
         self.auto_compaction = None;
-        self.has_users = false;
         self.final_stage = Some(FinalStage::Calm);
 
         (scenario.configure)(self);
@@ -217,12 +192,6 @@ impl Setup {
         config.pre_vote = self.pre_vote;
         config.limits = self.limits.clone();
         DriverConfig { limits: self.driver_limits.clone(), ..DriverConfig::new(config) }
-    }
-
-    /// How much earlier than promised a lease may expire because of clock drift, in microseconds.
-    pub fn lease_tolerance_us(&self, ttl_us: u64) -> u64 {
-        let timeout_us = self.election_timeout.as_micros() as u64;
-        (2 * ttl_us + 4 * timeout_us) * self.max_drift_ppm / 1_000_000 + 1_000
     }
 
     /// The initial membership.

@@ -293,7 +293,7 @@ fn draw_request(rng: &mut Random, keys: u64, seen: i64) -> WatchRequest {
     let range = match rng.below(6) {
         0 | 1 => KeyRange::single(key),
         2 => KeyRange::prefix("k0"),
-        // The keys with leases.
+        // Keys that nobody writes.
         3 => KeyRange::prefix("a"),
         4 => KeyRange::between(key, "k~"),
         _ => KeyRange::prefix(""),

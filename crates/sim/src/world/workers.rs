@@ -6,7 +6,7 @@
 use balsa_raft_core::{NodeId, Random, RoleName, Status, StopReason, Time};
 
 use super::faults::TriggerStatus;
-use super::nodes::{CrashKind, Node};
+use super::nodes::Node;
 use super::{World, WorldEvent};
 use crate::checks::Fact;
 use crate::counts::Counter;
@@ -168,14 +168,6 @@ impl World {
                 self.trace_node(id, "died", &error);
                 self.handle_disk_failure(id)
             }
-            Err(error) if node.disks.is_space_error(&error) => {
-                self.trace_node(id, "died", &error);
-                self.counts.add(Counter::DiskFullDeath);
-                if let Some(node) = self.nodes.get_mut(&id) {
-                    node.down_us = self.delays.between(1_000, 1_000_000);
-                }
-                self.crash(id, CrashKind::Process)
-            }
             Err(error) => Err(Failure::Stopped(format!("{id}: {error}"))),
         }
     }
@@ -183,14 +175,13 @@ impl World {
     /// Handles a process's output: frames, responses and failures.
     pub(super) fn handle_output(&mut self, id: NodeId) -> Result<(), Failure> {
         let Some(node) = self.nodes.get_mut(&id) else { return Ok(()) };
-        let clock_time = node.clock.local_time(self.now);
         let Some(process) = &mut node.process else { return Ok(()) };
         if !process.has_output() {
             self.schedule_all(id);
             return Ok(());
         }
 
-        let output = process.take_output(clock_time);
+        let output = process.take_output();
         for (to, frame) in output.frames {
             self.send(id, to, &frame)?;
         }

@@ -9,7 +9,7 @@ use balsa_raft_storage::Bug as Storage;
 use balsa_sim::checks::Checks;
 use balsa_sim::explore;
 use balsa_sim::mutation::{ALL, Bug, IN_WHOLE_NODES, Mutation, NodeBug, OTHER_PROPERTIES, by_name};
-use balsa_sim::report::{LEASES_HOLD, LIVENESS, STARTS_AGAIN};
+use balsa_sim::report::{LIVENESS, STARTS_AGAIN};
 use balsa_sim::world::scenarios;
 
 /// The repository's tests check this table against the source of each crate, so it also has the
@@ -28,8 +28,11 @@ fn every_planted_bug_has_a_test_that_catches_it() {
     let simulated = ALL.iter().filter(|mutation| mutation.scenario.is_some()).map(Mutation::name);
     let explored = explore::bugs::ALL.iter().map(|case| case.bug.name());
     let exactly_once = balsa_raft_machine::Bug::ALL.iter().map(|bug| bug.name());
-    let caught: BTreeSet<&str> =
-        simulated.chain(explored).chain(exactly_once).chain(IN_WHOLE_NODES).collect();
+    let caught: BTreeSet<&str> = simulated
+        .chain(explored)
+        .chain(exactly_once)
+        .chain(IN_WHOLE_NODES.iter().copied())
+        .collect();
 
     let unmatched: Vec<_> = planted.symmetric_difference(&caught).collect();
     assert!(unmatched.is_empty(), "{unmatched:?} need a scenario and a row in known-failures.md");
@@ -81,7 +84,6 @@ fn every_property_has_a_bug_that_it_catches() {
     let named = simulated.map(|mutation| mutation.property);
     let others = OTHER_PROPERTIES.iter().map(|(property, ..)| *property);
     let caught: BTreeSet<&str> = named.chain(others).chain(exempt).collect();
-    let known: BTreeSet<&str> =
-        Checks::default().names().chain([LEASES_HOLD, LIVENESS, STARTS_AGAIN]).collect();
+    let known: BTreeSet<&str> = Checks::default().names().chain([LIVENESS, STARTS_AGAIN]).collect();
     assert_eq!(caught, known);
 }

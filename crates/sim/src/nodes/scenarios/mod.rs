@@ -1,6 +1,8 @@
 //! Directed tests of joining, identity, leases, priorities and sick members. They go where the random operator
 //! does not, and assert which error a node reports. All properties are checked meanwhile.
 
+mod safeguards;
+
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,7 +19,7 @@ use super::operator::{Operator, Style, url};
 use super::process::{Backup, Node, restore};
 use super::sickness::{Sickness, check_majority};
 use super::world::World;
-use super::{Options, clients, faults, property, simulate};
+use super::{Options, Report, clients, faults, property, simulate};
 use crate::trace::Trace;
 
 /// Nothing takes longer than this, in simulated time.
@@ -549,14 +551,12 @@ fn a_sick_majority_fails_the_check_for_a_sick_minority() {
         (Sickness::SlowDisk(2500), "has not expired"),
     ];
     for (sickness, expected) in cases {
-        let script = async |world: &Rc<World>| {
-            let scene = Scene { world };
+        let report = play(listed(3), async |scene| {
             let leader = scene.start_cluster().await;
             let followers = [leader % 3 + 1, (leader + 1) % 3 + 1];
             let sick = followers.map(|number| (scene.machine(number), sickness));
             check_majority(&scene.operator(3), &sick).await;
-        };
-        let report = simulate(1, listed(3), &Options::default(), Trace::silent(), script);
+        });
         let failure =
             report.failure.unwrap_or_else(|| panic!("the check passes with {sickness:?}"));
         assert_eq!(failure.name(), property::MAJORITY_SERVES);
@@ -676,9 +676,13 @@ fn single() -> Settings {
 }
 
 fn scenario(machines: Vec<Settings>, script: impl AsyncFnOnce(&Scene<'_>)) {
-    let script = async |world: &Rc<World>| script(&Scene { world }).await;
-    let report = simulate(1, machines, &Options::default(), Trace::silent(), script);
+    let report = play(machines, script);
     assert_eq!(report.failure, None, "after {}", report.ended);
+}
+
+fn play(machines: Vec<Settings>, script: impl AsyncFnOnce(&Scene<'_>)) -> Report {
+    let script = async |world: &Rc<World>| script(&Scene { world }).await;
+    simulate(1, machines, &Options::default(), Trace::silent(), script)
 }
 
 /// The steps of a script. Machines are numbered from 1.
