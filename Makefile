@@ -189,7 +189,6 @@ sim: simulator ## Catch the planted bugs, simulate SEEDS (200) clusters from FIR
 		$(SIM) $$args $(FIRST_SEED) --short >$(TARGET_DIR)/sim-release.txt; \
 		$(TARGET_DIR)/debug/sim $$args $(FIRST_SEED) --short | cmp - $(TARGET_DIR)/sim-release.txt; \
 	done
-	$(SIM) exactly-once --first-seed $(FIRST_SEED) --seeds $(SEEDS)
 	$(SIM) explore
 	$(TARGET_DIR)/debug/sim nodes run --first-seed $(FIRST_SEED) --seeds $(QUICK_NODE_SEEDS)
 

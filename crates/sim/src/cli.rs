@@ -14,7 +14,6 @@ use clap::{Args, Parser, Subcommand};
 use crate::bench::BenchArgs;
 #[cfg(feature = "planted-bugs")]
 use crate::bug_search::{SearchOptions, search_for_bugs};
-use crate::exactly_once::ExactlyOnceArgs;
 #[cfg(feature = "planted-bugs")]
 use crate::mutation::{self, Mutation};
 use crate::options::{LONG_CHAOS, Options, format_numbers, parse_numbers};
@@ -45,8 +44,6 @@ enum Command {
     Bench(BenchArgs),
     /// Model-check the Raft core: explore the bounded state space of small clusters.
     Explore(explore::cli::ExploreArgs),
-    /// Simulate retried writes to an application's state machine, and check that none applies twice.
-    ExactlyOnce(ExactlyOnceArgs),
     /// Simulate whole nodes with their real start and clients, and an operator who makes mistakes.
     #[cfg(feature = "nodes")]
     Nodes(crate::nodes::cli::NodesArgs),
@@ -187,7 +184,6 @@ impl Cli {
             Command::Shrink(args) => args.run(out)?,
             Command::Bench(args) => args.run(out)?,
             Command::Explore(args) => args.run(out)?,
-            Command::ExactlyOnce(args) => args.run(out)?,
             #[cfg(feature = "nodes")]
             Command::Nodes(args) => args.run(out)?,
             #[cfg(feature = "planted-bugs")]

@@ -24,7 +24,6 @@
 //! | [`runner`], [`report`], [`shrink`], [`mod@bench`], [`cli`] | running and reporting seeds |
 //! | [`recording`], `course` | pages for the viewer; the runs of the course |
 //! | [`explore`] | a bounded model checker for the Raft core |
-//! | [`exactly_once`] | a smaller simulation, of retried writes to an application's state machine |
 //! | `nodes` | a simulation of whole nodes, with their start, their clients and a careless operator |
 //!
 //! A run has two phases. During the *chaos phase* faults are injected. During the *recovery phase*
@@ -42,7 +41,6 @@ pub mod cli;
 pub mod counts;
 #[cfg(feature = "planted-bugs")]
 pub mod course;
-pub mod exactly_once;
 pub mod explore;
 pub mod faults;
 pub mod linearizability;

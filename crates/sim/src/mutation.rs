@@ -216,6 +216,10 @@ pub const IN_WHOLE_NODES: &[&str] = &[
     "ignores-unapplied-entries",
     "bootstraps-when-alone",
     "wiped-keeps-id",
+    // With an application's state machine: nodes/exactly_once.rs.
+    "snapshot-omits-replies",
+    "applies-expired-retry",
+    "retry-looks-new",
 ];
 
 /// Looks up a property by name.

@@ -69,6 +69,14 @@ impl<S: StateMachine> Builder<S> {
         self.data_dir(DataDir::in_memory())
     }
 
+    /// The directory that [`Builder::start_with`] gives to the state machine, for simulations whose
+    /// data directory has no real path.
+    #[doc(hidden)]
+    pub fn state_dir(mut self, path: &Path) -> Self {
+        self.settings.state_dir = Some(path.to_owned());
+        self
+    }
+
     /// Starts the node; a new cluster begins with the default state. On return the node has
     /// replayed its log. That needs no quorum, so there may be no leader yet; writes and reads wait
     /// for one. See also [`ReplicatedNode::wait_until_ready`].

@@ -16,11 +16,14 @@
 //! | `sickness` | the check that a majority serves while the other members are sick |
 //! | `history` | the checks of [`property`] |
 //! | `run`, `scenarios` | a random run; directed tests |
+//! | `exactly_once` | a test of retried writes to an application's state machine |
 //! | `world`, `recorder` | what the tasks share; the trace |
 
 pub mod cli;
 mod clients;
 mod copies;
+#[cfg(test)]
+mod exactly_once;
 mod faults;
 mod history;
 mod leases;

@@ -1,7 +1,6 @@
 //! The simulator's integration tests, in one binary so that they are linked once.
 
 mod determinism;
-mod exactly_once;
 mod explore;
 #[cfg(feature = "nodes")]
 mod nodes;

@@ -27,12 +27,8 @@ fn every_planted_bug_has_a_test_that_catches_it() {
 
     let simulated = ALL.iter().filter(|mutation| mutation.scenario.is_some()).map(Mutation::name);
     let explored = explore::bugs::ALL.iter().map(|case| case.bug.name());
-    let exactly_once = balsa_raft_machine::Bug::ALL.iter().map(|bug| bug.name());
-    let caught: BTreeSet<&str> = simulated
-        .chain(explored)
-        .chain(exactly_once)
-        .chain(IN_WHOLE_NODES.iter().copied())
-        .collect();
+    let caught: BTreeSet<&str> =
+        simulated.chain(explored).chain(IN_WHOLE_NODES.iter().copied()).collect();
 
     let unmatched: Vec<_> = planted.symmetric_difference(&caught).collect();
     assert!(unmatched.is_empty(), "{unmatched:?} need a scenario and a row in known-failures.md");

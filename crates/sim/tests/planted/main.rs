@@ -1,7 +1,6 @@
 //! The tests that need the feature `planted-bugs`. They show that every planted bug is caught.
 
 mod course;
-mod exactly_once;
 mod explore;
 mod lists;
 mod mutations;

@@ -341,7 +341,6 @@ const RULES: &[Rule] = &[
             "balsa-proto",
             "balsa-raft-core",
             "balsa-raft-driver",
-            "balsa-raft-machine",
             "balsa-raft-net",
             "balsa-raft-storage",
         ],
