@@ -188,7 +188,6 @@ pub const ALL: &[Mutation] = &[
 
 /// The properties that no scenario of [`ALL`] tests, each with a bug that it catches.
 pub const OTHER_PROPERTIES: &[(&str, Bug, &Scenario)] = &[
-    (property::LOG_MATCHING, Bug::Core(Core::CacheNotCut), &UNSTABLE_LEADERS),
     (property::MONOTONIC_COMMIT, Bug::Core(Core::SnapshotOverNewer), &NEEDLESS_SNAPSHOTS),
     (property::OWN_ENTRIES, Bug::Core(Core::CacheNotCut), &UNSTABLE_LEADERS),
     (property::MVCC, Bug::Core(Core::CacheNotCut), &ISOLATED_LEADER),

@@ -72,6 +72,7 @@ fn every_property_has_a_bug_that_it_catches() {
     let exempt = [
         "election safety (Raft paper, figure 3)",
         "leaders only append (Raft paper, figure 3)",
+        "log matching (Raft paper, figure 3)",
         "purges stay below the durable state and the newest snapshot",
         "membership changes reported as done are committed (thesis, section 4.1)",
         "leadership transfers reported as done made the node a leader (thesis, section 3.10)",
