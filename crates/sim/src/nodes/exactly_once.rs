@@ -28,7 +28,7 @@ use balsa_raft_replica::{
 };
 use balsa_raft_storage::testing::{Outage, SimFiles};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::operator::url;
 use super::world::World;
@@ -191,7 +191,7 @@ impl Cluster {
                 self.start(number, files.restart(Outage::PowerLoss), database).await;
             }
             1 => {
-                let until = Instant::now() + world.duration(0, 3000);
+                let until = process.environment().now() + world.duration(0, 3000);
                 process.pause(until);
                 world.network.pause(&url(number), until);
             }

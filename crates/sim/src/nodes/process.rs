@@ -18,7 +18,6 @@ use balsa_raft_replica::DataDir;
 use balsa_raft_replica::environment::SimulatedProcess;
 use bytes::Bytes;
 use tokio::sync::Notify;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::history::{HistoryId, Origin};
@@ -128,7 +127,7 @@ impl Process {
 
     /// Stops the process for a while. Its connections stay open.
     pub fn pause(&self, world: &World, duration: Duration) {
-        let until = Instant::now() + duration;
+        let until = self.simulated.environment().now() + duration;
         self.simulated.pause(until);
         world.network.pause(&self.url, until);
         if let Some(node) = self.node.get() {
