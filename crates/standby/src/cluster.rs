@@ -41,6 +41,9 @@ pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 /// How many TTLs of leases are looked up at a time.
 const CONCURRENT_LOOKUPS: usize = 64;
 
+/// With this metadata, a member without a leader fails calls and watches at once.
+const REQUIRE_LEADER: &str = "hasleader";
+
 /// The smallest key. As the end of a range, it stands for all keys.
 pub(crate) const FIRST_KEY: Bytes = Bytes::from_static(b"\0");
 
@@ -141,14 +144,15 @@ impl Connection {
         Ok(low)
     }
 
-    /// The number of keys at a revision, and the first `limit` of them.
-    pub(crate) async fn first_keys(
+    /// The number of keys from `key` on at a revision, and the first `limit` of them.
+    pub(crate) async fn keys_from(
         &self,
+        key: Bytes,
         revision: i64,
         limit: i64,
     ) -> Result<RangeResponse, Error> {
         let request = RangeRequest {
-            key: FIRST_KEY,
+            key,
             range_end: FIRST_KEY,
             revision,
             limit,
@@ -237,7 +241,12 @@ impl Connection {
 
     /// The ids of the cluster and of the member, and the member's own revision. This needs no quorum.
     pub(crate) async fn member_header(&self) -> Result<ResponseHeader, Error> {
-        Ok(call(self.maintenance().status(StatusRequest {})).await?.header.unwrap_or_default())
+        let mut connection = self.clone();
+        connection.metadata.remove(REQUIRE_LEADER);
+        Ok(call(connection.maintenance().status(StatusRequest {}))
+            .await?
+            .header
+            .unwrap_or_default())
     }
 }
 
@@ -301,8 +310,7 @@ impl<'a> Cluster<'a> {
         let failed = |why| Error::Unavailable(format!("no connection to {endpoint}: {why}"));
         let mut connection = self.connector.connect(endpoint).await.map_err(failed)?;
 
-        // A member without a leader then fails calls and watches at once.
-        connection.metadata.insert("hasleader", HeaderValue::from_static("true"));
+        connection.metadata.insert(REQUIRE_LEADER, HeaderValue::from_static("true"));
         if self.is_standby {
             connection.metadata.insert(STANDBY_METADATA, HeaderValue::from_static("true"));
         }

@@ -18,7 +18,9 @@ use std::future::pending;
 use std::time::Duration;
 
 use balsa_proto::balsa::standby::v1::standby_command::Command;
-use balsa_proto::balsa::standby::v1::{self as wire, LeaseGrant, PrepareCutover, StatusResponse};
+use balsa_proto::balsa::standby::v1::{
+    self as wire, LeaseGrant, PrepareCutover, StatusResponse, UsersVersion,
+};
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
@@ -250,8 +252,12 @@ impl<'a> Cutover<'a> {
         let has_quorum = 2 * listening.len() > endpoints.len();
 
         let ask = async |endpoint: &String| {
-            let member = self.source.connect_to(endpoint).await.ok()?;
-            Evidence::at_member(&member, has_quorum).await?.against(cutover.revision)
+            let read = async {
+                Evidence::at_member(&self.source.connect_to(endpoint).await?, has_quorum).await
+            };
+            // A login needs a quorum, so only the archive may be left to ask.
+            let cannot_ask = |error: &Error| self.log(&format!("cannot ask {endpoint}: {error}"));
+            read.await.inspect_err(cannot_ask).ok()?.against(cutover.revision)
         };
         let doubt = join_all(listening.iter().map(ask)).await.into_iter().flatten().next();
 
@@ -344,7 +350,7 @@ impl<'a> Cutover<'a> {
     async fn observe(&self, endpoint: &str, revision: i64) -> String {
         loop {
             if let Ok(member) = self.source.connect_to(endpoint).await {
-                while let Some(evidence) = Evidence::at_member(&member, true).await {
+                while let Ok(evidence) = Evidence::at_member(&member, true).await {
                     if let Some(doubt) = evidence.against(revision) {
                         return doubt;
                     }
@@ -376,17 +382,24 @@ impl<'a> Cutover<'a> {
         Ok(())
     }
 
-    /// Fails if the archive or the standby has a write after `revision`.
+    /// Fails if the archive or the standby has a write after `revision`, or the archive has newer users.
+    /// The fence does not stop changes of those.
     async fn check_archive(&self, archive: &Archive, revision: i64) -> Result<(), Error> {
         let read = async || {
             let status = self.standby.status().await?;
             let replayed = status.revision;
-            Ok(archive_head(archive, &standby_state(status)?).await?.revision.max(replayed))
+            let head = archive_head(archive, &standby_state(status)?).await?;
+            let users = self.standby.cluster.connect().await?.users_version().await?;
+            Ok((
+                head.revision.max(replayed),
+                head.users.is_some_and(|theirs| are_newer(theirs, users)),
+            ))
         };
-        let recorded = self.retry(read).await.map_err(unfinished)?;
+        let (recorded, has_newer_users) = self.retry(read).await.map_err(unfinished)?;
 
         let evidence = Evidence { revision: recorded, is_unfenced: false };
-        match evidence.against(revision) {
+        let users = has_newer_users.then(|| "the source's users or roles have changed".to_owned());
+        match evidence.against(revision).or(users) {
             Some(doubt) => Err(self.cancel(&doubt).await),
             None => Ok(()),
         }
@@ -439,7 +452,8 @@ impl<'a> Cutover<'a> {
         }
         Err(Error::Rejected(format!(
             "the source's users or roles have changed since the standby was restored: {}. Only a \
-             snapshot carries them, so restore a new standby from `kvctl backup download`",
+             snapshot carries them, so wait for the recorder's next one, and restore a new standby \
+             from `kvctl backup download`",
             names.join(", ")
         )))
     }
@@ -475,12 +489,12 @@ struct Evidence {
 }
 
 impl Evidence {
-    /// `None` if the member does not respond. Alarms can be read only with a quorum.
-    async fn at_member(member: &Connection, reads_alarms: bool) -> Option<Evidence> {
-        let revision = member.member_header().await.ok()?.revision;
+    /// Alarms can be read only with a quorum.
+    async fn at_member(member: &Connection, reads_alarms: bool) -> Result<Evidence, Error> {
+        let revision = member.member_header().await?.revision;
         let is_unfenced = reads_alarms
             && corruption_alarms(member).await.is_ok_and(|(fences, _)| fences.is_empty());
-        Some(Evidence { revision, is_unfenced })
+        Ok(Evidence { revision, is_unfenced })
     }
 
     /// Why the source may have acknowledged a write after the revision at which it was fenced. A member
@@ -495,6 +509,12 @@ impl Evidence {
         (self.is_unfenced && self.revision == fenced_at)
             .then(|| "something has cleared the source's fence".to_owned())
     }
+}
+
+/// Whether the users in an archive are newer than those of a standby. They may also be older, if the
+/// recorder has not polled since it took the standby's snapshot.
+fn are_newer(recorded: UsersVersion, standby: UsersVersion) -> bool {
+    recorded != standby && recorded.auth_revision >= standby.auth_revision
 }
 
 /// All leases of a source, in order. Only those that are not `known` are looked up.
@@ -522,6 +542,7 @@ fn differences(one: &BTreeMap<String, String>, other: &BTreeMap<String, String>)
 fn unfinished(error: Error) -> Error {
     Error::Rejected(format!(
         "{error}. The cutover is unfinished, and the source accepts no writes: run this command \
-         again. To go back instead, start the source and run `kvctl standby abort`"
+         again. To go back instead, run `kvctl standby abort --source-endpoints …` while the \
+         source is up"
     ))
 }

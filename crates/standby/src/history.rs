@@ -4,8 +4,8 @@
 //! snapshot, comes back with the same one. So every segment has a *fingerprint* of the source: the
 //! number of its keys, and the versions of a few.
 //!
-//! - The *anchors* stay in the fingerprint until they are deleted, so in time they are long-lived
-//!   keys. A source that has started empty lacks them.
+//! - The *anchors* stay in the fingerprint until they are deleted. The first ones come from several
+//!   directories, so that some are likely to live long. A source that has started empty lacks them.
 //! - The *recent* keys were changed last. A source that was restored has older versions of them.
 //!
 //! While the source can read the last recorded revision, all of this must be equal there. Once it has
@@ -18,7 +18,7 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 
 use crate::archive::Head;
-use crate::cluster::Connection;
+use crate::cluster::{Connection, FIRST_KEY};
 use crate::error::Error;
 use crate::restore::REVISION_BUMP;
 
@@ -60,7 +60,7 @@ impl SourceHistory {
         let mut read_at = revision;
         if (compact_revision..=revision).contains(recorded) {
             read_at = *recorded;
-            source.key_count = Some(connection.first_keys(read_at, 0).await?.count);
+            source.key_count = Some(connection.keys_from(FIRST_KEY, read_at, 0).await?.count);
         }
 
         let reads = sample(fingerprint).map(|sampled| connection.get(sampled.key.clone(), read_at));
@@ -104,13 +104,28 @@ impl SourceHistory {
     }
 }
 
+/// Why a source does not have the history that ends at `head`; `None` if it does.
+pub(crate) async fn difference(
+    connection: &Connection,
+    head: &Head,
+) -> Result<Option<String>, Error> {
+    Ok(SourceHistory::read(connection, Some(head)).await?.difference(head))
+}
+
 /// The fingerprint of a source at a revision.
 pub(crate) async fn take_fingerprint(
     connection: &Connection,
     revision: i64,
 ) -> Result<Fingerprint, Error> {
-    let first = connection.first_keys(revision, SAMPLED_KEYS as i64).await?;
-    let anchors = first.kvs.iter().filter(|kv| kv.key.len() <= MAX_KEY_BYTES).map(version_of);
+    let first = connection.keys_from(FIRST_KEY, revision, SAMPLED_KEYS as i64 / 2).await?;
+    let mut found = first.kvs;
+    while let Some(last) = found.last().filter(|_| found.len() < SAMPLED_KEYS) {
+        let next = connection.keys_from(after_directory(&last.key), revision, 1).await?.kvs.pop();
+        let Some(next) = next else { break };
+        found.push(next);
+    }
+
+    let anchors = found.iter().filter(|kv| kv.key.len() <= MAX_KEY_BYTES).map(version_of);
     Ok(Fingerprint { key_count: first.count, anchors: anchors.collect(), recent: Vec::new() })
 }
 
@@ -141,6 +156,14 @@ pub(crate) fn advance(fingerprint: &mut Fingerprint, revisions: &[RevisionChange
     }
     recent.splice(..0, latest);
     recent.truncate(SAMPLED_KEYS);
+}
+
+/// The first key after the directory of a key, or after the key itself if it is in none.
+fn after_directory(key: &[u8]) -> Bytes {
+    match key.iter().rposition(|byte| *byte == b'/').filter(|slash| *slash > 0) {
+        Some(slash) => [&key[..slash], &[b'/' + 1]].concat().into(),
+        None => [key, &[0]].concat().into(),
+    }
 }
 
 fn sample(fingerprint: &Fingerprint) -> impl Iterator<Item = &KeyVersion> {

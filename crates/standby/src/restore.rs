@@ -7,7 +7,7 @@ use std::path::Path;
 use aws_lc_rs::digest::{Context, SHA256};
 use balsa_kv_statemachine::backup::{BackupError, BackupReplay};
 use balsa_kv_statemachine::codec::standby::{read_leases, read_revision};
-use balsa_proto::balsa::standby::v1::{Generation, Segment, SnapshotManifest};
+use balsa_proto::balsa::standby::v1::{Generation, Halt, Segment, SnapshotManifest};
 use tempfile::NamedTempFile;
 
 use crate::archive::{Archive, Next, SegmentReader, history_ends, too_early};
@@ -266,7 +266,7 @@ impl<S: Read + Write + Seek> Restore<S> {
             match reader.next().await? {
                 Next::Segment(mut segment) => {
                     complete_at = Timestamp(segment.time_ms);
-                    halt = segment.halt.take().map(|halt| halt.reason);
+                    halt = segment.halt.take();
                     self.apply(*segment).map_err(replay_error(path))?;
                     progress(self.fraction(snapshot, &reader));
                 }
@@ -278,10 +278,11 @@ impl<S: Read + Write + Seek> Restore<S> {
         let revision = self.replay.revision().0;
         match (self.last, gap) {
             (Some(_), gap) => {
-                Err(history_ends(snapshot.segment, revision, complete_at, gap.or(halt).as_deref()))
+                let reason = gap.or(halt.map(|halt| halt.reason));
+                Err(history_ends(snapshot.segment, revision, complete_at, reason.as_deref()))
             }
             (None, Some(gap)) => Ok(Some(format!("later writes are after a gap, because {gap}"))),
-            (None, None) => Ok(halt.map(|halt| format!("the recorder has halted, because {halt}"))),
+            (None, None) => Ok(halt.as_ref().map(describe_halt)),
         }
     }
 
@@ -329,6 +330,15 @@ impl<S: Read + Write + Seek> Restore<S> {
         };
         ((reached - first) / (last - first).max(1.0)).clamp(0.0, 1.0)
     }
+}
+
+fn describe_halt(halt: &Halt) -> String {
+    let next = if halt.is_accepted {
+        "That is accepted, and it goes on at its next poll"
+    } else {
+        "Restore the source, or run `kvctl backup accept`"
+    };
+    format!("the recorder has halted, because {}. {next}", halt.reason)
 }
 
 fn replay_error(path: &Path) -> impl Fn(BackupError) -> Error {

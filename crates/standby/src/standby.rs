@@ -16,9 +16,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::Log;
 use crate::archive::{Archive, End, Head, Next, SegmentReader};
-use crate::cluster::{Cluster, Connection, Connector};
+use crate::cluster::{Cluster, Connection, Connector, FIRST_KEY};
 use crate::error::{Error, RETRY_BACKOFF, Retries};
-use crate::history::SourceHistory;
+use crate::history;
 use crate::record::with_hash;
 use crate::time::Timestamp;
 
@@ -33,6 +33,9 @@ const STATUS_POLL: Duration = Duration::from_secs(1);
 const LIST_POLL: Duration = Duration::from_secs(30);
 /// How often the standby's revision is read while it catches up.
 const REVISION_POLL: Duration = Duration::from_millis(20);
+
+const OTHER_USERS: &str =
+    "the source's users or roles have changed, so a cutover needs a standby from a newer snapshot";
 
 /// A Balsa cluster that was restored with `--standby`.
 pub struct Standby<'a> {
@@ -64,6 +67,16 @@ impl<'a> Standby<'a> {
             }
             error => error,
         })
+    }
+
+    /// Where the last follower has found the standby's archive.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Standby::status`], or [`Error::Rejected`] unless this is a standby that has been fed.
+    pub async fn archive_location(&self) -> Result<String, Error> {
+        let state = standby_state(self.status().await?)?;
+        state.position.map(|_| state.archive).ok_or_else(nothing_replayed)
     }
 
     /// Replays an archive until the standby is promoted. Outages of either are logged and outlasted.
@@ -118,7 +131,12 @@ impl<'a> Standby<'a> {
 
         let revision = compaction.hash.unwrap_or_default().revision;
         self.wait_for(revision, timeout).await?;
-        self.compact_and_compare(&self.cluster.connect().await?, compaction).await?;
+        let connection = self.cluster.connect().await?;
+        self.compact_and_compare(&connection, compaction).await?;
+
+        if source.users_version().await? != connection.users_version().await? {
+            (self.log)(OTHER_USERS);
+        }
         Ok(revision)
     }
 
@@ -206,9 +224,7 @@ impl<'a> Standby<'a> {
                         (self.log)(&format!("the recorder has halted, because {}", halt.reason));
                     }
                     if users.replace(segment.users).is_some_and(|known| known != segment.users) {
-                        (self.log)(
-                            "the source's users or roles have changed; the standby's have not",
-                        );
+                        (self.log)(OTHER_USERS);
                     }
 
                     replay_segment(connection, *segment, location).await?;
@@ -290,7 +306,7 @@ impl<'a> Standby<'a> {
             }
             if found.hash != expected.hash {
                 // Which old versions etcd hashes then depends on its version, and on its cache.
-                if member.connection.first_keys(revision, 0).await?.count == 0 {
+                if member.connection.keys_from(FIRST_KEY, revision, 0).await?.count == 0 {
                     return Err(Error::Unavailable(format!("revision {revision} has no keys")));
                 }
                 let reason = format!(
@@ -338,9 +354,13 @@ pub(crate) fn check_source(state: &StandbyState, cluster: u64) -> Result<(), Err
             "the standby follows the cluster {:x}, but the source is {cluster:x}",
             position.source_cluster
         ),
-        None => "the standby has not replayed anything yet: run `kvctl standby follow`".to_owned(),
+        None => return Err(nothing_replayed()),
     };
     Err(Error::Rejected(why))
+}
+
+fn nothing_replayed() -> Error {
+    Error::Rejected("the standby has not replayed anything yet: run `kvctl standby follow`".into())
 }
 
 /// The end of the archive that a standby follows. Fails if the standby can never get there.
@@ -374,7 +394,7 @@ pub(crate) async fn check_history(
     state: &StandbyState,
 ) -> Result<(), Error> {
     let head = archive_head(archive, state).await?;
-    match SourceHistory::read(source, Some(&head)).await?.difference(&head) {
+    match history::difference(source, &head).await? {
         Some(why) => Err(Error::Rejected(format!(
             "the source has another history than the standby: {why}. If it has lost its data, stop \
              it, and run `kvctl standby promote --force`"

@@ -632,17 +632,24 @@ pub struct UsersVersion {
     #[prost(uint64, tag = "2")]
     pub auth_revision: u64,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Halt {
     /// How the source differs from the recorded history.
     #[prost(string, tag = "1")]
     pub reason: ::prost::alloc::string::String,
-    /// The operator agrees that the archive goes on with another history.
+    /// The operator agrees that the archive goes on with the history below, and with no other.
     #[prost(bool, tag = "2")]
     pub is_accepted: bool,
     /// Why the old history would need a new generation, such as a damaged segment; usually empty.
     #[prost(string, tag = "3")]
     pub gap: ::prost::alloc::string::String,
+    /// The source when the recorder halted.
+    #[prost(uint64, tag = "4")]
+    pub source_cluster: u64,
+    #[prost(int64, tag = "5")]
+    pub revision: i64,
+    #[prost(message, optional, tag = "6")]
+    pub fingerprint: ::core::option::Option<Fingerprint>,
 }
 /// The source has compacted its history at least this far.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -82,7 +82,7 @@ pub async fn run(globals: &GlobalFlags, command: StandbyCommand) -> Result<(), F
 async fn archive_of(standby: &Standby<'_>, args: &ComparisonArgs) -> Result<Archive, Failure> {
     let location = match &args.archive {
         Some(location) => location.clone(),
-        None => standby.status().await?.standby.unwrap_or_default().archive,
+        None => standby.archive_location().await?,
     };
     Ok(Archive::at(&location)?)
 }

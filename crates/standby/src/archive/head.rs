@@ -27,6 +27,19 @@ pub(crate) struct Head {
 }
 
 impl Head {
+    /// The history that the source had when the recorder halted, as if it had been recorded.
+    pub fn halted_at(&self) -> Option<Head> {
+        let Halt { source_cluster, revision, fingerprint, .. } = self.halt.clone()?;
+        let generation = Generation { source_cluster, ..Generation::default() };
+        Some(Head { generation, revision, fingerprint, ..Head::default() })
+    }
+
+    /// The revision and the number of keys, for an operator.
+    pub fn describe(&self) -> String {
+        let keys = self.fingerprint.as_ref().map(|known| format!(" with {} keys", known.key_count));
+        format!("revision {}{}", self.revision, keys.unwrap_or_default())
+    }
+
     /// The segment with this head, and without contents.
     pub fn to_segment(&self) -> Segment {
         Segment {
@@ -74,8 +87,9 @@ pub(crate) struct End {
 }
 
 impl Archive {
-    /// Lets a recorder that has halted go on with the history that its source has now. The earlier
-    /// history then expires like everything else. Returns why the recorder had halted.
+    /// Lets a recorder that has halted go on with the history that its source had at the last poll. If
+    /// the source has yet another one by now, the recorder halts again. The earlier history expires
+    /// like everything else. Returns a description of both.
     ///
     /// # Errors
     ///
@@ -88,13 +102,14 @@ impl Archive {
             return Err(Error::Rejected(why.to_owned()));
         };
 
-        let reason = halt.reason.clone();
+        let accepted = head.halted_at().unwrap_or_default().describe();
+        let description = format!("a source at {accepted}, instead of {}", head.describe());
         if !halt.is_accepted {
             let halt = Some(Halt { is_accepted: true, ..halt });
             let next = Head { number: head.number + 1, halt, ..head };
             self.write_segment(next.number, seal(&next.to_segment())).await?;
         }
-        Ok(reason)
+        Ok(description)
     }
 
     pub(crate) async fn end(&self) -> Result<End, Error> {

@@ -40,6 +40,8 @@ pub struct VerifyReport {
     pub segments: u64,
     /// The last revision that can be restored from the newest intact snapshot.
     pub last_revision: Option<i64>,
+    /// The archive has all that the source had at this time, by the recorder's clock.
+    pub recorded_at: Timestamp,
     /// An [`Error::Broken`] for each damaged snapshot, and for the first broken segment after each
     /// snapshot. If there is none, why the latest writes cannot be restored.
     pub problems: Vec<Error>,
@@ -88,7 +90,8 @@ impl Archive {
         self.check_format().await?;
         let snapshots = self.snapshots().await?;
 
-        let mut report = VerifyReport::default();
+        let recorded_at = self.end().await?.head.unwrap_or_default().time;
+        let mut report = VerifyReport { recorded_at, ..VerifyReport::default() };
         report.problems.extend(snapshots.damaged.into_iter().map(|(_, why)| Error::broken(why)));
 
         let mut intact = Vec::new();

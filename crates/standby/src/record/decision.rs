@@ -21,27 +21,38 @@ pub(super) enum Start {
     /// Not at all: the source has another history, and the archive may be the last copy of the old
     /// one.
     Halt(String),
+    /// Not yet: the archive already says that, about this very history.
+    StayHalted,
 }
 
+/// `is_known_halt` says that the source still has the history at which the recorder has halted.
 /// `known_gap` is why the archive cannot be continued whatever the source shows, and `max_backlog` is
 /// how many revisions the source may be asked to send again.
 pub(super) fn start(
     head: Option<&Head>,
     source: &SourceHistory,
+    is_known_halt: bool,
     known_gap: Option<String>,
     max_backlog: u64,
 ) -> Start {
     let Some(head) = head else { return Start::First };
-    if let Some(difference) = source.difference(head) {
+    let last = head.revision;
+
+    // A restored source may overwrite the sampled keys, and then looks like one that has merely gone
+    // on. So only the recorded revision itself ends a halt.
+    let is_unproven = head.halt.is_some() && source.compact_revision > last;
+    let unproven = || format!("it had one before, and has now compacted revision {last}");
+    if let Some(difference) = source.difference(head).or_else(|| is_unproven.then(unproven)) {
         let reason = format!("the source has another history: {difference}");
-        let is_accepted = head.halt.as_ref().is_some_and(|halt| halt.is_accepted);
-        return if is_accepted { Start::NewHistory(reason) } else { Start::Halt(reason) };
+        return match head.halt.as_ref().filter(|_| is_known_halt) {
+            Some(halt) if halt.is_accepted => Start::NewHistory(reason),
+            Some(_) => Start::StayHalted,
+            None => Start::Halt(reason),
+        };
     }
 
-    let last = head.revision;
     let backlog = source.revision.abs_diff(last);
-    let before_halt = head.halt.as_ref().map(|halt| halt.gap.clone()).filter(|gap| !gap.is_empty());
-    if let Some(reason) = known_gap.or(before_halt) {
+    if let Some(reason) = known_gap {
         Start::AfterGap(reason)
     } else if source.compact_revision > last {
         Start::AfterGap(format!("the source has compacted the revisions after {last}"))

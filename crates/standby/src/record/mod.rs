@@ -178,9 +178,13 @@ impl<'a> Recorder<'a> {
     /// a wrong setting.
     async fn retry(&self, retries: &mut Retries<'_>, error: Error) -> Result<(), Error> {
         self.status_mut().errors += 1;
-        if let Some(advice) = error.advice().filter(|_| self.status().written_bytes == 0) {
-            return Err(Error::Rejected(format!("{error}. {advice}")));
-        }
+        let error = match error.advice() {
+            Some(advice) if self.status().written_bytes == 0 => {
+                return Err(Error::Rejected(format!("{error}. {advice}")));
+            }
+            Some(advice) => Error::Unavailable(format!("{error}. {advice}")),
+            None => error,
+        };
         if matches!(error, Error::Storage { .. }) {
             self.prune_due.notify_one();
         }

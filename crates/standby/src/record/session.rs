@@ -27,7 +27,7 @@ use super::polls::{Observation, Polls};
 use crate::archive::{End, Head, seal};
 use crate::cluster::{Connection, FIRST_KEY, call, random_id};
 use crate::error::{Error, RETRY_BACKOFF, Retries};
-use crate::history::{SourceHistory, advance, take_fingerprint};
+use crate::history::{self, SourceHistory, advance, take_fingerprint};
 use crate::time::Timestamp;
 
 /// A segment is closed after this time, or once it has this size.
@@ -76,15 +76,37 @@ impl Recorder<'_> {
         let users = connection.users_version().await?;
         let source = SourceHistory::read(&connection, last.as_ref()).await?;
 
-        let known_gap = gap.clone().or(damage);
+        let is_known_halt = match last.as_ref().and_then(Head::halted_at) {
+            Some(halted_at) => history::difference(&connection, &halted_at).await?.is_none(),
+            None => false,
+        };
+
+        let halt_gap = last.as_ref().and_then(|last| Some(last.halt.as_ref()?.gap.clone()));
+        let known_gap = gap.clone().or(damage).or(halt_gap.filter(|gap| !gap.is_empty()));
         let max_backlog = self.max_backlog(is_balsa);
-        let start = decision::start(last.as_ref(), &source, known_gap.clone(), max_backlog);
+        let start =
+            decision::start(last.as_ref(), &source, is_known_halt, known_gap.clone(), max_backlog);
         let last = last.unwrap_or_default();
         let history = last.generation.history;
         let next = match start {
             Start::Halt(reason) => {
-                let halt = Halt { reason, is_accepted: false, gap: known_gap.unwrap_or_default() };
-                return self.halt(last, halt).await.map(|()| None);
+                let halt = Halt {
+                    reason,
+                    is_accepted: false,
+                    gap: known_gap.unwrap_or_default(),
+                    source_cluster: source.cluster,
+                    revision: source.revision,
+                    fingerprint: Some(take_fingerprint(&connection, source.revision).await?),
+                };
+                self.halt(last, halt).await?;
+                return Ok(None);
+            }
+            Start::StayHalted => {
+                if !self.status().is_halted {
+                    self.report_halt(&last);
+                }
+                sleep(self.settings.poll_interval).await;
+                return Ok(None);
             }
             Start::Resume => None,
             Start::First => Some((1, String::new())),
@@ -125,27 +147,29 @@ impl Recorder<'_> {
 
     /// Marks the archive as halted, so that its readers learn of it, and waits for one poll.
     async fn halt(&self, last: Head, halt: Halt) -> Result<(), Error> {
-        let reason = halt.reason.clone();
-        if last.halt.is_none() {
-            if last.recorder != self.id {
-                (self.log)(&format!("{reason}. Checking that no other recorder is at work"));
-                self.check_abandoned(&last).await?;
-            }
-            let head =
-                Head { number: last.number + 1, recorder: self.id, halt: Some(halt), ..last };
-            self.store(&head, &seal(&head.to_segment())).await?;
+        if last.halt.is_none() && last.recorder != self.id {
+            (self.log)(&format!("{}. Checking that no other recorder is at work", halt.reason));
+            self.check_abandoned(&last).await?;
         }
 
-        if !std::mem::replace(&mut self.status_mut().is_halted, true) {
-            (self.log)(&format!(
-                "halted, because {reason}. Nothing is recorded, and nothing expires. If the source \
-                 has lost its data, restore it from this archive. To record it as it is now, run \
-                 `kvctl backup accept {}`",
-                self.archive.location()
-            ));
-        }
+        let head = Head { number: last.number + 1, recorder: self.id, halt: Some(halt), ..last };
+        self.store(&head, &seal(&head.to_segment())).await?;
+        self.report_halt(&head);
         sleep(self.settings.poll_interval).await;
         Ok(())
+    }
+
+    fn report_halt(&self, head: &Head) {
+        self.status_mut().is_halted = true;
+        (self.log)(&format!(
+            "halted, because {}. It is at {}, and the archive ends at {}. Nothing is recorded, and \
+             nothing expires. If the source has lost its data, restore it from this archive. To record \
+             it as it is now, run `kvctl backup accept {}`",
+            head.halt.clone().unwrap_or_default().reason,
+            head.halted_at().unwrap_or_default().describe(),
+            head.describe(),
+            self.archive.location()
+        ));
     }
 
     /// Fails if another recorder is still at work. This one would otherwise drive it out, although its

@@ -12,7 +12,7 @@ use super::decision::is_snapshot_due;
 use crate::archive::{Head, SnapshotHash};
 use crate::cluster::{Connection, SCAN_TIMEOUT, call_within, random_id};
 use crate::error::{Error, RETRY_BACKOFF, Retries};
-use crate::history::SourceHistory;
+use crate::history;
 use crate::time::Timestamp;
 
 /// The size of a part of a snapshot.
@@ -156,7 +156,7 @@ impl Recorder<'_> {
 }
 
 async fn check_history(connection: &Connection, head: &Head) -> Result<(), Error> {
-    match SourceHistory::read(connection, Some(head)).await?.difference(head) {
+    match history::difference(connection, head).await? {
         Some(why) => Err(Error::Unavailable(format!("the member has another history: {why}"))),
         None => Ok(()),
     }

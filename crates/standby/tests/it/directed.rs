@@ -3,7 +3,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use balsa_kv_statemachine::{GrantLeaseRequest, LeaseId, Operation};
+use balsa_kv_statemachine::auth::AuthChange;
+use balsa_kv_statemachine::{DeleteRangeRequest, GrantLeaseRequest, KeyRange, LeaseId, Operation};
 use balsa_standby::{Error, REVISION_BUMP, RestorePoint};
 use tokio::time::sleep;
 
@@ -52,6 +53,26 @@ fn an_empty_source_halts_the_recorder_until_the_operator_accepts_it() {
 }
 
 #[test]
+fn consent_holds_only_for_the_history_that_was_accepted() {
+    simulate(async {
+        let mut world = World::with_standby().await;
+        let backup = (world.source.lock().snapshot(), Default::default());
+        world.restore_source(&backup, REVISION_BUMP);
+        world.until("the halt", async || world.journal.has_logged("halted, because")).await;
+
+        world.recorder = None;
+        let accepted = world.archive().accept_history().await.unwrap();
+        assert!(accepted.contains("at revision 1000000021 with 20 keys"), "{accepted}");
+        world.wipe_source();
+        world.start_recorder();
+        sleep(MINUTE).await;
+        assert!(world.journal.has_logged("It is at revision 1 with 0 keys"));
+        let (report, _) = restore(&world.archive(), RestorePoint::Latest, None).await.unwrap();
+        assert_eq!(report.keys, 20);
+    });
+}
+
+#[test]
 fn a_halted_recorder_resumes_when_the_old_history_is_back() {
     simulate(async {
         let mut world = World::with_standby().await;
@@ -63,6 +84,46 @@ fn a_halted_recorder_resumes_when_the_old_history_is_back() {
         world.put("after");
         world.until_followed().await;
         assert_eq!(cut_over(&world).await.unwrap(), 22);
+    });
+}
+
+#[test]
+fn a_halt_outlasts_a_source_that_overwrites_and_compacts_the_difference() {
+    simulate(async {
+        let mut world = World::with_standby().await;
+        let backup = (world.source.lock().snapshot(), Default::default());
+        let update_all = |world: &World| (0..20).for_each(|key| world.put(&format!("key {key}")));
+        world.put("lost");
+        update_all(&world);
+        world.until_recorded().await;
+
+        world.restore_source(&backup, 0);
+        world.until("the halt", async || world.journal.has_logged("halted, because")).await;
+        (0..2).for_each(|_| update_all(&world));
+        world.compact();
+
+        sleep(MINUTE).await;
+        let (report, _) = restore(&world.archive(), RestorePoint::Latest, None).await.unwrap();
+        assert_eq!(report.keys, 21);
+    });
+}
+
+#[test]
+fn a_gap_is_recognized_although_the_first_keys_are_short_lived() {
+    simulate(async {
+        let mut world = World::new();
+        (0..10).for_each(|number| world.put(&format!("jobs/{number}")));
+        world.put("settings/colour");
+        world.start_recorder();
+        world.until_recorded().await;
+
+        world.recorder = None;
+        let jobs = DeleteRangeRequest { range: KeyRange::prefix("jobs/"), prev_kv: false };
+        world.write(&Operation::DeleteRange(jobs));
+        world.put("jobs/new");
+        world.compact();
+        world.start_recorder();
+        world.until_recorded().await;
     });
 }
 
@@ -143,6 +204,36 @@ fn a_repeated_cutover_finds_later_writes_in_the_archive() {
         world.source.lock().start();
         world.start_follower();
         assert_eq!(cut_over(&world).await.unwrap(), 22);
+    });
+}
+
+#[test]
+fn a_repeated_cutover_asks_a_member_that_has_no_leader() {
+    simulate(async {
+        let mut world = World::with_standby().await;
+        world.cut_over(async || Err("no".to_owned())).wait().await.unwrap_err();
+        world.recorder = None;
+        world.source.lock().fences.clear();
+        world.put("acknowledged");
+
+        world.source.lock().lacks_leader = true;
+        cut_over(&world).await.unwrap_err();
+        world.source.lock().kill();
+        cut_over(&world).await.unwrap_err();
+    });
+}
+
+#[test]
+fn a_repeated_cutover_finds_changed_users_in_the_archive() {
+    simulate(async {
+        let world = World::with_standby().await;
+        world.cut_over(async || Err("no".to_owned())).wait().await.unwrap_err();
+        let role = Operation::Auth(AuthChange::AddRole { role: "app".to_owned() });
+        world.source.lock().execute(&role).unwrap();
+        world.until("the change", async || world.journal.has_logged("roles have changed")).await;
+
+        world.source.lock().kill();
+        assert_fails(&cut_over(&world).await, "users or roles have changed");
     });
 }
 

@@ -60,6 +60,8 @@ pub struct State {
     pub fences: BTreeSet<u64>,
     /// Whether it lacks the call `AuthStatus`, like etcd 3.4.
     pub is_old: bool,
+    /// Whether it rejects the calls that ask for a leader.
+    pub lacks_leader: bool,
     /// How many TTLs were looked up while it was fenced.
     pub fenced_lookups: u64,
     is_balsa: bool,
@@ -88,6 +90,7 @@ impl Server {
             history: History::new(),
             fences: BTreeSet::new(),
             is_old: false,
+            lacks_leader: false,
             fenced_lookups: 0,
             is_balsa,
             connections: Some(JoinSet::new()),
@@ -126,6 +129,9 @@ impl Server {
         tokio::time::sleep(CALL_DELAY).await;
         let method = request.uri().path().rsplit('/').next().unwrap_or_default();
         let outcome = match message {
+            _ if self.lock().lacks_leader && request.headers().contains_key("hasleader") => {
+                Err(Status::unavailable("etcdserver: no leader"))
+            }
             Some(message) if self.lock().is_up() => self.call(method, message),
             _ => Err(Status::unavailable("the connection is broken")),
         };

@@ -33,9 +33,9 @@ pub async fn run(globals: &GlobalFlags, command: BackupCommand) -> Result<(), Fa
             )
         }
         BackupCommand::Accept(archive) => {
-            let reason = Archive::at(&archive.location)?.accept_history().await?;
+            let accepted = Archive::at(&archive.location)?.accept_history().await?;
             let text = format!(
-                "Accepted that {reason}\n\
+                "Accepted {accepted}\n\
                  The recorder goes on after its next poll. The earlier history will expire with the \
                  retention\n"
             );
@@ -128,9 +128,11 @@ async fn verify(archive: &Archive) -> Result<(), Failure> {
 
     let nothing = || Failure::new(ExitKind::Error, "the archive has no intact snapshot to restore");
     let text = format!(
-        "Intact snapshots: {}, segments: {}. The latest revision that can be restored is {}\n",
+        "Intact snapshots: {}, segments: {}. The source was recorded until {}\n\
+         The latest revision that can be restored is {}\n",
         report.snapshots,
         report.segments,
+        report.recorded_at,
         report.last_revision.ok_or_else(nothing)?
     );
     terminal::print(text.as_bytes())?;
