@@ -254,6 +254,7 @@ impl<S: RawStateMachine> ApplyWorker<S> {
     fn on_synced(&mut self, index: Index) -> Result<(), StorageError> {
         if self.applied.index > self.synced {
             self.machine.log_synced(index)?;
+            self.has_background_work = true;
         }
         self.synced = index;
         self.awaits_sync = false;

@@ -101,7 +101,8 @@ pub trait RawStateMachine: Send + 'static {
     fn flush(&mut self) -> Result<(), StorageError>;
 
     /// Does a small amount of background work while there are no entries to apply, and returns
-    /// whether more remains. It must return quickly and must not change the visible state. The
+    /// whether more can be done before the next entries or the next
+    /// [sync](RawStateMachine::log_synced). It must return quickly and must not change the visible state. The
     /// default does nothing.
     ///
     /// # Errors

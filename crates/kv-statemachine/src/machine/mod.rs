@@ -396,10 +396,10 @@ impl RawStateMachine for KvStateMachine {
 
     /// Continues removing compacted history.
     fn idle(&mut self) -> Result<bool, StorageError> {
-        if self.current.is_compaction_finished() {
+        if self.current.is_compaction_finished() || self.unsynced.is_filling() {
             return Ok(false);
         }
-        if !self.may_remove(self.current.compact_revision()) || self.unsynced.is_full() {
+        if !self.may_remove(self.current.compact_revision()) {
             return Ok(true);
         }
         // Commits reach the store in order.

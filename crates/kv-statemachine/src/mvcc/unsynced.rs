@@ -48,6 +48,11 @@ impl UnsyncedCommits {
         self.memory_bytes >= UNSYNCED_BYTES
     }
 
+    /// Whether background work should wait for the log, so that most of the memory is left to entries.
+    pub fn is_filling(&self) -> bool {
+        self.memory_bytes >= UNSYNCED_BYTES / 4
+    }
+
     /// Adds a commit that completes the entries up to `index`.
     pub fn push(&mut self, index: Index, batch: Vec<Mutation>) {
         let number = self.first_number + self.commits.len() as u64;

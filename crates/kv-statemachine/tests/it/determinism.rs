@@ -1,6 +1,6 @@
 //! Replicas that apply the same log are identical.
 
-use balsa_kv_statemachine::{KvView, LeaseId, Revision};
+use balsa_kv_statemachine::{CompactRequest, KvView, LeaseId, Operation, PutRequest, Revision};
 use balsa_raft_core::{Entry, EntryKind, Index, Random};
 use balsa_raft_storage::{RawStateMachine, StateStore};
 use bytes::Bytes;
@@ -133,6 +133,24 @@ fn entries_applied_ahead_of_the_log_are_visible_but_not_stored() {
         assert_eq!(slow.rows(), single.rows(), "seed {seed}");
     }
     assert!(declined > 0, "no entry was too large to be applied ahead");
+}
+
+#[test]
+fn removing_compacted_history_leaves_room_to_apply_entries_ahead() {
+    let put = || Operation::Put(PutRequest::new("key", ""));
+    let mut node = Node::new();
+    node.run_all((0..40_000).map(|_| put()));
+
+    let revision = Revision(node.view().revision());
+    node.apply_ahead(&[node.entry(Operation::Compact(CompactRequest { revision }))]);
+    node.finish_compaction();
+    assert!(!node.view().is_compaction_finished(), "the removal waits for the log");
+    assert_eq!(node.apply_ahead(&[node.entry(put())]).len(), 1);
+
+    while !node.view().is_compaction_finished() {
+        node.machine.log_synced(node.index()).unwrap();
+        node.finish_compaction();
+    }
 }
 
 /// With small commits, many of them end in the middle of an entry. A replica that starts from any
