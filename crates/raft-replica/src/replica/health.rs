@@ -159,8 +159,15 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         let mut leadership = self.workers.leadership();
         let mut calls = JoinSet::new();
         let mut due = Instant::now();
+        let mut causes = Vec::new();
         while !self.has_ended() {
             self.update_shortage();
+            let diagnosis = self.diagnosis();
+            if diagnosis.causes != causes {
+                log_diagnosis(&diagnosis);
+                causes = diagnosis.causes;
+            }
+
             // The next report makes up for one that has failed.
             while calls.try_join_next().is_some() {}
             for (member, call) in self.reports(due) {
@@ -303,6 +310,23 @@ impl Samples {
         sorted.sort();
         (sorted.len() == SAMPLES).then(|| sorted[SAMPLES * percent / 100])
     }
+}
+
+fn log_diagnosis(diagnosis: &Diagnosis) {
+    if diagnosis.causes.is_empty() {
+        tracing::info!("this member no longer seems sick");
+        return;
+    }
+
+    let ms = |delay: Option<Duration>| delay.map(|delay| delay.as_millis() as u64);
+    tracing::warn!(
+        causes = ?diagnosis.causes,
+        sync_ms = ms(diagnosis.sync_delay),
+        usual_sync_ms = ms(diagnosis.usual_sync_delay),
+        quorum_ms = ms(diagnosis.quorum_delay),
+        usual_quorum_ms = ms(diagnosis.usual_quorum_delay),
+        "this member is sick"
+    );
 }
 
 fn log_shortage(shortage: Option<&Shortage>) {
