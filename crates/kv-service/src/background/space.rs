@@ -17,6 +17,10 @@ use crate::client::{Client, Inner};
 const ALARM_TIMEOUT: Duration = Duration::from_secs(2);
 /// For how long the write buffers may exceed a quarter of the state's files.
 const MAX_SIZE_AGE: Duration = Duration::from_secs(10);
+
+/// During a flush, RocksDB blocks commits for one sync of its directory. So on a slow disk, the size
+/// may be outdated for the time of this many syncs, which keeps those stalls out of the p99.
+const SYNCS_PER_FLUSH: u32 = 1000;
 /// Write buffers count only beyond this size, in bytes. Even empty ones are not much smaller.
 const MIN_BUFFERED_BYTES: u64 = 32 << 10;
 /// When a defragmentation is repeated without another history compaction: after a failure, and
@@ -48,8 +52,9 @@ pub async fn keep_limits(client: Client) {
         }
 
         let may_exceed_quota = state_bytes < quota && quota - state_bytes <= buffered;
-        if (may_exceed_quota || size_current_at.elapsed() > MAX_SIZE_AGE)
-            && report.has_room_for_flush()
+        let sync_delay = inner.replica.diagnosis().sync_delay.unwrap_or_default();
+        let max_age = MAX_SIZE_AGE.max(sync_delay.saturating_mul(SYNCS_PER_FLUSH));
+        if (may_exceed_quota || size_current_at.elapsed() > max_age) && report.has_room_for_flush()
         {
             size_current_at = Instant::now();
             begin_flush(inner).await;
