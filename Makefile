@@ -211,7 +211,7 @@ fuzz: ## Fuzz each target for FUZZ_SECONDS (60), with cargo-fuzz and a nightly t
 	done
 
 bench: build $(addprefix $(TARGET_DIR)/etcd/,etcd benchmark kubebench) ## Compare balsa with etcd under real clients, and update docs/performance.md; needs a quiet machine, strace and 25 minutes for each of ROUNDS (3); LOADS=small runs one group
-	$(TARGET_DIR)/release/kvbench compare --balsa $(BALSA) --build "$(BUILD_NAME)" \
+	$(WITH_ROCKSDB) $(TARGET_DIR)/release/kvbench compare --balsa $(BALSA) --build "$(BUILD_NAME)" \
 		--etcd $(TARGET_DIR)/etcd/etcd --clients $(TARGET_DIR)/etcd \
 		--loads $(LOADS) --rounds $(ROUNDS) --scale $(SCALE) --report $(REPORT)
 
