@@ -9,7 +9,9 @@
 //! - The *recent* keys were changed last. A source that was restored has older versions of them.
 //!
 //! While the source can read the last recorded revision, all of this must be equal there. Once it has
-//! compacted that revision, its keys must be possible successors, and one must prove the descent.
+//! compacted that revision, its keys must be possible successors, and some must prove the descent.
+
+use std::collections::BTreeSet;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use balsa_proto::balsa::standby::v1::{Fingerprint, KeyChange, KeyVersion, RevisionChanges};
@@ -23,7 +25,7 @@ use crate::error::Error;
 use crate::restore::REVISION_BUMP;
 
 /// The number of anchors, and of recent keys.
-const SAMPLED_KEYS: usize = 8;
+pub(crate) const SAMPLED_KEYS: usize = 8;
 
 /// Longer keys are left out, since every segment repeats the sample.
 const MAX_KEY_BYTES: usize = 512;
@@ -88,7 +90,6 @@ impl SourceHistory {
             return Some(format!("its revision {recorded} has {count} keys, not {expected}"));
         }
 
-        let mut is_confirmed = self.key_count.is_some() || fingerprint.key_count == 0;
         for (sampled, found) in sample(fingerprint).zip(&self.keys) {
             let is_possible = match found {
                 None => self.key_count.is_none() || sampled.version == 0,
@@ -98,9 +99,30 @@ impl SourceHistory {
                 let key = sampled.key.escape_ascii();
                 return Some(format!("its key \"{key}\" contradicts revision {recorded}"));
             }
-            is_confirmed |= found.as_ref().is_some_and(|found| found.create_revision <= recorded);
         }
-        (!is_confirmed).then(|| format!("none of the keys sampled at revision {recorded} is left"))
+
+        let is_proven = self.key_count.is_some() || self.descends_from(fingerprint);
+        (!is_proven).then(|| format!("too few of the keys sampled at revision {recorded} are left"))
+    }
+
+    /// Whether keys that contradict nothing also prove the descent. One that is unchanged does. One that
+    /// was updated shares only its create revision, which may be chance in a small store.
+    fn descends_from(&self, fingerprint: &Fingerprint) -> bool {
+        let mut sampled_keys = BTreeSet::new();
+        let mut updated_keys = BTreeSet::new();
+        for (sampled, found) in sample(fingerprint).zip(&self.keys) {
+            if found.as_ref() == Some(sampled) {
+                return true;
+            }
+            if sampled.version > 0 {
+                sampled_keys.insert(&sampled.key);
+            }
+            if found.as_ref().is_some_and(|found| found.create_revision == sampled.create_revision)
+            {
+                updated_keys.insert(&sampled.key);
+            }
+        }
+        fingerprint.key_count == 0 || updated_keys.len() >= sampled_keys.len().clamp(1, 2)
     }
 }
 

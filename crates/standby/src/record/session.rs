@@ -27,7 +27,7 @@ use super::polls::{Observation, Polls};
 use crate::archive::{End, Head, seal};
 use crate::cluster::{Connection, FIRST_KEY, call, random_id};
 use crate::error::{Error, RETRY_BACKOFF, Retries};
-use crate::history::{self, SourceHistory, advance, take_fingerprint};
+use crate::history::{self, SAMPLED_KEYS, SourceHistory, advance, take_fingerprint};
 use crate::time::Timestamp;
 
 /// A segment is closed after this time, or once it has this size.
@@ -121,7 +121,10 @@ impl Recorder<'_> {
         let mut message = format!("resuming after revision {}", head.revision);
         if let Some((history, reason)) = next {
             head.generation = next_generation(&head, history, reason, source.cluster);
-            head.revision = source.revision;
+            // The watch then gives the fingerprint its recent keys. But one of those revisions may be
+            // the very reason for the gap.
+            let overlap = if gap.is_some() { 0 } else { SAMPLED_KEYS as i64 };
+            head.revision = source.compact_revision.max(source.revision - overlap);
             head.time = (self.clock)();
             head.fingerprint = Some(take_fingerprint(&connection, head.revision).await?);
             message = describe_start(&head);
