@@ -114,8 +114,5 @@ pub mod balsa {
 /// The gRPC metadata of a call that is meant for a standby, which sends other clients away.
 pub const STANDBY_METADATA: &str = "balsa-standby";
 
-/// A part of the reason with which Balsa cancels a watch whose next revision can never be sent.
-pub const REVISION_TOO_LARGE: &str = "the events of one revision exceed";
-
 /// The encoded `FileDescriptorSet` of all files, for gRPC reflection.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("generated/descriptors.bin");

@@ -46,7 +46,7 @@ pub enum Error {
     #[error(
         "{} what this member's memory limit allows: read the keys again with pagination or \
          RangeStream, and watch from there",
-        balsa_proto::REVISION_TOO_LARGE
+        balsa_kv_statemachine::watch::REVISION_TOO_LARGE
     )]
     EventsTooLarge,
     /// The node is at its limit of requests. Nothing was done; retry later.

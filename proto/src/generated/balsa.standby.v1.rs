@@ -621,7 +621,7 @@ pub struct KeyVersion {
     #[prost(int64, tag = "4")]
     pub version: i64,
     /// The first 8 bytes of the value's SHA-256.
-    #[prost(fixed64, tag = "5")]
+    #[prost(uint64, tag = "5")]
     pub value_hash: u64,
 }
 /// It differs after every change of users or roles.

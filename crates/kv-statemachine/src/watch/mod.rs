@@ -50,6 +50,9 @@ pub use hub::WatchHub;
 pub use queue::WatchCounts;
 pub use stream::WatchStream;
 
+/// A part of the reason with which a member cancels a watch whose next revision can never be sent.
+pub const REVISION_TOO_LARGE: &str = "the events of one revision exceed";
+
 /// Limits on how much a store's watches read and queue at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WatchConfig {

@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use balsa_proto::REVISION_TOO_LARGE;
+use balsa_kv_statemachine::watch::REVISION_TOO_LARGE;
 use balsa_proto::balsa::standby::v1::{
     Generation, Halt, KeyChange, LeaseGrant, LeaseList, RevisionChanges, Segment,
 };
