@@ -46,6 +46,8 @@ export class Console {
 
   /** Opens a member's console, or a link of `kvctl console`, and signs in if a user is given. */
   async open(url: string, user?: string) {
+    // The page of another member would go on polling that one until it is replaced.
+    if (this.origin !== new URL(url).origin) await this.page.goto("about:blank");
     this.origin = new URL(url).origin;
     this.expectsRejections ||= user !== undefined;
     await this.page.goto(url);
