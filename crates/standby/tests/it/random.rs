@@ -243,8 +243,10 @@ impl Run {
         let is_current = (time.0..time.0 + 2000).contains(&last.closed_ms) && last.halt.is_none();
         let is_before = |segment: &Segment| (time.0 - 1500..time.0).contains(&segment.closed_ms);
         let revision = self.world.revision();
-        let had_all =
-            self.segments().iter().any(|it| is_before(it) && it.last_revision == revision);
+        let had_all = self
+            .segments()
+            .iter()
+            .any(|segment| is_before(segment) && segment.last_revision == revision);
         if is_current && had_all {
             self.noted_times.push((time, revision));
         }
@@ -292,7 +294,7 @@ impl Run {
     }
 
     fn is_promoted(&self) -> bool {
-        self.world.standby.as_ref().is_some_and(|it| it.lock().view().standby().is_none())
+        self.world.standby.as_ref().is_some_and(|standby| standby.lock().view().standby().is_none())
     }
 
     async fn check_archive(&mut self) {

@@ -243,7 +243,7 @@ impl State {
     /// A snapshot file.
     pub fn snapshot(&self) -> Vec<u8> {
         let mut file = Vec::new();
-        Exporter::measure(self.view()).and_then(|it| it.write(&mut file)).expect("export");
+        Exporter::measure(self.view()).and_then(|export| export.write(&mut file)).expect("export");
         file.extend_from_slice(digest(&SHA256, &file).as_ref());
         file
     }
