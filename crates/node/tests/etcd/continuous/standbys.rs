@@ -144,11 +144,13 @@ async fn a_source_that_was_restored_with_a_bump_has_the_hash_of_its_standby() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_planted_divergence_stops_the_standby() {
     let source = Cluster::start_on(&etcd(), 1, &QUICK).await;
-    // These keep the key out of the fingerprint, by which the source would have another history.
-    for number in 0..10 {
+    // The others keep this key out of the fingerprint, by which the source would have another history.
+    for number in 0..20 {
         put(&source, &number.to_string(), "").await;
+        if number == 10 {
+            put(&source, "key", "the value of the source").await;
+        }
     }
-    put(&source, "key", "the value of the source").await;
     let mut pair = Pair::start(source, "").await;
     pair.verify();
 
