@@ -97,6 +97,7 @@ async fn a_follower_serves_its_clients_without_waiting_for_its_disk() {
 
     cluster.kill().expect("kill all nodes");
     lose_power(cluster.directory(), journals.path()).expect("simulate power loss");
+    (0..3).for_each(|node| cluster.add_flags(node, FAST_ELECTIONS));
     cluster.start_all().await;
     let found = cluster.connection(follower).range(get("49".into()), STEP_TIMEOUT).await;
     assert_eq!(found.expect("get").kvs.len(), 1);
