@@ -179,6 +179,9 @@ test("an edit survives the end of a session", async ({ ui, start }) => {
   await ui.go("/keys?prefix=team/a/");
   await ui.click("New key");
   await ui.dialog.getByLabel("Value").fill("draft");
+  // The page must not see the moment without authentication. Its requests now pass through this
+  // process, which is blocked during both commands.
+  await ui.page.route("**", (route) => route.continue());
   cluster.kvctl("auth", "disable");
   cluster.kvctl("auth", "enable");
   await expect(ui.dialog).toContainText("Your session has expired");
