@@ -67,7 +67,7 @@ pub trait RawStateMachine: Send + 'static {
     ///
     /// The machine may apply only the first entries, and pushes one item for each of those. The
     /// rest are passed again after the next sync. The default applies none, which suits a machine
-    /// that commits to a database of its own.
+    /// that commits to its own database.
     ///
     /// # Errors
     ///

@@ -1,5 +1,5 @@
 //! The decisions about sick members: whether there is a shortage, when the leader hands over, and
-//! what the operator is told.
+//! how a member is diagnosed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
