@@ -4,7 +4,8 @@
  *
  *   SYNC_DELAY_MS   every sync of a file takes this many milliseconds longer
  *   SYNC_JOURNAL    a directory: every write to a regular file, and the begin and the
- *                   end of every sync, is recorded there in a file of this process;
+ *                   end of every sync, is recorded there in a file of this process,
+ *                   whose name sorts after those of earlier processes;
  *                   crates/node/tests/process/durability/journal.rs reads it
  *   SYNC_HANG       a directory: syncs hang while it has a file with the process id as
  *                   its name
@@ -55,6 +56,7 @@ __attribute__((constructor)) static void begin(void)
     const char *failing = getenv("SYNC_FAIL");
     const char *dropping = getenv("SYNC_DROP");
     char path[PATH_MAX];
+    struct timespec now;
 
     delay_ms = delay ? strtol(delay, NULL, 10) : 0;
     if (hanging)
@@ -65,7 +67,9 @@ __attribute__((constructor)) static void begin(void)
         snprintf(drop_path, sizeof drop_path, "%s/%d", dropping, (int)getpid());
     if (!directory)
         return;
-    snprintf(path, sizeof path, "%s/%d", directory, (int)getpid());
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    snprintf(path, sizeof path, "%s/%020lld.%09ld-%d", directory, (long long)now.tv_sec,
+             now.tv_nsec, (int)getpid());
     journal = open(path, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
     if (journal < 0)
         abort();

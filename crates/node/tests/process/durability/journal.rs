@@ -9,7 +9,7 @@
 //! `sync_file_range` promises nothing, and does not count as a sync. Directory entries are never
 //! lost here; the simulated disk of `balsa_raft_storage` does that for the segments.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, OpenOptions};
 use std::io;
 use std::ops::Range;
@@ -52,19 +52,21 @@ pub struct Loss {
 /// Discards all unsynced data from the files under `data`, according to the journals in `journals`,
 /// and deletes the journals. The nodes must be stopped.
 pub fn lose_power(data: &Path, journals: &Path) -> io::Result<Loss> {
+    // A restarted node syncs what its previous process left unsynced, so the journals must be read
+    // in the order in which their processes started.
+    let paths = fs::read_dir(journals)?.map(|journal| Ok(journal?.path()));
+    let paths = paths.collect::<io::Result<BTreeSet<_>>>()?;
+
     let mut histories = BTreeMap::new();
     let mut syncs = BTreeMap::new();
-    for journal in fs::read_dir(journals)? {
-        let path = journal?.path();
+    for path in paths {
         read(&fs::read(&path)?, &mut histories, &mut syncs);
         fs::remove_file(path)?;
     }
     let mut loss = Loss::default();
     visit(data, &mut |path| {
         let facts = fs::metadata(path)?;
-        let born = facts.created()?.duration_since(UNIX_EPOCH).map_err(io::Error::other)?;
-        let born = u64::try_from(born.as_nanos()).map_err(io::Error::other)?;
-        let id = (facts.ino(), born);
+        let id = file_id(&facts)?;
         let Some(history) = histories.get(&id) else { return Ok(()) };
         let bytes = remove_unsynced(path, facts.len(), history)?;
         if holds_log(path) {
@@ -74,6 +76,11 @@ pub fn lose_power(data: &Path, journals: &Path) -> io::Result<Loss> {
         Ok(())
     })?;
     Ok(loss)
+}
+
+fn file_id(facts: &fs::Metadata) -> io::Result<FileId> {
+    let born = facts.created()?.duration_since(UNIX_EPOCH).map_err(io::Error::other)?;
+    Ok((facts.ino(), u64::try_from(born.as_nanos()).map_err(io::Error::other)?))
 }
 
 fn holds_log(path: &Path) -> bool {
@@ -187,6 +194,33 @@ mod tests {
         ]);
         assert_eq!(history.unsynced, [15..16, 3..5]);
         assert_eq!(history.durable_size, 15);
+    }
+
+    #[test]
+    fn a_later_process_syncs_what_an_earlier_one_wrote() {
+        let data = tempfile::tempdir().expect("create temp dir");
+        let journals = tempfile::tempdir().expect("create temp dir");
+
+        // Several files, since a directory may list any two journals in order by chance.
+        for number in 0..16 {
+            let path = data.path().join(number.to_string());
+            fs::write(&path, b"abcd").expect("write file");
+            let (inode, born) = file_id(&fs::metadata(&path).expect("stat")).expect("file id");
+            let record = |kind, offset, length| [kind, inode, born, offset, length];
+            let first = vec![record(WRITE, 0, 4)];
+            let second = vec![record(SYNC_BEGIN, 4, 1), record(SYNC_END, 4, 1)];
+            for (process, records) in [first, second].into_iter().enumerate() {
+                let bytes: Vec<_> =
+                    records.into_iter().flatten().flat_map(u64::to_ne_bytes).collect();
+                let journal = journals.path().join(format!("{process}-{number}"));
+                fs::write(journal, bytes).expect("write journal");
+            }
+        }
+
+        lose_power(data.path(), journals.path()).expect("simulate power loss");
+        for number in 0..16 {
+            assert_eq!(fs::read(data.path().join(number.to_string())).expect("read"), b"abcd");
+        }
     }
 
     #[test]
