@@ -166,8 +166,16 @@ impl Raft {
         }
 
         if term > self.hard_state.term && adopts_term(&body) {
+            let is_deposed = matches!(self.role, Role::Leader(_)) && self.transfer.is_none();
             self.report_if_deposed(from, fx);
             self.follow_term(term, fx);
+
+            // The sender may be a candidate that the followers reject because they hear from this
+            // leader. Then nobody leads until this node campaigns again. If there is a new leader,
+            // its first message resets the timer, and its followers reject the pre-vote.
+            if is_deposed {
+                self.pre_campaign_soon();
+            }
         }
         if proves_contact(&body) {
             self.note_contact(from);

@@ -92,11 +92,17 @@ impl Raft {
         self.reset_election_timer();
     }
 
-    /// Moves the next pre-vote up if the leader's process has exited. With pre-vote disabled the
-    /// deadline is unchanged: a campaign raises every other node's term, and needs time for their
-    /// disk writes and the round trip.
+    /// Moves the next pre-vote up if the leader's process has exited.
     pub(crate) fn retry_soon_if_leader_gone(&mut self) {
-        if self.election.gone_leader.is_some() && self.config.pre_vote {
+        if self.election.gone_leader.is_some() {
+            self.pre_campaign_soon();
+        }
+    }
+
+    /// Moves the next pre-vote up. With pre-vote disabled the deadline is unchanged: a campaign
+    /// raises every other node's term, and needs time for their disk writes and the round trip.
+    pub(crate) fn pre_campaign_soon(&mut self) {
+        if self.config.pre_vote {
             let span = RETRY_MAX - RETRY_MIN;
             let delay = RETRY_MIN + self.election.jitter.draw(self.hard_state.term, span);
             self.election.deadline = self.election.deadline.min(self.now.after(delay));

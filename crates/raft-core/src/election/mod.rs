@@ -265,6 +265,8 @@ impl Raft {
         let rejects = match &self.role {
             Role::Leader(_) => true,
             Role::Follower(follower) => match follower.leader {
+                // A leader that asks for votes has stepped down.
+                Some((leader, _)) if leader == from => false,
                 Some((leader, _)) => {
                     let deadline = follower.contact.after(self.config.election_timeout);
                     let is_healthy = self.election.gone_leader.is_none() && self.now < deadline;
