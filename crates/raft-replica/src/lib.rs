@@ -138,6 +138,7 @@ mod runtime;
 mod settings;
 pub mod space;
 mod start;
+pub mod telemetry;
 mod workers;
 
 #[cfg(feature = "testing")]

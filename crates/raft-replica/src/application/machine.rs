@@ -116,7 +116,7 @@ impl<S: StateMachine> Machine<S> {
             Ok((applier.applied_index(), applier.table_bytes()))
         })?;
 
-        self.metrics.applied(index, table_bytes);
+        self.metrics.reply_table_bytes.set(table_bytes as f64);
         lock(&self.shared.key_window).record(index, self.shared.environment.now());
         self.applied.send_if_modified(|last| std::mem::replace(last, index) != index);
         Ok(())
@@ -203,7 +203,6 @@ impl<S: StateMachine> RawStateMachine for Machine<S> {
 
 impl<S> Drop for Machine<S> {
     fn drop(&mut self) {
-        self.metrics.ended();
         self.shared.applier.write(|applier| *applier = None);
     }
 }

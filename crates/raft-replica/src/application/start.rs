@@ -120,8 +120,7 @@ impl<S: StateMachine> Builder<S> {
         checks::check_settings(&settings)?;
         complete_own_address(&mut settings);
         settings.listens_at_own_urls = true;
-        let metrics = Arc::new(Metrics::register(&settings.name, settings.observer));
-        settings.observer = Arc::clone(&metrics) as _;
+        let metrics = Arc::new(Metrics::register(&settings.name));
         let session = Session::new(settings.random()?, settings.reply_table_bytes);
         let lazy_state = Arc::new(LazyState::new(&settings, program.clone(), Box::new(open)));
         settings.initial_state = Some(Arc::clone(&lazy_state) as _);

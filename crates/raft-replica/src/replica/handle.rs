@@ -19,6 +19,7 @@ use crate::environment::{Executor, watch};
 use crate::membership::ChangePolicy;
 use crate::space::SpaceMonitor;
 use crate::start::LostTail;
+use crate::telemetry::StatusMetrics;
 use crate::workers::{CallError, Guard, Leadership, WorkerHandle};
 
 /// The maximum backoff before a retry while there is no leader.
@@ -61,6 +62,7 @@ pub struct ReplicaHandle<R> {
     pub(crate) readiness: Readiness,
     pub(crate) space: Arc<SpaceMonitor>,
     pub(crate) health: Arc<HealthMonitor>,
+    pub(crate) metrics: Arc<StatusMetrics>,
 }
 
 impl<R> fmt::Debug for ReplicaHandle<R> {

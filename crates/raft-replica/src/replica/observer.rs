@@ -1,4 +1,4 @@
-//! The observer of every node: it logs events and updates the transport's list of peers.
+//! The observer of every node: it logs and counts events, and updates the transport's list of peers.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,16 +18,19 @@ use crate::identity::record_dismissal;
 use crate::membership::{InitialMember, peers};
 use crate::settings::{SettingNames, Settings};
 use crate::space::SpaceMonitor;
+use crate::telemetry::{EventMetrics, Registry, StatusMetrics};
 use crate::workers::{Observer, Span, lock};
 
-/// Logs the replica's notices, updates the transport's peers, and forwards each notice to the
-/// user's observer.
+/// Logs and counts the replica's notices, updates the transport's peers, and forwards each notice to
+/// the user's observer.
 pub struct NodeObserver {
     link: Mutex<Link>,
     /// Member names, from the state at startup and from memberships.
     names: Mutex<BTreeMap<NodeId, String>>,
     space: Arc<SpaceMonitor>,
     pub(crate) health: Arc<HealthMonitor>,
+    event_metrics: EventMetrics,
+    pub(crate) status_metrics: Arc<StatusMetrics>,
     /// The user's observer.
     user_observer: Arc<dyn Observer>,
     setting_names: &'static SettingNames,
@@ -56,11 +59,14 @@ impl NodeObserver {
         settings: &Settings,
         space: Arc<SpaceMonitor>,
     ) -> NodeObserver {
+        let registry = Arc::new(Registry::new(&settings.name));
         NodeObserver {
             link: Mutex::new(Link::Awaited(None)),
             names: Mutex::new(names),
             space,
             health: Arc::new(HealthMonitor::new(settings.environment.now())),
+            event_metrics: EventMetrics::new(Arc::clone(&registry)),
+            status_metrics: Arc::new(StatusMetrics::new(registry)),
             user_observer: Arc::clone(&settings.observer),
             setting_names: settings.names,
             relocated: settings.relocated.clone(),
@@ -213,6 +219,7 @@ impl Observer for NodeObserver {
             }
             _ => {}
         }
+        self.event_metrics.notice(notice);
         self.user_observer.notice(notice);
     }
 
@@ -220,6 +227,7 @@ impl Observer for NodeObserver {
         if worker == Worker::Log {
             self.health.on_sync(took);
         }
+        self.event_metrics.worker_ran(worker, took);
         self.user_observer.worker_ran(worker, took);
     }
 
@@ -239,6 +247,7 @@ impl Observer for NodeObserver {
         }
 
         self.space.close();
+        self.status_metrics.ended();
         self.user_observer.ended(error);
     }
 

@@ -239,6 +239,7 @@ impl OpenedNode {
             readiness,
             space,
             health: Arc::clone(&observer.health),
+            metrics: Arc::clone(&observer.status_metrics),
             election_timeout: settings.election_timeout,
             lost_tail: self.lost_tail,
         });
@@ -266,6 +267,11 @@ impl OpenedNode {
         ));
         handle.update_shortage();
         handle.runtime.spawn(Arc::clone(&handle).monitor_space());
+        if !settings.environment.is_simulated() {
+            // The first sample is taken here, so that a thread-local recorder gets the handles too.
+            handle.sample_metrics();
+            handle.runtime.spawn(Arc::clone(&handle).sample_metrics_regularly());
+        }
 
         let node = Replica { workers: replica, handle, observer, runtime };
         node.track_readiness();

@@ -266,9 +266,12 @@ async fn metrics_reach_the_recorder_and_are_documented() {
     assert_eq!(value("raft_write_duplicates_total"), 1);
     until("the snapshot to be counted", async || value("raft_snapshots_taken_total") == 1).await;
     until("the node to be reported as the leader", async || value("raft_is_leader") != 0).await;
+    until("the applied index to be sampled", async || value("raft_applied_index") != 0).await;
+    assert_eq!(value("raft_leader_changes_total"), 1);
     node.stop().await.expect("stop the node");
     assert_eq!(value("raft_is_leader"), 0);
+    let docs = [include_str!("../../src/lib.rs"), include_str!("../../src/telemetry/mod.rs")];
     for name in values.0.lock().expect("lock").keys() {
-        assert!(include_str!("../../src/lib.rs").contains(&format!("`{name}`")), "{name}");
+        assert!(docs.concat().contains(&format!("`{name}`")), "{name}");
     }
 }

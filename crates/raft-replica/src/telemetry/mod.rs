@@ -1,0 +1,55 @@
+//! Raft's metrics, which every node records through the [`metrics`] facade.
+//!
+//! ```text
+//!   events of the workers ─────────┐              ┌──▶ the program's recorder, if there is one
+//!                                  ├─▶ Registry ──┤
+//!   the status, once per second ───┘              └──▶ Registry::gather, for a server's /metrics
+//! ```
+//!
+//! The facade has one recorder per process, which belongs to the program and cannot be read. So each
+//! node also keeps its own values, in a [`Registry`].
+//!
+//! Install the recorder before the node starts. Every metric has the label `member`, with the node's
+//! name. The label `peer` is a member's id in hexadecimal.
+//!
+//! | Metric | Meaning |
+//! |---|---|
+//! | `raft_has_leader`, `raft_is_leader`, `raft_is_learner`, `raft_ready`, `raft_term` | the node's status |
+//! | `raft_commit_index`, `raft_applied_index`, `raft_pending_requests` | its progress |
+//! | `raft_leader_changes_total`, `raft_leader_step_downs_total`, `raft_learner_promotions_total` | changes of roles |
+//! | `raft_read_index_rounds_total` | heartbeat rounds for linearizable reads |
+//! | `raft_log_write_duration_seconds`, `raft_apply_duration_seconds`, `raft_snapshot_duration_seconds` | time for one log write with its fsync; for one batch; for one snapshot |
+//! | `raft_worker_run_duration_seconds` | time for one run of each `worker` |
+//! | `raft_snapshots_taken_total`, `raft_snapshots_installed_total` | own and received snapshots |
+//! | `raft_snapshots_failed_total` | snapshots that could not be written; the log grows until one succeeds |
+//! | `raft_disk_failures_total` | all disk operations that failed and are retried |
+//! | `raft_member_sick`, `raft_member_delay_seconds` | the [diagnosis](crate::ReplicaHandle::diagnosis), by `cause` |
+//! | `raft_peer_known`, `raft_peer_connected`, `raft_peer_round_trip_seconds` | the members, by `peer` |
+//! | `raft_peer_sent_bytes_total`, `raft_peer_sent_frames_total`, `raft_peer_received_bytes_total`, `raft_peer_received_frames_total` | the traffic, by `peer` |
+//! | `raft_peer_dropped_frames_total`, `raft_peer_disconnects_total`, `raft_peer_dials_failed_total`, `raft_peer_streams_refused_total`, `raft_peer_messages_damaged_total` | network failures, by `peer` |
+//! | `raft_inputs_ignored_total`, `raft_peers_refused_total`, `raft_peer_connections_broken_total` | stale or invalid input |
+//!
+//! A [simulated](crate::environment) node records events, but samples its status only when asked.
+
+mod events;
+mod registry;
+mod status;
+
+pub(crate) use events::EventMetrics;
+pub use registry::{Family, Kind, Registry, Series, doubling};
+pub(crate) use status::StatusMetrics;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    pub(super) fn render(registry: &Registry) -> String {
+        registry.gather().iter().map(Family::to_string).collect()
+    }
+
+    #[track_caller]
+    pub(super) fn assert_line(registry: &Registry, line: &str) {
+        let text = render(registry);
+        assert!(text.lines().any(|found| found == line), "{line:?} is not in\n{text}");
+    }
+}

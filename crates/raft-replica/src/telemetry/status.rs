@@ -1,0 +1,194 @@
+//! The metrics that are sampled from the status of a node and of its transport.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use balsa_raft_core::{NodeId, RoleName};
+use balsa_raft_driver::diagnosis::{Cause, Diagnosis};
+use balsa_raft_net::PeerCounts;
+
+use super::Registry;
+use crate::replica::ReplicaHandle;
+use crate::workers::lock;
+
+/// How often the status is sampled while the leadership does not change.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The node's registry, and what one sample needs to know of the earlier ones.
+pub(crate) struct StatusMetrics {
+    registry: Arc<Registry>,
+    /// Locked for a whole sample, so that older values never replace newer ones.
+    history: Mutex<History>,
+}
+
+#[derive(Default)]
+struct History {
+    /// Every member ever seen, so that a removed one is reported as 0.
+    members: BTreeSet<NodeId>,
+    has_ended: bool,
+}
+
+impl StatusMetrics {
+    pub(crate) fn new(registry: Arc<Registry>) -> StatusMetrics {
+        StatusMetrics { registry, history: Mutex::default() }
+    }
+
+    /// A node that has ended must not be reported as a leader.
+    pub(crate) fn ended(&self) {
+        let mut history = lock(&self.history);
+        history.has_ended = true;
+        set_leadership(&self.registry, false, false);
+    }
+}
+
+impl<R: Send + 'static> ReplicaHandle<R> {
+    /// The registry with [Raft's metrics](crate::telemetry), to which an application may add its own.
+    pub fn metrics(&self) -> &Registry {
+        &self.metrics.registry
+    }
+
+    /// Samples the node's status now, so that [`Registry::gather`] returns current values.
+    pub fn sample_metrics(&self) {
+        let registry = self.metrics();
+        let mut history = lock(&self.metrics.history);
+        let status = self.status();
+        if !history.has_ended {
+            set_leadership(registry, status.leader.is_some(), status.role == RoleName::Leader);
+        }
+
+        let set = |name, help, value: u64| registry.gauge(name, help, &[]).set(value as f64);
+        let is_learner = status.role == RoleName::Learner;
+        set("raft_is_learner", "1 if this member is a learner.", is_learner.into());
+        let help = "1 once this member has caught up after its start, and serves clients.";
+        set("raft_ready", help, self.check_ready().is_ok().into());
+        set("raft_term", "The current term.", status.hard_state.term.0);
+        set("raft_commit_index", "The commit index.", status.commit.0);
+        set("raft_applied_index", "The applied index of this member.", status.applied.0);
+        set("raft_pending_requests", "Requests waiting for a response.", self.pending_calls());
+        set_diagnosis(registry, &self.diagnosis());
+
+        let members = status.membership.members;
+        history.members.extend(members.keys().chain([&self.member]));
+        for &peer in &history.members {
+            let labels = [("peer", format!("{peer:x}"))];
+            let set = |name, help, value| registry.gauge(name, help, &labels).set(u8::from(value));
+            let is_known = peer == self.member || members.contains_key(&peer);
+            set("raft_peer_known", "1 for each member.", is_known);
+            if peer != self.member {
+                let help = "1 for each member to which this member is connected.";
+                set("raft_peer_connected", help, is_known && self.welcome(peer).is_some());
+            }
+        }
+
+        let stats = self.peers.transport().stats();
+        let help = "Connections to the peer port that broke or carried no valid call.";
+        let broken = registry.counter("raft_peer_connections_broken_total", help, &[]);
+        broken.absolute(stats.connections_broken);
+        for (peer, counts) in &stats.peers {
+            set_peer_counts(registry, *peer, counts);
+        }
+    }
+
+    /// Keeps the recorder's values current, until the node has ended.
+    pub(crate) async fn sample_metrics_regularly(self: Arc<Self>) {
+        let mut leadership = self.leadership();
+        loop {
+            self.sample_metrics();
+            tokio::select! {
+                biased;
+                () = self.wait_until_ended() => return,
+                Ok(()) = leadership.changed() => {}
+                () = self.sleep(SAMPLE_INTERVAL) => {}
+            }
+        }
+    }
+}
+
+fn set_leadership(registry: &Registry, has_leader: bool, is_leader: bool) {
+    let set = |name, help, value| registry.gauge(name, help, &[]).set(u8::from(value));
+    set("raft_has_leader", "1 if the leader is known.", has_leader);
+    set("raft_is_leader", "1 if this member is the leader.", is_leader);
+}
+
+/// Sets the verdict on this member, and the delay that belongs to each cause.
+fn set_diagnosis(registry: &Registry, diagnosis: &Diagnosis) {
+    for (cause, name, delay) in [
+        (Cause::Space, "space", None),
+        (Cause::Disk, "disk", diagnosis.sync_delay),
+        (Cause::Cpu, "cpu", diagnosis.scheduling_delay),
+        (Cause::Network, "network", diagnosis.quorum_delay),
+    ] {
+        let labels = [("cause", name.to_owned())];
+        let help = "1 while this member lacks space, or its disk, CPU or network is much slower \
+                    than those of the others.";
+        let is_sick = diagnosis.causes.contains(&cause);
+        registry.gauge("raft_member_sick", help, &labels).set(u8::from(is_sick));
+
+        if cause != Cause::Space {
+            let help = "How long this member takes to sync its log (disk), to be scheduled (cpu) \
+                        and to hear from a majority (network); NaN if unknown.";
+            let seconds = delay.map_or(f64::NAN, |delay| delay.as_secs_f64());
+            registry.gauge("raft_member_delay_seconds", help, &labels).set(seconds);
+        }
+    }
+}
+
+fn set_peer_counts(registry: &Registry, peer: NodeId, counts: &PeerCounts) {
+    let labels = [("peer", format!("{peer:x}"))];
+    let count = |name, help, total| registry.counter(name, help, &labels).absolute(total);
+
+    count("raft_peer_sent_bytes_total", "Bytes sent to a member.", counts.bytes_sent);
+    count("raft_peer_sent_frames_total", "Frames sent to a member.", counts.frames_sent);
+    let help = "Frames for a member that were dropped.";
+    count("raft_peer_dropped_frames_total", help, counts.frames_dropped + counts.frames_too_large);
+    let help = "Connections to a member that broke.";
+    count("raft_peer_disconnects_total", help, counts.lanes_broken);
+    count("raft_peer_dials_failed_total", "Failed connection attempts.", counts.dials_failed);
+
+    let help = "Bytes received from a member.";
+    count("raft_peer_received_bytes_total", help, counts.bytes_received);
+    let help = "Frames received from a member.";
+    count("raft_peer_received_frames_total", help, counts.frames_received);
+    let help = "Streams from a member that were closed because of invalid data.";
+    count("raft_peer_streams_refused_total", help, counts.streams_rejected);
+    let help = "Messages from a member with a wrong checksum; 0 if the sender is unknown.";
+    count("raft_peer_messages_damaged_total", help, counts.messages_damaged);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::telemetry::tests::assert_line;
+
+    #[test]
+    fn each_cause_has_a_verdict_and_a_delay() {
+        let registry = Registry::default();
+        let diagnosis = Diagnosis {
+            causes: vec![Cause::Cpu],
+            quorum_delay: Some(Duration::from_millis(100)),
+            scheduling_delay: Some(Duration::from_millis(60)),
+            ..Diagnosis::default()
+        };
+        set_diagnosis(&registry, &diagnosis);
+        for line in [
+            "raft_member_sick{cause=\"cpu\"} 1",
+            "raft_member_sick{cause=\"network\"} 0",
+            "raft_member_delay_seconds{cause=\"cpu\"} 0.06",
+            "raft_member_delay_seconds{cause=\"network\"} 0.1",
+            "raft_member_delay_seconds{cause=\"disk\"} NaN",
+        ] {
+            assert_line(&registry, line);
+        }
+    }
+
+    #[test]
+    fn each_peer_has_its_counters() {
+        let registry = Registry::default();
+        let counts = PeerCounts { bytes_sent: 5, bytes_received: 6, ..PeerCounts::default() };
+        set_peer_counts(&registry, NodeId(0x2a), &counts);
+        set_peer_counts(&registry, NodeId(0x2a), &PeerCounts { bytes_sent: 9, ..counts });
+        assert_line(&registry, "raft_peer_sent_bytes_total{peer=\"2a\"} 9");
+        assert_line(&registry, "raft_peer_received_bytes_total{peer=\"2a\"} 6");
+    }
+}
