@@ -212,11 +212,13 @@ impl Server {
         let listeners = Listeners { clients: vec![socket.into()], ..Listeners::default() };
         let &ClientLimits { request_bytes, txn_ops, .. } = Backend::from(client.clone()).limits();
         let options = Options { request_bytes, txn_ops, ..Options::default() };
-        Server::start(listeners, client, Arc::new(Metrics::default()), &options)
+        let member = client.cluster().replica().metrics().member().unwrap_or_default();
+        let metrics = Arc::new(Metrics::new(member, MetricsLevel::Basic));
+        Server::start(listeners, client, metrics, &options)
     }
 
     /// Starts serving on the listeners. Pass the same `metrics` to the node builder's `observer`,
-    /// so that they also record the node's events.
+    /// so that the console shows the node's elections and syncs, and traces have Raft's spans.
     ///
     /// Until the node is [ready](Client::wait_until_ready), only probes, metrics and the console's
     /// files are served.
@@ -327,10 +329,11 @@ impl Server {
         server.spawn(recorder::start(client.clone(), Arc::clone(&metrics)));
 
         if let Some((collector, interval)) = options.pushed_metrics.clone() {
+            let client = client.clone();
             server.spawn(metrics::push_metrics(collector, interval, Arc::clone(&metrics), client));
         }
 
-        server.spawn(run_metrics_upkeep(metrics));
+        server.spawn(run_metrics_upkeep(metrics, client));
         Ok(server)
     }
 
@@ -403,11 +406,12 @@ async fn follow_node(client: Backend, ready: CancellationToken, health: HealthRe
     health.set_service_status("", ServingStatus::NotServing).await;
 }
 
-async fn run_metrics_upkeep(metrics: Arc<Metrics>) {
+async fn run_metrics_upkeep(metrics: Arc<Metrics>, client: Backend) {
     loop {
         tokio::time::sleep(METRICS_UPKEEP_INTERVAL).await;
         // This takes longer the more clients there are, so no connection must wait for it.
         let metrics = Arc::clone(&metrics);
-        let _ = tokio::task::spawn_blocking(move || metrics.upkeep()).await;
+        let client = client.clone();
+        let _ = tokio::task::spawn_blocking(move || metrics.upkeep(&client)).await;
     }
 }

@@ -12,7 +12,9 @@ use crate::background::corruption::CorruptionChecks;
 use crate::background::space::{defragment_when_short, keep_limits};
 use crate::background::{compact_automatically, publish};
 use crate::bump::PendingBump;
-use crate::client::{AuthSettings, Client, ClientLimits, ClientSettings, PublishedMembers};
+use crate::client::{
+    AuthSettings, Backend, Client, ClientLimits, ClientSettings, PublishedMembers,
+};
 use crate::memory::MemoryLimit;
 use crate::peer_service::PeerService;
 use crate::space::space_needs;
@@ -140,6 +142,9 @@ impl KvService {
         }
         runtime.spawn(keep_limits(client.clone()));
         runtime.spawn(defragment_when_short(client.clone()));
+        if !runtime.environment().is_simulated() {
+            runtime.spawn(Backend::from(client.clone()).sample_metrics_regularly());
+        }
 
         // The embedding program's requests must not delay the background jobs.
         let client = client.with_accounts(Arc::new(client.pools().accounts()), 1);

@@ -38,13 +38,13 @@ impl Node {
         self.0.client()
     }
 
-    /// Serves etcd's gRPC and HTTP API and the web console at `address`, without TLS, until the
-    /// returned server is shut down or dropped. Calls are served once the node is
+    /// Serves etcd's gRPC and HTTP API, `/metrics` and the web console at `address`, without TLS,
+    /// until the returned server is shut down or dropped. Calls are served once the node is
     /// [ready](Client::wait_until_ready).
     ///
     /// Clients that discover endpoints from the member list also need
-    /// [`NodeBuilder::client_urls`](crate::NodeBuilder::client_urls). For TLS, other options or
-    /// Raft's metrics at `/metrics`, use [`Server::start`](balsa_etcd_api::Server::start).
+    /// [`NodeBuilder::client_urls`](crate::NodeBuilder::client_urls). For TLS or other options, use
+    /// [`Server::start`](balsa_etcd_api::Server::start).
     ///
     /// # Errors
     ///

@@ -8,15 +8,16 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
+use balsa_raft_replica::telemetry::Registry;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, Request, Response};
 use http_body::{Body, Frame, SizeHint};
+use metrics::{Counter, Histogram};
 use prost::Message as _;
 use prost_types::{FileDescriptorSet, MethodDescriptorProto};
 use tonic::Code;
 use tower_service::Service;
 
-use super::registry::{Counter, Histogram, Registry};
 use super::{LatencyHistogram, Metrics};
 use crate::otlp::CallSpan;
 
@@ -338,7 +339,7 @@ mod tests {
 
     #[test]
     fn all_methods_of_etcd_are_known() {
-        let methods = MethodRegistry::new(&Registry::new(), false);
+        let methods = MethodRegistry::new(&Registry::default(), false);
         assert!(methods.get("/etcdserverpb.KV/Range").is_some());
         assert!(methods.get("/v3lockpb.Lock/Lock").is_some());
         assert!(methods.get("/etcdserverpb.KV/Nothing").is_none());
@@ -349,13 +350,13 @@ mod tests {
 
     #[test]
     fn calls_are_counted_by_code() {
-        let registry = Registry::new();
+        let registry = Registry::default();
         let methods = MethodRegistry::new(&registry, true);
         let range = methods.get("/etcdserverpb.KV/Range").expect("look up a known name");
         range.count_started();
         range.count_handled(Code::OutOfRange, Duration::from_millis(3));
         assert_eq!((methods.reads.read(), methods.writes.read()), (vec![(3071, 1)], vec![]));
-        let text = registry.render();
+        let text: String = registry.gather().iter().map(ToString::to_string).collect();
         let own = "grpc_method=\"Range\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"";
         for line in [
             format!("grpc_server_started_total{{{own}}} 1"),

@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use balsa_kv_service::server::Backend;
-
-use super::registry::{Gauge, Histogram, Registry, doubling};
+use balsa_raft_replica::telemetry::{Registry, doubling};
+use metrics::{Gauge, Histogram};
 
 /// A request of the KV service that reads or changes the state.
 #[derive(Clone, Copy, Debug)]
@@ -78,7 +78,7 @@ impl OperationMetrics {
         let durations = self.compactions.clone();
         let last = self.last_compaction.clone();
         client.observe_compactions(move |compaction| {
-            durations.observe(compaction.took.as_secs_f64() * 1000.0);
+            durations.record(compaction.took.as_secs_f64() * 1000.0);
             last.set(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() as f64);
         });
     }

@@ -1,6 +1,6 @@
 //! Pushes the metrics to a collector.
 //!
-//! They come from the same registry as `/metrics`, so both have the same names, labels and values.
+//! They come from the same registries as `/metrics`, so both have the same names, labels and values.
 //! A counter becomes a cumulative sum; gauges and histograms keep their type.
 
 use std::sync::Arc;
@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use balsa_kv_service::server::Backend;
 use balsa_proto::Channel;
+use balsa_raft_replica::telemetry::{Family, Kind, Series};
 use opentelemetry_proto::tonic::collector::metrics::v1::ExportMetricsServiceRequest;
 use opentelemetry_proto::tonic::collector::metrics::v1::metrics_service_client::MetricsServiceClient;
 use opentelemetry_proto::tonic::common::v1::{AnyValue, InstrumentationScope, KeyValue, any_value};
@@ -17,7 +18,6 @@ use opentelemetry_proto::tonic::metrics::v1::{
     ResourceMetrics, ScopeMetrics, Sum, number_data_point,
 };
 use opentelemetry_proto::tonic::resource::v1::Resource;
-use prometheus::proto::{Bucket, Metric as Series, MetricFamily, MetricType};
 use tokio::time::MissedTickBehavior;
 use tonic::{Request, Status};
 
@@ -46,7 +46,7 @@ pub async fn push_metrics(
         timer.tick().await;
         let Some(families) = gather(Arc::clone(&metrics), client.clone()).await else { continue };
         let period = Period { start, end: nanos(SystemTime::now()) };
-        let metrics = families.iter().filter_map(|family| convert(family, period)).collect();
+        let metrics = families.iter().map(|family| convert(family, period)).collect();
 
         let metrics = ScopeMetrics { scope: Some(scope.clone()), metrics, ..Default::default() };
         let resource = Some(resource.clone());
@@ -72,12 +72,8 @@ async fn export(
 }
 
 /// Reads the metrics off the threads of connections, since it may wait for the disk.
-async fn gather(metrics: Arc<Metrics>, client: Backend) -> Option<Vec<MetricFamily>> {
-    let gather = move || {
-        metrics.refresh(&client);
-        metrics.registry.gather()
-    };
-    tokio::task::spawn_blocking(gather).await.ok()
+async fn gather(metrics: Arc<Metrics>, client: Backend) -> Option<Vec<Family>> {
+    tokio::task::spawn_blocking(move || metrics.gather(&client)).await.ok()
 }
 
 /// When counting began, and when the values were read, in nanoseconds since the Unix epoch.
@@ -87,76 +83,64 @@ struct Period {
     end: u64,
 }
 
-/// Converts a metric with all its series. `None` for the types that the registry does not create.
-fn convert(family: &MetricFamily, period: Period) -> Option<Metric> {
+/// Converts a metric with all its series.
+fn convert(family: &Family, period: Period) -> Metric {
     let aggregation_temporality = AggregationTemporality::Cumulative.into();
-    let series = family.get_metric().iter();
+    let series = family.series.iter();
 
-    let data = match family.get_field_type() {
-        MetricType::COUNTER => Data::Sum(Sum {
-            data_points: series
-                .map(|series| number_point(series, series.get_counter().get_value(), period))
-                .collect(),
+    let data = match family.kind {
+        Kind::Counter => Data::Sum(Sum {
+            data_points: series.map(|series| number_point(series, period)).collect(),
             aggregation_temporality,
             is_monotonic: true,
         }),
-        MetricType::GAUGE => Data::Gauge(Gauge {
-            data_points: series
-                .map(|series| number_point(series, series.get_gauge().get_value(), period))
-                .collect(),
+        Kind::Gauge => Data::Gauge(Gauge {
+            data_points: series.map(|series| number_point(series, period)).collect(),
         }),
-        MetricType::HISTOGRAM => Data::Histogram(Histogram {
+        Kind::Histogram => Data::Histogram(Histogram {
             data_points: series.map(|series| histogram_point(series, period)).collect(),
             aggregation_temporality,
         }),
-        MetricType::SUMMARY | MetricType::UNTYPED => return None,
     };
 
-    Some(Metric {
-        name: family.name().to_owned(),
-        description: family.help().to_owned(),
+    Metric {
+        name: family.name.to_owned(),
+        description: family.help.to_owned(),
         data: Some(data),
         ..Metric::default()
-    })
+    }
 }
 
-fn number_point(series: &Series, value: f64, period: Period) -> NumberDataPoint {
+fn number_point(series: &Series, period: Period) -> NumberDataPoint {
     NumberDataPoint {
         attributes: attributes(series),
         start_time_unix_nano: period.start,
         time_unix_nano: period.end,
-        value: Some(number_data_point::Value::AsDouble(value)),
+        value: Some(number_data_point::Value::AsDouble(series.value)),
         ..NumberDataPoint::default()
     }
 }
 
 fn histogram_point(series: &Series, period: Period) -> HistogramDataPoint {
-    let histogram = series.get_histogram();
-    let buckets = histogram.get_bucket();
-    let count = histogram.get_sample_count();
-
-    // Prometheus buckets are cumulative, OTLP buckets are not. The last one has no bound.
-    let mut bucket_counts = Vec::new();
-    let mut below = 0;
-    for cumulative in buckets.iter().map(Bucket::cumulative_count).chain([count]) {
-        bucket_counts.push(cumulative.saturating_sub(below));
-        below = cumulative;
-    }
+    let (mut explicit_bounds, bucket_counts): (Vec<f64>, Vec<u64>) =
+        series.buckets.iter().copied().unzip();
+    // OTLP omits the infinite bound.
+    explicit_bounds.pop();
 
     HistogramDataPoint {
         attributes: attributes(series),
         start_time_unix_nano: period.start,
         time_unix_nano: period.end,
-        count,
-        sum: Some(histogram.get_sample_sum()),
+        count: bucket_counts.iter().sum(),
+        sum: Some(series.value),
         bucket_counts,
-        explicit_bounds: buckets.iter().map(Bucket::upper_bound).collect(),
+        explicit_bounds,
         ..HistogramDataPoint::default()
     }
 }
 
 fn attributes(series: &Series) -> Vec<KeyValue> {
-    series.get_label().iter().map(|label| attribute(label.name(), label.value())).collect()
+    series.labels.iter().map(|(name, value)| attribute(name, value)).collect()
 }
 
 fn attribute(key: &str, value: &str) -> KeyValue {
@@ -171,22 +155,23 @@ fn nanos(time: SystemTime) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use balsa_raft_replica::telemetry::Registry;
+
     use super::*;
-    use crate::metrics::Registry;
 
     #[test]
     fn each_kind_of_metric_is_converted() {
-        let registry = Registry::new();
+        let registry = Registry::default();
         let labels = |second: &str| [("a", "x\",y=\"z".to_owned()), ("b", second.to_owned())];
         registry.counter("calls_total", "Calls.", &labels("")).increment(7);
         registry.gauge("free_bytes", "Free space.", &[]).set(-1.5);
         let took = registry.seconds("took_seconds", "Durations.", &labels("1"));
-        [0.0005, 0.003, 0.004, 100.0].into_iter().for_each(|seconds| took.observe(seconds));
-        registry.seconds("took_seconds", "Durations.", &labels("2")).observe(0.5);
+        [0.0005, 0.003, 0.004, 100.0].into_iter().for_each(|seconds| took.record(seconds));
+        registry.seconds("took_seconds", "Durations.", &labels("2")).record(0.5);
 
         let period = Period { start: 10, end: 20 };
         let metrics: Vec<Metric> =
-            registry.gather().iter().filter_map(|family| convert(family, period)).collect();
+            registry.gather().iter().map(|family| convert(family, period)).collect();
         assert_eq!((&*metrics[1].name, &*metrics[1].description), ("free_bytes", "Free space."));
         let data: Vec<Data> = metrics.into_iter().filter_map(|metric| metric.data).collect();
         let [Data::Sum(calls), Data::Gauge(free), Data::Histogram(took)] = &data[..] else {

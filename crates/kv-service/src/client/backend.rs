@@ -79,11 +79,6 @@ impl Backend {
         others.map(|id| (id, self.inner.replica.welcome(id).is_some())).collect()
     }
 
-    /// How many connections to the peer port broke or made no valid call.
-    pub fn peer_connections_broken(&self) -> u64 {
-        self.inner.replica.peers.transport().stats().connections_broken
-    }
-
     /// Sets how this node encodes its status for other members. Only the first call has an effect.
     pub fn report_status(&self, encode: impl Fn(&Backend) -> Bytes + Send + Sync + 'static) {
         // An error means that it is set already.

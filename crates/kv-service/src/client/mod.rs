@@ -28,10 +28,12 @@ mod passwords;
 mod reads;
 mod renewals;
 mod standby;
+mod telemetry;
 mod tokens;
 mod versions;
 mod watch;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -299,6 +301,7 @@ impl Client {
             receive_timeline: OnceLock::new(),
             peer_pages: OnceLock::new(),
             read_indexes: reads::ReadIndexCounters::default(),
+            known_alarms: std::sync::Mutex::default(),
             runtime: node.runtime.handle(),
             read_threads: node.runtime.read_threads(),
             stopping: CancellationToken::new(),
@@ -373,6 +376,8 @@ pub(crate) struct Inner {
     /// Set by [`Backend::serve_peer_pages`].
     pub peer_pages: OnceLock<PeerPages>,
     read_indexes: reads::ReadIndexCounters,
+    /// All alarms that the metrics have ever reported.
+    known_alarms: std::sync::Mutex<BTreeSet<Alarm>>,
     /// The runtime for background tasks.
     pub runtime: Executor,
     /// The threads for slow reads.

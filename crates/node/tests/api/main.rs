@@ -10,6 +10,7 @@ mod grpc;
 mod http;
 mod leases;
 mod limits;
+mod metrics;
 mod range_stream;
 mod readiness;
 mod reads;

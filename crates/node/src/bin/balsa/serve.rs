@@ -179,7 +179,7 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
 
     let traces = settings.traces.as_ref().map(|(collector, rate)| Traces::start(collector, *rate));
 
-    let metrics = Metrics::new(settings.metrics_level)
+    let metrics = Metrics::new(&settings.name, settings.metrics_level)
         .with_traces(traces.clone())
         .with_lost_log_lines(log::lost_lines)
         .with_tls("client", client_tls.as_ref())
