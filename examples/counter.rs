@@ -2,22 +2,24 @@
 //!
 //! `cargo run -p balsa-examples --bin counter`
 
-use balsa_raft_replica::{Replicated, ReplicatedNode};
+use balsa_raft::{Replicated, ReplicatedNode};
 use serde::{Deserialize, Serialize};
 
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Counter {
     total: u64,
 }
 
-#[derive(Serialize, Deserialize)]
-struct Add(u32);
+#[derive(PartialEq, Serialize, Deserialize)]
+enum Command {
+    Add(u32),
+}
 
 impl Replicated for Counter {
-    type Command = Add;
+    type Command = Command;
     type Reply = u64;
 
-    fn apply(&mut self, Add(amount): Add) -> u64 {
+    fn apply(&mut self, Command::Add(amount): Command) -> u64 {
         self.total += u64::from(amount);
         self.total
     }
@@ -31,9 +33,9 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let node = ReplicatedNode::<Counter>::builder().name(name).initial_members(members);
         nodes.push(node.data_dir(format!("counter-data/{name}")).start().await?);
     }
-    println!("written on a: {}", nodes[0].write(Add(5)).await?);
+    println!("written on a: {}", nodes[0].write(Command::Add(5)).await?);
     println!("read on b: {}", nodes[1].read(|counter| counter.total).await?);
     nodes.remove(0).stop().await?;
-    println!("written without a: {}", nodes[0].write(Add(1)).await?);
+    println!("written without a: {}", nodes[0].write(Command::Add(1)).await?);
     Ok(())
 }

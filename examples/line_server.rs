@@ -1,6 +1,6 @@
 //! The client port of the examples: one request and one response per line, as with `nc`.
 
-use balsa_raft_replica::{BoxError, ReplicatedNode, StateMachine};
+use balsa_raft::{BoxError, ReplicatedNode, StateMachine};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 

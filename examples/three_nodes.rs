@@ -52,10 +52,12 @@ async fn start(
     addresses: &[SocketAddr],
     directory: &Path,
 ) -> Result<Node, Box<dyn Error>> {
-    let mut builder =
-        Node::builder().name(name).data_dir(directory.join(name)).listen_peer(address);
+    let mut builder = Node::builder()
+        .name(name)
+        .data_dir(directory.join(name))
+        .network(|network| network.listen(address));
     for (initial_member, address) in NAMES.into_iter().zip(addresses) {
-        builder = builder.initial_member(initial_member, [format!("http://{address}")]);
+        builder = builder.initial_members([(initial_member, format!("http://{address}"))]);
     }
     Ok(builder.start().await?)
 }

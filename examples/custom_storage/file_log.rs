@@ -11,7 +11,7 @@
 //! ```
 //! use std::sync::Arc;
 //!
-//! let builder = balsa_node::Node::builder().log_store(Arc::new(custom_storage::FileLogFactory));
+//! let builder = balsa_node::Node::builder().storage(|storage| storage.log_store = Some(Arc::new(custom_storage::FileLogFactory)));
 //! ```
 
 use std::io;

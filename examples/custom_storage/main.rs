@@ -8,7 +8,7 @@ use std::error::Error;
 use std::path::Path;
 use std::sync::Arc;
 
-use balsa_raft_replica::{Builder, Replica};
+use balsa_raft_replica::{Replica, Settings};
 use custom_storage::counters::{FORMAT, Reply, add};
 use custom_storage::{Counters, CountersReader, FileLogFactory};
 
@@ -33,8 +33,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
 /// Starts a cluster of one node. With the builder's other settings, it could have peers.
 async fn start(directory: &Path) -> Result<(Replica<Reply>, CountersReader), Box<dyn Error>> {
-    let builder = Builder::new().data_dir(directory).log_store(Arc::new(FileLogFactory));
-    let opened = builder.open().await?;
+    let mut settings = Settings::new(directory);
+    settings.storage.log_store = Some(Arc::new(FileLogFactory));
+    let opened = settings.open().await?;
 
     let machine = Counters::open(opened.settings.data_dir.state_files()?, opened.bootstrap())?;
     let reader = machine.reader();

@@ -20,7 +20,7 @@ mod replication;
 
 use std::time::Duration;
 
-use balsa_raft_replica::{BoxError, ReplicatedNode};
+use balsa_raft::{BoxError, ReplicatedNode};
 use queue::{Command, Queue};
 
 #[tokio::main]

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Queue {
-    last_id: u64,
+    pub last_id: u64,
     pub waiting: BTreeMap<u64, String>,
     /// The jobs that workers have taken, each with its remaining ticks.
     pub taken: BTreeMap<u64, (String, u32)>,
@@ -16,7 +16,7 @@ pub struct Queue {
     pub cancelled: u64,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(PartialEq, Serialize, Deserialize)]
 pub enum Command {
     Push(String),
     /// Takes a job for this many ticks, after which another worker gets it.

@@ -1,6 +1,6 @@
 //! All the code that replicates the queue: its state machine, and the start of a node.
 
-use balsa_raft_replica::{Replicated, ReplicatedNode, StartError};
+use balsa_raft::{Replicated, ReplicatedNode, StartError};
 
 use super::queue::{Command, Job, Queue};
 
@@ -29,5 +29,9 @@ pub async fn start(
     max_version: u32,
 ) -> Result<ReplicatedNode<Queue>, StartError> {
     let node = ReplicatedNode::builder().name(name).data_dir(format!("{name}.queue"));
-    node.address(address).join(join).max_format_version(max_version).start().await
+    node.address(address)
+        .join(join)
+        .cluster(|cluster| cluster.max_format_version = max_version)
+        .start()
+        .await
 }

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
-use balsa_raft_replica::{Batch, BoxError, ReplicatedNode, Row, SnapshotWriter, StateMachine};
+use balsa_raft::{Batch, BoxError, ReplicatedNode, Row, SnapshotWriter, StateMachine};
 use rusqlite::ErrorCode::{ConstraintViolation, TooBig, TypeMismatch, Unknown};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, MAIN_DB, OpenFlags};
@@ -184,7 +184,7 @@ async fn main() -> Result<(), BoxError> {
         .join(join)
         .request_timeout(Duration::from_secs(60));
     if let Some(backup) = restore {
-        builder = builder.initial_members([(name, peer_address)]).restore(backup);
+        builder = builder.initial_members([(name, peer_address)]).restore_from(backup);
     }
     let open = move |directory: &Path| {
         if let Some(source) = import {

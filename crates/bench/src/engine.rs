@@ -2,15 +2,16 @@
 //! commands of 16 bytes. Each client is a task on the leader with one write in flight.
 
 use std::error::Error;
+use std::marker::PhantomData;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use balsa_raft::raft_core::SnapshotMeta;
+use balsa_raft::raft_storage::memory::{MemoryLog, MemoryLogDisk};
+use balsa_raft::raft_storage::{LogDirectory, LogFactory, LogStore, StorageError};
+use balsa_raft::{Codec, MessagePack, Postcard, Replicated, ReplicatedNode};
 use balsa_raft_net::local::LocalNetwork;
-use balsa_raft_replica::raft_core::SnapshotMeta;
-use balsa_raft_replica::raft_storage::memory::{MemoryLog, MemoryLogDisk};
-use balsa_raft_replica::raft_storage::{LogDirectory, LogFactory, LogStore, StorageError};
-use balsa_raft_replica::{Replicated, ReplicatedNode};
 use balsa_testkit::ports;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -24,17 +25,37 @@ pub enum Mode {
     Durable,
 }
 
-/// The number of applied commands.
-#[derive(Clone, Default, Serialize, Deserialize)]
-struct Count(u64);
+/// The encoding of the commands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Encoding {
+    /// MessagePack, the default of a state machine
+    Messagepack,
+    /// Postcard
+    Postcard,
+}
 
-impl Replicated for Count {
+/// The number of applied commands, which are encoded with `C`.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(bound = "")]
+struct Count<C>(u64, PhantomData<C>);
+
+impl<C> PartialEq for Count<C> {
+    fn eq(&self, other: &Count<C>) -> bool {
+        self.0 == other.0
+    }
+}
+
+impl<C: Codec + Clone + Default + Send + Sync + 'static> Replicated for Count<C> {
     type Command = [u8; 16];
     type Reply = u64;
 
     fn apply(&mut self, _command: [u8; 16]) -> u64 {
         self.0 += 1;
         self.0
+    }
+
+    fn codec() -> impl Codec {
+        C::default()
     }
 }
 
@@ -66,6 +87,19 @@ impl LogFactory for MemoryLogFactory {
 /// If a node or a write fails, or a replica has not applied exactly the acknowledged writes.
 pub async fn run(
     mode: Mode,
+    encoding: Encoding,
+    clients: u32,
+    waiters: u32,
+    duration: Duration,
+) -> Result<f64, Box<dyn Error>> {
+    match encoding {
+        Encoding::Messagepack => run_with::<MessagePack>(mode, clients, waiters, duration).await,
+        Encoding::Postcard => run_with::<Postcard>(mode, clients, waiters, duration).await,
+    }
+}
+
+async fn run_with<C: Codec + Clone + Default + Send + Sync + 'static>(
+    mode: Mode,
     clients: u32,
     waiters: u32,
     duration: Duration,
@@ -76,19 +110,20 @@ pub async fn run(
     let mut nodes = Vec::new();
 
     for (name, address) in &members {
-        let node = ReplicatedNode::<Count>::builder().name(*name).initial_members(members.clone());
+        let node =
+            ReplicatedNode::<Count<C>>::builder().name(*name).initial_members(members.clone());
         let node = match mode {
             Mode::Durable => node.data_dir(directory.path().join(name)),
             Mode::Memory => node
                 .in_memory()
-                .log_store(Arc::new(MemoryLogFactory::default()))
-                .transport(network.transport(address)),
+                .storage(|storage| storage.log_store = Some(Arc::new(MemoryLogFactory::default())))
+                .network(|config| config.transport = Some(network.transport(address))),
         };
         nodes.push(node.start().await?);
     }
 
     nodes[0].read(|_| ()).await?;
-    let is_leader = |node: &&ReplicatedNode<Count>| Some(node.id()) == nodes[0].leader();
+    let is_leader = |node: &&ReplicatedNode<Count<C>>| Some(node.id()) == nodes[0].leader();
     let leader = nodes.iter().find(is_leader).ok_or("the cluster has lost its leader")?;
 
     let mut idle = JoinSet::new();
@@ -111,7 +146,7 @@ pub async fn run(
                 leader.write([7; 16]).await?;
                 writes += 1;
             }
-            Ok::<_, balsa_raft_replica::ReplicationError>(writes)
+            Ok::<_, balsa_raft::ReplicationError>(writes)
         });
     }
 

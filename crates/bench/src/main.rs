@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use balsa_bench::compare::{self, Comparison, Selection};
-use balsa_bench::engine::{self, Mode};
+use balsa_bench::engine::{self, Encoding, Mode};
 use balsa_bench::load::{self, Limit, LoadError, Measurement, Operation, Order, Plan};
 use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum};
 use tokio::runtime::{Builder, Runtime};
@@ -126,6 +126,9 @@ struct EngineArgs {
     /// How the nodes store and exchange entries
     #[arg(long, value_enum, value_delimiter = ',', default_value = "memory,durable")]
     modes: Vec<Mode>,
+    /// The encoding of the commands
+    #[arg(long, value_enum, default_value = "messagepack")]
+    encoding: Encoding,
     /// The numbers of concurrent clients, each with one write in flight
     #[arg(long, value_delimiter = ',', default_value = "1,64,256,4096")]
     clients: Vec<u32>,
@@ -207,8 +210,8 @@ impl EngineArgs {
         let mut table = "| mode | clients | writes/s |\n|---|---|---|".to_owned();
         for &mode in &self.modes {
             for &clients in &self.clients {
-                let rate =
-                    runtime.block_on(engine::run(mode, clients, self.waiters, self.duration))?;
+                let run = engine::run(mode, self.encoding, clients, self.waiters, self.duration);
+                let rate = runtime.block_on(run)?;
                 table += &format!("\n| {mode:?} | {clients} | {rate:.0} |").to_lowercase();
             }
         }

@@ -19,7 +19,7 @@
 //! # #[tokio::main]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let directory = tempfile::tempdir()?;
-//! # let opened = balsa_raft_replica::Builder::new().data_dir(directory.path()).open().await?;
+//! # let opened = balsa_raft_replica::Settings::new(directory.path()).open().await?;
 //! # let store = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES)?;
 //! # let store = std::sync::Arc::new(store);
 //! # let machine = KvStateMachine::open(store.clone(), opened.bootstrap())?;

@@ -48,7 +48,7 @@ impl PendingBump {
         let data_dir = opened.settings.data_dir.clone();
         let step = match read_step(&data_dir)? {
             None | Some(BumpStep::By(_)) if amount > 0 && opened.will_force_new_cluster() => {
-                if settings.max_format_version < FORMAT_WITH_BUMP {
+                if settings.cluster.max_format_version < FORMAT_WITH_BUMP {
                     let why = Error::NeedsUpgrade { format_version: FORMAT_WITH_BUMP };
                     return Err(failed(why));
                 }

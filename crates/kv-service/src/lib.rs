@@ -14,14 +14,14 @@
 //! use std::time::Duration;
 //!
 //! use balsa_kv_service::kv_statemachine::{KvStateMachine, PutRequest};
-//! use balsa_kv_service::raft_replica::Builder;
+//! use balsa_kv_service::raft_replica::Settings;
 //! use balsa_kv_service::raft_storage::memory::{MemoryDisk, MemoryState};
 //! use balsa_kv_service::{KvService, KvSettings};
 //!
 //! # #[tokio::main]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let directory = tempfile::tempdir()?;
-//! let opened = Builder::new().data_dir(directory.path()).open().await?;
+//! let opened = Settings::new(directory.path()).open().await?;
 //! let store = Arc::new(MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES)?);
 //! let machine = KvStateMachine::open(store.clone(), opened.bootstrap())?;
 //! let service = KvService::start(opened, machine, store, KvSettings::default()).await?;

@@ -81,12 +81,12 @@ impl KvService {
         } = settings;
         let bump = PendingBump::prepare(&opened, revision_bump)?;
 
-        let environment = opened.settings.environment.clone();
+        let environment = opened.settings.runtime.environment.clone();
         let start = environment.now();
         machine.set_clock(move || environment.now() - start);
 
         let name = opened.settings.name.clone();
-        let election_timeout = opened.settings.election_timeout;
+        let election_timeout = opened.settings.raft.election_timeout;
         let reader = machine.reader();
 
         opened.measure_state_with({
@@ -266,11 +266,10 @@ pub(crate) mod tests {
         let directory = tempfile::tempdir().expect("create a temp dir");
         // A busy machine must neither make the leader step down nor make a request time out.
         let timeout = std::time::Duration::from_secs(50);
-        let builder = balsa_raft_replica::Builder::new()
-            .data_dir(directory.path())
-            .election_timeout(timeout)
-            .request_timeout(timeout);
-        let opened = builder.open().await.expect("open the log");
+        let mut settings = balsa_raft_replica::Settings::new(directory.path());
+        settings.raft.election_timeout = timeout;
+        settings.request_timeout = timeout;
+        let opened = settings.open().await.expect("open the log");
 
         let store = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES);
         let store: Arc<dyn StateStore> = Arc::new(store.expect("open the store"));

@@ -31,8 +31,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let node = Node::builder()
         .data_dir(directory.path())
         .state_in_memory()
-        .heartbeat_interval(HEARTBEAT_INTERVAL)
-        .election_timeout(2 * HEARTBEAT_INTERVAL)
+        .raft(|raft| raft.heartbeat_interval = HEARTBEAT_INTERVAL)
+        .raft(|raft| raft.election_timeout = 2 * HEARTBEAT_INTERVAL)
         .start()
         .await?;
     let client = node.client();

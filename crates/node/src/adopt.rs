@@ -52,7 +52,7 @@ impl NodeBuilder {
         &self,
         wal_dir: Option<&Path>,
     ) -> Result<Option<RestoreReport>, RestoreError> {
-        let data_dir = &self.replica.settings().data_dir;
+        let data_dir = &self.settings.data_dir;
         let Some(root) = data_dir.path() else { return Ok(None) };
         let Some(name) = database_to_adopt(data_dir)? else { return Ok(None) };
 
@@ -72,7 +72,7 @@ impl NodeBuilder {
             ))
         })?;
 
-        let restore = Restore::convert(self.replica.settings())?;
+        let restore = Restore::convert(&self.settings)?;
         tracing::info!(from = %path.display(), "adopting etcd's data");
         let role = ClusterRole::Primary { revision_bump: 0 };
         let imported = self.import(&restore, owner, &path, &database, role)?;

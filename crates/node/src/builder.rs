@@ -1,10 +1,8 @@
 //! Configures a node, and wires its parts together.
 
 use std::fmt::{self, Display};
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use balsa_kv_service::{
     AuthSettings, ClientLimits, CorruptionChecks, InconsistencyError, KvService, KvSettings,
@@ -12,20 +10,14 @@ use balsa_kv_service::{
 };
 use balsa_kv_statemachine::KvStateMachine;
 use balsa_kv_statemachine::background::AutoCompaction;
-use balsa_raft_core::Limits;
-use balsa_raft_driver::DriverLimits;
-use balsa_raft_net::listener::Encryption;
-use balsa_raft_net::socket::{ListenAddress, PortSharing};
-use balsa_raft_net::tls::Tls;
-use balsa_raft_net::{Application, Epoch, Transport};
+use balsa_raft_net::Application;
+use balsa_raft_replica::config::{
+    ClusterConfig, InitialMember, NetworkConfig, RaftConfig, RuntimeConfig, StorageConfig,
+};
 use balsa_raft_replica::directory::{DataDir, Owner, Work};
-use balsa_raft_replica::environment::Environment;
-use balsa_raft_replica::membership::ChangePolicy;
-use balsa_raft_replica::space::DiskReserve;
-use balsa_raft_replica::{Builder, ConfigError, Observer, StartError, StartMode, Threads};
+use balsa_raft_replica::{ConfigError, Settings, StartError};
 use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
-use balsa_raft_storage::{LogFactory, RawStateMachine, SnapshotStore, StateStore, StorageError};
-use tokio_util::sync::CancellationToken;
+use balsa_raft_storage::{RawStateMachine, StateStore, StorageError};
 
 use crate::etcd_files;
 use crate::node::Node;
@@ -41,10 +33,10 @@ pub(crate) const APPLICATION_WITHOUT_ROCKSDB: &str = "balsa-kv-without-rocksdb";
 /// Configures a [`Node`]. Every setting has etcd's default: a single node `default` of the cluster
 /// `etcd-cluster`. The stores, the transport and the observer can be replaced.
 ///
-/// This wraps the generic [`Builder`], which works for any state machine. Each flag of the `balsa`
-/// binary that configures the node has a method here.
+/// Each flag of the `balsa` binary that configures the node has a method here, or a field in one of
+/// the structs of [`config`](crate::config).
 pub struct NodeBuilder {
-    pub(crate) replica: Builder,
+    pub(crate) settings: Settings,
     pub(crate) kv: KvSettings,
     etcd_data_dir: Option<DataDir>,
     pub(crate) in_memory: bool,
@@ -56,8 +48,8 @@ pub struct NodeBuilder {
 impl fmt::Debug for NodeBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("NodeBuilder")
-            .field("name", &self.replica.settings().name)
-            .field("data_dir", &self.replica.settings().data_dir.display().to_string())
+            .field("name", &self.settings.name)
+            .field("data_dir", &self.settings.data_dir.display().to_string())
             .field("kv", &self.kv)
             .finish_non_exhaustive()
     }
@@ -176,14 +168,17 @@ impl Node {
 impl Default for NodeBuilder {
     fn default() -> NodeBuilder {
         let names = &NodeSettingNames::LIBRARY;
-        let replica = if cfg!(feature = "rocksdb") {
-            Builder::new().application(APPLICATION).former_application(APPLICATION_WITHOUT_ROCKSDB)
+        let mut settings = Settings::default();
+        settings.names = &names.replica;
+        if cfg!(feature = "rocksdb") {
+            settings.application = Application::new(APPLICATION);
+            settings.former_application = Some(Application::new(APPLICATION_WITHOUT_ROCKSDB));
         } else {
-            Builder::new().application(APPLICATION_WITHOUT_ROCKSDB)
-        };
+            settings.application = Application::new(APPLICATION_WITHOUT_ROCKSDB);
+        }
 
         NodeBuilder {
-            replica: replica.setting_names(&names.replica),
+            settings,
             kv: KvSettings::default(),
             etcd_data_dir: None,
             in_memory: false,
@@ -194,194 +189,73 @@ impl Default for NodeBuilder {
     }
 }
 
-/// Defines methods that call the [`Builder`]'s method of the same name.
-macro_rules! forward {
-    ($($(#[$doc:meta])* $method:ident($($argument:ident: $type:ty),*);)*) => {$(
-        $(#[$doc])*
-        pub fn $method(mut self, $($argument: $type),*) -> NodeBuilder {
-            self.replica = self.replica.$method($($argument),*);
-            self
-        }
-    )*};
-}
-
-/// The settings that do not depend on the state machine.
+/// The settings that do not depend on the state machine. `balsa-raft` has the same methods.
 impl NodeBuilder {
-    forward! {
-        /// The member's name, which must be unique in its cluster; `default` by default.
-        name(name: impl Into<String>);
-
-        /// The directory for the log, the snapshots and the keys; `default.balsa` by default. It is
-        /// created if it is missing. Only one node at a time can use it.
-        data_dir(data_dir: impl Into<DataDir>);
-
-        /// Tells clusters apart that could reach each other, such as staging and production. All
-        /// members need the same token. It prevents mistakes, and is not a secret.
-        cluster_token(token: impl Into<String>);
-
-        /// Lists the members of a new cluster, each with its name and the address at which the
-        /// others reach it. This node must be one of them, and all need the same list. A node that
-        /// already has data ignores the list.
-        initial_members(members: impl IntoIterator<Item = (impl Into<String>, impl Display)>);
-
-        /// Leaves the names out of the initial membership, for members that know only each other's
-        /// addresses, as after discovery. All initial members must call this. Each publishes its
-        /// name once the cluster runs.
-        unnamed_initial_members();
-
-        /// How a node with an empty data directory finds its cluster; by default it bootstraps one.
-        /// [`NodeBuilder::join`], [`NodeBuilder::bootstrap_member`] and
-        /// [`NodeBuilder::join_existing`] are short forms.
-        start_mode(mode: StartMode);
-
-        /// Joins the cluster that has a member at one of these addresses, without an operator. The
-        /// node needs a unique [name](NodeBuilder::name) and [its own
-        /// address](NodeBuilder::advertise_peer).
-        ///
-        /// A new node becomes a learner, and a voter once it has caught up. A node that has lost
-        /// its data replaces the silent member with its name. The start waits until the cluster has
-        /// a quorum. [`Builder::join`] has the exact conditions.
-        join(addresses: impl IntoIterator<Item = impl Display>);
-
-        /// Lets the node with this name create the cluster if all nodes at the addresses of
-        /// [`NodeBuilder::join`] are empty. That list then needs every node, including this one, so
-        /// all nodes can share one configuration.
-        bootstrap_member(name: impl Into<String>);
-
-        /// Gives a member's new addresses, after so many members have moved that the rest have no
-        /// quorum. Call it on every node for every member. No copy of a member may still run at an
-        /// old address, or two leaders could be elected.
-        relocate(name: impl Into<String>, addresses: impl IntoIterator<Item = impl Display>);
-
-        /// The leadership moves to the healthy member with the highest priority; 0 by default.
-        leader_priority(priority: u32);
-
-        /// Whether this node, as the leader, hands over to a member of the same priority when its own
-        /// CPU or network is much slower; on by default.
-        transfer_slow_leader(transfers: bool);
-
-        /// Cancelling this token fails a start that is waiting for its cluster or replaying its
-        /// log.
-        cancel_start_with(token: CancellationToken);
-
-        /// Joins a running cluster after
-        /// [`Cluster::member_add`](crate::cluster::Cluster::member_add). The [initial
-        /// members](NodeBuilder::initial_members) must be the cluster's current ones. A node that
-        /// already has data ignores this.
-        join_existing();
-
-        /// Forms a new cluster from this member alone, after the quorum is lost for good. The other
-        /// members must be stopped. Acknowledged writes that this member lacks are lost, so
-        /// consider [`NodeBuilder::bump_revision`]. Restarts with this setting do not force another
-        /// cluster.
-        force_new_cluster();
-
-        /// Like [`NodeBuilder::force_new_cluster`], but takes effect if the member is in this
-        /// epoch, even if its last start was forced too. A force begins a new epoch, so this
-        /// happens once.
-        force_from_epoch(epoch: Epoch);
-
-        /// Which membership changes this node accepts while it is the leader.
-        change_policy(policy: ChangePolicy);
-
-        /// Adds a socket on which the node listens for the other members. A cluster of one needs
-        /// none.
-        listen_peer(address: impl Into<ListenAddress>);
-
-        /// Like [`NodeBuilder::listen_peer`], and sets whether that socket requires TLS.
-        listen_peer_with(address: impl Into<ListenAddress>, encryption: Encryption);
-
-        /// Whether other sockets may listen on the peer ports, so that the listen addresses can
-        /// overlap; not by default.
-        peer_port_sharing(sharing: PortSharing);
-
-        /// Requires TLS from members that connect to this node, and uses it for their `https` URLs.
-        peer_tls(tls: Tls);
-
-        /// The source address of connections to other members; by default the system chooses it.
-        /// Set it if a certificate or a firewall allows only one of the host's addresses.
-        peer_local_address(address: IpAddr);
-
-        /// Keeps the cluster from using a newer format version, so that an upgrade can be rolled
-        /// back. The default is [`FORMAT_VERSION`](crate::cluster::FORMAT_VERSION). A version that
-        /// is already in use stays in use.
-        max_format_version(version: u32);
-
-        /// A follower starts an election after one to one and a half times this long without a
-        /// leader; 1 second by default. The shortest TTL of a lease is one and a half election
-        /// timeouts.
-        election_timeout(timeout: Duration);
-
-        /// The time between the leader's heartbeats; 100 ms by default.
-        heartbeat_interval(interval: Duration);
-
-        /// Whether the node asks if it could win before it starts an election, so that it does not
-        /// depose a healthy leader; on by default.
-        pre_vote(pre_vote: bool);
-
-        /// How many log entries lie between two snapshots; 100,000 by default. Fewer entries
-        /// shorten the log and restarts, but more is written.
-        snapshot_entries(entries: u64);
-
-        /// How much log is kept for a member that is receiving a snapshot, in bytes; 8 GiB by
-        /// default, and never more than a quarter of the disk.
-        catch_up_log_bytes(bytes: u64);
-
-        /// How much disk space stays free beyond what the state needs. With less on a majority of the
-        /// members, puts are rejected with the alarm NOSPACE, while reads, deletes and compactions continue.
-        disk_reserve(reserve: DiskReserve);
-
-        /// Changes limits of the Raft protocol, such as the size of messages. Those that `change`
-        /// does not assign keep their values.
-        raft_limits(change: impl FnOnce(&mut Limits));
-
-        /// Changes limits of the queues between the node's workers, like
-        /// [`NodeBuilder::raft_limits`].
-        driver_limits(change: impl FnOnce(&mut DriverLimits));
-
-        /// Which of the node's workers share a thread.
-        threads(threads: Threads);
-
-        /// Where the node gets its time, random numbers and threads; by default from the operating
-        /// system. A deterministic simulation replaces it.
-        environment(environment: Environment);
-
-        /// The store of the Raft log. A new data directory gets segment files by default. The
-        /// directory records its store, and a start with another one fails.
-        log_store(factory: Arc<dyn LogFactory>);
-
-        /// Keeps snapshots in a custom store, instead of in the data directory.
-        snapshot_store(store: Arc<dyn SnapshotStore>);
-
-        /// Connects the members through a custom transport instead of gRPC, such as one of a
-        /// [`LocalNetwork`](crate::config::LocalNetwork) in tests. Listen addresses and TLS then do
-        /// not apply.
-        transport(transport: Arc<dyn Transport>);
-
-        /// Receives the node's events, such as elections and snapshots, for logs and metrics.
-        observer(observer: Arc<dyn Observer>);
-    }
-
-    /// Adds one of the [initial members](NodeBuilder::initial_members), with several addresses.
-    pub fn initial_member(
-        mut self,
-        name: impl Into<String>,
-        addresses: impl IntoIterator<Item = impl Display>,
-    ) -> NodeBuilder {
-        self.replica = self
-            .replica
-            .initial_member(name, addresses.into_iter().map(|address| address.to_string()));
+    /// The member's name, which must be unique in its cluster; `default` by default.
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        self.settings.name = name.into();
         self
     }
 
-    /// The addresses at which the other members reach this node. If the initial members are listed
-    /// too, this node's entry must resolve to the same addresses.
-    pub fn advertise_peer(
-        mut self,
-        addresses: impl IntoIterator<Item = impl Display>,
-    ) -> NodeBuilder {
-        self.replica =
-            self.replica.advertise_peer(addresses.into_iter().map(|address| address.to_string()));
+    /// The directory for all data; `default.balsa` by default. It is created if it does not exist,
+    /// and only one node at a time can use it.
+    pub fn data_dir(mut self, data_dir: impl Into<DataDir>) -> Self {
+        self.settings.data_dir = data_dir.into();
+        self
+    }
+
+    /// The address at which the other members reach this node, such as `10.0.0.1:2380`. The node
+    /// listens there, unless [`NetworkConfig`] has other addresses. With an empty data directory,
+    /// and neither [`join`](Self::join) nor [`initial_members`](Self::initial_members), it
+    /// bootstraps a cluster that others can join. The only voter may get a new address at any start.
+    pub fn address(mut self, address: impl Display) -> Self {
+        self.settings.listens_at_own_urls = true;
+        self.cluster(|cluster| cluster.addresses = vec![address.to_string()])
+    }
+
+    /// Lists the [members of a new cluster](ClusterConfig::initial_members), each with its name and
+    /// its address.
+    pub fn initial_members(
+        self,
+        members: impl IntoIterator<Item = (impl Into<String>, impl Display)>,
+    ) -> Self {
+        let members = members.into_iter().map(|(name, url)| InitialMember::new(name, [url]));
+        self.cluster(|cluster| cluster.initial_members.extend(members))
+    }
+
+    /// [Joins](ClusterConfig::join) the cluster that has a member at one of these addresses.
+    pub fn join(self, addresses: impl IntoIterator<Item = impl Display>) -> Self {
+        let addresses = addresses.into_iter().map(|address| address.to_string());
+        self.cluster(|cluster| cluster.join.extend(addresses))
+    }
+
+    /// Changes how the node finds its cluster, or repairs it.
+    pub fn cluster(mut self, change: impl FnOnce(&mut ClusterConfig)) -> Self {
+        self.settings.cluster.change(change);
+        self
+    }
+
+    /// Changes the timing or the limits of the protocol.
+    pub fn raft(mut self, change: impl FnOnce(&mut RaftConfig)) -> Self {
+        change(&mut self.settings.raft);
+        self
+    }
+
+    /// Changes the stores of the log and the snapshots, or the disk reserve.
+    pub fn storage(mut self, change: impl FnOnce(&mut StorageConfig)) -> Self {
+        change(&mut self.settings.storage);
+        self
+    }
+
+    /// Changes the listen addresses, TLS or the whole transport between members.
+    pub fn network(mut self, change: impl FnOnce(&mut NetworkConfig)) -> Self {
+        change(&mut self.settings.network);
+        self
+    }
+
+    /// Sets an observer, a token that cancels the start, or a simulated environment.
+    pub fn runtime(mut self, change: impl FnOnce(&mut RuntimeConfig)) -> Self {
+        change(&mut self.settings.runtime);
         self
     }
 }
@@ -390,7 +264,7 @@ impl NodeBuilder {
 impl NodeBuilder {
     /// The timeout and the size limits of requests.
     pub fn client_limits(mut self, limits: ClientLimits) -> NodeBuilder {
-        self.replica = self.replica.request_timeout(limits.timeout);
+        self.settings.request_timeout = limits.timeout;
         self.kv.limits = limits;
         self
     }
@@ -406,14 +280,14 @@ impl NodeBuilder {
     /// snapshot. A node that has data or joins a cluster does not read the file, so the setting can
     /// stay. After a crash during the restore, the next start repeats it.
     ///
-    /// With [`NodeBuilder::bootstrap_member`], only that node needs the file. With
+    /// With [`ClusterConfig::bootstrap_member`], only that node needs the file. With
     /// [`NodeBuilder::initial_members`], all need the same file and the same bump.
     pub fn restore_from(mut self, backup: impl Into<PathBuf>) -> NodeBuilder {
         self.backup = Some(backup.into());
         self
     }
 
-    /// When [`NodeBuilder::force_new_cluster`] or [`NodeBuilder::restore_from`] takes effect, also
+    /// When [`ClusterConfig::force_new_cluster`] or [`NodeBuilder::restore_from`] takes effect, also
     /// adds this amount to the revision and compacts all history, before any client is served. Use
     /// that if clients may have seen later revisions than this member has. The default is 0, for no
     /// bump.
@@ -480,7 +354,7 @@ impl NodeBuilder {
     /// How log messages and the errors of a restore's source refer to settings. By default they name
     /// this library's methods. Pass the same names to [`NodeStartError::explain`].
     pub fn setting_names(mut self, names: &'static NodeSettingNames) -> NodeBuilder {
-        self.replica = self.replica.setting_names(&names.replica);
+        self.settings.names = &names.replica;
         self.names = names;
         self
     }
@@ -492,7 +366,7 @@ impl NodeBuilder {
     /// If the directory cannot be read, or the node may not start with an empty one.
     pub fn needs_initial_members(&self) -> Result<bool, NodeStartError> {
         self.check_no_etcd_data()?;
-        Ok(self.repeats_restore()? || self.replica.settings().needs_initial_members()?)
+        Ok(self.repeats_restore()? || self.settings.needs_initial_members()?)
     }
 
     /// Starts the node. On return it has replayed its log. That needs no quorum, so there may be no
@@ -530,10 +404,10 @@ impl NodeBuilder {
             let names = self.names;
             let file = OnceLock::new();
             let backup = InitialBackup { path, revision_bump, importer, names, file };
-            self.replica = self.replica.begin_with(Arc::new(backup));
+            self.settings.initial_state = Some(Arc::new(backup));
         }
-        let NodeBuilder { replica, kv, in_memory, store, .. } = self;
-        let opened = replica.open().await?;
+        let NodeBuilder { settings, kv, in_memory, store, .. } = self;
+        let opened = settings.open().await?;
 
         let data_dir = opened.settings.data_dir.clone();
         let owner = opened.owner.clone();
@@ -565,14 +439,14 @@ impl NodeBuilder {
 
     /// Whether the start will discard an interrupted restore. Without a backup, it fails instead.
     fn repeats_restore(&self) -> Result<bool, StorageError> {
-        let work = self.replica.settings().data_dir.unfinished_work()?;
+        let work = self.settings.data_dir.unfinished_work()?;
         Ok(self.backup.is_some() && work == Some(Work::Restore))
     }
 
     /// Fails rather than start with an empty store where etcd keeps this member's data. Replacing a
     /// cluster's members one by one in that way would lose all data.
     fn check_no_etcd_data(&self) -> Result<(), NodeStartError> {
-        let settings = self.replica.settings();
+        let settings = &self.settings;
         let has_own_data = !self.repeats_restore()? && settings.data_dir.identify()?.is_some();
         etcd_files::check_one_history(&settings.data_dir, has_own_data)?;
 

@@ -38,8 +38,7 @@
 //! Other processes reach the store through etcd's API, which `Node::serve` provides. In Rust, they
 //! use the crate [`etcd-client`](https://docs.rs/etcd-client).
 //!
-//! To replicate your own state instead, use the crate [`balsa-raft-replica`](balsa_raft_replica), which
-//! is re-exported as [`replica`].
+//! To replicate your own state instead, use the crate `balsa-raft`.
 //!
 //! | Feature | Adds |
 //! |---|---|
@@ -105,23 +104,10 @@ pub mod cluster {
 pub mod config {
     pub use balsa_kv_service::{AuthSettings, ClientLimits, CorruptionChecks, MemoryLimit};
     pub use balsa_kv_statemachine::background::AutoCompaction;
-    pub use balsa_raft_core::Limits;
-    pub use balsa_raft_driver::DriverLimits;
-    pub use balsa_raft_net::Transport;
-    pub use balsa_raft_net::listener::Encryption;
-    pub use balsa_raft_net::local::LocalNetwork;
-    pub use balsa_raft_net::socket::{ListenAddress, PortSharing};
-    pub use balsa_raft_net::tls::{CertFiles, Tls, TlsConfig, TlsError, TlsStatus, TlsVersion};
-    pub use balsa_raft_replica::directory::DataDir;
-    pub use balsa_raft_replica::environment::{Environment, SimulatedProcess};
-    pub use balsa_raft_replica::membership::ChangePolicy;
-    pub use balsa_raft_replica::space::DiskReserve;
-    pub use balsa_raft_replica::{Observer, StartMode, Threads};
+    pub use balsa_raft_replica::config::*;
+    pub use balsa_raft_storage::built_in_log_store;
     #[cfg(feature = "rocksdb")]
     pub use balsa_raft_storage::rocksdb::RocksLogFactory;
-    pub use balsa_raft_storage::segments::SegmentLogFactory;
-    pub use balsa_raft_storage::{LogFactory, built_in_log_store};
-    pub use tokio_util::sync::CancellationToken;
 
     pub use crate::builder::NodeSettingNames;
 }

@@ -147,7 +147,7 @@ impl NodeBuilder {
         backup: OpenBackup,
         role: ClusterRole,
     ) -> Result<RestoreReport, RestoreError> {
-        let settings = self.replica.settings();
+        let settings = &self.settings;
         let owner = settings.bootstrap_owner()?;
         let OpenBackup { path, file, checked } = backup;
 
@@ -193,7 +193,7 @@ impl NodeBuilder {
         let membership = owner.bootstrap.membership.clone();
 
         restore.write_snapshot(|snapshots, temporary| {
-            create_guard(&self.replica.settings().data_dir)?;
+            create_guard(&self.settings.data_dir)?;
             let written = importer.write(file, snapshots, membership, temporary);
             let (store, covered) = written.map_err(|error| match error {
                 BackupError::Storage(error) => error.into(),
@@ -220,7 +220,7 @@ impl NodeBuilder {
             role,
             memory_limit: self.kv.memory_limit,
             in_memory: self.in_memory,
-            seed: self.replica.settings().random()?,
+            seed: self.settings.random()?,
         })
     }
 }

@@ -17,7 +17,7 @@
 //! [`Event::Persisted`] reports the write. The caller must perform writes in order, and must report
 //! a write only once it and all earlier writes are on stable storage.
 //!
-//! Most programs do not need this level: `balsa-raft-replica` adds the threads, the disks and the
+//! Most programs do not need this level: `balsa-raft` adds the threads, the disks and the
 //! network, and `balsa-raft-driver` performs the effects without threads.
 //!
 //! # Tutorial: a cluster of three

@@ -620,9 +620,9 @@ impl Restore {
             data_dir: settings.data_dir.clone(),
             work,
             final_stage: Stage::Settled,
-            log_store: settings.log_store.clone(),
-            snapshot_store: settings.snapshot_store.clone(),
-            disk_reserve: settings.disk_reserve,
+            log_store: settings.storage.log_store.clone(),
+            snapshot_store: settings.storage.snapshot_store.clone(),
+            disk_reserve: settings.storage.disk_reserve,
             record: ClusterRecord::new(settings),
             _lock: lock,
         }
@@ -699,7 +699,7 @@ mod tests {
     }
 
     fn settings(data_dir: &DataDir) -> Settings {
-        Settings { data_dir: data_dir.clone(), ..Settings::default() }
+        Settings::new(data_dir.clone())
     }
 
     #[test]

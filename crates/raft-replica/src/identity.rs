@@ -20,10 +20,11 @@ use balsa_raft_core::{NodeId, StopReason};
 use balsa_raft_net::{Application, ClusterView, Epoch, Lineage};
 use balsa_raft_storage::StorageError;
 
+use crate::config::DEFAULT_TOKEN;
 use crate::directory::{DataDir, Work};
 use crate::error::StartError;
 use crate::membership::short_hash;
-use crate::settings::{DEFAULT_TOKEN, Settings};
+use crate::settings::Settings;
 
 pub(crate) const RECORD: &str = "record";
 const DISMISSED: &str = "dismissed";
@@ -91,7 +92,7 @@ pub struct ClusterRecord {
     pub(crate) outlived: Epoch,
 }
 
-/// The progress of [`Builder::force_new_cluster`](crate::Builder::force_new_cluster).
+/// The progress of [`force_new_cluster`](crate::config::ClusterConfig::force_new_cluster).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Force {
     /// The last start did not have the setting.
@@ -164,7 +165,7 @@ impl ClusterRecord {
         ClusterRecord {
             application: settings.application,
             epoch: Epoch::FIRST,
-            token: settings.token.clone(),
+            token: settings.cluster.token.clone(),
             is_initial_voter: false,
             force: Force::Off,
             abandoned_urls: Vec::new(),
@@ -211,7 +212,11 @@ impl ClusterRecord {
 
     /// The token in the settings, or the recorded one if they have none.
     pub(crate) fn presented_token(&self, settings: &Settings) -> String {
-        if settings.token == DEFAULT_TOKEN { self.token.clone() } else { settings.token.clone() }
+        if settings.cluster.token == DEFAULT_TOKEN {
+            self.token.clone()
+        } else {
+            settings.cluster.token.clone()
+        }
     }
 
     pub(crate) fn lineage(&self, cluster: u64) -> Lineage {

@@ -1,94 +1,69 @@
-//! The settings of a node, and their validation. The [`Builder`](crate::Builder) sets them.
+//! The settings of a node, and their validation.
 
 use std::fmt;
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use balsa_raft_core::{Config, Incarnation, Limits, NodeId, SnapshotMeta};
-use balsa_raft_driver::DriverLimits;
-use balsa_raft_net::grpc::{GrpcTransport, Options};
+use balsa_raft_core::{Config, Incarnation, NodeId, SnapshotMeta};
 use balsa_raft_net::{
-    Application, Epoch, FORMAT_VERSION, PROTOCOL_VERSION, PeerAddress, PeerClient, Transport,
+    Application, FORMAT_VERSION, PROTOCOL_VERSION, PeerAddress, PeerClient, Transport,
 };
-use balsa_raft_storage::{LogFactory, SnapshotStore};
-use tokio_util::sync::CancellationToken;
 
+use crate::config::{ClusterConfig, NetworkConfig, RaftConfig, RuntimeConfig, StorageConfig};
 use crate::directory::{DataDir, Owner};
-use crate::environment::{Environment, Executor};
+use crate::environment::Executor;
 use crate::error::{ConfigError, ForceError, StartError};
-use crate::membership::{self, ChangePolicy, InitialMember};
-use crate::space::DiskReserve;
-use crate::start::InitialState;
-use crate::workers::{NoopObserver, Observer, Threads};
+use crate::membership::{self, InitialMember};
+use crate::runtime::NodeRuntime;
+use crate::start::{self, InitialState, OpenedNode};
 
 /// A node applies entries ahead of its log while a write to the log takes this long. Otherwise its
 /// clients wait for two writes at most (docs/adr/0013-sick-members.md).
 const SLOW_WRITE: Duration = Duration::from_millis(10);
 
-/// The token of a cluster that was given none, as in etcd.
-pub(crate) const DEFAULT_TOKEN: &str = "etcd-cluster";
 /// The peer URL of a node that was given none, as in etcd.
 pub(crate) const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 
-/// The settings of a node. The methods of the [`Builder`](crate::Builder) describe them.
+/// The settings of a node: the [configuration](crate::config) that its user gives, and what the
+/// application adds. The defaults are etcd's: a single node `default` of the cluster `etcd-cluster`.
 pub struct Settings {
-    /// The member's name.
+    /// The member's name, unique in its cluster.
     pub name: String,
-    /// The data directory.
+    /// The directory for all data.
     pub data_dir: DataDir,
-    /// The store of the log; `None` for the one that the directory records, or else segments.
-    pub log_store: Option<Arc<dyn LogFactory>>,
-    /// Where the state machine keeps its files, if the data directory is simulated.
-    pub(crate) state_dir: Option<PathBuf>,
-    /// The backup with which a new cluster begins.
-    pub(crate) backup: Option<PathBuf>,
-    /// Writes the snapshot with which a new cluster begins. Without it, the log begins at index 0.
-    pub(crate) initial_state: Option<Arc<dyn InitialState>>,
-    pub(crate) start_mode: StartMode,
-    /// The election timeout.
-    pub election_timeout: Duration,
-    /// How much disk space is kept free.
-    pub disk_reserve: DiskReserve,
-    /// The clocks, the random numbers and the threads.
-    pub environment: Environment,
+    /// How the node finds its cluster. Change it with [`ClusterConfig::change`].
+    pub cluster: ClusterConfig,
+    /// The timing and the limits of the protocol.
+    pub raft: RaftConfig,
+    /// The stores of the log and the snapshots.
+    pub storage: StorageConfig,
+    /// The transport.
+    pub network: NetworkConfig,
+    /// The environment and the observer.
+    pub runtime: RuntimeConfig,
+
+    /// What is replicated. A node rejects the peers and the data directories of other applications,
+    /// whose commands it could not apply.
+    pub application: Application,
+    /// An application whose data directories this one can read, and takes over.
+    pub former_application: Option<Application>,
     /// The application's format versions: from the oldest that another member may have, to this
     /// node's own. By default they are the library's.
     pub known_versions: RangeInclusive<u32>,
-    /// The operator's limit on the format version.
-    pub max_format_version: u32,
-    pub(crate) leader_priority: u32,
-    pub(crate) transfers_slow_leader: bool,
-    pub(crate) application: Application,
-    pub(crate) former_application: Option<Application>,
-    pub(crate) token: String,
-    pub(crate) relocated: Vec<InitialMember>,
-    pub(crate) cancelled: CancellationToken,
-    pub(crate) initial_members: Vec<InitialMember>,
-    pub(crate) stores_initial_member_names: bool,
-    pub(crate) advertised: Vec<String>,
+    /// Writes the snapshot with which a new cluster begins. Without it, the log begins at index 0.
+    pub initial_state: Option<Arc<dyn InitialState>>,
+    /// Whether a node without peers listens at its own address too, so that others can join it.
+    pub listens_at_own_urls: bool,
+    /// How long a write, a read or a membership change may take, including retries.
+    pub request_timeout: Duration,
+    /// How log messages refer to settings. Pass the same names to [`StartError::explain`].
+    pub names: &'static SettingNames,
+
     /// Where the node listens if its transport has no listen addresses.
     pub(crate) default_listen: Vec<PeerAddress>,
-    /// Whether a node without peers listens at its own peer URLs too.
-    pub(crate) listens_at_own_urls: bool,
-    pub(crate) heartbeat_interval: Duration,
-    pub(crate) pre_vote: bool,
-    pub(crate) raft_limits: Limits,
-    pub(crate) forces_new_cluster: bool,
-    /// The only epoch in which to force a new cluster.
-    pub(crate) force_from_epoch: Option<Epoch>,
-    pub(crate) policy: ChangePolicy,
-    pub(crate) driver_limits: DriverLimits,
-    pub(crate) request_timeout: Duration,
-    pub(crate) max_command_bytes: usize,
-    pub(crate) reply_table_bytes: u64,
-    pub(crate) key_window: Duration,
-    pub(crate) threads: Threads,
-    pub(crate) snapshot_store: Option<Arc<dyn SnapshotStore>>,
-    pub(crate) transport: TransportSettings,
-    pub(crate) observer: Arc<dyn Observer>,
-    pub(crate) names: &'static SettingNames,
+    /// Set when the start first needs the network.
+    transport: OnceLock<Arc<dyn Transport>>,
 }
 
 impl fmt::Debug for Settings {
@@ -96,60 +71,16 @@ impl fmt::Debug for Settings {
         f.debug_struct("Settings")
             .field("name", &self.name)
             .field("data_dir", &self.data_dir)
-            .field("start_mode", &self.start_mode)
+            .field("cluster", &self.cluster)
             .finish_non_exhaustive()
     }
 }
 
-/// How a node with an empty data directory finds its cluster. A node with data knows its cluster.
-///
-/// [Forcing a new cluster](crate::Builder::force_new_cluster) and
-/// [relocating](crate::Builder::relocate) repair a cluster that has data, and work in every mode.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum StartMode {
-    /// The node bootstraps a cluster together with the other
-    /// [initial members](crate::Builder::initial_member).
-    #[default]
-    Bootstrap,
-    /// An operator has added the node to a running cluster, whose members are the initial members.
-    /// See [`Builder::join_existing`](crate::Builder::join_existing).
-    Existing,
-    /// The node manages its own membership. See [`Builder::join`](crate::Builder::join).
-    Join {
-        /// Where members may be, such as `10.0.0.1:2380` or `https://10.0.0.1:2380`.
-        addresses: Vec<String>,
-        /// See [`Builder::bootstrap_member`](crate::Builder::bootstrap_member).
-        bootstrap_member: Option<String>,
-    },
-}
-
-impl StartMode {
-    /// The addresses and the bootstrap member; none unless the mode is [`StartMode::Join`].
-    pub(crate) fn join_settings(&self) -> (&[String], Option<&str>) {
-        match self {
-            StartMode::Join { addresses, bootstrap_member } => {
-                (addresses, bootstrap_member.as_deref())
-            }
-            StartMode::Bootstrap | StartMode::Existing => (&[], None),
-        }
-    }
-}
-
-/// Which transport a node uses. Only this and the [`Builder`](crate::Builder) know about gRPC.
-#[derive(Default)]
-pub(crate) struct TransportSettings {
-    pub grpc: Options,
-    /// Takes the place of gRPC.
-    pub custom: Option<Arc<dyn Transport>>,
-    /// Set when the start first needs the network.
-    in_use: OnceLock<Arc<dyn Transport>>,
-}
-
 /// How messages refer to settings. A message that tells an operator what to change must use the
 /// names that the operator knows, such as the keys of the application's configuration file. Each
-/// field stands for the builder's method of the same name.
+/// field stands for the [setting](crate::config) of the same name.
 #[derive(Debug)]
-#[allow(missing_docs, reason = "the fields are named after the methods that document them")]
+#[allow(missing_docs, reason = "the fields are named after the settings that document them")]
 pub struct SettingNames {
     pub name: &'static str,
     pub cluster_token: &'static str,
@@ -167,85 +98,99 @@ pub struct SettingNames {
 }
 
 impl SettingNames {
-    /// The default: the methods of the builder.
+    /// The default: the methods of the builders, and the fields of their configuration.
     pub const BUILDER_METHODS: SettingNames = SettingNames {
         name: "`Builder::name`",
-        cluster_token: "`Builder::cluster_token`",
+        cluster_token: "`ClusterConfig::token`",
         initial_members: "`Builder::initial_members`",
         advertise_peer: "`Builder::address`",
         join: "`Builder::join`",
-        relocate: "`Builder::relocate`",
-        join_existing: "`Builder::join_existing`",
-        force_new_cluster: "`Builder::force_new_cluster`",
-        force_from_epoch: "`Builder::force_from_epoch`",
-        peer_tls: "`Builder::peer_tls`",
-        catch_up_log_bytes: "`Builder::catch_up_log_bytes`",
+        relocate: "`ClusterConfig::relocate`",
+        join_existing: "`ClusterConfig::join_existing`",
+        force_new_cluster: "`ClusterConfig::force_new_cluster`",
+        force_from_epoch: "`ClusterConfig::force_from_epoch`",
+        peer_tls: "`NetworkConfig::grpc.tls`",
+        catch_up_log_bytes: "`RaftConfig::limits.catch_up_bytes`",
         add_member: |member| format!("`add_member` with {}", member.peer_urls.join(",")),
     };
 }
 
 impl Default for Settings {
     fn default() -> Settings {
-        let config = Config::new(NodeId(1), Incarnation(0));
         Settings {
             name: "default".to_owned(),
             data_dir: DataDir::from("default.balsa"),
+            cluster: ClusterConfig::default(),
+            raft: RaftConfig::default(),
+            storage: StorageConfig::default(),
+            network: NetworkConfig::default(),
+            runtime: RuntimeConfig::default(),
             application: Application::new("default"),
             former_application: None,
-            token: DEFAULT_TOKEN.to_owned(),
-            relocated: Vec::new(),
-            cancelled: CancellationToken::new(),
-            initial_members: Vec::new(),
-            stores_initial_member_names: true,
-            advertised: Vec::new(),
-            default_listen: Vec::new(),
-            listens_at_own_urls: false,
             known_versions: PROTOCOL_VERSION..=FORMAT_VERSION,
-            max_format_version: u32::MAX,
-            leader_priority: 0,
-            transfers_slow_leader: true,
-            election_timeout: config.election_timeout,
-            heartbeat_interval: config.heartbeat_interval,
-            pre_vote: true,
-            raft_limits: Limits { snapshot_entries: 100_000, ..Limits::default() },
-            start_mode: StartMode::default(),
-            forces_new_cluster: false,
-            force_from_epoch: None,
-            policy: ChangePolicy::default(),
-            driver_limits: DriverLimits::default(),
-            request_timeout: Duration::from_secs(7),
-            max_command_bytes: 1536 * 1024,
-            reply_table_bytes: 32 << 20,
-            key_window: Duration::from_secs(300),
-            names: &SettingNames::BUILDER_METHODS,
-            disk_reserve: DiskReserve::default(),
-            environment: Environment::default(),
-            threads: Threads::default(),
-            log_store: None,
-            state_dir: None,
-            backup: None,
             initial_state: None,
-            snapshot_store: None,
-            transport: TransportSettings::default(),
-            observer: Arc::new(NoopObserver),
+            listens_at_own_urls: false,
+            request_timeout: Duration::from_secs(7),
+            names: &SettingNames::BUILDER_METHODS,
+            default_listen: Vec::new(),
+            transport: OnceLock::new(),
         }
     }
 }
 
 impl Settings {
+    /// The default settings, with this data directory.
+    pub fn new(data_dir: impl Into<DataDir>) -> Settings {
+        Settings { data_dir: data_dir.into(), ..Settings::default() }
+    }
+
+    /// Identifies the data directory, checks this node's identity with its peers, and opens the log
+    /// and the snapshots. The caller then opens its state machine and passes it to
+    /// [`OpenedNode::run`].
+    ///
+    /// # Errors
+    ///
+    /// [`StartError::Config`] for invalid settings, [`StartError::Storage`] if the data directory
+    /// cannot be used, and an error that [needs an operator](StartError::needs_operator) if a peer
+    /// objects.
+    pub async fn open(mut self) -> Result<OpenedNode, StartError> {
+        if self.listens_at_own_urls {
+            self.complete_own_address();
+        }
+        let runtime = NodeRuntime::new(&self.runtime.environment)?;
+        start::open(self, runtime).await
+    }
+
+    /// A node's address and a list of members with only that node say the same.
+    fn complete_own_address(&mut self) {
+        let ClusterConfig { addresses, initial_members, .. } = &mut self.cluster;
+        match &initial_members[..] {
+            [] if !addresses.is_empty() => {
+                initial_members.push(InitialMember::new(&self.name, &*addresses));
+            }
+            [own] if addresses.is_empty() && own.name == self.name => {
+                *addresses = own.peer_urls.clone();
+            }
+            _ => {}
+        }
+    }
+
     /// The newest format version that the cluster may use with this node.
     pub fn allowed_format_version(&self) -> u32 {
-        self.max_format_version.min(*self.known_versions.end())
+        self.cluster.max_format_version.min(*self.known_versions.end())
     }
 
     /// Validates the initial members, and fills in their defaults. A node that `has_started` before
     /// knows its members from its log, so it discards an invalid list instead of failing.
     pub(crate) fn complete_members(&mut self, has_started: bool) -> Result<(), StartError> {
         self.check_joining()?;
-        if !self.join_urls().is_empty() {
+        if !self.cluster.join.is_empty() {
             // A node that joins by itself is its only initial member.
-            let own = InitialMember { name: self.name.clone(), peer_urls: self.advertised.clone() };
-            self.initial_members = vec![own];
+            let own = InitialMember {
+                name: self.name.clone(),
+                peer_urls: self.cluster.addresses.clone(),
+            };
+            self.cluster.initial_members = vec![own];
         }
 
         if let Err(error) = self.bootstrap_owner().and_then(|_| self.check_peer_tls()) {
@@ -257,11 +202,11 @@ impl Settings {
                 "{} is ignored: the data directory lists the members",
                 self.names.initial_members
             );
-            self.initial_members.clear();
+            self.cluster.initial_members.clear();
         }
 
-        let has_own_urls = !self.initial_members.is_empty();
-        self.initial_members = self.all_initial_members();
+        let has_own_urls = !self.cluster.initial_members.is_empty();
+        self.cluster.initial_members = self.all_initial_members();
         let own = self.own_initial_member()?;
         if has_own_urls && self.listens_at_own_urls {
             self.listen_by_default(&own.peer_urls)?;
@@ -271,61 +216,61 @@ impl Settings {
 
     /// Checks the settings for joining and relocating.
     fn check_joining(&self) -> Result<(), ConfigError> {
-        let has_address = !self.advertised.is_empty();
-        match &self.start_mode {
-            StartMode::Join { addresses, bootstrap_member } if addresses.is_empty() => {
-                let has_bootstrap_member = bootstrap_member.is_some();
-                Err(ConfigError::JoinWithoutAddresses { has_bootstrap_member })
-            }
-            StartMode::Join { .. } if !has_address => Err(ConfigError::JoinWithoutOwnAddress),
-            _ if !self.relocated.is_empty() && !has_address => {
-                Err(ConfigError::RelocateWithoutOwnAddress)
-            }
-            _ => Ok(()),
+        let has_address = !self.cluster.addresses.is_empty();
+        let cluster = &self.cluster;
+        if cluster.bootstrap_member.is_some() && cluster.join.is_empty() {
+            Err(ConfigError::JoinWithoutAddresses)
+        } else if !cluster.join.is_empty() && !has_address {
+            Err(ConfigError::JoinWithoutOwnAddress)
+        } else if !cluster.relocate.is_empty() && !has_address {
+            Err(ConfigError::RelocateWithoutOwnAddress)
+        } else {
+            Ok(())
         }
     }
 
     /// Whether an empty node gets its data from a running cluster, instead of bootstrapping one.
     pub fn joins(&self) -> bool {
-        self.start_mode != StartMode::Bootstrap
-    }
-
-    pub(crate) fn join_urls(&self) -> &[String] {
-        self.start_mode.join_settings().0
+        self.cluster.join_existing || self.cluster.joins_by_itself()
     }
 
     /// Whether this node may bootstrap a cluster of the nodes that it finds.
     pub(crate) fn is_bootstrap_member(&self) -> bool {
-        self.start_mode.join_settings().1 == Some(&self.name)
+        self.cluster.bootstrap_member.as_ref() == Some(&self.name)
     }
 
     /// The URLs for joining, without those that this node advertises itself.
     pub(crate) fn other_join_urls(&self) -> Vec<String> {
-        self.join_urls().iter().filter(|url| !self.advertised.contains(url)).cloned().collect()
+        self.cluster
+            .join
+            .iter()
+            .filter(|url| !self.cluster.addresses.contains(url))
+            .cloned()
+            .collect()
     }
 
     /// The configuration of the protocol.
-    pub(crate) fn raft_config(&self, node: NodeId, incarnation: Incarnation) -> Config {
+    pub fn raft_config(&self, node: NodeId, incarnation: Incarnation) -> Config {
         let mut config = Config::new(node, incarnation);
-        config.election_timeout = self.election_timeout;
-        config.heartbeat_interval = self.heartbeat_interval;
+        config.election_timeout = self.raft.election_timeout;
+        config.heartbeat_interval = self.raft.heartbeat_interval;
         config.apply_ahead_after = Some(SLOW_WRITE);
-        config.pre_vote = self.pre_vote;
-        config.limits = self.raft_limits.clone();
+        config.pre_vote = self.raft.pre_vote;
+        config.limits = self.raft.limits.clone();
         config
     }
 
     /// Calls other nodes through the node's transport.
     pub fn peer_client(&self) -> PeerClient {
-        let TransportSettings { grpc, custom, in_use } = &self.transport;
-        let default = || Arc::new(GrpcTransport::new(grpc.clone())) as Arc<dyn Transport>;
-        let transport = in_use.get_or_init(|| custom.clone().unwrap_or_else(default));
+        let transport = self.transport.get_or_init(|| {
+            self.network.transport.clone().unwrap_or_else(|| self.network.default_transport())
+        });
         PeerClient::new(Arc::clone(transport))
     }
 
     /// Makes the node listen at these URLs, unless it has other addresses.
     pub(crate) fn listen_by_default(&mut self, urls: &[String]) -> Result<(), StartError> {
-        if self.default_listen.is_empty() && self.transport.grpc.listen.is_empty() {
+        if self.default_listen.is_empty() && !self.network.has_listen_addresses() {
             urls.iter().try_for_each(|url| self.check_tls_for(url))?;
             self.default_listen = urls.iter().map(|url| url.parse()).collect::<Result<_, _>>()?;
         }
@@ -334,12 +279,16 @@ impl Settings {
 
     /// Whether the node needs a peer port from the start.
     pub(crate) fn expects_peers(&self) -> bool {
-        self.initial_members.len() > 1 || !self.join_urls().is_empty()
+        self.cluster.initial_members.len() > 1 || !self.cluster.join.is_empty()
     }
 
     /// Sleeps, unless the start is cancelled.
     pub(crate) async fn wait(&self, runtime: &Executor, time: Duration) -> Result<(), StartError> {
-        self.cancelled.run_until_cancelled(runtime.sleep(time)).await.ok_or(StartError::Cancelled)
+        self.runtime
+            .cancel_start
+            .run_until_cancelled(runtime.sleep(time))
+            .await
+            .ok_or(StartError::Cancelled)
     }
 
     /// A random number from the environment, such as the seed of a new data directory's id.
@@ -349,13 +298,13 @@ impl Settings {
     /// If the system's random number generator fails.
     pub fn random(&self) -> Result<u64, StartError> {
         let what = "cannot get random numbers from the system";
-        self.environment.random().map_err(|error| StartError::System { what, error })
+        self.runtime.environment.random().map_err(|error| StartError::System { what, error })
     }
 
     /// The initial members. By default the node itself is the only one.
     pub(crate) fn all_initial_members(&self) -> Vec<InitialMember> {
-        if !self.initial_members.is_empty() {
-            return self.initial_members.clone();
+        if !self.cluster.initial_members.is_empty() {
+            return self.cluster.initial_members.clone();
         }
         let peer_urls = vec![DEFAULT_PEER_URL.to_owned()];
         vec![InitialMember { name: self.name.clone(), peer_urls }]
@@ -364,10 +313,10 @@ impl Settings {
     /// The initial position and membership of a new cluster.
     pub(crate) fn bootstrap(&self) -> SnapshotMeta {
         let mut initial_members = self.all_initial_members();
-        if !self.stores_initial_member_names {
+        if self.cluster.omit_initial_names {
             initial_members.iter_mut().for_each(|initial_member| initial_member.name.clear());
         }
-        membership::bootstrap(&initial_members, &self.token)
+        membership::bootstrap(&initial_members, &self.cluster.token)
     }
 
     /// The ids and the members of a new cluster with these settings.
@@ -383,7 +332,7 @@ impl Settings {
             return Err(ConfigError::DuplicatePeerUrls.into());
         }
         let cluster = membership::cluster_id(ids);
-        let node = membership::member_id(&own.peer_urls, &self.token);
+        let node = membership::member_id(&own.peer_urls, &self.cluster.token);
         Ok(Owner { node, cluster, bootstrap })
     }
 
@@ -392,10 +341,10 @@ impl Settings {
     /// # Errors
     ///
     /// If the data directory cannot be read, or is empty although
-    /// [`Builder::force_new_cluster`](crate::Builder::force_new_cluster) is set.
+    /// [`force_new_cluster`](crate::config::ClusterConfig::force_new_cluster) is set.
     pub fn needs_initial_members(&self) -> Result<bool, StartError> {
         let is_new = self.data_dir.identify()?.is_none();
-        if is_new && self.forces_new_cluster {
+        if is_new && self.cluster.force_new_cluster {
             let directory = self.data_dir.display().to_string();
             return Err(ForceError::NoData { directory }.into());
         }
@@ -404,15 +353,14 @@ impl Settings {
 
     /// Checks that this node has certificates, if it needs them to reach an initial member.
     fn check_peer_tls(&self) -> Result<(), StartError> {
-        let members = self.initial_members.iter().chain(&self.relocated);
-        let mut urls = members.flat_map(|member| &member.peer_urls).chain(self.join_urls());
+        let members = self.cluster.initial_members.iter().chain(&self.cluster.relocate);
+        let mut urls = members.flat_map(|member| &member.peer_urls).chain(&self.cluster.join);
         urls.try_for_each(|url| self.check_tls_for(url))
     }
 
     /// Checks that this node has certificates, if a peer URL needs them.
     fn check_tls_for(&self, url: &str) -> Result<(), StartError> {
-        let has_tls = self.transport.grpc.tls.is_some() || self.transport.custom.is_some();
-        if url.parse::<PeerAddress>()?.is_tls() && !has_tls {
+        if url.parse::<PeerAddress>()?.is_tls() && !self.network.can_dial_tls() {
             return Err(ConfigError::NeedsPeerTls { url: url.to_owned() }.into());
         }
         Ok(())

@@ -16,9 +16,11 @@ async fn a_custom_log_is_recorded_exported_and_restored() {
     let limits = ClientLimits { timeout: STEP_TIMEOUT, ..ClientLimits::default() };
     let plain = |name: &str| {
         let builder = Node::builder().data_dir(home.path().join(name));
-        builder.election_timeout(LONG_TIMEOUT).client_limits(limits.clone())
+        builder.raft(|raft| raft.election_timeout = LONG_TIMEOUT).client_limits(limits.clone())
     };
-    let custom = |name: &str| plain(name).log_store(Arc::new(FileLogFactory));
+    let custom = |name: &str| {
+        plain(name).storage(|storage| storage.log_store = Some(Arc::new(FileLogFactory)))
+    };
     let node = custom("old").start().await.expect("start the node");
     node.client().put("colour", "green").await.expect("put");
     node.stop().await.expect("stop the node");

@@ -84,7 +84,7 @@ pub enum MetricsLevel {
 }
 
 /// The metrics of one node's [`Server`](crate::Server). As the node's
-/// [observer](balsa_raft_replica::Builder::observer), they also give its elections and syncs to the
+/// [observer](balsa_raft_replica::config::RuntimeConfig::observer), they also give its elections and syncs to the
 /// console, and its spans to the collector.
 pub struct Metrics {
     registry: Registry,

@@ -60,8 +60,10 @@ async fn keep_alive_responses_arrive_in_request_order() {
 #[tokio::test]
 async fn the_server_chooses_an_id_and_a_ttl_that_is_long_enough() {
     let timeout = Duration::from_secs(31);
-    let served =
-        TestServer::with_node(Options::default(), |node| node.election_timeout(timeout)).await;
+    let served = TestServer::with_node(Options::default(), |node| {
+        node.raft(|raft| raft.election_timeout = timeout)
+    })
+    .await;
     let granted = grant(served.channel().await, 0, 0).await;
     assert!(granted.id > 0);
     assert_eq!(granted.ttl, 47, "one and a half election timeouts, rounded up");

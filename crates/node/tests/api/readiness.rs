@@ -29,8 +29,11 @@ async fn a_replay_holds_up_calls_but_no_probes() {
 
     let brake = Arc::new(ApplyBrake::default());
     let braking = brake.0.lock().await;
-    let node =
-        builder(&directory).observer(Arc::clone(&brake) as _).launch().await.expect("launch node");
+    let node = builder(&directory)
+        .runtime(|runtime| runtime.observer = Arc::clone(&brake) as _)
+        .launch()
+        .await
+        .expect("launch node");
     let address = ports::address();
     let server = node.serve(address).expect("serve");
     let call = tokio::spawn(request(address, "POST /v3/maintenance/status"));
@@ -71,8 +74,12 @@ async fn the_replayed_state_counts_against_the_quota_from_the_first_put() {
     let brake = Arc::new(ApplyBrake::default());
     let braking = brake.0.lock().await;
     // The apply worker gets one entry for each run, so the brake holds it before the put.
-    let builder = builder().raft_limits(|limits| limits.applying_bytes = 1);
-    let node = builder.observer(Arc::clone(&brake) as _).launch().await.expect("launch node");
+    let builder = builder().raft(|raft| raft.limits.applying_bytes = 1);
+    let node = builder
+        .runtime(|runtime| runtime.observer = Arc::clone(&brake) as _)
+        .launch()
+        .await
+        .expect("launch node");
     let client = node.client();
     assert_eq!(client.revision(), 1, "the put must not be replayed yet");
 

@@ -31,7 +31,7 @@ pub fn builder(directory: &TempDir) -> NodeBuilder {
         .data_dir(directory.path())
         .state_in_memory()
         .memory_limit(MemoryLimit::from_bytes(MEMORY_BYTES))
-        .election_timeout(LONG_TIMEOUT)
+        .raft(|raft| raft.election_timeout = LONG_TIMEOUT)
         .client_limits(ClientLimits { timeout: STEP_TIMEOUT, ..ClientLimits::default() })
 }
 
@@ -117,7 +117,9 @@ impl TestServer {
             txn_ops: options.txn_ops,
             timeout,
         };
-        let builder = builder(&directory).observer(Arc::clone(&metrics) as _).client_limits(limits);
+        let builder = builder(&directory)
+            .runtime(|runtime| runtime.observer = Arc::clone(&metrics) as _)
+            .client_limits(limits);
         let node = configure(builder).start().await.expect("start node");
 
         let listeners = Listeners {
@@ -195,8 +197,8 @@ fn one_of_two(builder: NodeBuilder, addresses: [SocketAddr; 2], member: usize) -
     builder
         .name(names[member])
         .initial_members(names.into_iter().zip(addresses))
-        .listen_peer(addresses[member])
-        .election_timeout(SHORT_TIMEOUT)
+        .network(|network| network.listen(addresses[member]))
+        .raft(|raft| raft.election_timeout = SHORT_TIMEOUT)
 }
 
 fn listen(address: SocketAddr) -> TcpListener {

@@ -54,7 +54,9 @@ async fn a_stopped_leader_is_replaced_and_catches_up_after_a_restart() {
 async fn a_member_that_lost_its_directory_is_rejected() {
     // A new leader records the storage ids after one election timeout.
     let timeout = Duration::from_millis(500);
-    let mut cluster = Cluster::without_leader(|_, builder| builder.election_timeout(timeout)).await;
+    let mut cluster =
+        Cluster::without_leader(|_, builder| builder.raft(|raft| raft.election_timeout = timeout))
+            .await;
     for node in cluster.nodes.values() {
         until("all storage ids to be recorded", async || {
             let status = node.client().cluster().replica().status();
@@ -99,7 +101,7 @@ async fn without_a_majority_only_serializable_reads_work() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_command_is_used_once_all_members_know_it() {
     let older = |name: &str, builder: NodeBuilder| match name {
-        "n3" => builder.max_format_version(3),
+        "n3" => builder.cluster(|cluster| cluster.max_format_version = 3),
         _ => builder,
     };
     let mut cluster = Cluster::start_with(older).await;
@@ -121,7 +123,12 @@ async fn a_new_command_is_used_once_all_members_know_it() {
 
     cluster.stop("n2").await;
     until("a stopped member counts as older", async || versions().cluster < FORMAT_VERSION).await;
-    let limited = cluster.builder("n2").max_format_version(3).start().await.expect("start node");
+    let limited = cluster
+        .builder("n2")
+        .cluster(|cluster| cluster.max_format_version = 3)
+        .start()
+        .await
+        .expect("start node");
     limited.client().ready().await.expect("node becomes ready");
     let limited_versions =
         limited.client().cluster().format_versions().expect("read format versions");

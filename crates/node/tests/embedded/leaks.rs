@@ -57,7 +57,10 @@ impl Resources {
 /// A node that listens for peers.
 fn builder(directory: &Path) -> NodeBuilder {
     let address = ports::address();
-    node_in(directory).name("a").initial_member("a", [url(address)]).listen_peer(address)
+    node_in(directory)
+        .name("a")
+        .initial_members([("a", url(address))])
+        .network(|network| network.listen(address))
 }
 
 /// Starts a node, writes values and stops it.
@@ -127,7 +130,9 @@ impl Transport for CannotListen {
 async fn a_directory_is_free_as_soon_as_a_start_has_failed() {
     let directory = TempDir::new().expect("create temp dir");
     for _ in 0..RUNS {
-        let started = node_in(directory.path()).transport(Arc::new(CannotListen)).start();
+        let builder = node_in(directory.path());
+        let started =
+            builder.network(|network| network.transport = Some(Arc::new(CannotListen))).start();
         assert!(started.await.is_err());
         assert_eq!(open_files(directory.path()), Vec::<PathBuf>::new());
     }

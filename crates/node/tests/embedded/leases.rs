@@ -18,7 +18,9 @@ const SHORTEST_TTL: Duration = Duration::from_secs(1);
 /// A single node with a short election timeout. It steps down if a busy machine stalls its disk, so
 /// any call may fail.
 async fn node_with_short_leases(directory: &TempDir) -> Node {
-    let builder = node_in(directory.path()).state_in_memory().election_timeout(SHORTEST_TTL / 2);
+    let builder = node_in(directory.path())
+        .state_in_memory()
+        .raft(|raft| raft.election_timeout = SHORTEST_TTL / 2);
     builder.start().await.expect("start node")
 }
 

@@ -21,7 +21,7 @@ use super::support::{member, until_equal, url};
 const SNAPSHOT_ENTRIES: u64 = 20;
 
 fn builder(directory: &TempDir, name: &str, address: SocketAddr) -> NodeBuilder {
-    member(directory, name, address).snapshot_entries(SNAPSHOT_ENTRIES)
+    member(directory, name, address).raft(|raft| raft.limits.snapshot_entries = SNAPSHOT_ENTRIES)
 }
 
 fn own_id(node: &Node) -> NodeId {
@@ -37,7 +37,7 @@ async fn a_new_member_started_as_an_initial_member_reports_the_running_cluster()
     let first = ports::address();
     let second = ports::address();
     let initial_member = || builder(&directory, "n1", first);
-    let new_member = || builder(&directory, "n2", second).initial_member("n1", [url(first)]);
+    let new_member = || builder(&directory, "n2", second).initial_members([("n1", url(first))]);
     let one = initial_member().start().await.expect("start first node");
     one.client().put("colour", "green").await.expect("put");
 
@@ -49,7 +49,7 @@ async fn a_new_member_started_as_an_initial_member_reports_the_running_cluster()
     let added =
         one.client().cluster().member_add_as_learner([url(second)]).await.expect("add member").0;
     let why = message(new_member().start().await.err());
-    assert!(why.ends_with(": start this member with `Builder::join_existing`"), "{why}");
+    assert!(why.ends_with(": start this member with `ClusterConfig::join_existing`"), "{why}");
 
     one.stop().await.expect("stop the node");
     let two = new_member().start().await.expect("start while no member responds");
@@ -57,13 +57,21 @@ async fn a_new_member_started_as_an_initial_member_reports_the_running_cluster()
     two.stop().await.expect("stop the node");
     let one = initial_member().start().await.expect("restart node");
     one.client().ready().await.expect("node becomes ready");
-    let two = new_member().join_existing().start().await.expect("join cluster");
+    let two = new_member()
+        .cluster(|cluster| cluster.join_existing = true)
+        .start()
+        .await
+        .expect("join cluster");
     assert_eq!(own_id(&two), added.id);
     until_equal(&[&one, &two]).await;
 
     // The next start uses the member's existing data.
     two.stop().await.expect("stop the node");
-    let two = new_member().join_existing().start().await.expect("restart node");
+    let two = new_member()
+        .cluster(|cluster| cluster.join_existing = true)
+        .start()
+        .await
+        .expect("restart node");
     assert_eq!(own_id(&two), added.id);
     until_equal(&[&one, &two]).await;
 }
@@ -93,8 +101,9 @@ async fn only_the_directory_of_a_removed_member_is_cleared() {
         drop(SegmentLog::open(Arc::new(files), config).expect("open log"));
         let [from, to] = [home.path().join("n1"), directory.path().join("n2")];
         fs::copy(from.join("member/record"), to.join("member/record")).expect("copy the record");
-        let two =
-            builder(&directory, "n2", second).initial_member("n1", [url(first)]).join_existing();
+        let two = builder(&directory, "n2", second)
+            .initial_members([("n1", url(first))])
+            .cluster(|cluster| cluster.join_existing = true);
         let two = two.start().await.expect("start node");
         assert_eq!(own_id(&two), expected);
         // The cluster may have rejected the unknown member by now.
@@ -112,8 +121,11 @@ async fn a_new_member_gets_a_snapshot_and_replaces_the_first_one() {
     for number in 0..5 * SNAPSHOT_ENTRIES {
         client.put(format!("key {number}"), "value").await.expect("put");
     }
-    let new_member =
-        || builder(&directory, "n2", second).initial_member("n1", [url(first)]).join_existing();
+    let new_member = || {
+        builder(&directory, "n2", second)
+            .initial_members([("n1", url(first))])
+            .cluster(|cluster| cluster.join_existing = true)
+    };
 
     let early = new_member().start().await.expect_err("join fails before the member is added");
     assert!(
@@ -162,8 +174,11 @@ async fn a_member_moves_to_another_address() {
     let (added, _) =
         client.cluster().member_add_as_learner([url(second)]).await.expect("add member");
     assert!(added.is_learner);
-    let new_member =
-        |at| builder(&directory, "n2", at).initial_member("n1", [url(first)]).join_existing();
+    let new_member = |at| {
+        builder(&directory, "n2", at)
+            .initial_members([("n1", url(first))])
+            .cluster(|cluster| cluster.join_existing = true)
+    };
     let two = new_member(second).start().await.expect("join cluster");
     until_equal(&[&one, &two]).await;
     two.stop().await.expect("stop the node");
@@ -193,10 +208,13 @@ async fn a_member_moves_to_another_address() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_cannot_join_if_no_other_member_responds() {
     let directory = TempDir::new().expect("create temp dir");
-    let new_member =
-        builder(&directory, "n2", ports::address()).initial_member("n1", [url(ports::address())]);
-    let error =
-        new_member.join_existing().start().await.expect_err("join fails if no member responds");
+    let new_member = builder(&directory, "n2", ports::address())
+        .initial_members([("n1", url(ports::address()))]);
+    let error = new_member
+        .cluster(|cluster| cluster.join_existing = true)
+        .start()
+        .await
+        .expect_err("join fails if no member responds");
     let text = error.to_string();
     assert!(text.contains("could not retrieve cluster information"), "{text}");
     assert!(text.contains("connection refused"), "{text}");

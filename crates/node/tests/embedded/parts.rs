@@ -165,18 +165,20 @@ impl Parts {
         let builder = Node::builder()
             .data_dir(self.directory.path().join(&name))
             .name(name)
-            .advertise_peer([url(address)])
+            .cluster(|cluster| cluster.addresses = vec![url(address).to_string()])
             .join(self.addresses)
-            .bootstrap_member("n0")
-            .leader_priority(u32::from(number == PREFERRED))
-            .election_timeout(ELECTION_TIMEOUT)
-            .heartbeat_interval(ELECTION_TIMEOUT / 10)
+            .cluster(|cluster| cluster.bootstrap_member = Some("n0".into()))
+            .raft(|raft| raft.leader_priority = u32::from(number == PREFERRED))
+            .raft(|raft| raft.election_timeout = ELECTION_TIMEOUT)
+            .raft(|raft| raft.heartbeat_interval = ELECTION_TIMEOUT / 10)
             .corruption_checks(checks)
             .state_store(state.clone())
-            .log_store(Arc::clone(&self.log));
+            .storage(|storage| storage.log_store = Some(Arc::clone(&self.log)));
         let builder = match &self.network {
-            Some(network) => builder.transport(network.transport(&url(address))),
-            None => builder.listen_peer(address),
+            Some(network) => {
+                builder.network(|config| config.transport = Some(network.transport(&url(address))))
+            }
+            None => builder.network(|network| network.listen(address)),
         };
         Ok(Member { node: builder.start().await?, state })
     }

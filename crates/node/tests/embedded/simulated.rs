@@ -10,11 +10,11 @@ use balsa_node::config::{AuthSettings, MemoryLimit, Observer, SimulatedProcess};
 use balsa_node::kv::{KeyRange, PutRequest};
 use balsa_node::service::server::Backend;
 use balsa_node::{Client, Error, Node, NodeBuilder};
+use balsa_raft::{Replicated, ReplicatedNode};
 use balsa_raft_core::Random;
 use balsa_raft_driver::Worker;
 use balsa_raft_driver::queues::Notice;
 use balsa_raft_net::local::LocalNetwork;
-use balsa_raft_replica::{Replicated, ReplicatedNode};
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 use tokio::task::JoinSet;
@@ -46,7 +46,7 @@ fn a_seed_decides_the_run_of_a_cluster_whose_leader_crashes() {
                 .name(url)
                 .data_dir(directory.path().join(url.replace('/', "")))
                 .initial_members(urls.map(|url| (url, url)))
-                .transport(network.transport(url));
+                .network(|config| config.transport = Some(network.transport(url)));
             start(seeds.bits(), &history, builder).await
         };
 
@@ -85,9 +85,9 @@ fn a_seed_decides_the_run_of_replicated_nodes_that_join() {
                 .address(url)
                 .join(urls.into_iter().take(nodes.len().min(1)))
                 .in_memory()
-                .environment(process.environment())
-                .transport(network.transport(url))
-                .observer(Arc::clone(&history) as _);
+                .runtime(|runtime| runtime.environment = process.environment())
+                .network(|config| config.transport = Some(network.transport(url)))
+                .runtime(|runtime| runtime.observer = Arc::clone(&history) as _);
             let node = process.spawn(builder.start()).await.unwrap().expect("start node");
             node.wait_until_voter().await.unwrap();
             nodes.push(node);
@@ -221,11 +221,11 @@ async fn start(
 ) -> (SimulatedProcess, Node) {
     let process = process(seed, history);
     let builder = builder
-        .environment(process.environment())
+        .runtime(|runtime| runtime.environment = process.environment())
         .state_in_memory()
         .memory_limit(MemoryLimit::from_bytes(1 << 30))
         .auth(AuthSettings { bcrypt_cost: 4, ..Default::default() })
-        .observer(Arc::clone(history) as _);
+        .runtime(|runtime| runtime.observer = Arc::clone(history) as _);
     let node = process.spawn(builder.start()).await.unwrap().expect("start node");
     (process, node)
 }
@@ -267,7 +267,7 @@ pub fn simulate<T>(simulation: impl Future<Output = T>) -> T {
     output
 }
 
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Counter(u64);
 
 impl Replicated for Counter {

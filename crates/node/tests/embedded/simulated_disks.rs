@@ -72,7 +72,8 @@ pub async fn backup_of(client: &Client) -> RestoreSource {
 
 fn builder(disk: &SimFiles) -> NodeBuilder {
     let segments = SegmentLogFactory { segment_bytes: 8 * 1024 };
-    node_in(DataDir::new(disk.clone())).log_store(Arc::new(segments))
+    node_in(DataDir::new(disk.clone()))
+        .storage(|storage| storage.log_store = Some(Arc::new(segments)))
 }
 
 async fn start(disk: &SimFiles) -> Node {

@@ -198,9 +198,11 @@ impl Standby {
         Node::builder()
             .name(URLS[member])
             .data_dir(DataDir::new(self.disks[member].clone()))
-            .log_store(Arc::new(SegmentLogFactory { segment_bytes: 8 * 1024 }))
+            .storage(|storage| {
+                storage.log_store = Some(Arc::new(SegmentLogFactory { segment_bytes: 8 * 1024 }))
+            })
             .initial_members(URLS.map(|url| (url, url)))
-            .snapshot_entries(10)
+            .raft(|raft| raft.limits.snapshot_entries = 10)
             .state_in_memory()
     }
 
@@ -211,7 +213,9 @@ impl Standby {
             self.network.kill(URLS[member]);
             self.disks[member] = self.disks[member].restart(Outage::PowerLoss);
         }
-        let builder = self.builder(member).transport(self.network.transport(URLS[member]));
+        let builder = self
+            .builder(member)
+            .network(|config| config.transport = Some(self.network.transport(URLS[member])));
         self.running.insert(member, start(&mut self.random, builder).await);
     }
 
@@ -259,7 +263,7 @@ async fn start(random: &mut Random, builder: NodeBuilder) -> (SimulatedProcess, 
     process.delay_workers(move |_| Duration::from_millis(delays.below(4)));
 
     let builder = builder
-        .environment(process.environment())
+        .runtime(|runtime| runtime.environment = process.environment())
         .state_in_memory()
         .memory_limit(MemoryLimit::from_bytes(1 << 30));
     let node = process.spawn(builder.start()).await.unwrap().expect("start node");

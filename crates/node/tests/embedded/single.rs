@@ -5,6 +5,7 @@ use std::time::Duration;
 use balsa_testkit::wait::until;
 // All types that a user needs must be exported by `balsa`.
 use balsa_node::auth::{Access, AuthError};
+use balsa_node::config::InitialMember;
 use balsa_node::config::{AuthSettings, AutoCompaction, MemoryLimit};
 use balsa_node::kv::{
     Compare, CompareOperand, CompareResult, KeyRange, KvError, PutRequest, RangeRequest, RequestOp,
@@ -65,8 +66,8 @@ async fn a_state_moves_between_memory_and_disk() {
     let directory = TempDir::new().unwrap();
     let mut written = 0;
     for in_memory in [true, false, true, false] {
-        let builder = node_in(directory.path()).snapshot_entries(20);
-        let builder = builder.raft_limits(|limits| limits.trailing_bytes = 0);
+        let builder = node_in(directory.path()).raft(|raft| raft.limits.snapshot_entries = 20);
+        let builder = builder.raft(|raft| raft.limits.trailing_bytes = 0);
         let builder = if in_memory { builder.state_in_memory() } else { builder };
         let node = builder.start().await.expect("start node");
         let client = node.client();
@@ -168,15 +169,24 @@ async fn a_directory_in_use_and_invalid_settings_are_rejected() {
 
     let other = || node_in(directory.path().join("other")).state_in_memory();
     for (builder, why) in [
-        (other().initial_member("a", ["http://a:1"]), "\"default\" is not among the members"),
-        (other().initial_member("default", ["https://a:1"]), "TLS between peers"),
-        (other().initial_member("default", Vec::<String>::new()), "has no peer URL"),
+        (other().initial_members([("a", "http://a:1")]), "\"default\" is not among the members"),
+        (other().initial_members([("default", "https://a:1")]), "TLS between peers"),
         (
-            other().initial_member("default", ["http://a:1"]).initial_member("b", ["http://a:1"]),
+            other().cluster(|cluster| {
+                cluster.initial_members = vec![InitialMember::new("default", [""; 0])]
+            }),
+            "has no peer URL",
+        ),
+        (
+            other()
+                .initial_members([("default", "http://a:1")])
+                .initial_members([("b", "http://a:1")]),
             "the same peer URLs",
         ),
         (
-            other().initial_member("default", ["http://a:1"]).initial_member("b", ["http://b:1"]),
+            other()
+                .initial_members([("default", "http://a:1")])
+                .initial_members([("b", "http://b:1")]),
             "needs a peer listen address",
         ),
     ] {
@@ -192,7 +202,7 @@ async fn a_node_with_data_ignores_invalid_initial_members() {
     node.client().put("a", "1").await.expect("put");
     node.stop().await.expect("stop the node");
     let builder = node_in(directory.path().join("data")).state_in_memory();
-    let node = builder.initial_member("other", ["http://a:1"]).start().await.expect("restart");
+    let node = builder.initial_members([("other", "http://a:1")]).start().await.expect("restart");
     assert_eq!(value(&node.client(), "a").await.as_deref(), Some("1"));
 }
 

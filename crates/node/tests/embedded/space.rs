@@ -77,7 +77,9 @@ impl Files for FilesOnDisk {
 
 fn on_disk(builder: NodeBuilder, directory: &TempDir, disk: &Arc<SimulatedDisk>) -> NodeBuilder {
     let files = FilesOnDisk(OsFiles::at(directory.path().join("data")), Arc::clone(disk));
-    builder.data_dir(DataDir::new(files)).disk_reserve(DiskReserve::Bytes(RESERVE))
+    builder
+        .data_dir(DataDir::new(files))
+        .storage(|storage| storage.disk_reserve = DiskReserve::Bytes(RESERVE))
 }
 
 fn builder(directory: &TempDir, disk: &Arc<SimulatedDisk>) -> NodeBuilder {

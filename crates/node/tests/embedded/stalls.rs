@@ -52,9 +52,7 @@ async fn stall(stalled: Stalled, duration: Duration, writes: usize) {
     let stores =
         BTreeMap::from(["n1", "n2", "n3"].map(|name| (name, Arc::new(StallingStore::new()))));
     let cluster = Cluster::start_with(|name, builder| {
-        builder
-            .state_store(stores[name].clone())
-            .raft_limits(|limits| limits.applying_bytes = 1 << 20)
+        builder.state_store(stores[name].clone()).raft(|raft| raft.limits.applying_bytes = 1 << 20)
     })
     .await;
     let client = cluster.nodes["n2"].client();

@@ -16,7 +16,10 @@ const STREAMS: u64 = 4;
 /// A single node, with the default state store.
 pub fn node_in(data_dir: impl Into<DataDir>) -> NodeBuilder {
     let limits = ClientLimits { timeout: STEP_TIMEOUT, ..ClientLimits::default() };
-    Node::builder().data_dir(data_dir).election_timeout(LONG_TIMEOUT).client_limits(limits)
+    Node::builder()
+        .data_dir(data_dir)
+        .raft(|raft| raft.election_timeout = LONG_TIMEOUT)
+        .client_limits(limits)
 }
 
 /// A node that listens for peers. So far it is the only initial member.
@@ -24,8 +27,8 @@ pub fn member(directory: &TempDir, name: &str, address: SocketAddr) -> NodeBuild
     node_in(directory.path().join(name))
         .name(name)
         .state_in_memory()
-        .initial_member(name, [url(address)])
-        .listen_peer(address)
+        .initial_members([(name, url(address))])
+        .network(|network| network.listen(address))
 }
 
 pub fn url(address: SocketAddr) -> String {
@@ -73,7 +76,7 @@ impl Cluster {
         .await;
         let first = cluster.nodes["n1"].client();
         campaign(&first.cluster().replica().status(), |event| {
-            first.cluster().replica().deliver(event)
+            first.cluster().replica().workers.deliver(event)
         });
         cluster.wait_for_leader().await;
         cluster
@@ -95,7 +98,7 @@ impl Cluster {
     pub fn builder(&self, name: &str) -> NodeBuilder {
         let mut builder = member(&self.directory, name, self.addresses[name]);
         for (other, address) in self.addresses.iter().filter(|(other, _)| **other != name) {
-            builder = builder.initial_member(*other, [url(*address)]);
+            builder = builder.initial_members([(*other, url(*address))]);
         }
         builder
     }

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use balsa_node::replica::Builder;
+use balsa_node::replica::Settings;
 use balsa_node::replica::directory::Restore;
 use balsa_testkit::binaries::balsa;
 use balsa_testkit::process::{Cluster, STEP_TIMEOUT};
@@ -27,8 +27,8 @@ async fn a_single_member_is_adopted_once_and_its_files_are_kept() {
 
     start(&mut cluster, &balsa()).await;
     assert_eq!((cluster.id(0).await, get(&cluster, 0, "a")), (id, "only-in-the-wal".to_owned()));
-    let unfinished = Builder::new().data_dir(directory.join("unfinished"));
-    let conversion = Restore::convert(unfinished.settings()).expect("begin a conversion");
+    let unfinished = Settings::new(directory.join("unfinished"));
+    let conversion = Restore::convert(&unfinished).expect("begin a conversion");
     conversion.write_snapshot(|snapshots, _| snapshots.create().map(drop)).expect("record it");
     // What a crash leaves before the rename, before the guard, and before the last step. The damage
     // shows that the adoption starts over.

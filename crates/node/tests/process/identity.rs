@@ -7,11 +7,11 @@
 use std::fs;
 use std::process::Command;
 
-use balsa_node::replica::Builder;
+use balsa_node::replica::Settings;
 use balsa_node::replica::directory::Restore;
-use balsa_node::replica::{Replicated, ReplicatedNode};
 use balsa_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use balsa_proto::etcdserverpb::{PutRequest, RangeRequest, SnapshotRequest};
+use balsa_raft::{Replicated, ReplicatedNode};
 use balsa_raft_replica::offline::StoppedMember;
 use balsa_testkit::binaries::balsa;
 use balsa_testkit::process::{CALL_TIMEOUT, Cluster, FAST_ELECTIONS, STEP_TIMEOUT, connect};
@@ -44,7 +44,7 @@ async fn a_node_with_another_token_is_not_admitted() {
     wait_for_voters(&mut cluster, 2).await;
 }
 
-#[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Default, PartialEq, serde::Serialize, serde::Deserialize)]
 struct Counter(u64);
 
 impl Replicated for Counter {
@@ -313,8 +313,8 @@ async fn a_backup_in_the_flags_is_restored_only_if_no_member_has_data() {
         cluster.add_flags(node, "--restore-from=@/backup --bump-revision=1000 --mark-compacted");
     }
     // This is what a crash during the restore leaves behind.
-    let builder = Builder::new().data_dir(cluster.directory().join("n1"));
-    let restore = Restore::begin(builder.settings()).expect("begin a restore");
+    let settings = Settings::new(cluster.directory().join("n1"));
+    let restore = Restore::begin(&settings).expect("begin a restore");
     restore.write_snapshot(|snapshots, _| snapshots.create().map(drop)).expect("write");
     drop(restore);
 

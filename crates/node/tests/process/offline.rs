@@ -90,8 +90,9 @@ async fn a_killed_member_is_read_without_a_change() {
 #[tokio::test(flavor = "multi_thread")]
 async fn another_application_is_not_exported_as_an_empty_store() {
     let home = tempfile::tempdir().expect("create a directory");
-    let builder = balsa_node::replica::Builder::new().application("counter");
-    drop(builder.data_dir(home.path().join("n1")).open().await.expect("create the log"));
+    let mut settings = balsa_node::replica::Settings::new(home.path().join("n1"));
+    settings.application = balsa_raft_net::Application::new("counter");
+    drop(settings.open().await.expect("create the log"));
     assert_fails(home.path(), "balsa export db --data-dir n1", "the application \"counter\"");
 
     for damage in ["echo damage >>n1/member/record", "rm n1/member/record"] {

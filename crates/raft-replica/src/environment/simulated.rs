@@ -28,27 +28,18 @@ use crate::workers::{lock, yield_now};
 /// use std::time::UNIX_EPOCH;
 ///
 /// use balsa_raft_replica::environment::SimulatedProcess;
-/// use balsa_raft_replica::{Replicated, ReplicatedNode};
 ///
-/// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
-/// # struct Counter(u64);
-/// # impl Replicated for Counter {
-/// #     type Command = u64;
-/// #     type Reply = u64;
-/// #     fn apply(&mut self, amount: u64) -> u64 {
-/// #         self.0 += amount;
-/// #         self.0
-/// #     }
-/// # }
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let process = SimulatedProcess::new(7, UNIX_EPOCH);
-/// let builder = ReplicatedNode::<Counter>::builder().environment(process.environment());
-/// let node = process.spawn(builder.in_memory().start()).await??;
-/// assert_eq!(node.write(5).await?, 5);
 ///
+/// // A node gets this through `RuntimeConfig`, and is started within `process.spawn`.
+/// let environment = process.environment();
+/// assert_eq!(process.spawn(async move { environment.system_time() }).await?, UNIX_EPOCH);
+///
+/// let task = process.spawn(std::future::pending::<()>());
 /// process.crash();
-/// assert!(node.write(1).await.is_err());
+/// assert!(task.await.is_err());
 /// # Ok(())
 /// # }
 /// ```
@@ -79,7 +70,7 @@ impl SimulatedProcess {
         }))
     }
 
-    /// The environment for [`Builder::environment`](crate::Builder::environment).
+    /// The environment for [`RuntimeConfig`](crate::config::RuntimeConfig).
     pub fn environment(&self) -> Environment {
         Environment(Some(Arc::clone(&self.0)))
     }

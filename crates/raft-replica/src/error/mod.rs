@@ -17,7 +17,9 @@ pub use refusals::{AdmissionError, ConfigError, ForceError, JoinError, MemberMis
 /// How `Display` refers to settings.
 const NAMES: &SettingNames = &SettingNames::BUILDER_METHODS;
 
-/// Why a node failed to start. Its message names the methods of the [`Builder`](crate::Builder); a
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Why a node failed to start. Its message names the methods of the builder; a
 /// program with flags or a configuration file uses [`StartError::explain`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -33,14 +35,14 @@ pub enum StartError {
     Storage(#[from] StorageError),
     /// The function that opens the state machine has failed.
     #[error("cannot open the state machine: {0}")]
-    StateMachine(#[source] balsa_raft_machine::BoxError),
-    /// The file of [`Builder::restore`](crate::Builder::restore) cannot be restored.
+    StateMachine(#[source] BoxError),
+    /// The backup of `Builder::restore_from` cannot be restored.
     #[error("cannot restore {}: {source}", path.display())]
     Backup {
         /// The file.
         path: PathBuf,
         /// What is wrong with it.
-        source: balsa_raft_machine::BoxError,
+        source: BoxError,
     },
     /// The replica cannot start from the data on the disk.
     #[error(transparent)]
@@ -81,14 +83,14 @@ pub enum StartError {
         /// The file that keeps the member from starting.
         record: PathBuf,
     },
-    /// The start was [cancelled](crate::Builder::cancel_start_with) while the node was waiting for
+    /// The start was [cancelled](crate::config::RuntimeConfig::cancel_start) while the node was waiting for
     /// its cluster or replaying its log.
     #[error("the start was cancelled")]
     Cancelled,
     /// The node ended before it had replayed its log.
     #[error("the node ended while it replayed its log: {0}")]
     Ended(#[source] NodeError),
-    /// [`Builder::force_new_cluster`](crate::Builder::force_new_cluster) was rejected.
+    /// [`force_new_cluster`](crate::config::ClusterConfig::force_new_cluster) was rejected.
     #[error("{}", .0.explain(NAMES))]
     NotForced(ForceError),
     /// The operating system failed to provide threads or random numbers.

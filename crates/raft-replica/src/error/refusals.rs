@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 
 use balsa_raft_core::{Index, NodeId, StopReason};
 use balsa_raft_driver::OpenError;
-use balsa_raft_machine::BoxError;
 use balsa_raft_net::{Application, Epoch, HandshakeError, JoinStatus};
 
+use super::BoxError;
 use crate::membership::InitialMember;
 use crate::settings::SettingNames;
 
@@ -18,8 +18,8 @@ use crate::settings::SettingNames;
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the variants describe their fields")]
 pub enum ConfigError {
-    /// The node is to join, perhaps with a bootstrap member, but has no addresses for that.
-    JoinWithoutAddresses { has_bootstrap_member: bool },
+    /// The node has a bootstrap member, but no addresses to join.
+    JoinWithoutAddresses,
     /// The node is to join, but advertises no address.
     JoinWithoutOwnAddress,
     /// The node is to relocate, but advertises no address.
@@ -56,7 +56,7 @@ pub enum ConfigError {
     StateWithoutLog { directory: String, applied: Index },
     /// The state machine has files, but the data directory is not on a disk.
     StateNeedsDisk,
-    /// A [`ReplicatedNode`](crate::ReplicatedNode) cannot work with a setting, which the text names.
+    /// A `ReplicatedNode` cannot work with a setting, which the text names.
     Invalid(String),
 }
 
@@ -160,10 +160,7 @@ impl ConfigError {
     pub(super) fn explain(&self, names: &SettingNames) -> String {
         let SettingNames { initial_members, advertise_peer, join, relocate, .. } = names;
         match self {
-            Self::JoinWithoutAddresses { has_bootstrap_member: true } => {
-                format!("a bootstrap member needs {join}")
-            }
-            Self::JoinWithoutAddresses { .. } => format!("joining needs {join}"),
+            Self::JoinWithoutAddresses => format!("a bootstrap member needs {join}"),
             Self::JoinWithoutOwnAddress => format!("{join} needs {advertise_peer}"),
             Self::RelocateWithoutOwnAddress => format!("{relocate} needs {advertise_peer}"),
             Self::RelocateWithoutData { directory } => {
@@ -217,7 +214,7 @@ impl ConfigError {
                 "{directory} holds a cluster of one node, which {initial_members} cannot grow: \
                  start this node with {advertise_peer}, and the others with {join}"
             ),
-            Self::ListenWithoutAddress => format!("`Builder::listen_peer` needs {advertise_peer}"),
+            Self::ListenWithoutAddress => format!("a listen address needs {advertise_peer}"),
             Self::NewAddress { recorded, advertised } => format!(
                 "the other members know this node at {}, not at {}: to move it, also set {join}",
                 recorded.join(","),

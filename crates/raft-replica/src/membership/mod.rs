@@ -16,7 +16,7 @@ pub use rules::ChangePolicy;
 
 /// The name and the peer URLs of a member.
 ///
-/// The members passed to [`Builder::initial_member`](crate::Builder::initial_member) bootstrap a
+/// The members passed to [`initial_members`](crate::config::ClusterConfig::initial_members) bootstrap a
 /// new cluster together. For a node that joins a running cluster, they are that cluster's current
 /// members. This type also describes members that were added later.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,8 +27,21 @@ pub struct InitialMember {
     pub peer_urls: Vec<String>,
 }
 
+impl InitialMember {
+    /// A member at these addresses, such as `10.0.0.1:2380` or `https://10.0.0.1:2380`.
+    pub fn new(
+        name: impl Into<String>,
+        addresses: impl IntoIterator<Item = impl ToString>,
+    ) -> InitialMember {
+        InitialMember {
+            name: name.into(),
+            peer_urls: addresses.into_iter().map(peer_url).collect(),
+        }
+    }
+}
+
 /// The URL of an address. Without a scheme, it is `http`.
-pub(crate) fn peer_url(address: impl ToString) -> String {
+pub fn peer_url(address: impl ToString) -> String {
     let address = address.to_string();
     if address.contains("://") { address } else { format!("http://{address}") }
 }

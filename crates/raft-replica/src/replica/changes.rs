@@ -220,7 +220,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     }
 
     /// Records this node's name in the membership, if it was added by its address alone.
-    pub(crate) async fn publish_name(self: Arc<Self>, name: String) {
+    pub async fn publish_name(self: Arc<Self>, name: String) {
         while !self.workers.has_ended() && self.has_peer_port {
             let Status { membership, leader, .. } = self.workers.status();
             let members = membership::members(&membership);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use balsa_raft_core::{Index, Membership, NodeId, Position, Status};
 use balsa_raft_driver::request::LogTail;
-use balsa_raft_net::{Lineage, MemberStatus, PeerClient, TransportEvent, Welcome};
+use balsa_raft_net::{Lineage, MemberStatus, PeerClient, Welcome};
 use balsa_raft_storage::StorageError;
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -32,7 +32,7 @@ pub const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 /// (docs/rules.md, rule 11).
 pub struct ReplicaHandle<R> {
     /// For requests without retries.
-    pub(crate) workers: WorkerHandle<R>,
+    pub workers: WorkerHandle<R>,
     /// The node's runtime. Callers may run on any other.
     pub runtime: Executor,
     /// The timeout of a request.
@@ -58,7 +58,8 @@ pub struct ReplicaHandle<R> {
     /// Whether the transport has an address, without which the node can have no peers.
     pub(crate) has_peer_port: bool,
     pub(crate) records: Arc<dyn MemberRecords>,
-    pub(crate) election_timeout: Duration,
+    /// The election timeout.
+    pub election_timeout: Duration,
     pub(crate) readiness: Readiness,
     pub(crate) space: Arc<SpaceMonitor>,
     pub(crate) health: Arc<HealthMonitor>,
@@ -234,10 +235,5 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     /// entries that are kept for members that are catching up are purged too.
     pub fn reclaim_space(&self, is_space_short: bool) {
         self.workers.reclaim_space(is_space_short);
-    }
-
-    /// Handles an event as if it came from the transport, for tests.
-    pub fn deliver(&self, event: TransportEvent) {
-        self.workers.deliver(event);
     }
 }

@@ -21,8 +21,7 @@ use crate::runtime::NodeRuntime;
 use crate::workers::WorkerSet;
 
 pub(crate) use changes::NodeMemberService;
-pub(crate) use handle::RETRY_BACKOFF;
-pub use handle::{MemberRecords, ReplicaHandle};
+pub use handle::{MemberRecords, RETRY_BACKOFF, ReplicaHandle};
 pub(crate) use health::{HealthMonitor, HealthService};
 pub use observer::NodeObserver;
 pub use readiness::NotReady;

@@ -19,7 +19,7 @@
 //! The node measures its disk on a timer, and tells the other members whether it is short. The leader
 //! decides whether there is a [shortage](ReplicaHandle::shortage). The application looks at that
 //! before a write, since only the application knows which commands free space.
-//! [`ReplicatedNode`](crate::ReplicatedNode) does that.
+//! `ReplicatedNode` does that.
 //!
 //! The log takes a bounded share of the disk. When space runs low, the node also takes snapshots
 //! early: the log is purged only up to the newest snapshot, which may also pin files that the state

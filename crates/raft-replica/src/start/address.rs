@@ -1,4 +1,4 @@
-//! What a [`ReplicatedNode`](crate::ReplicatedNode) does if its address is not the one that its
+//! What an embedded node does if its address is not the one that its
 //! membership records, and neither joining nor relocating is set. Other members dial the recorded one.
 
 use balsa_raft_core::{Membership, NodeId};
@@ -25,28 +25,28 @@ pub fn must_move(
     };
 
     let has_no_address = membership.members.len() == 1 && recorded.peer_urls == [DEFAULT_PEER_URL];
-    if has_no_address && settings.initial_members.len() > 1 {
+    if has_no_address && settings.cluster.initial_members.len() > 1 {
         let directory = settings.data_dir.display().to_string();
         return Err(ConfigError::CannotGrow { directory });
     }
     if has_no_address
-        && settings.advertised.is_empty()
-        && !settings.transport.grpc.listen.is_empty()
+        && settings.cluster.addresses.is_empty()
+        && settings.network.has_listen_addresses()
     {
         return Err(ConfigError::ListenWithoutAddress);
     }
 
-    if !is_outdated(membership, member, &settings.advertised) {
+    if !is_outdated(membership, member, &settings.cluster.addresses) {
         return Ok(false);
     }
     if will_force || is_sole_voter(membership, member) {
         return Ok(true);
     }
     // A list of members may name the same address in another way.
-    if settings.initial_members.len() > 1 {
+    if settings.cluster.initial_members.len() > 1 {
         return Ok(false);
     }
-    let advertised = settings.advertised.clone();
+    let advertised = settings.cluster.addresses.clone();
     Err(ConfigError::NewAddress { recorded: recorded.peer_urls, advertised })
 }
 

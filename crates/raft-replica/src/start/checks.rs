@@ -53,7 +53,7 @@ pub fn dismiss(settings: &Settings, reason: StopReason) -> StartError {
 /// The error for a member that must not run again.
 pub fn dismissed(settings: &Settings, reason: StopReason) -> StartError {
     let record = identity::dismissal_path(&settings.data_dir);
-    if settings.forces_new_cluster {
+    if settings.cluster.force_new_cluster {
         return ForceError::Dismissed { reason, record }.into();
     }
     StartError::Dismissed { reason, record }
@@ -68,14 +68,14 @@ pub async fn check_is_no_copy(
     let identity = member.identity;
     let membership = member.recovered.log.membership();
     // Unrelated single nodes with the default settings have the same ids, and never meet.
-    let is_alone = membership.members.len() < 2 && settings.join_urls().is_empty();
+    let is_alone = membership.members.len() < 2 && settings.cluster.join.is_empty();
     if is_alone {
         return Ok(Verdict::Passed);
     }
 
     let recorded = membership::members(membership).remove(&identity.node);
     let mut urls = recorded.map(|own| own.peer_urls).unwrap_or_default();
-    urls.extend(settings.advertised.iter().cloned());
+    urls.extend(settings.cluster.addresses.iter().cloned());
     urls.sort();
     urls.dedup();
     let addresses = urls.iter().filter_map(|url| url.parse().ok()).collect();
@@ -99,8 +99,9 @@ pub async fn check_is_no_copy(
 pub fn check_restored_members(settings: &Settings, member: &Member) -> Result<Verdict, StartError> {
     let own = member.identity.node;
     let restored = membership::members(member.recovered.log.membership());
-    let given =
-        membership::members(&membership::bootstrap(&settings.initial_members, "").membership);
+    let given = membership::members(
+        &membership::bootstrap(&settings.cluster.initial_members, "").membership,
+    );
     let has_own_name = restored.get(&own).is_some_and(|own| own.name == settings.name);
     let is_same = given.len() == restored.len()
         && given.values().all(|member| restored.values().any(|other| other == member));

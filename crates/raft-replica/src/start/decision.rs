@@ -58,7 +58,7 @@ pub struct Intent {
     pub has_backup: bool,
 }
 
-/// A [`StartMode`](crate::StartMode) without its addresses.
+/// How a node with an empty data directory finds its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     Bootstrap,

@@ -234,7 +234,7 @@ async fn has_quorum<R: Send + 'static>(node: &ReplicaHandle<R>) -> bool {
 /// The name of the setting that asks for the force.
 fn given_setting(settings: &Settings) -> &'static str {
     let SettingNames { force_new_cluster, force_from_epoch, .. } = settings.names;
-    settings.force_from_epoch.map_or(force_new_cluster, |_| force_from_epoch)
+    settings.cluster.force_from_epoch.map_or(force_new_cluster, |_| force_from_epoch)
 }
 
 /// The peer URLs of all members but `own`.

@@ -48,7 +48,7 @@ pub async fn wait_for_own_id(
         match find_own_id(runtime, settings, &mut may_be_slow).await {
             Err(error) if may_be_slow && start.elapsed() < SLOW_CLUSTER_TIMEOUT => {
                 tracing::warn!(%error, "cannot join yet; retrying");
-                settings.wait(runtime, settings.election_timeout).await?;
+                settings.wait(runtime, settings.raft.election_timeout).await?;
             }
             found => break found?,
         }
@@ -71,7 +71,7 @@ async fn find_own_id(
 ) -> Result<(Owner, ClusterView), StartError> {
     let own = &settings.own_initial_member()?;
     let peers = settings.peer_client();
-    let members = &settings.initial_members;
+    let members = &settings.cluster.initial_members;
     let mut responses = query_initial_members(runtime, &peers, members, own, SLOW_RESPONSE_TIMEOUT);
     let mut failures = Vec::new();
     let mut mismatch = None;
@@ -216,7 +216,7 @@ pub async fn check_bootstrap(
 
     let bootstrap = Bootstrap::new(settings, owner.clone())?;
     let own = &bootstrap.own;
-    let advertised = &settings.advertised;
+    let advertised = &settings.cluster.addresses;
     let urls = || advertised.iter().chain(&own.peer_urls).cloned().collect();
     if !advertised.is_empty()
         && !ResolvedUrls::default().are_same(advertised, &own.peer_urls)
@@ -251,12 +251,12 @@ impl Bootstrap {
         Ok(Bootstrap {
             application: settings.application,
             peers: settings.peer_client(),
-            initial_members: settings.initial_members.clone(),
+            initial_members: settings.cluster.initial_members.clone(),
             own: settings.own_initial_member()?,
             owner,
             has_initial_state: settings.initial_state.is_some(),
             names: settings.names,
-            recheck_interval: settings.election_timeout.saturating_mul(RECHECK_TIMEOUTS),
+            recheck_interval: settings.raft.election_timeout.saturating_mul(RECHECK_TIMEOUTS),
         })
     }
 

@@ -1,5 +1,5 @@
-//! The I/O for [`Builder::join`](crate::Builder::join) and
-//! [`Builder::relocate`](crate::Builder::relocate). The decisions are in [`balsa_raft_driver::join`].
+//! The I/O for [`join`](crate::config::ClusterConfig::join) and
+//! [`relocate`](crate::config::ClusterConfig::relocate). The decisions are in [`balsa_raft_driver::join`].
 //!
 //! ```text
 //!   find_owner          empty directory: probe the given addresses until there is a cluster
@@ -41,10 +41,10 @@ pub async fn find_owner(
 ) -> Result<(Owner, ClusterRecord), StartError> {
     let node = EmptyNode {
         application: settings.application,
-        token: settings.token.clone(),
+        token: settings.cluster.token.clone(),
         id: announce_id(settings)?,
         name: settings.name.clone(),
-        peer_urls: settings.advertised.clone(),
+        peer_urls: settings.cluster.addresses.clone(),
     };
     let may_bootstrap = settings.is_bootstrap_member();
     let report = NodeReport::Empty(node.clone());
@@ -52,11 +52,11 @@ pub async fn find_owner(
 
     let mut log = WaitLog::default();
     let found = loop {
-        let survey = Survey::take(runtime, &settings.peer_client(), settings.join_urls()).await;
+        let survey = Survey::take(runtime, &settings.peer_client(), &settings.cluster.join).await;
         // A name for all members may lead to this node whenever it listens, and never to the others.
         if may_share_join_url(settings) && survey.reports().eq([&report]) {
             port.close().await?;
-            settings.wait(runtime, poll_interval(settings.election_timeout)).await?;
+            settings.wait(runtime, poll_interval(settings.raft.election_timeout)).await?;
             continue;
         }
 
@@ -72,7 +72,7 @@ pub async fn find_owner(
             Discovery::NotFound => log.waits(format!("no cluster is running: {survey}")),
             Discovery::Ambiguous => log.waits(format!("there are several clusters: {survey}")),
         }
-        settings.wait(runtime, poll_interval(settings.election_timeout)).await?;
+        settings.wait(runtime, poll_interval(settings.raft.election_timeout)).await?;
     };
     port.close().await?;
     found
@@ -111,11 +111,11 @@ fn error(settings: &Settings, mistake: AddressError<'_>, survey: &Survey) -> Sta
         }
         AddressError::OtherToken(found) => JoinError::OtherToken {
             found: found.to_owned(),
-            expected: settings.token.clone(),
+            expected: settings.cluster.token.clone(),
             survey,
         },
         AddressError::NotOneUrlEach => {
-            JoinError::NotOneUrlEach { advertised: settings.advertised.clone(), survey }
+            JoinError::NotOneUrlEach { advertised: settings.cluster.addresses.clone(), survey }
         }
     })
 }
@@ -149,13 +149,13 @@ impl JoinTask {
         let Member { identity, record, recovered, .. } = member;
         let log = &recovered.log;
         let sorted = |urls: &[String]| Vec::from_iter(BTreeSet::from_iter(urls.iter().cloned()));
-        let peer_urls = sorted(&settings.advertised);
+        let peer_urls = sorted(&settings.cluster.addresses);
         let members = membership::members(log.membership());
         let recorded = members.get(&identity.node).map(|own| own.peer_urls.clone());
         let is_own = |listed: &InitialMember| {
             listed.name == settings.name && sorted(&listed.peer_urls) == peer_urls
         };
-        let is_relocated = settings.relocated.iter().any(is_own);
+        let is_relocated = settings.cluster.relocate.iter().any(is_own);
         let is_at_recorded_address = recorded.as_ref() == Some(&peer_urls);
 
         let may_run_unconfirmed = is_at_recorded_address
@@ -163,8 +163,8 @@ impl JoinTask {
             || is_sole_voter(log.membership(), identity.node)
             || (record.is_initial_voter && recorded.is_none());
 
-        let relocated_urls = settings.relocated.iter().flat_map(|member| &member.peer_urls);
-        let mut urls: BTreeSet<_> = relocated_urls.chain(settings.join_urls()).cloned().collect();
+        let relocated_urls = settings.cluster.relocate.iter().flat_map(|member| &member.peer_urls);
+        let mut urls: BTreeSet<_> = relocated_urls.chain(&settings.cluster.join).cloned().collect();
         // At a new address, the directory may be a clone in another installation. Through the URLs
         // in its log, it would take the original's place as soon as that one restarts.
         if is_at_recorded_address {
@@ -184,18 +184,18 @@ impl JoinTask {
                 wants_vote: false,
                 is_relocated,
             },
-            joiner: Joiner::new(settings.election_timeout, may_run_unconfirmed),
-            joins: !settings.join_urls().is_empty(),
+            joiner: Joiner::new(settings.raft.election_timeout, may_run_unconfirmed),
+            joins: !settings.cluster.join.is_empty(),
             is_dispensable: log_end == Index::ZERO
                 && members.is_empty()
                 && !record.is_initial_voter,
             is_superseded: false,
             outlived: record.outlived,
-            relocated: settings.relocated.clone(),
+            relocated: settings.cluster.relocate.clone(),
             errors: String::new(),
             urls,
             peers: settings.peer_client(),
-            election_timeout: settings.election_timeout,
+            election_timeout: settings.raft.election_timeout,
             began: Instant::now(),
             log: WaitLog::default(),
         }

@@ -1,7 +1,7 @@
 //! Starts a node in three steps, between which the application does its part.
 //!
 //! ```text
-//!   Builder::open         identify the data directory, ask the peers, open log and snapshots
+//!   Settings::open        identify the data directory, ask the peers, open log and snapshots
 //!                           the application opens its state machine
 //!   OpenedNode::run       start the replica and dial the peers
 //!                           the application builds what serves the calls of other members
@@ -45,8 +45,7 @@ use crate::replica::{
 use crate::runtime::NodeRuntime;
 use crate::settings::Settings;
 use crate::space::{self, Disk, SpaceMonitor, StateMeter};
-use crate::workers::WorkerSet;
-pub(crate) use address::wait_until_address_is_recorded;
+use crate::workers::{Threads, WorkerSet};
 use checks::stop_if_directory_is_lost;
 use decision::ForceAction;
 pub use initial_state::InitialState;
@@ -109,19 +108,19 @@ impl OpenedNode {
         self.identity.lineage
     }
 
-    /// Whether this start forces a new cluster: [`Builder::force_new_cluster`](crate::Builder::force_new_cluster)
+    /// Whether this start forces a new cluster: [`force_new_cluster`](crate::config::ClusterConfig::force_new_cluster)
     /// is set and has not taken effect yet, or a crash has interrupted it.
     pub fn will_force_new_cluster(&self) -> bool {
         self.force.takes_effect()
     }
 
     /// The snapshots. The reference is weak, so that a node that has ended releases them.
-    pub(crate) fn snapshots(&self) -> Weak<dyn SnapshotStore> {
+    pub fn snapshots(&self) -> Weak<dyn SnapshotStore> {
         Arc::downgrade(&self.snapshots)
     }
 
     /// Where the newest snapshot ends.
-    pub(crate) fn newest_snapshot(&self) -> Option<Position> {
+    pub fn newest_snapshot(&self) -> Option<Position> {
         self.snapshots.newest().map(|newest| newest.position)
     }
 
@@ -188,19 +187,20 @@ impl OpenedNode {
         let applied = stores.machine.applied().position.index;
         let mut names = member_names()?;
         names.insert(identity.node, settings.name.clone());
-        let disk = Disk::new(settings.data_dir.clone(), settings.disk_reserve, self.state_meter);
+        let disk =
+            Disk::new(settings.data_dir.clone(), settings.storage.disk_reserve, self.state_meter);
         let space =
             Arc::new(runtime.blocking::<_, StartError>(|| Ok(SpaceMonitor::open(disk))).await?);
         let observer = Arc::new(NodeObserver::new(names, &settings, Arc::clone(&space)));
 
-        let threads = settings.threads.clone();
+        let threads = Threads::default();
         let replica_observer = Arc::clone(&observer);
-        let environment = settings.environment.clone();
+        let environment = settings.runtime.environment.clone();
         let start =
             move || WorkerSet::start(&config, stores, &threads, &environment, replica_observer);
         let (replica, found) = runtime.blocking(start).await?;
         let readiness =
-            Readiness::new(replica.handle().status().commit, settings.cancelled.clone());
+            Readiness::new(replica.handle().status().commit, settings.runtime.cancel_start.clone());
 
         let membership = replica.handle().status().membership;
         let members = membership::members(&membership);
@@ -225,13 +225,13 @@ impl OpenedNode {
             member: identity.node,
             welcome: Welcome {
                 format_version: settings.allowed_format_version(),
-                leader_priority: settings.leader_priority,
+                leader_priority: settings.raft.leader_priority,
                 ..identity.welcome()
             },
             known_versions: settings.known_versions.clone(),
             lineage: identity.lineage,
             token: record.token.clone(),
-            policy: settings.policy,
+            policy: settings.cluster.change_policy,
             change_lock: tokio::sync::Mutex::new(()),
             peers: settings.peer_client(),
             has_peer_port,
@@ -240,7 +240,7 @@ impl OpenedNode {
             space,
             health: Arc::clone(&observer.health),
             metrics: Arc::clone(&observer.status_metrics),
-            election_timeout: settings.election_timeout,
+            election_timeout: settings.raft.election_timeout,
             lost_tail: self.lost_tail,
         });
         if has_peer_port {
@@ -267,7 +267,7 @@ impl OpenedNode {
         ));
         handle.update_shortage();
         handle.runtime.spawn(Arc::clone(&handle).monitor_space());
-        if !settings.environment.is_simulated() {
+        if !settings.runtime.environment.is_simulated() {
             // The first sample is taken here, so that a thread-local recorder gets the handles too.
             handle.sample_metrics();
             handle.runtime.spawn(Arc::clone(&handle).sample_metrics_regularly());
@@ -315,7 +315,7 @@ impl<R: Send + 'static> StartedNode<R> {
                 let runtime = node.runtime.handle();
                 let random = Random::new(settings.random()?);
                 runtime.spawn(Arc::clone(&node.handle).report_health(random));
-                let handover = Handover::new(settings.transfers_slow_leader);
+                let handover = Handover::new(settings.raft.transfer_slow_leader);
                 runtime.spawn(Arc::clone(&node.handle).hand_over_when_due(handover));
                 let membership = node.handle.workers.status().membership;
                 if let Some(check) =
@@ -336,7 +336,13 @@ impl<R: Send + 'static> StartedNode<R> {
         };
 
         match listening.await {
-            Ok(()) => Ok(node),
+            Ok(()) => {
+                if settings.listens_at_own_urls {
+                    let addresses = &settings.cluster.addresses;
+                    address::wait_until_address_is_recorded(&node.handle, addresses).await;
+                }
+                Ok(node)
+            }
             Err(error) => {
                 // The threads have the files open until they end.
                 let _ = node.stop_without_transfer().await;
@@ -358,6 +364,6 @@ impl<R> fmt::Debug for StartedNode<R> {
 
 fn driver_config(settings: &Settings, identity: &Identity) -> DriverConfig {
     let raft = settings.raft_config(identity.node, identity.incarnation);
-    let limits = settings.driver_limits.clone();
+    let limits = settings.raft.driver_limits.clone();
     DriverConfig { storage_id: Some(identity.storage_id), limits, ..DriverConfig::new(raft) }
 }

@@ -21,7 +21,7 @@ use crate::error::{ConfigError, ForceError, StartError};
 use crate::identity::{self, ClusterRecord, Force, Record, Stage};
 use crate::membership::{self, InitialMember, peers, peers_of};
 use crate::runtime::NodeRuntime;
-use crate::settings::{DEFAULT_PEER_URL, Settings, StartMode};
+use crate::settings::{DEFAULT_PEER_URL, Settings};
 use crate::space::{self, StateMeter};
 
 /// A member whose log is open.
@@ -67,7 +67,7 @@ pub(crate) async fn open(
     settings: Settings,
     runtime: NodeRuntime,
 ) -> Result<OpenedNode, StartError> {
-    space::free_space_for_start(&settings.data_dir, settings.disk_reserve);
+    space::free_space_for_start(&settings.data_dir, settings.storage.disk_reserve);
     settings.data_dir.sync_notes()?;
     let incarnation = Incarnation(settings.random()?);
     let mut start = Start { settings, runtime, incarnation, directory: Directory::default() };
@@ -137,8 +137,8 @@ impl Start {
     ) -> Result<(), StartError> {
         let OpenedLog { log, storage_id, lost_tail } = {
             let data_dir = self.settings.data_dir.clone();
-            let store = self.settings.log_store.clone();
-            let snapshots = self.settings.snapshot_store.clone();
+            let store = self.settings.storage.log_store.clone();
+            let snapshots = self.settings.storage.snapshot_store.clone();
             let owner = owner.clone();
             let seed = self.directory.seed;
             let open = move || live_copy::open_log(&data_dir, store, snapshots, &owner, seed);
@@ -150,7 +150,7 @@ impl Start {
         let member = Member { owner, identity, record, recovered, lost_tail };
         use_recorded_members(&mut self.settings, &member)?;
 
-        let snapshots = self.settings.snapshot_store.as_deref();
+        let snapshots = self.settings.storage.snapshot_store.as_deref();
         let has_entries = member.recovered.log.last().index > Index::ZERO
             || self.settings.data_dir.newest_snapshot(snapshots)?.is_some();
         self.directory.state = DirectoryState::Member { phase, has_entries };
@@ -164,18 +164,20 @@ impl Start {
         let settings = &self.settings;
         let epoch = self.directory.member.as_ref().map(|member| member.record.epoch);
         Intent {
-            mode: match settings.start_mode {
-                StartMode::Bootstrap => Mode::Bootstrap,
-                StartMode::Existing => Mode::Existing,
-                StartMode::Join { .. } => Mode::Join,
+            mode: if settings.cluster.joins_by_itself() {
+                Mode::Join
+            } else if settings.cluster.join_existing {
+                Mode::Existing
+            } else {
+                Mode::Bootstrap
             },
-            force: match settings.force_from_epoch {
-                _ if !settings.forces_new_cluster => ForceRequest::None,
+            force: match settings.cluster.force_from_epoch {
+                _ if !settings.cluster.force_new_cluster => ForceRequest::None,
                 None => ForceRequest::Plain,
                 named if named == epoch => ForceRequest::CurrentEpoch,
                 Some(_) => ForceRequest::OtherEpoch,
             },
-            relocates: !settings.relocated.is_empty(),
+            relocates: !settings.cluster.relocate.is_empty(),
             has_backup: settings
                 .initial_state
                 .as_ref()
@@ -221,8 +223,9 @@ impl Start {
             }
             Check::QuorumLost => {
                 let Member { identity, recovered, .. } = member();
-                let newest =
-                    settings.data_dir.newest_snapshot(settings.snapshot_store.as_deref())?;
+                let newest = settings
+                    .data_dir
+                    .newest_snapshot(settings.storage.snapshot_store.as_deref())?;
                 let last = force_new_cluster::last_known(recovered, newest);
                 force_new_cluster::check_quorum_is_lost(runtime, settings, identity, &last).await
             }
@@ -307,8 +310,8 @@ impl Start {
 
         // A member that is its own quorum had nobody to ask. It changes its address once it leads.
         if join_task.is_none()
-            && (!settings.join_urls().is_empty()
-                || !settings.relocated.is_empty()
+            && (!settings.cluster.join.is_empty()
+                || !settings.cluster.relocate.is_empty()
                 || address::must_move(&settings, &member, force.takes_effect())?)
         {
             join_task = Some(JoinTask::new(&settings, &member));
@@ -318,11 +321,11 @@ impl Start {
         // From now on the directory no longer counts as restored, or as a former application's.
         member.record.save(&settings.data_dir)?;
 
-        let snapshots = match settings.snapshot_store.take() {
+        let snapshots = match settings.storage.snapshot_store.take() {
             Some(snapshots) => snapshots,
             None => {
                 let data_dir = settings.data_dir.clone();
-                let reserve = settings.disk_reserve;
+                let reserve = settings.storage.disk_reserve;
                 runtime.blocking(move || data_dir.open_snapshots(reserve)).await?
             }
         };
@@ -374,18 +377,18 @@ fn use_recorded_members(settings: &mut Settings, member: &Member) -> Result<(), 
 
     // A member that restarts without its settings must still be reachable.
     let has_address = settings.listens_at_own_urls && own.peer_urls != [DEFAULT_PEER_URL];
-    if !settings.forces_new_cluster && (members.len() > 1 || has_address) {
+    if !settings.cluster.force_new_cluster && (members.len() > 1 || has_address) {
         settings.listen_by_default(&own.peer_urls)?;
     }
 
     // Discovery runs only for an empty directory, but its result is needed until the cluster forms.
-    if log.last().index == Index::ZERO && !settings.stores_initial_member_names {
+    if log.last().index == Index::ZERO && settings.cluster.omit_initial_names {
         let named = |(id, InitialMember { peer_urls, .. }): (NodeId, InitialMember)| {
             let is_own = id == member.owner.node;
             let name = if is_own { settings.name.clone() } else { peer_urls.join(",") };
             InitialMember { name, peer_urls }
         };
-        settings.initial_members = members.into_iter().map(named).collect();
+        settings.cluster.initial_members = members.into_iter().map(named).collect();
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 //!
 //! A sole voter elects itself and acknowledges writes without asking anybody. But its directory may
 //! be a copy from before the cluster grew, or come from a restore or a first start that lacked the
-//! list of members. So if [`Builder::join`](crate::Builder::join) names other nodes, it compares
+//! list of members. So if [`join`](crate::config::ClusterConfig::join) names other nodes, it compares
 //! itself with them: before it starts, and afterwards for as long as it is the only voter. A forced
 //! member also looks at the members that it has abandoned, in case one of them was forced too.
 //! And before it starts, it asks its learners whether they have committed more than it has.
@@ -116,7 +116,7 @@ impl SoleVoterCheck {
                 Ok(Some(reason)) => break Ok(Verdict::Dismissed(reason)),
                 Err(error) => {
                     // Let the nodes that are waiting for this one see the conflict too.
-                    settings.wait(runtime, settings.election_timeout).await?;
+                    settings.wait(runtime, settings.raft.election_timeout).await?;
                     break Err(error);
                 }
                 Ok(None) if is_restored && others.expected.probes.contains(&None) => {}
@@ -130,7 +130,7 @@ impl SoleVoterCheck {
                  restore each with {initial_members} ({})",
                 others.expected
             ));
-            settings.wait(runtime, poll_interval(settings.election_timeout)).await?;
+            settings.wait(runtime, poll_interval(settings.raft.election_timeout)).await?;
         };
         port.close().await?;
         result

@@ -72,7 +72,7 @@ fn describe(response: &Result<NodeReport, PeerError>) -> String {
 
 /// Whether the only URL for joining may be a DNS name for all members, this one included.
 pub fn may_share_join_url(settings: &Settings) -> bool {
-    matches!(settings.join_urls(), [url] if !settings.advertised.contains(url))
+    matches!(&settings.cluster.join[..], [url] if !settings.cluster.addresses.contains(url))
 }
 
 /// The time between two attempts of a node that waits for its cluster.

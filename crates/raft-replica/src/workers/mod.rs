@@ -38,7 +38,7 @@ use tokio::sync::oneshot;
 
 pub use observer::{NoopObserver, Observer, TRACE_TARGET};
 pub use shared::{Leadership, Threads};
-pub(crate) use shared::{lock, panic_message};
+pub use shared::{lock, panic_message};
 pub use traces::{Span, Trace};
 
 use crate::environment::{Environment, Thread, watch};
@@ -298,7 +298,7 @@ impl<R: Send + 'static> WorkerHandle<R> {
     }
 
     /// A watch channel with the index of each new snapshot, or why taking it failed.
-    pub(crate) fn snapshots(&self) -> watch::Receiver<Result<Index, Arc<StorageError>>> {
+    pub fn snapshots(&self) -> watch::Receiver<Result<Index, Arc<StorageError>>> {
         self.shared.last_snapshot.subscribe()
     }
 
@@ -324,7 +324,7 @@ impl<R: Send + 'static> WorkerHandle<R> {
     }
 
     /// Like [`WorkerSet::stop`], but does not wait, and makes the replica end with this reason.
-    pub(crate) fn stop_because(&self, reason: NodeError) {
+    pub fn stop_because(&self, reason: NodeError) {
         self.shared.stop_because(reason);
     }
 
@@ -415,7 +415,7 @@ impl<R> Drop for WakeRaft<'_, R> {
 }
 
 /// Yields once to the other ready tasks on this thread, in any async runtime.
-pub(crate) async fn yield_now() {
+pub async fn yield_now() {
     let mut have_run = false;
     poll_fn(|context| {
         if std::mem::replace(&mut have_run, true) {

@@ -96,7 +96,8 @@ impl Trace {
         lock(&self.times).1
     }
 
-    pub(crate) fn current() -> Option<Arc<Trace>> {
+    /// The trace in which the current task runs.
+    pub fn current() -> Option<Arc<Trace>> {
         CURRENT.try_with(Clone::clone).ok().flatten()
     }
 }

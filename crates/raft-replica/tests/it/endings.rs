@@ -4,8 +4,8 @@
 use balsa_raft_core::Change;
 use balsa_raft_driver::FatalError;
 use balsa_raft_driver::request::{RejectReason, RequestError};
-use balsa_raft_replica::internals::{WorkerHandle, WorkerSet};
 use balsa_raft_replica::{CallError, NodeError};
+use balsa_raft_replica::{WorkerHandle, WorkerSet};
 use balsa_testkit::journal::Reply;
 use balsa_testkit::wait::{STEP_TIMEOUT, until};
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use balsa_raft_core::{Incarnation, NodeId};
 use balsa_raft_driver::queues::Notice;
 use balsa_raft_net::{HandshakeError, TransportEvent};
-use balsa_raft_replica::internals::WorkerHandle;
+use balsa_raft_replica::WorkerHandle;
 use balsa_raft_replica::{NodeError, Observer};
 use balsa_testkit::journal::{Reply, command};
 use balsa_testkit::wait::until;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use balsa_raft_driver::request::RequestError;
 use balsa_raft_replica::CallError;
-use balsa_raft_replica::internals::WorkerHandle;
+use balsa_raft_replica::WorkerHandle;
 use balsa_testkit::journal::Reply;
 use balsa_testkit::wait::{STEP_TIMEOUT, until};
 

@@ -20,12 +20,12 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, UNIX_EPOCH};
 
-use balsa_raft_core::{Index, Random};
-use balsa_raft_replica::environment::SimulatedProcess;
-use balsa_raft_replica::{
+use balsa_raft::config::SimulatedProcess;
+use balsa_raft::{
     Batch, BoxError, DataDir, ReplicatedNode, ReplicationError, Resolution, Row, SnapshotWriter,
     StateMachine,
 };
+use balsa_raft_core::{Index, Random};
 use balsa_raft_storage::testing::{Outage, SimFiles};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -65,7 +65,7 @@ fn no_command_is_applied_twice_long() {
 #[cfg(feature = "planted-bugs")]
 #[test]
 fn each_planted_bug_applies_a_command_twice() {
-    for bug in balsa_raft_machine::Bug::ALL {
+    for bug in balsa_raft::Bug::ALL {
         let _planted = balsa_raft_core::plant(bug.name());
         let catches = |seed: &u64| {
             run(*seed).failure.is_some_and(|failure| failure.to_string().contains(APPLIED_TWICE))
@@ -148,12 +148,12 @@ impl Cluster {
             .initial_members((1..=NODES).map(|number| (format!("n{number}"), url(number))))
             .data_dir(DataDir::new(files.clone()))
             .state_dir(Path::new("unused"))
-            .environment(process.environment())
-            .transport(world.network.transport(&url(number)))
-            .heartbeat_interval(Duration::from_millis(200))
+            .runtime(|runtime| runtime.environment = process.environment())
+            .network(|config| config.transport = Some(world.network.transport(&url(number))))
+            .raft(|raft| raft.heartbeat_interval = Duration::from_millis(200))
             .request_timeout(world.duration(1000, 8000))
-            .snapshot_entries(3 + world.below(30))
-            .raft_limits(|limits| limits.trailing_bytes = 0);
+            .raft(|raft| raft.limits.snapshot_entries = 3 + world.below(30))
+            .raft(|raft| raft.limits.trailing_bytes = 0);
         if self.has_small_table {
             builder =
                 builder.reply_table_bytes(world.below(2000)).key_window(world.duration(0, 2000));

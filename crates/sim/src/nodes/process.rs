@@ -14,7 +14,7 @@ use balsa_node::{NodeBuilder, NodeStartError};
 use balsa_raft_core::{NodeId, Random, Status};
 use balsa_raft_driver::Worker;
 use balsa_raft_net::{Epoch, Lineage, MemberStatus};
-use balsa_raft_replica::DataDir;
+use balsa_raft_replica::config::{DataDir, InitialMember};
 use balsa_raft_replica::environment::SimulatedProcess;
 use bytes::Bytes;
 use tokio::sync::Notify;
@@ -94,9 +94,9 @@ impl Process {
         machine: &Machine,
     ) -> Result<(balsa_node::Node, Rc<Node>), NodeStartError> {
         let builder = builder(machine, &machine.settings.borrow())
-            .environment(self.simulated.environment())
-            .transport(world.network.transport(&self.url))
-            .cancel_start_with(self.stopping.clone());
+            .runtime(|runtime| runtime.environment = self.simulated.environment())
+            .network(|config| config.transport = Some(world.network.transport(&self.url)))
+            .runtime(|runtime| runtime.cancel_start = self.stopping.clone());
         let running =
             self.simulated.spawn(builder.launch()).await.expect("the start has panicked")?;
 
@@ -208,7 +208,8 @@ pub(super) fn restore(
         ..Settings::default()
     };
     let process = SimulatedProcess::new(world.bits(), UNIX_EPOCH + world.now());
-    let builder = builder(machine, &settings).environment(process.environment());
+    let builder =
+        builder(machine, &settings).runtime(|runtime| runtime.environment = process.environment());
     let source = RestoreSource::Bytes(backup.file.clone());
     builder.restore(&source, 0).expect("restore a backup").cluster
 }
@@ -218,26 +219,31 @@ fn builder(machine: &Machine, settings: &Settings) -> NodeBuilder {
         .auth(AuthSettings { bcrypt_cost: 4, ..AuthSettings::default() })
         .name(&settings.name)
         .data_dir(DataDir::new(machine.disk.borrow().clone()))
-        .advertise_peer([&settings.url])
-        .cluster_token(if settings.is_second_cluster { "second" } else { "first" })
+        .cluster(|cluster| cluster.addresses = vec![settings.url.to_string()])
+        .cluster(|cluster| {
+            cluster.token =
+                String::from(if settings.is_second_cluster { "second" } else { "first" })
+        })
         .initial_members(settings.initial_members.iter().cloned())
-        .leader_priority(settings.priority)
-        .heartbeat_interval(HEARTBEAT_INTERVAL)
-        .snapshot_entries(settings.snapshot_entries);
+        .raft(|raft| raft.leader_priority = settings.priority)
+        .raft(|raft| raft.heartbeat_interval = HEARTBEAT_INTERVAL)
+        .raft(|raft| raft.limits.snapshot_entries = settings.snapshot_entries);
     if !settings.join.is_empty() {
         builder = builder.join(&settings.join);
     }
     if let Some(name) = &settings.bootstrap_member {
-        builder = builder.bootstrap_member(name);
+        builder = builder.cluster(|cluster| cluster.bootstrap_member = Some(name.into()));
     }
     if settings.join_existing {
-        builder = builder.join_existing();
+        builder = builder.cluster(|cluster| cluster.join_existing = true);
     }
     if settings.force {
         builder = match settings.force_from_epoch {
-            Some(epoch) => builder.force_from_epoch(Epoch(epoch)),
-            None => builder.force_new_cluster(),
+            Some(epoch) => builder.cluster(|cluster| cluster.force_from_epoch = Some(Epoch(epoch))),
+            None => builder.cluster(|cluster| cluster.force_new_cluster = true),
         };
     }
-    settings.relocated.iter().fold(builder, |builder, (name, url)| builder.relocate(name, [url]))
+    settings.relocated.iter().fold(builder, |builder, (name, url)| {
+        builder.cluster(|cluster| cluster.relocate.push(InitialMember::new(name, [url])))
+    })
 }

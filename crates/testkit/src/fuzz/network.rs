@@ -24,6 +24,7 @@ use balsa_raft_net::{
     Identity, Lineage, MemberChange, PROTOCOL_VERSION, Peer, PeerAddress, PeerClient,
     Transport as _,
 };
+use balsa_raft_replica::config::InitialMember;
 use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
 use prost::Message as _;
 use tempfile::TempDir;
@@ -82,15 +83,11 @@ impl Node {
 
         let (server, service) = runtime.block_on(async {
             let peer_url = format!("unix://{}", directory.path().join("peer").display());
-            let builder =
-                balsa_raft_replica::Builder::new().data_dir(directory.path().join("data"));
-            let opened = builder
-                .initial_members([("default", &peer_url)])
-                .advertise_peer([peer_url])
-                .listen_peer(socket("peer"))
-                .open()
-                .await
-                .expect("open a node");
+            let mut settings = balsa_raft_replica::Settings::new(directory.path().join("data"));
+            settings.cluster.initial_members = vec![InitialMember::new("default", [&peer_url])];
+            settings.cluster.addresses = vec![peer_url];
+            settings.network.listen(socket("peer"));
+            let opened = settings.open().await.expect("open a node");
 
             let store = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES);
             let store = Arc::new(store.expect("open a state"));

@@ -153,12 +153,6 @@ const RULES: &[Rule] = &[
         others: WITHOUT_SYSTEM_ACCESS,
     },
     Rule {
-        package: "balsa-raft-machine",
-        features: &["--all-features"],
-        ours: &["balsa-panics", "balsa-raft-core", "balsa-raft-storage"],
-        others: WITHOUT_SYSTEM_ACCESS,
-    },
-    Rule {
         package: "balsa-raft-replica",
         features: DEFAULT_FEATURES,
         ours: &[
@@ -166,11 +160,39 @@ const RULES: &[Rule] = &[
             "balsa-proto",
             "balsa-raft-core",
             "balsa-raft-driver",
-            "balsa-raft-machine",
             "balsa-raft-net",
             "balsa-raft-storage",
         ],
         others: WITHOUT_BUILD_TOOLS,
+    },
+    Rule {
+        package: "balsa-raft",
+        features: DEFAULT_FEATURES,
+        ours: &[
+            "balsa-panics",
+            "balsa-proto",
+            "balsa-raft-core",
+            "balsa-raft-driver",
+            "balsa-raft-net",
+            "balsa-raft-replica",
+            "balsa-raft-storage",
+        ],
+        others: WITHOUT_BUILD_TOOLS,
+    },
+    // A user with their own transport compiles neither gRPC nor TLS.
+    Rule {
+        package: "balsa-raft",
+        features: NO_DEFAULT_FEATURES,
+        ours: &[
+            "balsa-panics",
+            "balsa-proto",
+            "balsa-raft-core",
+            "balsa-raft-driver",
+            "balsa-raft-net",
+            "balsa-raft-replica",
+            "balsa-raft-storage",
+        ],
+        others: Others::AllBut(&["aws-lc-rs", "h2", "hyper", "librocksdb-sys", "rustls", "tonic"]),
     },
     Rule {
         package: "balsa-kv-service",
@@ -182,7 +204,6 @@ const RULES: &[Rule] = &[
             "balsa-proto",
             "balsa-raft-core",
             "balsa-raft-driver",
-            "balsa-raft-machine",
             "balsa-raft-net",
             "balsa-raft-replica",
             "balsa-raft-storage",
@@ -207,7 +228,6 @@ const RULES: &[Rule] = &[
             "balsa-proto",
             "balsa-raft-core",
             "balsa-raft-driver",
-            "balsa-raft-machine",
             "balsa-raft-net",
             "balsa-raft-replica",
             "balsa-raft-storage",
@@ -225,7 +245,6 @@ const RULES: &[Rule] = &[
             "balsa-proto",
             "balsa-raft-core",
             "balsa-raft-driver",
-            "balsa-raft-machine",
             "balsa-raft-net",
             "balsa-raft-replica",
             "balsa-raft-storage",
@@ -247,7 +266,6 @@ const RULES: &[Rule] = &[
             "balsa-proto",
             "balsa-raft-core",
             "balsa-raft-driver",
-            "balsa-raft-machine",
             "balsa-raft-net",
             "balsa-raft-replica",
             "balsa-raft-storage",
@@ -261,9 +279,9 @@ const RULES: &[Rule] = &[
         ours: &[
             "balsa-panics",
             "balsa-proto",
+            "balsa-raft",
             "balsa-raft-core",
             "balsa-raft-driver",
-            "balsa-raft-machine",
             "balsa-raft-net",
             "balsa-raft-replica",
             "balsa-raft-storage",
@@ -321,9 +339,9 @@ const RULES: &[Rule] = &[
             "balsa-node",
             "balsa-panics",
             "balsa-proto",
+            "balsa-raft",
             "balsa-raft-core",
             "balsa-raft-driver",
-            "balsa-raft-machine",
             "balsa-raft-net",
             "balsa-raft-replica",
             "balsa-raft-storage",
@@ -358,9 +376,9 @@ const RULES: &[Rule] = &[
             "balsa-node",
             "balsa-panics",
             "balsa-proto",
+            "balsa-raft",
             "balsa-raft-core",
             "balsa-raft-driver",
-            "balsa-raft-machine",
             "balsa-raft-net",
             "balsa-raft-replica",
             "balsa-raft-storage",
@@ -388,7 +406,7 @@ fn the_replica_compiles_neither_the_store_nor_bcrypt() {
         graph.retain(|name, _| name.starts_with("balsa-kv-") || name == "bcrypt");
         graph.into_keys().collect::<Vec<_>>()
     };
-    assert_eq!(store_packages("balsa-raft-replica"), Vec::<String>::new());
+    assert_eq!(store_packages("balsa-raft"), Vec::<String>::new());
     let of_the_store = ["balsa-kv-service", "balsa-kv-statemachine", "bcrypt"];
     assert_eq!(store_packages("balsa-kv-service"), of_the_store);
 }

@@ -12,13 +12,17 @@ const SIMULATED: &[&str] = &[
     "crates/kv-service/src/",
     "crates/node/src/builder.rs",
     "crates/node/src/node.rs",
+    "crates/raft/src/",
     "crates/raft-net/src/local.rs",
     "crates/raft-replica/src/",
 ];
 
-/// The environment itself.
-const EXEMPT: &[&str] =
-    &["crates/raft-replica/src/environment/", "crates/raft-replica/src/runtime.rs"];
+/// The environment itself, and a thread whose caller waits for it.
+const EXEMPT: &[&str] = &[
+    "crates/raft/src/pipe.rs",
+    "crates/raft-replica/src/environment/",
+    "crates/raft-replica/src/runtime.rs",
+];
 
 /// Forbidden code, and what to do instead. A path also matches within the braces of an import.
 const RULES: &[(&[&str], &str)] = &[
@@ -44,7 +48,7 @@ const EXCEPTIONS: &[(&str, &str, &str)] = &[
     ("workers/observer.rs", "SystemTime::now", "only for the log"),
     ("workers/traces.rs", "static ", "the key of a task-local value"),
     (
-        "application/state_lock.rs",
+        "node/state_lock.rs",
         "Condvar",
         "only if a reader on another thread has found the lock taken",
     ),

@@ -19,6 +19,7 @@ const BANS: &[Ban] = &[
             "crates/kv-service/src/",
             "crates/kv-statemachine/src/",
             "crates/node/src/",
+            "crates/raft/src/",
             "crates/raft-net/src/",
             "crates/raft-replica/src/",
             "crates/raft-storage/src/",
@@ -31,9 +32,10 @@ const BANS: &[Ban] = &[
         directories: &[
             "crates/raft-core/src/",
             "crates/raft-driver/src/",
-            "crates/raft-machine/src/",
+            "crates/raft/src/machine/",
         ],
-        but: &[],
+        // It logs a failed check.
+        but: &["crates/raft/src/machine/snapshot.rs"],
         words: &["async fn", "std::thread", "tokio", "tracing::", "println!"],
         why: "the protocol and the driver have no threads and no I/O",
     },
@@ -41,7 +43,7 @@ const BANS: &[Ban] = &[
         directories: &[
             "crates/raft-core/src/",
             "crates/raft-driver/src/",
-            "crates/raft-machine/src/",
+            "crates/raft/src/machine/",
             "crates/kv-statemachine/src/",
             "crates/kv-model/src/",
             "crates/sim/src/",
@@ -57,6 +59,7 @@ const BANS: &[Ban] = &[
             "crates/raft-storage/",
             "crates/kv-statemachine/",
             "crates/raft-driver/",
+            "crates/raft/",
             "crates/raft-replica/",
             "crates/kv-service/",
             "crates/node/src/",

@@ -1,4 +1,4 @@
-//! Takes the job queue from version 1 to version 2, as in docs/tutorials/upgrade.md.
+//! Takes the job queue through three releases, as in docs/tutorials/upgrade.md.
 
 #[path = "../../../job_queue/queue.rs"]
 mod queue;
@@ -6,21 +6,22 @@ mod queue;
 #[path = "../../../job_queue/replication.rs"]
 mod replication;
 mod version_1;
+mod version_3;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use balsa_raft::testing::{Samples, TestCluster};
+use balsa_raft::{Builder, ReplicatedNode, ReplicationError, StateMachine};
 use balsa_raft_core::Index;
-use balsa_raft_replica::testing::TestCluster;
-use balsa_raft_replica::{Builder, ReplicatedNode, ReplicationError, StateMachine};
 use balsa_testkit::wait::until;
 use tokio::task::JoinHandle;
 
 use queue::{Command, Job, Queue};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_job_queue_is_upgraded_rolled_back_and_upgraded_again_under_load() {
+async fn the_job_queue_goes_through_three_releases_under_load() {
     let mut service = Service::start().await;
 
     // Half upgraded. Node 0 gets a snapshot of version 1, and node 2 one of version 2.
@@ -52,20 +53,61 @@ async fn the_job_queue_is_upgraded_rolled_back_and_upgraded_again_under_load() {
     // The new field reaches this node in a snapshot.
     service.deploy::<Queue>(1).await;
 
+    // Version 3 changes types. Half upgraded, nodes 0 and 2 get each other's kind of snapshot.
+    service.deploy::<version_3::Queue>(0).await;
+    service.deploy::<version_3::Queue>(1).await;
+    service.deploy::<Queue>(2).await;
+    let take = || version_3::Command::Take { ticks: 60, worker: Some("Ada".to_owned()) };
+    let taken = service.cluster.node_as::<version_3::Queue>(0).write(take()).await;
+    assert_eq!(taken, Err(ReplicationError::NeedsUpgrade { needed: 3, cluster: 2 }));
+
+    // One node is rolled back, and then all are upgraded.
+    service.deploy::<Queue>(1).await;
+    service.deploy::<version_3::Queue>(1).await;
+    service.deploy::<version_3::Queue>(2).await;
+    let node = service.cluster.node_as::<version_3::Queue>(0).clone();
+    until("cluster version 3", async || node.format_versions().cluster == 3).await;
+    node.write(version_3::Command::Push("for Ada".to_owned())).await.expect("push");
+    node.write(take()).await.expect("take").expect("a job is waiting");
+    // The worker's name reaches this node in a snapshot.
+    service.deploy::<version_3::Queue>(1).await;
+
     for number in 0..3 {
         service.drain(number).await;
     }
-    let contents = |it: &Queue| (it.waiting.clone(), it.taken.clone(), it.done, it.cancelled);
+    let contents = |queue: &version_3::Queue| {
+        (queue.waiting.clone(), queue.taken.clone(), queue.done, queue.cancelled)
+    };
     let replicas = service.cluster.check_versions(|_| unreachable!("all are upgraded"), contents);
     let (waiting, taken, done, cancelled) = replicas.await.expect("equal replicas");
-    assert_eq!((taken.len(), done, cancelled), (0, service.rounds, 1));
+    let workers: Vec<_> = taken.values().map(|lease| lease.worker.as_deref()).collect();
+    assert_eq!((workers, done, cancelled), (vec![Some("Ada")], service.rounds, 1));
     assert_eq!(waiting.len() as u64, service.rounds + extra_jobs - 1);
 
     // Now there is no way back.
     service.cluster.crash(1).await;
-    let refused = service.cluster.restart_as::<version_1::Queue>(1, Builder::start).await;
-    let error = refused.expect_err("version 1 is too old").to_string();
-    assert!(error.contains("the data has version 2, and this program only version 1"), "{error}");
+    let refused = service.cluster.restart_as::<Queue>(1, Builder::start).await;
+    let error = refused.expect_err("version 2 is too old").to_string();
+    assert!(error.contains("the data has version 3, and this program only version 2"), "{error}");
+}
+
+#[test]
+fn each_release_reads_the_samples_of_the_previous_one() -> Result<(), balsa_raft::BoxError> {
+    use version_1::Command::{Finish, Push, Take, Tick};
+
+    let commands = [Push("a".into()), Push("b".into()), Take(2), Tick, Finish(2)];
+    let released = Samples::record(version_1::Queue::default(), commands, 1)?;
+    released.replay::<Queue>()?.replay::<version_1::Queue>()?;
+
+    let commands = [
+        Command::Push("a".into()),
+        Command::Push("b".into()),
+        Command::Take(2),
+        Command::Cancel(2),
+    ];
+    let released = Samples::record(Queue::default(), commands, 2)?;
+    released.replay::<version_3::Queue>()?.replay::<Queue>()?;
+    Ok(())
 }
 
 /// Three nodes, each with a client that keeps writing.
@@ -78,7 +120,7 @@ struct Service {
 
 impl Service {
     async fn start() -> Service {
-        let keep_no_log = |node: Builder<_>| node.catch_up_log_bytes(0);
+        let keep_no_log = |node: Builder<_>| node.raft(|raft| raft.limits.catch_up_bytes = 0);
         let cluster = TestCluster::start_with(3, |_| Ok(Default::default()), keep_no_log).await;
         let clients = (0..3).map(|number| (number, Client::start(cluster.node(number)))).collect();
         Service { cluster, clients, rounds: 0 }
@@ -131,7 +173,7 @@ impl Client {
 
         let node = node.clone();
         let log = Box::new(move || {
-            let status = node.replica().status();
+            let status = node.status();
             LogRange { purged: status.base.index, last: status.last.index }
         });
         Client { should_stop, rounds, log }
@@ -152,7 +194,7 @@ impl Client {
     }
 }
 
-/// The commands that both versions have.
+/// The commands that all versions have.
 trait Release: StateMachine<Reply = Job> + Default {
     const PUSH: fn(String) -> Self::Command;
     const TAKE: fn(u32) -> Self::Command;
@@ -169,4 +211,11 @@ impl Release for Queue {
     const PUSH: fn(String) -> Command = Command::Push;
     const TAKE: fn(u32) -> Command = Command::Take;
     const FINISH: fn(u64) -> Command = Command::Finish;
+}
+
+impl Release for version_3::Queue {
+    const PUSH: fn(String) -> version_3::Command = version_3::Command::Push;
+    const TAKE: fn(u32) -> version_3::Command =
+        |ticks| version_3::Command::Take { ticks, worker: None };
+    const FINISH: fn(u64) -> version_3::Command = version_3::Command::Finish;
 }

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use balsa_raft_replica::Replicated;
+use balsa_raft::Replicated;
 use serde::{Deserialize, Serialize};
 
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Queue {
     last_id: u64,
     pub waiting: BTreeMap<u64, String>,
@@ -14,7 +14,7 @@ pub struct Queue {
     pub done: u64,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(PartialEq, Serialize, Deserialize)]
 pub enum Command {
     Push(String),
     /// Takes a job for this many ticks, after which another worker gets it.

@@ -107,10 +107,10 @@ fn needs_initial_members(settings: &Settings) -> Result<bool, NodeStartError> {
     }
 
     if settings.cluster_state == ClusterState::Existing {
-        builder = builder.join_existing();
+        builder = builder.cluster(|cluster| cluster.join_existing = true);
     }
     if settings.force_new_cluster {
-        builder = builder.force_new_cluster();
+        builder = builder.cluster(|cluster| cluster.force_new_cluster = true);
     }
     if let Some(backup) = &settings.restore_from {
         builder = builder.restore_from(backup);

@@ -131,13 +131,13 @@ impl RestoreSettings {
     /// Restores, and prints the result.
     pub fn run(self) -> Result<(), balsa_node::backup::RestoreError> {
         let members = self.initial_members.len();
-        let mut node = with_log_store(node_builder(), self.log_store)
+        let node = with_log_store(node_builder(), self.log_store)
             .name(&self.name)
             .data_dir(&self.data_dir)
-            .cluster_token(self.token);
-        for InitialMember { name, peer_urls } in self.initial_members {
-            node = node.initial_member(name, peer_urls);
-        }
+            .cluster(|cluster| {
+                cluster.token = self.token;
+                cluster.initial_members = self.initial_members;
+            });
 
         let restored = if self.is_standby {
             node.restore_standby(&self.source)

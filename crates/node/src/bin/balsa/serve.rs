@@ -12,7 +12,10 @@ use std::{env, io};
 use balsa_node::api::{
     Listener, Listeners, Metrics, Options, ServeError, Server, StartupProbes, Traces,
 };
-use balsa_node::config::{ClientLimits, Encryption, ListenAddress, PortSharing, Tls, TlsError};
+use balsa_node::config::{
+    ClientLimits, ClusterConfig, Encryption, GrpcOptions, ListenAddress, PortSharing, RaftConfig,
+    Tls, TlsError,
+};
 use balsa_node::replica::{self, DataDir, NodeError};
 use balsa_node::{Client, Node, NodeStartError};
 use balsa_raft_core::{RestoreError, StopReason};
@@ -272,9 +275,9 @@ fn choose_data_dir(settings: &mut Settings) -> Result<(), RunError> {
 fn adopt_etcd_data(settings: &Settings) -> Result<(), balsa_node::backup::RestoreError> {
     let mut builder = with_log_store(node_builder(), settings.log_store)
         .data_dir(&settings.data_dir)
-        .cluster_token(&settings.token)
+        .cluster(|cluster| cluster.token = settings.token.clone())
         .memory_limit(settings.memory_limit)
-        .disk_reserve(settings.disk_reserve);
+        .storage(|storage| storage.disk_reserve = settings.disk_reserve);
     if settings.state_in_memory {
         builder = builder.state_in_memory();
     }
@@ -349,28 +352,21 @@ async fn start(
     let mut builder = with_log_store(node_builder(), settings.log_store)
         .name(&settings.name)
         .data_dir(&settings.data_dir)
-        .cluster_token(&settings.token)
+        .cluster(|cluster| configure_cluster(cluster, settings))
+        .raft(|raft| configure_raft(raft, settings))
+        .storage(|storage| storage.disk_reserve = settings.disk_reserve)
+        .network(|network| configure_peer_port(&mut network.grpc, settings, peer_tls))
+        .runtime(|runtime| {
+            runtime.observer = metrics;
+            runtime.cancel_start = cancel;
+        })
         .client_urls(&settings.client_urls)
-        .advertise_peer(&settings.advertised)
-        .peer_port_sharing(settings.port_sharing)
-        .join(&settings.joining.urls)
-        .leader_priority(settings.joining.leader_priority)
-        .transfer_slow_leader(settings.joining.transfers_slow_leader)
-        .cancel_start_with(cancel)
-        .heartbeat_interval(settings.heartbeat_interval)
-        .election_timeout(settings.election_timeout)
-        .pre_vote(settings.pre_vote)
-        .change_policy(settings.change_policy)
         .auth(settings.auth)
         .quota_bytes(settings.quota)
         .memory_limit(settings.memory_limit)
         .auto_compaction(settings.auto_compaction)
         .corruption_checks(settings.corruption_checks)
-        .catch_up_log_bytes(settings.catch_up_log_bytes)
-        .disk_reserve(settings.disk_reserve)
-        .max_format_version(settings.max_format_version)
         .bump_revision(settings.revision_bump)
-        .observer(metrics)
         .client_limits(ClientLimits {
             timeout: settings.request_timeout(),
             request_bytes: settings.request_bytes,
@@ -380,53 +376,52 @@ async fn start(
     if let Some(directory) = &settings.etcd_data_dir {
         builder = builder.etcd_data_dir(directory);
     }
-    if let Some(tls) = peer_tls {
-        builder = builder.peer_tls(tls);
-    }
-
-    if let Some(address) = settings.peer_local_address {
-        tracing::info!(%address, "setting member local address");
-        builder = builder.peer_local_address(address);
-    }
-
-    for (address, encryption) in &settings.listen_peer {
-        builder = builder.listen_peer_with(address.clone(), *encryption);
-    }
-
-    for initial_member in &settings.initial_members {
-        builder = builder.initial_member(&initial_member.name, &initial_member.peer_urls);
-    }
-    if let Some(name) = &settings.joining.bootstrap_member {
-        builder = builder.bootstrap_member(name);
-    }
-    for member in &settings.joining.relocated {
-        builder = builder.relocate(&member.name, &member.peer_urls);
-    }
-
-    if settings.discovery.is_some() {
-        builder = builder.unnamed_initial_members();
-    }
-    if settings.cluster_state == ClusterState::Existing {
-        builder = builder.join_existing();
-    }
-    if settings.force_new_cluster {
-        builder = builder.force_new_cluster();
-    }
-    if let Some(epoch) = settings.force_from_epoch {
-        builder = builder.force_from_epoch(epoch);
-    }
     if let Some(backup) = &settings.restore_from {
         builder = builder.restore_from(backup);
-    }
-
-    if let Some(entries) = settings.snapshot_count {
-        builder = builder.snapshot_entries(entries);
     }
     if settings.state_in_memory {
         builder = builder.state_in_memory();
     }
 
     builder.launch().await
+}
+
+fn configure_cluster(cluster: &mut ClusterConfig, settings: &Settings) {
+    cluster.token = settings.token.clone();
+    cluster.addresses = settings.advertised.iter().map(ToString::to_string).collect();
+    cluster.initial_members = settings.initial_members.clone();
+    cluster.omit_initial_names = settings.discovery.is_some();
+    cluster.join = settings.joining.urls.clone();
+    cluster.bootstrap_member = settings.joining.bootstrap_member.clone();
+    cluster.join_existing = settings.cluster_state == ClusterState::Existing;
+    cluster.relocate = settings.joining.relocated.clone();
+    cluster.force_new_cluster = settings.force_new_cluster;
+    cluster.force_from_epoch = settings.force_from_epoch;
+    cluster.change_policy = settings.change_policy;
+    cluster.max_format_version = settings.max_format_version;
+}
+
+fn configure_raft(raft: &mut RaftConfig, settings: &Settings) {
+    raft.heartbeat_interval = settings.heartbeat_interval;
+    raft.election_timeout = settings.election_timeout;
+    raft.pre_vote = settings.pre_vote;
+    raft.leader_priority = settings.joining.leader_priority;
+    raft.transfer_slow_leader = settings.joining.transfers_slow_leader;
+    raft.limits.catch_up_bytes = settings.catch_up_log_bytes;
+    if let Some(entries) = settings.snapshot_count {
+        raft.limits.snapshot_entries = entries;
+    }
+}
+
+fn configure_peer_port(grpc: &mut GrpcOptions, settings: &Settings, tls: Option<Tls>) {
+    let addresses = settings.listen_peer.iter().cloned();
+    grpc.listen = addresses.map(|(address, encryption)| (address, Some(encryption))).collect();
+    grpc.port_sharing = settings.port_sharing;
+    grpc.tls = tls;
+    grpc.local_address = settings.peer_local_address;
+    if let Some(address) = settings.peer_local_address {
+        tracing::info!(%address, "setting member local address");
+    }
 }
 
 fn options(settings: &Settings) -> Options {

@@ -2,9 +2,6 @@
 
 pub mod faulty_log;
 pub mod faulty_machine;
-pub mod file_counter;
-pub mod hosts;
-pub mod metrics;
 
 use std::sync::Arc;
 use std::task::{Context, Waker};
@@ -16,14 +13,11 @@ use balsa_raft_driver::Worker::{self, Apply, Fetch, Log, Raft, Snapshot};
 use balsa_raft_driver::recovery::Stores;
 use balsa_raft_driver::request::{IndeterminateReason, RequestError};
 use balsa_raft_replica::environment::Environment;
-use balsa_raft_replica::internals::{WorkerHandle, WorkerSet};
-use balsa_raft_replica::testing::TestCluster;
-use balsa_raft_replica::{Builder, CallError, NoopObserver, Observer, StateMachine, Threads};
+use balsa_raft_replica::{CallError, NoopObserver, Observer, Threads, WorkerHandle, WorkerSet};
 use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
 use balsa_raft_storage::segments::{SegmentLog, SegmentsConfig};
 use balsa_raft_storage::snapshots::FileSnapshots;
 use balsa_raft_storage::testing::{Outage, SimFiles};
-use balsa_testkit::election::{LONG_TIMEOUT, campaign};
 use balsa_testkit::journal::{Journal, Reply, SPACES, command};
 use balsa_testkit::wait::{STEP_TIMEOUT, until};
 use tokio::task::JoinHandle;
@@ -136,18 +130,6 @@ impl TestNode {
         let texts = Journal::open(state, self.bootstrap.clone()).texts();
         texts.into_iter().map(|(_, text)| text).collect()
     }
-}
-
-/// Starts three nodes. Node 0 leads until it stops.
-pub async fn stable_cluster<S: StateMachine + Default>(
-    configure: impl Fn(Builder<S>) -> Builder<S> + Send + Sync + 'static,
-) -> TestCluster<S> {
-    let configure = move |node: Builder<S>| configure(node.election_timeout(LONG_TIMEOUT));
-    let cluster = TestCluster::start_with(3, |_| Ok(S::default()), configure).await;
-    let first = cluster.node(0).replica();
-    campaign(&first.status(), |event| first.deliver(event));
-    assert_eq!(cluster.leader().await, 0);
-    cluster
 }
 
 /// Several ways to distribute the workers over threads. In the first two, the log worker has

@@ -351,10 +351,7 @@ pub fn log_store(values: &Values) -> Result<Option<&'static str>, FlagError> {
 
 /// Applies the result of [`log_store`].
 pub fn with_log_store(builder: NodeBuilder, name: Option<&str>) -> NodeBuilder {
-    match name.and_then(built_in_log_store) {
-        Some(factory) => builder.log_store(factory),
-        None => builder,
-    }
+    builder.storage(|storage| storage.log_store = name.and_then(built_in_log_store))
 }
 
 /// As in etcd, 0 means ten minutes, and the minimum is 100 ms.

@@ -1,0 +1,225 @@
+//! Replicates your own state machine with Raft. You write the function that applies a command; the
+//! node brings the log on disk, the network, joining, forwarding, retries and snapshots. A write is
+//! acknowledged only after a majority has synced it to disk, and is applied exactly once.
+//!
+//! ```
+//! use balsa_raft::{Replicated, ReplicatedNode};
+//! use serde::{Deserialize, Serialize};
+//!
+//! #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+//! struct Counter {
+//!     total: u64,
+//! }
+//!
+//! #[derive(PartialEq, Serialize, Deserialize)]
+//! enum Command {
+//!     Add(u64),
+//! }
+//!
+//! impl Replicated for Counter {
+//!     type Command = Command;
+//!     type Reply = u64;
+//!
+//!     fn apply(&mut self, Command::Add(amount): Command) -> u64 {
+//!         self.total += amount;
+//!         self.total
+//!     }
+//! }
+//!
+//! # #[tokio::main]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # let directory = tempfile::tempdir()?;
+//! # let directory = directory.path();
+//! let node = ReplicatedNode::<Counter>::builder().data_dir(directory).start().await?;
+//! assert_eq!(node.write(Command::Add(5)).await?, 5);
+//! assert_eq!(node.read(|counter| counter.total).await?, 5);
+//! node.stop().await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! The example also needs `serde` with the feature `derive`, and an async runtime such as `tokio`.
+//!
+//! Every node runs `apply`, so it must be deterministic. The node checks that commands and snapshots
+//! survive their encoding, which is why the types need `PartialEq`; [`Replicated`] says what those
+//! checks cannot see.
+//!
+//! | To | Use |
+//! |---|---|
+//! | keep the state in memory | [`Replicated`], [`Builder::start`] |
+//! | keep it in SQLite, redb or files | [`StateMachine`], [`Builder::start_with`] |
+//! | write | [`write`](ReplicatedNode::write), [`write_batch`](ReplicatedNode::write_batch), [`write_with_key`](ReplicatedNode::write_with_key) |
+//! | find out what became of a write that timed out | [`resolve`](ReplicatedNode::resolve) |
+//! | read, or wait for a change | [`read`](ReplicatedNode::read), [`read_local`](ReplicatedNode::read_local), [`wait_for`](ReplicatedNode::wait_for) |
+//! | wait for the cluster after a start | [`wait_until_ready`](ReplicatedNode::wait_until_ready), [`check_ready`](ReplicatedNode::check_ready) |
+//! | delete data while a disk is nearly full | [`Replicated::frees_space`] |
+//! | upgrade the program, or roll it back | [versions](StateMachine#versions), [`format_versions`](ReplicatedNode::format_versions), [`max_format_version`](config::ClusterConfig::max_format_version) |
+//! | change the type of the commands or the state | [`Migration`] |
+//! | choose the encoding of commands | [`Replicated::codec`], [`Codec`] |
+//! | run a task on one node | [`while_leader`](ReplicatedNode::while_leader) |
+//! | begin with existing data | [`Builder::start_with`] |
+//! | back up and restore | [`backup`](ReplicatedNode::backup), [`backup_to_file`](ReplicatedNode::backup_to_file), [`Builder::restore_from`] |
+//! | check that the replicas are equal | [`compare_replicas`](ReplicatedNode::compare_replicas) |
+//! | test with crashes and partitions | `testing::TestCluster`, with the feature `testing` |
+//! | test a release against the previous one | `testing::Samples`, with the same feature |
+//! | change timeouts, stores or the transport | [`config`] |
+//! | simulate nodes deterministically | [`config::SimulatedProcess`] |
+//!
+//! # A cluster
+//!
+//! The first node bootstraps the cluster. Every other node needs the address of one member:
+//!
+//! ```no_run
+//! # use balsa_raft::{BoxError, ReplicatedNode, StateMachine};
+//! # async fn run<Counter: StateMachine + Default>() -> Result<(), BoxError> {
+//! let node = |name| ReplicatedNode::<Counter>::builder().name(name).data_dir("./data");
+//! // On the first machine:
+//! let a = node("a").address("10.0.0.1:2380").start().await?;
+//! // On the second:
+//! let b = node("b").address("10.0.0.2:2380").join(["10.0.0.1:2380"]).start().await?;
+//! b.wait_until_voter().await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! A node that has lost its disk replaces itself when it is started with [`Builder::join`]. So once
+//! the cluster runs, let the first node join too: with an empty directory and no `join`, it would
+//! bootstrap a second cluster. With a [bootstrap member](config::ClusterConfig::bootstrap_member),
+//! all nodes can use the same settings from the start. The peer port has no authentication without
+//! [TLS](config::NetworkConfig).
+//!
+//! # Backups
+//!
+//! Any node writes a backup while the cluster runs. A restore makes a new cluster from it:
+//!
+//! ```no_run
+//! # use balsa_raft::{BoxError, ReplicatedNode, StateMachine};
+//! # async fn run<Counter: StateMachine + Default>(node: ReplicatedNode<Counter>) -> Result<(), BoxError> {
+//! node.backup_to_file("counter.backup").await?;
+//!
+//! // On the first new machine. The others join it.
+//! let restored = ReplicatedNode::<Counter>::builder()
+//!     .name("a")
+//!     .initial_members([("a", "10.0.1.1:2380")])
+//!     .restore_from("counter.backup")
+//!     .start()
+//!     .await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # Metrics and traces
+//!
+//! Install a recorder for the [`metrics`] crate before the node starts. Every metric has the label
+//! `member`, with the node's name. Beside [Raft's own metrics](balsa_raft_replica::telemetry), such
+//! as `raft_has_leader` and `raft_snapshots_failed_total`, the node has these:
+//!
+//! | Metric | Meaning |
+//! |---|---|
+//! | `raft_commands_total`, `raft_commands_failed_total` | commands written through this node |
+//! | `raft_write_retries_total`, `raft_write_duplicates_total` | repeated attempts; those that had already been applied |
+//! | `raft_write_duration_seconds`, `raft_read_duration_seconds` | latency; concurrent writes may share an entry, and count once |
+//! | `raft_replicas_diverged` | 1 from a [comparison](ReplicatedNode::compare_replicas) by this node that finds a difference, until one finds all replicas equal |
+//! | `raft_reply_table_bytes` | see [`Builder::reply_table_bytes`] |
+//!
+//! The node logs through [`tracing`]. At the level `debug` it has the spans `write` and `read`, as
+//! children of the caller's span, and `apply`, `prepare_snapshot` and `restore_snapshot`. To follow
+//! a write through all members, run it in a [`Trace`] and collect its [`Span`]s with an [`Observer`](config::Observer).
+//!
+//! # Features
+//!
+//! - `grpc` (default): the gRPC transport between members, with TLS. Without it, a cluster needs
+//!   [a transport of your own](config::NetworkConfig::transport).
+//! - `testing`: `TestCluster` and `Samples`, for the tests of your state machine.
+
+mod machine;
+mod node;
+mod pipe;
+
+pub use balsa_raft_core::{Index, NodeId, Status, Term};
+pub use balsa_raft_net::{MemberChange, MemberStatus};
+pub use balsa_raft_replica::{
+    DataDir, FormatVersions, NodeError, NotReady, Span, StartError, Trace, config,
+};
+#[cfg(feature = "planted-bugs")]
+pub use machine::Bug;
+pub use machine::{
+    Batch, BoxError, Codec, MessagePack, Migration, Postcard, Replicated, Resolution, Row,
+    RowChanges, SnapshotWriter, StateMachine, UnresolvedWrite,
+};
+pub use node::{BackupError, Builder, CompareError, ErrorSource, ReplicatedNode, ReplicationError};
+
+/// The causes within a [`StartError`] or a [`ReplicationError`].
+pub mod error {
+    pub use balsa_raft_driver::request::RejectReason;
+    pub use balsa_raft_net::ChangeRejection;
+    pub use balsa_raft_replica::{AdmissionError, ConfigError, ForceError, JoinError};
+}
+
+// For a transport or a store of your own.
+pub use {
+    balsa_raft_core as raft_core, balsa_raft_net as raft_net, balsa_raft_storage as raft_storage,
+};
+
+#[cfg(feature = "testing")]
+pub mod testing {
+    //! Tests for your own state machine, with the feature `testing`: a [`TestCluster`] in one process,
+    //! and [`Samples`] of a release.
+    //!
+    //! ```
+    //! use balsa_raft::testing::TestCluster;
+    //! # #[derive(Clone, Default, PartialEq, serde::Serialize, serde::Deserialize)]
+    //! # struct Counter(u64);
+    //! # impl balsa_raft::Replicated for Counter {
+    //! #     type Command = u64;
+    //! #     type Reply = ();
+    //! #     fn apply(&mut self, amount: u64) { self.0 += amount }
+    //! # }
+    //! # #[tokio::main]
+    //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    //! let mut cluster = TestCluster::<Counter>::start(3).await;
+    //! cluster.node(0).write(5).await?;
+    //!
+    //! // Node 2 misses a write, and catches up from a snapshot.
+    //! cluster.crash(2).await;
+    //! cluster.node(1).write(1).await?;
+    //! cluster.snapshot().await;
+    //! cluster.restart(2).await;
+    //!
+    //! // A fourth node joins.
+    //! cluster.join().await;
+    //!
+    //! assert_eq!(cluster.check_replicas(|counter| counter.0).await?, 6);
+    //! # Ok(())
+    //! # }
+    //! ```
+    //!
+    //! # Two versions of a program
+    //!
+    //! Keep the state machine of the previous release as a second type. Any node can run either:
+    //!
+    //! ```no_run
+    //! # use balsa_raft::testing::TestCluster;
+    //! # use balsa_raft::{BoxError, Builder, StateMachine};
+    //! # async fn run<Old: StateMachine + Default, New: StateMachine + Default>(
+    //! #     old_total: fn(&Old) -> u64,
+    //! #     new_total: fn(&New) -> u64,
+    //! # ) -> Result<(), BoxError> {
+    //! let mut cluster = TestCluster::<Old>::start(3).await;
+    //!
+    //! // Upgrade one node. It must read a snapshot of the old version.
+    //! cluster.snapshot().await;
+    //! cluster.stop(0).await;
+    //! cluster.restart_as::<New>(0, Builder::start).await?;
+    //! cluster.check_versions(old_total, new_total).await?;
+    //!
+    //! // Roll it back.
+    //! cluster.stop(0).await;
+    //! cluster.restart(0).await;
+    //! # Ok(())
+    //! # }
+    //! ```
+
+    pub use crate::node::samples::Samples;
+    pub use crate::node::test_cluster::{Divergence, TestCluster};
+}

@@ -1,0 +1,457 @@
+//! Runs a [`StateMachine`] on raw log entries.
+//!
+//! A snapshot has two files: the machine's own stream, and the rows of the [`ReplyTable`].
+
+use std::io::{self, BufWriter, Read, Write};
+use std::marker::PhantomData;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, TryLockError};
+
+use balsa_raft_core::{Entry, EntryKind, Index, Position, SnapshotMeta, planted};
+use balsa_raft_replica::lock;
+use balsa_raft_storage::{
+    RawStateMachine, SnapshotJob, SnapshotSink, SnapshotSource, StorageError, Validator,
+};
+use bytes::{Buf, Bytes};
+
+use super::reply_table::{Outcome, ReplyTable};
+use super::session::{FORMAT, Header, MARK_FORMAT, Proposal};
+use super::snapshot::{InvalidSnapshot, SnapshotHealth, StateCheck};
+use super::{Batch, BoxError, DataVersion, Program, Row, SnapshotWriter, StateMachine, decode};
+
+const STATE_FILE: &str = "replicated-state";
+/// This file comes first, so that the version is checked before the state is replaced.
+const TABLE_FILE: &str = "replicated-rows";
+/// How many bytes of a snapshot are read or written at a time.
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// A [`StateMachine`] with its reply table, as the [`RawStateMachine`] that a driver runs.
+pub struct Applier<S: StateMachine> {
+    state: S,
+    program: Arc<Program<S>>,
+    check: StateCheck,
+    /// Held while a snapshot is written.
+    snapshot_turn: Arc<Mutex<()>>,
+    table: ReplyTable,
+    /// The applied index at the last flush.
+    flushed: Index,
+    install_unfinished: bool,
+}
+
+impl<S: StateMachine> Applier<S> {
+    /// Continues from the machine's rows, or from `bootstrap` if it has applied nothing.
+    /// `newest_snapshot` is where the node's newest snapshot ends.
+    ///
+    /// # Errors
+    ///
+    /// If the machine fails, or does not return the rows that it was given; or if this program
+    /// cannot apply its data.
+    pub fn open(
+        state: S,
+        program: Arc<Program<S>>,
+        bootstrap: SnapshotMeta,
+        newest_snapshot: Option<Position>,
+    ) -> Result<Applier<S>, StorageError> {
+        let rows = if S::IN_MEMORY { Vec::new() } else { state.rows().map_err(failed("read"))? };
+        let stored = (!rows.is_empty()).then(|| ReplyTable::from_rows(rows).map_err(invalid_rows));
+        let stored = stored.transpose()?.filter(|it| it.applied.position.index > Index::ZERO);
+        let table = stored.unwrap_or_else(|| ReplyTable::new(bootstrap));
+
+        if let Some(data) = table.data_version() {
+            data.check_is_known::<S>().map_err(rejected("the state machine"))?;
+        }
+
+        // No mark is stored. A state that is exactly the newest snapshot counts as just installed,
+        // and recovery then checks whether the log still has to be reset.
+        let install_unfinished = newest_snapshot == Some(table.applied.position);
+        let mut applier = Applier {
+            state,
+            program,
+            check: StateCheck::default(),
+            snapshot_turn: Arc::default(),
+            flushed: table.applied.position.index,
+            table,
+            install_unfinished,
+        };
+        applier.store_all_rows()?;
+        Ok(applier)
+    }
+
+    /// The state, for reading.
+    pub fn state(&self) -> &S {
+        &self.state
+    }
+
+    /// The index of the last applied entry.
+    pub fn applied_index(&self) -> Index {
+        self.table.applied.position.index
+    }
+
+    /// The highest [version](StateMachine::command_version) of the applied commands and of the
+    /// [initial state](Applier::set_initial_version); 0 if there is neither.
+    pub fn data_version(&self) -> u32 {
+        self.table.version()
+    }
+
+    /// Tells whether the last snapshot has restored the state.
+    pub fn snapshot_health(&self) -> Arc<SnapshotHealth> {
+        Arc::clone(&self.check.health)
+    }
+
+    /// Captures the state for a snapshot.
+    pub fn snapshot(&self, purpose: SnapshotPurpose) -> Result<Box<dyn SnapshotJob>, StorageError> {
+        let prepared = self.check.check_not_shared();
+        let prepared = prepared.and_then(|()| self.state.prepare_snapshot_in(self.data_version()));
+        let rows = self.table.rows();
+        planted!(SnapshotOmitsReplies, let rows = ReplyTable::new(self.applied()).rows());
+        Ok(Box::new(Snapshot {
+            write_state: prepared.map_err(failed("take a snapshot of"))?,
+            rows,
+            applied: self.applied(),
+            purpose,
+            turn: Arc::clone(&self.snapshot_turn),
+            health: self.snapshot_health(),
+        }))
+    }
+
+    /// Records that this program has created the state, in `version`. Call it before the first
+    /// snapshot of a cluster: an initial state may hold what an older program would drop.
+    pub fn set_initial_version(&mut self, version: u32) {
+        self.table.set_data_version(DataVersion::new::<S>(version));
+    }
+
+    /// The size of the reply table, as it counts toward its limit.
+    pub fn table_bytes(&self) -> u64 {
+        self.table.bytes()
+    }
+
+    /// Decodes the write in an entry. The node must not skip one that other replicas apply.
+    fn decode_write(&self, entry: &Entry) -> Result<Proposal<S::Command>, String> {
+        let unknown = |error| {
+            format!(
+                "this program cannot decode its command ({error}). The data is intact. If an \
+                 earlier release wrote it, add a `Migration::commands`; if a later one did, upgrade \
+                 this node"
+            )
+        };
+        let (header, commands) = Header::decode(entry.format, &entry.payload).map_err(unknown)?;
+        if header.version > S::VERSION {
+            DataVersion::new::<S>(header.version).check_is_known::<S>()?;
+        }
+
+        let commands = self.program.decode(commands).map_err(unknown)?;
+        Ok(Proposal { header, commands })
+    }
+
+    /// Makes the machine's rows equal to the reply table, and verifies them. A machine that kept its data
+    /// but not the rows would apply the log twice after a restart.
+    fn store_all_rows(&mut self) -> Result<(), StorageError> {
+        if S::IN_MEMORY {
+            return Ok(());
+        }
+        self.table.track_changes(self.state.rows().map_err(failed("read"))?);
+        self.apply(&[], &|_| false, &mut Vec::new())?;
+        let mut stored = self.state.rows().map_err(failed("read"))?;
+        stored.sort_unstable();
+        let stored = stored.into_iter().map(|(key, row)| (key, Bytes::from(row)));
+        if stored.eq(self.table.rows()) {
+            Ok(())
+        } else {
+            Err(invalid_rows("they differ from what was just stored".into()))
+        }
+    }
+}
+
+impl<S: StateMachine> RawStateMachine for Applier<S> {
+    type Reply = Outcome<S::Reply>;
+
+    fn validator(&self) -> Arc<dyn Validator> {
+        Arc::new(MachineValidator(Arc::clone(&self.program)))
+    }
+
+    fn applied(&self) -> SnapshotMeta {
+        self.table.applied.clone()
+    }
+
+    fn durable(&self) -> Result<Index, StorageError> {
+        // If the machine still loses something, the newest snapshot and the log after it restore it.
+        Ok(self.flushed)
+    }
+
+    fn apply(
+        &mut self,
+        entries: &[Entry],
+        _is_awaited: &dyn Fn(&Entry) -> bool,
+        outcomes: &mut Vec<Option<Self::Reply>>,
+    ) -> Result<(), StorageError> {
+        // All commands are decoded first, so that a batch with an unknown command changes nothing.
+        let mut proposals = Vec::with_capacity(entries.len());
+        for entry in entries {
+            let is_write = entry.kind == EntryKind::COMMAND && entry.format != MARK_FORMAT;
+            let proposal = is_write.then(|| self.decode_write(entry)).transpose();
+            let place = || format!("log entry {}", entry.position());
+            proposals.push(proposal.map_err(|why| rejected(&place())(why))?);
+        }
+        let writes = proposals.iter().flatten();
+        let version = writes.clone().map(|write| write.header.version).max().unwrap_or(0);
+        if version > self.data_version() {
+            self.table.set_data_version(DataVersion::new::<S>(version));
+        }
+
+        let check = self.check.is_due(writes.count()).then_some(&mut self.check);
+        let expected = outcomes.len() + entries.len();
+        let batch = Batch { table: &mut self.table, entries, proposals, outcomes, check };
+        if let Err(error) = self.state.apply_batch(batch) {
+            let what = format!("log entry {} to the state machine", self.applied_index());
+            return Err(StorageError::io("apply", what, io::Error::other(error)));
+        }
+        if outcomes.len() < expected {
+            let why = "`apply_batch` must call `Batch::apply`, and return its error";
+            return Err(failed("apply a batch to")(why.into()));
+        }
+        Ok(())
+    }
+
+    /// Only snapshots make a state in memory durable.
+    fn apply_ahead(
+        &mut self,
+        entries: &[Entry],
+        is_awaited: &dyn Fn(&Entry) -> bool,
+        outcomes: &mut Vec<Option<Self::Reply>>,
+    ) -> Result<(), StorageError> {
+        if S::IN_MEMORY { self.apply(entries, is_awaited, outcomes) } else { Ok(()) }
+    }
+
+    fn flush(&mut self) -> Result<(), StorageError> {
+        self.state.flush().map_err(failed("flush"))?;
+        self.flushed = self.applied_index();
+        Ok(())
+    }
+
+    fn prepare_snapshot(&mut self) -> Result<Box<dyn SnapshotJob>, StorageError> {
+        self.snapshot(SnapshotPurpose::Log)
+    }
+
+    fn install(&mut self, source: &mut dyn SnapshotSource) -> Result<(), StorageError> {
+        let place = format!("the snapshot at {}", source.meta().position);
+        let restore_failed = |error: BoxError| {
+            if error.is::<InvalidSnapshot>() {
+                rejected(&place)(error)
+            } else {
+                failed("restore a snapshot into")(error)
+            }
+        };
+
+        self.check.snapshot_bytes = source.size_bytes();
+        let mut stream = StateStream { source, chunk: Bytes::new(), rows: Vec::new() };
+        stream.fill().map_err(|error| restore_failed(error.into()))?;
+        let mut table = read_table::<S>(&stream.rows).map_err(rejected(&place))?;
+        // The first snapshot of a cluster has rows from before the cluster existed.
+        table.applied = stream.source.meta().clone();
+
+        self.state.restore_snapshot(&mut stream).map_err(restore_failed)?;
+        io::copy(&mut stream, &mut io::sink()).map_err(|error| restore_failed(error.into()))?;
+        self.table = table;
+        self.install_unfinished = true;
+        // After a crash before this, the machine has the snapshot's rows, or older ones or none. In
+        // the last two cases the next start restores the snapshot again.
+        self.store_all_rows()?;
+        self.flush()
+    }
+
+    fn install_unfinished(&self) -> bool {
+        self.install_unfinished
+    }
+
+    fn finish_install(&mut self) -> Result<(), StorageError> {
+        self.install_unfinished = false;
+        Ok(())
+    }
+}
+
+/// Checks the input for an [`Applier`] of `S`.
+struct MachineValidator<S: StateMachine>(Arc<Program<S>>);
+
+impl<S: StateMachine> Validator for MachineValidator<S> {
+    fn knows_format(&self, format: u8) -> bool {
+        (FORMAT..=MARK_FORMAT).contains(&format)
+    }
+
+    fn can_decode(&self, format: u8, payload: &Bytes) -> bool {
+        let is_write = || {
+            Header::decode(format, payload)
+                .is_ok_and(|(_, commands)| self.0.decode(commands).is_ok())
+        };
+        format == MARK_FORMAT || is_write()
+    }
+
+    /// Only [`StateMachine::restore_snapshot`] can read the machine's own stream, and that replaces
+    /// the state. So this checks the files, the reply table and the version of the data.
+    fn check_snapshot(&self, source: &mut dyn SnapshotSource) -> Result<(), StorageError> {
+        let place = format!("the snapshot at {}", source.meta().position);
+        let mut stream = StateStream { source, chunk: Bytes::new(), rows: Vec::new() };
+        let invalid = |error| StorageError::io("open", &*place, error);
+        stream.fill().map_err(invalid)?;
+        let rows = std::mem::take(&mut stream.rows);
+        io::copy(&mut stream, &mut io::sink()).map_err(invalid)?;
+
+        let table = decode::<Vec<Row>>(&rows).and_then(ReplyTable::from_rows);
+        let table = table.map_err(io::Error::other).map_err(invalid)?;
+        let version = table.data_version();
+        version.map_or(Ok(()), DataVersion::check_is_known::<S>).map_err(rejected(&place))
+    }
+}
+
+/// Checks that a program can use a snapshot, without installing it. As a sink, it keeps only the
+/// reply table, and fails at the end if the data has a version or a codec that `S` lacks.
+pub struct SnapshotCheck<S> {
+    is_in_table: bool,
+    rows: Vec<u8>,
+    machine: PhantomData<fn() -> S>,
+}
+
+impl<S> SnapshotCheck<S> {
+    pub fn new() -> SnapshotCheck<S> {
+        SnapshotCheck { is_in_table: false, rows: Vec::new(), machine: PhantomData }
+    }
+}
+
+impl<S: StateMachine> SnapshotSink for SnapshotCheck<S> {
+    fn begin_file(&mut self, name: &str) -> Result<(), StorageError> {
+        self.is_in_table = name == TABLE_FILE;
+        Ok(())
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
+        if self.is_in_table {
+            self.rows.extend_from_slice(bytes);
+        }
+        Ok(())
+    }
+
+    fn directory(&self) -> Option<PathBuf> {
+        None
+    }
+
+    fn finish(self: Box<Self>, meta: SnapshotMeta) -> Result<(), StorageError> {
+        let place = format!("the snapshot at {}", meta.position);
+        read_table::<S>(&self.rows).map(drop).map_err(rejected(&place))
+    }
+}
+
+/// Decodes the reply table of a snapshot, unless the program cannot use the snapshot's data.
+fn read_table<S: StateMachine>(file: &[u8]) -> Result<ReplyTable, BoxError> {
+    let table = ReplyTable::from_rows(decode::<Vec<Row>>(file)?)?;
+    if let Some(data) = table.data_version() {
+        data.check_is_known::<S>()?;
+    }
+    Ok(table)
+}
+
+fn failed(operation: &'static str) -> impl Fn(BoxError) -> StorageError {
+    move |error| StorageError::io(operation, "the state machine", io::Error::other(error))
+}
+
+/// An error for data that this program cannot use, although the disk is sound.
+fn rejected<E: ToString>(place: &str) -> impl Fn(E) -> StorageError {
+    move |why| StorageError::Rejected { directory: place.to_owned(), why: why.to_string() }
+}
+
+fn invalid_rows(error: BoxError) -> StorageError {
+    StorageError::Rejected {
+        directory: "the state machine".to_owned(),
+        why: format!(
+            "its rows are invalid ({error}): `StateMachine::rows` must return exactly what the \
+             changes from `Batch::apply` leave"
+        ),
+    }
+}
+
+/// What a snapshot is for. A state machine writes one at a time.
+#[derive(Clone, Copy)]
+pub enum SnapshotPurpose {
+    /// It replaces the log. It fails instead of waiting for a backup, whose destination may hang.
+    Log,
+    Backup,
+}
+
+/// A state that is written to a snapshot while later entries are applied.
+struct Snapshot {
+    write_state: SnapshotWriter,
+    rows: Vec<(u64, Bytes)>,
+    applied: SnapshotMeta,
+    purpose: SnapshotPurpose,
+    turn: Arc<Mutex<()>>,
+    health: Arc<SnapshotHealth>,
+}
+
+impl SnapshotJob for Snapshot {
+    fn run(self: Box<Self>, sink: &mut dyn SnapshotSink) -> Result<SnapshotMeta, StorageError> {
+        let _turn = match (self.turn.try_lock(), self.purpose) {
+            (Ok(turn), _) => turn,
+            (Err(TryLockError::WouldBlock), SnapshotPurpose::Log) => {
+                return Err(failed("take a snapshot of")("a backup is being written".into()));
+            }
+            (Err(error), _) => {
+                drop(error);
+                lock(&self.turn)
+            }
+        };
+
+        let rows: Vec<_> = self.rows.iter().map(|(key, row)| (key, &row[..])).collect();
+        sink.begin_file(TABLE_FILE)?;
+        sink.write(&postcard::to_stdvec(&rows).expect("rows are encodable"))?;
+        sink.begin_file(STATE_FILE)?;
+        let mut out = BufWriter::with_capacity(CHUNK_BYTES, SinkStream(sink));
+        let written = (self.write_state)(&mut out).and_then(|()| Ok(out.flush()?));
+        self.health.record(written.as_ref().copied());
+        written.map_err(failed("take a snapshot of"))?;
+        Ok(self.applied)
+    }
+}
+
+struct SinkStream<'a>(&'a mut dyn SnapshotSink);
+
+impl Write for SinkStream<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write(bytes).map(|()| bytes.len()).map_err(io::Error::other)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Reads the machine's file of a snapshot, and collects the reply table's file on the way.
+struct StateStream<'a> {
+    source: &'a mut dyn SnapshotSource,
+    chunk: Bytes,
+    rows: Vec<u8>,
+}
+
+impl StateStream<'_> {
+    /// Reads on until there are bytes of the machine's file, or the snapshot ends.
+    fn fill(&mut self) -> io::Result<()> {
+        while self.chunk.is_empty() {
+            let Some(chunk) = self.source.next_chunk(CHUNK_BYTES).map_err(io::Error::other)? else {
+                break;
+            };
+            match chunk.file.as_str() {
+                STATE_FILE => self.chunk = chunk.bytes,
+                TABLE_FILE => self.rows.extend_from_slice(&chunk.bytes),
+                file => {
+                    let why = format!("it has an unknown file {file:?}: upgrade this node");
+                    return Err(io::Error::other(why));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Read for StateStream<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.fill()?;
+        (&mut self.chunk).reader().read(buffer)
+    }
+}

@@ -1,0 +1,116 @@
+//! How commands and replies become bytes.
+
+use std::io::{Read, Write};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::machine::state_machine::BoxError;
+
+/// An encoding for commands and replies; see [`StateMachine::codec`](crate::StateMachine::codec).
+/// Any format of serde will do:
+///
+/// ```
+/// use balsa_raft::{BoxError, Codec};
+/// use serde::Serialize;
+/// use serde::de::DeserializeOwned;
+///
+/// struct Json;
+///
+/// impl Codec for Json {
+///     const NAME: &str = "json";
+///
+///     fn encode<T: Serialize + ?Sized>(&self, value: &T, out: &mut Vec<u8>) -> Result<(), BoxError> {
+///         Ok(serde_json::to_writer(out, value)?)
+///     }
+///
+///     fn decode<T: DeserializeOwned>(&self, bytes: &[u8]) -> Result<T, BoxError> {
+///         Ok(serde_json::from_slice(bytes)?)
+///     }
+/// }
+/// ```
+pub trait Codec {
+    /// The name of the encoding. A cluster records it, and rejects a program with another one.
+    const NAME: &str;
+
+    /// Appends the encoding of a value to `out`.
+    ///
+    /// # Errors
+    ///
+    /// If the encoding cannot represent the value. A command is then rejected.
+    fn encode<T: Serialize + ?Sized>(&self, value: &T, out: &mut Vec<u8>) -> Result<(), BoxError>;
+
+    /// Decodes all of `bytes`.
+    ///
+    /// # Errors
+    ///
+    /// If they are not the encoding of a `T`.
+    fn decode<T: DeserializeOwned>(&self, bytes: &[u8]) -> Result<T, BoxError>;
+}
+
+/// [Postcard](https://docs.rs/postcard). It is compact and fast, because it writes neither names
+/// nor types. So a later version can only append variants without a [migration](crate::Migration),
+/// and commands with attributes such as `tag`, `untagged` or `flatten` are rejected.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Postcard;
+
+impl Codec for Postcard {
+    const NAME: &str = "postcard";
+
+    fn encode<T: Serialize + ?Sized>(&self, value: &T, out: &mut Vec<u8>) -> Result<(), BoxError> {
+        postcard::to_io(value, out)?;
+        Ok(())
+    }
+
+    fn decode<T: DeserializeOwned>(&self, bytes: &[u8]) -> Result<T, BoxError> {
+        match postcard::take_from_bytes(bytes)? {
+            (value, []) => Ok(value),
+            (_, rest) => Err(format!("{} bytes are left over", rest.len()).into()),
+        }
+    }
+}
+
+/// [MessagePack](https://msgpack.org) with the names of fields and variants, the default for
+/// commands, replies and the snapshots of a [`Replicated`](crate::Replicated) state.
+///
+/// Serde treats a `Vec<u8>` as a list of numbers, which take up to two bytes each here. Keep large
+/// binary data in a `Bytes`, or mark it with [`serde_bytes`](https://docs.rs/serde_bytes).
+/// `Some(None)` and `Some(())` cannot be told from `None`, so a value that contains one is rejected.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MessagePack;
+
+impl MessagePack {
+    /// Encodes a value into a stream, as [`Replicated::snapshot`](crate::Replicated::snapshot) does.
+    ///
+    /// # Errors
+    ///
+    /// If the value cannot be encoded, or the stream fails.
+    pub fn write<T: Serialize + ?Sized>(
+        &self,
+        value: &T,
+        mut out: impl Write,
+    ) -> Result<(), BoxError> {
+        Ok(rmp_serde::encode::write_named(&mut out, value)?)
+    }
+
+    /// Decodes a value from a stream, as [`Replicated::restore`](crate::Replicated::restore) does.
+    ///
+    /// # Errors
+    ///
+    /// If the stream fails, or does not hold a `T`.
+    pub fn read<T: DeserializeOwned>(&self, stream: impl Read) -> Result<T, BoxError> {
+        Ok(rmp_serde::from_read(stream)?)
+    }
+}
+
+impl Codec for MessagePack {
+    const NAME: &str = "messagepack";
+
+    fn encode<T: Serialize + ?Sized>(&self, value: &T, out: &mut Vec<u8>) -> Result<(), BoxError> {
+        self.write(value, out)
+    }
+
+    fn decode<T: DeserializeOwned>(&self, bytes: &[u8]) -> Result<T, BoxError> {
+        Ok(rmp_serde::from_slice(bytes)?)
+    }
+}

@@ -1,0 +1,210 @@
+//! Conversions between the types of two versions of a program.
+
+use std::fmt;
+use std::io::{Read, Write};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::codec::{Codec, MessagePack};
+use super::program::check_fingerprint;
+use super::{BoxError, Replicated, StateMachine, fingerprint};
+
+/// Lets a release change the type of its commands or of its state.
+///
+/// A migration converts in both directions. The node reads old data through `upgrade`. Until the
+/// [data has a later version](StateMachine#versions), it also writes in the old type, through
+/// `downgrade`. So the cluster is upgraded one node at a time, and can be rolled back.
+///
+/// Here version 1 had the command `struct Add(u32)` and the state `struct Total(u64)`:
+///
+/// ```
+/// use balsa_raft::{Migration, Replicated};
+/// use serde::{Deserialize, Serialize};
+///
+/// mod v1 {
+///     #[derive(serde::Serialize, serde::Deserialize)]
+///     pub struct Add(pub u32);
+///
+///     #[derive(serde::Serialize, serde::Deserialize)]
+///     pub struct Total(pub u64);
+/// }
+///
+/// #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+/// struct Counter {
+///     total: u64,
+/// }
+///
+/// #[derive(PartialEq, Serialize, Deserialize)]
+/// enum Command {
+///     Add(u32),
+///     Reset,
+/// }
+///
+/// impl Replicated for Counter {
+///     type Command = Command;
+///     type Reply = u64;
+///
+///     const VERSION: u32 = 2;
+///
+///     fn apply(&mut self, command: Command) -> u64 {
+///         match command {
+///             Command::Add(amount) => self.total += u64::from(amount),
+///             Command::Reset => self.total = 0,
+///         }
+///         self.total
+///     }
+///
+///     fn migrations() -> Vec<Migration<Counter>> {
+///         let downgrade = |command: &Command| match command {
+///             Command::Add(amount) => Some(v1::Add(*amount)),
+///             Command::Reset => None,
+///         };
+///         vec![
+///             Migration::commands(1, |v1::Add(amount)| Command::Add(amount), downgrade),
+///             Migration::state(1, |v1::Total(total)| Counter { total }, |new| v1::Total(new.total)),
+///         ]
+///     }
+/// }
+/// ```
+///
+/// The node checks each value that it downgrades: upgrading it must give the same value again.
+///
+/// Old entries, snapshots and backups are not rewritten. Remove a migration only after you have
+/// [finalized the upgrade](crate::ReplicatedNode::finalize_upgrade), and each member has then
+/// [taken a snapshot](crate::ReplicatedNode::take_snapshot). A program that still needs it refuses
+/// to start.
+pub struct Migration<S: StateMachine> {
+    version: u32,
+    conversion: Conversion<S>,
+}
+
+enum Conversion<S: StateMachine> {
+    Commands(Box<dyn OldCommands<S>>),
+    State(Box<dyn OldState<S>>),
+}
+
+impl<S: StateMachine> fmt::Debug for Migration<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Migration").field("version", &self.version).finish_non_exhaustive()
+    }
+}
+
+impl<S: StateMachine> Migration<S> {
+    /// Declares that the commands had the type `Old` up to and including `version`. `downgrade`
+    /// returns `None` for a command that is new, which then needs a later version.
+    pub fn commands<Old: Serialize + DeserializeOwned + 'static>(
+        version: u32,
+        upgrade: fn(Old) -> S::Command,
+        downgrade: fn(&S::Command) -> Option<Old>,
+    ) -> Migration<S> {
+        let conversion = Conversion::Commands(Box::new(Functions { upgrade, downgrade }));
+        Migration { version, conversion }
+    }
+}
+
+impl<S: Replicated> Migration<S> {
+    /// Declares that the state had the type `Old` up to and including `version`, with snapshots in
+    /// [`MessagePack`].
+    pub fn state<Old: Serialize + DeserializeOwned + 'static>(
+        version: u32,
+        upgrade: fn(Old) -> S,
+        downgrade: fn(&S) -> Old,
+    ) -> Migration<S> {
+        let conversion = Conversion::State(Box::new(Functions { upgrade, downgrade }));
+        Migration { version, conversion }
+    }
+}
+
+/// The migrations of a program, oldest first.
+pub(crate) struct Migrations<S: StateMachine>(Vec<Migration<S>>);
+
+impl<S: StateMachine> Migrations<S> {
+    pub(crate) fn new() -> Migrations<S> {
+        let mut migrations = S::migrations();
+        migrations.sort_by_key(|migration| migration.version);
+        Migrations(migrations)
+    }
+
+    /// Checks that each migration is from an earlier version than the program's.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        match self.0.iter().find(|migration| !(1..S::VERSION).contains(&migration.version)) {
+            Some(Migration { version, .. }) => Err(format!(
+                "a migration is from version {version}, but `VERSION` is {}: name the last version \
+                 that had the old type, and raise `VERSION` above it",
+                S::VERSION
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// The old type of the commands in this version, and the last version that had it.
+    pub(crate) fn commands_of(&self, version: u32) -> Option<(u32, &dyn OldCommands<S>)> {
+        self.0.iter().find_map(|migration| match &migration.conversion {
+            Conversion::Commands(old) if version <= migration.version => {
+                Some((migration.version, &**old))
+            }
+            _ => None,
+        })
+    }
+
+    /// The old type of the state in this version, and the last version that had it.
+    pub(crate) fn state_of(&self, version: u32) -> Option<(u32, &dyn OldState<S>)> {
+        self.0.iter().find_map(|migration| match &migration.conversion {
+            Conversion::State(old) if version <= migration.version => {
+                Some((migration.version, &**old))
+            }
+            _ => None,
+        })
+    }
+}
+
+/// Encodes and decodes commands in an old type.
+pub(crate) trait OldCommands<S: StateMachine>: Send + Sync {
+    /// Appends the command and returns its fingerprint, unless the old type lacks it.
+    fn encode(&self, command: &S::Command, out: &mut Vec<u8>) -> Result<Option<u32>, BoxError>;
+
+    fn decode(&self, bytes: &[u8], fingerprint: u32) -> Result<S::Command, BoxError>;
+}
+
+/// Encodes and decodes a state in an old type.
+pub(crate) trait OldState<S>: Send + Sync {
+    /// Writes the state's fingerprint, and then the state.
+    fn encode(&self, state: &S, out: &mut dyn Write) -> Result<(), BoxError>;
+
+    fn decode(&self, snapshot: &mut dyn Read, fingerprint: u32) -> Result<S, BoxError>;
+}
+
+struct Functions<Old, New, Downgraded> {
+    upgrade: fn(Old) -> New,
+    downgrade: fn(&New) -> Downgraded,
+}
+
+impl<S, Old> OldCommands<S> for Functions<Old, S::Command, Option<Old>>
+where
+    S: StateMachine,
+    Old: Serialize + DeserializeOwned,
+{
+    fn encode(&self, command: &S::Command, out: &mut Vec<u8>) -> Result<Option<u32>, BoxError> {
+        let Some(old) = (self.downgrade)(command) else { return Ok(None) };
+        let fingerprint = fingerprint(&old)?;
+        S::codec().encode(&old, out)?;
+        Ok(Some(fingerprint))
+    }
+
+    fn decode(&self, bytes: &[u8], fingerprint: u32) -> Result<S::Command, BoxError> {
+        check_fingerprint(S::codec().decode(bytes)?, fingerprint).map(self.upgrade)
+    }
+}
+
+impl<S, Old: Serialize + DeserializeOwned> OldState<S> for Functions<Old, S, Old> {
+    fn encode(&self, state: &S, out: &mut dyn Write) -> Result<(), BoxError> {
+        let old = (self.downgrade)(state);
+        out.write_all(&fingerprint(&old)?.to_le_bytes())?;
+        MessagePack.write(&old, out)
+    }
+
+    fn decode(&self, snapshot: &mut dyn Read, fingerprint: u32) -> Result<S, BoxError> {
+        check_fingerprint(MessagePack.read(snapshot)?, fingerprint).map(self.upgrade)
+    }
+}

@@ -1,0 +1,50 @@
+//! The traits that applications implement, and the deterministic half of exactly-once writes.
+//!
+//! ```text
+//!   Session ── payload: write id, commands ──▶ (the log) ──▶ Applier ── Batch ──▶ StateMachine
+//!      ▲                                                       │ has the reply table
+//!      └──────────────────────── Outcome ──────────────────────┘
+//! ```
+//!
+//! A write whose outcome is unknown is sent again, so the log may hold it twice. Every replica keeps
+//! a table of the replies to recent writes, and responds to a duplicate from that table instead of
+//! applying it (Raft thesis, section 6.3).
+//!
+//! Serde can lose data without an error. So whatever is encoded is decoded again and compared, and
+//! carries a [`fingerprint`] by which each reader checks its own result.
+
+mod applier;
+mod codec;
+mod fingerprint;
+mod migration;
+#[cfg(feature = "planted-bugs")]
+mod planted;
+mod program;
+mod replicated;
+mod reply_table;
+mod session;
+pub(crate) mod snapshot;
+mod state_machine;
+#[cfg(test)]
+mod tests;
+
+pub use codec::{Codec, MessagePack, Postcard};
+pub use migration::Migration;
+#[cfg(feature = "planted-bugs")]
+pub use planted::Bug;
+pub use replicated::Replicated;
+pub use session::{Resolution, UnresolvedWrite};
+pub use state_machine::{Batch, BoxError, Row, RowChanges, SnapshotWriter, StateMachine};
+
+pub(crate) use applier::{Applier, SnapshotCheck, SnapshotPurpose};
+use fingerprint::{digest, fingerprint};
+#[cfg(feature = "testing")]
+pub(crate) use program::is_equal;
+pub(crate) use program::{Commands, DataVersion, FIRST_VERSION, Program};
+pub(crate) use reply_table::Outcome;
+pub(crate) use session::{FORMAT, MARK_FORMAT, PendingWrite, Session};
+
+/// Decodes one of the library's own values, which must fill all of `bytes`.
+fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
+    Postcard.decode(bytes)
+}

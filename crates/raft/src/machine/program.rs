@@ -1,0 +1,182 @@
+//! Which data a program may apply, and how it encodes its commands (ADR 43).
+//!
+//! Each command in the log has this form, with little-endian numbers:
+//!
+//! ```text
+//!   length (4)   the version of its type (4)   its fingerprint (4)   its encoding in the codec
+//! ```
+//!
+//! The version of the type is the writer's [`VERSION`](StateMachine::VERSION), unless a migration
+//! has downgraded the command. It tells the reader whether to use a migration.
+
+use bytes::Buf;
+use serde::{Deserialize, Serialize};
+
+use super::migration::Migrations;
+use super::{BoxError, Codec, StateMachine, fingerprint};
+
+/// The size of the numbers before a command.
+const PREFIX_BYTES: usize = 12;
+
+/// The version that every program knows.
+pub(crate) const FIRST_VERSION: u32 = 1;
+
+/// The version that the data has reached. It is a part of the replicated state, so a program meets
+/// it before any data that it could misread: in its own rows, in a snapshot or in the log.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DataVersion {
+    /// The highest version of the initial state and of all commands so far.
+    pub(crate) version: u32,
+    /// The [name](Codec::NAME) of the encoding of the commands.
+    codec: String,
+}
+
+impl DataVersion {
+    /// This version, as written by `S`.
+    pub(crate) fn new<S: StateMachine>(version: u32) -> DataVersion {
+        DataVersion { version, codec: name_of(&S::codec()).to_owned() }
+    }
+
+    /// Checks that `S` can apply the data.
+    pub(crate) fn check_is_known<S: StateMachine>(&self) -> Result<(), String> {
+        let codec = name_of(&S::codec());
+        if S::VERSION < self.version {
+            Err(format!(
+                "the data has version {}, and this program only version {}: upgrade this node. \
+                 After the first command of a version, only a backup leads back to an older one",
+                self.version,
+                S::VERSION
+            ))
+        } else if codec != self.codec {
+            Err(format!("the codec has changed from {} to {codec}. The data is intact", self.codec))
+        } else {
+            Ok(())
+        }
+    }
+}
+
+/// Encoded commands, which are applied together and in order.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Commands {
+    pub(crate) bytes: Vec<u8>,
+    /// The version that the data needs for them.
+    pub(crate) version: u32,
+}
+
+impl Commands {
+    /// Adds other commands after these.
+    pub(crate) fn append(&mut self, other: &Commands) {
+        self.bytes.extend_from_slice(&other.bytes);
+        self.version = self.version.max(other.version);
+    }
+}
+
+/// Encodes and decodes the commands of one release of a state machine.
+pub(crate) struct Program<S: StateMachine> {
+    migrations: Migrations<S>,
+}
+
+impl<S: StateMachine> Program<S> {
+    /// Fails if the machine's versions contradict each other.
+    pub(crate) fn new() -> Result<Program<S>, BoxError> {
+        if S::VERSION < FIRST_VERSION {
+            return Err("`VERSION` is 0, but versions begin at 1".into());
+        }
+
+        let migrations = Migrations::new();
+        migrations.check()?;
+        Ok(Program { migrations })
+    }
+
+    /// Appends a command, in the oldest type that `data_version` and the command allow. Fails unless
+    /// it decodes to an equal command: the replicas would stop, or would apply another one.
+    pub(crate) fn encode(
+        &self,
+        command: &S::Command,
+        data_version: u32,
+        out: &mut Commands,
+    ) -> Result<(), BoxError> {
+        let mut needed = S::command_version(command).max(FIRST_VERSION);
+        if needed > S::VERSION {
+            return Err(format!("its `command_version` is {needed}: raise `VERSION`").into());
+        }
+
+        // This comes first, since it also rejects a command that is too deep for any recursion.
+        let own_fingerprint = fingerprint(command)?;
+        let bytes = &mut out.bytes;
+        bytes.extend([0; PREFIX_BYTES]);
+        let start = bytes.len();
+        let (type_version, fingerprint) = loop {
+            let Some((last, old)) = self.migrations.commands_of(needed.max(data_version)) else {
+                S::codec().encode(command, bytes)?;
+                break (S::VERSION, own_fingerprint);
+            };
+            match old.encode(command, bytes)? {
+                Some(fingerprint) => break (last, fingerprint),
+                None => needed = last + 1,
+            }
+        };
+
+        let decoded = self.decode_one(&bytes[start..], type_version, fingerprint)?;
+        if !is_equal(command, &decoded) {
+            return Err("it decodes to another command: look for a skipped field, a nested \
+                        `Option`, untagged variants that look alike, or a migration that loses data"
+                .into());
+        }
+
+        let prefix = [u32::try_from(bytes.len() - start)?, type_version, fingerprint];
+        bytes[start - PREFIX_BYTES..start]
+            .copy_from_slice(prefix.map(u32::to_le_bytes).as_flattened());
+        out.version = out.version.max(needed);
+        Ok(())
+    }
+
+    /// Decodes commands. Fails if this program would lose or change any part of one.
+    pub(crate) fn decode(&self, mut bytes: &[u8]) -> Result<Vec<S::Command>, BoxError> {
+        let mut commands = Vec::new();
+        while !bytes.is_empty() {
+            let length = bytes.try_get_u32_le()?;
+            let type_version = bytes.try_get_u32_le()?;
+            let fingerprint = bytes.try_get_u32_le()?;
+            let (command, rest) =
+                bytes.split_at_checked(length as usize).ok_or("it is truncated")?;
+            commands.push(self.decode_one(command, type_version, fingerprint)?);
+            bytes = rest;
+        }
+        Ok(commands)
+    }
+
+    fn decode_one(
+        &self,
+        bytes: &[u8],
+        type_version: u32,
+        fingerprint: u32,
+    ) -> Result<S::Command, BoxError> {
+        match self.migrations.commands_of(type_version) {
+            Some((_, old)) => old.decode(bytes, fingerprint),
+            None => check_fingerprint(S::codec().decode(bytes)?, fingerprint),
+        }
+    }
+}
+
+/// Returns a decoded value if it has the fingerprint that its writer has computed.
+pub(super) fn check_fingerprint<T: Serialize>(value: T, expected: u32) -> Result<T, BoxError> {
+    if fingerprint(&value)? == expected {
+        Ok(value)
+    } else {
+        Err("it decodes to another value than was written: a field is dropped or renamed, a \
+             variant is taken for another, or a new field's default is not empty"
+            .into())
+    }
+}
+
+/// Compares a value with its decoded copy. A value that contains a NaN is not even equal to itself,
+/// and only its fingerprint protects it.
+#[expect(clippy::eq_op, reason = "this finds a NaN")]
+pub(crate) fn is_equal<T: PartialEq>(value: &T, copy: &T) -> bool {
+    value == copy || value != value
+}
+
+fn name_of<C: Codec>(_: &C) -> &'static str {
+    C::NAME
+}

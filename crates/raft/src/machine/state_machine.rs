@@ -1,0 +1,301 @@
+//! The trait that applications implement.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::io::{Read, Write};
+
+use balsa_raft_core::{Entry, EntryKind, Index};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::reply_table::{Outcome, ReplyTable};
+use super::session::{MARK_FORMAT, Proposal};
+use super::snapshot::StateCheck;
+use super::{Codec, MessagePack, Migration};
+
+/// Any error of a state machine.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// A key and a value that a [`StateMachine`] stores for the library. Keys are below 2⁶³, so they fit
+/// into an `i64`.
+pub type Row = (u64, Vec<u8>);
+
+/// Writes a snapshot to a stream; see [`StateMachine::prepare_snapshot`].
+pub type SnapshotWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), BoxError> + Send>;
+
+/// A replicated state of any size, usually in an embedded database such as SQLite or redb. For a
+/// state in memory, implement [`Replicated`](crate::Replicated) instead, which is shorter.
+///
+/// Beside its own data, the machine stores some opaque [rows](Row) for the library, in the same
+/// transactions. They record which log entries the state includes, and the replies to recent
+/// writes. So a restart applies only the entries that the state lacks, and a retried write is
+/// recognized even after a crash. Transactions must be atomic, but need not be synced: the log is.
+///
+/// In this example two maps stand in for two tables of a database, and the crate `postcard` encodes
+/// the snapshot. `examples/sqlite` in Balsa's repository is a complete one.
+///
+/// ```
+/// use std::collections::BTreeMap;
+/// use std::io::Read;
+/// use balsa_raft::{Batch, BoxError, Row, SnapshotWriter, StateMachine};
+///
+/// struct Accounts {
+///     balances: BTreeMap<String, i64>,
+///     raft_rows: BTreeMap<u64, Vec<u8>>,
+/// }
+///
+/// impl StateMachine for Accounts {
+///     type Command = (String, i64);
+///     type Reply = i64;
+///
+///     fn rows(&self) -> Result<Vec<Row>, BoxError> {
+///         Ok(self.raft_rows.clone().into_iter().collect())
+///     }
+///
+///     fn apply_batch(&mut self, batch: Batch<'_, Self>) -> Result<(), BoxError> {
+///         // A database begins a transaction here...
+///         let changes = batch.apply(|(account, amount)| {
+///             let balance = self.balances.entry(account).or_default();
+///             *balance = balance.saturating_add(amount);
+///             Ok(*balance)
+///         })?;
+///         for (key, value) in changes {
+///             match value {
+///                 Some(value) => self.raft_rows.insert(key, value),
+///                 None => self.raft_rows.remove(&key),
+///             };
+///         }
+///         // ...and commits it here.
+///         Ok(())
+///     }
+///
+///     fn prepare_snapshot(&self) -> Result<SnapshotWriter, BoxError> {
+///         // A database begins a read transaction instead of copying.
+///         let balances = self.balances.clone();
+///         Ok(Box::new(move |out| Ok(postcard::to_io(&balances, out).map(drop)?)))
+///     }
+///
+///     fn restore_snapshot(&mut self, snapshot: &mut dyn Read) -> Result<(), BoxError> {
+///         let mut bytes = Vec::new();
+///         snapshot.read_to_end(&mut bytes)?;
+///         self.balances = postcard::from_bytes(&bytes)?;
+///         Ok(())
+///     }
+/// }
+/// ```
+///
+/// The library cannot see into such a state, so it cannot check that a snapshot restores it. Test
+/// that with the `TestCluster` of the feature `testing`.
+///
+/// # Versions
+///
+/// A cluster is upgraded one node at a time, so two releases of a program must work together. Raise
+/// [`VERSION`](StateMachine::VERSION) in each release that changes a type:
+///
+/// | To | Do this |
+/// |---|---|
+/// | add a command | add a variant, and return the new version from [`command_version`](StateMachine::command_version) |
+/// | add a field | give it `#[serde(default)]` and an *empty* default: 0, `false`, `None`, or an empty string or collection. A command that fills it has the new version. Beside or within `#[serde(flatten)]`, it also needs `skip_serializing_if` |
+/// | rename a field or a variant | keep the old name in `#[serde(rename)]` |
+/// | widen a number, reorder fields or variants, rename a type | nothing; but a command that needs the new range has the new version |
+/// | change anything else | add a [`Migration`] |
+///
+/// A node rejects a new command until all members have its version. Its first use raises the
+/// version of the data. Until then any node can be rolled back, and afterwards an older program
+/// refuses to start. A new cluster begins with the version of the program that has created it.
+///
+/// Mistakes are caught on the data itself. While older members are connected, a node writes a
+/// command only after one of each version has decoded it without loss. And a node stops rather than
+/// apply a command, or restore a [`Replicated`](crate::Replicated) state, of which it would lose or
+/// misread any part.
+///
+/// A running cluster cannot check these rules in advance. The `Samples` of the feature `testing`
+/// check them in your tests:
+///
+/// - **The effect of a command must never change**, since nodes apply the same entry with different
+///   releases. Otherwise the replicas diverge. Add a new command instead.
+/// - Only new commands may put something new into the state, or older programs cannot restore its
+///   snapshots. Migrate a database in a command, not when you open it.
+/// - A release that changes a type must raise `VERSION`. Otherwise it does not ask the other members,
+///   and they stop at its first new command.
+pub trait StateMachine: Send + Sync + Sized + 'static {
+    /// A change of the state. A write is rejected unless its command decodes to an equal one, and is
+    /// nested at most 256 deep. Derive `PartialEq`, so that the comparison sees every field.
+    type Command: PartialEq + Serialize + DeserializeOwned + Send + 'static;
+
+    /// The result of a command, for the caller who wrote it. Every node computes and encodes it,
+    /// to respond to a retry, so keep it small. That copy is checked only as far as serde sees it:
+    /// avoid skipped fields, and untagged variants that look alike.
+    type Reply: Serialize + DeserializeOwned + Send + 'static;
+
+    /// Whether the state is empty at every start. Then it need not store rows: the node restores the
+    /// newest snapshot and replays the log after it. While the node's disk is slow, it also applies
+    /// what a majority has synced without waiting for that disk.
+    const IN_MEMORY: bool = false;
+
+    /// The [version](StateMachine#versions) of this program, from 1. Raise it in each release that
+    /// changes the commands or the state.
+    const VERSION: u32 = 1;
+
+    /// All rows that [`StateMachine::apply_batch`] has stored, in any order; none in a new state.
+    /// This tells the node what has survived a restart.
+    ///
+    /// # Errors
+    ///
+    /// If the rows cannot be read. The node stops.
+    fn rows(&self) -> Result<Vec<Row>, BoxError>;
+
+    /// Calls [`Batch::apply`], and stores the changes that it returns in the same transaction as the
+    /// effects of the commands. A batch may have no commands.
+    ///
+    /// Commands must be deterministic, or the nodes will diverge: a command's effect and reply may
+    /// depend only on the state and the command, not on a clock, random numbers, the order of a
+    /// `HashMap`, or where a batch ends. Put such values into the command.
+    ///
+    /// # Errors
+    ///
+    /// Only for a local failure, such as a full disk: the node stops. Report an invalid command in
+    /// its reply, since an error or a panic would stop every node that applies the command.
+    fn apply_batch(&mut self, batch: Batch<'_, Self>) -> Result<(), BoxError>;
+
+    /// Whether a command shrinks the state, or at least never grows it. Only such commands are
+    /// accepted while the members' disks are nearly full. By default no command does, so a state that
+    /// has filled the disk needs a larger disk.
+    fn frees_space(command: &Self::Command) -> bool {
+        let _ = command;
+        false
+    }
+
+    /// The [version](StateMachine#versions) that has introduced a command; 1 by default. A `match`
+    /// without a wildcard makes the compiler ask for the version of each new variant.
+    fn command_version(command: &Self::Command) -> u32 {
+        let _ = command;
+        1
+    }
+
+    /// The encoding of commands and replies; [`MessagePack`] by default. It cannot change once a
+    /// cluster has data.
+    fn codec() -> impl Codec {
+        MessagePack
+    }
+
+    /// Conversions from the commands of earlier versions; none by default.
+    fn migrations() -> Vec<Migration<Self>> {
+        Vec::new()
+    }
+
+    /// Captures the current state, and returns a function that writes it to a stream. This method
+    /// blocks writes and should be fast. The function runs on another thread while later batches are
+    /// applied, and must not see them. Only one such function runs at a time. The snapshot may
+    /// include the rows or leave them out.
+    ///
+    /// # Errors
+    ///
+    /// If this or the function fails, the node logs the error, keeps its log and retries later.
+    fn prepare_snapshot(&self) -> Result<SnapshotWriter, BoxError>;
+
+    /// Like [`StateMachine::prepare_snapshot`], for a state that has [migrations](Migration::state).
+    #[doc(hidden)]
+    fn prepare_snapshot_in(&self, _data_version: u32) -> Result<SnapshotWriter, BoxError> {
+        self.prepare_snapshot()
+    }
+
+    /// Replaces the state by a snapshot, usually of another node. A crash must leave the old state
+    /// or the new one: use one transaction, or rename a new file. Read the stream to its end before
+    /// you commit, since its checksum is verified there.
+    ///
+    /// You may keep the old rows, delete them, or restore the snapshot's. The next batch corrects
+    /// them.
+    ///
+    /// # Errors
+    ///
+    /// If the snapshot cannot be read or stored. The node stops.
+    fn restore_snapshot(&mut self, snapshot: &mut dyn Read) -> Result<(), BoxError>;
+
+    /// Like [`StateMachine::prepare_snapshot`], but the stream is only hashed, to compare replicas.
+    /// Equal states must give equal bytes, however they were built: write the records in the order
+    /// of their keys, and leave out the library's rows. The function may run at the same time as
+    /// others of its kind, and as that of a snapshot.
+    ///
+    /// The default returns `None`. Then running replicas cannot be compared, and the initial members
+    /// of a cluster compare the bytes of their snapshots.
+    ///
+    /// # Errors
+    ///
+    /// If this or the function fails, the comparison does.
+    fn prepare_digest(&self) -> Result<Option<SnapshotWriter>, BoxError> {
+        Ok(None)
+    }
+
+    /// Syncs all applied batches to disk. It is called after a snapshot, after every 256 MiB of log,
+    /// and when the node stops. The default does nothing, which loses no write: if a power failure
+    /// leaves the state older than the newest snapshot, the next start restores that snapshot.
+    /// Implement it to avoid that delay, or if your database reuses space only after a sync.
+    ///
+    /// # Errors
+    ///
+    /// If the disk fails. The node stops.
+    fn flush(&mut self) -> Result<(), BoxError> {
+        Ok(())
+    }
+}
+
+/// Committed commands that a [`StateMachine`] applies in one transaction.
+pub struct Batch<'a, S: StateMachine> {
+    pub(crate) table: &'a mut ReplyTable,
+    pub(crate) entries: &'a [Entry],
+    /// One item for each entry.
+    pub(crate) proposals: Vec<Option<Proposal<S::Command>>>,
+    pub(crate) outcomes: &'a mut Vec<Option<Outcome<S::Reply>>>,
+    /// Set if a [`Replicated`](crate::Replicated) state is to be checked around this batch.
+    pub(crate) check: Option<&'a mut StateCheck>,
+}
+
+impl<S: StateMachine> fmt::Debug for Batch<'_, S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Batch").field("last_index", &self.last_index()).finish_non_exhaustive()
+    }
+}
+
+impl<S: StateMachine> Batch<'_, S> {
+    /// The log index that the state has reached after this batch. Nodes split the log into
+    /// different batches, so it must not influence a command.
+    pub fn last_index(&self) -> Index {
+        self.entries.last().map_or(self.table.applied.position.index, |entry| entry.index)
+    }
+
+    /// Calls `apply` for each command, in order, and skips retries of commands that were already
+    /// applied. Returns the changes to the library's rows.
+    ///
+    /// # Errors
+    ///
+    /// The first error of `apply`.
+    pub fn apply(
+        self,
+        mut apply: impl FnMut(S::Command) -> Result<S::Reply, BoxError>,
+    ) -> Result<RowChanges, BoxError> {
+        let codec = S::codec();
+        for (entry, proposal) in self.entries.iter().zip(self.proposals) {
+            balsa_raft_storage::advance(&mut self.table.applied, entry);
+            let outcome = proposal.map(|proposal| self.table.apply(proposal, &codec, &mut apply));
+            let is_mark = entry.kind == EntryKind::COMMAND && entry.format == MARK_FORMAT;
+            let outcome = outcome.transpose()?;
+            self.outcomes.push(outcome.or(is_mark.then(|| Outcome::Applied(Vec::new()))));
+        }
+        Ok(RowChanges(self.table.take_changes().into_iter()))
+    }
+}
+
+/// The rows to write after a [`Batch`]. Each item is a key with its new value, or with `None` to
+/// delete the row if it exists.
+#[derive(Debug)]
+#[must_use = "store the rows in the transaction of the batch"]
+pub struct RowChanges(<BTreeMap<u64, Option<Vec<u8>>> as IntoIterator>::IntoIter);
+
+impl Iterator for RowChanges {
+    type Item = (u64, Option<Vec<u8>>);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.0.next()
+    }
+}

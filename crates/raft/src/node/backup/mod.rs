@@ -1,0 +1,164 @@
+//! Backups of a [`ReplicatedNode`] (docs/adr/0044-backup.md).
+//!
+//! A backup is a copy of a snapshot that was taken after a linearizable read. So a slow destination
+//! keeps only the snapshot's files alive, and no transaction of the state machine. If the disk has no
+//! room for that snapshot, the state machine writes it straight to the destination instead.
+
+pub(super) mod format;
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::machine::{Applier, SnapshotPurpose, StateMachine};
+use balsa_raft_core::{Index, Position};
+use balsa_raft_storage::{RawStateMachine, StorageError};
+use tempfile::NamedTempFile;
+use tokio::io::{AsyncWrite, AsyncWriteExt};
+use tokio_util::sync::CancellationToken;
+
+use super::{ReplicatedNode, ReplicationError};
+use crate::pipe::SnapshotPipe;
+use format::{Encoder, Source};
+
+/// Why a backup failed. The node keeps running, and what was written cannot be restored.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum BackupError {
+    /// There is no quorum, or the node has stopped.
+    #[error(transparent)]
+    Node(#[from] ReplicationError),
+    /// The node cannot read its snapshot, or the state machine cannot write one.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    /// The destination has failed.
+    #[error("cannot write the backup: {0}")]
+    Write(#[from] io::Error),
+}
+
+/// Backups.
+impl<S: StateMachine> ReplicatedNode<S> {
+    /// Writes a backup for [`Builder::restore_from`] to a stream, and flushes the stream. Returns the
+    /// index of the last log entry in it.
+    ///
+    /// The backup includes every write that any node has acknowledged before this call, with the
+    /// [idempotency keys](ReplicatedNode::write_with_key), and ends with a checksum. The node takes a
+    /// snapshot and copies it a megabyte at a time, while writes continue. If the disk is too full for
+    /// the snapshot, it goes directly to `out`. Only the wait for a quorum has a timeout.
+    ///
+    /// # Errors
+    ///
+    /// [`BackupError::Write`] if `out` fails. After the other variants, retry on another node.
+    pub async fn backup(&self, mut out: impl AsyncWrite + Unpin) -> Result<Index, BackupError> {
+        let mut encoder = self.begin_backup().await?;
+        let index = encoder.position.index;
+        let copy = async {
+            loop {
+                let bytes;
+                (encoder, bytes) = self
+                    .run_blocking(move || encoder.next_bytes().map(|bytes| (encoder, bytes)))
+                    .await??;
+                let Some(bytes) = bytes else { break };
+                out.write_all(&bytes).await?;
+            }
+            out.flush().await?;
+            Ok(index)
+        };
+        self.while_running(copy).await
+    }
+
+    /// Like [`ReplicatedNode::backup`], into a file that only its owner may read. An existing file is
+    /// replaced once the new one is complete and synced.
+    ///
+    /// # Errors
+    ///
+    /// [`BackupError::Write`] if the file cannot be written. After the other variants, retry on
+    /// another node.
+    pub async fn backup_to_file(&self, path: impl AsRef<Path>) -> Result<Index, BackupError> {
+        let path = std::path::absolute(path)?;
+        let encoder = self.begin_backup().await?;
+        let index = encoder.position.index;
+
+        let cancelled = CancellationToken::new();
+        let _cancel_on_drop = cancelled.clone().drop_guard();
+        let write = async {
+            self.run_blocking(move || write_file(encoder, &path, &cancelled)).await??;
+            Ok(index)
+        };
+        self.while_running(write).await
+    }
+
+    async fn begin_backup(&self) -> Result<Encoder, BackupError> {
+        self.read(|_| ()).await?;
+
+        // A regular backup must not purge the entries that a slow member still needs.
+        let (position, source) = match self.wait_for_snapshot(false).await {
+            Ok(_) => self.open_snapshot().await?,
+            Err(ReplicationError::Snapshot(_)) => self.stream_snapshot().await?,
+            Err(error) => return Err(error.into()),
+        };
+        Ok(Encoder::new(self.replica().lineage.application, position, source))
+    }
+
+    async fn open_snapshot(&self) -> Result<(Position, Source), BackupError> {
+        let snapshots = self.0.snapshots.upgrade().ok_or(ReplicationError::Stopped)?;
+        let snapshot = self.run_blocking(move || snapshots.open_newest()).await??;
+        Ok((snapshot.meta().position, Source::Stored(snapshot)))
+    }
+
+    async fn stream_snapshot(&self) -> Result<(Position, Source), BackupError> {
+        let state = Arc::clone(&self.0.state);
+        let capture = |applier: &Applier<S>| {
+            (applier.applied().position, applier.snapshot(SnapshotPurpose::Backup))
+        };
+        let captured = self.run_blocking(move || state.read_blocking(capture)).await?;
+        let (position, job) = captured.ok_or(ReplicationError::Stopped)?;
+        Ok((position, Source::Streamed(SnapshotPipe::spawn(job?)?)))
+    }
+
+    async fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, ReplicationError> {
+        self.0
+            .running
+            .runtime
+            .read_threads()
+            .spawn_blocking(work)
+            .await
+            .map_err(|_| ReplicationError::Stopped)
+    }
+
+    /// An open snapshot locks a part of the data directory, which a stopped node must release.
+    async fn while_running(
+        &self,
+        copy: impl Future<Output = Result<Index, BackupError>>,
+    ) -> Result<Index, BackupError> {
+        tokio::select! {
+            biased;
+            copied = copy => copied,
+            _ = self.wait() => Err(ReplicationError::Stopped.into()),
+        }
+    }
+}
+
+/// Writes a backup to an absolute path. The temporary file is deleted if this ends early.
+fn write_file(
+    mut encoder: Encoder,
+    path: &Path,
+    cancelled: &CancellationToken,
+) -> Result<(), BackupError> {
+    let directory = path.parent().unwrap_or(path);
+    let mut file = NamedTempFile::new_in(directory)?;
+    while let Some(bytes) = encoder.next_bytes()? {
+        if cancelled.is_cancelled() {
+            return Err(ReplicationError::Stopped.into());
+        }
+        file.write_all(&bytes)?;
+    }
+
+    file.as_file().sync_all()?;
+    file.persist(path).map_err(io::Error::from)?;
+    Ok(File::open(directory)?.sync_all()?)
+}

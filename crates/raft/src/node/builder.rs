@@ -1,0 +1,378 @@
+//! Configures and starts a [`ReplicatedNode`].
+
+use std::collections::BTreeMap;
+use std::fmt::{self, Display};
+use std::marker::PhantomData;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use balsa_raft_core::NodeId;
+use balsa_raft_net::async_trait::async_trait;
+use balsa_raft_net::{Application, ApplicationService, PeerError};
+use balsa_raft_replica::config::{
+    ClusterConfig, DataDir, InitialMember, NetworkConfig, RaftConfig, RuntimeConfig, StorageConfig,
+};
+use balsa_raft_replica::environment::Executor;
+use balsa_raft_replica::{Settings, StartError};
+use bytes::Bytes;
+
+use super::compare::{self, Digests};
+use super::initial_state::LazyState;
+use super::shared_state::Machine;
+use super::telemetry::Metrics;
+use super::versions::{CHECK_COMMANDS, ProgramVersions, Verdict};
+use super::waiters::Waiters;
+use super::writes::Writes;
+use super::{Inner, ReplicatedNode, checks};
+use crate::machine::{BoxError, FIRST_VERSION, Program, Session, StateMachine};
+
+/// Configures a [`ReplicatedNode`]. By default it is a cluster of one, without a peer port.
+///
+/// Most programs need only [`name`](Builder::name), [`data_dir`](Builder::data_dir),
+/// [`address`](Builder::address), [`join`](Builder::join) and [`start`](Builder::start). The rarer
+/// settings are fields of the structs in [`config`](crate::config):
+///
+/// ```
+/// # use std::time::Duration;
+/// # fn configure<S: balsa_raft::StateMachine>(builder: balsa_raft::Builder<S>) {
+/// let builder = builder
+///     .cluster(|cluster| cluster.token = "staging".to_owned())
+///     .raft(|raft| raft.election_timeout = Duration::from_secs(2));
+/// # }
+/// ```
+pub struct Builder<S> {
+    settings: Settings,
+    options: Options,
+    machine: PhantomData<fn() -> S>,
+}
+
+/// The settings that only a [`ReplicatedNode`] has. The methods of the [`Builder`] describe them.
+#[derive(Debug)]
+pub struct Options {
+    pub max_command_bytes: usize,
+    pub reply_table_bytes: u64,
+    pub key_window: Duration,
+    pub state_dir: Option<PathBuf>,
+    pub backup: Option<PathBuf>,
+}
+
+impl<S> fmt::Debug for Builder<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Builder")
+            .field("settings", &self.settings)
+            .field("options", &self.options)
+            .finish()
+    }
+}
+
+impl<S: StateMachine> Default for Builder<S> {
+    fn default() -> Builder<S> {
+        let mut settings = Settings::default();
+        settings.listens_at_own_urls = true;
+        let options = Options {
+            max_command_bytes: 1536 * 1024,
+            reply_table_bytes: 32 << 20,
+            key_window: Duration::from_secs(300),
+            state_dir: None,
+            backup: None,
+        };
+
+        let type_name = std::any::type_name::<S>();
+        let crate_name = type_name.split("::").next().unwrap_or(type_name);
+        Builder { settings, options, machine: PhantomData }.application(crate_name)
+    }
+}
+
+/// The settings that do not depend on the state machine. `balsa-node` has the same methods.
+impl<S: StateMachine> Builder<S> {
+    /// The member's name, which must be unique in its cluster; `default` by default.
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        self.settings.name = name.into();
+        self
+    }
+
+    /// The directory for all data; `default.balsa` by default. It is created if it does not exist,
+    /// and only one node at a time can use it.
+    pub fn data_dir(mut self, data_dir: impl Into<DataDir>) -> Self {
+        self.settings.data_dir = data_dir.into();
+        self
+    }
+
+    /// The address at which the other members reach this node, such as `10.0.0.1:2380`. The node
+    /// listens there, unless [`NetworkConfig`] has other addresses. With an empty data directory,
+    /// and neither [`join`](Self::join) nor [`initial_members`](Self::initial_members), it
+    /// bootstraps a cluster that others can join. The only voter may get a new address at any start.
+    pub fn address(self, address: impl Display) -> Self {
+        self.cluster(|cluster| cluster.addresses = vec![address.to_string()])
+    }
+
+    /// Lists the [members of a new cluster](ClusterConfig::initial_members), each with its name and
+    /// its address.
+    pub fn initial_members(
+        self,
+        members: impl IntoIterator<Item = (impl Into<String>, impl Display)>,
+    ) -> Self {
+        let members = members.into_iter().map(|(name, url)| InitialMember::new(name, [url]));
+        self.cluster(|cluster| cluster.initial_members.extend(members))
+    }
+
+    /// [Joins](ClusterConfig::join) the cluster that has a member at one of these addresses.
+    pub fn join(self, addresses: impl IntoIterator<Item = impl Display>) -> Self {
+        let addresses = addresses.into_iter().map(|address| address.to_string());
+        self.cluster(|cluster| cluster.join.extend(addresses))
+    }
+
+    /// Changes how the node finds its cluster, or repairs it.
+    pub fn cluster(mut self, change: impl FnOnce(&mut ClusterConfig)) -> Self {
+        self.settings.cluster.change(change);
+        self
+    }
+
+    /// Changes the timing or the limits of the protocol.
+    pub fn raft(mut self, change: impl FnOnce(&mut RaftConfig)) -> Self {
+        change(&mut self.settings.raft);
+        self
+    }
+
+    /// Changes the stores of the log and the snapshots, or the disk reserve.
+    pub fn storage(mut self, change: impl FnOnce(&mut StorageConfig)) -> Self {
+        change(&mut self.settings.storage);
+        self
+    }
+
+    /// Changes the listen addresses, TLS or the whole transport between members.
+    pub fn network(mut self, change: impl FnOnce(&mut NetworkConfig)) -> Self {
+        change(&mut self.settings.network);
+        self
+    }
+
+    /// Sets an observer, a token that cancels the start, or a simulated environment.
+    pub fn runtime(mut self, change: impl FnOnce(&mut RuntimeConfig)) -> Self {
+        change(&mut self.settings.runtime);
+        self
+    }
+}
+
+/// The settings of the state machine and its writes, and the start.
+impl<S: StateMachine> Builder<S> {
+    /// The name of what is replicated, of which the first 32 bytes are significant. A node rejects
+    /// the peers and the data directories of other applications, whose commands it could not apply.
+    ///
+    /// The default is the name of the crate that defines the state machine. Set it if that crate has
+    /// several, or when the crate is renamed.
+    pub fn application(mut self, name: &str) -> Self {
+        self.settings.application = Application::new(name);
+        self
+    }
+
+    /// How long a write, a read or a membership change may take, including retries; 7 seconds by
+    /// default. With [`Duration::MAX`] a write is retried until its outcome is known. During an
+    /// upgrade, a write may first wait this long for the older members to check its commands.
+    pub fn request_timeout(mut self, timeout: Duration) -> Self {
+        self.settings.request_timeout = timeout;
+        self
+    }
+
+    /// The maximum size of an encoded command, in bytes; 1.5 MiB by default.
+    pub fn max_command_bytes(mut self, bytes: usize) -> Self {
+        self.options.max_command_bytes = bytes;
+        self
+    }
+
+    /// If this node bootstraps a cluster, that cluster begins with the state in this
+    /// [backup](ReplicatedNode::backup). It has a new identity, so members of the old cluster cannot
+    /// reach it. A node that has data, or that joins a cluster, ignores the setting.
+    ///
+    /// A node with an [address](Builder::address) must be told who else belongs to the new cluster,
+    /// so that three restored nodes do not become three clusters. Use one of these:
+    ///
+    /// - [`ClusterConfig::bootstrap_member`](crate::config::ClusterConfig::bootstrap_member): only that node needs the file, and sends the state to the
+    ///   others.
+    /// - [`Builder::initial_members`] with this node alone. The others then [join](Builder::join).
+    /// - [`Builder::initial_members`] with all nodes, each of which restores the same backup. They
+    ///   derive the identity from the backup, the addresses and the
+    ///   [token](crate::config::ClusterConfig::token), so change the token to restore that backup once more.
+    ///
+    /// The start fails with [`StartError::Backup`](crate::StartError::Backup), before it writes any
+    /// data, if the file is damaged, incomplete, of another application, or of a
+    /// [version](StateMachine#versions) that this program cannot use. After a crash during the
+    /// restore, the next start repeats it; without this setting, that start fails.
+    pub fn restore_from(mut self, backup: impl Into<PathBuf>) -> Self {
+        self.options.backup = Some(backup.into());
+        self
+    }
+
+    /// The size limit of the table in which every node keeps the replies to recent writes, to
+    /// recognize retries; 32 MiB by default. A write counts with its key and 200 bytes. The limit
+    /// applies separately to writes with an [idempotency key](Builder::key_window) and to other
+    /// writes, which leave the table once they and all earlier ones have finished. The replies of each
+    /// kind may take the same amount again; beyond that, old and large ones are dropped.
+    ///
+    /// The limit of the node that receives a write applies, so use the same on all nodes.
+    pub fn reply_table_bytes(mut self, bytes: u64) -> Self {
+        self.options.reply_table_bytes = bytes;
+        self
+    }
+
+    /// For how long an [idempotency key](ReplicatedNode::write_with_key) is remembered at least; 5
+    /// minutes by default. It stays longer while the [reply table](Builder::reply_table_bytes) has
+    /// room. When the table is full, it rejects new keys.
+    ///
+    /// So the table must hold the keys of one window. By default that is 140,000 keys of 36 bytes,
+    /// or 470 a second. Use the same window on all nodes, since the shortest one applies.
+    pub fn key_window(mut self, window: Duration) -> Self {
+        self.options.key_window = window;
+        self
+    }
+
+    /// Keeps the data directory in memory, for tests of a state machine that is in memory too. Such
+    /// a member must not be restarted, since its votes are lost; the other members reject it.
+    pub fn in_memory(self) -> Self {
+        self.data_dir(DataDir::in_memory())
+    }
+
+    /// The directory that [`Builder::start_with`] gives to the state machine, for simulations whose
+    /// data directory has no real path.
+    #[doc(hidden)]
+    pub fn state_dir(mut self, path: &Path) -> Self {
+        self.options.state_dir = Some(path.to_owned());
+        self
+    }
+
+    /// The same settings, for another version of the program.
+    #[cfg(feature = "testing")]
+    pub(super) fn cast<T>(self) -> Builder<T> {
+        Builder { settings: self.settings, options: self.options, machine: PhantomData }
+    }
+
+    /// Starts the node; a new cluster begins with the default state. On return the node has
+    /// replayed its log. That needs no quorum, so there may be no leader yet; writes and reads wait
+    /// for one. See also [`ReplicatedNode::wait_until_ready`].
+    ///
+    /// A node that has run before finds its own and its peers' addresses in its data directory.
+    ///
+    /// # Errors
+    ///
+    /// [`StartError::Config`] for settings that cannot work, [`StartError::Listen`] if the address is
+    /// taken, and [`StartError::Storage`] or [`StartError::Open`] if the data directory cannot be
+    /// used. [`StartError::needs_operator`] tells whether it is safe to try again.
+    pub async fn start(self) -> Result<ReplicatedNode<S>, StartError>
+    where
+        S: Default,
+    {
+        self.start_with(|_| Ok(S::default())).await
+    }
+
+    /// Like [`Builder::start`], with the state machine that `open` returns. `open` may block. It
+    /// gets a directory for the machine's files, inside the data directory, which is locked against
+    /// other processes by then.
+    ///
+    /// If this node bootstraps a cluster, that state is the cluster's initial state, and may hold
+    /// existing data. It is stored as the first snapshot, which replaces the state of every node that
+    /// joins. Several [initial members](Builder::initial_members) must begin with
+    /// [equal](StateMachine::prepare_digest) states and the same [version](StateMachine#versions): a
+    /// node that finds a difference fails with [`StartError::NotAdmitted`], or ends if it has started
+    /// already.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Builder::start`], and [`StartError::StateMachine`] if `open` fails.
+    pub async fn start_with(
+        self,
+        open: impl FnOnce(&Path) -> Result<S, BoxError> + Send + 'static,
+    ) -> Result<ReplicatedNode<S>, StartError> {
+        let program = Arc::new(Program::<S>::new().map_err(StartError::StateMachine)?);
+
+        let Builder { mut settings, options, .. } = self;
+        settings.known_versions = FIRST_VERSION..=S::VERSION;
+        checks::check_settings(&settings, &options)?;
+        let metrics = Arc::new(Metrics::register(&settings.name));
+        let session = Session::new(settings.random()?, options.reply_table_bytes);
+        let lazy_state =
+            Arc::new(LazyState::new(&settings, &options, Arc::clone(&program), Box::new(open)));
+        settings.initial_state = Some(Arc::clone(&lazy_state) as _);
+        let opened = settings.open().await?;
+
+        let bootstrap = opened.bootstrap();
+        let snapshot = opened.newest_snapshot();
+        let snapshots = opened.snapshots();
+        let applier = opened.runtime.blocking(move || lazy_state.take(bootstrap, snapshot)).await?;
+        let digests = Arc::new(Digests::new(&opened.runtime));
+        let environment = opened.settings.runtime.environment.clone();
+        let (machine, state) = Machine::new(
+            applier,
+            options.key_window,
+            environment,
+            Arc::clone(&digests),
+            Arc::clone(&metrics),
+        );
+        let started = opened.run(machine, Arc::clone(&state) as _, || Ok(BTreeMap::new())).await?;
+        let settings = started.settings();
+        let node = &started.node.handle;
+        let report = &started.report;
+        let name = settings.name.clone();
+        let requires_tls = settings.network.requires_tls();
+        tracing::info!(
+            name,
+            member = format!("{:x}", node.member),
+            cluster = format!("{:x}", node.lineage.cluster),
+            data_dir = %settings.data_dir.display(),
+            ?report,
+            "node opened"
+        );
+        let calls = MemberCalls {
+            digests: Arc::clone(&digests),
+            program: Arc::clone(&program),
+            read_threads: started.node.runtime.read_threads(),
+        };
+        let running = started.listen(Some(Arc::new(calls))).await?;
+        if let Err(error) = running.wait_until_recovered().await {
+            // The threads have the files open until they end.
+            let _ = running.stop_without_transfer().await;
+            running.close().await;
+            return Err(error);
+        }
+
+        running.handle.runtime.spawn(Arc::clone(&running.handle).publish_name(name));
+        let writes = Writes::new(session);
+        let waiters = Waiters::spawn(&running.handle.runtime, state.applied.clone());
+        Ok(ReplicatedNode(Arc::new(Inner {
+            running,
+            state,
+            program,
+            program_versions: ProgramVersions::default(),
+            writes,
+            waiters,
+            metrics,
+            digests,
+            snapshots,
+            max_command_bytes: options.max_command_bytes,
+            requires_tls,
+        })))
+    }
+}
+
+/// Serves the calls of other members.
+struct MemberCalls<S: StateMachine> {
+    digests: Arc<Digests>,
+    program: Arc<Program<S>>,
+    read_threads: Executor,
+}
+
+#[async_trait]
+impl<S: StateMachine> ApplicationService for MemberCalls<S> {
+    async fn call(&self, _: NodeId, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
+        if compare::METHODS.contains(&method) {
+            self.digests.call(method, &request)
+        } else if method == CHECK_COMMANDS {
+            // The user's code must not delay the heartbeats on this thread.
+            let program = Arc::clone(&self.program);
+            let check = move || Verdict::new(&program, &request).encode();
+            let verdict = self.read_threads.spawn_blocking(check).await;
+            verdict.map_err(|error| PeerError::Failed(error.to_string()))
+        } else {
+            Err(PeerError::UnknownMethod)
+        }
+    }
+}

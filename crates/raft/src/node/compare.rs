@@ -1,0 +1,371 @@
+//! Compares the replicas of a running cluster (docs/adr/0044-backup.md).
+//!
+//! Replicas are equal only at the same log index, so a *mark* in the log tells them where to look:
+//!
+//! ```text
+//!   the caller's node                      each member
+//!     1. ExpectMark ──────────────────────▶  remembers the mark
+//!     2. writes the mark ── (the log) ────▶  captures its state after that entry, and hashes it
+//!     3. GetDigest, until it is done ─────▶  on another thread
+//! ```
+//!
+//! A member ignores a mark that it does not expect, so replaying old ones costs nothing.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use crate::machine::{BoxError, MARK_FORMAT, SnapshotWriter, StateMachine};
+use balsa_raft_core::{Entry, Index, NodeId};
+use balsa_raft_net::{ApplicationCall, Peer, PeerError};
+use bytes::{Buf, Bytes};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use twox_hash::XxHash3_128;
+
+use super::{ReplicatedNode, ReplicationError};
+use balsa_raft_replica::NodeRuntime;
+use balsa_raft_replica::ReplicaHandle;
+use balsa_raft_replica::environment::Executor;
+use balsa_raft_replica::lock;
+use balsa_raft_replica::membership;
+
+const EXPECT_MARK: &str = "ExpectMark";
+const GET_DIGEST: &str = "GetDigest";
+/// The methods that [`Digests::call`] serves. Their request is a [`Mark`].
+pub const METHODS: [&str; 2] = [EXPECT_MARK, GET_DIGEST];
+
+/// The pause between two `GetDigest` calls doubles from the first of these to the second.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A member counts as unreachable after the request timeout, or else after this time.
+const MAX_SILENCE: Duration = Duration::from_secs(30);
+
+/// Why [`ReplicatedNode::compare_replicas`] has not found all replicas equal.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum CompareError {
+    /// Replicas differ. Find the command that is not deterministic, or the part of the state that
+    /// snapshots lose. Then let the members with the wrong state join again, with empty directories.
+    ///
+    /// A small `HashSet` can cause a false alarm, unless the state has a
+    /// [digest](crate::Replicated::digest).
+    #[error("replicas differ at log index {index}; these members agree: {groups:x?}")]
+    Diverged {
+        /// The last entry that all of them had applied.
+        index: Index,
+        /// The members with each of the states, the largest group first.
+        groups: Vec<Vec<NodeId>>,
+    },
+    /// Some members were not compared, such as one that is down or runs another version. The
+    /// others are equal.
+    #[error("some replicas were not compared: {skipped:x?}")]
+    Incomplete {
+        /// The reason for each of them.
+        skipped: BTreeMap<NodeId, String>,
+    },
+    /// There is no quorum, or this node has stopped.
+    #[error(transparent)]
+    Node(#[from] ReplicationError),
+}
+
+/// Comparing replicas.
+impl<S: StateMachine> ReplicatedNode<S> {
+    /// Compares the states of all members at one log index, and returns that index if they are
+    /// equal. Writes continue meanwhile. Each member reads its whole state, so call this on one node,
+    /// for example every hour in [`ReplicatedNode::while_leader`].
+    ///
+    /// A difference is also logged, and sets this node's metric `raft_replicas_diverged`. The nodes
+    /// keep running. A [`StateMachine`] must implement [`StateMachine::prepare_digest`]; a
+    /// [`Replicated`](crate::Replicated) state needs a [digest](crate::Replicated::digest) only if it
+    /// has a `HashSet`.
+    ///
+    /// # Errors
+    ///
+    /// [`CompareError::Diverged`] if two replicas differ. After the other variants, try again later.
+    pub async fn compare_replicas(&self) -> Result<Index, CompareError> {
+        // A member expects one mark from each node.
+        let _turn = self.0.digests.turn.lock().await;
+        self.read(|_| ()).await?;
+
+        let node = &self.0.running.handle;
+        let nonce = node.runtime.environment().random().map_err(|_| ReplicationError::Stopped)?;
+        let mark = Mark { sender: node.member, nonce };
+        let participant = |peer| Participant {
+            node: Arc::clone(node),
+            own_digests: Arc::clone(&self.0.digests),
+            peer,
+            mark,
+        };
+        let mut peers = membership::peers(&node.status().membership);
+        let mut skipped = BTreeMap::new();
+
+        let mut calls = JoinSet::new();
+        for participant in peers.iter().cloned().map(participant) {
+            let expect = async move { (participant.peer.id, participant.call(EXPECT_MARK).await) };
+            node.runtime.spawn_in(&mut calls, expect);
+        }
+        while let Some(joined) = calls.join_next().await {
+            if let (member, Err(error)) = joined.map_err(|_| ReplicationError::Stopped)? {
+                skipped.insert(member, error.to_string());
+            }
+        }
+        peers.retain(|peer| !skipped.contains_key(&peer.id));
+
+        let payload = Bytes::copy_from_slice(&mark.encode());
+        let written = self.0.with_timeout(node.write(MARK_FORMAT, payload, None)).await;
+        written.ok_or(ReplicationError::TimedOut)?.map_err(ReplicationError::from)?;
+
+        let mut polls = JoinSet::new();
+        for participant in peers.into_iter().map(participant) {
+            let poll = async move { (participant.peer.id, participant.wait_for_digest().await) };
+            node.runtime.spawn_in(&mut polls, poll);
+        }
+        let mut digests = BTreeMap::new();
+        while let Some(joined) = polls.join_next().await {
+            match joined.map_err(|_| ReplicationError::Stopped)? {
+                (member, Ok(Digest { version, .. })) if version != S::VERSION => {
+                    skipped.insert(member, format!("it runs version {version} of the program"));
+                }
+                (member, Ok(digest)) => {
+                    digests.insert(member, digest);
+                }
+                (member, Err(error)) => {
+                    skipped.insert(member, error.to_string());
+                }
+            }
+        }
+
+        let result = judge(&digests, skipped);
+        match &result {
+            Ok(_) => self.0.metrics.replicas_diverged.set(0),
+            Err(error @ CompareError::Diverged { .. }) => {
+                tracing::error!(%error, "replicas have diverged");
+                self.0.metrics.replicas_diverged.set(1);
+            }
+            Err(_) => {}
+        }
+        result
+    }
+}
+
+fn judge(
+    digests: &BTreeMap<NodeId, Digest>,
+    skipped: BTreeMap<NodeId, String>,
+) -> Result<Index, CompareError> {
+    let mut by_hash = BTreeMap::<u128, Vec<NodeId>>::new();
+    for (member, digest) in digests {
+        by_hash.entry(digest.hash).or_default().push(*member);
+    }
+    let mut groups: Vec<_> = by_hash.into_values().collect();
+    groups.sort_by_key(|group| Reverse(group.len()));
+
+    match digests.values().next().map(|digest| digest.index) {
+        Some(index) if groups.len() > 1 => Err(CompareError::Diverged { index, groups }),
+        Some(index) if skipped.is_empty() => Ok(index),
+        _ => Err(CompareError::Incomplete { skipped }),
+    }
+}
+
+/// Hashes what a function writes. This call blocks.
+pub fn digest(write: SnapshotWriter) -> Result<u128, BoxError> {
+    struct Hasher(XxHash3_128);
+
+    impl Write for Hasher {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            self.0.write(bytes);
+            Ok(bytes.len())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    let mut hasher = Hasher(XxHash3_128::new());
+    write(&mut hasher)?;
+    Ok(hasher.0.finish_128())
+}
+
+/// Identifies a comparison. It is the payload of the entry at which the states are captured.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Mark {
+    sender: NodeId,
+    nonce: u64,
+}
+
+impl Mark {
+    fn encode(self) -> [u8; 16] {
+        ((u128::from(self.sender.0) << 64) | u128::from(self.nonce)).to_be_bytes()
+    }
+
+    fn decode(mut bytes: &[u8]) -> Option<Mark> {
+        Some(Mark { sender: NodeId(bytes.try_get_u64().ok()?), nonce: bytes.try_get_u64().ok()? })
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Digest {
+    index: Index,
+    /// The version of the member's program. Equal states of different types have different hashes.
+    version: u32,
+    hash: u128,
+}
+
+/// How far a member has come with a mark.
+#[derive(Clone, Copy)]
+enum Progress {
+    Expected,
+    Hashing,
+    Done(Digest),
+}
+
+impl Progress {
+    fn encode(self) -> Bytes {
+        match self {
+            Progress::Expected => Bytes::new(),
+            Progress::Hashing => Bytes::from_static(&[0]),
+            Progress::Done(Digest { index, version, hash }) => {
+                [&index.0.to_be_bytes()[..], &version.to_be_bytes(), &hash.to_be_bytes()]
+                    .concat()
+                    .into()
+            }
+        }
+    }
+
+    fn decode(mut bytes: Bytes) -> Result<Progress, PeerError> {
+        match bytes.len() {
+            0 => Ok(Progress::Expected),
+            1 => Ok(Progress::Hashing),
+            28 => Ok(Progress::Done(Digest {
+                index: Index(bytes.get_u64()),
+                version: bytes.get_u32(),
+                hash: bytes.get_u128(),
+            })),
+            _ => Err(PeerError::Failed("the response is invalid".to_owned())),
+        }
+    }
+}
+
+/// One member in one comparison, as the caller's node sees it.
+struct Participant<R> {
+    node: Arc<ReplicaHandle<R>>,
+    own_digests: Arc<Digests>,
+    peer: Peer,
+    mark: Mark,
+}
+
+impl<R: Send + 'static> Participant<R> {
+    /// Hashing may take any time, but the member must reach the mark soon.
+    async fn wait_for_digest(&self) -> Result<Digest, PeerError> {
+        let start = Instant::now();
+        let mut interval = MIN_POLL_INTERVAL;
+        loop {
+            match self.call(GET_DIGEST).await? {
+                Progress::Done(digest) => return Ok(digest),
+                Progress::Expected if start.elapsed() > self.timeout() => {
+                    return Err(PeerError::Failed("it is too far behind the leader".to_owned()));
+                }
+                Progress::Expected | Progress::Hashing => self.node.sleep(interval).await,
+            }
+            interval = MAX_POLL_INTERVAL.min(interval * 2);
+        }
+    }
+
+    async fn call(&self, method: &'static str) -> Result<Progress, PeerError> {
+        let request = Bytes::copy_from_slice(&self.mark.encode());
+        if self.peer.id == self.node.member {
+            return Progress::decode(self.own_digests.call(method, &request)?);
+        }
+
+        let lineage = self.node.lineage;
+        let sender = self.node.member;
+        let call = ApplicationCall { lineage, sender, method, request, timeout: self.timeout() };
+        Progress::decode(self.node.peers.call_at(&self.peer.addresses, call).await?)
+    }
+
+    fn timeout(&self) -> Duration {
+        self.node.timeout.min(MAX_SILENCE)
+    }
+}
+
+/// The digests that this member computes for its own and for other nodes' comparisons.
+pub struct Digests {
+    /// The last request of each node.
+    requests: Mutex<BTreeMap<NodeId, Request>>,
+    /// Held during a comparison by this node.
+    turn: tokio::sync::Mutex<()>,
+    tasks: Executor,
+    read_threads: Executor,
+}
+
+struct Request {
+    mark: Mark,
+    progress: Result<Progress, String>,
+}
+
+impl Digests {
+    pub fn new(runtime: &NodeRuntime) -> Digests {
+        Digests {
+            requests: Mutex::default(),
+            turn: tokio::sync::Mutex::default(),
+            tasks: runtime.handle(),
+            read_threads: runtime.read_threads(),
+        }
+    }
+
+    /// Serves one of the [`METHODS`].
+    pub fn call(&self, method: &str, request: &[u8]) -> Result<Bytes, PeerError> {
+        let Some(mark) = Mark::decode(request) else {
+            return Err(PeerError::InvalidRequest("the request has no mark".to_owned()));
+        };
+
+        let mut requests = lock(&self.requests);
+        let progress = match requests.get(&mark.sender) {
+            Some(known) if known.mark == mark => known.progress.clone(),
+            _ if method == GET_DIGEST => Err("it has restarted".to_owned()),
+            // A caller that gives up and repeats must not pile up work.
+            Some(Request { progress: Ok(Progress::Hashing), .. }) => {
+                Err("it is still busy with an earlier comparison".to_owned())
+            }
+            _ => {
+                requests.insert(mark.sender, Request { mark, progress: Ok(Progress::Expected) });
+                Ok(Progress::Expected)
+            }
+        };
+        progress.map(Progress::encode).map_err(PeerError::Failed)
+    }
+
+    /// Begins to hash the state, if `entry` is a mark that is expected. The state must have applied
+    /// exactly the entries up to that one.
+    pub fn reach_mark<S: StateMachine>(self: &Arc<Self>, entry: &Entry, state: &S) {
+        let Some(mark) = Mark::decode(&entry.payload) else { return };
+        if !self.update(mark, Ok(Progress::Hashing)) {
+            return;
+        }
+
+        let prepared = state.prepare_digest();
+        let hashing = self.read_threads.spawn_blocking(move || {
+            let missing = "its state machine does not implement `StateMachine::prepare_digest`";
+            digest(prepared?.ok_or(missing)?)
+        });
+
+        let digests = Arc::clone(self);
+        let index = entry.index;
+        self.tasks.spawn(async move {
+            let hash = hashing.await.unwrap_or_else(|panic| Err(panic.into()));
+            let progress =
+                hash.map(|hash| Progress::Done(Digest { index, version: S::VERSION, hash }));
+            digests.update(mark, progress.map_err(|error| error.to_string()));
+        });
+    }
+
+    /// Records the progress with a mark. Returns whether the mark is expected.
+    fn update(&self, mark: Mark, progress: Result<Progress, String>) -> bool {
+        let mut requests = lock(&self.requests);
+        let request = requests.get_mut(&mark.sender).filter(|request| request.mark == mark);
+        request.map(|request| request.progress = progress).is_some()
+    }
+}

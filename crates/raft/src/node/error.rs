@@ -1,0 +1,238 @@
+//! The errors of a [`ReplicatedNode`](super::ReplicatedNode)'s calls.
+
+use std::error::Error;
+use std::fmt;
+use std::sync::Arc;
+
+use crate::machine::{BoxError, UnresolvedWrite};
+use balsa_raft_core::{NodeId, Rejection};
+use balsa_raft_driver::request::{RejectReason, RequestError};
+use balsa_raft_net::ChangeRejection;
+
+use super::MAX_KEY_BYTES;
+use balsa_raft_replica::CallError;
+
+/// Why a call failed.
+///
+/// | If | Then |
+/// |---|---|
+/// | [`is_retryable`](Self::is_retryable) | nothing was done; repeat the call later, on any node |
+/// | [`is_outcome_unknown`](Self::is_outcome_unknown) | the write may have been applied, or may still be |
+/// | [`ReplyUnavailable`](Self::ReplyUnavailable) | the write was applied once |
+/// | any other error | nothing was done, and the same call would fail again |
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ReplicationError {
+    /// There was no leader until the [request timeout](crate::Builder::request_timeout).
+    #[error("not done: there is no leader; try again later")]
+    NoLeader,
+    /// The queues of this node or of the leader were full until the request timeout.
+    #[error("not done: too many requests are pending; try again later")]
+    Overloaded,
+    /// The request timeout has passed, and the call has changed nothing.
+    #[error("not done: request timed out; try again later")]
+    TimedOut,
+    /// This node has ended. [`wait`](super::ReplicatedNode::wait) tells why.
+    #[error("not done: the node has stopped; try another node")]
+    Stopped,
+    /// No majority of the voters has [room](crate::config::StorageConfig::disk_reserve) on its disk. Reads, and commands that
+    /// [free space](crate::StateMachine::frees_space), still work.
+    #[error(
+        "not done: the disk of member {member:x} is nearly full; free space on it, or delete data"
+    )]
+    DiskFull {
+        /// One of the voters whose disk is nearly full, which may be this one.
+        member: NodeId,
+    },
+    /// The reply table is full of idempotency keys whose [window](crate::Builder::key_window) has
+    /// not passed. Writes without a key, and with a known key, still work.
+    #[error(
+        "not done: there is no room for another idempotency key; try again later, raise \
+         `Builder::reply_table_bytes` or shorten `Builder::key_window`"
+    )]
+    TooManyKeys,
+    /// A command is newer than the [cluster's version](super::ReplicatedNode::format_versions).
+    #[error(
+        "not done: the command needs version {needed}, but the cluster has version {cluster}; all \
+         members must be upgraded and connected, without a lower `ClusterConfig::max_format_version`"
+    )]
+    NeedsUpgrade {
+        /// The [version of the command](crate::StateMachine::command_version).
+        needed: u32,
+        /// The version of the cluster.
+        cluster: u32,
+    },
+
+    /// A member with an older program would stop at the command, although the command claims a
+    /// version that the member has.
+    #[error(
+        "not done: member {member:x}, which runs version {version}, {why}; return a later version \
+         for this command from `command_version`, or add a `Migration::commands`"
+    )]
+    Incompatible {
+        /// The member that has objected.
+        member: NodeId,
+        /// The version of its program.
+        version: u32,
+        /// Its objection.
+        why: String,
+    },
+    /// A snapshot would not restore the state, so the log cannot be purged. No data is lost: correct
+    /// the program, and restart the nodes. Reads and commands that
+    /// [free space](crate::StateMachine::frees_space) still work, and a successful
+    /// [snapshot](super::ReplicatedNode::take_snapshot) ends the condition.
+    #[error("not done: {0}")]
+    InvalidState(#[source] ErrorSource),
+    /// The encoded commands are too large.
+    #[error(
+        "not done: write of {bytes} bytes exceeds the limit of {limit}; write less at once, or \
+         raise `Builder::max_command_bytes`"
+    )]
+    TooLarge {
+        /// Their size.
+        bytes: usize,
+        /// See [`Builder::max_command_bytes`](crate::Builder::max_command_bytes).
+        limit: usize,
+    },
+    /// An idempotency key is empty or too long.
+    #[error("not done: a key must have 1 to {MAX_KEY_BYTES} bytes, not {bytes}")]
+    InvalidKey {
+        /// Its size.
+        bytes: usize,
+    },
+    /// A command does not survive a round trip through its encoding.
+    #[error("not done: the command does not survive its encoding: {0}")]
+    Encoding(#[source] ErrorSource),
+    /// The write to [resolve](super::ReplicatedNode::resolve) was sent to another cluster.
+    #[error("not done: the write was sent to another cluster; resolve it there")]
+    OtherCluster,
+    /// The leader has rejected the request.
+    #[error("not done: {0}")]
+    Rejected(RejectReason),
+    /// The leader has rejected a membership change.
+    #[error("not done: {0}")]
+    ChangeRejected(#[source] ChangeRejection),
+    /// A member cannot be added, because it could not reach this node.
+    #[error("not done: this node does not listen for peers; start it with `Builder::address`")]
+    NoPeerAddress,
+    /// The other members could not reach a member at this address, for the given reason.
+    #[error("not done: {0}")]
+    InvalidAddress(String),
+    /// [`take_snapshot`](super::ReplicatedNode::take_snapshot) has failed. The node keeps running.
+    #[error("cannot take a snapshot: {0}")]
+    Snapshot(#[source] ErrorSource),
+
+    /// The cluster did not respond within the request timeout, or this node stopped. The request may
+    /// have been executed, **or may still be**, so a read cannot tell whether to repeat it.
+    ///
+    /// Pass the value to [`resolve`](super::ReplicatedNode::resolve). There is none for a write with
+    /// an idempotency key, or for a membership change: those are safe to repeat. Nor is there one if
+    /// the runtime on which the write began has shut down.
+    #[error(
+        "the outcome is unknown: the request timed out, or the node stopped; repeat a write only \
+         with its idempotency key, or after `resolve`"
+    )]
+    OutcomeUnknown(Option<UnresolvedWrite>),
+    /// The write may have been applied, but the [reply table](crate::Builder::reply_table_bytes) no
+    /// longer goes back that far. No copy of it will be applied from now on, so a
+    /// [read](super::ReplicatedNode::read) shows its effect if it had one.
+    #[error("the outcome is unknown: the write is older than the cluster's table of replies")]
+    Expired,
+    /// The write was applied once, by an earlier attempt. Its reply was dropped to make room for
+    /// idempotency keys, or does not survive a round trip through its encoding.
+    #[error("the write was applied, but its reply is no longer available")]
+    ReplyUnavailable,
+}
+
+impl ReplicationError {
+    /// Whether the call has changed nothing, and may succeed later or on another node.
+    pub fn is_retryable(&self) -> bool {
+        matches!(
+            self,
+            ReplicationError::NoLeader
+                | ReplicationError::Overloaded
+                | ReplicationError::TimedOut
+                | ReplicationError::Stopped
+                | ReplicationError::DiskFull { .. }
+                | ReplicationError::TooManyKeys
+                | ReplicationError::NeedsUpgrade { .. }
+        )
+    }
+
+    /// Whether the write may have been applied. Writing its commands again could apply them twice.
+    pub fn is_outcome_unknown(&self) -> bool {
+        matches!(self, ReplicationError::OutcomeUnknown(_) | ReplicationError::Expired)
+    }
+
+    /// The error for one caller, among those whose commands shared an entry.
+    pub(super) fn for_command(&self, position: usize) -> ReplicationError {
+        match self {
+            ReplicationError::OutcomeUnknown(Some(write)) => {
+                ReplicationError::OutcomeUnknown(Some(write.for_command(position)))
+            }
+            error => error.clone(),
+        }
+    }
+}
+
+impl From<CallError> for ReplicationError {
+    fn from(error: CallError) -> ReplicationError {
+        let reason = match error {
+            CallError::TooMany(_) => return ReplicationError::Overloaded,
+            CallError::Request(RequestError::Unknown(_)) => {
+                return ReplicationError::OutcomeUnknown(None);
+            }
+            CallError::Request(RequestError::NotDone(reason)) => reason,
+        };
+
+        match reason {
+            _ if error.lacks_leader() => ReplicationError::NoLeader,
+            RejectReason::Rejected(Rejection::Overloaded) => ReplicationError::Overloaded,
+            RejectReason::TimedOut => ReplicationError::TimedOut,
+            RejectReason::Stopping => ReplicationError::Stopped,
+            reason => ReplicationError::Rejected(reason),
+        }
+    }
+}
+
+/// The cause of a [`ReplicationError`]. Unlike a boxed error it can be cloned, and compared by its
+/// message.
+#[derive(Clone, Debug)]
+pub struct ErrorSource(Arc<dyn Error + Send + Sync>);
+
+impl ErrorSource {
+    pub(super) fn new(error: Arc<dyn Error + Send + Sync>) -> ErrorSource {
+        ErrorSource(error)
+    }
+
+    /// The original error, for `downcast_ref`.
+    pub fn get_ref(&self) -> &(dyn Error + Send + Sync + 'static) {
+        &*self.0
+    }
+}
+
+impl From<BoxError> for ErrorSource {
+    fn from(error: BoxError) -> ErrorSource {
+        ErrorSource(error.into())
+    }
+}
+
+impl fmt::Display for ErrorSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl Error for ErrorSource {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        self.0.source()
+    }
+}
+
+impl PartialEq for ErrorSource {
+    fn eq(&self, other: &ErrorSource) -> bool {
+        self.to_string() == other.to_string()
+    }
+}
+
+impl Eq for ErrorSource {}

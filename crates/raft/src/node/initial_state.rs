@@ -1,0 +1,210 @@
+//! Opens the state machine of a node, and turns it or a backup into the first snapshot of a cluster.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, OnceLock};
+
+use crate::machine::{
+    Applier, BoxError, Codec, DataVersion, Postcard, Program, SnapshotCheck, StateMachine,
+};
+use balsa_raft_core::{Index, Membership, Position, SnapshotMeta};
+use balsa_raft_net::Application;
+use balsa_raft_storage::{RawStateMachine, SnapshotSink, SnapshotStore};
+
+use super::backup::format;
+use super::builder::Options;
+use super::compare::digest;
+use balsa_raft_replica::InitialState;
+use balsa_raft_replica::Settings;
+use balsa_raft_replica::directory::{self, DataDir, Origin};
+use balsa_raft_replica::lock;
+use balsa_raft_replica::{ConfigError, StartError};
+
+type Open<S> = Box<dyn FnOnce(&Path) -> Result<S, BoxError> + Send>;
+
+/// A state machine that is opened when it is first needed. In a new cluster, that is before the log
+/// exists. The methods block.
+pub struct LazyState<S: StateMachine> {
+    open: Mutex<Option<Open<S>>>,
+    applier: Mutex<Option<Applier<S>>>,
+    application: Application,
+    program: Arc<Program<S>>,
+    /// The version of an imported state.
+    version: u32,
+    data_dir: DataDir,
+    state_dir: Option<PathBuf>,
+    backup: Option<PathBuf>,
+    /// The checksum of the backup, once it is verified.
+    checksum: OnceLock<u128>,
+}
+
+impl<S: StateMachine> LazyState<S> {
+    pub fn new(
+        settings: &Settings,
+        options: &Options,
+        program: Arc<Program<S>>,
+        open: Open<S>,
+    ) -> LazyState<S> {
+        LazyState {
+            open: Mutex::new(Some(open)),
+            applier: Mutex::new(None),
+            application: settings.application,
+            program,
+            version: settings.allowed_format_version(),
+            data_dir: settings.data_dir.clone(),
+            state_dir: options.state_dir.clone(),
+            backup: options.backup.clone(),
+            checksum: OnceLock::new(),
+        }
+    }
+
+    /// Takes the state machine, and opens it if necessary. The arguments are those of
+    /// [`Applier::open`].
+    pub fn take(
+        &self,
+        bootstrap: SnapshotMeta,
+        newest_snapshot: Option<Position>,
+    ) -> Result<Applier<S>, StartError> {
+        if let Some(applier) = lock(&self.applier).take() {
+            return Ok(applier);
+        }
+
+        let open = lock(&self.open).take().expect("a start ends once the state is taken");
+        let state = open(&self.directory()?).map_err(StartError::StateMachine)?;
+        Ok(Applier::open(state, Arc::clone(&self.program), bootstrap, newest_snapshot)?)
+    }
+
+    /// Lends out the state machine of a node that has no log yet.
+    fn with_new<T>(
+        &self,
+        bootstrap: SnapshotMeta,
+        work: impl FnOnce(&mut Applier<S>) -> Result<T, StartError>,
+    ) -> Result<T, StartError> {
+        let mut applier = self.take(bootstrap, None)?;
+        let applied = applier.applied_index();
+        if applied > Index::ZERO {
+            let directory = self.data_dir.display().to_string();
+            return Err(ConfigError::StateWithoutLog { directory, applied }.into());
+        }
+
+        let output = work(&mut applier)?;
+        *lock(&self.applier) = Some(applier);
+        Ok(output)
+    }
+
+    /// The directory for the machine's files. It is created only for a machine that has files.
+    fn directory(&self) -> Result<PathBuf, StartError> {
+        if let Some(directory) = &self.state_dir {
+            return Ok(directory.clone());
+        }
+        if S::IN_MEMORY {
+            return Ok(directory::state_dir(&self.data_dir.path().unwrap_or_default()));
+        }
+        Ok(self.data_dir.state_files()?.real_path("").ok_or(ConfigError::StateNeedsDisk)?)
+    }
+
+    /// The digest of an imported state. It covers the version and the codec, since each initial
+    /// member records its own in its first snapshot.
+    fn digest_of(&self, state: &S) -> Result<u128, BoxError> {
+        let mut record = Vec::new();
+        Postcard.encode(&DataVersion::new::<S>(self.version), &mut record)?;
+        let write_state = match state.prepare_digest()? {
+            Some(write) => write,
+            None => state.prepare_snapshot()?,
+        };
+
+        digest(Box::new(move |out| {
+            out.write_all(&record)?;
+            write_state(out)
+        }))
+    }
+
+    fn import(
+        &self,
+        snapshots: &dyn SnapshotStore,
+        membership: Membership,
+    ) -> Result<SnapshotMeta, StartError> {
+        let bootstrap = SnapshotMeta::bootstrap(membership.clone());
+        let covered = SnapshotMeta { position: Position::new(1, 1), membership };
+        self.with_new(bootstrap, |applier| {
+            applier.set_initial_version(self.version);
+            let mut sink = snapshots.create()?;
+            applier.prepare_snapshot()?.run(sink.as_mut())?;
+            Ok(sink.finish(covered.clone())?)
+        })?;
+        Ok(covered)
+    }
+
+    fn restore(
+        &self,
+        path: &Path,
+        snapshots: &dyn SnapshotStore,
+        membership: Membership,
+    ) -> Result<SnapshotMeta, StartError> {
+        let mut sink = snapshots.create()?;
+        let backup = format::read(path, sink.as_mut())?;
+        if self.checksum.get() != Some(&backup.checksum) {
+            return Err(format::unusable(path, "it has changed during the restore"));
+        }
+
+        // Terms continue, since a state may hold one as a fencing token. The index moves on, since a
+        // snapshot may include the machine's rows with the old membership: a node that crashes right
+        // after it has installed them must not take the installation for complete.
+        let position = Position { index: backup.position.index.next(), ..backup.position };
+        let covered = SnapshotMeta { position, membership: membership.clone() };
+        sink.finish(covered.clone())?;
+
+        // If the machine cannot read the snapshot, the restore must not count as finished.
+        self.with_new(SnapshotMeta::bootstrap(membership), |applier| {
+            Ok(applier.install(snapshots.open_newest()?.as_mut())?)
+        })?;
+        tracing::info!(backup = %path.display(), index = backup.position.index.0, "backup restored");
+        Ok(covered)
+    }
+}
+
+impl<S: StateMachine> InitialState for LazyState<S> {
+    fn origin(&self) -> Origin {
+        if self.backup.is_some() { Origin::Backup } else { Origin::StateMachine }
+    }
+
+    fn verify(&self) -> Result<(), StartError> {
+        let Some(path) = &self.backup else { return Ok(()) };
+        let mut check = Box::new(SnapshotCheck::<S>::new());
+        let backup = format::read(path, check.as_mut())?;
+        if backup.application != self.application {
+            let why = format!(
+                "it is a backup of the application {:?}, but this is {:?}",
+                backup.application, self.application
+            );
+            return Err(format::unusable(path, why));
+        }
+
+        let meta = SnapshotMeta { position: backup.position, ..SnapshotMeta::default() };
+        check.finish(meta).map_err(|error| format::unusable(path, error))?;
+
+        self.checksum.get_or_init(|| backup.checksum);
+        Ok(())
+    }
+
+    fn digest(&self, bootstrap: &SnapshotMeta) -> Result<u128, StartError> {
+        if let Some(checksum) = self.checksum.get() {
+            return Ok(*checksum);
+        }
+
+        self.with_new(bootstrap.clone(), |applier| {
+            self.digest_of(applier.state()).map_err(StartError::StateMachine)
+        })
+    }
+
+    fn write(
+        &self,
+        snapshots: &dyn SnapshotStore,
+        membership: Membership,
+        _temporary: &DataDir,
+    ) -> Result<SnapshotMeta, StartError> {
+        match &self.backup {
+            Some(path) => self.restore(path, snapshots, membership),
+            None => self.import(snapshots, membership),
+        }
+    }
+}

@@ -1,0 +1,556 @@
+//! A complete node for an application's [`StateMachine`].
+//!
+//! ```text
+//!   ReplicatedNode ── write ──▶ group, retry ──▶ (the log) ──▶ Machine ── apply ──▶ the state
+//!          ▲                                                      │                    │
+//!          └──────────────────────── reply ───────────────────────┘                    │
+//!          └──────────────────────── read ─────────────────────────────────────────────┘
+//! ```
+
+mod backup;
+mod builder;
+mod checks;
+mod compare;
+mod error;
+mod initial_state;
+mod key_window;
+#[cfg(feature = "testing")]
+pub(crate) mod samples;
+mod shared_state;
+mod state_lock;
+mod telemetry;
+#[cfg(feature = "testing")]
+pub(crate) mod test_cluster;
+mod versions;
+mod waiters;
+mod writes;
+
+use std::fmt::{self, Display};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use crate::machine::{Outcome, Program, Resolution, StateMachine, UnresolvedWrite};
+use balsa_raft_core::{Index, NodeId, RoleName, Status, Term};
+use balsa_raft_net::{ChangeFailure, MemberChange, MemberStatus};
+use balsa_raft_storage::SnapshotStore;
+use tokio::time::Instant;
+use tracing::{Instrument, debug_span};
+
+use balsa_raft_replica::Leadership;
+use balsa_raft_replica::NodeError;
+use balsa_raft_replica::membership;
+use balsa_raft_replica::{MemberRecords as _, NotReady, Replica, ReplicaHandle};
+
+pub use backup::BackupError;
+pub use builder::Builder;
+pub use compare::CompareError;
+use compare::Digests;
+pub use error::{ErrorSource, ReplicationError};
+use shared_state::SharedState;
+use telemetry::Metrics;
+use versions::ProgramVersions;
+use waiters::Waiters;
+use writes::Writes;
+
+/// The maximum size of an idempotency key.
+const MAX_KEY_BYTES: usize = 1024;
+/// How long after its timeout a call still waits for the workers, whose errors are more precise.
+const TIMEOUT_GRACE: Duration = Duration::from_millis(250);
+
+/// A running node of a [`StateMachine`]. Clones are handles to the same node.
+///
+/// Every node of the cluster accepts writes and reads. Dropping the last clone stops the node
+/// without a leader transfer, as in a crash; no acknowledged write is lost. The
+/// [crate's front page](crate) has an example.
+///
+/// No method blocks the caller's runtime, however slow the state machine is.
+pub struct ReplicatedNode<S: StateMachine>(Arc<Inner<S>>);
+
+struct Inner<S: StateMachine> {
+    running: Replica<Outcome<S::Reply>>,
+    state: Arc<SharedState<S>>,
+    program: Arc<Program<S>>,
+    program_versions: ProgramVersions,
+    writes: Mutex<Writes<S::Reply>>,
+    waiters: Waiters,
+    metrics: Arc<Metrics>,
+    digests: Arc<Digests>,
+    snapshots: Weak<dyn SnapshotStore>,
+    max_command_bytes: usize,
+    /// Whether the members accept only TLS.
+    requires_tls: bool,
+}
+
+impl<S: StateMachine> Clone for ReplicatedNode<S> {
+    fn clone(&self) -> ReplicatedNode<S> {
+        ReplicatedNode(Arc::clone(&self.0))
+    }
+}
+
+impl<S: StateMachine> fmt::Debug for ReplicatedNode<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReplicatedNode")
+            .field("id", &self.id())
+            .field("leader", &self.leader())
+            .field("applied_index", &self.applied_index())
+            .finish_non_exhaustive()
+    }
+}
+
+impl<S: StateMachine> Inner<S> {
+    /// Gives up on a call after the request timeout. The workers have the same timeout, but the apply
+    /// worker cannot act on it in the middle of a slow command.
+    async fn with_timeout<T>(&self, call: impl Future<Output = T>) -> Option<T> {
+        let node = &self.running.handle;
+        // The timer is created only if the call has to wait.
+        let timeout = async { node.sleep(node.timeout.saturating_add(TIMEOUT_GRACE)).await };
+        tokio::select! {
+            biased;
+            output = call => Some(output),
+            () = timeout => None,
+        }
+    }
+
+    /// Waits until the local state has all acknowledged writes.
+    async fn read_index(&self) -> Result<(), ReplicationError> {
+        let node = &self.running.handle;
+        // A read has no outcome to be in doubt about.
+        let result = node.read_index().await;
+        result.map_err(
+            |error| if node.has_ended() { ReplicationError::Stopped } else { error.into() },
+        )
+    }
+}
+
+/// Writes.
+impl<S: StateMachine> ReplicatedNode<S> {
+    /// A builder with the default settings.
+    pub fn builder() -> Builder<S> {
+        Builder::default()
+    }
+
+    /// Replicates a command through the leader. Returns its reply when it is durable on a majority
+    /// and applied on this node.
+    ///
+    /// The call retries across lost messages and leader changes until the
+    /// [request timeout](Builder::request_timeout), and the command is **applied exactly once** if
+    /// it succeeds. If it is dropped, the command is applied once or not at all. Concurrent writes
+    /// are applied in any order.
+    ///
+    /// # Errors
+    ///
+    /// After [`ReplicationError::OutcomeUnknown`], call [`ReplicatedNode::resolve`] before you write
+    /// the command again. [`ReplicationError::is_retryable`] tells which other errors may pass.
+    pub async fn write(&self, command: S::Command) -> Result<S::Reply, ReplicationError> {
+        self.0.write_one(command).instrument(debug_span!("write")).await
+    }
+
+    /// Like [`ReplicatedNode::write`], but applies the command only if no write with this key was
+    /// applied before, through any node. Otherwise it returns that write's reply, even if the
+    /// commands differ. So a client can repeat its request elsewhere after this process has crashed.
+    ///
+    /// A key has 1 to 1,024 bytes. It is remembered for at least the
+    /// [key window](Builder::key_window), 5 minutes by default. After that, a write with the same key
+    /// may be applied again.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`ReplicatedNode::write`], [`ReplicationError::InvalidKey`],
+    /// [`ReplicationError::TooManyKeys`] and [`ReplicationError::ReplyUnavailable`]. If the outcome is
+    /// unknown, repeat the call. An error says nothing about earlier calls with the same key.
+    pub async fn write_with_key(
+        &self,
+        key: impl AsRef<[u8]>,
+        command: S::Command,
+    ) -> Result<S::Reply, ReplicationError> {
+        let mut replies = self.write_batch_with_key(key, [command]).await?;
+        // The key may have been used for an empty batch.
+        replies.pop().ok_or(ReplicationError::ReplyUnavailable)
+    }
+
+    /// Like [`ReplicatedNode::write`], for several commands. All or none are applied, in order and
+    /// with no other command or read in between. Returns a reply for each.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`ReplicatedNode::write`]. [`Builder::max_command_bytes`] limits the whole batch.
+    pub async fn write_batch(
+        &self,
+        commands: impl IntoIterator<Item = S::Command>,
+    ) -> Result<Vec<S::Reply>, ReplicationError> {
+        self.write_entry(None, commands).await
+    }
+
+    /// A [batch](ReplicatedNode::write_batch) with one idempotency key.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`ReplicatedNode::write_with_key`].
+    pub async fn write_batch_with_key(
+        &self,
+        key: impl AsRef<[u8]>,
+        commands: impl IntoIterator<Item = S::Command>,
+    ) -> Result<Vec<S::Reply>, ReplicationError> {
+        let key = key.as_ref().to_vec();
+        if !(1..=MAX_KEY_BYTES).contains(&key.len()) {
+            return Err(ReplicationError::InvalidKey { bytes: key.len() });
+        }
+        self.write_entry(Some(key), commands).await
+    }
+
+    /// Finds out what became of a write whose outcome was unknown, through any node of the cluster.
+    /// If it has not been applied yet, this makes sure that it never will be. The call is safe to
+    /// repeat.
+    ///
+    /// ```
+    /// # use balsa_raft::{ReplicatedNode, ReplicationError, Resolution, StateMachine};
+    /// # async fn deposit<S: StateMachine<Command = u64, Reply = u64>>(
+    /// #     node: ReplicatedNode<S>,
+    /// # ) -> Result<u64, ReplicationError> {
+    /// match node.write(5).await {
+    ///     Err(ReplicationError::OutcomeUnknown(Some(write))) => match node.resolve(&write).await? {
+    ///         Resolution::Applied(mut replies) => Ok(replies.remove(0)),
+    ///         Resolution::NotApplied => node.write(5).await,
+    ///     },
+    ///     result => result,
+    /// }
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`ReplicationError::OutcomeUnknown`] again if there is still no quorum, or this node has
+    /// stopped. [`ReplicationError::Expired`] if the reply table has overflowed since the write, and
+    /// [`ReplicationError::ReplyUnavailable`] if it was applied but its reply cannot be decoded.
+    pub async fn resolve(
+        &self,
+        write: &UnresolvedWrite,
+    ) -> Result<Resolution<S::Reply>, ReplicationError> {
+        self.0.resolve(write).instrument(debug_span!("resolve")).await
+    }
+
+    /// Replicates commands as a separate log entry.
+    async fn write_entry(
+        &self,
+        key: Option<Vec<u8>>,
+        commands: impl IntoIterator<Item = S::Command>,
+    ) -> Result<Vec<S::Reply>, ReplicationError> {
+        let write = self.0.prepare(commands).await?;
+        let span = debug_span!("write", count = write.count);
+        self.0.replicate(write, key).instrument(span).await
+    }
+}
+
+/// Reads, and waiting for changes.
+impl<S: StateMachine> ReplicatedNode<S> {
+    /// Reads the state linearizably: it includes every write that any node has acknowledged.
+    ///
+    /// `read` runs on the caller's thread, and this node applies no command until it returns. For
+    /// slow work, clone the data or begin a read transaction, and return that. `read` must not read
+    /// the node again, which would deadlock.
+    ///
+    /// # Errors
+    ///
+    /// [`ReplicationError::NoLeader`] or [`ReplicationError::TimedOut`] if there is no quorum, or the
+    /// state machine is too far behind. [`ReplicationError::Overloaded`], and
+    /// [`ReplicationError::Stopped`].
+    pub async fn read<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, ReplicationError> {
+        let start = Instant::now();
+        let call = async {
+            self.0.read_index().instrument(debug_span!("read")).await?;
+            self.0.metrics.read_seconds.record(start.elapsed());
+            self.read_state(read).await
+        };
+        self.0.with_timeout(call).await.unwrap_or(Err(ReplicationError::TimedOut))
+    }
+
+    /// Reads the local state, which may be stale, without contacting other nodes. It waits while a
+    /// batch is applied or a snapshot is restored. The rules of [`ReplicatedNode::read`] apply.
+    ///
+    /// After a crash, the state may lack the last writes that this node had applied, until the node
+    /// is [ready](ReplicatedNode::wait_until_ready).
+    ///
+    /// # Errors
+    ///
+    /// [`ReplicationError::TimedOut`] if the state machine is busy for the whole request timeout, and
+    /// [`ReplicationError::Stopped`].
+    pub async fn read_local<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, ReplicationError> {
+        self.0.with_timeout(self.read_state(read)).await.unwrap_or(Err(ReplicationError::TimedOut))
+    }
+
+    /// Waits until `check` returns `Some` for the local state, and returns that value. There is no
+    /// timeout.
+    ///
+    /// `check` is called as soon as the node is [ready](ReplicatedNode::wait_until_ready) and after
+    /// changes, as in [`ReplicatedNode::read_local`]. It may miss a state that lasts only briefly.
+    /// The local state may be stale: call [`ReplicatedNode::read`] first if it must include all
+    /// acknowledged writes.
+    ///
+    /// If 100 or more callers wait, they see a change up to 10 µs per caller later, so that they do
+    /// not slow down writes.
+    ///
+    /// # Errors
+    ///
+    /// [`ReplicationError::Stopped`] if the node ends first.
+    pub async fn wait_for<T>(
+        &self,
+        mut check: impl FnMut(&S) -> Option<T>,
+    ) -> Result<T, ReplicationError> {
+        self.wait_until_ready().await?;
+
+        let mut waiter = self.0.waiters.register();
+        loop {
+            if let Some(found) = self.read_state(&mut check).await? {
+                return Ok(found);
+            }
+            waiter.changed().await.map_err(|_| ReplicationError::Stopped)?;
+        }
+    }
+
+    async fn read_state<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, ReplicationError> {
+        self.0.state.read(|applier| read(applier.state())).await.ok_or(ReplicationError::Stopped)
+    }
+
+    /// The index of the last log entry in the local state.
+    pub fn applied_index(&self) -> Index {
+        *self.0.state.applied.borrow()
+    }
+
+    /// Waits until the local state has an entry after `seen`, and returns the new
+    /// [applied index](ReplicatedNode::applied_index). Not every entry has a command.
+    ///
+    /// # Errors
+    ///
+    /// [`ReplicationError::Stopped`] if the node ends first.
+    pub async fn changed_after(&self, seen: Index) -> Result<Index, ReplicationError> {
+        let mut applied = self.0.state.applied.clone();
+        applied
+            .wait_for(|index| *index > seen)
+            .await
+            .map(|index| *index)
+            .map_err(|_| ReplicationError::Stopped)
+    }
+
+    /// Runs a task only while this node is the leader. Each time the node is elected and has applied
+    /// all earlier writes, it calls `task` with the term. The future is dropped when the node loses
+    /// its leadership. Returns the output of the first future that completes.
+    ///
+    /// A leader that is cut off or paused learns only later that it was replaced, so two nodes may
+    /// run the task at the same time, and a write of the old task may still be applied. If that
+    /// matters, use the term as a fencing token: reject commands with a lower term than the last.
+    ///
+    /// # Errors
+    ///
+    /// [`ReplicationError::Stopped`] if the node ends first.
+    pub async fn while_leader<F: Future>(
+        &self,
+        mut task: impl FnMut(Term) -> F,
+    ) -> Result<F::Output, ReplicationError> {
+        let node = &self.0.running.handle;
+        let mut leadership = self.replica().leadership();
+        let leads = |now: &Leadership| now.role == RoleName::Leader;
+        let lead = async {
+            loop {
+                let term =
+                    leadership.wait_for(leads).await.map_err(|_| ReplicationError::Stopped)?.term;
+                let run = async {
+                    while node.read_index().await.is_err() {
+                        node.wait_for_leader_change().await;
+                    }
+                    task(term).await
+                };
+                let is_deposed = |now: &Leadership| !leads(now) || now.term != term;
+                tokio::select! {
+                    biased;
+                    _ = async { leadership.wait_for(is_deposed).await.is_ok() } => {}
+                    output = run => return Ok(output),
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = self.wait() => Err(ReplicationError::Stopped),
+            output = lead => output,
+        }
+    }
+}
+
+/// The cluster, and the node itself.
+impl<S: StateMachine> ReplicatedNode<S> {
+    /// This node's id.
+    pub fn id(&self) -> NodeId {
+        self.0.running.handle.member
+    }
+
+    /// The leader, if this node knows it.
+    pub fn leader(&self) -> Option<NodeId> {
+        self.0.running.handle.workers.leadership().borrow().leader
+    }
+
+    /// The members of the cluster, as far as this node knows.
+    pub fn members(&self) -> Vec<MemberStatus> {
+        let membership = self.0.running.handle.workers.status().membership;
+        self.0.state.members(&membership).unwrap_or_default()
+    }
+
+    /// Waits until this node has caught up with a leader once since its start. From then on, its
+    /// local state is never older than one that it had before, even before a power failure. This
+    /// needs a quorum, and has no timeout. The node stays ready if it loses the quorum later.
+    ///
+    /// # Errors
+    ///
+    /// [`ReplicationError::Stopped`] if the node ends first.
+    pub async fn wait_until_ready(&self) -> Result<(), ReplicationError> {
+        self.0.running.handle.wait_until_ready().await.map_err(|_| ReplicationError::Stopped)
+    }
+
+    /// Like [`ReplicatedNode::wait_until_ready`], without waiting.
+    ///
+    /// # Errors
+    ///
+    /// What the node is waiting for.
+    pub fn check_ready(&self) -> Result<(), NotReady> {
+        self.0.running.handle.check_ready()
+    }
+
+    /// Waits until this node is a voter. A node that [joins](Builder::join) starts as a learner,
+    /// which serves writes and reads, but does not help the cluster survive a failure.
+    ///
+    /// # Errors
+    ///
+    /// [`ReplicationError::Stopped`] if the node ends first.
+    pub async fn wait_until_voter(&self) -> Result<(), ReplicationError> {
+        loop {
+            let seen = self.applied_index();
+            let status = self.replica().status();
+            if status.membership.voters.contains(&self.id()) && seen >= status.membership_index {
+                return Ok(());
+            }
+            self.changed_after(seen).await?;
+        }
+    }
+
+    /// Adds a member with this address or URL, such as `10.0.0.4:2380`, and returns its id. Then
+    /// start it with [`ClusterConfig::join_existing`](crate::config::ClusterConfig::join_existing). A node that is started with [`Builder::join`] needs
+    /// none of this.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`ReplicatedNode::change_members`].
+    pub async fn add_member(&self, address: impl Display) -> Result<NodeId, ReplicationError> {
+        let peer_urls = vec![membership::peer_url(address)];
+        self.change_members(MemberChange::Add { peer_urls, is_learner: false }).await
+    }
+
+    /// Removes a member permanently. The member then stops by itself.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`ReplicatedNode::change_members`].
+    pub async fn remove_member(&self, id: NodeId) -> Result<(), ReplicationError> {
+        self.change_members(MemberChange::Remove(id)).await.map(drop)
+    }
+
+    /// Changes the membership through the leader. Returns the id of the affected member.
+    ///
+    /// # Errors
+    ///
+    /// [`ReplicationError::ChangeRejected`] or [`ReplicationError::NoPeerAddress`]. Without a quorum,
+    /// [`ReplicationError::TimedOut`] or [`ReplicationError::OutcomeUnknown`].
+    pub async fn change_members(&self, change: MemberChange) -> Result<NodeId, ReplicationError> {
+        if matches!(change, MemberChange::Add { .. }) && !self.0.running.has_transport() {
+            // The new member could not join, and without it there would be no quorum.
+            return Err(ReplicationError::NoPeerAddress);
+        }
+        if let MemberChange::Add { peer_urls, .. } | MemberChange::Update { peer_urls, .. } =
+            &change
+        {
+            let check = |url: &String| checks::check_peer_url(url, self.0.requires_tls);
+            peer_urls.iter().try_for_each(check).map_err(ReplicationError::InvalidAddress)?;
+        }
+
+        match self.0.with_timeout(self.0.running.handle.change(change)).await {
+            Some(Ok(changed)) => Ok(changed.member),
+            Some(Err(ChangeFailure::Rejected(why))) => Err(ReplicationError::ChangeRejected(why)),
+            Some(Err(ChangeFailure::NotMade)) => Err(ReplicationError::TimedOut),
+            Some(Err(ChangeFailure::Unknown)) | None => Err(ReplicationError::OutcomeUnknown(None)),
+        }
+    }
+
+    /// Takes a snapshot instead of waiting for [`RaftConfig::limits`](crate::config::RaftConfig::limits), and returns the index
+    /// of its last entry. The log is purged up to there, except for its last few megabytes. There is
+    /// no timeout: after a restart, this first waits until the node has applied its whole log,
+    /// which may need a leader.
+    ///
+    /// # Errors
+    ///
+    /// [`ReplicationError::Snapshot`] if it cannot be written, and [`ReplicationError::Stopped`].
+    pub async fn take_snapshot(&self) -> Result<Index, ReplicationError> {
+        self.wait_for_snapshot(true).await
+    }
+
+    /// Takes a snapshot that includes the current state. If `purges_all`, the log is purged even
+    /// where a member that is catching up needs it.
+    async fn wait_for_snapshot(&self, purges_all: bool) -> Result<Index, ReplicationError> {
+        let wanted = self.applied_index();
+        let mut last = self.replica().workers.snapshots();
+        self.replica().reclaim_space(purges_all);
+        loop {
+            tokio::select! {
+                biased;
+                _ = self.wait() => return Err(ReplicationError::Stopped),
+                _ = last.changed() => {}
+            }
+            // An older snapshot may have been in progress.
+            let result = last.borrow_and_update().clone();
+            let taken =
+                result.map_err(|error| ReplicationError::Snapshot(ErrorSource::new(error)))?;
+            if taken >= wanted {
+                return Ok(taken);
+            }
+        }
+    }
+
+    /// A copy of the protocol's state: the role, the term, the log and the followers' progress.
+    pub fn status(&self) -> Status {
+        self.replica().status()
+    }
+
+    /// Transfers the leadership to this voter, or to the most suitable one. Returns the new leader.
+    ///
+    /// # Errors
+    ///
+    /// [`ReplicationError::NoLeader`] if this node does not lead. Another error if the voter has not
+    /// taken over in time.
+    pub async fn transfer_leadership(
+        &self,
+        to: Option<NodeId>,
+    ) -> Result<NodeId, ReplicationError> {
+        Ok(self.replica().transfer_leadership(to, self.replica().timeout).await?)
+    }
+
+    /// The runtime under this node, for Balsa's own tests.
+    #[doc(hidden)]
+    pub fn replica(&self) -> &ReplicaHandle<impl Send + 'static + use<S>> {
+        &self.0.running.handle
+    }
+
+    /// Waits until the node has ended.
+    ///
+    /// # Errors
+    ///
+    /// Why it ended, unless it was [stopped](ReplicatedNode::stop). The node has logged that too.
+    pub async fn wait(&self) -> Result<(), NodeError> {
+        self.0.running.wait().await
+    }
+
+    /// Stops the node: transfers leadership if this node is the leader, completes all pending
+    /// calls, closes the connections, drops the state machine and releases the data directory.
+    ///
+    /// # Errors
+    ///
+    /// Why the node had already ended, or could not make its state durable.
+    pub async fn stop(&self) -> Result<(), NodeError> {
+        self.0.running.stop().await
+    }
+}

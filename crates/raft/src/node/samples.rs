@@ -1,0 +1,161 @@
+//! Saved commands and snapshots of one release, for the tests of the next one.
+
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use crate::machine::{
+    BoxError, Codec, Commands, DataVersion, Postcard, Program, Replicated, is_equal, snapshot,
+};
+
+/// Commands as a node writes them to its log, with a snapshot after each. They find the mistakes of
+/// a new release before it is deployed, including a changed effect of an old command.
+///
+/// When you release a version, record samples with every command and with fields that are not
+/// empty, and commit the file. In the next release, replay them in both directions:
+///
+/// ```no_run
+/// # use balsa_raft::testing::Samples;
+/// # use balsa_raft::{BoxError, Replicated};
+/// # fn run<Old: Replicated + Default, New: Replicated + Default>(
+/// #     old_commands: Vec<Old::Command>,
+/// #     new_commands: Vec<New::Command>,
+/// # ) -> Result<(), BoxError> {
+/// // With version 1:
+/// Samples::record(Old::default(), old_commands, 1)?.save("version-1.samples")?;
+///
+/// // Version 2 reads what version 1 wrote, and version 1 reads what version 2 writes for it.
+/// Samples::load("version-1.samples")?.replay::<New>()?.replay::<Old>()?;
+///
+/// // Version 1 also reads every command that version 2 would send before the upgrade is final.
+/// Samples::record(New::default(), new_commands, 1)?.replay::<Old>()?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// `Old` is a copy of the released state machine. Without one, save the samples of the new release
+/// and replay them in a checkout of the old one.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Samples {
+    data: DataVersion,
+    first_snapshot: Vec<u8>,
+    steps: Vec<Step>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Step {
+    command: Vec<u8>,
+    snapshot: Vec<u8>,
+}
+
+impl Samples {
+    /// Applies commands to a state, in a cluster whose data has this version. Commands that need a
+    /// later version are left out, as that cluster would reject them.
+    ///
+    /// # Errors
+    ///
+    /// If a command or a state does not survive its encoding.
+    pub fn record<S: Replicated>(
+        mut state: S,
+        commands: impl IntoIterator<Item = S::Command>,
+        data_version: u32,
+    ) -> Result<Samples, BoxError> {
+        let program = Program::<S>::new()?;
+        let mut samples = Samples::begin(&state, data_version)?;
+        for (position, command) in commands.into_iter().enumerate() {
+            samples.push(&program, &mut state, command).map_err(|why| failed(position, why))?;
+        }
+        Ok(samples)
+    }
+
+    /// Checks that `S` reads each command and each snapshot without loss, and that each command
+    /// leads to the state of the next snapshot. Returns the same samples as `S` writes them.
+    ///
+    /// # Errors
+    ///
+    /// The first difference, with the position of its command.
+    pub fn replay<S: Replicated>(&self) -> Result<Samples, BoxError> {
+        let program = Program::<S>::new()?;
+        let mut state: S = snapshot::read(&mut &self.first_snapshot[..])
+            .map_err(|why| format!("the first snapshot: {why}"))?;
+        self.data.check_is_known::<S>()?;
+
+        let mut samples = Samples::begin(&state, self.data.version)?;
+        for (position, step) in self.steps.iter().enumerate() {
+            samples.replay_step(&program, &mut state, step).map_err(|why| failed(position, why))?;
+        }
+        Ok(samples)
+    }
+
+    /// Writes the samples to a file.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be written.
+    pub fn save(&self, path: impl AsRef<Path>) -> Result<(), BoxError> {
+        Ok(std::fs::write(path, postcard::to_stdvec(self)?)?)
+    }
+
+    /// Reads what [`Samples::save`] has written.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be read, or does not hold samples.
+    pub fn load(path: impl AsRef<Path>) -> Result<Samples, BoxError> {
+        Postcard.decode(&std::fs::read(path)?)
+    }
+
+    fn begin<S: Replicated>(state: &S, data_version: u32) -> Result<Samples, BoxError> {
+        let data = DataVersion::new::<S>(data_version);
+        data.check_is_known::<S>()?;
+
+        let mut first_snapshot = Vec::new();
+        snapshot::write(state, data_version, &mut first_snapshot)?;
+        Ok(Samples { data, first_snapshot, steps: Vec::new() })
+    }
+
+    /// Applies and records a command, if the version of the data allows it. Returns whether it does.
+    fn push<S: Replicated>(
+        &mut self,
+        program: &Program<S>,
+        state: &mut S,
+        command: S::Command,
+    ) -> Result<bool, BoxError> {
+        let mut encoded = Commands::default();
+        program.encode(&command, self.data.version, &mut encoded)?;
+        if encoded.version > self.data.version {
+            return Ok(false);
+        }
+
+        state.apply(command);
+        let mut step = Step { command: encoded.bytes, snapshot: Vec::new() };
+        snapshot::write(state, self.data.version, &mut step.snapshot)?;
+        self.steps.push(step);
+        Ok(true)
+    }
+
+    fn replay_step<S: Replicated>(
+        &mut self,
+        program: &Program<S>,
+        state: &mut S,
+        step: &Step,
+    ) -> Result<(), BoxError> {
+        let decoded = program.decode(&step.command);
+        for command in decoded.map_err(|why| format!("this program cannot decode it ({why})"))? {
+            if !self.push(program, state, command)? {
+                return Err("this program takes it for a command of a later version".into());
+            }
+        }
+
+        let expected = snapshot::read(&mut &step.snapshot[..])
+            .map_err(|why| format!("the snapshot after it: {why}"))?;
+        if !is_equal(state, &expected) {
+            return Err("it has another effect in this program: add a new command instead".into());
+        }
+        Ok(())
+    }
+}
+
+fn failed(position: usize, why: BoxError) -> BoxError {
+    format!("command {position}: {why}").into()
+}

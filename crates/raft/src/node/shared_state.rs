@@ -1,0 +1,253 @@
+//! Shares a state machine between the apply worker and readers.
+
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use crate::machine::snapshot::SnapshotHealth;
+use crate::machine::{Applier, MARK_FORMAT, Outcome, StateMachine};
+use balsa_raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta};
+use balsa_raft_net::MemberStatus;
+use balsa_raft_storage::{RawStateMachine, SnapshotJob, SnapshotSource, StorageError, Validator};
+
+use super::compare::Digests;
+use super::key_window::KeyWindow;
+use super::state_lock::StateLock;
+use super::telemetry::Metrics;
+use balsa_raft_replica::MemberRecords;
+use balsa_raft_replica::environment::{Environment, watch};
+use balsa_raft_replica::membership;
+use balsa_raft_replica::{lock, panic_message};
+
+const NOT_CLOSED: &str = "a machine that has failed is not used again";
+
+/// The apply worker's side. Dropping it closes the state machine, even if there are readers.
+pub struct Machine<S: StateMachine> {
+    shared: Arc<SharedState<S>>,
+    applied: watch::Sender<Index>,
+    digests: Arc<Digests>,
+    metrics: Arc<Metrics>,
+}
+
+/// The readers' side.
+pub struct SharedState<S: StateMachine> {
+    /// `None` once it is closed. The lock is held while user code runs, which may take arbitrarily
+    /// long.
+    applier: StateLock<Option<Applier<S>>>,
+    /// Locked separately, because the transport reads it: a node whose state is locked for a long
+    /// time must still talk to its peers.
+    membership: Mutex<Membership>,
+    /// The index of the last applied entry. The channel closes with the state machine.
+    pub applied: watch::Receiver<Index>,
+    /// A copy of [`Applier::data_version`], which every write reads.
+    data_version: AtomicU32,
+    pub snapshot_health: Arc<SnapshotHealth>,
+    key_window: Mutex<KeyWindow>,
+    environment: Environment,
+}
+
+impl<S: StateMachine> Machine<S> {
+    pub fn new(
+        applier: Applier<S>,
+        key_window: Duration,
+        environment: Environment,
+        digests: Arc<Digests>,
+        metrics: Arc<Metrics>,
+    ) -> (Machine<S>, Arc<SharedState<S>>) {
+        let mut key_window = KeyWindow::new(key_window);
+        key_window.record(applier.applied_index(), environment.now());
+
+        let (sender, applied) = watch::channel(applier.applied_index());
+        let shared = Arc::new(SharedState {
+            membership: Mutex::new(applier.applied().membership),
+            data_version: AtomicU32::new(applier.data_version()),
+            snapshot_health: applier.snapshot_health(),
+            applier: StateLock::new(Some(applier)),
+            applied,
+            key_window: Mutex::new(key_window),
+            environment,
+        });
+        (Machine { shared: Arc::clone(&shared), applied: sender, digests, metrics }, shared)
+    }
+
+    fn read<T>(&self, read: impl FnOnce(&Applier<S>) -> T) -> T {
+        self.shared.applier.read_blocking(|applier| read(applier.as_ref().expect(NOT_CLOSED)))
+    }
+
+    fn apply_batch(
+        &self,
+        entries: &[Entry],
+        is_awaited: &dyn Fn(&Entry) -> bool,
+        outcomes: &mut Vec<Option<Outcome<S::Reply>>>,
+    ) -> Result<(), StorageError> {
+        let changes_membership = entries.iter().any(|entry| entry.kind == EntryKind::MEMBERSHIP);
+        self.change(changes_membership, |applier| {
+            let apply = AssertUnwindSafe(|| applier.apply(entries, is_awaited, outcomes));
+            catch_unwind(apply).unwrap_or_else(|panic| {
+                let message = panic_message(panic.as_ref());
+                let index = applier.applied_index();
+                resume_unwind(Box::new(format!("{message} (while applying log entry {index})")))
+            })
+        })
+    }
+
+    /// Changes the state. After an error or a panic it may be incomplete, so it is closed.
+    fn change(
+        &self,
+        changes_membership: bool,
+        change: impl FnOnce(&mut Applier<S>) -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
+        let (index, table_bytes) = self.shared.applier.write(|slot| {
+            let applier = slot.as_mut().expect(NOT_CLOSED);
+            match catch_unwind(AssertUnwindSafe(|| change(applier))) {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => {
+                    *slot = None;
+                    return Err(error);
+                }
+                Err(panic) => {
+                    *slot = None;
+                    resume_unwind(panic);
+                }
+            }
+
+            if changes_membership {
+                *lock(&self.shared.membership) = applier.applied().membership;
+            }
+            self.shared.data_version.store(applier.data_version(), Ordering::Release);
+            Ok((applier.applied_index(), applier.table_bytes()))
+        })?;
+
+        self.metrics.reply_table_bytes.set(table_bytes as f64);
+        lock(&self.shared.key_window).record(index, self.shared.environment.now());
+        self.applied.send_if_modified(|last| std::mem::replace(last, index) != index);
+        Ok(())
+    }
+}
+
+impl<S: StateMachine> RawStateMachine for Machine<S> {
+    type Reply = Outcome<S::Reply>;
+
+    fn validator(&self) -> Arc<dyn Validator> {
+        self.read(Applier::validator)
+    }
+
+    fn applied(&self) -> SnapshotMeta {
+        self.read(Applier::applied)
+    }
+
+    fn durable(&self) -> Result<Index, StorageError> {
+        self.read(Applier::durable)
+    }
+
+    fn apply(
+        &mut self,
+        entries: &[Entry],
+        is_awaited: &dyn Fn(&Entry) -> bool,
+        outcomes: &mut Vec<Option<Self::Reply>>,
+    ) -> Result<(), StorageError> {
+        let first = entries.first();
+        let last = entries.last();
+        let first = first.map(|it| it.index.0);
+        let last = last.map(|it| it.index.0);
+        let _span = tracing::debug_span!("apply", first, last).entered();
+
+        // A comparison needs the state right after its mark.
+        let is_mark =
+            |entry: &Entry| entry.kind == EntryKind::COMMAND && entry.format == MARK_FORMAT;
+        for batch in entries.split_inclusive(is_mark) {
+            self.apply_batch(batch, is_awaited, outcomes)?;
+            if let Some(mark) = batch.last().filter(|last| is_mark(last)) {
+                self.read(|applier| self.digests.reach_mark(mark, applier.state()));
+            }
+        }
+        Ok(())
+    }
+
+    fn apply_ahead(
+        &mut self,
+        entries: &[Entry],
+        is_awaited: &dyn Fn(&Entry) -> bool,
+        outcomes: &mut Vec<Option<Self::Reply>>,
+    ) -> Result<(), StorageError> {
+        if S::IN_MEMORY { self.apply(entries, is_awaited, outcomes) } else { Ok(()) }
+    }
+
+    fn flush(&mut self) -> Result<(), StorageError> {
+        self.change(false, Applier::flush)
+    }
+
+    fn prepare_snapshot(&mut self) -> Result<Box<dyn SnapshotJob>, StorageError> {
+        let _span = tracing::debug_span!("prepare_snapshot").entered();
+        let mut job = None;
+        // A failed snapshot is retried, so its error must not close the machine.
+        self.change(false, |applier| {
+            job = Some(applier.prepare_snapshot());
+            Ok(())
+        })?;
+        job.expect("the closure has run")
+    }
+
+    fn install(&mut self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError> {
+        let index = snapshot.meta().position.index.0;
+        let _span = tracing::debug_span!("restore_snapshot", index).entered();
+        self.change(true, |applier| applier.install(snapshot))
+    }
+
+    fn install_unfinished(&self) -> bool {
+        self.read(Applier::install_unfinished)
+    }
+
+    fn finish_install(&mut self) -> Result<(), StorageError> {
+        self.change(false, Applier::finish_install)
+    }
+}
+
+impl<S: StateMachine> Drop for Machine<S> {
+    fn drop(&mut self) {
+        self.shared.applier.write(|applier| *applier = None);
+    }
+}
+
+impl<S: StateMachine> SharedState<S> {
+    /// Reads the state between two batches; `None` if it is closed.
+    pub async fn read<T>(&self, read: impl FnOnce(&Applier<S>) -> T) -> Option<T> {
+        self.applier.read(|applier| applier.as_ref().map(read)).await
+    }
+
+    /// Like [`SharedState::read`], on a thread that may block.
+    pub fn read_blocking<T>(&self, read: impl FnOnce(&Applier<S>) -> T) -> Option<T> {
+        self.applier.read_blocking(|applier| applier.as_ref().map(read))
+    }
+
+    /// The version of the local state; 0 until a node that joins has received data.
+    pub fn data_version(&self) -> u32 {
+        self.data_version.load(Ordering::Acquire)
+    }
+
+    /// The last entry whose idempotency key has outlived its window.
+    pub fn keys_expired_through(&self) -> Index {
+        lock(&self.key_window).expired_through(self.environment.now())
+    }
+}
+
+impl<S: StateMachine> MemberRecords for SharedState<S> {
+    fn members(&self, membership: &Membership) -> Result<Vec<MemberStatus>, StorageError> {
+        let status = |(id, member): (NodeId, membership::InitialMember)| {
+            // An empty name means that a member has never started. One that has started shows its id
+            // until it has published its name.
+            let has_started = membership.members[&id].storage_id.is_some();
+            let name =
+                if member.name.is_empty() && has_started { format!("{id:x}") } else { member.name };
+            let peer_urls = member.peer_urls;
+            let is_learner = membership.is_learner(id);
+            MemberStatus { id, name, peer_urls, client_urls: Vec::new(), is_learner }
+        };
+        Ok(membership::members(membership).into_iter().map(status).collect())
+    }
+
+    fn is_removed(&self, id: NodeId) -> bool {
+        lock(&self.membership).removed.contains(&id)
+    }
+}

@@ -1,0 +1,136 @@
+//! A reader-writer lock between one thread that writes and tasks that read.
+//!
+//! A task must not block its runtime while a slow command is applied, which rules out the standard
+//! lock. And the writer must not depend on a caller's runtime, which rules out tokio's: that hands
+//! the lock to a waiting task, and the task may never be polled again.
+//!
+//! So a reader only tries the lock, and tries again when the writer has released it. A busy writer
+//! would always be faster than a task that must first be woken, so it lets those readers go first,
+//! for a limited time.
+
+use std::sync::{Condvar, Mutex, RwLock, TryLockError};
+use std::time::Duration;
+
+use balsa_panics::recover;
+use tokio::sync::Notify;
+
+use balsa_raft_replica::lock;
+
+/// How long the writer waits for the readers that it has woken.
+const READERS_TURN: Duration = Duration::from_millis(10);
+
+pub struct StateLock<T> {
+    value: RwLock<T>,
+    released: Notify,
+    queue: Mutex<ReaderQueue>,
+    queue_emptied: Condvar,
+}
+
+/// The readers that have found the lock taken since the writer's last wait.
+#[derive(Default)]
+struct ReaderQueue {
+    generation: u64,
+    readers: usize,
+}
+
+impl<T> StateLock<T> {
+    pub fn new(value: T) -> StateLock<T> {
+        StateLock {
+            value: RwLock::new(value),
+            released: Notify::new(),
+            queue: Mutex::default(),
+            queue_emptied: Condvar::new(),
+        }
+    }
+
+    /// Reads the value as soon as the writer has released it. Cancel safe.
+    pub async fn read<R>(&self, read: impl FnOnce(&T) -> R) -> R {
+        let mut _queued = None;
+        loop {
+            // This comes before the attempt, so that it sees every later release.
+            let released = self.released.notified();
+            match self.value.try_read() {
+                Ok(value) => return read(&value),
+                Err(TryLockError::Poisoned(value)) => return read(&value.into_inner()),
+                Err(TryLockError::WouldBlock) => {}
+            }
+
+            _queued = Some(QueuedReader::new(self));
+            released.await;
+        }
+    }
+
+    /// Reads the value on a thread that may block.
+    pub fn read_blocking<R>(&self, read: impl FnOnce(&T) -> R) -> R {
+        read(&self.value.read().unwrap_or_else(recover))
+    }
+
+    /// Changes the value. This blocks. If `write` panics, readers wait until the next write.
+    pub fn write<R>(&self, write: impl FnOnce(&mut T) -> R) -> R {
+        self.let_readers_go_first();
+
+        let result = write(&mut self.value.write().unwrap_or_else(recover));
+        self.released.notify_waiters();
+        result
+    }
+
+    fn let_readers_go_first(&self) {
+        let queue = lock(&self.queue);
+        if queue.readers == 0 {
+            return;
+        }
+
+        let waited =
+            self.queue_emptied.wait_timeout_while(queue, READERS_TURN, |queue| queue.readers > 0);
+        let (mut queue, _) = waited.unwrap_or_else(recover);
+        // A reader that is not polled delays only this write.
+        *queue = ReaderQueue { generation: queue.generation + 1, readers: 0 };
+    }
+}
+
+/// A reader's place in the [`ReaderQueue`].
+struct QueuedReader<'a, T> {
+    state: &'a StateLock<T>,
+    generation: u64,
+}
+
+impl<'a, T> QueuedReader<'a, T> {
+    fn new(state: &'a StateLock<T>) -> QueuedReader<'a, T> {
+        let mut queue = lock(&state.queue);
+        queue.readers += 1;
+        QueuedReader { state, generation: queue.generation }
+    }
+}
+
+impl<T> Drop for QueuedReader<'_, T> {
+    fn drop(&mut self) {
+        let mut queue = lock(&self.state.queue);
+        if queue.generation == self.generation {
+            queue.readers -= 1;
+            if queue.readers == 0 {
+                self.state.queue_emptied.notify_one();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Poll, Waker};
+
+    use super::*;
+
+    #[test]
+    fn a_reader_neither_blocks_nor_holds_up_the_writer_for_good() {
+        let state = StateLock::new(0);
+        let mut context = Context::from_waker(Waker::noop());
+        let mut read = pin!(state.read(|value| *value));
+        state.write(|_| assert!(read.as_mut().poll(&mut context).is_pending()));
+        assert_eq!(lock(&state.queue).readers, 1);
+
+        state.write(|value| *value = 2);
+        assert_eq!(lock(&state.queue).readers, 0, "the writer waits for it only once");
+        assert_eq!(read.poll(&mut context), Poll::Ready(2));
+    }
+}

@@ -1,0 +1,399 @@
+//! A cluster in one process, for the tests of a state machine.
+
+use std::any::{Any, type_name};
+use std::fmt::{self, Debug};
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::machine::{BoxError, StateMachine};
+use balsa_raft_core::Index;
+use balsa_raft_net::async_trait::async_trait;
+use balsa_raft_net::local::LocalNetwork;
+use balsa_raft_storage::testing::{Outage, SimFiles};
+use tempfile::TempDir;
+use tokio::time::Instant;
+
+use super::Builder;
+use super::ReplicatedNode;
+use balsa_raft_replica::directory::DataDir;
+use balsa_raft_replica::space::DiskReserve;
+use balsa_raft_replica::{NodeError, StartError};
+
+/// How long a call or a method of the cluster may take. It is only reached if a test fails.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+type Open<S> = Arc<dyn Fn(&Path) -> Result<S, BoxError> + Send + Sync>;
+type Configure<S> = Box<dyn Fn(Builder<S>) -> Builder<S> + Send + Sync>;
+
+/// Real nodes, numbered from 0. They keep their logs and snapshots on simulated disks, have an
+/// election timeout of 300 ms, a request timeout of 30 s, and exchange messages by function calls.
+/// A state machine with files gets a real, temporary directory.
+///
+/// The methods panic if a node does not exist, is not in the state that they need, or fails.
+pub struct TestCluster<S: StateMachine> {
+    hosts: Vec<Host>,
+    /// How many nodes have bootstrapped the cluster. The others have joined it.
+    initial_members: usize,
+    network: LocalNetwork,
+    open: Open<S>,
+    configure: Configure<S>,
+    /// Holds the files of the state machines.
+    directory: TempDir,
+}
+
+struct Host {
+    disk: SimFiles,
+    /// `None` while the node is down.
+    node: Option<Box<dyn AnyNode>>,
+}
+
+/// Two replicas differ after applying the same log entries.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "nodes {} and {} differ at log index {index}: {} and {}; a command is not deterministic, or a \
+     snapshot or a restart loses part of the state",
+    nodes[0], nodes[1], values[0], values[1]
+)]
+#[non_exhaustive]
+pub struct Divergence {
+    /// The last entry that both have applied.
+    pub index: Index,
+    /// Their numbers.
+    pub nodes: [usize; 2],
+    /// Their values, formatted with `Debug`.
+    pub values: [String; 2],
+}
+
+impl<S: StateMachine> TestCluster<S> {
+    /// Starts nodes with the default state.
+    pub async fn start(nodes: usize) -> TestCluster<S>
+    where
+        S: Default,
+    {
+        TestCluster::start_with(nodes, |_| Ok(S::default()), |builder| builder).await
+    }
+
+    /// Starts nodes with the state machines that `open` returns, as in [`Builder::start_with`].
+    /// `configure` may change their settings.
+    pub async fn start_with(
+        nodes: usize,
+        open: impl Fn(&Path) -> Result<S, BoxError> + Send + Sync + 'static,
+        configure: impl Fn(Builder<S>) -> Builder<S> + Send + Sync + 'static,
+    ) -> TestCluster<S> {
+        let mut cluster = TestCluster {
+            hosts: (0..nodes).map(Host::new).collect(),
+            initial_members: nodes,
+            network: LocalNetwork::default(),
+            open: Arc::new(open),
+            configure: Box::new(configure),
+            directory: TempDir::new().expect("create a temporary directory"),
+        };
+        for number in 0..nodes {
+            cluster.restart(number).await;
+        }
+        cluster
+    }
+
+    /// A running node. After a crash, the calls of its clones fail.
+    pub fn node(&self, number: usize) -> &ReplicatedNode<S> {
+        self.node_as(number)
+    }
+
+    /// A running node that was [restarted as](TestCluster::restart_as) a `T`.
+    pub fn node_as<T: StateMachine>(&self, number: usize) -> &ReplicatedNode<T> {
+        let node = self.hosts[number].node.as_deref();
+        let node = node.unwrap_or_else(|| panic!("node {number} is down"));
+        downcast(node).unwrap_or_else(|| panic!("node {number} is not a {}", type_name::<T>()))
+    }
+
+    /// Waits until a node leads with the support of a majority, and returns its number.
+    pub async fn leader(&self) -> usize {
+        let start = Instant::now();
+        loop {
+            for (number, node) in self.running() {
+                if node.confirm_leadership().await {
+                    return number;
+                }
+            }
+            assert!(start.elapsed() < TIMEOUT, "no leader was elected within {TIMEOUT:?}");
+        }
+    }
+
+    /// Cuts a node's power. What it has not synced to its log and its snapshots may be lost or torn,
+    /// and its state machine is not [flushed](StateMachine::flush).
+    ///
+    /// The state machine's own files are real, so they lose nothing. It completes the batch that it
+    /// is applying, and is dropped. This does not test how your database survives a power failure.
+    pub async fn crash(&mut self, number: usize) {
+        let host = &mut self.hosts[number];
+        let node = host.node.take().unwrap_or_else(|| panic!("node {number} is down"));
+
+        self.network.kill(&url(number));
+        node.crash(&host.disk).await;
+        host.disk = host.disk.restart(Outage::PowerLoss);
+    }
+
+    /// Stops a node [gracefully](ReplicatedNode::stop), as for an upgrade. It loses nothing.
+    pub async fn stop(&mut self, number: usize) {
+        let host = &mut self.hosts[number];
+        let node = host.node.take().unwrap_or_else(|| panic!("node {number} is down"));
+
+        node.stop().await.unwrap_or_else(|error| panic!("node {number}: {error}"));
+        self.network.kill(&url(number));
+        host.disk = host.disk.restart(Outage::Kill);
+    }
+
+    /// Starts a node that is down from its files, as an `S`, even if it last ran
+    /// [another version](TestCluster::restart_as).
+    pub async fn restart(&mut self, number: usize) {
+        let open = Arc::clone(&self.open);
+        let start = |builder: Builder<S>| builder.start_with(move |path| open(path));
+        if let Err(error) = self.restart_as(number, start).await {
+            panic!("node {number} cannot start: {error}");
+        }
+    }
+
+    /// Starts a node that is down as another version of the program, whose state machine is a
+    /// `T`. `start` gets the node's settings, and is usually [`Builder::start`].
+    ///
+    /// # Errors
+    ///
+    /// That of `start`, as for a program that is older than its data. The node stays down.
+    pub async fn restart_as<T: StateMachine>(
+        &mut self,
+        number: usize,
+        start: impl AsyncFnOnce(Builder<T>) -> Result<ReplicatedNode<T>, StartError>,
+    ) -> Result<(), StartError> {
+        assert!(self.hosts[number].node.is_none(), "node {number} is running");
+        let builder = (self.configure)(self.builder(number)).cast();
+
+        let started = start(builder).await;
+        let host = &mut self.hosts[number];
+        match started {
+            Ok(node) => host.node = Some(Box::new(node)),
+            Err(error) => {
+                // The process exits, which releases its port and its locks.
+                self.network.kill(&url(number));
+                host.disk = host.disk.restart(Outage::Kill);
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts a new node that [joins](Builder::join) the cluster, waits until it is a voter, and
+    /// returns its number.
+    pub async fn join(&mut self) -> usize {
+        let open = Arc::clone(&self.open);
+        let start = |builder: Builder<S>| builder.start_with(move |path| open(path));
+        self.join_as(start).await
+    }
+
+    /// Like [`TestCluster::join`], for [another version](TestCluster::restart_as) of the program.
+    pub async fn join_as<T: StateMachine>(
+        &mut self,
+        start: impl AsyncFnOnce(Builder<T>) -> Result<ReplicatedNode<T>, StartError>,
+    ) -> usize {
+        let number = self.hosts.len();
+        self.hosts.push(Host::new(number));
+        if let Err(error) = self.restart_as(number, start).await {
+            panic!("node {number} cannot start: {error}");
+        }
+
+        let node = self.node_as::<T>(number);
+        tokio::select! {
+            biased;
+            voter = node.wait_until_voter() => {
+                if voter.is_err() {
+                    panic!("node {number} has ended: {:?}", node.wait().await);
+                }
+            }
+            () = node.replica().sleep(TIMEOUT) => panic!("node {number} was not promoted"),
+        }
+        number
+    }
+
+    /// Separates these nodes from the others, until [`TestCluster::heal`].
+    pub fn partition(&self, group: &[usize]) {
+        for outside in (0..self.hosts.len()).filter(|number| !group.contains(number)) {
+            for &inside in group {
+                self.cut(inside, outside);
+                self.cut(outside, inside);
+            }
+        }
+    }
+
+    /// Drops the messages from one node to another, until [`TestCluster::heal`].
+    pub fn cut(&self, from: usize, to: usize) {
+        self.network.cut(&url(from), &url(to));
+    }
+
+    /// Restores the whole network.
+    pub fn heal(&self) {
+        self.network.heal();
+    }
+
+    /// Makes every running node take a snapshot and purge its log. A node that is behind then needs
+    /// a snapshot to catch up.
+    pub async fn snapshot(&self) {
+        for (number, node) in self.running() {
+            node.snapshot().await.unwrap_or_else(|error| panic!("node {number}: {error}"));
+        }
+    }
+
+    /// Waits until all running nodes have applied the same entries, and compares what `value`
+    /// returns for each. Returns the common value. Call it while no write is in flight and the
+    /// network is whole, and before a snapshot or a restart hides a difference.
+    ///
+    /// # Errors
+    ///
+    /// If two nodes differ.
+    pub async fn check_replicas<V: PartialEq + Debug>(
+        &self,
+        value: impl Fn(&S) -> V,
+    ) -> Result<V, Divergence> {
+        self.check_versions(&value, &value).await
+    }
+
+    /// Like [`TestCluster::check_replicas`], while some nodes were
+    /// [restarted as](TestCluster::restart_as) a `T`. `other_value` is called for those.
+    ///
+    /// # Errors
+    ///
+    /// If two nodes differ.
+    pub async fn check_versions<T: StateMachine, V: PartialEq + Debug>(
+        &self,
+        value: impl Fn(&S) -> V,
+        other_value: impl Fn(&T) -> V,
+    ) -> Result<V, Divergence> {
+        let start = Instant::now();
+        loop {
+            let mut replicas = Vec::new();
+            for (number, node) in self.running() {
+                replicas.push(match downcast(node) {
+                    Some(node) => read(number, node, &value).await,
+                    None => read(number, self.node_as(number), &other_value).await,
+                });
+            }
+
+            let (last, index, expected) = replicas.pop().expect("a node is running");
+            if replicas.iter().all(|replica| replica.1 == index) {
+                let Some((other, _, found)) = replicas.iter().find(|it| it.2 != expected) else {
+                    return Ok(expected);
+                };
+                let values = [found, &expected].map(|value| format!("{value:?}"));
+                return Err(Divergence { index, nodes: [*other, last], values });
+            }
+            assert!(start.elapsed() < TIMEOUT, "writes were still in flight after {TIMEOUT:?}");
+        }
+    }
+
+    fn builder(&self, number: usize) -> Builder<S> {
+        let state_dir = self.directory.path().join(number.to_string());
+        fs::create_dir_all(&state_dir).expect("create a temporary directory");
+
+        let builder = ReplicatedNode::builder()
+            .state_dir(&state_dir)
+            .name(format!("n{number}"))
+            .data_dir(DataDir::new(self.hosts[number].disk.clone()))
+            .raft(|raft| raft.heartbeat_interval = Duration::from_millis(30))
+            .raft(|raft| raft.election_timeout = Duration::from_millis(300))
+            .request_timeout(TIMEOUT)
+            .raft(|raft| raft.limits.trailing_bytes = 0)
+            .storage(|storage| storage.disk_reserve = DiskReserve::Bytes(0))
+            .network(|config| config.transport = Some(self.network.transport(&url(number))));
+
+        if number < self.initial_members {
+            builder.initial_members((0..self.initial_members).map(|it| (format!("n{it}"), url(it))))
+        } else {
+            builder.address(url(number)).join((0..number).map(url))
+        }
+    }
+
+    fn running(&self) -> impl Iterator<Item = (usize, &dyn AnyNode)> {
+        let hosts = self.hosts.iter().enumerate();
+        hosts.filter_map(|(number, host)| Some((number, host.node.as_deref()?)))
+    }
+}
+
+impl<S: StateMachine> Debug for TestCluster<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let running: Vec<usize> = self.running().map(|(number, _)| number).collect();
+        f.debug_struct("TestCluster").field("running", &running).finish_non_exhaustive()
+    }
+}
+
+impl Host {
+    fn new(number: usize) -> Host {
+        Host { disk: SimFiles::new(number as u64), node: None }
+    }
+}
+
+/// What the cluster does with a node, whichever state machine it has.
+#[async_trait]
+trait AnyNode: Any + Send + Sync {
+    /// Whether the node leads, and a majority confirms it. If not, waits briefly for a change.
+    async fn confirm_leadership(&self) -> bool;
+
+    async fn snapshot(&self) -> Result<(), BoxError>;
+
+    async fn crash(&self, disk: &SimFiles);
+
+    async fn stop(&self) -> Result<(), NodeError>;
+}
+
+#[async_trait]
+impl<S: StateMachine> AnyNode for ReplicatedNode<S> {
+    async fn confirm_leadership(&self) -> bool {
+        let handle = self.replica();
+        let leads = || self.leader() == Some(self.id());
+        if leads() && handle.workers.read_index(handle.election_timeout).await.is_ok() && leads() {
+            return true;
+        }
+
+        handle.wait_for_leader_change().await;
+        false
+    }
+
+    async fn snapshot(&self) -> Result<(), BoxError> {
+        tokio::select! {
+            biased;
+            taken = self.take_snapshot() => Ok(taken.map(drop)?),
+            () = self.replica().sleep(TIMEOUT) => Err("a snapshot needs a leader".into()),
+        }
+    }
+
+    async fn crash(&self, disk: &SimFiles) {
+        // The reason comes first, so that the errors of the disk do not count as a failure.
+        self.replica().workers.stop_because(NodeError::Crashed);
+        disk.crash();
+        let _crashed = self.wait().await;
+    }
+
+    async fn stop(&self) -> Result<(), NodeError> {
+        ReplicatedNode::stop(self).await
+    }
+}
+
+fn downcast<S: StateMachine>(node: &dyn AnyNode) -> Option<&ReplicatedNode<S>> {
+    (node as &dyn Any).downcast_ref()
+}
+
+/// Reads a node linearizably. Returns its number, its applied index, and its value at that index.
+async fn read<S: StateMachine, V>(
+    number: usize,
+    node: &ReplicatedNode<S>,
+    value: impl Fn(&S) -> V,
+) -> (usize, Index, V) {
+    node.read(|_| ()).await.unwrap_or_else(|error| panic!("node {number}: {error}"));
+    node.0.state.snapshot_health.check().unwrap_or_else(|error| panic!("node {number}: {error}"));
+    let read = node.0.state.read(|it| (number, it.applied_index(), value(it.state())));
+    read.await.unwrap_or_else(|| panic!("node {number} has stopped"))
+}
+
+/// The peer URL of a node.
+fn url(number: usize) -> String {
+    format!("http://n{number}.test:1")
+}

@@ -1,0 +1,386 @@
+//! Sends writes until their outcome is known, and groups concurrent ones into one log entry.
+//!
+//! The cost of a small command is dominated by its entry: the bookkeeping in each worker, the
+//! record in the reply table, and waking its caller from another thread. So a write that finds
+//! others in flight joins a group. The group's task replicates all its commands as one entry, and
+//! hands out the replies.
+//!
+//! A group stays open until the previous one has its replies, and the callers that these woke have
+//! run. Otherwise callers that write in a loop would split into small groups that never merge
+//! again. If commits are slow, as between regions, groups are pipelined after [`MAX_GROUP_DELAY`].
+//!
+//! The group has its own task because no caller can be relied on: any of them may be dropped, or
+//! not polled for a long time. The task runs on the callers' runtime, which wakes them fastest, so
+//! callers on different runtimes do not share a group.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use crate::machine::{
+    BoxError, Commands, FORMAT, Outcome, PendingWrite, Resolution, Session, StateMachine,
+    UnresolvedWrite,
+};
+use balsa_raft_driver::request::{IndeterminateReason, RejectReason, RequestError};
+use tokio::runtime::{Handle, Id, RuntimeFlavor};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::{Inner, ReplicationError};
+use balsa_raft_replica::RETRY_BACKOFF;
+use balsa_raft_replica::environment::Executor;
+use balsa_raft_replica::{CallError, Trace, lock, yield_now};
+
+/// A group takes no command that would make it larger than this.
+const GROUP_BYTES: usize = 64 * 1024;
+/// The longest time that a group waits for the previous one.
+const MAX_GROUP_DELAY: Duration = Duration::from_millis(5);
+
+/// When a write may be sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Admission {
+    /// Only while a majority has enough disk space, and snapshots restore the state.
+    IfSpace,
+    /// Its commands free space.
+    Always,
+}
+
+/// Commands that are ready to be sent.
+pub struct Write {
+    pub commands: Commands,
+    pub count: usize,
+    pub admission: Admission,
+}
+
+/// The writes of a node that have not finished.
+pub struct Writes<R> {
+    session: Session,
+    /// The groups that have not been sent, each with a task that will take one.
+    groups: VecDeque<Group<R>>,
+    /// Held by a group's task until it has handed out the replies.
+    turn: Arc<tokio::sync::Mutex<()>>,
+}
+
+struct Group<R> {
+    /// The runtime of its task.
+    runtime: Id,
+    /// That of all its commands, which are rejected together.
+    admission: Admission,
+    commands: Commands,
+    /// One for each command.
+    callers: Vec<oneshot::Sender<Result<R, ReplicationError>>>,
+}
+
+impl<R> Writes<R> {
+    pub fn new(session: Session) -> Mutex<Writes<R>> {
+        Mutex::new(Writes { session, groups: VecDeque::new(), turn: Arc::default() })
+    }
+
+    /// Removes the oldest group of this runtime.
+    fn take_group(&mut self, runtime: Id) -> Option<Group<R>> {
+        self.groups.remove(self.groups.iter().position(|group| group.runtime == runtime)?)
+    }
+}
+
+impl<S: StateMachine> Inner<S> {
+    /// Encodes commands, and checks that every member can apply them.
+    pub async fn prepare(
+        self: &Arc<Self>,
+        commands: impl IntoIterator<Item = S::Command>,
+    ) -> Result<Write, ReplicationError> {
+        if self.state.data_version() == S::VERSION {
+            return self.encode(commands);
+        }
+        let checks = self.encode_during_upgrade(commands.into_iter().collect());
+        Box::pin(self.with_timeout(checks)).await.unwrap_or(Err(ReplicationError::TimedOut))
+    }
+
+    /// Encodes commands in the types of the data's version.
+    pub fn encode(
+        &self,
+        commands: impl IntoIterator<Item = S::Command>,
+    ) -> Result<Write, ReplicationError> {
+        let data_version = self.state.data_version();
+        let empty = Commands { bytes: Vec::with_capacity(64), version: 0 };
+        let mut write = Write { commands: empty, count: 0, admission: Admission::Always };
+        for command in commands {
+            let encoded = self.program.encode(&command, data_version, &mut write.commands);
+            encoded.map_err(|error| ReplicationError::Encoding(error.into()))?;
+            write.count += 1;
+            if !S::frees_space(&command) {
+                write.admission = Admission::IfSpace;
+            }
+        }
+
+        let bytes = write.commands.bytes.len();
+        if bytes > self.max_command_bytes {
+            return Err(ReplicationError::TooLarge { bytes, limit: self.max_command_bytes });
+        }
+        Ok(write)
+    }
+
+    /// Replicates a single command, in a group unless it is the only write.
+    pub async fn write_one(
+        self: &Arc<Self>,
+        command: S::Command,
+    ) -> Result<S::Reply, ReplicationError> {
+        let write = self.prepare([command]).await?;
+        let reply = match self.join_group(&write.commands, write.admission) {
+            // The group's task is dropped if its runtime shuts down.
+            Some(reply) => {
+                return reply.await.unwrap_or(Err(ReplicationError::OutcomeUnknown(None)));
+            }
+            // Boxed, so that the future of a grouped write stays small.
+            None => Box::pin(self.replicate(write, None)).await?.pop(),
+        };
+        Ok(reply.expect("there is a reply for each command"))
+    }
+
+    /// Replicates commands as one entry, and retries until the request timeout.
+    pub async fn replicate(
+        &self,
+        Write { commands, count, admission }: Write,
+        key: Option<Vec<u8>>,
+    ) -> Result<Vec<S::Reply>, ReplicationError> {
+        let start = Instant::now();
+        let has_key = key.is_some();
+        let mut write = lock(&self.writes).session.begin(commands, key);
+        if has_key {
+            write.expire_keys_through(self.state.keys_expired_through());
+        }
+        let mut guard = WriteGuard { writes: &self.writes, write };
+
+        let mut result = self.send_until_known(&mut guard.write, admission, start).await;
+        if let Err(ReplicationError::OutcomeUnknown(unresolved)) = &mut result {
+            let cluster = self.running.handle.lineage.cluster;
+            *unresolved = lock(&self.writes).session.abandon(&guard.write, count, cluster);
+        }
+
+        self.metrics.write_seconds.record(start.elapsed());
+        self.metrics.commands.increment(count as u64);
+        if result.is_err() {
+            self.metrics.failed_commands.increment(count as u64);
+        }
+        result
+    }
+
+    /// Decides the outcome of a write that any node has abandoned.
+    pub async fn resolve(
+        &self,
+        unresolved: &UnresolvedWrite,
+    ) -> Result<Resolution<S::Reply>, ReplicationError> {
+        if unresolved.cluster() != self.running.handle.lineage.cluster {
+            return Err(ReplicationError::OtherCluster);
+        }
+
+        let write = lock(&self.writes).session.begin_resolution(unresolved);
+        let mut guard = WriteGuard { writes: &self.writes, write };
+
+        match self.send_until_known(&mut guard.write, Admission::Always, Instant::now()).await {
+            Ok(replies) => Ok(unresolved.resolution(replies)),
+            Err(ReplicationError::OutcomeUnknown(_)) => {
+                Err(ReplicationError::OutcomeUnknown(Some(unresolved.clone())))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn send_until_known(
+        &self,
+        write: &mut PendingWrite,
+        admission: Admission,
+        start: Instant,
+    ) -> Result<Vec<S::Reply>, ReplicationError> {
+        let left = self.running.handle.timeout;
+        let attempts = self.send_repeatedly(write, admission, start, left);
+        let result = self.with_timeout(attempts).await;
+        result.unwrap_or(Err(ReplicationError::OutcomeUnknown(None)))
+    }
+
+    async fn send_repeatedly(
+        &self,
+        write: &mut PendingWrite,
+        admission: Admission,
+        start: Instant,
+        mut left: Duration,
+    ) -> Result<Vec<S::Reply>, ReplicationError> {
+        let node = &self.running.handle;
+        // A write may be lost without a leader change. The wait doubles, since it may also be slow.
+        let mut patience = node.election_timeout * 2;
+        loop {
+            // Each attempt checks, since any number of writes may be waiting for their turn. A write
+            // that may have been applied must still find out.
+            if admission == Admission::IfSpace && !write.is_in_doubt() {
+                if let Err(invalid) = self.state.snapshot_health.check() {
+                    return Err(ReplicationError::InvalidState(BoxError::from(invalid).into()));
+                }
+                if let Some(shortage) = node.shortage() {
+                    return Err(ReplicationError::DiskFull { member: shortage.voters[0] });
+                }
+            }
+
+            let payload = write.payload(*self.state.applied.borrow());
+            let response = node.workers.write(FORMAT, payload, patience.min(left)).await;
+            let error = match response.map(|(_, outcome)| outcome) {
+                Ok(Outcome::Applied(replies)) => return Ok(replies),
+                Ok(Outcome::Duplicate(replies)) => {
+                    self.metrics.duplicates.increment(1);
+                    return Ok(replies);
+                }
+                Ok(Outcome::ReplyUnavailable) => return Err(ReplicationError::ReplyUnavailable),
+                Ok(Outcome::TooManyKeys) => {
+                    return Err(give_up(write, ReplicationError::TooManyKeys));
+                }
+                Ok(Outcome::Expired) if write.is_in_doubt() => {
+                    return Err(ReplicationError::Expired);
+                }
+                // This node was far behind when it sent the write. Now it has caught up.
+                Ok(Outcome::Expired) => RequestError::NotDone(RejectReason::TimedOut).into(),
+                Err(error) => error,
+            };
+
+            let may_succeed = match error {
+                CallError::Request(RequestError::Unknown(why)) => {
+                    write.set_in_doubt();
+                    patience = patience.saturating_mul(2);
+                    why != IndeterminateReason::Stopping
+                }
+                CallError::Request(RequestError::NotDone(RejectReason::TimedOut)) => true,
+                _ if error.lacks_leader() || error.is_overload() => {
+                    node.wait_for_leader_change().await;
+                    true
+                }
+                _ => false,
+            };
+            left = node.timeout.saturating_sub(start.elapsed());
+            if !may_succeed || left < RETRY_BACKOFF {
+                return Err(give_up(write, error.into()));
+            }
+
+            tracing::debug!(%error, "retrying a write");
+            self.metrics.retries.increment(1);
+        }
+    }
+
+    /// Adds a command to a group. `None` if the caller should send it by itself: there is nothing to
+    /// share an entry with, or its [`Trace`] needs a separate entry.
+    fn join_group(
+        self: &Arc<Self>,
+        command: &Commands,
+        admission: Admission,
+    ) -> Option<oneshot::Receiver<Result<S::Reply, ReplicationError>>> {
+        if command.bytes.len() > GROUP_BYTES / 2 || Trace::current().is_some() {
+            return None;
+        }
+        // A runtime with a single thread runs tasks only while its owner blocks on it.
+        let current = Handle::try_current().ok();
+        let current = current.filter(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
+        let current = current.map(Executor::from);
+        let executor = current.as_ref().unwrap_or(&self.running.handle.runtime);
+        let runtime = executor.tokio().id();
+        let (caller, reply) = oneshot::channel();
+        let mut guard = lock(&self.writes);
+        let writes = &mut *guard;
+        let is_alike =
+            |group: &&mut Group<_>| group.runtime == runtime && group.admission == admission;
+        let turn = match writes.groups.iter_mut().rfind(is_alike) {
+            Some(group) if group.commands.bytes.len() + command.bytes.len() <= GROUP_BYTES => {
+                group.commands.append(command);
+                group.callers.push(caller);
+                return Some(reply);
+            }
+            // The new task sends the full group at once.
+            Some(_) => None,
+            None if writes.session.is_idle() && writes.turn.try_lock().is_ok() => return None,
+            None => Some(Arc::clone(&writes.turn)),
+        };
+        writes.groups.push_back(Group {
+            runtime,
+            admission,
+            commands: command.clone(),
+            callers: vec![caller],
+        });
+        drop(guard);
+        executor.spawn(GroupTask { node: Some(Arc::clone(self)), runtime }.run(turn));
+        Some(reply)
+    }
+}
+
+/// Finishes a write in its session, even if the caller is dropped.
+struct WriteGuard<'a, R> {
+    writes: &'a Mutex<Writes<R>>,
+    write: PendingWrite,
+}
+
+impl<R> Drop for WriteGuard<'_, R> {
+    fn drop(&mut self) {
+        lock(self.writes).session.finish(&self.write);
+    }
+}
+
+/// The duty to send one group. If its runtime shuts down first, the group's callers get an error.
+struct GroupTask<S: StateMachine> {
+    /// `None` once the task has taken its group.
+    node: Option<Arc<Inner<S>>>,
+    runtime: Id,
+}
+
+impl<S: StateMachine> GroupTask<S> {
+    async fn run(mut self, turn: Option<Arc<tokio::sync::Mutex<()>>>) {
+        let _turn = match (turn, &self.node) {
+            (Some(turn), Some(node)) => tokio::select! {
+                biased;
+                turn = turn.lock_owned() => Some(turn),
+                () = async { node.running.handle.sleep(MAX_GROUP_DELAY).await } => None,
+            },
+            _ => None,
+        };
+        yield_now().await;
+
+        let node = self.node.take().expect("a task runs once");
+        let group = lock(&node.writes).take_group(self.runtime);
+        let Group { admission, commands, mut callers, .. } =
+            group.expect("there is a group for each task");
+
+        let count = callers.len();
+        let all_are_gone = async {
+            for caller in &mut callers {
+                caller.closed().await;
+            }
+        };
+        let result = tokio::select! {
+            biased;
+            result = node.replicate(Write { commands, count, admission }, None) => result,
+            // The task must not keep a dropped node running.
+            () = all_are_gone => return,
+        };
+        drop(node);
+
+        // A caller may be gone.
+        match result {
+            Ok(replies) => {
+                for (caller, reply) in callers.into_iter().zip(replies) {
+                    let _ = caller.send(Ok(reply));
+                }
+            }
+            Err(error) => {
+                for (position, caller) in callers.into_iter().enumerate() {
+                    let _ = caller.send(Err(error.for_command(position)));
+                }
+            }
+        }
+    }
+}
+
+impl<S: StateMachine> Drop for GroupTask<S> {
+    fn drop(&mut self) {
+        if let Some(node) = &self.node {
+            let _group = lock(&node.writes).take_group(self.runtime);
+        }
+    }
+}
+
+/// The error for a write whose last attempt has failed. An earlier attempt may still be on its way.
+fn give_up(write: &PendingWrite, error: ReplicationError) -> ReplicationError {
+    if write.is_in_doubt() { ReplicationError::OutcomeUnknown(None) } else { error }
+}

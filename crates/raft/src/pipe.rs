@@ -1,0 +1,149 @@
+//! Connects code that writes a stream with code that reads it, in bounded memory.
+//!
+//! Both sides block, so one of them needs its own thread. That thread uses no clock and no
+//! simulated disk, and the caller waits for its output, so a simulation stays deterministic.
+
+use std::io::{self, Read, Write};
+use std::panic::resume_unwind;
+use std::path::PathBuf;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::thread::{self, JoinHandle};
+
+use balsa_raft_core::SnapshotMeta;
+use balsa_raft_storage::{SnapshotJob, SnapshotSink, StorageError};
+use bytes::{Buf, Bytes};
+
+/// A pipe holds this many chunks, each of at most [`CHUNK_BYTES`].
+const CHUNKS: usize = 16;
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// Runs `write` into `out`, and `read` on the same bytes. Returns the results of both.
+///
+/// # Errors
+///
+/// The error of `out`, which also ends the stream for both.
+pub(crate) fn tee<W, R: Send>(
+    out: &mut dyn Write,
+    write: impl FnOnce(&mut dyn Write) -> W,
+    read: impl FnOnce(&mut dyn Read) -> R + Send,
+) -> io::Result<(W, R)> {
+    thread::scope(|scope| {
+        let (sender, receiver) = sync_channel(CHUNKS);
+        let read = move || read(&mut PipeReader { receiver, chunk: Bytes::new() });
+        let reader = builder().spawn_scoped(scope, read)?;
+
+        let mut tee = Tee { out, sender, error: None };
+        let written = write(&mut tee);
+        drop(tee.sender);
+        let read = reader.join().unwrap_or_else(|panic| resume_unwind(panic));
+        tee.error.map_or(Ok((written, read)), Err)
+    })
+}
+
+fn builder() -> thread::Builder {
+    thread::Builder::new().name("balsa-snapshot".to_owned())
+}
+
+struct Tee<'a> {
+    out: &'a mut dyn Write,
+    sender: SyncSender<Bytes>,
+    error: Option<io::Error>,
+}
+
+impl Write for Tee<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let bytes = &bytes[..bytes.len().min(CHUNK_BYTES)];
+        if let Err(error) = self.out.write_all(bytes) {
+            let kind = error.kind();
+            self.error.get_or_insert(error);
+            return Err(kind.into());
+        }
+
+        // A reader that has ended early has its own error.
+        let _ = self.sender.send(Bytes::copy_from_slice(bytes));
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+struct PipeReader {
+    receiver: Receiver<Bytes>,
+    chunk: Bytes,
+}
+
+impl Read for PipeReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.chunk.is_empty() {
+            let Ok(chunk) = self.receiver.recv() else { break };
+            self.chunk = chunk;
+        }
+        (&mut self.chunk).reader().read(buffer)
+    }
+}
+
+/// A piece of a snapshot.
+pub(crate) struct Piece {
+    /// The name of the file that begins here, if one does.
+    pub(crate) file: Option<String>,
+    pub(crate) bytes: Bytes,
+}
+
+/// A snapshot that is read while it is written, and never stored. Dropping it ends the job.
+pub(crate) struct SnapshotPipe {
+    receiver: Receiver<Piece>,
+    job: Option<JoinHandle<Result<SnapshotMeta, StorageError>>>,
+}
+
+impl SnapshotPipe {
+    pub(crate) fn spawn(job: Box<dyn SnapshotJob>) -> Result<SnapshotPipe, StorageError> {
+        let (sender, receiver) = sync_channel(CHUNKS);
+        let job = builder().spawn(move || job.run(&mut PipeSink(sender))).map_err(failed)?;
+        Ok(SnapshotPipe { receiver, job: Some(job) })
+    }
+
+    /// The next piece, or `None` once the job has succeeded. This call blocks.
+    pub(crate) fn next_piece(&mut self) -> Result<Option<Piece>, StorageError> {
+        if let Ok(piece) = self.receiver.recv() {
+            return Ok(Some(piece));
+        }
+        if let Some(job) = self.job.take() {
+            job.join()
+                .map_err(|_| failed(io::Error::other("the state machine has panicked")))??;
+        }
+        Ok(None)
+    }
+}
+
+struct PipeSink(SyncSender<Piece>);
+
+impl PipeSink {
+    fn send(&self, file: Option<String>, bytes: &[u8]) -> Result<(), StorageError> {
+        let piece = Piece { file, bytes: Bytes::copy_from_slice(bytes) };
+        self.0.send(piece).map_err(|_| failed(io::ErrorKind::BrokenPipe.into()))
+    }
+}
+
+impl SnapshotSink for PipeSink {
+    fn begin_file(&mut self, name: &str) -> Result<(), StorageError> {
+        self.send(Some(name.to_owned()), &[])
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
+        bytes.chunks(CHUNK_BYTES).try_for_each(|chunk| self.send(None, chunk))
+    }
+
+    fn directory(&self) -> Option<PathBuf> {
+        None
+    }
+
+    fn finish(self: Box<Self>, _: SnapshotMeta) -> Result<(), StorageError> {
+        Ok(())
+    }
+}
+
+fn failed(error: io::Error) -> StorageError {
+    StorageError::io("stream", "a snapshot", error)
+}

@@ -1,0 +1,107 @@
+//! Comparing the replicas of a running cluster.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use balsa_raft::testing::TestCluster;
+use balsa_raft::{Builder, CompareError, Replicated};
+use serde::{Deserialize, Serialize};
+
+use crate::support::file_counter::FileCounter;
+use crate::support::metrics::Values;
+use crate::support::stable_cluster;
+use crate::upgrades::{First, Second};
+
+/// A version with a `BUG` appends to the list at the wrong end.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Collections<const BUG: bool> {
+    map: HashMap<u32, Option<String>>,
+    set: HashSet<u32>,
+    list: Vec<u32>,
+}
+
+impl<const BUG: bool> Replicated for Collections<BUG> {
+    type Command = u32;
+    type Reply = ();
+
+    fn apply(&mut self, number: u32) {
+        self.map.insert(number, Some(number.to_string()));
+        self.set.insert(number);
+        self.list.insert(if BUG { 0 } else { self.list.len() }, number);
+    }
+
+    fn digest(&self) -> impl Serialize {
+        (&self.map, BTreeSet::from_iter(&self.set), &self.list)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replicas_with_hash_tables_are_equal_while_writes_continue() {
+    let cluster = stable_cluster::<Collections<false>>(|builder| builder).await;
+    cluster.node(0).write_batch(0..50).await.expect("write");
+
+    let is_done = AtomicBool::new(false);
+    let write = async |node| {
+        for number in (50..).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+            cluster.node(node).write(number).await.expect("write");
+        }
+    };
+    let compare = async {
+        // Several nodes may compare at once, and one node several times.
+        let compare = |node| cluster.node(node).compare_replicas();
+        let compared = tokio::try_join!(compare(0), compare(1), compare(1), compare(2));
+        is_done.store(true, Ordering::Relaxed);
+        compared.expect("equal replicas");
+    };
+    tokio::join!(write(0), write(1), write(2), compare);
+}
+
+#[tokio::test]
+async fn a_difference_is_reported_with_the_members() {
+    let values = Values::default();
+    let _installed = metrics::set_default_local_recorder(&values);
+    let is_reported = || values.get("raft_replicas_diverged").load(Ordering::Relaxed) != 0;
+    let mut cluster = stable_cluster::<Collections<false>>(|builder| builder).await;
+    cluster.crash(2).await;
+    cluster.restart_as::<Collections<true>>(2, Builder::start).await.expect("restart");
+
+    cluster.node(0).write(1).await.expect("write");
+    cluster.node(0).compare_replicas().await.expect("equal replicas");
+    assert!(!is_reported());
+
+    cluster.node(0).write(2).await.expect("write");
+    let compared = cluster.node(0).compare_replicas().await;
+    let Err(CompareError::Diverged { groups, .. }) = compared else { panic!("{compared:?}") };
+    assert_eq!(groups.len(), 2);
+    assert_eq!(groups[1], [cluster.node_as::<Collections<true>>(2).id()]);
+    assert!(is_reported());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_is_down_makes_the_comparison_incomplete() {
+    let mut cluster = stable_cluster::<Collections<false>>(|builder| builder).await;
+    let down = cluster.node(2).id();
+    cluster.crash(2).await;
+
+    let compared = cluster.node(1).compare_replicas().await;
+    let Err(CompareError::Incomplete { skipped }) = compared else { panic!("{compared:?}") };
+    assert_eq!(Vec::from_iter(skipped.into_keys()), [down]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_with_another_version_is_not_compared() {
+    let mut cluster = stable_cluster::<First>(|builder| builder).await;
+    cluster.crash(2).await;
+    cluster.restart_as::<Second>(2, Builder::start).await.expect("upgrade");
+
+    let error = cluster.node(0).compare_replicas().await.expect_err("the versions differ");
+    assert!(matches!(error, CompareError::Incomplete { .. }), "{error}");
+    assert!(error.to_string().contains("it runs version 2"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_state_machine_without_a_digest_is_not_taken_for_equal() {
+    let cluster = TestCluster::start_with(1, FileCounter::open, |builder| builder).await;
+    let error = cluster.node(0).compare_replicas().await.expect_err("there is no digest");
+    assert!(error.to_string().contains("prepare_digest"), "{error}");
+}

@@ -1,0 +1,21 @@
+//! Tests of nodes with a state machine of a user.
+
+mod backup;
+mod compare;
+mod exactly_once;
+mod force;
+mod guest;
+mod initial_state;
+#[cfg(target_os = "linux")]
+mod memory;
+mod migrations;
+mod readiness;
+mod replicated;
+mod serde_attributes;
+mod serde_faults;
+mod settings;
+mod space;
+mod support;
+mod test_cluster;
+mod unknown_outcomes;
+mod upgrades;

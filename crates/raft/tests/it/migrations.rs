@@ -1,0 +1,181 @@
+//! Tests of releases that change a type, and of the samples that check a release.
+
+use balsa_raft::testing::{Samples, TestCluster};
+use balsa_raft::{Builder, DataDir, Migration, ReplicationError};
+use balsa_testkit::wait::until;
+
+use crate::support::hosts::single;
+use crate::support::machines::{assert_fails, data, machine};
+
+data! {
+    struct Add(u32);
+    enum Command { Add(u32), Reset }
+}
+
+machine!(First { total: u64 }, |state, add: Add| -> u64 {
+    state.total += u64::from(add.0);
+    state.total
+});
+
+fn execute(total: &mut u64, command: Command) -> u64 {
+    match command {
+        Command::Add(amount) => *total += u64::from(amount),
+        Command::Reset => *total = 0,
+    }
+    *total
+}
+
+fn downgrade(command: &Command) -> Option<Add> {
+    match command {
+        Command::Add(amount) => Some(Add(*amount)),
+        Command::Reset => None,
+    }
+}
+
+machine!(Second { sum: u64 }, |state, command: Command| -> u64 { execute(&mut state.sum, command) }
+    const VERSION: u32 = 2;
+
+    fn migrations() -> Vec<Migration<Second>> {
+        vec![
+            Migration::commands(1, |Add(amount)| Command::Add(amount), downgrade),
+            Migration::state(1, |First { total }| Second { sum: total }, |new| First { total: new.sum }),
+        ]
+    }
+);
+
+// A later release, which has removed the migrations.
+machine!(Third { sum: u64 }, |state, command: Command| -> u64 { execute(&mut state.sum, command) }
+    const VERSION: u32 = 3;
+);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restart_and_a_backup_both_lead_to_the_new_types() {
+    let directory = tempfile::tempdir().expect("create temp dir");
+    let backup = directory.path().join("backup");
+    let data_dir = DataDir::in_memory();
+    let old = single::<First>().data_dir(data_dir.clone()).start().await.expect("start");
+    old.write(Add(5)).await.expect("write");
+    old.backup_to_file(&backup).await.expect("back up");
+    old.write(Add(1)).await.expect("write");
+    old.stop().await.expect("stop");
+
+    let third = || single::<Third>().data_dir(data_dir.clone()).start();
+    assert_fails(third().await, "add a `Migration::state`");
+
+    let restored = single::<Second>().restore_from(&backup).start().await.expect("restore");
+    assert_eq!(restored.write(Command::Add(1)).await, Ok(6));
+    assert_eq!(restored.write(Command::Reset).await, Ok(0));
+
+    let new = single::<Second>().data_dir(data_dir.clone()).start().await.expect("upgrade");
+    assert_eq!(new.write(Command::Add(1)).await, Ok(7));
+    new.finalize_upgrade().await.expect("finalize");
+    new.take_snapshot().await.expect("take a snapshot");
+    new.stop().await.expect("stop");
+    assert_eq!(third().await.expect("upgrade").write(Command::Add(1)).await, Ok(8));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_migrated_node_writes_the_old_types_until_the_data_is_upgraded() {
+    let mut cluster = TestCluster::<First>::start(3).await;
+    cluster.stop(0).await;
+    cluster.restart_as::<Second>(0, Builder::start).await.expect("upgrade");
+
+    let node = cluster.node_as::<Second>(0);
+    assert_eq!(node.write(Command::Add(5)).await, Ok(5));
+    let needs_upgrade = ReplicationError::NeedsUpgrade { needed: 2, cluster: 1 };
+    assert_eq!(node.write(Command::Reset).await, Err(needs_upgrade));
+
+    cluster.snapshot().await;
+    cluster.crash(0).await;
+    cluster.restart(0).await;
+    assert_eq!(cluster.check_replicas(|old| old.total).await, Ok(5));
+
+    for number in 0..3 {
+        cluster.stop(number).await;
+        cluster.restart_as::<Second>(number, Builder::start).await.expect("upgrade");
+    }
+    let node = cluster.node_as::<Second>(0);
+    until("the first new command", async || node.write(Command::Reset).await).await;
+    assert_eq!(node.write(Command::Add(2)).await, Ok(2));
+    assert_eq!(node.format_versions().data, 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_migration_that_loses_data_is_an_error() {
+    machine!(Lossy { total: u64 }, |state, amount: u64| -> () { state.total += amount }
+        const VERSION: u32 = 2;
+
+        fn migrations() -> Vec<Migration<Lossy>> {
+            vec![
+                Migration::commands(1, |amount: u16| amount.into(), |amount| Some(*amount as u16)),
+                Migration::state(1, |total: u8| Lossy { total: total.into() }, |new| new.total as u8),
+            ]
+        }
+    );
+
+    let node = single::<Lossy>().cluster(|cluster| cluster.max_format_version = 1);
+    let node = node.start().await.expect("start");
+    assert_fails(node.write(70_000).await, "a migration that loses data");
+    node.write(300).await.expect("write");
+    assert_fails(node.take_snapshot().await, "a migration that loses data");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_migration_needs_a_higher_version() {
+    machine!(Forgetful {}, |_state, _: Command| -> () {}
+        fn migrations() -> Vec<Migration<Forgetful>> {
+            vec![Migration::commands(1, |Add(amount)| Command::Add(amount), downgrade)]
+        }
+    );
+    assert_fails(single::<Forgetful>().start().await, "raise `VERSION` above it");
+}
+
+fn samples_of_first() -> Samples {
+    Samples::record(First::default(), [Add(5), Add(7)], 1).expect("record")
+}
+
+#[test]
+fn samples_pass_between_compatible_releases_in_both_directions() {
+    let file = tempfile::NamedTempFile::new().expect("create temp file");
+    samples_of_first().save(&file).expect("save");
+    let rewritten = Samples::load(&file).expect("load").replay::<Second>().expect("upgrade");
+    rewritten.replay::<First>().expect("roll back");
+
+    let commands = [Command::Add(1), Command::Reset, Command::Add(2)];
+    let record = |version| Samples::record(Second::default(), commands.clone(), version);
+    record(1).expect("record").replay::<First>().expect("the reset is left out");
+    assert!(record(2).expect("record").replay::<First>().is_err());
+}
+
+#[test]
+fn samples_find_the_mistakes_that_a_cluster_cannot_find_in_advance() {
+    machine!(Doubling { total: u64 }, |state, add: Add| -> () {
+        state.total += 2 * u64::from(add.0)
+    });
+    assert_fails(samples_of_first().replay::<Doubling>(), "command 0: it has another effect");
+
+    machine!(TooHigh { total: u64 }, |state, add: Add| -> () { state.total += u64::from(add.0) }
+        const VERSION: u32 = 2;
+        fn command_version(_: &Add) -> u32 { 2 }
+    );
+    assert_fails(samples_of_first().replay::<TooHigh>(), "a command of a later version");
+
+    data! {
+        enum Old { Add(u32) }
+
+        #[derive(Default)]
+        #[serde(deny_unknown_fields)]
+        struct Strict { total: u64 }
+
+        #[derive(Default)]
+        struct Grown { total: u64, #[serde(default)] resets: u64 }
+    }
+    machine!(Released { inner: Strict }, |_state, _: Old| -> () {});
+    machine!(SameVersion { inner: Strict }, |_state, _: Command| -> () {});
+    machine!(NewField { inner: Grown }, |_state, _: Old| -> () {} const VERSION: u32 = 2;);
+
+    let samples = Samples::record(SameVersion::default(), [Command::Reset], 1).expect("record");
+    assert_fails(samples.replay::<Released>(), "unknown variant `Reset`");
+    let samples = Samples::record(NewField::default(), [Old::Add(1)], 1).expect("record");
+    assert_fails(samples.replay::<Released>(), "unknown field `resets`");
+}

@@ -1,0 +1,66 @@
+//! Nodes in one process whose settings and starts a test controls itself.
+
+use std::time::Duration;
+
+use balsa_raft::{Builder, Replicated, ReplicatedNode, StartError, StateMachine};
+use balsa_raft_net::local::LocalNetwork;
+use balsa_testkit::wait::STEP_TIMEOUT;
+use serde::{Deserialize, Serialize};
+
+use super::in_time;
+
+pub const NAMES: [&str; 3] = ["a", "b", "c"];
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Counter(pub u64);
+
+impl Replicated for Counter {
+    type Command = u64;
+    type Reply = u64;
+
+    fn apply(&mut self, amount: u64) -> u64 {
+        self.0 += amount;
+        self.0
+    }
+}
+
+pub fn url(name: &str) -> String {
+    format!("http://{name}.test:1")
+}
+
+/// The initial members with these names.
+pub fn members<'a>(names: &[&'a str]) -> Vec<(&'a str, String)> {
+    names.iter().map(|name| (*name, url(name))).collect()
+}
+
+/// A node without an address, whose data directory is in memory.
+pub fn single<S: StateMachine>() -> Builder<S> {
+    ReplicatedNode::builder()
+        .in_memory()
+        .raft(|raft| raft.heartbeat_interval = Duration::from_millis(30))
+        .raft(|raft| raft.election_timeout = Duration::from_millis(300))
+        .request_timeout(STEP_TIMEOUT)
+}
+
+/// Like [`single`], on the host with this name.
+pub fn host<S: StateMachine>(network: &LocalNetwork, name: &str) -> Builder<S> {
+    single()
+        .name(name)
+        .address(url(name))
+        .network(|config| config.transport = Some(network.transport(&url(name))))
+}
+
+/// Reads a counter linearizably.
+pub async fn total(node: &ReplicatedNode<Counter>) -> u64 {
+    node.read(|counter| counter.0).await.expect("read")
+}
+
+/// Asserts that a node finds an initial member with another state. If that member responds late,
+/// the node has started by then.
+pub async fn assert_other_state_is_found(started: Result<ReplicatedNode<Counter>, StartError>) {
+    let error = match started {
+        Ok(node) => in_time("it ends", node.wait()).await.expect_err("a conflict").to_string(),
+        Err(error) => error.to_string(),
+    };
+    assert!(error.contains("has begun with another state"), "{error}");
+}
